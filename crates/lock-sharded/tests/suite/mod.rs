@@ -103,16 +103,21 @@ async fn move_for_ever(slots: &MovingSlots, stop: &AtomicBool) {
     let names: Vec<_> = map.clusters().collect();
     for round in 1_usize.. {
         for slot in Slot::all() {
-            if stop.load(Ordering::Relaxed) {
-                return;
-            }
-            let _moving = slots.moving[slot.index()].lock().await;
-            let moving = async {
-                mover.resume(slot, &()).await?;
-                mover.move_slot(slot, names[(slot.index() + round) % names.len()], &()).await
-            };
-            // While a property stops the servers, nothing moves, and a drain lasts.
-            if !matches!(time::timeout(Duration::from_secs(10), moving).await, Ok(Ok(_))) {
+            loop {
+                if stop.load(Ordering::Relaxed) {
+                    return;
+                }
+                let _moving = slots.moving[slot.index()].lock().await;
+                let moving = async {
+                    mover.resume(slot, &()).await?;
+                    mover.move_slot(slot, names[(slot.index() + round) % names.len()], &()).await
+                };
+                // A drain may last, and the slot is open meanwhile. A move that stopped servers broke off may have left
+                // it open nowhere, so that is the first to go on.
+                let moved = time::timeout(Duration::from_secs(10), moving).await;
+                if !matches!(moved, Ok(Err(error)) if error.is_transient()) {
+                    break;
+                }
                 time::sleep(Duration::from_millis(20)).await; // why: servers that were stopped need a moment
             }
         }
@@ -197,6 +202,10 @@ impl<O: Operator> Fixture for Sharded<O> {
         let places = self.places(key)?;
         places.first().context("nobody holds the key")?;
         self.by_hand(async |servers| O::delete(servers, &places).await).map(drop)
+    }
+
+    async fn pin(&self, key: &Key) -> Box<dyn Send> {
+        Box::new(self.moves.rest(key).await)
     }
 
     async fn connections(&self) -> Result<usize> {

@@ -89,6 +89,7 @@ erase! {
     locker(options: &'a Options) -> lock_core::Result<AnyLocker>;
     traces(key: &'a Key) -> Result<usize>;
     lose(key: &'a Key) -> Result<()>;
+    pin(key: &'a Key) -> Box<dyn Send>;
     kept() -> Result<Vec<(String, String)>>;
     set_format(number: u32) -> Result<()>;
     copy_hold(key: &'a Key) -> Result<String>;

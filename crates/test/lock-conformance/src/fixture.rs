@@ -114,6 +114,14 @@ pub trait Fixture: Sized + Send + Sync + 'static {
         missing::<Self, _>("lose")
     }
 
+    /// Keeps `key` on the servers where it is until the result is dropped. By default keys do not move.
+    ///
+    /// Call it while nobody holds the key. [`traces`](Self::traces) and [`lose`](Self::lose) may wait for the result.
+    fn pin(&self, key: &Key) -> impl Future<Output = Box<dyn Send>> + Send {
+        let _ = key;
+        future::ready(Box::new(()) as _)
+    }
+
     /// Returns all that the servers keep: names, and their values.
     fn kept(&self) -> impl Future<Output = Result<Vec<(String, String)>>> + Send {
         missing::<Self, _>("kept")

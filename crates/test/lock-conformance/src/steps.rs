@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lock_core::{AnyLocker, Key, LockGuard, Options, Waiting, backend::with_background};
+use lock_core::{AnyLocker, Key, LockGuard, Options, Result, Waiting, backend::with_background};
 use rand::RngExt;
 use tokio::{runtime, task, time};
 
@@ -43,15 +43,20 @@ pub(crate) async fn client(fx: &AnyFixture) -> AnyLocker {
     client_with(fx, &patient()).await
 }
 
-/// A fresh client. Servers on a busy machine may not answer within a brief request timeout, so a transient error is
-/// tried again, as its users are told to do.
+/// A fresh client.
 pub(crate) async fn client_with(fx: &AnyFixture, options: &Options) -> AnyLocker {
+    let connected = repeated(|| fx.locker(options)).await;
+    connected.unwrap_or_else(|error| panic!("a fresh client with {options:?}: {error:?}"))
+}
+
+/// Servers on a busy machine may not answer within a brief request timeout, so a transient error is tried again, as
+/// users are told to do.
+pub(crate) async fn repeated<T, F: Future<Output = Result<T>>>(call: impl Fn() -> F) -> Result<T> {
     let begun = Instant::now();
     loop {
-        match fx.locker(options).await {
-            Ok(locker) => return locker,
+        match call().await {
             Err(error) if error.is_transient() && begun.elapsed() < SOON => {}
-            Err(error) => panic!("a fresh client with {options:?}: {error:?}"),
+            outcome => return outcome,
         }
     }
 }

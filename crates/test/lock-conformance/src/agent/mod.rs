@@ -167,7 +167,7 @@ pub(crate) fn serve<F: Fixture>(address: &str) -> ExitCode {
     let ttl = env::var(TTL).ok().and_then(|millis| millis.parse().ok()).map(Duration::from_millis);
     let options = steps::leases_of(ttl.expect("the test sets the TTL of its agent"));
     Runtime::new().expect("a runtime").block_on(async {
-        let locker = match F::connect(address, &options).await {
+        let locker = match steps::repeated(|| F::connect(address, &options)).await {
             Ok(locker) => locker,
             Err(error) => return obeying::say(&failed(&error)),
         };
@@ -183,11 +183,16 @@ pub(crate) fn serve<F: Fixture>(address: &str) -> ExitCode {
 async fn answer(locker: &AnyLocker, held: &mut Option<LockGuard>, command: Command) -> Result<Reply, Error> {
     Ok(match command {
         Command::Take { key, permits, waits } => {
-            *held = match permits.map(|count| locker.permits(&key, count)) {
-                None if waits => Some(locker.lock(&key).await?),
-                None => locker.try_lock(&key).await?,
-                Some(permits) if waits => Some(permits.acquire().await?.into_guard()),
-                Some(permits) => permits.try_acquire().await?.map(Permit::into_guard),
+            let take = async |waits| match permits.map(|count| locker.permits(&key, count)) {
+                None if waits => Ok(Some(locker.lock(&key).await?)),
+                None => locker.try_lock(&key).await,
+                Some(permits) if waits => Ok(Some(permits.acquire().await?.into_guard())),
+                Some(permits) => Ok(permits.try_acquire().await?.map(Permit::into_guard)),
+            };
+            *held = match take(waits).await {
+                // What the failed try left may have the key for a moment.
+                Err(error) if error.is_transient() => steps::repeated(|| take(true)).await?,
+                taken => taken?,
             };
             let acquired = |guard: &LockGuard| Reply::Acquired { token: guard.fencing_token().get() };
             held.as_ref().map_or(Reply::Busy, acquired)

@@ -74,9 +74,13 @@ async fn a_holder_without_a_runtime_is_succeeded(fx: &AnyFixture) {
 /// A waiter whose future is only stored keeps the key from others for a few leases at most, and has lost but its turn.
 async fn a_waiter_polled_no_more_blocks_nobody(fx: &AnyFixture) {
     let (key, holder, next) = (fresh_key(), client(fx).await, client(fx).await);
-    let (stored, guard) = (client_with(fx, &brief()).await, take(&holder, &key).await);
+    // The waiter knows where the key is, so it is not stored in the middle of its first try.
+    let (pinned, stored) = (fx.pin(&key).await, client_with(fx, &brief()).await);
+    release(take(&stored, &key).await).await;
+    let guard = take_within(SOON, &holder, &key).await;
     let mut waiting = pin!(stored.lock(key.as_str()));
     let waited = time::timeout(TTL / 4, waiting.as_mut()).await;
+    drop(pinned);
     assert!(waited.is_err(), "{key:?} is held all the time; the wait gave {waited:?}");
     release(guard).await;
     let bound = 4 * TTL + GRACE;

@@ -238,16 +238,17 @@ async fn a_starved_holder_sees_its_loss_at_its_first_question(fx: &AnyFixture) {
 async fn a_lease_counts_from_the_sending(fx: &AnyFixture) {
     // No renewal of a session is due while the servers are stopped: it would count from its own sending.
     let (ttl, late) = (Duration::from_secs(20), Duration::from_secs(1));
-    let locker = client_with(fx, &leases_of(ttl)).await;
-    // With this the connection stands.
-    release(take(&locker, &fresh_key()).await).await;
+    // Servers from which the key has moved would refuse it, and the lease would rightly count from the next request.
+    let key = fresh_key();
+    let (_pinned, locker) = (fx.pin(&key).await, client_with(fx, &leases_of(ttl)).await);
+    // With this the locker knows the servers of the key, and its connection stands.
+    release(take(&locker, &key).await).await;
     fx.pause().await.expect("the fixture pauses its servers");
     let sent = BootInstant::now();
     let answer = async {
         time::sleep(late).await;
         fx.resume().await.expect("the fixture resumes its servers");
     };
-    let key = fresh_key();
     let (guard, ()) = tokio::join!(take(&locker, &key), answer);
     let believed = BootInstant::now().after(guard.remaining()).since(sent);
     assert!(

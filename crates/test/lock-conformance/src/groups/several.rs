@@ -80,9 +80,10 @@ async fn the_loss_of_one_is_that_of_all(fx: &AnyFixture) {
     let guard = take_both(&locker, [&first, &second]).await;
     guard.verify().await.expect("both locks stand");
     assert!(guard.is_held() && guard.fencing_token(first.as_str()).is_some(), "both are held: {guard:?}");
-    let losing = async { fx.lose(&second).await.expect("the fixture loses a key") };
-    let both = async { tokio::join!(guard.run(future::pending::<()>()), losing) };
-    let (stopped, ()) = within("work under two locks, of which one is lost", SOON, both).await;
+    let mut running = Box::pin(guard.run(future::pending::<()>()));
+    assert!(dropped_after(1, &mut running).await.is_none(), "the work goes on while both are held");
+    fx.lose(&second).await.expect("the fixture loses a key");
+    let stopped = within("work under two locks, of which one is lost", SOON, running).await;
     let error = assert_fails("run", stopped, ErrorKind::Lost);
     assert_eq!(error.key(), Some(&second), "the error names the key that was lost");
     assert!(!guard.is_held() && guard.remaining().is_zero(), "one is lost, so all are: {guard:?}");
