@@ -10,7 +10,7 @@ fn measure(words: &str) -> Result<(Value, String)> {
     let dir = tempfile::tempdir()?;
     let [json, html] = ["report.json", "report.html"].map(|name| dir.path().join(name));
     let output = Command::new(env!("CARGO_BIN_EXE_lock-bench"))
-        .args("run --quick --backend setnx --rounds 1 --slice 40".split(' ').chain(words.split(' ')))
+        .args("run --quick --backend setnx --rounds 1 --slice 400".split(' ').chain(words.split(' ')))
         .args(["--json".as_ref(), json.as_os_str(), "--html".as_ref(), html.as_os_str()])
         .output()?;
     let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();

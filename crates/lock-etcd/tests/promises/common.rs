@@ -18,7 +18,7 @@ pub(crate) use lock_etcd::{ErrorKind, EtcdLocker, LockGuard, Options, Target};
 pub(crate) use test_cluster::{
     Behaviour::{Delay, Pass, Stall},
     Direction::{ToClient, ToServer},
-    Etcd, EtcdCluster, Proxy,
+    Etcd, EtcdBuilder, EtcdCluster, Proxy,
 };
 pub(crate) use tokio::{runtime, time};
 
@@ -43,6 +43,11 @@ pub(crate) fn patient() -> Options {
 
 pub(crate) async fn connect(endpoints: impl ToString, options: Options) -> lock_etcd::Result<EtcdLocker> {
     EtcdLocker::connect(endpoints.to_string(), options).await
+}
+
+/// A cluster in which a member that a busy machine holds up for a second causes no election.
+pub(crate) fn steady() -> EtcdBuilder {
+    Etcd::builder().flag("--election-timeout=1500")
 }
 
 /// An etcd, a proxy before it, and a locker behind the proxy.

@@ -72,25 +72,20 @@ async fn a_compaction_changes_nothing() -> Result<()> {
 /// requests from before are recognised, and that goes with the session.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unseen_acquire_is_undone() -> Result<()> {
-    let (etcd, proxy, locks) = proxied(impatient()).await?;
+    let (etcd, proxy, locks) = proxied(long().with_request_timeout(Duration::from_secs(5))).await?;
     for is_full in [false, true] {
         let places = || Ok(etcd.keys("lock/a:")?.len());
-        // What the server sends next may also be a frame of the transport, and then the request may not be executed.
-        let mut took_effect = false;
-        for _ in 0..100 {
-            locks.lock("b").await?.release().await?;
+        locks.lock("b").await?.release().await?;
+        proxy.set(ToClient, Stall);
+        let cut_off = async {
+            becomes("places of the try", 1, places).await;
             proxy.refuse(true);
-            proxy.drop_next_reply();
-            let error = assert_refused(locks.try_lock("a").await, ErrorKind::Unavailable, "");
-            took_effect = places()? > 0;
-            if took_effect {
-                assert_eq!(error.effect(), Effect::Possible);
-                break;
-            }
-            proxy.refuse(false);
-            becomes("places after an undo of nothing", 0, places).await;
-        }
-        ensure!(took_effect, "no reply of an acquire was ever lost");
+            proxy.reset_all();
+            proxy.set(ToClient, Pass);
+        };
+        let (tried, ()) = tokio::join!(locks.try_lock("a"), cut_off);
+        assert_eq!(assert_refused(tried, ErrorKind::Unavailable, "").effect(), Effect::Possible);
+        assert_eq!(places()?, 1, "no undo has reached the server");
         if is_full {
             set_no_space(&etcd, "ACTIVATE")?;
         }
@@ -176,12 +171,14 @@ async fn a_broken_connection_costs_few_looks() -> Result<()> {
     let (etcd, proxy, locks) = proxied(long()).await?;
     let guards = hold_many(&locks, HOLDS).await?;
     watched(&etcd, HOLDS as u64).await;
+    proxy.refuse(true);
     proxy.reset_all();
-    becomes("an end of watches", true, || Ok(etcd.watches()? < HOLDS as u64)).await;
+    watched(&etcd, 0).await;
     let before = etcd.requests()?;
     // What goes unnoticed by the new watches is found by the looks.
     let name = guards[0].key().as_str().replace('/', "%2F");
     etcd.delete(&etcd.keys(&format!("lock/{name}:"))?.remove(0))?;
+    proxy.refuse(false);
     soon("the loss", guards[0].lost()).await;
     becomes("new watches", true, || Ok(etcd.watches()? >= HOLDS as u64 - 1)).await;
     // why: looks may still be under way; too short a time hides a fault but invents none

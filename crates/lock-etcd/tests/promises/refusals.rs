@@ -271,7 +271,7 @@ fn busy() -> Options {
 /// With etcd's own cost of a login, a tenth of a second of a processor.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_member_costs_no_logins() -> Result<()> {
-    let etcd = Etcd::builder().password("secret").flag("--bcrypt-cost=10").start_cluster(3)?;
+    let etcd = steady().password("secret").flag("--bcrypt-cost=10").start_cluster(3)?;
     let mut lockers = Vec::new();
     for _ in 0..80 {
         lockers.push(EtcdLocker::connect(as_user(etcd.urls(), "root")?, busy()).await?);

@@ -131,7 +131,7 @@ async fn an_endpoint_that_changes_clusters_is_refused() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_without_data_serves_old_clients() -> Result<()> {
-    let cluster = EtcdCluster::start(3)?;
+    let cluster = steady().start_cluster(3)?;
     let lockers = try_join_all((0..2).map(|_| connect(cluster.urls(), patient()))).await?;
     let guard = lockers[0].lock("a").await?;
     cluster.restart_without_data()?;
@@ -160,7 +160,7 @@ async fn a_cluster_without_id_serves_old_clients() -> Result<()> {
 /// However long the lease is, and whether it leads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frozen_member_is_left_soon() -> Result<()> {
-    let cluster = EtcdCluster::start(3)?;
+    let cluster = steady().start_cluster(3)?;
     for frozen in [cluster.follower()?, cluster.leader()?] {
         // A locker begins with the first endpoint.
         let urls: Vec<_> = (0..3).map(|step| cluster[(frozen + step) % 3].url()).collect();

@@ -130,7 +130,8 @@ async fn settings_that_cannot_work_are_told_of() -> Result<()> {
     let (one, other) = (ZooKeeper::start()?, ZooKeeper::start()?);
     for servers in [[&one, &other], [&other, &one]] {
         let servers = servers.map(|server| server.address().to_string()).join(",");
-        let options = Options::default().with_request_timeout(Duration::from_secs(2)).with_ttl(LONG);
+        // A server is not checked that takes half of this time for its first session.
+        let options = Options::default().with_request_timeout(Duration::from_secs(20)).with_ttl(LONG);
         let connected = soon("connecting", ZkLocker::connect(&*servers, options)).await;
         assert_refused(connected, ErrorKind::UnsafeConfig, "");
     }

@@ -16,8 +16,7 @@ fn an_operator_breaks_a_lock() -> Result<()> {
     let holder = scene.run("5s", ENDLESS)?;
 
     let who = format!("sh on {}, pid {}", rustix::system::uname().nodename().to_string_lossy(), holder.id());
-    let (code, _, said) = ask(&["run", "-n", &scene.key, "true"])?;
-    ensure!(code == 75 && said.contains(&who), "who collides is told with whom: {said}");
+    scene.wait_for_name(&who)?;
     for words in [&["ls"][..], &["ls", &scene.key], &["ls", "--older", "0.001s"], &["show", &scene.key]] {
         let (code, out, said) = ask(words)?;
         ensure!(code == 0 && out.contains(&who) && out.contains(&scene.key), "{words:?}: {out}{said}");

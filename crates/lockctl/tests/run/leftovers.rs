@@ -13,7 +13,8 @@ use crate::{
 };
 
 /// Leaves a process that notes its id, and goes on for long.
-const LEAVES: &str = r#"sleep 1000 >/dev/null 2>&1 & echo $! >"$DIR/left""#;
+const LEAVES: &str = r#"sleep 1000 >/dev/null 2>&1 & echo $! >"$DIR/left"
+    until [ "$(cat /proc/$!/comm)" = sleep ]; do :; done"#;
 
 #[test]
 fn a_run_includes_its_last_output() -> Result<()> {

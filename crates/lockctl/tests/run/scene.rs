@@ -118,6 +118,15 @@ impl Place {
         })
     }
 
+    /// Waits until those who collide are told of `who`: a holder tells the servers its name in the background.
+    pub(crate) fn wait_for_name(&self, who: &str) -> Result<()> {
+        eventually("the holder's name", SOON, || {
+            let (_, said) = self.ends(75, ["run", "-n", &self.key, "true"])?;
+            ensure!(said.contains(who), "who collides is told: {said}");
+            Ok(())
+        })
+    }
+
     pub(crate) fn read(&self, file: &str) -> String {
         fs::read_to_string(self.dir.path().join(file)).unwrap_or_default()
     }

@@ -56,6 +56,7 @@ fn a_busy_lock_names_its_holder() -> Result<()> {
     each("busy", |place| {
         let holder = place.run("1m", ENDLESS)?;
         let who = format!(", pid {}", holder.id());
+        place.wait_for_name(&who)?;
         for (options, expected) in [(&["-n"][..], 75), (&["--wait", "0.2"], 75), (&["--nb", "-E", "3"], 3)] {
             let (_, said) = place.ends(expected, [&["run"], options, &[&place.key, "false"]].concat())?;
             assert!(said.contains("another holds") && said.contains(&who), "{said}");

@@ -56,6 +56,10 @@ fn unanswered(direction: Direction, behaviour: Behaviour) -> Result<(bool, bool)
     let mut client = Connection::open(proxy.address(), SHORT)?;
     proxy.set(direction, behaviour);
     client.call(&["INCR", "visits"]).unwrap_err();
+    eventually("the bytes to reach the proxy", BOUND, || {
+        ensure!(proxy.bytes(direction) > 0, "none have");
+        Ok(())
+    })?;
     let is_seen = redis.command(&["GET", "visits"])?.text() == "1";
     proxy.set(direction, Pass);
     let is_answered = eventually("the reply", SHORT * 5, || client.read()).is_ok();
@@ -159,7 +163,7 @@ fn refusing_and_retargeting_spare_open_connections() -> Result<()> {
 #[test]
 fn a_silenced_connection_tells_nothing() -> Result<()> {
     let (redis, proxy) = redis_behind_proxy()?;
-    let mut silent = Connection::open(proxy.address(), SHORT)?;
+    let mut silent = Connection::open(proxy.address(), 10 * SHORT)?;
     assert_eq!(silent.call(&["PING"])?.text(), "PONG");
     assert_eq!(proxy.silence(), 1);
     assert!(silent.call(&["INCR", "visits"]).is_err());

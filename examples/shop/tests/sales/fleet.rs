@@ -5,7 +5,7 @@ use std::{array, time::Duration};
 use anyhow::{Context, Result, ensure};
 use test_cluster::{PgBouncer, Postgres, Program, Redis, eventually};
 use tokio::{runtime::Runtime, task::JoinHandle, time};
-use tokio_postgres::{NoTls, Row};
+use tokio_postgres::{Client, NoTls, Row};
 
 use crate::buyers::{Buyers, Sale};
 
@@ -15,9 +15,11 @@ pub(crate) const BOUND: Duration = Duration::from_secs(60);
 /// What is above in this list ends first.
 pub(crate) struct Fleet {
     runtime: Runtime,
+    /// Stays open, since the middle of a sale may be over before a new connection stands.
+    database: Client,
     pub(crate) instances: [Program; 2],
     _pooler: Option<PgBouncer>,
-    postgres: Postgres,
+    _postgres: Postgres,
     _redis: Option<Redis>,
 }
 
@@ -57,7 +59,10 @@ impl Fleet {
         ];
         let start = || Program::start(env!("CARGO_BIN_EXE_shop"), &settings);
         let instances = [start()?, start()?];
-        Ok(Self { runtime: Runtime::new()?, instances, _pooler: pooler, postgres, _redis: redis })
+        let runtime = Runtime::new()?;
+        let (database, connection) = runtime.block_on(tokio_postgres::connect(&postgres.url(), NoTls))?;
+        runtime.spawn(connection);
+        Ok(Self { runtime, database, instances, _pooler: pooler, _postgres: postgres, _redis: redis })
     }
 
     /// Starts what `ask` makes of the buyers.
@@ -99,11 +104,7 @@ impl Fleet {
     }
 
     fn query(&self, statement: &str) -> Result<Vec<Row>> {
-        self.runtime.block_on(async {
-            let (client, connection) = tokio_postgres::connect(&self.postgres.url(), NoTls).await?;
-            tokio::spawn(connection);
-            Ok(client.query(statement, &[]).await?)
-        })
+        Ok(self.runtime.block_on(self.database.query(statement, &[]))?)
     }
 
     fn log(&self) -> String {

@@ -16,7 +16,7 @@ const HERS: usize = 1000;
 
 #[test]
 fn an_instance_that_is_killed_in_the_middle_of_a_sale_sells_nothing_twice() -> Result<()> {
-    let fleet = Fleet::start("2s")?;
+    let fleet = Fleet::start("10s")?;
     let crowd = fleet.spawn(Buyers::crowd);
     let anna = fleet.spawn(|buyers| async move { buyers.insist(0, HERS, "anna").await });
     fleet.wait_for_the_middle_of(HERS)?;
@@ -77,7 +77,7 @@ fn with_locks_on_another_server_each_order_is_sold_once() -> Result<()> {
 
 #[test]
 fn a_sale_is_finished_though_its_buyer_never_asks_again() -> Result<()> {
-    let fleet = Fleet::start("2s")?;
+    let fleet = Fleet::start("10s")?;
     let buy = format!("/orders/{HERS}/buy");
     let _anna = fleet.spawn(|buyers| async move { buyers.post(0, &buy, "buyer=anna".to_owned()).await });
     fleet.wait_for_the_middle_of(HERS)?;

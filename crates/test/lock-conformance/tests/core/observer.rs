@@ -2,6 +2,7 @@
 
 use std::mem;
 
+use futures_util::FutureExt;
 use lock_core::{
     AcquireEnd, AcquireOutcome, AnyLocker, HoldEnd, HoldOutcome, LossReason, Observed, Observer,
 };
@@ -106,7 +107,9 @@ async fn a_wait_is_one_acquire_however_it_ends() {
     log.has("asks, Busy");
     assert!(observed.try_lock_for(KEY, A_WHILE).await.unwrap().is_none());
     log.has("asks, Busy+");
-    time::timeout(A_WHILE, observed.lock(KEY)).await.unwrap_err();
+    let mut waiting = Box::pin(observed.lock(KEY));
+    assert!(waiting.as_mut().now_or_never().is_none(), "the key is held");
+    time::timeout(A_WHILE, waiting).await.unwrap_err();
     log.has("asks, GivenUp+");
     drop(observed.lock(KEY)); // It was never polled, so nothing was asked.
     log.has("");
@@ -175,7 +178,8 @@ async fn the_least_that_was_left_at_a_renewal_is_told() {
     renewed(&|_| true).await;
     let calm = guard.least_remaining().unwrap();
     assert!(calm < TTL, "a lease of {TTL:?} has less than that left: {calm:?}");
-    faults.next(Operation::Renew, Fault::Error, 8);
+    // Each failure delays the renewal by 25 ms, and the first renewal may have been late itself.
+    faults.next(Operation::Renew, Fault::Error, 8 + (TTL - calm).as_millis() as usize / 25);
     renewed(&|least| least + Duration::from_millis(100) < calm).await;
     let close = guard.least_remaining();
     guard.release().await.unwrap();

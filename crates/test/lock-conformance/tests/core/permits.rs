@@ -5,8 +5,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use futures_util::future::join_all;
 use lock_core::{
     Capabilities, Error, Permits, Result,
-    backend::{Backend, WaitingBackend},
+    backend::{Backend, WaitingBackend, with_background},
 };
+use tokio::runtime::Handle;
 
 use super::*;
 
@@ -76,12 +77,18 @@ impl Scene {
     }
 }
 
+/// Has all callers stand in line before the first is served. On another thread, their contender could serve each before
+/// the next has come.
+async fn at_once<F: Future>(callers: impl Iterator<Item = F>) -> Vec<F::Output> {
+    with_background(Handle::current(), join_all(callers)).await
+}
+
 #[tokio::test]
 async fn a_free_permit_costs_no_more_than_a_lock() -> Result<()> {
     let scene = Scene::new();
     scene.permits(8).acquire().await?.release().await?;
     assert_eq!(scene.asked(), 1);
-    let held = join_all((0..8).map(async |_| scene.permits(8).acquire().await)).await;
+    let held = at_once((0..8).map(async |_| scene.permits(8).acquire().await)).await;
     assert_eq!(held.into_iter().filter_map(Result::ok).count(), 8);
     assert!(scene.asked() <= 16, "one pass over the slots for all, and the tries of the first");
     Ok(())
@@ -94,7 +101,7 @@ async fn many_waiters_of_a_locker_cost_no_more_than_for_a_lock() -> Result<()> {
     let held = [scene.permits(4).acquire().await?, scene.permits(4).acquire().await?];
     scene.asked();
     let wait = async |_| scene.permits(4).acquire().await?.release().await;
-    let waited = soon("all to be served", join_all((0..WAITERS).map(wait))).await;
+    let waited = soon("all to be served", at_once((0..WAITERS).map(wait))).await;
     waited.into_iter().collect::<Result<()>>()?;
     let asked = scene.asked();
     assert!(asked <= WAITERS * 3 / 2, "{asked} requests for {WAITERS} waiters and 4 slots");
