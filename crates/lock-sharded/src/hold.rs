@@ -192,6 +192,12 @@ impl ShardedHold {
         let hold = locked(&self.present).hold.take();
         self.changed.notify_waiters();
         locked(&self.holds.by_owner).remove(&self.owner);
+        // A cluster logs the losses that it knows of.
+        if let Some(reason) = self.validity.reason()
+            && hold.as_ref().is_some_and(|hold| hold.loss().is_none())
+        {
+            tracing::warn!(%reason, token = self.token.get(), "the lock {:?} was lost", self.key);
+        }
         hold
     }
 
@@ -282,6 +288,7 @@ impl Hold for ShardedHold {
 mod tests {
     use std::{sync::Arc, time::Duration};
 
+    use lock_conformance::log;
     use lock_core::{ErrorKind, LossReason};
     use lock_local::LocalLocker;
 
@@ -294,8 +301,10 @@ mod tests {
         let hold = holds.all().remove(0);
         hold.let_go_if_lost();
         assert!(guard.is_held() && locks.try_lock("orders").await?.is_none());
+        log::keep();
         hold.validity.end(LossReason::NotOwner);
         hold.let_go_if_lost();
+        assert_eq!(log::warnings_of("orders").len(), 1, "no cluster knows of this loss, and logs it");
         assert!(!guard.is_held() && locks.try_lock("orders").await?.is_some());
         assert_eq!(guard.release().await.unwrap_err().kind(), ErrorKind::Lost);
         Ok(())

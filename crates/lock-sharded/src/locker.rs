@@ -6,7 +6,7 @@
 //!
 //! 1. The key is granted. The cluster's guard is wrapped into a hold that can move with its slot (`hold.rs`).
 //! 2. The slot is not open there. The refusal says where to ask next (`routing.rs`), and the acquire starts again.
-//! 3. The cluster cannot be reached. If the map now names another cluster for the slot, the acquire starts again there.
+//! 3. The cluster cannot be reached. If the map names another for the slot, which answers, the acquire starts again there.
 //! 4. The key is held. On a cluster to which the slot has moved, the hold may be a copy whose original was released
 //!    since, and which no mover has deleted yet. The acquire therefore looks for the original, deletes the copy if the
 //!    original is gone (`drain.rs`), and tries once more. A waiter looks now and then while it waits.
@@ -26,7 +26,7 @@ use crate::{
     drain::drain_key,
     members::Members,
     relocation::relocate,
-    routing::Refusals,
+    routing::{Refusals, leave},
     shared::{Shared, weakest},
     source::MapSource,
 };
@@ -145,7 +145,7 @@ impl ShardedBackend {
             let member = self.shared.members.get(&cluster).await;
             let asked = BootInstant::now();
             let answer = match member {
-                Ok(member) if waits => self.wait_at(&member, slot, key).await,
+                Ok(member) if waits => self.wait_at(&member, slot, key, refusals.are_any()).await,
                 Ok(member) => self.try_at(&member, slot, key).await,
                 Err(error) => Err(error),
             };
@@ -159,9 +159,7 @@ impl ShardedBackend {
                         let took = BootInstant::now().since(asked);
                         refusals.follow(&self.shared, key, refusal, took).await?;
                     }
-                    // The old cluster may have been switched off after the slot moved away; then only the map knows the
-                    // new one.
-                    None if error.is_transient() && self.shared.ask_map(slot).await.unwrap_or(false) => {}
+                    None if error.is_transient() && leave(&self.shared, slot, &cluster).await => {}
                     None => return Err(error),
                 },
             }
@@ -182,11 +180,11 @@ impl ShardedBackend {
     }
 
     /// Waits for a key. Meanwhile looks now and then at the holds that block the key, and frees copies whose originals
-    /// are gone.
-    async fn wait_at(&self, member: &Member, slot: Slot, key: &Key) -> AcquireResult {
+    /// are gone. A waiter that `was_refused` may have followed its slot because the original is gone, and looks sooner.
+    async fn wait_at(&self, member: &Member, slot: Slot, key: &Key, was_refused: bool) -> AcquireResult {
         let longest = self.shared.timing.ttl() / 2;
         let draining = async {
-            let mut pause = longest.min(FIRST_LOOK);
+            let mut pause = longest.min(if was_refused { FIRST_LOOK / 8 } else { FIRST_LOOK });
             loop {
                 time::sleep(pause).await;
                 pause = longest.min(pause * 2);

@@ -18,7 +18,7 @@ use std::time::Duration;
 use lock_core::{
     Error, ErrorKind, Key, Result,
     backend::BootInstant,
-    movable::{Marker, NotOpen, Slot},
+    movable::{ClusterName, Marker, NotOpen, Slot},
 };
 use rand::RngExt;
 use tokio::time;
@@ -40,6 +40,10 @@ pub(crate) struct Refusals {
 impl Refusals {
     pub(crate) fn within(patience: Duration) -> Self {
         Self { first: None, pause: FIRST_PAUSE, patience }
+    }
+
+    pub(crate) fn are_any(&self) -> bool {
+        self.first.is_some()
     }
 
     /// Learns from a refusal which cluster to ask next, and pauses unless the refusal brought news. Fails once
@@ -93,6 +97,21 @@ impl Refusals {
         }
         Ok(())
     }
+}
+
+/// Leaves a `silent` cluster for the one that the map names, and returns whether there is such another.
+///
+/// Either may have been switched off after the slot moved away, since the map may be older than the route. A route to a
+/// cluster that never answers again would stay for ever, so the other must answer first.
+pub(crate) async fn leave(shared: &Shared, slot: Slot, silent: &ClusterName) -> bool {
+    let Ok(map) = shared.members.map().await else { return false };
+    let home = map.home(slot);
+    let answers = async { shared.members.get(home).await?.marker(slot).await };
+    let is_there = home != silent && answers.await.is_ok();
+    if is_there {
+        shared.set_route(slot, home);
+    }
+    is_there
 }
 
 /// Asks one cluster after another for its marker until one says that the slot is open there. Returns whether one does.

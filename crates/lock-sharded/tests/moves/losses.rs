@@ -31,6 +31,7 @@ tests! {
     the_old_cluster_takes_the_slot_back
     holds_are_lost_with_the_new_cluster
     maps_are_kept_by_servers
+    old_maps_lead_to_no_dead_cluster
 }
 
 async fn a_wiped_cluster_grants_nothing() -> Result<()> {
@@ -224,4 +225,16 @@ async fn maps_are_kept_by_servers() -> Result<()> {
         ensure!(wrong.parse::<MapSource>().is_err(), "it needs an absolute path");
     }
     Ok(())
+}
+
+/// The locker has learned where the slot is now, and its map still names the cluster that was switched off since.
+async fn old_maps_lead_to_no_dead_cluster() -> Result<()> {
+    let space = Space::start(&[Redis, Redis]).await?;
+    let locks = space.locker_with_old_map().await?;
+    space.move_to("b").await?;
+    locks.lock(HELD).await?.release().await?;
+    block_in_place(|| space.clusters.iter().try_for_each(Servers::pause))?;
+    ensure!(locks.try_lock(OTHER).await.is_err(), "nobody answers");
+    block_in_place(|| space.clusters[1].resume())?;
+    Ok(locks.lock(HELD).await?.release().await?)
 }

@@ -4,8 +4,8 @@ use std::{env, time::Duration};
 
 use anyhow::{Result, ensure};
 use lock_sharded::{
-    ClusterName, Epoch, Event, Key, LockGuard, MapSource, MoveObserver, Moved, Mover, Options, ShardMap,
-    ShardedLocker, Slot, Step,
+    ClusterName, Epoch, ErrorKind, Event, Key, LockGuard, MapSource, MoveObserver, Moved, Mover, Options,
+    ShardMap, ShardedLocker, Slot, Step,
 };
 use tokio::task::block_in_place;
 
@@ -93,7 +93,8 @@ impl Space {
     pub(crate) async fn stop_before(&self, step: Step, cluster: &str) -> Result<()> {
         let killed = self.mover().await?.stopping_before(step);
         let stopped = killed.move_slot(self.slot, &self.name(cluster).await?, &()).await;
-        ensure!(stopped.is_err(), "it did not stop before {step}");
+        let is_stopped = matches!(&stopped, Err(error) if error.kind() == ErrorKind::Closed);
+        ensure!(is_stopped, "it did not stop before {step}: {stopped:?}");
         Ok(())
     }
 
