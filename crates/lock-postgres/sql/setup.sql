@@ -44,28 +44,43 @@ RETURNS TABLE (number integer, token bigint, free_in bigint) LANGUAGE plpgsql
 SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET enable_bitmapscan = off AS $lock$
 DECLARE
   ends interval := ttl * interval '1 ms';
+  newest bigint := date_part('epoch', clock_timestamp()) * 1000000;
   longest integer;
   free tid[];
+  are_released boolean;
+  granted integer;
 BEGIN
   -- The commit waits for the disk, also where the user's transactions do not.
   IF current_setting('synchronous_commit') = 'off' THEN
     PERFORM set_config('synchronous_commit', 'on', true);
   END IF;
-  free := ARRAY (
-    SELECT lease.ctid FROM public.lock_lease AS lease
+  SELECT array_agg(locked.place), bool_and(locked.is_released) INTO free, are_released FROM (
+    SELECT lease.ctid AS place, lease.owner IS NULL AND lease.token < newest AS is_released
+    FROM public.lock_lease AS lease
     WHERE lease.name = ANY (names)
       AND (lease.owner IS NULL OR lease.until < clock_timestamp() OR lease.owner = ANY (owners))
       AND (lease.undone = '{}' OR NOT lease.undone ?| owners)
     FOR UPDATE SKIP LOCKED
-  );
-  RETURN QUERY UPDATE public.lock_lease AS lease
-  SET owner = owners[array_position(names, lease.name)], until = clock_timestamp() + ends, ttl = lock_acquire.ttl,
-    token = CASE WHEN lease.owner = ANY (owners) THEN lease.token
-      ELSE greatest(lease.token + 1, (extract(epoch FROM clock_timestamp()) * 1000000)::bigint) END
-  WHERE lease.ctid = ANY (free) RETURNING array_position(names, lease.name), lease.token, NULL::bigint;
-  GET DIAGNOSTICS number = ROW_COUNT;
-  IF number = cardinality(names) THEN
+  ) AS locked;
+  IF are_released AND cardinality(free) = cardinality(names) THEN
+    -- The usual case needs no RETURNING, which is dear: each claim gets its key, and the clock is the token of each.
+    UPDATE public.lock_lease AS lease
+    SET owner = owners[array_position(names, lease.name)], until = clock_timestamp() + ends, ttl = lock_acquire.ttl,
+      token = newest
+    WHERE lease.ctid = ANY (free);
+    GET DIAGNOSTICS granted = ROW_COUNT;
+    ASSERT granted = cardinality(names), 'a trigger or a policy keeps rows of lock_lease from changing';
+    token := newest;
+    FOR claim IN 1..granted LOOP
+      number := claim;
+      RETURN NEXT;
+    END LOOP;
     RETURN;
+  ELSIF free IS NOT NULL THEN
+    RETURN QUERY UPDATE public.lock_lease AS lease
+    SET owner = owners[array_position(names, lease.name)], until = clock_timestamp() + ends, ttl = lock_acquire.ttl,
+      token = CASE WHEN lease.owner = ANY (owners) THEN lease.token ELSE greatest(lease.token + 1, newest) END
+    WHERE lease.ctid = ANY (free) RETURNING array_position(names, lease.name), lease.token, NULL::bigint;
   END IF;
   FOR number, free_in, longest IN
     SELECT claim.number, extract(epoch FROM lease.until - clock_timestamp()) * 1000, lease.ttl
@@ -97,15 +112,26 @@ END $lock$;
 -- the key stays taken until the lease ends, so the commit need not wait for the disk.
 CREATE OR REPLACE FUNCTION public.lock_release(names text[], owners text[]) RETURNS SETOF integer LANGUAGE plpgsql
 SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET enable_bitmapscan = off AS $lock$
+DECLARE
+  lazily text := set_config('synchronous_commit', 'off', true);
+  freed integer;
 BEGIN
-  PERFORM set_config('synchronous_commit', 'off', true);
   -- Locks the rows in the order of their names, since that is the order of the index, and nothing else is allowed to find
-  -- them. A notice adds nothing to the number.
-  RETURN QUERY UPDATE public.lock_lease AS lease
-  SET owner = NULL, until = clock_timestamp(), told = lease.waiters[1], waiters = lease.waiters[2:]
-  WHERE lease.name = ANY (names) AND lease.owner = ANY (owners)
-  RETURNING array_position(names, lease.name)
-    + CASE WHEN lease.told IS NULL THEN 0 ELSE length(pg_notify(lease.told, lease.name)::text) END;
+  -- them. A notice adds nothing to the text. If a row changes meanwhile, a second waiter may be notified, and only looks.
+  UPDATE public.lock_lease AS lease
+  SET owner = NULL, until = clock_timestamp(), waiters = lease.waiters[2:],
+    told = CASE WHEN cardinality(lease.waiters) > 0
+      THEN lease.waiters[1] || pg_notify(lease.waiters[1], lease.name)::text END
+  WHERE lease.name = ANY (names) AND lease.owner = ANY (owners);
+  GET DIAGNOSTICS freed = ROW_COUNT;
+  IF freed = cardinality(names) THEN
+    FOR claim IN 1..freed LOOP
+      RETURN NEXT claim;
+    END LOOP;
+  ELSIF freed > 0 THEN
+    RETURN QUERY SELECT array_position(names, lease.name) FROM public.lock_lease AS lease
+    WHERE lease.name = ANY (names) AND lease.xmin = pg_current_xact_id()::xid;
+  END IF;
 END $lock$;
 
 -- Binds a transaction to a hold: nobody else is granted the key before the transaction has ended. Fails if the hold with

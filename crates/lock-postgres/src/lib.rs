@@ -80,7 +80,7 @@ impl PostgresLocker {
 lock_core::deref_to_locker!(PostgresLocker, Leased<PostgresStore>, new);
 
 /// The number of the functions in `setup.sql`.
-const FUNCTIONS: i32 = 2;
+const FUNCTIONS: i32 = 3;
 
 /// Returns the SQL that makes the table of the locks and the function `lock_fence` in `schema`, with the rights that
 /// programs need in its first lines. A table that exists stays as it is.

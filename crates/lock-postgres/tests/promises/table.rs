@@ -132,6 +132,37 @@ async fn tokens_grow_past_deleted_rows() -> Result<()> {
     Ok(())
 }
 
+/// The functions have a short way for a batch in which all claims fare alike.
+#[test]
+fn each_claim_of_a_batch_has_its_answer() -> Result<()> {
+    let postgres = Postgres::start()?;
+    postgres.sql(&setup_sql("public"))?;
+    // The claims that are told of the token which their row has.
+    let acquire = |owners: &str| {
+        postgres.sql(&format!(
+            "CREATE TABLE told AS SELECT * FROM lock_acquire('{{a,b}}', '{{{owners}}}', 60000)"
+        ))?;
+        let granted = postgres.sql(&format!(
+            "SELECT string_agg(owner, ',' ORDER BY number) FROM told JOIN lock_lease USING (token) \
+             WHERE name = ('{{a,b}}'::text[])[number] AND owner = ('{{{owners}}}'::text[])[number]"
+        ))?;
+        postgres.sql("DROP TABLE told").map(|_| granted)
+    };
+    let release = |owners: &str| {
+        postgres.sql(&format!("SELECT ARRAY (SELECT lock_release('{{a,b}}', '{{{owners}}}') ORDER BY 1)"))
+    };
+    let tokens = || postgres.sql("SELECT array_agg(token ORDER BY name) FROM lock_lease WHERE name <> ''");
+    assert_eq!([acquire("a1,b1")?, release("a1,b1")?, acquire("a2,b2")?], ["a1,b1", "{1,2}", "a2,b2"]);
+    let first = tokens()?;
+    assert_eq!([acquire("a2,b2")?, tokens()?], ["a2,b2", &first], "a copy of the request changes no token");
+    assert_eq!([release("a1,b2")?, release("a1,b2")?, acquire("a3,b3")?], ["{2}", "{}", "b3"]);
+    assert_eq!([release("a2,b1")?, release("a2,b3")?], ["{1}", "{2}"], "a key that was free is not freed");
+    postgres.sql("UPDATE lock_lease SET token = 9e15 WHERE name = 'b'")?;
+    assert_eq!(acquire("a4,b4")?, "a4,b4");
+    ensure!(tokens()?.ends_with(",9000000000000001}"), "tokens grow though the clock is behind");
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_is_free_during_its_cleanup() -> Result<()> {
     let postgres = Postgres::start()?;
