@@ -74,12 +74,19 @@ if held or not last then
   end
   local called, before = claim .. place, claim .. (place == '?' and told_place or '?')
 
+  -- Returns whether the waiter has a place in which it is told of its turn, and may listen. A request that says it hears
+  -- no notices may then be a late copy, and the waiter would sleep through its turn. An empty notice means nothing.
+  local function listens()
+    return redis.call('ZSCORE', queue, before) and
+      (string.sub(told_place, 1, 1) == '?' or (tonumber(redis.pcall('PUBLISH', string.sub(told_place, 2), '')) or 0) > 0)
+  end
+
   local function stand()
     if not string.find(held, '[+~]', -1) and is_denied(redis.pcall('APPEND', lock, '+')) then
       redis.call('APPEND', lock, '+')
     end
     local patience = math.max(3 * tonumber(ttl), 4 * RESERVATION)
-    if not redis.call('ZSCORE', queue, called) then
+    if not redis.call('ZSCORE', queue, called) and not (place == '?' and listens()) then
       local behind = redis.call('ZREVRANGE', queue, 0, 0, 'WITHSCORES')[2] or 0
       -- A waiter that hears notices from now on, or no longer, keeps its place.
       redis.call('ZADD', queue, redis.call('ZSCORE', queue, before) or behind + 1, called)

@@ -249,6 +249,22 @@ async fn a_waiter_that_listens_no_longer_keeps_its_place() -> Result<()> {
     are_served_in_order(guard, first, behind).await
 }
 
+/// A copy of a request from when the waiter heard no notices comes after it has begun to rely on them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_late_look_leaves_a_waiter_told() -> Result<()> {
+    let redis = Redis::start()?;
+    let guard = connect(redis.address(), long()).await?.lock(KEY).await?;
+    let waiter = wait(&*connect(redis.address(), long()).await?, KEY);
+    stand(&redis, 1).await;
+    let place = redis.command(&["ZRANGE", QUEUE, "0", "0"])?.texts().remove(0);
+    let (owner, told) = place.split_at(32);
+    let script = include_str!("../../scripts/acquire.lua")
+        .replace("-- include queue.lua\n", include_str!("../../scripts/queue.lua"));
+    redis.command(&["EVAL", &script, "3", NAME, FENCE, QUEUE, owner, "60000", "?", told])?;
+    guard.release().await?;
+    Ok(served(waiter).await.release().await?)
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn users_without_publish_serve_each_other() -> Result<()> {
     let redis = Redis::start()?;
