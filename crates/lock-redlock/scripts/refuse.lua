@@ -7,5 +7,7 @@ local memory, field, newest = KEYS[3], ARGV[3], ARGV[4]
 local floor, counter = unpack(redis.call('HMGET', memory, 'floor', field))
 local known = math.max(tonumber(floor or 0), tonumber(counter or 0))
 -- A claim that has a majority is also given a vote for sending back the newest token, so that token always changes.
--- This fails if the server's memory is full, and a late request then fails as well.
+-- A full memory may have room again for the late request. HDEL needs none, and after this first write Redis refuses
+-- nothing for lack of it.
+redis.pcall('HDEL', memory, '')
 redis.pcall('HSET', memory, field, string.format('%.0f', math.max(known + 1, tonumber(newest))))

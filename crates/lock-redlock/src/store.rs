@@ -281,7 +281,10 @@ impl RedlockStore {
         let asked = self.knowing(claim).map(|(index, voter)| indexed(index, give_back(voter))).collect();
         let heard = |_: &Answer<u8>| Some(true);
         // A vote that is not given back ends with its lease, or is given to this claim again.
-        let _ = self.servers.majority_of(asked, heard, |pending| self.unfinished.hear(pending)).await;
+        let _ = self
+            .servers
+            .majority_of(asked, heard, |pending| self.unfinished.hear_yield(claim, pending))
+            .await;
     }
 }
 

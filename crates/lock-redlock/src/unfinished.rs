@@ -9,14 +9,15 @@
 //! A server that refused its vote is asked again, since the vote may only have been on the way back from another claim.
 //! Servers that stay silent are asked once more over the locker's own connections.
 //!
-//! A late vote must not outlive the release of its claim. The task therefore polls only under the mutex, and
-//! `stop_votes` takes the claim out under the same mutex: no request for a vote is sent after that. Requests without an
-//! answer are dropped, which their [`Voter`](crate::voter::Voter) notes, so the release goes after them wherever they
-//! may still arrive.
+//! A late vote must not outlive the end of its claim, nor must the place that a late yield gives it. The task therefore
+//! polls only under the mutex, and `stop_votes` takes the claim out under the same mutex: no such request is sent after
+//! that. Requests without an answer are dropped, which their [`Voter`](crate::voter::Voter) notes, so the end goes
+//! after them wherever they may still arrive.
 
 use std::{
     collections::HashMap,
     future::{self, poll_fn},
+    pin::pin,
     sync::Arc,
     task::{Context, Poll, Waker},
     time::Duration,
@@ -51,6 +52,8 @@ pub(crate) struct Unfinished {
 #[derive(Default)]
 struct VotesState {
     votes: HashMap<OwnerId, LateVotes>,
+    /// The last yield of each claim, and until when it is waited for.
+    yields: HashMap<OwnerId, (Instant, Asked<u8>)>,
     answers: Vec<(Instant, BoxFuture<'static, ()>)>,
     /// Whether a task polls the requests.
     is_seen_to: bool,
@@ -116,16 +119,28 @@ impl Unfinished {
         });
     }
 
-    /// Makes sure that no request for a vote is sent any more, so that the request that frees the vote is the last.
+    /// Makes sure that no request for a vote or a place is sent any more, so that the end of the claim is the last.
     /// Returns the servers whose votes were still being asked for.
     pub(crate) fn stop_votes(&self, claim: &Claim) -> Vec<usize> {
         note_end(claim);
-        let late = self.state.lock().votes.remove(&claim.owner());
+        let mut state = self.state.lock();
+        let (late, yielding) = (state.votes.remove(&claim.owner()), state.yields.remove(&claim.owner()));
+        drop(state);
+        yielding.into_iter().for_each(|(_, mut pending)| settle(&mut pending));
         late.map_or_else(Vec::new, |mut late| {
             // A request that was answered is no longer open; a request that is dropped without an answer is.
             settle(&mut late.pending);
             late.missing
         })
+    }
+
+    /// Hears the last answers to a yield, until the claim ends. An earlier yield is given up.
+    pub(crate) fn hear_yield(self: &Arc<Self>, claim: &Claim, mut pending: Asked<u8>) {
+        settle(&mut pending);
+        if !pending.is_empty() {
+            let until = Instant::now() + self.servers.patience();
+            self.add(|state| state.yields.insert(claim.owner(), (until, pending)));
+        }
     }
 
     pub(crate) fn hear<T: Send + 'static>(self: &Arc<Self>, mut pending: Asked<T>) {
@@ -149,7 +164,7 @@ impl Unfinished {
         let every = LOOK.min(self.servers.patience() / 8);
         loop {
             time::sleep(every).await;
-            let mut next = std::pin::pin!(time::sleep(every));
+            let mut next = pin!(time::sleep(every));
             let done = poll_fn(|context| match self.state.lock().look(context, &self) {
                 true => Poll::Ready(true),
                 false => next.as_mut().poll(context).map(|()| false),
@@ -173,7 +188,10 @@ impl VotesState {
         let now = Instant::now();
         self.votes.retain(|_, late| late.is_open(context, of, now));
         self.answers.retain_mut(|(until, heard)| heard.as_mut().poll(context).is_pending() && now < *until);
-        self.is_seen_to = !(self.votes.is_empty() && self.answers.is_empty());
+        self.yields.retain(|_, (until, pending)| {
+            pin!(pending.for_each(|_| future::ready(()))).poll(context).is_pending() && now < *until
+        });
+        self.is_seen_to = !(self.votes.is_empty() && self.yields.is_empty() && self.answers.is_empty());
         !self.is_seen_to
     }
 }
