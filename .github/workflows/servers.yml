@@ -1,6 +1,7 @@
 name: Servers
 
-# What takes hours: other versions of the servers and of the locks than every change is tested with, and new seeds.
+# What takes hours: other versions of the servers and of the locks than every change is tested with, new seeds, and
+# the same tests again and again.
 on:
   schedule:
     - cron: "17 3 * * 6"
@@ -26,12 +27,23 @@ jobs:
   # The locks in virtual time, from new seeds.
   sim:
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 300
     steps:
       - uses: actions/checkout@v4
       - uses: dtolnay/rust-toolchain@stable
       - run: cargo xtask sim --planted --seconds 300
-      - run: cargo xtask sim --seconds 7200
+      - run: for lock in setnx redlock queue; do cargo xtask sim --lock $lock --seconds 3600; done
+
+  # No test passes by chance: twenty runs in a row, while the processors are busy.
+  busy:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 350
+    steps:
+      - uses: actions/checkout@v4
+      - uses: dtolnay/rust-toolchain@stable
+      - run: |
+          for _ in $(seq "$(nproc)"); do timeout 350m sha256sum /dev/zero & done
+          for _ in $(seq 20); do cargo xtask test-all --yes --again; done
 
   versions:
     runs-on: ubuntu-24.04

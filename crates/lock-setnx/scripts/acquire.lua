@@ -74,11 +74,12 @@ if held or not last then
   end
   local called, before = claim .. place, claim .. (place == '?' and told_place or '?')
 
-  -- Returns whether the waiter has a place in which it is told of its turn, and may listen. A request that says it hears
-  -- no notices may then be a late copy, and the waiter would sleep through its turn. An empty notice means nothing.
+  -- Returns whether the waiter has a place in which it is told of its turn, and may listen. A request without notices
+  -- may then be a late copy, after which the waiter would sleep through its turn. An empty notice means nothing.
   local function listens()
-    return redis.call('ZSCORE', queue, before) and
-      (string.sub(told_place, 1, 1) == '?' or (tonumber(redis.pcall('PUBLISH', string.sub(told_place, 2), '')) or 0) > 0)
+    local is_elsewhere, channel = string.sub(told_place, 1, 1) == '?', string.sub(told_place, 2)
+    return redis.call('ZSCORE', queue, before)
+      and (is_elsewhere or (tonumber(redis.pcall('PUBLISH', channel, '')) or 0) > 0)
   end
 
   local function stand()

@@ -40,6 +40,6 @@ local function note()
   end
 end
 
--- `note` fails if the memory is full, and then a late copy fails as well.
+-- After the write above, Redis does not refuse `note` for lack of memory. It may for lack of rights.
 pcall(note)
 return freed

@@ -6,7 +6,7 @@
 //!
 //! 1. The key is granted. The cluster's guard is wrapped into a hold that can move with its slot (`hold.rs`).
 //! 2. The slot is not open there. The refusal says where to ask next (`routing.rs`), and the acquire starts again.
-//! 3. The cluster cannot be reached. If the map names another for the slot, which answers, the acquire starts again there.
+//! 3. The cluster cannot be reached. If the map names another, which answers, the acquire starts again there.
 //! 4. The key is held. On a cluster to which the slot has moved, the hold may be a copy whose original was released
 //!    since, and which no mover has deleted yet. The acquire therefore looks for the original, deletes the copy if the
 //!    original is gone (`drain.rs`), and tries once more. A waiter looks now and then while it waits.

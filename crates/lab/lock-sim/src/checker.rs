@@ -49,6 +49,8 @@ struct Hold {
     key: &'static str,
     process: usize,
     guard: LockGuard,
+    /// A server that has no vote for the hold, and since when, in microseconds.
+    lacks: Option<(usize, u64)>,
 }
 
 pub(crate) fn with<T>(act: impl FnOnce(&mut Checker) -> T) -> T {
@@ -73,7 +75,7 @@ pub(crate) fn hold(key: &'static str, process: usize, guard: LockGuard) -> u64 {
     count("holds");
     let (number, newest) = with(|checker| {
         checker.next += 1;
-        checker.holds.insert(checker.next, Hold { key, process, guard });
+        checker.holds.insert(checker.next, Hold { key, process, guard, lacks: None });
         let newest = checker.newest.entry(key).or_default();
         let before = *newest;
         *newest = before.max(token);
@@ -159,4 +161,26 @@ pub(crate) fn look_for_waiters(limit: u64) {
             fail(format!("waiter: {key} is free for {free} ms, and nobody of those who wait gets it"));
         }
     }
+}
+
+/// Looks whether a hold on Redlock lacks the vote of a healthy server for longer than `limit` microseconds: it would be
+/// lost with the next server that fails.
+pub(crate) fn look_for_votes(clocks: &[Clocks], limit: u64) {
+    let now = network::with(|network| network.now);
+    with(|checker| {
+        let Some(calm) = checker.calm_since else { return };
+        for hold in checker.holds.values_mut() {
+            machine::set(clocks[hold.process]);
+            let is_held = hold.guard.is_held();
+            let idle = network::with(|network| network.idle_voter(hold.key)).filter(|_| is_held);
+            hold.lacks =
+                idle.map(|idle| hold.lacks.filter(|(server, _)| *server == idle).unwrap_or((idle, now)));
+            if let Some((server, _)) = hold.lacks.filter(|(_, since)| now - calm.max(*since) > limit) {
+                fail(format!(
+                    "votes: the hold of p{} on {} never gets that of s{server}",
+                    hold.process, hold.key
+                ));
+            }
+        }
+    });
 }

@@ -13,6 +13,8 @@ pub(crate) struct Host {
     pub(crate) redis: Server,
     /// A copy of the data as they were some time ago, like that of a replica that was cut off.
     copy: Data,
+    /// When a server of Redlock last executed a command with its vote.
+    pub(crate) had_vote: Option<u64>,
     pub(crate) frozen_until: u64,
     pub(crate) down_until: u64,
     /// When the server, which replicates another now, becomes a primary again.
@@ -28,6 +30,7 @@ impl Host {
             number,
             redis: Server::new(dice.number(), logs),
             copy: Data::default(),
+            had_vote: None,
             frozen_until: 0,
             down_until: 0,
             replica_until: 0,

@@ -64,7 +64,11 @@ impl Network {
         let (names, count) = (self.names(is_lock), self.hosts.len());
         let names: Vec<_> = names.into_iter().filter(|name| is_lock_of(name, key)).collect();
         if names.iter().any(|name| name.starts_with(QUEUE)) {
-            return !self.has_killed;
+            return self.dead.is_empty();
+        }
+        // Who passes a key on looks whether the waiter came. If both have died, the next waits for a lease.
+        if self.turns.iter().any(|(name, by)| is_lock_of(name, key) && self.connections[*by].is_dead) {
+            return false;
         }
         let is_free = |host: &mut Host| {
             let votes = count == 1 || has_vote(&mut host.redis);
@@ -74,11 +78,12 @@ impl Network {
     }
 
     /// Returns what a majority keeps for waiters and holders. A minority that a release has not reached costs others
-    /// nothing, and nor does the place of a waiter that nobody can tell.
-    pub(crate) fn remains(&mut self) -> Vec<String> {
+    /// nothing, and nor does the place of a waiter that nobody can tell. But a claim from after `calm`, in
+    /// microseconds, has reached all servers, and may leave nothing at any.
+    pub(crate) fn remains(&mut self, calm: u64) -> Vec<String> {
         self.set_times();
         let (locks, queues, majority) = (self.names(is_lock), self.names(is_queue), self.hosts.len() / 2);
-        let mut counts = BTreeMap::<String, usize>::new();
+        let mut counts = BTreeMap::<(Bytes, Bytes), usize>::new();
         for host in &mut self.hosts {
             let mut found = Vec::new();
             for name in &locks {
@@ -92,15 +97,21 @@ impl Network {
                 found.extend(members.into_iter().map(|(_, member)| (name.clone(), member)));
             }
             // Redlock notes a waiter twice once it was told of its turn.
-            let named = |(name, by): (Bytes, Bytes)| {
-                let by =
-                    String::from_utf8_lossy(&by).trim_start_matches('~').chars().take(32).collect::<String>();
-                format!("{} by {by}", String::from_utf8_lossy(&name))
-            };
-            for what in found.into_iter().map(named).collect::<BTreeSet<_>>() {
+            let owner = |by: Bytes| by.into_iter().skip_while(|byte| *byte == b'~').take(32).collect();
+            for what in found.into_iter().map(|(name, by)| (name, owner(by))).collect::<BTreeSet<_>>() {
                 *counts.entry(what).or_default() += 1;
             }
         }
-        counts.into_iter().filter(|(_, count)| *count > majority).map(|(what, _)| what).collect()
+        counts.retain(|(_, by), count| *count > majority || self.claims.is_after(by, calm));
+        let text = String::from_utf8_lossy;
+        counts.keys().map(|(name, by)| format!("{} by {}", text(name), text(by))).collect()
+    }
+
+    /// Returns a server of Redlock that could vote for a claim on `key`, and has voted for none.
+    pub(crate) fn idle_voter(&mut self, key: &str) -> Option<usize> {
+        let name = self.names(is_lock).into_iter().find(|name| is_lock_of(name, key))?;
+        let is_idle =
+            |host: &mut Host| holder(&mut host.redis.data, &name).is_none() && has_vote(&mut host.redis);
+        self.hosts.iter_mut().position(is_idle)
     }
 }

@@ -52,6 +52,11 @@ pub(crate) fn is_lock_of(name: &[u8], key: &str) -> bool {
     name.strip_prefix(QUEUE) == Some(key.as_bytes()) || name.ends_with(format!("}}:{key}").as_bytes())
 }
 
+/// Returns the name of the lock that a notice ends with.
+pub(crate) fn lock_in(notice: &[u8]) -> Bytes {
+    notice.trim_ascii_end().rsplit(|byte| *byte == b'\n').next().unwrap_or_default().to_vec()
+}
+
 pub(crate) fn is_queue(name: &[u8]) -> bool {
     name.windows(8).any(|part| part == b"}#queue:")
 }
@@ -81,6 +86,27 @@ pub(crate) fn is_next_another(server: &mut Server, words: &[Bytes]) -> bool {
     let waiters = server.data.members(queue);
     let next = waiters.iter().find(|(_, place)| place.starts_with(claim) || server.has_listener(place));
     next.is_some_and(|(_, place)| !place.starts_with(claim))
+}
+
+/// Returns the place of a waiter on one Redis that asks again, if another claim has the key and the server has room.
+pub(crate) fn place(server: &mut Server, words: &[Bytes]) -> Option<f64> {
+    let [_, _, count, lock, fence, queue, claim, ..] = words else { return None };
+    if count != b"3" || !fence.ends_with(b"#fence") || server.is_full {
+        return None;
+    }
+    server.data.text(lock).ok()?.filter(|held| !held.starts_with(claim))?;
+    server.data.members(queue).into_iter().find(|(_, place)| place.starts_with(claim)).map(|(score, _)| score)
+}
+
+/// Returns for how many milliseconds one Redis keeps a key that it has just granted.
+pub(crate) fn lease_of_grant(server: &Server, words: &[Bytes], reply: &Reply) -> Option<u64> {
+    let ([_, _, _, lock, fence, ..], Reply::Bulk(_)) = (words, reply) else { return None };
+    server.data.left(lock).filter(|_| fence.ends_with(b"#fence"))
+}
+
+/// Returns whether one Redis refuses a claim, and says that it has no place.
+pub(crate) fn is_sent_away(reply: &Reply) -> bool {
+    matches!(reply, Reply::Array(parts) if parts.first() == Some(&Reply::Int(0)))
 }
 
 /// Returns whether an answer has a vote of Redlock, alone or with others.

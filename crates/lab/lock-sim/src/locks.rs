@@ -7,6 +7,7 @@ use lock_core::{AnyLocker, Locker, Options, Result, backend::BoxFuture};
 use lock_redis::Target;
 use lock_redlock::RedlockLocker;
 use lock_setnx::SetnxLocker;
+use serde::Deserialize;
 
 use crate::{dice::Dice, queue::Queues, stream::Stream};
 
@@ -16,7 +17,8 @@ pub(crate) const KEYS: [&str; 3] = ["a", "b", "c"];
 const EPOCH: u64 = 1_797_897_600_000_000;
 
 /// A lock of the workspace.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub(crate) enum Lock {
     /// On one Redis.
     Setnx,
@@ -42,6 +44,10 @@ pub(crate) struct Setting {
     /// Tasks of each process.
     pub(crate) workers: u32,
     pub(crate) keys: usize,
+    /// One in how many holds lasts for seconds.
+    pub(crate) long_holds: u64,
+    /// How many times faults come and end. A waiter that sleeps shows only after their end, and before the next.
+    pub(crate) rounds: u64,
     /// In milliseconds, as the next.
     pub(crate) ttl: u64,
     pub(crate) request_timeout: u64,
@@ -60,8 +66,10 @@ impl Setting {
             servers: if lock == Lock::Redlock { dice.one_of(&[3, 3, 5]) } else { 1 },
             processes: dice.one_of(&[1, 2, 3, 3]),
             // Requests go together only where many are under way.
-            workers: dice.one_of(&[1, 2, 3, 3, 16]),
+            workers: dice.one_of(&[1, 1, 2, 2, 3, 3, 4, 16]),
             keys: dice.one_of(&[1, 2, 3]),
+            long_holds: dice.one_of(&[3, 50, 500]),
+            rounds: dice.one_of(&[4, 12]),
             ttl,
             request_timeout,
             logs: lock != Lock::Redlock || dice.one_in(2),

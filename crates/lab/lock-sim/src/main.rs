@@ -1,6 +1,7 @@
 //! Runs the shipped locks in one thread, in virtual time, from one seed, and searches for races.
 
 mod checker;
+mod claims;
 mod dice;
 mod events;
 mod faults;
@@ -16,15 +17,16 @@ mod process;
 mod program;
 mod queue;
 mod redis;
+mod rules;
 mod search;
 mod story;
 mod stream;
 mod verdict;
 mod world;
 
-use std::{process::ExitCode, time::Duration};
+use std::{collections::BTreeMap, process::ExitCode, time::Duration};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Parser, ValueEnum};
 
 use crate::{events::Event, locks::Lock, planted::Planted, search::Search};
@@ -53,18 +55,35 @@ struct Arguments {
     /// Leave out all events of that run but these, such as `f3,w1.20`.
     #[arg(long, requires = "seed", value_delimiter = ',')]
     only: Option<Vec<Event>>,
-    /// Check the search instead: mistakes planted in the scripts, each of which it must find.
-    #[arg(long)]
+    /// Check the search instead: plant one mistake after the other, each of which it must find.
+    #[arg(long, conflicts_with_all = ["story", "only", "report"])]
     planted: bool,
-    /// Only those that are found within seconds.
+    /// Only those in scripts that are found within seconds.
     #[arg(long, requires = "planted")]
     quick: bool,
-    /// Plant this mistake.
+    /// Plant this mistake of `planted.toml`.
     #[arg(long, value_name = "NAME")]
     plant: Option<String>,
     /// Run this seed alone, and end with a line for programs.
     #[arg(long, hide = true, requires = "seed")]
     report: bool,
+}
+
+impl Arguments {
+    /// Returns the mistakes to plant.
+    fn mistakes(&self) -> Result<BTreeMap<String, Planted>> {
+        if let Some(name) = &self.plant {
+            let named = planted::all()?.remove_entry(name);
+            return Ok([named.with_context(|| format!("planted.toml has no mistake {name:?}"))?].into());
+        }
+        let mut all = if self.planted { planted::all()? } else { BTreeMap::new() };
+        let is_chosen = |lock| self.locks.is_empty() || self.locks.contains(&lock);
+        all.retain(|_, planted| {
+            is_chosen(planted.lock) && planted.part_of.is_empty() && (planted.is_quick() || !self.quick)
+        });
+        ensure!(!(self.planted && all.is_empty()), "no such mistake is planted in this lock");
+        Ok(all)
+    }
 }
 
 /// How long a run may take, which takes a second or two. A lock that never yields would hold up the search for ever.
@@ -73,12 +92,15 @@ const MOST_SECONDS: u32 = 120;
 fn main() -> Result<ExitCode> {
     ensure!(cfg!(target_os = "linux"), "the simulation needs Linux, whose clocks it replaces");
     let arguments = Arguments::parse();
-    let is_well = if arguments.story || arguments.report || arguments.only.is_some() {
+    let mistakes = arguments.mistakes()?;
+    let is_well = if !mistakes.values().all(Planted::is_built_in) {
+        planted::run_copy()?
+    } else if arguments.story || arguments.report || arguments.only.is_some() {
+        mistakes.into_values().for_each(planted::plant);
         run(arguments)?
     } else if arguments.planted {
-        let wanted = planted::ALL.iter().filter(|planted| !(arguments.quick && planted.is_rare));
-        let found = wanted.map(|planted| finds(planted, &arguments)).collect::<Result<Vec<_>>>()?;
-        found.into_iter().all(|found| found)
+        let found = mistakes.iter().map(|(name, planted)| finds(name, planted, &arguments));
+        found.collect::<Result<Vec<_>>>()?.into_iter().all(|found| found)
     } else {
         search(arguments)?
     };
@@ -87,20 +109,23 @@ fn main() -> Result<ExitCode> {
 
 /// Runs a single seed, and returns whether nothing failed.
 fn run(arguments: Arguments) -> Result<bool> {
-    arguments.plant.as_deref().map(planted::plant).transpose()?;
     if let Some(only) = arguments.only {
         events::allow_only(only.into_iter().collect());
     }
-    // Tokio catches the panics of tasks.
-    std::panic::set_hook(Box::new(|panic| verdict::fail(format!("panic: {panic}"))));
+    // Tokio catches the panics of tasks. Any other ends the program before it has told its outcome.
+    std::panic::set_hook(Box::new(|panic| {
+        eprintln!("{panic}");
+        verdict::fail(format!("panic: {panic}"));
+    }));
     machine::end_after(MOST_SECONDS);
     let lock = arguments.locks.first().copied().unwrap_or(Lock::Setnx);
     let run = || world::simulate(lock, arguments.seed.unwrap_or(1));
     let outcome = if arguments.story { in_full(run) } else { run() };
-    if arguments.report {
+    if arguments.report && !arguments.story {
         println!("{}", serde_json::to_string(&outcome)?);
-    } else if outcome.failure.is_none() {
-        println!("nothing failed in {} s of virtual time", outcome.time / 1000);
+    } else {
+        let failure = outcome.failure.as_deref().unwrap_or("nothing failed");
+        println!("after {} s of virtual time: {failure}", outcome.time / 1000);
     }
     Ok(outcome.failure.is_none())
 }
@@ -123,23 +148,23 @@ fn search(arguments: Arguments) -> Result<bool> {
 }
 
 /// Returns whether the search finds a planted mistake.
-fn finds(planted: &Planted, arguments: &Arguments) -> Result<bool> {
+fn finds(name: &str, planted: &Planted, arguments: &Arguments) -> Result<bool> {
     let search = Search {
         locks: vec![planted.lock],
         first: arguments.seed.unwrap_or(1),
         time: Duration::from_secs(arguments.seconds),
         jobs: arguments.jobs,
-        plant: Some(planted.name.to_owned()),
+        plant: Some(name.to_owned()),
     };
     let (found, done) = search.run(1)?;
-    ensure!(
-        done.counts.contains_key("scripts with a mistake"),
-        "{}: no script has the place any more",
-        planted.name
-    );
+    if let Some(crashed) = found.as_ref().filter(|found| found.kind() == Some("end")) {
+        bail!("{name}: a run that crashes finds nothing: {crashed}");
+    }
+    let is_planted = planted.file.is_some() || done.counts.contains_key("scripts with a mistake");
+    ensure!(is_planted, "{name}: no script has the place any more");
     match &found {
-        Some(found) => println!("{}: found after {} runs: {found}", planted.name, done.runs),
-        None => println!("{}: NOT FOUND in {} runs", planted.name, done.runs),
+        Some(found) => println!("{name}: found after {} runs: {found}", done.runs),
+        None => println!("{name}: NOT FOUND in {} runs", done.runs),
     }
     Ok(found.is_some())
 }

@@ -5,23 +5,24 @@
 //! again, as TCP does by sending again. A reset ends what a client hears, or the answers that follow would be taken for
 //! those of other requests.
 
-use std::{cell::RefCell, collections::VecDeque, task::Waker};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, VecDeque},
+    task::Waker,
+};
 
 use crate::{
+    claims::Claims,
     dice::Dice,
     events::{self, Source},
     host::Host,
     keys,
-    redis::{
-        client,
-        reply::{self, Reply, take_command},
-    },
+    redis::reply::{self, take_command},
     story::{self, tell},
-    verdict,
 };
 
 thread_local! {
-    static NETWORK: RefCell<Network> = RefCell::new(Network::new(0, 0, Vec::new()));
+    static NETWORK: RefCell<Network> = RefCell::new(Network::new(0, 0, 0, Vec::new()));
 }
 
 #[derive(Debug)]
@@ -42,7 +43,7 @@ pub(crate) struct Executed {
     pub(crate) at: u64,
     pub(crate) client: usize,
     pub(crate) words: Vec<reply::Bytes>,
-    pub(crate) reply: Reply,
+    pub(crate) reply: reply::Reply,
 }
 
 /// The direction of a packet.
@@ -67,7 +68,9 @@ pub(crate) struct Connection {
     is_known_to_server: bool,
     pub(crate) at_client: VecDeque<u8>,
     pub(crate) is_open: bool,
-    is_left: bool,
+    pub(crate) is_left: bool,
+    /// Whether its process was killed.
+    pub(crate) is_dead: bool,
     pub(crate) is_reset: bool,
     pub(crate) waker: Option<Waker>,
 }
@@ -77,6 +80,8 @@ pub(crate) struct Network {
     /// Microseconds since the beginning.
     pub(crate) now: u64,
     seed: u64,
+    /// The TTL of all locks, in milliseconds.
+    pub(crate) ttl: u64,
     pub(crate) connections: Vec<Connection>,
     /// The connections that may still carry something.
     active: Vec<usize>,
@@ -91,7 +96,11 @@ pub(crate) struct Network {
     doomed: Vec<usize>,
     /// A process whose sockets the system has closed: what it still writes goes nowhere.
     pub(crate) killed: Option<usize>,
-    pub(crate) has_killed: bool,
+    /// The processes that were killed in this round.
+    pub(crate) dead: Vec<usize>,
+    pub(crate) claims: Claims,
+    /// For each notice of a turn, the connection whose request has last caused it.
+    pub(crate) turns: BTreeMap<Vec<u8>, usize>,
     /// The connections that a machine had when it went down.
     orphaned: Vec<usize>,
     #[cfg(test)]
@@ -112,10 +121,11 @@ pub(crate) fn run(until: u64) {
 }
 
 impl Network {
-    pub(crate) fn new(seed: u64, processes: usize, hosts: Vec<Host>) -> Self {
+    pub(crate) fn new(seed: u64, ttl: u64, processes: usize, hosts: Vec<Host>) -> Self {
         Self {
             now: 0,
             seed,
+            ttl,
             connections: Vec::new(),
             active: Vec::new(),
             cuts: vec![vec![[0; 2]; hosts.len()]; processes],
@@ -124,7 +134,9 @@ impl Network {
             faulty: (0, 0),
             doomed: Vec::new(),
             killed: None,
-            has_killed: false,
+            dead: Vec::new(),
+            claims: Claims::default(),
+            turns: BTreeMap::new(),
             orphaned: Vec::new(),
             #[cfg(test)]
             executed: None,
@@ -147,6 +159,7 @@ impl Network {
             at_client: VecDeque::new(),
             is_open: false,
             is_left: false,
+            is_dead: false,
             is_reset: false,
             waker: None,
         });
@@ -249,41 +262,19 @@ impl Network {
     }
 
     fn serve(&mut self, number: usize, data: &[u8]) {
-        let Connection { process, server, is_left, .. } = self.connections[number];
+        let server = self.connections[number].server;
         let mut received = std::mem::take(&mut self.connections[number].at_server);
         received.extend_from_slice(data);
         let mut replies = Vec::new();
         while let Some(words) = take_command(&mut received) {
-            let host = &mut self.hosts[server];
-            host.set_time(self.now);
-            let had_vote = keys::has_vote(&mut host.redis);
-            let is_next_another = keys::is_next_another(&mut host.redis, &words);
-            let reply = client::run(&mut host.redis, number, &words);
-            if words[0] != b"CLIENT" && words[0] != b"SCRIPT" && words[0] != b"INFO" {
-                let left = if is_left { ", which was closed" } else { "" };
-                tell(|| {
-                    format!(
-                        "s{server} hears p{process} (c{number}{left}): {} -> {}",
-                        client::shown(&words),
-                        reply::shown(&reply)
-                    )
-                });
-            }
-            if is_next_another && matches!(reply, Reply::Bulk(_)) {
-                verdict::fail(format!("order: s{server} gave a key to a claim that was not next"));
-            }
-            if !had_vote && keys::is_vote(&reply) {
-                verdict::fail(format!("vote: s{server} voted, though it may have forgotten other votes"));
-            }
-            if let Reply::Error(error) = &reply {
-                tell(|| format!("    s{server} refuses: {error}"));
-            }
+            let reply = self.execute(number, &words);
             reply::write(&reply, &mut replies);
             #[cfg(test)]
             if let Some(executed) = self.executed.as_mut().filter(|_| server == 0) {
                 executed.push(Executed { at: self.now, client: number, words, reply });
             }
             for (listener, message) in std::mem::take(&mut self.hosts[server].redis.outbox) {
+                self.turns.insert(keys::lock_in(&message), number);
                 self.send(listener, ToClient, Packet::Data(message));
             }
         }
@@ -375,17 +366,16 @@ impl Network {
 
     /// Ends a process. Its system closes the connections, or is gone too, and the servers notice only much later.
     pub(crate) fn kill(&mut self, process: usize, with_machine: bool) {
-        (self.killed, self.has_killed) = (Some(process), true);
+        self.killed = Some(process);
+        self.dead.push(process);
+        self.connections
+            .iter_mut()
+            .for_each(|connection| connection.is_dead |= connection.process == process);
         let own = (0..self.connections.len()).filter(|number| self.connections[*number].process == process);
         let own = own.filter(|number| !self.connections[*number].is_left).collect::<Vec<_>>();
         if with_machine {
             tell(|| "FAULT: so is its machine, and nobody closes its connections".to_owned());
-            for number in &own {
-                let connection = &mut self.connections[*number];
-                connection.is_left = true;
-                // Else a late release could hand a key on to a dead waiter, and nobody would look after that.
-                connection.ways[0].clear();
-            }
+            own.iter().for_each(|number| self.connections[*number].is_left = true);
             self.orphaned.extend(own);
         } else {
             own.into_iter().for_each(|number| self.leave(number));

@@ -1,124 +1,131 @@
-//! Mistakes planted in the scripts of the locks, one at a time. A search that finds none of them proves nothing.
+//! Mistakes planted in the locks, one at a time. A search that finds none of them proves nothing.
+//!
+//! `planted.toml` lists them. One in a script is planted by the simulated server. Those in Rust are all built into a
+//! copy of the workspace, each behind a switch, so the shipped code knows nothing of them and one build serves all.
 
-use anyhow::{Context, Result};
+use std::{
+    collections::BTreeMap,
+    env, fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use anyhow::{Context, Result, ensure};
+use serde::Deserialize;
 
 use crate::{locks::Lock, redis::scripts};
 
-/// A mistake: a text of some script, and what stands there instead.
-#[derive(Debug)]
+/// Whether this program is that of the copy.
+const IS_COPY: bool = option_env!("LOCK_SIM_COPY").is_some();
+
+/// A mistake: a text of the locks, and what stands there instead.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub(crate) struct Planted {
-    pub(crate) name: &'static str,
     pub(crate) lock: Lock,
-    /// Whether a search takes a minute or more to find it.
-    pub(crate) is_rare: bool,
-    right: &'static str,
-    wrong: &'static str,
+    #[serde(default)]
+    rare: bool,
+    /// The mistakes of which this is a part, if it is none by itself.
+    #[serde(default)]
+    pub(crate) part_of: Vec<String>,
+    /// A file of Rust below `crates/`; `None` for the scripts.
+    pub(crate) file: Option<PathBuf>,
+    right: String,
+    wrong: String,
 }
 
-/// Plants the mistake with this name in all scripts that follow.
-pub(crate) fn plant(name: &str) -> Result<()> {
-    let planted = ALL.iter().find(|planted| planted.name == name).context("there is no such mistake")?;
-    scripts::plant(planted.right, planted.wrong);
-    Ok(())
+impl Planted {
+    /// Returns whether a search finds the mistake within seconds, and without another build.
+    pub(crate) fn is_quick(&self) -> bool {
+        !self.rare && self.file.is_none()
+    }
+
+    /// Returns whether this program can have the mistake.
+    pub(crate) fn is_built_in(&self) -> bool {
+        IS_COPY || self.file.is_none()
+    }
 }
 
-pub(crate) const ALL: &[Planted] = &[
-    Planted {
-        name: "release-of-any",
-        lock: Lock::Setnx,
-        is_rare: false,
-        right: "if not held or string.sub(held, 1, 32) ~= claim then",
-        wrong: "if not held then",
-    },
-    Planted {
-        name: "no-undo",
-        lock: Lock::Setnx,
-        is_rare: false,
-        right: "local lock, queue, claim, place = KEYS[1], KEYS[2], ARGV[1], ARGV[2]",
-        wrong: "local lock, queue, claim = KEYS[1], KEYS[2], ARGV[1]\nif ARGV[2] then return 0 end",
-    },
-    Planted {
-        name: "late-copies-not-refused",
-        lock: Lock::Setnx,
-        is_rare: false,
-        right: "pcall(note)",
-        wrong: "",
-    },
-    Planted {
-        name: "list-of-undone-not-read",
-        lock: Lock::Setnx,
-        is_rare: false,
-        right: "redis.call('ZSCORE', undone(counter), claim)",
-        wrong: "false",
-    },
-    Planted {
-        name: "key-not-handed-on",
-        lock: Lock::Setnx,
-        is_rare: false,
-        right: "if last == '+' or last == '~' then",
-        wrong: "if false then",
-    },
-    Planted {
-        name: "turn-of-the-dead-not-passed-on",
-        lock: Lock::Setnx,
-        is_rare: true,
-        right: "-- Reserves a free key",
-        wrong: "if true then return 0 end\n-- Reserves a free key",
-    },
-    Planted {
-        name: "newcomer-first",
-        lock: Lock::Setnx,
-        is_rare: false,
-        right: "local first = not own and redis.pcall('ZRANGE', queue, 0, 0)[1]",
-        wrong: "local first = nil",
-    },
-    Planted {
-        name: "lease-shorter-than-belief",
-        lock: Lock::Setnx,
-        is_rare: false,
-        right: "'PX', ttl)",
-        wrong: "'PX', ttl - 500)",
-    },
-    Planted {
-        name: "votes-not-given-back",
-        lock: Lock::Redlock,
-        is_rare: true,
-        right: "local own = held and string.sub(held, 1, 32) == claim\nif own then\n  if tonumber",
-        wrong: "local own = false\nif own then\n  if tonumber",
-    },
-    Planted {
-        name: "late-yield",
-        lock: Lock::Redlock,
-        is_rare: true,
-        right: "if tonumber(string.match(held, '%d+', 34)) > tonumber(proposed) then",
-        wrong: "if false then",
-    },
-    Planted {
-        name: "old-token",
-        lock: Lock::Redlock,
-        is_rare: false,
-        right: "if tonumber(mark) <= newest then",
-        wrong: "if false then",
-    },
-    Planted {
-        name: "late-votes-not-refused",
-        lock: Lock::Redlock,
-        is_rare: true,
-        right: "redis.pcall('HSET', memory, field, string.format('%.0f', math.max(known + 1, tonumber(newest))))",
-        wrong: "",
-    },
-    Planted {
-        name: "vote-without-memory",
-        lock: Lock::Redlock,
-        is_rare: false,
-        right: "if forgot or not floor then",
-        wrong: "floor = floor or 0\nif false then",
-    },
-    Planted {
-        name: "data-of-another-trusted",
-        lock: Lock::Redlock,
-        is_rare: false,
-        right: "if expected[1] then",
-        wrong: "if false then",
-    },
-];
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..")
+}
+
+/// Returns all mistakes by their names.
+pub(crate) fn all() -> Result<BTreeMap<String, Planted>> {
+    let list = Path::new(env!("CARGO_MANIFEST_DIR")).join("planted.toml");
+    let read = || anyhow::Ok(toml::from_str(&fs::read_to_string(&list)?)?);
+    read().with_context(|| format!("cannot read {}", list.display()))
+}
+
+/// Plants a mistake in all scripts that follow. One in Rust finds its name among the program's arguments by itself.
+pub(crate) fn plant(planted: Planted) {
+    if planted.file.is_none() {
+        scripts::plant(planted.right, planted.wrong);
+    }
+}
+
+/// Returns the text of a file with all its mistakes, each behind its switch.
+fn with_mistakes(file: &Path, mut text: String, all: &BTreeMap<String, Planted>) -> Result<String> {
+    for (name, planted) in all.iter().filter(|(_, one)| one.file.as_deref() == Some(file)) {
+        let Planted { right, wrong, part_of, .. } = planted;
+        let (count, file) = (text.matches(right).count(), file.display());
+        ensure!(count == 1, "{name}: {right:?} stands {count} times in {file}; mend planted.toml");
+        let names: Vec<_> = part_of.iter().chain([name]).collect();
+        let switched = format!(
+            r#"std::convert::identity({{
+                static IS_ON: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
+                let is_named = |word: String| {names:?}.contains(&word.trim_start_matches("--plant="));
+                if *IS_ON.get_or_init(|| std::env::args().any(is_named)) {{ {wrong} }} else {{ {right} }}
+            }})"#
+        );
+        text = text.replace(right, &switched);
+    }
+    Ok(text)
+}
+
+/// Builds the program with the mistakes in Rust, and has it do what this one was asked for. Returns whether that went
+/// well.
+pub(crate) fn run_copy() -> Result<bool> {
+    let (root, all) = (root(), all()?);
+    let copy = env::current_exe()?.ancestors().nth(2).context("no directory for builds")?.join("planted");
+    let mut listing = Command::new("git");
+    let listed = listing.args(["ls-files", "-coz", "--exclude-standard"]).current_dir(&root).output();
+    let listed = listed.context("cannot run git")?;
+    ensure!(listed.status.success(), "git lists no files in {}", root.display());
+    for name in str::from_utf8(&listed.stdout)?.split_terminator('\0').map(Path::new) {
+        // Git lists a deleted file until the next commit.
+        let Ok(mut content) = fs::read(root.join(name)) else { continue };
+        if let Some(file) =
+            name.strip_prefix("crates").ok().filter(|_| name.extension() == Some("rs".as_ref()))
+        {
+            content = with_mistakes(file, String::from_utf8(content)?, &all)?.into_bytes();
+        }
+        // Cargo builds anew whatever was written.
+        let to = copy.join(name);
+        if fs::read(&to).ok().as_ref() != Some(&content) {
+            fs::create_dir_all(to.parent().context("a file without a directory")?)?;
+            fs::write(&to, content).with_context(|| format!("cannot write {}", to.display()))?;
+        }
+    }
+    println!("Building the locks with their mistakes in {}; the first time takes minutes", copy.display());
+    let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    cargo.args(["run", "--quiet", "--release", "--package", "lock-sim", "--target-dir", "target", "--"]);
+    cargo.args(env::args_os().skip(1)).current_dir(&copy);
+    let ended = cargo.env("LOCK_SIM_COPY", "1").status();
+    Ok(ended.context("cannot run cargo")?.success())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A change in a lock shows here at once, and not in the weekly search.
+    #[test]
+    fn each_mistake_has_its_place() -> Result<()> {
+        let all = all()?;
+        for file in all.values().filter_map(|planted| planted.file.as_deref()) {
+            with_mistakes(file, fs::read_to_string(root().join("crates").join(file))?, &all)?;
+        }
+        Ok(())
+    }
+}

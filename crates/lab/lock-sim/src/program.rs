@@ -185,8 +185,11 @@ impl Worker {
         let number = checker::hold(key, self.process, guard);
         self.begins(format!("holds {key}"));
         self.compute(4 * odds).await;
-        let longest = if self.dice.one_in(16) { 2 * self.setting.ttl } else { self.setting.ttl / 16 };
-        time::sleep(Duration::from_millis(self.dice.skewed(longest))).await;
+        // With long leases, such holds would leave no time for anything else.
+        let longest = (2 * self.setting.ttl).min(4000);
+        let (long, short) = (self.dice.between(0, longest), self.dice.skewed(self.setting.ttl / 16));
+        let time = if self.dice.one_in(self.setting.long_holds) { long } else { short };
+        time::sleep(Duration::from_millis(time)).await;
         let Some(guard) = checker::take(number) else { return };
         if self.dice.one_in(3) {
             drop(guard);

@@ -46,7 +46,7 @@ pub(crate) struct Done {
 
 impl Found {
     /// Returns the kind of the failure: what its text begins with.
-    fn kind(&self) -> Option<&str> {
+    pub(crate) fn kind(&self) -> Option<&str> {
         self.outcome.failure.as_deref().and_then(|failure| failure.split(':').next())
     }
 

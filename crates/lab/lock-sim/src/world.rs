@@ -39,8 +39,8 @@ pub(crate) struct World {
     now: u64,
 }
 
-/// How many times faults come and end in a run. What is left behind shows only after their end.
-const ROUNDS: u32 = 5;
+/// For how many milliseconds faults come at most in all rounds of a run.
+const STORMS: u64 = 24_000;
 
 /// For how long nothing may be left of the last use of a lock: an undo pauses for a second at most, and then takes two
 /// request timeouts at most.
@@ -70,7 +70,7 @@ impl World {
         tell(|| format!("{setting:?}"));
         let mut host = |number| Host::new(number, setting.epoch, setting.logs, &mut dice);
         let hosts = (0..setting.servers).map(&mut host).collect();
-        let network = Network::new(dice.number(), setting.processes, hosts);
+        let network = Network::new(dice.number(), setting.ttl, setting.processes, hosts);
         network::with(|present| *present = network);
         let processes = (0..setting.processes).map(|number| Process::new(number, &setting, dice.fork()));
         Self { processes: processes.collect(), setting, dice, now: 1 }
@@ -90,6 +90,10 @@ impl World {
         checker::look(&clocks);
         if checker::is_calm() {
             checker::look_for_waiters(MOST_FREE * 1000);
+            if self.setting.lock == Lock::Redlock {
+                // One renewal learns of the missing vote, and the next one asks for it.
+                checker::look_for_votes(&clocks, self.setting.ttl * 1000);
+            }
         }
         self.now += step;
         verdict::failure().is_none().then_some(())
@@ -122,7 +126,7 @@ impl World {
         self.pass_until(20_000, "start: not all processes have a locker", || {
             checker::with(|checker| checker.lockers.len() == count)
         })?;
-        for round in 0..ROUNDS {
+        for round in 0..self.setting.rounds {
             tell(|| format!("--- round {round}"));
             self.storm()?;
             tell(|| "--- all is whole again".to_owned());
@@ -133,7 +137,7 @@ impl World {
 
     fn storm(&mut self) -> Option<()> {
         checker::with(|checker| (checker.calm_since, checker.is_over) = (None, false));
-        let end = self.now + self.dice.between(300, 6000);
+        let end = self.now + self.dice.between(100, STORMS / self.setting.rounds);
         let mut weather = Weather::choose(self.now, &self.setting, &mut self.dice);
         while self.now < end {
             self.tick()?;
@@ -148,7 +152,7 @@ impl World {
     /// After the last fault, waiters are served and nothing is left of who has ended.
     fn calm(&mut self) -> Option<()> {
         checker::with(|checker| checker.free_since.clear());
-        let end = self.now + self.dice.skewed(6000);
+        let end = self.now + self.dice.skewed(STORMS / self.setting.rounds);
         while self.now < end {
             self.tick()?;
         }
@@ -157,21 +161,26 @@ impl World {
 
     /// Lets nobody begin anything, until the programs are idle and nothing is left of them.
     fn end_all(&mut self) -> Option<()> {
-        let Setting { ttl, request_timeout, .. } = self.setting;
+        let Setting { ttl, request_timeout, rounds, .. } = self.setting;
         tell(|| "--- nobody begins anything".to_owned());
         checker::with(|checker| checker.is_over = true);
-        self.pass_until((4 * ttl).max(15_000), "idle: not all callers have an answer", || {
+        self.pass_until(60_000, "idle: not all callers have an answer", || {
             checker::with(|checker| checker.busy.is_empty())
         })?;
         // A holder that was killed keeps its keys until the lease ends.
-        let has_killed = network::with(|network| std::mem::take(&mut network.has_killed));
-        self.pass(GRACE + 2 * request_timeout + if has_killed { ttl } else { 0 })?;
-        let remains = network::with(|network| network.remains());
+        let dead = network::with(|network| std::mem::take(&mut network.dead));
+        self.pass(GRACE + 2 * request_timeout + if dead.is_empty() { 0 } else { ttl })?;
+        // By then each connection that broke was noticed, and no server is taken for silent.
+        let calm = checker::with(|checker| checker.calm_since)? + 2 * request_timeout * 1000;
+        let remains = network::with(|network| network.remains(calm));
         if !remains.is_empty() {
             verdict::fail(format!("remains: nobody uses a lock any more, and the servers have {remains:?}"));
-            return None;
         }
-        Some(())
+        network::with(|network| network.turns.clear());
+        // An undo is given up after a TTL, which a storm may outlast.
+        let wrong = network::with(|network| network.claims.settle(&dead, ttl < STORMS / rounds + GRACE));
+        wrong.filter(|_| self.setting.lock != Lock::Queue).into_iter().for_each(verdict::fail);
+        verdict::failure().is_none().then_some(())
     }
 
     fn close(&mut self) -> Option<()> {

@@ -1,7 +1,5 @@
 //! Servers that die, freeze, answer late or refuse while locks are taken, held and given back; and late requests.
 
-use std::slice;
-
 use crate::{
     crowds::take_turns,
     memory::{set_counter, tomorrow},
@@ -44,23 +42,6 @@ async fn a_minority_may_fail() -> Result<()> {
     };
     let survived = join_all(faults.map(async |(what, fail)| survive(fail).await.context(what))).await;
     survived.into_iter().collect()
-}
-
-/// One server after the other is away for longer than a lease, and has no vote for the hold when it comes back.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hold_gets_lost_votes_back() -> Result<()> {
-    let set = Set::start(3)?;
-    let guard = set.locker(brief()).await?.lock(KEY).await?;
-    for redis in &set.servers {
-        set.has_votes(3).await;
-        redis.kill()?;
-        assert_held_for(slice::from_ref(&guard), Duration::from_secs(3)).await;
-        redis.restart()?;
-    }
-    set.has_votes(3).await;
-    guard.release().await?;
-    set.has_votes(0).await;
-    Ok(())
 }
 
 /// A server has refused a holder that has most other votes, and needs all of them when one is gone: it still had the

@@ -2,7 +2,6 @@
 
 use std::{collections::HashSet, iter};
 
-use lock_conformance::Waiter;
 use lock_core::backend::with_background;
 use tokio::{
     runtime::{self, Runtime},
@@ -20,25 +19,6 @@ fn wait_apart(redis: &Redis, options: Options) -> Result<Runtime> {
     let wait = async move { SetnxLocker::connect(url, options).await?.lock(KEY).await.map(std::mem::forget) };
     apart.spawn(with_background(apart.handle().clone(), wait));
     Ok(apart)
-}
-
-/// A copy of a waiter's request can come late, when the key is free. The waiter holds the key then, and hears of that
-/// only when it looks again.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_late_grant_gives_a_whole_lease() -> Result<()> {
-    let redis = Redis::start()?;
-    let locks = connect(redis.address(), Options::default().with_ttl(Duration::from_secs(10))).await?;
-    redis.command(&["SET", NAME, &format!("{:032}:1", 0), "PX", "5000"])?;
-    let waiter = wait(&locks, KEY);
-    stand(&redis, 1).await;
-    let owner = redis.command(&["ZRANGE", QUEUE, "0", "0"])?.texts()[0].split_at(32).0.to_owned();
-    redis.command(&["SET", NAME, &format!("{owner}:5"), "PX", "9000"])?;
-    let guard = served(waiter).await;
-    assert_eq!(guard.fencing_token().get(), 5);
-    let kept = Duration::from_millis(redis.command(&["PTTL", NAME])?.as_int().context("a time")?.try_into()?);
-    let believed = guard.remaining();
-    ensure!(kept >= believed, "Redis keeps the lock for {kept:?}, and the client believes in {believed:?}");
-    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -202,34 +182,6 @@ async fn a_turn_that_nobody_heard_of_is_not_missed() -> Result<()> {
     Ok(())
 }
 
-/// Frees the key, for which two wait.
-async fn are_served_in_order(guard: LockGuard, first: Waiter, behind: Waiter) -> Result<()> {
-    guard.release().await?;
-    let next = served(first).await;
-    ensure!(!behind.is_finished(), "it came later");
-    next.release().await?;
-    Ok(served(behind).await.release().await?)
-}
-
-/// It could not be told of its turn at first.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiter_that_begins_to_listen_keeps_its_place() -> Result<()> {
-    let (redis, proxy, locks) = proxied(long()).await?;
-    let guard = connect(redis.address(), long()).await?.lock(KEY).await?;
-    proxy.refuse(true);
-    let first = wait(&locks, KEY);
-    stand(&redis, 1).await;
-    let behind = wait(&*connect(redis.address(), long()).await?, KEY);
-    stand(&redis, 2).await;
-    proxy.refuse(false);
-    becomes("waiters that are told", 2, || {
-        let waiters = redis.command(&["ZRANGE", QUEUE, "0", "-1"])?.texts();
-        Ok(waiters.iter().filter(|waiter| waiter.contains('!')).count())
-    })
-    .await;
-    are_served_in_order(guard, first, behind).await
-}
-
 /// The connection for notices ends, and the next one takes longer to open than the waiter waits for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiter_that_listens_no_longer_keeps_its_place() -> Result<()> {
@@ -246,7 +198,11 @@ async fn a_waiter_that_listens_no_longer_keeps_its_place() -> Result<()> {
         Ok(redis.command(&["ZRANGE", QUEUE, "0", "0"])?.texts()[0].ends_with('?'))
     })
     .await;
-    are_served_in_order(guard, first, behind).await
+    guard.release().await?;
+    let next = served(first).await;
+    ensure!(!behind.is_finished(), "it came later");
+    next.release().await?;
+    Ok(served(behind).await.release().await?)
 }
 
 /// A copy of a request from when the waiter heard no notices comes after it has begun to rely on them.

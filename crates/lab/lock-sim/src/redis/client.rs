@@ -47,9 +47,8 @@ fn learn(server: &mut Server, text: &str) -> String {
 
 /// Returns a command as people read it.
 pub(crate) fn shown(words: &[Bytes]) -> String {
-    let is_script = matches!(&*words[0], b"EVAL" | b"EVALSHA");
-    let name = if is_script { scripts::name(&words[1]) } else { shortened(&words[0]) };
-    let rest = words.iter().skip(if is_script { 3 } else { 1 });
-    let rest: Vec<_> = rest.take(10).map(|word| shortened(word)).collect();
+    let (name, head) =
+        scripts::title(words).map_or((shortened(&words[0]), 1), |title| (title.to_string(), 3));
+    let rest: Vec<_> = words.iter().skip(head).take(10).map(|word| shortened(word)).collect();
     format!("{name} {}", rest.join(" "))
 }

@@ -1,9 +1,6 @@
 //! Runs the scripts of the locks in Lua 5.1, as Redis does.
 
-use std::{
-    cell::{Cell, RefCell},
-    collections::HashMap,
-};
+use std::{cell::RefCell, collections::HashMap, rc::Rc};
 
 use mlua::{Function, Lua, MultiValue, Table, Value};
 
@@ -45,7 +42,7 @@ struct Engine {
     /// The digest of each script.
     digests: HashMap<String, String>,
     /// Each script by its digest, with a name for people.
-    compiled: HashMap<String, (Function, String)>,
+    compiled: HashMap<String, (Function, Rc<str>)>,
 }
 
 impl Engine {
@@ -64,22 +61,22 @@ impl Engine {
 
 thread_local! {
     /// A text of the scripts, and what stands there instead.
-    static MISTAKE: Cell<Option<[&'static str; 2]>> = const { Cell::new(None) };
+    static MISTAKE: RefCell<Option<[String; 2]>> = const { RefCell::new(None) };
 }
 
 /// Puts `wrong` in the place of `right` in all scripts that follow.
-pub(crate) fn plant(right: &'static str, wrong: &'static str) {
+pub(crate) fn plant(right: String, wrong: String) {
     MISTAKE.set(Some([right, wrong]));
 }
 
 fn with_mistake(script: &str) -> String {
-    match MISTAKE.get().filter(|[right, _]| script.contains(right)) {
-        Some([right, wrong]) => {
+    MISTAKE.with_borrow(|mistake| match mistake {
+        Some([right, wrong]) if script.contains(right) => {
             verdict::count("scripts with a mistake");
             script.replace(right, wrong)
         }
-        None => script.to_owned(),
-    }
+        _ => script.to_owned(),
+    })
 }
 
 /// Learns a script, and returns its digest.
@@ -91,28 +88,35 @@ pub(super) fn learn(text: &str) -> String {
         }
         let digest = redis::Script::new(text).get_hash().to_owned();
         let script = engine.lua.load(&*with_mistake(text)).set_name("user_script").into_function();
-        engine.compiled.insert(digest.clone(), (script.expect("the script is valid"), title(text)));
+        engine.compiled.insert(digest.clone(), (script.expect("the script is valid"), title_of(text)));
         engine.digests.insert(text.to_owned(), digest.clone());
         digest
     })
 }
 
 /// Returns the first words of a script, which say what it does. What stands before others does not count.
-fn title(text: &str) -> String {
-    let parts = text.split("\n\n").flat_map(|part| part.split("\nend\n"));
-    let mut comments = parts.filter_map(|part| part.strip_prefix("-- "));
-    let first =
-        comments.find(|first| !first.starts_with("Stands before") && !first.starts_with("A server keeps"));
-    let first = first.unwrap_or(text);
-    first.split(['.', ',', '\n']).next().unwrap_or(first).chars().take(60).collect()
+fn title_of(text: &str) -> Rc<str> {
+    let before = [
+        include_str!("../../../../lock-redis/scripts/trusting.lua"),
+        include_str!("../../../../lock-redlock/scripts/refuse.lua"),
+    ];
+    let before = before.iter().find(|before| before.lines().next() == text.lines().next());
+    let first = text.lines().nth(before.map_or(0, |before| before.lines().count())).unwrap_or(text);
+    let words = first.trim_start_matches("-- ").split(['.', ',']).next().unwrap_or(first);
+    words.chars().take(60).collect::<String>().into()
 }
 
-/// Returns the name for people of a script, which is known by its digest or text.
-pub(super) fn name(script: &[u8]) -> String {
-    let script = String::from_utf8_lossy(script);
+/// Returns the first words of the script that a command runs, if there is one and some server has learned it.
+pub(crate) fn title(words: &[Bytes]) -> Option<Rc<str>> {
+    let script = str::from_utf8(words.get(1)?).ok()?;
     ENGINE.with_borrow(|engine| {
-        let compiled = engine.as_ref().map(|engine| &engine.compiled);
-        compiled.and_then(|scripts| scripts.get(&*script)).map_or("a new script", |(_, name)| name).to_owned()
+        let engine = engine.as_ref()?;
+        let digest = match &*words[0] {
+            b"EVAL" => engine.digests.get(script)?,
+            b"EVALSHA" => script,
+            _ => return None,
+        };
+        Some(Rc::clone(&engine.compiled.get(digest)?.1))
     })
 }
 

@@ -27,6 +27,8 @@ pub(crate) struct Server {
     /// Whether the present script may still be refused for lack of memory: it has changed nothing.
     pub(super) may_refuse: bool,
     pub(super) listeners: BTreeMap<Bytes, Vec<Client>>,
+    /// The values and members that the present command has written: holds, votes and places are among them.
+    pub(crate) noted: Vec<Bytes>,
     /// Messages for listeners.
     pub(crate) outbox: Vec<(Client, Bytes)>,
 }
@@ -68,6 +70,9 @@ impl Server {
                 return Reply::Error("OOM command not allowed when used memory > 'maxmemory'.".to_owned());
             }
             self.may_refuse = false;
+            if matches!(&*name, "SET" | "ZADD") {
+                self.noted.extend_from_slice(&words[2..]);
+            }
         }
         match &*name {
             "INFO" => text(self.info()),

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use test_cluster::{Redis, resp::Connection};
 
 use super::reply::{Reply, shown};
@@ -21,9 +21,6 @@ use crate::{
 
 /// How long the simulation of a few seconds may take.
 const TIME_TO_SIMULATE: Duration = Duration::from_secs(4);
-
-/// How much later than in the simulation a command may come. A reservation lasts half a second.
-const MOST_LATE: Duration = Duration::from_millis(100);
 
 /// Simulates the first seconds of a run that begins soon. Returns what the first server executes, and what its clock
 /// says at the beginning.
@@ -58,8 +55,8 @@ fn timeless(reply: &Reply) -> String {
     parts.collect()
 }
 
-/// Sends the same commands to a real server, at the same times. Returns `None` if the machine was too busy for that.
-fn compare(redis: &Redis, (epoch, executed): &(Duration, Vec<Executed>)) -> Result<Option<usize>> {
+/// Sends the same commands to a real server, at the same times. Returns how many answers are the same.
+fn compare(redis: &Redis, (epoch, executed): &(Duration, Vec<Executed>)) -> Result<usize> {
     redis.command(&["FLUSHALL"])?;
     let mut connections = BTreeMap::<usize, Connection>::new();
     let mut compared = 0;
@@ -68,9 +65,6 @@ fn compare(redis: &Redis, (epoch, executed): &(Duration, Vec<Executed>)) -> Resu
         let at = *epoch + Duration::from_micros(*at);
         // why: leases end by the clock.
         thread::sleep(at.saturating_sub(UNIX_EPOCH.elapsed()?));
-        if UNIX_EPOCH.elapsed()? > at + MOST_LATE {
-            return Ok(None);
-        }
         let connection = match connections.remove(client) {
             Some(connection) => connection,
             None => redis.connect(Duration::from_secs(5))?,
@@ -81,21 +75,22 @@ fn compare(redis: &Redis, (epoch, executed): &(Duration, Vec<Executed>)) -> Resu
             real = connection.read()?;
         }
         if !matches!(&*words[0], b"INFO" | b"CONFIG" | b"CLIENT") {
-            let command = super::client::shown(words);
-            assert_eq!(timeless(reply), timeless(&real), "at {at:?}: {command}");
+            let (command, reply, real) = (super::client::shown(words), timeless(reply), timeless(&real));
+            let late = UNIX_EPOCH.elapsed()?.saturating_sub(at);
+            ensure!(reply == real, "{command}: {reply} here, and {real} from a real server, {late:?} late");
             compared += 1;
         }
     }
-    Ok(Some(compared))
+    Ok(compared)
 }
 
 #[test]
 fn a_real_redis_gives_the_same_answers() -> Result<()> {
     let redis = Redis::start()?;
     for lock in [Lock::Setnx, Lock::Redlock] {
-        // On a busy machine a command may come too late.
-        let compared = (1..20).find_map(|seed| compare(&redis, &executed(lock, seed)).transpose());
-        let compared = compared.expect("the machine is too busy")?;
+        // On a busy machine a command may come after the end of a lease. A wrong answer is wrong each time.
+        let attempt = || compare(&redis, &executed(lock, 1));
+        let compared = (0..20).fold(attempt(), |compared, _| compared.or_else(|_| attempt()))?;
         assert!(compared > 100, "{compared}");
     }
     Ok(())
