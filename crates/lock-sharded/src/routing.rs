@@ -102,12 +102,15 @@ impl Refusals {
 /// Leaves a `silent` cluster for the one that the map names, and returns whether there is such another.
 ///
 /// Either may have been switched off after the slot moved away, since the map may be older than the route. A route to a
-/// cluster that never answers again would stay for ever, so the other must answer first.
+/// cluster that never answers again would stay for ever, so the other must answer first, and not lead back.
 pub(crate) async fn leave(shared: &Shared, slot: Slot, silent: &ClusterName) -> bool {
     let Ok(map) = shared.members.map().await else { return false };
     let home = map.home(slot);
     let answers = async { shared.members.get(home).await?.marker(slot).await };
-    let is_there = home != silent && answers.await.is_ok();
+    let is_there = home != silent
+        && answers.await.is_ok_and(|marker| {
+            !matches!(&marker, Some(Marker::Sealed { to, .. } | Marker::Moved { to, .. }) if to == silent)
+        });
     if is_there {
         shared.set_route(slot, home);
     }

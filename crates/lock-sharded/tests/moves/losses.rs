@@ -233,7 +233,9 @@ async fn old_maps_lead_to_no_dead_cluster() -> Result<()> {
     let locks = space.locker_with_old_map().await?;
     space.move_to("b").await?;
     locks.lock(HELD).await?.release().await?;
-    block_in_place(|| space.clusters.iter().try_for_each(Servers::pause))?;
+    block_in_place(|| space.clusters[1].pause())?;
+    ensure!(locks.try_lock(OTHER).await.is_err(), "the former cluster only tells where the slot went");
+    block_in_place(|| space.clusters[0].pause())?;
     ensure!(locks.try_lock(OTHER).await.is_err(), "nobody answers");
     block_in_place(|| space.clusters[1].resume())?;
     Ok(locks.lock(HELD).await?.release().await?)
