@@ -236,11 +236,11 @@ impl Bench<'_> {
         let driven = runtime.block_on((connected.drive)(shape, time));
         drop(frozen);
         let record = driven?;
-        let after = self.servers.requests(sets)?;
+        let (after, connections) = (self.servers.requests(sets)?, self.servers.connections(time)?);
         runtime.block_on(connected.close);
         // What a program sends while it gets warm is counted by the servers too.
         let requests = before.zip(after).filter(|_| !subject.is_slow);
-        counted(&record, subject.role, requests)
+        Ok(Sample { connections, ..counted(&record, subject.role, requests)? })
     }
 
     /// Has our lock contended for by processes.

@@ -114,6 +114,8 @@ pub(crate) struct Row {
     pub(crate) spread: Option<f64>,
     /// What the servers received for each pair.
     pub(crate) requests: Option<f64>,
+    /// How many connections were used at most, on PostgreSQL, where each is a process.
+    pub(crate) connections: Option<u64>,
     /// What the client computed for each pair, in microseconds.
     pub(crate) cpu_us: f64,
     /// How often two held a key at once.
@@ -231,6 +233,7 @@ pub(crate) fn compare(series: &[Series], alone: Option<&[f64]>) -> Vec<Row> {
             to_alone: alone.and_then(|alone| Quartiles::of_ratios(&compared, alone)),
             spread: (shares.len() > 1).then(|| most as f64 / least as f64),
             requests: requests.map(|requests| requests as f64 / pairs as f64),
+            connections: one.samples.iter().filter_map(|sample| sample.connections).max(),
             cpu_us: one.samples.iter().map(|sample| sample.cpu).sum::<f64>() * 1e6 / pairs as f64,
             overlaps: one.samples.iter().map(|sample| sample.overlaps).sum(),
         })
@@ -254,7 +257,18 @@ mod tests {
                 (pair.clone(), pair.clone(), vec![pairs / 3, pairs - pairs / 3]);
             let requests = Some(2 * pairs);
             let (seconds, overlaps, cpu) = (1.0, 0, 0.5);
-            Sample { seconds, pairs: *pairs, acquire, pair, handover, shares, overlaps, cpu, requests }
+            Sample {
+                seconds,
+                pairs: *pairs,
+                acquire,
+                pair,
+                handover,
+                shares,
+                overlaps,
+                cpu,
+                requests,
+                connections: None,
+            }
         };
         Series { name, role, samples: pairs.iter().map(sample).collect() }
     }

@@ -55,6 +55,8 @@ pub(crate) struct Sample {
     pub(crate) cpu: f64,
     /// What the servers received meanwhile, if they count it.
     pub(crate) requests: Option<u64>,
+    /// How many connections were used, if the servers tell it.
+    pub(crate) connections: Option<u64>,
 }
 
 /// Returns an empty histogram of durations: two digits of precision, which is finer than what two runs agree on.
@@ -99,6 +101,7 @@ impl Record {
             overlaps,
             cpu: self.cpu.as_secs_f64(),
             requests: None,
+            connections: None,
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The servers that a bench starts, and how it counts what they receive.
 
-use std::fmt;
+use std::{fmt, time::Duration};
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
@@ -167,6 +167,17 @@ impl Servers {
             Self::ZooKeeper(server) => packets(server).map(Some),
             Self::ZooKeepers(cluster) => sum(cluster.nodes().iter().map(packets).collect()),
         }
+    }
+
+    /// Returns how many connections to PostgreSQL have carried a statement in the last `time`.
+    pub(crate) fn connections(&self, time: Duration) -> Result<Option<u64>> {
+        let Self::Postgres(server) = self else { return Ok(None) };
+        let used = server.sql(&format!(
+            "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend' \
+             AND pid <> pg_backend_pid() AND query_start > now() - interval '{} ms'",
+            time.as_millis()
+        ))?;
+        Ok(Some(used.parse()?))
     }
 
     /// Returns for how many seconds their processors have worked so far, if they tell it.

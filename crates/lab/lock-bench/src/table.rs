@@ -50,6 +50,7 @@ fn table(load: &Load) -> Table {
     if load.case == Case::Handover {
         header.extend(["hand-over p50", "p99", "to alone", "spread"]);
     }
+    header.extend(load.rows.iter().find_map(|row| row.connections).map(|_| "connections"));
     table.set_header(header);
     table.add_rows(load.rows.iter().map(|row| cells(row, load)));
     table
@@ -73,6 +74,7 @@ fn cells(row: &Row, load: &Load) -> Vec<String> {
             |of: fn(&Latency) -> f64| row.handover.as_ref().map_or_else(String::new, |all| time(of(all)));
         cells.extend([at(|all| all.p50), at(|all| all.p99), ratio(row.to_alone), number(row.spread, 1)]);
     }
+    cells.extend(row.connections.map(|count| count.to_string()));
     cells
 }
 

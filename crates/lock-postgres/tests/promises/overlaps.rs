@@ -1,5 +1,5 @@
 //! Counts how often writes overlap while holders stand still in the middle of them and the server's clock jumps: with
-//! this lock alone, and with its fence.
+//! advisory locks over a pool, with this lock alone, and with its fence.
 //!
 //! A write reads a number and later puts the next one in its place, so each overlap loses a write.
 
@@ -36,6 +36,7 @@ const PROCESSES: usize = 3;
 /// Tasks of a process, which want as many keys, and share half as many connections.
 const TASKS: i64 = 16;
 
+const ADVISORY: &str = "advisory locks over a pool";
 const ALONE: &str = "lock-postgres alone";
 const FENCED: &str = "lock-postgres with lock_fence";
 
@@ -52,7 +53,9 @@ fn writes_never_overlap_under_the_fence() -> Result<()> {
         runtime.shutdown_background();
         return Ok(());
     }
-    count(ALONE, |_, lost| lost > 0)?; // so the test would notice
+    // So the test would notice.
+    count(ADVISORY, |_, lost| lost > 0)?;
+    count(ALONE, |_, lost| lost > 0)?;
     let (lost, log) = count(FENCED, |writes, lost| writes >= WRITES || lost > 0)?;
     ensure!(lost == 0, "writes are lost with the fence");
     // So a holder stood still within its transaction, and for longer than its lease.
@@ -123,9 +126,23 @@ async fn client(kind: &str, url: &str) -> Result<()> {
 /// Writes under one key after the other. A write that fails has changed nothing.
 async fn write_on(kind: &str, pool: &Pool, locks: &PostgresLocker, first: i64) {
     for key in (first..first + TASKS).map(|key| key % TASKS).cycle() {
-        let Ok(guard) = locks.lock(&key.to_string()).await else { continue };
-        let _ = write(pool, key, (kind == FENCED).then(|| guard.fencing_token())).await;
+        if kind == ADVISORY {
+            let _ = write_under_advisory_lock(pool, key).await;
+        } else if let Ok(guard) = locks.lock(&key.to_string()).await {
+            let _ = write(pool, key, (kind == FENCED).then(|| guard.fencing_token())).await;
+        }
     }
+}
+
+/// Takes and gives back the lock as many programs do: each time over whatever connection the pool has.
+async fn write_under_advisory_lock(pool: &Pool, key: i64) -> Result<()> {
+    let ask = async |question: &str| -> Result<bool> {
+        Ok(pool.get().await?.query_one(question, &[&key]).await?.get(0))
+    };
+    ensure!(ask("SELECT pg_try_advisory_lock($1)").await?, "it is taken");
+    let written = write(pool, key, None).await;
+    ask("SELECT pg_advisory_unlock($1)").await?;
+    written
 }
 
 async fn write(pool: &Pool, key: i64, fence: Option<FencingToken>) -> Result<()> {
