@@ -2,10 +2,10 @@
 //!
 //! # How it works
 //!
-//! A request that finds little under way goes out at once, on its caller's task. Any other request is collected. Up to
-//! [`MOST_UNDER_WAY`] tasks in the background each let all callers that are ready add their requests, send what is
-//! collected as a batch, wait for the answer, and send the next batch, until nothing is left. So the more there is to
-//! send, the larger the batches become.
+//! A request that finds little under way goes out at once, on its caller's task, if the store lets any go alone. Any
+//! other request is collected. Up to [`MOST_UNDER_WAY`] tasks in the background each let all callers that are ready add
+//! their requests, send what is collected as a batch, wait for the answer, and send the next batch, until nothing is
+//! left. So the more there is to send, the larger the batches become.
 //!
 //! Only these tasks send and end batches. A caller that goes away, or whose future is not polled, holds up none of the
 //! others.
@@ -47,7 +47,7 @@ pub struct Batches<R, A> {
     /// How many requests go out alone before others are collected.
     most_alone: usize,
     most_under_way: usize,
-    /// How many requests wait for no batch that is under way.
+    /// With this many requests collected, a batch goes out although others are under way.
     full: usize,
     state: Mutex<BatchState<R, A>>,
 }

@@ -69,7 +69,9 @@ BEGIN
       token = newest
     WHERE lease.ctid = ANY (free);
     GET DIAGNOSTICS granted = ROW_COUNT;
-    ASSERT granted = cardinality(names), 'a trigger or a policy keeps rows of lock_lease from changing';
+    IF granted < cardinality(names) THEN
+      RAISE EXCEPTION 'a trigger or a policy keeps rows of lock_lease from changing';
+    END IF;
     token := newest;
     FOR claim IN 1..granted LOOP
       number := claim;

@@ -40,6 +40,17 @@ async fn tokens_grow_past_clocks_ahead() -> Result<()> {
     Ok(())
 }
 
+/// The memory may have room again when the late request comes.
+#[test]
+fn a_full_memory_refuses_late_votes() -> Result<()> {
+    let redis = Redis::start()?;
+    redis.command(&["CONFIG", "SET", "maxmemory", "1"])?;
+    let script = include_str!("../../scripts/refuse.lua");
+    redis.command(&["EVAL", script, "3", NAME, QUEUE, MEMORY, "", "", FENCE, "7"])?;
+    assert_eq!(redis.command(&["HGET", MEMORY, FENCE])?.text(), "7");
+    Ok(())
+}
+
 /// The counters of f3d1101, in a hash under another name.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tokens_of_f3d1101_go_on() -> Result<()> {

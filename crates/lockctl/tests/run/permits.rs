@@ -11,7 +11,7 @@ use crate::{
 /// Three slots for eight commands, each of which fails if another has its slot. The first three run together.
 fn share_slots(place: &Place) -> Result<()> {
     let script = r#"cd "$DIR"; mkdir slot$LOCK_SLOT; echo "$LOCK_KEY" >used$LOCK_SLOT
-        until [ -e used0 -a -e used1 -a -e used2 ]; do sleep 0.01; done
+        until [ -e used0 -a -e used1 -a -e used2 ]; do [ -d "$DIR" ]; sleep 0.01; done
         sleep 0.05; rmdir slot$LOCK_SLOT"#;
     let start =
         || place.lockctl(["run", "--slots", "3", &place.key, "-c", &format!("set -e; {script}")]).spawn();

@@ -70,15 +70,16 @@ impl Server {
                 return Reply::Error("OOM command not allowed when used memory > 'maxmemory'.".to_owned());
             }
             self.may_refuse = false;
-            if matches!(&*name, "SET" | "ZADD") {
-                self.noted.extend_from_slice(&words[2..]);
-            }
         }
-        match &*name {
+        let reply = match &*name {
             "INFO" => text(self.info()),
             "PUBLISH" => self.publish(&words[1], &words[2]),
             _ => self.data.run(&name, &words[1..]),
+        };
+        if matches!(&*name, "SET" | "ZADD") && !matches!(reply, Reply::Nil) {
+            self.noted.extend_from_slice(&words[2..]);
         }
+        reply
     }
 
     pub(crate) fn run_id(&self) -> String {
