@@ -28,6 +28,9 @@ const IS_TOLD: u64 = 2;
 /// The note on a claim that holds its key is this flag alone, with the token above.
 const HOLDS: u64 = 2;
 
+/// Set, above the token, in the note on a claim that is ending.
+const IS_ENDING: u64 = 1 << 63;
+
 pub(crate) fn note_hold(claim: &Claim, token: u64) {
     claim.note().store(token << 2 | HOLDS, Ordering::Relaxed);
 }
@@ -42,11 +45,17 @@ pub(crate) fn note_proposal(claim: &Claim, token: u64) {
 /// Notes that a claim is ending. Its last token stays.
 pub(crate) fn note_end(claim: &Claim) {
     claim.note().fetch_and(!(HAS_PLACE | HOLDS), Ordering::Relaxed);
+    claim.note().fetch_or(IS_ENDING, Ordering::Relaxed);
+}
+
+/// Returns whether a release or an undo of the claim has begun before.
+pub(crate) fn is_ending(claim: &Claim) -> bool {
+    claim.note().load(Ordering::Relaxed) & IS_ENDING != 0
 }
 
 /// Returns the newest token that a claim has proposed. `None` for a waiter.
 pub(crate) fn last_token_of(claim: &Claim) -> Option<u64> {
-    (!claim.waits()).then(|| claim.note().load(Ordering::Relaxed) >> 2)
+    (!claim.waits()).then(|| (claim.note().load(Ordering::Relaxed) & !IS_ENDING) >> 2)
 }
 
 /// Returns the token of a hold. `None` if the hold is ending, and for a hold that was taken over from another cluster.

@@ -46,7 +46,7 @@ use crate::{
     lacking::Lacking,
     listener::MajorityListener,
     names::{RedlockNames, of_queue},
-    queues::{Place, last_token_of, note_hold, note_proposal},
+    queues::{Place, is_ending, last_token_of, note_hold, note_proposal},
     recovery::{AmnesiaRecovery, Remembered},
     releases::{NEVER_VOTED, ReleaseCount},
     requests::{HANDED_ON, Refused, Reply, Request, VoteReply, YIELD, now, refusal},
@@ -388,7 +388,7 @@ impl LeaseStore for RedlockStore {
         let asked = self.knowing(claim).map(end).collect();
         let said = ReleaseCount::default();
         let read = |answer: &Answer<u8>| {
-            handed_on.fetch_or(answer.value & HANDED_ON != 0, Ordering::Relaxed);
+            handed_on.fetch_or(may_have_handed_on(answer), Ordering::Relaxed);
             said.hear(answer)
         };
         let freed = self.servers.majority_of(asked, read, |pending| self.unfinished.hear(pending)).await;
@@ -400,6 +400,7 @@ impl LeaseStore for RedlockStore {
     }
 
     async fn undo(&self, claim: &Claim) -> Result<()> {
+        let was_ending = is_ending(claim);
         self.unfinished.stop_votes(claim);
         let names = self.names(claim.key());
         let ending = Arc::new(self.ending(claim, &names));
@@ -410,7 +411,7 @@ impl LeaseStore for RedlockStore {
         let (indices, asked): (Vec<_>, Vec<_>) =
             asked.map(|(index, voter)| (index, voter.in_time(end(voter)))).unzip();
         let undone = join_all(asked).await;
-        if undone.iter().flatten().any(|answer| answer.value & HANDED_ON != 0) {
+        if was_ending || undone.iter().flatten().any(may_have_handed_on) {
             self.reservations.watch(&names);
         }
         let is_confirmed = |(index, answer): (usize, &Result<_>)| answer.is_ok().then_some(index);
@@ -446,6 +447,11 @@ impl LeaseStore for RedlockStore {
     fn inspect(&self) -> Option<&dyn Inspect> {
         Some(self)
     }
+}
+
+/// Returns whether the end of a claim has reserved the key for a waiter, or a copy may have whose answer nobody heard.
+fn may_have_handed_on(answer: &Answer<u8>) -> bool {
+    answer.value & HANDED_ON != 0 || answer.repeated
 }
 
 impl WaitingStore for RedlockStore {

@@ -43,6 +43,9 @@ pub struct SetnxStore {
 /// undone: the acquire was sent more than once, or got no clear answer.
 const MAY_COME_LATE: u64 = 1;
 
+/// Added to the note from the first request that ends the claim on.
+const IS_ENDING: u64 = 2;
+
 /// How long the server refuses late copies of an undone claim, at the least.
 const LATEST: Duration = Duration::from_secs(600);
 
@@ -147,6 +150,7 @@ impl SetnxStore {
         let (owner, keep) = (claim.owner().hex(), claim.ttl().max(LATEST).as_millis().to_string());
         let (since, keys) = (claim.begun(), [names.lock(), names.queue(), names.fence()]);
         let release = [&*owner, &*self.told_by];
+        let was_ending = claim.note().fetch_or(IS_ENDING, Ordering::Relaxed) & IS_ENDING != 0;
         let undone = if may_come_late(claim) {
             let undo = [&*owner, &*keep, &*self.told_by];
             let ending = (&*RELEASE, &keys[..2], &release[..]);
@@ -154,7 +158,8 @@ impl SetnxStore {
         } else {
             self.node.run_everywhere(since, &RELEASE, &keys[..2], &release).await?
         };
-        if undone.value & HANDED_ON != 0 {
+        // A request whose answer nobody heard may have handed the key on too.
+        if undone.value & HANDED_ON != 0 || undone.repeated || was_ending {
             self.reservations.watch(&names);
         }
         claim.note().store(0, Ordering::Relaxed);
@@ -279,8 +284,9 @@ impl LeaseStore for SetnxStore {
         } else {
             let names = self.names(claim.key());
             let keys = [names.lock(), names.queue()];
+            claim.note().fetch_or(IS_ENDING, Ordering::Relaxed);
             let answer = self.node.run(&RELEASE, &keys, &[&claim.owner().hex()]).await?;
-            if answer.value & HANDED_ON != 0 {
+            if answer.value & HANDED_ON != 0 || answer.repeated {
                 self.reservations.watch(&names);
             }
             answer
@@ -349,7 +355,7 @@ impl HandOn for Queues {
 }
 
 fn may_come_late(claim: &Claim) -> bool {
-    claim.note().load(Ordering::Relaxed) == MAY_COME_LATE
+    claim.note().load(Ordering::Relaxed) & MAY_COME_LATE != 0
 }
 
 fn is_text(value: &redis::Value, text: &str) -> bool {

@@ -73,6 +73,19 @@ async fn waiters_that_are_gone_cost_nothing() -> Result<()> {
     Ok(())
 }
 
+/// The release reserves the key for a waiter that never comes, and the answer that says so is lost.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unheard_release_stalls_no_queue() -> Result<()> {
+    let (redis, proxy, locks) = proxied(long()).await?;
+    let guard = locks.lock(KEY).await?;
+    let waiter = wait(&*connect(redis.address(), long()).await?, KEY);
+    stand(&redis, 1).await;
+    redis.command(&["ZADD", QUEUE, "0", &format!("{:032x}?", 1)])?;
+    proxy.drop_next_reply();
+    assert_refused(guard.release().await, ErrorKind::Unavailable, "");
+    Ok(served(waiter).await.release().await?)
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_try_takes_nothing_from_waiters() -> Result<()> {
     let redis = Redis::start()?;
