@@ -64,6 +64,12 @@ pub(crate) fn of_connecting(error: Client, server: &str) -> Error {
             };
             (ErrorKind::Unavailable, message.to_owned())
         }
+        None if std::error::Error::source(&error)
+            .is_some_and(|cause| cause.to_string() == "password missing") =>
+        {
+            let message = "the server wants a password, and got none; PGPASSWORD and .pgpass are not read";
+            (ErrorKind::Auth, message.to_owned())
+        }
         None if error.to_string().contains("authentication") => {
             (ErrorKind::Auth, "the login failed; is there a password in the address?".to_owned())
         }

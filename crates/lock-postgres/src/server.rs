@@ -260,8 +260,8 @@ impl Shared {
             }
         }
         let message = format!(
-            "the schema {:?} has no table of locks, and this user cannot make it; have its owner run the SQL that \
-             `lockctl sql` prints, or `lock_postgres::setup_sql` returns",
+            "the schema {:?} has no table of locks, and this user cannot make it; if the database is the right \
+             one, have its owner run the SQL that `lockctl sql` prints, or `lock_postgres::setup_sql` returns",
             self.target.schema()
         );
         let error = Error::new(ErrorKind::Auth, message);

@@ -78,7 +78,8 @@ async fn settings_that_cannot_work_are_named() -> Result<()> {
     let refused = connect_as(&postgres, "reader").await;
     assert_refused(refused, ErrorKind::UnsafeConfig, "default_transaction_read_only");
 
-    let rules = "COPY (VALUES ('hostssl all reader all trust'), ('host all postgres all trust')) TO";
+    let rules = "COPY (VALUES ('hostssl all reader all trust'), ('host all postgres all trust'), \
+                 ('host all guest all scram-sha-256')) TO";
     postgres.sql(&format!("{rules} '{}'", postgres.sql("SHOW hba_file")?))?;
     postgres.sql("SELECT pg_reload_conf()")?;
     let url = url_of(&postgres, "reader");
@@ -88,6 +89,7 @@ async fn settings_that_cannot_work_are_named() -> Result<()> {
     .await;
     let error = connect_as(&postgres, "reader").await.expect_err("it has no TLS");
     ensure!(error.to_string().contains("feature `tls`"), "{error}");
+    assert_refused(connect_as(&postgres, "guest").await, ErrorKind::Auth, "wants a password");
     Ok(())
 }
 
