@@ -29,6 +29,8 @@ struct Told {
     since: u64,
     /// Whether a server has had a hold, a vote or a place for it.
     is_noted: bool,
+    /// The servers of Redlock that voted for it before any heard of its end.
+    voters: BTreeSet<usize>,
     /// The servers that have heard of its end, each with the connection.
     ends: Vec<(usize, usize)>,
     /// The servers that have noted it again since, though its client could have prevented that.
@@ -42,7 +44,7 @@ pub(crate) struct Heard {
     pub(crate) process: usize,
     pub(crate) server: usize,
     pub(crate) now: u64,
-    pub(crate) is_redlock: bool,
+    pub(crate) servers: usize,
 }
 
 /// Returns the owner id that a word begins with.
@@ -72,11 +74,15 @@ impl Claims {
             } else if let Some(noted) = noted.iter().rfind(|noted| noted.starts_with(id)) {
                 told.is_noted = true;
                 // Redlock refuses late votes. Only the order of a connection keeps a late request from getting a place.
-                let is_refused = !heard.is_redlock || noted.get(32) == Some(&b':');
+                let is_vote = heard.servers > 1 && noted.get(32) == Some(&b':');
+                let is_refused = heard.servers == 1 || is_vote;
+                told.voters.extend((is_vote && told.ends.is_empty()).then_some(heard.server));
+                // A release ends with a majority, and what it leaves at the other servers ends with its lease.
+                let is_spare = told.voters.len() > heard.servers / 2 && !told.voters.contains(&heard.server);
                 let prevents = |&(server, connection): &(usize, usize)| {
                     server == heard.server && (is_refused || connection == heard.connection)
                 };
-                if told.ends.iter().any(prevents) {
+                if told.ends.iter().any(prevents) && !(is_vote && is_spare) {
                     told.revived.insert(heard.server);
                 }
             }

@@ -16,7 +16,7 @@ impl Network {
     /// Has the server of a connection execute a command, and checks what came of it.
     pub(crate) fn execute(&mut self, number: usize, words: &[Bytes]) -> Reply {
         let Connection { process, server, is_left, .. } = self.connections[number];
-        let (now, is_redlock) = (self.now, self.hosts.len() > 1);
+        let (now, servers) = (self.now, self.hosts.len());
         let host = &mut self.hosts[server];
         host.set_time(now);
         let had_vote = keys::has_vote(&mut host.redis);
@@ -46,14 +46,14 @@ impl Network {
         if !had_vote && keys::is_vote(&reply) {
             fail(format!("vote: s{server} voted, though it may have forgotten other votes"));
         }
-        let is_back = is_redlock && !had_vote && keys::has_vote(&mut host.redis);
+        let is_back = servers > 1 && !had_vote && keys::has_vote(&mut host.redis);
         if is_back && host.had_vote.is_some_and(|last| now - last < self.ttl * 1000) {
             fail(format!("vote: s{server} has its vote back while a holder may count on one that it forgot"));
         }
         host.had_vote = had_vote.then_some(now).or(host.had_vote);
 
         let noted = std::mem::take(&mut host.redis.noted);
-        self.claims.hear(words, Heard { connection: number, process, server, now, is_redlock }, &noted);
+        self.claims.hear(words, Heard { connection: number, process, server, now, servers }, &noted);
         reply
     }
 }
