@@ -7,6 +7,9 @@
 //! their requests, send what is collected as a batch, wait for the answer, and send the next batch, until nothing is
 //! left. So the more there is to send, the larger the batches become.
 //!
+//! An answer wakes its callers together, and they would all meet in one batch, so that the program and the server take
+//! turns at being idle. So a batch that has half of the callers goes at once, however many are under way.
+//!
 //! Only these tasks send and end batches. A caller that goes away, or whose future is not polled, holds up none of the
 //! others.
 //!
@@ -34,6 +37,9 @@ const MOST_UNDER_WAY: usize = 4;
 
 /// How many requests a batch has at most.
 const MOST_IN_A_BATCH: usize = 64;
+
+/// How many requests a batch has at least that goes at once.
+const LEAST_AT_ONCE: usize = 16;
 
 /// The longest key of a request in a batch, in bytes. Servers refuse requests of more than about one MiB, and a request
 /// names its key several times.
@@ -75,6 +81,10 @@ type Caller<A> = oneshot::Sender<Option<A>>;
 struct BatchState<R, A> {
     alone: usize,
     under_way: usize,
+    /// How many callers have a request in a batch, or have not taken its answer yet.
+    callers: usize,
+    /// Whether a task is about to send what is collected at once.
+    is_hurried: bool,
     collected: VecDeque<Collected<R, A>>,
     /// The hashes of the keys of all that is collected. If two keys share a hash, a request more goes out alone.
     keys: HashSet<u64>,
@@ -108,7 +118,8 @@ impl<R: Send + 'static, A: Send + 'static> Batches<R, A> {
         most_alone: usize,
         send: impl Fn(Vec<R>) -> Answers<A> + Send + Sync + 'static,
     ) -> Arc<Self> {
-        let state = BatchState { alone: 0, under_way: 0, collected: VecDeque::new(), keys: HashSet::new() };
+        let (collected, keys) = (VecDeque::new(), HashSet::new());
+        let state = BatchState { alone: 0, under_way: 0, callers: 0, is_hurried: false, collected, keys };
         let (send, hasher, state) = (Box::new(send), RandomState::new(), Mutex::new(state));
         // Behind a single batch, all callers would go on at once and leave the server idle.
         let full = if most_under_way > 1 { MOST_IN_A_BATCH } else { MOST_IN_A_BATCH / 4 };
@@ -156,24 +167,30 @@ impl<R: Send + 'static, A: Send + 'static> Batches<R, A> {
         }
         let (answer, answered) = oneshot::channel();
         state.collected.push_back(Collected { key, request: request(), answer });
+        state.callers += 1;
+        let count = state.collected.len();
+        let has_half = self.most_under_way > 1 && count >= LEAST_AT_ONCE.max(state.callers / 2);
+        let hurries = has_half && !mem::replace(&mut state.is_hurried, true);
         // A task begins with the first request of a batch. A full batch waits for no other: it would not get larger,
         // and a distant server would serve fewer requests than if each went out alone.
-        let is_first = state.collected.len() % self.full == 1;
-        if is_first && (state.under_way < self.most_under_way || state.collected.len() > 1) {
+        let is_first = count % self.full == 1;
+        if hurries || is_first && (state.under_way < self.most_under_way || count > 1) {
             state.under_way += 1;
-            self.runtime.spawn(Arc::clone(self).send_collected());
+            self.runtime.spawn(Arc::clone(self).send_collected(hurries));
         }
         Ok(answered)
     }
 
-    async fn send_collected(self: Arc<Self>) {
+    async fn send_collected(self: Arc<Self>, mut hurries: bool) {
         let under_way = SendingTask(&self);
         loop {
             // An answer wakes many tasks at once. Their next requests come within two rounds of the scheduler, and
             // would otherwise wait for the answer to this batch.
-            yield_now().await;
-            yield_now().await;
-            let Some((sent, answers)) = self.send_batch() else { break };
+            if !hurries {
+                yield_now().await;
+                yield_now().await;
+            }
+            let Some((sent, answers)) = self.send_batch(mem::take(&mut hurries)) else { break };
             let mut answered = sent.await.map(Vec::into_iter);
             for answer in answers {
                 let _ = answer.send(answered.as_mut().and_then(Iterator::next));
@@ -185,12 +202,13 @@ impl<R: Send + 'static, A: Send + 'static> Batches<R, A> {
 
     /// Sends the next batch. Returns `None`, and counts this task as gone, if there is nothing to send. Both
     /// happen under the lock, so a request that comes now finds either this task or room for another.
-    fn send_batch(&self) -> Option<(Answers<A>, Vec<Caller<A>>)> {
+    fn send_batch(&self, hurries: bool) -> Option<(Answers<A>, Vec<Caller<A>>)> {
         let mut state = self.state.lock();
+        state.is_hurried &= !hurries;
         let BatchState { collected, keys, under_way, .. } = &mut *state;
         let (mut requests, mut answers) = (Vec::new(), Vec::new());
         // The other tasks send what is left.
-        if *under_way > self.most_under_way && collected.len() < self.full {
+        if !hurries && *under_way > self.most_under_way && collected.len() < self.full {
             *under_way -= 1;
             return None;
         }
@@ -255,7 +273,7 @@ impl<R, A> WaitingCaller<'_, R, A> {
 impl<R, A> Drop for WaitingCaller<'_, R, A> {
     fn drop(&mut self) {
         self.answer.close();
-        drop(self.batches.state.lock());
+        self.batches.state.lock().callers -= 1;
     }
 }
 
@@ -272,121 +290,4 @@ impl<R, A> fmt::Debug for Batches<R, A> {
 }
 
 #[cfg(test)]
-mod tests {
-    use futures_util::{
-        FutureExt,
-        future::{join_all, ready},
-    };
-    use tokio::{
-        runtime::Runtime,
-        sync::{Notify, watch},
-        time::{self, Duration},
-    };
-
-    use super::*;
-
-    /// Batches of numbers, answered by ten times each number, and what was sent.
-    type Numbers = (Arc<Batches<u32, u32>>, Arc<Mutex<Vec<Vec<u32>>>>);
-
-    /// Refuses batches that have a zero.
-    fn numbers() -> Numbers {
-        let sent = Arc::<Mutex<Vec<_>>>::default();
-        let log = Arc::clone(&sent);
-        let batches = Batches::new(Handle::current(), 4, move |numbers: Vec<u32>| {
-            let answers = (!numbers.contains(&0)).then(|| numbers.iter().map(|number| number * 10).collect());
-            log.lock().push(numbers);
-            Box::pin(ready(answers))
-        });
-        (batches, sent)
-    }
-
-    /// Takes all room for requests that go out alone.
-    async fn busy(batches: &Arc<Batches<u32, u32>>) -> Vec<Alone<'_, u32, u32>> {
-        join_all((0..4).map(|_| async { batches.ask(Some("9"), || 9).await.unwrap_err() })).await
-    }
-
-    #[tokio::test]
-    async fn requests_that_come_while_others_are_under_way_go_together() {
-        let (batches, sent) = &numbers();
-        let _alone = busy(batches).await;
-        let asked = (1..=200).map(|number| async move { batches.ask(None, || number).await.ok() });
-        let answers: Vec<_> = join_all(asked).await;
-        assert!(answers.into_iter().zip(1..).all(|(answer, number)| answer == Some(number * 10)));
-        let sizes: Vec<_> = sent.lock().iter().map(Vec::len).collect();
-        assert_eq!(sizes, [64, 64, 64, 8]);
-    }
-
-    #[tokio::test]
-    async fn a_batch_has_one_request_for_each_key() {
-        let (batches, sent) = &numbers();
-        let _alone = busy(batches).await;
-        let asked = (1..=6).map(|number| async move {
-            batches.ask(Some(&(number % 3).to_string()), || number).await.is_ok()
-        });
-        assert_eq!(join_all(asked).await, [true, true, true, false, false, false]);
-        assert_eq!(*sent.lock(), [[1, 2, 3]]);
-    }
-
-    #[tokio::test]
-    async fn a_request_is_not_sent_after_its_caller_went_away() {
-        let (batches, sent) = &numbers();
-        let _alone = busy(batches).await;
-        let gone = batches.ask(Some("1"), || 1).now_or_never();
-        assert!(gone.is_none(), "it waits for its batch");
-        assert_eq!(batches.ask(Some("2"), || 2).await.ok(), Some(20));
-        assert_eq!(*sent.lock(), [[2]]);
-    }
-
-    #[test]
-    fn a_request_whose_answer_never_comes_is_not_sent_again() {
-        let (background, caller) = (Runtime::new().unwrap(), Runtime::new().unwrap());
-        let sent = Arc::new(Notify::new());
-        let batches = Batches::<u32, u32>::new(background.handle().clone(), 4, {
-            let sent = Arc::clone(&sent);
-            move |_| {
-                sent.notify_one();
-                Box::pin(pending())
-            }
-        });
-        caller.block_on(async {
-            let _alone = busy(&batches).await;
-            let mut asked = Box::pin(batches.ask(Some("1"), || 1));
-            tokio::select! {
-                _ = &mut asked => panic!("there is no answer"),
-                () = sent.notified() => {}
-            }
-            background.shutdown_background();
-            // why: only time shows that nothing comes
-            let answered = time::timeout(Duration::from_millis(200), asked).await;
-            assert!(answered.is_err(), "the servers may still execute it: {answered:?}");
-        });
-    }
-
-    /// Of a thousand requests, all that fill a batch are under way at once.
-    #[tokio::test]
-    async fn a_full_batch_waits_for_no_other() {
-        let arrived = watch::Sender::new(0);
-        let batches = &Batches::new(Handle::current(), 4, move |numbers: Vec<u32>| {
-            arrived.send_modify(|arrived| *arrived += numbers.len());
-            let mut arrived = arrived.subscribe();
-            Box::pin(async move {
-                arrived.wait_for(|arrived| *arrived >= 960).await.expect("the sender is in use");
-                Some(numbers)
-            })
-        });
-        let _alone = busy(batches).await;
-        let asked = (0..1000).map(|number| async move { batches.ask(None, || number).await.ok() });
-        let answers = time::timeout(Duration::from_secs(30), join_all(asked)).await;
-        assert!(answers.expect("no batch waits for another").iter().all(Option::is_some));
-    }
-
-    #[tokio::test]
-    async fn the_requests_of_a_refused_batch_go_out_alone() {
-        let (batches, sent) = &numbers();
-        let _alone = busy(batches).await;
-        let asked = (0..3).map(|number| async move { batches.ask(None, || number).await.is_ok() });
-        assert_eq!(join_all(asked).await, [false; 3]);
-        assert_eq!(*sent.lock(), [[0, 1, 2]]);
-        assert_eq!(batches.state.lock().alone, 4, "what is answered is under way no longer");
-    }
-}
+mod tests;

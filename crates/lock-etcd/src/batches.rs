@@ -85,7 +85,7 @@ pub(crate) fn batches(
         parts.iter().for_each(Part::set_sent);
         if let [_] = *parts {
             let Part { transaction, .. } = parts.remove(0);
-            return Box::pin(async move { Some(vec![send_one(&servers, transaction).await]) });
+            return Box::pin(async move { Some(vec![send_one(&servers, &transaction).await]) });
         }
         let (count, batch) = (parts.len(), together(parts, &unused));
         Box::pin(async move { send(&servers, batch, count, limit).await })
@@ -104,7 +104,7 @@ fn together(parts: Vec<Part>, unused: &str) -> Txn {
     Txn::new().and_then(parts).or_else(never)
 }
 
-pub(crate) async fn send_one(servers: &Arc<Servers>, transaction: Txn) -> Reply<Answered> {
+pub(crate) async fn send_one(servers: &Arc<Servers>, transaction: &Txn) -> Reply<Answered> {
     servers.transact(|| transaction.clone()).await.map(Answered::from)
 }
 
@@ -117,7 +117,7 @@ async fn send(
     limit: Duration,
 ) -> Option<Vec<Reply<Answered>>> {
     // The callers wait no longer than this, and the next batch should not wait for servers that do not answer.
-    let sending = time::timeout(limit, send_one(servers, batch));
+    let sending = time::timeout(limit, send_one(servers, &batch));
     let reply = sending.await.unwrap_or_else(|_| Reply::no_answer(limit, servers.present_name()));
     match &reply.result {
         Ok(Answered { answer, revision }) => {

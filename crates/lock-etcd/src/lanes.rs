@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use etcd_client::{DeleteResponse, Txn, TxnResponse};
+use etcd_client::{Txn, TxnResponse};
 use lock_core::{
     Key, Result,
     backend::{Batches, LeaseTiming, caller_runtime},
@@ -14,6 +14,7 @@ use crate::{
     failure::Failure,
     identity::Identity,
     login::Login,
+    names::queue_of,
     requests::{self, Answered},
     servers::{Reply, Servers},
     target::Target,
@@ -69,16 +70,39 @@ impl Lanes {
 
     /// Sends a transaction, in one request with those of other queues unless little else is under way.
     pub(crate) async fn ask_with_others(&self, key: &Key, part: Part) -> Reply<Answered> {
+        let alone = async {
+            part.set_sent();
+            batches::send_one(self.here(), &part.transaction).await
+        };
+        self.with_others(key, || part.clone(), |answered| answered, alone).await
+    }
+
+    /// Deletes an entry in the same way, and returns whether it was there. Alone, that takes no transaction, which
+    /// would cost the server more.
+    pub(crate) async fn delete_with_others(&self, key: &Key, name: &str) -> Reply<bool> {
+        let part = || {
+            let (transaction, queue) = (requests::delete(name), queue_of(name).to_owned());
+            Part { transaction, queue, writes: false, is_sent: None }
+        };
+        self.with_others(key, part, |left| requests::left(&left.answer), self.delete_alone(name)).await
+    }
+
+    async fn with_others<T>(
+        &self,
+        key: &Key,
+        part: impl FnOnce() -> Part,
+        read: impl FnOnce(Answered) -> T,
+        alone: impl Future<Output = Reply<T>>,
+    ) -> Reply<T> {
         let _alone = if self.denied.has(key) {
             None
         } else {
-            match self.batches.ask(Some(key.as_str()), || part.clone()).await {
-                Ok(reply) => return reply,
+            match self.batches.ask(Some(key.as_str()), part).await {
+                Ok(reply) => return reply.map(read),
                 Err(alone) => Some(alone),
             }
         };
-        part.set_sent();
-        let reply = batches::send_one(self.here(), part.transaction).await;
+        let reply = alone.await;
         if reply.result.as_ref().is_err_and(Failure::is_denied) {
             self.denied.note(key);
         }
@@ -96,13 +120,13 @@ impl Lanes {
         self.ask(|| transaction(false)).await.into_result()
     }
 
-    /// Deletes an entry by a request that is no transaction. If the database is full, etcd before 3.4.20 and 3.5.7
-    /// refuses all transactions.
-    pub(crate) async fn delete_alone(&self, name: &str) -> Reply<DeleteResponse> {
+    /// Deletes an entry by a request that is no transaction, and returns whether it was there. If the database is
+    /// full, etcd before 3.4.20 and 3.5.7 refuses all transactions.
+    pub(crate) async fn delete_alone(&self, name: &str) -> Reply<bool> {
         let deleting = self.here().ask(|server| {
             let name = name.to_owned();
             async move { server.kv.clone().delete(name, None).await }
         });
-        deleting.await
+        deleting.await.map(|answer| answer.deleted() > 0)
     }
 }

@@ -9,7 +9,6 @@ use lock_core::{
 use tokio::time;
 
 use crate::{
-    batches::Part,
     entry::Entry,
     failure::Failure,
     names, requests,
@@ -69,7 +68,7 @@ impl EtcdStore {
                 if !spares_copies && fenced.result.as_ref().is_err_and(Failure::is_out_of_space) {
                     // A full database still deletes, so the entry goes at once. The fence is changed when there is
                     // space again.
-                    if self.servers.delete_alone(&name).await.into_result()?.deleted() > 0 {
+                    if self.servers.delete_alone(&name).await.into_result()? {
                         return Err(unfenced_release());
                     }
                 }
@@ -93,17 +92,13 @@ impl EtcdStore {
     /// Deletes an entry for the first time. This needs no condition: no other claim gets the name before it is known
     /// that no copy of this request is under way.
     async fn leave_first(&self, key: &Key, name: &str, session: &Session) -> Result<Released> {
-        let (transaction, queue) = (requests::delete(name), names::queue_of(name).to_owned());
-        let reply = self
-            .servers
-            .ask_with_others(key, Part { transaction, queue, writes: false, is_sent: None })
-            .await;
+        let reply = self.servers.delete_with_others(key, name).await;
         let (left, effect) = if reply.result.as_ref().is_err_and(Failure::is_out_of_space) {
             // etcd may notice that its database is full only after it has deleted the entry.
-            (self.servers.delete_alone(name).await.into_result()?.deleted() > 0, Effect::Possible)
+            (self.servers.delete_alone(name).await.into_result()?, Effect::Possible)
         } else {
             let effect = reply.effect;
-            (requests::left(&reply.into_result()?.answer), effect)
+            (reply.into_result()?, effect)
         };
         match (left, effect) {
             (true, Effect::None) => {

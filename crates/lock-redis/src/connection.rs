@@ -58,15 +58,16 @@ impl Connection {
         self.kind.clone().send(command).await
     }
 
-    /// Does what [`run`](Self::run) does, in one request with the scripts of other callers unless little else is under
-    /// way. If the future is dropped, the script may never be sent.
-    pub(crate) async fn run_with_others<T: FromRedisValue>(
-        &mut self,
+    /// Does what [`run`](Self::run) does. If the script `may_wait`, it goes in one request with the scripts of other
+    /// callers unless little else is under way, and may never be sent if the future is dropped.
+    pub(crate) async fn run_collected<T: FromRedisValue>(
+        &self,
         script: &Script,
         keys: &[&str],
         arguments: &[&str],
+        may_wait: bool,
     ) -> RedisResult<T> {
-        let _alone = match &self.collector {
+        let _alone = match self.collector.as_ref().filter(|_| may_wait) {
             Some(collector) => match collector.run(script, keys, arguments).await {
                 Ok(answer) => {
                     return Ok(redis::from_redis_value(
@@ -77,7 +78,8 @@ impl Connection {
             },
             None => None,
         };
-        self.kind.run(script, keys, arguments).await
+        // Boxed, since the library's future would take most of the room of each collected request.
+        Box::pin(self.kind.clone().run(script, keys, arguments)).await
     }
 
     /// Runs a script by its digest, or by its text if the server does not know the script (any more).

@@ -21,7 +21,7 @@ pub(crate) enum Lane {
 
 #[derive(Default)]
 pub(crate) struct Connections {
-    live: [Option<Live>; 2],
+    live: [Option<Arc<Live>>; 2],
     used: [bool; 2],
     /// Silent connections. A request that was sent over such a connection may still be executed, so its undo has to
     /// follow over the same connection.
@@ -33,15 +33,10 @@ pub(crate) struct Connections {
     left: Option<Instant>,
 }
 
-#[derive(Clone)]
 pub(crate) struct Live {
     pub(crate) number: u64,
     pub(crate) connection: Connection,
     pub(crate) dialed_at: BootInstant,
-    pub(crate) marks: Arc<Marks>,
-}
-
-pub(crate) struct Marks {
     /// When an answer was last heard, in nanoseconds of a [`BootInstant`].
     pub(crate) heard: AtomicU64,
     /// When a caller last gave up on a request without an answer.
@@ -54,7 +49,7 @@ struct Retired {
 }
 
 impl Connections {
-    pub(crate) fn live(&self, lane: Lane) -> Option<&Live> {
+    pub(crate) fn live(&self, lane: Lane) -> Option<&Arc<Live>> {
         self.live[lane as usize].as_ref()
     }
 
@@ -64,17 +59,17 @@ impl Connections {
     }
 
     /// Adds a new connection. Returns when the last connection was given up, unless another was made since.
-    pub(crate) fn add(&mut self, lane: Lane, connection: Connection) -> (Live, Option<Instant>) {
+    pub(crate) fn add(&mut self, lane: Lane, connection: Connection) -> (Arc<Live>, Option<Instant>) {
         self.dialed += 1;
         let now = BootInstant::now();
-        let marks = Marks { heard: AtomicU64::new(now.as_nanos()), unanswered: Unanswered::default() };
-        let live = Live { number: self.dialed, connection, dialed_at: now, marks: Arc::new(marks) };
-        self.live[lane as usize] = Some(live.clone());
+        let (heard, unanswered) = (AtomicU64::new(now.as_nanos()), Unanswered::default());
+        let live = Arc::new(Live { number: self.dialed, connection, dialed_at: now, heard, unanswered });
+        self.live[lane as usize] = Some(Arc::clone(&live));
         self.used[lane as usize] = true;
         (live, self.left.take())
     }
 
-    pub(crate) fn give_up(&mut self, number: u64) -> Option<Live> {
+    pub(crate) fn give_up(&mut self, number: u64) -> Option<Arc<Live>> {
         let live = self.live.iter_mut().find_map(|live| live.take_if(|live| live.number == number))?;
         self.left = Some(Instant::now());
         self.given_up.note();
@@ -86,7 +81,7 @@ impl Connections {
         if let Some(live) = self.give_up(number) {
             let now = BootInstant::now();
             self.forget_retired(now, ttl);
-            self.retired.push(Retired { at: now, connection: live.connection });
+            self.retired.push(Retired { at: now, connection: live.connection.clone() });
         }
     }
 
@@ -97,8 +92,7 @@ impl Connections {
     /// Returns the lane for the undo of a request that was sent since `since`. This is the lane of a connection that
     /// may carry the request without an answer, and otherwise `lane`.
     pub(crate) fn lane_behind(&self, since: BootInstant, lane: Lane) -> Lane {
-        let is_open =
-            |lane: &Lane| self.live(*lane).is_some_and(|live| live.marks.unanswered.is_since(since));
+        let is_open = |lane: &Lane| self.live(*lane).is_some_and(|live| live.unanswered.is_since(since));
         [Lane::Near, Lane::Background].into_iter().find(is_open).unwrap_or(lane)
     }
 
@@ -115,14 +109,14 @@ impl Connections {
         retired.chain(self.other_open_since(since, lane).map(|live| live.connection.clone())).collect()
     }
 
-    fn other_open_since(&self, since: BootInstant, lane: Lane) -> Option<&Live> {
+    fn other_open_since(&self, since: BootInstant, lane: Lane) -> Option<&Arc<Live>> {
         let other = if lane == Lane::Near { Lane::Background } else { Lane::Near };
-        self.live(other).filter(|live| live.marks.unanswered.is_since(since))
+        self.live(other).filter(|live| live.unanswered.is_since(since))
     }
 
     /// Returns whether the live connection of `lane` has carried every request without an answer since `since`.
     pub(crate) fn keep_order_since(&self, since: BootInstant, lane: Lane) -> bool {
-        let keeps = |live: &Live| !live.connection.repeats_requests() && live.dialed_at <= since;
+        let keeps = |live: &Arc<Live>| !live.connection.repeats_requests() && live.dialed_at <= since;
         self.live(lane).is_some_and(keeps)
             && !self.given_up.is_since(since)
             && self.other_open_since(since, lane).is_none()

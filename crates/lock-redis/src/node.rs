@@ -37,7 +37,7 @@ use tokio::{
 
 use crate::{
     batches::{ScriptBatch, Together},
-    connections::{Connections, Lane, Live, Marks},
+    connections::{Connections, Lane, Live},
     dialing::{Dialer, Handshake},
     failure,
     script::{INSPECT, RENEW, Script, is_unknown_script},
@@ -52,14 +52,14 @@ const REST: Duration = Duration::from_secs(60);
 /// which the node was made, if that is not the background runtime.
 pub struct Node {
     pub(crate) shared: Arc<SharedNode>,
-    dialing: SharedAttempt<Live>,
+    dialing: SharedAttempt<Arc<Live>>,
     near: Option<Near>,
     background: Handle,
 }
 
 struct Near {
     runtime: runtime::Id,
-    dialing: SharedAttempt<Live>,
+    dialing: SharedAttempt<Arc<Live>>,
 }
 
 #[derive(Clone, Copy)]
@@ -207,11 +207,17 @@ impl Node {
     }
 
     /// Returns the live connection, or a new one that a task dials. Each lane dials one connection at a time.
-    async fn live(&self, lane: Lane) -> Result<Live> {
-        let present = |lane| self.shared.connections.lock().live(lane).cloned();
-        if let Some(live) = present(lane) {
-            return Ok(live);
+    async fn live(&self, lane: Lane) -> Result<Arc<Live>> {
+        let present = self.shared.connections.lock().live(lane).cloned();
+        match present {
+            Some(live) => Ok(live),
+            // Boxed like everything rare, which would otherwise be part of every request's future.
+            None => Box::pin(self.dial(lane)).await,
         }
+    }
+
+    async fn dial(&self, lane: Lane) -> Result<Arc<Live>> {
+        let present = |lane| self.shared.connections.lock().live(lane).cloned();
         let dialing =
             self.near.as_ref().filter(|_| lane == Lane::Near).map_or(&self.dialing, |near| &near.dialing);
         let dial = || {
@@ -219,13 +225,13 @@ impl Node {
             dialing.run(|| present(lane), || async move { shared.dial(lane).await })
         };
         // If the server takes no further client, or a new connection gets no answer, the caller's serves, so that
-        // no held lock is lost. Boxed like everything rare, which would otherwise be part of every request's future.
+        // no held lock is lost.
         let patience = self.shared.dialer.request_timeout / 3;
-        let dialed = match Box::pin(self.timeout(patience, dial())).await {
+        let dialed = match self.timeout(patience, dial()).await {
             Ok(dialed) => dialed,
             Err(_) => match present(Lane::Near) {
                 Some(near) => return Ok(near),
-                None => Box::pin(dial()).await,
+                None => dial().await,
             },
         };
         dialed.or_else(|error| present(Lane::Near).ok_or(error))
@@ -277,14 +283,12 @@ impl Node {
         lane: Lane,
         request: Request<'_>,
     ) -> Result<Answer<T>> {
-        let mut live = self.live(lane).await?;
+        let live = self.live(lane).await?;
         let sent = BootInstant::now();
-        if sent.as_nanos() - live.marks.heard.load(Ordering::Relaxed).min(sent.as_nanos())
-            >= self.shared.rest()
-        {
-            return Box::pin(self.run_after_rest(lane, live, sent, request)).await;
+        if sent.as_nanos() - live.heard.load(Ordering::Relaxed).min(sent.as_nanos()) >= self.shared.rest() {
+            return Box::pin(self.run_after_rest(lane, &live, sent, request)).await;
         }
-        match self.watched(&mut live, sent, request).await {
+        match self.watched(&live, sent, request).await {
             Ok(value) => Ok(Answer { value, repeated: false }),
             Err(error) => Box::pin(self.run_again(lane, &live, error, request)).await,
         }
@@ -295,12 +299,12 @@ impl Node {
     async fn run_after_rest<T: FromRedisValue>(
         &self,
         lane: Lane,
-        mut live: Live,
+        live: &Live,
         sent: BootInstant,
         request: Request<'_>,
     ) -> Result<Answer<T>> {
         let patience = self.shared.dialer.request_timeout / 3;
-        let answer = self.timeout(patience, self.watched(&mut live, sent, request)).await;
+        let answer = self.timeout(patience, self.watched(live, sent, request)).await;
         let error = match answer {
             Ok(Ok(value)) => return Ok(Answer { value, repeated: false }),
             Ok(Err(error)) => error,
@@ -311,7 +315,7 @@ impl Node {
                 io::Error::from(io::ErrorKind::ConnectionAborted).into()
             }
         };
-        self.run_again(lane, &live, error, request).await
+        self.run_again(lane, live, error, request).await
     }
 
     /// Runs a script once more if the failure shows that the first connection was broken.
@@ -335,8 +339,8 @@ impl Node {
                 .with_server(self.server())
                 .with_source(cause)
         };
-        let mut second = self.live(lane).await.map_err(broken)?;
-        let value = self.watched(&mut second, BootInstant::now(), request).await;
+        let second = self.live(lane).await.map_err(broken)?;
+        let value = self.watched(&second, BootInstant::now(), request).await;
         let value = value.map_err(|error| broken(failure::of_request(error, self.server())))?;
         Ok(Answer { value, repeated: may_have_run })
     }
@@ -345,31 +349,20 @@ impl Node {
     /// silent until the caller gives up is retired.
     async fn watched<T: FromRedisValue>(
         &self,
-        live: &mut Live,
+        live: &Live,
         sent: BootInstant,
         request: Request<'_>,
     ) -> RedisResult<T> {
         let Request { script, keys, arguments, goes_alone } = request;
-        let number = live.number;
-        // The nodes of a cluster fall silent one by one, and a new connection finds the node that took over. But no
-        // connection is made for each request that a silent node leaves without an answer.
-        let speaks_as_one =
-            !live.connection.repeats_requests() || sent.since(live.dialed_at) < self.shared.ttl;
-        let (marks, sent) = (Arc::clone(&live.marks), sent.as_nanos());
-        let mut in_flight =
-            InFlightGuard { shared: &self.shared, number, marks, speaks_as_one, sent, answered: false };
-        let result = if goes_alone {
-            live.connection.run(script, keys, arguments).await
-        } else {
-            live.connection.run_with_others(script, keys, arguments).await
-        };
+        let mut in_flight = InFlightGuard { shared: &self.shared, live, sent, answered: false };
+        let result = live.connection.run_collected(script, keys, arguments, !goes_alone).await;
         in_flight.answered = true;
-        live.marks.heard.fetch_max(BootInstant::now().as_nanos(), Ordering::Relaxed);
+        live.heard.fetch_max(BootInstant::now().as_nanos(), Ordering::Relaxed);
         if let Err(error) = &result {
             if error.is_timeout() {
-                self.shared.connections.lock().retire(number, self.shared.ttl);
+                self.shared.connections.lock().retire(live.number, self.shared.ttl);
             } else if must_reconnect(error) {
-                self.shared.connections.lock().give_up(number);
+                self.shared.connections.lock().give_up(live.number);
             }
         }
         result
@@ -382,7 +375,7 @@ impl SharedNode {
         u64::try_from(self.ttl.min(REST).as_nanos()).expect("it is at most a minute")
     }
 
-    async fn dial(&self, lane: Lane) -> Result<Live> {
+    async fn dial(&self, lane: Lane) -> Result<Arc<Live>> {
         let connection = self.dialer.dial_in_time().await?;
         let (live, left) = self.connections.lock().add(lane, connection);
         if let Some(left) = left {
@@ -412,12 +405,8 @@ impl fmt::Debug for Node {
 /// only slow stays live: dialing, and undoing over both connections, would slow the server down further.
 struct InFlightGuard<'a> {
     shared: &'a SharedNode,
-    number: u64,
-    marks: Arc<Marks>,
-    /// Whether any answer over the connection shows that this request can be answered too.
-    speaks_as_one: bool,
-    /// When the request was sent, in nanoseconds of a [`BootInstant`].
-    sent: u64,
+    live: &'a Live,
+    sent: BootInstant,
     answered: bool,
 }
 
@@ -426,14 +415,18 @@ impl Drop for InFlightGuard<'_> {
         if self.answered {
             return;
         }
-        self.marks.unanswered.note();
-        let heard = if self.speaks_as_one { self.marks.heard.load(Ordering::Relaxed) } else { 0 };
-        let last = self.sent.max(heard);
+        let Self { shared, live, sent, .. } = *self;
+        live.unanswered.note();
+        // The nodes of a cluster fall silent one by one, and a new connection finds the node that took over. But no
+        // connection is made for each request that a silent node leaves without an answer.
+        let speaks_as_one = !live.connection.repeats_requests() || sent.since(live.dialed_at) < shared.ttl;
+        let heard = if speaks_as_one { live.heard.load(Ordering::Relaxed) } else { 0 };
+        let last = sent.as_nanos().max(heard);
         let silent = Duration::from_nanos(BootInstant::now().as_nanos().saturating_sub(last));
         // Half of the request timeout is enough for a suspicion, since dialing may have taken part of the caller's
         // time.
-        if silent >= self.shared.dialer.request_timeout / 2 {
-            self.shared.connections.lock().retire(self.number, self.shared.ttl);
+        if silent >= shared.dialer.request_timeout / 2 {
+            shared.connections.lock().retire(live.number, shared.ttl);
         }
     }
 }

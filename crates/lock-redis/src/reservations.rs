@@ -8,7 +8,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-use crate::names::Names;
+use crate::{names::Names, node::Answer};
 
 /// How long a key is reserved for the waiter whose turn it is. The scripts of the queues say the same.
 pub const RESERVATION: Duration = Duration::from_millis(500);
@@ -18,6 +18,17 @@ const OVER: Duration = RESERVATION.saturating_add(Duration::from_millis(25));
 
 /// How long an answer is waited for. While it is, nobody else looks after the key from here.
 const LONGEST: Duration = RESERVATION.saturating_mul(4);
+
+/// The flag that a script returns if it has reserved a key for a waiter.
+const HANDED_ON: u8 = 2;
+
+impl Answer<u8> {
+    /// Returns whether the end of a claim has reserved the key for a waiter, or a copy may have that nobody heard.
+    #[must_use]
+    pub fn may_have_handed_on(&self) -> bool {
+        self.value & HANDED_ON != 0 || self.repeated
+    }
+}
 
 /// Hands on a key that is free.
 pub trait HandOn: Send + Sync + 'static {

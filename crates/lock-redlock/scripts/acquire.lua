@@ -26,8 +26,7 @@
 -- Only from a claim that may have a place in the queue:
 -- ARGV[8] what follows the owner id there   ARGV[9] the ticket, or the time at which the claim comes in microseconds
 --
--- Returns
---   {"granted", the token of the vote, ""}
+-- Returns the token of the vote, or
 --   {"busy", ms until the holder's lease ends or -1 if nothing ends it, the holder's owner id}
 --   {"next", ms until the reservation ends, the owner id of the waiter that is next}
 --   {"stale", the newest token, ""}
@@ -73,7 +72,7 @@ if held then
   own, waited_for = owner == claim, plus
   if own and tonumber(token) >= tonumber(proposed) then
     -- The same claim asks again, because the first reply was lost.
-    return {'granted', token, ''}
+    return token
   end
   -- A copied hold can be taken over in one epoch only, and never once another claim has a majority.
   local copied_for = string.match(label, '=(%d+):')
@@ -138,4 +137,4 @@ if epoch then
 end
 redis.call('HSET', memory, field, mark)
 redis.call('SET', lock, claim .. ':' .. token .. waited_for, 'PX', ttl)
-return {'granted', proposed, ''}
+return proposed

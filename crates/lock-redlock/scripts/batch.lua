@@ -45,7 +45,7 @@ if floor and not forgot and not string.find(ARGV[3 * n + 4], '^%S+ %d') then
     if not asked[lock] and is_newer(token, floor) and is_newer(token, newest[field] or counters[i] or '0')
       and (are_free or redis.pcall('EXISTS', lock, KEYS[n + i]) == 0) then
       newest[field], raised[#raised + 1], raised[#raised + 2] = token, field, token
-      answers[i] = {'granted', token, ''}
+      answers[i] = token
     end
     asked[lock] = true
   end

@@ -8,7 +8,7 @@ use redis::FromRedisValue;
 
 use crate::{
     names::of_queue,
-    requests::{HANDED_ON, RELEASE, Request},
+    requests::{RELEASE, Request},
     store::RedlockStore,
 };
 
@@ -136,7 +136,7 @@ impl InspectAsync for RedlockStore {
         };
         let asked = self.servers.ask::<u8>(request);
         let ended = |answer: &Answer<u8>| {
-            if how == Evict::AtOnce && answer.value & HANDED_ON != 0 {
+            if how == Evict::AtOnce && answer.may_have_handed_on() {
                 self.reservations.watch(&names);
             }
             // After a lost answer, nobody knows whether the first copy or somebody else has ended the vote.

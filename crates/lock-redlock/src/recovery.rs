@@ -37,8 +37,9 @@ use parking_lot::Mutex;
 use tokio::time;
 
 use crate::{
+    asked::indexed,
     requests::{Memory, RESTORE_VOTE, Request},
-    servers::{Servers, indexed},
+    servers::Servers,
 };
 
 /// Finds what a server must be told of slots before the server gets its vote back.

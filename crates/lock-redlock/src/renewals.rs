@@ -22,7 +22,7 @@ impl RedlockStore {
         let arguments = arguments.chain(owners.iter().map(OwnerId::to_string)).collect();
         let asked = self.servers.ask(Request { script: &RENEW, keys, arguments });
         // The answer of the last server may come after the renewal is decided.
-        let noted = asked.into_iter().map(|asked| {
+        let noted = asked.into_requests().map(|asked| {
             let (lacking, owners) = (Arc::clone(&self.lacking), Arc::clone(&owners));
             let noted = async move {
                 let (server, reply) = asked.await;

@@ -9,6 +9,7 @@ use std::{
 use lock_core::Result;
 use lock_redis::{Answer, Script};
 use rand::RngExt;
+use redis::{FromRedisValue, ParsingError, Value, from_redis_value};
 
 macro_rules! scripts {
     ($($name:ident = $file:literal,)*) => {
@@ -63,9 +64,8 @@ impl Trusting {
     }
 }
 
-/// The flags that a server returns if it freed a key, and if it handed a key on; see `release.lua`.
+/// The flag that a server returns if it freed a key; see `release.lua`.
 pub(crate) const FREED: u8 = 1;
-pub(crate) const HANDED_ON: u8 = 2;
 
 /// What a refused claim does; see `acquire.lua`.
 #[derive(Clone, Copy)]
@@ -96,32 +96,58 @@ pub(crate) struct Request {
 
 pub(crate) type Reply<T> = Result<Answer<T>>;
 
-/// The answer to a claim: a word, a number and a name; see `acquire.lua`.
-pub(crate) type VoteReply = (String, i64, String);
+/// The answer to a claim; see `acquire.lua`.
+pub(crate) enum VoteReply {
+    Granted(u64),
+    /// Another claim has the vote, or `is_next`, for so many milliseconds, or -1 if nothing ends that.
+    Busy {
+        left: i64,
+        owner: String,
+        is_next: bool,
+        ticket: Option<u64>,
+    },
+    /// The token must be newer than this.
+    Stale(u64),
+    /// The server has no vote. This is the mark of its loss.
+    Forgot(String),
+    Closed,
+    Foreign,
+}
 
-/// Whether a server has its vote, the newest token, the longest TTL in ms, and the mark of its loss; see `survey.lua`.
-pub(crate) type Memory = (String, u64, u64, String);
-
-/// Returns the counter of a server that refused a claim only because of the token, and 0 if another claim has the vote
-/// or is next.
-pub(crate) fn refusal(reply: &Reply<VoteReply>) -> Option<u64> {
-    let (word, number, _) = &reply.as_ref().ok()?.value;
-    match word.as_str() {
-        "busy" | "next" => Some(0),
-        "stale" => u64::try_from(*number).ok(),
-        _ => None,
+impl FromRedisValue for VoteReply {
+    fn from_redis_value(value: Value) -> Result<Self, ParsingError> {
+        if !matches!(value, Value::Array(_)) {
+            return from_redis_value(value).map(Self::Granted);
+        }
+        let (word, number, name): (String, i64, String) = from_redis_value(value)?;
+        Ok(match &*word {
+            "busy" | "next" => {
+                let (owner, ticket) = name.split_once(' ').unwrap_or((&name, ""));
+                let (owner, ticket) = (owner.to_owned(), ticket.parse().ok());
+                Self::Busy { left: number, owner, is_next: word == "next", ticket }
+            }
+            "stale" => Self::Stale(u64::try_from(number).unwrap_or(0)),
+            "closed" => Self::Closed,
+            "foreign" => Self::Foreign,
+            _ => Self::Forgot(name),
+        })
     }
 }
 
-pub(crate) fn is_vote(reply: &Reply<VoteReply>) -> bool {
-    matches!(reply, Ok(Answer { value: (word, ..), .. }) if word == "granted")
+impl VoteReply {
+    /// Returns the counter of a server that refused a claim only because of the token, and 0 if another claim has the
+    /// vote or is next.
+    pub(crate) fn refusal(&self) -> Option<u64> {
+        match self {
+            Self::Busy { .. } => Some(0),
+            Self::Stale(counter) => Some(*counter),
+            _ => None,
+        }
+    }
 }
 
-/// Returns the mark of the server's loss, if the server has no vote.
-pub(crate) fn forgotten(reply: &Reply<VoteReply>) -> Option<&str> {
-    let (word, _, mark) = &reply.as_ref().ok()?.value;
-    (word == "forgot").then_some(mark)
-}
+/// Whether a server has its vote, the newest token, the longest TTL in ms, and the mark of its loss; see `survey.lua`.
+pub(crate) type Memory = (String, u64, u64, String);
 
 impl Request {
     pub(crate) fn borrowed(&self) -> (Vec<&str>, Vec<&str>) {

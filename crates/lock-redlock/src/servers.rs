@@ -2,16 +2,14 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
-use lock_core::{
-    Error, ErrorKind, Options, Result,
-    backend::{BoxFuture, background_runtime},
-};
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use lock_core::{Error, ErrorKind, Options, Result, backend::background_runtime};
 use lock_redis::{Answer, Target};
 use redis::FromRedisValue;
 use tokio::{runtime::Handle, time};
 
 use crate::{
+    asked::{Asked, indexed},
     handshake::{RunIds, VoterHandshake},
     names::RedlockNames,
     requests::{Reply, Request, Trusting},
@@ -31,9 +29,6 @@ pub(crate) struct Servers {
     pub(crate) limit: Duration,
     pub(crate) runtime: Handle,
 }
-
-/// Requests under way, in no order, each with the index of its server.
-pub(crate) type Asked<T> = FuturesUnordered<BoxFuture<'static, (usize, Reply<T>)>>;
 
 impl Servers {
     pub(crate) async fn connect(
@@ -156,12 +151,13 @@ impl Servers {
         let mut votes = vec![(0, 0); count];
         let mut failures = Vec::new();
         let mut limit = pin!(time::sleep(self.patience()));
+        pending.need(self.majority());
         loop {
             let reply = tokio::select! {
                 biased;
                 reply = pending.next() => reply,
                 () = &mut limit => {
-                    failures.extend(pending.iter().map(|_| Error::no_answer(self.patience())));
+                    failures.extend((0..pending.len()).map(|_| Error::no_answer(self.patience())));
                     None
                 }
             };
@@ -241,14 +237,6 @@ impl Servers {
             None => error,
         }
     }
-}
-
-pub(crate) fn indexed<T: Send + 'static>(
-    index: usize,
-    reply: impl Future<Output = Reply<T>> + Send + 'static,
-) -> BoxFuture<'static, (usize, Reply<T>)> {
-    // An async block would have room for the request twice, and the futures of requests are large.
-    Box::pin(reply.map(move |reply| (index, reply)))
 }
 
 /// Checks that the number of servers is odd and at least three, and that no two servers are the same.

@@ -43,14 +43,15 @@ use redis::Value;
 use tokio::time;
 
 use crate::{
+    asked::{Asked, indexed},
     lacking::Lacking,
     listener::MajorityListener,
     names::{RedlockNames, of_queue},
     queues::{Place, is_ending, last_token_of, note_hold, note_proposal},
     recovery::{AmnesiaRecovery, Remembered},
     releases::{NEVER_VOTED, ReleaseCount},
-    requests::{HANDED_ON, Refused, Reply, Request, VoteReply, YIELD, now, refusal},
-    servers::{Asked, Servers, indexed},
+    requests::{Refused, Reply, Request, VoteReply, YIELD, now},
+    servers::Servers,
     undone::Undone,
     unfinished::Unfinished,
     voter::Voter,
@@ -154,18 +155,28 @@ impl RedlockStore {
         let mut tally = Tally::of(self.servers.voters.len());
         let mut pending = Asked::<VoteReply>::new();
         let request = Arc::new(self.vote_request(claim, names, token, refused));
+        let mut skipped = Vec::new();
         for ((index, voter), worth) in self.servers.enumerated().zip(self.servers.worth_asking()) {
             if worth {
                 pending.push(indexed(index, voter.claim(&request)));
             } else {
                 tally.count(Vote::Failed(voter.left_out()));
+                skipped.push((index, voter));
             }
         }
+        pending.need(self.servers.majority() - skipped.len());
         let mut limit = pin!(time::sleep_until(started + patience));
         let goes = matches!(refused, Refused::Goes);
         let mut missing: Vec<_> = (0..self.servers.voters.len()).collect();
         let (mut hurry, mut refusing) = (0, Vec::new());
         let decision = loop {
+            if tally.decided() == Some(Decision::Unavailable) && !limit.is_elapsed() {
+                // Others have failed now, and the skipped servers may be back.
+                tally.failures.drain(..skipped.len());
+                skipped
+                    .drain(..)
+                    .for_each(|(index, voter)| pending.push(indexed(index, voter.claim(&request))));
+            }
             let decided = tally.decided();
             // After `Busy` the remaining answers still matter, since a vote that goes unnoticed would block other
             // claims. A claim that goes and has votes need not hear them: its undo gives back every vote in any case.
@@ -192,8 +203,10 @@ impl RedlockStore {
             tokio::select! {
                 biased;
                 Some((index, reply)) = pending.next() => {
-                    tally.may_come_late |= reply.as_ref().is_ok_and(|answer| answer.repeated);
-                    refusing.extend(refusal(&reply).map(|counter| (index, counter)));
+                    if let Ok(Answer { value, repeated }) = &reply {
+                        tally.may_come_late |= repeated;
+                        refusing.extend(value.refusal().map(|counter| (index, counter)));
+                    }
                     let vote = self.read(index, reply, claim, token);
                     if matches!(vote, Vote::Granted) {
                         missing.retain(|missing| *missing != index);
@@ -204,7 +217,7 @@ impl RedlockStore {
                     if tally.has_quorum() {
                         break tally.without_the_rest();
                     }
-                    pending.iter().for_each(|_| tally.count(Vote::Failed(Error::no_answer(patience))));
+                    (0..pending.len()).for_each(|_| tally.count(Vote::Failed(Error::no_answer(patience))));
                 }
             }
         };
@@ -223,38 +236,30 @@ impl RedlockStore {
     }
 
     fn read(&self, index: usize, reply: Reply<VoteReply>, claim: &Claim, proposed: u64) -> Vote {
-        let (word, number, name) = match reply {
-            Ok(Answer { value, .. }) => value,
-            Err(error) => return Vote::Failed(error),
-        };
-        let natural = u64::try_from(number).unwrap_or(0);
-        match word.as_str() {
-            "granted" if natural == proposed => Vote::Granted,
-            "granted" | "stale" => Vote::Stale(natural),
-            "busy" | "next" => {
-                let free_in = if number < 0 {
-                    if let Some(error) = endless(claim, self.names(claim.key()).lock()) {
-                        return Vote::Failed(error.with_server(self.servers.voters[index].server()));
-                    }
-                    claim.ttl()
-                } else {
-                    Duration::from_millis(natural)
-                };
-                let (owner, ticket) = name.split_once(' ').unwrap_or((&name, ""));
-                let (owner, ticket) = (owner.to_owned(), ticket.parse().ok());
-                Vote::Busy { free_in, owner, is_next: word == "next", ticket }
+        let server = self.servers.voters[index].server();
+        match reply.map(|answer| answer.value) {
+            Err(error) => Vote::Failed(error),
+            Ok(VoteReply::Granted(token)) if token == proposed => Vote::Granted,
+            Ok(VoteReply::Granted(token) | VoteReply::Stale(token)) => Vote::Stale(token),
+            Ok(VoteReply::Busy { left, owner, is_next, ticket }) => {
+                if left < 0
+                    && let Some(error) = endless(claim, self.names(claim.key()).lock())
+                {
+                    return Vote::Failed(error.with_server(server));
+                }
+                let free_in = u64::try_from(left).map_or(claim.ttl(), Duration::from_millis);
+                Vote::Busy { free_in, owner, is_next, ticket }
             }
-            "closed" if claim.slot().is_some() => Vote::NotOpen,
-            "foreign" => {
+            Ok(VoteReply::Closed) => Vote::NotOpen,
+            Ok(VoteReply::Foreign) => {
                 let message =
                     "another program keeps something else under the lock's name; choose another prefix";
-                let server = self.servers.voters[index].server();
                 Vote::Failed(
                     Error::new(ErrorKind::UnsafeConfig, message).with_server(server).without_effect(),
                 )
             }
-            _ => {
-                self.recovery.notice(index, &name);
+            Ok(VoteReply::Forgot(mark)) => {
+                self.recovery.notice(index, &mark);
                 Vote::Forgot
             }
         }
@@ -388,7 +393,7 @@ impl LeaseStore for RedlockStore {
         let asked = self.knowing(claim).map(end).collect();
         let said = ReleaseCount::default();
         let read = |answer: &Answer<u8>| {
-            handed_on.fetch_or(may_have_handed_on(answer), Ordering::Relaxed);
+            handed_on.fetch_or(answer.may_have_handed_on(), Ordering::Relaxed);
             said.hear(answer)
         };
         let freed = self.servers.majority_of(asked, read, |pending| self.unfinished.hear(pending)).await;
@@ -411,7 +416,7 @@ impl LeaseStore for RedlockStore {
         let (indices, asked): (Vec<_>, Vec<_>) =
             asked.map(|(index, voter)| (index, voter.in_time(end(voter)))).unzip();
         let undone = join_all(asked).await;
-        if was_ending || undone.iter().flatten().any(may_have_handed_on) {
+        if was_ending || undone.iter().flatten().any(Answer::may_have_handed_on) {
             self.reservations.watch(&names);
         }
         let is_confirmed = |(index, answer): (usize, &Result<_>)| answer.is_ok().then_some(index);
@@ -447,11 +452,6 @@ impl LeaseStore for RedlockStore {
     fn inspect(&self) -> Option<&dyn Inspect> {
         Some(self)
     }
-}
-
-/// Returns whether the end of a claim has reserved the key for a waiter, or a copy may have whose answer nobody heard.
-fn may_have_handed_on(answer: &Answer<u8>) -> bool {
-    answer.value & HANDED_ON != 0 || answer.repeated
 }
 
 impl WaitingStore for RedlockStore {

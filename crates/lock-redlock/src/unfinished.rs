@@ -16,7 +16,7 @@
 
 use std::{
     collections::HashMap,
-    future::{self, poll_fn},
+    future::poll_fn,
     pin::pin,
     sync::Arc,
     task::{Context, Poll, Waker},
@@ -25,14 +25,16 @@ use std::{
 
 use futures_util::StreamExt;
 use lock_core::backend::{BoxFuture, Claim, OwnerId};
+use lock_redis::Answer;
 use parking_lot::Mutex;
 use tokio::time::{self, Instant};
 
 use crate::{
+    asked::{Asked, indexed},
     queues::{note_end, token_of},
     recovery::AmnesiaRecovery,
-    requests::{Request, VoteReply, forgotten, is_vote, refusal},
-    servers::{Asked, Servers, indexed},
+    requests::{Request, VoteReply},
+    servers::Servers,
 };
 
 /// How many times servers are asked again on behalf of one claim, all servers together.
@@ -147,7 +149,7 @@ impl Unfinished {
         settle(&mut pending);
         if !pending.is_empty() {
             let until = Instant::now() + self.servers.patience();
-            let heard = Box::pin(pending.for_each(|_| future::ready(())));
+            let heard = Box::pin(poll_fn(move |context| pending.drain(context)));
             self.add(|state| state.answers.push((until, heard)));
         }
     }
@@ -178,7 +180,7 @@ impl Unfinished {
 
 /// Sends the requests that were not sent yet, over the connections of the caller, and drops the answers that have come.
 fn settle<T>(pending: &mut Asked<T>) {
-    while let Poll::Ready(Some(_)) = pending.poll_next_unpin(&mut Context::from_waker(Waker::noop())) {}
+    let _ = pending.drain(&mut Context::from_waker(Waker::noop()));
 }
 
 impl VotesState {
@@ -188,9 +190,7 @@ impl VotesState {
         let now = Instant::now();
         self.votes.retain(|_, late| late.is_open(context, of, now));
         self.answers.retain_mut(|(until, heard)| heard.as_mut().poll(context).is_pending() && now < *until);
-        self.yields.retain(|_, (until, pending)| {
-            pin!(pending.for_each(|_| future::ready(()))).poll(context).is_pending() && now < *until
-        });
+        self.yields.retain(|_, (until, pending)| pending.drain(context).is_pending() && now < *until);
         self.is_seen_to = !(self.votes.is_empty() && self.yields.is_empty() && self.answers.is_empty());
         !self.is_seen_to
     }
@@ -200,15 +200,16 @@ impl LateVotes {
     fn is_open(&mut self, context: &mut Context<'_>, of: &Unfinished, now: Instant) -> bool {
         loop {
             match self.pending.poll_next_unpin(context) {
-                Poll::Ready(Some((index, reply))) => {
-                    if let Some(counter) = refusal(&reply) {
-                        self.ask_again(index, counter, &of.servers);
-                    } else if let Some(mark) = forgotten(&reply) {
-                        of.recovery.notice(index, mark);
-                    } else if is_vote(&reply) {
-                        self.missing.retain(|missing| *missing != index);
+                Poll::Ready(Some((index, Ok(Answer { value, .. })))) => match value {
+                    VoteReply::Granted(_) => self.missing.retain(|missing| *missing != index),
+                    VoteReply::Forgot(mark) => of.recovery.notice(index, &mark),
+                    refused => {
+                        if let Some(counter) = refused.refusal() {
+                            self.ask_again(index, counter, &of.servers);
+                        }
                     }
-                }
+                },
+                Poll::Ready(Some((_, Err(_)))) => {}
                 Poll::Ready(None) => return false,
                 Poll::Pending if now < self.until => return true,
                 Poll::Pending if self.is_asked_anew => return false,

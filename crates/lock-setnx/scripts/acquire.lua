@@ -1,12 +1,12 @@
 -- Grants a key to a claim, or refuses the claim and gives it a place in the queue.
 --
 -- Redis runs one script at a time, so every race for a key is decided here, by what the script finds:
---   1. The claim holds the key: an earlier reply was lost, and the claim gets the same token again, with a whole lease.
---   2. Another claim holds the key, or has it reserved: the claim is refused. A waiter also gets a place in the queue,
---      unless its claim was undone.
---   3. The key is free, and the fence counter is a plain number: the claim gets the key at once. This is the fast path.
+--   1. The key is free, and the fence counter is a plain number: the claim gets the key at once. This is the fast path.
 --      It may skip the queue and the list of undone claims, because a script that adds to either also makes sure that a
---      mark follows the counter, and `tonumber` returns nil for a number with a mark.
+--      mark follows the counter.
+--   2. The claim holds the key: an earlier reply was lost, and the claim gets the same token again, with a whole lease.
+--   3. Another claim holds the key, or has it reserved: the claim is refused. A waiter also gets a place in the queue,
+--      unless its claim was undone.
 --   4. The key is free or reserved for the claim, but the fast path is closed: a late copy of an undone claim is
 --      refused. If the key is free and another waiter is first in the queue, the key is reserved for that waiter.
 --      Otherwise the claim gets the key.
@@ -30,6 +30,17 @@
 -- token; {4, marker or ""} if the marker differs; {5, 0} if another program uses the name of the lock.
 local lock, counter, queue, slot = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local claim, ttl, place, told_place, open = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
+local fence, time = redis.call('GET', counter), redis.call('TIME')
+-- The text of the time is a token already. To write a large number takes Lua longer than a call of Redis.
+local clock = time[1] .. string.sub('00000' .. time[2], -6)
+-- Marks behind the number make it longer. Numbers of the same length compare as text.
+if not slot and (not fence or #fence == #clock and fence < clock) then
+  local set = redis.pcall('SET', lock, claim .. ':' .. clock, 'NX', 'PX', ttl)
+  if set and set.ok then
+    redis.call('SET', counter, clock)
+    return clock
+  end
+end
 local held = redis.call('GET', lock)
 local own = held and string.sub(held, 1, 32) == claim
 if own and string.find(held, ':', 33, true) then
@@ -61,10 +72,9 @@ if held and not own then
     return {0, redis.call('PTTL', lock)}
   end
 end
-local fence, time = redis.call('GET', counter), redis.call('TIME')
 -- `now` is in microseconds. `last` is nil if marks follow the counter.
 local now, last, rest, waited_for = time[1] * 1000000 + time[2], tonumber(fence or 0), '', ''
--- The fast path skips all of this.
+-- A free key without marks needs none of this, with slots or a counter ahead of the clock either.
 if held or not last then
   -- include queue.lua
   last, rest = tonumber(string.match(fence or '0', '^%d+')), entries(fence or '', now)
@@ -140,15 +150,10 @@ end
 -- No token is smaller than the clock, so tokens keep growing even if the counter was lost or set back: by a
 -- restart, or because another server was the primary for a while, which a connection does not reveal. From 2^53 on,
 -- numbers in Lua are not exact, and tokens would repeat.
-local newest, token = math.max(last, now), nil
-if newest >= 9007199254740991 then
+if math.max(last, now) >= 9007199254740991 then
   return {2, 0}
-elseif now > last then
-  -- The text of the time is the token already. To write a large number takes Lua longer than a call of Redis.
-  token = time[1] .. string.sub('00000' .. time[2], -6)
-else
-  token = string.format('%.0f', last + 1)
 end
+local token = now > last and clock or string.format('%.0f', last + 1)
 redis.call('SET', counter, token .. rest)
 redis.call('SET', lock, claim .. ':' .. token .. epoch .. waited_for, 'PX', ttl)
 return token

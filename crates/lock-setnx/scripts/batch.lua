@@ -27,20 +27,18 @@ end
 if free[1] then
   redis.call('DEL', unpack(free))
 end
--- Two of the keys may share a counter, so each token is larger than the one before. With slots, and at the end of a
--- second, the scripts choose the tokens.
-if #KEYS == 2 * n + m and time[2] + n < 1000000 then
-  for i = 1, n do
-    local token, last = time[1] .. string.sub(1000000 + time[2] + i, 2), found[i]
-    -- Marks behind the number make it longer. Numbers of the same length compare as text.
-    if last and #last == #token and last < token then
-      answers[i], raised[#raised + 1], raised[#raised + 2] = token, KEYS[i], token
-    end
+-- Tokens need only grow for each key, so all keys get the same. With slots, the scripts choose the tokens.
+local token, count = time[1] .. string.sub('00000' .. time[2], -6), 0
+for i = 1, #KEYS == 2 * n + m and n or 0 do
+  -- Marks behind the number make it longer. Numbers of the same length compare as text.
+  local last = found[i]
+  if last and #last == #token and last < token then
+    answers[i], raised[count + 1], raised[count + 2], count = token, KEYS[i], token, count + 2
   end
 end
 local is_raised = raised[1] and redis.pcall('MSET', unpack(raised)).ok
 for i = 1, n do
-  local held = is_raised and answers[i] and string.sub(ARGV[i + 4], 1, 32) .. ':' .. answers[i]
+  local held = is_raised and answers[i] and string.sub(ARGV[i + 4], 1, 32) .. ':' .. token
   local set = held and redis.pcall('SET', KEYS[n + m + i], held, 'NX', 'PX', ttl)
   if not (set and set.ok) then
     later[#later + 1] = i

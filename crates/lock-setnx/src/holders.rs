@@ -5,10 +5,7 @@ use lock_core::{
 };
 use lock_redis::{Answer, EVICT, EVICTION_KEPT, HOLDERS, KEEP, READ, Walk, cards_of, identify, read_holders};
 
-use crate::{
-    scripts::{HANDED_ON, RELEASE},
-    store::SetnxStore,
-};
+use crate::{scripts::RELEASE, store::SetnxStore};
 
 /// The names in each of which a cluster keeps a part of the locks.
 const BUCKETS: usize = 256;
@@ -62,7 +59,7 @@ impl InspectAsync for SetnxStore {
             }
             Evict::AtOnce => self.node.run(&RELEASE, &lock_and_queue, &[&holder.id]).await?,
         };
-        if ended.value & HANDED_ON != 0 {
+        if ended.may_have_handed_on() {
             self.reservations.watch(&names);
         }
         if ended.value == 0 && ended.repeated {

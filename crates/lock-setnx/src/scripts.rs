@@ -17,9 +17,6 @@ pub(crate) static WRITE_RECORD: LazyLock<Script> =
 pub(crate) static READ_RECORD: LazyLock<Script> =
     LazyLock::new(|| script(include_str!("../scripts/read_record.lua")));
 
-/// The flag that a script returns if the key was freed and reserved for a waiter.
-pub(crate) const HANDED_ON: u8 = 2;
-
 /// Makes a script from its text. A script includes `queue.lua` at the line where the queue is needed first, so that a
 /// call that returns earlier does not pay for the queue.
 pub(crate) fn script(text: &str) -> Script {

@@ -21,7 +21,7 @@ use lock_redis::{
 
 use crate::{
     batch::together,
-    scripts::{HAND_ON, HANDED_ON, READ_RECORD, RELEASE, UNDO, WRITE_RECORD},
+    scripts::{HAND_ON, READ_RECORD, RELEASE, UNDO, WRITE_RECORD},
 };
 
 /// Keeps locks as keys of one Redis. Users see the [`SetnxLocker`](crate::SetnxLocker) around this store.
@@ -159,7 +159,7 @@ impl SetnxStore {
             self.node.run_everywhere(since, &RELEASE, &keys[..2], &release).await?
         };
         // A request whose answer nobody heard may have handed the key on too.
-        if undone.value & HANDED_ON != 0 || undone.repeated || was_ending {
+        if undone.may_have_handed_on() || was_ending {
             self.reservations.watch(&names);
         }
         claim.note().store(0, Ordering::Relaxed);
@@ -286,7 +286,7 @@ impl LeaseStore for SetnxStore {
             let keys = [names.lock(), names.queue()];
             claim.note().fetch_or(IS_ENDING, Ordering::Relaxed);
             let answer = self.node.run(&RELEASE, &keys, &[&claim.owner().hex()]).await?;
-            if answer.value & HANDED_ON != 0 || answer.repeated {
+            if answer.may_have_handed_on() {
                 self.reservations.watch(&names);
             }
             answer

@@ -3,10 +3,15 @@
 //! The servers vote once for all changes of a batch, and make all or none of them. If a change is impossible, each
 //! goes out alone.
 //!
-//! In the answer to a batch, some versions do not tell which transaction made a node, such as 3.8.0. There the node is
-//! looked at, by a read that costs no vote, but a round trip.
+//! A batch also sets the empty data of each queue that gets a node. The answer to that tells the number of the
+//! transaction, which some versions do not tell for a new node, such as 3.8.0, and how many nodes the queue has. So only
+//! a claim that is not alone in its queue needs a read, which would wait behind all later batches. A user who may not
+//! write to the queues reads for each claim.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
 
 use lock_core::backend::{Batches, sent_at_once};
 use tokio::runtime::Handle;
@@ -44,13 +49,15 @@ pub(crate) struct Seen {
 
 pub(crate) type Changed = Result<Option<Made>, ZkError>;
 
-/// How many changes go out alone. A batch takes a round trip more on some versions, and so gains only where many tasks
-/// wait.
-const MOST_ALONE: usize = 16;
+/// How many changes go out alone.
+const MOST_ALONE: usize = 4;
 
 pub(crate) fn batches(ensemble: &Arc<Ensemble>) -> Arc<Batches<Change, Changed>> {
     let (runtime, ensemble) = (ensemble.runtime(), Arc::clone(ensemble));
-    Batches::new(runtime, MOST_ALONE, move |changes| sent_at_once(send(Arc::clone(&ensemble), changes)))
+    let may_write = Arc::new(AtomicBool::new(true));
+    Batches::new(runtime, MOST_ALONE, move |changes| {
+        sent_at_once(send(Arc::clone(&ensemble), Arc::clone(&may_write), changes))
+    })
 }
 
 /// Makes votes that many undos share. A vote begins after all undos that share it.
@@ -65,7 +72,11 @@ pub(crate) fn votes(runtime: Handle) -> Arc<Batches<Arc<Connection>, Result<(), 
     })
 }
 
-async fn send(ensemble: Arc<Ensemble>, changes: Vec<Change>) -> Option<Vec<Changed>> {
+async fn send(
+    ensemble: Arc<Ensemble>,
+    may_write: Arc<AtomicBool>,
+    changes: Vec<Change>,
+) -> Option<Vec<Changed>> {
     let connection = Arc::clone(&changes[0].connection);
     // The session has moved to another connection meanwhile.
     if changes.iter().any(|change| !Arc::ptr_eq(&change.connection, &connection)) {
@@ -78,49 +89,67 @@ async fn send(ensemble: Arc<Ensemble>, changes: Vec<Change>) -> Option<Vec<Chang
         Err(error) => return failed(error),
     };
     let ephemeral = CreateMode::EphemeralSequential.with_acls(ensemble.acls());
-    let mut writer = client.new_multi_writer();
+    let (mut writer, writes) = (client.new_multi_writer(), may_write.load(Ordering::Relaxed));
+    // For each operation, whether it writes to a queue.
+    let mut is_write = Vec::with_capacity(2 * count);
     for change in &changes {
-        let added = match &change.node {
-            NodeChange::Make { stem, data, .. } => writer.add_create(stem, data, &ephemeral),
-            NodeChange::Delete(path) => writer.add_delete(path, None),
-        };
-        added.ok()?;
+        is_write.push(false);
+        match &change.node {
+            NodeChange::Delete(path) => writer.add_delete(path, None).ok()?,
+            NodeChange::Make { stem, data, queue } => {
+                writer.add_create(stem, data, &ephemeral).ok()?;
+                if writes {
+                    is_write.push(true);
+                    writer.add_set_data(queue, &[], None).ok()?;
+                }
+            }
+        }
     }
-    // The queues are listed after the changes, since the server executes the requests of a connection in order.
-    let (written, listed) = connection.send(|| {
-        let list = |change: &Change| match &change.node {
-            NodeChange::Make { queue, .. } => Some(client.list_children(queue)),
-            NodeChange::Delete(_) => None,
-        };
-        (writer.commit(), changes.iter().map(list).collect::<Vec<_>>())
-    });
-    let results = match connection.answer(async { Ok(written.await) }).await {
-        Ok(Ok(results)) => results,
-        Ok(Err(MultiWriteError::OperationFailed { .. })) => return None,
+    let written = connection.send(|| writer.commit());
+    let mut results = match connection.answer(async { Ok(written.await) }).await {
+        Ok(Ok(results)) => results.into_iter(),
+        Ok(Err(MultiWriteError::OperationFailed { index, source })) => {
+            let is_denied = source == ZkError::NoAuth && is_write.get(index) == Some(&true);
+            may_write.fetch_and(!is_denied, Ordering::Relaxed);
+            return None;
+        }
         Ok(Err(MultiWriteError::RequestFailed { source })) | Err(source) => return failed(source),
     };
-    let looked: Vec<_> = connection.send(|| {
-        let look = |result| match result {
-            MultiWriteResult::Create { path, stat } => {
-                let missing = stat.is_invalid().then(|| client.check_stat(&path));
-                Some((path, stat, missing))
-            }
-            _ => None,
+    let look = |change: &Change| {
+        let (MultiWriteResult::Create { path, stat }, NodeChange::Make { queue, .. }) =
+            (results.next()?, &change.node)
+        else {
+            return None;
         };
-        results.into_iter().map(look).collect()
-    });
+        let (transaction, is_alone) = match writes.then(|| results.next()).flatten() {
+            Some(MultiWriteResult::SetData { stat }) => (Some(stat.mzxid), stat.num_children == 1),
+            _ => ((!stat.is_invalid()).then_some(stat.czxid), false),
+        };
+        let transaction = transaction.ok_or_else(|| client.check_stat(&path));
+        let children = if is_alone {
+            Ok(vec![path[queue.len() + 1..].to_owned()])
+        } else {
+            Err(client.list_children(queue))
+        };
+        Some((path, transaction, children))
+    };
+    let looked: Vec<_> = connection.send(|| changes.iter().map(look).collect());
     let mut answers = Vec::with_capacity(count);
-    for made in looked.into_iter().zip(listed) {
-        let (Some((path, stat, missing)), Some(listed)) = made else {
+    for made in looked {
+        let Some((path, transaction, children)) = made else {
             answers.push(Ok(None));
             continue;
         };
         let seen = async {
-            let stat = match missing {
-                Some(missing) => connection.answer(missing).await?.ok_or(ZkError::NoNode)?,
-                None => stat,
+            let transaction = match transaction {
+                Ok(known) => known,
+                Err(asked) => connection.answer(asked).await?.ok_or(ZkError::NoNode)?.czxid,
             };
-            Ok(Seen { transaction: stat.czxid, children: connection.answer(listed).await?, is_open: true })
+            let children = match children {
+                Ok(known) => known,
+                Err(asked) => connection.answer(asked).await?,
+            };
+            Ok(Seen { transaction, children, is_open: true })
         };
         answers.push(Ok(Some(Made { path, seen: seen.await })));
     }

@@ -11,6 +11,7 @@ mod bench;
 mod burden;
 mod choose;
 mod clock;
+mod goals;
 mod load;
 mod locks;
 mod plan;

@@ -1,10 +1,13 @@
-//! The figures as text: a table for each load, and a line for each other case.
+//! The figures as text: a table for each load, a line for each other case, and a line for each goal.
 
 use std::fmt::Write as _;
 
 use comfy_table::{Table, presets};
 
-use crate::results::{Burden, Case, Clients, Latency, Load, Quartiles, Report, Row};
+use crate::{
+    goals,
+    results::{Burden, Case, Clients, Latency, Load, Quartiles, Report, Row},
+};
 
 /// Returns all figures of `report`.
 pub(crate) fn render(report: &Report) -> String {
@@ -15,6 +18,16 @@ pub(crate) fn render(report: &Report) -> String {
     for Burden { setup, what, figures } in &report.burdens {
         let figures: Vec<_> = figures.iter().map(|(name, figure)| format!("{name} {figure:.1}")).collect();
         _ = writeln!(text, "{setup}, {what}: {}", figures.join(", "));
+    }
+    let mut summary = Table::new();
+    summary.load_style(presets::UTF8_FULL_CONDENSED).set_header(goals::HEADS);
+    for load in &report.loads {
+        let far = load.delay_ms.map_or_else(String::new, |ms| format!(", {ms} ms away"));
+        let name = format!("{}, {} at once{far}", load.setup, load.tasks);
+        summary.add_rows(goals::line(load).map(|line| [name].into_iter().chain(line)));
+    }
+    if !summary.is_empty() {
+        _ = writeln!(text, "\nThe goals, in pairs a second\n{summary}");
     }
     for absent in &report.absent {
         _ = writeln!(text, "not measured: {}: {}", absent.name, absent.reason);

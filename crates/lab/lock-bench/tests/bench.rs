@@ -52,12 +52,14 @@ fn each_case_has_its_figures() -> Result<()> {
 
 #[test]
 fn keys_are_measured_near_and_far() -> Result<()> {
-    let (report, _) = measure("--case keys --tasks 1 --tasks 8")?;
+    let (report, said) = measure("--case keys --tasks 1 --tasks 8")?;
     let loads = report["loads"].as_array().expect("there are loads");
     let of = |load: &Value| (load["delay_ms"].as_u64(), load["tasks"].as_u64().unwrap_or_default());
     let found: Vec<_> = loads.iter().map(of).collect();
     assert_eq!(found, [(None, 1), (None, 8), (Some(0), 1), (Some(1), 1), (Some(1), 8)]);
     let far = &row(&loads[3], "ours")["pair"]["p50"];
     assert!(far.as_f64() > Some(2000.0), "two requests are delayed by 1 ms each: {far}");
+    let goal = said.lines().find(|line| line.contains("Redis, 1 at once, 1 ms away"));
+    assert!(goal.is_some_and(|line| line.contains("rslock") && line.contains("0.9: m")), "{said}");
     Ok(())
 }

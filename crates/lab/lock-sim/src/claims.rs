@@ -3,7 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::redis::{reply::Bytes, scripts};
+use crate::{
+    keys::is_hold,
+    redis::{reply::Bytes, scripts},
+};
 
 /// The scripts that end claims.
 const ENDING: [&str; 3] = [
@@ -29,8 +32,6 @@ struct Told {
     since: u64,
     /// Whether a server has had a hold, a vote or a place for it.
     is_noted: bool,
-    /// The servers of Redlock that voted for it before any heard of its end.
-    voters: BTreeSet<usize>,
     /// The servers that have heard of its end, each with the connection.
     ends: Vec<(usize, usize)>,
     /// The servers that have noted it again since, though its client could have prevented that.
@@ -74,15 +75,11 @@ impl Claims {
             } else if let Some(noted) = noted.iter().rfind(|noted| noted.starts_with(id)) {
                 told.is_noted = true;
                 // Redlock refuses late votes. Only the order of a connection keeps a late request from getting a place.
-                let is_vote = heard.servers > 1 && noted.get(32) == Some(&b':');
-                let is_refused = heard.servers == 1 || is_vote;
-                told.voters.extend((is_vote && told.ends.is_empty()).then_some(heard.server));
-                // A release ends with a majority, and what it leaves at the other servers ends with its lease.
-                let is_spare = told.voters.len() > heard.servers / 2 && !told.voters.contains(&heard.server);
+                let is_refused = heard.servers == 1 || is_hold(noted);
                 let prevents = |&(server, connection): &(usize, usize)| {
                     server == heard.server && (is_refused || connection == heard.connection)
                 };
-                if told.ends.iter().any(prevents) && !(is_vote && is_spare) {
+                if told.ends.iter().any(prevents) {
                     told.revived.insert(heard.server);
                 }
             }

@@ -2,7 +2,7 @@
 
 use crate::redis::{
     data::Data,
-    reply::{Bytes, Reply, text},
+    reply::{Bytes, Reply},
     server::Server,
 };
 
@@ -109,7 +109,7 @@ pub(crate) fn is_sent_away(reply: &Reply) -> bool {
     matches!(reply, Reply::Array(parts) if parts.first() == Some(&Reply::Int(0)))
 }
 
-/// Returns whether an answer has a vote of Redlock, alone or with others.
-pub(crate) fn is_vote(reply: &Reply) -> bool {
-    matches!(reply, Reply::Array(parts) if parts.first() == Some(&text("granted")) || parts.iter().any(is_vote))
+/// Returns whether what a server has noted for a claim is a hold or a vote, and not a place or a reservation.
+pub(crate) fn is_hold(noted: &[u8]) -> bool {
+    noted.get(32) == Some(&b':')
 }

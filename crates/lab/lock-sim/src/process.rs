@@ -109,8 +109,9 @@ impl Process {
             return;
         }
         let background_first = self.dice.one_in(2);
+        // Set once for both: each look moves the clock, which must not go back from one thread to the other.
+        machine::set(self.clocks);
         for is_program in [!background_first, background_first] {
-            machine::set(self.clocks);
             let driven = if is_program { &mut self.program } else { &mut self.background };
             driven.run(now, step, is_program);
         }

@@ -43,7 +43,8 @@ impl Network {
                 "lease: s{server} granted a key for less than the TTL, in which the client believes"
             ));
         }
-        if !had_vote && keys::is_vote(&reply) {
+        let noted = std::mem::take(&mut host.redis.noted);
+        if servers > 1 && !had_vote && noted.iter().any(|noted| keys::is_hold(noted)) {
             fail(format!("vote: s{server} voted, though it may have forgotten other votes"));
         }
         let is_back = servers > 1 && !had_vote && keys::has_vote(&mut host.redis);
@@ -52,7 +53,6 @@ impl Network {
         }
         host.had_vote = had_vote.then_some(now).or(host.had_vote);
 
-        let noted = std::mem::take(&mut host.redis.noted);
         self.claims.hear(words, Heard { connection: number, process, server, now, servers }, &noted);
         reply
     }

@@ -11,9 +11,10 @@ use lock_redis::Script;
 use redis::{FromRedisValue, ParsingError, Value};
 
 use crate::{
+    asked::{Asked, indexed},
     recovery::AmnesiaRecovery,
     requests::{Reply, Request, scripts},
-    servers::{Asked, Servers, indexed},
+    servers::Servers,
     voter::Voter,
 };
 

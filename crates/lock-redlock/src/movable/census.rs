@@ -17,8 +17,9 @@ use super::{
     value::Value,
 };
 use crate::{
+    asked::indexed,
     requests::{Reply, Request},
-    servers::{Servers, indexed},
+    servers::Servers,
     voter::Voter,
 };
 

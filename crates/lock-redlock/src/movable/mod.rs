@@ -22,9 +22,10 @@ use self::answers::{ACCEPT, ADOPT, Answers, CENSUS, DROP_COPY, LEARN, PREPARE, P
 pub(crate) use self::registers::Markers;
 use crate::{
     RedlockLocker, RedlockStore,
+    asked::{Asked, indexed},
     names::{RedlockNames, of_queue, register_of},
-    requests::{ACQUIRE, HANDED_ON, Request},
-    servers::{Asked, Servers, indexed},
+    requests::{ACQUIRE, Request},
+    servers::Servers,
     voter::Voter,
 };
 
@@ -181,7 +182,7 @@ impl SlotStore for RedlockStore {
             arguments: vec![held(copy.owner, copy.token), label.to_string()],
         };
         let heard = |answer: &Answer<u8>| {
-            if answer.value & HANDED_ON != 0 {
+            if answer.may_have_handed_on() {
                 self.reservations.watch(&names);
             }
             Some(true)

@@ -70,6 +70,24 @@ async fn a_refused_vote_is_had_later() -> Result<()> {
     Ok(())
 }
 
+/// A server that failed is skipped for a fifth of the request timeout, and here another fails meanwhile.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_skipped_server_is_asked_in_need() -> Result<()> {
+    let set = Set::start(3)?;
+    let options = long().with_request_timeout(Duration::from_secs(600));
+    let locks = RedlockLocker::connect(set.servers.iter().map(Redis::url), options).await?;
+    set.servers[0].kill()?;
+    // With a second server away, the acquire has to hear of both.
+    set.servers[1].kill()?;
+    ensure!(locks.try_lock("another").await.is_err());
+    set.servers[1].restart()?;
+    cycle(&locks).await?;
+    set.servers[0].restart()?;
+    set.servers[2].kill()?;
+    ensure!(locks.try_lock(KEY).await?.is_some(), "a majority is there");
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_outage_is_no_refusal() -> Result<()> {
     let set = Set::start(5)?;

@@ -83,11 +83,11 @@ async fn a_batch_does_what_its_scripts_do_alone() -> Result<()> {
         for (claim, answer) in answers {
             let Ok(token @ Value::BulkString(_)) = answer else { continue };
             let token: u64 = from_redis_value(token)?;
-            let owner = granted.entry((claim.bucket(), token)).or_insert_with(|| {
+            let owner = granted.entry((claim.key, token)).or_insert_with(|| {
                 assert!(token > before, "round {round}: a token is not newer than those before");
                 claim.owner.clone()
             });
-            assert_eq!(*owner, claim.owner, "round {round}: two claims have the same token");
+            assert_eq!(*owner, claim.owner, "round {round}: two holds of a key have the same token");
             newest = newest.max(token);
         }
         Ok(())

@@ -11,11 +11,7 @@ use lock_redis::{Answer, HOLDERS, Prefix, READ, Script, Target, all_below, held,
 use rand::RngExt;
 
 use self::scripts::{ADOPT, CHANGE_MARKER, DROP_COPY, IDENTIFY, PUT_COPIES, prepare, trusting};
-use crate::{
-    SetnxLocker, SetnxStore,
-    scripts::{ACQUIRE, HANDED_ON},
-    store::read_marker,
-};
+use crate::{SetnxLocker, SetnxStore, scripts::ACQUIRE, store::read_marker};
 
 /// How many copies one script writes at most, since the server answers no other request meanwhile.
 const MOST_COPIES: usize = 500;
@@ -162,7 +158,7 @@ impl SlotStore for SetnxStore {
         let names = self.names(&copy.key);
         let keys = [names.lock(), names.queue()];
         let dropped = self.node.run::<u8>(&DROP_COPY, &keys, &[&hold_value(copy)]).await?;
-        if dropped.value == HANDED_ON {
+        if dropped.may_have_handed_on() {
             self.reservations.watch(&names);
         }
         Ok(())

@@ -63,6 +63,32 @@ async fn many_locks_cost_few_votes() -> Result<()> {
     release_all(long).await
 }
 
+/// The answer to a batch tells tokens and whether a claim is alone. Without the right to write, reads tell both.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_batch_tells_tokens_and_rivals() -> Result<()> {
+    for rights in ["world:anyone:cdrw", "world:anyone:cdr"] {
+        let zookeeper = ZooKeeper::builder().keeps_containers().start()?;
+        let target = Target::new(&zookeeper.address().to_string())?.with_acl(rights);
+        let locks = ZkLocker::connect(target, Options::default().with_ttl(LONG)).await?;
+        for _ in 0..2 {
+            release_all(votes(&zookeeper, lock_all(&locks)).await?.0).await?;
+        }
+        let (rival, operator) = (locker(zookeeper.address(), LONG).await?, operator(&zookeeper).await?);
+        let _held = rival.lock("orders150").await?;
+        let tries = async { Ok(try_join_all(keys().map(async |key| locks.try_lock(&key).await)).await?) };
+        let (tried, count) = votes(&zookeeper, tries).await?;
+        ensure!(count < i64::try_from(CLAIMS / 4)?, "{count} votes with {rights}");
+        for (key, guard) in keys().zip(tried) {
+            assert_eq!(guard.is_none(), key == "orders150", "{key} with {rights}");
+            let Some(guard) = guard else { continue };
+            let nodes = operator.list_children(&format!("/lock/{key}")).await?;
+            let (_, node) = operator.get_data(&format!("/lock/{key}/{}", nodes[0])).await?;
+            assert_eq!(guard.fencing_token().get(), u64::try_from(node.czxid)?, "{key} with {rights}");
+        }
+    }
+    Ok(())
+}
+
 /// The connection of the old session stands, and the answers to what was sent over it come when nobody hears them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn batches_go_on_after_a_sleep() -> Result<()> {

@@ -80,8 +80,7 @@ fn subject(
         let (words, tell) = (words.clone(), Arc::clone(&tell));
         let drive = move |shape, time| {
             let words = [&*words, &*tell(shape, clients)].concat();
-            let ran = tokio::task::spawn_blocking(move || run(&words, time));
-            async { ran.await? }.boxed()
+            async move { tokio::task::spawn_blocking(move || run(&words, time)).await? }.boxed()
         };
         let connected = Connected { drive: Box::new(drive), close: ready(()).boxed() };
         ready(Ok(connected)).boxed()
@@ -111,5 +110,25 @@ impl Drop for Killed {
         // They fail if it has ended.
         let _ = self.0.kill();
         let _ = self.0.wait();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The real peers are not installed everywhere.
+    #[test]
+    fn a_program_tells_its_turns() -> Result<()> {
+        let record = json!({
+            "turns": [[[1, 2, 3, 4]]], "start": 0, "end": 9, "cpu": Duration::ZERO, "batch": 1, "contended": false,
+        });
+        let script = format!("echo ready; while read time; do echo '{record}'; done");
+        let peer = subject("peer", vec!["sh".into(), "-c".into(), script], |_, _| Vec::new());
+        let runtime = tokio::runtime::Runtime::new()?;
+        let connected = runtime.block_on((peer.connect)(1))?;
+        let shape = Shape { tasks: 1, contended: false, batch: 1, first: 0 };
+        assert_eq!(runtime.block_on((connected.drive)(shape, WARM_UP))?.sample().pairs, 1);
+        Ok(())
     }
 }

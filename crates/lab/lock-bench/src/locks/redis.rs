@@ -42,6 +42,9 @@ macro_rules! scripts {
 /// Where lockers of the default prefix have a Redlock server remember things.
 const MEMORY: &str = "lock:{redlock}#memory";
 
+/// What stands before each script that gives a vote.
+const TRUSTING: &str = include_str!("../../../../lock-redis/scripts/trusting.lua");
+
 pub(super) fn subjects(setup: Setup, urls: &[String]) -> Vec<Subject> {
     let least = move |urls: Vec<String>| async move { Requests::connect(&urls, None).await };
     let same = move |urls: Vec<String>| async move {
@@ -74,8 +77,13 @@ impl Requests {
             Some(Backend::Redlock) => scripts!("lock-redlock"),
             Some(_) => scripts!("lock-setnx"),
         };
+        let mut acquire = acquire.to_owned();
+        if of == Some(Backend::Redlock) {
+            acquire
+                .insert_str(0, &TRUSTING.replace("JUDGED", &format!("'HMGET', '{MEMORY}', 'run', 'line'")));
+        }
         let scripts =
-            [acquire, release].map(|text| Script::new(&text.replace("-- include queue.lua\n", queue)));
+            [&*acquire, release].map(|text| Script::new(&text.replace("-- include queue.lua\n", queue)));
         // As those of our locks: requests are not held back to be sent together, and tasks need not wait for each
         // other.
         let config = AsyncConnectionConfig::new().set_response_timeout(None).set_pipeline_buffer_size(1024);
@@ -127,7 +135,6 @@ impl Lock for Requests {
         };
         let granted = |answer: &Value| match (self.of, answer) {
             (None, answer) => *answer != Value::Nil,
-            (Some(Backend::Redlock), Value::Array(vote)) => vote[0] == Value::BulkString("granted".into()),
             // A refusal is a list, and no token.
             (_, answer) => !matches!(answer, Value::Array(_)),
         };
