@@ -1,16 +1,16 @@
 //! A disk that takes its time: system calls of a process that are delayed by strace.
 
 use std::{
-    ffi::OsString,
     fs,
     process::{Child, Stdio},
     time::Duration,
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use test_cluster::{
     eventually,
+    process::signal,
     tools::{self, STRACE},
 };
 
@@ -28,18 +28,9 @@ pub(crate) struct SlowDisk {
 impl SlowDisk {
     /// Delays each sync of process `pid`, and of all its threads, by `delay`.
     pub(crate) fn begin(pid: u32, delay: Duration) -> Result<Self> {
-        let words = tools::find(&STRACE)?.command_line(&[
-            "-f".into(),
-            "-q".into(),
-            "-e".into(),
-            "trace=fsync,fdatasync".into(),
-            "-e".into(),
-            format!("inject=fsync,fdatasync:delay_enter={}", delay.as_micros()).into(),
-            "-o".into(),
-            "/dev/null".into(),
-            "-p".into(),
-            OsString::from(pid.to_string()),
-        ]);
+        let inject = format!("inject=fsync,fdatasync:delay_enter={}", delay.as_micros());
+        let words = format!("-f -q -e trace=fsync,fdatasync -e {inject} -o /dev/null -p {pid}");
+        let words = tools::find(&STRACE)?.command_line(&words.split(' ').collect::<Vec<_>>());
         let mut command = nursery::bound(&words)?;
         command.stdin(Stdio::null()).stderr(Stdio::null());
         let strace = nursery::spawn(command).context("cannot run strace")?;
@@ -81,20 +72,22 @@ impl SlowDisk {
 
     /// Kills the process while its disk is stuck: what it has not written by now is never written.
     pub(crate) fn kill_the_process(mut self) -> Result<()> {
-        let pid = i32::try_from(self.pid).ok().and_then(Pid::from_raw).context("a process has a number")?;
-        kill_process(pid, Signal::KILL).context("cannot kill a process with a stuck disk")?;
+        signal(self.pid, Signal::KILL)?;
         // What is left of a thread stays until its tracer has gone, so that nobody else could wait for the process.
         self.strace.kill()?;
         self.strace.wait()?;
         Ok(())
     }
+}
 
+impl Drop for SlowDisk {
     /// Lets the disk be as it was.
-    fn stop(&mut self) {
-        // Asked to end, it lets go of the process first; killed, it would leave the delay in force.
-        if let Some(pid) = Pid::from_raw(self.strace.id() as i32) {
-            kill_process(pid, Signal::TERM).ok();
+    fn drop(&mut self) {
+        if !matches!(self.strace.try_wait(), Ok(None)) {
+            return;
         }
+        // Asked to end, it lets go of the process first; killed, it would leave the delay in force.
+        signal(self.strace.id(), Signal::TERM).ok();
         let ended = eventually("strace to end", BOUND, || {
             ensure!(self.strace.try_wait()?.is_some(), "it runs");
             Ok(())
@@ -102,14 +95,6 @@ impl SlowDisk {
         if ended.is_err() {
             self.strace.kill().ok();
             self.strace.wait().ok();
-        }
-    }
-}
-
-impl Drop for SlowDisk {
-    fn drop(&mut self) {
-        if matches!(self.strace.try_wait(), Ok(None)) {
-            self.stop();
         }
     }
 }

@@ -78,11 +78,13 @@ pub fn is_running(pid: u32) -> bool {
     state(pid).is_some_and(|state| !matches!(state, 'Z' | 'X'))
 }
 
-pub(crate) fn is_stopped(pid: u32) -> bool {
+/// Returns whether a process stands still, as after SIGSTOP.
+pub fn is_stopped(pid: u32) -> bool {
     state(pid) == Some('T')
 }
 
-pub(crate) fn signal(pid: u32, signal: Signal) -> Result<()> {
+/// Sends a signal to a process.
+pub fn signal(pid: u32, signal: Signal) -> Result<()> {
     let id =
         i32::try_from(pid).ok().and_then(Pid::from_raw).with_context(|| format!("{pid} is no process id"))?;
     kill_process(id, signal).with_context(|| format!("cannot send a signal to process {pid}"))

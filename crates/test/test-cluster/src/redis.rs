@@ -117,14 +117,14 @@ impl Redis {
 
     /// Starts the server again on its port and data, and waits until it answers. Kills it first if it runs.
     pub fn restart(&self) -> Result<()> {
-        self.boot()
+        self.server.serve("redis-server", self.port(), |pid| startup::probe(&self.settings, pid))
     }
 
     /// Starts the server again on its port, having forgotten everything. Kills it first if it runs.
     pub fn restart_without_data(&self) -> Result<()> {
         self.kill()?;
         self.server.remove_data()?;
-        self.boot()
+        self.restart()
     }
 
     /// Makes the server the replica of `other`, and a primary again as soon as it has the data. Its clients stay
@@ -166,10 +166,6 @@ impl Redis {
     /// Opens a connection that is logged in, on which each answer may take up to `timeout`.
     pub fn connect(&self, timeout: Duration) -> Result<Connection> {
         self.settings.connect(timeout)
-    }
-
-    fn boot(&self) -> Result<()> {
-        self.server.serve("redis-server", self.port(), |pid| startup::probe(&self.settings, pid))
     }
 }
 

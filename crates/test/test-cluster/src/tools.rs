@@ -84,6 +84,19 @@ pub fn find(tool: &Tool) -> Result<Executable> {
     }
 }
 
+/// Finds or fetches a server, which people call `brand`, and refuses one that is older than `oldest`.
+pub(crate) fn server(tool: &Tool, brand: &str, oldest: Version) -> Result<(Executable, Version)> {
+    let executable = find_or_fetch(|| find(tool))?;
+    let version = executable.version()?;
+    ensure!(
+        version >= oldest,
+        "{} is {brand} {version}, but {brand} {oldest} or newer is needed; set {} to a newer one",
+        executable.path.display(),
+        tool.env,
+    );
+    Ok((executable, version))
+}
+
 /// Returns where `cargo xtask setup` unpacks the packages of the distribution: `target/tools/root` of this workspace.
 pub fn tools_root() -> PathBuf {
     workspace_root().join("target/tools/root")

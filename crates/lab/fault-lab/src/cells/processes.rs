@@ -1,8 +1,11 @@
 //! Processes that end, or stand still and go on later: holders, their runtimes, servers.
 
-use anyhow::{Context, Result, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process};
-use test_cluster::{Behaviour, process::is_running};
+use anyhow::{Result, bail, ensure};
+use rustix::process::Signal;
+use test_cluster::{
+    Behaviour,
+    process::{is_running, signal},
+};
 
 use super::{ALL, EZ, Etcd, Local, OLD_ETCD, REMOTE, Redlock, Row, Setnx, Zk};
 use crate::{
@@ -43,9 +46,9 @@ fn holder(lab: &Lab<'_>, _: &Load) -> Result<()> {
         fault.fired(format!("process {} has ended", victim.process.pid()));
         fault.end();
         lab.cycles("rounds after the holder's end", 3)?;
-        ensure!(is_running(u32::try_from(child)?), "the child has ended");
-        let child = Pid::from_raw(i32::try_from(child)?).context("a process has a number")?;
-        kill_process(child, Signal::KILL).context("cannot end the child")?;
+        let child = u32::try_from(child)?;
+        ensure!(is_running(child), "the child has ended");
+        signal(child, Signal::KILL)?;
     }
     Ok(())
 }

@@ -98,16 +98,8 @@ impl<'a> Snapshot<'a> {
 }
 
 fn copy_all(from: &Path, to: &Path) -> Result<()> {
-    std::fs::create_dir_all(to)?;
-    for entry in std::fs::read_dir(from).with_context(|| format!("cannot read {}", from.display()))? {
-        let entry = entry?;
-        let target = to.join(entry.file_name());
-        if entry.file_type()?.is_dir() {
-            copy_all(&entry.path(), &target)?;
-        } else {
-            std::fs::copy(entry.path(), target)?;
-        }
-    }
+    let copied = std::process::Command::new("cp").arg("-RT").args([from, to]).status()?;
+    ensure!(copied.success(), "cannot copy {}", from.display());
     Ok(())
 }
 

@@ -15,8 +15,11 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use parking_lot::Mutex;
-use rustix::process::{Pid, Signal, kill_process};
-use test_cluster::{Behaviour, Direction, Proxy, eventually};
+use rustix::process::Signal;
+use test_cluster::{
+    Behaviour, Direction, Proxy, eventually,
+    process::{is_stopped, signal},
+};
 
 use crate::{
     agent::{Command, Gap, Order, Pace, SETUP, Setup},
@@ -132,11 +135,6 @@ impl Process {
 
     pub(crate) fn pid(&self) -> u32 {
         self.child.lock().id()
-    }
-
-    pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
-        let pid = Pid::from_raw(i32::try_from(self.pid())?).context("a process has a number")?;
-        kill_process(pid, signal).context("cannot send a signal to an agent")
     }
 
     pub(crate) fn has_ended(&self) -> bool {
@@ -259,7 +257,7 @@ impl Agent {
     /// Kills it.
     pub(crate) fn kill(&self) -> Result<()> {
         self.process.history.note(What::Killed { agent: self.process.number });
-        self.process.signal(Signal::KILL)?;
+        signal(self.process.pid(), Signal::KILL)?;
         self.wait_until_ended()
     }
 
@@ -273,7 +271,7 @@ impl Agent {
 
     /// Stops it by SIGSTOP.
     pub(crate) fn stop(&self) -> Result<()> {
-        self.process.signal(Signal::STOP)?;
+        signal(self.process.pid(), Signal::STOP)?;
         self.wait_until_stopped()
     }
 
@@ -281,8 +279,7 @@ impl Agent {
     pub(crate) fn wait_until_stopped(&self) -> Result<()> {
         let agent = self.process.number;
         eventually("an agent to stop", PATIENCE, || {
-            let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.process.pid()))?;
-            ensure!(stat.contains(") T "), "it runs");
+            ensure!(is_stopped(self.process.pid()), "it runs");
             Ok(())
         })?;
         self.process.history.note(What::Stopped { agent, stopped: true });
@@ -291,6 +288,6 @@ impl Agent {
 
     pub(crate) fn go_on(&self) -> Result<()> {
         self.process.history.note(What::Stopped { agent: self.process.number, stopped: false });
-        self.process.signal(Signal::CONT)
+        signal(self.process.pid(), Signal::CONT)
     }
 }

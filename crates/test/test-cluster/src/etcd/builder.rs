@@ -222,13 +222,5 @@ fn initial_cluster<'a>(plans: impl IntoIterator<Item = &'a Plan>) -> String {
 }
 
 pub(super) fn executable() -> Result<(Executable, Version)> {
-    let executable = tools::find_or_fetch(|| tools::find(&ETCD))?;
-    let version = executable.version()?;
-    ensure!(
-        version >= OLDEST,
-        "{} is etcd {version}, but etcd {OLDEST} or newer is needed; set {} to a newer one",
-        executable.path.display(),
-        ETCD.env,
-    );
-    Ok((executable, version))
+    tools::server(&ETCD, "etcd", OLDEST)
 }

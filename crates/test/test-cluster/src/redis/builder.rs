@@ -96,7 +96,7 @@ impl RedisBuilder {
             let words: Vec<_> =
                 env.into_iter().chain(self.environment.iter().cloned()).chain(words).collect();
             let redis = Redis { server: Watched::new(directory, &words)?, settings, version };
-            redis.boot()?;
+            redis.restart()?;
             if redis.settings.replica_of.is_some() {
                 startup::wait_until_replicated(&redis)?;
             }

@@ -20,15 +20,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const SLOTS: u32 = 16_384;
 
 pub(super) fn executable() -> Result<(Executable, Version)> {
-    let executable = tools::find_or_fetch(|| tools::find(&REDIS_SERVER))?;
-    let version = executable.version()?;
-    ensure!(
-        version >= OLDEST,
-        "{} is Redis {version}, but Redis {OLDEST} or newer is needed; set {} to a newer one",
-        executable.path.display(),
-        REDIS_SERVER.env,
-    );
-    Ok((executable, version))
+    tools::server(&REDIS_SERVER, "Redis", OLDEST)
 }
 
 /// Succeeds when process `pid`, and no other server on that port, has loaded its data and serves.
