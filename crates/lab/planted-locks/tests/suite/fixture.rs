@@ -21,29 +21,28 @@ use crate::{
     store::{BuggyStore, Queue},
 };
 
-/// Counters of tokens as some server would keep them, each with the end of its lease.
-pub(crate) type Counters = Arc<Mutex<HashMap<Key, (u64, BootInstant)>>>;
+/// What the clients share, as if the server kept it.
+#[derive(Default)]
+pub(crate) struct Kept {
+    /// Counters of tokens, each with the end of its lease.
+    pub(crate) counters: Mutex<HashMap<Key, (u64, BootInstant)>>,
+    /// The tickets of those who wait, if they are to be served in order.
+    pub(crate) queue: Option<Queue>,
+    /// Whether the servers want another login.
+    pub(crate) maintained: AtomicBool,
+}
 
 pub(crate) struct Planted {
     server: MemoryServer,
-    counters: Counters,
+    kept: Arc<Kept>,
     bug: Option<Bug>,
-    queue: Option<Queue>,
-    maintained: Arc<AtomicBool>,
     soil: Soil,
 }
 
 impl Planted {
     pub(crate) fn new(bug: Option<Bug>, soil: Soil) -> Self {
-        let queue = (soil == Soil::Queue).then(Queue::default);
-        Self {
-            server: MemoryServer::default(),
-            counters: Counters::default(),
-            queue,
-            maintained: Arc::default(),
-            bug,
-            soil,
-        }
+        let kept = Kept { queue: (soil == Soil::Queue).then(Queue::default), ..Kept::default() };
+        Self { server: MemoryServer::default(), kept: Arc::new(kept), bug, soil }
     }
 }
 
@@ -60,13 +59,7 @@ impl Fixture for Planted {
                 self.bug.and_then(|bug| if let Bug::Small(mistake) = bug { Some(mistake) } else { None });
             return planted_locks::connect(self.server.clone(), options, mistake);
         }
-        let store = BuggyStore::new(
-            MemoryStore::new(&self.server),
-            &self.counters,
-            self.queue.clone(),
-            &self.maintained,
-            self.bug,
-        );
+        let store = BuggyStore::new(MemoryStore::new(&self.server), Arc::clone(&self.kept), self.bug);
         Ok(AnyLocker::new(Locker::new(Leased::new(store, options)?)))
     }
 
@@ -94,14 +87,14 @@ impl Fixture for Planted {
     }
 
     async fn maintain(&self) -> Result<()> {
-        self.maintained.store(true, Ordering::SeqCst);
+        self.kept.maintained.store(true, Ordering::SeqCst);
         Ok(())
     }
 
     async fn restart(&self, data: Data) -> Result<()> {
         self.server.restart(data);
         if data == Data::Erased {
-            self.counters.lock().clear();
+            self.kept.counters.lock().clear();
         }
         Ok(())
     }

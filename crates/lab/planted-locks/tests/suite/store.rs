@@ -3,10 +3,7 @@
 use std::{
     collections::{HashMap, HashSet},
     future, mem,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -21,16 +18,14 @@ use parking_lot::Mutex;
 use rand::RngExt;
 use tokio::time;
 
-use crate::{bug::Bug, fixture::Counters};
+use crate::{bug::Bug, fixture::Kept};
 
 /// An attempt given up later than this has run out of time; one given up earlier was dropped.
 const OUT_OF_TIME: Duration = Duration::from_millis(600);
 
 pub(crate) struct BuggyStore {
     store: MemoryStore,
-    counters: Counters,
-    /// The tickets of those who wait, if they are to be served in order.
-    queue: Option<Queue>,
+    kept: Arc<Kept>,
     bug: Option<Bug>,
     /// How long the attempts took that ended without an answer.
     given_up: Mutex<HashMap<OwnerId, Duration>>,
@@ -38,19 +33,11 @@ pub(crate) struct BuggyStore {
     late_undos: Mutex<Vec<Key>>,
     /// The owners whose leases are renewed, for a bug that renews but a few.
     renewed: Mutex<HashSet<OwnerId>>,
-    /// Whether the servers want another login.
-    maintained: Arc<AtomicBool>,
     name: String,
 }
 
 impl BuggyStore {
-    pub(crate) fn new(
-        store: MemoryStore,
-        counters: &Counters,
-        queue: Option<Queue>,
-        maintained: &Arc<AtomicBool>,
-        bug: Option<Bug>,
-    ) -> Self {
+    pub(crate) fn new(store: MemoryStore, kept: Arc<Kept>, bug: Option<Bug>) -> Self {
         let name = format!("{:x}", rand::rng().random::<u64>());
         match bug {
             Some(Bug::TaskLeftRunning) => drop(tokio::spawn(future::pending::<()>())),
@@ -59,13 +46,11 @@ impl BuggyStore {
         }
         Self {
             store,
-            counters: counters.clone(),
-            queue,
+            kept,
             bug,
             given_up: Mutex::default(),
             late_undos: Mutex::default(),
             renewed: Mutex::default(),
-            maintained: Arc::clone(maintained),
             name,
         }
     }
@@ -95,7 +80,7 @@ impl BuggyStore {
 
     fn token(&self, claim: &Claim, honest: FencingToken) -> FencingToken {
         let now = BootInstant::now();
-        let mut counters = self.counters.lock();
+        let mut counters = self.kept.counters.lock();
         let counter = counters.entry(claim.key().clone()).or_insert((0, BootInstant::NEVER));
         match self.bug {
             Some(Bug::RandomToken) => return FencingToken::new(rand::rng().random_range(1..1 << 40)),
@@ -113,7 +98,7 @@ impl BuggyStore {
 impl LeaseStore for BuggyStore {
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = self.store.capabilities();
-        if self.queue.is_some() {
+        if self.kept.queue.is_some() {
             capabilities.waiting = Waiting::Fifo;
         }
         if self.has(Bug::WaitingThatIsDenied) {
@@ -162,7 +147,7 @@ impl LeaseStore for BuggyStore {
             let mut renewed = self.renewed.lock();
             !renewed.contains(&claim.owner()) && (renewed.len() == 100 || !renewed.insert(claim.owner()))
         };
-        let is_refused = self.has(Bug::NoLoginAfterTheFirst) && self.maintained.load(Ordering::SeqCst);
+        let is_refused = self.has(Bug::NoLoginAfterTheFirst) && self.kept.maintained.load(Ordering::SeqCst);
         if self.has(Bug::NoRenewal) || few || is_refused {
             return future::pending().await;
         }
@@ -229,7 +214,7 @@ impl WaitingStore for BuggyStore {
             }
             _ => {}
         }
-        if let Some(queue) = &self.queue {
+        if let Some(queue) = &self.kept.queue {
             let ticket = Ticket::draw(queue, acquirer.key());
             while !ticket.is_next(self.has(Bug::LastComeFirstServed)) {
                 // why: a bounded poll of a condition
