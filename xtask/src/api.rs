@@ -35,13 +35,10 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> Result<()> {
     programs::check(&RELEASED.lines().collect::<Vec<_>>())?;
-    let installed =
-        workspace::cargo(["semver-checks", "--version"]).stdout_null().stderr_null().unchecked().run();
-    if !installed.context("cannot run cargo")?.status.success() {
-        bail!(
-            "this takes cargo-semver-checks: cargo install --locked --no-default-features cargo-semver-checks"
-        );
-    }
+    workspace::succeed(
+        &workspace::cargo(["semver-checks", "--version"]).stdout_null().stderr_null(),
+        "this takes cargo-semver-checks: cargo install --locked --no-default-features cargo-semver-checks",
+    )?;
     let mut packages = workspace::packages()?;
     // Nobody has a program that uses a new crate, and none can use a program.
     packages.retain(|package| {
@@ -93,19 +90,13 @@ fn describe(root: &Path, packages: &[Package]) -> Result<PathBuf> {
     ]);
     let names = workspace::published(packages).map(OsString::from);
     // The format is not stable yet. cargo-semver-checks reads that of the compiler of its time, and says if it cannot.
-    let described = workspace::cargo(words.chain(names))
-        .env("RUSTC_BOOTSTRAP", "1")
-        .env("RUSTDOCFLAGS", DESCRIBE)
-        .unchecked()
-        .run()
-        .context("cannot run cargo doc")?;
-    ensure!(described.status.success(), "the crates at {} cannot be described, see above", root.display());
+    let cargo =
+        workspace::cargo(words.chain(names)).env("RUSTC_BOOTSTRAP", "1").env("RUSTDOCFLAGS", DESCRIBE);
+    workspace::succeed(&cargo, &format!("the crates at {} cannot be described, see above", root.display()))?;
     Ok(target.join("doc"))
 }
 
 fn was_there(name: &str, commit: &str) -> bool {
     let manifest = format!("{commit}:crates/{name}/Cargo.toml");
-    let looked =
-        cmd!("git", "cat-file", "-e", manifest).dir(workspace::root()).stderr_null().unchecked().run();
-    looked.is_ok_and(|looked| looked.status.success())
+    cmd!("git", "cat-file", "-e", manifest).dir(workspace::root()).stderr_null().run().is_ok()
 }

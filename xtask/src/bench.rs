@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::Result;
 use clap::builder::PossibleValuesParser;
 use duct::cmd;
 
@@ -100,10 +100,6 @@ fn needs(backends: &[String]) -> Vec<&'static Need> {
 
 fn run_program(words: impl Iterator<Item = String>) -> Result<()> {
     println!("Building {PROGRAM}, optimised; the first time takes some minutes");
-    let built = programs::build(["build", "--release", "--package", PROGRAM])?;
-    let program = built.iter().find(|program| program.name == PROGRAM);
-    let program = program.with_context(|| format!("cargo built no {PROGRAM}"))?;
-    let ended = cmd(&program.path, words).unchecked().run()?;
-    ensure!(ended.status.success(), "{PROGRAM} failed, see above");
-    Ok(())
+    let program = programs::build_one(PROGRAM, ["build", "--release", "--package", PROGRAM])?;
+    workspace::succeed(&cmd(program, words), &format!("{PROGRAM} failed, see above")).map(drop)
 }

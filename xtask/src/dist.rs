@@ -48,7 +48,7 @@ pub(crate) fn run(_: &Args) -> Result<()> {
     let tree = home.join(&name);
     fill(&tree, &program, &platform)?;
     let mut made = vec!["lockctl".to_owned(), archive(&home, &name)?];
-    if cmd!("dpkg-deb", "--version").stdout_null().stderr_null().run().is_ok() {
+    if workspace::has("dpkg-deb") {
         made.push(debian::package(&home, &tree)?);
     } else {
         println!("dist: no package is made for Debian, for want of dpkg-deb");
@@ -75,8 +75,10 @@ fn build(platform: &str) -> Result<PathBuf> {
     let library = cmd!("rustc", "--print", "target-libdir", "--target", platform).read()?;
     ensure!(Path::new(&library).exists(), "for static programs, first: rustup target add {platform}");
     // `ring` has some C.
-    let has_compiler = cmd!("musl-gcc", "--version").stdout_null().stderr_null().run().is_ok();
-    ensure!(has_compiler, "there is no musl-gcc; on Debian and Ubuntu: apt-get install musl-tools");
+    ensure!(
+        workspace::has("musl-gcc"),
+        "there is no musl-gcc; on Debian and Ubuntu: apt-get install musl-tools"
+    );
     let words = ["build", "--release", "--package", "lockctl", "--features", "etcd", "--target", platform];
     let cargo = workspace::cargo(words).env("CARGO_TARGET_DIR", workspace::target()).stdin_null();
     step(format!("lockctl for {platform}"), &cargo, &workspace::target().join("dist.log"))?;

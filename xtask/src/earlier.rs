@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use duct::cmd;
 
 use crate::workspace;
@@ -50,7 +50,9 @@ pub(crate) fn build(commit: &str, program: &str) -> Result<PathBuf> {
     let (manifest, target) = (sources.join("Cargo.toml").into_os_string(), built.clone().into_os_string());
     let words = ["build", "--package", program, "--bin", program, "--manifest-path"].map(OsString::from);
     let words = words.into_iter().chain([manifest, "--target-dir".into(), target]);
-    let ended = workspace::cargo(words).unchecked().run().context("cannot run cargo")?;
-    ensure!(ended.status.success(), "{program} of {commit} does not build, see above");
+    workspace::succeed(
+        &workspace::cargo(words),
+        &format!("{program} of {commit} does not build, see above"),
+    )?;
     Ok(built.join("debug").join(program))
 }

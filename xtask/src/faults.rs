@@ -1,9 +1,7 @@
 //! `cargo xtask faults` and `cargo xtask soak`: break everything under the locks. What is broken, and what is checked,
 //! the program `fault-lab` knows; here it is built and run.
 
-use std::path::PathBuf;
-
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, ensure};
 use duct::cmd;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -91,19 +89,10 @@ impl Build {
         ensure!(cfg!(target_os = "linux"), "the lab needs Linux: it stops, traces and preloads processes");
         let needs: Vec<_> = setup::LOCKS.iter().copied().chain([&setup::STRACE]).collect();
         setup::ensure(&needs, &self.consent)?;
-        let program = self.program()?;
-        wanted["out"] = json!(workspace::target().join(name));
-        let lab = cmd!(program, wanted.to_string()).dir(workspace::root()).unchecked();
-        if !lab.run().context("cannot run the lab")?.status.success() {
-            bail!("{name}: see above");
-        }
-        Ok(())
-    }
-
-    fn program(&self) -> Result<PathBuf> {
         let packages = if self.workspace { programs::WITH_LAB } else { ["--package", PROGRAM] };
-        let built = programs::build(["build", "--bin", PROGRAM].into_iter().chain(packages))?;
-        let program = built.into_iter().find(|program| program.name == PROGRAM);
-        program.map(|program| program.path).with_context(|| format!("cargo built no {PROGRAM}"))
+        let program = programs::build_one(PROGRAM, ["build", "--bin", PROGRAM].into_iter().chain(packages))?;
+        wanted["out"] = json!(workspace::target().join(name));
+        let lab = cmd!(program, wanted.to_string()).dir(workspace::root());
+        workspace::succeed(&lab, &format!("{name}: see above")).map(drop)
     }
 }

@@ -1,7 +1,7 @@
 //! `cargo xtask models` and `cargo xtask sim`: search for orders of events in which a lock fails, in models of the
 //! protocols and in the locks themselves. Programs of the lab do that; here they are built, with optimization, and run.
 
-use anyhow::{Context, Result, bail};
+use anyhow::Result;
 
 use crate::workspace;
 
@@ -38,9 +38,5 @@ pub(crate) fn simulate(args: &Sim) -> Result<()> {
 
 fn optimized<'a>(program: &'a str, arguments: impl Iterator<Item = &'a str>) -> Result<()> {
     let words = ["run", "--quiet", "--release", "--package", program, "--"].into_iter().chain(arguments);
-    let ended = workspace::cargo(words).unchecked().run();
-    if !ended.context("cannot run cargo")?.status.success() {
-        bail!("{program}: see above");
-    }
-    Ok(())
+    workspace::succeed(&workspace::cargo(words), &format!("{program}: see above")).map(drop)
 }

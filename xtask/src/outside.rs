@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use duct::{Expression, cmd};
 
 use crate::{
@@ -107,7 +107,5 @@ impl Project {
 }
 
 fn succeed(what: &str, command: Expression) -> Result<()> {
-    let ended = command.unchecked().run().with_context(|| format!("cannot run {what}"))?;
-    ensure!(ended.status.success(), "{what} failed, see above");
-    Ok(())
+    workspace::succeed(&command, &format!("{what} failed, see above")).map(drop)
 }

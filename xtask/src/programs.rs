@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use serde::Deserialize;
 
 use crate::workspace::{self, Target};
@@ -37,11 +37,15 @@ impl Program {
 /// Calls cargo by `words`, which build something. Cargo shows its own progress.
 pub(crate) fn build<'a>(words: impl IntoIterator<Item = &'a str>) -> Result<Vec<Program>> {
     let words = words.into_iter().chain(["--message-format", "json-render-diagnostics"]);
-    let built = workspace::cargo(words).stdout_capture().unchecked().run().context("cannot run cargo")?;
-    if !built.status.success() {
-        bail!("this does not build, see above");
-    }
+    let built =
+        workspace::succeed(&workspace::cargo(words).stdout_capture(), "this does not build, see above")?;
     programs(&String::from_utf8_lossy(&built.stdout))
+}
+
+/// The same for the sake of one program: returns where that is.
+pub(crate) fn build_one<'a>(name: &str, words: impl IntoIterator<Item = &'a str>) -> Result<PathBuf> {
+    let program = build(words)?.into_iter().find(|program| program.name == name);
+    Ok(program.with_context(|| format!("cargo built no {name}"))?.path)
 }
 
 /// Finds the programs among all that cargo says it built.

@@ -94,10 +94,9 @@ enum Source {
 
 impl Source {
     fn of_this_machine() -> Option<Self> {
-        let runs = |program: &str| cmd!(program, "--version").stdout_null().stderr_null().run().is_ok();
-        if runs("apt-get") && runs("dpkg") {
+        if workspace::has("apt-get") && workspace::has("dpkg") {
             Some(Self::Apt)
-        } else if runs("brew") {
+        } else if workspace::has("brew") {
             Some(Self::Homebrew)
         } else {
             None

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use signal_hook::{consts::TERM_SIGNALS, iterator::Signals};
 use test_cluster::{Postgres, Program};
 
@@ -23,13 +23,12 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<()> {
     setup::ensure(&[&setup::POSTGRES], &args.consent)?;
     println!("Building the shop");
-    let built = programs::build(["build", "--package", "shop"])?;
-    let shop = built.iter().find(|program| program.name == "shop").context("cargo built no shop")?;
+    let shop = programs::build_one("shop", ["build", "--package", "shop"])?;
 
     let mut signals = Signals::new(TERM_SIGNALS)?;
     let postgres = Postgres::start()?;
     let settings = [("DATABASE_URL", postgres.url()), ("RUST_LOG", "info".to_owned())];
-    let start = || Program::start(&shop.path, &settings);
+    let start = || Program::start(&shop, &settings);
     let instances = [start()?, start()?];
 
     println!("\nDatabase: {}", postgres.url());

@@ -6,10 +6,11 @@ use std::{
     ffi::OsString,
     fs,
     path::{Path, PathBuf},
+    process::Output,
     sync::LazyLock,
 };
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 use duct::{Expression, cmd};
 use serde::Deserialize;
 use test_cluster::tools;
@@ -81,14 +82,8 @@ pub(crate) fn packages() -> Result<Vec<Package>> {
     struct Metadata {
         packages: Vec<Package>,
     }
-    let json = cargo(["metadata", "--no-deps", "--format-version", "1"])
-        .stdout_capture()
-        .unchecked()
-        .run()
-        .context("cannot run cargo metadata")?;
-    if !json.status.success() {
-        bail!("cargo metadata failed: see above for what it says about a Cargo.toml");
-    }
+    let asked = cargo(["metadata", "--no-deps", "--format-version", "1"]).stdout_capture();
+    let json = succeed(&asked, "cargo metadata failed: see above for what it says about a Cargo.toml")?;
     let metadata: Metadata =
         serde_json::from_slice(&json.stdout).context("cannot read what cargo metadata says")?;
     Ok(metadata.packages)
@@ -101,6 +96,18 @@ pub(crate) fn cargo<W: Into<OsString>>(words: impl IntoIterator<Item = W>) -> Ex
     let is_ours = |name: &String| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
     let ours = env::vars_os().filter_map(|(name, _)| name.into_string().ok()).filter(is_ours);
     ours.fold(cmd(program, words), |command, name| command.env_remove(name)).dir(root())
+}
+
+/// Runs a command to its end. If it fails, it has said why, and `failure` is all that is left to say.
+pub(crate) fn succeed(command: &Expression, failure: &str) -> Result<Output> {
+    let ended = command.unchecked().run().with_context(|| format!("cannot run {command:?}"))?;
+    ensure!(ended.status.success(), "{failure}");
+    Ok(ended)
+}
+
+/// Returns whether this machine has a program.
+pub(crate) fn has(program: &str) -> bool {
+    cmd!(program, "--version").stdout_null().stderr_null().run().is_ok()
 }
 
 #[cfg(test)]

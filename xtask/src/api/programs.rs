@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use toml::{Table, Value};
 use walkdir::WalkDir;
 
@@ -114,11 +114,10 @@ fn cargo(home: &Path, words: &str) -> Result<()> {
     let manifest = ["--manifest-path".to_owned(), home.join("Cargo.toml").display().to_string()];
     // The same folder as always, which has most of what they are built of.
     let command = workspace::cargo(words.chain(manifest)).env("CARGO_TARGET_DIR", workspace::target());
-    let ended = command.unchecked().run().context("cannot run cargo")?;
-    ensure!(
-        ended.status.success(),
+    workspace::succeed(
+        &command,
         "a program that people have compiles no more, see above: an old name stays, deprecated, in old_names.rs of its \
-         crate"
-    );
+         crate",
+    )?;
     Ok(())
 }

@@ -35,7 +35,7 @@ pub(super) fn ensure(engine: &Engine) -> Result<()> {
 }
 
 fn can_make() -> Result<()> {
-    if !runs("debootstrap") {
+    if !workspace::has("debootstrap") {
         bail!("there is no debootstrap; on Debian and Ubuntu: apt-get install debootstrap");
     }
     let user = cmd!("id", "-u").read().context("cannot run id")?;
@@ -43,10 +43,6 @@ fn can_make() -> Result<()> {
         bail!("debootstrap takes root; once, as root: cargo xtask docker images");
     }
     Ok(())
-}
-
-fn runs(program: &str) -> bool {
-    cmd!(program, "--version").stdout_null().stderr_null().run().is_ok()
 }
 
 /// A minimal Debian from its own mirror, without the packages' archives, imported under the name `base`.
