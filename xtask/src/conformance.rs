@@ -198,10 +198,11 @@ fn build<'a>(backends: &[&'a Package], alone: bool) -> Result<Vec<(&'a Package, 
         words.extend(programs::ALL);
     }
     let built = programs::build(words)?;
+    // With tests, cargo builds the commands of their package too, in no order.
     let is_suite = |test: &str| test.starts_with(TEST) && (alone || !LONG.contains(&test));
     let mut suites = Vec::new();
     for program in built {
-        let of = backends.iter().find(|backend| is_suite_of(backend, &program));
+        let of = backends.iter().find(|backend| program.manifest == backend.manifest_path);
         suites.extend(of.filter(|_| is_suite(&program.name)).map(|backend| (*backend, program)));
     }
     let expected = backends.iter().flat_map(|backend| backend.tests()).filter(|test| is_suite(test)).count();
@@ -211,11 +212,6 @@ fn build<'a>(backends: &[&'a Package], alone: bool) -> Result<Vec<(&'a Package, 
     suites
         .sort_by(|(one, first), (other, second)| (&one.name, &first.name).cmp(&(&other.name, &second.name)));
     Ok(suites)
-}
-
-/// Returns whether it is the suite: with tests, cargo builds the commands of their package too, in no order.
-fn is_suite_of(backend: &Package, program: &Program) -> bool {
-    program.manifest == backend.manifest_path && program.name.starts_with(TEST)
 }
 
 /// The packages that run the suite: all, or those named.
@@ -239,22 +235,8 @@ fn choose<'a>(packages: &'a [Package], named: &[String]) -> Result<Vec<&'a Packa
 
 #[cfg(test)]
 mod tests {
-    use super::{choose, is_suite_of};
-    use crate::{programs::Program, workspace::tests::package};
-
-    #[test]
-    fn a_command_of_the_same_package_is_not_its_suite() {
-        let backend = package("lock-sharded", &["conformance"], true);
-        let built = |name: &str| Program {
-            name: name.to_owned(),
-            kind: "test".to_owned(),
-            is_test: true,
-            path: format!("/t/{name}-1").into(),
-            manifest: backend.manifest_path.clone(),
-        };
-        assert!(is_suite_of(&backend, &built("conformance")));
-        assert!(!is_suite_of(&backend, &built("lock-shards")));
-    }
+    use super::choose;
+    use crate::workspace::tests::package;
 
     #[test]
     fn backends_are_chosen_by_name() {

@@ -56,6 +56,7 @@ pub(crate) struct Source {
 }
 
 /// Servers for programs to use. Those that are ours stop when this goes away.
+#[derive(Default)]
 pub(crate) struct Provided {
     /// What tells a program where they are, and whose.
     pub(crate) variables: Vec<(&'static str, String)>,
@@ -85,7 +86,7 @@ impl Source {
         if self.docker {
             return in_containers(servers);
         }
-        let mut provided = Provided::none();
+        let mut provided = Provided::default();
         for server in servers {
             let urls = if let Some(urls) = server.given() {
                 println!("{server}: {} names it", server.variable());
@@ -105,7 +106,7 @@ impl Source {
 
     /// The same for programs that start what they need themselves.
     pub(crate) fn provide_to_starters(&self, servers: &[Server]) -> Result<Provided> {
-        if self.docker { in_containers(servers) } else { Ok(Provided::none()) }
+        if self.docker { in_containers(servers) } else { Ok(Provided::default()) }
     }
 }
 
@@ -114,15 +115,11 @@ impl Provided {
     pub(crate) fn tell(&self, command: Expression) -> Expression {
         self.variables.iter().fold(command, |command, (variable, urls)| command.env(variable, urls))
     }
-
-    fn none() -> Self {
-        Self { variables: Vec::new(), _servers: Vec::new() }
-    }
 }
 
 fn in_containers(servers: &[Server]) -> Result<Provided> {
     if servers.is_empty() {
-        return Ok(Provided::none());
+        return Ok(Provided::default());
     }
     docker::images(&docker::engine()?)?;
     println!("Starting containers");

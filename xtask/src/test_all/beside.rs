@@ -1,6 +1,6 @@
 //! Test programs, run beside each other: most tests wait for leases, and not for a processor.
 
-use std::{env, fmt, fs, path::Path, sync::Mutex, thread, time::SystemTime};
+use std::{env, fs, path::Path, sync::Mutex, thread, time::SystemTime};
 
 use anyhow::{Context, Result, bail};
 use duct::Expression;
@@ -134,17 +134,9 @@ impl Call {
         if succeeded? {
             return Ok(());
         }
-        bail!("{}\n{}All of its output: {}", tail(log), Repeat(&self.typed, &read(log)), log.display())
-    }
-}
-
-/// What to type to repeat each test that failed.
-struct Repeat<'a>(&'a str, &'a str);
-
-impl fmt::Display for Repeat<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self(typed, output) = self;
-        failures(output).iter().try_for_each(|test| writeln!(f, "To repeat it: {typed} {test}"))
+        let repeat = |test: &str| format!("To repeat it: {} {test}\n", self.typed);
+        let repeats: String = failures(&read(log)).into_iter().map(repeat).collect();
+        bail!("{}\n{repeats}All of its output: {}", tail(log), log.display())
     }
 }
 
