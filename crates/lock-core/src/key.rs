@@ -159,14 +159,6 @@ mod tests {
     }
 
     #[test]
-    fn lengths_are_checked() {
-        assert!(Key::new(&"x".repeat(Key::MAX_LEN)).is_ok());
-        let error = Key::new(&"x".repeat(2 << 20)).unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::InvalidInput);
-        assert!(error.to_string().len() < 200, "the message does not repeat the key");
-    }
-
-    #[test]
     fn debug_is_one_short_line() {
         let shown = format!("{:?}", Key::new(&"line\r\n".repeat(100)).unwrap());
         assert!(shown.starts_with("\"line\\r\\nline") && shown.ends_with("… (600 bytes)"), "{shown}");

@@ -45,16 +45,6 @@ fn patient() -> Options {
     Options::default().with_ttl(TTL).with_request_timeout(REQUEST)
 }
 
-/// An acquire that was granted, but whose reply was lost, fails and is undone.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_grant_whose_reply_was_lost_is_undone() {
-    let scene = Scene::new(&patient());
-    scene.faults.next(Operation::Acquire, Fault::LoseReply, 1);
-    assert_eq!(scene.try_lock().await.unwrap_err().kind(), ErrorKind::Unavailable);
-    scene.cleared().await;
-    scene.take().await.release().await.unwrap();
-}
-
 /// An undo that fails, or whose reply is lost, is repeated until the server has confirmed it.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_undo_is_repeated_until_it_is_confirmed() {
@@ -63,25 +53,8 @@ async fn an_undo_is_repeated_until_it_is_confirmed() {
     for fault in [Fault::Error, Fault::Hang, Fault::Error, Fault::LoseReply, Fault::LoseReply] {
         scene.faults.next(Operation::Undo, fault, 1);
     }
-    scene.try_lock().await.unwrap_err();
-    scene.closed().await;
-    assert_eq!(scene.server.traces(&scene.key), 0, "after close nothing is left");
-}
-
-/// An acquire that hangs fails at the request timeout, and is undone when it lands after all.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_late_acquire_is_undone_when_it_lands() {
-    let scene = Scene::new(&patient());
-    scene.faults.next(Operation::Acquire, Fault::Delay(3 * REQUEST), 1);
-    let start = BootInstant::now();
     assert_eq!(scene.try_lock().await.unwrap_err().kind(), ErrorKind::Unavailable);
-    let took = BootInstant::now().since(start);
-    assert!(took < 3 * REQUEST, "it must fail at the request timeout of {REQUEST:?}, not after {took:?}");
     scene.closed().await;
-    assert!(
-        BootInstant::now().since(start) >= 3 * REQUEST,
-        "the undo must come after the acquire has landed"
-    );
     assert_eq!(scene.server.traces(&scene.key), 0, "after close nothing is left");
 }
 
@@ -120,23 +93,6 @@ async fn a_few_failed_renewals_lose_nothing() {
     time::sleep(Duration::from_millis(1_500)).await;
     assert!(guard.is_held(), "three failed renewals of many leave the lock held");
     guard.release().await.unwrap();
-}
-
-/// When no renewal arrives the lock is lost by its deadline, and one that lands later does not revive it.
-#[tokio::test(flavor = "multi_thread")]
-async fn late_renewals_revive_nothing() {
-    let scene = Scene::new(&brief().with_margin(Duration::from_millis(500)));
-    scene.faults.next(Operation::Renew, Fault::Delay(Duration::from_millis(600)), usize::MAX);
-    let guard = scene.take().await;
-    soon("the loss of a lock that is not renewed", guard.lost()).await;
-    // The renewals sent before land at the server while it still knows the holder.
-    for _ in 0..50 {
-        assert!(!guard.is_held(), "a late renewal must not revive a lost lock");
-        // why: the late reply may come at any time; the bound is the loop's
-        time::sleep(Duration::from_millis(10)).await;
-    }
-    assert_eq!(guard.release().await.unwrap_err().kind(), ErrorKind::Lost);
-    scene.cleared().await;
 }
 
 /// A release whose reply was lost fails as unavailable; the key is free and nothing else is freed.

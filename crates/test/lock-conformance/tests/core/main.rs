@@ -6,10 +6,7 @@ use lock_conformance::{
     Fault, Faults, FaultyStore, MemoryServer, MemoryStore, Operation, PATIENCE, becomes, eventually, log,
     soon,
 };
-use lock_core::{
-    Backoff, ErrorKind, Key, LockGuard, Locker, Options,
-    backend::{BootInstant, Leased},
-};
+use lock_core::{Backoff, ErrorKind, Key, LockGuard, Locker, Options, backend::Leased};
 use tokio::time;
 
 mod faults;
