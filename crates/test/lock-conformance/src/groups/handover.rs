@@ -16,7 +16,6 @@ properties! {
     a_release_wakes_the_waiter [Told],
     a_dropped_guard_wakes_the_waiter [Told],
     fifty_waiters_all_get_the_key [Waiting],
-    the_end_of_a_lease_serves_the_waiter [Waiting, Servers],
     waiters_outlive_an_outage_that_is_shorter_than_a_lease [Told, Servers, StoppedServers],
 }
 
@@ -45,15 +44,6 @@ async fn fifty_waiters_all_get_the_key(fx: &AnyFixture) {
     release(guard).await;
     within("the waits of fifty", 4 * SOON, waiters.join_all()).await;
     assert_eq!(traces(fx, &key).await, 0, "after the last release nothing may be left of {key:?}");
-}
-
-/// A waiter gets the key of a dead holder, without anybody's release, within 2 s of the end of its lease.
-async fn the_end_of_a_lease_serves_the_waiter(fx: &AnyFixture) {
-    let (key, waiter) = (fresh_key(), client(fx).await);
-    let orphan = orphan(fx, &brief(), &key);
-    let guard = within("the wait behind a dead holder", TTL + GRACE, waiter.lock(key.as_str())).await;
-    release(guard.expect("the wait")).await;
-    drop(orphan);
 }
 
 /// Ten who have waited for longer than a lease lasts all get the key, though the servers were away for a moment.

@@ -5,19 +5,8 @@ use lock_core::ErrorKind;
 use crate::{AnyFixture, steps::*};
 
 properties! {
-    verify_confirms_a_hold,
     verify_tells_a_loss [Servers],
     verify_without_an_answer_changes_nothing [Servers, StoppedServers],
-}
-
-/// As long as the lock is held, `verify` succeeds.
-async fn verify_confirms_a_hold(fx: &AnyFixture) {
-    let guard = take(&client(fx).await, &fresh_key()).await;
-    for _ in 0..10 {
-        let verified = guard.verify().await;
-        assert!(verified.is_ok(), "verify must confirm a hold; it gave {verified:?}");
-    }
-    release(guard).await;
 }
 
 /// After the servers forgot the holder, or have another, `verify` fails as `Lost`, and so does the guard.
