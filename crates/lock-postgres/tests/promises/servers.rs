@@ -1,10 +1,7 @@
 //! Standbys, crashes, clocks, isolation and late requests.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering},
-};
-
+use lock_conformance::take_turns;
+use lock_postgres::{AnyLocker, Key};
 use test_cluster::{Behaviour, Direction};
 
 use crate::common::*;
@@ -54,22 +51,8 @@ async fn every_isolation_level_excludes() -> Result<()> {
     let postgres = Postgres::start()?;
     for level in ["read committed", "repeatable read", "serializable"] {
         postgres.sql(&format!("ALTER ROLE postgres SET default_transaction_isolation = '{level}'"))?;
-        let inside = Arc::new(AtomicUsize::new(0));
         let lockers = try_join_all((0..4).map(|_| connect(&postgres, lasting()))).await?;
-        let tasks = lockers.into_iter().map(|locks| {
-            let inside = Arc::clone(&inside);
-            tokio::spawn(async move {
-                for _ in 0..50 {
-                    let guard = locks.lock(KEY).await?;
-                    assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "{level}");
-                    tokio::task::yield_now().await;
-                    inside.fetch_sub(1, Ordering::SeqCst);
-                    guard.release().await?;
-                }
-                anyhow::Ok(())
-            })
-        });
-        try_join_all(tasks.collect::<Vec<_>>()).await?.into_iter().collect::<Result<()>>()?;
+        take_turns(lockers.into_iter().map(AnyLocker::from).collect(), &Key::new(level)?, 50).await;
     }
     Ok(())
 }

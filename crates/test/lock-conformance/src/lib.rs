@@ -42,7 +42,7 @@ pub use common::{
 };
 pub use faulty::{Fault, Faults, FaultyStore, Operation};
 pub use fixture::{Data, Fixture};
-pub use groups::properties;
+pub use groups::{exclusion::take_turns, properties};
 pub use memory::{MemoryServer, MemoryStore, Subscription, Table};
 pub use property::Property;
 pub use run::run;

@@ -8,7 +8,8 @@ use std::{
     time::Duration,
 };
 
-use lock_core::AnyLocker;
+use lock_core::{AnyLocker, Key};
+use parking_lot::Mutex;
 use tokio::{task, task::JoinSet, time};
 
 use crate::{AnyFixture, agent::Agent, steps::*};
@@ -32,13 +33,13 @@ async fn locks_are_not_reentrant(fx: &AnyFixture) {
 /// Many tasks that share one client never hold one key at one time.
 async fn tasks_of_one_client_never_overlap(fx: &AnyFixture) {
     let locker = client(fx).await;
-    contend(fx, vec![locker; 12], 12).await;
+    contend(fx, vec![locker; 12]).await;
 }
 
-/// Tasks of several clients never hold one key at one time.
+/// Tasks of several clients never hold one key at one time, and the later one has the larger token.
 async fn clients_never_overlap(fx: &AnyFixture) {
     let clients = [client(fx).await, client(fx).await, client(fx).await, client(fx).await];
-    contend(fx, [clients.clone(), clients.clone(), clients].concat(), 12).await;
+    contend(fx, [clients.clone(), clients.clone(), clients].concat()).await;
 }
 
 /// Holders in several processes never hold one key at one time, and the later one has the larger token.
@@ -59,16 +60,24 @@ async fn processes_never_overlap(fx: &AnyFixture) {
     }
 }
 
-/// Each locker's task enters `rounds` times a section that loses an update if two are in it at once.
-async fn contend(fx: &AnyFixture, lockers: Vec<AnyLocker>, rounds: u64) {
-    let (key, counter) = (fresh_key(), Arc::new(AtomicU64::new(0)));
+async fn contend(fx: &AnyFixture, lockers: Vec<AnyLocker>) {
+    let key = fresh_key();
+    take_turns(lockers, &key, 12).await;
+    assert_no_traces(fx, &key, SOON).await;
+}
+
+/// Has a task for each locker enter `rounds` times a section that loses an update if two are in it at once. Panics if
+/// one is lost, or if a token is not larger than the one before.
+pub async fn take_turns(lockers: Vec<AnyLocker>, key: &Key, rounds: u64) {
+    let (counter, tokens) = (Arc::new(AtomicU64::new(0)), Arc::new(Mutex::new(Vec::new())));
     let mut tasks = JoinSet::new();
     let entries = lockers.len() as u64 * rounds;
     for locker in lockers {
-        let (key, counter) = (key.clone(), Arc::clone(&counter));
+        let (key, counter, tokens) = (key.clone(), Arc::clone(&counter), Arc::clone(&tokens));
         tasks.spawn(async move {
             for _ in 0..rounds {
                 let guard = acquire(&locker, &key).await;
+                tokens.lock().push(guard.fencing_token());
                 let seen = counter.load(Ordering::Relaxed);
                 task::yield_now().await;
                 time::sleep(Duration::from_micros(100)).await;
@@ -82,5 +91,6 @@ async fn contend(fx: &AnyFixture, lockers: Vec<AnyLocker>, rounds: u64) {
     // It hands on the panic of a task.
     tasks.join_all().await;
     assert_eq!(counter.load(Ordering::Relaxed), entries, "each entry counts once");
-    assert_no_traces(fx, &key, SOON).await;
+    let tokens = tokens.lock();
+    assert!(tokens.is_sorted_by(|earlier, later| earlier < later), "tokens must grow: {tokens:?}");
 }

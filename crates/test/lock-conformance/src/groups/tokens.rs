@@ -1,16 +1,11 @@
 //! Tokens: each hold of a key has a larger one than all holds before it.
 
-use std::sync::Arc;
-
 use lock_core::{AnyLocker, FencingToken, Key};
-use parking_lot::Mutex;
-use tokio::task::JoinSet;
 
 use crate::{AnyFixture, Data, steps::*};
 
 properties! {
     tokens_grow_from_client_to_client,
-    tokens_grow_in_the_order_of_holds,
     tokens_grow_past_dropped_guards_and_refusals,
     tokens_grow_past_the_end_of_a_lease [Servers],
     tokens_grow_past_the_deletion_of_the_key [Servers],
@@ -25,29 +20,6 @@ async fn tokens_grow_from_client_to_client(fx: &AnyFixture) {
     for locker in clients.iter().cycle().take(30) {
         last = Some(hold_after(last, locker, &key).await);
     }
-}
-
-/// Among contending tasks too the tokens grow in the order in which they held the key.
-async fn tokens_grow_in_the_order_of_holds(fx: &AnyFixture) {
-    let (key, seen) = (fresh_key(), Arc::new(Mutex::new(Vec::new())));
-    let mut tasks = JoinSet::new();
-    for _ in 0..6 {
-        let (key, seen, locker) = (key.clone(), Arc::clone(&seen), client(fx).await);
-        tasks.spawn(async move {
-            for _ in 0..10 {
-                let guard = acquire(&locker, &key).await;
-                seen.lock().push(guard.fencing_token());
-                release(guard).await;
-            }
-        });
-    }
-    tasks.join_all().await;
-    let seen = seen.lock();
-    assert_eq!(seen.len(), 60, "six tasks hold the key ten times each");
-    assert!(
-        seen.is_sorted_by(|earlier, later| earlier < later),
-        "tokens must grow from hold to hold: {seen:?}"
-    );
 }
 
 /// Refused tries, and guards dropped instead of released, do not disturb the order.
