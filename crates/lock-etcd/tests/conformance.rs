@@ -102,10 +102,6 @@ impl Fixture for EtcdFixture {
         Ok(fixture)
     }
 
-    async fn locker(&self, options: &Options) -> lock_core::Result<AnyLocker> {
-        Self::connect(&self.front.address(), options).await
-    }
-
     async fn traces(&self, key: &Key) -> Result<usize> {
         Ok(self.places(key)?.len())
     }

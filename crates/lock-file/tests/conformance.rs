@@ -22,10 +22,6 @@ impl Fixture for FileFixture {
         Ok(Self(tempfile::tempdir()?))
     }
 
-    async fn locker(&self, _options: &Options) -> lock_core::Result<AnyLocker> {
-        Ok(FileLocker::open(self.0.path())?.into())
-    }
-
     /// Whether the kernel has a lock for the key's file, as only a lock can tell: a list of all locks changes while it
     /// is read. No property looks while others may try.
     async fn traces(&self, key: &Key) -> Result<usize> {

@@ -77,10 +77,6 @@ impl Fixture for RedlockFixture {
         Ok(Self { own, urls, front, operator })
     }
 
-    async fn locker(&self, options: &Options) -> lock_core::Result<AnyLocker> {
-        Self::connect(&self.front.address(), options).await
-    }
-
     /// The record of a majority is one. Anything less is looked at once more: an acquire or a release is done when a
     /// majority has answered, and what goes to the others may still be on its way.
     async fn traces(&self, key: &Key) -> Result<usize> {

@@ -57,10 +57,6 @@ impl Fixture for SetnxFixture {
         Ok(Self { own, url, front, operator })
     }
 
-    async fn locker(&self, options: &Options) -> lock_core::Result<AnyLocker> {
-        Self::connect(&self.front.address(), options).await
-    }
-
     async fn traces(&self, key: &Key) -> Result<usize> {
         logins::check_rights(&self.url)?;
         let name = self.operator.name_in_redis(key.as_str())?;

@@ -43,10 +43,6 @@ impl Fixture for ZkFixture {
         Ok(fixture)
     }
 
-    async fn locker(&self, options: &Options) -> lock_core::Result<AnyLocker> {
-        Self::connect(&self.front.address(), options).await
-    }
-
     async fn traces(&self, key: &Key) -> Result<usize> {
         Ok(self.queue(key)?.len())
     }

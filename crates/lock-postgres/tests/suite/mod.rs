@@ -56,10 +56,6 @@ impl<const POOLED: bool> Fixture for PostgresFixture<POOLED> {
         Ok(Self { own, _pool: pool, url, front })
     }
 
-    async fn locker(&self, options: &Options) -> lock_core::Result<AnyLocker> {
-        Self::connect(&self.front.address(), options).await
-    }
-
     async fn traces(&self, key: &Key) -> Result<usize> {
         let held = "owner IS NOT NULL AND until > clock_timestamp()";
         let count = format!("SELECT count(*) FROM lock_lease WHERE {held} AND {}", self.of_key(key));

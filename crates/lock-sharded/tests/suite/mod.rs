@@ -176,10 +176,6 @@ impl<O: Operator> Fixture for Sharded<O> {
         Ok(Self { moves, fronts, urls, own, _operator: std::marker::PhantomData })
     }
 
-    async fn locker(&self, options: &Options) -> lock_core::Result<AnyLocker> {
-        Self::connect(&self.address().unwrap_or_default(), options).await
-    }
-
     async fn traces(&self, key: &Key) -> Result<usize> {
         let _resting = self.moves.rest(key).await;
         Ok(self.places(key)?.len())

@@ -9,7 +9,7 @@ use test_cluster::given::Front;
 /// The servers of a backend, or the state that stands for them, and what a test does to them.
 ///
 /// A backend of one process supplies [`start`](Self::start), [`locker`](Self::locker) and [`traces`](Self::traces), one
-/// of one machine also [`address`](Self::address) and [`connect`](Self::connect). One that declares
+/// of one machine [`address`](Self::address) and [`connect`](Self::connect) in place of `locker`. One that declares
 /// [`Scope::Servers`](lock_core::Scope::Servers) supplies the rest too: where a property needs a part that is missing,
 /// it fails and names that part.
 ///
@@ -67,8 +67,11 @@ pub trait Fixture: Sized + Send + Sync + 'static {
     /// Returns a fresh client, which must look to the servers like another process.
     ///
     /// Where locks exclude only those who share one locker, it is a clone. Whatever it needs to run is started in
-    /// the runtime of the caller.
-    fn locker(&self, options: &Options) -> impl Future<Output = lock_core::Result<AnyLocker>> + Send;
+    /// the runtime of the caller. By default it is what [`connect`](Self::connect) makes of the address.
+    fn locker(&self, options: &Options) -> impl Future<Output = lock_core::Result<AnyLocker>> + Send {
+        let address = self.address().unwrap_or_default();
+        async move { Self::connect(&address, options).await }
+    }
 
     /// Returns how many records, queue entries and subscriptions there are for `key`; in one process: how many keys are
     /// in use.
@@ -94,7 +97,8 @@ pub trait Fixture: Sized + Send + Sync + 'static {
         options: &Options,
     ) -> impl Future<Output = lock_core::Result<AnyLocker>> + Send {
         let _ = (address, options);
-        let message = format!("the fixture of {} has an address: it must implement connect", Self::NAME);
+        let message =
+            format!("the fixture of {} must implement connect, or locker without an address", Self::NAME);
         future::ready(Err(Error::new(ErrorKind::Unsupported, message)))
     }
 
