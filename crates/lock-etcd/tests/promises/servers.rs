@@ -42,8 +42,7 @@ async fn a_lagging_member_makes_no_two_holders() -> Result<()> {
     let holder = connect(cluster[0].url(), patient()).await?;
     let urls = [cluster[1].url(), cluster[0].url()].join(",");
     for _ in 0..3 {
-        let impatient = long().with_request_timeout(Duration::from_secs(2));
-        let rival = eventually("a session", PATIENCE, || connect(&urls, impatient.clone())).await;
+        let rival = eventually("a session", PATIENCE, || connect(&urls, impatient())).await;
         rival.lock("b").await?.release().await?;
         cluster[1].pause()?;
         for _ in 0..50 {

@@ -114,24 +114,13 @@ async fn hang_up(set: &Set, servers: std::ops::Range<usize>, locks: &RedlockLock
     set.delay(servers, ToClient, Pass);
 }
 
-/// Until the servers are asked nothing for a while.
-async fn silence(set: &Set) {
-    eventually("silence", PATIENCE, || async {
-        let before = set.requests();
-        // why: silence can only be shown by letting time pass; too short a time hides a fault but invents none
-        time::sleep(Duration::from_millis(300)).await;
-        if before == set.requests() { Ok(()) } else { Err("requests go on") }
-    })
-    .await;
-}
-
 /// What one server does not confirm is not asked of the others again and again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn undos_beside_a_frozen_server_cost_little() -> Result<()> {
     let set = Set::start(3)?;
     let locks = set.locker(patient()).await?;
     cycle(&locks).await?;
-    silence(&set).await;
+    set.silence().await;
     set.servers[0].pause()?;
     hang_up(&set, 1..3, &locks).await;
     let asked = || set.requests()[1..].iter().sum::<u64>();

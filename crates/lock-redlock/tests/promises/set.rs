@@ -105,6 +105,17 @@ impl Set {
         self.proxies.iter().map(Proxy::requests).collect()
     }
 
+    /// Waits until the servers are asked nothing for a while.
+    pub(crate) async fn silence(&self) {
+        eventually("silence", PATIENCE, || async {
+            let before = self.requests();
+            // why: silence can only be shown by letting time pass; too short a time hides a fault but invents none
+            time::sleep(Duration::from_millis(500)).await;
+            if before == self.requests() { Ok(()) } else { Err("requests go on") }
+        })
+        .await;
+    }
+
     /// Gives each server the user `clerk`, who has all rights but these, and returns the addresses with the login.
     pub(crate) fn with_user(&self, rights: &[&str]) -> Result<Vec<String>> {
         let all = ["ACL", "SETUSER", "clerk", "reset", "on", ">secret", "~lock:*", "&*", "+@all"];

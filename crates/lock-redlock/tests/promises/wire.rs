@@ -46,13 +46,7 @@ async fn a_key_without_end_is_not_polled() -> Result<()> {
     let waiting = wait(&*set.locker(long()).await?, KEY);
     set.stand(1).await;
     set.listen(1).await;
-    eventually("a waiter that asks nothing more", PATIENCE, || async {
-        let before = set.requests();
-        // why: silence can only be shown by letting time pass; too short a time hides a fault but invents none
-        time::sleep(Duration::from_millis(500)).await;
-        if set.requests() == before { Ok(()) } else { Err("it asks") }
-    })
-    .await;
+    set.silence().await;
     guard.release().await?;
     Ok(served(waiting).await.release().await?)
 }

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, ensure};
+use lock_conformance::assert_refused;
 use lock_setnx::SetnxLocker;
 use lock_sharded::{Epoch, ErrorKind, MapSource, Mover, ShardMap, Step};
 use tokio::{
@@ -40,9 +41,11 @@ async fn a_wiped_cluster_grants_nothing() -> Result<()> {
         let locks = space.locker().await?;
         locks.lock(HELD).await?.release().await?;
         block_in_place(|| space.clusters[0].wipe())?;
-        let error = space.locker().await?.try_lock(HELD).await.expect_err("nothing is open");
-        ensure!(error.kind() == ErrorKind::Unavailable, "{error}");
-        ensure!(error.to_string().contains("open on no cluster"), "{error}");
+        assert_refused(
+            space.locker().await?.try_lock(HELD).await,
+            ErrorKind::Unavailable,
+            "open on no cluster",
+        );
         ensure!(space.mover().await?.verify().await?.len() == 256);
         let epoch = space.force("a").await?;
         ensure!(
@@ -68,11 +71,7 @@ async fn only_the_planner_prepares() -> Result<()> {
     }
     block_in_place(|| space.clusters[1].wipe())?;
     keeper.release().await?;
-    let error = goes_on.await?.expect_err("nothing is left to go on with");
-    ensure!(
-        error.kind() == ErrorKind::UnsafeConfig && error.to_string().contains("move the slot anew"),
-        "{error}"
-    );
+    assert_refused(goes_on.await?, ErrorKind::UnsafeConfig, "move the slot anew");
     // Nothing was sealed.
     space.locker().await?.lock(HELD).await?.release().await?;
     space.move_to("b").await.map(drop)

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use lock_conformance::assert_refused;
 use lock_etcd::etcd_client::{Client, GetOptions};
 use lock_sharded::{ErrorKind, Mover, ShardMap, ShardedLocker};
 use test_cluster::{Etcd, Redis, ZooKeeper};
@@ -29,8 +30,7 @@ async fn a_map_without_a_cluster_opens_nothing() -> Result<()> {
     let both = alone.clone().with_cluster("b", format!("etcd:{}", etcd.url()))?;
     let both = both.with_slots("b", &"254-255".parse()?)?;
     ensure!(mover(&both).await?.init().await? == 256);
-    let error = mover(&alone).await?.init().await.expect_err("it lacks b");
-    ensure!(error.kind() == ErrorKind::UnsafeConfig && error.to_string().contains("no cluster b"), "{error}");
+    assert_refused(mover(&alone).await?.init().await, ErrorKind::UnsafeConfig, "no cluster b");
 
     let operator = mover(&both).await?;
     ensure!(operator.init().await? == 0 && operator.verify().await?.is_empty());
@@ -86,11 +86,9 @@ async fn an_older_space_learns_of_its_clusters() -> Result<()> {
             operator.delete(told.key(), None).await?;
         }
     }
-    let error = mover(&alone).await?.init().await.expect_err("it lacks b");
-    ensure!(error.to_string().contains("knows of slots 128-255"), "{error}");
+    assert_refused(mover(&alone).await?.init().await, ErrorKind::UnsafeConfig, "knows of slots 128-255");
     ensure!(mover(&both).await?.init().await? == 0);
-    let error = mover(&alone).await?.init().await.expect_err("it lacks b");
-    ensure!(error.to_string().contains("no cluster b"), "{error}");
+    assert_refused(mover(&alone).await?.init().await, ErrorKind::UnsafeConfig, "no cluster b");
     Ok(())
 }
 

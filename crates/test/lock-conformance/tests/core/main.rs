@@ -1,10 +1,9 @@
 //! What lock-core makes of any store: observed, logged, polled as callers like, and on networks that fail.
 
-use std::{future::ready, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use lock_conformance::{
-    Fault, Faults, FaultyStore, MemoryServer, MemoryStore, Operation, PATIENCE, becomes, eventually, log,
-    soon,
+    Fault, Faults, FaultyStore, MemoryServer, MemoryStore, Operation, PATIENCE, becomes, log, soon,
 };
 use lock_core::{Backoff, ErrorKind, Key, LockGuard, Locker, Options, backend::Leased};
 use tokio::time;

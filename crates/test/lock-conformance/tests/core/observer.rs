@@ -167,20 +167,13 @@ async fn the_least_that_was_left_at_a_renewal_is_told() {
     let Scene { faulty, faults, log, .. } = Scene::new(&brief().with_ttl(TTL));
     let guard = faulty.try_lock(KEY).await.unwrap().unwrap();
     assert_eq!(guard.least_remaining(), None, "there was no renewal");
-    let renewed = async |least_is: &dyn Fn(Duration) -> bool| {
-        let seen = async {
-            while !guard.least_remaining().is_some_and(least_is) {
-                time::sleep(Duration::from_millis(5)).await; // why: a bounded poll of a condition
-            }
-        };
-        time::timeout(Duration::from_secs(10), seen).await.expect("a renewal in time");
-    };
-    renewed(&|_| true).await;
+    becomes("a renewal", true, || Ok(guard.least_remaining().is_some())).await;
     let calm = guard.least_remaining().unwrap();
     assert!(calm < TTL, "a lease of {TTL:?} has less than that left: {calm:?}");
     // Each failure delays the renewal by 25 ms, and the first renewal may have been late itself.
     faults.next(Operation::Renew, Fault::Error, 8 + (TTL - calm).as_millis() as usize / 25);
-    renewed(&|least| least + Duration::from_millis(100) < calm).await;
+    let is_late = |least: Duration| least + Duration::from_millis(100) < calm;
+    becomes("a late renewal", true, || Ok(guard.least_remaining().is_some_and(is_late))).await;
     let close = guard.least_remaining();
     guard.release().await.unwrap();
     let Some(Told::Ended(HoldOutcome::Released, _, least)) = log.0.lock().pop() else { panic!("it ends") };

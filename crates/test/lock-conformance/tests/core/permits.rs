@@ -135,11 +135,7 @@ async fn a_waiter_outlasts_servers_that_fail_if_others_have_permits() -> Result<
     let permits = scene.permits(2);
     let freed = async {
         // The tries for both, and the wait for both, of which one fails.
-        eventually("the waiter to wait", PATIENCE, async || match scene.asked.load(Ordering::SeqCst) {
-            asked @ ..4 => Err(asked),
-            _ => Ok(()),
-        })
-        .await;
+        becomes("the waiter to wait", true, || Ok(scene.asked.load(Ordering::SeqCst) >= 4)).await;
         held.remove(0).release().await
     };
     let (permit, freed) = soon("the wait", async { tokio::join!(permits.acquire(), freed) }).await;
@@ -181,14 +177,8 @@ async fn a_waiter_for_fewer_permits_holds_up_nobody() -> Result<()> {
     let (few, many) = (scene.permits(1), scene.permits(2));
     scene.asked();
     let few = tokio::spawn(async move { few.acquire().await });
-    eventually("the waiter for the first permit to wait", PATIENCE, async || {
-        match scene.asked.load(Ordering::SeqCst) {
-            // The try, and the place in the queue.
-            asked @ ..2 => Err(asked),
-            _ => Ok(()),
-        }
-    })
-    .await;
+    // The try, and the place in the queue.
+    becomes("a waiter for the first permit", true, || Ok(scene.asked.load(Ordering::SeqCst) >= 2)).await;
     second.release().await?;
     assert_eq!(soon("the wait for either", many.acquire()).await?.slot(), 1);
     first.release().await?;

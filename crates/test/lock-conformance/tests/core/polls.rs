@@ -42,15 +42,14 @@ fn a_waiter_may_use_the_locker_when_it_is_woken() {
     ends(async |server, locks, waker| {
         let (guard, key) = (locks.lock("a").await.expect("it is free"), Key::new("a").expect("a key"));
         let mut waiter = pin!(locks.lock("a"));
-        eventually("a waiter", PATIENCE, || {
+        becomes("traces of the holder and the waiter", 2, || {
             assert!(waiter.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
-            ready(if server.traces(&key) == 2 { Ok(()) } else { Err("nobody waits for it") })
+            Ok(server.traces(&key))
         })
         .await;
         guard.release().await.expect("it is held");
-        eventually("the hand-over", PATIENCE, || {
-            let handed_over = waiter.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
-            ready(if handed_over { Ok(()) } else { Err("it waits") })
+        becomes("the hand-over", true, || {
+            Ok(waiter.as_mut().poll(&mut Context::from_waker(&waker)).is_ready())
         })
         .await;
     });
@@ -63,8 +62,7 @@ fn whoever_is_told_of_a_loss_may_use_the_locker() {
         let mut lost = Box::pin(guard.lost());
         assert!(lost.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
         server.forget(guard.key());
-        eventually("the loss", PATIENCE, || ready(if guard.is_held() { Err("it is held") } else { Ok(()) }))
-            .await;
+        becomes("the loss", true, || Ok(!guard.is_held())).await;
         assert_eq!(lost.as_mut().poll(&mut Context::from_waker(&waker)), Poll::Ready(()));
         drop(lost);
         assert_eq!(guard.release().await.unwrap_err().kind(), ErrorKind::Lost);
