@@ -281,44 +281,29 @@ async fn sentinels_lead_to_each_primary() -> Result<()> {
     Ok(())
 }
 
-/// An authority and a certificate for 127.0.0.1 that it issued.
-struct Certificates {
-    _directory: TempDir,
-    authority: PathBuf,
-    certificate: PathBuf,
-    key: PathBuf,
-}
-
-impl Certificates {
-    fn issue() -> Result<Self> {
-        let mut parameters = rcgen::CertificateParams::new(Vec::new())?;
-        parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-        let (authority_key, server_key) = (rcgen::KeyPair::generate()?, rcgen::KeyPair::generate()?);
-        let authority = parameters.self_signed(&authority_key)?;
-        let issuer = rcgen::Issuer::new(parameters, authority_key);
-        let server =
-            rcgen::CertificateParams::new(["127.0.0.1".to_owned()])?.signed_by(&server_key, &issuer)?;
-        let directory = tempfile::tempdir()?;
-        let write = |name: &str, text: String| {
-            let path = directory.path().join(name);
-            fs::write(&path, text).map(|()| path)
-        };
-        Ok(Self {
-            authority: write("authority.pem", authority.pem())?,
-            certificate: write("server.pem", server.pem())?,
-            key: write("server.key", server_key.serialize_pem())?,
-            _directory: directory,
-        })
+/// Writes an authority, a certificate for 127.0.0.1 that it issued, and the key of that. Returns their paths.
+fn certify(directory: &TempDir) -> Result<[PathBuf; 3]> {
+    let mut parameters = rcgen::CertificateParams::new(Vec::new())?;
+    parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let (authority_key, server_key) = (rcgen::KeyPair::generate()?, rcgen::KeyPair::generate()?);
+    let authority = parameters.self_signed(&authority_key)?;
+    let issuer = rcgen::Issuer::new(parameters, authority_key);
+    let server = rcgen::CertificateParams::new(["127.0.0.1".to_owned()])?.signed_by(&server_key, &issuer)?;
+    let paths = ["authority.pem", "server.pem", "server.key"].map(|name| directory.path().join(name));
+    for (path, text) in paths.iter().zip([authority.pem(), server.pem(), server_key.serialize_pem()]) {
+        fs::write(path, text)?;
     }
+    Ok(paths)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tls_works_if_both_sides_want_it() -> Result<()> {
-    let files = Certificates::issue()?;
-    let redis = Redis::builder().tls(&files.certificate, &files.key, &files.authority);
+    let directory = tempfile::tempdir()?;
+    let [authority, certificate, key] = certify(&directory)?;
+    let redis = Redis::builder().tls(&certificate, &key, &authority);
     let redis = redis.config("tls-auth-clients", "no").start()?;
     let trusting = || -> Result<Client> {
-        let root_cert = Some(fs::read(&files.authority)?);
+        let root_cert = Some(fs::read(&authority)?);
         Ok(Client::build_with_tls(redis.url(), TlsCertificates { client_tls: None, root_cert })?)
     };
     let (locks, others) =
