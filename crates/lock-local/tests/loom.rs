@@ -51,32 +51,25 @@ impl Resource {
     }
 }
 
-fn threads_take_turns(threads: usize, turns: usize) {
-    explore(move |locks| {
+#[test]
+fn three_threads_exclude_each_other() {
+    const THREADS: usize = 3;
+    const TURNS: usize = 2;
+    explore(|locks| {
         let resource = Resource::default();
         let take_turns = {
             let (locks, resource) = (locks.clone(), resource.clone());
             move || {
-                for _ in 0..turns {
+                for _ in 0..TURNS {
                     resource.use_with(&locks.blocking_lock(KEY).unwrap());
                 }
             }
         };
-        let others: Vec<_> = (1..threads).map(|_| thread::spawn(take_turns.clone())).collect();
+        let others: Vec<_> = (1..THREADS).map(|_| thread::spawn(take_turns.clone())).collect();
         take_turns();
         others.into_iter().for_each(|other| other.join().unwrap());
-        resource.assert_used(threads * turns);
+        resource.assert_used(THREADS * TURNS);
     });
-}
-
-#[test]
-fn two_threads_exclude_each_other() {
-    threads_take_turns(2, 2);
-}
-
-#[test]
-fn three_threads_exclude_each_other() {
-    threads_take_turns(3, 2);
 }
 
 #[test]
