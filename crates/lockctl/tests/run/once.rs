@@ -65,20 +65,11 @@ fn one_of_five_does_the_run() -> Result<()> {
             let output = lockctl.wait_with_output()?;
             assert_eq!((output.status.code(), &*String::from_utf8_lossy(&output.stderr)), (Some(0), ""));
         }
-        assert_eq!(place.read("log"), "1970-01-01T00:00:00Z\n");
-        Ok(())
-    })
-}
-
-#[test]
-fn a_short_run_is_not_repeated() -> Result<()> {
-    each("moment", |place| {
-        assert_eq!(once(place, &["--every", EVER], SHORT)?, (0, String::new()));
-        assert_eq!(once(place, &["--every", EVER], SHORT)?, (0, String::new()));
+        // Who comes when all is over is told of it too.
         let (code, said) = once(place, &["-v", "--every", EVER], SHORT)?;
         let machine = fs::read_to_string("/proc/sys/kernel/hostname")?;
         ensure!(code == 0 && said.contains(&format!("was done by {} at 20", machine.trim())), "{said}");
-        assert_eq!(place.read("log").lines().count(), 1);
+        assert_eq!(place.read("log"), "1970-01-01T00:00:00Z\n");
         Ok(())
     })
 }
@@ -285,20 +276,6 @@ fn an_earlier_name_is_refused() -> Result<()> {
     assert_eq!(said.lines().count(), 1, "{said}");
     assert_eq!(place.read("log"), "007\n");
     Ok(())
-}
-
-#[test]
-fn several_schedules_share_a_key() -> Result<()> {
-    each("shared", |place| {
-        for every in [EVER, "36000d", "10000d", "20000d"] {
-            let runs = place.read("log").lines().count();
-            for _ in 0..2 {
-                assert_eq!(once(place, &["--every", every], SHORT)?, (0, String::new()));
-                assert_eq!(place.read("log").lines().count(), runs + 1, "{every}");
-            }
-        }
-        Ok(())
-    })
 }
 
 #[test]

@@ -80,15 +80,20 @@ fn a_signal_ends_the_wait() -> Result<()> {
 
 #[test]
 fn the_command_outlasts_a_signal() -> Result<()> {
-    let scene = Scene::new("runs")?;
     let script = r#"trap 'sleep 0.3; echo last words >"$DIR/words"; exit 7' TERM
         echo $$ >"$DIR/pids"; touch "$DIR/ready"; while :; do sleep 0.05; done"#;
-    let run = scene.run(LONG, script)?;
-    let rival = scene.rival()?;
-    run.signal(Signal::TERM)?;
-    rival.wins()?;
-    assert_eq!(scene.read("words"), "last words\n");
-    assert_eq!(run.end()?.0, Some(7));
+    for is_sent_to_the_keeper in [false, true] {
+        let scene = Scene::new("runs")?;
+        let run = scene.run(LONG, script)?;
+        let rival = scene.rival()?;
+        if is_sent_to_the_keeper {
+            send(run.keeper()?, Signal::TERM)?;
+        }
+        run.signal(Signal::TERM)?;
+        rival.wins()?;
+        assert_eq!(scene.read("words"), "last words\n");
+        assert_eq!(run.end()?.0, Some(7));
+    }
     Ok(())
 }
 
@@ -107,21 +112,6 @@ fn killed_lockctl_leaves_nothing() -> Result<()> {
         // why: the lease of two minutes would end much later; this is no measure of speed
         assert!(after < Duration::from_secs(20), "{after:?}: {script}");
     }
-    Ok(())
-}
-
-#[test]
-fn all_processes_may_get_a_signal() -> Result<()> {
-    let scene = Scene::new("supervisor")?;
-    let script = r#"trap 'sleep 0.2; exit 7' TERM; echo $$ >"$DIR/pids"; touch "$DIR/ready"
-        while :; do sleep 0.05; done"#;
-    let run = scene.run(LONG, script)?;
-    let (rival, keeper) = (scene.rival()?, run.keeper()?);
-    send(keeper, Signal::TERM)?;
-    run.signal(Signal::TERM)?;
-    rival.wins()?;
-    let (code, said) = run.end()?;
-    assert_eq!(code, Some(7), "{said}");
     Ok(())
 }
 
