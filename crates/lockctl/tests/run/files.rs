@@ -2,15 +2,15 @@
 
 use std::{fs, process::Stdio};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use rustix::process::Signal;
 use tempfile::TempDir;
-use test_cluster::{eventually, process::is_running};
+use test_cluster::process::is_running;
 
 use crate::{
     moments::kill_often,
     promises::{LONG, STUBBORN},
-    scene::{Place, Rival, SOON, end, send},
+    scene::{Place, Rival, end, send, until},
 };
 
 /// Runs until it is killed.
@@ -28,8 +28,7 @@ pub(crate) fn place(key: &str) -> Result<(TempDir, Place)> {
 fn rival(locks: &TempDir, place: &Place) -> Result<Rival> {
     place.rival_that(|| {
         let open = fs::read_dir("/proc/self/fd")?.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
-        ensure!(open.into_iter().any(|file| file.starts_with(locks.path())), "it has no file open");
-        Ok(())
+        Ok(open.into_iter().any(|file| file.starts_with(locks.path())))
     })
 }
 
@@ -69,9 +68,7 @@ fn a_file_outlasts_its_keeper() -> Result<()> {
     let rival = rival(&locks, &place)?;
     send(run.keeper()?, Signal::KILL)?;
     rival.wins()?;
-    let (code, said) = run.end()?;
-    assert_eq!(code, Some(79), "{said}");
-    Ok(())
+    run.ends(79).map(drop)
 }
 
 #[test]
@@ -81,12 +78,8 @@ fn a_stopped_keeper_frees_the_file() -> Result<()> {
     let keeper = run.keeper()?;
     send(keeper, Signal::STOP)?;
     fs::write(place.dir.path().join("go"), "")?;
-    let (code, said) = run.end()?;
-    assert_eq!(code, Some(0), "{said}");
-    eventually("the stopped keeper to be gone", SOON, || {
-        ensure!(!is_running(keeper), "it is there");
-        Ok(())
-    })?;
+    run.ends(0)?;
+    until("the stopped keeper to be gone", || Ok(!is_running(keeper)))?;
     place.next_has_it()
 }
 

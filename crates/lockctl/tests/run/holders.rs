@@ -36,8 +36,7 @@ fn an_operator_breaks_a_lock() -> Result<()> {
 
     let (code, out, said) = ask(&["break", "--token", &token, "--reason", "it hangs", &scene.key])?;
     ensure!(code == 0 && out.contains("taken away"), "{out}{said}");
-    let (code, said) = holder.end()?;
-    ensure!(code == Some(79), "the command is ended: {said}");
+    holder.ends(79)?;
     let (code, out, said) = ask(&["break", &scene.key])?;
     ensure!(code == 1 || out.contains("taken away before"), "once is enough: {out}{said}");
     let (code, _, said) = ask(&["run", "--wait", "20", &scene.key, "true"])?;

@@ -2,14 +2,14 @@
 
 use std::fs;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use rustix::process::Signal;
-use test_cluster::{eventually, process::is_running};
+use test_cluster::process::is_running;
 
 use crate::{
     files,
     once::EVER,
-    scene::{SOON, Scene, children_of, run},
+    scene::{Scene, children_of, run, until},
 };
 
 /// Leaves a process that notes its id, and goes on for long.
@@ -76,8 +76,7 @@ fn a_server_has_time_to_end() -> Result<()> {
         let script = r#"sh "$DIR/server"; echo the shell is gone by then"#;
         let lockctl = place.begin(&["run", "--leftovers", how, &place.key, "-c", script])?;
         lockctl.signal(Signal::TERM)?;
-        let (code, said) = lockctl.end()?;
-        assert_eq!(code, Some(143), "{said}");
+        lockctl.ends(143)?;
         assert_eq!(place.read("log"), "asked\nover\n", "--leftovers {how}");
     }
     Ok(())
@@ -89,12 +88,11 @@ fn signalled_leftovers_are_a_failure() -> Result<()> {
     let script = format!(r#"{LEAVES}; touch "$DIR/ready""#);
     let lockctl = place.begin(&["run", &place.key, "-c", &script])?;
     let left = place.read("left").trim().parse()?;
-    eventually("the shell to end", SOON, || {
-        ensure!(children_of(lockctl.id()).contains(&left), "what it left has it as a parent");
-        Ok(())
+    until("the shell to end, and leave its child to lockctl", || {
+        Ok(children_of(lockctl.id()).contains(&left))
     })?;
     lockctl.signal(Signal::TERM)?;
-    let (code, said) = lockctl.end()?;
-    assert!(code == Some(143) && said.contains("may be undone"), "{code:?}: {said}");
+    let said = lockctl.ends(143)?;
+    assert!(said.contains("may be undone"), "{said}");
     Ok(())
 }

@@ -169,8 +169,7 @@ fn an_interrupted_run_is_undone() -> Result<()> {
                 // As systemd does by default. The command may be gone already.
                 let _ = send(place.read("pids").trim().parse()?, Signal::TERM);
             }
-            let (ended, said) = first.end()?;
-            assert_eq!(ended, Some(code), "{trap}: {said}");
+            let said = first.ends(code).context(trap)?;
             ensure!(said.contains("SIGTERM came before the end, so the run is not done"), "{trap}: {said}");
             assert_eq!(end(waiter)?, Some(0));
             assert_eq!(place.read("log"), "begun\n1970-01-01T00:00:00Z\n", "{trap}");
@@ -205,8 +204,7 @@ fn a_lost_run_is_repeated() -> Result<()> {
     for file in fs::read_dir(locks.path())? {
         fs::remove_file(file?.path())?;
     }
-    let (code, said) = first.end()?;
-    assert_eq!(code, Some(79), "{said}");
+    first.ends(79)?;
     assert_eq!(once(&place, &["--every", EVER], SHORT)?.0, 0);
     assert_eq!(place.read("log"), "begun\n1970-01-01T00:00:00Z\n");
     Ok(())
@@ -221,8 +219,7 @@ fn an_unrecorded_run_is_a_failure() -> Result<()> {
     let record = file.with_extension("run");
     fs::create_dir(&record)?;
     fs::write(place.dir.path().join("go"), "")?;
-    let (code, said) = first.end()?;
-    assert_eq!(code, Some(70), "{said}");
+    let said = first.ends(70)?;
     ensure!(said.contains("ended with code 0, but that is not recorded"), "{said}");
     fs::remove_dir(record)?;
     assert_eq!(once(&place, &["--every", EVER], SHORT)?.0, 0);
@@ -324,7 +321,7 @@ fn forgetting_leaves_no_waiter() -> Result<()> {
     let holder = place.run("1m", ENDLESS)?;
     let (_, said) = place.ends(75, ["runs", "--forget", &place.key])?;
     holder.signal(Signal::TERM)?;
-    holder.end()?;
+    holder.ends(143)?;
     // A session that nobody closed lasts longer.
     place.ends(0, ["run", "--wait", "5", &place.key, "true"])?;
     ensure!(said.contains("was not forgotten within 5s"), "{said}");

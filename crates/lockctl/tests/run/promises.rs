@@ -8,11 +8,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use rustix::{fs::OFlags, process::Signal};
-use test_cluster::{Behaviour, Direction, Proxy, ZooKeeper, eventually, process::is_running};
+use test_cluster::{Behaviour, Direction, Proxy, ZooKeeper, process::is_running};
 
-use crate::scene::{Place, Rival, Run, SOON, Scene, end, send};
+use crate::scene::{Place, Rival, Run, Scene, end, send, until};
 
 /// A command with a child, an orphan, and a daemon in a session of its own. None of them ends when asked to.
 pub(crate) const STUBBORN: &str = r#"
@@ -40,9 +40,7 @@ fn lose(scene: &Scene, script: &str, fail: impl FnOnce(&Run, &Rival) -> Result<(
     fail(&run, &rival)?;
     rival.wins()?;
     run.signal(Signal::CONT)?;
-    let (code, said) = run.end()?;
-    ensure!(code == Some(79), "{code:?}: {said}");
-    Ok(said)
+    run.ends(79)
 }
 
 #[test]
@@ -59,16 +57,10 @@ fn a_signal_ends_the_wait() -> Result<()> {
     ] {
         let mut command = scene.lockctl(["run", "-v", &scene.key, "--", "touch", "started"]);
         let waiting = command.current_dir(scene.dir.path()).spawn()?;
-        eventually("lockctl to stand in the queue", SOON, || {
-            ensure!(!scene.redis.command(&["KEYS", "*queue*"])?.texts().is_empty(), "there is no queue");
-            Ok(())
-        })?;
+        until("lockctl to stand in the queue", || scene.has_queue())?;
         send(waiting.id(), signal)?;
         assert_eq!(end(waiting)?, Some(code));
-        eventually("the queue to be empty", SOON, || {
-            ensure!(scene.redis.command(&["KEYS", "*queue*"])?.texts().is_empty(), "there is a queue");
-            Ok(())
-        })?;
+        until("the queue to be empty", || Ok(!scene.has_queue()?))?;
     }
     // The place in the queue is gone, and so is the wish to run.
     let rival = scene.rival()?;
@@ -92,7 +84,7 @@ fn the_command_outlasts_a_signal() -> Result<()> {
         run.signal(Signal::TERM)?;
         rival.wins()?;
         assert_eq!(scene.read("words"), "last words\n");
-        assert_eq!(run.end()?.0, Some(7));
+        run.ends(7)?;
     }
     Ok(())
 }
@@ -139,10 +131,7 @@ fn a_stopped_keeper_ends_the_command() -> Result<()> {
         keeper = run.keeper()?;
         send(keeper, Signal::STOP)
     })?;
-    eventually("the stopped keeper to be gone", SOON, || {
-        ensure!(!is_running(keeper), "it is there");
-        Ok(())
-    })
+    until("the stopped keeper to be gone", || Ok(!is_running(keeper)))
 }
 
 #[test]
@@ -206,9 +195,7 @@ fn sleep_past_a_lease(key: &str, meanwhile: impl FnOnce(&Run) -> Result<()>) -> 
     // why: what lockctl does wrong it does at once
     thread::sleep(Duration::from_secs(1));
     fs::write(scene.dir.path().join("go"), "")?;
-    let (code, said) = run.end()?;
-    assert_eq!(code, Some(0), "{said}");
-    Ok(())
+    run.ends(0).map(drop)
 }
 
 #[test]
@@ -217,9 +204,7 @@ fn a_shorter_grant_is_enough() -> Result<()> {
     let place = Place::new("granted", format!("zk://{}", zookeeper.address()))?;
     // A tenth of this is longer than the session that is granted.
     let run = place.run("5m", r#"touch "$DIR/ready"; sleep 5"#)?;
-    let (code, said) = run.end()?;
-    assert_eq!(code, Some(0), "{said}");
-    Ok(())
+    run.ends(0).map(drop)
 }
 
 #[test]
@@ -243,13 +228,10 @@ fn the_command_ends_after_a_suspend() -> Result<()> {
     // All stand still, as in a machine that is suspended, and the rival is on another one.
     let all = [vec![run.keeper()?, run.id()], ids.clone()].concat();
     all.iter().try_for_each(|id| send(*id, Signal::STOP))?;
-    eventually("the rival to get the lock", SOON, || {
-        ensure!(rival.has_lock(), "it waits");
-        Ok(())
-    })?;
+    until("the rival to get the lock", || Ok(rival.has_lock()))?;
     // Whoever wakes first ends the others.
     all.iter().for_each(|id| drop(send(*id, Signal::CONT)));
-    assert_eq!(run.end()?.0, Some(79));
+    run.ends(79)?;
     let left: Vec<_> = ids.into_iter().filter(|id| is_running(*id)).collect();
     assert!(left.is_empty(), "{left:?}");
     Ok(())

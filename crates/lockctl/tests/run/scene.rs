@@ -20,6 +20,11 @@ use test_cluster::{Redis, eventually, process::is_running};
 /// So long a test waits for what should come at once, on a machine that is busy with something else.
 pub(crate) const SOON: Duration = Duration::from_secs(30);
 
+/// Waits until `is_so` says yes.
+pub(crate) fn until(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<()> {
+    eventually(what, SOON, || is_so()?.then_some(()).context("it is not so"))
+}
+
 /// A place with a Redis.
 pub(crate) struct Scene {
     pub(crate) redis: Redis,
@@ -59,11 +64,11 @@ impl Scene {
     /// Lets somebody else wait for the lock, over a connection of its own.
     pub(crate) fn rival(&self) -> Result<Rival> {
         // It stands in the queue once Redis has a key for that.
-        self.rival_that(|| {
-            let names = self.redis.command(&["KEYS", "*queue*"])?.texts();
-            ensure!(!names.is_empty(), "there is no queue");
-            Ok(())
-        })
+        self.rival_that(|| self.has_queue())
+    }
+
+    pub(crate) fn has_queue(&self) -> Result<bool> {
+        Ok(!self.redis.command(&["KEYS", "*queue*"])?.texts().is_empty())
     }
 }
 
@@ -111,11 +116,7 @@ impl Place {
     }
 
     pub(crate) fn wait_for(&self, file: &str) -> Result<()> {
-        let path = self.dir.path().join(file);
-        eventually(&format!("the command to make {file}"), SOON, || {
-            ensure!(path.exists(), "it is not there");
-            Ok(())
-        })
+        until(&format!("the command to make {file}"), || Ok(self.dir.path().join(file).exists()))
     }
 
     /// Waits until those who collide are told of `who`: a holder tells the servers its name in the background.
@@ -132,9 +133,9 @@ impl Place {
     }
 
     /// Lets somebody else wait for the lock; `waits` tells when that is so.
-    pub(crate) fn rival_that(&self, waits: impl FnMut() -> Result<()>) -> Result<Rival> {
+    pub(crate) fn rival_that(&self, waits: impl FnMut() -> Result<bool>) -> Result<Rival> {
         let rival = self.contend(true);
-        eventually("the rival to wait", SOON, waits)?;
+        until("the rival to wait", waits)?;
         Ok(rival)
     }
 
@@ -220,10 +221,7 @@ impl Rival {
 
     /// Waits until it has the lock, and checks that nothing of the command was alive then.
     pub(crate) fn wins(self) -> Result<Instant> {
-        eventually("the rival to get the lock", SOON, || {
-            ensure!(self.has_lock(), "it waits");
-            Ok(())
-        })?;
+        until("the rival to get the lock", || Ok(self.has_lock()))?;
         let won = self.0.join().expect("it does not panic")?;
         ensure!(won.alive.is_empty(), "the rival had the lock, and these were alive: {:?}", won.alive);
         Ok(won.at)
@@ -254,15 +252,14 @@ impl Run {
         send(self.id(), signal)
     }
 
-    /// Waits for its end: the exit code and what it wrote.
-    pub(crate) fn end(mut self) -> Result<(Option<i32>, String)> {
+    /// Waits for its end, which must have this exit code. Returns what it said.
+    pub(crate) fn ends(mut self, expected: i32) -> Result<String> {
         let mut child = self.child.take().context("it was waited for")?;
-        eventually("lockctl to end", SOON, || {
-            ensure!(child.try_wait()?.is_some(), "it runs");
-            Ok(())
-        })?;
+        until("lockctl to end", || Ok(child.try_wait()?.is_some()))?;
         let Output { status, stderr, .. } = child.wait_with_output()?;
-        Ok((status.code(), String::from_utf8_lossy(&stderr).into_owned()))
+        let said = String::from_utf8_lossy(&stderr).into_owned();
+        ensure!(status.code() == Some(expected), "{status}, not the exit code {expected}: {said}");
+        Ok(said)
     }
 }
 

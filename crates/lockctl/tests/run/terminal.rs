@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use test_cluster::{eventually, process::is_running};
 
-use crate::scene::{SOON, Scene, send};
+use crate::scene::{SOON, Scene, send, until};
 
 /// A shell in a terminal of its own, and what it has shown so far.
 struct Terminal {
@@ -68,11 +68,10 @@ impl Terminal {
 
     /// Waits until the shell executes what is typed, which is to make `file`.
     fn returns(&mut self, scene: &Scene, file: &str) -> Result<()> {
-        eventually("the shell to have the terminal back", SOON, || {
+        until("the shell to have the terminal back", || {
             // What is typed at the moment of ^Z is lost.
             self.press(&format!("touch {file}\n"))?;
-            ensure!(scene.dir.path().join(file).exists(), "lockctl has it");
-            Ok(())
+            Ok(scene.dir.path().join(file).exists())
         })
     }
 
@@ -112,17 +111,15 @@ fn a_job_heeds_the_keys() -> Result<()> {
 
     terminal.press("fg\n")?;
     // What is typed before the shell has handed the terminal over may be lost.
-    eventually("the job to read a line", SOON, || {
+    until("the job to read a line", || {
         terminal.press("a word\n")?;
-        ensure!(scene.dir.path().join("has-read").exists(), "it waits");
-        Ok(())
+        Ok(scene.dir.path().join("has-read").exists())
     })?;
     let lockctl = scene.read("parent").trim().parse()?;
-    eventually("^C to end the job", SOON, || {
+    until("^C to end the job", || {
         // A shell that is about to start a command may miss one.
         terminal.press("\x03")?;
-        ensure!(!is_running(lockctl), "it runs");
-        Ok(())
+        Ok(!is_running(lockctl))
     })?;
     eventually("the exit code", SOON, || {
         let code = scene.read("code");

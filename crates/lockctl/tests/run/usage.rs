@@ -223,8 +223,7 @@ fn a_deleted_lock_is_a_failure() -> Result<()> {
     ensure!(names.len() == 1, "{names:?}");
     scene.redis.command(&["DEL", &names[0]])?;
     fs::write(scene.dir.path().join("go"), "")?;
-    let (code, said) = run.end()?;
-    assert_eq!(code, Some(79), "{said}");
+    let said = run.ends(79)?;
     assert!(said.contains("ended with code 0") && said.contains("another may have run"), "{said}");
     Ok(())
 }
