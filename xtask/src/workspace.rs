@@ -100,7 +100,8 @@ pub(crate) fn cargo<W: Into<OsString>>(words: impl IntoIterator<Item = W>) -> Ex
 
 /// Runs a command to its end. If it fails, it has said why, and `failure` is all that is left to say.
 pub(crate) fn succeed(command: &Expression, failure: &str) -> Result<Output> {
-    let ended = command.unchecked().run().with_context(|| format!("cannot run {command:?}"))?;
+    // The message leaves out the words of the command, which may have a password.
+    let ended = command.unchecked().run().context("cannot start a program")?;
     ensure!(ended.status.success(), "{failure}");
     Ok(ended)
 }

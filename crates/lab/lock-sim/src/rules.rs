@@ -20,7 +20,7 @@ impl Network {
         let host = &mut self.hosts[server];
         host.set_time(now);
         let had_vote = keys::has_vote(&mut host.redis);
-        let is_next_another = keys::is_next_another(&mut host.redis, words);
+        let is_next_another = servers == 1 && keys::is_next_another(&mut host.redis, words);
         let place = keys::place(&mut host.redis, words);
         let reply = client::run(&mut host.redis, number, words);
         if !matches!(&*words[0], b"CLIENT" | b"SCRIPT" | b"INFO") {
