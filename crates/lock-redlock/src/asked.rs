@@ -15,6 +15,7 @@ use std::{
 
 use futures_util::{FutureExt, Stream, task::AtomicWaker};
 use lock_core::backend::BoxFuture;
+use tokio::task::coop::has_budget_remaining;
 
 use crate::requests::Reply;
 
@@ -99,6 +100,10 @@ impl<T> Stream for Asked<T> {
                 self.needed = self.needed.saturating_sub(1);
                 return Poll::Ready(Some(reply));
             }
+        }
+        // A task that has used up its budget is shown no replies, and tokio rings once for all of them.
+        if !has_budget_remaining() {
+            context.waker().wake_by_ref();
         }
         Poll::Pending
     }

@@ -7,6 +7,7 @@
 //! 1. The key is granted. The cluster's guard is wrapped into a hold that can move with its slot (`hold.rs`).
 //! 2. The slot is not open there. The refusal says where to ask next (`routing.rs`), and the acquire starts again.
 //! 3. The cluster cannot be reached. If the map names another, which answers, the acquire starts again there.
+//!    Otherwise it fails, but a waiter that was sent there tries for a TTL, as it would have where it waited before.
 //! 4. The key is held. On a cluster to which the slot has moved, the hold may be a copy whose original was released
 //!    since, and which no mover has deleted yet. The acquire therefore looks for the original, deletes the copy if the
 //!    original is gone (`drain.rs`), and tries once more. A waiter looks now and then while it waits.
@@ -131,6 +132,9 @@ impl ShardedLocker {
 /// up to half the TTL.
 const FIRST_LOOK: Duration = Duration::from_secs(1);
 
+/// The pause before a waiter asks again at a cluster to which it has followed its slot.
+const RETRY: Duration = Duration::from_millis(100);
+
 /// The outcome of an acquire: `None` if the key is held.
 type AcquireResult = Result<Option<LockGuard>>;
 
@@ -160,6 +164,9 @@ impl ShardedBackend {
                         refusals.follow(&self.shared, key, refusal, took).await?;
                     }
                     None if error.is_transient() && leave(&self.shared, slot, &cluster).await => {}
+                    None if error.is_transient() && waits && refusals.are_recent() => {
+                        time::sleep(RETRY).await
+                    }
                     None => return Err(error),
                 },
             }

@@ -32,6 +32,7 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(25);
 /// The refusals that one acquire has met. Some are normal: while a slot moves, it is open nowhere for a moment.
 pub(crate) struct Refusals {
     first: Option<BootInstant>,
+    last: Option<BootInstant>,
     pause: Duration,
     /// A refusal that comes later than this after the first one ends the acquire.
     patience: Duration,
@@ -39,11 +40,16 @@ pub(crate) struct Refusals {
 
 impl Refusals {
     pub(crate) fn within(patience: Duration) -> Self {
-        Self { first: None, pause: FIRST_PAUSE, patience }
+        Self { first: None, last: None, pause: FIRST_PAUSE, patience }
     }
 
     pub(crate) fn are_any(&self) -> bool {
         self.first.is_some()
+    }
+
+    /// Returns whether a refusal sent the acquire on less than `patience` ago.
+    pub(crate) fn are_recent(&self) -> bool {
+        self.last.is_some_and(|last| BootInstant::now().since(last) < self.patience)
     }
 
     /// Learns from a refusal which cluster to ask next, and pauses unless the refusal brought news. Fails once
@@ -62,8 +68,8 @@ impl Refusals {
         if took > shared.timing.request_timeout() {
             *self = Self::within(self.patience);
         }
-        let since = *self.first.get_or_insert_with(BootInstant::now);
-        if BootInstant::now().since(since) > self.patience {
+        let now = *self.last.insert(BootInstant::now());
+        if now.since(*self.first.get_or_insert(now)) > self.patience {
             let message = format!(
                 "the slot of the key was open on no cluster for {:?} ({refusal}); see `lock-shards status`: any mover \
                  can resume a move whose mover is gone",

@@ -105,7 +105,13 @@ async fn send(
             }
         }
     }
-    let written = connection.send(|| writer.commit());
+    // Without the writes, the queues are listed at once: the server executes the requests of a connection in order.
+    let list = |change: &Change| match &change.node {
+        NodeChange::Make { queue, .. } if !writes => Some(client.list_children(queue)),
+        _ => None,
+    };
+    let (written, listed) =
+        connection.send(|| (writer.commit(), changes.iter().map(list).collect::<Vec<_>>()));
     let mut results = match connection.answer(async { Ok(written.await) }).await {
         Ok(Ok(results)) => results.into_iter(),
         Ok(Err(MultiWriteError::OperationFailed { index, source })) => {
@@ -115,7 +121,7 @@ async fn send(
         }
         Ok(Err(MultiWriteError::RequestFailed { source })) | Err(source) => return failed(source),
     };
-    let look = |change: &Change| {
+    let look = |(change, listed): (&Change, Option<_>)| {
         let (MultiWriteResult::Create { path, stat }, NodeChange::Make { queue, .. }) =
             (results.next()?, &change.node)
         else {
@@ -129,11 +135,11 @@ async fn send(
         let children = if is_alone {
             Ok(vec![path[queue.len() + 1..].to_owned()])
         } else {
-            Err(client.list_children(queue))
+            Err(listed.unwrap_or_else(|| client.list_children(queue)))
         };
         Some((path, transaction, children))
     };
-    let looked: Vec<_> = connection.send(|| changes.iter().map(look).collect());
+    let looked: Vec<_> = connection.send(|| changes.iter().zip(listed).map(look).collect());
     let mut answers = Vec::with_capacity(count);
     for made in looked {
         let Some((path, transaction, children)) = made else {

@@ -81,11 +81,11 @@ impl Target {
         self
     }
 
-    /// Sets who may use the nodes, in the format of ZooKeeper's command line: `world:anyone:r,auth::cdr`.
+    /// Sets who may use the nodes, in the format of ZooKeeper's command line: `world:anyone:r,auth::cdrw`.
     ///
     /// A locker needs `c`, `d` and `r` for itself, and `w` to be told first if somebody
-    /// [evicts](lock_core::Locker::evict) it. By default the user who logged in may do everything; without a
-    /// login, everybody may.
+    /// [evicts](lock_core::Locker::evict) it. Without `w`, many tasks are also slower. By default the user who logged
+    /// in may do everything; without a login, everybody may.
     #[must_use]
     pub fn with_acl(mut self, entries: impl Into<String>) -> Self {
         self.acl = Some(entries.into());

@@ -1,6 +1,6 @@
 //! What is left of a move when a cluster, its data or the map is lost, and what an operator does then.
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use lock_conformance::assert_refused;
@@ -33,6 +33,7 @@ tests! {
     holds_are_lost_with_the_new_cluster
     maps_are_kept_by_servers
     old_maps_lead_to_no_dead_cluster
+    a_waiter_follows_into_an_outage
 }
 
 async fn a_wiped_cluster_grants_nothing() -> Result<()> {
@@ -238,4 +239,18 @@ async fn old_maps_lead_to_no_dead_cluster() -> Result<()> {
     ensure!(locks.try_lock(OTHER).await.is_err(), "nobody answers");
     block_in_place(|| space.clusters[1].resume())?;
     Ok(locks.lock(HELD).await?.release().await?)
+}
+
+/// The waiter is sent to the new cluster while that answers nothing, for longer than a request may take.
+async fn a_waiter_follows_into_an_outage() -> Result<()> {
+    let space = Space::start(&[Redis, Redis]).await?;
+    let locks = space.locker_with_old_map().await?;
+    space.move_to("b").await?;
+    block_in_place(|| space.clusters[1].pause())?;
+    let mut waiting = pin!(locks.lock(HELD));
+    // why: only time shows that it does not fail
+    let early = time::timeout(TTL / 2, &mut waiting).await;
+    ensure!(early.is_err(), "it waits no more: {early:?}");
+    block_in_place(|| space.clusters[1].resume())?;
+    Ok(waiting.await?.release().await?)
 }
