@@ -4,9 +4,9 @@
 //! goes out alone.
 //!
 //! A batch also sets the empty data of each queue that gets a node. The answer to that tells the number of the
-//! transaction, which some versions do not tell for a new node, such as 3.8.0, and how many nodes the queue has. So only
-//! a claim that is not alone in its queue needs a read, which would wait behind all later batches. A user who may not
-//! write to the queues reads for each claim.
+//! transaction, which some versions do not tell for a new node, such as 3.8.0, and how many nodes the queue has. So
+//! only a claim that is not alone in its queue needs a read, which would wait behind all later batches. A user who may
+//! not write to the queues reads for each claim.
 
 use std::sync::{
     Arc,
