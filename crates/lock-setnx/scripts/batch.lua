@@ -29,11 +29,13 @@ if free[1] then
 end
 -- Tokens need only grow for each key, so all keys get the same. With slots, the scripts choose the tokens.
 local token, count = time[1] .. string.sub('00000' .. time[2], -6), 0
-for i = 1, #KEYS == 2 * n + m and n or 0 do
-  -- Marks behind the number make it longer. Numbers of the same length compare as text.
-  local last = found[i]
-  if last and #last == #token and last < token then
-    answers[i], raised[count + 1], raised[count + 2], count = token, KEYS[i], token, count + 2
+if #KEYS == 2 * n + m then
+  for i = 1, n do
+    -- Marks behind the number make it longer. Numbers of the same length compare as text.
+    local last = found[i]
+    if last and #last == #token and last < token then
+      answers[i], raised[count + 1], raised[count + 2], count = token, KEYS[i], token, count + 2
+    end
   end
 end
 local is_raised = raised[1] and redis.pcall('MSET', unpack(raised)).ok

@@ -6,22 +6,23 @@ use crate::{
     subject::Role,
 };
 
-/// The heads of the columns of a [`line`].
+/// The heads of the columns of a [`line()`].
 pub(crate) const HEADS: [&str; 7] = ["", "ours", "best peer", "ours to it", "goal", "bare", "same scripts"];
 
 /// Returns the least ratio to the best peer that a load is meant to have, if it has a goal.
 fn goal(load: &Load) -> Option<f64> {
     use Backend::{Etcd, Postgres, Redlock, Setnx, Zk};
-    if !matches!(load.case, Case::Uncontended | Case::Keys) {
+    // Without a delay, proxies show only what they cost themselves.
+    if !matches!(load.case, Case::Uncontended | Case::Keys) || load.delay_ms == Some(0) {
         return None;
     }
-    match (load.setup.backend, load.tasks, load.delay_ms) {
-        (Setnx, 1, None | Some(1)) => Some(0.9),
-        (Setnx, 64 | 256, None | Some(1)) => Some(1.0),
-        (Redlock, 64 | 256, None | Some(1)) => Some(0.9),
-        (Redlock | Etcd | Zk, 1, None | Some(1)) => Some(0.95),
-        (Etcd, 256, None | Some(1)) => Some(4.0),
-        (Zk, 256, None | Some(1)) | (Postgres, 64, None | Some(1)) => Some(2.0),
+    match (load.setup.backend, load.tasks) {
+        (Setnx, 1) => Some(0.9),
+        (Setnx, 64 | 256) => Some(1.0),
+        (Redlock, 64 | 256) => Some(0.9),
+        (Redlock | Etcd | Zk, 1) => Some(0.95),
+        (Etcd, 256) => Some(4.0),
+        (Zk, 256) | (Postgres, 64) => Some(2.0),
         _ => None,
     }
 }

@@ -45,7 +45,7 @@ pub(crate) struct Heard {
     pub(crate) process: usize,
     pub(crate) server: usize,
     pub(crate) now: u64,
-    pub(crate) servers: usize,
+    pub(crate) is_redlock: bool,
 }
 
 /// Returns the owner id that a word begins with.
@@ -75,7 +75,7 @@ impl Claims {
             } else if let Some(noted) = noted.iter().rfind(|noted| noted.starts_with(id)) {
                 told.is_noted = true;
                 // Redlock refuses late votes. Only the order of a connection keeps a late request from getting a place.
-                let is_refused = heard.servers == 1 || is_hold(noted);
+                let is_refused = !heard.is_redlock || is_hold(noted);
                 let prevents = |&(server, connection): &(usize, usize)| {
                     server == heard.server && (is_refused || connection == heard.connection)
                 };

@@ -16,11 +16,11 @@ impl Network {
     /// Has the server of a connection execute a command, and checks what came of it.
     pub(crate) fn execute(&mut self, number: usize, words: &[Bytes]) -> Reply {
         let Connection { process, server, is_left, .. } = self.connections[number];
-        let (now, servers) = (self.now, self.hosts.len());
+        let (now, is_redlock) = (self.now, self.hosts.len() > 1);
         let host = &mut self.hosts[server];
         host.set_time(now);
         let had_vote = keys::has_vote(&mut host.redis);
-        let is_next_another = servers == 1 && keys::is_next_another(&mut host.redis, words);
+        let is_next_another = !is_redlock && keys::is_next_another(&mut host.redis, words);
         let place = keys::place(&mut host.redis, words);
         let reply = client::run(&mut host.redis, number, words);
         if !matches!(&*words[0], b"CLIENT" | b"SCRIPT" | b"INFO") {
@@ -44,16 +44,16 @@ impl Network {
             ));
         }
         let noted = std::mem::take(&mut host.redis.noted);
-        if servers > 1 && !had_vote && noted.iter().any(|noted| keys::is_hold(noted)) {
+        if is_redlock && !had_vote && noted.iter().any(|noted| keys::is_hold(noted)) {
             fail(format!("vote: s{server} voted, though it may have forgotten other votes"));
         }
-        let is_back = servers > 1 && !had_vote && keys::has_vote(&mut host.redis);
+        let is_back = is_redlock && !had_vote && keys::has_vote(&mut host.redis);
         if is_back && host.had_vote.is_some_and(|last| now - last < self.ttl * 1000) {
             fail(format!("vote: s{server} has its vote back while a holder may count on one that it forgot"));
         }
         host.had_vote = had_vote.then_some(now).or(host.had_vote);
 
-        self.claims.hear(words, Heard { connection: number, process, server, now, servers }, &noted);
+        self.claims.hear(words, Heard { connection: number, process, server, now, is_redlock }, &noted);
         reply
     }
 }
