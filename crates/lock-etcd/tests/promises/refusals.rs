@@ -319,12 +319,20 @@ async fn a_new_user_fails_nobody() -> Result<()> {
     Ok(())
 }
 
-/// With this cost, the server takes most of a second to check a password.
+/// A login that is cut off and sent again has a busy server check the password twice.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_login_may_outlast_a_request() -> Result<()> {
-    let etcd = Etcd::builder().password("secret").flag("--bcrypt-cost=13").start()?;
-    let locks = EtcdLocker::connect(as_user(etcd.url(), "root")?, impatient()).await?;
-    Ok(locks.lock("a").await?.release().await?)
+    let etcd = Etcd::builder().password("secret").start()?;
+    let (way, before) = (Proxy::start(etcd.address())?, etcd.logins()?);
+    way.set(ToClient, Stall);
+    let connecting = tokio::spawn(EtcdLocker::connect(as_user(way.address(), "root")?, impatient()));
+    becomes("logins", before + 1, || etcd.logins()).await;
+    // why: the answer is to come later than that of any request may
+    time::sleep(impatient().check()?.request_timeout()).await;
+    way.set(ToClient, Pass);
+    usable(&connecting.await??, "a").await;
+    assert_eq!(etcd.logins()?, before + 1);
+    Ok(())
 }
 
 #[cfg(feature = "tls")]
