@@ -32,11 +32,15 @@ pub(crate) struct Checker {
     pub(crate) busy: BTreeMap<(usize, u32), String>,
     /// For each key without a holder, since when somebody waits for it, in microseconds.
     pub(crate) free_since: BTreeMap<&'static str, u64>,
+    /// For each process that waits for a key without a place at one Redis, since when.
+    pub(crate) unplaced_since: BTreeMap<(usize, &'static str), u64>,
     /// The present locker of each process.
     pub(crate) lockers: BTreeMap<usize, AnyLocker>,
     /// How many milliseconds the present program is about to compute, and what ends its turn.
     pub(crate) computes: Option<u64>,
     pub(crate) root: Option<Waker>,
+    /// For how many milliseconds the background of the present program is about to stand still.
+    pub(crate) starves: Option<u64>,
     /// The processes that close their lockers.
     pub(crate) closing: BTreeSet<usize>,
     /// When the last fault ended, in microseconds. Since then the programs do nothing unusual.
@@ -51,6 +55,15 @@ struct Hold {
     guard: LockGuard,
     /// A server that has no vote for the hold, and since when, in microseconds.
     lacks: Option<(usize, u64)>,
+}
+
+impl Checker {
+    /// Returns which process waits for which key without a limit, once for each of its workers.
+    fn waiters(&self) -> impl Iterator<Item = (usize, &'static str)> {
+        self.busy.iter().filter_map(|((process, _), does)| {
+            Some((*process, KEYS.into_iter().find(|key| does.strip_prefix("locks ") == Some(key))?))
+        })
+    }
 }
 
 pub(crate) fn with<T>(act: impl FnOnce(&mut Checker) -> T) -> T {
@@ -73,6 +86,7 @@ pub(crate) fn hold(key: &'static str, process: usize, guard: LockGuard) -> u64 {
     let (token, left) = (guard.fencing_token().get(), guard.remaining());
     tell(|| format!("p{process} holds {key} with token {token}, for {left:?}"));
     count("holds");
+    network::with(|network| network.granted.push((network.now, token)));
     let (number, newest) = with(|checker| {
         checker.next += 1;
         checker.holds.insert(checker.next, Hold { key, process, guard, lacks: None });
@@ -143,10 +157,7 @@ pub(crate) fn look(clocks: &[Clocks]) {
 /// Looks whether a key is free for longer than `limit` microseconds while somebody waits for it.
 pub(crate) fn look_for_waiters(limit: u64) {
     let now = network::with(|network| network.now);
-    let waited_for: Vec<&'static str> = with(|checker| {
-        let waits = |key: &&str| checker.busy.values().any(|does| does.strip_prefix("locks ") == Some(key));
-        KEYS.into_iter().filter(waits).collect()
-    });
+    let waited_for: Vec<_> = with(|checker| checker.waiters().map(|(_, key)| key).collect());
     for key in KEYS {
         let is_held = with(|checker| checker.held.contains(key));
         let is_free = waited_for.contains(&key) && !is_held && network::with(|network| network.is_free(key));
@@ -161,6 +172,26 @@ pub(crate) fn look_for_waiters(limit: u64) {
             fail(format!("waiter: {key} is free for {free} ms, and nobody of those who wait gets it"));
         }
     }
+}
+
+/// Looks whether a process waits for longer than `limit` microseconds, and one Redis knows nothing of it. Others would
+/// overtake it, and nobody tells it of its turn.
+pub(crate) fn look_for_places(limit: u64) {
+    let now = network::with(|network| network.now);
+    with(|checker| {
+        let unplaced =
+            checker.waiters().filter(|(process, key)| !network::with(|network| network.knows(*process, key)));
+        let since = |waiter| (waiter, checker.unplaced_since.get(&waiter).copied().unwrap_or(now));
+        checker.unplaced_since = unplaced.map(since).collect();
+        for ((process, key), since) in
+            checker.unplaced_since.iter().filter(|(_, since)| now - **since > limit)
+        {
+            fail(format!(
+                "place: p{process} waits for {key}, and has had no place for {} ms",
+                (now - since) / 1000
+            ));
+        }
+    });
 }
 
 /// Looks whether a hold on Redlock lacks the vote of a healthy server for longer than `limit` microseconds: it would be

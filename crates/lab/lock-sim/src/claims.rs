@@ -1,15 +1,16 @@
 //! What the servers were told of each claim. A claim that a server noted must be ended, even where others have cleared
 //! away what it left.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use crate::{
     keys::is_hold,
+    network::connection::Connection,
     redis::{reply::Bytes, scripts},
 };
 
 /// The scripts that end claims.
-const ENDING: [&str; 3] = [
+pub(crate) const ENDING: [&str; 3] = [
     include_str!("../../../lock-setnx/scripts/release.lua"),
     include_str!("../../../lock-setnx/scripts/undo.lua"),
     include_str!("../../../lock-redlock/scripts/release.lua"),
@@ -32,10 +33,11 @@ struct Told {
     since: u64,
     /// Whether a server has had a hold, a vote or a place for it.
     is_noted: bool,
-    /// The servers that have heard of its end, each with the connection.
-    ends: Vec<(usize, usize)>,
-    /// The servers that have noted it again since, though its client could have prevented that.
-    revived: BTreeSet<usize>,
+    /// How servers have heard of its end.
+    ends: Vec<Heard>,
+    /// The servers that have noted it again since, though its client could have prevented that. With a connection, it
+    /// could by an end that follows over that one.
+    revived: BTreeMap<usize, Option<usize>>,
 }
 
 /// How a server came to execute a command.
@@ -46,6 +48,8 @@ pub(crate) struct Heard {
     pub(crate) server: usize,
     pub(crate) now: u64,
     pub(crate) is_redlock: bool,
+    /// Since when no thread of the process has held up an undo.
+    pub(crate) unhindered_since: u64,
 }
 
 /// Returns the owner id that a word begins with.
@@ -56,13 +60,12 @@ fn owner(word: &[u8]) -> Option<&[u8]> {
 impl Claims {
     /// Hears of a command, and of the holds, votes and places that the server has `noted` for it.
     pub(crate) fn hear(&mut self, words: &[Bytes], heard: Heard, noted: &[Bytes]) {
-        let Some(title) = scripts::title(words).filter(|_| words.len() > 3) else { return };
-        let is_one_of =
-            |all: &[&str]| all.iter().any(|one| one.trim_start_matches("-- ").starts_with(&*title));
-        let number = |word: &Bytes| String::from_utf8_lossy(word).parse().expect("a count");
-        let arguments = &words[3 + number(&words[2])..];
-        let not_ended = match (is_one_of(&BATCHES), is_one_of(&ENDING)) {
-            (true, _) => number(&arguments[0]),
+        if words.len() <= 3 || scripts::title(words).is_none() {
+            return;
+        }
+        let arguments = scripts::arguments(words);
+        let not_ended = match (scripts::is_one_of(words, &BATCHES), scripts::is_one_of(words, &ENDING)) {
+            (true, _) => String::from_utf8_lossy(&arguments[0]).parse().expect("a count"),
             (false, true) => 0,
             (false, false) => usize::MAX,
         };
@@ -70,20 +73,26 @@ impl Claims {
             let new = || Told { process: heard.process, since: heard.now, ..Told::default() };
             let told = self.0.entry(id.to_vec()).or_insert_with(new);
             if place >= not_ended {
-                told.ends.push((heard.server, heard.connection));
+                told.ends.push(heard);
                 told.revived.remove(&heard.server);
             } else if let Some(noted) = noted.iter().rfind(|noted| noted.starts_with(id)) {
                 told.is_noted = true;
                 // Redlock refuses late votes. Only the order of a connection keeps a late request from getting a place.
                 let is_refused = !heard.is_redlock || is_hold(noted);
-                let prevents = |&(server, connection): &(usize, usize)| {
-                    server == heard.server && (is_refused || connection == heard.connection)
-                };
-                if told.ends.iter().any(prevents) {
-                    told.revived.insert(heard.server);
+                for end in told.ends.iter().filter(|end| end.server == heard.server) {
+                    if is_refused || end.connection == heard.connection {
+                        told.revived.insert(heard.server, None);
+                    } else if end.now > heard.unhindered_since {
+                        told.revived.entry(heard.server).or_insert(Some(heard.connection));
+                    }
                 }
             }
         }
+    }
+
+    /// Returns the process of the claim that a hold or a place begins with.
+    pub(crate) fn process_of(&self, noted: &[u8]) -> Option<usize> {
+        Some(self.0.get(owner(noted)?)?.process)
     }
 
     /// Returns whether servers first heard of a claim after `time`.
@@ -93,12 +102,20 @@ impl Claims {
 
     /// Forgets all claims, and returns what is wrong with one whose process is not `dead`. If undos `may_give_up`, no
     /// server need hear of the end of a claim.
-    pub(crate) fn settle(&mut self, dead: &[usize], may_give_up: bool) -> Option<String> {
+    pub(crate) fn settle(
+        &mut self,
+        dead: &[usize],
+        may_give_up: bool,
+        connections: &[Connection],
+    ) -> Option<String> {
         let mut of_the_living =
             std::mem::take(&mut self.0).into_iter().filter(|(_, told)| !dead.contains(&told.process));
         of_the_living.find_map(|(id, told)| {
             let claim = format!("the claim {} of p{}", String::from_utf8_lossy(&id), told.process);
-            if let Some(server) = told.revived.first() {
+            let is_whole = |over: &usize| !connections[*over].is_cut_short;
+            if let Some((server, _)) =
+                told.revived.iter().find(|(_, over)| over.as_ref().is_none_or(is_whole))
+            {
                 return Some(format!("late copy: s{server} has noted {claim} after its end"));
             }
             let is_open = told.is_noted && told.ends.is_empty() && !may_give_up;

@@ -1,7 +1,7 @@
 //! The choices of a run, which all follow from its seed.
 
 /// A source of choices.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Dice(u64);
 
 impl Dice {

@@ -1,4 +1,4 @@
-//! What goes wrong at times that nobody chose. Faults that meet single requests are in `network.rs`.
+//! What goes wrong at times that nobody chose. Faults that meet single requests begin in `network.rs`.
 
 use crate::{
     dice::Dice,
@@ -6,7 +6,7 @@ use crate::{
     keys::has_vote,
     locks::{Lock, Setting},
     network::{self, Network},
-    process::Process,
+    process::{Process, Thread},
     story::tell,
 };
 
@@ -28,6 +28,8 @@ enum Fault {
     Stop,
     /// Only its program does.
     Compute,
+    /// Only its background does.
+    Starve,
     Kill,
     /// All packets are late.
     Late,
@@ -35,7 +37,7 @@ enum Fault {
     Full,
 }
 
-const FAULTS: [Fault; 11] = [
+const FAULTS: [Fault; 12] = [
     Fault::Cut,
     Fault::Connection,
     Fault::Freeze,
@@ -44,6 +46,7 @@ const FAULTS: [Fault; 11] = [
     Fault::SetBack,
     Fault::Stop,
     Fault::Compute,
+    Fault::Starve,
     Fault::Kill,
     Fault::Late,
     Fault::Full,
@@ -66,6 +69,11 @@ impl Weather {
             // One Redis without its data has no locks, as its page says.
             kinds.retain(|kind| !matches!(kind, Fault::Forget | Fault::SetBack));
         }
+        if setting.spares_majority {
+            kinds.retain(|kind| {
+                !matches!(kind, Fault::Stop | Fault::Compute | Fault::Starve | Fault::Kill | Fault::Late)
+            });
+        }
         for _ in 0..dice.index(FAULTS.len()) {
             if kinds.len() > 1 {
                 kinds.swap_remove(dice.index(kinds.len()));
@@ -86,21 +94,19 @@ impl Weather {
         }
         self.next = now + 1 + dice.between(0, self.often);
         let (kind, time) = (dice.one_of(&self.kinds), 1 + dice.skewed(self.longest));
-        let (process, server) = (dice.index(processes.len()), dice.index(setting.servers));
+        let (process, server) = (dice.index(processes.len()), dice.index(setting.weak()));
         let mut own = dice.fork();
         if !events::happens(Source::Faults) {
             return;
         }
+        let mut stop = |what: &str, threads: &[Thread]| {
+            tell(|| format!("FAULT: p{process} {what} for {time} ms"));
+            threads.iter().for_each(|thread| processes[process].stop(*thread, now + time));
+        };
         match kind {
-            Fault::Stop | Fault::Compute => {
-                tell(|| {
-                    format!(
-                        "FAULT: p{process} {} for {time} ms",
-                        if kind == Fault::Stop { "is stopped" } else { "computes" }
-                    )
-                });
-                processes[process].stop(now + time, kind == Fault::Stop);
-            }
+            Fault::Stop => stop("is stopped", &[Thread::Program, Thread::Background]),
+            Fault::Compute => stop("computes", &[Thread::Program]),
+            Fault::Starve => stop("has no processor for its background", &[Thread::Background]),
             Fault::Kill => {
                 tell(|| format!("FAULT: p{process} is killed"));
                 processes[process].kill(setting, own.one_in(2));
@@ -164,7 +170,9 @@ impl Network {
                 let full = if host.redis.is_full { "full" } else { "no longer full" };
                 tell(|| format!("FAULT: the memory of s{server} is {full}"));
             }
-            Fault::Stop | Fault::Compute | Fault::Kill => unreachable!("these are faults of processes"),
+            Fault::Stop | Fault::Compute | Fault::Starve | Fault::Kill => {
+                unreachable!("these are faults of processes")
+            }
         }
     }
 }

@@ -107,6 +107,17 @@ impl Network {
         counts.keys().map(|(name, by)| format!("{} by {}", text(name), text(by))).collect()
     }
 
+    /// Returns whether one Redis has a hold, a reservation or a place of a process for `key`.
+    pub(crate) fn knows(&mut self, process: usize, key: &str) -> bool {
+        let names = self.names(|name| is_lock(name) || is_queue(name));
+        let data = &mut self.hosts[0].redis.data;
+        names.iter().filter(|name| name.ends_with(format!(":{key}").as_bytes())).any(|name| {
+            let held = data.text(name).ok().flatten().cloned();
+            let mut claims = data.members(name).into_iter().map(|(_, place)| place).chain(held);
+            claims.any(|claim| self.claims.process_of(&claim) == Some(process))
+        })
+    }
+
     /// Returns a server of Redlock that could vote for a claim on `key`, and has voted for none.
     pub(crate) fn idle_voter(&mut self, key: &str) -> Option<usize> {
         let name = self.names(is_lock).into_iter().find(|name| is_lock_of(name, key))?;

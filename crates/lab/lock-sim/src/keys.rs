@@ -17,6 +17,13 @@ pub(crate) struct Kept {
     pub(crate) left: u64,
 }
 
+/// A waiter as one Redis keeps it.
+pub(crate) struct Place {
+    pub(crate) score: f64,
+    /// Whether the place names a channel on which somebody listens.
+    pub(crate) is_told: bool,
+}
+
 /// Returns the holder of a key, by the name of its lock or of its queue with sessions.
 pub(crate) fn holder(data: &mut Data, name: &[u8]) -> Option<Kept> {
     if name.starts_with(QUEUE) {
@@ -77,6 +84,12 @@ pub(crate) fn has_vote(server: &mut Server) -> bool {
     })
 }
 
+/// Returns the newest token that a server of Redlock was told when it got its vote.
+pub(crate) fn floor(server: &mut Server) -> Option<u64> {
+    let name = server.data.names().find(|name| name.ends_with(b"#memory"))?.clone();
+    str::from_utf8(server.data.hash(&name).ok()??.get(&b"floor"[..])?).ok()?.parse().ok()
+}
+
 /// Returns whether a waiter on one Redis is next for a free key, and another claim asks for it.
 pub(crate) fn is_next_another(server: &mut Server, words: &[Bytes]) -> bool {
     let [_, _, count, lock, _, queue, claim, ..] = words else { return false };
@@ -89,13 +102,15 @@ pub(crate) fn is_next_another(server: &mut Server, words: &[Bytes]) -> bool {
 }
 
 /// Returns the place of a waiter on one Redis that asks again, if another claim has the key and the server has room.
-pub(crate) fn place(server: &mut Server, words: &[Bytes]) -> Option<f64> {
+pub(crate) fn place(server: &mut Server, words: &[Bytes]) -> Option<Place> {
     let [_, _, count, lock, fence, queue, claim, ..] = words else { return None };
     if count != b"3" || !fence.ends_with(b"#fence") || server.is_full {
         return None;
     }
     server.data.text(lock).ok()?.filter(|held| !held.starts_with(claim))?;
-    server.data.members(queue).into_iter().find(|(_, place)| place.starts_with(claim)).map(|(score, _)| score)
+    let (score, place) =
+        server.data.members(queue).into_iter().find(|(_, place)| place.starts_with(claim))?;
+    Some(Place { score, is_told: server.has_listener(&place) })
 }
 
 /// Returns for how many milliseconds one Redis keeps a key that it has just granted.

@@ -51,6 +51,8 @@ pub(crate) struct Setting {
     /// In milliseconds, as the next.
     pub(crate) ttl: u64,
     pub(crate) request_timeout: u64,
+    /// Whether all that goes wrong is a minority of the servers. Then no acquire may fail, and no hold be lost.
+    pub(crate) spares_majority: bool,
     /// Whether the servers log their writes.
     pub(crate) logs: bool,
     /// What the clocks say at the beginning, in microseconds.
@@ -73,8 +75,14 @@ impl Setting {
             ttl,
             request_timeout,
             logs: lock != Lock::Redlock || dice.one_in(2),
+            spares_majority: lock == Lock::Redlock && dice.one_in(6),
             epoch: EPOCH,
         }
+    }
+
+    /// Returns how many of the servers have faults.
+    pub(crate) fn weak(&self) -> usize {
+        if self.spares_majority { self.servers / 2 } else { self.servers }
     }
 
     /// Connects a process to the servers.

@@ -5,6 +5,7 @@ mod claims;
 mod dice;
 mod events;
 mod faults;
+mod handed_on;
 mod host;
 mod kept;
 mod keys;

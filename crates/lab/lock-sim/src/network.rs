@@ -5,35 +5,33 @@
 //! again, as TCP does by sending again. A reset ends what a client hears, or the answers that follow would be taken for
 //! those of other requests.
 
+pub(crate) mod breaks;
+pub(crate) mod connection;
+
 use std::{
     cell::RefCell,
     collections::{BTreeMap, VecDeque},
     task::Waker,
 };
 
+use self::connection::{
+    Connection, Packet,
+    Way::{self, ToClient, ToServer},
+};
 use crate::{
     claims::Claims,
     dice::Dice,
     events::{self, Source},
+    handed_on::HandedOn,
     host::Host,
     keys,
+    locks::Setting,
     redis::reply::{self, take_command},
-    story::{self, tell},
+    story,
 };
 
 thread_local! {
-    static NETWORK: RefCell<Network> = RefCell::new(Network::new(0, 0, 0, Vec::new()));
-}
-
-#[derive(Debug)]
-pub(crate) enum Packet {
-    /// The client asks for a connection, or the server agrees.
-    Hello,
-    Data(Vec<u8>),
-    /// Nothing follows.
-    End,
-    /// The connection is broken.
-    Reset,
+    static NETWORK: RefCell<Network> = RefCell::default();
 }
 
 /// A command as a server executed it.
@@ -46,46 +44,24 @@ pub(crate) struct Executed {
     pub(crate) reply: reply::Reply,
 }
 
-/// The direction of a packet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Way {
-    ToServer,
-    ToClient,
-}
-
-use Way::{ToClient, ToServer};
-
-#[derive(Debug)]
-pub(crate) struct Connection {
-    pub(crate) process: usize,
-    pub(crate) server: usize,
-    dice: Dice,
-    /// For each way, when each packet arrives at the earliest.
-    ways: [VecDeque<(u64, Packet)>; 2],
-    /// Until when a way carries nothing, for this connection alone.
-    blocked: [u64; 2],
-    at_server: Vec<u8>,
-    is_known_to_server: bool,
-    pub(crate) at_client: VecDeque<u8>,
-    pub(crate) is_open: bool,
-    pub(crate) is_left: bool,
-    /// Whether its process was killed.
-    pub(crate) is_dead: bool,
-    pub(crate) is_reset: bool,
-    pub(crate) waker: Option<Waker>,
-}
-
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Network {
     /// Microseconds since the beginning.
     pub(crate) now: u64,
     seed: u64,
-    /// The TTL of all locks, in milliseconds.
+    /// The TTL of all locks, in milliseconds, as the next.
     pub(crate) ttl: u64,
+    pub(crate) request_timeout: u64,
     pub(crate) connections: Vec<Connection>,
     /// The connections that may still carry something.
     active: Vec<usize>,
     pub(crate) hosts: Vec<Host>,
+    /// How many of the servers have faults: the first ones.
+    pub(crate) weak: usize,
+    /// For each process, until when a thread of it has last stood still.
+    pub(crate) stood: Vec<u64>,
+    /// When bytes of a connection last began to vanish.
+    pub(crate) last_loss: u64,
     /// For each process and server, until when each way is cut.
     pub(crate) cuts: Vec<Vec<[u64; 2]>>,
     /// How long a packet takes at most.
@@ -101,6 +77,9 @@ pub(crate) struct Network {
     pub(crate) claims: Claims,
     /// For each notice of a turn, the connection whose request has last caused it.
     pub(crate) turns: BTreeMap<Vec<u8>, usize>,
+    pub(crate) handed_on: HandedOn,
+    /// When each hold began, and its token.
+    pub(crate) granted: Vec<(u64, u64)>,
     /// The connections that a machine had when it went down.
     orphaned: Vec<usize>,
     #[cfg(test)]
@@ -121,25 +100,19 @@ pub(crate) fn run(until: u64) {
 }
 
 impl Network {
-    pub(crate) fn new(seed: u64, ttl: u64, processes: usize, hosts: Vec<Host>) -> Self {
+    pub(crate) fn new(seed: u64, setting: &Setting, hosts: Vec<Host>) -> Self {
+        let Setting { ttl, request_timeout, processes, .. } = *setting;
+        let (cuts, stood) = (vec![vec![[0; 2]; hosts.len()]; processes], vec![0; processes]);
         Self {
-            now: 0,
             seed,
             ttl,
-            connections: Vec::new(),
-            active: Vec::new(),
-            cuts: vec![vec![[0; 2]; hosts.len()]; processes],
+            request_timeout,
+            weak: setting.weak(),
+            cuts,
+            stood,
             hosts,
             latency: 2000,
-            faulty: (0, 0),
-            doomed: Vec::new(),
-            killed: None,
-            dead: Vec::new(),
-            claims: Claims::default(),
-            turns: BTreeMap::new(),
-            orphaned: Vec::new(),
-            #[cfg(test)]
-            executed: None,
+            ..Self::default()
         }
     }
 
@@ -147,22 +120,9 @@ impl Network {
         let number = self.connections.len();
         let is_alike = |other: &&Connection| (other.process, other.server) == (process, server);
         let alike = self.connections.iter().filter(is_alike).count();
-        self.connections.push(Connection {
-            process,
-            server,
-            // What happens to it does not depend on what happens to others, so that events can be left out.
-            dice: Dice::new(self.seed ^ (process << 40 | server << 32 | alike) as u64).fork(),
-            ways: Default::default(),
-            blocked: [0; 2],
-            at_server: Vec::new(),
-            is_known_to_server: false,
-            at_client: VecDeque::new(),
-            is_open: false,
-            is_left: false,
-            is_dead: false,
-            is_reset: false,
-            waker: None,
-        });
+        // What happens to it does not depend on what happens to others, so that events can be left out.
+        let dice = Dice::new(self.seed ^ (process << 40 | server << 32 | alike) as u64).fork();
+        self.connections.push(Connection { process, server, dice, ..Connection::default() });
         self.send(number, ToServer, Packet::Hello);
         number
     }
@@ -191,6 +151,9 @@ impl Network {
 
     fn send(&mut self, number: usize, way: Way, packet: Packet) {
         let connection = &mut self.connections[number];
+        if self.now < connection.vanish_until {
+            return;
+        }
         let earliest = self.now + 50 + connection.dice.skewed(self.latency);
         let queue = &mut connection.ways[way as usize];
         let at = queue.back().map_or(earliest, |(last, _)| earliest.max(*last));
@@ -286,7 +249,7 @@ impl Network {
 
     fn forget(&mut self, number: usize) {
         let connection = &mut self.connections[number];
-        connection.is_known_to_server = false;
+        (connection.is_known_to_server, connection.is_cut_short) = (false, true);
         connection.at_server.clear();
         self.hosts[connection.server].redis.forget_client(number);
     }
@@ -302,109 +265,5 @@ impl Network {
             Packet::End | Packet::Reset => connection.is_reset = true,
         }
         connection.waker.take()
-    }
-}
-
-/// Faults.
-impl Network {
-    /// Chooses an open connection, mostly one over which a request is under way.
-    pub(crate) fn choose(&self, dice: &mut Dice) -> Option<usize> {
-        let all = 0..self.connections.len();
-        let open: Vec<_> = all.filter(|number| self.connections[*number].is_known_to_server).collect();
-        let is_asking = |number: &usize| !self.connections[*number].ways[0].is_empty();
-        let asking: Vec<_> = open.iter().copied().filter(is_asking).collect();
-        let among = if asking.is_empty() || dice.one_in(4) { open } else { asking };
-        (!among.is_empty()).then(|| dice.one_of(&among))
-    }
-
-    /// Breaks a connection, or keeps it silent for `time`. Often that happens to all connections of its process at
-    /// once: Redlock bears a fault of one server.
-    pub(crate) fn fail(&mut self, number: usize, time: u64, dice: &mut Dice) {
-        let breaks = dice.one_in(2);
-        match dice.one_in(2) {
-            true => self.fail_all(self.connections[number].process, time, breaks),
-            false if breaks => self.break_connection(number, time),
-            false => self.silence(number, time),
-        }
-    }
-
-    /// Does so with all connections of a process, like a gateway that forgets them.
-    pub(crate) fn fail_all(&mut self, process: usize, time: u64, breaks: bool) {
-        for number in 0..self.connections.len() {
-            if self.connections[number].process == process && self.connections[number].is_known_to_server {
-                if breaks { self.break_connection(number, time) } else { self.silence(number, time) }
-            }
-        }
-    }
-
-    /// Breaks a connection for both sides. What is on the way to the server may still arrive, or not.
-    fn break_connection(&mut self, number: usize, time: u64) {
-        let connection = &mut self.connections[number];
-        let under_way = connection.ways[0].len();
-        let kept = under_way - connection.dice.skewed(under_way as u64 + 1) as usize;
-        // A proxy between both may still have what the client sent, and pass it on later.
-        let later = if connection.dice.one_in(4) { 0 } else { time };
-        connection.blocked[0] = self.now + later;
-        connection.ways[0].truncate(kept);
-        connection.ways[1].clear();
-        let (process, server) = (connection.process, connection.server);
-        tell(|| {
-            let arrive = format!("{kept} of {under_way} requests arrive, {} ms later", later / 1000);
-            format!("FAULT: c{number} from p{process} to s{server} breaks; {arrive}")
-        });
-        self.send(number, ToServer, Packet::Reset);
-        self.send(number, ToClient, Packet::Reset);
-    }
-
-    /// Keeps the bytes of a connection from arriving for `time`, while new connections are served.
-    fn silence(&mut self, number: usize, time: u64) {
-        let connection = &mut self.connections[number];
-        let (process, server) = (connection.process, connection.server);
-        tell(|| format!("FAULT: c{number} from p{process} to s{server} is silent for {} ms", time / 1000));
-        connection.blocked = connection.blocked.map(|until| until.max(self.now + time));
-    }
-
-    /// Ends a process. Its system closes the connections, or is gone too, and the servers notice only much later.
-    pub(crate) fn kill(&mut self, process: usize, with_machine: bool) {
-        self.killed = Some(process);
-        self.dead.push(process);
-        self.connections
-            .iter_mut()
-            .for_each(|connection| connection.is_dead |= connection.process == process);
-        let own = (0..self.connections.len()).filter(|number| self.connections[*number].process == process);
-        let own = own.filter(|number| !self.connections[*number].is_left).collect::<Vec<_>>();
-        if with_machine {
-            tell(|| "FAULT: so is its machine, and nobody closes its connections".to_owned());
-            own.iter().for_each(|number| self.connections[*number].is_left = true);
-            self.orphaned.extend(own);
-        } else {
-            own.into_iter().for_each(|number| self.leave(number));
-        }
-    }
-
-    /// Resets the connections to a server that ended.
-    pub(crate) fn reset_all(&mut self, server: usize) {
-        for number in 0..self.connections.len() {
-            let connection = &self.connections[number];
-            if connection.server == server && connection.is_known_to_server {
-                self.forget(number);
-                self.send(number, ToClient, Packet::Reset);
-            }
-        }
-    }
-
-    /// Ends all faults.
-    pub(crate) fn heal(&mut self) {
-        let now = self.now;
-        (self.faulty, self.latency) = ((0, 0), 2000);
-        for number in std::mem::take(&mut self.orphaned) {
-            self.send(number, ToServer, Packet::End);
-        }
-        self.cuts.iter_mut().flatten().for_each(|cut| *cut = [now; 2]);
-        for connection in &mut self.connections {
-            connection.blocked = connection.blocked.map(|until| until.min(now));
-            connection.ways.iter_mut().flatten().for_each(|(at, _)| *at = (*at).min(now + 2000));
-        }
-        self.hosts.iter_mut().for_each(|host| host.heal(now));
     }
 }

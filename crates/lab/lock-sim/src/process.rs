@@ -3,7 +3,11 @@
 //! A process has two runtimes, as in production. Each stands still except when it is called for a millisecond. So a
 //! process that is stopped, a program that computes, and a clock that drifts are runtimes that are called less often.
 
-use std::time::Duration;
+use std::{
+    pin::pin,
+    task::{Context, Waker},
+    time::Duration,
+};
 
 use lock_core::{ErrorKind, backend::with_background};
 use tokio::{
@@ -29,12 +33,17 @@ const MILLISECOND: u64 = 1_000_000;
 /// How long the machines have been up at the beginning, in nanoseconds.
 const UP: u64 = 1_000_000_000_000;
 
+/// A thread of a process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Thread {
+    Program,
+    Background,
+}
+
 /// What drives a program, and what drives the background of its locks.
 #[derive(Debug)]
 struct Driven {
     runtime: Runtime,
-    /// How many milliseconds the runtime has missed.
-    missed: u64,
     /// Until when the runtime stands still, by the time of the simulation in milliseconds.
     away_until: u64,
 }
@@ -55,30 +64,28 @@ impl Driven {
     fn new() -> Self {
         let runtime =
             Builder::new_current_thread().enable_time().start_paused(true).event_interval(1).build();
-        Self { runtime: runtime.expect("a runtime"), missed: 0, away_until: 0 }
+        Self { runtime: runtime.expect("a runtime"), away_until: 0 }
+    }
+
+    /// Moves the runtime's clock on, and runs no task. The other thread sets timers by this clock too.
+    fn miss(&self, step: u64) {
+        let _entered = self.runtime.enter();
+        let _ =
+            pin!(time::advance(Duration::from_millis(step))).poll(&mut Context::from_waker(Waker::noop()));
     }
 
     /// Lets `step` milliseconds pass, unless the runtime stands still.
     fn run(&mut self, now: u64, step: u64, may_compute: bool) {
         if now < self.away_until {
-            self.missed += step;
-            return;
+            return self.miss(step);
         }
-        let missed = std::mem::take(&mut self.missed);
         self.runtime.block_on(async {
-            if missed > 0 {
-                time::advance(Duration::from_millis(missed)).await;
-            }
             tokio::select! {
                 biased;
                 () = program::computes(), if may_compute => {}
                 () = time::sleep(Duration::from_millis(step)) => {}
             }
         });
-        if let Some(time) = checker::with(|checker| checker.computes.take()) {
-            self.away_until = now + time.max(step);
-            self.missed += step;
-        }
     }
 }
 
@@ -108,29 +115,42 @@ impl Process {
         if step == 0 {
             return;
         }
-        let background_first = self.dice.one_in(2);
+        let threads =
+            self.dice.one_of(&[[Thread::Program, Thread::Background], [Thread::Background, Thread::Program]]);
         // Set once for both: each look moves the clock, which must not go back from one thread to the other.
         machine::set(self.clocks);
-        for is_program in [!background_first, background_first] {
-            let driven = if is_program { &mut self.program } else { &mut self.background };
-            driven.run(now, step, is_program);
+        for thread in threads {
+            self.driven(thread).run(now, step, thread == Thread::Program);
+            if let Some(time) = checker::with(|checker| checker.computes.take()) {
+                self.stop(Thread::Program, now + time.max(step));
+                self.program.miss(step);
+            }
+            if let Some(time) = checker::with(|checker| checker.starves.take()) {
+                self.stop(Thread::Background, now + time);
+            }
         }
         self.clocks.boot += step * MILLISECOND;
         self.clocks.wall += step * MILLISECOND;
     }
 
-    /// Stops the program until `until`, and its background too if the whole process is stopped.
-    pub(crate) fn stop(&mut self, until: u64, is_whole: bool) {
-        self.program.away_until = self.program.away_until.max(until);
-        if is_whole {
-            self.background.away_until = self.background.away_until.max(until);
+    fn driven(&mut self, thread: Thread) -> &mut Driven {
+        match thread {
+            Thread::Program => &mut self.program,
+            Thread::Background => &mut self.background,
         }
+    }
+
+    pub(crate) fn stop(&mut self, thread: Thread, until: u64) {
+        let driven = self.driven(thread);
+        driven.away_until = driven.away_until.max(until);
+        network::with(|network| network.stood[self.number] = network.stood[self.number].max(until * 1000));
     }
 
     pub(crate) fn wake(&mut self, now: u64) {
         for driven in [&mut self.program, &mut self.background] {
             driven.away_until = driven.away_until.min(now);
         }
+        network::with(|network| network.stood[self.number] = network.stood[self.number].min(now * 1000));
     }
 
     /// Kills the process, and starts it again. Nothing that its parts do as they are dropped reaches a server.
@@ -182,7 +202,17 @@ async fn live(process: usize, setting: Setting, background: Handle, mut dice: Di
         let longest = dice.one_of(&[600, 3000, 60_000]);
         loop {
             time::sleep(Duration::from_millis(dice.between(100, longest))).await;
-            if !checker::is_calm() && events::happens(Source::Worker(process as u32 * 100_000)) {
+            if checker::is_calm() || !events::happens(Source::Worker(process as u32 * 100_000)) {
+                continue;
+            }
+            if dice.one_in(2) && !setting.spares_majority {
+                // The background then finds several changes at once, and sees to them in another order.
+                let time = dice.between(1, setting.ttl / 2);
+                tell(|| format!("p{process} has no processor for its background for {time} ms"));
+                checker::with(|checker| checker.starves = Some(time));
+                time::sleep(Duration::from_millis(dice.skewed(time))).await;
+            }
+            if !checker::is_calm() {
                 break;
             }
         }

@@ -15,7 +15,7 @@ use crate::{
     dice::Dice,
     events::{self, Source},
     locks::{KEYS, Setting},
-    network,
+    network::{self, breaks::Harm},
     story::tell,
     verdict::{count, fail},
 };
@@ -66,6 +66,24 @@ impl Worker {
         events::happens(Source::Worker(self.number))
     }
 
+    /// Returns whether the program does something unusual now.
+    fn misbehaves(&self) -> bool {
+        !self.setting.spares_majority && !checker::is_calm() && self.happens()
+    }
+
+    /// The worst moment for a fault of the network: a request is under way, and its caller does not wait for it.
+    fn fail_connections(&mut self) {
+        let (time, harm) = (self.dice.between(0, self.setting.ttl / 4) * 1000, Harm::choose(&mut self.dice));
+        if self.dice.one_in(8) && self.misbehaves() {
+            network::with(|network| network.fail_all(self.process, time, harm));
+        }
+    }
+
+    /// Returns whether nothing that the lock need not bear has gone wrong for a while, and so many milliseconds more.
+    fn must_work(&self, more: u64) -> bool {
+        self.setting.spares_majority || checker::is_calm_for(more + 4 * self.setting.request_timeout)
+    }
+
     fn tell(&self, line: impl FnOnce() -> String) {
         tell(|| format!("p{} w{} {}", self.process, self.number, line()));
     }
@@ -81,7 +99,7 @@ impl Worker {
         let (kind, polls) = (self.dice.between(0, 8), 1 + self.dice.skewed(16));
         let limit = Duration::from_millis(self.dice.skewed(self.setting.ttl));
         let mut future = Box::pin(future);
-        if kind > 2 || checker::is_calm() || !self.happens() {
+        if kind > 2 || !self.misbehaves() {
             return Some(future.await);
         }
         match kind {
@@ -93,6 +111,7 @@ impl Worker {
                     return output;
                 }
                 self.tell(|| format!("does not look at its future for {limit:?}"));
+                self.fail_connections();
                 let calm = async {
                     while !checker::is_calm() {
                         time::sleep(Duration::from_millis(20)).await;
@@ -111,7 +130,7 @@ impl Worker {
         } else {
             self.dice.between(1, self.setting.ttl / 4)
         };
-        if !self.dice.one_in(odds) || checker::is_calm() || !self.happens() {
+        if !self.dice.one_in(odds) || !self.misbehaves() {
             return;
         }
         self.tell(|| format!("computes for {time} ms"));
@@ -150,7 +169,7 @@ impl Worker {
             _ => ("tries", Box::pin(async move { locks.try_lock(key).await })),
         };
         self.begins(format!("{what} {key}"));
-        let was_calm = checker::is_calm_for(RECOVERY + 4 * self.setting.request_timeout);
+        let must_work = self.must_work(RECOVERY);
         match self.perhaps(acquiring).await {
             Some(Ok(Some(guard))) => return Some(guard),
             Some(Ok(None)) => {
@@ -162,7 +181,7 @@ impl Worker {
                 count("errors");
                 let is_closing = error.kind() == ErrorKind::Closed
                     && checker::with(|checker| checker.closing.contains(&self.process));
-                let may_fail = error.kind() == ErrorKind::Unavailable && !was_calm;
+                let may_fail = error.kind() == ErrorKind::Unavailable && !must_work;
                 if !may_fail && !is_closing {
                     fail(format!("error: {:?}: {error}", error.kind()));
                 }
@@ -170,11 +189,7 @@ impl Worker {
             None => {
                 self.tell(|| format!("drops its acquire of {key}"));
                 count("dropped acquires");
-                // The worst moment for a fault: the request is on its way, and so is its undo.
-                let (time, breaks) = (self.dice.between(0, self.setting.ttl / 4) * 1000, self.dice.one_in(2));
-                if self.dice.one_in(8) && !checker::is_calm() && self.happens() {
-                    network::with(|network| network.fail_all(self.process, time, breaks));
-                }
+                self.fail_connections();
                 self.compute(odds).await;
             }
         }
@@ -182,7 +197,7 @@ impl Worker {
     }
 
     async fn hold(&mut self, key: &'static str, guard: LockGuard, odds: u64) {
-        let number = checker::hold(key, self.process, guard);
+        let (number, must_work) = (checker::hold(key, self.process, guard), self.must_work(0));
         self.begins(format!("holds {key}"));
         self.compute(4 * odds).await;
         // With long leases, such holds would leave no time for anything else.
@@ -191,6 +206,9 @@ impl Worker {
         let time = if self.dice.one_in(self.setting.long_holds) { long } else { short };
         time::sleep(Duration::from_millis(time)).await;
         let Some(guard) = checker::take(number) else { return };
+        if must_work && !guard.is_held() {
+            fail(format!("loss: p{} has lost {key} without a cause", self.process));
+        }
         if self.dice.one_in(3) {
             drop(guard);
             return;

@@ -3,7 +3,7 @@
 use crate::{
     claims::Heard,
     keys,
-    network::{Connection, Network},
+    network::{Network, connection::Connection},
     redis::{
         client,
         reply::{self, Bytes, Reply},
@@ -32,8 +32,11 @@ impl Network {
             tell(|| format!("    s{server} refuses: {error}"));
         }
 
-        if place.is_some() && (keys::place(&mut host.redis, words) != place || keys::is_sent_away(&reply)) {
-            fail(format!("order: a waiter lost its place at s{server}"));
+        if let Some(before) = place {
+            match keys::place(&mut host.redis, words).filter(|_| !keys::is_sent_away(&reply)) {
+                Some(after) if after.score == before.score && (after.is_told || !before.is_told) => {}
+                _ => fail(format!("order: a waiter lost its place at s{server}, or is no longer told there")),
+            }
         }
         if is_next_another && matches!(reply, Reply::Bulk(_)) {
             fail(format!("order: s{server} gave a key to a claim that was not next"));
@@ -47,13 +50,26 @@ impl Network {
         if is_redlock && !had_vote && noted.iter().any(|noted| keys::is_hold(noted)) {
             fail(format!("vote: s{server} voted, though it may have forgotten other votes"));
         }
-        let is_back = is_redlock && !had_vote && keys::has_vote(&mut host.redis);
-        if is_back && host.had_vote.is_some_and(|last| now - last < self.ttl * 1000) {
-            fail(format!("vote: s{server} has its vote back while a holder may count on one that it forgot"));
+        if let Some(last) = host.had_vote.filter(|_| !had_vote && keys::has_vote(&mut host.redis)) {
+            // Until then a claim may count a vote that the server forgot.
+            let (over, floor) = (last + self.ttl * 1000, keys::floor(&mut host.redis));
+            if now < over {
+                fail(format!(
+                    "vote: s{server} has its vote back while a holder may count on one that it forgot"
+                ));
+            } else if self.granted.iter().any(|(at, token)| *at < over && Some(*token) > floor) {
+                fail(format!(
+                    "vote: s{server} has its vote back, and would give it for a token that is not new"
+                ));
+            }
         }
         host.had_vote = had_vote.then_some(now).or(host.had_vote);
 
-        self.claims.hear(words, Heard { connection: number, process, server, now, is_redlock }, &noted);
+        // An undo waits for a thread for less than a request timeout, and then goes another way.
+        let unhindered_since = self.stood[process] + self.request_timeout * 1000;
+        let heard = Heard { connection: number, process, server, now, is_redlock, unhindered_since };
+        self.claims.hear(words, heard, &noted);
+        self.handed_on.hear(words, &reply, heard);
         reply
     }
 }

@@ -37,6 +37,8 @@ pub(crate) struct World {
     dice: Dice,
     /// In milliseconds.
     now: u64,
+    /// When the last fault had ended, and each attempt to connect whose bytes vanished. In microseconds.
+    settled: u64,
 }
 
 /// For how many milliseconds faults come at most in all rounds of a run.
@@ -70,10 +72,10 @@ impl World {
         tell(|| format!("{setting:?}"));
         let mut host = |number| Host::new(number, setting.epoch, setting.logs, &mut dice);
         let hosts = (0..setting.servers).map(&mut host).collect();
-        let network = Network::new(dice.number(), setting.ttl, setting.processes, hosts);
+        let network = Network::new(dice.number(), &setting, hosts);
         network::with(|present| *present = network);
         let processes = (0..setting.processes).map(|number| Process::new(number, &setting, dice.fork()));
-        Self { processes: processes.collect(), setting, dice, now: 1 }
+        Self { processes: processes.collect(), setting, dice, now: 1, settled: 0 }
     }
 
     /// Lets a millisecond pass, or some if nothing is on the way. Returns `None` after a failure.
@@ -88,11 +90,13 @@ impl World {
         }
         let clocks: Vec<_> = self.processes.iter().map(|process| process.clocks).collect();
         checker::look(&clocks);
-        if checker::is_calm() {
+        if checker::is_calm() && self.now * 1000 > self.settled {
             checker::look_for_waiters(MOST_FREE * 1000);
-            if self.setting.lock == Lock::Redlock {
+            match self.setting.lock {
+                Lock::Setnx => checker::look_for_places(MOST_FREE * 1000),
                 // One renewal learns of the missing vote, and the next one asks for it.
-                checker::look_for_votes(&clocks, self.setting.ttl * 1000);
+                Lock::Redlock => checker::look_for_votes(&clocks, self.setting.ttl * 1000),
+                Lock::Queue => {}
             }
         }
         self.now += step;
@@ -144,6 +148,8 @@ impl World {
             weather.pass(self.now, &self.setting, &mut self.processes, &mut self.dice);
         }
         network::with(Network::heal);
+        let last_loss = network::with(|network| network.last_loss);
+        self.settled = (self.now * 1000).max(last_loss + 4 * self.setting.request_timeout * 1000);
         self.processes.iter_mut().for_each(|process| process.wake(self.now));
         checker::with(|checker| checker.calm_since = Some(self.now * 1000));
         Some(())
@@ -151,7 +157,7 @@ impl World {
 
     /// After the last fault, waiters are served and nothing is left of who has ended.
     fn calm(&mut self) -> Option<()> {
-        checker::with(|checker| checker.free_since.clear());
+        checker::with(|checker| (checker.free_since, checker.unplaced_since) = Default::default());
         let end = self.now + self.dice.skewed(STORMS / self.setting.rounds);
         while self.now < end {
             self.tick()?;
@@ -171,14 +177,20 @@ impl World {
         let dead = network::with(|network| std::mem::take(&mut network.dead));
         self.pass(GRACE + 2 * request_timeout + if dead.is_empty() { 0 } else { ttl })?;
         // By then each connection that broke was noticed, and no server is taken for silent.
-        let calm = checker::with(|checker| checker.calm_since)? + 2 * request_timeout * 1000;
-        let remains = network::with(|network| network.remains(calm));
+        let remains = network::with(|network| network.remains(self.settled + 2 * request_timeout * 1000));
         if !remains.is_empty() {
             verdict::fail(format!("remains: nobody uses a lock any more, and the servers have {remains:?}"));
         }
         network::with(|network| network.turns.clear());
-        // An undo is given up after a TTL, which a storm may outlast.
-        let wrong = network::with(|network| network.claims.settle(&dead, ttl < STORMS / rounds + GRACE));
+        // An undo is given up after a TTL, which a storm may outlast. Nor does anybody look after the key then.
+        let may_give_up = ttl < STORMS / rounds + GRACE;
+        let wrong = network::with(|network| {
+            let unwatched = network.handed_on.settle(self.setting.servers, self.settled, &dead);
+            network
+                .claims
+                .settle(&dead, may_give_up, &network.connections)
+                .or(unwatched.filter(|_| !may_give_up))
+        });
         wrong.filter(|_| self.setting.lock != Lock::Queue).into_iter().for_each(verdict::fail);
         verdict::failure().is_none().then_some(())
     }

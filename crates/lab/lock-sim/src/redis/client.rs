@@ -8,19 +8,19 @@ use super::{
 
 /// Runs a command of a client.
 pub(crate) fn run(server: &mut Server, client: Client, words: &[Bytes]) -> Reply {
-    let word = |index: usize| String::from_utf8_lossy(words.get(index).map_or(&[], Vec::as_slice));
+    let word = |index: usize| str::from_utf8(&words[index]).expect("the locks send text");
     match &*word(0).to_ascii_uppercase() {
-        "EVALSHA" if !server.scripts.contains(&*word(1)) => {
+        "EVALSHA" if !server.scripts.contains(word(1)) => {
             Reply::Error("NOSCRIPT No matching script. Please use EVAL.".to_owned())
         }
         name @ ("EVAL" | "EVALSHA") => {
-            let digest = if name == "EVAL" { learn(server, &word(1)) } else { word(1).into_owned() };
+            let digest = if name == "EVAL" { learn(server, word(1)) } else { word(1).to_owned() };
             let count: usize = word(2).parse().expect("the number of keys");
             let (keys, arguments) = words[3..].split_at(count);
             server.may_refuse = true;
             scripts::evaluate(server, &digest, keys, arguments)
         }
-        "SCRIPT" => text(learn(server, &word(2))),
+        "SCRIPT" => text(learn(server, word(2))),
         "SUBSCRIBE" => {
             let listeners = server.listeners.entry(words[1].clone()).or_default();
             if !listeners.contains(&client) {

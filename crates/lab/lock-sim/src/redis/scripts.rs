@@ -120,6 +120,17 @@ pub(crate) fn title(words: &[Bytes]) -> Option<Rc<str>> {
     })
 }
 
+/// Returns whether a command runs one of these scripts.
+pub(crate) fn is_one_of(words: &[Bytes], scripts: &[&str]) -> bool {
+    title(words)
+        .is_some_and(|title| scripts.iter().any(|text| text.trim_start_matches("-- ").starts_with(&*title)))
+}
+
+/// Returns what follows the keys in a command that runs a script.
+pub(crate) fn arguments(words: &[Bytes]) -> &[Bytes] {
+    &words[3 + String::from_utf8_lossy(&words[2]).parse::<usize>().expect("the number of keys")..]
+}
+
 /// Runs a script that was learned.
 pub(super) fn evaluate(server: &mut Server, digest: &str, keys: &[Bytes], arguments: &[Bytes]) -> Reply {
     let (run, script, lua) = ENGINE.with_borrow(|engine| {

@@ -9,7 +9,11 @@ use std::{
 use anyhow::{Result, ensure};
 use test_cluster::{Redis, resp::Connection};
 
-use super::reply::{Reply, shown};
+use super::{
+    client,
+    reply::{Reply, shown},
+    server::Server,
+};
 use crate::{
     checker,
     dice::Dice,
@@ -75,7 +79,7 @@ fn compare(redis: &Redis, (epoch, executed): &(Duration, Vec<Executed>)) -> Resu
             real = connection.read()?;
         }
         if !matches!(&*words[0], b"INFO" | b"CONFIG" | b"CLIENT") {
-            let (command, reply, real) = (super::client::shown(words), timeless(reply), timeless(&real));
+            let (command, reply, real) = (client::shown(words), timeless(reply), timeless(&real));
             let late = UNIX_EPOCH.elapsed()?.saturating_sub(at);
             ensure!(reply == real, "{command}: {reply} here, and {real} from a real server, {late:?} late");
             compared += 1;
@@ -92,6 +96,43 @@ fn a_real_redis_gives_the_same_answers() -> Result<()> {
         let attempt = || compare(&redis, &executed(lock, 1));
         let compared = (0..20).fold(attempt(), |compared, _| compared.or_else(|_| attempt()))?;
         assert!(compared > 100, "{compared}");
+    }
+    Ok(())
+}
+
+/// Commands with places for a key, a text and a number.
+const COMMANDS: &str = "GET k, MGET k k, SET k t, SET k t NX PX 90000, MSET k t k t, APPEND k t, DEL k k, EXISTS k k, \
+    PEXPIRE k 90000, PTTL k, ZADD k n t, ZREM k t t, ZCARD k, ZSCORE k t, ZRANGE k n n, ZRANGE k n n WITHSCORES, \
+    ZREVRANGE k n n WITHSCORES, HSET k t t, HDEL k t, HMGET k t t";
+
+/// Runs the two commands that `;` parts. After a first that writes, a full memory refuses nothing.
+const SCRIPT: &str = "local at = 1 while ARGV[at] ~= ';' do at = at + 1 end \
+    local function run(...) local told = redis.pcall(...) \
+    return type(told) == 'table' and told.err and string.match(told.err, 'OOM') or told end \
+    return {run(unpack(ARGV, 1, at - 1)), run(unpack(ARGV, at + 1))}";
+
+#[test]
+fn random_commands_get_the_same_answers() -> Result<()> {
+    let (redis, mut server, mut dice) = (Redis::start()?, Server::new(1, false), Dice::new(1));
+    let (mut real, commands) =
+        (redis.connect(Duration::from_secs(20))?, COMMANDS.split(", ").collect::<Vec<_>>());
+    for round in 0..5000 {
+        server.is_full = round / 50 % 2 == 1;
+        real.call(&["CONFIG", "SET", "maxmemory", if server.is_full { "1" } else { "0" }])?;
+        let mut words = vec![dice.one_of(&commands)];
+        if dice.one_in(2) {
+            words = vec!["EVAL", "script", "0", words[0], ";", dice.one_of(&commands)];
+        }
+        let words = words.iter().flat_map(|part| part.split(' ')).map(|word| match word {
+            "script" => SCRIPT,
+            "k" => dice.one_of(&["a", "b", "c", "d"]),
+            "t" => dice.one_of(&["x", "y", "z", ""]),
+            "n" => dice.one_of(&["-2", "-1", "0", "1", "2"]),
+            word => word,
+        });
+        let words: Vec<_> = words.map(|word| word.as_bytes().to_vec()).collect();
+        let (here, there) = (timeless(&client::run(&mut server, 0, &words)), timeless(&real.call(&words)?));
+        ensure!(here == there, "{round}: {}: {here} here, {there} there", client::shown(&words));
     }
     Ok(())
 }
