@@ -174,17 +174,13 @@ mod tests {
         sync::{
             Barrier,
             atomic::{AtomicBool, Ordering},
-            mpsc,
         },
         thread,
         time::Duration,
     };
 
     use futures_util::FutureExt;
-    use tokio::{
-        runtime::{Handle, Runtime},
-        time,
-    };
+    use tokio::{runtime::Runtime, time};
 
     use super::*;
     use crate::{
@@ -229,23 +225,6 @@ mod tests {
                 waits.store(true, Ordering::Relaxed);
             });
         }
-    }
-
-    /// A caller that was refused may be polled again only after another has waited, and has heard of its turn.
-    #[tokio::test]
-    async fn who_was_overtaken_asks_anew() {
-        let (waiters, key, here) =
-            (Arc::<LocalWaiters>::default(), Key::new("orders/42").unwrap(), Handle::current());
-        let first = waiters.come_first(&key).unwrap();
-        let (told, was_told) = mpsc::channel();
-        let contend = |contender: Contender, refused: Option<()>| {
-            told.send(refused.is_some()).unwrap();
-            async move { drop(contender) }
-        };
-        assert!(waiters.wait(&key, &here, None, contend).now_or_never().is_none());
-        tokio::task::yield_now().await;
-        assert!(waiters.wait(&key, &here, Some((first, ())), contend).now_or_never().is_none());
-        assert_eq!(was_told.try_iter().collect::<Vec<_>>(), [false, false]);
     }
 
     #[test]

@@ -287,5 +287,10 @@ mod tests {
         assert_eq!(tally("aaaxx").effect(), Effect::None);
         assert_eq!(tally("aaax").effect(), Effect::Possible, "one has not answered");
         assert_eq!(tally("gaaxx").effect(), Effect::Possible);
+        assert_eq!(
+            tally("sssxx").effect(),
+            Effect::Possible,
+            "it may have a place where its token is too old"
+        );
     }
 }

@@ -14,7 +14,6 @@ mod batch;
 mod lease;
 mod once;
 mod queue;
-mod redlock;
 mod slots;
 mod terms;
 mod votes;
@@ -28,7 +27,6 @@ pub use self::{
 pub fn catalogue() -> Vec<Entry> {
     let families = [
         lease::entries(),
-        redlock::entries(),
         queue::entries(),
         batch::entries(),
         terms::entries(),

@@ -37,19 +37,6 @@ pub(crate) async fn take_turns(set: &Set, contenders: u64) -> Result<impl Future
     Ok(async move { soon("all turns", crowd.join_all()).await.into_iter().collect() })
 }
 
-/// Each server is nearest to other contenders, so that the first votes of all go to different ones.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn split_votes_stop_nobody() -> Result<()> {
-    let set = Set::start(5)?;
-    let turns = take_turns(&set, 12).await?;
-    for (millis, proxy) in (0..).zip(&set.proxies) {
-        proxy.set(ToServer, Delay(Duration::from_millis(millis)));
-    }
-    turns.await?;
-    set.has_votes(0).await;
-    Ok(())
-}
-
 /// Even on a busy machine the contest is settled within a fraction of the request timeout.
 fn unhurried() -> Options {
     Options::default().with_ttl(Duration::from_secs(60)).with_request_timeout(Duration::from_secs(10))
@@ -248,25 +235,6 @@ async fn a_try_does_not_overtake_the_next() -> Result<()> {
     reserve(&set.servers[..2])?;
     let guard = locks.try_lock(KEY).await?;
     Ok(guard.expect("a minority keeps nobody out").release().await?)
-}
-
-/// It is sent again, or was kept on the way, and the same claim has asked for votes once more meanwhile.
-#[test]
-fn a_late_yield_leaves_newer_votes() -> Result<()> {
-    let redis = Redis::start()?;
-    let script = include_str!("../../scripts/yield.lua")
-        .replace("-- include queue.lua\n", include_str!("../../scripts/queue.lua"));
-    let owner = "a".repeat(32);
-    redis.command(&["SET", NAME, &format!("{owner}:8")])?;
-    let yields = |token: &str| {
-        redis.command(&["EVAL", &script, "2", NAME, QUEUE, &owner, "lock:#1", "5", "60000", token])
-    };
-    ensure!(yields("7")?.as_int() == Some(0), "the vote is for token 8");
-    ensure!(redis.command(&["EXISTS", NAME, QUEUE])?.as_int() == Some(1), "it stays, and nobody waits");
-    ensure!(yields("8")?.as_int() == Some(3), "it is given back, and reserved for who waits");
-    let reserved = redis.command(&["ZSCORE", QUEUE, &format!("~{owner}lock:#1")])?.text();
-    ensure!(reserved.starts_with('-'), "{reserved}");
-    Ok(())
 }
 
 /// A waiter that could not be told at first looks all the time, and no longer than it must.

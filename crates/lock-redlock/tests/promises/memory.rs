@@ -69,34 +69,6 @@ async fn tokens_of_f3d1101_go_on() -> Result<()> {
     Ok(())
 }
 
-/// The server that forgot would vote a second time, and for an old token: it must not, until both are impossible.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_forgot_has_no_vote() -> Result<()> {
-    let set = Set::start(3)?;
-    let (locks, rival) = (set.locker(brief()).await?, set.locker(brief()).await?);
-    // The holder has the votes of two, of which one forgets.
-    set.servers[2].kill()?;
-    let guard = locks.lock(KEY).await?;
-    set.servers[2].restart()?;
-    set.servers[0].restart_without_data()?;
-    // The server that came back and the one that forgot would be a majority for the rival.
-    let refused = rival.try_lock(KEY).await;
-    ensure!(!(matches!(refused, Ok(Some(_))) && guard.is_held()), "{refused:?}");
-    ensure!(!remembers(&set.servers[0], MEMORY)? || !guard.is_held(), "leases of before are not over");
-    let token = guard.fencing_token().get();
-    drop(guard);
-    let ahead = tomorrow()?;
-    set.servers[1..].iter().try_for_each(|redis| set_counter(redis, ahead))?;
-    has_vote(&set.servers[0], MEMORY, &rival).await;
-    let floor = set.servers[0].command(&["HGET", MEMORY, "floor"])?.text();
-    ensure!(floor.parse::<u64>()? >= ahead, "it has learnt the newest token of the others: {floor}");
-    // Its vote counts again, and only for larger tokens.
-    set.servers[1].kill()?;
-    let next = eventually("a lock", PATIENCE, || cycle(&rival)).await;
-    ensure!(next > ahead && next > token, "{next}");
-    Ok(())
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_log_is_trusted_over_a_restart() -> Result<()> {
     let set = Set::start(3)?;

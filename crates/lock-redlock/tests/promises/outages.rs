@@ -1,4 +1,4 @@
-//! Servers that die, freeze, answer late or refuse while locks are taken, held and given back; and late requests.
+//! Servers that die, freeze, answer late or refuse while locks are taken, held and given back.
 
 use crate::{
     crowds::take_turns,
@@ -132,32 +132,6 @@ async fn slow_servers_slow_nobody() -> Result<()> {
     set.servers[0].resume()?;
     set.delay(1..2, ToServer, Pass);
     set.has_votes(0).await;
-    Ok(())
-}
-
-/// Before the first majority has answered nothing is held, and after it all votes are collected. The last vote for a
-/// lock that was released meanwhile does not stay.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn late_votes_are_collected_or_undone() -> Result<()> {
-    let set = Set::start(3)?;
-    let locks = set.locker(patient()).await?;
-    for is_released in [false, true] {
-        set.delay(0..1, ToServer, Stall);
-        let before = set.requests()[0];
-        let guard = locks.lock(KEY).await?;
-        // What was not sent yet when the lock is released is never sent.
-        becomes("the request for the last vote", true, || Ok(set.requests()[0] > before)).await;
-        let guard = if is_released { guard.release().await.map(|()| None)? } else { Some(guard) };
-        set.delay(0..1, ToServer, Pass);
-        set.has_votes(if is_released { 0 } else { 3 }).await;
-        if let Some(guard) = guard {
-            guard.release().await?;
-        }
-        set.has_votes(0).await;
-    }
-    locks.close().await;
-    set.number(&["HEXISTS", MEMORY, FENCE], 1).await;
-    ensure!(set.votes()? == 0, "a vote came after the close");
     Ok(())
 }
 

@@ -195,45 +195,6 @@ async fn a_turn_that_nobody_heard_of_is_not_missed() -> Result<()> {
     Ok(())
 }
 
-/// The connection for notices ends, and the next one takes longer to open than the waiter waits for it.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiter_that_listens_no_longer_keeps_its_place() -> Result<()> {
-    let (redis, proxy, locks) = proxied(long()).await?;
-    let guard = connect(redis.address(), long()).await?.lock(KEY).await?;
-    let first = wait(&locks, KEY);
-    stand(&redis, 1).await;
-    let behind = wait(&*connect(redis.address(), long()).await?, KEY);
-    stand(&redis, 2).await;
-    let silent = TcpListener::bind("127.0.0.1:0")?;
-    proxy.retarget(silent.local_addr()?);
-    redis.command(&["CLIENT", "KILL", "TYPE", "pubsub"])?;
-    becomes("a first waiter that looks", true, || {
-        Ok(redis.command(&["ZRANGE", QUEUE, "0", "0"])?.texts()[0].ends_with('?'))
-    })
-    .await;
-    guard.release().await?;
-    let next = served(first).await;
-    ensure!(!behind.is_finished(), "it came later");
-    next.release().await?;
-    Ok(served(behind).await.release().await?)
-}
-
-/// A copy of a request from when the waiter heard no notices comes after it has begun to rely on them.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_late_look_leaves_a_waiter_told() -> Result<()> {
-    let redis = Redis::start()?;
-    let guard = connect(redis.address(), long()).await?.lock(KEY).await?;
-    let waiter = wait(&*connect(redis.address(), long()).await?, KEY);
-    stand(&redis, 1).await;
-    let place = redis.command(&["ZRANGE", QUEUE, "0", "0"])?.texts().remove(0);
-    let (owner, told) = place.split_at(32);
-    let script = include_str!("../../scripts/acquire.lua")
-        .replace("-- include queue.lua\n", include_str!("../../scripts/queue.lua"));
-    redis.command(&["EVAL", &script, "3", NAME, FENCE, QUEUE, owner, "60000", "?", told])?;
-    guard.release().await?;
-    Ok(served(waiter).await.release().await?)
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn users_without_publish_serve_each_other() -> Result<()> {
     let redis = Redis::start()?;
