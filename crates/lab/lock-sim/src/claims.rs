@@ -35,6 +35,8 @@ struct Told {
     is_noted: bool,
     /// How servers have heard of its end.
     ends: Vec<Heard>,
+    /// The servers that have given it a place since, for a request that came another way.
+    placed_late: Vec<usize>,
     /// The servers that have noted it again since, though its client could have prevented that. With a connection, it
     /// could by an end that follows over that one.
     revived: BTreeMap<usize, Option<usize>>,
@@ -82,7 +84,10 @@ impl Claims {
                 for end in told.ends.iter().filter(|end| end.server == heard.server) {
                     if is_refused || end.connection == heard.connection {
                         told.revived.insert(heard.server, None);
-                    } else if end.now > heard.unhindered_since {
+                        continue;
+                    }
+                    told.placed_late.push(heard.server);
+                    if end.now > heard.unhindered_since {
                         told.revived.entry(heard.server).or_insert(Some(heard.connection));
                     }
                 }
@@ -93,6 +98,12 @@ impl Claims {
     /// Returns the process of the claim that a hold or a place begins with.
     pub(crate) fn process_of(&self, noted: &[u8]) -> Option<usize> {
         Some(self.0.get(owner(noted)?)?.process)
+    }
+
+    /// Returns whether a place came after the end of its claim. Then [`settle`](Self::settle) judges it.
+    pub(crate) fn is_late(&self, place: &[u8], server: usize) -> bool {
+        let told = owner(place.strip_prefix(b"~").unwrap_or(place)).and_then(|id| self.0.get(id));
+        told.is_some_and(|told| told.placed_late.contains(&server))
     }
 
     /// Returns whether servers first heard of a claim after `time`.

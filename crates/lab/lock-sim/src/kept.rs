@@ -84,7 +84,7 @@ impl Network {
         self.set_times();
         let (locks, queues, majority) = (self.names(is_lock), self.names(is_queue), self.hosts.len() / 2);
         let mut counts = BTreeMap::<(Bytes, Bytes), usize>::new();
-        for host in &mut self.hosts {
+        for (server, host) in self.hosts.iter_mut().enumerate() {
             let mut found = Vec::new();
             for name in &locks {
                 let data = &mut host.redis.data;
@@ -93,7 +93,9 @@ impl Network {
             }
             for name in &queues {
                 let mut members = host.redis.data.members(name);
-                members.retain(|(_, member)| host.redis.has_listener(member));
+                members.retain(|(_, member)| {
+                    host.redis.has_listener(member) && !self.claims.is_late(member, server)
+                });
                 found.extend(members.into_iter().map(|(_, member)| (name.clone(), member)));
             }
             // Redlock notes a waiter twice once it was told of its turn.
