@@ -15,7 +15,7 @@ use std::sync::{
 
 use lock_core::backend::{Batches, sent_at_once};
 use tokio::runtime::Handle;
-use zookeeper_client::{CreateMode, Error as ZkError, MultiWriteError, MultiWriteResult};
+use zookeeper_client::{Acls, CreateMode, Error as ZkError, MultiWriteError, MultiWriteResult, MultiWriter};
 
 use crate::{connection::Connection, ensemble::Ensemble};
 
@@ -72,6 +72,37 @@ pub(crate) fn votes(runtime: Handle) -> Arc<Batches<Arc<Connection>, Result<(), 
     })
 }
 
+/// Adds the operations of `changes`, and returns for each whether it writes to a queue.
+fn add_all(
+    writer: &mut MultiWriter<'_>,
+    changes: &[Change],
+    acls: Acls<'_>,
+    writes: bool,
+) -> Result<Vec<bool>, ZkError> {
+    let ephemeral = CreateMode::EphemeralSequential.with_acls(acls);
+    let mut is_write = Vec::with_capacity(2 * changes.len());
+    for change in changes {
+        is_write.push(false);
+        match &change.node {
+            NodeChange::Delete(path) => writer.add_delete(path, None)?,
+            NodeChange::Make { stem, data, queue } => {
+                writer.add_create(stem, data, &ephemeral)?;
+                if writes {
+                    is_write.push(true);
+                    writer.add_set_data(queue, &[], None)?;
+                }
+            }
+        }
+    }
+    Ok(is_write)
+}
+
+/// Something about a new node: the answer to its batch has told it, or a read is under way.
+enum Fact<T, F> {
+    Told(T),
+    Asked(F),
+}
+
 async fn send(
     ensemble: Arc<Ensemble>,
     may_write: Arc<AtomicBool>,
@@ -88,23 +119,8 @@ async fn send(
         Ok(client) => client,
         Err(error) => return failed(error),
     };
-    let ephemeral = CreateMode::EphemeralSequential.with_acls(ensemble.acls());
     let (mut writer, writes) = (client.new_multi_writer(), may_write.load(Ordering::Relaxed));
-    // For each operation, whether it writes to a queue.
-    let mut is_write = Vec::with_capacity(2 * count);
-    for change in &changes {
-        is_write.push(false);
-        match &change.node {
-            NodeChange::Delete(path) => writer.add_delete(path, None).ok()?,
-            NodeChange::Make { stem, data, queue } => {
-                writer.add_create(stem, data, &ephemeral).ok()?;
-                if writes {
-                    is_write.push(true);
-                    writer.add_set_data(queue, &[], None).ok()?;
-                }
-            }
-        }
-    }
+    let is_write = add_all(&mut writer, &changes, ensemble.acls(), writes).ok()?;
     // Without the writes, the queues are listed at once: the server executes the requests of a connection in order.
     let list = |change: &Change| match &change.node {
         NodeChange::Make { queue, .. } if !writes => Some(client.list_children(queue)),
@@ -131,11 +147,11 @@ async fn send(
             Some(MultiWriteResult::SetData { stat }) => (Some(stat.mzxid), stat.num_children == 1),
             _ => ((!stat.is_invalid()).then_some(stat.czxid), false),
         };
-        let transaction = transaction.ok_or_else(|| client.check_stat(&path));
+        let transaction = transaction.map_or_else(|| Fact::Asked(client.check_stat(&path)), Fact::Told);
         let children = if is_alone {
-            Ok(vec![path[queue.len() + 1..].to_owned()])
+            Fact::Told(vec![path[queue.len() + 1..].to_owned()])
         } else {
-            Err(listed.unwrap_or_else(|| client.list_children(queue)))
+            Fact::Asked(listed.unwrap_or_else(|| client.list_children(queue)))
         };
         Some((path, transaction, children))
     };
@@ -148,12 +164,12 @@ async fn send(
         };
         let seen = async {
             let transaction = match transaction {
-                Ok(known) => known,
-                Err(asked) => connection.answer(asked).await?.ok_or(ZkError::NoNode)?.czxid,
+                Fact::Told(told) => told,
+                Fact::Asked(asked) => connection.answer(asked).await?.ok_or(ZkError::NoNode)?.czxid,
             };
             let children = match children {
-                Ok(known) => known,
-                Err(asked) => connection.answer(asked).await?,
+                Fact::Told(told) => told,
+                Fact::Asked(asked) => connection.answer(asked).await?,
             };
             Ok(Seen { transaction, children, is_open: true })
         };
