@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
+use futures_util::{StreamExt, stream::FuturesUnordered};
 use lock_etcd::{
     Once, Run,
     etcd_client::{Client, LeaseGrantOptions, PutOptions, Txn, TxnOp},
@@ -33,7 +34,11 @@ async fn each_step_costs_one_request() -> Result<()> {
     queue_is(&locks, "lasting", WAITERS + 1).await;
     let before = etcd.requests()?;
     lasting.release().await?;
-    join_all(waiters.into_iter().map(async |waiter| served(waiter).await.release().await)).await;
+    // Each turn has a limit of its own, since all together take a busy machine long.
+    let mut waiters: FuturesUnordered<_> = waiters.into_iter().collect();
+    while let Some(guard) = soon("the next turn", waiters.next()).await {
+        guard??.release().await?;
+    }
     // Each looks when its watch stands, when it is told, and releases.
     let requests = usize::try_from(etcd.requests()? - before)?;
     ensure!(requests <= 4 * WAITERS + 1, "{requests} requests for {WAITERS} hand-overs");

@@ -272,14 +272,12 @@ fn busy() -> Options {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_member_costs_no_logins() -> Result<()> {
     let etcd = steady().password("secret").flag("--bcrypt-cost=10").start_cluster(3)?;
-    let mut lockers = Vec::new();
-    for _ in 0..80 {
-        lockers.push(EtcdLocker::connect(as_user(etcd.urls(), "root")?, busy()).await?);
+    let mut guards = Vec::new();
+    for job in 0..80 {
+        let locks = EtcdLocker::connect(as_user(etcd.urls(), "root")?, busy()).await?;
+        guards.push(locks.lock(&format!("job/{job}")).await?);
     }
     let logins = || etcd.iter().skip(1).map(Etcd::logins).sum::<Result<u64>>();
-    let locked = lockers.iter().enumerate();
-    let guards =
-        try_join_all(locked.map(async |(job, locks)| locks.lock(&format!("job/{job}")).await)).await?;
     let before = logins()?;
     etcd[0].kill()?;
     renewed(&guards).await;

@@ -88,7 +88,9 @@ async fn a_server_that_loads_keeps_its_vote() -> Result<()> {
     let set = Set::start(3)?;
     cycle(&set.locker(patient()).await?).await?;
     let server = &set.servers[0];
-    server.command(&["EVAL", "for _ = 1, 300000 do redis.call('INCR', 'much') end", "0"])?;
+    for _ in 0..30 {
+        server.command(&["EVAL", "for _ = 1, 10000 do redis.call('INCR', 'much') end", "0"])?;
+    }
     let is_back = Arc::new(AtomicBool::new(false));
     let client = || {
         let (urls, is_back) = (set.urls(), Arc::clone(&is_back));

@@ -179,9 +179,9 @@ async fn a_silent_first_node_changes_no_order() -> Result<()> {
         ensure!(!waiters.iter().any(|waiter| waiter.is_finished()), "they are served in their order");
         guard.release().await?;
     }
-    // Each confirms its turn and releases; the holder releases.
+    // Each confirms its turn, releases, and looks half a second later whether the next one came; so does the holder.
     let scripts = node.calls("evalsha")? - before;
-    ensure!(scripts <= 2 * WAITERS as u64 + 5, "{scripts} scripts for {WAITERS} hand-overs");
+    ensure!(scripts <= 3 * WAITERS as u64 + 2, "{scripts} scripts for {WAITERS} hand-overs");
     Ok(())
 }
 

@@ -45,7 +45,10 @@ fn run_all(kind: Kind) -> ExitCode {
     arguments.test_threads.get_or_insert(kind.at_once);
     let suite =
         Arc::new(Suite { kind, shared: OnceLock::new(), turns: RwLock::new(()), report: Report::from_env() });
-    let trials = properties().into_iter().map(|property| Suite::trial(&suite, property)).collect();
+    // Those that run alone come last, so that the others need not all end in between.
+    let mut properties = properties();
+    properties.sort_by_key(Property::runs_alone);
+    let trials = properties.into_iter().map(|property| Suite::trial(&suite, property)).collect();
     let conclusion = libtest_mimic::run(&arguments, trials);
     // The shared servers are stopped here, before the process ends.
     drop(suite);

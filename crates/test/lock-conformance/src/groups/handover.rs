@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use lock_core::{AnyLocker, Key, LockGuard, backend::BootInstant};
+use lock_core::{
+    AnyLocker, Key, LockGuard,
+    backend::{BootInstant, background_runtime},
+};
 use tokio::{task::JoinSet, time};
 
 use crate::{AnyFixture, steps::*};
@@ -83,6 +86,8 @@ async fn hand_over(fx: &AnyFixture, give_back: impl AsyncFn(LockGuard)) {
         guard = next;
         let begun = BootInstant::now();
         release(take(waiter, &fresh_key()).await).await;
+        // A waiter is told by the background thread, which all properties of the process keep busy.
+        background_runtime().expect("the background").spawn(async {}).await.expect("an empty task");
         pairs.push(BootInstant::now().since(begun));
     }
     release(guard).await;

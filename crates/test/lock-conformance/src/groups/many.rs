@@ -16,8 +16,8 @@ const KEYS: usize = 1_100;
 const AT_ONCE: usize = 12;
 
 properties! {
-    one_locker_holds_a_thousand_keys,
-    each_of_many_tries_at_once_has_its_own_answer,
+    one_locker_holds_a_thousand_keys [Alone],
+    each_of_many_tries_at_once_has_its_own_answer [Alone],
 }
 
 /// A thousand keys are held by one locker for longer than a lease, and all are released.
