@@ -202,6 +202,10 @@ impl ReleaseListener for LockListener<'_> {
     }
 
     async fn released(&mut self) {
+        // A waiter on Redlock goes on once it listens at a majority. Later it may depend on one of the other servers.
+        if self.listening.is_none() {
+            let _ = self.listen().await;
+        }
         match &mut self.listening {
             None => std::future::pending().await,
             Some(listening) => {

@@ -127,8 +127,10 @@ if tonumber(mark) <= newest then
   mark = string.format('%.0f', newest + 1)
 end
 if is_waited_for then
-  local member = claim .. (place or '')
-  redis.pcall('ZREM', queue, member, '~' .. member)
+  -- A claim with a majority may get a vote that is reserved for another. That reservation ends: the release would take
+  -- its waiter for told, or for one that did not come.
+  local member, first = claim .. (place or ''), told and redis.pcall('ZRANGE', queue, 0, 0)[1]
+  redis.pcall('ZREM', queue, member, string.match(first or '', '^~.*') or '~' .. member)
   waited_for = redis.call('EXISTS', queue) == 1 and '+' or ''
 end
 local token = proposed

@@ -234,7 +234,30 @@ async fn a_try_does_not_overtake_the_next() -> Result<()> {
     set.ask(&["DEL", QUEUE])?;
     reserve(&set.servers[..2])?;
     let guard = locks.try_lock(KEY).await?;
+    set.has_votes(5).await;
+    // A release would take its waiter for told, or for one that did not come.
+    let first = set.servers[0].command(&["ZRANGE", QUEUE, "0", "0"])?.texts().concat();
+    ensure!(!first.starts_with('~'), "the key is still reserved where the holder has the vote");
     Ok(guard.expect("a minority keeps nobody out").release().await?)
+}
+
+/// A waiter goes on once it listens at a majority. Those servers may fail later.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_server_tells_its_waiters_too() -> Result<()> {
+    let set = Set::start(3)?;
+    let _guard = set.direct().await?.lock(KEY).await?;
+    let locks = set.locker(long().with_request_timeout(Duration::from_secs(600))).await?;
+    set.has_votes(3).await;
+    set.delay(0..1, ToClient, Stall);
+    let waiter = wait(&locks, KEY);
+    becomes("places", Some(1), || Ok(set.servers[1].command(&["ZCARD", QUEUE])?.as_int())).await;
+    set.silence().await;
+    set.delay(0..1, ToClient, Pass);
+    set.listen(1).await;
+    set.ask(&["DEL", NAME])?;
+    let channel = set.servers[0].command(&["PUBSUB", "CHANNELS"])?.texts().concat();
+    set.servers[0].command(&["PUBLISH", &channel, NAME])?;
+    Ok(served(waiter).await.release().await?)
 }
 
 /// A waiter that could not be told at first looks all the time, and no longer than it must.

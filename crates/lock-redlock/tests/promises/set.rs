@@ -14,7 +14,7 @@ pub(crate) use lock_conformance::{
 };
 pub(crate) use lock_redlock::{ErrorKind, LockGuard, Options, RedlockLocker, Target};
 pub(crate) use test_cluster::{
-    Behaviour::{self, Delay, Pass, Swallow},
+    Behaviour::{self, Delay, Pass, Stall, Swallow},
     Direction::{self, ToClient, ToServer},
     Persistence, Proxy, Redis,
 };
