@@ -127,6 +127,8 @@ impl World {
 
     fn run(&mut self) -> Option<()> {
         let count = self.processes.len();
+        // While the servers are set up, more than a minority may be without a vote.
+        checker::with(|checker| checker.is_over = self.setting.spares_majority);
         self.pass_until(20_000, "start: not all processes have a locker", || {
             checker::with(|checker| checker.lockers.len() == count)
         })?;
