@@ -323,10 +323,10 @@ async fn a_login_may_outlast_a_request() -> Result<()> {
     let etcd = Etcd::builder().password("secret").start()?;
     let (way, before) = (Proxy::start(etcd.address())?, etcd.logins()?);
     way.set(ToClient, Stall);
-    let connecting = tokio::spawn(EtcdLocker::connect(as_user(way.address(), "root")?, impatient()));
+    let connecting = tokio::spawn(EtcdLocker::connect(as_user(way.address(), "root")?, patient()));
     becomes("logins", before + 1, || etcd.logins()).await;
     // why: the answer is to come later than that of any request may
-    time::sleep(impatient().check()?.request_timeout()).await;
+    time::sleep(patient().check()?.request_timeout()).await;
     way.set(ToClient, Pass);
     usable(&connecting.await??, "a").await;
     assert_eq!(etcd.logins()?, before + 1);

@@ -55,7 +55,7 @@ pub(crate) async fn repeated<T, F: Future<Output = Result<T>>>(call: impl Fn() -
     let begun = Instant::now();
     loop {
         match call().await {
-            Err(error) if error.is_transient() && begun.elapsed() < SOON => {}
+            Err(error) if error.is_transient() && begun.elapsed() < 4 * SOON => {}
             outcome => return outcome,
         }
     }
