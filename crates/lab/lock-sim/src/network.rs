@@ -25,7 +25,6 @@ use crate::{
     handed_on::HandedOn,
     host::Host,
     keys,
-    locks::Setting,
     redis::reply::{self, take_command},
     story,
 };
@@ -100,20 +99,9 @@ pub(crate) fn run(until: u64) {
 }
 
 impl Network {
-    pub(crate) fn new(seed: u64, setting: &Setting, hosts: Vec<Host>) -> Self {
-        let Setting { ttl, request_timeout, processes, .. } = *setting;
+    pub(crate) fn new(seed: u64, processes: usize, hosts: Vec<Host>) -> Self {
         let (cuts, stood) = (vec![vec![[0; 2]; hosts.len()]; processes], vec![0; processes]);
-        Self {
-            seed,
-            ttl,
-            request_timeout,
-            weak: setting.weak(),
-            cuts,
-            stood,
-            hosts,
-            latency: 2000,
-            ..Self::default()
-        }
+        Self { seed, cuts, stood, hosts, latency: 2000, ..Self::default() }
     }
 
     pub(crate) fn connect(&mut self, process: usize, server: usize) -> usize {

@@ -72,7 +72,9 @@ impl World {
         tell(|| format!("{setting:?}"));
         let mut host = |number| Host::new(number, setting.epoch, setting.logs, &mut dice);
         let hosts = (0..setting.servers).map(&mut host).collect();
-        let network = Network::new(dice.number(), &setting, hosts);
+        let mut network = Network::new(dice.number(), setting.processes, hosts);
+        (network.ttl, network.request_timeout, network.weak) =
+            (setting.ttl, setting.request_timeout, setting.weak());
         network::with(|present| *present = network);
         let processes = (0..setting.processes).map(|number| Process::new(number, &setting, dice.fork()));
         Self { processes: processes.collect(), setting, dice, now: 1, settled: 0 }
