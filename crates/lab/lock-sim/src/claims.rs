@@ -79,16 +79,18 @@ impl Claims {
                 told.revived.remove(&heard.server);
             } else if let Some(noted) = noted.iter().rfind(|noted| noted.starts_with(id)) {
                 told.is_noted = true;
-                // Redlock refuses late votes. Only the order of a connection keeps a late request from getting a place.
-                let is_refused = !heard.is_redlock || is_hold(noted);
                 for end in told.ends.iter().filter(|end| end.server == heard.server) {
-                    if is_refused || end.connection == heard.connection {
+                    if !heard.is_redlock || end.connection == heard.connection {
                         told.revived.insert(heard.server, None);
-                        continue;
-                    }
-                    told.placed_late.push(heard.server);
-                    if end.now > heard.unhindered_since {
-                        told.revived.entry(heard.server).or_insert(Some(heard.connection));
+                    } else if is_hold(noted) {
+                        // An end that was sent again has late votes refused by a second request.
+                        told.revived.entry(heard.server).or_insert(Some(end.connection));
+                    } else {
+                        // Only the order of a connection keeps a late request from getting a place on Redlock.
+                        told.placed_late.push(heard.server);
+                        if end.now > heard.unhindered_since {
+                            told.revived.entry(heard.server).or_insert(Some(heard.connection));
+                        }
                     }
                 }
             }
