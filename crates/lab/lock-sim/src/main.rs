@@ -143,7 +143,7 @@ fn search(arguments: Arguments) -> Result<bool> {
         done.counts.iter().map(|(what, count)| format!("{count} {what}")).collect::<Vec<_>>().join(", ")
     );
     let Some(found) = found else { return Ok(true) };
-    println!("{found}");
+    println!("Leaving out the events that this one does not need: {found}");
     search.tell(&search.shrink(found, time.clamp(Duration::from_secs(60), Duration::from_secs(600)))?)?;
     Ok(false)
 }
@@ -164,7 +164,7 @@ fn finds(name: &str, planted: &Planted, arguments: &Arguments) -> Result<bool> {
     let is_planted = planted.file.is_some() || done.counts.contains_key("scripts with a mistake");
     ensure!(is_planted, "{name}: no script has the place any more");
     match &found {
-        Some(found) => println!("{name}: found after {} runs: {found}", done.runs),
+        Some(_) => println!("{name}: found after {} runs", done.runs),
         None => println!("{name}: NOT FOUND in {} runs", done.runs),
     }
     Ok(found.is_some())

@@ -1,9 +1,10 @@
 //! Runs many seeds beside each other, each in a process of its own, and shrinks what fails.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::BTreeMap,
     env, fmt,
     process::{Child, Command, Stdio},
+    sync::mpsc,
     thread,
     time::{Duration, Instant},
 };
@@ -27,9 +28,9 @@ pub(crate) struct Search {
     pub(crate) plant: Option<String>,
 }
 
-/// A run that failed.
+/// A run that has ended.
 #[derive(Clone, Debug)]
-pub(crate) struct Found {
+pub(crate) struct Run {
     lock: Lock,
     seed: u64,
     outcome: Outcome,
@@ -44,7 +45,7 @@ pub(crate) struct Done {
     pub(crate) counts: BTreeMap<String, u64>,
 }
 
-impl Found {
+impl Run {
     /// Returns the kind of the failure: what its text begins with.
     pub(crate) fn kind(&self) -> Option<&str> {
         self.outcome.failure.as_deref().and_then(|failure| failure.split(':').next())
@@ -55,7 +56,7 @@ impl Found {
     }
 }
 
-impl fmt::Display for Found {
+impl fmt::Display for Run {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let failure = self.outcome.failure.as_deref().unwrap_or_default();
         write!(f, "{}, seed {}: {failure}", self.lock.name(), self.seed)
@@ -76,21 +77,29 @@ fn finish(run: Child) -> Result<Outcome> {
 }
 
 impl Search {
-    /// Runs one seed after the other, until the time is over or `enough` have failed. Returns the failure with the
-    /// fewest events.
-    pub(crate) fn run(&self, enough: usize) -> Result<(Option<Found>, Done)> {
+    /// Runs one seed after the other, until the time is over or `enough` have failed. Prints each failure as it comes,
+    /// and returns the one with the fewest events.
+    pub(crate) fn run(&self, enough: usize) -> Result<(Option<Run>, Done)> {
         let (started, mut done) = (Instant::now(), Done::default());
         let style = ProgressStyle::with_template("{elapsed} of {len} s {wide_bar} {msg}")?;
         let bar = ProgressBar::new(self.time.as_secs()).with_style(style);
         let mut seeds = (self.first..).flat_map(|seed| self.locks.iter().map(move |lock| (*lock, seed)));
-        let (mut running, mut found) = (VecDeque::new(), Vec::<Found>::new());
+        let (mut running, mut found) = (0, Vec::<Run>::new());
+        // Some runs take twenty times as long as others, so the next begins when any has ended.
+        let (sender, ended) = mpsc::channel();
         loop {
-            while found.len() < enough && running.len() < self.jobs && started.elapsed() < self.time {
+            while found.len() < enough && running < self.jobs && started.elapsed() < self.time {
                 let (lock, seed) = seeds.next().context("there are always more seeds")?;
-                running.push_back((lock, seed, self.command(lock, seed, None)?.spawn()?));
+                let (run, sender) = (self.command(lock, seed, None)?.spawn()?, sender.clone());
+                thread::spawn(move || sender.send(finish(run).map(|outcome| Run { lock, seed, outcome })));
+                running += 1;
             }
-            let Some((lock, seed, run)) = running.pop_front() else { break };
-            let outcome = finish(run)?;
+            if running == 0 {
+                break;
+            }
+            let run = ended.recv()??;
+            let outcome = &run.outcome;
+            running -= 1;
             done.runs += 1;
             done.time += outcome.time;
             for (what, count) in &outcome.counts {
@@ -99,7 +108,8 @@ impl Search {
             bar.set_position(started.elapsed().as_secs());
             bar.set_message(format!("{} runs", done.runs));
             if outcome.failure.is_some() {
-                found.push(Found { lock, seed, outcome });
+                bar.suspend(|| println!("{run}"));
+                found.push(run);
             }
         }
         bar.finish_and_clear();
@@ -120,7 +130,7 @@ impl Search {
     }
 
     /// Leaves out events for as long as the run still fails in the same way. Takes no longer than `time`.
-    pub(crate) fn shrink(&self, found: Found, time: Duration) -> Result<Found> {
+    pub(crate) fn shrink(&self, found: Run, time: Duration) -> Result<Run> {
         let (started, bar, mut best) = (Instant::now(), ProgressBar::new_spinner(), found);
         let mut part = best.events().len().div_ceil(2);
         while part > 0 && started.elapsed() < time {
@@ -137,7 +147,7 @@ impl Search {
     }
 
     /// Returns a run without some `part` of the events that fails in the same way, if there is one.
-    fn smaller(&self, found: &Found, part: usize) -> Result<Option<Found>> {
+    fn smaller(&self, found: &Run, part: usize) -> Result<Option<Run>> {
         let events = found.events();
         let starts: Vec<_> = (0..events.len()).step_by(part).collect();
         for some in starts.chunks(self.jobs.max(1)) {
@@ -147,7 +157,7 @@ impl Search {
             });
             let mut smaller = None;
             for run in runs.collect::<Result<Vec<_>>>()? {
-                let other = Found { outcome: finish(run)?, ..found.clone() };
+                let other = Run { outcome: finish(run)?, ..found.clone() };
                 if other.kind() == found.kind() && other.events().len() < events.len() {
                     smaller = Some(other);
                 }
@@ -160,7 +170,7 @@ impl Search {
     }
 
     /// Tells the story of a run.
-    pub(crate) fn tell(&self, found: &Found) -> Result<()> {
+    pub(crate) fn tell(&self, found: &Run) -> Result<()> {
         let mut command = self.command(found.lock, found.seed, Some(found.events()))?;
         let words = command.get_args().skip(1).map(|word| word.to_string_lossy().into_owned());
         let words = words.collect::<Vec<_>>().join(" ");
