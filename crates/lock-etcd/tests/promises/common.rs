@@ -30,10 +30,10 @@ pub(crate) fn long() -> Options {
     Options::default().with_ttl(Duration::from_secs(600))
 }
 
-/// Long leases, and requests that give up soon. A silent endpoint takes more than half of that time, and a busy machine
-/// must have a session in the rest.
+/// Long leases, and requests that give up within a test. A silent endpoint takes more than half of that time. The rest
+/// must do for a busy machine, on which the tests share one background thread.
 pub(crate) fn impatient() -> Options {
-    long().with_request_timeout(Duration::from_secs(2))
+    long().with_request_timeout(Duration::from_secs(6))
 }
 
 /// A lease, and requests, that outlast what a busy machine needs.

@@ -114,22 +114,22 @@ async fn an_unseen_acquire_is_undone() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_late_request_does_nothing() -> Result<()> {
     let etcd = Etcd::start()?;
-    let proxy = Proxy::start(etcd.address())?;
-    for _ in 0..5 {
+    let check = async |key: &str| {
+        let (proxy, queue) = (Proxy::start(etcd.address())?, format!("lock/{key}:"));
         let locks = connect(format!("{},{}", proxy.address(), etcd.address()), impatient()).await?;
         becomes("connections, near the caller and in the background", 2, || Ok(proxy.open_connections()))
             .await;
         proxy.set(ToServer, Stall);
         // It is found by the second endpoint; a copy is on its way to the first.
-        locks.lock("a").await?.release().await?;
-        ensure!(etcd.keys("lock/a:")?.is_empty());
+        locks.lock(key).await?.release().await?;
+        ensure!(etcd.keys(&queue)?.is_empty());
         proxy.set(ToServer, Pass);
         becomes("the late copy to be delivered", true, || Ok(proxy.open_connections() < 2)).await;
-        let rival = soon("the lock", locks.lock("a")).await?;
-        assert_eq!(etcd.keys("lock/a:")?.len(), 1, "nobody else stands there");
-        rival.release().await?;
-    }
-    Ok(())
+        let rival = soon("the lock", locks.lock(key)).await?;
+        assert_eq!(etcd.keys(&queue)?.len(), 1, "nobody else stands there");
+        Ok(rival.release().await?)
+    };
+    try_join_all(["a", "b", "c", "d", "e"].map(check)).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
