@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     host::Host,
-    keys::{QUEUE, has_vote, holder, is_lock, is_lock_of, is_queue, live},
+    keys::{QUEUE, has_vote, holder, is_lock, is_lock_of, is_queue, live, reserved_for},
     network::Network,
     redis::reply::Bytes,
 };
@@ -70,11 +70,16 @@ impl Network {
         if self.turns.iter().any(|(name, by)| is_lock_of(name, key) && self.connections[*by].is_dead) {
             return false;
         }
-        let is_free = |host: &mut Host| {
+        let is_free = |(server, host): (usize, &mut Host)| {
             let votes = count == 1 || has_vote(&mut host.redis);
-            votes && names.iter().all(|name| !matches!(host.redis.data.text(name), Ok(Some(_))))
+            let data = &mut host.redis.data;
+            // Each place that a late request got for a waiter that has gone costs a reservation, as Redlock's page says.
+            let is_late = |waiter: Bytes| self.claims.is_late(&waiter, server);
+            votes
+                && names.iter().all(|name| !matches!(data.text(name), Ok(Some(_))))
+                && !reserved_for(data, key).is_some_and(is_late)
         };
-        self.hosts.iter_mut().map(is_free).filter(|is_free| *is_free).count() > count / 2
+        self.hosts.iter_mut().enumerate().map(is_free).filter(|is_free| *is_free).count() > count / 2
     }
 
     /// Returns what a majority keeps for waiters and holders. A minority that a release has not reached costs others

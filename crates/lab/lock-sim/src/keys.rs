@@ -68,6 +68,13 @@ pub(crate) fn is_queue(name: &[u8]) -> bool {
     name.windows(8).any(|part| part == b"}#queue:")
 }
 
+/// Returns the waiter for whom a server of Redlock has reserved `key`, until the reservation ends.
+pub(crate) fn reserved_for(data: &mut Data, key: &str) -> Option<Bytes> {
+    let queue = data.names().find(|name| is_queue(name) && name.ends_with(key.as_bytes()))?.clone();
+    let (score, waiter) = data.members(&queue).into_iter().next()?;
+    (-score > data.now as f64).then_some(waiter)
+}
+
 /// Returns whether a server of Redlock has its vote: it remembers, and what it remembers is true for its present data.
 pub(crate) fn has_vote(server: &mut Server) -> bool {
     let (run, line, logs) = (server.run_id(), server.line.to_string(), server.logs);
