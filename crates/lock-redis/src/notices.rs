@@ -35,8 +35,8 @@ struct SharedNotices {
     /// The channel of this locker. Each notice on the channel names a lock.
     inbox: String,
     subscription: Mutex<Option<Subscription>>,
-    /// When the present connection took the place of one that had ended. Notices from in between are lost.
-    replaced: Mutex<Option<BootInstant>>,
+    /// When the last connection was opened. Notices from before are lost.
+    opened: Mutex<Option<BootInstant>>,
     /// When and why the last attempt to connect failed, if it did.
     failed: Mutex<Option<(Instant, Error)>>,
     heard: Mutex<HeardNotices>,
@@ -93,8 +93,8 @@ impl Notices {
     /// Makes notices of `target` on the channel `inbox`. The connection is opened later, and will live in `runtime`.
     #[must_use]
     pub fn new(target: Arc<Target>, inbox: String, request_timeout: Duration, runtime: &Handle) -> Self {
-        let (subscription, replaced, failed, heard) = Default::default();
-        let shared = SharedNotices { target, request_timeout, inbox, subscription, replaced, failed, heard };
+        let (subscription, opened, failed, heard) = Default::default();
+        let shared = SharedNotices { target, request_timeout, inbox, subscription, opened, failed, heard };
         Self { shared: Arc::new(shared), connecting: SharedAttempt::new(runtime.clone()) }
     }
 
@@ -104,6 +104,12 @@ impl Notices {
     pub fn is_connected(&self) -> Option<bool> {
         let connected = self.shared.present().is_some();
         (connected || self.shared.failed.lock().is_some()).then_some(connected)
+    }
+
+    /// Returns whether the connection has been open all the time since `then`.
+    #[must_use]
+    pub fn is_connected_since(&self, then: BootInstant) -> bool {
+        self.shared.present().is_some() && self.shared.opened.lock().is_some_and(|opened| opened < then)
     }
 
     /// Makes a listener that does not listen yet.
@@ -158,9 +164,9 @@ impl SharedNotices {
                 Ok(_) = left.wait_for(|left| left.is_some_and(|left| left >= since)) => {}
             }
         });
-        if self.subscription.lock().replace(subscription.clone()).is_some() {
-            *self.replaced.lock() = Some(BootInstant::now());
-        }
+        // The time first: whoever finds the new connection must not take it for as old as the one before.
+        *self.opened.lock() = Some(BootInstant::now());
+        *self.subscription.lock() = Some(subscription.clone());
         Ok(subscription)
     }
 
@@ -197,8 +203,7 @@ impl ReleaseListener for LockListener<'_> {
     }
 
     fn has_listened_since(&self, sent: BootInstant) -> bool {
-        let shared = &self.notices.shared;
-        shared.present().is_some() && shared.replaced.lock().is_none_or(|replaced| replaced < sent)
+        self.notices.is_connected_since(sent)
     }
 
     async fn released(&mut self) {

@@ -1,13 +1,16 @@
-//! What a claim asks the servers.
+//! What a claim asks the servers, and when a waiter asks again.
 
-use lock_core::backend::Claim;
-use lock_redis::Names;
+use std::time::Duration;
+
+use lock_core::backend::{BootInstant, Claim};
+use lock_redis::{Names, RESERVATION};
 
 use crate::{
     names::{of_queue, register_of},
     queues::Place,
     requests::{ACQUIRE, RELEASE, Refused, Request, now},
     store::RedlockStore,
+    votes::Tally,
 };
 
 impl RedlockStore {
@@ -31,8 +34,32 @@ impl RedlockStore {
         Request { script: &ACQUIRE, keys, arguments }
     }
 
+    /// Returns when a waiter with a place looks again, if no notice comes. Its `tally` is of votes asked for since `sent`.
+    pub(crate) fn next_look(
+        &self,
+        claim: &Claim,
+        tally: &Tally,
+        is_told: bool,
+        sent: BootInstant,
+    ) -> Duration {
+        let free_in = tally.free_in().unwrap_or(RESERVATION);
+        if !is_told || !self.listens() {
+            // A waiter that does not hear of its turn has to look before a reservation ends.
+            free_in.min(RESERVATION / 3)
+        } else if tally.has_all_places()
+            && self.notices.iter().all(|notices| notices.is_connected_since(sent))
+        {
+            free_in
+        } else {
+            // A server tells only a waiter that has a place there and listens. Two majorities, of places and of
+            // listeners, may share a single server, which the release may miss. A look also notices a server that came
+            // back without its vote, and has the vote restored.
+            free_in.min(claim.ttl() / 10)
+        }
+    }
+
     /// Returns whether the waiters of this locker hear now that it is their turn.
-    pub(crate) fn listens(&self) -> bool {
+    fn listens(&self) -> bool {
         self.count_notices(true) >= self.servers.majority()
     }
 

@@ -326,17 +326,9 @@ impl LeaseStore for RedlockStore {
                         if tally.may_have_votes() {
                             self.yield_votes(claim, &names, is_told, ticket, token).await;
                         }
-                        let free_in = tally.free_in().unwrap_or(RESERVATION);
-                        let soon = if !is_told || !self.listens() {
-                            // A waiter that does not hear of its turn has to look before a reservation ends.
-                            RESERVATION / 3
-                        } else if tally.lacks_servers() {
-                            // An acquire notices a server that came back without its vote, and has the vote restored.
-                            claim.ttl() / 10
-                        } else {
-                            free_in
-                        };
-                        return Ok(AcquireReply::Queued { free_in: free_in.min(soon) });
+                        return Ok(AcquireReply::Queued {
+                            free_in: self.next_look(claim, &tally, is_told, started),
+                        });
                     }
                     let took = BootInstant::now().since(started);
                     let pause = round.unwrap_or(took.max(SHORTEST_ROUND));

@@ -174,9 +174,9 @@ impl Tally {
         ends.get(needed - 1).copied()
     }
 
-    /// Returns whether a server forgot its votes, or did not answer.
-    pub(crate) fn lacks_servers(&self) -> bool {
-        self.forgot + self.failures.len() + self.pending() > 0
+    /// Returns whether each server has a place for the claim once the claim has given its votes back.
+    pub(crate) fn has_all_places(&self) -> bool {
+        self.granted + self.tickets.len() == self.servers
     }
 }
 

@@ -6,4 +6,5 @@ mod outages;
 mod refusals;
 mod set;
 mod slots;
+mod waiters;
 mod wire;

@@ -1,0 +1,215 @@
+//! Waiters: their order, who tells them of their turn, and those that have gone.
+
+use lock_core::backend::with_background;
+use tokio::runtime::{self, Runtime};
+
+use crate::{
+    memory::{set_counter, tomorrow},
+    set::*,
+};
+
+/// A waiter that then holds for good, with all that it needs in a runtime of its own, which can be shut down as a
+/// process can be killed.
+fn wait_apart(set: &Set, options: Options) -> Result<Runtime> {
+    let apart = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let urls: Vec<_> = set.servers.iter().map(Redis::url).collect();
+    let wait =
+        async move { RedlockLocker::connect(urls, options).await?.lock(KEY).await.map(std::mem::forget) };
+    apart.spawn(with_background(apart.handle().clone(), wait));
+    Ok(apart)
+}
+
+/// If the holder is gone, nobody hands the key on: all who wait look when its lease ends, in any order.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waiters_are_served_in_their_order() -> Result<()> {
+    for is_gone in [false, true] {
+        let set = Set::start(5)?;
+        let (apart, guard) = if is_gone {
+            (Some(wait_apart(&set, brief())?), None)
+        } else {
+            (None, Some(set.direct().await?.lock(KEY).await?))
+        };
+        set.has_votes(5).await;
+        let mut waiters = Vec::new();
+        for place in 1..=5 {
+            waiters.push(wait(&*set.direct().await?, KEY));
+            set.stand(place).await;
+        }
+        // Not before all wait: the first would have the key when the lease ends.
+        apart.into_iter().for_each(Runtime::shutdown_background);
+        if let Some(guard) = guard {
+            guard.release().await?;
+        }
+        while !waiters.is_empty() {
+            let guard = served(waiters.remove(0)).await;
+            ensure!(!waiters.iter().any(|waiter| waiter.is_finished()), "the others wait still");
+            guard.release().await?;
+        }
+        set.has_nothing().await;
+    }
+    Ok(())
+}
+
+/// However many wait: who is not next is not told, and asks for nothing.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_next_is_told() -> Result<()> {
+    let set = Set::start(5)?;
+    let guard = set.direct().await?.lock(KEY).await?;
+    let next = wait(&*set.direct().await?, KEY);
+    set.stand(1).await;
+    let mut others = Vec::new();
+    for place in 2..=6 {
+        others.push(wait(&*set.locker(long()).await?, KEY));
+        set.stand(place).await;
+    }
+    // They begin to listen at all servers, of which they need a majority to wait.
+    set.listen(6).await;
+    let before = set.requests();
+    guard.release().await?;
+    let guard = served(next).await;
+    ensure!(set.requests() == before, "{:?} requests, before {before:?}", set.requests());
+    guard.release().await?;
+    for waiter in others {
+        served(waiter).await.release().await?;
+    }
+    set.has_nothing().await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waiters_that_are_gone_are_passed_over() -> Result<()> {
+    const GONE: i64 = 80;
+    let set = Set::start(3)?;
+    let guard = set.direct().await?.lock(KEY).await?;
+    let gone: Vec<_> = iter::repeat_with(|| wait_apart(&set, long())).take(20).collect::<Result<_>>()?;
+    set.stand(20).await;
+    gone.into_iter().for_each(Runtime::shutdown_background);
+    set.listen(0).await;
+    // So many reservations would take longer than anybody waits here.
+    for redis in &set.servers {
+        let last = redis.command(&["ZRANGE", QUEUE, "-1", "-1", "WITHSCORES"])?.texts();
+        for place in 20..GONE {
+            let waiter = format!("{place:032x}{}", &last[0][32..]);
+            redis.command(&["ZADD", QUEUE, &last[1], &waiter])?;
+        }
+    }
+    let waiter = wait(&*set.direct().await?, KEY);
+    set.stand(GONE + 1).await;
+    guard.release().await?;
+    served(waiter).await.release().await?;
+    set.has_nothing().await;
+    Ok(())
+}
+
+/// Has so many servers reserve the key, by waiters that cannot be told and do not look.
+fn reserve(servers: &[Redis]) -> Result<()> {
+    for redis in servers {
+        for place in 1..=100 {
+            redis.command(&["ZADD", QUEUE, &place.to_string(), &format!("{place:032x}?")])?;
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_try_does_not_overtake_the_next() -> Result<()> {
+    let set = Set::start(5)?;
+    let locks = set.direct().await?;
+    reserve(&set.servers[..3])?;
+    ensure!(locks.try_lock(KEY).await?.is_none(), "it is reserved at a majority");
+    set.has_votes(0).await;
+    set.ask(&["DEL", QUEUE])?;
+    reserve(&set.servers[..2])?;
+    let guard = locks.try_lock(KEY).await?;
+    set.has_votes(5).await;
+    // A release would take its waiter for told, or for one that did not come.
+    let first = set.servers[0].command(&["ZRANGE", QUEUE, "0", "0"])?.texts().concat();
+    ensure!(!first.starts_with('~'), "the key is still reserved where the holder has the vote");
+    Ok(guard.expect("a minority keeps nobody out").release().await?)
+}
+
+/// A waiter goes on once it listens at a majority. Those servers may fail later.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_server_tells_its_waiters_too() -> Result<()> {
+    let set = Set::start(3)?;
+    let _guard = set.direct().await?.lock(KEY).await?;
+    let locks = set.locker(long().with_request_timeout(Duration::from_secs(600))).await?;
+    set.has_votes(3).await;
+    set.delay(0..1, ToClient, Stall);
+    let waiter = wait(&locks, KEY);
+    becomes("places", Some(1), || Ok(set.servers[1].command(&["ZCARD", QUEUE])?.as_int())).await;
+    set.silence().await;
+    set.delay(0..1, ToClient, Pass);
+    set.listen(1).await;
+    set.ask(&["DEL", NAME])?;
+    let channel = set.servers[0].command(&["PUBSUB", "CHANNELS"])?.texts().concat();
+    set.servers[0].command(&["PUBLISH", &channel, NAME])?;
+    Ok(served(waiter).await.release().await?)
+}
+
+/// A release may miss the only server that can tell: here the waiter does not hear one, and has no place at another.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_waiter_that_one_server_tells_looks() -> Result<()> {
+    let set = Set::start(3)?;
+    let locks = RedlockLocker::connect(set.servers.iter().map(Redis::url), patient()).await?;
+    let guard = set.locker(long()).await?.lock(KEY).await?;
+    set.has_votes(3).await;
+    set.servers[0].command(&["ACL", "SETUSER", "default", "-subscribe"])?;
+    // The first waiter of a locker has it listen, and asks twice.
+    let first = wait(&locks, KEY);
+    set.stand(1).await;
+    first.abort();
+    set.stand(0).await;
+    set.servers[1].command(&["DEL", NAME])?;
+    set_counter(&set.servers[1], tomorrow()?)?;
+    let waiter = wait(&locks, KEY);
+    for redis in [&set.servers[0], &set.servers[2]] {
+        becomes("places", Some(1), || Ok(redis.command(&["ZCARD", QUEUE])?.as_int())).await;
+    }
+    set.delay(2..3, ToServer, Stall);
+    drop(guard);
+    Ok(served(waiter).await.release().await?)
+}
+
+/// A waiter that could not be told at first looks all the time, and no longer than it must.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_waiter_is_told_once_it_can_be() -> Result<()> {
+    let set = Set::start(3)?;
+    let (guard, locks) = (set.direct().await?.lock(KEY).await?, set.locker(long()).await?);
+    set.proxies.iter().for_each(|proxy| proxy.refuse(true));
+    let waiter = wait(&locks, KEY);
+    set.stand(1).await;
+    set.proxies.iter().for_each(|proxy| proxy.refuse(false));
+    let is_told = |told: &test_cluster::resp::Value| told.texts().concat().contains("lock:#");
+    becomes("places of a waiter that is told", vec![true; 3], || {
+        Ok(set.ask(&["ZRANGE", QUEUE, "0", "-1"])?.iter().map(is_told).collect())
+    })
+    .await;
+    set.stand(1).await;
+    guard.release().await?;
+    served(waiter).await.release().await?;
+    set.has_nothing().await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waiters_without_rights_are_told_or_look() -> Result<()> {
+    let set = Set::start(3)?;
+    let guard = set.direct().await?.lock(KEY).await?;
+    set.has_votes(3).await;
+    let clerk = set.with_user(&["-@sortedset"])?;
+    let waiter = RedlockLocker::connect(clerk, brief()).await?;
+    ensure!(waiter.try_lock(KEY).await?.is_none(), "it is held");
+    // Nobody could tell such a waiter of a release.
+    assert_refused(soon("a refusal", waiter.lock(KEY)).await, ErrorKind::Auth, "locks need: Z");
+    guard.release().await?;
+    waiter.lock(KEY).await?.release().await?;
+    set.has_nothing().await;
+
+    let clerk = set.with_user(&["resetchannels"])?;
+    let guard = RedlockLocker::connect(&clerk, long()).await?.lock(KEY).await?;
+    let waiter = wait(&*RedlockLocker::connect(&clerk, long()).await?, KEY);
+    set.stand(1).await;
+    guard.release().await?;
+    Ok(served(waiter).await.release().await?)
+}
