@@ -34,7 +34,7 @@ impl RedlockStore {
         Request { script: &ACQUIRE, keys, arguments }
     }
 
-    /// Returns when a waiter with a place looks again, if no notice comes. Its `tally` is of votes asked for since `sent`.
+    /// Returns when a waiter with a place looks again, if no notice comes. It has asked for the votes since `sent`.
     pub(crate) fn next_look(
         &self,
         claim: &Claim,

@@ -152,7 +152,7 @@ fn search(arguments: Arguments) -> Result<bool> {
 fn finds(name: &str, planted: &Planted, arguments: &Arguments) -> Result<bool> {
     let search = Search {
         locks: vec![planted.lock],
-        first: arguments.seed.unwrap_or(1),
+        first: arguments.seed.or(planted.seed).unwrap_or(1),
         time: Duration::from_secs(arguments.seconds),
         jobs: arguments.jobs,
         plant: Some(name.to_owned()),

@@ -25,6 +25,8 @@ pub(crate) struct Planted {
     pub(crate) lock: Lock,
     #[serde(default)]
     rare: bool,
+    /// A seed that has failed by this mistake, with which the search begins.
+    pub(crate) seed: Option<u64>,
     /// The mistakes of which this is a part, if it is none by itself.
     #[serde(default)]
     pub(crate) part_of: Vec<String>,
