@@ -27,8 +27,8 @@ impl<'a> MajorityListener<'a> {
 }
 
 impl ReleaseListener for MajorityListener<'_> {
-    /// Listens at a majority of the servers. A release frees the key at a majority, and any two majorities share a
-    /// server, which tells of the release. The others are listened to as soon as they answer.
+    /// Listens at a majority of the servers, and at the others as soon as they answer. Until then the waiter also
+    /// looks; see `next_look`.
     async fn listen(&mut self) -> Result<()> {
         let mut missing = self.majority();
         let mut listening: FuturesUnordered<_> = self.0.iter_mut().map(ReleaseListener::listen).collect();

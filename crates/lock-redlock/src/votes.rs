@@ -174,9 +174,10 @@ impl Tally {
         ends.get(needed - 1).copied()
     }
 
-    /// Returns whether each server has a place for the claim once the claim has given its votes back.
+    /// Returns whether each server has refused the claim and given it a place. One that gets its vote back reserves the
+    /// key for the claim at once, and so tells it of no release.
     pub(crate) fn has_all_places(&self) -> bool {
-        self.granted + self.tickets.len() == self.servers
+        self.tickets.len() == self.servers
     }
 }
 
@@ -264,6 +265,10 @@ mod tests {
             assert_eq!(tally(votes).ticket(), ticket.map(u64::from), "{votes}");
         }
         assert_eq!(tally("xxaaa").effect(), Effect::None);
+        assert_eq!(
+            ["AAAAA", "gAAAA", "sAAAA"].map(|votes| tally(votes).has_all_places()),
+            [true, false, false]
+        );
         assert_eq!(tally("xxaAx").effect(), Effect::Possible, "it has a place");
     }
 

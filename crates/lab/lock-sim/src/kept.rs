@@ -73,7 +73,7 @@ impl Network {
         let is_free = |(server, host): (usize, &mut Host)| {
             let votes = count == 1 || has_vote(&mut host.redis);
             let data = &mut host.redis.data;
-            // Each place that a late request got for a waiter that has gone costs a reservation, as Redlock's page says.
+            // Each late place of a waiter that has gone costs a reservation, as Redlock's page says.
             let is_late = |waiter: Bytes| self.claims.is_late(&waiter, server);
             votes
                 && names.iter().all(|name| !matches!(data.text(name), Ok(Some(_))))

@@ -147,7 +147,7 @@ async fn a_slow_server_tells_its_waiters_too() -> Result<()> {
     Ok(served(waiter).await.release().await?)
 }
 
-/// A release may miss the only server that can tell: here the waiter does not hear one, and has no place at another.
+/// A release may miss the only server that can tell: the waiter does not hear one, and another has no hold to end.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiter_that_one_server_tells_looks() -> Result<()> {
     let set = Set::start(3)?;

@@ -199,7 +199,8 @@ async fn an_evicted_holder_cut_off_has_its_time(fx: &AnyFixture) {
 /// Whoever waits sends nothing until it is told.
 async fn a_waiter_is_silent_until_told(fx: &AnyFixture) {
     let (key, link, holder) = (fresh_key(), Link::of(fx), client(fx).await);
-    let waiter = link.client(fx, &patient()).await;
+    // A waiter may look after a tenth of its TTL, which must not pass for a notice.
+    let waiter = link.client(fx, &patient().with_ttl(30 * SOON)).await;
     let guard = take(&holder, &key).await;
     let waiting = link.wait(&waiter, &key).await;
     release(guard).await;
