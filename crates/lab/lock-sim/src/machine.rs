@@ -27,10 +27,15 @@ pub(crate) fn simulate(dice: Dice) {
     DICE.set(Some(dice));
 }
 
-/// Has the system kill this program after so many of its own seconds.
+/// Has the system kill this program after so many seconds of a processor, of which a busy machine may give it few. A
+/// deadlock takes none, and is ended after ten times as long.
 pub(crate) fn end_after(seconds: u32) {
-    // SAFETY: it has no conditions.
-    unsafe { libc::alarm(seconds) };
+    let limit = libc::rlimit { rlim_cur: seconds.into(), rlim_max: seconds.into() };
+    // SAFETY: the one only reads the limit, and the other has no conditions.
+    unsafe {
+        libc::setrlimit(libc::RLIMIT_CPU, &limit);
+        libc::alarm(10 * seconds);
+    }
 }
 
 pub(crate) fn set(clocks: Clocks) {
