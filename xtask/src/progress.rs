@@ -52,18 +52,18 @@ impl Progress {
     /// Runs `command` with its output in the file `log`, the newest line beside the spinner, and tells whether it
     /// succeeded. One that hangs is ended, with all that it started, and named.
     pub(crate) fn run(&self, command: &Expression, log: &Path) -> Result<bool> {
-        self.wait(&start(command, log)?, log)
+        self.wait(start(command, log)?, log)
     }
 
     /// Waits for what was [started](start) earlier, in the same way.
-    pub(crate) fn wait(&self, running: &Handle, log: &Path) -> Result<bool> {
+    pub(crate) fn wait(&self, running: Running, log: &Path) -> Result<bool> {
         self.wait_within(SILENCE, running, log)
     }
 
-    fn wait_within(&self, silence: Duration, running: &Handle, log: &Path) -> Result<bool> {
+    fn wait_within(&self, silence: Duration, running: Running, log: &Path) -> Result<bool> {
         let (mut written, mut heard) = (0, Instant::now());
         loop {
-            if let Some(ended) = running.wait_timeout(TICK)? {
+            if let Some(ended) = running.0.wait_timeout(TICK)? {
                 return Ok(ended.status.success());
             }
             let length = fs::metadata(log)?.len();
@@ -72,8 +72,7 @@ impl Progress {
             }
             let newest = newest_line(log)?;
             if heard.elapsed() > silence {
-                running.pids().into_iter().for_each(end_all);
-                running.wait()?;
+                running.end("-KILL");
                 bail!(
                     "{}: nothing was heard for {}, so it was ended; its last line: {newest}",
                     self.label,
@@ -95,29 +94,48 @@ pub(crate) fn step(label: impl Into<String>, command: &Expression, log: &Path) -
 }
 
 /// Ends process `pid` and all that it started, the eldest first, lest they start more.
-fn end_all(pid: u32) {
+fn end_all(pid: u32, signal: &str) {
     let children = cmd!("ps", "-A", "-o", "pid=,ppid=").stderr_null().unchecked().read().unwrap_or_default();
     // A failure means that it has ended by itself.
-    let _ = cmd!("kill", "-KILL", pid.to_string()).stderr_null().unchecked().run();
+    let _ = cmd!("kill", signal, pid.to_string()).stderr_null().unchecked().run();
     for line in children.lines() {
         let mut numbers = line.split_whitespace().filter_map(|number| number.parse::<u32>().ok());
         if let (Some(child), Some(parent)) = (numbers.next(), numbers.next())
             && parent == pid
         {
-            end_all(child);
+            end_all(child, signal);
         }
     }
 }
 
+/// A command that is ended, with all that it started, once nobody waits for it.
+pub(crate) struct Running(Handle);
+
+impl Running {
+    fn end(&self, signal: &str) {
+        if matches!(self.0.try_wait(), Ok(None)) {
+            self.0.pids().into_iter().for_each(|pid| end_all(pid, signal));
+            let _ = self.0.wait();
+        }
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        // Gently: debootstrap has mounts to take away.
+        self.end("-TERM");
+    }
+}
+
 /// Starts `command` with its output in the file `log`.
-pub(crate) fn start(command: &Expression, log: &Path) -> Result<Handle> {
+pub(crate) fn start(command: &Expression, log: &Path) -> Result<Running> {
     if let Some(dir) = log.parent() {
         fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
     let file = File::create(log).with_context(|| format!("cannot write {}", log.display()))?;
     // A file and not a pipe, whose end would not come while a process that was left behind holds it.
     let running = command.stderr_to_stdout().stdout_file(file).unchecked().start();
-    running.with_context(|| format!("cannot run {command:?}"))
+    running.map(Running).with_context(|| format!("cannot run {command:?}"))
 }
 
 /// Parts what several programs say.
@@ -184,7 +202,7 @@ mod tests {
         let progress = Progress::start("a test");
         let hangs = cmd!("sh", "-c", "sh -c 'echo $$; sleep 600; true'; true");
         let error = progress
-            .wait_within(Duration::from_millis(500), &start(&hangs, &log).unwrap(), &log)
+            .wait_within(Duration::from_millis(500), start(&hangs, &log).unwrap(), &log)
             .unwrap_err()
             .to_string();
         progress.finish(false);

@@ -79,7 +79,7 @@ fn run_all(steps: &[Step], logs: &std::path::Path) -> Result<String> {
         |step: &Step| step.starts_early.then(|| progress::start(&step.command(), &log(step))).transpose();
     let early = steps.iter().map(early).collect::<Result<Vec<_>>>()?;
     let mut written = String::new();
-    for (index, (step, early)) in steps.iter().zip(&early).enumerate() {
+    for (index, (step, early)) in steps.iter().zip(early).enumerate() {
         let progress = Progress::start(format!("[{}/{}] {}", index + 1, steps.len(), step.name));
         let log = log(step);
         let succeeded = match early {
