@@ -108,6 +108,11 @@ impl Claims {
         told.is_some_and(|told| told.placed_late.contains(&server))
     }
 
+    /// Returns whether a server has heard of the end of the claim that a place begins with, or its round is over.
+    pub(crate) fn has_ended(&self, place: &[u8]) -> bool {
+        owner(place).and_then(|id| self.0.get(id)).is_none_or(|told| !told.ends.is_empty())
+    }
+
     /// Returns whether servers first heard of a claim after `time`.
     pub(crate) fn is_after(&self, id: &[u8], time: u64) -> bool {
         self.0.get(id).is_some_and(|told| told.since > time)

@@ -70,21 +70,21 @@ impl Network {
         if self.turns.iter().any(|(name, by)| is_lock_of(name, key) && self.connections[*by].is_dead) {
             return false;
         }
-        let is_free = |(server, host): (usize, &mut Host)| {
+        let is_free = |host: &mut Host| {
             let votes = count == 1 || has_vote(&mut host.redis);
             let data = &mut host.redis.data;
-            // Each late place of a waiter that has gone costs a reservation, as Redlock's page says.
-            let is_late = |waiter: Bytes| self.claims.is_late(&waiter, server);
+            // Each place that is left of a waiter that has gone costs a reservation, as Redlock's page says.
+            let has_gone = |reservation: Bytes| self.claims.has_ended(&reservation[1..]);
             votes
                 && names.iter().all(|name| !matches!(data.text(name), Ok(Some(_))))
-                && !reserved_for(data, key).is_some_and(is_late)
+                && !reserved_for(data, key).is_some_and(has_gone)
         };
-        self.hosts.iter_mut().enumerate().map(is_free).filter(|is_free| *is_free).count() > count / 2
+        self.hosts.iter_mut().map(is_free).filter(|is_free| *is_free).count() > count / 2
     }
 
-    /// Returns what a majority keeps for waiters and holders. A minority that a release has not reached costs others
-    /// nothing, and nor does the place of a waiter that nobody can tell. But a claim from after `calm`, in
-    /// microseconds, has reached all servers, and may leave nothing at any.
+    /// Returns what a majority keeps for waiters and holders. A release need not reach a minority, and the place of a
+    /// waiter that nobody can tell costs others nothing. But a claim from after `calm`, in microseconds, has reached
+    /// all servers, and may leave nothing at any.
     pub(crate) fn remains(&mut self, calm: u64) -> Vec<String> {
         self.set_times();
         let (locks, queues, majority) = (self.names(is_lock), self.names(is_queue), self.hosts.len() / 2);

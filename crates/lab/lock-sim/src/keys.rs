@@ -68,7 +68,7 @@ pub(crate) fn is_queue(name: &[u8]) -> bool {
     name.windows(8).any(|part| part == b"}#queue:")
 }
 
-/// Returns the waiter for whom a server of Redlock has reserved `key`, until the reservation ends.
+/// Returns the reservation of `key` at a server of Redlock, until it ends: `~` and a waiter.
 pub(crate) fn reserved_for(data: &mut Data, key: &str) -> Option<Bytes> {
     let queue = data.names().find(|name| is_queue(name) && name.ends_with(key.as_bytes()))?.clone();
     let (score, waiter) = data.members(&queue).into_iter().next()?;
