@@ -26,21 +26,27 @@ use parking_lot::Mutex;
 use tokio::{runtime::Handle, time};
 
 use crate::{
+    names::queue_of,
     requests::Answered,
     servers::{Reply, Servers},
 };
 
 /// A transaction that concerns a single queue, and may go out with others.
-#[derive(Clone)]
 pub(crate) struct Part {
-    pub(crate) transaction: Txn,
-    pub(crate) queue: String,
+    pub(crate) entry: String,
+    /// Makes the transaction for the name of the entry. The client library consumes what it sends, and to copy a
+    /// transaction costs as much as to make it, so it is made only then.
+    pub(crate) make: Box<dyn Fn(&str) -> Txn + Send + Sync>,
     pub(crate) writes: bool,
     /// Set before the transaction is sent.
     pub(crate) is_sent: Option<Arc<AtomicBool>>,
 }
 
 impl Part {
+    pub(crate) fn transaction(&self) -> Txn {
+        (self.make)(&self.entry)
+    }
+
     pub(crate) fn set_sent(&self) {
         self.is_sent.iter().for_each(|sent| sent.store(true, Ordering::Release));
     }
@@ -78,46 +84,45 @@ pub(crate) fn batches(
     runtime: &Handle,
     limit: Duration,
     unused: String,
-) -> Arc<Batches<Part, Reply<Answered>>> {
-    let servers = Arc::clone(servers);
-    Batches::new(runtime.clone(), MOST_ALONE, move |mut parts| {
-        let servers = Arc::clone(&servers);
-        parts.iter().for_each(Part::set_sent);
-        if let [_] = *parts {
-            let Part { transaction, .. } = parts.remove(0);
-            return Box::pin(async move { Some(vec![send_one(&servers, &transaction).await]) });
-        }
-        let (count, batch) = (parts.len(), together(parts, &unused));
-        Box::pin(async move { send(&servers, batch, count, limit).await })
+) -> Arc<Batches<Arc<Part>, Reply<Answered>>> {
+    let (servers, unused) = (Arc::clone(servers), Arc::<str>::from(unused));
+    Batches::new(runtime.clone(), MOST_ALONE, move |parts: Vec<Arc<Part>>| {
+        let (servers, unused) = (Arc::clone(&servers), Arc::clone(&unused));
+        parts.iter().for_each(|part| part.set_sent());
+        Box::pin(async move {
+            match &*parts {
+                [part] => Some(vec![send_one(&servers, || part.transaction()).await]),
+                parts => send(&servers, parts, &unused, limit).await,
+            }
+        })
     })
 }
 
-fn together(parts: Vec<Part>, unused: &str) -> Txn {
+fn together(parts: &[Arc<Part>], unused: &str) -> Txn {
     let mut never = Vec::with_capacity(parts.len() + 1);
     if parts.iter().any(|part| part.writes) {
         never.push(TxnOp::put(unused, "", None));
     }
     // To delete keys and be told what they were takes the right to read and to write.
     let told = || DeleteOptions::new().with_prefix().with_prev_key();
-    never.extend(parts.iter().map(|part| TxnOp::delete(part.queue.as_str(), Some(told()))));
-    let parts: Vec<_> = parts.into_iter().map(|part| TxnOp::txn(part.transaction)).collect();
+    never.extend(parts.iter().map(|part| TxnOp::delete(queue_of(&part.entry), Some(told()))));
+    let parts: Vec<_> = parts.iter().map(|part| TxnOp::txn(part.transaction())).collect();
     Txn::new().and_then(parts).or_else(never)
 }
 
-pub(crate) async fn send_one(servers: &Arc<Servers>, transaction: &Txn) -> Reply<Answered> {
-    servers.transact(|| transaction.clone()).await.map(Answered::from)
+pub(crate) async fn send_one(servers: &Arc<Servers>, transaction: impl Fn() -> Txn) -> Reply<Answered> {
+    servers.transact(transaction).await.map(Answered::from)
 }
 
-/// Sends a batch of `count` parts. If etcd refuses the batch, a single part may be the cause, so each is to
-/// go out alone.
+/// Sends a batch. If etcd refuses it, a single part may be the cause, so each is to go out alone.
 async fn send(
     servers: &Arc<Servers>,
-    batch: Txn,
-    count: usize,
+    parts: &[Arc<Part>],
+    unused: &str,
     limit: Duration,
 ) -> Option<Vec<Reply<Answered>>> {
     // The callers wait no longer than this, and the next batch should not wait for servers that do not answer.
-    let sending = time::timeout(limit, send_one(servers, &batch));
+    let sending = time::timeout(limit, send_one(servers, || together(parts, unused)));
     let reply = sending.await.unwrap_or_else(|_| Reply::no_answer(limit, servers.present_name()));
     match &reply.result {
         Ok(Answered { answer, revision }) => {
@@ -129,10 +134,10 @@ async fn send(
         }
         // To send each part again would be no help, and would double the load of a server that has too much.
         Err(failure) if !failure.is_of_some_parts() => {
-            Some((0..count).map(|_| reply.with(Err(failure.clone()))).collect())
+            Some(parts.iter().map(|_| reply.with(Err(failure.clone()))).collect())
         }
         Err(_) if reply.effect == Effect::None => None,
         // The refusal is of a single part, and an earlier copy of the others may be executed.
-        Err(_) => Some((0..count).map(|_| Reply::no_answer(limit, servers.present_name())).collect()),
+        Err(_) => Some(parts.iter().map(|_| Reply::no_answer(limit, servers.present_name())).collect()),
     }
 }

@@ -22,7 +22,6 @@ use crate::{
     entry::{Attempt, Entry, token},
     failure::Failure,
     lanes::Lanes,
-    names::queue_of,
     requests::{self, EnterReply},
     reuse::EntryNames,
     slots::OpenSlot,
@@ -107,14 +106,15 @@ pub(crate) async fn enter(
     let mut copies = Effect::None;
     let (created, position, is_near) = loop {
         let revision = fence.revision.load(Ordering::Acquire);
-        let fenced = (&*fence.name, revision);
-        let transaction = requests::enter((&name, &value), fenced, fence.lease, claim.waits(), slot.as_ref());
-        let enter = Part {
-            transaction,
-            queue: queue_of(&name).to_owned(),
-            writes: true,
-            is_sent: Some(Arc::clone(&attempt.is_sent)),
+        let make = {
+            let (fence, value, waits, slot) =
+                (Arc::clone(&fence), value.clone(), claim.waits(), slot.clone());
+            Box::new(move |name: &str| {
+                requests::enter((name, &value), (&fence.name, revision), fence.lease, waits, slot.as_ref())
+            })
         };
+        let enter =
+            Part { entry: name.clone(), make, writes: true, is_sent: Some(Arc::clone(&attempt.is_sent)) };
         let reply = servers.ask_with_others(claim.key(), enter).await;
         if reply.result.as_ref().is_err_and(Failure::is_end_of_lease) {
             return Ok(Entered::SessionOver);

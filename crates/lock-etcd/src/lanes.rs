@@ -14,7 +14,6 @@ use crate::{
     failure::Failure,
     identity::Identity,
     login::Login,
-    names::queue_of,
     requests::{self, Answered},
     servers::{Reply, Servers},
     target::Target,
@@ -28,7 +27,7 @@ pub(crate) struct Lanes {
     /// uncontended acquire a tenth of its time.
     near: Option<NearLane>,
     /// Claims that enter queues, and first deletions of entries.
-    batches: Arc<Batches<Part, Reply<Answered>>>,
+    batches: Arc<Batches<Arc<Part>, Reply<Answered>>>,
     denied: DeniedKeys,
 }
 
@@ -70,19 +69,20 @@ impl Lanes {
 
     /// Sends a transaction, in one request with those of other queues unless little else is under way.
     pub(crate) async fn ask_with_others(&self, key: &Key, part: Part) -> Reply<Answered> {
+        let part = Arc::new(part);
         let alone = async {
             part.set_sent();
-            batches::send_one(self.here(), &part.transaction).await
+            batches::send_one(self.here(), || part.transaction()).await
         };
-        self.with_others(key, || part.clone(), |answered| answered, alone).await
+        self.with_others(key, || Arc::clone(&part), |answered| answered, alone).await
     }
 
     /// Deletes an entry in the same way, and returns whether it was there. Alone, that takes no transaction, which
     /// would cost the server more.
     pub(crate) async fn delete_with_others(&self, key: &Key, name: &str) -> Reply<bool> {
         let part = || {
-            let (transaction, queue) = (requests::delete(name), queue_of(name).to_owned());
-            Part { transaction, queue, writes: false, is_sent: None }
+            let make = Box::new(requests::delete);
+            Arc::new(Part { entry: name.to_owned(), make, writes: false, is_sent: None })
         };
         self.with_others(key, part, |left| requests::left(&left.answer), self.delete_alone(name)).await
     }
@@ -90,7 +90,7 @@ impl Lanes {
     async fn with_others<T>(
         &self,
         key: &Key,
-        part: impl FnOnce() -> Part,
+        part: impl FnOnce() -> Arc<Part>,
         read: impl FnOnce(Answered) -> T,
         alone: impl Future<Output = Reply<T>>,
     ) -> Reply<T> {

@@ -359,6 +359,8 @@ impl Servers {
         E: Into<Failure>,
         F: Future<Output = Result<T, E>>,
     {
+        // Boxed, since the library's future takes kilobytes, which each request in a batch would carry along too.
+        let request = || Box::pin(request());
         let Some(login) = &self.login else { return self.limited(request()).await };
         let (mut refused, mut tries) = (None, MOST_LOGINS);
         loop {
