@@ -27,12 +27,19 @@ jobs:
   # The locks in virtual time, from new seeds.
   sim:
     runs-on: ubuntu-24.04
-    timeout-minutes: 300
+    timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        options:
+          - --planted --seconds 300
+          - --lock setnx --seconds 3600
+          - --lock redlock --seconds 3600
+          - --lock queue --seconds 3600
     steps:
       - uses: actions/checkout@v4
       - uses: dtolnay/rust-toolchain@stable
-      - run: cargo xtask sim --planted --seconds 300
-      - run: for lock in setnx redlock queue; do cargo xtask sim --lock $lock --seconds 3600; done
+      - run: cargo xtask sim ${{ matrix.options }}
 
   # No test passes by chance: twenty runs in a row, while the processors are busy.
   busy:

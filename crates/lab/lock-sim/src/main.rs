@@ -27,10 +27,15 @@ mod world;
 
 use std::{collections::BTreeMap, process::ExitCode, time::Duration};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
 
-use crate::{events::Event, locks::Lock, planted::Planted, search::Search};
+use crate::{
+    events::Event,
+    locks::Lock,
+    planted::{Finder, Planted},
+    search::Search,
+};
 
 /// Runs the shipped locks on simulated servers, in virtual time, and searches for races.
 ///
@@ -44,7 +49,7 @@ struct Arguments {
     /// For how long to search.
     #[arg(long, default_value_t = 60)]
     seconds: u64,
-    /// The first seed. By default another one each time.
+    /// The first seed after those that have failed before. By default another one each time.
     #[arg(long)]
     seed: Option<u64>,
     /// How many runs go beside each other.
@@ -56,7 +61,7 @@ struct Arguments {
     /// Leave out all events of that run but these, such as `f3,w1.20`.
     #[arg(long, requires = "seed", value_delimiter = ',')]
     only: Option<Vec<Event>>,
-    /// Check the search instead: plant one mistake after the other, each of which it must find.
+    /// Check the search instead: plant one mistake after the other, each of which it, or a test, must find.
     #[arg(long, conflicts_with_all = ["story", "only", "report"])]
     planted: bool,
     /// Only those in scripts that are found within seconds.
@@ -78,14 +83,30 @@ impl Arguments {
             return Ok([named.with_context(|| format!("planted.toml has no mistake {name:?}"))?].into());
         }
         let mut all = if self.planted { planted::all()? } else { BTreeMap::new() };
-        let is_chosen = |lock| self.locks.is_empty() || self.locks.contains(&lock);
+        let is_chosen = |finder: &Finder| {
+            self.locks.is_empty() || matches!(finder, Finder::Lock(lock) if self.locks.contains(lock))
+        };
         all.retain(|_, planted| {
-            is_chosen(planted.lock) && planted.part_of.is_empty() && (planted.is_quick() || !self.quick)
+            is_chosen(&planted.finder) && planted.part_of.is_empty() && (planted.is_quick() || !self.quick)
         });
         ensure!(!(self.planted && all.is_empty()), "no such mistake is planted in this lock");
         Ok(all)
     }
 }
+
+/// The seeds that have failed, by a fault of a lock or of a check. Each search begins with those of its locks.
+const FAILED: [(Lock, u64); 10] = [
+    (Lock::Redlock, 139),
+    (Lock::Redlock, 292),
+    (Lock::Redlock, 1058),
+    (Lock::Redlock, 200_006),
+    (Lock::Redlock, 300_432),
+    (Lock::Redlock, 400_083),
+    (Lock::Redlock, 1_000_004),
+    (Lock::Redlock, 1_000_329),
+    (Lock::Redlock, 1_002_623),
+    (Lock::Redlock, 1_011_600),
+];
 
 /// How long a run may take, which takes a second or two. A lock that never yields would hold up the search for ever.
 const MOST_SECONDS: u32 = 120;
@@ -136,30 +157,49 @@ fn search(arguments: Arguments) -> Result<bool> {
     let locks = if arguments.locks.is_empty() { Lock::value_variants().to_vec() } else { arguments.locks };
     let (time, first) = (Duration::from_secs(arguments.seconds), arguments.seed.unwrap_or_else(fresh_seed));
     let search = Search { locks, first, time, jobs: arguments.jobs, plant: arguments.plant };
-    let (found, done) = search.run(search::ENOUGH)?;
-    println!("{} runs from seed {first} on, {} minutes of virtual time", done.runs, done.time / 60_000);
+    let (found, done) = search.run(&FAILED, search::ENOUGH)?;
+    println!(
+        "{} runs, with new seeds from {first} on, {} minutes of virtual time",
+        done.runs,
+        done.time / 60_000
+    );
     println!(
         "{}",
         done.counts.iter().map(|(what, count)| format!("{count} {what}")).collect::<Vec<_>>().join(", ")
     );
-    let Some(found) = found else { return Ok(true) };
+    let Some(found) = found else {
+        ensure!(done.counts.contains_key("holds"), "no run got a lock, so nothing was checked");
+        return Ok(true);
+    };
     println!("Leaving out the events that this one does not need: {found}");
     search.tell(&search.shrink(found, time.clamp(Duration::from_secs(60), Duration::from_secs(600)))?)?;
     Ok(false)
 }
 
-/// Returns whether the search finds a planted mistake.
+/// Returns whether a planted mistake is found.
 fn finds(name: &str, planted: &Planted, arguments: &Arguments) -> Result<bool> {
+    let lock = match &planted.finder {
+        Finder::Lock(lock) => *lock,
+        Finder::Test(test) => {
+            let failure = planted::failure_of(test, name)?;
+            match &failure {
+                Some(failure) => println!("{failure}\n{name}: found by `cargo test {test}`"),
+                None => println!("{name}: NOT FOUND by `cargo test {test}`"),
+            }
+            return Ok(failure.is_some());
+        }
+    };
     let search = Search {
-        locks: vec![planted.lock],
+        locks: vec![lock],
         first: arguments.seed.or(planted.seed).unwrap_or(1),
         time: Duration::from_secs(arguments.seconds),
         jobs: arguments.jobs,
         plant: Some(name.to_owned()),
     };
-    let (found, done) = search.run(1)?;
-    if let Some(crashed) = found.as_ref().filter(|found| found.kind() == Some("end")) {
-        bail!("{name}: a run that crashes finds nothing: {crashed}");
+    let (found, done) = search.run(&[], 1)?;
+    if let Some(found) = &found {
+        ensure!(found.kind() != Some("end"), "{name}: a run that crashes finds nothing: {found}");
+        ensure!(search.needs_the_mistake(found)?, "{name}: this fails without the mistake too: {found}");
     }
     let is_planted = planted.file.is_some() || done.counts.contains_key("scripts with a mistake");
     ensure!(is_planted, "{name}: no script has the place any more");

@@ -2,6 +2,7 @@
 //!
 //! `planted.toml` lists them. One in a script is planted by the simulated server. Those in Rust are all built into a
 //! copy of the workspace, each behind a switch, so the shipped code knows nothing of them and one build serves all.
+//! Races that the simulation cannot see are in the list too, each with the test that finds it.
 
 use std::{
     collections::BTreeMap,
@@ -22,7 +23,8 @@ const IS_COPY: bool = option_env!("LOCK_SIM_COPY").is_some();
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Planted {
-    pub(crate) lock: Lock,
+    #[serde(flatten)]
+    pub(crate) finder: Finder,
     #[serde(default)]
     rare: bool,
     /// A seed that has failed by this mistake, with which the search begins.
@@ -35,6 +37,19 @@ pub(crate) struct Planted {
     right: String,
     wrong: String,
 }
+
+/// What must find a mistake.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Finder {
+    /// A search with this lock.
+    Lock(Lock),
+    /// A single test of one of the [`TESTED`] packages, by the arguments of `cargo test`.
+    Test(String),
+}
+
+/// The packages whose tests find mistakes. Cargo gets all of them each time, so that it builds their libraries once.
+const TESTED: [&str; 4] = ["lock-core", "lock-etcd", "lock-redlock", "lock-sharded"];
 
 impl Planted {
     /// Returns whether a search finds the mistake within seconds, and without another build.
@@ -108,20 +123,46 @@ pub(crate) fn run_copy() -> Result<bool> {
             fs::create_dir_all(to.parent().context("a file without a directory")?)?;
             fs::write(&to, content).with_context(|| format!("cannot write {}", to.display()))?;
         }
+        // Builds run some of the files.
+        fs::set_permissions(&to, fs::metadata(root.join(name))?.permissions())?;
     }
     println!("Building the locks with their mistakes in {}; the first time takes minutes", copy.display());
-    let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    cargo.args(["run", "--quiet", "--release", "--package", "lock-sim", "--target-dir", "target", "--"]);
-    cargo.args(env::args_os().skip(1)).current_dir(&copy);
+    let mut cargo = cargo("run", &copy);
+    cargo.args(["--release", "--package", "lock-sim", "--"]).args(env::args_os().skip(1));
     let ended = cargo.env("LOCK_SIM_COPY", "1").status();
     Ok(ended.context("cannot run cargo")?.success())
+}
+
+/// Returns how a `test` of the copy fails by the mistake `name`, if it does. It must pass without the mistake.
+pub(crate) fn failure_of(test: &str, name: &str) -> Result<Option<String>> {
+    // The switch finds its name among the arguments, and the test program takes that for a filter which fits no test.
+    let run = |switch: Option<&str>| {
+        let mut cargo = cargo("test", &root());
+        cargo.args(TESTED.map(|package| format!("--package={package}"))).args(test.split(' '));
+        let told = cargo.arg("--").args(switch).output().context("cannot run cargo")?;
+        anyhow::Ok(String::from_utf8_lossy(&[told.stdout, told.stderr].concat()).into_owned())
+    };
+    let without = run(None)?;
+    ensure!(
+        without.contains("ok. 1 passed"),
+        "{name}: its test does not pass without the mistake:\n{without}"
+    );
+    let with = run(Some(name))?;
+    let printed = with.split_once(" stdout ----").filter(|_| with.contains("FAILED. 0 passed; 1 failed"));
+    Ok(printed.map(|(_, rest)| rest.split("\nfailures:").next().unwrap_or(rest).trim().to_owned()))
+}
+
+fn cargo(command: &str, workspace: &Path) -> Command {
+    let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    cargo.args([command, "--quiet", "--target-dir", "target"]).current_dir(workspace);
+    cargo
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// A change in a lock shows here at once, and not in the weekly search.
+    /// A change in the Rust of a lock shows here at once, and not in the weekly search.
     #[test]
     fn each_mistake_has_its_place() -> Result<()> {
         let all = all()?;

@@ -77,13 +77,14 @@ fn finish(run: Child) -> Result<Outcome> {
 }
 
 impl Search {
-    /// Runs one seed after the other, until the time is over or `enough` have failed. Prints each failure as it comes,
-    /// and returns the one with the fewest events.
-    pub(crate) fn run(&self, enough: usize) -> Result<(Option<Run>, Done)> {
+    /// Runs the `kept` seeds and then one new seed after the other, until the time is over or `enough` have failed.
+    /// Prints each failure as it comes, and returns the one with the fewest events.
+    pub(crate) fn run(&self, kept: &[(Lock, u64)], enough: usize) -> Result<(Option<Run>, Done)> {
         let (started, mut done) = (Instant::now(), Done::default());
         let style = ProgressStyle::with_template("{elapsed} of {len} s {wide_bar} {msg}")?;
         let bar = ProgressBar::new(self.time.as_secs()).with_style(style);
-        let mut seeds = (self.first..).flat_map(|seed| self.locks.iter().map(move |lock| (*lock, seed)));
+        let new = (self.first..).flat_map(|seed| self.locks.iter().map(move |lock| (*lock, seed)));
+        let mut seeds = kept.iter().copied().filter(|(lock, _)| self.locks.contains(lock)).chain(new);
         let (mut running, mut found) = (0, Vec::<Run>::new());
         // Some runs take twenty times as long as others, so the next begins when any has ended.
         let (sender, ended) = mpsc::channel();
@@ -114,6 +115,12 @@ impl Search {
         }
         bar.finish_and_clear();
         Ok((found.into_iter().min_by_key(|found| found.events().len()), done))
+    }
+
+    /// Returns whether the seed of a failure passes without the planted mistake.
+    pub(crate) fn needs_the_mistake(&self, found: &Run) -> Result<bool> {
+        let control = Self { plant: None, ..self.clone() }.command(found.lock, found.seed, None)?.spawn()?;
+        Ok(finish(control)?.failure.is_none())
     }
 
     /// Returns the command that runs a seed, with all events or only with some.

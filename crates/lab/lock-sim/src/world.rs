@@ -44,6 +44,9 @@ pub(crate) struct World {
 /// For how many milliseconds faults come at most in all rounds of a run.
 const STORMS: u64 = 24_000;
 
+/// The same for the storm before the lockers are closed.
+const LAST_STORM: u64 = 1000;
+
 /// For how long nothing may be left of the last use of a lock: an undo pauses for a second at most, and then takes two
 /// request timeouts at most.
 const GRACE: u64 = 1500;
@@ -136,16 +139,16 @@ impl World {
         })?;
         for round in 0..self.setting.rounds {
             tell(|| format!("--- round {round}"));
-            self.storm()?;
+            self.storm(STORMS / self.setting.rounds)?;
             tell(|| "--- all is whole again".to_owned());
             self.calm()?;
         }
         self.close()
     }
 
-    fn storm(&mut self) -> Option<()> {
+    fn storm(&mut self, longest: u64) -> Option<()> {
         checker::with(|checker| (checker.calm_since, checker.is_over) = (None, false));
-        let end = self.now + self.dice.between(100, STORMS / self.setting.rounds);
+        let end = self.now + self.dice.between(100, longest);
         let mut weather = Weather::choose(self.now, &self.setting, &mut self.dice);
         while self.now < end {
             self.tick()?;
@@ -199,7 +202,12 @@ impl World {
         verdict::failure().is_none().then_some(())
     }
 
+    /// Closes all lockers at the end of a last storm, with callers that wait and hold, and requests under way.
     fn close(&mut self) -> Option<()> {
+        tell(|| "--- a last storm, and all close their lockers".to_owned());
+        self.storm(LAST_STORM)?;
+        checker::with(|checker| checker.closing.extend(0..self.processes.len()));
+        checker::with(|checker| checker.is_over = true);
         let (sender, closed) = mpsc::channel::<()>();
         for process in &self.processes {
             let sender = sender.clone();
@@ -207,6 +215,7 @@ impl World {
         }
         drop(sender);
         let is_closed = || closed.try_recv() == Err(mpsc::TryRecvError::Disconnected);
-        self.pass_until(self.setting.ttl.max(5000), "close: `close` does not end", is_closed)
+        self.pass_until(self.setting.ttl.max(5000), "close: `close` does not end", is_closed)?;
+        self.end_all()
     }
 }

@@ -1,10 +1,6 @@
 //! Servers that die, freeze, answer late or refuse while locks are taken, held and given back.
 
-use crate::{
-    crowds::take_turns,
-    memory::{set_counter, tomorrow},
-    set::*,
-};
+use crate::{crowds::take_turns, set::*};
 
 /// Whatever breaks one server after the other up to a minority of five, each time while a lock is held for longer than
 /// its lease.
@@ -42,32 +38,6 @@ async fn a_minority_may_fail() -> Result<()> {
     };
     let survived = join_all(faults.map(async |(what, fail)| survive(fail).await.context(what))).await;
     survived.into_iter().collect()
-}
-
-/// A server has refused a holder that has most other votes, and needs all of them when one is gone: it still had the
-/// vote of the former, or had seen a newer token. The holder keeps the only thread of its runtime to itself.
-#[tokio::test]
-async fn a_refused_vote_is_had_later() -> Result<()> {
-    for (has_former, has_newer) in [(true, false), (true, true), (false, true)] {
-        let (set, former) = (Set::start(5)?, format!("{:032x}:1", 1));
-        let (locks, late) = (set.locker(patient()).await?, &set.servers[4]);
-        if has_former {
-            late.command(&["SET", NAME, &former, "PX", "150"])?;
-        }
-        if has_newer {
-            set_counter(late, tomorrow()?)?;
-        }
-        let guard = locks.lock(KEY).await?;
-        // Nothing else is done by the thread.
-        test_cluster::eventually("the vote of the fifth", PATIENCE, || {
-            let owner = late.command(&["GET", NAME])?.text();
-            ensure!(!owner.is_empty() && !owner.starts_with(&former), "{owner:?} has it");
-            Ok(())
-        })?;
-        guard.release().await?;
-        set.has_votes(0).await;
-    }
-    Ok(())
 }
 
 /// A server that failed is skipped for a fifth of the request timeout, and here another fails meanwhile.

@@ -101,6 +101,21 @@ async fn waiters_that_are_gone_are_passed_over() -> Result<()> {
     Ok(())
 }
 
+/// The next waiter is gone, and the holder never hears that the key was reserved for it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unheard_release_stalls_no_queue() -> Result<()> {
+    let set = Set::start(3)?;
+    let guard = set.locker(long()).await?.lock(KEY).await?;
+    set.has_votes(3).await;
+    let waiter = wait(&*set.direct().await?, KEY);
+    set.stand(1).await;
+    set.listen(1).await;
+    set.ask(&["ZADD", QUEUE, "1", &format!("{:032x}?", 1)])?;
+    set.proxies.iter().for_each(Proxy::drop_next_reply);
+    assert_refused(guard.release().await, ErrorKind::Unavailable, "");
+    Ok(served(waiter).await.release().await?)
+}
+
 /// Has so many servers reserve the key, by waiters that cannot be told and do not look.
 fn reserve(servers: &[Redis]) -> Result<()> {
     for redis in servers {
