@@ -36,7 +36,8 @@ pub(crate) fn simulate(args: &Sim) -> Result<()> {
     optimized("lock-sim", args.options.iter().map(String::as_str))
 }
 
+/// Not quiet, since the first build takes minutes.
 fn optimized<'a>(program: &'a str, arguments: impl Iterator<Item = &'a str>) -> Result<()> {
-    let words = ["run", "--quiet", "--release", "--package", program, "--"].into_iter().chain(arguments);
+    let words = ["run", "--release", "--package", program, "--"].into_iter().chain(arguments);
     workspace::succeed(&workspace::cargo(words), &format!("{program}: see above")).map(drop)
 }

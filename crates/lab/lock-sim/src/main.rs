@@ -25,10 +25,10 @@ mod stream;
 mod verdict;
 mod world;
 
-use std::{collections::BTreeMap, process::ExitCode, time::Duration};
+use std::{collections::BTreeMap, num::NonZeroUsize, process::ExitCode, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use clap::{Parser, ValueEnum};
+use clap::{Parser, ValueEnum, value_parser};
 
 use crate::{
     events::Event,
@@ -47,14 +47,14 @@ struct Arguments {
     #[arg(long = "lock")]
     locks: Vec<Lock>,
     /// For how long to search.
-    #[arg(long, default_value_t = 60)]
+    #[arg(long, default_value_t = 60, value_parser = value_parser!(u64).range(1..))]
     seconds: u64,
-    /// The first seed after those that have failed before. By default another one each time.
+    /// Where the new seeds begin; by default elsewhere each time. Seeds that have failed before run first.
     #[arg(long)]
     seed: Option<u64>,
     /// How many runs go beside each other.
     #[arg(long, default_value_t = search::processors())]
-    jobs: usize,
+    jobs: NonZeroUsize,
     /// Run this seed alone, and tell all that happens.
     #[arg(long, requires = "seed")]
     story: bool,
@@ -64,7 +64,7 @@ struct Arguments {
     /// Check the search instead: plant one mistake after the other, each of which it, or a test, must find.
     #[arg(long, conflicts_with_all = ["story", "only", "report"])]
     planted: bool,
-    /// Only those in scripts that are found within seconds.
+    /// With `--planted`: only the mistakes in scripts that are found within seconds.
     #[arg(long, requires = "planted")]
     quick: bool,
     /// Plant this mistake of `planted.toml`.
@@ -80,7 +80,10 @@ impl Arguments {
     fn mistakes(&self) -> Result<BTreeMap<String, Planted>> {
         if let Some(name) = &self.plant {
             let named = planted::all()?.remove_entry(name);
-            return Ok([named.with_context(|| format!("planted.toml has no mistake {name:?}"))?].into());
+            return Ok([
+                named.with_context(|| format!("crates/lab/lock-sim/planted.toml has no mistake {name:?}"))?
+            ]
+            .into());
         }
         let mut all = if self.planted { planted::all()? } else { BTreeMap::new() };
         let is_chosen = |finder: &Finder| {
@@ -156,7 +159,7 @@ fn run(arguments: Arguments) -> Result<bool> {
 fn search(arguments: Arguments) -> Result<bool> {
     let locks = if arguments.locks.is_empty() { Lock::value_variants().to_vec() } else { arguments.locks };
     let (time, first) = (Duration::from_secs(arguments.seconds), arguments.seed.unwrap_or_else(fresh_seed));
-    let search = Search { locks, first, time, jobs: arguments.jobs, plant: arguments.plant };
+    let search = Search { locks, first, time, jobs: arguments.jobs.get(), plant: arguments.plant };
     let (found, done) = search.run(&FAILED, search::ENOUGH)?;
     println!(
         "{} runs, with new seeds from {first} on, {} minutes of virtual time",
@@ -169,6 +172,7 @@ fn search(arguments: Arguments) -> Result<bool> {
     );
     let Some(found) = found else {
         ensure!(done.counts.contains_key("holds"), "no run got a lock, so nothing was checked");
+        println!("No run failed. Faults cost errors and lost holds, which break no promise.");
         return Ok(true);
     };
     println!("Leaving out the events that this one does not need: {found}");
@@ -193,7 +197,7 @@ fn finds(name: &str, planted: &Planted, arguments: &Arguments) -> Result<bool> {
         locks: vec![lock],
         first: arguments.seed.or(planted.seed).unwrap_or(1),
         time: Duration::from_secs(arguments.seconds),
-        jobs: arguments.jobs,
+        jobs: arguments.jobs.get(),
         plant: Some(name.to_owned()),
     };
     let (found, done) = search.run(&[], 1)?;

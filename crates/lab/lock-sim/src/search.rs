@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     env, fmt,
+    num::NonZeroUsize,
     process::{Child, Command, Stdio},
     sync::mpsc,
     thread,
@@ -157,7 +158,7 @@ impl Search {
     fn smaller(&self, found: &Run, part: usize) -> Result<Option<Run>> {
         let events = found.events();
         let starts: Vec<_> = (0..events.len()).step_by(part).collect();
-        for some in starts.chunks(self.jobs.max(1)) {
+        for some in starts.chunks(self.jobs) {
             let runs = some.iter().map(|from| {
                 let kept = events[..*from].iter().chain(events.iter().skip(from + part));
                 Ok(self.command(found.lock, found.seed, Some(&kept.cloned().collect::<Vec<_>>()))?.spawn()?)
@@ -192,6 +193,6 @@ impl Search {
 }
 
 /// Returns how many runs the machine can do at once.
-pub(crate) fn processors() -> usize {
-    thread::available_parallelism().map_or(1, usize::from)
+pub(crate) fn processors() -> NonZeroUsize {
+    thread::available_parallelism().unwrap_or(NonZeroUsize::MIN)
 }

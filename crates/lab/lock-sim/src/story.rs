@@ -13,6 +13,7 @@ struct Story {
 
 /// Prints all that follows.
 pub(crate) fn begin() {
+    println!("        ms  p: process, w: task of a process, s: server, c: connection");
     STORY.with_borrow_mut(|story| story.tells = true);
 }
 
