@@ -98,7 +98,8 @@ impl Arguments {
 }
 
 /// The seeds that have failed, by a fault of a lock or of a check. Each search begins with those of its locks.
-const FAILED: [(Lock, u64); 10] = [
+const FAILED: [(Lock, u64); 11] = [
+    (Lock::Setnx, 1_018_131),
     (Lock::Redlock, 139),
     (Lock::Redlock, 292),
     (Lock::Redlock, 1058),

@@ -86,6 +86,9 @@ impl World {
     /// Lets a millisecond pass, or some if nothing is on the way. Returns `None` after a failure.
     fn tick(&mut self) -> Option<()> {
         network::run(self.now * 1000);
+        // In each tick, since the last request of a storm meets its fault only in the tick after the storm.
+        let last_loss = network::with(|network| network.last_loss);
+        self.settled = self.settled.max(last_loss + 4 * self.setting.request_timeout * 1000);
         let is_quiet = network::with(|network| network.is_quiet_until((self.now + 5) * 1000));
         let step = if is_quiet { 5 } else { 1 };
         let count = self.processes.len();
@@ -155,8 +158,7 @@ impl World {
             weather.pass(self.now, &self.setting, &mut self.processes, &mut self.dice);
         }
         network::with(Network::heal);
-        let last_loss = network::with(|network| network.last_loss);
-        self.settled = (self.now * 1000).max(last_loss + 4 * self.setting.request_timeout * 1000);
+        self.settled = self.now * 1000;
         self.processes.iter_mut().for_each(|process| process.wake(self.now));
         checker::with(|checker| checker.calm_since = Some(self.now * 1000));
         Some(())
