@@ -108,9 +108,11 @@ impl LeaseStore for BuggyStore {
     }
 
     async fn acquire(&self, claim: &Claim) -> Result<AcquireReply> {
-        if self.has(Bug::OthersWaitForUndos) && !mem::take(&mut *self.given_up.lock()).is_empty() {
-            // why: this is the bug: whoever comes next waits
+        if self.has(Bug::OthersWaitForUndos) && !self.given_up.lock().is_empty() {
+            // why: this is the bug: every caller waits until the cancelled attempts are cleaned up
             time::sleep(Duration::from_secs(1)).await;
+            // Only after the wait, so that a caller who is cancelled during it doesn't spare the others.
+            self.given_up.lock().clear();
         }
         let given_up = GivenUp { store: self, claim: Some(claim), sent: BootInstant::now() };
         let (key, owner, mut ttl) = (self.key(claim), self.owner(claim), claim.ttl());
