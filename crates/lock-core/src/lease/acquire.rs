@@ -74,8 +74,13 @@ pub(crate) async fn attempt_again<S: LeaseStore>(
     queued: PendingClaim<S>,
 ) -> Result<Attempted<S>> {
     engine.check_open()?;
-    let lease = lease_of(engine, queued.held().subject().restarted());
-    attempt(engine, queued.restarted(lease)).await
+    attempt(engine, restart(engine, queued)).await
+}
+
+/// Gives a `queued` claim a new lease for its next attempt.
+fn restart<S: LeaseStore>(engine: &Arc<Engine<S>>, queued: PendingClaim<S>) -> PendingClaim<S> {
+    let lease: Arc<Lease<Claim>> = lease_of(engine, queued.held().subject().restarted());
+    queued.restarted(lease)
 }
 
 /// Makes an attempt in the same request as the release in `handoff`. It uses the `queued` claim, if there is one.
@@ -90,10 +95,7 @@ pub(crate) async fn attempt_after<S: LeaseStore>(
     }
     let holder: Arc<Lease<Claim>> = Arc::clone(handoff.holder());
     let pending: PendingClaim<S> = match queued {
-        Some(queued) => {
-            let lease: Arc<Lease<Claim>> = lease_of(engine, queued.held().subject().restarted());
-            queued.restarted(lease)
-        }
+        Some(queued) => restart(engine, queued),
         None => PendingClaim::new(engine, lease_of(engine, engine.new_claim(holder.subject().key(), true))),
     };
     let mut unreported: Option<LeaseHandoff> = Some(handoff);
