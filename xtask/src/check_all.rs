@@ -1,6 +1,7 @@
 //! `cargo xtask check-all`: every check that a change must pass. Each step is a command that a person can repeat.
 
 use std::{
+    collections::HashMap,
     fmt,
     path::{Path, PathBuf},
     time::Instant,
@@ -11,11 +12,17 @@ use duct::Expression;
 use test_cluster::KINDS;
 
 use crate::{
-    docker,
-    progress::{self, Progress, file_name, human, read, tail},
+    docker, programs,
+    progress::{self, Progress, Running, file_name, human, read, tail},
     setup::{self, Consent, Skipped},
-    workspace::{self, Package},
+    workspace::{self, Package, Target},
 };
+
+/// The first step.
+const FORMAT: &str = "format";
+
+/// The step that follows the tests.
+const FEATURES: &str = "features";
 
 /// The step that lists the tests that need Docker, without running them.
 const LEFT_OUT: &str = "left out";
@@ -47,16 +54,22 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 
 /// Runs the steps until one fails.
 fn run_all(steps: &[Step], logs: &Path) -> Result<()> {
-    let log = |step: &Step| logs.join(file_name(step.name) + ".log");
-    let early =
-        |step: &Step| step.starts_early.then(|| progress::start(&step.command(), &log(step))).transpose();
-    let early = steps.iter().map(early).collect::<Result<Vec<_>>>()?;
-    for (index, (step, early)) in steps.iter().zip(early).enumerate() {
+    let mut background: HashMap<&str, Running> = HashMap::new();
+    for (index, step) in steps.iter().enumerate() {
+        for later in steps {
+            if let Some(command) = later.head_start_at(step) {
+                background.insert(later.name, progress::start(&command, &later.log(logs))?);
+            }
+        }
         let progress = Progress::start(format!("[{}/{}] {}", index + 1, steps.len(), step.name));
-        let log = log(step);
-        let succeeded = match early {
-            Some(running) => progress.wait(running, &log)?,
-            None => progress.run(&step.command(), &log)?,
+        let log: PathBuf = step.log(logs);
+        let succeeded: bool = match (&step.head_start, background.remove(step.name)) {
+            (Some(HeadStart::Step), Some(running)) => progress.wait(running, &log)?,
+            (_, build) => {
+                // Stop a background build, which can take hours on a busy machine. The step compiles the rest.
+                drop(build);
+                progress.run(&step.command(workspace::cargo(&step.arguments)), &log)?
+            }
         };
         progress.finish(succeeded);
         if !succeeded {
@@ -70,20 +83,31 @@ fn run_all(steps: &[Step], logs: &Path) -> Result<()> {
 /// One call of cargo.
 struct Step {
     name: &'static str,
-    /// Builds nothing of ours, so it is started before all others, and waited for in its turn.
-    starts_early: bool,
+    head_start: Option<HeadStart>,
     variable: Option<(&'static str, &'static str)>,
     arguments: Vec<String>,
 }
 
-/// Returns the steps, cheap ones first.
+/// The part of a step that runs in the background while earlier steps wait for servers and leases.
+enum HeadStart {
+    /// The whole step, which starts together with [`FORMAT`]. It must not compile anything.
+    Step,
+    /// A cargo command that compiles what the step needs, at the lowest priority. It must not build in `target/debug`,
+    /// because cargo locks that directory and the earlier steps would have to wait.
+    ///
+    /// It starts together with [`FEATURES`]. Any earlier, `test-all` would find the machine busy and use longer leases.
+    Build(Vec<String>),
+}
+
+/// Returns the steps. The lints come first so that they fail early, and the steps with a head start come late.
 fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
-    let lab = packages.iter().filter(|package| package.is_in_lab()).flat_map(Package::tests);
+    let lab = packages.iter().filter(|package| package.is_in_lab() && package.name != "lock-sim");
+    let lab = lab.flat_map(|package| &package.targets).filter_map(Target::selection).flatten();
     // `--all-targets` leaves out the tests that are marked `test = false`.
     let targets = packages.iter().flat_map(|package| &package.targets);
     let opt_in = targets.filter(|target| target.kind == ["test"] && !target.test).map(|target| &*target.name);
     let mut steps = vec![
-        Step::new("format", "fmt --all --check"),
+        Step::new(FORMAT, "fmt --all --check"),
         Step::new("tidy", "xtask tidy"),
         // Without a build of each package, which would compile every dependency once more.
         Step::new("package", "package --no-verify --allow-dirty").and(workspace::published(packages)),
@@ -91,37 +115,45 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
         Step::new("clippy on the slow tests", "clippy --workspace --all-features")
             .and(opt_in.flat_map(|test| ["--test", test]).chain(["--", "-D", "warnings"])),
         Step::new("tests", "xtask test-all --full"),
-        Step::new("features", "xtask features"),
+        Step::new(FEATURES, "xtask features"),
         Step::new("docs", "doc --workspace --no-deps --all-features").with("RUSTDOCFLAGS", "-D warnings"),
-        // With the unit tests of all: to select the lab alone would build hundreds of crates with other features.
-        Step::new("lab", "test --workspace --all-features --lib --bins")
-            .and(lab.flat_map(|test| ["--test", test])),
-        // A directory of its own, since other flags would make cargo build everything else anew, twice.
-        Step::new("loom", "test --package lock-local --test loom --release --target-dir target/loom")
-            .with("RUSTFLAGS", "--cfg lock_local_loom"),
+        Step::new("lab", "test").and(programs::ALL.into_iter().chain(lab)),
+        // Selecting the whole workspace reuses more of the earlier builds than `--package` would.
+        Step::new("simulation's tests", "test --workspace --all-features --bin lock-sim"),
         Step::new("tutorial", "xtask tutorial"),
     ];
-    // The lab stops, traces and preloads processes as Linux does it.
+    // The fault lab and the simulation only work on Linux.
     if cfg!(target_os = "linux") {
         steps.push(Step::new("faults", "xtask faults --quick --workspace"));
-        // The same seeds each time, so that a change is not blamed for what others left. CI searches new ones too.
-        steps.push(Step::new("races", "xtask sim --seed 1"));
-        steps.push(Step::new("planted mistakes", "xtask sim --planted --quick"));
     }
-    let containers = |name| Step::new(name, "test --all-features --test docker");
+    let containers =
+        |name| Step::new(name, "test").and(programs::ALL.into_iter().chain(["--test", "docker"]));
     if has_engine {
-        steps.push(Step { starts_early: true, ..Step::new("images", "xtask docker images") });
+        steps.push(Step { head_start: Some(HeadStart::Step), ..Step::new("images", "xtask docker images") });
         steps.push(containers("containers"));
     } else {
         steps.push(containers(LEFT_OUT).and(["--", "--list"].into_iter()));
+    }
+    // Loom gets its own target directory, because changing `RUSTFLAGS` makes cargo rebuild everything in one.
+    let loom: &str = "test --package lock-local --test loom --release --target-dir target/loom";
+    steps.push(
+        Step::new("loom", loom)
+            .with("RUSTFLAGS", "--cfg lock_local_loom")
+            .building_early(&format!("{loom} --no-run")),
+    );
+    if cfg!(target_os = "linux") {
+        steps.extend([
+            // The same seeds each time, so that a change is not blamed for what others left. CI searches new ones too.
+            Step::new("races", "xtask sim --seed 1").building_early("build --release --package lock-sim"),
+            Step::new("planted mistakes", "xtask sim --planted --quick"),
+        ]);
     }
     steps
 }
 
 impl Step {
     fn new(name: &'static str, arguments: &str) -> Self {
-        let arguments = arguments.split(' ').map(str::to_owned).collect();
-        Self { name, starts_early: false, variable: None, arguments }
+        Self { name, head_start: None, variable: None, arguments: split(arguments) }
     }
 
     fn with(mut self, variable: &'static str, value: &'static str) -> Self {
@@ -134,15 +166,38 @@ impl Step {
         self
     }
 
-    fn command(&self) -> Expression {
-        let command = workspace::cargo(&self.arguments).stdin_null();
+    fn building_early(mut self, arguments: &str) -> Self {
+        self.head_start = Some(HeadStart::Build(split(arguments)));
+        self
+    }
+
+    /// Returns the command of this step's head start, if it starts together with the `current` step.
+    fn head_start_at(&self, current: &Step) -> Option<Expression> {
+        let cargo: Expression = match (self.head_start.as_ref()?, current.name) {
+            (HeadStart::Step, FORMAT) => workspace::cargo(&self.arguments),
+            (HeadStart::Build(arguments), FEATURES) => workspace::cargo_when_idle(arguments),
+            _ => return None,
+        };
+        Some(self.command(cargo))
+    }
+
+    fn log(&self, logs: &Path) -> PathBuf {
+        logs.join(file_name(self.name) + ".log")
+    }
+
+    /// Adds the step's environment to a call of `cargo`.
+    fn command(&self, cargo: Expression) -> Expression {
         // why: an error tells its causes itself; its frames would push it out of the lines that are shown
-        let command = command.env("RUST_LIB_BACKTRACE", "0");
+        let command = cargo.stdin_null().env("RUST_LIB_BACKTRACE", "0");
         match self.variable {
             Some((name, value)) => command.env(name, value),
             None => command,
         }
     }
+}
+
+fn split(arguments: &str) -> Vec<String> {
+    arguments.split(' ').map(str::to_owned).collect()
 }
 
 /// As a person would type it.
@@ -174,8 +229,10 @@ mod tests {
 
     #[test]
     fn without_an_engine_its_tests_are_named() {
-        let last = |has_engine| checks(&[], has_engine).pop().unwrap().to_string();
-        assert!(last(true).ends_with("--test docker"));
-        assert!(last(false).ends_with("--test docker -- --list"));
+        let has = |has_engine: bool, end: &str| {
+            checks(&[], has_engine).iter().any(|step| step.to_string().ends_with(end))
+        };
+        assert!(has(true, "--test docker") && !has(true, "--list"));
+        assert!(has(false, "--test docker -- --list") && !has(false, "--test docker"));
     }
 }

@@ -92,8 +92,14 @@ impl Build {
         );
         let needs: Vec<_> = setup::required().chain([&test_cluster::needs::STRACE]).collect();
         setup::ensure(&needs, &self.consent)?;
-        let packages = if self.workspace { programs::WITH_LAB } else { ["--package", PROGRAM] };
-        let program = programs::build_one(PROGRAM, ["build", "--bin", PROGRAM].into_iter().chain(packages))?;
+        let mut words: Vec<&str> = vec!["build", "--bin", PROGRAM];
+        if self.workspace {
+            // Selecting the examples enables the features of the dev-dependencies, as in the build of the tests.
+            words.extend(programs::ALL.into_iter().chain(["--examples"]));
+        } else {
+            words.extend(["--package", PROGRAM]);
+        }
+        let program = programs::build_one(PROGRAM, words)?;
         wanted["out"] = json!(workspace::target().join(name));
         let lab = cmd!(program, wanted.to_string()).dir(workspace::root());
         workspace::succeed(&lab, &format!("{name} failed; see above")).map(drop)

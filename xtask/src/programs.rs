@@ -7,12 +7,15 @@ use serde::Deserialize;
 
 use crate::workspace::{self, Target};
 
-/// Calls that select the same packages with the same features share all that they build. So everything that is run
-/// after one another is built by these words. They leave the lab out, as a plain `cargo test` does.
-pub(crate) const ALL: [&str; 1] = ["--all-features"];
-
-/// The same with the lab.
-pub(crate) const WITH_LAB: [&str; 2] = ["--workspace", "--all-features"];
+/// The packages and features for building tests, examples and the fault lab.
+///
+/// Cargo compiles a dependency again whenever the selected packages enable different features in it. The commands that
+/// `.ci/run` calls therefore select the same packages, and choose what to build with flags such as `--test`. A test in
+/// the lab must not have the same name as one outside it, because that flag would select both.
+///
+/// The simulation is excluded because it makes `rustix` call libc. The tests must make system calls directly, as users'
+/// programs do.
+pub(crate) const ALL: [&str; 4] = ["--workspace", "--exclude", "lock-sim", "--all-features"];
 
 /// A program that cargo built.
 #[derive(Debug, PartialEq, Eq)]

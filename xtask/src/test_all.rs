@@ -22,7 +22,7 @@ use crate::{
     progress::{heading, human, last_lines},
     setup::{self, Consent, Skipped},
     test_output::Tally,
-    workspace::{self, Package, Tier},
+    workspace::{self, Package, Target, Tier},
 };
 
 /// The largest time scale that a run starts with. Retries can go higher.
@@ -96,13 +96,13 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 /// Builds the unit tests, and the integration tests of `tier` and the tiers below it whose servers are available.
 fn build(packages: &[Package], tier: Tier, skipped: &Skipped) -> Result<Vec<Program>> {
     let targets = packages.iter().filter(|package| !package.is_in_lab()).flat_map(|package| &package.targets);
-    let names: BTreeSet<&str> = targets
+    let selection: BTreeSet<[&str; 2]> = targets
         .filter(|target| target.tier().is_some_and(|own| own <= tier))
         .filter(|target| !skipped.servers().any(|server| target.needs(server)))
-        .map(|target| target.name.as_str())
+        .filter_map(Target::selection)
         .collect();
-    let words = ["test", "--no-run", "--lib", "--bins"].into_iter().chain(programs::ALL);
-    programs::build(words.chain(names.into_iter().flat_map(|name| ["--test", name])))
+    let words = ["test", "--no-run", "--lib"].into_iter().chain(programs::ALL);
+    programs::build(words.chain(selection.into_iter().flatten()))
 }
 
 fn choose_scale() -> u32 {

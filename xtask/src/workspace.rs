@@ -47,10 +47,20 @@ pub(crate) enum Tier {
 }
 
 impl Target {
-    /// Returns the tier of an integration test, which is [`Tier::Full`] if its manifest says `test = false`.
+    /// Returns the arguments with which `cargo test` selects this target, if it is an integration test or a binary.
+    pub(crate) fn selection(&self) -> Option<[&str; 2]> {
+        match self.kind.first()?.as_str() {
+            "test" => Some(["--test", &self.name]),
+            "bin" => Some(["--bin", &self.name]),
+            _ => None,
+        }
+    }
+
+    /// Returns the tier of an integration test or a binary: [`Tier::Full`] if its manifest says `test = false`.
     /// `check-all` has separate steps for the tests that need loom or Docker.
     pub(crate) fn tier(&self) -> Option<Tier> {
-        let is_in_a_tier: bool = self.kind == ["test"] && !["loom", "docker"].contains(&self.name.as_str());
+        let is_in_a_tier: bool =
+            self.selection().is_some() && !["loom", "docker"].contains(&self.name.as_str());
         is_in_a_tier.then_some(if self.test { Tier::Fast } else { Tier::Full })
     }
 
@@ -116,13 +126,27 @@ pub(crate) fn packages() -> Result<Vec<Package>> {
     Ok(metadata.packages)
 }
 
-/// Calls the cargo that runs us, without what it tells us of this package: `ring` would be built anew, and all above
-/// it, each time that a person calls cargo directly after us, or us after that.
+/// Calls the cargo that runs this program, in the workspace's root.
 pub(crate) fn cargo<W: Into<OsString>>(words: impl IntoIterator<Item = W>) -> Expression {
-    let program = env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
+    as_if_typed(cmd(cargo_program(), words))
+}
+
+/// Calls [`cargo`] at the lowest priority, so that it gets little more than the CPU time that is otherwise idle.
+pub(crate) fn cargo_when_idle(words: &[String]) -> Expression {
+    let prefix: [String; 3] = ["-n".to_owned(), "19".to_owned(), cargo_program()];
+    as_if_typed(cmd("nice", prefix.iter().chain(words)))
+}
+
+fn cargo_program() -> String {
+    env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned())
+}
+
+/// Runs `command` in the workspace's root, without the variables that cargo set for this package. They would make cargo
+/// rebuild `ring` and everything that depends on it whenever a person alternates between `cargo xtask` and `cargo`.
+fn as_if_typed(command: Expression) -> Expression {
     let is_ours = |name: &String| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
     let ours = env::vars_os().filter_map(|(name, _)| name.into_string().ok()).filter(is_ours);
-    ours.fold(cmd(program, words), |command, name| command.env_remove(name)).dir(root())
+    ours.fold(command, |command, name| command.env_remove(name)).dir(root())
 }
 
 /// Runs a command to its end. If it fails, it has said why, and `failure` is all that is left to say.
@@ -140,9 +164,23 @@ pub(crate) fn has(program: &str) -> bool {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use std::collections::BTreeMap;
+    use std::collections::{BTreeMap, BTreeSet};
 
-    use super::{Package, Target};
+    use super::{Package, Target, packages};
+
+    /// `cargo test --test NAME` selects the tests of that name in all packages, so `test-all` would run the lab's.
+    #[test]
+    fn no_test_in_the_lab_has_the_name_of_one_outside_it() {
+        let packages: Vec<Package> = packages().unwrap();
+        let [lab, others]: [BTreeSet<&str>; 2] = [true, false].map(|is_in_lab| {
+            packages
+                .iter()
+                .filter(|package| package.is_in_lab() == is_in_lab)
+                .flat_map(Package::tests)
+                .collect()
+        });
+        assert!(lab.is_disjoint(&others), "rename these tests in the lab: {:?}", &lab & &others);
+    }
 
     pub(crate) fn package(name: &str, tests: &[&str], is_publishable: bool) -> Package {
         let target =

@@ -21,8 +21,8 @@ use crate::{
 const THREADS: &str = "4";
 
 /// The jobs that take longest, by how their labels start, with the average share of a core that each uses in percent.
-/// They start first and in this order, so that no core is idle at the end. `/usr/bin/time` does not count the servers;
-/// measure with `perf stat -e task-clock`.
+/// The runner prefers them in this order, but starts a smaller job if they don't fit. `/usr/bin/time` does not count
+/// the servers; measure with `perf stat -e task-clock`.
 const LONGEST: [(&str, usize); 20] = [
     ("lock-sharded moves", 140),
     ("lock-postgres promises (slow)", 100),
@@ -73,7 +73,9 @@ pub(super) struct Job {
 
 /// Returns the jobs of `tier` and the tiers below it, longest first.
 pub(super) fn list(packages: &[Package], programs: &[Program], tier: Tier) -> Result<Vec<Job>> {
-    let flags: Vec<&str> = ["test", "--doc"].into_iter().chain(programs::ALL).chain(["--"]).collect();
+    // `lock-model` has no doctests, and looking for them would compile its library with optimizations.
+    let flags: Vec<&str> =
+        ["test", "--doc", "--exclude", "lock-model"].into_iter().chain(programs::ALL).chain(["--"]).collect();
     let typed: String = format!("cargo {}", flags.join(" "));
     let mut jobs: Vec<Job> = vec![Job { label: DOCTESTS.to_owned(), typed, flags, ..Job::default() }];
     for package in packages {
