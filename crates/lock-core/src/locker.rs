@@ -148,7 +148,8 @@ impl<B: Backend> Locker<B> {
     /// wait that long.
     ///
     /// Calls that are waiting for a lock fail with [`Closed`](ErrorKind::Closed). The exception is `lock-local`, which
-    /// still serves the waiters that are already queued.
+    /// still serves the waiters that are already queued. A call that is waiting for a permit of `lock-local` either
+    /// fails with `Closed`, or keeps waiting until a permit is released.
     ///
     /// # Cancel safety
     ///

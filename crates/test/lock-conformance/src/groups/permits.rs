@@ -369,13 +369,16 @@ async fn close_fails_waiters_and_leaves_no_tickets(fx: &AnyFixture) {
     let waiter: JoinHandle<Result<Permit>> =
         enqueue(fx, &closing, &name, [held[0].key(), held[1].key()]).await;
     within("close", SOON.get(), closing.close()).await;
-    let waited: Result<Permit> =
-        within("a wait in a closed locker", SOON.get(), waiter).await.expect("no panic");
-    assert_fails("a wait in a closed locker", waited, ErrorKind::Closed);
-    // In an in-process backend, the holder is a clone of the closed locker.
+    let waited = async { within("a wait in a closed locker", SOON.get(), waiter).await.expect("no panic") };
+    // An in-process backend still serves the waiter if its background task has joined the queues of the keys by now.
     if holder.capabilities().scope == Scope::Process {
+        join_all(held.map(release)).await;
+        if let Err(error) = waited.await {
+            assert_eq!(error.kind(), ErrorKind::Closed, "a wait in a closed locker: {error:?}");
+        }
         return;
     }
+    assert_fails("a wait in a closed locker", waited.await, ErrorKind::Closed);
     // A ticket that was left behind would be offered one of the permits.
     join_all(held.map(release)).await;
     join_all([take(&holder, &name, 2).await, take(&holder, &name, 2).await].map(release)).await;
