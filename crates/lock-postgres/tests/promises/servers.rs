@@ -59,6 +59,9 @@ async fn grants_outlive_crashes_without_synced_commits() -> Result<()> {
         let guard = locks.lock(&format!("orders/{number}")).await?;
         postgres.restart()?;
         guard.verify().await?;
+        // A dropped guard is released in the background. That could connect while the server is starting up again, and
+        // the next `verify` would share the failure of that connection attempt.
+        guard.release().await?;
     }
     Ok(())
 }
