@@ -3,13 +3,18 @@
 use std::{
     future::{Future, poll_fn},
     task::Poll,
+    time::{Duration, Instant},
 };
 
 use lock_core::{AnyLocker, Key, LockGuard, Scope};
 use parking_lot::Mutex;
+use test_cluster::timing::TIMED_OUT;
 use tokio::{sync::mpsc, task::JoinHandle};
 
 use crate::{AnyFixture, steps::*};
+
+/// How long Redis keeps a free key for the first waiter. It doesn't depend on the time scale.
+const RESERVATION: Duration = Duration::from_millis(500);
 
 properties! {
     waiters_are_served_in_order_of_arrival [Fifo],
@@ -129,10 +134,18 @@ impl Queue {
     }
 
     async fn assert_served(&mut self, places: impl IntoIterator<Item = usize>) {
+        let mut released: Instant = Instant::now();
         for expected in places {
             let served = within("the wait for the next to be served", SOON.get(), self.served.recv()).await;
             let (place, guard) = served.expect("waiters are left");
-            assert_eq!(place, expected, "waiters must be served in order of arrival");
+            // A waiter that stalls for the whole reservation is rightly skipped. Any other overtaking is a bug.
+            let took: Duration = released.elapsed();
+            let marker: &str = if took >= RESERVATION { TIMED_OUT } else { "" };
+            assert_eq!(
+                place, expected,
+                "waiters must be served in order of arrival; the handoff took {took:?} {marker}"
+            );
+            released = Instant::now();
             release(guard).await;
         }
     }
