@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use lock_conformance::MemoryStore;
+use lock_conformance::{MemoryStore, Table};
 use lock_core::{
     Capabilities, Error, ErrorKind, FencingToken, Key, LockGuard, Result, Waiting,
     backend::{
@@ -59,6 +59,11 @@ impl BuggyStore {
         self.bug == Some(bug)
     }
 
+    async fn is_held(&self, key: &Key) -> Result<bool> {
+        let key: Key = key.clone();
+        self.store.server().call(move |table| table.is_held(&key)).await
+    }
+
     fn key(&self, claim: &Claim) -> Key {
         let name = claim.key().as_str();
         let name = match self.bug {
@@ -86,7 +91,7 @@ impl BuggyStore {
             Some(Bug::RandomToken) => return FencingToken::new(rand::rng().random_range(1..1 << 40)),
             Some(Bug::TokenThatEndsWithTheLease) => {
                 let last = if counter.1 > now { counter.0 } else { 0 };
-                *counter = (last + 1, now.after(claim.ttl()));
+                *counter = (last + 1, claim.started().after(claim.ttl()));
             }
             Some(Bug::TokenWithoutClock) => counter.0 += 1,
             _ => return honest,
@@ -119,13 +124,18 @@ impl LeaseStore for BuggyStore {
         if self.has(Bug::LeaseLongerThanAskedFor) {
             ttl *= 10;
         }
-        if self.has(Bug::CheckThenAct) {
-            let asked = key.clone();
-            if !self.store.server().call(move |table| table.is_held(&asked)).await? {
-                self.store.server().forget(&key);
-            }
+        let overwrites: bool = self.has(Bug::CheckThenAct) && !self.is_held(&key).await?;
+        if overwrites {
+            // why: this is the bug: other callers find the key free between the check and the write
+            time::sleep(Duration::from_millis(1)).await;
         }
-        let reply = self.store.server().call(move |table| table.acquire(&key, &owner, ttl)).await?;
+        let write = move |table: &mut Table| {
+            if overwrites {
+                table.forget(&key);
+            }
+            table.acquire(&key, &owner, ttl)
+        };
+        let reply: AcquireReply = self.store.server().call(write).await?;
         given_up.answered();
         let late_undos = mem::take(&mut *self.late_undos.lock());
         for key in late_undos {
@@ -182,14 +192,14 @@ impl LeaseStore for BuggyStore {
             return Ok(());
         }
         if self.has(Bug::OneOwnerForAllAttempts) {
-            self.late_undos.lock().push(self.key(claim));
+            // `GivenUp` has already queued the cleanup, so that the bug doesn't depend on when this task runs.
             return Ok(());
         }
         if self.has(Bug::UndoThatNobodyAwaits) {
             let (server, key, owner) = (self.store.server().clone(), self.key(claim), self.owner(claim));
             tokio::spawn(async move {
                 // why: this is the bug: a release that nobody awaits
-                time::sleep(Duration::from_millis(100)).await;
+                time::sleep(Duration::from_secs(60)).await;
                 server.call(move |table| table.release(&key, &owner)).await
             });
             return Ok(());
@@ -218,7 +228,9 @@ impl WaitingStore for BuggyStore {
         }
         if let Some(queue) = &self.kept.queue {
             let ticket = Ticket::draw(queue, acquirer.key());
-            while !ticket.is_next(self.has(Bug::LastComeFirstServed)) {
+            let is_reversed: bool = self.has(Bug::LastComeFirstServed);
+            // Every waiter is the last when it arrives, so the reversed order is only decided once the key is free.
+            while (is_reversed && self.is_held(acquirer.key()).await?) || !ticket.is_next(is_reversed) {
                 // why: a bounded poll of a condition
                 time::sleep(Duration::from_millis(1)).await;
             }
@@ -273,6 +285,9 @@ impl Drop for GivenUp<'_> {
         if let Some(claim) = self.claim {
             let took = BootInstant::now().since(self.sent);
             self.store.given_up.lock().insert(claim.owner(), took);
+            if self.store.has(Bug::OneOwnerForAllAttempts) {
+                self.store.late_undos.lock().push(self.store.key(claim));
+            }
         }
     }
 }

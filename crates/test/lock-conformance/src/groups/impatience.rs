@@ -49,7 +49,7 @@ async fn the_patient_keep_their_share_of_a_locker(fx: &AnyFixture) {
             };
             tokio::select! {
                 () = work => {}
-                () = give_up_again_and_again(impatient, &keys) => {}
+                () = give_up_again_and_again(impatient, &keys, usize::MAX) => {}
             }
         }
     }
@@ -64,7 +64,7 @@ async fn the_patient_keep_their_share_of_a_locker(fx: &AnyFixture) {
 /// Once a hundred callers have given up again and again, every key is free, and nothing is left of it.
 async fn those_who_gave_up_leave_nothing(fx: &AnyFixture) {
     let (impatient, other, keys) = (client(fx).await, client(fx).await, fresh_keys());
-    let _ = time::timeout(2 * TURN, give_up_again_and_again(&impatient, &keys)).await;
+    give_up_again_and_again(&impatient, &keys, 6).await;
     join_all(keys.iter().map(async |key| release(take_within(SOON.get(), &other, key).await).await)).await;
     for key in &keys {
         assert_no_traces(fx, key, SOON.get()).await;
@@ -76,8 +76,8 @@ fn fresh_keys() -> Vec<Key> {
     (0..IMPATIENT / 4).map(|_| fresh_key()).collect()
 }
 
-/// Lets a hundred callers ask for the keys, and give up within 3 ms, for ever.
-async fn give_up_again_and_again(locker: &AnyLocker, keys: &[Key]) {
+/// Starts a hundred callers, each of which requests a key `rounds` times and gives up within 3 ms.
+async fn give_up_again_and_again(locker: &AnyLocker, keys: &[Key], rounds: usize) {
     let can_wait = locker.capabilities().waiting != Waiting::Never;
     let mut callers = JoinSet::new();
     for (number, key) in (0..IMPATIENT).zip(keys.iter().cycle()) {
@@ -87,7 +87,7 @@ async fn give_up_again_and_again(locker: &AnyLocker, keys: &[Key]) {
                 0 if can_wait => locker.lock(key.as_str()).await.map(Some),
                 _ => locker.try_lock(key.as_str()).await,
             };
-            for polls in (1..5).cycle().skip(number) {
+            for polls in (1..5).cycle().skip(number).take(rounds) {
                 if let Ok(Some(answer)) = time::timeout(PATIENCE, dropped_after(polls, ask())).await {
                     drop(answer.expect("the servers answer"));
                 }

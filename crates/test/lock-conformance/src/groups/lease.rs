@@ -266,13 +266,18 @@ async fn a_lease_counts_from_the_sending(fx: &AnyFixture) {
 async fn assert_held_for(length: Duration, guard: &LockGuard, rival: &AnyLocker) {
     let start = BootInstant::now();
     while BootInstant::now().since(start) < length {
+        // The attempt comes first, so that a lease that expires during it is reported as lost.
+        let tried = rival.try_lock(guard.key().as_str()).await;
         let after = BootInstant::now().since(start);
         let lost = guard.loss_reason();
         assert!(
             lost.is_none(),
             "a renewed lock must be held for ever; it was lost after {after:?}: {lost:?}"
         );
-        assert_held(rival, guard.key()).await;
+        assert!(
+            matches!(tried, Ok(None)),
+            "{guard:?} is held, but another client's attempt returned {tried:?}"
+        );
         time::sleep(10 * LOOK).await;
     }
 }

@@ -34,8 +34,13 @@ async fn one_locker_holds_a_thousand_keys(fx: &AnyFixture) {
     if locker.capabilities().scope == Scope::Servers {
         time::sleep(ttl + ttl / 4).await;
     }
-    let lost = guards.iter().filter(|guard| !guard.is_held()).count();
-    assert_eq!(lost, 0, "a thousand locks must be held for longer than a lease");
+    for guard in &guards {
+        assert!(
+            guard.is_held(),
+            "a thousand locks must be held for longer than a lease: {:?}",
+            guard.loss_reason()
+        );
+    }
     if fx.tells_holders {
         assert_listed(&client(fx).await, &guards).await;
     }
@@ -62,20 +67,18 @@ async fn each_of_many_tries_at_once_has_its_own_answer(fx: &AnyFixture) {
     let fresh_keys = || (0..OF_EACH_KIND).map(|_| fresh_key()).collect::<Vec<_>>();
     // Twice, since a server may treat a key that it has seen before in another way.
     let (free, held, contested) = (fresh_keys(), fresh_keys(), fresh_keys());
+    // The two attempts for a key are adjacent, so that they are likely to be in the same request.
+    let twice: Vec<Key> = contested.iter().flat_map(|key| [key.clone(), key.clone()]).collect();
     for _ in 0..2 {
         let holds = join_all(held.iter().map(|key| take(&other, key))).await;
-        let (got, refused, first, second) = tokio::join!(
-            try_all(&locker, &free),
-            try_all(&locker, &held),
-            try_all(&locker, &contested),
-            try_all(&locker, &contested),
-        );
+        let (got, refused, pairs) =
+            tokio::join!(try_all(&locker, &free), try_all(&locker, &held), try_all(&locker, &twice));
         assert!(got.iter().all(Option::is_some), "each free key must be granted");
         assert!(refused.iter().all(Option::is_none), "no held key must be granted");
-        for (key, both) in contested.iter().zip(first.iter().zip(&second)) {
-            assert!(both.0.is_none() || both.1.is_none(), "{key:?} was granted to two tries");
+        for (key, both) in contested.iter().zip(pairs.chunks(2)) {
+            assert!(both.iter().any(Option::is_none), "{key:?} was granted to two tries");
         }
-        let guards = got.into_iter().chain(first).chain(second).flatten().chain(holds);
+        let guards = got.into_iter().chain(pairs).flatten().chain(holds);
         join_all(guards.map(release)).await;
     }
     for key in free.iter().chain(&held).chain(&contested) {
