@@ -149,9 +149,10 @@ impl Validity {
         self.ended.notify_waiters();
     }
 
-    /// Invalidates the lock immediately.
+    /// Invalidates the lock immediately. If its deadline has already passed, the reason is
+    /// [`Deadline`](LossReason::Deadline) instead of `reason`.
     pub fn end(&self, reason: LossReason) {
-        if self.until.swap(ENDED, Ordering::AcqRel) != ENDED {
+        if !self.own_remaining().is_zero() && self.until.swap(ENDED, Ordering::AcqRel) != ENDED {
             self.announce(reason);
         }
     }
@@ -210,6 +211,13 @@ mod tests {
         assert!(!validity.extend(BootInstant::now().after(LONG)), "a reply that came before any look");
         assert!(!validity.is_valid());
         assert!(!validity.extend(BootInstant::now().after(LONG)), "a later reply");
+        assert_eq!(validity.reason(), Some(LossReason::Deadline));
+    }
+
+    #[test]
+    fn a_deadline_that_passed_unnoticed_is_the_reason() {
+        let validity: Validity = Validity::until(BootInstant::now());
+        validity.end(LossReason::SessionEnded);
         assert_eq!(validity.reason(), Some(LossReason::Deadline));
     }
 
