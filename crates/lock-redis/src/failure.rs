@@ -176,6 +176,11 @@ fn classified(error: RedisError, context: &str) -> (Error, Effect) {
         (Redis::Io, _) if is_about_routes(&error) => {
             (Unavailable, Possible, "the server is unreachable; check this machine's network connection")
         }
+        (Redis::Io, _) if error.is_timeout() => (
+            Unavailable,
+            Possible,
+            "no response within the time limit; check that the server is running, reachable and not overloaded",
+        ),
         (Redis::Io, _) => (
             Unavailable,
             Possible,
@@ -278,6 +283,12 @@ mod tests {
     fn a_machine_without_a_network_is_told_so() {
         let error = of_request(io(io::ErrorKind::NetworkUnreachable), "here");
         assert!(error.to_string().contains("this machine's network"), "{error}");
+    }
+
+    #[test]
+    fn a_timeout_is_not_reported_as_an_interrupted_connection() {
+        let error: Error = of_request(io(io::ErrorKind::TimedOut), "here");
+        assert!(error.to_string().contains("no response within"), "{error}");
     }
 
     #[test]
