@@ -210,8 +210,9 @@ impl Servers {
         }
     }
 
-    /// Returns the error that says why there is no majority, with the first failure as the cause. Servers that forgot
-    /// have no vote. A refusal is told in the server's own words: the server answered, and somebody has to act.
+    /// Returns the error that says why there is no majority, with the last failure as the cause. Earlier failures are
+    /// often from a minority that has been down for a while. Servers that lost their data have no vote. A rejection is
+    /// quoted in the message, because the server responded and an operator has to act.
     pub(crate) fn unavailable(&self, forgot: usize, failures: Vec<Error>) -> Error {
         let (all, answered) = (self.voters.len(), |failure: &Error| failure.kind() != ErrorKind::Unavailable);
         let (refused, silent): (Vec<_>, Vec<_>) = failures.into_iter().partition(answered);
@@ -237,7 +238,7 @@ impl Servers {
             parts.join(", ")
         );
         let error = Error::new(kind, message);
-        match silent.into_iter().next() {
+        match silent.into_iter().next_back() {
             Some(failure) => error.with_source(failure),
             None => error,
         }

@@ -47,6 +47,19 @@ async fn a_minority_may_fail() -> Result<()> {
     survived.into_iter().collect()
 }
 
+/// One server has been down for a while, and now a second one stops responding.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_failure_that_cost_the_quorum_is_the_cause() -> Result<()> {
+    let set: Set = Set::start(3)?;
+    let locks: RedlockLocker = RedlockLocker::connect(set.servers.iter().map(Redis::url), brief()).await?;
+    set.servers[0].kill()?;
+    locks.lock("another").await?.release().await?;
+    set.servers[1].pause()?;
+    let error: anyhow::Error = locks.try_lock(KEY).await.err().context("one server is not a quorum")?.into();
+    ensure!(format!("{error:#}").contains("no response within"), "{error:#}");
+    Ok(())
+}
+
 /// A server that failed is skipped for a fifth of the request timeout, and here another fails meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_skipped_server_is_asked_in_need() -> Result<()> {
