@@ -14,7 +14,7 @@ use test_cluster::{
 
 use self::{
     jobs::Job,
-    runner::{Failed, Outcome, Runner},
+    runner::{BUSY_SCALE, Failed, Outcome, Runner},
 };
 use crate::{
     conformance::{self, Report},
@@ -24,9 +24,6 @@ use crate::{
     test_output::Tally,
     workspace::{self, Package, Target, Tier},
 };
-
-/// The largest time scale that a run starts with. Retries can go higher.
-const MAX_INITIAL_SCALE: f64 = 3.0;
 
 /// How many lines of a failed test's output are shown.
 const SHOWN_LINES: usize = 20;
@@ -66,8 +63,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     due.iter().for_each(|job| job.forget());
 
     let scale: u32 = requested_scale.unwrap_or_else(choose_scale);
-    let runner: Runner<'_> = Runner::new(&logs, scale);
-    let mut outcomes: Vec<Outcome<'_>> = runner.run(&due);
+    let runner: Runner<'_> = Runner::new(&logs);
+    let mut outcomes: Vec<Outcome<'_>> = runner.run(&due, scale, requested_scale.is_none());
     for outcome in &mut outcomes {
         if !args.no_retry && outcome.job.can_retry() {
             runner.retry_timeouts(outcome);
@@ -107,7 +104,7 @@ fn build(packages: &[Package], tier: Tier, skipped: &Skipped) -> Result<Vec<Prog
 
 fn choose_scale() -> u32 {
     let slowdown: f64 = slowdown::measure();
-    let scale: u32 = slowdown.round().clamp(1.0, MAX_INITIAL_SCALE) as u32;
+    let scale: u32 = slowdown.round().clamp(1.0, f64::from(BUSY_SCALE)) as u32;
     if scale > 1 {
         println!(
             "This machine is busy and runs {slowdown:.1} times slower than normal, so the tests use leases and \
@@ -139,8 +136,10 @@ fn print_summary(jobs: &[Job], outcomes: &[Outcome<'_>], scale: u32) -> Result<T
         );
     }
     let retried: Vec<&String> = outcomes.iter().flat_map(|outcome| &outcome.retried).collect();
+    let last: u32 = outcomes.iter().map(|outcome| outcome.scale).max().unwrap_or(scale);
+    let raised: String = if last > scale { format!(", then {last}") } else { String::new() };
     println!(
-        "Time scale: {scale}. Tests that timed out on a slow machine and passed a retry: {}.",
+        "Time scale: {scale}{raised}. Tests that timed out on a slow machine and passed a retry: {}.",
         retried.len()
     );
     retried.iter().for_each(|line| println!("  {line}"));

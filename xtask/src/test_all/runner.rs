@@ -21,18 +21,22 @@ use crate::{
 /// The slowdown from which a timeout can be blamed on the machine.
 const SLOW: f64 = 3.0;
 
+/// The largest time scale that `test-all` chooses for a whole job. Retries can go higher.
+pub(super) const BUSY_SCALE: u32 = 3;
+
 /// How much larger the time scale of a retry is than that of the attempt before it.
 const RETRY_FACTOR: u32 = 3;
 
 pub(super) struct Runner<'a> {
     logs: &'a Path,
-    scale: u32,
     monitor: Monitor,
 }
 
 /// The result of a job, after its retries.
 pub(super) struct Outcome<'a> {
     pub(super) job: &'a Job,
+    /// The time scale of the first attempt.
+    pub(super) scale: u32,
     pub(super) tally: Tally,
     pub(super) failed: Vec<Failed>,
     /// A line for each test that passed when it was retried.
@@ -55,12 +59,15 @@ impl Failed {
 }
 
 impl<'a> Runner<'a> {
-    pub(super) fn new(logs: &'a Path, scale: u32) -> Self {
-        Self { logs, scale, monitor: Monitor::start() }
+    pub(super) fn new(logs: &'a Path) -> Self {
+        Self { logs, monitor: Monitor::start() }
     }
 
     /// Runs all jobs. Each starts as soon as the running ones leave enough CPU for it, earlier jobs first.
-    pub(super) fn run<'j>(&self, jobs: &[&'j Job]) -> Vec<Outcome<'j>> {
+    ///
+    /// Other work can start after `scale` was chosen. The monitor cannot distinguish it from the load that the tests
+    /// cause, so if `may_raise` is set, the first timeout on a slow machine raises the scale for the remaining jobs.
+    pub(super) fn run<'j>(&self, jobs: &[&'j Job], mut scale: u32, may_raise: bool) -> Vec<Outcome<'j>> {
         let (sender, finished): (Sender<Outcome<'j>>, Receiver<Outcome<'j>>) = mpsc::channel();
         let (mut waiting, mut outcomes): (Vec<&Job>, Vec<Outcome<'j>>) = (jobs.to_vec(), Vec::new());
         // Even a single core gets the budget of two, so that every job fits.
@@ -73,13 +80,15 @@ impl<'a> Runner<'a> {
                     let label: String =
                         format!("[{}/{}] {}", jobs.len() - waiting.len(), jobs.len(), job.label);
                     scope.spawn(move || {
-                        let (tally, failed): (Tally, Vec<Failed>) =
-                            self.attempt(job, None, self.scale, label);
-                        sender.send(Outcome { job, tally, failed, retried: Vec::new() })
+                        let (tally, failed): (Tally, Vec<Failed>) = self.attempt(job, None, scale, label);
+                        sender.send(Outcome { job, scale, tally, failed, retried: Vec::new() })
                     });
                 }
                 let outcome: Outcome<'j> = finished.recv().expect("this thread has a sender");
                 idle += outcome.job.cpu_percent();
+                if may_raise && outcome.failed.iter().any(Failed::deserves_retry) {
+                    scale = BUSY_SCALE;
+                }
                 outcomes.push(outcome);
             }
         });
