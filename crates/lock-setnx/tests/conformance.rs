@@ -1,6 +1,6 @@
 //! The suite that every backend passes, on a real Redis: its own, or that at `LOCK_TEST_REDIS`.
 
-use std::process::ExitCode;
+use std::{process::ExitCode, time::Duration};
 
 use anyhow::{Context, Result};
 use lock_conformance::{Data, Fixture};
@@ -40,6 +40,7 @@ impl SetnxFixture {
 impl Fixture for SetnxFixture {
     const NAME: &'static str = "setnx";
     const HANDOFF_TRIPS: Option<[u32; 2]> = Some([1, 1]);
+    const RESERVATION: Option<Duration> = Some(lock_redis::RESERVATION);
     const TELLS_HOLDERS: bool = true;
     const FORMAT: Option<&'static str> = Some("A single Redis server");
 

@@ -1,6 +1,6 @@
 //! The fixture of the suite: a PostgreSQL of its own, or that at `LOCK_TEST_POSTGRES`.
 
-use std::process::ExitCode;
+use std::{process::ExitCode, time::Duration};
 
 use anyhow::{Context, Result};
 use lock_conformance::{Data, Fixture};
@@ -42,6 +42,7 @@ impl<const POOLED: bool> Fixture for PostgresFixture<POOLED> {
     const TELLS_HOLDERS: bool = true;
     const HAS_NOTICES: bool = !POOLED;
     const HANDOFF_TRIPS: Option<[u32; 2]> = if POOLED { None } else { Some([1, 1]) };
+    const RESERVATION: Option<Duration> = Some(Duration::from_millis(500));
 
     async fn start() -> Result<Self> {
         let (own, url) = match given::urls("LOCK_TEST_POSTGRES") {

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-use test_cluster::scaled;
+use test_cluster::{scaled, timing::TIMED_OUT};
 use tokio::{sync::Barrier, task::JoinSet};
 
 use crate::set::*;
@@ -66,7 +66,8 @@ async fn one_of_a_crowd_wins() -> Result<()> {
         // The next contest begins with a free key.
         set.has_votes(0).await;
     }
-    assert_eq!(lost, 0, "so many of {TRIES} contests had no winner");
+    // A winner is only guaranteed if no server is much slower than the others.
+    assert_eq!(lost, 0, "{TIMED_OUT} {lost} of {TRIES} contests had no winner");
     Ok(())
 }
 
@@ -86,7 +87,10 @@ async fn a_refused_try_needs_no_undo() -> Result<()> {
     rival.close().await;
     let requests = set.requests().iter().sum::<u64>() - before;
     // A server that is late on a busy machine is not waited for.
-    assert!(requests < TRIES * 5 * 3 / 2, "{requests} requests for {TRIES} refusals by 5 servers");
+    assert!(
+        requests < TRIES * 5 * 3 / 2,
+        "{TIMED_OUT} {requests} requests for {TRIES} refusals by 5 servers"
+    );
     Ok(guard.release().await?)
 }
 

@@ -8,7 +8,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use test_cluster::{Front, Scaled, scaled};
+use test_cluster::{Front, Scaled, scaled, timing::TIMED_OUT};
 
 use crate::set::*;
 
@@ -205,7 +205,7 @@ async fn never_held_twice(guard: &LockGuard, rival: &RedlockLocker) -> Result<()
         // why: a pause between rounds, which the lease bounds
         time::sleep(Duration::from_millis(10)).await;
     }
-    ensure!(tries > 2, "the rival tried {tries} times only while the other held the key");
+    ensure!(tries > 2, "{TIMED_OUT} the rival made only {tries} attempts before the lock was lost");
     Ok(())
 }
 

@@ -35,6 +35,11 @@ fn field(redis: &Redis, what: &str) -> Result<String> {
     Ok(redis.command(&["HGET", MEMORY, &format!("df {what}")])?.text())
 }
 
+/// Waits until `redis` has learned `marker`. A change only waits for a majority of the servers.
+async fn learned(redis: &Redis, marker: &str) {
+    becomes("the server to learn the marker", true, || Ok(field(redis, "learned")?.ends_with(marker))).await;
+}
+
 async fn change(locks: &RedlockLocker, from: &str, to: &str) -> Result<()> {
     ensure!(store(locks).change_marker(slot(), Some(&marker(from)), &marker(to)).await?, "it is not {from}");
     Ok(())
@@ -61,6 +66,7 @@ fn copy() -> SlotHold {
 async fn a_minority_opens_no_slot() -> Result<()> {
     let set = Set::start(3)?;
     let locks = marked(&set, PREPARING, patient()).await?;
+    learned(&set.servers[0], PREPARING).await;
     let ballot = field(&set.servers[0], "promised")?;
     for what in ["df accepted", "df learned"] {
         set.servers[0].command(&["HSET", MEMORY, what, &format!("{ballot} open 0")])?;
@@ -192,6 +198,7 @@ async fn a_copy_gives_way_to_a_majority() -> Result<()> {
 async fn a_census_ends_late_votes() -> Result<()> {
     let set = Set::start(3)?;
     let locks = marked(&set, "open 0", patient()).await?;
+    learned(&set.servers[2], "open 0").await;
     set.servers[2].kill()?;
     change(&locks, "open 0", SEALED).await?;
     // A claim had this vote before, and needs one more.

@@ -1,13 +1,13 @@
 //! The other ways to a Redis: clusters, also with a silent node or a slot that is moved, Sentinels, and TLS.
 
-use std::{fs, net::SocketAddr, path::PathBuf};
+use std::{fs, net::SocketAddr, path::PathBuf, time::Instant};
 
 use lock_setnx::redis::{
     Client, TlsCertificates,
     sentinel::{SentinelClient, SentinelServerType},
 };
 use tempfile::TempDir;
-use test_cluster::{Sentinel, resp::Value, scaled};
+use test_cluster::{Sentinel, resp::Value, scaled, timing::TIMED_OUT};
 
 use crate::common::*;
 
@@ -154,7 +154,11 @@ async fn nodes_of_two_clusters_are_refused() -> Result<()> {
     let (here, there) = (node()?, node()?);
     for urls in [[here.url(), there.url()], [there.url(), here.url()]] {
         let target = Target::cluster_urls(&urls.each_ref().map(|url| &**url))?;
+        let started: Instant = Instant::now();
         let refused = SetnxLocker::connect(target, with_ttl(10)).await;
+        // A node has at least 250 ms to respond before the check skips it.
+        let took: Duration = started.elapsed();
+        ensure!(refused.is_err() || took.as_millis() < 250, "{TIMED_OUT} the check passed after {took:?}");
         let error = assert_refused(refused, ErrorKind::UnsafeConfig, &here.address().to_string());
         ensure!(error.to_string().contains(&there.address().to_string()), "{error}");
     }

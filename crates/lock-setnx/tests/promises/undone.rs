@@ -80,14 +80,15 @@ async fn a_delayed_reader_cannot_join() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dropped_acquires_leave_nothing_to_read() -> Result<()> {
-    let (redis, proxy, locks) = proxied(long()).await?;
+    let (redis, proxy, locks) = proxied(long().with_request_timeout(PATIENCE.get())).await?;
     // No answer comes before all were dropped.
     proxy.set(ToClient, Stall);
     let before = redis.calls("evalsha")?;
     for number in 0..MANY {
         let mut dropped = task::spawn(locks.try_lock(KEY));
         becomes("an acquire that is executed", true, || {
-            assert!(dropped.poll().is_pending(), "no answer can come");
+            let polled = dropped.poll();
+            assert!(polled.is_pending(), "the server cannot respond, but the attempt returned {polled:?}");
             Ok(redis.calls("evalsha")? > before + number)
         })
         .await;

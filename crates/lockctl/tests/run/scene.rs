@@ -192,8 +192,11 @@ impl Place {
 
 async fn ask(locks: &AnyLocker, key: &str) -> lock_any::Result<LockGuard> {
     loop {
-        if let Some(guard) = locks.try_lock(key).await? {
-            return Ok(guard);
+        match locks.try_lock(key).await {
+            Ok(Some(guard)) => return Ok(guard),
+            // A request that timed out must not end the thread, which would look as if the rival had the lock.
+            Err(error) if !error.is_transient() => return Err(error),
+            _ => {}
         }
         // why: it asks often, and not all the time
         tokio::time::sleep(Duration::from_millis(5)).await;

@@ -1,6 +1,6 @@
 //! A fixture that has forgotten its type: so the properties are compiled once, and not for each backend.
 
-use std::{fmt, ops::Deref, sync::Arc};
+use std::{fmt, ops::Deref, sync::Arc, time::Duration};
 
 use anyhow::Result;
 use lock_core::{AnyLocker, Key, Options, backend::BoxFuture};
@@ -15,6 +15,7 @@ pub struct AnyFixture {
     pub(crate) tells_holders: bool,
     pub(crate) has_notices: bool,
     pub(crate) handoff_trips: Option<[u32; 2]>,
+    pub(crate) reservation: Option<Duration>,
     pub(crate) is_register: bool,
     pub(crate) many_keys: usize,
     fixture: Arc<dyn Erased>,
@@ -33,6 +34,7 @@ impl AnyFixture {
             tells_holders,
             has_notices,
             handoff_trips: F::HANDOFF_TRIPS,
+            reservation: F::RESERVATION,
             is_register,
             many_keys,
             fixture: Arc::new(fixture),

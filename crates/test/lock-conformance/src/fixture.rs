@@ -1,6 +1,9 @@
 //! What a backend must supply to be tested.
 
-use std::future::{self, Future};
+use std::{
+    future::{self, Future},
+    time::Duration,
+};
 
 use anyhow::{Result, bail};
 use lock_core::{AnyLocker, Error, ErrorKind, Key, Options};
@@ -56,6 +59,10 @@ pub trait Fixture: Sized + Send + Sync + 'static {
     /// The most round trips that a handoff takes between two lockers, and between two tasks of one locker. `None` if
     /// the backend gives no such guarantee.
     const HANDOFF_TRIPS: Option<[u32; 2]> = None;
+
+    /// How long a free key is reserved for the first waiter before the next one may get it. `None` if a waiter keeps its
+    /// position for as long as its session lasts.
+    const RESERVATION: Option<Duration> = None;
 
     /// Whether the backend is built on `lock-register`. Such a backend reads a record before it acquires the key, and
     /// stores nothing about waiters.

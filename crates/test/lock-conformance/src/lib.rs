@@ -21,6 +21,7 @@
 mod any;
 mod common;
 mod fixture;
+mod handoff;
 mod link;
 mod property;
 mod report;

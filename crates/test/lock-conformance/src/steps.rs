@@ -155,7 +155,13 @@ pub(crate) fn in_own_runtime<T: Send>(future: impl Future<Output = T> + Send) ->
         let runtime = runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         runtime.block_on(with_background(runtime.handle().clone(), future))
     };
-    let joined = task::block_in_place(|| thread::scope(|scope| scope.spawn(run).join()));
+    on_own_thread(run)
+}
+
+/// Runs `work` on a thread that has no runtime. A panic is passed on with its message, which shows whether the failure
+/// is a timeout.
+pub(crate) fn on_own_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    let joined: thread::Result<T> = task::block_in_place(|| thread::scope(|scope| scope.spawn(work).join()));
     joined.unwrap_or_else(|failure| panic::resume_unwind(failure))
 }
 

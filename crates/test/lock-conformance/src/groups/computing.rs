@@ -114,8 +114,7 @@ async fn calls_outside_of_a_runtime_fail_and_do_not_panic(fx: &AnyFixture) {
         ];
         refused.map(|error| error.map(|error| error.kind()))
     };
-    let refused = task::block_in_place(|| thread::scope(|scope| scope.spawn(outside).join()));
-    assert_eq!(refused.expect("it does not panic"), [Some(ErrorKind::Closed); 4]);
+    assert_eq!(on_own_thread(outside), [Some(ErrorKind::Closed); 4]);
     for key in [key, other] {
         release(take_within(GRACE.get(), &locker, &key).await).await;
     }
@@ -125,8 +124,7 @@ async fn calls_outside_of_a_runtime_fail_and_do_not_panic(fx: &AnyFixture) {
 async fn a_locker_is_made_within_a_runtime(fx: &AnyFixture) {
     let options = patient();
     let connect = || fx.locker(&options).now_or_never().expect("there is nothing to wait for");
-    let connected = task::block_in_place(|| thread::scope(|scope| scope.spawn(connect).join()));
-    assert_fails("connect without a runtime", connected.expect("it does not panic"), ErrorKind::Closed);
+    assert_fails("connect without a runtime", on_own_thread(connect), ErrorKind::Closed);
 }
 
 /// Options with which what the program's own connection leaves without an answer is soon sent over another.
@@ -144,9 +142,7 @@ impl Program {
 
     fn run<T: Send>(&mut self, work: impl Future<Output = T> + Send) -> T {
         let runtime = self.0.as_ref().expect("it is there until it is dropped");
-        task::block_in_place(|| {
-            thread::scope(|scope| scope.spawn(|| runtime.block_on(work)).join()).expect("it does not panic")
-        })
+        on_own_thread(|| runtime.block_on(work))
     }
 
     fn take(&mut self, fx: &AnyFixture, options: &Options, key: &Key) -> LockGuard {

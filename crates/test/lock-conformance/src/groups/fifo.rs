@@ -1,20 +1,10 @@
 //! Order: where it is declared, waiters are served as they came.
 
-use std::{
-    future::{Future, poll_fn},
-    task::Poll,
-    time::{Duration, Instant},
-};
-
 use lock_core::{AnyLocker, Key, LockGuard, Scope};
 use parking_lot::Mutex;
-use test_cluster::timing::TIMED_OUT;
 use tokio::{sync::mpsc, task::JoinHandle};
 
-use crate::{AnyFixture, steps::*};
-
-/// How long Redis keeps a free key for the first waiter. It doesn't depend on the time scale.
-const RESERVATION: Duration = Duration::from_millis(500);
+use crate::{AnyFixture, handoff::Handoff, steps::*};
 
 properties! {
     waiters_are_served_in_order_of_arrival [Fifo],
@@ -28,8 +18,7 @@ async fn waiters_are_served_in_order_of_arrival(fx: &AnyFixture) {
     let (key, holder) = (fresh_key(), client(fx).await);
     let guard = take(&holder, &key).await;
     let mut queue = Queue::form(fx, &key, 10).await;
-    release(guard).await;
-    queue.assert_served(0..10).await;
+    queue.assert_served(fx, guard, 0..10).await;
 }
 
 /// When waiters in the queue are dropped, the others keep their order.
@@ -40,8 +29,7 @@ async fn a_waiter_that_leaves_does_not_change_the_order(fx: &AnyFixture) {
     for place in [0, 8, 5, 4] {
         queue.leave(place).await;
     }
-    release(guard).await;
-    queue.assert_served([1, 2, 3, 6, 7, 9]).await;
+    queue.assert_served(fx, guard, [1, 2, 3, 6, 7, 9]).await;
 }
 
 /// A try after the release does not get the key before those who wait.
@@ -49,10 +37,14 @@ async fn a_try_does_not_overtake_waiters(fx: &AnyFixture) {
     let (key, holder, other) = (fresh_key(), client(fx).await, client(fx).await);
     let guard = take(&holder, &key).await;
     let mut queue = Queue::form(fx, &key, 1).await;
+    let handoff: Handoff = Handoff::of_lock(fx);
     release(guard).await;
     let tried = other.try_lock(key.as_str()).await;
-    assert!(matches!(tried, Ok(None)), "a waiter is next, so a try must be refused; it gave {tried:?}");
-    queue.assert_served([0]).await;
+    assert!(
+        matches!(tried, Ok(None)),
+        "a waiter is next, so a try must be refused; it gave {tried:?}; {handoff}"
+    );
+    release(queue.next().await.1).await;
 }
 
 /// Two who wait in one client get the key in the order in which they came, whenever another client has its turn.
@@ -82,14 +74,23 @@ async fn waiters_of_one_client_are_served_in_their_order(fx: &AnyFixture) {
             wait("first", &shared),
             async { come(1).await; wait("second", &shared).await },
             async { come(1).await; wait("another client's", &other).await },
-            async { come(2).await; release(guard).await },
+            async {
+                come(2).await;
+                let handoff: Handoff = Handoff::of_lock(fx);
+                release(guard).await;
+                handoff
+            },
         )
     };
-    within("all to be served", SOON.get(), all).await;
+    let (.., handoff) = within("all to be served", SOON.get(), all).await;
     let mut served = served.into_inner();
     assert_eq!(served.len(), 3, "each is served once: {served:?}");
     served.retain(|name| *name != "another client's");
-    assert_eq!(served, ["first", "second"], "waiters of one client must be served in order of arrival");
+    assert_eq!(
+        served,
+        ["first", "second"],
+        "waiters of one client must be served in order of arrival; {handoff}"
+    );
 }
 
 /// Waiters for one key, numbered in the order in which they came.
@@ -108,14 +109,11 @@ impl Queue {
             let (sender, locker) = (sender.clone(), client(fx).await);
             let wanted = key.clone();
             let scope = locker.capabilities().scope;
-            let mut wait = Box::pin(async move {
+            let wait = async move {
                 let guard = locker.lock(wanted.as_str()).await.expect("a wait in a queue");
                 let _ = sender.send((place, guard));
-            });
-            // In one process the first poll takes the place; on servers there is something to see.
-            let first = poll_fn(|context| Poll::Ready(wait.as_mut().poll(context))).await;
-            assert!(first.is_pending(), "the key is held, so a waiter must wait");
-            waiters.push(tokio::spawn(wait));
+            };
+            waiters.push(start_waiting(wait).await);
             if scope == Scope::Servers {
                 eventually(&format!("waiter {place} to have its place"), SOON.get(), || async {
                     let traces = traces(fx, key).await;
@@ -133,20 +131,25 @@ impl Queue {
         let _ = waiter.await;
     }
 
-    async fn assert_served(&mut self, places: impl IntoIterator<Item = usize>) {
-        let mut released: Instant = Instant::now();
+    async fn next(&mut self) -> (usize, LockGuard) {
+        let served = within("the wait for the next to be served", SOON.get(), self.served.recv()).await;
+        served.expect("waiters are left")
+    }
+
+    /// Releases `guard`, and expects the waiters to get the key in the order of `places`.
+    async fn assert_served(
+        &mut self,
+        fx: &AnyFixture,
+        mut guard: LockGuard,
+        places: impl IntoIterator<Item = usize>,
+    ) {
         for expected in places {
-            let served = within("the wait for the next to be served", SOON.get(), self.served.recv()).await;
-            let (place, guard) = served.expect("waiters are left");
-            // A waiter that stalls for the whole reservation is rightly skipped. Any other overtaking is a bug.
-            let took: Duration = released.elapsed();
-            let marker: &str = if took >= RESERVATION { TIMED_OUT } else { "" };
-            assert_eq!(
-                place, expected,
-                "waiters must be served in order of arrival; the handoff took {took:?} {marker}"
-            );
-            released = Instant::now();
+            let handoff: Handoff = Handoff::of_lock(fx);
             release(guard).await;
+            let (place, next): (usize, LockGuard) = self.next().await;
+            assert_eq!(place, expected, "waiters must be served in order of arrival; {handoff}");
+            guard = next;
         }
+        release(guard).await;
     }
 }

@@ -23,7 +23,7 @@ use tokio::{
 };
 
 use self::{cost::*, queue::*, spy::Spy};
-use crate::{AnyFixture, agent::Agent, steps::*};
+use crate::{AnyFixture, agent::Agent, handoff::Handoff, steps::*};
 
 /// How long a permit queue can take to notice a permit that became free without a notification. A waiter polls once per
 /// second, and the server may reuse the result of a scan for another second. Neither depends on the time scale.
@@ -233,9 +233,13 @@ async fn waiters_for_permits_are_served_in_order_of_arrival(fx: &AnyFixture) {
     let (kept, mut next) = (take(&holder, &name, 2).await, take(&holder, &name, 2).await);
     let mut served = queue_up(fx, &name, [kept.key(), next.key()], 5).await;
     for expected in 0..5 {
+        let handoff: Handoff = Handoff::of_permit();
         release(next).await;
         let (place, permit) = next_of(&mut served).await;
-        assert_eq!(place, expected, "those who wait for permits must be served in order of arrival");
+        assert_eq!(
+            place, expected,
+            "those who wait for permits must be served in order of arrival; {handoff}"
+        );
         next = permit;
     }
     join_all([kept, next].map(release)).await;
@@ -246,9 +250,11 @@ async fn a_try_does_not_overtake_those_who_wait_for_permits(fx: &AnyFixture) {
     let (name, holder, other) = (fresh_key(), client(fx).await, client(fx).await);
     let held = [take(&holder, &name, 2).await, take(&holder, &name, 2).await];
     let mut served = queue_up(fx, &name, held.each_ref().map(|permit| permit.key()), 2).await;
+    let handoff: Handoff = Handoff::of_permit();
     for permit in held {
         release(permit).await;
-        assert_taken(&other, &name, 2).await;
+        let tried: Result<Option<Permit>> = other.permits(name.as_str(), 2).try_acquire().await;
+        assert!(matches!(tried, Ok(None)), "a waiter is next, but an attempt returned {tried:?}; {handoff}");
     }
     for _ in 0..2 {
         release(next_of(&mut served).await.1).await;

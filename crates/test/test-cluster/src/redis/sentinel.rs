@@ -13,12 +13,13 @@ use crate::{
     Scaled, eventually, ports,
     process::{self, Watched},
     resp::Value,
+    timing,
 };
 
 /// A Sentinel asks a master for its replicas every 10 s.
 const REPLICAS_BOUND: Scaled = Scaled::from_secs(30);
 
-/// A `redis-server --sentinel` with quick settings: a master that is silent for 300 ms is replaced.
+/// A `redis-server --sentinel` with quick settings: it replaces a master after 300 ms, times the time scale.
 ///
 /// Dropping it kills it, as does the end of this process.
 #[derive(Debug)]
@@ -87,7 +88,7 @@ fn config(port: u16, master: &Redis, name: &str, data: &str) -> Result<String> {
         format!("port {port}"),
         format!("dir {data}"),
         format!("sentinel monitor {name} 127.0.0.1 {} 1", master.port()),
-        format!("sentinel down-after-milliseconds {name} 300"),
+        format!("sentinel down-after-milliseconds {name} {}", 300 * timing::scale()),
         format!("sentinel failover-timeout {name} 2000"),
     ];
     if let Some(password) = &master.settings.password {
