@@ -190,6 +190,21 @@ impl Place {
     }
 }
 
+impl Drop for Place {
+    /// Kills the processes that the test has left running. A keeper retries its release until the lease expires, and by
+    /// then the port of its server can belong to another test.
+    fn drop(&mut self) {
+        let variable: String = format!("DIR={}", self.dir.path().display());
+        for id in processes() {
+            let environment: Vec<u8> = fs::read(format!("/proc/{id}/environ")).unwrap_or_default();
+            if environment.split(|byte| *byte == 0).any(|entry| entry == variable.as_bytes()) {
+                // It may have exited in the meantime.
+                let _ = send(id, Signal::KILL);
+            }
+        }
+    }
+}
+
 async fn ask(locks: &AnyLocker, key: &str) -> lock_any::Result<LockGuard> {
     loop {
         match locks.try_lock(key).await {
@@ -318,14 +333,17 @@ pub(crate) fn send(id: u32, signal: Signal) -> Result<()> {
     Ok(kill_process(id, signal)?)
 }
 
+fn processes() -> impl Iterator<Item = u32> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+}
+
 pub(crate) fn children_of(parent: u32) -> Vec<u32> {
-    let ids = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let ids = ids.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
     let is_child = |id: &u32| {
         let line = fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
         line.rsplit_once(") ").and_then(|(_, rest)| rest.split(' ').nth(1)?.parse().ok()) == Some(parent)
     };
-    ids.filter(is_child).collect()
+    processes().filter(is_child).collect()
 }
 
 /// Runs to the end. Returns the exit code, standard output and standard error.

@@ -60,8 +60,8 @@ pub trait Fixture: Sized + Send + Sync + 'static {
     /// the backend gives no such guarantee.
     const HANDOFF_TRIPS: Option<[u32; 2]> = None;
 
-    /// How long a free key is reserved for the first waiter before the next one may get it. `None` if a waiter keeps its
-    /// position for as long as its session lasts.
+    /// How long a free key is reserved for the first waiter before the next one may get it. `None` if a waiter keeps
+    /// its position for as long as its session lasts.
     const RESERVATION: Option<Duration> = None;
 
     /// Whether the backend is built on `lock-register`. Such a backend reads a record before it acquires the key, and

@@ -19,7 +19,7 @@ use crate::{
 /// A Sentinel asks a master for its replicas every 10 s.
 const REPLICAS_BOUND: Scaled = Scaled::from_secs(30);
 
-/// A `redis-server --sentinel` with quick settings: it replaces a master after 300 ms, times the time scale.
+/// A `redis-server --sentinel` with quick settings: at time scale 1, it replaces a master after 300 ms.
 ///
 /// Dropping it kills it, as does the end of this process.
 #[derive(Debug)]
