@@ -54,6 +54,8 @@ pub(crate) struct AmnesiaRecovery {
     longest_ttl_ms: AtomicU64,
     /// When the next run can achieve anything, in nanoseconds of a [`BootInstant`].
     due: AtomicU64,
+    /// When [`suspect`](Self::suspect) can start the next run, in the same unit.
+    next_check: AtomicU64,
     under_way: AtomicBool,
     /// Whether a warning said that servers stay without their votes.
     has_warned: AtomicBool,
@@ -74,6 +76,7 @@ impl AmnesiaRecovery {
             servers,
             remembered,
             due: AtomicU64::new(0),
+            next_check: AtomicU64::new(0),
             under_way: AtomicBool::new(false),
             has_warned: AtomicBool::new(false),
         }
@@ -84,7 +87,20 @@ impl AmnesiaRecovery {
         if !mark.is_empty() {
             self.noticed(index, mark);
         }
-        if BootInstant::now().as_nanos() >= self.due.load(Ordering::Relaxed) {
+        self.start_if_due(&self.due);
+    }
+
+    /// Checks whether a server that didn't vote for a lock has lost its data.
+    ///
+    /// If locks are released before the slowest server responds, its responses are discarded and never reach
+    /// [`notice`](Self::notice). Contention causes missing votes too, so this checks only once per TTL unless it finds
+    /// a loss.
+    pub(crate) fn suspect(self: &Arc<Self>) {
+        self.start_if_due(&self.next_check);
+    }
+
+    fn start_if_due(self: &Arc<Self>, due: &AtomicU64) {
+        if BootInstant::now().as_nanos() >= due.load(Ordering::Relaxed) {
             let recovery = Arc::clone(self);
             self.servers.runtime.spawn(async move {
                 match recovery.run(true).await {
@@ -133,7 +149,7 @@ impl AmnesiaRecovery {
         let _under_way = RecoveryUnderWay(&self.under_way);
         let (all, majority) = (servers.voters.len(), servers.majority());
         let (patience, mut pause) = (BootInstant::now().after(servers.limit), servers.limit / 32);
-        let Survey { started, newest, mut remember, used, forgot, failure, .. } = loop {
+        let Survey { started, newest, remember, used, forgot, failure, .. } = loop {
             let survey = self.survey(waits_for_all).await;
             let begun = (1..majority).contains(&survey.remember) && !survey.lost;
             if !begun || survey.failure.is_some() || survey.started.after(pause) >= patience {
@@ -149,6 +165,7 @@ impl AmnesiaRecovery {
         let none = forgot.len() == all;
         let last = forgot.iter().map(|(_, noticed, _)| *noticed).max();
         let mut next = servers.limit / 4;
+        let mut restored: usize = 0;
         if none || remember >= majority {
             let mut due = Vec::new();
             for (index, noticed, mark) in &forgot {
@@ -160,10 +177,12 @@ impl AmnesiaRecovery {
                     due.push((*index, mark));
                 }
             }
-            remember += self.restore_votes(&due, newest, none).await;
+            restored = self.restore_votes(&due, newest, none).await;
         }
         self.due.store(BootInstant::now().after(next).as_nanos(), Ordering::Relaxed);
-        if remember >= majority {
+        let next_check: Duration = if restored < forgot.len() { next } else { servers.ttl };
+        self.next_check.store(BootInstant::now().after(next_check).as_nanos(), Ordering::Relaxed);
+        if remember + restored >= majority {
             return Ok(());
         }
         Err(self.too_few(forgot.len(), failure))

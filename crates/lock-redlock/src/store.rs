@@ -54,7 +54,7 @@ use crate::{
     queues::{Place, is_ending, last_token_of, note_hold, note_proposal},
     recovery::{AmnesiaRecovery, Remembered},
     releases::{NEVER_VOTED, ReleaseCount},
-    requests::{Refused, Reply, Request, VoteReply, YIELD, now},
+    requests::{FREED, Refused, Reply, Request, VoteReply, YIELD, now},
     servers::Servers,
     undone::Undone,
     unfinished::Unfinished,
@@ -385,9 +385,16 @@ impl LeaseStore for RedlockStore {
         let newest = self.newest_of(claim);
         let end = |(index, voter): (usize, &Arc<Voter>)| {
             let ended = Arc::clone(voter).release(claim.begun(), Arc::clone(&ending), newest);
-            let is_missing = missing.contains(&index);
-            let mark = if is_missing { NEVER_VOTED } else { 0 };
-            indexed(index, ended.map_ok(move |answer| Answer { value: answer.value | mark, ..answer }))
+            let if_missing: Option<Arc<AmnesiaRecovery>> =
+                missing.contains(&index).then(|| Arc::clone(&self.recovery));
+            let mark = move |answer: Answer<u8>| {
+                let Some(recovery) = if_missing else { return answer };
+                if answer.value & FREED == 0 {
+                    recovery.suspect();
+                }
+                Answer { value: answer.value | NEVER_VOTED, ..answer }
+            };
+            indexed(index, ended.map_ok(mark))
         };
         let asked = self.knowing(claim).map(end).collect();
         let said = ReleaseCount::default();
