@@ -2,13 +2,15 @@
 
 use std::{
     io::{Read, Write},
-    net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream},
+    net::{Shutdown, SocketAddr, TcpListener, TcpStream},
     sync::Arc,
     thread,
 };
 
 use anyhow::{Context, Result};
 use parking_lot::Mutex;
+
+use crate::ports;
 
 /// A port of its own that leads each client to the server that is the primary now, over one connection that it keeps.
 ///
@@ -34,8 +36,7 @@ struct State {
 impl Front {
     /// Starts a front before `target`.
     pub fn start(target: SocketAddr) -> Result<Front> {
-        let listener =
-            TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("cannot open a port for a front")?;
+        let listener: TcpListener = ports::listen().context("cannot open a port for a front")?;
         let address = listener.local_addr()?;
         let (servers, clients) = Default::default();
         let shared = Arc::new(Mutex::new(State { target, changes: 0, servers, clients, closed: false }));

@@ -7,7 +7,7 @@ mod shared;
 
 use std::{
     io,
-    net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream},
+    net::{SocketAddr, TcpListener, TcpStream},
     sync::Arc,
     thread::{self, JoinHandle},
     time::Duration,
@@ -15,6 +15,7 @@ use std::{
 
 use anyhow::{Context, Result};
 
+use crate::ports;
 use shared::Shared;
 
 /// Which way bytes travel.
@@ -73,8 +74,7 @@ pub struct Proxy {
 impl Proxy {
     /// Starts a proxy in front of `target`, which need not listen yet.
     pub fn start(target: SocketAddr) -> Result<Proxy> {
-        let listener =
-            TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("cannot open a port for a proxy")?;
+        let listener: TcpListener = ports::listen().context("cannot open a port for a proxy")?;
         let address = listener.local_addr()?;
         let shared = Arc::new(Shared::new(target));
         let acceptor = thread::spawn({
