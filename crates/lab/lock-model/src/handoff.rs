@@ -1,7 +1,7 @@
-//! The direct handoff on a lease store: a release grants the key to the first waiter and notifies it (H1–H6).
+//! The direct handoff on a lease store: a release grants the key to the first waiter and notifies it (H1–H8).
 //!
 //! Requests and notifications arrive at any later time, in any order, or never. The server never fails and shares an
-//! exact clock with its clients.
+//! exact clock with its clients. An operator can evict one holder, in either of the two ways.
 //!
 //! The model allows more than the real stores do. A release may or may not grant the key, however long the waiter has
 //! waited. Any acquire gets a free key, and a waiter accepts a grant for as long as its deadline hasn't passed.
@@ -29,8 +29,12 @@ const ATTEMPTS: u8 = 2;
 #[derive(Clone, Copy, PartialEq)]
 enum Handoff {
     Correct,
-    /// The waiter counts a granted lease from its latest request.
-    CountsFromLastRequest,
+    /// Notifications can report grants that the server doesn't have, so the waiter confirms each with a read.
+    Confirms,
+    /// Notifications can report grants that the server doesn't have, and the waiter trusts them.
+    TrustsFalseGrants,
+    /// The waiter accepts a grant that is older than its last response.
+    IgnoresOrder,
     /// The waiter counts a granted lease from the arrival of the notification.
     CountsFromNotification,
     /// The waiter accepts a grant that was made to an earlier attempt.
@@ -55,6 +59,16 @@ struct State {
     /// The token with which a client last started to hold the lock.
     last_token: u8,
     has_old_token: bool,
+    eviction: Option<Eviction>,
+}
+
+/// An eviction of the lock with this token.
+#[derive(Clone, Copy, Hash, PartialEq)]
+enum Eviction {
+    /// The key is free immediately, so this lock may overlap with later ones.
+    Immediate(u8),
+    /// The key stays locked until the lease expires or its holder releases it.
+    Safe(u8),
 }
 
 /// Stands for an owner ID.
@@ -77,7 +91,8 @@ struct Client {
     phase: Phase,
 }
 
-/// `first` and `last` are the times at which the attempt sent its first and its latest acquire.
+/// `first` and `last` are the times at which the attempt sent its first and its latest acquire. `newest` is the
+/// server's token counter as of the last response.
 #[derive(Clone, Copy, Default, Hash, PartialEq)]
 enum Phase {
     #[default]
@@ -88,9 +103,10 @@ enum Phase {
     },
     Queued {
         first: u8,
-        last: u8,
+        newest: u8,
     },
     Holding {
+        token: u8,
         until: u8,
         is_direct: bool,
     },
@@ -124,7 +140,7 @@ impl Model for Handoff {
         for &(claim, request) in &state.requests {
             match request {
                 Request::Acquire => steps.add(
-                    |after| match after.lease.filter(|lease| lease.claim == claim) {
+                    |after| match after.lease_of(claim) {
                         Some(Lease { token, until, .. }) => {
                             format!("the server grants the acquire of {claim}: token {token}, until {until}")
                         }
@@ -134,6 +150,15 @@ impl Model for Handoff {
                 ),
                 _ => self.ending_steps(state, claim, request, steps),
             }
+        }
+        if let (Some(Lease { claim, token, .. }), None) = (state.lease, state.eviction) {
+            step!(steps, "an operator evicts {claim} and frees the key", |next| {
+                next.eviction = Some(Eviction::Immediate(token));
+                next.lease = None;
+            });
+            step!(steps, "an operator evicts {claim} and leaves the key locked", |next| {
+                next.eviction = Some(Eviction::Safe(token));
+            });
         }
         if state.time < HORIZON {
             let now: u8 = state.time + 1;
@@ -148,17 +173,25 @@ impl Model for Handoff {
 
     fn rules(&self, rules: &mut Rules<Self>) {
         rules.always("no two holders", |_, state| {
-            let holds =
-                |client: &&Client| matches!(client.phase, Phase::Holding { until, .. } if state.time < until);
+            let holds = |client: &&Client| match client.phase {
+                Phase::Holding { token, until, .. } => state.time < until && !state.may_overlap(token),
+                _ => false,
+            };
             state.clients.iter().filter(holds).count() < 2
         });
         rules.always("tokens grow", |_, state| !state.has_old_token);
+        // Otherwise the claim could be granted the key again, and its renewals would hide that it was evicted.
+        rules.always("no holder is queued", |_, state| {
+            !state.queue.iter().any(|&claim| {
+                state.is_current(claim) && matches!(state.clients[claim.client].phase, Phase::Holding { .. })
+            })
+        });
         rules.always("no lease outlives its cleanup", |_, state| {
             state.lease.is_none_or(|Lease { claim, .. }| {
                 state.is_current(claim) || state.requests.iter().any(|(sender, _)| *sender == claim)
             })
         });
-        rules.sometimes("a waiter holds the lock without another request", |_, state| {
+        rules.sometimes("a waiter holds the lock without another acquire", |_, state| {
             state.clients.iter().any(|client| matches!(client.phase, Phase::Holding { is_direct: true, .. }))
         });
         rules.sometimes("a waiter is queued again before its notification arrives", |_, state| {
@@ -202,21 +235,34 @@ impl Handoff {
             Phase::Asking { .. } => {
                 step!(steps, "{name} gives up", |next| next.send(claim, Request::Cleanup, Phase::Idle));
             }
-            Phase::Queued { first, last } => {
+            Phase::Queued { first, newest } => {
                 step!(steps, "{name} sends its acquire again", |next| {
                     next.send(claim, Request::Acquire, Phase::Asking { first, last: now });
                 });
                 let cleanup: Request =
                     if self == Self::OnlyLeavesQueue { Request::LeaveQueue } else { Request::Cleanup };
                 step!(steps, "{name} gives up", |next| next.send(claim, cleanup, Phase::Idle));
-                let until: u8 = match self {
-                    Self::CountsFromLastRequest => last + TTL,
-                    Self::CountsFromNotification => now + TTL,
-                    _ => first + TTL,
-                };
+                let until = TTL + if self == Self::CountsFromNotification { now } else { first };
+                if now >= until {
+                    return;
+                }
+                // A false notification can arrive at any time, so it needs no state.
+                if self == Self::Confirms {
+                    if let Some(Lease { token, .. }) = state.lease_of(claim) {
+                        step!(steps, "{name} confirms token {token}, and holds until {until}", |next| {
+                            next.hold(client, token, until, true);
+                        });
+                    }
+                    return;
+                }
+                if self == Self::TrustsFalseGrants {
+                    step!(steps, "{name} is notified of a grant that the server doesn't have", |next| {
+                        next.hold(client, newest + 1, until, true);
+                    });
+                }
                 for &(owner, token) in &state.notifications {
                     let is_own: bool = owner == claim || self == Self::IgnoresOwner && owner.client == client;
-                    if is_own && now < until {
+                    if is_own && (token > newest || self == Self::IgnoresOrder) {
                         step!(
                             steps,
                             "{name} is notified of token {token}, and holds until {until}",
@@ -249,7 +295,7 @@ impl Handoff {
             next.forget(claim);
             next.lease = None;
         });
-        let Some(&waiter) = state.queue.first() else { return };
+        let Some(&waiter) = state.queue.iter().find(|waiter| **waiter != claim) else { return };
         let (token, until): (u8, u8) = (state.counter + 1, state.time + TTL);
         let hand_over = |next: &mut State| {
             next.forget(claim);
@@ -281,6 +327,15 @@ impl State {
         attempt == claim.attempt && phase != Phase::Idle
     }
 
+    /// Returns the lease of `claim`, unless it was evicted.
+    fn lease_of(&self, claim: Claim) -> Option<Lease> {
+        self.lease.filter(|lease| lease.claim == claim && self.eviction != Some(Eviction::Safe(lease.token)))
+    }
+
+    fn may_overlap(&self, token: u8) -> bool {
+        self.eviction == Some(Eviction::Immediate(token))
+    }
+
     fn send(&mut self, claim: Claim, request: Request, phase: Phase) {
         self.clients[claim.client].phase = phase;
         self.requests.push((claim, request));
@@ -289,9 +344,11 @@ impl State {
     }
 
     fn hold(&mut self, client: usize, token: u8, until: u8, is_direct: bool) {
-        self.has_old_token |= token <= self.last_token;
-        self.last_token = token;
-        self.clients[client].phase = Phase::Holding { until, is_direct };
+        if !self.may_overlap(token) {
+            self.has_old_token |= token <= self.last_token;
+            self.last_token = token;
+        }
+        self.clients[client].phase = Phase::Holding { token, until, is_direct };
     }
 
     fn grant(&mut self, claim: Claim, token: u8) {
@@ -305,7 +362,7 @@ impl State {
         self.requests.retain(|request| *request != (claim, Request::Acquire));
         let token: Option<u8> = match self.lease {
             None => Some(self.counter + 1),
-            Some(lease) => (lease.claim == claim).then_some(lease.token),
+            Some(_) => self.lease_of(claim).map(|lease| lease.token),
         };
         match token {
             Some(token) => self.grant(claim, token),
@@ -319,7 +376,7 @@ impl State {
                 Some(token) if self.time < last + TTL => self.hold(claim.client, token, last + TTL, false),
                 // The response is too late to be used.
                 Some(_) => self.send(claim, Request::Cleanup, Phase::Idle),
-                None => self.clients[claim.client].phase = Phase::Queued { first, last },
+                None => self.clients[claim.client].phase = Phase::Queued { first, newest: self.counter },
             }
         }
     }
@@ -335,13 +392,16 @@ pub(crate) fn entries() -> Vec<Entry> {
     let two_holders: &[&str] = &["no two holders"];
     vec![
         entry("H1", "a release grants the key to the first waiter").holds(Handoff::Correct),
-        entry("H2", "the waiter counts the lease from its latest request")
-            .refutes(&["no two holders", "tokens grow"], Handoff::CountsFromLastRequest),
+        entry("H2", "the waiter accepts a grant that is older than its last response")
+            .refutes(&["no holder is queued"], Handoff::IgnoresOrder),
         entry("H3", "the waiter counts the lease from the notification")
             .refutes(two_holders, Handoff::CountsFromNotification),
         entry("H4", "the notification has no owner ID").refutes(two_holders, Handoff::IgnoresOwner),
         entry("H5", "a published grant is taken back").refutes(two_holders, Handoff::TakesGrantBack),
         entry("H6", "a waiter's cleanup only removes it from the queue")
             .refutes(&["no lease outlives its cleanup"], Handoff::OnlyLeavesQueue),
+        entry("H7", "notifications can be false, and the waiter confirms them").holds(Handoff::Confirms),
+        entry("H8", "notifications can be false, and the waiter trusts them")
+            .refutes(two_holders, Handoff::TrustsFalseGrants),
     ]
 }
