@@ -70,7 +70,7 @@ impl AnyLocker {
     }
 
     fn of<B: Backend>(locker: Locker<B>, lock: LockOf<B>) -> Self {
-        Self(Locker::new(AnyBackend(Arc::new(Forgotten { locker, lock }))))
+        Self(locker.clone().wrapped_in(AnyBackend(Arc::new(Forgotten { locker, lock }))))
     }
 }
 

@@ -263,6 +263,10 @@ pub fn no_records() -> Error {
     Error::new(ErrorKind::Unsupported, message).without_effect()
 }
 
+pub(crate) fn locker_closed() -> Error {
+    Error::new(ErrorKind::Closed, "the locker was closed").without_effect()
+}
+
 /// Returns the error for a backend that has no shared locks.
 #[must_use]
 pub fn no_shared_locks() -> Error {

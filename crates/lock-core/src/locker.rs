@@ -2,6 +2,9 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
+use futures_util::FutureExt;
+use tokio::sync::watch;
+
 use crate::{
     backend::{
         takeover,
@@ -60,13 +63,28 @@ struct Shared<B> {
     backend: B,
     /// The callers that wait for permits. Callers that wait for a lock are the business of the backend.
     permit_waiters: Arc<LocalWaiters>,
+    /// Whether `close` was called on this locker, on one that it wraps, or on one that wraps it. Each receiver is a
+    /// background task that acquires locks through the backend, which can't tell them from the application's.
+    is_closed: watch::Sender<bool>,
 }
 
 impl<B: Backend> Locker<B> {
     /// Creates a locker from a backend.
     #[must_use]
     pub fn new(backend: B) -> Self {
-        Self { shared: Arc::new(Shared { backend, permit_waiters: Arc::default() }) }
+        let is_closed = watch::Sender::new(false);
+        Self { shared: Arc::new(Shared { backend, permit_waiters: Arc::default(), is_closed }) }
+    }
+
+    /// Creates a locker from a `backend` that wraps this locker.
+    pub(crate) fn wrapped_in<W>(&self, backend: W) -> Locker<W> {
+        let is_closed = self.shared.is_closed.clone();
+        Locker { shared: Arc::new(Shared { backend, permit_waiters: Arc::default(), is_closed }) }
+    }
+
+    /// Returns a receiver that changes to `true` in [`close`](Self::close), which then waits until it is dropped.
+    pub(crate) fn watch_close(&self) -> watch::Receiver<bool> {
+        self.shared.is_closed.subscribe()
     }
 
     /// Returns what the backend supports and guarantees.
@@ -147,15 +165,21 @@ impl<B: Backend> Locker<B> {
     /// unresponsive, `close` therefore takes about one TTL, or a little longer. Wrap the call in a timeout if you can't
     /// wait that long.
     ///
-    /// Calls that are waiting for a lock fail with [`Closed`](ErrorKind::Closed). The exception is `lock-local`, which
-    /// still serves the waiters that are already queued. A call that is waiting for a permit of `lock-local` either
-    /// fails with `Closed`, or keeps waiting until a permit is released.
+    /// Calls that are waiting for a lock or a permit fail with [`Closed`](ErrorKind::Closed). The exception is
+    /// `lock-local`, which still serves the calls that are already waiting for a lock.
     ///
     /// # Cancel safety
     ///
     /// Cancel safe, but the locker stays closed.
     #[doc(alias("shutdown", "disconnect"))]
     pub async fn close(&self) {
+        let is_closed = &self.shared.is_closed;
+        is_closed.send_replace(true);
+        if is_closed.receiver_count() > 0 {
+            // The first poll closes the backend, in case the wait is cancelled.
+            let _ = self.backend().close().now_or_never();
+            is_closed.closed().await;
+        }
         self.backend().close().await;
     }
 }

@@ -159,11 +159,13 @@ impl Options {
     /// Sets whether another client's release can grant a key directly to a waiter of this locker. The default is
     /// `true`. Only a single Redis server and PostgreSQL use this option.
     ///
-    /// A direct handoff takes one network round trip instead of two, because the waiter doesn't have to send another
-    /// request. In return, a waiter can become the holder while it is paused, partitioned or not being polled. It then
-    /// blocks the key for up to one TTL, like any other unresponsive holder. The server therefore only grants the key
-    /// directly during the first two seconds of a wait, or the first third of the TTL if that is shorter, and not to a
-    /// client that it has seen disconnect.
+    /// A direct handoff saves the waiter another acquire. On Redis without an append-only file, that saves a network
+    /// round trip. Otherwise the waiter still confirms the grant, but with a read instead of a write.
+    ///
+    /// In return, a waiter can become the holder while it is paused, partitioned or not being polled. It then blocks
+    /// the key for up to one TTL, like any other unresponsive holder. The server therefore only grants the key directly
+    /// during the first two seconds of a wait, or the first third of the TTL if that is shorter, and not to a client
+    /// that it has seen disconnect.
     ///
     /// Turn this off if you use a long TTL and the speed of a handoff doesn't matter. An unresponsive waiter then
     /// delays the others by about a second at most.

@@ -5,7 +5,8 @@
 //! lock, so a release sends none unless somebody waits.
 //!
 //! The payload is the name of a lock if its waiter should try again, or `%<owner id> <token> <table id> <name>` if the
-//! release has granted the lock to that claim. No name starts with `%`.
+//! release has granted the lock to that claim. No name starts with `%`. Any role can send a notification, so the waiter
+//! confirms every grant with a request.
 //!
 //! Readers have a second inbox, whose name ends with `r`, because a locker can wait for one key in both modes.
 
@@ -45,9 +46,6 @@ struct Waiter {
 
 struct QueuedClaim {
     owner: OwnerId,
-    /// The id of the table that the locker had checked before the claim was queued. A grant from any other table may
-    /// have come before the pause that follows a loss of data.
-    table: Option<i64>,
     /// Whether its entry asks for notifications.
     listens: bool,
     grant: Option<FencingToken>,
@@ -57,7 +55,6 @@ struct QueuedClaim {
 struct Grant<'a> {
     owner: OwnerId,
     token: FencingToken,
-    table: i64,
     name: &'a str,
 }
 
@@ -67,8 +64,7 @@ impl<'a> Grant<'a> {
         Some(Self {
             owner: OwnerId::parse(fields.next()?)?,
             token: FencingToken::new(fields.next()?.parse().ok()?),
-            table: fields.next()?.parse().ok()?,
-            name: fields.next()?,
+            name: fields.nth(1)?,
         })
     }
 }
@@ -99,10 +95,10 @@ impl Inbox {
     /// Keeps the notifications for a claim that is about to be queued, until [`forget`](Self::forget) is called or its
     /// grant is taken. Returns whether the inbox is listening.
     pub(crate) fn expect(&self, name: &str, owner: OwnerId) -> bool {
-        let (listens, table): (bool, Option<i64>) = (self.channel.is_listening(), self.server.table().id());
+        let listens = self.channel.is_listening();
         self.change(name, |waiter| match waiter.claims.iter_mut().find(|claim| claim.owner == owner) {
             Some(claim) => claim.listens = listens,
-            None => waiter.claims.push(QueuedClaim { owner, table, listens, grant: None }),
+            None => waiter.claims.push(QueuedClaim { owner, listens, grant: None }),
         });
         listens
     }
@@ -150,7 +146,7 @@ impl Inbox {
                 let Some(claim) = waiter.claims.iter_mut().find(|claim| claim.owner == grant.owner) else {
                     return;
                 };
-                claim.grant = Some(grant.token).filter(|_| claim.table == Some(grant.table));
+                claim.grant = Some(grant.token);
                 waiter.notified.notify_one();
             }
             (None, Some(waiter)) => {

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use crate::{entries, names::in_schema};
 
 /// The version of the functions in `setup.sql`. Raise it with every change to them, so that clients replace old ones.
-pub(crate) const FUNCTIONS: i32 = 5;
+pub(crate) const FUNCTIONS: i32 = 6;
 
 /// Expands `durably()`. The commit waits for the disk, even if the role's other transactions do not, and any setting
 /// for standbys stays in effect. The client also receives warnings, which is how it learns of a cancelled wait for a
@@ -71,6 +71,7 @@ pub(crate) struct Statements {
     pub(crate) try_acquire: Statement,
     /// Has the placeholder `address()`, which each locker fills in.
     pub(crate) queue: Statement,
+    pub(crate) confirm_grant: Statement,
     pub(crate) renew: Statement,
     pub(crate) release: Statement,
     pub(crate) acquire_shared: Statement,
@@ -112,6 +113,7 @@ impl Statements {
                 Kind::Durable,
                 "SELECT * FROM public.lock_wait($1, $2, $3, address()) not_a_waiting_writer()",
             ),
+            confirm_grant: of(Kind::Plain, include_str!("../sql/confirm_grant.sql")),
             renew: of(Kind::Renewal, include_str!("../sql/renew.sql")),
             release: of(Kind::Release, "SELECT public.lock_release($1, $2)"),
             acquire_shared: of(

@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use lock_core::{
-    Capabilities, Error, ErrorKind, Key, Options, Result, Scope, TokenOrder, Waiting,
+    Capabilities, Error, ErrorKind, FencingToken, Key, Options, Result, Scope, TokenOrder, Waiting,
     backend::{
         AcquireReply, Claim, Inspect, LeaseStore, LeaseTiming, PermitQueue, ReleaseListener, Released,
         Renewal, WaitingStore, background_runtime,
@@ -39,6 +39,8 @@ pub struct PostgresStore {
     pub(crate) attempts: Requests<Asked>,
     /// Makes shared grants durable, and returns their tokens.
     pub(crate) confirmations: Requests<i64>,
+    /// Reads the grants that notifications have reported.
+    grants: Requests<Asked>,
     pub(crate) contended: Contended,
     queues: Queues,
     cleanup: Cleanup,
@@ -93,6 +95,7 @@ impl PostgresStore {
             contended: Contended::new(),
             attempts: acquires(&sql.try_acquire),
             confirmations: Requests::new(&server, &sql.confirm_shared, None, |row| row.get(1)),
+            grants: Requests::new(&server, &sql.confirm_grant, None, |row| (row.get(1), row.get(2))),
             queues: Queues::new(&server, &statements, &prefix),
             cleanup,
             undo_permits: Semaphore::new(MAX_UNDOS),
@@ -169,6 +172,16 @@ impl LeaseStore for PostgresStore {
         } else {
             self.acquire_without_queue(claim, &named).await
         }
+    }
+
+    async fn confirm_grant(&self, claim: &Claim) -> Result<Option<FencingToken>> {
+        // The row may come from an acquire whose wait for a standby was cancelled.
+        if claim.may_come_late() {
+            return Ok(None);
+        }
+        let is_known_table = self.server.table().begin_acquire();
+        let (token, table) = self.grants.ask(self.named(claim)).await?.row.unwrap_or_default();
+        Ok(token.filter(|_| is_known_table(table)).map(|token| FencingToken::new(token.cast_unsigned())))
     }
 
     async fn renew(&self, claim: &Claim) -> Result<Renewal> {

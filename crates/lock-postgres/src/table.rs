@@ -24,6 +24,12 @@ const FIRST_WITH_ID: i32 = 4;
 /// The first version of `lock_fence` that takes an advisory lock.
 const FIRST_WITH_RELIABLE_FENCE: i32 = 4;
 
+/// The first version with queues, shared locks and semaphore queues.
+const FIRST_WITH_QUEUES: i32 = 5;
+
+/// The first version of `lock_fence` that notices when the table was rewritten or replaced.
+const FIRST_WITH_REWRITE_CHECK: i32 = 6;
+
 /// Reads the bookkeeping rows: the format version, the version of the functions, the table's id as `lock_acquire`
 /// reports it, and the rest of a pause after data loss in ms.
 const BOOKKEEPING: &str = "SELECT version.record, version.ttl, state.token + table_oid(), \
@@ -62,7 +68,7 @@ struct Incarnation {
     id: Option<i64>,
     /// The version of the functions, if the basic ones exist and the table records one.
     functions: Option<i32>,
-    /// Whether the functions are current, and the role is allowed to call `lock_wait`.
+    /// Whether the functions have queues, and the role is allowed to call `lock_wait`.
     has_queue: bool,
     checked: Instant,
 }
@@ -103,14 +109,12 @@ impl Table {
         self.seen.lock().is_some_and(|seen| seen.has_queue)
     }
 
-    /// Returns the id of the table, as of the last check.
-    pub(crate) fn id(&self) -> Option<i64> {
-        self.seen.lock().and_then(|seen| seen.id)
-    }
-
-    /// Returns the time since the last check, if that check found outdated functions.
+    /// Returns the time since the last check, if that check found functions that lack features.
     pub(crate) fn age_if_outdated(&self) -> Option<Duration> {
-        self.seen.lock().filter(|seen| seen.functions < Some(FUNCTIONS)).map(|seen| seen.checked.elapsed())
+        self.seen
+            .lock()
+            .filter(|seen| seen.functions < Some(FIRST_WITH_QUEUES))
+            .map(|seen| seen.checked.elapsed())
     }
 
     /// Returns the error for a `feature` that the outdated functions don't have.
@@ -217,12 +221,12 @@ impl Table {
             None => {}
         }
         let pause_ms: Option<u64> = row.get::<_, Option<i64>>(3).and_then(|ms| u64::try_from(ms).ok());
-        let newest: i32 = if catalog.get("has_newest_functions") { i32::MAX } else { FUNCTIONS - 1 };
+        let newest: i32 = if catalog.get("has_newest_functions") { i32::MAX } else { FIRST_WITH_QUEUES - 1 };
         let functions: Option<i32> = row
             .get::<_, Option<i32>>(1)
             .filter(|_| catalog.get("has_functions"))
             .map(|version| version.min(newest));
-        let has_queue: bool = functions >= Some(FUNCTIONS) && catalog.get("may_queue");
+        let has_queue: bool = functions >= Some(FIRST_WITH_QUEUES) && catalog.get("may_queue");
         Ok(State {
             has_schema: true,
             table: Some(Incarnation { oid, id: row.get(2), functions, has_queue, checked: Instant::now() }),
@@ -282,13 +286,14 @@ impl Table {
 
     fn warn(&self, state: &State, is_lost: bool) {
         let (server, schema): (&str, &str) = (&self.server, &self.schema);
-        if state.functions().is_some_and(|version| version < FIRST_WITH_RELIABLE_FENCE)
+        if let Some(version @ ..FIRST_WITH_REWRITE_CHECK) = state.functions()
             && !self.has_warned_of_functions.swap(true, Ordering::Relaxed)
         {
+            let when = if version < FIRST_WITH_RELIABLE_FENCE { "" } else { " after VACUUM FULL or CLUSTER" };
             tracing::warn!(
                 server,
                 "the lock functions in schema {schema:?} are outdated, so transactions that call lock_fence can \
-                 overlap; ask their owner to run the SQL from `lockctl sql --schema {schema}`"
+                 overlap{when}; ask their owner to run the SQL from `lockctl sql --schema {schema}`"
             );
         }
         let consequence: String = match state.pause {

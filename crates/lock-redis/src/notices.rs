@@ -276,8 +276,8 @@ impl ReleaseListener for LockListener<'_> {
     }
 
     fn take_grant(&mut self, owner: OwnerId) -> Option<FencingToken> {
-        let (granted, token): Grant = self.listening.as_ref()?.told.grant.lock().take()?;
-        (granted == owner).then_some(token)
+        let mut grant = self.listening.as_ref()?.told.grant.lock();
+        grant.take_if(|&mut (granted, _)| granted == owner).map(|(_, token)| token)
     }
 }
 

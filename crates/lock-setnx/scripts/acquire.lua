@@ -26,8 +26,9 @@
 -- ARGV[5] with slots, what the marker must be: "open <epoch>"
 --
 -- Returns the token if the claim holds the key; {0, ms until the holder's lease ends, or -1 if the lock has no TTL} if
--- the claim is refused; {3, the same time} if the refused claim has a place in the queue; {2, 0} if there is no larger
--- token; {4, marker or ""} if the marker differs; {5, 0} if another program uses the name of the lock.
+-- the claim is refused; {3, ms until it should check again} if the refused claim has a place in the queue, followed by
+-- an upper bound on all tokens so far if it can trust the notification of a grant; {2, 0} if there is no larger token;
+-- {4, marker or ""} if the marker differs; {5, 0} if another program uses the name of the lock.
 local lock, counter, queue, slot = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
 local claim, ttl, place, told_place, open = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
 local fence, time = redis.call('GET', counter), redis.call('TIME')
@@ -113,6 +114,23 @@ if held or not last then
     end
   end
 
+  -- How often a waiter checks a key that `may_expire_sooner`, in ms.
+  local POLL_INTERVAL = 5000
+
+  -- Returns whether the key can expire before the current lease does, without this waiter being notified. A waiter
+  -- ahead of it may have a shorter TTL, and so may the readers that remain when one leaves; see readers.lua.
+  local function may_expire_sooner()
+    return string.sub(held, 1, 12) == 'FFFFFFFFFFFF' or redis.pcall('ZRANGE', queue, 0, 0)[1] ~= called
+  end
+
+  -- Redis syncs its append-only file before it sends a response, but a subscriber that has a backlog can receive a
+  -- message earlier. Without that file, a response is no more durable than a message. The setting can change at any
+  -- time, so it is read here and not when the client connects.
+  local function can_trust_grant()
+    local info = string.find(place, '^!.*t%d+$') and redis.pcall('INFO', 'persistence')
+    return type(info) == 'string' and string.find(info, 'aof_enabled:0', 1, true)
+  end
+
   local function refuse()
     local stands, why = place ~= '', nil
     if stands then
@@ -125,7 +143,13 @@ if held or not last then
     end
     -- The copy of a hold has no TTL until it is taken over, so the claim's own TTL says when to look again.
     local is_copy = string.find(held, '=', 34, true)
-    return {stands and 3 or 0, is_copy and tonumber(ttl) or redis.call('PTTL', lock)}
+    local free_in = is_copy and tonumber(ttl) or redis.call('PTTL', lock)
+    if not stands then
+      return {0, free_in}
+    elseif free_in > POLL_INTERVAL and may_expire_sooner() then
+      free_in = POLL_INTERVAL
+    end
+    return {3, free_in, can_trust_grant() and string.format('%.0f', math.max(last, now)) or nil}
   end
 
   if held and not own then

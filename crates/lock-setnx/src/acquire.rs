@@ -88,12 +88,16 @@ impl SetnxStore {
         answer: Answer<Value>,
     ) -> Result<AcquireReply> {
         let effect: Effect = if answer.repeated { Effect::Possible } else { Effect::None };
-        let (outcome, value) = match answer.value {
+        let (outcome, value, newest_token): (u8, Value, Option<u64>) = match answer.value {
             token @ Value::BulkString(_) => {
                 let token = FencingToken::new(self.read(&token)?);
                 return Ok(AcquireReply::Granted { token, ttl: claim.ttl() });
             }
-            refusal => self.read::<(u8, Value)>(&refusal)?,
+            Value::Array(mut fields) => {
+                fields.resize(3, Value::Nil);
+                self.read(&Value::Array(fields))?
+            }
+            unexpected => self.read(&unexpected)?,
         };
         if outcome == NOT_OPEN {
             return Ok(AcquireReply::NotOpen { marker: read_marker(&self.read::<String>(&value)?)?, effect });
@@ -112,7 +116,10 @@ impl SetnxStore {
             // A waiter that hears no notices has to look before a reservation for it runs out.
             3 if place == UNTOLD => Ok(AcquireReply::Queued { free_in: free_in.min(RESERVATION / 3) }),
             3 if claim.is_shared() => Ok(AcquireReply::Queued { free_in: free_in.min(READER_POLL) }),
-            3 => Ok(AcquireReply::Queued { free_in }),
+            3 => Ok(match newest_token.map(FencingToken::new) {
+                Some(newest_token) => AcquireReply::AwaitingGrant { free_in, newest_token },
+                None => AcquireReply::Queued { free_in },
+            }),
             FOREIGN => Err(self.foreign(names).with_effect(effect)),
             _ => Err(self.no_larger_token(names.fence()).with_effect(effect)),
         }

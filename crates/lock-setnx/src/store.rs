@@ -228,6 +228,12 @@ impl LeaseStore for SetnxStore {
         self.acquire_alone(claim).await
     }
 
+    /// Redis sends a response only after it has synced all earlier writes, including those of other clients.
+    async fn confirm_grant(&self, claim: &Claim) -> Result<Option<FencingToken>> {
+        let holder = self.inspect(claim.key()).await?;
+        Ok(holder.filter(|holder| holder.owner == *claim.owner().hex()).map(|holder| holder.fencing_token))
+    }
+
     async fn renew(&self, claim: &Claim) -> Result<Renewal> {
         self.renew_all(&[claim]).await.remove(0)
     }

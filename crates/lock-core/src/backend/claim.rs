@@ -102,7 +102,7 @@ impl Claim {
         *self.slot.lock() = Some(slot);
     }
 
-    /// Returns the claim with the id `owner`, for a hold that `owner` has already on another cluster.
+    /// Returns the claim with the id `owner`, for a lock that `owner` already holds, here or on another cluster.
     pub(crate) fn adopting(self, owner: OwnerId) -> Self {
         Self { owner, ..self }
     }

@@ -50,7 +50,7 @@ use crate::{
         lease::{Due, Lease},
         validity::{LossReason, Validity},
     },
-    error::{Error, ErrorKind, Result},
+    error::{Error, ErrorKind, Result, locker_closed},
     key::Key,
     lease::store::{Released, Renewal},
     movable::{OpenEpochs, Slot},
@@ -122,6 +122,7 @@ pub(crate) struct Engine<S: HoldStore> {
     /// The runtime of all work that no caller's future drives.
     pub(crate) runtime: runtime::Handle,
     pub(crate) is_inspect_only: bool,
+    pub(crate) has_direct_handoff: bool,
     pub(crate) successors: Successors<S::Held>,
     admission: Admission,
     /// Limits the undo requests in flight for abandoned attempts, because many waiters can give up at the same time.
@@ -189,6 +190,7 @@ impl<S: HoldStore> Engine<S> {
             epochs,
             runtime,
             is_inspect_only: options.is_inspect_only(),
+            has_direct_handoff: options.has_direct_handoff(),
             successors: Successors::new(),
             admission: Admission::new(S::MAX_IN_FLIGHT, timing.request_timeout()),
             undo_permits: Semaphore::new(S::MAX_IN_FLIGHT),
@@ -251,7 +253,7 @@ impl<S: HoldStore> Engine<S> {
         let state = self.state.lock();
         match (state.closed, state.ended) {
             (false, false) => Ok(()),
-            (true, _) => Err(Error::new(ErrorKind::Closed, "the locker was closed").without_effect()),
+            (true, _) => Err(locker_closed()),
             (false, true) => Err(runtime_ended()),
         }
     }
@@ -349,8 +351,7 @@ impl<S: HoldStore> Engine<S> {
         let mut jobs = JoinSet::new();
         loop {
             let alarm = self.begin_due_jobs(&mut jobs);
-            // The contender's acquire may outlast the last waiter and the locker. This look comes first, since an
-            // acquire puts its claim down to be undone before it is over.
+            // This check comes first, because an acquire schedules the cleanup of its claim before it finishes.
             let nobody_asks = self.asking.load(Ordering::Acquire) == 0;
             if nobody_asks && jobs.is_empty() && self.state.lock().is_deserted() {
                 return;

@@ -14,9 +14,9 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use crate::{
-    backend::claim::{Claim, Mode},
+    backend::claim::{Claim, Mode, OwnerId},
     engine::{
-        Engine, HoldStore,
+        Abandoned, Engine, HoldStore,
         handoff::{Handoff, Successor},
         hold::PendingClaim,
         lease::Lease,
@@ -25,10 +25,11 @@ use crate::{
     error::{Effect, Error, ErrorKind, Result},
     guard::LockGuard,
     key::Key,
-    lease::store::{AcquireReply, LeaseStore, Released, Renewal},
-    options::LeaseTiming,
-    token::FencingToken,
-    util::clock::BootInstant,
+    lease::{
+        grant::Trust,
+        store::{AcquireReply, LeaseStore, Released, Renewal},
+    },
+    util::wait_list::First,
 };
 
 /// The result of one attempt to acquire a key.
@@ -48,6 +49,13 @@ pub(crate) struct Refusal<S: LeaseStore> {
     pub(crate) free_in: Duration,
     /// The refused claim, if the claim has a place in the servers' queue.
     pub(crate) queued: Option<PendingClaim<S>>,
+    pub(crate) trust: Trust,
+}
+
+impl<S: LeaseStore> Refusal<S> {
+    fn busy(free_in: Duration) -> Self {
+        Self { free_in, queued: None, trust: Trust::Never }
+    }
 }
 
 /// The release of a lease that its holder has passed to the next waiter of the same locker.
@@ -66,6 +74,20 @@ pub(crate) async fn attempt_once<S: LeaseStore>(
 ) -> Result<Attempted<S>> {
     let lease = lease_of(engine, engine.claim(key, waits)?.with_mode(mode));
     attempt(engine, PendingClaim::new(engine, lease)).await
+}
+
+/// Makes the attempt of a waiter that sends its own request. Its caller may stop polling it, so the contender can
+/// revoke the claim until the response has been read.
+pub(crate) async fn attempt_first<S: LeaseStore>(
+    engine: &Arc<Engine<S>>,
+    key: &Key,
+    first: &First<'_>,
+) -> Result<Attempted<S>> {
+    let claim = engine.claim(key, true)?;
+    first.replace_revocable(Some(claim.owner()));
+    let attempted = attempt(engine, PendingClaim::new(engine, lease_of(engine, claim))).await?;
+    let is_revoked = first.replace_revocable(None).is_none();
+    Ok(if is_revoked { Err(Refusal::busy(Duration::ZERO)) } else { attempted })
 }
 
 /// Makes an attempt with the claim that has a place in the servers' queue.
@@ -112,25 +134,9 @@ pub(crate) async fn attempt_after<S: LeaseStore>(
     conclude(engine, pending, reply)
 }
 
-/// Turns a `queued` claim to which a release has granted the key into a guard, without a request. Returns the claim if
-/// it has waited so long that its lease should be renewed first.
-///
-/// The servers only know the claim from its requests, so the grant came after the first of them was sent. The lease is
-/// counted from then. It can't be counted from a later request, because the notification may be older than that.
-pub(crate) fn accept_grant<S: LeaseStore>(
-    engine: &Arc<Engine<S>>,
-    queued: PendingClaim<S>,
-    token: FencingToken,
-) -> Result<LockGuard, PendingClaim<S>> {
-    let (timing, lease): (LeaseTiming, &Arc<Lease<Claim>>) = (engine.timing, queued.held());
-    let (begun, now): (BootInstant, BootInstant) = (lease.subject().begun(), BootInstant::now());
-    let deadline: BootInstant = timing.deadline(begun, timing.ttl());
-    if now.since(begun) > timing.renew_every() || deadline.since(now) < timing.min_validity() {
-        return Err(queued);
-    }
-    lease.grant(token, timing.ttl(), deadline);
-    engine.renew_counting_from(lease, begun);
-    Ok(queued.into_guard(token))
+/// Cleans up the claim `owner`, which a release has granted `key` and which will never become a guard.
+pub(crate) fn discard_grant<S: LeaseStore>(engine: &Arc<Engine<S>>, key: &Key, owner: OwnerId) {
+    engine.undo(lease_of(engine, engine.new_claim(key, true).adopting(owner)), Abandoned::Attempt);
 }
 
 fn lease_of<S: LeaseStore>(engine: &Arc<Engine<S>>, claim: Claim) -> Arc<Lease<Claim>> {
@@ -176,9 +182,13 @@ fn conclude<S: LeaseStore>(
             return Ok(Ok(pending.into_guard(token)));
         }
         Ok(AcquireReply::Queued { free_in }) => {
-            return Ok(Err(Refusal { free_in, queued: Some(pending.queued()) }));
+            return Ok(Err(Refusal { free_in, queued: Some(pending.queued()), trust: Trust::Never }));
         }
-        Ok(AcquireReply::Busy { free_in, effect }) => (effect, Ok(Err(Refusal { free_in, queued: None }))),
+        Ok(AcquireReply::AwaitingGrant { free_in, newest_token }) => {
+            let trust = Trust::TokensAbove(newest_token);
+            return Ok(Err(Refusal { free_in, queued: Some(pending.queued()), trust }));
+        }
+        Ok(AcquireReply::Busy { free_in, effect }) => (effect, Ok(Err(Refusal::busy(free_in)))),
         Ok(AcquireReply::NotOpen { effect, .. }) => (effect, Err(no_slots().with_key(claim.key()))),
         Err(error) => (error.effect(), Err(error.with_key(claim.key()))),
     };
@@ -265,6 +275,7 @@ mod tests {
         lease::store::Scripted,
         movable::{Epoch, Marker},
         options::Options,
+        token::FencingToken,
     };
 
     #[tokio::test]

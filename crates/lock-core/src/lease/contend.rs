@@ -28,12 +28,14 @@ pub(super) async fn contend<S: WaitingStore>(
     mode: Mode,
     mut refused: Option<Refusal<S>>,
 ) {
+    // `close` waits for this task, which can have a claim or a guard that no waiter has taken yet.
+    let _undoing = engine.expect_undo();
     // A first try fails at once, as that of a caller that comes alone does, also after others have overtaken that
     // caller; `lock` waits out failures that may pass.
     let mut has_answer = refused.is_some();
     let mut handoff: Option<LeaseHandoff> = None;
     while !contender.finish() {
-        let acquirer = Acquirer::new(&engine, contender.key().clone(), mode, refused.take());
+        let acquirer = Acquirer::new(&engine, &contender, mode, refused.take());
         let locking = async {
             if let Some(handoff) = handoff.take() {
                 // After a failure, the wait below starts with a new attempt.
@@ -57,33 +59,34 @@ pub(super) async fn contend<S: WaitingStore>(
             acquirer.cancellable().await;
             error
         };
-        let locked = {
-            // Dropped after `locking`, whose claim is then noted for an undo: `close` waits until no waiter has
-            // anything left at the servers.
-            let _asking = engine.asks();
-            let locked: Result<LockGuard> = tokio::select! {
-                biased;
-                locked = locking => locked,
-                error = interrupted => match error {
-                    Some(error) => Err(error),
-                    None => continue,
-                },
-            };
-            // A handoff isn't interrupted, so its lock may be unwanted by now. It has to be dropped while `close`
-            // waits.
-            match locked.and_then(|guard| engine.check_open().map(|()| guard)) {
-                Ok(_) if contender.waiting() == 0 => continue,
-                locked => locked,
-            }
+        let locked: Result<LockGuard> = tokio::select! {
+            biased;
+            locked = locking => locked,
+            error = interrupted => match error {
+                Some(error) => Err(error),
+                None => continue,
+            },
         };
-        match (locked, mode) {
-            (Ok(guard), Mode::Exclusive) => handoff = offer(&contender, &acquirer, guard).await,
-            (Ok(guard), Mode::Shared) => {
-                for guard in split(guard, contender.waiting()) {
-                    contender.offer(guard).await;
+        let offering = async {
+            match mode {
+                Mode::Exclusive => handoff = offer(&contender, &acquirer, locked?).await,
+                Mode::Shared => {
+                    for guard in split(locked?, contender.waiting()) {
+                        contender.offer(guard).await;
+                    }
                 }
             }
-            (Err(error), _) => return contender.fail(&error.with_key(acquirer.key())),
+            Ok(())
+        };
+        let offered: Result<()> = tokio::select! {
+            biased;
+            error = engine.closed() => Err(error),
+            offered = offering => offered,
+        };
+        if let Err(error) = offered {
+            let error = error.with_key(contender.key());
+            // This also drops a guard that is still on offer.
+            return contender.fail(&error);
         }
         has_answer = true;
     }

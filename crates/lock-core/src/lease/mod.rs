@@ -3,6 +3,7 @@
 pub(crate) mod acquire;
 pub(crate) mod client_info;
 mod contend;
+mod grant;
 mod permits;
 mod split;
 pub(crate) mod store;
@@ -22,7 +23,12 @@ use crate::{
     error::{Result, no_shared_locks},
     guard::LockGuard,
     key::Key,
-    lease::{acquire::attempt_once, contend::contend, store::LeaseStore, wait::WaitingStore},
+    lease::{
+        acquire::{attempt_first, attempt_once},
+        contend::contend,
+        store::LeaseStore,
+        wait::WaitingStore,
+    },
     movable::{MovableLease, OpenEpochs},
     options::Options,
     util::{admission::Admitted, wait_list::LocalWaiters},
@@ -145,10 +151,7 @@ impl<S: WaitingStore> WaitingBackend for Leased<S> {
         if let Some(first) = self.waiters.come_first(&key) {
             let _asking = self.engine.asks();
             let admitted: Admitted = self.engine.admit(&key).await?;
-            match attempt_once(&self.engine, &key, true, Mode::Exclusive)
-                .await
-                .inspect(|_| admitted.note_response())?
-            {
+            match attempt_first(&self.engine, &key, &first).await.inspect(|_| admitted.note_response())? {
                 Ok(guard) => return Ok(guard),
                 Err(refusal) => refused = Some((first, refusal)),
             }

@@ -70,6 +70,15 @@ pub trait LeaseStore: Send + Sync + 'static {
     /// [`Queued`]: AcquireReply::Queued
     fn acquire(&self, claim: &Claim) -> impl Future<Output = Result<AcquireReply>> + Send;
 
+    /// Returns the fencing token if a release has granted the key to `claim`, and the grant is as durable as that of an
+    /// acquire. This checks a [notification](crate::backend::ReleaseListener::take_grant), and needn't renew the lease.
+    ///
+    /// The default returns `None`, so the waiter sends its acquire again.
+    fn confirm_grant(&self, claim: &Claim) -> impl Future<Output = Result<Option<FencingToken>>> + Send {
+        let _ = claim;
+        async { Ok(None) }
+    }
+
     /// Resets the lease to its full TTL if `claim` still holds its key. This must never create a lock.
     fn renew(&self, claim: &Claim) -> impl Future<Output = Result<Renewal>> + Send;
 
@@ -212,6 +221,16 @@ pub enum AcquireReply {
     Queued {
         /// The longest that the waiter may wait before it checks again.
         free_in: Duration,
+    },
+    /// Like [`Queued`](Self::Queued), but the waiter can take the lock from a
+    /// [notification](crate::backend::ReleaseListener::take_grant) without another request.
+    ///
+    /// Only return this if a notification is as durable as a response, and if sending one requires a permission.
+    AwaitingGrant {
+        /// The longest that the waiter may wait before it checks again.
+        free_in: Duration,
+        /// No grant of the key before this response had a larger token.
+        newest_token: FencingToken,
     },
 }
 

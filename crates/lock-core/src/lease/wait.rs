@@ -22,13 +22,14 @@ use crate::{
     key::Key,
     lease::{
         acquire::{
-            Attempted, LeaseHandoff, LeaseSuccessor, Outcome, Refusal, accept_grant, attempt_after,
-            attempt_again, attempt_once,
+            Attempted, LeaseHandoff, LeaseSuccessor, Outcome, Refusal, attempt_after, attempt_again,
+            attempt_once, discard_grant,
         },
+        grant,
         store::LeaseStore,
     },
     token::FencingToken,
-    util::{admission::Admitted, clock::BootInstant, mutex::Mutex},
+    util::{admission::Admitted, clock::BootInstant, mutex::Mutex, wait_list::Contender},
 };
 
 /// A [`LeaseStore`] that supports waiting for a key.
@@ -95,9 +96,11 @@ pub trait ReleaseListener: Send {
     /// [queued](crate::backend::AcquireReply::Queued) claim `owner`. This is called after each wait for
     /// [`released`](Self::released). The default returns `None`, so the waiter sends its acquire again.
     ///
-    /// The grant must be as durable as that of an acquire, with a lease of the claim's full TTL. It must also be safe
-    /// to ignore: sending the acquire again has to return the same token and renew the lease, and a cleanup has to free
-    /// the key.
+    /// Unless the claim's last response was [`AwaitingGrant`](crate::backend::AcquireReply::AwaitingGrant), the waiter
+    /// ignores the token and calls [`LeaseStore::confirm_grant`]. A call for another owner must not consume the grant.
+    ///
+    /// The grant must have a lease of the claim's full TTL. It must also be safe to ignore: sending the acquire again
+    /// has to return the same token and renew the lease, and a cleanup has to free the key.
     fn take_grant(&mut self, owner: OwnerId) -> Option<FencingToken> {
         let _ = owner;
         None
@@ -107,7 +110,7 @@ pub trait ReleaseListener: Send {
 /// Acquires a key on behalf of a [`WaitingStore`].
 pub struct Acquirer<'a, S: LeaseStore> {
     engine: &'a Arc<Engine<S>>,
-    key: Key,
+    contender: &'a Contender,
     mode: Mode,
     refused: Mutex<Option<Refusal<S>>>,
     /// Whether a request is in flight that also releases another caller's lock.
@@ -116,14 +119,25 @@ pub struct Acquirer<'a, S: LeaseStore> {
 
 impl<'a, S: LeaseStore> Acquirer<'a, S> {
     /// Makes an acquirer, which goes on from `refused` if a try was refused before.
-    pub(crate) fn new(engine: &'a Arc<Engine<S>>, key: Key, mode: Mode, refused: Option<Refusal<S>>) -> Self {
-        Self { engine, key, mode, refused: Mutex::new(refused), is_handing_over: AtomicBool::new(false) }
+    pub(crate) fn new(
+        engine: &'a Arc<Engine<S>>,
+        contender: &'a Contender,
+        mode: Mode,
+        refused: Option<Refusal<S>>,
+    ) -> Self {
+        Self {
+            engine,
+            contender,
+            mode,
+            refused: Mutex::new(refused),
+            is_handing_over: AtomicBool::new(false),
+        }
     }
 
     /// Returns the key to acquire.
     #[must_use]
     pub fn key(&self) -> &Key {
-        &self.key
+        self.contender.key()
     }
 
     /// Makes one attempt to acquire the key, and asks the store to queue the claim if the key is held. This reuses the
@@ -138,10 +152,10 @@ impl<'a, S: LeaseStore> Acquirer<'a, S> {
     /// Cancel safe. If the future is dropped, its claim is cleaned up in the background.
     pub async fn once(&self) -> Result<Outcome> {
         // Before the claim is taken, so that a waiter that is not admitted keeps its place in the queue.
-        let admitted: Admitted = self.engine.admit(&self.key).await?;
+        let admitted: Admitted = self.engine.admit(self.key()).await?;
         let attempted = match self.take_queued() {
             Some(queued) => attempt_again(self.engine, queued).await?,
-            None => attempt_once(self.engine, &self.key, true, self.mode).await?,
+            None => attempt_once(self.engine, self.key(), true, self.mode).await?,
         };
         admitted.note_response();
         Ok(self.outcome_of(attempted))
@@ -165,8 +179,8 @@ impl<'a, S: LeaseStore> Acquirer<'a, S> {
     /// Offers to send the release of this locker's holder of the key, if the store gains anything from that.
     pub(crate) fn successor(&self) -> Option<LeaseSuccessor<'_>> {
         let is_plain: bool = self.mode == Mode::Exclusive && self.engine.epochs.is_none();
-        (is_plain && self.engine.store.can_hand_over(&self.key))
-            .then(|| self.engine.successors.register(&self.key))
+        (is_plain && self.engine.store.can_hand_over(self.key()))
+            .then(|| self.engine.successors.register(self.key()))
     }
 
     fn take_queued(&self) -> Option<PendingClaim<S>> {
@@ -184,13 +198,22 @@ impl<'a, S: LeaseStore> Acquirer<'a, S> {
         }
     }
 
-    /// Returns the lock if a release has granted it to the queued claim, and it can be used without another request.
-    fn granted(&self, listener: &mut impl ReleaseListener) -> Option<LockGuard> {
-        let mut refused = self.refused.lock();
-        let queued: &mut Option<PendingClaim<S>> = &mut refused.as_mut()?.queued;
-        let token: FencingToken = listener.take_grant(queued.as_ref()?.held().subject().owner())?;
-        self.engine.check_open().ok()?;
-        accept_grant(self.engine, queued.take()?, token).map_err(|claim| *queued = Some(claim)).ok()
+    /// Returns the lock if a release has granted it to the queued claim, and it can be used without another acquire.
+    async fn granted(&self, listener: &mut impl ReleaseListener) -> Option<LockGuard> {
+        // The first caller discards its claim once it sees this contender, but it may never be polled again.
+        if let Some(owner) = self.contender.revoke_first_if(|owner| listener.take_grant(owner).is_some()) {
+            discard_grant(self.engine, self.key(), owner);
+        }
+        let owner = self.refused.lock().as_ref()?.queued.as_ref()?.held().subject().owner();
+        let token = listener.take_grant(owner)?;
+        let Refusal { free_in, queued, trust } = self.refused.lock().take()?;
+        match grant::accept(self.engine, queued?, trust, token).await {
+            Ok(guard) => Some(guard),
+            Err(queued) => {
+                *self.refused.lock() = Some(Refusal { free_in, queued: Some(queued), trust });
+                None
+            }
+        }
     }
 
     /// Waits for a notification, for at most `limit`. Returns a release if this locker's holder passes one on first.
@@ -277,7 +300,7 @@ impl<'a, S: LeaseStore> Acquirer<'a, S> {
             let longest = if listens { ttl } else { ttl / 10 };
             handoff = self.pause(just_after(next_look.min(longest)), listener).await;
             if handoff.is_none()
-                && let Some(guard) = self.granted(listener)
+                && let Some(guard) = self.granted(listener).await
             {
                 return Ok(guard);
             }
@@ -287,7 +310,7 @@ impl<'a, S: LeaseStore> Acquirer<'a, S> {
 
 impl<S: LeaseStore> fmt::Debug for Acquirer<'_, S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Acquirer").field("key", &self.key).finish_non_exhaustive()
+        f.debug_struct("Acquirer").field("key", self.key()).finish_non_exhaustive()
     }
 }
 

@@ -29,7 +29,7 @@ impl OpenEpochs {
                 AcquireReply::Busy { free_in, effect } => {
                     AcquireReply::Busy { free_in, effect: sending.busy(effect) }
                 }
-                AcquireReply::Queued { free_in } => {
+                AcquireReply::Queued { free_in } | AcquireReply::AwaitingGrant { free_in, .. } => {
                     sending.busy(Effect::Possible);
                     AcquireReply::Queued { free_in }
                 }

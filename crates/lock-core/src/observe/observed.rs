@@ -50,7 +50,7 @@ impl<B: Backend> Locker<B> {
     #[doc(alias = "instrument")]
     #[must_use]
     pub fn observed(&self, observer: impl Observer) -> Locker<Observed<B>> {
-        Locker::new(Observed { locks: self.clone(), observer: Arc::new(observer) })
+        self.wrapped_in(Observed { locks: self.clone(), observer: Arc::new(observer) })
     }
 }
 

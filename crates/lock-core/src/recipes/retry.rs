@@ -105,7 +105,7 @@ impl<B: Backend> Locker<B> {
     #[doc(alias("retry", "spin"))]
     #[must_use]
     pub fn retrying(&self, backoff: Backoff) -> Locker<Retrying<B>> {
-        Locker::new(Retrying { tries: self.clone(), backoff })
+        self.wrapped_in(Retrying { tries: self.clone(), backoff })
     }
 }
 

@@ -20,6 +20,7 @@
 
 use std::{
     collections::{HashMap, VecDeque, hash_map::Entry},
+    mem,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -27,6 +28,7 @@ use std::{
 use tokio::{runtime::Handle, sync::Notify, time};
 
 use crate::{
+    backend::claim::OwnerId,
     error::{Error, Result},
     guard::LockGuard,
     key::Key,
@@ -45,9 +47,16 @@ const OFFER: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 pub struct LocalWaiters {
     lines: Mutex<HashMap<Key, Line>>,
-    /// The keys for which a first caller asks the servers, each with whether a line was made since. There was none when
-    /// that caller came.
-    asked_for: Mutex<HashMap<Key, bool>>,
+    /// The keys for which a first caller sends its own request.
+    asked_for: Mutex<HashMap<Key, FirstState>>,
+}
+
+#[derive(Debug, Default)]
+struct FirstState {
+    /// Whether a line was created after the first caller arrived.
+    is_overtaken: bool,
+    /// The caller's claim, until the caller has read its response or the contender has revoked it.
+    revocable: Option<OwnerId>,
 }
 
 /// The right of a first caller to ask the servers itself, until this value is dropped.
@@ -91,7 +100,7 @@ impl LocalWaiters {
     pub fn come_first<'a>(&'a self, key: &'a Key) -> Option<First<'a>> {
         let lines = self.lines.lock();
         match self.asked_for.lock().entry(key.clone()) {
-            Entry::Vacant(free) if !lines.contains_key(key) => free.insert(false),
+            Entry::Vacant(free) if !lines.contains_key(key) => free.insert(FirstState::default()),
             _ => return None,
         };
         Some(First { waiters: self, key })
@@ -146,7 +155,12 @@ impl LocalWaiters {
 impl First<'_> {
     /// Returns whether others have stood in line while this caller asked, and was perhaps not polled.
     fn was_overtaken(&self) -> bool {
-        self.waiters.asked_for.lock().get(self.key) == Some(&true)
+        self.waiters.asked_for.lock().get(self.key).is_some_and(|first| first.is_overtaken)
+    }
+
+    /// Sets the claim that [`Contender::revoke_first_if`] can revoke, and returns the previous one.
+    pub(crate) fn replace_revocable(&self, owner: Option<OwnerId>) -> Option<OwnerId> {
+        mem::replace(&mut self.waiters.asked_for.lock().get_mut(self.key)?.revocable, owner)
     }
 }
 
@@ -182,8 +196,8 @@ impl Place<'_> {
             return None;
         }
         let (waiters, changed) = (VecDeque::from([Arc::clone(&self.waiter)]), Arc::<Notify>::default());
-        if !came_first && let Some(is_overtaken) = self.lines.asked_for.lock().get_mut(self.key) {
-            *is_overtaken = true;
+        if !came_first && let Some(first) = self.lines.asked_for.lock().get_mut(self.key) {
+            first.is_overtaken = true;
         }
         lines.insert(
             self.key.clone(),
@@ -248,6 +262,15 @@ impl Contender {
 
     pub(crate) fn waiting(&self) -> usize {
         self.look(|line| line.waiters.len()).unwrap_or_default()
+    }
+
+    /// Revokes and returns the first caller's claim, if that caller hasn't read its response and `condition` holds.
+    pub(crate) fn revoke_first_if(&self, condition: impl FnOnce(OwnerId) -> bool) -> Option<OwnerId> {
+        let owner = self.lines.asked_for.lock().get(&self.key)?.revocable?;
+        if !condition(owner) {
+            return None;
+        }
+        self.lines.asked_for.lock().get_mut(&self.key)?.revocable.take_if(|current| *current == owner)
     }
 
     /// Makes [`changed`](Self::changed) also complete when a waiter arrives.

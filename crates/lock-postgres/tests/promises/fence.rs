@@ -216,6 +216,54 @@ async fn an_old_snapshot_is_no_fence() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_old_snapshot_is_no_fence_after_table_maintenance() -> Result<()> {
+    // Online migration tools copy the table, replay later changes on the copy, and swap the names.
+    const COPY: &str = "CREATE SCHEMA copy; CREATE TABLE copy.lock_lease (LIKE lock_lease INCLUDING ALL); \
+                        INSERT INTO copy.lock_lease TABLE lock_lease";
+    const REPLAY: &str = "UPDATE copy.lock_lease AS stale SET token = live.token, owner = live.owner \
+                          FROM public.lock_lease AS live WHERE live.name = stale.name";
+    let postgres = Postgres::start()?;
+    let admin = client(&postgres).await?;
+    let user = client(&postgres).await?;
+    let mut accepted = Vec::new();
+    for maintenance in [
+        "VACUUM FREEZE lock_lease",
+        "VACUUM FULL lock_lease",
+        "CLUSTER lock_lease USING lock_lease_pkey",
+        "REINDEX TABLE lock_lease",
+        "ALTER TABLE lock_lease ADD COLUMN filler float DEFAULT random()",
+        "TRUNCATE lock_lease; INSERT INTO lock_lease TABLE copy.lock_lease",
+        "DROP TABLE lock_lease; ALTER TABLE copy.lock_lease SET SCHEMA public",
+        &format!("DROP SCHEMA public CASCADE; ALTER SCHEMA copy RENAME TO public; {}", setup_sql("public")),
+    ] {
+        for level in ["REPEATABLE READ", "SERIALIZABLE", "READ COMMITTED"] {
+            admin.batch_execute("DROP SCHEMA IF EXISTS public, copy CASCADE; CREATE SCHEMA public").await?;
+            admin.batch_execute(&setup_sql("public")).await?;
+            let acquire = async |owner: &str| -> Result<i64> {
+                let sql = format!("SELECT token FROM lock_acquire('{{lock:{KEY}}}', '{{{owner}}}', 3600000)");
+                Ok(admin.query_one(&sql, &[]).await?.get(0))
+            };
+            let old = acquire("old").await?;
+            admin.batch_execute(COPY).await?;
+            let begin = format!("BEGIN ISOLATION LEVEL {level}; SELECT 1");
+            user.batch_execute(&begin).await?;
+            end_lease(&admin).await?;
+            let new = acquire("new").await?;
+            admin.batch_execute(REPLAY).await?;
+            admin.batch_execute(maintenance).await?;
+            if fence(&user, old).await.is_ok() {
+                accepted.push(format!("{level} after {maintenance:.70}"));
+            }
+            user.batch_execute(&format!("ROLLBACK; {begin}")).await?;
+            fence(&user, new).await.with_context(|| format!("{level} after {maintenance:.70}"))?;
+            user.batch_execute("COMMIT").await?;
+        }
+    }
+    ensure!(accepted.is_empty(), "the old token was accepted in {accepted:#?}");
+    Ok(())
+}
+
 /// The server cuts off an idle transaction after a TTL, unless the program allows more. So does it if the network goes
 /// silent, as if the machine had lost its power; without these limits the next would wait for two hours.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

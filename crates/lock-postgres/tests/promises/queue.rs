@@ -142,6 +142,30 @@ async fn a_waiter_does_not_accept_a_grant_from_a_replaced_table() -> Result<()> 
     Ok(())
 }
 
+/// Any role can send a notification, and one that can read the table knows what to put in it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_notification_alone_grants_nothing() -> Result<()> {
+    let postgres = Postgres::start()?;
+    let holder = connect(&postgres, lasting()).await?;
+    for is_direct in [true, false] {
+        let guard = holder.lock(KEY).await?;
+        let locks = connect(&postgres, lasting().with_direct_handoff(is_direct)).await?;
+        let mut waiting = wait(&locks, KEY);
+        says(&postgres, "SELECT substr(waiters[1], 49, 1) FROM lock_lease WHERE owner IS NOT NULL", "w")
+            .await;
+        postgres.sql(
+            "SELECT pg_notify('lock_inbox_' || substr(lease.waiters[1], 33, 16), concat_ws(' ', \
+             '%' || left(lease.waiters[1], 32), lease.token + 1, state.token + state.told::bigint, lease.name)) \
+             FROM lock_lease AS lease, lock_lease AS state WHERE lease.owner IS NOT NULL AND state.name = '%table'",
+        )?;
+        let early = time::timeout(Duration::from_millis(500), &mut waiting).await;
+        ensure!(early.is_err(), "the key is held, but the waiter got {early:?}");
+        guard.release().await?;
+        served(waiting).await.release().await?;
+    }
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn older_clients_get_their_turn_and_unused_turns_pass_on() -> Result<()> {
     let postgres: Postgres = Postgres::start()?;

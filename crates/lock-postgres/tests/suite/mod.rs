@@ -41,7 +41,7 @@ impl<const POOLED: bool> Fixture for PostgresFixture<POOLED> {
     const NAME: &'static str = if POOLED { "postgres behind PgBouncer" } else { "postgres" };
     const TELLS_HOLDERS: bool = true;
     const HAS_NOTICES: bool = !POOLED;
-    const HANDOFF_TRIPS: Option<[u32; 2]> = if POOLED { None } else { Some([1, 1]) };
+    const HANDOFF_TRIPS: Option<[u32; 2]> = if POOLED { None } else { Some([2, 2]) };
     const RESERVATION: Option<Duration> = Some(Duration::from_millis(500));
 
     async fn start() -> Result<Self> {

@@ -2,6 +2,7 @@
 
 use std::{fs, net::SocketAddr, path::PathBuf, time::Instant};
 
+use lock_conformance::hand_over;
 use lock_setnx::redis::{
     Client, TlsCertificates,
     sentinel::{SentinelClient, SentinelServerType},

@@ -6,8 +6,7 @@ pub(crate) use std::{net::TcpListener, time::Duration};
 pub(crate) use anyhow::{Context, Result, ensure};
 pub(crate) use futures_util::future::{join_all, try_join_all};
 pub(crate) use lock_conformance::{
-    PATIENCE, assert_held_for, assert_refused, becomes, hand_over, hold_many, leases_of, log, served, soon,
-    wait,
+    PATIENCE, assert_held_for, assert_refused, becomes, hold_many, leases_of, log, served, soon, wait,
 };
 pub(crate) use lock_setnx::{ErrorKind, LockGuard, Options, SetnxLocker, Target};
 use test_cluster::logins;

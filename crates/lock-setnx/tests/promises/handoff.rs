@@ -62,3 +62,49 @@ async fn a_waiter_that_gives_up_frees_a_key_that_it_was_granted() -> Result<()> 
     gone(&redis, &[NAME, QUEUE]).await;
     Ok(())
 }
+
+/// The test publishes a grant that the server doesn't have, as after a crash or an eviction.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_grant_that_may_be_unsynced_outdated_or_unwanted_is_only_a_hint() -> Result<()> {
+    const AN_HOUR_LATER: u64 = 3_600_000_000;
+    let mut accepted = Vec::new();
+    for (case, appendonly, is_direct, token_offset) in [
+        ("unsynced", "yes", true, AN_HOUR_LATER),
+        ("outdated", "no", true, 0),
+        ("unwanted", "no", false, AN_HOUR_LATER),
+        ("trusted", "no", true, AN_HOUR_LATER),
+    ] {
+        let redis = Redis::start()?;
+        let locks = connect(redis.address(), long().with_direct_handoff(is_direct)).await?;
+        let guard = connect(redis.address(), long()).await?.lock(KEY).await?;
+        redis.command(&["CONFIG", "SET", "appendonly", appendonly])?;
+        let waiter = wait(&locks, KEY);
+        stand(&redis, 1).await;
+        let entry = redis.command(&["ZRANGE", QUEUE, "0", "0"])?.texts().concat();
+        let (owner, channel) = entry.split_once('!').context("the waiter is subscribed")?;
+        let token = guard.fencing_token().get() + token_offset;
+        let acquires = redis.calls("time")?;
+        redis.command(&["PUBLISH", channel, &format!("{owner}:{token} {NAME}")])?;
+        becomes("a reaction", true, || Ok(waiter.is_finished() || redis.calls("time")? > acquires)).await;
+        guard.release().await?;
+        if served(waiter).await.fencing_token().get() == token {
+            accepted.push(case);
+        }
+    }
+    assert_eq!(accepted, ["trusted"]);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn confirming_a_grant_writes_nothing() -> Result<()> {
+    let redis = Redis::builder().persistence(Persistence::AofAlways).start()?;
+    let guard = connect(redis.address(), long()).await?.lock(KEY).await?;
+    let locks = connect(redis.address(), long()).await?;
+    let waiter = wait(&locks, KEY);
+    joined(&redis, Duration::ZERO).await?;
+    let renewals = redis.calls("pexpire")?;
+    guard.release().await?;
+    let next = served(waiter).await;
+    assert_eq!(redis.calls("pexpire")?, renewals);
+    Ok(next.release().await?)
+}

@@ -32,6 +32,8 @@ pub(crate) enum Need {
     Notices,
     /// The number of round trips of a handoff is known.
     HandoffTrips,
+    /// A waiter that doesn't take its turn loses it after a short reservation.
+    Reservations,
     /// Waiters are served in order of arrival.
     Fifo,
     /// Locks are leases on servers, which can be lost.
@@ -160,6 +162,7 @@ impl Need {
             Self::Waiting => (waiting != Waiting::Never, "cannot wait"),
             Self::Told => (matches!(waiting, Waiting::Notified | Waiting::Fifo), "is not told of releases"),
             Self::Notices => (fixture.has_notices, "lets no notice through"),
+            Self::Reservations => (fixture.reservation.is_some(), "doesn't reserve a key for a waiter"),
             Self::HandoffTrips => {
                 (fixture.handoff_trips.is_some(), "doesn't limit the round trips of a handoff")
             }

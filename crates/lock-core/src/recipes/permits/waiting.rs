@@ -10,7 +10,7 @@ use crate::{
         traits::{WaitingBackend, warn_of_missed_takeover},
     },
     capabilities::Waiting,
-    error::{Error, ErrorKind, Result},
+    error::{Error, ErrorKind, Result, locker_closed},
     key::Key,
     util::{runtime::background_runtime, wait_list::Contender},
 };
@@ -129,7 +129,13 @@ async fn contend<B: WaitingBackend>(
             }
         }
     }
-    if let Err(error) = per_key::serve(backend, &semaphore, &contender, are_held).await {
+    let mut is_closed = permits.locks.watch_close();
+    let served = tokio::select! {
+        biased;
+        _ = is_closed.wait_for(|is_closed| *is_closed) => Err(locker_closed().with_key(semaphore.name())),
+        served = per_key::serve(backend, &semaphore, &contender, are_held) => served,
+    };
+    if let Err(error) = served {
         contender.fail(&error);
     }
 }

@@ -2,11 +2,12 @@
 
 use std::{pin::pin, time::Duration};
 
+use futures_util::FutureExt;
 use rustix::process::Signal;
-use test_cluster::scaled;
+use test_cluster::{Behaviour::Stall, scaled};
 use tokio::time;
 
-use crate::{AnyFixture, agent::Agent, steps::*};
+use crate::{AnyFixture, agent::Agent, link::Link, steps::*};
 
 properties! {
     a_killed_holder_is_succeeded [Processes],
@@ -14,6 +15,8 @@ properties! {
     a_killed_waiter_does_not_block_the_next [Processes, Waiting],
     a_holder_without_a_runtime_is_succeeded [Servers],
     a_waiter_polled_no_more_blocks_nobody [Waiting, Servers],
+    a_waiter_polled_once_does_not_block_its_locker [Told, Servers, Reservations],
+    a_waiter_follows_a_holder_with_a_shorter_lease [Told, Servers, Network, Slow],
 }
 
 /// The key of a holder that was killed can be taken within 2 s of the end of its lease.
@@ -91,4 +94,47 @@ async fn a_waiter_polled_no_more_blocks_nobody(fx: &AnyFixture) {
     let bound = 4 * TTL.get() + GRACE.get();
     release(within("the wait behind a future that is stored", bound, acquire(&next, &key)).await).await;
     release(within("the stored future, polled after all", bound, waiting).await.expect("the wait")).await;
+}
+
+/// The first request of a `lock` future runs on the caller's task. If that future is never polled again, a release can
+/// still choose its claim as the next holder.
+async fn a_waiter_polled_once_does_not_block_its_locker(fx: &AnyFixture) {
+    let key = fresh_key();
+    let holder = client(fx).await;
+    let locker = client(fx).await;
+    // This subscribes the locker to notifications.
+    hand_over(&holder, &locker, key.as_str()).await;
+    let guard = take(&holder, &key).await;
+    let mut stored = pin!(locker.lock(key.as_str()));
+    assert!(stored.as_mut().now_or_never().is_none(), "{key:?} is held");
+    // why: the request must reach the server while the key is held, which nothing reports
+    time::sleep(GRACE.get() / 8).await;
+    let waiting = wait(&locker, key.as_str());
+    release(guard).await;
+    let next = within("the wait behind a stored future", SOON.get(), served(waiting)).await;
+    let early = time::timeout(GRACE.get() / 8, stored.as_mut()).await;
+    assert!(early.is_err(), "{key:?} is held, but the stored future returned {early:?}");
+    release(next).await;
+    release(within("the stored future", SOON.get(), stored).await.expect("the wait")).await;
+}
+
+/// A waiter joins the queue behind a holder with a long TTL. The key then passes to a client with a short TTL, which
+/// loses its network.
+async fn a_waiter_follows_a_holder_with_a_shorter_lease(fx: &AnyFixture) {
+    let key = fresh_key();
+    let link = Link::of(fx);
+    let guard = take(&client_with(fx, &quiet()).await, &key).await;
+    let mut waiters = Vec::new();
+    for locker in [link.client(fx, &brief()).await, client_with(fx, &quiet()).await] {
+        waiters.push(wait(&locker, key.as_str()));
+        // why: not every backend shows its waiters; the wrong order can hide a bug, but not invent one
+        time::sleep(GRACE.get() / 4).await;
+    }
+    release(guard).await;
+    // why: as above, for the first waiter to acquire the key
+    time::sleep(GRACE.get() / 4).await;
+    link.set(Stall);
+    let last = served(waiters.remove(1));
+    release(within("the wait for a short lease", TTL.get() + 2 * SOON.get(), last).await).await;
+    waiters[0].abort();
 }

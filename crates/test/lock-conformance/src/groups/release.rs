@@ -1,11 +1,13 @@
 //! Release: a key given back is free at once, and nobody else's hold ever is.
 
-use std::{panic, thread};
+use std::{panic, thread, time::Duration};
 
-use lock_core::{ErrorKind, LockGuard, backend::Effect};
+use futures_util::{FutureExt, TryFutureExt};
+use lock_core::{AnyLocker, ErrorKind, Key, LockGuard, backend::Effect};
+use test_cluster::{Behaviour::Delay, Direction::ToServer};
 use tokio::time;
 
-use crate::{AnyFixture, steps::*};
+use crate::{AnyFixture, link::Link, steps::*};
 
 properties! {
     release_frees_at_once,
@@ -20,6 +22,7 @@ properties! {
     close_waits_for_background_releases,
     close_leaves_live_guards_alone,
     close_leaves_no_place_in_a_queue [Told, Servers],
+    close_releases_a_lock_that_no_waiter_has_taken [Told, Servers, Network],
     a_closed_locker_refuses,
 }
 
@@ -188,6 +191,37 @@ async fn close_leaves_no_place_in_a_queue(fx: &AnyFixture) {
         assert_fails("a wait in a closed locker", waited, ErrorKind::Closed);
     }
     release(guard).await;
+}
+
+/// A waiter is cancelled just after its locker has acquired a lock or a permit for it.
+async fn close_releases_a_lock_that_no_waiter_has_taken(fx: &AnyFixture) {
+    let holder = client(fx).await;
+    for kind in ["lock", "permit", "shared lock"] {
+        let name = fresh_key();
+        let link = Link::of(fx);
+        let locker = link.client(fx, &patient()).await;
+        // Closing a locker must also cover the waiters of its wrappers.
+        let permits = AnyLocker::new((*locker).clone()).permits(name.as_str(), 1);
+        let (key, mut waiting) = match kind {
+            "lock" => (name.clone(), locker.lock(name.as_str()).map_ok(drop).boxed()),
+            "permit" => {
+                let key = Key::new(&format!("{}#permit0", name.as_str())).expect("the key is valid");
+                (key, permits.acquire().map_ok(drop).boxed())
+            }
+            _ if !locker.capabilities().shared => continue,
+            _ => (name.clone(), locker.lock_shared(name.as_str()).map_ok(drop).boxed()),
+        };
+        let guard = take(&holder, &key).await;
+        let early = time::timeout(GRACE.get() / 4, &mut waiting).await;
+        assert!(early.is_err(), "{key:?} is held, but the wait for a {kind} returned {early:?}");
+        release(guard).await;
+        // why: nothing reports that the locker has the lock; too short a time can hide a bug, but not invent one
+        time::sleep(Duration::from_millis(200)).await;
+        link.each(|proxy| proxy.set(ToServer, Delay(Duration::from_millis(100))));
+        drop(waiting);
+        within("close", SOON.get(), locker.close()).await;
+        assert_eq!(traces(fx, &key).await, 0, "close must not leave the {kind} on {key:?} behind");
+    }
 }
 
 /// After `close`, in all clones, an acquire fails as `Closed` and does nothing.

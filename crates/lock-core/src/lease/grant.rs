@@ -1,0 +1,71 @@
+//! Decides whether the notification of a direct handoff makes a waiter the holder.
+//!
+//! A notification is only a hint, unless it is known to be all of these:
+//!
+//! - **Durable.** A server can send a notification before the grant is on disk, although it wouldn't send a response.
+//! - **Authentic.** A server may let clients send notifications that it doesn't allow to change locks.
+//! - **Newer than the claim's last response.** Notifications use another connection, so one can arrive after its grant
+//!   was evicted and the claim has joined the queue again.
+//!
+//! A store vouches for the first two by responding with `AcquireReply::AwaitingGrant`, whose token establishes the
+//! third. In every other case, the waiter asks the server, and uses nothing from the notification.
+
+use std::sync::Arc;
+
+use crate::{
+    backend::claim::Claim,
+    engine::{Engine, hold::PendingClaim},
+    error::Result,
+    guard::LockGuard,
+    lease::store::LeaseStore,
+    token::FencingToken,
+    util::clock::BootInstant,
+};
+
+/// What a claim's last response says about the notifications that follow it.
+#[derive(Clone, Copy)]
+pub(crate) enum Trust {
+    Never,
+    TokensAbove(FencingToken),
+}
+
+/// Turns a `queued` claim into a guard, after a notification has reported a grant with the token `notified`. Returns
+/// the claim if it has to send its acquire again instead.
+pub(crate) async fn accept<S: LeaseStore>(
+    engine: &Arc<Engine<S>>,
+    queued: PendingClaim<S>,
+    trust: Trust,
+    notified: FencingToken,
+) -> Result<LockGuard, PendingClaim<S>> {
+    let lease = queued.held();
+    let claim = lease.subject();
+    if !engine.has_direct_handoff || claim.is_shared() {
+        return Err(queued);
+    }
+    let token = match trust {
+        Trust::TokensAbove(newest) if notified > newest => notified,
+        _ => match Box::pin(confirm(engine, claim)).await {
+            Ok(Some(token)) => token,
+            // If the failure persists, the acquire reports it.
+            Ok(None) | Err(_) => return Err(queued),
+        },
+    };
+    // The servers only know the claim from its requests, so the grant came after the first of them was sent.
+    let begun = claim.begun();
+    let now = BootInstant::now();
+    let timing = engine.timing;
+    let deadline = timing.deadline(begun, timing.ttl());
+    if now.since(begun) > timing.renew_every() || deadline.since(now) < timing.min_validity() {
+        return Err(queued);
+    }
+    lease.grant(token, timing.ttl(), deadline);
+    engine.renew_counting_from(lease, begun);
+    Ok(queued.into_guard(token))
+}
+
+async fn confirm<S: LeaseStore>(engine: &Engine<S>, claim: &Claim) -> Result<Option<FencingToken>> {
+    let admitted = engine.admit(claim.key()).await?;
+    let token = engine.bounded(engine.store.confirm_grant(claim)).await?;
+    admitted.note_response();
+    Ok(token)
+}
