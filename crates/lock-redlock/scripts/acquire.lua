@@ -132,6 +132,11 @@ if is_waited_for then
   local member, first = claim .. (place or ''), told and redis.pcall('ZRANGE', queue, 0, 0)[1]
   redis.pcall('ZREM', queue, member, string.match(first or '', '^~.*') or '~' .. member)
   waited_for = redis.call('EXISTS', queue) == 1 and '+' or ''
+  -- The queue expires a second after twice the TTL of its waiters (see `stand`), so this finds one with a longer TTL.
+  if (tonumber(redis.pcall('PTTL', queue)) or 0) > 2 * tonumber(ttl) + 1000 then
+    -- include queue.lua
+    wake_first(lock, queue)
+  end
 end
 local token = proposed
 if epoch then

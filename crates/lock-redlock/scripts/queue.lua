@@ -92,3 +92,17 @@ local function is_denied(why)
   why = tostring(type(why) == 'table' and why.err or why)
   return string.find(why, 'no permissions', 1, true) or string.find(why, 'user executing the script', 1, true)
 end
+
+-- Notifies the first subscribed waiter, so that it asks again and learns when the current lease expires.
+--
+-- A waiter sleeps until the last lease that it saw expires, but at most for its own TTL. A later holder's lease can
+-- expire much earlier. One waiter is enough to notice that, and waking all of them would cost a request each.
+local function wake_first(lock, queue)
+  -- The limit bounds the work if many waiters poll or have exited.
+  for _, waiter in ipairs(redis.pcall('ZRANGE', queue, 0, 31)) do
+    local channel = string.match(waiter, '^%x') and string.sub(waiter, 33)
+    if channel and channel ~= '?' and redis.pcall('PUBLISH', channel, lock) ~= 0 then
+      return
+    end
+  end
+end

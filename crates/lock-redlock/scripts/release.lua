@@ -24,7 +24,12 @@ end
 local now, member = clock(), place and claim .. place
 if member then
   local untold = claim .. '?'
+  local first = held and not own and not is_evicted and redis.pcall('ZRANGE', queue, 0, 0)[1]
   redis.pcall('ZREM', queue, member, '~' .. member, untold, '~' .. untold)
+  -- The waiter that leaves may have been the only one that knew when the current lease expires.
+  if first == member or first == untold then
+    wake_first(lock, queue)
+  end
 end
 local freed = own and 1 or is_evicted and 8 or 0
 return (freed > 0 or not held) and hand_on(lock, queue, now, member) and freed + 2 or freed

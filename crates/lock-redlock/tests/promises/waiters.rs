@@ -249,3 +249,30 @@ async fn a_release_does_not_wait_for_the_next_acquire() -> Result<()> {
     set.delay(0..1, ToServer, Pass);
     Ok(served(waiter).await.release().await?)
 }
+
+/// The waiters last saw a lease of an hour, and then a holder with a short TTL crashes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_waiter_notices_a_shorter_lease() -> Result<()> {
+    for first_gives_up in [false, true] {
+        let set = Set::start(3)?;
+        let guard = set.direct().await?.lock(KEY).await?;
+        set.has_votes(3).await;
+        let crashing: Runtime = wait_apart(&set, brief())?;
+        set.stand(1).await;
+        let first: Waiter = wait(&*set.locker(long()).await?, KEY);
+        set.stand(2).await;
+        let second: Waiter = wait(&*set.locker(long()).await?, KEY);
+        set.stand(3).await;
+        set.listen(3).await;
+        set.silence().await;
+        guard.release().await?;
+        set.stand(2).await;
+        if first_gives_up {
+            first.abort();
+            set.stand(1).await;
+        }
+        crashing.shutdown_background();
+        served(if first_gives_up { second } else { first }).await.release().await?;
+    }
+    Ok(())
+}
