@@ -1,7 +1,13 @@
 //! The handshake with a server over each new connection, which finds out which server answers and whether that server
 //! was restarted.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use futures_util::future::{join, try_join_all};
 use lock_core::{Error, ErrorKind, Result, backend::BoxFuture};
@@ -46,6 +52,7 @@ pub(crate) struct VoterHandshake {
     pub(crate) earlier: Vec<String>,
     pub(crate) trusting: Arc<Trusting>,
     pub(crate) ttl: Duration,
+    pub(crate) found_no_vote: Arc<AtomicBool>,
 }
 
 impl Handshake for VoterHandshake {
@@ -64,6 +71,7 @@ impl Handshake for VoterHandshake {
             let (keys, arguments) = survey.borrowed();
             let settled = async {
                 let (state, ..) = connection.clone().run::<Memory>(survey.script, &keys, &arguments).await?;
+                self.found_no_vote.store(state != "votes", Ordering::Relaxed);
                 try_join_all(self.trusting.all().map(|script| connection.leave(script))).await?;
                 Ok(state == "new")
             };

@@ -9,6 +9,7 @@ mod handshake;
 mod holders;
 mod lacking;
 mod listener;
+mod loss_timers;
 mod movable;
 mod names;
 mod old_names;
@@ -18,6 +19,7 @@ mod releases;
 mod renewals;
 mod requests;
 mod servers;
+mod status;
 mod store;
 mod undone;
 mod unfinished;
@@ -34,7 +36,10 @@ pub use redis;
 
 #[expect(deprecated, reason = "they are there for programs that use them")]
 pub use crate::old_names::{LeaseOptions, Redlock};
-pub use crate::store::RedlockStore;
+pub use crate::{
+    status::{ServerState, ServerStatus},
+    store::RedlockStore,
+};
 
 use lock_core::backend::Leased;
 
@@ -66,7 +71,7 @@ impl RedlockLocker {
     /// - [`ErrorKind::Unavailable`]: a majority of the servers is unreachable or cannot vote. Connecting needs several
     ///   round trips, so detecting unreachable servers takes up to 3.5 request timeouts. Checking whether servers have
     ///   lost their data takes up to two more, plus one for each server that stops responding while a new set is
-    ///   initialized.
+    ///   initialized. While a server has no vote, starting or finishing its recovery takes a few more requests.
     /// - [`ErrorKind::Auth`]: the credentials for a server are missing or wrong.
     /// - [`ErrorKind::UnsafeConfig`]: a server may evict locks, or too many servers have lost their data. A new set
     ///   whose initialization was interrupted causes the same error.

@@ -40,6 +40,12 @@ impl RedlockNames {
         self.prefix.format()
     }
 
+    /// Returns the name of the metadata of this prefix's sharded or unsharded locks, whichever this locker uses itself.
+    pub(crate) fn memory_of(&self, is_sharded: bool) -> String {
+        let (stem, _) = self.memory.rsplit_once('#').expect("the name ends with #memory or #slots");
+        format!("{stem}#{}", if is_sharded { "slots" } else { "memory" })
+    }
+
     pub(crate) fn channel(&self) -> String {
         self.prefix.channel()
     }

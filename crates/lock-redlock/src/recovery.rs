@@ -10,8 +10,9 @@
 //! Each loss has a mark of its own. The server gets its vote back once two things are certain:
 //!
 //! - No claim still counts an old vote of the server. For that the longest lease that any client asks for must have
-//!   passed, on the clock of the client that noticed, since that client saw the mark. Each client tells its TTL to a
-//!   majority before its first claim, so the longest TTL is known.
+//!   passed since a client saw the mark, either on that client's monotonic clock or on the servers' [`LossTimers`].
+//!   Each client tells its TTL to a majority before its first claim, so the longest TTL is known. It never decreases,
+//!   because a client that is still connected can use its TTL at any time without announcing it again.
 //! - The server refuses all tokens that are not newer than every token ever granted. For that the server is told the
 //!   newest token known to a majority that still remembers. These servers are asked after the wait, since a claim that
 //!   counts the old vote may collect other votes until then, and no longer.
@@ -22,6 +23,7 @@
 //! that has or had a vote, even if unused, shows that the others may have voted too.
 
 use std::{
+    mem,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -29,6 +31,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::{join, join_all};
 use lock_core::{
     Error, ErrorKind, Options, Result,
     backend::{BootInstant, BoxFuture},
@@ -38,6 +41,7 @@ use tokio::time;
 
 use crate::{
     asked::indexed,
+    loss_timers::LossTimers,
     requests::{Memory, RESTORE_VOTE, Request},
     servers::Servers,
 };
@@ -56,6 +60,7 @@ pub(crate) struct AmnesiaRecovery {
     due: AtomicU64,
     /// When [`suspect`](Self::suspect) can start the next run, in the same unit.
     next_check: AtomicU64,
+    /// Whether a background task is running the recovery.
     under_way: AtomicBool,
     /// Whether a warning said that servers stay without their votes.
     has_warned: AtomicBool,
@@ -65,6 +70,13 @@ pub(crate) struct AmnesiaRecovery {
 struct Loss {
     mark: String,
     noticed: BootInstant,
+    has_warned: bool,
+}
+
+/// Returns how long votes from before a loss may count: the longest lease, with the largest drift of clocks that
+/// options allow.
+pub(crate) fn wait_after_loss(longest_ttl_ms: u64) -> Duration {
+    Duration::from_millis(longest_ttl_ms).mul_f64(1.0 + 2.0 * Options::MAX_DRIFT)
 }
 
 impl AmnesiaRecovery {
@@ -92,7 +104,7 @@ impl AmnesiaRecovery {
 
     /// Checks whether a server that didn't vote for a lock has lost its data.
     ///
-    /// If locks are released before the slowest server responds, its responses are discarded and never reach
+    /// If a claim ends or is refused before the slowest server responds, that response is discarded and never reaches
     /// [`notice`](Self::notice). Contention causes missing votes too, so this checks only once per TTL unless it finds
     /// a loss.
     pub(crate) fn suspect(self: &Arc<Self>) {
@@ -100,9 +112,12 @@ impl AmnesiaRecovery {
     }
 
     fn start_if_due(self: &Arc<Self>, due: &AtomicU64) {
-        if BootInstant::now().as_nanos() >= due.load(Ordering::Relaxed) {
+        if BootInstant::now().as_nanos() >= due.load(Ordering::Relaxed)
+            && !self.under_way.swap(true, Ordering::Relaxed)
+        {
             let recovery = Arc::clone(self);
             self.servers.runtime.spawn(async move {
+                let _under_way = RecoveryUnderWay(&recovery.under_way);
                 match recovery.run(true).await {
                     Ok(()) => recovery.has_warned.store(false, Ordering::Relaxed),
                     // The attempts go on, but a single warning is enough.
@@ -121,35 +136,41 @@ impl AmnesiaRecovery {
     fn noticed(&self, index: usize, mark: &str) -> BootInstant {
         let loss = &mut self.losses.lock()[index];
         if loss.as_ref().is_none_or(|known| known.mark != mark) {
-            *loss = Some(Loss { mark: mark.to_owned(), noticed: BootInstant::now() });
+            *loss = Some(Loss { mark: mark.to_owned(), noticed: BootInstant::now(), has_warned: false });
             self.due.store(0, Ordering::Relaxed);
         }
         loss.as_ref().expect("it was just noted").noticed
     }
 
-    /// Returns how long votes from before a loss may count: the longest lease, with the largest drift of clocks that
-    /// options allow.
     fn wait(&self) -> Duration {
-        Duration::from_millis(self.longest_ttl_ms.load(Ordering::Relaxed))
-            .mul_f64(1.0 + 2.0 * Options::MAX_DRIFT)
+        wait_after_loss(self.longest_ttl_ms.load(Ordering::Relaxed))
     }
 
-    /// Asks all servers what they remember, and restores the votes that may be restored by now. If another run is under
-    /// way, returns at once. Unless the run `waits_for_all`, servers that are much slower than a majority with votes
-    /// are left for later.
+    /// Warns that a server has no vote, once for each loss.
+    fn warn(&self, index: usize, remaining_wait: Duration) {
+        let is_first: bool =
+            self.losses.lock()[index].as_mut().is_some_and(|loss| !mem::replace(&mut loss.has_warned, true));
+        if is_first {
+            tracing::warn!(
+                server = self.servers.voters[index].server(),
+                remaining_wait = format_args!("{remaining_wait:.1?}"),
+                "a server is new or has lost its data, and cannot vote yet; don't restart or replace another \
+                 server until `lockctl servers` shows that all of them vote"
+            );
+        }
+    }
+
+    /// Asks all servers what they remember, and restores the votes that may be restored by now. Unless the run
+    /// `waits_for_all`, servers that are much slower than a majority with votes are left for later.
     ///
     /// # Errors
     ///
     /// Fewer than a majority of the servers have their votes; the error says why.
     pub(crate) async fn run(&self, waits_for_all: bool) -> Result<()> {
         let servers = &self.servers;
-        if self.under_way.swap(true, Ordering::Relaxed) {
-            return Ok(());
-        }
-        let _under_way = RecoveryUnderWay(&self.under_way);
         let (all, majority) = (servers.voters.len(), servers.majority());
         let (patience, mut pause) = (BootInstant::now().after(servers.limit), servers.limit / 32);
-        let Survey { started, newest, remember, used, forgot, failure, .. } = loop {
+        let Survey { started, newest, remember, used, forgot, timers, failure, .. } = loop {
             let survey = self.survey(waits_for_all).await;
             let begun = (1..majority).contains(&survey.remember) && !survey.lost;
             if !begun || survey.failure.is_some() || survey.started.after(pause) >= patience {
@@ -159,6 +180,8 @@ impl AmnesiaRecovery {
             time::sleep(pause).await;
             pause *= 2;
         };
+        let took: Duration = BootInstant::now().since(started);
+        let is_complete: bool = remember + forgot.len() == all;
         // If no server has a vote, none can have given a vote since the last loss was noticed. All servers then get
         // their votes back together: a server that had its vote before the others would be a minority that knows too
         // little to tell them.
@@ -171,16 +194,29 @@ impl AmnesiaRecovery {
             for (index, noticed, mark) in &forgot {
                 let noticed = if none { last.unwrap_or(*noticed) } else { *noticed };
                 let back = if none && !used { started } else { noticed.after(self.wait()) };
-                if started < back {
-                    next = next.min(back.since(started));
+                let age: Duration = timers.age(mark, majority).unwrap_or_default().saturating_sub(took);
+                let remaining: Duration = back.since(started).min(self.wait().saturating_sub(age));
+                if !remaining.is_zero() {
+                    next = next.min(remaining);
+                    self.warn(*index, remaining);
                 } else {
                     due.push((*index, mark));
                 }
             }
-            restored = self.restore_votes(&due, newest, none).await;
+            let marks: Vec<&str> = forgot.iter().map(|(.., mark)| mark.as_str()).collect();
+            (restored, ()) =
+                join(self.restore_votes(&due, newest, none), timers.update(servers, &marks, is_complete))
+                    .await;
         }
         self.due.store(BootInstant::now().after(next).as_nanos(), Ordering::Relaxed);
-        let next_check: Duration = if restored < forgot.len() { next } else { servers.ttl };
+        let has_skipped: bool = !waits_for_all && !is_complete;
+        let next_check: Duration = if has_skipped {
+            Duration::ZERO
+        } else if restored < forgot.len() {
+            next
+        } else {
+            servers.ttl
+        };
         self.next_check.store(BootInstant::now().after(next_check).as_nanos(), Ordering::Relaxed);
         if remember + restored >= majority {
             return Ok(());
@@ -197,17 +233,23 @@ impl AmnesiaRecovery {
             used: false,
             lost: false,
             forgot: Vec::new(),
+            timers: LossTimers::default(),
             failure: None,
         };
         let servers = &self.servers;
-        let asked = servers.enumerated().map(|(index, voter)| {
+        let ask = |index: usize| {
             let run = servers.run_ids.of(index);
             let survey = Request::survey(&servers.names.memory, servers.ttl, &run, None);
-            indexed(index, Arc::clone(voter).ask::<Memory>(Arc::new(survey)))
-        });
+            indexed(index, Arc::clone(&servers.voters[index]).ask::<Memory>(Arc::new(survey)))
+        };
+        // A short-lived client only surveys once, so it must not skip a slow server that is known to need recovery.
+        let (needed, others): (Vec<usize>, Vec<usize>) =
+            (0..servers.voters.len()).partition(|index| servers.voters[*index].connected_without_vote());
         let counts = |(state, ..): &Memory| state == "votes" && !waits_for_all;
-        for (index, answer) in servers.collect(asked.collect(), counts).await {
-            let (state, newest, ttl, mark) = match answer {
+        let others = servers.collect(others.into_iter().map(ask).collect(), counts);
+        let (needed, others) = join(join_all(needed.into_iter().map(ask)), others).await;
+        for (index, answer) in needed.into_iter().chain(others) {
+            let (state, newest, ttl, mark, ages) = match answer {
                 Ok(answer) => answer.value,
                 Err(error) => {
                     survey.failure = survey.failure.or(Some(error));
@@ -220,6 +262,7 @@ impl AmnesiaRecovery {
             survey.lost |= state == "forgot";
             if state == "votes" {
                 survey.remember += 1;
+                survey.timers.add(index, ages);
             } else {
                 survey.forgot.push((index, self.noticed(index, &mark), mark));
             }
@@ -243,6 +286,7 @@ impl AmnesiaRecovery {
             Ok(told) => told,
             Err(error) => {
                 tracing::debug!(%error, "servers that lost their data cannot vote yet");
+                due.iter().for_each(|(index, _)| self.warn(*index, Duration::ZERO));
                 return 0;
             }
         };
@@ -252,6 +296,8 @@ impl AmnesiaRecovery {
                 restored += 1;
                 let server = self.servers.voters[*index].server();
                 tracing::info!(server, newest, "the server can vote again");
+            } else {
+                self.warn(*index, Duration::ZERO);
             }
         }
         restored
@@ -300,6 +346,7 @@ struct Survey {
     lost: bool,
     /// The servers that forgot their votes, since when, and their marks.
     forgot: Vec<(usize, BootInstant, String)>,
+    timers: LossTimers,
     /// Why the first server without an answer did not answer.
     failure: Option<Error>,
 }

@@ -1,13 +1,14 @@
 //! The requests to a server, and the answers.
 
 use std::{
+    collections::BTreeMap,
     ptr,
     sync::LazyLock,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use lock_core::Result;
-use lock_redis::{Answer, Script};
+use lock_redis::{Answer, Script, ServerRun};
 use rand::RngExt;
 use redis::{FromRedisValue, ParsingError, Value, from_redis_value};
 
@@ -30,6 +31,8 @@ scripts! {
     HAND_ON = "hand_on.lua",
     SURVEY = "survey.lua",
     RESTORE_VOTE = "restore_vote.lua",
+    LOSS_TIMERS = "loss_timers.lua",
+    INFO = "info.lua",
 }
 
 /// Does what [`RELEASE`] does, and has the server refuse late requests of the claim.
@@ -149,8 +152,12 @@ impl VoteReply {
     }
 }
 
-/// Whether a server has its vote, the newest token, the longest TTL in ms, and the mark of its loss; see `survey.lua`.
-pub(crate) type Memory = (String, u64, u64, String);
+/// Whether a server has its vote, the newest token, the longest TTL in ms, the mark of its loss, and its timers; see
+/// `survey.lua`.
+pub(crate) type Memory = (String, u64, u64, String, TimerAges);
+
+/// The age of each timer of one server in milliseconds, by the mark of the loss.
+pub(crate) type TimerAges = BTreeMap<String, u64>;
 
 impl Request {
     pub(crate) fn borrowed(&self) -> (Vec<&str>, Vec<&str>) {
@@ -174,6 +181,13 @@ impl Request {
         let (ttl, mark, new) = (ttl.as_millis().to_string(), format!("{mark:032x}"), flag(certain.is_some()));
         let arguments = vec![ttl, run.to_owned(), flag(logs), mark, new, line.to_string()];
         Self { script: &SURVEY, keys: vec![memory.to_owned()], arguments }
+    }
+
+    /// Creates a survey that judges the server's data as a handshake does, but writes nothing.
+    pub(crate) fn read_only_survey(memory: &str, run: &ServerRun<'_>) -> Self {
+        let mut survey = Self::survey(memory, Duration::ZERO, run.id, Some((run.logs, run.line)));
+        survey.arguments.push("read-only".to_owned());
+        survey
     }
 }
 

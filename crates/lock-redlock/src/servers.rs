@@ -45,7 +45,16 @@ impl Servers {
         let voter = |(index, target): (usize, Arc<Target>)| {
             let (server, memory, earlier) = (target.server(), names.memory.clone(), names.earlier.clone());
             let (run_ids, trusting) = (Arc::clone(&run_ids), Arc::clone(&trusting));
-            let handshake = VoterHandshake { index, server, run_ids, memory, earlier, trusting, ttl };
+            let handshake = VoterHandshake {
+                index,
+                server,
+                run_ids,
+                memory,
+                earlier,
+                trusting,
+                ttl,
+                found_no_vote: Arc::default(),
+            };
             let (channel, format) = (channel.clone(), names.format());
             let node: Node =
                 Node::new(target, limit, ttl, &runtime).with_inspect_only(options.is_inspect_only());

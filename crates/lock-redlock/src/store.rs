@@ -230,6 +230,8 @@ impl RedlockStore {
         };
         if decision == Decision::Held {
             self.unfinished.collect_votes(claim, request, missing, pending, refusing);
+        } else if !pending.is_empty() {
+            self.recovery.suspect();
         }
         (decision, tally)
     }
@@ -436,6 +438,9 @@ impl LeaseStore for RedlockStore {
         let (indices, asked): (Vec<_>, Vec<_>) =
             asked.map(|(index, voter)| (index, voter.in_time(end(voter)))).unzip();
         let undone = join_all(asked).await;
+        if undone.iter().flatten().any(|answer| answer.value & FREED == 0) {
+            self.recovery.suspect();
+        }
         if was_ending || undone.iter().flatten().any(Answer::may_have_handed_on) {
             self.reservations.watch(&names);
         }

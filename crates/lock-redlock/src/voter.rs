@@ -35,6 +35,7 @@ pub(crate) struct Voter {
     node: Node,
     trusting: Arc<Trusting>,
     memory: String,
+    found_no_vote: Arc<AtomicBool>,
     /// How long an answer is waited for: a little less than the caller waits, since the caller would not know which
     /// server was late.
     pub(crate) patience: Duration,
@@ -58,6 +59,7 @@ impl Voter {
     ) -> Self {
         let patience = limit - limit / 8;
         let (trusting, memory) = (Arc::clone(&handshake.trusting), handshake.memory.clone());
+        let found_no_vote = Arc::clone(&handshake.found_no_vote);
         let node = node.with_handshake(handshake).with_channel(channel).with_format(format);
         let scripts = [&RELEASE, &YIELD, &UNDO, &HAND_ON, &SURVEY, &RESTORE_VOTE];
         let node = scripts.into_iter().fold(node, Node::with_script);
@@ -65,6 +67,7 @@ impl Voter {
         Self {
             trusting,
             memory,
+            found_no_vote,
             // Connecting takes several round trips, where a request takes one.
             node: node.with_dialing_time(4 * patience),
             patience,
@@ -78,6 +81,11 @@ impl Voter {
 
     pub(crate) fn server(&self) -> &str {
         self.node.server()
+    }
+
+    /// Returns whether the latest handshake found that the server can't vote.
+    pub(crate) fn connected_without_vote(&self) -> bool {
+        self.found_no_vote.load(Ordering::Relaxed)
     }
 
     pub(crate) fn renews_at_once(&self) -> usize {

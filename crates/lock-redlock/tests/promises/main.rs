@@ -4,6 +4,7 @@ mod crowds;
 mod memory;
 mod operators;
 mod outages;
+mod recovery;
 mod refusals;
 mod set;
 mod slots;

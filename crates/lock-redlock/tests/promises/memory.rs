@@ -266,18 +266,6 @@ async fn a_snapshot_gives_no_vote() -> Result<()> {
     Ok(())
 }
 
-/// The other two servers form a quorum, so each lock is released before the slow server says that it lost its data.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_slowest_server_regains_its_vote_when_locks_are_short() -> Result<()> {
-    let set: Set = Set::start(3)?;
-    let locks: RedlockLocker = set.locker(leases_of(scaled(Duration::from_secs(3)))).await?;
-    cycle(&locks).await?;
-    set.proxies[REPLACED].set(ToClient, Delay(scaled(Duration::from_millis(250))));
-    set.servers[REPLACED].command(&["FLUSHALL"])?;
-    has_vote(&set.servers[REPLACED], MEMORY, &locks).await;
-    Ok(())
-}
-
 /// Nobody has a vote then, but a set that has been used is no new one: its holders may believe in their leases still.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_set_of_snapshots_waits_for_leases() -> Result<()> {

@@ -1,6 +1,6 @@
 //! Listing and breaking locks on servers that are in trouble.
 
-use lock_redlock::{Evict, Identity, LockHolder};
+use lock_redlock::{Evict, Identity, LockHolder, ServerState, ServerStatus};
 
 use crate::set::*;
 
@@ -37,5 +37,27 @@ async fn listing_writes_nothing() -> Result<()> {
     ensure!(operator.holders_with_prefix("orders/", None).await?.holders.is_empty());
     set.number(&["DBSIZE"], 0).await;
     assert_eq!((operator.capabilities().shared, operator.capabilities().max_permits), (false, 64));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_status_shows_losses_that_no_client_has_seen() -> Result<()> {
+    let set = Set::of(&[Persistence::None; 3])?;
+    let reader: Vec<String> = set.with_user(&["-@write"])?;
+    let votes = async || {
+        let operator = RedlockLocker::connect(&reader, long().with_inspect_only(true)).await?;
+        let all: Vec<ServerStatus> = operator.server_status().await;
+        ensure!(!all.iter().any(|status| matches!(status.state, ServerState::Unavailable(_))), "{all:?}");
+        Ok(all.iter().map(ServerStatus::is_voting).collect::<Vec<bool>>())
+    };
+    assert_eq!(votes().await?, [false; 3]);
+    RedlockLocker::connect_movable(set.urls(), patient()).await?.close().await;
+    assert_eq!(votes().await?, [true; 3]);
+    set.locker(patient()).await?.close().await;
+    set.servers[0].command(&["DEL", "lock:{redlock}#slots"])?;
+    set.servers[2].command(&["SAVE"])?;
+    set.servers[2].restart()?;
+    set.with_user(&["-@write"])?;
+    assert_eq!(votes().await?, [true, true, false, false, true, false]);
     Ok(())
 }

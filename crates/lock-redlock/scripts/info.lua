@@ -1,0 +1,2 @@
+-- Returns the server's INFO response, for a client that has skipped the handshake.
+return redis.call('INFO')
