@@ -5,6 +5,8 @@ use std::ops::Deref;
 use lock_any::{Address, AnyLocker, Key, Options, Result};
 #[cfg(feature = "postgres")]
 use lock_postgres::{FencedTransaction, PostgresLocker};
+#[cfg(feature = "redlock")]
+use lock_redlock::RedlockLocker;
 
 #[cfg(feature = "postgres")]
 const BLOCKED: &str =
@@ -14,6 +16,8 @@ pub(super) struct Admin {
     locks: AnyLocker,
     #[cfg(feature = "postgres")]
     postgres: Option<PostgresLocker>,
+    #[cfg(feature = "redlock")]
+    pub(super) redlock: Option<RedlockLocker>,
 }
 
 impl Admin {
@@ -22,13 +26,26 @@ impl Admin {
         #[cfg(feature = "postgres")]
         if let Address::Postgres(target) = address {
             let postgres: Option<PostgresLocker> = PostgresLocker::connect_existing(target, options).await?;
-            return Ok(postgres.map(|locks| Self { locks: locks.clone().into(), postgres: Some(locks) }));
+            return Ok(
+                postgres.map(|locks| Self { postgres: Some(locks.clone()), ..Self::new(locks.into()) })
+            );
         }
-        Ok(Some(Self {
-            locks: address.connect(options).await?,
+        #[cfg(feature = "redlock")]
+        if let Address::Redlock(targets) = address {
+            let locks = RedlockLocker::connect(targets, options).await?;
+            return Ok(Some(Self { redlock: Some(locks.clone()), ..Self::new(locks.into()) }));
+        }
+        Ok(Some(Self::new(address.connect(options).await?)))
+    }
+
+    fn new(locks: AnyLocker) -> Self {
+        Self {
+            locks,
             #[cfg(feature = "postgres")]
             postgres: None,
-        }))
+            #[cfg(feature = "redlock")]
+            redlock: None,
+        }
     }
 
     /// Describes the open PostgreSQL transactions that keep `key` from being acquired: an introduction, and then one

@@ -59,6 +59,10 @@ pub(super) enum Action {
     /// Force-release a stuck lock
     #[command(after_help = joined(&[BREAK, URLS]))]
     Break(Break),
+    /// Show whether each Redlock server can vote
+    #[cfg(feature = "redlock")]
+    #[command(after_help = joined(&[super::help::SERVERS, URLS]))]
+    Servers(Servers),
     /// Print the SQL that creates the lock table in PostgreSQL, or upgrades its functions
     #[cfg(feature = "postgres")]
     Sql {
@@ -239,6 +243,16 @@ pub(super) struct Break {
     /// Record why you broke the lock. `lockctl show` displays the reason
     #[arg(long, value_name = "TEXT")]
     pub(super) reason: Option<String>,
+    #[command(flatten)]
+    pub(super) place: PlaceArgs,
+}
+
+#[cfg(feature = "redlock")]
+#[derive(Args, Debug)]
+pub(super) struct Servers {
+    /// Print one line of JSON per server
+    #[arg(long, help_heading = "Output")]
+    pub(super) json: bool,
     #[command(flatten)]
     pub(super) place: PlaceArgs,
 }

@@ -167,6 +167,21 @@ Example:
   # Break a lock whose holder is stuck. lockctl asks for confirmation first.
   lockctl break --at redis://10.0.0.1 deploy/prod --reason \"ci-7 is hung\"";
 
+pub(super) const SERVERS: &str = "\
+Redlock grants a lock if a majority of its servers vote for it. A server that has lost its data
+can't vote until all earlier locks have expired. Check that every server votes before you restart or
+replace the next one. Each prefix has its own votes, so repeat the check for every --prefix in use.
+
+This command only reads. Votes are restored by clients that acquire locks, such as `lockctl run`.
+
+The exit code is 0 if every server votes, and 1 if a server can't vote or is unavailable. Errors,
+such as an unreachable majority, have the same exit codes as in `lockctl run`.
+
+Example:
+  # Wait until every server votes, even if no other client is running.
+  export LOCKCTL_AT=redlock:redis://10.0.0.1,redis://10.0.0.2,redis://10.0.0.3
+  until lockctl servers; do lockctl run --ttl 5s recovery -- true; sleep 5; done";
+
 /// A placeholder that [`joined`] replaces.
 pub(super) const URLS: &str = "{urls}";
 

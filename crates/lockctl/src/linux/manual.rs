@@ -11,7 +11,7 @@ use clap_mangen::{
 
 use super::{
     cli::Cli,
-    help::{BREAK, CODES, HOLD, LS, ONCE, RUN, RUNS, SHOW, URLS, joined},
+    help::{BREAK, CODES, HOLD, LS, ONCE, RUN, RUNS, SERVERS, SHOW, URLS, joined},
 };
 
 pub(super) fn completions(shell: Shell) -> io::Result<()> {
@@ -36,6 +36,7 @@ pub(super) fn page() -> io::Result<()> {
         ("LOCKCTL LS", &[LS]),
         ("LOCKCTL SHOW", &[SHOW]),
         ("LOCKCTL BREAK", &[BREAK]),
+        ("LOCKCTL SERVERS", &[SERVERS]),
         ("URLS AND EXIT CODES", &[URLS, CODES]),
     ] {
         // These lines have an order of their own, which must not be filled up to the width of the screen.
@@ -60,7 +61,8 @@ fn whole() -> Command {
          lockctl hold [OPTIONS] KEY\n\
          lockctl ls [OPTIONS] [PATTERN]\n\
          lockctl show [OPTIONS] KEY\n\
-         lockctl break [OPTIONS] KEY",
+         lockctl break [OPTIONS] KEY\n\
+         lockctl servers [OPTIONS]",
     );
     if let Some(about) = all.get_about() {
         whole = whole.about(about.clone());

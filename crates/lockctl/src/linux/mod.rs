@@ -36,6 +36,8 @@ mod program;
 mod run_name;
 mod run_outcome;
 mod runs;
+#[cfg(feature = "redlock")]
+mod servers;
 mod settings;
 mod show;
 mod signals;
@@ -66,6 +68,8 @@ pub(crate) fn main() -> ExitCode {
         Ok(Action::Ls(ls)) => output::conclude(list::main(&ls)),
         Ok(Action::Show(show)) => output::conclude(show::main(&show)),
         Ok(Action::Break(order)) => output::conclude(breaking::main(&order)),
+        #[cfg(feature = "redlock")]
+        Ok(Action::Servers(servers)) => output::conclude(servers::main(&servers)),
         #[cfg(feature = "postgres")]
         Ok(Action::Sql { schema }) => {
             printed(io::Write::write_all(&mut io::stdout(), lock_postgres::setup_sql(&schema).as_bytes()))

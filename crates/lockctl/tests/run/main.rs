@@ -12,6 +12,8 @@ mod permits;
 mod postgres;
 mod promises;
 mod scene;
+#[cfg(feature = "redlock")]
+mod servers;
 mod shared;
 mod terminal;
 mod usage;
