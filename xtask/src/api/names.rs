@@ -23,7 +23,7 @@ fn threads(locks: &AnyLocker, guard: LockGuard) {
     shared::<(Capabilities, Error, FencingToken, Key, Options, Run, RunRecord)>();
     sent(locks.lock("a"));
     sent(locks.try_lock("a"));
-    sent(locks.once("a", &Run::every(Duration::from_secs(60))));
+    sent(locks.once("a", &Run::every(Duration::from_secs(60)).at_most_once()));
     sent(guard.lost());
     sent(guard.release());
 }

@@ -143,7 +143,7 @@ async fn begin(
 ) -> Result<Acquired> {
     let run = match which {
         Which::Every { period, offset, is_at_most_once: true } => {
-            Run::every_at(*period, *offset).at_most_once()
+            Run::every_at(*period, *offset).reject_period_change()
         }
         Which::Every { period, offset, .. } => Run::every_at(*period, *offset),
         Which::Named(name) => Run::named(name),

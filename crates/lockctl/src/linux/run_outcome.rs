@@ -2,7 +2,7 @@
 //! reworded.
 
 /// The outcome of an `--at-most-once` run until its command has exited.
-pub(super) const BEGUN: &str = "began; its end is not known";
+pub(super) const BEGUN: &str = lock_any::RunRecord::STARTED;
 pub(super) const NEVER_BEGAN: &str = "could not begin";
 pub(super) const CUT_OFF: &str = "leftover processes of the command were ended";
 /// Follows the name of a signal.

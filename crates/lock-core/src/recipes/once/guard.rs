@@ -9,35 +9,30 @@ use std::{
 use tokio::time;
 
 use crate::{
-    error::{Effect, Result},
+    error::{Effect, Error, Result},
     guard::LockGuard,
     util::mutex::Mutex,
 };
 
-use super::{history::RunHistory, record::RunRecord, run::DueRun};
+use super::{
+    history::RunHistory,
+    record::RunRecord,
+    run::{DueRun, Protection},
+};
 
 /// A guard for a run of a scheduled job that this process should execute. It holds the job's lock, and dereferences to
 /// [`LockGuard`].
 ///
 /// Call [`done`](Self::done) when the work has succeeded. If you drop this guard without calling `done`, the run stays
 /// pending, and the next process to call [`once`](crate::Locker::once), or one that is already waiting, will run the
-/// job.
+/// job. The exception is an [at-most-once](super::Run::start_at_most_once) run, which is already marked as done and is
+/// never retried.
 ///
 /// # Examples
 ///
-/// If running the job twice is worse than leaving it incomplete, mark the run as done before you start the work:
-///
-/// ```
-/// use lock_core::{Result, RunGuard};
-///
-/// async fn send_invoices(run: RunGuard) -> Result<()> {
-///     run.mark_done("begun").await?; // From now on no other machine does this run.
-///     run.run(async { println!("send the invoices of {}", run.name()) }).await?;
-///     run.into_guard().release().await
-/// }
-/// ```
+/// See [`Locker::once`](crate::Locker::once).
 #[derive(Debug)]
-#[must_use = "dropping this guard releases the lock and leaves the run pending"]
+#[must_use = "dropping this guard releases the lock without completing the run"]
 pub struct RunGuard {
     guard: LockGuard,
     due: DueRun,
@@ -47,8 +42,31 @@ pub struct RunGuard {
 }
 
 impl RunGuard {
-    pub(super) fn new(guard: LockGuard, due: DueRun, history: RunHistory) -> Self {
-        Self { guard, due, history, marked_done: Mutex::default(), started: SystemTime::now() }
+    /// Creates the guard of a pending run. An at-most-once run is recorded first.
+    pub(super) async fn start(guard: LockGuard, due: DueRun, history: RunHistory) -> Result<Self> {
+        let run = Self { guard, due, history, marked_done: Mutex::default(), started: SystemTime::now() };
+        if run.due.protection == Protection::RecordBeforeStart {
+            run.store_done(RunRecord::STARTED).await.map_err(|cause| run.not_started(cause))?;
+            // The write can take as long as the lease.
+            if !run.is_held() {
+                return Err(run.not_started(run.lost_error().with_effect(Effect::Possible)));
+            }
+        }
+        Ok(run)
+    }
+
+    fn not_started(&self, cause: Error) -> Error {
+        let consequence: &str = if cause.effect() == Effect::None {
+            "it was not recorded, so it is still pending"
+        } else {
+            "it may have been recorded, and is then skipped unless you clear the history with `forget_runs`"
+        };
+        let message = format!("cannot start the at-most-once run {}; {consequence}", self.name());
+        let mut error = Error::new(cause.kind(), message).with_key(self.key()).with_effect(cause.effect());
+        if let Some(server) = cause.server() {
+            error = error.with_server(server);
+        }
+        error.lasting().with_source(cause)
     }
 
     /// Returns the name of the run, such as `2026-12-18T00:00:00Z` for a daily job.
@@ -98,8 +116,8 @@ impl RunGuard {
 
     /// Records the run as done, but keeps the lock.
     ///
-    /// Call this *before* the work to run a job at most once. If the process then crashes halfway, no other process
-    /// finishes the job.
+    /// Call this before a step that must not be repeated. If the process then crashes, no other process finishes the
+    /// job. To protect the whole job in this way, use [`Run::start_at_most_once`](super::Run::start_at_most_once).
     ///
     /// # Errors
     ///
@@ -109,10 +127,15 @@ impl RunGuard {
     ///
     /// If the future is dropped, the run may or may not be recorded.
     pub async fn mark_done(&self, outcome: &str) -> Result<()> {
+        self.store_done(outcome).await?;
+        self.guard.run_done();
+        Ok(())
+    }
+
+    async fn store_done(&self, outcome: &str) -> Result<()> {
         let history = self.history.with_done(&self.due, self.record(outcome));
         write(&self.guard, &history.to_text()).await?;
         *self.marked_done.lock() = Some(history);
-        self.guard.run_done();
         Ok(())
     }
 

@@ -6,7 +6,7 @@ use crate::error::{Error, ErrorKind, Result};
 
 use super::{
     record::{RunRecord, compare, parse_time, unreadable},
-    run::DueRun,
+    run::{DueRun, Protection},
 };
 
 /// How many runs are kept: the last of each schedule, and the last that were named.
@@ -109,7 +109,7 @@ impl RunHistory {
         let done = own.into_iter().chain(self.known_to(due)).find(|last| due.is_done_by(last));
         let is_new = || self.done.iter().all(|last| last.period != due.period());
         if done.is_none()
-            && due.is_at_most_once
+            && due.protection >= Protection::RejectPeriodChange
             && is_new()
             && let Some(other) = self.done.iter().find(|last| due.is_done_by(last))
         {
@@ -317,11 +317,12 @@ mod tests {
         assert!(ask(&mut kept, &daily, "2026-12-19T00:00:00Z"), "the two began a period at the same time");
         assert!(!ask(&mut kept, &weekly, "2026-12-19T00:00:00Z"));
         assert_eq!(kept.done(Some(7 * DAY)).unwrap().run, "2026-12-17T00:00:00Z");
-        let careful =
-            |period| Run::every(period).at_most_once().at(at("2026-12-19T00:00:00Z")).due().unwrap();
-        let error = kept.look(&careful(2 * DAY)).unwrap_err();
-        assert!(error.to_string().contains("has a different period"), "{error}");
-        assert!(kept.look(&careful(DAY)).unwrap().is_some());
+        for protect in [Run::reject_period_change, Run::start_at_most_once] {
+            let careful = |period| protect(Run::every(period)).at(at("2026-12-19T00:00:00Z")).due().unwrap();
+            let error = kept.look(&careful(2 * DAY)).unwrap_err();
+            assert!(error.to_string().contains("has a different period"), "{error}");
+            assert!(kept.look(&careful(DAY)).unwrap().is_some());
+        }
         assert_eq!(kept.done(Some(HOUR)), kept.done(None), "there is no such schedule");
     }
 

@@ -41,7 +41,8 @@ use run::DueRun;
 pub enum Once {
     /// This process should run the job. No other process runs it while the lock is held.
     Mine(RunGuard),
-    /// This run, or a later one, is already done.
+    /// This run, or a later one, is already done. An [at-most-once](Run::start_at_most_once) run counts as done as
+    /// soon as it has started.
     Done(RunRecord),
 }
 
@@ -111,7 +112,7 @@ impl<B: Backend> Locker<B> {
                 let _ = guard.release().await;
                 Ok(Once::Done(done))
             }
-            (history, None) => Ok(Once::Mine(RunGuard::new(guard, due, history))),
+            (history, None) => RunGuard::start(guard, due, history).await.map(Once::Mine),
         }
     }
 }
@@ -140,7 +141,7 @@ impl<B: WaitingBackend> Locker<B> {
     /// before it has ever completed.
     ///
     /// A job can run twice if a process crashes after the work but before `done`. If that is worse than an incomplete
-    /// run, use [`mark_done`](RunGuard::mark_done).
+    /// run, use [`Run::start_at_most_once`], which never retries an unfinished run.
     ///
     /// # Errors
     ///
@@ -149,12 +150,14 @@ impl<B: WaitingBackend> Locker<B> {
     /// - [`InvalidInput`](crate::ErrorKind::InvalidInput): the run's name or period is invalid.
     /// - [`UnsafeConfig`](crate::ErrorKind::UnsafeConfig): the history has a run in the future, so a clock is or was
     ///   wrong. This is also returned if the key mixes timestamps with other run names, and in the case that
-    ///   [`Run::at_most_once`] describes. Use [`forget_runs`](Self::forget_runs) to clear the history.
+    ///   [`Run::reject_period_change`] describes. Use [`forget_runs`](Self::forget_runs) to clear the history.
+    /// - With [`Run::start_at_most_once`], any error of [`done`](RunGuard::done). The message says whether the run may
+    ///   have been recorded.
     /// - Any error of [`lock`](Self::lock).
     ///
     /// # Cancel safety
     ///
-    /// Same as [`lock`](Self::lock).
+    /// Same as [`lock`](Self::lock), but an [at-most-once](Run::start_at_most_once) run may be skipped.
     ///
     /// # Examples
     ///
@@ -200,7 +203,7 @@ impl<B: WaitingBackend> Locker<B> {
     ///
     /// # Cancel safety
     ///
-    /// Same as [`try_lock`](Self::try_lock).
+    /// Same as [`try_lock`](Self::try_lock), but an [at-most-once](Run::start_at_most_once) run may be skipped.
     pub async fn try_once(&self, key: &str, run: &Run) -> Result<Option<Once>> {
         let (due, key) = (run.due()?, Key::new(key)?);
         if let Some(done) = self.done_long_ago(&key, &due).await? {
@@ -221,7 +224,7 @@ impl<B: WaitingBackend> Locker<B> {
     ///
     /// # Cancel safety
     ///
-    /// Same as [`lock`](Self::lock).
+    /// Same as [`lock`](Self::lock), but an [at-most-once](Run::start_at_most_once) run may be skipped.
     pub async fn try_once_for(&self, key: &str, run: &Run, timeout: Duration) -> Result<Option<Once>> {
         let (due, key) = (run.due()?, Key::new(key)?);
         if let Some(done) = self.done_long_ago(&key, &due).await? {

@@ -56,6 +56,11 @@ pub struct RunRecord {
 const CLOCKS_DIFFER: Duration = Duration::from_secs(30 * 60);
 
 impl RunRecord {
+    /// The [`outcome`](Self::outcome) of an [at-most-once](super::Run::start_at_most_once) run that has not completed.
+    /// Its job is still running, has failed, or was interrupted.
+    // This text is stored and compared by other versions, so it cannot be reworded.
+    pub const STARTED: &str = "began; its end is not known";
+
     /// Makes the record of a run that is done now, on this machine.
     pub(super) fn of(run: &str, started: SystemTime, outcome: &str) -> Self {
         Self {

@@ -49,7 +49,15 @@ pub struct Run {
     kind: RunKind,
     /// What the clock says, if not that of the machine counts.
     now: Option<SystemTime>,
-    is_at_most_once: bool,
+    protection: Protection,
+}
+
+/// How a job is protected against running twice. Each level includes the previous ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Protection {
+    RecordWhenDone,
+    RejectPeriodChange,
+    RecordBeforeStart,
 }
 
 #[derive(Clone, Debug)]
@@ -63,7 +71,7 @@ pub(super) struct DueRun {
     pub(super) name: String,
     /// When the period of the run began, and how long it is. `None` if the user named the run.
     period: Option<(SystemTime, Duration)>,
-    pub(super) is_at_most_once: bool,
+    pub(super) protection: Protection,
 }
 
 impl Run {
@@ -101,18 +109,59 @@ impl Run {
     }
 
     fn of(kind: RunKind) -> Self {
-        Self { kind, now: None, is_at_most_once: false }
+        Self { kind, now: None, protection: Protection::RecordWhenDone }
     }
 
-    /// Prevents a second run after you change a job's period. Use this for jobs that call
-    /// [`mark_done`](super::RunGuard::mark_done) before the work, which are better skipped than repeated.
+    /// Starts each run at most once, like `lockctl once --at-most-once`. Use this if repeating a job is worse than
+    /// leaving it incomplete, as with sending invoices.
+    ///
+    /// [`once`](crate::Locker::once) records the run before it returns [`Once::Mine`](super::Once::Mine). From then on,
+    /// every caller gets [`Once::Done`](super::Once::Done), even if the job is still running, has failed or has
+    /// crashed. The record's outcome is [`RunRecord::STARTED`] until you call [`done`](super::RunGuard::done). This
+    /// option includes [`reject_period_change`](Self::reject_period_change).
+    ///
+    /// The job is not guaranteed to start. If `once` fails or is cancelled while it records the run, the run may be
+    /// skipped. A run can only start again if the servers lose the run history, if you
+    /// [clear it](crate::Locker::forget_runs), or if the process that started it didn't use this option.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use lock_core::{AnyLocker, Once, Result, Run};
+    ///
+    /// async fn send_invoices(locks: &AnyLocker, month: &str) -> Result<()> {
+    ///     if let Once::Mine(job) = locks.once("invoices", &Run::named(month).start_at_most_once()).await? {
+    ///         job.run(async { println!("sending the invoices for {month}") }).await?;
+    ///         job.done().await?;
+    ///     }
+    ///     Ok(())
+    /// }
+    /// ```
+    #[must_use]
+    pub fn start_at_most_once(self) -> Self {
+        Self { protection: Protection::RecordBeforeStart, ..self }
+    }
+
+    /// Prevents a second run after you change a job's period.
     ///
     /// If this schedule has never completed a run, but one with a different period has during the current period,
     /// `once` fails with [`UnsafeConfig`](ErrorKind::UnsafeConfig). That run may have been the same job on its old
     /// schedule.
+    ///
+    /// A run that fails is still retried. To prevent that too, use [`start_at_most_once`](Self::start_at_most_once).
+    #[must_use]
+    pub fn reject_period_change(self) -> Self {
+        Self { protection: self.protection.max(Protection::RejectPeriodChange), ..self }
+    }
+
+    /// The former name of [`reject_period_change`](Self::reject_period_change).
+    #[deprecated(
+        note = "this doesn't stop a failed job from running again; use `start_at_most_once` for that, or \
+                         `reject_period_change` to keep the current behavior"
+    )]
     #[must_use]
     pub fn at_most_once(self) -> Self {
-        Self { is_at_most_once: true, ..self }
+        self.reject_period_change()
     }
 
     /// Selects the run that is due at `time` instead of reading this machine's clock. Use this in tests, or if your
@@ -136,7 +185,7 @@ impl Run {
 
     pub(super) fn due(&self) -> Result<DueRun> {
         let refuse = |why: String| Err(Error::new(ErrorKind::InvalidInput, why).without_effect());
-        let is_at_most_once = self.is_at_most_once;
+        let protection = self.protection;
         match &self.kind {
             RunKind::Named(name) => {
                 let name = name.trim();
@@ -146,7 +195,7 @@ impl Run {
                         Self::MAX_LEN
                     ));
                 }
-                Ok(DueRun { name: name.to_owned(), period: None, is_at_most_once })
+                Ok(DueRun { name: name.to_owned(), period: None, protection })
             }
             RunKind::Every { period, .. } if *period < Duration::from_secs(1) => {
                 refuse(format!("the period of a scheduled job must be at least 1s, but it is {period:?}"))
@@ -163,7 +212,7 @@ impl Run {
                         "the current time is after the year 9999; check the system clock".to_owned(),
                     );
                 }
-                Ok(DueRun { name, period: Some((start, period)), is_at_most_once })
+                Ok(DueRun { name, period: Some((start, period)), protection })
             }
         }
     }
@@ -186,7 +235,7 @@ impl DueRun {
         starts.take_while(|(start, _)| *start >= SystemTime::UNIX_EPOCH).map(|(start, period)| Self {
             name: format_rfc3339_seconds(start).to_string(),
             period: Some((start, period)),
-            is_at_most_once: false,
+            protection: Protection::RecordWhenDone,
         })
     }
 

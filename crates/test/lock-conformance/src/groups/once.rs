@@ -3,13 +3,15 @@
 use std::time::{Duration, SystemTime};
 
 use lock_core::{AnyLocker, ErrorKind, Key, Once, Run, RunGuard, RunRecord};
+use test_cluster::scaled;
 use tokio::time;
 
-use crate::{AnyFixture, fixture::Data, steps::*};
+use crate::{AnyFixture, fixture::Data, log, steps::*};
 
 properties! {
     a_run_that_is_done_is_given_to_nobody_again [Runs],
     a_run_that_was_given_up_goes_to_the_next_waiter [Runs],
+    an_at_most_once_run_never_starts_again [Runs],
     a_run_that_a_later_one_overtook_is_still_to_be_done [Runs],
     a_run_whose_lock_was_lost_is_not_recorded [Runs, Servers],
     a_record_outlives_a_restart_with_data [Runs, Servers, StoppedServers],
@@ -79,6 +81,29 @@ async fn a_run_that_was_given_up_goes_to_the_next_waiter(fx: &AnyFixture) {
     second.done().await.expect("the lock is held");
 }
 
+/// Only one of two concurrent callers gets an at-most-once run, and it is not retried however it ends.
+async fn an_at_most_once_run_never_starts_again(fx: &AnyFixture) {
+    let key = fresh_key();
+    let (one, other) = (client(fx).await, client(fx).await);
+    let abandoned = run(1).start_at_most_once();
+    let starts = async |locker: &AnyLocker| {
+        matches!(locker.once(key.as_str(), &abandoned).await.expect("the servers respond"), Once::Mine(_))
+    };
+    let (first, second) = soon("both callers", async { tokio::join!(starts(&one), starts(&other)) }).await;
+    assert_ne!(first, second, "exactly one caller must start the run");
+
+    let failed = mine(&one, &key, &run(2).start_at_most_once().reject_period_change()).await;
+    assert_eq!(done(&other, &key, &run(2)).await.outcome, RunRecord::STARTED);
+    failed.mark_failed("no paper").await.expect("the lock is held");
+    drop(failed);
+    assert_eq!(done(&other, &key, &run(2)).await.outcome, RunRecord::STARTED);
+
+    // Without the option, an abandoned run stays pending.
+    drop(mine(&one, &key, &run(3).reject_period_change()).await);
+    mine(&one, &key, &run(3).start_at_most_once()).await.done_with("sent").await.expect("the lock is held");
+    assert_eq!(done(&other, &key, &run(3)).await.outcome, "sent");
+}
+
 /// A queue may serve machines in another order than that of their runs. None of a schedule's runs is lost by that.
 async fn a_run_that_a_later_one_overtook_is_still_to_be_done(fx: &AnyFixture) {
     const HOUR: Duration = Duration::from_secs(3600);
@@ -131,12 +156,15 @@ async fn a_record_outlives_a_restart_with_data(fx: &AnyFixture) {
 
 /// A run is done work: its record is written as soon as the servers answer again, if the lock lasts so long.
 async fn done_waits_out_servers_that_do_not_answer(fx: &AnyFixture) {
-    let (key, locker) = (fresh_key(), client(fx).await);
+    log::keep();
+    let key = fresh_key();
+    let locker = client_with(fx, &patient().with_request_timeout(scaled(Duration::from_secs(1)))).await;
     let work = mine(&locker, &key, &run(1)).await;
     fx.pause().await.expect("the fixture pauses its servers");
     let resuming = async {
-        // why: longer than a request may take by these options would be longer than needed
-        time::sleep(Duration::from_secs(1)).await;
+        let is_retrying =
+            || Ok(log::warnings_of(key.as_str()).concat().contains("cannot write the run history"));
+        becomes("a retry after the first write has timed out", true, is_retrying).await;
         fx.resume().await.expect("the fixture resumes its servers");
     };
     let (recorded, ()) =
