@@ -60,7 +60,8 @@ impl<R: Register> Registered<R> {
     fn acquired(&self, claim: &Claim, previous: &State) -> State {
         let now: SystemTime = SystemTime::now();
         let micros: u128 = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros();
-        let counted: u64 = previous.token.map_or(micros as u64, FencingToken::get) + 1;
+        // The stored token is too small if the record was restored, or was re-created by a former holder's late write.
+        let counted: u64 = previous.token.map_or(0, FencingToken::get).max(micros as u64) + 1;
         let is_counted: bool = self.register().capabilities().tokens != TokenOrder::Cluster;
         State {
             holder: Some(claim.owner().to_string()),

@@ -6,10 +6,10 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use lock_conformance::{log, register, soon};
+use lock_conformance::{assert_refused, log, register, soon};
 use lock_core::{
-    AnyLocker, Capabilities, Key, LockGuard, Once, Options, Permit, Permits, Result, Run, Scope, TokenOrder,
-    Traced, Waiting,
+    AnyLocker, Capabilities, Error, ErrorKind, FencingToken, Key, LockGuard, Once, Options, Permit, Permits,
+    Result, Run, Scope, TokenOrder, Traced, Waiting,
 };
 use lock_register::{Page, Register, Registered, State, Versioned};
 use parking_lot::Mutex;
@@ -17,6 +17,9 @@ use parking_lot::Mutex;
 /// A record's version is its text, like an ETag that is a hash of the content.
 #[derive(Clone, Default)]
 struct Memory(Arc<Mutex<HashMap<Key, String>>>);
+
+/// Writing the run history of this key fails.
+const NO_HISTORY: &str = "no-history";
 
 fn parse(text: &str) -> Result<Versioned<String>> {
     Ok((State::parse(text)?, text.to_owned()))
@@ -34,6 +37,9 @@ impl Register for Memory {
     }
 
     async fn write(&self, state: &State, only_if: Option<&String>) -> Result<Option<String>> {
+        if state.key.as_str() == NO_HISTORY && !state.runs.is_empty() {
+            return Err(Error::new(ErrorKind::Unexpected, "invalid response"));
+        }
         let mut records = self.0.lock();
         if records.get(&state.key) != only_if {
             return Ok(None);
@@ -93,6 +99,14 @@ async fn every_call_without_a_timeout_takes_over() -> Result<()> {
 }
 
 #[tokio::test]
+async fn an_at_most_once_run_does_not_start_without_its_record() -> Result<()> {
+    let locks = Registered::locker(Memory::default(), &Options::default())?;
+    let started = locks.once(NO_HISTORY, &Run::named("1").start_at_most_once()).await;
+    assert_refused(started, ErrorKind::Unexpected, "may have been recorded");
+    soon("the release", locks.lock(NO_HISTORY)).await?.release().await
+}
+
+#[tokio::test]
 async fn a_semaphore_prefers_free_permits_and_keeps_its_timeout() -> Result<()> {
     log::keep();
     let locks: AnyLocker = after_crash(&["cpu#permit0", "cpu#permit1", "cpu#permit3"], HOUR)?;
@@ -109,6 +123,22 @@ async fn the_wait_for_a_dead_holder_ends_when_the_locker_is_closed() -> Result<(
     let locks: AnyLocker = after_crash(&["closed"], HOUR)?;
     let (tried, ()): (Result<Option<LockGuard>>, ()) =
         soon("a closed locker", async { tokio::join!(locks.try_lock("closed"), locks.close()) }).await;
-    assert_eq!(tried.unwrap_err().kind(), lock_core::ErrorKind::Closed);
+    assert_eq!(tried.unwrap_err().kind(), ErrorKind::Closed);
+    Ok(())
+}
+
+#[tokio::test]
+async fn tokens_increase_after_a_rollback_and_with_a_slow_clock() -> Result<()> {
+    let memory = Memory::default();
+    let locks = Registered::locker(memory.clone(), &Options::default())?;
+    let token_after = async |stored: u64| -> Result<u64> {
+        let mut state = State::free(Key::new("leader")?);
+        state.token = Some(FencingToken::new(stored));
+        memory.0.lock().insert(state.key.clone(), state.to_text());
+        locks.with_lock("leader", async |guard| Ok(guard.fencing_token().get())).await
+    };
+    let newest: u64 = token_after(7).await?;
+    assert!(token_after(5).await? > newest);
+    assert!(token_after(1 << 60).await? > 1 << 60);
     Ok(())
 }
