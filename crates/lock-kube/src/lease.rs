@@ -1,7 +1,8 @@
 //! Converts between a Lease and the state of a lock.
 //!
 //! The state is stored in one annotation, and mirrored in the standard fields for `kubectl` and client-go. client-go
-//! only updates the standard fields, so they take precedence whenever they specify a different holder.
+//! only updates the standard fields, so they take precedence whenever they specify a different holder. They
+//! never shorten the lease of the holder in the annotation, which keeps working until its next renewal.
 
 use std::{
     fmt,
@@ -9,7 +10,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use lock_core::{Error, ErrorKind, FencingToken, Identity, Key, Result};
+use lock_core::{Error, ErrorKind, FencingToken, Identity, Key, LockHolder, Result};
 use lock_register::State;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
@@ -21,7 +22,7 @@ const ANNOTATION: &str = "lock-kube/state";
 /// The label of the Leases that this crate has created.
 pub(crate) const LABEL: (&str, &str) = ("app.kubernetes.io/managed-by", "lock-kube");
 
-/// The start of the ID that [`LockHolder::nobody`](lock_core::LockHolder::nobody) returns.
+/// The start of the ID that [`LockHolder::nobody`] returns.
 const NOBODY: &str = "000000000000";
 
 /// The last second of the year 9999. RFC 3339 cannot express later times.
@@ -94,20 +95,24 @@ impl Lease {
         if is_same_holder(identity, state.holder.as_deref()) {
             return Ok(state);
         }
-        state.ttl = match (identity, spec["leaseDurationSeconds"].as_u64()) {
-            (None, _) => Duration::ZERO,
-            (Some(_), Some(seconds)) => Duration::from_secs(seconds),
-            (Some(_), None) => {
-                return Err(self.unusable(
-                    "it has a holder but no leaseDurationSeconds, so it never expires; stop its holder and delete it",
-                ));
-            }
+        let Some(identity) = identity else {
+            // Another program has cleared the holder. As after an eviction, it cannot renew, and others wait for a TTL.
+            state.holder =
+                state.holder.map(|id| LockHolder::new(state.key.clone(), self.token(), id).nobody());
+            state.identity = None;
+            return Ok(state);
         };
-        state.holder = identity.map(one_line);
+        let Some(duration) = spec["leaseDurationSeconds"].as_u64().map(Duration::from_secs) else {
+            return Err(self.unusable(
+                "it has a holder but no leaseDurationSeconds, so it never expires; stop its holder and delete it",
+            ));
+        };
+        state.ttl = if state.holder.is_some() { duration.max(state.ttl) } else { duration };
+        state.holder = Some(one_line(identity));
         state.stamp = self.renew_time().unwrap_or(UNIX_EPOCH);
         state.since = time(&spec["acquireTime"]);
         state.token = None;
-        state.identity = identity.map(|identity| foreign(identity, state.since.unwrap_or(state.stamp)));
+        state.identity = Some(foreign(identity, state.since.unwrap_or(state.stamp)));
         Ok(state)
     }
 

@@ -1,11 +1,11 @@
 //! What happens to Leases that operators and other programs also read and write.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 use lock_conformance::{assert_refused, becomes, do_run};
 use lock_kube::{ErrorKind, Identity, Key, KubeLocker, KubeRegister, LockGuard};
-use lock_register::Register;
+use lock_register::{Register, State};
 use serde_json::{Value, json};
 use test_cluster::{Behaviour, Direction, Proxy};
 
@@ -38,6 +38,34 @@ async fn the_fields_of_other_programs_survive() -> Result<()> {
     assert_eq!(lease["metadata"]["labels"], metadata["labels"]);
     assert_eq!(lease["metadata"]["annotations"]["note"], "ask ann");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn overwriting_the_holder_does_not_shorten_its_lease() -> Result<()> {
+    let namespace: Namespace = Namespace::create().await?;
+    let locks: KubeLocker = namespace.locker(patient()).await?;
+    let rival: KubeLocker = namespace.locker(patient()).await?;
+    for (key, identity) in [("cleared", ""), ("replaced", "go-pod")] {
+        let guard: LockGuard = locks.lock(key).await?;
+        namespace
+            .patch(key, &json!({ "spec": { "holderIdentity": identity, "leaseDurationSeconds": 1 } }))?;
+        assert!(rival.try_lock_for(key, Duration::from_secs(2)).await?.is_none(), "{key} has two holders");
+        // Another program may have used the key in the meantime.
+        assert_eq!(guard.release().await.unwrap_err().kind(), ErrorKind::Lost);
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_lease_of_a_cleared_holder_expires() -> Result<()> {
+    let namespace: Namespace = Namespace::create().await?;
+    let locks: KubeLocker = namespace.locker(patient()).await?;
+    let mut state = State::free(Key::new("leader")?);
+    state.holder = Some("dead".to_owned());
+    state.ttl = Duration::from_millis(100);
+    locks.backend().store().register().write(&state, None).await?;
+    namespace.patch("leader", &json!({ "spec": { "holderIdentity": "" } }))?;
+    Ok(locks.try_lock("leader").await?.context("the key stays locked")?.release().await?)
 }
 
 #[tokio::test(flavor = "multi_thread")]
