@@ -26,7 +26,9 @@ const UNSUPPORTED: [&str; 6] =
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the settings of kubectl's current context. `kubectl config view` sends no requests.
-pub(crate) fn current() -> Result<Config> {
+///
+/// `namespace` overrides the namespace of the context.
+pub(crate) fn current(namespace: Option<&str>) -> Result<Config> {
     let mut kubectl: Command = Command::new("kubectl");
     kubectl.args(["config", "view", "--minify", "--flatten", "--raw", "--output=json"]);
     let output: Option<Output> = output_within(&mut kubectl, TIMEOUT)
@@ -46,7 +48,7 @@ pub(crate) fn current() -> Result<Config> {
             "`kubectl config view --minify --flatten` failed"
         }));
     }
-    parse(&serde_json::from_slice(&output.stdout).unwrap_or_default())
+    parse(&serde_json::from_slice(&output.stdout).unwrap_or_default(), namespace)
 }
 
 /// Runs `command`. If its output hasn't ended after `timeout`, kills it and returns `None`.
@@ -69,7 +71,7 @@ fn read_all(mut pipe: impl Read) -> io::Result<Vec<u8>> {
     pipe.read_to_end(&mut bytes).map(|_| bytes)
 }
 
-fn parse(view: &Value) -> Result<Config> {
+fn parse(view: &Value, namespace: Option<&str>) -> Result<Config> {
     let (cluster, user): (&Value, &Value) = (&view["clusters"][0]["cluster"], &view["users"][0]["user"]);
     let server: &str =
         text(cluster, "server").ok_or_else(|| no_cluster("kubectl's context has no server"))?;
@@ -77,7 +79,7 @@ fn parse(view: &Value) -> Result<Config> {
         misconfigured(format!("the server URL in the kubeconfig is invalid: {problem}"))
     })?;
     let namespace: String =
-        text(&view["contexts"][0]["context"], "namespace").unwrap_or("default").to_owned();
+        namespace.or(text(&view["contexts"][0]["context"], "namespace")).unwrap_or("default").to_owned();
     if let Some(setting) = UNSUPPORTED.iter().find(|name| cluster.get(name).or(user.get(name)).is_some()) {
         return Err(misconfigured(format!(
             "kubectl's current context uses `{setting}`, which is not supported; run `kubectl proxy`, and connect \
@@ -132,8 +134,18 @@ mod tests {
     #[test]
     fn a_token_is_only_sent_over_tls() {
         for (server, is_sent) in [("https://127.0.0.1:1", true), ("http://127.0.0.1:1", false)] {
-            let config: Config = parse(&view(server, json!({ "token": "secret" }))).unwrap();
+            let config: Config = parse(&view(server, json!({ "token": "secret" })), None).unwrap();
             assert_eq!((config.token.is_some(), config.namespace.as_str()), (is_sent, "default"));
+        }
+    }
+
+    #[test]
+    fn the_suggested_proxy_url_has_the_same_namespace() {
+        let mut view: Value = view("https://127.0.0.1:1", json!({ "exec": {} }));
+        view["contexts"] = json!([{ "context": { "namespace": "ci" } }]);
+        for (namespace, end) in [(Some("jobs"), ":8001/jobs"), (None, ":8001/ci")] {
+            let message: String = parse(&view, namespace).err().unwrap().to_string();
+            assert!(message.ends_with(end), "{message}");
         }
     }
 
@@ -151,7 +163,7 @@ mod tests {
             (view("https://127.0.0.1:1", json!({ "tokenFile": "Cargo.toml" })), "make it absolute"),
             (view("https://me:secret@127.0.0.1:1", Value::Null), "username or password"),
         ] {
-            let message: String = format!("{:?}", parse(&view).err().unwrap());
+            let message: String = format!("{:?}", parse(&view, None).err().unwrap());
             assert!(message.contains(advice) && !message.contains("secret"), "{message}");
         }
     }

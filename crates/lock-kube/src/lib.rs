@@ -94,6 +94,21 @@ impl KubeLocker {
         Ok(Self(Registered::locker(KubeRegister::new(client, options.prefix()), &options)?))
     }
 
+    /// Returns the API server and the namespace that this locker uses, such as `kube:https://10.96.0.1:443/jobs`, even
+    /// if they came from the environment. It contains no credentials.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(locks: &lock_kube::KubeLocker) {
+    /// println!("locking on {}", locks.location());
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn location(&self) -> &str {
+        self.register().client.server()
+    }
+
     /// Returns the name of the Lease that stores `key`, for use with `kubectl` or another leader election library.
     ///
     /// Under the default prefix, a key that is a valid Kubernetes name, such as `billing-leader`, is its own name.

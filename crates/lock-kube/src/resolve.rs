@@ -19,10 +19,16 @@ pub(crate) fn resolve(target: &Target) -> Result<Config> {
     let config: Config = match (&target.server, variable("KUBERNETES_SERVICE_HOST")) {
         (Some(server), _) => Config::of_server(server, String::new())?,
         (None, Some(host)) if variable("KUBECONFIG").is_none() => {
+            if variable("HOME").is_some_and(|home| Path::new(&home).join(".kube/config").exists()) {
+                tracing::warn!(
+                    "~/.kube/config is ignored in a pod, so the locks may be in a different cluster or namespace \
+                     than kubectl uses; set KUBECONFIG to use that file, or specify the server in the URL"
+                );
+            }
             let port: String = variable("KUBERNETES_SERVICE_PORT").unwrap_or_else(|| "443".to_owned());
             Config::of_pod(&host, &port, Path::new(SERVICE_ACCOUNT))?
         }
-        (None, _) => kubeconfig::current()?,
+        (None, _) => kubeconfig::current(target.namespace.as_deref())?,
     };
     let namespace: String = check_namespace(target.namespace.as_ref().unwrap_or(&config.namespace))?;
     Ok(Config { namespace, ..config })

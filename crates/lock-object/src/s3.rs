@@ -42,15 +42,19 @@ enum Credentials {
 /// Creates a client and obtains its credentials. This sends no request to the store.
 pub(crate) async fn connect(target: &Target, timing: &LeaseTiming) -> Result<Client> {
     let runtime = background_runtime()?;
-    let environment: Environment = env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.to_str()?.trim().to_owned())))
-        .filter(|(name, value)| name.starts_with("AWS_") && !value.is_empty())
-        .collect();
+    let environment: Environment = read_environment();
     let builder: AmazonS3Builder = settings(target, &environment)?;
     let server: String = match builder.get_config_value(&Setting::S3Endpoint) {
         Some(endpoint) => format!("s3://{} at {endpoint}", target.bucket()),
         None => format!("s3://{}", target.bucket()),
     };
+    if repeats_bucket(&builder, target.bucket()) {
+        tracing::warn!(
+            server,
+            "the endpoint seems to include the bucket's name, so locks are not shared with clients whose endpoint \
+             doesn't; stop all clients that use this endpoint, and then remove the bucket from it"
+        );
+    }
     let with_context = |error: Error| error.with_server(&server).without_effect();
     let credentials: Credentials = credentials(&builder, &environment).map_err(with_context)?;
 
@@ -67,6 +71,42 @@ pub(crate) async fn connect(target: &Target, timing: &LeaseTiming) -> Result<Cli
         builder = builder.with_credentials(Arc::new(run_in(&runtime, first).await.map_err(with_context)?));
     }
     Ok(Client::new(build(builder).map_err(with_context)?, server))
+}
+
+fn read_environment() -> Environment {
+    env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.to_str()?.trim().to_owned())))
+        .filter(|(name, value)| name.starts_with("AWS_") && !value.is_empty())
+        .collect()
+}
+
+impl Target {
+    /// Returns the URL with the region and the endpoint that a locker would use, even if they come from the
+    /// environment. It contains no credentials. A URL without an endpoint refers to Amazon S3.
+    ///
+    /// # Errors
+    ///
+    /// [`InvalidInput`](ErrorKind::InvalidInput) if an `AWS_*` environment variable is invalid.
+    pub fn location(&self) -> Result<String> {
+        let builder: AmazonS3Builder = settings(self, &read_environment())?;
+        let mut target = self.clone();
+        target.region = builder.get_config_value(&Setting::Region).or_else(|| Some("us-east-1".to_owned()));
+        target.endpoint = builder.get_config_value(&Setting::S3Endpoint);
+        Ok(target.to_string())
+    }
+}
+
+/// Returns whether requests would name the bucket twice, which the store reads as a directory within the bucket.
+fn repeats_bucket(builder: &AmazonS3Builder, bucket: &str) -> bool {
+    let endpoint: String = builder.get_config_value(&Setting::S3Endpoint).unwrap_or_default();
+    let Ok(url) = Url::parse(&endpoint) else { return false };
+    let is_virtual_hosted: bool = builder
+        .get_config_value(&Setting::VirtualHostedStyleRequest)
+        .is_some_and(|value| matches!(&*value.to_ascii_lowercase(), "1" | "true" | "on" | "yes" | "y"));
+    // In a shorter name than `jobs.s3.example.com`, the first label is probably the server's own.
+    let parent: Option<&str> = url.domain().and_then(|host| host.strip_prefix(bucket)?.strip_prefix('.'));
+    let is_in_host: bool = parent.is_some_and(|parent| parent.split('.').count() >= 3);
+    !is_virtual_hosted && (is_in_host || url.path().split('/').any(|segment| segment == bucket))
 }
 
 fn build(builder: AmazonS3Builder) -> Result<AmazonS3> {
@@ -227,6 +267,21 @@ mod tests {
             (Setting::S3Endpoint, Some("http://127.0.0.1:1")),
         ] {
             assert_eq!(builder.get_config_value(&setting).as_deref(), expected);
+        }
+    }
+
+    #[test]
+    fn a_bucket_in_the_endpoint_is_detected() {
+        for (endpoint, virtual_hosted, is_repeated) in [
+            ("https://s3.example.com/jobs/", "false", true),
+            ("https://jobs.s3.example.com", "false", true),
+            ("https://jobs.s3.example.com", "True", false),
+            ("https://jobs.example.com/storage/s3", "false", false),
+            ("http://jobs", "false", false),
+        ] {
+            let variables = [("ENDPOINT_URL", endpoint), ("VIRTUAL_HOSTED_STYLE_REQUEST", virtual_hosted)];
+            let builder = settings(&Target::new("s3://jobs").unwrap(), &environment(&variables)).unwrap();
+            assert_eq!(repeats_bucket(&builder, "jobs"), is_repeated, "{variables:?}");
         }
     }
 

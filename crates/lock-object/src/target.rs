@@ -37,7 +37,7 @@ pub struct Target {
     bucket: String,
     path: String,
     pub(crate) region: Option<String>,
-    endpoint: Option<String>,
+    pub(crate) endpoint: Option<String>,
     /// The access key ID and the secret access key.
     pub(crate) credentials: Option<(String, String)>,
     pub(crate) session_token: Option<String>,
