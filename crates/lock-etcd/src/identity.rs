@@ -7,7 +7,7 @@
 
 use std::{
     sync::{
-        Arc, OnceLock,
+        Arc, Once, OnceLock,
         atomic::{AtomicI64, AtomicU64, Ordering},
     },
     time::SystemTime,
@@ -27,6 +27,8 @@ pub(crate) struct Identity {
     pub(crate) name: String,
     /// Whether the client only inspects locks. It then writes neither the ID nor the format.
     pub(crate) is_inspect_only: bool,
+    /// Limits the warning about an old release to one for all members and connections.
+    pub(crate) version_warning: Once,
     id: Mutex<Option<Arc<str>>>,
     /// etcd's own number of the cluster.
     number: OnceLock<u64>,
@@ -51,7 +53,7 @@ pub(crate) fn now() -> u64 {
 impl Identity {
     pub(crate) fn new(name: String, is_inspect_only: bool) -> Self {
         let (id, number, lease, seen) = Default::default();
-        Self { name, is_inspect_only, id, number, lease, seen }
+        Self { name, is_inspect_only, version_warning: Once::new(), id, number, lease, seen }
     }
 
     /// Notes that the cluster renewed the session `lease`, as a request from the time `sent` asked.

@@ -220,6 +220,7 @@ impl Servers {
                     let status = status?;
                     if !self.identity.is_inspect_only {
                         version::check(status.version())?;
+                        version::warn_if_unsafe(status.version(), name, &self.identity.version_warning);
                     }
                     self.identity.check_number(status.header())?;
                 }

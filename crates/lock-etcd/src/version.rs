@@ -1,11 +1,16 @@
 //! Which versions of etcd serve locks.
 
+use std::sync::Once;
+
 use lock_core::{Error, ErrorKind};
 
 use crate::failure::Failure;
 
 /// The oldest version that gives each watch the number that was asked for.
 const OLDEST: (u64, u64) = (3, 4);
+
+/// The first patch release of each series in which a lease cannot expire while it is being renewed.
+const LEASE_FIXES: [(&str, u64); 3] = [("3.4.", 42), ("3.5.", 28), ("3.6.", 9)];
 
 /// Refuses versions that choose the numbers of watches themselves: a waiter would be told of another key.
 pub(crate) fn check(version: &str) -> Result<(), Failure> {
@@ -23,9 +28,39 @@ pub(crate) fn check(version: &str) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Logs a warning if `version` can lose leases, unless `warning` has already been used.
+pub(crate) fn warn_if_unsafe(version: &str, server: &str, warning: &Once) {
+    let Some(fixed) = missing_lease_fix(version) else { return };
+    warning.call_once(|| {
+        tracing::warn!(
+            server,
+            "etcd {version} can expire a lease that is being renewed, so two clients could hold the same lock; \
+             upgrade all members to {fixed} or later"
+        );
+    });
+}
+
+/// Returns the first release of the same series with the lease fix, if `version` is older than that.
+fn missing_lease_fix(version: &str) -> Option<String> {
+    LEASE_FIXES.into_iter().find_map(|(series, fixed)| {
+        let patch: u64 = version.strip_prefix(series)?.split(['-', '+']).next()?.parse().ok()?;
+        (patch < fixed).then(|| format!("{series}{fixed}"))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_series_has_its_own_lease_fix() {
+        for (old, fixed) in [("3.4.41", "3.4.42"), ("3.5.27", "3.5.28"), ("3.6.0-rc.1", "3.6.9")] {
+            assert_eq!(missing_lease_fix(old).as_deref(), Some(fixed));
+        }
+        for fine in ["3.4.42", "3.5.28", "3.6.9", "3.6.10", "3.7.0", "3.40.1", ""] {
+            assert_eq!(missing_lease_fix(fine), None, "{fine}");
+        }
+    }
 
     #[test]
     fn versions_before_3_4_are_refused_by_name() {

@@ -24,6 +24,7 @@ mod session;
 mod slots;
 mod store;
 mod target;
+mod ticks;
 #[cfg(feature = "tls")]
 mod tls;
 

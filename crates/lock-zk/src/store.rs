@@ -27,6 +27,7 @@ use crate::{
     session::Session,
     slots::OpenSlot,
     target::Target,
+    ticks,
 };
 
 /// Stores each lock as a queue of nodes. Applications use it through [`ZkLocker`](crate::ZkLocker).
@@ -102,7 +103,9 @@ impl ZkStore {
 
     pub(crate) async fn check_servers(&self) -> Result<()> {
         if !self.is_inspect_only {
-            return self.ensemble.check().await;
+            self.ensemble.check().await?;
+            ticks::warn_if_ttl_is_short(&self.ensemble).await;
+            return Ok(());
         }
         let session: Arc<Session> = self.asking.get(&self.ensemble).await?;
         self.check_format(&session).await

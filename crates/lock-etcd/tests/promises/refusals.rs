@@ -204,6 +204,18 @@ async fn a_forbidden_key_takes_no_batches_apart() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_release_without_the_lease_fix_causes_one_warning() -> Result<()> {
+    log::keep();
+    let etcd = Etcd::start()?;
+    connect(etcd.url(), long()).await?.lock("a").await?.release().await?;
+    let warned = log::warnings_of(&etcd.address().to_string()).concat();
+    // Both changes are in the same releases.
+    let expected = usize::from(!renews_with_rights_only(&etcd));
+    assert_eq!(warned.matches("can expire a lease").count(), expected, "{warned}");
+    Ok(())
+}
+
 /// Versions that look at the rights of who renews a lease: see the table in the crate's page.
 fn renews_with_rights_only(etcd: &Etcd) -> bool {
     let Version { major, minor, patch } = etcd.version();

@@ -44,7 +44,7 @@ async fn what_is_no_server_is_named() -> Result<()> {
         // It chooses a provider of cryptography if the program has two and chose none.
         let tls = lock_zk::Tls::trusting(include_str!("authority.pem"))?;
         let target = Target::new(&client.local_addr()?.to_string())?.with_tls(tls);
-        refused(target, ErrorKind::Unavailable, "").await;
+        refused(target, ErrorKind::Unavailable, "cannot connect to ZooKeeper").await;
     }
     Ok(())
 }
@@ -52,13 +52,13 @@ async fn what_is_no_server_is_named() -> Result<()> {
 #[tokio::test]
 async fn addresses_that_cannot_work_are_told_why() -> Result<()> {
     for (address, why) in [
-        ("", ""),
-        (":2181", ""),
+        ("", "host is missing"),
+        (":2181", "host is missing"),
         ("host:port", "port"),
         ("host:0", "port"),
         ("ann:secret", "port"),
-        ("::::", ""),
-        ("a/b,c", ""),
+        ("::::", "brackets"),
+        ("a/b,c", "at the end"),
         ("http://h:2181", "scheme"),
         ("https://h", "scheme"),
         ("::1", "brackets"),
@@ -75,9 +75,14 @@ async fn addresses_that_cannot_work_are_told_why() -> Result<()> {
         refused(address, ErrorKind::InvalidInput, why).await;
     }
     let nowhere = Target::new("127.0.0.1:1")?;
-    refused_with(nowhere.clone(), Options::default().with_prefix("a/../b"), ErrorKind::InvalidInput, "")
-        .await;
-    refused(nowhere.with_acl("world:anyone"), ErrorKind::InvalidInput, "").await;
+    refused_with(
+        nowhere.clone(),
+        Options::default().with_prefix("a/../b"),
+        ErrorKind::InvalidInput,
+        "`..` segments",
+    )
+    .await;
+    refused(nowhere.with_acl("world:anyone"), ErrorKind::InvalidInput, "only one colon").await;
     Ok(())
 }
 
@@ -137,7 +142,7 @@ async fn settings_that_cannot_work_are_told_of() -> Result<()> {
         // A server is not checked that takes half of this time for its first session.
         let options = Options::default().with_request_timeout(scaled(Duration::from_secs(20))).with_ttl(LONG);
         let connected = soon("connecting", ZkLocker::connect(&*servers, options)).await;
-        assert_refused(connected, ErrorKind::UnsafeConfig, "");
+        assert_refused(connected, ErrorKind::UnsafeConfig, "different ensembles");
     }
     Ok(())
 }
@@ -186,7 +191,7 @@ async fn nodes_are_for_their_user_only() -> Result<()> {
     ] {
         let stranger = connect(&stranger).await?;
         assert_refused(soon("a stranger's try", stranger.try_lock(KEY)).await, ErrorKind::Auth, words);
-        assert_refused(soon("a stranger's wait", stranger.lock(KEY)).await, ErrorKind::Auth, "");
+        assert_refused(soon("a stranger's wait", stranger.lock(KEY)).await, ErrorKind::Auth, words);
     }
     ensure!(connect(&ann).await?.try_lock(KEY).await?.is_none());
     guard.release().await?;
@@ -200,7 +205,7 @@ async fn nodes_are_for_their_user_only() -> Result<()> {
     guard.release().await?;
     // Nobody has logged in.
     let nobody = connect(&nobody.with_acl("auth::cdrwa")).await?;
-    assert_refused(nobody.lock("another").await, ErrorKind::InvalidInput, "");
+    assert_refused(nobody.lock("another").await, ErrorKind::InvalidInput, "ACL");
     Ok(())
 }
 
@@ -210,5 +215,19 @@ async fn a_port_and_a_folder_are_enough() -> Result<()> {
     let address = zookeeper.address().to_string();
     let connect = || ZkLocker::connect(&*address, Options::default());
     hand_over(&*connect().await?, &*connect().await?, KEY).await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_ttl_below_four_ticks_causes_one_warning() -> Result<()> {
+    log::keep();
+    let tick = scaled(Duration::from_secs(2));
+    let zookeeper =
+        ZooKeeper::builder().as_it_comes().config("tickTime", tick.as_millis().to_string()).start()?;
+    for (ticks, warnings) in [(4, 0), (3, 1)] {
+        locker(zookeeper.address(), ticks * tick).await?.lock(KEY).await?.release().await?;
+        let warned = log::warnings_of(&zookeeper.address().to_string()).concat();
+        assert_eq!(warned.matches("shorter than four ticks").count(), warnings, "{ticks} ticks: {warned}");
+    }
     Ok(())
 }
