@@ -251,6 +251,25 @@ impl Address {
             Self::Local => Ok(lock_local::LocalLocker::new().into()),
         }
     }
+
+    /// Like [`connect`](Self::connect), but also returns where the locks are stored. Unlike `Display`, that includes
+    /// what the URL leaves to the environment. It contains no credentials.
+    // For `lockctl --verbose`: it may change with any version.
+    #[doc(hidden)]
+    pub async fn connect_and_locate(self, options: Options) -> Result<(AnyLocker, String)> {
+        let location: String = match &self {
+            #[cfg(feature = "kube")]
+            Self::Kube(target) => {
+                let locks = lock_kube::KubeLocker::connect(target.clone(), options).await?;
+                return Ok((locks.clone().into(), locks.location().to_owned()));
+            }
+            #[cfg(feature = "s3")]
+            Self::S3(target) => target.location()?,
+            #[allow(unreachable_patterns, reason = "a build may have no other backend")]
+            other => other.to_string(),
+        };
+        Ok((self.connect(options).await?, location))
+    }
 }
 
 /// Formats the URL without its credentials. The result can be parsed again.

@@ -6,4 +6,34 @@ mod registers;
 #[path = "run/scene.rs"]
 mod scene;
 
+use std::fs;
+
+use anyhow::{Result, ensure};
 use test_cluster::kube::KIND;
+
+use scene::{Place, run};
+
+#[test]
+fn verbose_prints_the_server_and_the_namespace() -> Result<()> {
+    let (server, place) = registers::place("verbose")?;
+    let (_, said) = place.ends(0, ["run", "-v", "verbose", "true"])?;
+    let expected =
+        format!("connected to kube:https://{}/default with prefix \"lock\"", server.at(0).address());
+    ensure!(said.contains(&expected), "{said}");
+    Ok(())
+}
+
+#[test]
+fn a_kubeconfig_that_is_ignored_in_a_pod_causes_a_warning() -> Result<()> {
+    let place = Place::new("pod", "kube:".to_owned())?;
+    let home = place.dir.path();
+    // The invalid port stops lockctl before it reads a real service account.
+    let pod = [("KUBERNETES_SERVICE_HOST", "127.0.0.1"), ("KUBERNETES_SERVICE_PORT", "invalid")];
+    for warnings in [0, 1] {
+        let (_, _, said) = run(place.lockctl(["run", "pod", "true"]).envs(pod).env("HOME", home))?;
+        assert_eq!(said.matches("~/.kube/config is ignored").count(), warnings, "{said}");
+        fs::create_dir_all(home.join(".kube"))?;
+        fs::write(home.join(".kube/config"), "")?;
+    }
+    Ok(())
+}

@@ -101,6 +101,10 @@ impl<'a> Guard<'a> {
             // This process may have been stopped when the lock came, and have much to hear of what followed.
             let next = if held.is_some() { Instant::now() } else { Instant::NEVER };
             match self.link.next(next)? {
+                LinkEvent::Told(FromKeeper::Connected { location }) => {
+                    self.voice
+                        .tell(format_args!("connected to {location} with prefix {:?}", self.settings.prefix));
+                }
                 LinkEvent::Told(FromKeeper::Held { token, slot, run, .. }) => {
                     if self.settings.directory.is_some() {
                         self.link.share()?;

@@ -16,9 +16,10 @@ use tokio::time;
 
 use super::{
     drain::{self, Drained},
-    messages::{KeeperOrder, Mode, Which},
+    messages::{FromKeeper, KeeperOrder, Mode, Which, say},
     processes::STUBBORN,
     settings,
+    warnings::MAX_CHARS,
 };
 
 pub(super) async fn connect(order: &KeeperOrder) -> Result<AnyLocker> {
@@ -37,7 +38,9 @@ pub(super) async fn connect(order: &KeeperOrder) -> Result<AnyLocker> {
     let options = options.with_name(order.program()).with_pid(order.guard.id.unsigned_abs());
     // One round trip is nothing next to starting a command, and a suspended `lockctl` must not block the key for a TTL.
     let options: Options = options.with_direct_handoff(false);
-    address.connect(options.with_reason(reason)).await
+    let (locks, location) = address.connect_and_locate(options.with_reason(reason)).await?;
+    say(&FromKeeper::Connected { location: location.chars().take(MAX_CHARS).collect() });
+    Ok(locks)
 }
 
 pub(super) enum Acquired {
@@ -143,6 +146,7 @@ async fn begin(
 ) -> Result<Acquired> {
     let run = match which {
         Which::Every { period, offset, is_at_most_once: true } => {
+            // The guard process records the start, so that it can report a signal that causes the run to be skipped.
             Run::every_at(*period, *offset).reject_period_change()
         }
         Which::Every { period, offset, .. } => Run::every_at(*period, *offset),

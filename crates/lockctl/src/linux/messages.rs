@@ -83,6 +83,10 @@ pub(super) enum ToKeeper {
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(super) enum FromKeeper {
+    /// The URL of the servers, including what came from the environment, but without credentials.
+    Connected {
+        location: String,
+    },
     Held {
         lease: Lease,
         token: u64,

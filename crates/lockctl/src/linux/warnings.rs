@@ -10,7 +10,7 @@ use tracing::{
 };
 
 /// The longest warning, in characters. Even with escapes, its JSON then fits into one atomic write to a pipe.
-const MAX_CHARS: usize = 600;
+pub(super) const MAX_CHARS: usize = 600;
 
 /// Passes every warning and error that a lock crate logs in this process to `report`.
 pub(super) fn forward(report: fn(String)) {

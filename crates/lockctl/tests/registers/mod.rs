@@ -26,7 +26,7 @@ const WORK: &str = r#"exec 9>"$DIR/$0.work"; flock -n 9 || echo "OVERLAP 0" >>"$
     echo "$1 $LOCK_FENCING_TOKEN" >>"$DIR/$0"; exec sleep 1000"#;
 
 /// Returns the server that the running tests share, and a place on it.
-fn place(key: &str) -> Result<(Arc<dyn Cluster>, Place)> {
+pub(crate) fn place(key: &str) -> Result<(Arc<dyn Cluster>, Place)> {
     static SHARED: Mutex<Option<Weak<dyn Cluster>>> = Mutex::new(None);
     let mut shared = SHARED.lock().unwrap_or_else(PoisonError::into_inner);
     let server: Arc<dyn Cluster> = match shared.as_ref().and_then(Weak::upgrade) {

@@ -371,3 +371,12 @@ fn manual_and_completions_list_options() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn verbose_prints_the_server_and_the_prefix() -> Result<()> {
+    let scene = Scene::new("verbose")?;
+    let (_, said) = scene.ends(0, ["run", "-v", "--prefix", "jobs", &scene.key, "true"])?;
+    let expected = format!("connected to redis://{} with prefix \"jobs\"", scene.redis.address());
+    assert!(said.contains(&expected), "{said}");
+    Ok(())
+}
