@@ -39,7 +39,8 @@ impl SetnxFixture {
 
 impl Fixture for SetnxFixture {
     const NAME: &'static str = "setnx";
-    const HANDOFF_TRIPS: Option<[u32; 2]> = Some([1, 1]);
+    /// This server has an append-only file, so a waiter confirms a grant from another locker.
+    const HANDOFF_TRIPS: Option<[u32; 2]> = Some([2, 1]);
     const RESERVATION: Option<Duration> = Some(lock_redis::RESERVATION);
     const TELLS_HOLDERS: bool = true;
     const FORMAT: Option<&'static str> = Some("A single Redis server");

@@ -1,9 +1,8 @@
 //! The table of the locks: who is allowed to set it up, and what its functions do.
 
-use lock_conformance::log;
 use lock_postgres::{Target, lock_core::Waiting, tokio_postgres::types::Type};
 
-use crate::common::*;
+use crate::{common::*, connecting::Warnings};
 
 /// The statements that the setup names for a program.
 fn grants() -> String {
@@ -67,16 +66,15 @@ async fn a_newer_program_replaces_the_functions() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_role_that_cannot_upgrade_the_fence_is_warned_and_keeps_its_features() -> Result<()> {
-    log::keep();
     let postgres = Postgres::start()?;
+    let warnings = Warnings::about(&postgres);
     postgres.sql(&format!("{} CREATE ROLE program LOGIN; {}", setup_sql("public"), grants()))?;
     postgres.sql("UPDATE lock_lease SET ttl = 5 WHERE name = ''")?;
     let locks = connect_as(&postgres, "program").await?;
     assert_eq!(locks.capabilities().waiting, Waiting::Fifo);
     locks.lock_shared(KEY).await?.release().await?;
     locks.permits("gpu", 1000).acquire().await?.release().await?;
-    let warnings = log::warnings_of(&at(postgres.port()).to_string());
-    ensure!(matches!(&warnings[..], [warning] if warning.contains("VACUUM FULL")), "{warnings:?}");
+    assert_eq!(warnings.count("can overlap after VACUUM FULL"), 1);
 
     connect(&postgres, lasting()).await?;
     assert_eq!(postgres.sql("SELECT ttl > 5 FROM lock_lease WHERE name = ''")?, "t");

@@ -96,7 +96,7 @@ async fn a_grant_that_may_be_unsynced_outdated_or_unwanted_is_only_a_hint() -> R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn confirming_a_grant_writes_nothing() -> Result<()> {
+async fn a_waiter_confirms_a_grant_without_writing() -> Result<()> {
     let redis = Redis::builder().persistence(Persistence::AofAlways).start()?;
     let guard = connect(redis.address(), long()).await?.lock(KEY).await?;
     let locks = connect(redis.address(), long()).await?;
