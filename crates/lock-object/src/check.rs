@@ -35,6 +35,9 @@ pub(crate) async fn store(
     if let Some((format, _)) = &found {
         check_format(format.trim())?;
     }
+    if client.may_repeat_bucket {
+        endpoint(client, names, timeout, found.is_some()).await?;
+    }
     if is_inspect_only {
         return Ok(());
     }
@@ -51,6 +54,25 @@ pub(crate) async fn store(
         return Err(unsafe_store("ignores `If-Match` and overwrote an object with another ETag"));
     }
     Ok(())
+}
+
+/// Rejects an endpoint that includes the bucket, unless clients already store their locks through it.
+async fn endpoint(client: &Client, names: &Names, timeout: Duration, is_in_use: bool) -> Result<()> {
+    const PROBLEM: &str = "the endpoint seems to include the bucket's name, so locks are not shared with clients whose endpoint doesn't";
+    // Listing only works at the root of a bucket, so it shows that the name in the endpoint is a coincidence.
+    let Err(error) = within(timeout, client.list(names.directory(), None)).await else { return Ok(()) };
+    if is_in_use {
+        tracing::warn!(
+            server = client.server(),
+            "{PROBLEM}; stop all clients that use this endpoint, and then remove the bucket from it"
+        );
+        return Ok(());
+    }
+    if error.is_transient() {
+        return Err(error);
+    }
+    let message = format!("{PROBLEM}; remove the bucket from the endpoint");
+    Err(Error::new(ErrorKind::UnsafeConfig, message).with_source(error))
 }
 
 /// Checks that conditional writes are atomic, and only then creates the marker. Returns the marker's content.

@@ -38,17 +38,24 @@ pub(crate) struct Client {
     /// The same store, if this crate has configured it. Any other store may resend requests by itself, so its errors
     /// say nothing about earlier copies.
     s3: Option<AmazonS3>,
+    /// Whether the endpoint seems to include the bucket's name.
+    pub(crate) may_repeat_bucket: bool,
 }
 
 impl Client {
     /// Wraps an S3 client that sends each request once.
-    pub(crate) fn new(s3: AmazonS3, server: String) -> Self {
-        Self { s3: Some(s3.clone()), server, ..Self::with_store(Arc::new(s3)) }
+    pub(crate) fn new(s3: AmazonS3, server: String, may_repeat_bucket: bool) -> Self {
+        Self { s3: Some(s3.clone()), server, may_repeat_bucket, ..Self::with_store(Arc::new(s3)) }
     }
 
     /// Wraps a store that the application has configured.
     pub(crate) fn with_store(store: Arc<dyn ObjectStore>) -> Self {
-        Self { server: store.to_string(), store: LimitStore::new(store, MAX_CONCURRENT_REQUESTS), s3: None }
+        Self {
+            server: store.to_string(),
+            store: LimitStore::new(store, MAX_CONCURRENT_REQUESTS),
+            s3: None,
+            may_repeat_bucket: false,
+        }
     }
 
     pub(crate) fn server(&self) -> &str {

@@ -48,13 +48,7 @@ pub(crate) async fn connect(target: &Target, timing: &LeaseTiming) -> Result<Cli
         Some(endpoint) => format!("s3://{} at {endpoint}", target.bucket()),
         None => format!("s3://{}", target.bucket()),
     };
-    if repeats_bucket(&builder, target.bucket()) {
-        tracing::warn!(
-            server,
-            "the endpoint seems to include the bucket's name, so locks are not shared with clients whose endpoint \
-             doesn't; stop all clients that use this endpoint, and then remove the bucket from it"
-        );
-    }
+    let may_repeat_bucket = repeats_bucket(&builder, target.bucket());
     let with_context = |error: Error| error.with_server(&server).without_effect();
     let credentials: Credentials = credentials(&builder, &environment).map_err(with_context)?;
 
@@ -70,7 +64,7 @@ pub(crate) async fn connect(target: &Target, timing: &LeaseTiming) -> Result<Cli
         };
         builder = builder.with_credentials(Arc::new(run_in(&runtime, first).await.map_err(with_context)?));
     }
-    Ok(Client::new(build(builder).map_err(with_context)?, server))
+    Ok(Client::new(build(builder).map_err(with_context)?, server, may_repeat_bucket))
 }
 
 fn read_environment() -> Environment {

@@ -17,7 +17,7 @@ use test_cluster::{
 };
 
 /// Its watchdog stops it when this process exits.
-static MINIO: LazyLock<Minio> = LazyLock::new(|| Minio::start().expect("MinIO starts"));
+pub(crate) static MINIO: LazyLock<Minio> = LazyLock::new(|| Minio::start().expect("MinIO starts"));
 
 pub(crate) fn options() -> Options {
     leases_of(2 * PATIENCE.get()).with_request_timeout(PATIENCE.get() / 2)

@@ -1,11 +1,11 @@
 //! A missing bucket, a wrong key or an unreadable record is an error that names the cause, and never a free lock.
 
 use anyhow::Result;
-use lock_conformance::assert_refused;
+use lock_conformance::{assert_refused, log};
 use lock_object::{ErrorKind, LockGuard, ObjectLocker, Options, Target};
-use test_cluster::minio::{ACCESS_KEY_ID, BUCKET};
+use test_cluster::minio::{ACCESS_KEY_ID, BUCKET, SECRET_ACCESS_KEY};
 
-use crate::common::{connect, options, s3, send, target};
+use crate::common::{MINIO, connect, options, s3, send, target};
 
 const NO_BUCKET: &str = "the bucket does not exist";
 
@@ -62,5 +62,19 @@ async fn an_unreadable_record_is_named_and_left_alone() -> Result<()> {
 async fn a_newer_format_is_rejected() -> Result<()> {
     s3("PUT", &format!("{BUCKET}/newer/lock/_format"), "2\n").await?;
     assert_refused(connect("newer").await, ErrorKind::UnsafeConfig, "format \"2\"");
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_endpoint_with_the_bucket_is_rejected_unless_it_is_in_use() -> Result<()> {
+    const PROBLEM: &str = "seems to include the bucket's name";
+    log::keep();
+    let url = format!("s3://{BUCKET}/twice?endpoint={}/{BUCKET}", MINIO.endpoint());
+    let target = Target::new(&url)?.with_credentials(ACCESS_KEY_ID, SECRET_ACCESS_KEY);
+    assert_refused(ObjectLocker::connect(target.clone(), options()).await, ErrorKind::UnsafeConfig, PROBLEM);
+
+    let _held = connect(&format!("{BUCKET}/twice")).await?.lock("a").await?;
+    assert!(ObjectLocker::connect(target, options()).await?.try_lock("a").await?.is_none());
+    assert_eq!(log::warnings_of(PROBLEM).len(), 1);
     Ok(())
 }
