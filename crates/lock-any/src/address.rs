@@ -265,6 +265,8 @@ impl Address {
             }
             #[cfg(feature = "s3")]
             Self::S3(target) => target.location()?,
+            #[cfg(feature = "postgres")]
+            Self::Postgres(target) => target.location(),
             #[allow(unreachable_patterns, reason = "a build may have no other backend")]
             other => other.to_string(),
         };

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use tokio_postgres::{Row, error::SqlState};
 
 use crate::{
+    connect::warn_once,
     connection::Connection,
     failure::{self, Fate},
     statements::{FUNCTIONS, expand, pause_sql, setup_sql},
@@ -195,6 +196,21 @@ impl Table {
         Ok(())
     }
 
+    fn warn_unless_durable(&self, catalog: &Row) {
+        for (column, advice) in
+            [("has_fsync", "set fsync to on"), ("is_logged", "run ALTER TABLE lock_lease SET LOGGED")]
+        {
+            if !catalog.get::<_, bool>(column) {
+                let message: String = format!(
+                    "the lock table in schema {:?} is not durable, so a key could have two holders after a crash; \
+                     {advice}",
+                    self.schema
+                );
+                warn_once(&self.server, &message);
+            }
+        }
+    }
+
     async fn read(&self, connection: &Connection) -> Result<State, Failure> {
         let schema: &str = &self.schema;
         let catalog: Row =
@@ -208,6 +224,9 @@ impl Table {
                  lock; if a restore is running, wait for it to finish; otherwise delete duplicate rows and add \
                  PRIMARY KEY (name)"
             )));
+        }
+        if self.setup == Setup::Automatic {
+            self.warn_unless_durable(&catalog);
         }
         let row: Row = connection.query(&expand(BOOKKEEPING, schema), &[]).await?.remove(0);
         match row.get::<_, Option<&str>>(0) {

@@ -127,6 +127,20 @@ impl Target {
         address
     }
 
+    /// Like [`address`](Self::address), but includes the database and the schema even if they are the defaults. The
+    /// default database has the name of the user.
+    #[must_use]
+    pub fn location(&self) -> String {
+        let config = &self.dialer.settings.config;
+        let address: String = self.address();
+        let (server, query) = address.split_once('?').unwrap_or((&address, "schema=public"));
+        if config.get_dbname().is_some() {
+            return format!("{server}?{query}");
+        }
+        let user: Option<String> = config.get_user().map(str::to_owned).or_else(|| whoami::username().ok());
+        format!("{server}/{}?{query}", utf8_percent_encode(&user.unwrap_or_default(), RESERVED))
+    }
+
     pub(crate) fn application_name(&self) -> &str {
         self.dialer.settings.config.get_application_name().unwrap_or_default()
     }

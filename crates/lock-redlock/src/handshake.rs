@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::{join, try_join_all};
+use futures_util::future::{OptionFuture, join, try_join_all};
 use lock_core::{Error, ErrorKind, Result, backend::BoxFuture};
 use lock_redis::{Connection, Handshake, ServerRun, of_connecting};
 use parking_lot::Mutex;
@@ -52,6 +52,7 @@ pub(crate) struct VoterHandshake {
     pub(crate) earlier: Vec<String>,
     pub(crate) trusting: Arc<Trusting>,
     pub(crate) ttl: Duration,
+    pub(crate) has_checked_persistence: AtomicBool,
     pub(crate) found_no_vote: Arc<AtomicBool>,
 }
 
@@ -60,7 +61,8 @@ impl Handshake for VoterHandshake {
         Box::pin(async move {
             let run = ServerRun::read(told)?;
             self.run_ids.enter(self.index, run.id)?;
-            if !run.logs {
+            let is_first = !self.has_checked_persistence.swap(true, Ordering::Relaxed);
+            if is_first && !run.logs {
                 tracing::warn!(
                     server = self.server,
                     "a server has no append-only file, so it cannot vote for a while after each restart; set \
@@ -75,7 +77,9 @@ impl Handshake for VoterHandshake {
                 try_join_all(self.trusting.all().map(|script| connection.leave(script))).await?;
                 Ok(state == "new")
             };
-            let (settled, ()) = join(settled, run.warn_unless_synced(connection, &self.server)).await;
+            let check =
+                OptionFuture::from(is_first.then(|| run.warn_unless_synced(connection, &self.server)));
+            let (settled, _) = join(settled, check).await;
             if settled.map_err(|error| of_connecting(error, &self.server))? {
                 earlier::take_over(connection, &self.memory, &self.earlier, &self.server).await?;
             }

@@ -53,6 +53,7 @@ impl Servers {
                 earlier,
                 trusting,
                 ttl,
+                has_checked_persistence: false.into(),
                 found_no_vote: Arc::default(),
             };
             let (channel, format) = (channel.clone(), names.format());

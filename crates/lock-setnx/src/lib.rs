@@ -8,6 +8,7 @@ mod holders;
 mod movable;
 mod old_names;
 mod permits;
+mod persistence;
 mod renewals;
 mod scripts;
 mod store;
@@ -80,7 +81,7 @@ impl SetnxLocker {
         Error: From<T::Error>,
     {
         let (target, prefix) = (target.try_into()?, Prefix::new(options.prefix())?);
-        let prepare = |node: Node| node.with_script(&ACQUIRE);
+        let prepare = |node: Node| persistence::with_check(node).with_script(&ACQUIRE);
         let mut store = SetnxStore::connect(target, &options, prefix, ACQUIRE.clone(), prepare).await?;
         store.has_permit_queue = store.node.has_all_keys();
         Ok(Self(Locker::new(Leased::new(store, &options)?)))

@@ -205,3 +205,17 @@ async fn what_others_keep_is_left_alone() -> Result<()> {
     assert_refused(guard.verify().await, ErrorKind::Lost, "");
     Ok(())
 }
+
+#[tokio::test]
+async fn a_server_that_can_lose_writes_causes_one_warning() -> Result<()> {
+    log::keep();
+    for (persistence, warnings) in
+        [(Persistence::None, 1), (Persistence::Aof, 1), (Persistence::AofAlways, 0)]
+    {
+        let redis = Redis::builder().persistence(persistence).start()?;
+        connect(redis.address(), long()).await?.lock(KEY).await?.release().await?;
+        let warned = log::warnings_of(&redis.address().to_string()).concat();
+        assert_eq!(warned.matches("appendfsync to always").count(), warnings, "{warned}");
+    }
+    Ok(())
+}

@@ -30,7 +30,7 @@ const ENDLESS: &str =
 pub(crate) fn each(key: &str, test: fn(&Place) -> Result<()>) -> Result<()> {
     let (_locks, place) = files::place(key)?;
     test(&place).context("on files")?;
-    let postgres = Postgres::start()?;
+    let postgres = Postgres::durable()?;
     let place: Place = Place::new(key, postgres.url())?;
     // A missing table would be reported on standard error.
     postgres.sql(&place.ends(0, ["sql"])?.0)?;

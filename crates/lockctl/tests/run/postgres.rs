@@ -13,7 +13,7 @@ fn url_of(postgres: &Postgres, user: &str) -> String {
 
 #[test]
 fn warnings_reach_standard_error() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
+    let postgres: Postgres = Postgres::durable()?;
     let place: Place = Place::new("warnings", postgres.url())?;
     let (_, first) = place.ends(0, ["run", &place.key, "true"])?;
     ensure!(first.contains("warning: created the table lock_lease in schema \"public\""), "{first}");
@@ -27,6 +27,19 @@ fn warnings_reach_standard_error() -> Result<()> {
         assert_eq!(said.matches("are outdated").count(), 1, "{said}");
     }
     assert_eq!(place.ends(0, ["run", "-q", "--at", &url, &place.key, "true"])?.1, "");
+    Ok(())
+}
+
+#[test]
+fn verbose_prints_the_database_and_unsafe_settings_cause_warnings() -> Result<()> {
+    let postgres: Postgres = Postgres::start()?;
+    let place: Place = Place::new("verbose", format!("postgres://postgres@{}", postgres.address()))?;
+    place.ends(0, ["run", &place.key, "true"])?;
+    postgres.sql("ALTER TABLE lock_lease SET UNLOGGED")?;
+    let (_, said) = place.ends(0, ["run", "-v", &place.key, "true"])?;
+    for expected in ["/postgres?schema=public with prefix", "set fsync to on", "SET LOGGED"] {
+        assert_eq!(said.matches(expected).count(), 1, "{expected}: {said}");
+    }
     Ok(())
 }
 
