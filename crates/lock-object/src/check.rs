@@ -58,7 +58,8 @@ pub(crate) async fn store(
 
 /// Rejects an endpoint that includes the bucket, unless clients already store their locks through it.
 async fn endpoint(client: &Client, names: &Names, timeout: Duration, is_in_use: bool) -> Result<()> {
-    const PROBLEM: &str = "the endpoint seems to include the bucket's name, so locks are not shared with clients whose endpoint doesn't";
+    const PROBLEM: &str = "the endpoint seems to include the bucket's name, so locks are not shared with \
+                           clients whose endpoint doesn't";
     // Listing only works at the root of a bucket, so it shows that the name in the endpoint is a coincidence.
     let Err(error) = within(timeout, client.list(names.directory(), None)).await else { return Ok(()) };
     if is_in_use {

@@ -210,7 +210,7 @@ mod tests {
             .with_bucket_name("locks")
             .with_access_key_id("test")
             .with_secret_access_key("test");
-        let client: Client = Client::new(s3.build().unwrap(), String::new());
+        let client: Client = Client::new(s3.build().unwrap(), String::new(), false);
         assert_eq!(send(&client, &[403, 403]).await, (Effect::None, 1));
         assert_eq!(send(&client, &[500, 403]).await, (Effect::Possible, 0));
         assert_eq!(send(&client, &[503; 7]).await, (Effect::Possible, 1));

@@ -316,7 +316,7 @@ LANGUAGE plpgsql AS $lock$
 DECLARE
   lock_name text COLLATE "C" := prefix || ':' || replace(key, '%', '%25');
   lease_ttl integer;
-  lease_table oid;
+  row_type oid;
   idle interval := current_setting('idle_in_transaction_session_timeout')::interval;
 BEGIN
   IF octet_length(convert_to(lock_name, 'UTF8')) > 1000 THEN
@@ -330,27 +330,31 @@ BEGIN
   PERFORM pg_advisory_xact_lock_shared(hashtextextended(lock_name, seed()));
   -- READ COMMITTED sees every earlier grant here. With an older snapshot, the row lock fails with 40001, because the
   -- grant locked the row FOR UPDATE. Renewals and releases do not conflict with this lock.
-  SELECT lease.ttl, lease.tableoid INTO lease_ttl, lease_table FROM public.lock_lease AS lease
-  WHERE lease.name = lock_name AND lease.token = lock_fence.token AND lease.owner IS NOT NULL
-  FOR KEY SHARE;
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'the lock on % is no longer held with token %', quote_literal(key), token
-    USING ERRCODE = 'LOST0', HINT = 'Another client may hold the lock now. Roll back, and acquire the lock again. '
-      'In REPEATABLE READ, begin the transaction after the lock was acquired. '
-      'If the lock is held, check the key (a permit has its own), the prefix, the schema, and row-level security.';
-  END IF;
-  -- VACUUM FULL and CLUSTER discard the flag by which an old row version shows that it was locked FOR UPDATE, and a copy
-  -- of the table never had it. So the table must have the same file and name as in the snapshot. The query reads the
-  -- catalog as of the snapshot, while the two functions see its current state.
+  -- The row type is read in the same statement, because a cached plan is only discarded when a table in it changes.
+  SELECT table_oid(), (
+    SELECT lease.ttl FROM public.lock_lease AS lease
+    WHERE lease.name = lock_name AND lease.token = lock_fence.token AND lease.owner IS NOT NULL
+    FOR KEY SHARE
+  ) INTO row_type, lease_ttl;
+  -- VACUUM FULL and CLUSTER discard the flag by which an old row version shows that it was locked FOR UPDATE, and a
+  -- copy of the table never had it. So the table must have the same file and name as in the snapshot. The query reads
+  -- the catalog as of the snapshot, while the two functions see its current state.
   IF current_setting('transaction_isolation') IN ('repeatable read', 'serializable') THEN
     PERFORM FROM pg_catalog.pg_class AS class JOIN pg_catalog.pg_namespace AS schema ON schema.oid = class.relnamespace
-    WHERE class.oid = lease_table AND class.relfilenode = pg_relation_filenode(lease_table)
-      AND ARRAY[schema.nspname, class.relname]::text[]
-        = (pg_identify_object_as_address('pg_catalog.pg_class'::regclass, lease_table, 0)).object_names;
+    WHERE class.relname = 'lock_lease' AND CASE WHEN class.reltype = row_type THEN
+      class.relfilenode = pg_relation_filenode(class.oid)
+      AND schema.nspname = (pg_identify_object_as_address(class.tableoid, class.oid, 0)).object_names[1]
+    END;
     IF NOT FOUND THEN
       RAISE EXCEPTION 'cannot check the lock on %, because the lock table was rewritten during this transaction',
         quote_literal(key) USING ERRCODE = 'serialization_failure', HINT = 'Roll back, and retry the transaction.';
     END IF;
+  END IF;
+  IF lease_ttl IS NULL THEN
+    RAISE EXCEPTION 'the lock on % is no longer held with token %', quote_literal(key), token
+    USING ERRCODE = 'LOST0', HINT = 'Another client may hold the lock now. Roll back, and acquire the lock again. '
+      'In REPEATABLE READ, begin the transaction after the lock was acquired. '
+      'If the lock is held, check the key (a permit has its own), the prefix, the schema, and row-level security.';
   END IF;
   -- These settings last until the transaction ends. They keep a dead client from holding the key much longer than a
   -- TTL.

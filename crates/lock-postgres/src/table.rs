@@ -274,6 +274,13 @@ impl Table {
         );
         let (kind, message): (ErrorKind, String) = match state.table {
             _ if is_denied && state.functions().is_some() => return Ok(false),
+            // An event trigger that forbids DDL can raise any error. All features work without this upgrade.
+            _ if state.functions() == Some(FIRST_WITH_QUEUES)
+                && error.code().is_some()
+                && !is_race(&error) =>
+            {
+                return Ok(false);
+            }
             // This is transient while a migration tool recreates the schema.
             _ if lacks_schema && schema == "public" => (
                 ErrorKind::Unavailable,

@@ -226,7 +226,6 @@ async fn an_old_snapshot_is_no_fence_after_table_maintenance() -> Result<()> {
     let postgres = Postgres::start()?;
     let admin = client(&postgres).await?;
     let user = client(&postgres).await?;
-    let mut accepted = Vec::new();
     for maintenance in [
         "VACUUM FREEZE lock_lease",
         "VACUUM FULL lock_lease",
@@ -235,6 +234,8 @@ async fn an_old_snapshot_is_no_fence_after_table_maintenance() -> Result<()> {
         "ALTER TABLE lock_lease ADD COLUMN filler float DEFAULT random()",
         "TRUNCATE lock_lease; INSERT INTO lock_lease TABLE copy.lock_lease",
         "DROP TABLE lock_lease; ALTER TABLE copy.lock_lease SET SCHEMA public",
+        "ALTER TABLE lock_lease DROP CONSTRAINT lock_lease_pkey; ALTER TABLE lock_lease RENAME TO retired; \
+         ALTER TABLE copy.lock_lease SET SCHEMA public",
         &format!("DROP SCHEMA public CASCADE; ALTER SCHEMA copy RENAME TO public; {}", setup_sql("public")),
     ] {
         for level in ["REPEATABLE READ", "SERIALIZABLE", "READ COMMITTED"] {
@@ -245,6 +246,8 @@ async fn an_old_snapshot_is_no_fence_after_table_maintenance() -> Result<()> {
                 Ok(admin.query_one(&sql, &[]).await?.get(0))
             };
             let old = acquire("old").await?;
+            // The session caches its plans for the table as it is now.
+            fence(&user, old).await?;
             admin.batch_execute(COPY).await?;
             let begin = format!("BEGIN ISOLATION LEVEL {level}; SELECT 1");
             user.batch_execute(&begin).await?;
@@ -252,15 +255,15 @@ async fn an_old_snapshot_is_no_fence_after_table_maintenance() -> Result<()> {
             let new = acquire("new").await?;
             admin.batch_execute(REPLAY).await?;
             admin.batch_execute(maintenance).await?;
-            if fence(&user, old).await.is_ok() {
-                accepted.push(format!("{level} after {maintenance:.70}"));
-            }
+            let case = format!("{level} after {maintenance:.70}");
+            let error = fence(&user, old).await.expect_err(&case);
+            let expected = if level == "READ COMMITTED" { "LOST0" } else { "40001" };
+            assert_eq!(error.code().map(SqlState::code), Some(expected), "{case}");
             user.batch_execute(&format!("ROLLBACK; {begin}")).await?;
-            fence(&user, new).await.with_context(|| format!("{level} after {maintenance:.70}"))?;
+            fence(&user, new).await.context(case)?;
             user.batch_execute("COMMIT").await?;
         }
     }
-    ensure!(accepted.is_empty(), "the old token was accepted in {accepted:#?}");
     Ok(())
 }
 

@@ -76,6 +76,13 @@ async fn a_role_that_cannot_upgrade_the_fence_is_warned_and_keeps_its_features()
     locks.permits("gpu", 1000).acquire().await?.release().await?;
     assert_eq!(warnings.count("can overlap after VACUUM FULL"), 1);
 
+    postgres.sql(
+        "CREATE FUNCTION forbid() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'no DDL'; END $$; \
+         CREATE EVENT TRIGGER forbid ON ddl_command_start EXECUTE FUNCTION forbid()",
+    )?;
+    connect_as(&postgres, "program").await?.lock_shared(KEY).await?.release().await?;
+    postgres.sql("DROP EVENT TRIGGER forbid")?;
+
     connect(&postgres, lasting()).await?;
     assert_eq!(postgres.sql("SELECT ttl > 5 FROM lock_lease WHERE name = ''")?, "t");
     Ok(())
