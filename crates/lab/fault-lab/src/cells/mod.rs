@@ -8,6 +8,7 @@ mod network;
 mod once;
 mod processes;
 mod restarts;
+mod split_brain;
 mod versions;
 mod waiters;
 
@@ -183,6 +184,7 @@ pub(crate) fn all() -> Vec<Cell> {
         moves::ROWS,
         versions::ROWS,
         once::ROWS,
+        split_brain::ROWS,
     ];
     let mut rows: Vec<_> = groups.into_iter().flatten().collect();
     rows.sort_by_key(|row| row.number);

@@ -71,6 +71,13 @@ pub(crate) struct Special {
     pub(crate) version: Option<Version>,
 }
 
+impl Special {
+    /// Returns the settings of a client that only connects to `server`.
+    pub(crate) fn at(server: SocketAddr) -> Self {
+        Self { servers: Some(vec![server]), ..Self::default() }
+    }
+}
+
 /// Those who contend while a cell breaks something.
 #[derive(Debug)]
 pub(crate) struct Load {
