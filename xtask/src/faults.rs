@@ -16,7 +16,7 @@ const PROGRAM: &str = "fault-lab";
 
 #[derive(clap::Args, Serialize)]
 pub(crate) struct Args {
-    /// Test only this backend, for example `setnx` (can be repeated)
+    /// Test only this backend, for example `setnx` (can be repeated). `kube` and `s3` only run if you select them
     #[arg(long, value_name = "NAME")]
     backend: Vec<String>,
     /// Inject only the fault with this number, as shown by `--list` (can be repeated)

@@ -15,6 +15,8 @@ pub(crate) enum Backend {
     Etcd,
     Zk,
     Postgres,
+    Kube,
+    S3,
     /// One lock space over two clusters, whose slots move.
     Sharded,
     /// A small lock that is made for a bug, on the servers of another, with the bug or without it.
@@ -26,8 +28,17 @@ pub(crate) enum Backend {
 
 impl Backend {
     /// Those that people use.
-    pub(crate) const REAL: [Self; 7] =
-        [Self::Local, Self::Setnx, Self::Redlock, Self::Etcd, Self::Zk, Self::Postgres, Self::Sharded];
+    pub(crate) const REAL: [Self; 9] = [
+        Self::Local,
+        Self::Setnx,
+        Self::Redlock,
+        Self::Etcd,
+        Self::Zk,
+        Self::Postgres,
+        Self::Kube,
+        Self::S3,
+        Self::Sharded,
+    ];
 
     /// Whose servers it locks on.
     pub(crate) fn soil(self) -> Self {
@@ -50,7 +61,7 @@ impl Backend {
     /// The lease that cells ask for: short, and long enough for a busy machine.
     pub(crate) fn ttl(self) -> Duration {
         Duration::from_millis(match self.soil() {
-            Self::Etcd | Self::Zk | Self::Postgres | Self::Sharded => 2_000,
+            Self::Etcd | Self::Zk | Self::Postgres | Self::Kube | Self::S3 | Self::Sharded => 2_000,
             _ => 1_000,
         })
     }
@@ -87,6 +98,8 @@ impl fmt::Display for Backend {
             Self::Etcd => f.write_str("etcd"),
             Self::Zk => f.write_str("zk"),
             Self::Postgres => f.write_str("postgres"),
+            Self::Kube => f.write_str("kube"),
+            Self::S3 => f.write_str("s3"),
             Self::Sharded => f.write_str("sharded"),
             Self::Planted { bug, has } => write!(f, "{bug:?}{}", if *has { "" } else { " mended" }),
         }

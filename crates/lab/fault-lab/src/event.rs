@@ -37,6 +37,11 @@ pub(crate) enum What {
     Failed { attempt: u64, kind: String, message: String },
     /// The deadline of a hold was seen to be another.
     Deadline { attempt: u64, until: Nanos },
+    /// `is_held` returned `true`. The mixed workload logs this instead of acquires and deadlines, because a permit's
+    /// key isn't known in advance, and a leader cannot read its deadline.
+    Held { attempt: u64, lock: String, token: u64, feature: Feature, invoked: Nanos },
+    /// An operator is about to free this lock without waiting for its holder to notice.
+    Evicting { lock: String, token: u64 },
     /// `lost()` resolved.
     Lost { attempt: u64 },
     /// `is_held` was false for the first time.
@@ -88,6 +93,22 @@ pub(crate) enum How {
     Wait,
     /// For so many milliseconds at most.
     For(u64),
+}
+
+/// The API through which the mixed workload acquires a lock.
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize)]
+pub(crate) enum Feature {
+    Exclusive,
+    Shared,
+    Semaphore,
+    LockAll,
+    Lead,
+    Once,
+}
+
+impl Feature {
+    pub(crate) const ALL: [Self; 6] =
+        [Self::Exclusive, Self::Shared, Self::Semaphore, Self::LockAll, Self::Lead, Self::Once];
 }
 
 /// How far a machine is with a run that is to happen once.

@@ -31,6 +31,10 @@ impl History {
         self.events.lock().len()
     }
 
+    pub(crate) fn snapshot(&self) -> Vec<Event> {
+        self.events.lock().clone()
+    }
+
     pub(crate) fn take(&self) -> Vec<Event> {
         std::mem::take(&mut self.events.lock())
     }

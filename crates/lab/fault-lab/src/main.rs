@@ -7,6 +7,7 @@ mod cells;
 mod checker;
 mod event;
 mod expected;
+mod gateway;
 mod history;
 mod lab;
 mod nursery;
@@ -86,6 +87,12 @@ fn run(wanted: Wanted) -> Result<bool> {
             && (wanted.fault.is_empty() || wanted.fault.contains(&cell.row.number))
             && (!wanted.quick || cell.is_quick())
     });
+    // Earlier versions' clients don't have the mixed workload.
+    cells.retain(|cell| wanted.earlier.is_none() || !cell.row.is_mixed);
+    if backends.is_empty() && !wanted.list {
+        // Their servers are an optional download, so they have to be requested.
+        cells.retain(|cell| !matches!(cell.backend, Backend::Kube | Backend::S3));
+    }
     ensure!(!cells.is_empty(), "no scenario matches; run `cargo xtask faults --list` to see them all");
     if wanted.list {
         println!("{}", report::list(&cells));

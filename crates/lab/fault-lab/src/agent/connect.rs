@@ -12,7 +12,8 @@ use crate::{backend::Backend, planted};
 use super::Setup;
 
 pub(super) fn options(setup: &Setup) -> Options {
-    Options::default().with_prefix(&setup.prefix).with_ttl(Duration::from_millis(setup.ttl_ms))
+    let options = Options::default().with_prefix(&setup.prefix).with_ttl(Duration::from_millis(setup.ttl_ms));
+    if setup.is_named { options.with_name("fault-lab") } else { options }
 }
 
 /// Connects as `setup` says. Its URLs are separated by commas; that of a lock space is the path of its map.
@@ -29,7 +30,7 @@ pub(super) async fn connect(setup: &Setup) -> Result<AnyLocker> {
             Backend::Redlock => "redlock:",
             Backend::Etcd => "etcd:",
             Backend::Zk => "zk:",
-            Backend::Setnx | Backend::Postgres => "",
+            Backend::Setnx | Backend::Postgres | Backend::Kube | Backend::S3 => "",
         };
         Address::new(&format!("{scheme}{urls}"))?.connect(options).await
     })

@@ -4,6 +4,7 @@ mod belief;
 mod connect;
 mod contend;
 mod holding;
+mod mixed;
 mod moves;
 mod protocol;
 mod schedule;
@@ -27,6 +28,7 @@ use tokio::{runtime::Builder, sync::mpsc};
 
 use crate::event::{Answer, Event, How, What, now};
 
+pub(crate) use mixed::{KEYS, KEYS_WITHOUT_READERS};
 pub(crate) use protocol::{Command, Gap, Halt, Order, Pace, SETUP, Schedule, Setup};
 
 use holding::{Holding, Task};
@@ -37,6 +39,8 @@ pub(crate) struct Agent {
     locker: AnyLocker,
     attempts: AtomicU64,
     ceased: AtomicBool,
+    /// The keys of the last [`Command::Keep`].
+    kept: Mutex<Vec<String>>,
     holdings: Mutex<HashMap<(u32, String), mpsc::UnboundedSender<Task>>>,
     contenders: Mutex<Vec<tokio::task::JoinHandle<()>>>,
 }
@@ -74,6 +78,7 @@ pub(crate) fn serve() -> Result<()> {
             locker,
             attempts: AtomicU64::new(0),
             ceased: AtomicBool::new(false),
+            kept: Mutex::default(),
             holdings: Mutex::default(),
             contenders: Mutex::default(),
         });
@@ -123,6 +128,17 @@ impl Agent {
                     self.contenders.lock().push(task);
                 }
                 Ok(Answer::Done)
+            }
+            Command::Mix { features, seed } => {
+                self.contenders.lock().push(tokio::spawn(mixed::run(Arc::clone(self), features, seed)));
+                Ok(Answer::Done)
+            }
+            Command::Keep { locks } => {
+                *self.kept.lock() = locks;
+                Ok(Answer::Done)
+            }
+            Command::Evict { lock, at_once } => {
+                mixed::evict(self, &lock, at_once).await.map(Answer::Accepted).map_err(|error| told(&error))
             }
             Command::Cease => {
                 self.ceased.store(true, Ordering::Relaxed);

@@ -4,7 +4,10 @@ use std::{net::SocketAddr, path::PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{backend::Backend, event::How};
+use crate::{
+    backend::Backend,
+    event::{Feature, How},
+};
 
 /// The variable in which an agent finds its [`Setup`].
 pub(crate) const SETUP: &str = "FAULT_LAB_AGENT";
@@ -19,6 +22,9 @@ pub(crate) struct Setup {
     pub(crate) urls: String,
     pub(crate) prefix: String,
     pub(crate) ttl_ms: u64,
+    /// Whether its locks store the identity of their holder.
+    #[serde(default)]
+    pub(crate) is_named: bool,
     pub(crate) store: SocketAddr,
     /// Threads of the runtime.
     pub(crate) threads: usize,
@@ -40,6 +46,20 @@ pub(crate) enum Command {
         lock: String,
         tasks: usize,
         pace: Pace,
+    },
+    /// Starts one task of the mixed workload, which runs until [`Cease`](Self::Cease).
+    Mix {
+        features: Vec<Feature>,
+        seed: u64,
+    },
+    /// Makes the mixed workload keep its guards for these keys until they are lost, or until the next `Keep`.
+    Keep {
+        locks: Vec<String>,
+    },
+    /// Evicts the holder of `lock`, if it has one.
+    Evict {
+        lock: String,
+        at_once: bool,
     },
     /// Ends the contention, each task after its present round. The answer counts the tasks that ended.
     Cease,

@@ -3,6 +3,7 @@
 mod batches;
 mod clocks;
 mod disks;
+mod mixed;
 mod moves;
 mod network;
 mod once;
@@ -13,6 +14,7 @@ mod versions;
 mod waiters;
 
 use anyhow::Result;
+use test_cluster::timing;
 
 use crate::{
     backend::Backend,
@@ -45,6 +47,8 @@ pub(crate) struct Row {
     pub(crate) patience: u32,
     /// Pauses, clocks and lost memory may make work overlap, whatever the lock does.
     pub(crate) is_calm: bool,
+    /// Whether it runs the mixed workload. That shares the machine with other tests, so it uses their time scale.
+    pub(crate) is_mixed: bool,
     quick: &'static [Backend],
     /// What is not expected to hold, and of which lock.
     limits: &'static [(Backend, Expected)],
@@ -73,7 +77,19 @@ const ALL: &[Backend] = &[Local, Setnx, Redlock, Etcd, Zk, Postgres];
 impl Row {
     const fn of(number: u32, name: &'static str, on: &'static [Backend], scenario: Scenario) -> Self {
         let (boot, quick, limits) = (Boot::Durable, &[], &[]);
-        Self { number, name, on, scenario, boot, leases: 1, patience: 0, is_calm: true, quick, limits }
+        Self {
+            number,
+            name,
+            on,
+            scenario,
+            boot,
+            leases: 1,
+            patience: 0,
+            is_calm: true,
+            is_mixed: false,
+            quick,
+            limits,
+        }
     }
 
     const fn new(
@@ -112,6 +128,10 @@ impl Row {
         Self { is_calm: false, ..self }
     }
 
+    const fn mixed(self) -> Self {
+        Self { is_mixed: true, ..self }
+    }
+
     const fn quick(self, quick: &'static [Backend]) -> Self {
         Self { quick, ..self }
     }
@@ -134,14 +154,16 @@ impl Cell {
 
     /// What must hold of its locks.
     pub(crate) fn rules(&self) -> Rules {
-        let ttl = (self.backend.ttl() * self.row.leases).as_nanos() as Nanos;
+        let scale: u32 = if self.row.is_mixed { timing::scale() } else { 1 };
+        let ttl = (self.backend.ttl() * self.row.leases * scale).as_nanos() as Nanos;
         Rules {
             ttl,
             queues_by_token: self.backend.has_entries(),
             is_calm: self.row.is_calm,
             patience: 2_000 * MS + ttl * Nanos::from(self.row.patience),
             // Of a soak, the figures tell whether anything was done.
-            enough: if self.row.number == SOAK.number { 0 } else { ENOUGH },
+            // The mixed workload waits for its own lock cycles, and their absence is a violation.
+            enough: if self.row.number == SOAK.number || self.row.is_mixed { 0 } else { ENOUGH },
         }
     }
 
@@ -185,6 +207,7 @@ pub(crate) fn all() -> Vec<Cell> {
         versions::ROWS,
         once::ROWS,
         split_brain::ROWS,
+        mixed::ROWS,
     ];
     let mut rows: Vec<_> = groups.into_iter().flatten().collect();
     rows.sort_by_key(|row| row.number);

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::event::{Event, How, Invariant, MS, Nanos, What};
+use crate::event::{Event, Feature, How, Invariant, MS, Nanos, What};
 
-use super::Finding;
+use super::{Finding, conflicts::Maximum};
 
 /// All that was written down of one attempt to acquire a lock.
 #[derive(Clone, Debug, Default)]
@@ -13,6 +13,7 @@ pub(crate) struct Attempt {
     pub(crate) agent: u32,
     pub(crate) lock: String,
     pub(crate) how: How,
+    pub(crate) is_shared: bool,
     pub(crate) invoked: Nanos,
     /// When it returned a guard, and the token.
     pub(crate) acquired: Option<(Nanos, u64)>,
@@ -78,6 +79,21 @@ pub(crate) fn attempts(events: &[Event]) -> Vec<Attempt> {
                 ..Attempt::default()
             };
             found.insert(*attempt, new);
+            continue;
+        }
+        if let What::Held { attempt, ref lock, token, feature, invoked } = *what {
+            let new = || Attempt {
+                number: attempt,
+                agent: *agent,
+                lock: lock.clone(),
+                // This disables the limit on the time of a handoff, because the client may have waited for other keys.
+                how: How::Try,
+                is_shared: feature == Feature::Shared,
+                invoked,
+                acquired: Some((at, token)),
+                ..Attempt::default()
+            };
+            found.entry(attempt).or_insert_with(new).deadlines.push((at, at));
             continue;
         }
         let killed = match what {
@@ -146,37 +162,49 @@ pub(crate) fn attempts(events: &[Event]) -> Vec<Attempt> {
     }
     let mut attempts: Vec<_> = found.into_values().collect();
     attempts.sort_by_key(|attempt| attempt.invoked);
+    remove_evicted(&mut attempts, events);
     attempts
+}
+
+/// Removes the locks that an operator freed at once, because they may overlap later ones.
+fn remove_evicted(attempts: &mut Vec<Attempt>, events: &[Event]) {
+    for event in events {
+        let What::Evicting { lock, token } = &event.what else { continue };
+        let is_evicted = |attempt: &Attempt| {
+            attempt.lock == *lock && attempt.acquired.is_some_and(|(_, own)| own == *token)
+        };
+        if let Some(index) = attempts.iter().position(is_evicted) {
+            attempts.remove(index);
+        }
+    }
 }
 
 /// Finds intervals of different attempts on one lock that overlap: beliefs, or the work under the lock.
 pub(crate) fn overlaps(attempts: &[Attempt], invariant: Invariant) -> Vec<Finding> {
-    let mut locks: HashMap<&str, Vec<(Nanos, Nanos, u64)>> = HashMap::new();
+    let mut locks: HashMap<&str, Vec<(Nanos, Nanos, u64, bool)>> = HashMap::new();
     for attempt in attempts {
         let interval = match invariant {
             Invariant::Belief => attempt.belief(),
             _ => attempt.worked,
         };
         if let Some((start, end)) = interval {
-            locks.entry(&attempt.lock).or_default().push((start, end, attempt.number));
+            locks.entry(&attempt.lock).or_default().push((start, end, attempt.number, attempt.is_shared));
         }
     }
     let mut findings = Vec::new();
     for (lock, mut intervals) in locks {
         intervals.sort_unstable();
         // The interval that reaches furthest so far: whatever begins before its end overlaps with it.
-        let mut furthest: Option<(Nanos, u64)> = None;
-        for (start, end, number) in intervals {
-            if let Some((until, other)) = furthest
+        let mut furthest = Maximum::<(Nanos, u64)>::default();
+        for (start, end, number, is_shared) in intervals {
+            if let Some((until, other)) = furthest.conflicting(is_shared)
                 && start < until
             {
                 let what = if invariant == Invariant::Belief { "believed to hold" } else { "worked under" };
                 let text = format!("two {what} {lock:?} for {} µs at once", (until.min(end) - start) / 1_000);
                 findings.push(Finding::new(invariant, start, text, &[other, number]));
             }
-            if furthest.is_none_or(|(until, _)| end > until) {
-                furthest = Some((end, number));
-            }
+            furthest.add(is_shared, (end, number));
         }
     }
     findings
@@ -212,10 +240,10 @@ pub(crate) fn late(attempts: &[Attempt]) -> Vec<Finding> {
 
 /// Finds releases that claim that the lock was held until then, when another had acquired it meanwhile.
 pub(crate) fn owners(attempts: &[Attempt]) -> Vec<Finding> {
-    let mut acquired: HashMap<&str, Vec<(Nanos, u64)>> = HashMap::new();
+    let mut acquired: HashMap<&str, Vec<(Nanos, u64, bool)>> = HashMap::new();
     for attempt in attempts {
         if let Some((at, _)) = attempt.acquired {
-            acquired.entry(&attempt.lock).or_default().push((at, attempt.number));
+            acquired.entry(&attempt.lock).or_default().push((at, attempt.number, attempt.is_shared));
         }
     }
     acquired.values_mut().for_each(|those| those.sort_unstable());
@@ -227,8 +255,9 @@ pub(crate) fn owners(attempts: &[Attempt]) -> Vec<Finding> {
             continue;
         };
         let others = &acquired[attempt.lock.as_str()];
-        let from = others.partition_point(|other| *other <= (start, attempt.number));
-        if let Some((_, other)) = others[from..].iter().take_while(|(other, _)| *other < end).next() {
+        let from = others.partition_point(|other| *other <= (start, attempt.number, attempt.is_shared));
+        let mut meanwhile = others[from..].iter().take_while(|(other, ..)| *other < end);
+        if let Some((_, other, _)) = meanwhile.find(|(.., is_shared)| !(*is_shared && attempt.is_shared)) {
             let text = "a release succeeded, though another had acquired the lock before".to_owned();
             findings.push(Finding::new(Invariant::Owner, *at, text, &[attempt.number, *other]));
         }

@@ -1,6 +1,7 @@
 //! Decides whether a history keeps the promises of the locks: pure functions over what was written down.
 
 mod attempts;
+mod conflicts;
 mod effects;
 mod progress;
 mod runs;
@@ -11,7 +12,7 @@ use crate::{
     store::Entry,
 };
 
-pub(crate) use attempts::{Attempt, Faults, attempts};
+pub(crate) use attempts::{Attempt, Faults, attempts, overlaps};
 
 /// What holds for the locks of a cell.
 #[derive(Clone, Debug)]

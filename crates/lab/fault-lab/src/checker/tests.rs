@@ -2,7 +2,11 @@
 
 use super::*;
 use crate::{
-    event::{ENOUGH, How},
+    event::{
+        ENOUGH,
+        Feature::{self, Exclusive, Shared},
+        How,
+    },
     store::{Action, Request},
 };
 
@@ -26,6 +30,13 @@ impl Story {
         let agent = (attempt >> 32) as u32;
         self.say(from, agent, What::Releasing { attempt });
         self.say(to, agent, What::Released { attempt, error: None })
+    }
+
+    /// Adds a lock of the mixed workload that is held between two times, and then released.
+    fn hold(&mut self, feature: Feature, token: u64, from: u64, to: u64) -> &mut Self {
+        let attempt: u64 = A + self.0.len() as u64;
+        let held = What::Held { attempt, lock: "x".to_owned(), token, feature, invoked: from * MS };
+        self.say(from, 1, held.clone()).say(to, 1, held).release(attempt, to, to)
     }
 
     fn found(&self) -> Vec<Invariant> {
@@ -84,6 +95,34 @@ fn an_interval_that_reaches_far_is_not_forgotten() {
     story.acquire(B, 2, 11, 12, 20);
     story.acquire(B + 1, 3, 21, 30, 40);
     assert_eq!(attempts::overlaps(&attempts(&story.0), Invariant::Belief).len(), 2);
+}
+
+#[test]
+fn readers_only_conflict_with_writers() {
+    const OVERLAP: &[Invariant] = &[Invariant::Belief, Invariant::Owner];
+    const TOKENS: &[Invariant] = &[Invariant::Tokens];
+    for (feature, token, at, expected) in [
+        (Shared, 6, 35, &[][..]),
+        (Exclusive, 9, 60, &[]),
+        (Shared, 4, 15, OVERLAP),
+        (Exclusive, 9, 45, OVERLAP),
+        (Shared, 2, 60, TOKENS),
+        (Shared, 3, 60, TOKENS),
+        (Exclusive, 7, 60, TOKENS),
+        (Exclusive, 8, 60, TOKENS),
+    ] {
+        let mut story = Story::default();
+        story.hold(Exclusive, 3, 10, 20).hold(Shared, 8, 30, 50).hold(Shared, 6, 32, 40);
+        assert_eq!(story.hold(feature, token, at, at + 1).found(), expected, "{feature:?} {token} at {at}");
+    }
+}
+
+#[test]
+fn only_the_evicted_holder_may_overlap_others() {
+    let mut story = Story::default();
+    story.hold(Exclusive, 1, 10, 50).say(15, LAB, What::Evicting { lock: "x".to_owned(), token: 1 });
+    assert_eq!(story.hold(Exclusive, 2, 20, 40).found(), []);
+    assert!(story.hold(Exclusive, 3, 30, 35).found().contains(&Invariant::Belief));
 }
 
 #[test]

@@ -2,9 +2,9 @@
 
 use std::collections::HashMap;
 
-use crate::event::{Invariant, Nanos};
+use crate::event::Invariant;
 
-use super::{Attempt, Finding, Rules};
+use super::{Attempt, Finding, Rules, conflicts::Maximum};
 
 pub(super) fn check(attempts: &[Attempt], rules: &Rules) -> Vec<Finding> {
     let mut locks: HashMap<&str, Vec<&Attempt>> = HashMap::new();
@@ -20,7 +20,9 @@ fn of_one_lock(mut holds: Vec<&Attempt>, rules: &Rules) -> Vec<Finding> {
     let mut tokens = HashMap::new();
     for hold in &holds {
         let (at, token) = granted(hold);
-        if let Some(other) = tokens.insert(token, hold.number) {
+        if let Some((other, is_shared)) = tokens.insert(token, (hold.number, hold.is_shared))
+            && !(is_shared && hold.is_shared)
+        {
             let text = format!("token {token} was given twice");
             findings.push(Finding::new(Invariant::Tokens, at, text, &[other, hold.number]));
         }
@@ -30,15 +32,16 @@ fn of_one_lock(mut holds: Vec<&Attempt>, rules: &Rules) -> Vec<Finding> {
     let mut by_return = holds.clone();
     by_return.sort_by_key(|hold| granted(hold).0);
     holds.sort_by_key(|hold| hold.invoked);
-    let (mut returned, mut largest): (usize, Option<(u64, u64)>) = (0, None);
+    let mut returned: usize = 0;
+    let mut largest = Maximum::<(u64, u64)>::default();
     for hold in &holds {
         while let Some(earlier) = by_return.get(returned).filter(|earlier| granted(earlier).0 < hold.invoked)
         {
-            largest = largest.max(Some((granted(earlier).1, earlier.number)));
+            largest.add(earlier.is_shared, (granted(earlier).1, earlier.number));
             returned += 1;
         }
         let (at, token) = granted(hold);
-        if let Some((before, other)) = largest
+        if let Some((before, other)) = largest.conflicting(hold.is_shared)
             && token < before
         {
             let text = format!("token {token} was given after {before} had been");
@@ -48,16 +51,16 @@ fn of_one_lock(mut holds: Vec<&Attempt>, rules: &Rules) -> Vec<Finding> {
 
     if rules.is_calm || rules.queues_by_token {
         let invariant = if rules.queues_by_token { Invariant::Order } else { Invariant::Tokens };
-        let mut last: Option<(Nanos, u64, u64)> = None;
+        let mut largest = Maximum::<(u64, u64)>::default();
         for hold in by_return {
             let (at, token) = granted(hold);
-            if let Some((_, before, other)) = last
+            if let Some((before, other)) = largest.conflicting(hold.is_shared)
                 && token < before
             {
                 let text = format!("token {token} was granted after token {before}");
                 findings.push(Finding::new(invariant, at, text, &[other, hold.number]));
             }
-            last = last.max(Some((at, token, hold.number)));
+            largest.add(hold.is_shared, (token, hold.number));
         }
     }
     findings

@@ -17,8 +17,9 @@ use anyhow::{Context, Result, bail, ensure};
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use test_cluster::{
-    Behaviour, Direction, Proxy, eventually,
+    Behaviour, Direction, Proxy, eventually, minio,
     process::{is_stopped, signal},
+    servers::ambient_variables,
 };
 
 use crate::{
@@ -111,8 +112,12 @@ impl Process {
         history: &Arc<History>,
     ) -> Result<Arc<Self>> {
         let mut program = Program::new(version.program()?);
+        for name in ambient_variables() {
+            program.env_remove(name);
+        }
         program
             .arg("agent")
+            .envs(minio::ENVIRONMENT)
             .env(SETUP, serde_json::to_string(setup)?)
             .envs(environment.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::piped())

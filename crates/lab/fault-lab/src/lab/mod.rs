@@ -3,6 +3,7 @@
 pub(crate) mod agents;
 mod expectations;
 pub(crate) mod servers;
+pub(crate) mod workload;
 
 use std::{
     net::SocketAddr,
@@ -69,6 +70,9 @@ pub(crate) struct Special {
     pub(crate) servers: Option<Vec<SocketAddr>>,
     /// Both versions in turn, unless given.
     pub(crate) version: Option<Version>,
+    /// Overrides the scenario's TTL.
+    pub(crate) ttl: Option<Duration>,
+    pub(crate) is_named: bool,
 }
 
 impl Special {
@@ -187,7 +191,8 @@ impl<'a> Lab<'a> {
             backend: self.backend,
             urls,
             prefix: self.prefix.clone(),
-            ttl_ms: self.ttl.as_millis() as u64,
+            ttl_ms: special.ttl.unwrap_or(self.ttl).as_millis() as u64,
+            is_named: special.is_named,
             store: self.store.address,
             threads: 2,
         };

@@ -5,9 +5,10 @@ use std::{any::Any, net::SocketAddr, ops::Deref, time::Duration};
 use anyhow::{Context, Result, ensure};
 use lock_core::Key;
 use lock_redis::Prefix;
+use serde_json::Value;
 use test_cluster::{
     Cluster, Etcd, EtcdCluster, Kind, Persistence, Postgres, Redis, ZooKeeper, ZooKeeperCluster, etcd,
-    eventually, postgres, process::is_running, redis, tools::Version, zookeeper,
+    eventually, kube, minio, postgres, process::is_running, redis, tools::Version, zookeeper,
 };
 
 use crate::{backend::Backend, expected::Expected, shim::Shim};
@@ -19,6 +20,8 @@ use super::PATIENCE;
 pub(crate) enum Boot {
     /// They keep what they acknowledged.
     Durable,
+    /// Like `Durable`, but etcd and ZooKeeper have only one server, which needs less CPU time.
+    Single,
     /// Their clocks can be set, and run faster or slower.
     Shimmed,
     /// They keep what they acknowledged on a disk that can be made slow, and one can be cut off from the others.
@@ -74,20 +77,28 @@ impl Servers {
             Backend::Etcd => etcd::KIND,
             Backend::Zk => zookeeper::KIND,
             Backend::Postgres => postgres::KIND,
+            // The lab's gateway doesn't support TLS.
+            Backend::Kube => {
+                Kind { url: |port| format!("kube:http://127.0.0.1:{port}/default"), ..kube::KIND }
+            }
+            Backend::S3 => minio::KIND,
             _ => redis::DURABLE,
         };
+        let members: usize = if boot == Boot::Single { 1 } else { 3 };
         let ground: Box<dyn Ground> = match (backend.soil(), boot) {
-            (Backend::Local | Backend::Sharded | Backend::Planted { .. }, _) | (_, Boot::Own) => {
-                Box::new(Vec::new())
-            }
+            (
+                Backend::Local | Backend::Kube | Backend::S3 | Backend::Sharded | Backend::Planted { .. },
+                _,
+            )
+            | (_, Boot::Own) => Box::new(Vec::new()),
             (Backend::Setnx, _) => Box::new(redis(1)?),
             (Backend::Redlock, _) => Box::new(redis(5)?),
             (Backend::Etcd, Boot::Isolable) => Box::new(Etcd::builder().proxied_peers().start_cluster(3)?),
-            (Backend::Etcd, _) => Box::new(EtcdCluster::start(3)?),
+            (Backend::Etcd, _) => Box::new(EtcdCluster::start(members)?),
             (Backend::Zk, Boot::Isolable) => {
                 Box::new(ZooKeeper::builder().proxied().config("forceSync", "yes").start_cluster(3)?)
             }
-            (Backend::Zk, _) => Box::new(ZooKeeperCluster::start(3)?),
+            (Backend::Zk, _) => Box::new(ZooKeeperCluster::start(members)?),
             (Backend::Postgres, _) => Box::new(Postgres::start()?),
         };
         Ok(Self { kind, ground, shims })
@@ -167,6 +178,8 @@ impl Ground for Vec<Redis> {
                 left.extend(redis.command(&["KEYS", &format!("{prefix}:{{*}}{kind}*")])?.texts());
             }
         }
+        // The description of a named client stays for five minutes.
+        left.retain(|key| !key.starts_with(&format!("{prefix}:{{process}}:")));
         Ok(left)
     }
 }
@@ -180,7 +193,17 @@ impl Ground for EtcdCluster {
     }
 
     fn sessions(&self) -> Result<usize> {
-        Ok(self[self.leader()?].call("/v3/lease/leases", "{}")?.matches("\"ID\"").count())
+        /// The TTL of the lease on which an eviction is recorded, which is not a session.
+        const THIRTY_DAYS: &str = "2592000";
+        let leader: &Etcd = &self[self.leader()?];
+        let list: Value = serde_json::from_str(&leader.call("/v3/lease/leases", "{}")?)?;
+        let mut sessions: usize = 0;
+        for lease in list["leases"].as_array().into_iter().flatten() {
+            let details: Value =
+                serde_json::from_str(&leader.call("/v3/lease/timetolive", &lease.to_string())?)?;
+            sessions += usize::from(details["grantedTTL"] != THIRTY_DAYS);
+        }
+        Ok(sessions)
     }
 }
 

@@ -88,8 +88,11 @@ impl ZooKeeperCluster {
     }
 
     /// Returns the member that leads, once one does and another follows it. Members that are killed or paused are not
-    /// asked.
+    /// asked. A standalone server counts as the leader.
     pub fn leader(&self) -> Result<usize> {
+        if self.nodes.len() == 1 {
+            return Ok(0);
+        }
         let asked = |node: &ZooKeeper| node.pid().is_some_and(|pid| !is_stopped(pid));
         eventually("a leader with a follower", ELECTION_BOUND.get(), || {
             let modes: Vec<_> = self.nodes.iter().map(|node| asked(node).then(|| node.mode())).collect();

@@ -1,0 +1,245 @@
+//! A random workload that uses all features on the same few keys.
+
+use std::{
+    future::poll_fn,
+    pin::pin,
+    sync::{Arc, atomic::Ordering},
+    task::Poll,
+    time::Duration,
+};
+
+use lock_core::{AnyLocker, ErrorKind, Evict, FencingToken, Identity, LockGuard, Once, Result, Run, Term};
+use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use tokio::time::{self, Instant};
+
+use super::{Agent, say, say_at, told};
+use crate::event::{Feature, Invariant, MS, Nanos, Stage, What, now};
+
+/// All keys of the workload. The last three are the permits of the semaphore `a`.
+pub(crate) const KEYS: [&str; 6] = ["a", "b/c", "d", "a#permit0", "a#permit1", "a#permit2"];
+const PLAIN_KEYS: &[&str] = KEYS.split_at(3).0;
+const KEYS_WITH_READERS: &[&str] = KEYS.split_at(2).0;
+pub(crate) const KEYS_WITHOUT_READERS: &[&str] = KEYS.split_at(2).1;
+
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Runs random operations until the workload is stopped or the locker is closed.
+pub(super) async fn run(agent: Arc<Agent>, features: Vec<Feature>, seed: u64) {
+    let mut seeds = StdRng::seed_from_u64(seed);
+    while !agent.ceased.load(Ordering::Relaxed) {
+        // Each operation has its own generator, so that its outcome doesn't affect the choice of later operations.
+        let mut random = StdRng::from_rng(&mut seeds);
+        let operation = Operation::choose(&agent, &features, &mut random);
+        if let Err(error) = operation.run(&mut random).await {
+            match error.kind() {
+                ErrorKind::Closed => return,
+                ErrorKind::Lost | ErrorKind::Unavailable => {}
+                _ => operation.fail(Invariant::Errors, format!("a fault never causes {:?}", told(&error))),
+            }
+        }
+        // why: keys must sometimes be free, and a client whose requests fail must not spin
+        time::sleep(Duration::from_millis(random.random_range(0..20))).await;
+    }
+}
+
+/// Tries to evict the holder of `key`, and returns whether it did.
+pub(super) async fn evict(agent: &Agent, key: &str, at_once: bool) -> Result<bool> {
+    let Some(holder) = agent.locker.holder(key).await? else { return Ok(false) };
+    if at_once {
+        say(agent.setup.agent, What::Evicting { lock: key.to_owned(), token: holder.fencing_token.get() });
+    }
+    let how = if at_once { Evict::AtOnce } else { Evict::ToldFirst };
+    agent.locker.evict(&holder, how, Identity::here("operator")).await
+}
+
+fn pick<T: Copy>(choices: &[T], random: &mut StdRng) -> T {
+    *choices.choose(random).expect("the list is not empty")
+}
+
+/// Which variant of an acquire method is called.
+#[derive(Clone, Copy)]
+enum Call {
+    Wait,
+    Try,
+    TryFor,
+    /// Waits, but drops the future after this many polls, or at the timeout.
+    Cancel(u32),
+}
+
+/// One acquire, and what is done with its guard.
+struct Operation<'a> {
+    agent: &'a Agent,
+    feature: Feature,
+    call: Call,
+    invoked: Nanos,
+    timeout: Duration,
+    hold_time: Duration,
+}
+
+impl<'a> Operation<'a> {
+    fn choose(agent: &'a Agent, features: &[Feature], random: &mut StdRng) -> Self {
+        let cancel = Call::Cancel(random.random_range(1..=4));
+        Self {
+            agent,
+            feature: pick(features, random),
+            call: pick(&[Call::Wait, Call::Wait, Call::Try, Call::TryFor, cancel], random),
+            invoked: now(),
+            timeout: Duration::from_millis(random.random_range(0..60)),
+            hold_time: Duration::from_millis(match random.random_range(0..200) {
+                // Long enough for a renewal.
+                0 => agent.setup.ttl_ms * 2 / 5,
+                1..50 => 0,
+                _ => random.random_range(0..agent.setup.ttl_ms / 100),
+            }),
+        }
+    }
+
+    async fn run(&self, random: &mut StdRng) -> Result<()> {
+        let locks: &AnyLocker = &self.agent.locker;
+        let guard: Option<LockGuard> = match self.feature {
+            Feature::Exclusive => {
+                let key: &str = pick(&KEYS, random);
+                self.acquire(locks.lock(key), locks.try_lock(key), locks.try_lock_for(key, self.timeout))
+                    .await?
+            }
+            Feature::Shared => {
+                let key: &str = pick(KEYS_WITH_READERS, random);
+                let try_for = locks.try_lock_shared_for(key, self.timeout);
+                self.acquire(locks.lock_shared(key), locks.try_lock_shared(key), try_for).await?
+            }
+            Feature::Semaphore => self.permit(random.random_range(1..=3)).await?,
+            Feature::LockAll => return self.lock_all(PLAIN_KEYS.sample(random, 2).copied().collect()).await,
+            Feature::Lead => return self.lead(pick(PLAIN_KEYS, random)).await,
+            Feature::Once => return self.once(pick(PLAIN_KEYS, random)).await,
+        };
+        let Some(guard) = guard else { return Ok(()) };
+        let attempts: Vec<u64> = self.hold_guard(&guard).await;
+        match random.random_range(0..6) {
+            0 => drop(guard),
+            1 => _ = self.cancel(guard.release(), 1).await?,
+            2 => guard.verify().await?,
+            _ => self.release(&attempts, guard.release()).await?,
+        }
+        Ok(())
+    }
+
+    async fn permit(&self, count: usize) -> Result<Option<LockGuard>> {
+        let permits = self.agent.locker.permits("a", count);
+        let acquire =
+            self.acquire(permits.acquire(), permits.try_acquire(), permits.try_acquire_for(self.timeout));
+        let Some(permit) = acquire.await? else { return Ok(None) };
+        if permit.slot() >= count {
+            self.fail(Invariant::Belief, format!("none of {count} permits has the index {}", permit.slot()));
+        }
+        Ok(Some(permit.into_guard()))
+    }
+
+    async fn lock_all(&self, keys: Vec<&'static str>) -> Result<()> {
+        let locks: &AnyLocker = &self.agent.locker;
+        let try_for = locks.try_lock_all_for(&keys, self.timeout);
+        let acquire = self.acquire(locks.lock_all(&keys), locks.try_lock_all(&keys), try_for);
+        let Some(guard) = acquire.await? else { return Ok(()) };
+        let held: Vec<(&str, FencingToken)> = keys
+            .iter()
+            .map(|key| (*key, guard.fencing_token(key).expect("the guard has each key")))
+            .collect();
+        let attempts: Vec<u64> = self.hold(&held, || guard.is_held()).await;
+        self.release(&attempts, guard.release()).await
+    }
+
+    async fn lead(&self, key: &str) -> Result<()> {
+        let work =
+            |term: Term| async move { self.hold(&[(key, term.fencing_token())], || term.is_held()).await };
+        self.agent.locker.lead(key, work).await.map(drop)
+    }
+
+    async fn once(&self, key: &str) -> Result<()> {
+        let locks: &AnyLocker = &self.agent.locker;
+        let number: u64 = self.invoked / (500 * MS);
+        let run = Run::named(number.to_string());
+        let try_for = locks.try_once_for(key, &run, self.timeout);
+        let acquire = self.acquire(locks.once(key, &run), locks.try_once(key, &run), try_for);
+        let Some(Once::Mine(guard)) = acquire.await? else { return Ok(()) };
+        let attempt: u64 = self.hold_guard(&guard).await[0];
+        guard.done().await?;
+        // A fault can cause a run to be repeated until it is recorded, so only recorded runs are logged.
+        for stage in [Stage::Works, Stage::Recorded] {
+            self.log(What::Run { attempt, run: number, stage });
+        }
+        Ok(())
+    }
+
+    /// Polls only the future that this operation's [`Call`] selects.
+    async fn acquire<T>(
+        &self,
+        wait: impl Future<Output = Result<T>>,
+        try_now: impl Future<Output = Result<Option<T>>>,
+        try_for: impl Future<Output = Result<Option<T>>>,
+    ) -> Result<Option<T>> {
+        match self.call {
+            Call::Wait => wait.await.map(Some),
+            Call::Try => try_now.await,
+            Call::TryFor => try_for.await,
+            Call::Cancel(polls) => self.cancel(wait, polls).await,
+        }
+    }
+
+    /// Drops `future` and returns `None` if it is still pending after `polls` polls, or at the timeout.
+    async fn cancel<T>(&self, future: impl Future<Output = Result<T>>, mut polls: u32) -> Result<Option<T>> {
+        let mut future = pin!(future);
+        let limited = poll_fn(|context| {
+            polls -= 1;
+            match future.as_mut().poll(context) {
+                Poll::Pending if polls == 0 => Poll::Ready(None),
+                poll => poll.map(Some),
+            }
+        });
+        time::timeout(self.timeout, limited).await.ok().flatten().transpose()
+    }
+
+    async fn hold_guard(&self, guard: &LockGuard) -> Vec<u64> {
+        self.hold(&[(guard.key().as_str(), guard.fencing_token())], || guard.is_held()).await
+    }
+
+    /// Logs the times at which `is_held` returns `true`, until the hold time is over. Returns an attempt number for
+    /// each of the `locks`.
+    async fn hold(&self, locks: &[(&str, FencingToken)], is_held: impl Fn() -> bool) -> Vec<u64> {
+        let Self { agent, feature, invoked, .. } = *self;
+        let attempts: Vec<u64> = locks.iter().map(|_| agent.next_attempt()).collect();
+        let end = Instant::now() + self.hold_time;
+        loop {
+            // The clock is read first, because the process can be paused between these two steps.
+            let at: Nanos = now();
+            if !is_held() {
+                return attempts;
+            }
+            for (&attempt, &(key, token)) in attempts.iter().zip(locks) {
+                let held = What::Held { attempt, lock: key.to_owned(), token: token.get(), feature, invoked };
+                say_at(at, agent.setup.agent, held);
+            }
+            let is_kept: bool = agent.kept.lock().iter().any(|kept| locks.iter().any(|(key, _)| key == kept));
+            if Instant::now() >= end && !is_kept {
+                return attempts;
+            }
+            // why: the lock is held for a while
+            time::sleep(SAMPLE_INTERVAL).await;
+        }
+    }
+
+    async fn release(&self, attempts: &[u64], release: impl Future<Output = Result<()>>) -> Result<()> {
+        attempts.iter().for_each(|&attempt| self.log(What::Releasing { attempt }));
+        let result: Result<()> = release.await;
+        for &attempt in attempts {
+            self.log(What::Released { attempt, error: result.as_ref().err().map(told) });
+        }
+        result
+    }
+
+    fn fail(&self, invariant: Invariant, expectation: String) {
+        self.log(What::Expected { invariant, holds: false, text: expectation });
+    }
+
+    fn log(&self, what: What) {
+        say(self.agent.setup.agent, what);
+    }
+}

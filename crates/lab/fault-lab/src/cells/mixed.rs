@@ -1,0 +1,105 @@
+//! The mixed workload under random faults, and the controls that show that its checks can fail.
+
+use std::net::SocketAddr;
+
+use anyhow::Result;
+use rand::RngExt;
+use test_cluster::{Minio, Redis, Server, eventually};
+
+use super::{Expected, R, REZP, Row, Setnx};
+use crate::{
+    backend::Backend::{Kube, S3},
+    event::Invariant,
+    gateway::{Gateway, RequestFault},
+    lab::{
+        Boot, Lab, Special,
+        workload::{
+            BOUND,
+            ClientFault::{Close, Evict, Kill, Pause, Reset, Stall},
+            Workload,
+        },
+    },
+};
+
+const CONTROL: Expected = Expected::Limit(
+    &[Invariant::Belief, Invariant::Tokens, Invariant::Owner, Invariant::Runs],
+    "this control disables mutual exclusion, and the checker must notice",
+);
+
+pub(super) const ROWS: &[Row] = &[
+    Row::alone(73, "mixed workload with client faults", REZP, client_faults).boot(Boot::Single).mixed(),
+    Row::alone(73, "mixed workload with HTTP faults", &[Kube, S3], http_faults).boot(Boot::Own).mixed(),
+    Row::alone(74, "control: a client uses another server", R, another_server)
+        .boot(Boot::Single)
+        .mixed()
+        .limits(&[(Setnx, CONTROL)]),
+    Row::alone(74, "control: write conflicts are hidden", &[Kube, S3], hidden_conflicts)
+        .boot(Boot::Own)
+        .mixed()
+        .limits(&[(Kube, CONTROL), (S3, CONTROL)]),
+];
+
+fn client_faults(lab: &Lab<'_>) -> Result<()> {
+    let mut workload = Workload::start(lab, Special::default())?;
+    let mut faults = vec![Kill, Close, Pause, Stall, Evict { at_once: false }];
+    faults.extend([Reset, Reset, Evict { at_once: true }].repeat(4));
+    workload.inject(faults, 10)?;
+    workload.finish()
+}
+
+fn http_faults(lab: &Lab<'_>) -> Result<()> {
+    let (_server, gateway) = start_http_server(lab)?;
+    let mut workload = Workload::start(lab, Special::at(gateway.address))?;
+    let fault = lab.fault("requests are dropped, delayed, duplicated and answered with errors");
+    gateway.enable(
+        0.3,
+        &[
+            RequestFault::Drop,
+            RequestFault::DropResponse,
+            RequestFault::Delay,
+            RequestFault::DelayResponse,
+            RequestFault::Duplicate,
+            RequestFault::Replay,
+            RequestFault::ErrorAfter,
+            RequestFault::ErrorBefore,
+        ],
+    );
+    let writes: usize = eventually("every kind of fault", BOUND.get(), || gateway.affected_writes())?;
+    fault.fired(format!("each kind of fault was among the first {writes} affected writes"));
+    workload.inject(vec![Kill, Close, Pause, Stall], 5)?;
+    fault.fired(format!("{} writes were affected in total", gateway.affected_writes()?));
+    gateway.enable(0.0, &[]);
+    fault.end();
+    workload.finish()
+}
+
+fn another_server(lab: &Lab<'_>) -> Result<()> {
+    let other = Redis::start()?;
+    let mut workload = Workload::start(lab, Special::default())?;
+    let fault = lab.fault("a client uses another server");
+    workload.add_clients(1, &Special::at(other.address()))?;
+    fault.fired(workload.wait_for_overlap()?);
+    fault.end();
+    Ok(())
+}
+
+fn hidden_conflicts(lab: &Lab<'_>) -> Result<()> {
+    let (_server, gateway) = start_http_server(lab)?;
+    let workload = Workload::start(lab, Special::at(gateway.address))?;
+    let fault = lab.fault("writes whose condition failed are reported as successful");
+    gateway.enable(1.0, &[RequestFault::HideConflict]);
+    fault.fired(workload.wait_for_overlap()?);
+    fault.end();
+    Ok(())
+}
+
+fn start_http_server(lab: &Lab<'_>) -> Result<(Box<dyn Server>, Gateway)> {
+    let (address, server): (SocketAddr, Box<dyn Server>) = if lab.backend == Kube {
+        let kube = test_cluster::Kube::start()?;
+        (kube.proxy_address(), Box::new(kube))
+    } else {
+        let minio = Minio::start()?;
+        (minio.address(), Box::new(minio))
+    };
+    Ok((server, Gateway::start(address, lab.ttl * 2, lab.dice.lock().random())?))
+}
