@@ -214,7 +214,7 @@ impl Servers {
         let client = self.client(name).await?;
         let check = async || {
             match client.clone().status().await.map_err(Failure::from) {
-                // Some versions tell their status to root alone; none of these versions is too old.
+                // Some versions only show their status to root. All are 3.4 or later, but not all have the lease fix.
                 Err(failure) if failure.fate() == Fate::Refused => {}
                 status => {
                     let status = status?;
