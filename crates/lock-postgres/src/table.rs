@@ -198,7 +198,7 @@ impl Table {
 
     fn warn_unless_durable(&self, catalog: &Row) {
         for (column, advice) in
-            [("has_fsync", "set fsync to on"), ("is_logged", "run ALTER TABLE lock_lease SET LOGGED")]
+            [("has_fsync", "set fsync to on"), ("is_logged", "alter the table lock_lease with SET LOGGED")]
         {
             if !catalog.get::<_, bool>(column) {
                 let message: String = format!(

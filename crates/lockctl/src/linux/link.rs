@@ -154,7 +154,7 @@ impl Link {
                         continue;
                     }
                     LinkEvent::Told(FromKeeper::Warning(text)) => {
-                        self.voice.say_unless_blocked(text);
+                        self.voice.warn(text);
                         continue;
                     }
                     // A lock on files has no deadline, and is held until this process ends too.

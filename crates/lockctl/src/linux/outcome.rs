@@ -161,6 +161,14 @@ impl Voice {
         }
     }
 
+    /// Prints a warning from the keeper. A single Redis server has no append-only file by default, and some managed
+    /// servers can't have one. That warning needs `--verbose`, or cron would mail it after every run.
+    pub(super) fn warn(self, text: &str) {
+        if self.is_verbose || !text.contains("has no append-only file, so after a restart") {
+            self.say_unless_blocked(text);
+        }
+    }
+
     pub(super) fn tell(self, text: impl fmt::Display) {
         if self.is_verbose {
             self.say(text);

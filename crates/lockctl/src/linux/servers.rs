@@ -47,7 +47,7 @@ fn details(state: &ServerState) -> Option<String> {
     Some(match state {
         ServerState::Voting => return None,
         ServerState::NotVoting { remaining_wait: None } => {
-            "new or lost its data; no client has started its recovery".to_owned()
+            "new or lost its data; a client can start its recovery if a majority votes".to_owned()
         }
         ServerState::NotVoting { remaining_wait: Some(Duration::ZERO) } => {
             "lost its data; the next client can restore its vote".to_owned()

@@ -15,7 +15,7 @@ use anyhow::{Context, Result, ensure};
 use lock_any::{Address, AnyLocker, LockGuard, Options};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use test_cluster::{Persistence, Redis, Scaled, eventually, process::is_running, servers::ambient_variables};
+use test_cluster::{Redis, Scaled, eventually, process::is_running, servers::ambient_variables};
 
 /// So long a test waits for what should come at once, on a machine that is busy with something else.
 pub(crate) const SOON: Scaled = Scaled::from_secs(30);
@@ -56,7 +56,7 @@ pub(crate) struct Place {
 
 impl Scene {
     pub(crate) fn new(key: &str) -> Result<Self> {
-        let redis = Redis::builder().persistence(Persistence::AofAlways).start()?;
+        let redis = Redis::start()?;
         let place = Place::new(key, redis.url())?;
         Ok(Self { redis, place })
     }

@@ -377,6 +377,6 @@ fn verbose_prints_the_server_and_the_prefix() -> Result<()> {
     let scene = Scene::new("verbose")?;
     let (_, said) = scene.ends(0, ["run", "-v", "--prefix", "jobs", &scene.key, "true"])?;
     let expected = format!("connected to redis://{} with prefix \"jobs\"", scene.redis.address());
-    assert!(said.contains(&expected), "{said}");
+    assert!(said.contains(&expected) && said.contains("has no append-only file"), "{said}");
     Ok(())
 }
