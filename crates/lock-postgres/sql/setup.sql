@@ -330,12 +330,13 @@ BEGIN
   PERFORM pg_advisory_xact_lock_shared(hashtextextended(lock_name, seed()));
   -- READ COMMITTED sees every earlier grant here. With an older snapshot, the row lock fails with 40001, because the
   -- grant locked the row FOR UPDATE. Renewals and releases do not conflict with this lock.
-  -- The row type is read in the same statement, because a cached plan is only discarded when a table in it changes.
-  SELECT table_oid(), (
+  -- The row type is looked up after this statement's FROM has locked the table. Otherwise a cached plan could keep the
+  -- type of a table that has been replaced.
+  SELECT table_oid(), held.ttl INTO row_type, lease_ttl FROM (SELECT) AS one LEFT JOIN (
     SELECT lease.ttl FROM public.lock_lease AS lease
     WHERE lease.name = lock_name AND lease.token = lock_fence.token AND lease.owner IS NOT NULL
     FOR KEY SHARE
-  ) INTO row_type, lease_ttl;
+  ) AS held ON true;
   -- VACUUM FULL and CLUSTER discard the flag by which an old row version shows that it was locked FOR UPDATE, and a
   -- copy of the table never had it. So the table must have the same file and name as in the snapshot. The query reads
   -- the catalog as of the snapshot, while the two functions see its current state.

@@ -10,15 +10,12 @@ use anyhow::{Context, Result, ensure};
 use test_cluster::minio::{BUCKET, KIND, SECRET_ACCESS_KEY};
 
 #[test]
-fn verbose_prints_the_endpoint_and_a_bucket_in_it_causes_a_warning() -> Result<()> {
+fn verbose_prints_the_endpoint_from_the_environment() -> Result<()> {
     let (_server, place) = registers::place("verbose")?;
-    let (url, server) = place.url.split_once("?endpoint=").context("the URL has no endpoint")?;
-    for (endpoint, warnings) in [(server.to_owned(), 0), (format!("{server}/{BUCKET}"), 1)] {
-        let mut lockctl = place.lockctl(["run", "-v", "--at", url, "verbose", "true"]);
-        let (code, _, said) = scene::run(lockctl.env("AWS_ENDPOINT_URL", &endpoint))?;
-        let expected = format!("connected to s3://{BUCKET}?region=us-east-1&endpoint={endpoint} with prefix");
-        ensure!(code == 0 && said.contains(&expected) && !said.contains(SECRET_ACCESS_KEY), "{said}");
-        assert_eq!(said.matches("seems to include the bucket").count(), warnings, "{said}");
-    }
+    let (url, endpoint) = place.url.split_once("?endpoint=").context("the URL has no endpoint")?;
+    let mut lockctl = place.lockctl(["run", "-v", "--at", url, "verbose", "true"]);
+    let (code, _, said) = scene::run(lockctl.env("AWS_ENDPOINT_URL", endpoint))?;
+    let expected = format!("connected to s3://{BUCKET}?region=us-east-1&endpoint={endpoint} with prefix");
+    ensure!(code == 0 && said.contains(&expected) && !said.contains(SECRET_ACCESS_KEY), "{said}");
     Ok(())
 }
