@@ -1,3 +1,4 @@
+-- script: lock-redis/evict
 -- Takes a key from its holder, and leaves it to nobody until the lease ends or the holder releases it. The holder
 -- believes in its hold for no longer than that, so no two clients hold the key.
 --

@@ -1,3 +1,4 @@
+-- script: lock-redis/holders
 -- Tells of locks that are held: of those that are named, or of some of all with each call.
 --
 -- KEYS the locks; or a name whose server is asked

@@ -1,3 +1,4 @@
+-- script: lock-redis/inspect
 -- Looks up the holder of a key.
 --
 -- KEYS[1] the lock

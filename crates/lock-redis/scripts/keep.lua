@@ -1,3 +1,4 @@
+-- script: lock-redis/keep
 -- Keeps a text for people.
 --
 -- KEYS[1] the name   ARGV[1] the text   ARGV[2] for how many ms

@@ -1,3 +1,4 @@
+-- script: lock-redis/read
 -- Reads what is kept under several names of one slot.
 --
 -- KEYS the names

@@ -1,3 +1,4 @@
+-- script: lock-redis/renew
 -- Sets the leases of claims back to their full TTL, where the claim still holds the key. Never creates anything.
 --
 -- KEYS the locks   ARGV[1] TTL in ms   ARGV[2..] the owner id of each

@@ -1,3 +1,4 @@
+-- script: lock-redlock/accept
 -- Accepts a proposal, unless this server has promised a larger ballot; see prepare.lua.
 --
 -- KEYS[1] what this server remembers; see survey.lua

@@ -1,3 +1,4 @@
+-- script: lock-redlock/acquire
 -- Gives this server's vote to a claim, or says why not. A server runs scripts one after the other, so the order in
 -- which requests arrive decides between claims:
 --

@@ -1,3 +1,4 @@
+-- script: lock-redlock/adopt
 -- Takes over the copy of a hold: gives the copy a lease, if its slot is open in the epoch for which the copy was made.
 -- If the hold has a lease already, prolongs that. Never creates a hold.
 --

@@ -1,3 +1,4 @@
+-- script: lock-redlock/batch
 -- Runs acquires and releases of many callers, as if each had come alone. Most need no script: the key is free, or the
 -- hold ends, and nobody waits. What these need is done for all of them by one call of Redis each. The scripts run for
 -- the others, one after another; see acquire.lua and release.lua.

@@ -1,3 +1,4 @@
+-- script: lock-redlock/census
 -- Lists locks with their values, some with each call.
 --
 -- KEYS[1] what this server remembers; see survey.lua

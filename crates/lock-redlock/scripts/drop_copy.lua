@@ -1,3 +1,4 @@
+-- script: lock-redlock/drop_copy
 -- Deletes the copy of a hold, if the copy is unchanged, and reserves the key for the first waiter.
 --
 -- KEYS[1] the lock   KEYS[2] the queue; see queue.lua

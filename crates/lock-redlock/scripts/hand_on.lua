@@ -1,3 +1,4 @@
+-- script: lock-redlock/hand_on
 -- Reserves a free key for the next waiter, after a reservation ended because the waiter before did not come.
 --
 -- KEYS[1] the lock   KEYS[2] the queue; see queue.lua

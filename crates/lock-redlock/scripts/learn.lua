@@ -1,3 +1,4 @@
+-- script: lock-redlock/learn
 -- Learns the proposals that were agreed on, and also accepts each of them unless a larger ballot was promised; see
 -- prepare.lua.
 --

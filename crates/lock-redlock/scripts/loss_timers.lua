@@ -1,3 +1,4 @@
+-- script: lock-redlock/loss_timers
 -- Starts and deletes this server's timers for the data losses of other servers; see loss_timers.rs.
 --
 -- KEYS[1] this server's metadata; see survey.lua

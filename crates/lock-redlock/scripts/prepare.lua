@@ -1,3 +1,4 @@
+-- script: lock-redlock/prepare
 -- Promises to accept no proposal with a smaller ballot, and returns the proposal that this server accepted last.
 --
 -- A register has three fields in what this server remembers. All ballots have the same width, so they compare as text.

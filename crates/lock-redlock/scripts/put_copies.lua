@@ -1,3 +1,4 @@
+-- script: lock-redlock/put_copies
 -- Writes copies of holds, if the slot is being prepared here. A copy has no TTL.
 --
 -- KEYS[1] what this server remembers; see survey.lua   KEYS[2...] the locks

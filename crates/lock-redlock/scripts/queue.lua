@@ -1,3 +1,4 @@
+-- script: lock-redlock/queue
 -- The queue of a lock at one server: the waiters, and the waiter for whom the free key is reserved.
 --
 -- The queue is a sorted set. A member is the owner id of a waiter, followed by the channel of the waiter's process, or

@@ -1,3 +1,4 @@
+-- script: lock-redlock/refuse
 -- Stands before release.lua where requests for this server's vote may still arrive after the end of their claim. Has
 -- acquire.lua refuse them, as if the server had voted for each of them and taken the vote back.
 --

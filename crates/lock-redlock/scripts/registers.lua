@@ -1,3 +1,4 @@
+-- script: lock-redlock/registers
 -- Returns what this server knows of a register, or of all registers; see prepare.lua.
 --
 -- KEYS[1] what this server remembers; see survey.lua

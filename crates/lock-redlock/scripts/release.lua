@@ -1,3 +1,4 @@
+-- script: lock-redlock/release
 -- Ends a claim at this server: the claim loses its vote and its place in the queue, and the reservation if the claim is
 -- next. If the key is free then, the key is reserved for the first waiter. The vote of another claim stays.
 --

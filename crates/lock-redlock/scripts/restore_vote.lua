@@ -1,3 +1,4 @@
+-- script: lock-redlock/restore_vote
 -- Tells a server that forgot its votes what the other servers know, and gives the vote back.
 --
 -- KEYS[1] what this server remembers; see survey.lua

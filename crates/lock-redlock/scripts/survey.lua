@@ -1,3 +1,4 @@
+-- script: lock-redlock/survey
 -- Tells what this server remembers, and makes the server remember the longest TTL that any client asks for.
 --
 -- Over a new connection, the survey also decides whether the server keeps its vote. In two cases the data may be older

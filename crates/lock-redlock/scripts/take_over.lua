@@ -1,3 +1,4 @@
+-- script: lock-redlock/take_over
 -- Goes on with the newest token that f3d1101 knew here. Its programs have votes here as long as what it remembered has
 -- a "ttl", which an operator takes away.
 --

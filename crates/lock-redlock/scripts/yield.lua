@@ -1,3 +1,4 @@
+-- script: lock-redlock/yield
 -- Takes back the vote of a claim that got too few votes and goes on waiting. The claim gets or keeps a place in the
 -- queue. If the key is free then, the key is reserved for the first waiter. The vote of another claim stays.
 --

@@ -1,3 +1,4 @@
+-- script: lock-setnx/acquire
 -- Grants a key to a claim, or refuses the claim and gives it a place in the queue.
 --
 -- Redis runs one script at a time, so every race for a key is decided here, by what the script finds:

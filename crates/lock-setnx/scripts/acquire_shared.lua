@@ -1,3 +1,4 @@
+-- script: lock-setnx/acquire_shared
 -- Grants a shared lock, or refuses the claim and adds it to the queue. See readers.lua.
 --
 -- The first reader acquires the key like a writer, and renames the owner to a group. Other readers join the group and

@@ -1,3 +1,4 @@
+-- script: lock-setnx/adopt
 -- Takes over the copy of a hold: gives the copy a lease, and removes its label.
 --
 -- KEYS[1] the lock   KEYS[2] the marker of its slot

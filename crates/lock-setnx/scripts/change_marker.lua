@@ -1,3 +1,4 @@
+-- script: lock-setnx/change_marker
 -- Changes the marker of a slot, if the marker is the expected one.
 --
 -- KEYS[1] the marker   ARGV[1] the expected marker, or "" for none   ARGV[2] the new marker

@@ -1,3 +1,4 @@
+-- script: lock-setnx/drop_copy
 -- Deletes a copy that was not taken over, and reserves the key for the first waiter.
 --
 -- KEYS[1] the lock   KEYS[2] the queue   ARGV[1] the copy; see put_copies.lua

@@ -1,3 +1,4 @@
+-- script: lock-setnx/grant
 -- Lets the script that releases a key grant it to the next holder, who then needs no request of its own.
 
 -- For how many ms after joining the queue a waiter can be granted the key directly. This limits the damage from waiters

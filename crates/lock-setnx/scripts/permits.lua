@@ -1,3 +1,4 @@
+-- script: lock-setnx/permits
 -- The queue of a semaphore. It tells each ticket which permit to try, and never writes the lock of a permit. Its keys
 -- are not passed in KEYS, so it doesn't work on Redis Cluster. All of them expire, and losing them only costs time.
 --

@@ -1,3 +1,4 @@
+-- script: lock-setnx/put_copies
 -- Writes copies of holds. A copy has no TTL: it stays until its holder takes it over or somebody deletes it.
 --
 -- KEYS[1] the marker of the slot   KEYS[2], KEYS[3]... the locks

@@ -1,3 +1,4 @@
+-- script: lock-setnx/queue
 -- The queue of a lock is a sorted set of waiters, in order of arrival. A member is the waiter's owner id, then "!" or
 -- "?", then the channel of the waiter's process. "!" says that the process can listen at this server only, "?" that it
 -- may listen at another. A waiter without a channel hears no notices, and looks often. The score is the time of

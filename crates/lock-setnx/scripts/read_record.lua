@@ -1,3 +1,4 @@
+-- script: lock-setnx/read_record
 -- Reads the record of the last run.
 --
 -- KEYS[1] the record

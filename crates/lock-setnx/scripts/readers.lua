@@ -1,3 +1,4 @@
+-- script: lock-setnx/readers
 -- Together, the readers of a key hold one ordinary lock, the group, which excludes writers of any version. The group's
 -- owner ID starts with `GROUP`. Real owner IDs are in lower case, and an eviction overwrites exactly these 12 digits,
 -- so no reader can join or renew an evicted group.

@@ -1,3 +1,4 @@
+-- script: lock-setnx/release
 -- Frees the key if the claim holds the key or has it reserved, and grants it to the first waiter or reserves it for
 -- that waiter. Otherwise removes the claim from the queue.
 --

@@ -1,3 +1,4 @@
+-- script: lock-setnx/release_permit
 -- Ends a claim on a permit, and offers the permit to the first ticket. See permits.lua.
 --
 -- KEYS and ARGV[1...3] are those of end_claim.lua   ARGV[4] the permit's index   ARGV[5...7] those of permits.lua

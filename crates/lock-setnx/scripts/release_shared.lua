@@ -1,3 +1,4 @@
+-- script: lock-setnx/release_shared
 -- Ends a reader's lease, reservation or position in the queue. The last reader frees the key, even after an eviction.
 -- See readers.lua.
 --

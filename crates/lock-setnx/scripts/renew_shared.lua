@@ -1,3 +1,4 @@
+-- script: lock-setnx/renew_shared
 -- Renews the leases of readers that still hold their keys. Never creates anything. See readers.lua.
 --
 -- KEYS for each claim, the lock and its readers

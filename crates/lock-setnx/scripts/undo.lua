@@ -1,3 +1,4 @@
+-- script: lock-setnx/undo
 -- Does what release.lua does, and has acquire.lua refuse every late copy of the claim. Needed only if a late copy may
 -- come over another connection than this script.
 --

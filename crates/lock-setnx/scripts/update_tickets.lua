@@ -1,3 +1,4 @@
+-- script: lock-setnx/update_tickets
 -- Updates the tickets of one caller in the queue of a semaphore, and offers free permits. See permits.lua.
 --
 -- Releases keep `free` up to date. Permits that become free in any other way are found by a scan: expired leases,

@@ -1,3 +1,4 @@
+-- script: lock-setnx/write_record
 -- Keeps the record of the last run beside a lock, if the claim holds the key.
 --
 -- KEYS[1] the lock   KEYS[2] the record   KEYS[3] the queue

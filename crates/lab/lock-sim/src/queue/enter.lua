@@ -1,3 +1,4 @@
+-- script: lock-sim/enter
 -- Puts an entry at the end of a queue. Refuses a late copy of what was undone.
 --
 -- KEYS[1] the queue   ARGV[1] owner id   ARGV[2] session   ARGV[3] "1" if the claim waits

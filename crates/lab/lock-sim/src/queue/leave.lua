@@ -1,3 +1,4 @@
+-- script: lock-sim/leave
 -- Deletes an entry, and has late copies of its request refused.
 --
 -- KEYS[1] the queue   ARGV[1] owner id   ARGV[2] the name of the entry

@@ -1,3 +1,4 @@
+-- script: lock-sim/live
 -- Returns the entries of a queue, the first one first, without those whose session is over.
 local function live(queue)
   local entries = {}
