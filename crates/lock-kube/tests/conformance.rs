@@ -7,7 +7,7 @@ use std::{process::ExitCode, sync::LazyLock};
 
 use anyhow::{Result, anyhow, ensure};
 use lock_conformance::{Data, Fixture};
-use lock_core::{AnyLocker, Key, Options};
+use lock_core::{AnyLocker, Capabilities, Key, Options, Scope, TokenOrder, Waiting};
 use lock_kube::KubeLocker;
 use lock_register::name_of;
 use serde_json::Value;
@@ -53,6 +53,8 @@ impl KubeFixture {
 
 impl Fixture for KubeFixture {
     const NAME: &'static str = "kube";
+    const CAPABILITIES: Capabilities =
+        Capabilities::new(Scope::Servers, Waiting::Notified, TokenOrder::Cluster).with_runs();
     // A request costs the shared server several milliseconds of CPU time, so more properties would cause timeouts.
     const AT_ONCE: usize = 4;
     const TELLS_HOLDERS: bool = true;

@@ -4,13 +4,17 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use lock_conformance::Fixture;
-use lock_core::{AnyLocker, Key, Options};
+use lock_core::{AnyLocker, Capabilities, Key, Options, Scope, TokenOrder, Waiting};
 use lock_local::LocalLocker;
 
 struct LocalFixture(LocalLocker);
 
 impl Fixture for LocalFixture {
     const NAME: &'static str = "local";
+    const CAPABILITIES: Capabilities = Capabilities::new(Scope::Process, Waiting::Fifo, TokenOrder::Locker)
+        .with_runs()
+        .with_shared_locks()
+        .with_max_permits(usize::MAX);
     const TELLS_HOLDERS: bool = true;
 
     async fn start() -> Result<Self> {

@@ -4,7 +4,7 @@ use std::{process::ExitCode, sync::Arc};
 
 use anyhow::Result;
 use lock_conformance::{Data, Fixture, PATIENCE, leases_of};
-use lock_core::{AnyLocker, Key, backend::background_runtime};
+use lock_core::{AnyLocker, Capabilities, Key, Scope, TokenOrder, Waiting, backend::background_runtime};
 use lock_object::{ObjectLocker, ObjectRegister, Options};
 use lock_register::{Register, run_in};
 use test_cluster::{Minio, given::Front};
@@ -22,6 +22,8 @@ struct ObjectFixture {
 
 impl Fixture for ObjectFixture {
     const NAME: &'static str = "object";
+    const CAPABILITIES: Capabilities =
+        Capabilities::new(Scope::Servers, Waiting::Polling, TokenOrder::ServerData).with_runs();
     /// Each request costs MinIO several milliseconds of CPU time, so more would starve renewals on two cores.
     const AT_ONCE: usize = 4;
     const TELLS_HOLDERS: bool = true;

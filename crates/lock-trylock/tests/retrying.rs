@@ -4,13 +4,15 @@ use std::{process::ExitCode, time::Duration};
 
 use anyhow::Result;
 use lock_conformance::Fixture;
-use lock_core::{AnyLocker, Backoff, ErrorKind, Key, Options};
+use lock_core::{AnyLocker, Backoff, Capabilities, ErrorKind, Key, Options, Scope, TokenOrder, Waiting};
 use lock_trylock::TryLocker;
 
 struct RetryingFixture(TryLocker);
 
 impl Fixture for RetryingFixture {
     const NAME: &'static str = "trylock, retrying";
+    const CAPABILITIES: Capabilities =
+        Capabilities::new(Scope::Process, Waiting::Polling, TokenOrder::Locker);
 
     async fn start() -> Result<Self> {
         Ok(Self(TryLocker::new()))

@@ -12,6 +12,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use lock_conformance::{Data, Fixture};
+use lock_core::{Capabilities, Scope, TokenOrder, Waiting};
 use lock_sharded::{AnyLocker, Key, Mover, Options, ShardMap, ShardedLocker, Slot};
 use test_cluster::{
     given::{self, Front},
@@ -163,6 +164,14 @@ impl<O: Operator> Sharded<O> {
 
 impl<O: Operator> Fixture for Sharded<O> {
     const NAME: &'static str = O::NAME;
+    const CAPABILITIES: Capabilities = Capabilities::new(
+        Scope::Servers,
+        Waiting::Notified,
+        match O::KIND {
+            Kind::Etcd | Kind::Zk => TokenOrder::Cluster,
+            Kind::Redis | Kind::Redlock => TokenOrder::ServerData,
+        },
+    );
     const AT_ONCE: usize = O::AT_ONCE;
 
     async fn start() -> Result<Self> {

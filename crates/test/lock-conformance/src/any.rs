@@ -3,7 +3,7 @@
 use std::{fmt, ops::Deref, sync::Arc, time::Duration};
 
 use anyhow::Result;
-use lock_core::{AnyLocker, Key, Options, backend::BoxFuture};
+use lock_core::{AnyLocker, Capabilities, Key, Options, backend::BoxFuture};
 
 use crate::{Data, Fixture};
 
@@ -11,6 +11,7 @@ use crate::{Data, Fixture};
 #[derive(Clone)]
 pub struct AnyFixture {
     pub(crate) name: &'static str,
+    pub(crate) capabilities: Capabilities,
     pub(crate) format: Option<&'static str>,
     pub(crate) tells_holders: bool,
     pub(crate) has_notices: bool,
@@ -30,6 +31,7 @@ impl AnyFixture {
         let (is_register, many_keys) = (F::IS_REGISTER, F::MANY_KEYS);
         Self {
             name,
+            capabilities: F::CAPABILITIES,
             format,
             tells_holders,
             has_notices,

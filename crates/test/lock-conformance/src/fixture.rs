@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Result, bail};
-use lock_core::{AnyLocker, Error, ErrorKind, Key, Options};
+use lock_core::{AnyLocker, Capabilities, Error, ErrorKind, Key, Options};
 use test_cluster::given::Front;
 
 /// The servers of a backend, or the state that stands for them, and what a test does to them.
@@ -21,12 +21,13 @@ use test_cluster::given::Front;
 /// ```
 /// use anyhow::Result;
 /// use lock_conformance::{Fixture, MemoryServer, MemoryStore};
-/// use lock_core::{AnyLocker, Key, Locker, Options, backend::{Leased}};
+/// use lock_core::{AnyLocker, Capabilities, Key, Locker, Options, Scope, TokenOrder, Waiting, backend::Leased};
 ///
 /// struct MemoryFixture(MemoryServer);
 ///
 /// impl Fixture for MemoryFixture {
 ///     const NAME: &'static str = "memory";
+///     const CAPABILITIES: Capabilities = Capabilities::new(Scope::Servers, Waiting::Notified, TokenOrder::ServerData);
 ///
 ///     async fn start() -> Result<Self> {
 ///         Ok(Self(MemoryServer::default()))
@@ -45,6 +46,10 @@ use test_cluster::given::Front;
 pub trait Fixture: Sized + Send + Sync + 'static {
     /// What the backend is called in reports: `setnx` for `lock-setnx`.
     const NAME: &'static str;
+
+    /// The capabilities that the backend's documentation lists. They select the properties that it must pass, and the
+    /// suite fails if its lockers report different ones.
+    const CAPABILITIES: Capabilities;
 
     /// How many properties run at once. Most wait most of the time, so they are more than there are processors. What
     /// brings many servers for each names fewer: renewals that wait for a processor come too late.

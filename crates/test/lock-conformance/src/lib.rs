@@ -11,7 +11,7 @@
 //!
 //! The whole of its `main` is `lock_conformance::run::<YourFixture>()`.
 //!
-//! Properties that a backend does not promise, by its [`Capabilities`](lock_core::Capabilities), are shown as
+//! Properties that a backend does not promise, according to [`Fixture::CAPABILITIES`], are shown as
 //! ignored, with the reason. If `LOCK_CONFORMANCE_REPORT` names a file, a line of JSON per property is appended to
 //! it. Slow properties only run with `--ignored` or `--include-ignored`.
 //!

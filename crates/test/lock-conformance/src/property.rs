@@ -115,9 +115,9 @@ impl Property {
         self.needs.contains(&Need::Slow)
     }
 
-    /// Why a backend with these capabilities does not promise it; `None` if it does.
-    pub(crate) fn reason_to_skip(&self, capabilities: Capabilities, fixture: &AnyFixture) -> Option<String> {
-        let reason = self.needs.iter().find_map(|need| need.reason_to_skip(capabilities, fixture))?;
+    /// Returns why it doesn't apply to the backend of `fixture`, or `None` if it does.
+    pub(crate) fn reason_to_skip(&self, fixture: &AnyFixture) -> Option<String> {
+        let reason = self.needs.iter().find_map(|need| need.reason_to_skip(fixture))?;
         Some(format!("{} {reason}", fixture.name))
     }
 
@@ -155,8 +155,8 @@ impl Property {
 }
 
 impl Need {
-    fn reason_to_skip(self, capabilities: Capabilities, fixture: &AnyFixture) -> Option<&'static str> {
-        let Capabilities { scope, waiting, tokens, runs, shared, max_permits, .. } = capabilities;
+    fn reason_to_skip(self, fixture: &AnyFixture) -> Option<&'static str> {
+        let Capabilities { scope, waiting, tokens, runs, shared, max_permits, .. } = fixture.capabilities;
         let has_many_permits: bool = max_permits > Permit::MAX_SLOTS;
         let (met, reason) = match self {
             Self::Waiting => (waiting != Waiting::Never, "cannot wait"),

@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow};
 use libtest_mimic::{Arguments, Completion, Failed, Trial};
-use lock_core::{Capabilities, Options, Scope, backend::BoxFuture};
+use lock_core::{Options, Scope, backend::BoxFuture};
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 
@@ -72,7 +72,6 @@ struct Suite {
 
 struct Shared {
     fixture: AnyFixture,
-    capabilities: Capabilities,
     /// Running servers that no property is using.
     spare: Mutex<Vec<AnyFixture>>,
     /// Runs the background tasks of the fixtures above, which outlive the runtime of any one property.
@@ -102,7 +101,7 @@ impl Suite {
             Ok(shared) => shared,
             Err(error) => return Outcome::Failed(format!("the fixture did not start: {error:#}")),
         };
-        if let Some(reason) = property.reason_to_skip(shared.capabilities, &shared.fixture) {
+        if let Some(reason) = property.reason_to_skip(&shared.fixture) {
             return Outcome::Skipped(reason);
         }
         let (_alone, _beside) = if property.runs_alone() {
@@ -112,7 +111,7 @@ impl Suite {
         };
         // In one process all clients are clones of one locker, which one property may close, and starting costs
         // nothing.
-        let is_own = property.needs_own_servers() || shared.capabilities.scope == Scope::Process;
+        let is_own = property.needs_own_servers() || shared.fixture.capabilities.scope == Scope::Process;
         let checked = if is_own {
             property.check((self.kind.start)())
         } else if property.borrows_servers() {
@@ -139,12 +138,13 @@ impl Suite {
     fn shared(&self) -> Result<&Shared> {
         let shared = self.shared.get_or_init(|| {
             let runtime = Runtime::new()?;
-            let (fixture, capabilities) = runtime.block_on(async {
+            let fixture = runtime.block_on(async {
                 let fixture = (self.kind.start)().await?;
-                let locker = fixture.locker(&Options::default()).await.context("a locker")?;
-                anyhow::Ok((fixture, locker.capabilities()))
+                // The first client initializes the servers, before the properties use them concurrently.
+                fixture.locker(&Options::default()).await.context("a locker")?;
+                anyhow::Ok(fixture)
             })?;
-            Ok(Shared { fixture, capabilities, spare: Mutex::default(), runtime })
+            Ok(Shared { fixture, spare: Mutex::default(), runtime })
         });
         shared.as_ref().map_err(|error| anyhow!("{error:#}"))
     }

@@ -9,7 +9,8 @@ use std::{
 use anyhow::Result;
 use lock_conformance::{Data, Fixture, MemoryServer, MemoryStore};
 use lock_core::{
-    AcquireEnd, AcquireOutcome, AnyLocker, HoldEnd, Key, Locker, Observer, Options, backend::Leased,
+    AcquireEnd, AcquireOutcome, AnyLocker, Capabilities, HoldEnd, Key, Locker, Observer, Options, Scope,
+    TokenOrder, Waiting, backend::Leased,
 };
 
 struct ObservedFixture(MemoryServer);
@@ -44,6 +45,8 @@ impl Observer for &'static Count {
 
 impl Fixture for ObservedFixture {
     const NAME: &'static str = "memory, observed";
+    const CAPABILITIES: Capabilities =
+        Capabilities::new(Scope::Servers, Waiting::Notified, TokenOrder::ServerData);
 
     async fn start() -> Result<Self> {
         Ok(Self(MemoryServer::default()))

@@ -92,6 +92,7 @@ pub(crate) const PLANTS: &[Plant] = &[
     ),
     plant(Bug::WaiterThatIsNotWoken, "handover::a_release_wakes_the_waiter", "a hand-over: it must end"),
     plant(Bug::LastComeFirstServed, "fifo::waiters_are_served_in_order_of_arrival", "in order of arrival"),
+    plant(Bug::WaitingThatIsDenied, "capabilities::all_clients_say_the_same", "the documented capabilities"),
     plant(Bug::WaitingThatIsDenied, "capabilities::it_waits_as_declared", "must fail as Unsupported"),
     plant(Bug::CheckThenAct, "permits::no_more_hold_permits_than_there_are", "two held the permit"),
     plant(Bug::NumberTrimmed, "permits::as_many_as_there_are_permits_get_one", "a wait for a permit"),

@@ -11,7 +11,7 @@ use std::{
 use anyhow::Result;
 use lock_conformance::{Data, Fixture, MemoryServer, MemoryStore};
 use lock_core::{
-    AnyLocker, Key, Locker, Options,
+    AnyLocker, Capabilities, Key, Locker, Options, Scope, TokenOrder, Waiting,
     backend::{BootInstant, Leased},
 };
 use parking_lot::Mutex;
@@ -48,6 +48,8 @@ impl Planted {
 
 impl Fixture for Planted {
     const NAME: &'static str = "planted";
+    const CAPABILITIES: Capabilities =
+        Capabilities::new(Scope::Servers, Waiting::Notified, TokenOrder::ServerData);
 
     async fn start() -> Result<Self> {
         Ok(Self::new(None, Soil::Store))

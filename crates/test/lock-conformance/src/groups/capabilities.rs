@@ -14,10 +14,11 @@ properties! {
     traces_are_seen,
 }
 
-/// Every client of a backend, and every clone, declares the same.
+/// Every client of a backend, and every clone, declares the capabilities that the fixture expects.
 async fn all_clients_say_the_same(fx: &AnyFixture) {
     let locker = client(fx).await;
     let declared = locker.capabilities();
+    assert_eq!(declared, fx.capabilities, "a client must declare the documented capabilities");
     assert_eq!(locker.clone().capabilities(), declared, "a clone must declare the same");
     assert_eq!(client(fx).await.capabilities(), declared, "another client must declare the same");
 }
