@@ -80,7 +80,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        server: [redis, valkey, etcd, zookeeper]
+        server: [redis, valkey, etcd, zookeeper, postgresql]
     steps:
       - uses: actions/checkout@v4
       - run: apt-get update && apt-get install --yes --no-install-recommends python3-pip

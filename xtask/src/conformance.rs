@@ -4,7 +4,7 @@ mod report;
 mod run;
 mod servers;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use test_cluster::{KINDS, Kind, needs::Need, redis, zookeeper};
 
 pub(crate) use self::{
@@ -102,13 +102,14 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             broken[0]
         );
     }
-    match (&args.filter, report.is_empty()) {
-        (Some(text), true) => bail!("conformance: no test has {text:?} in its name"),
-        (None, true) => {
-            bail!("conformance: the suite reported no results")
-        }
-        _ => println!("conformance: {}", report.totals()),
+    let advice = "check --filter and --logins, and the reasons for any skipped tests above";
+    ensure!(report.has_passes(), "conformance: no test ran; {advice}");
+    for Package { name, .. } in backends.iter().filter(|_| !args.backend.is_empty()) {
+        let own = runs.iter().filter(|run| run.backend == name).map(Run::report);
+        let files: Vec<_> = own.filter(|file| file.exists()).collect();
+        ensure!(Report::read_files(&files)?.has_passes(), "conformance: no test of {name} ran; {advice}");
     }
+    println!("conformance: {}", report.totals());
     Ok(())
 }
 

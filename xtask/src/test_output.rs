@@ -9,6 +9,7 @@ use test_cluster::timing;
 pub(crate) struct Tally {
     pub(crate) passed: u64,
     pub(crate) failed: u64,
+    pub(crate) ignored: u64,
 }
 
 impl Tally {
@@ -17,6 +18,7 @@ impl Tally {
         for line in output.lines().filter_map(|line| line.trim().strip_prefix("test result:")) {
             self.passed += number_before(line, " passed");
             self.failed += number_before(line, " failed");
+            self.ignored += number_before(line, " ignored");
         }
     }
 }

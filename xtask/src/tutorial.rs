@@ -125,6 +125,15 @@ mod tests {
     use super::named;
 
     #[test]
+    fn every_example_is_in_the_tutorial() {
+        let packages = crate::workspace::packages().unwrap();
+        let examples = packages.iter().find(|package| package.name == "examples").unwrap();
+        let targets = examples.targets.iter().filter(|target| target.kind == ["example"]);
+        let listed: Vec<_> = super::EXAMPLES.iter().map(|example| example.name).collect();
+        assert_eq!(targets.map(|target| &target.name).collect::<Vec<_>>(), listed);
+    }
+
+    #[test]
     fn examples_are_known_by_number_and_by_name() {
         for text in ["03", "3", "03_setnx"] {
             assert_eq!(named(text).unwrap().name, "03_setnx");

@@ -67,6 +67,10 @@ impl Report {
         self.entries.is_empty()
     }
 
+    pub(crate) fn has_passes(&self) -> bool {
+        self.entries.iter().any(|entry| entry.outcome == Outcome::Passed)
+    }
+
     fn backends(&self) -> Vec<&str> {
         distinct(self.entries.iter().map(|entry| &*entry.backend))
     }

@@ -101,3 +101,12 @@ impl fmt::Display for Run<'_> {
 pub(crate) fn directory() -> PathBuf {
     workspace::target().join("conformance")
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn each_variant_belongs_to_a_backend() {
+        let backends = super::VARIANTS.map(|(backend, ..)| backend.to_owned());
+        crate::conformance::choose(&crate::workspace::packages().unwrap(), &backends).unwrap();
+    }
+}

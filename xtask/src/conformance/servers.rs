@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use comfy_table::{Table, presets};
 use duct::cmd;
 
@@ -38,9 +38,9 @@ struct Had<'a> {
 
 pub(super) fn run(chosen: &[String], backends: &[&Package], args: &Args) -> Result<()> {
     let (mut had, mut missing) = (Vec::new(), Vec::new());
+    check_selection(chosen, backends, !args.backend.is_empty())?;
     for release in choose(chosen)? {
-        let is_tested = |backend: &&&Package| release.server.backends().contains(&backend.name.as_str());
-        let backends: Vec<_> = backends.iter().filter(is_tested).copied().collect();
+        let backends: Vec<_> = backends.iter().copied().filter(|backend| runs_on(backend, release)).collect();
         if backends.is_empty() {
             continue;
         }
@@ -72,6 +72,29 @@ pub(super) fn run(chosen: &[String], backends: &[&Package], args: &Args) -> Resu
         }
     }
     summarise(&rows, &missing)
+}
+
+fn runs_on(backend: &Package, release: &Release) -> bool {
+    release.server.backends().contains(&backend.name.as_str())
+}
+
+/// Fails if a server or a backend that the user has listed would not be tested.
+fn check_selection(servers: &[String], backends: &[&Package], are_backends_listed: bool) -> Result<()> {
+    let releases = choose(servers)?;
+    for backend in backends.iter().filter(|_| are_backends_listed) {
+        ensure!(
+            releases.iter().any(|release| runs_on(backend, release)),
+            "{} uses none of the selected server versions; test it without --servers",
+            backend.name
+        );
+    }
+    for release in releases.iter().filter(|_| !servers.is_empty()) {
+        ensure!(
+            backends.iter().any(|backend| runs_on(backend, release)),
+            "none of the selected backends uses {release}; remove it from --servers"
+        );
+    }
+    Ok(())
 }
 
 impl Had<'_> {
@@ -140,6 +163,11 @@ fn summarise(rows: &[Row], missing: &[String]) -> Result<()> {
     if count > 0 || !missing.is_empty() {
         bail!("conformance: {count} tests failed, and {} versions were not available", missing.len());
     }
+    if let Some(Row { server, backend, .. }) = rows.iter().find(|row| row.passed == 0) {
+        bail!(
+            "conformance: no test of {backend} ran on {server}; check --filter, or select a crate with --backend"
+        );
+    }
     println!("conformance: every test passed on each version");
     Ok(())
 }
@@ -192,7 +220,37 @@ fn build(had: &[Had]) -> Result<Vec<Program>> {
 
 #[cfg(test)]
 mod tests {
-    use super::choose;
+    use super::{RELEASES, Row, check_selection, choose, summarise};
+    use crate::workspace::tests::package;
+
+    #[test]
+    fn everything_that_is_listed_must_be_tested() {
+        let [setnx, kube] = ["lock-setnx", "lock-kube"].map(|name| package(name, &[], true));
+        assert!(check_selection(&[], &[&setnx, &kube], false).is_ok());
+        assert!(check_selection(&[], &[&setnx], true).is_ok());
+        assert!(check_selection(&[], &[&setnx, &kube], true).is_err());
+        assert!(check_selection(&["redis".into(), "etcd".into()], &[&setnx], true).is_err());
+    }
+
+    #[test]
+    fn a_version_without_tests_fails() {
+        let row =
+            |passed| Row { server: "a".into(), backend: "b".into(), passed, alone: vec![], failed: vec![] };
+        assert!(summarise(&[row(1)], &[]).is_ok());
+        assert!(summarise(&[row(1), row(0)], &[]).is_err());
+    }
+
+    #[test]
+    fn the_weekly_workflow_tests_every_server() {
+        let mut servers: Vec<_> =
+            RELEASES.iter().map(|release| release.server.to_string().to_lowercase()).collect();
+        servers.dedup();
+        let matrix = format!("server: [{}]", servers.join(", "));
+        assert!(
+            include_str!("../../../.github/workflows/servers.yml").contains(&matrix),
+            "expected {matrix}"
+        );
+    }
 
     #[test]
     fn a_server_is_chosen_alone_or_with_its_version() {

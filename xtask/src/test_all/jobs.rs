@@ -60,6 +60,8 @@ pub(super) struct Job {
     pub(super) label: String,
     /// The file to which a conformance run reports.
     pub(super) report: Option<PathBuf>,
+    /// Whether it is normal for the binary to have no tests.
+    pub(super) may_be_empty: bool,
     /// The command that a person types to repeat the job.
     typed: String,
     /// The test binary and the directory to run it in. Cargo itself runs the doctests.
@@ -99,6 +101,8 @@ fn of_program(package: &Package, program: &Program, tier: Tier) -> Result<Vec<Jo
     let typed: String = format!("cargo test --package {} --all-features {target} --", package.name);
     let job = || Job {
         label: format!("{} {}", package.name, if target == "--lib" { "unit tests" } else { &program.name }),
+        // A crate doesn't need unit tests, and some integration tests are only compiled on Linux.
+        may_be_empty: program.kind != "test" || !cfg!(target_os = "linux"),
         typed: typed.clone(),
         binary: Some((program.path.clone(), program.home().to_owned())),
         ..Job::default()

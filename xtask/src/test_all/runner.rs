@@ -122,6 +122,12 @@ impl<'a> Runner<'a> {
         let result: anyhow::Result<bool> = progress.run(&job.command(scale, test), &log);
         let (output, mut tally): (String, Tally) = (read(&log), Tally::default());
         tally.add(&output);
+        let result = match result {
+            Ok(true) if tally == Tally::default() && !job.may_be_empty => {
+                Err(anyhow::anyhow!("it has no tests; check its filter and its `cfg` attributes"))
+            }
+            result => result,
+        };
         let has_passed: bool = matches!(result, Ok(true)) && (test.is_none() || tally.passed == 1);
         progress.finish(has_passed);
 

@@ -53,6 +53,12 @@ fn run_all(kind: Kind) -> ExitCode {
         properties.into_iter().map(|property| Suite::trial(&suite, property)).collect();
     // libtest-mimic accepts only one filter, so several are separated by commas.
     if let Some(filters) = arguments.filter.take_if(|filter| filter.contains(',')) {
+        // A single filter may match nothing, because `cargo test FILTER` passes it to every test binary.
+        let is_unmatched = |filter: &&str| !trials.iter().any(|trial| trial.name().contains(filter));
+        if let Some(filter) = filters.split(',').find(is_unmatched) {
+            eprintln!("error: no test has {filter:?} in its name; pass --list instead to see all tests");
+            return ExitCode::FAILURE;
+        }
         trials.retain(|trial| filters.split(',').any(|filter| trial.name().contains(filter)));
     }
     let conclusion = libtest_mimic::run(&arguments, trials);
