@@ -31,6 +31,9 @@ const CHECKS: [fn(&Tree) -> Vec<Violation>; 8] = [
 /// Checks that only warn, so that a contributor does not have to edit Chinese to get a green build.
 const ADVISORY: [fn(&Tree) -> Vec<Violation>; 2] = [sources::check_width, translations::check];
 
+/// The kinds of files that the checks read, besides licenses.
+const EXTENSIONS: [&str; 6] = ["rs", "toml", "md", "yaml", "lua", "sql"];
+
 pub(crate) fn run() -> Result<()> {
     let tree = Tree::read(workspace::root())?;
     ADVISORY.iter().flat_map(|check| check(&tree)).for_each(|warning| println!("warning: {warning}"));
@@ -69,8 +72,7 @@ impl Tree {
             let entry = entry.context("cannot list the workspace")?;
             let extension = entry.path().extension().unwrap_or_default();
             let is_licence = entry.file_name().to_string_lossy().starts_with("LICENSE");
-            let is_text =
-                is_licence || ["rs", "toml", "md", "yaml", "lua"].iter().any(|known| extension == *known);
+            let is_text = is_licence || EXTENSIONS.iter().any(|known| extension == *known);
             // The licences of a crate are links to those of the workspace.
             if entry.path().is_file() && is_text {
                 let text = fs::read_to_string(entry.path())
@@ -84,6 +86,11 @@ impl Tree {
 
     fn find(&self, path: &str) -> Option<&File> {
         self.files.iter().find(|file| file.path == path)
+    }
+
+    /// Returns a file that a check can't work without.
+    fn require(&self, path: &str) -> &File {
+        self.find(path).unwrap_or_else(|| panic!("tidy checks {path}, but it does not exist"))
     }
 
     fn documents(&self) -> impl Iterator<Item = &File> {
@@ -151,17 +158,19 @@ mod tests {
         let manifest = "[package]\nexclude.workspace = true\n[lints]\nworkspace = true\n";
         let lib = "#![doc = include_str!(\"../README.md\")]\nfn a_test_that_is_there() {}\n";
         let good = [
-            ("ARCHITECTURE.md", "lock-a, a-lab\n"),
+            ("ARCHITECTURE.md", "lock-a, a-lab\n| Test |\n| `a_test_that_is_there` |\n"),
             ("LICENSE-APACHE", "apache"),
             ("LICENSE-MIT", "mit"),
-            ("README.md", "# Locks\n"),
-            ("README.zh-CN.md", "# 锁\n"),
+            ("README.md", "# Locks\n| 4,165 |\n"),
+            ("README.zh-CN.md", "# 锁\n| 4,165 |\n"),
             ("crates/lab/a-lab/Cargo.toml", "[package]\npublish = false\n[lints]\nworkspace = true\n"),
             ("crates/lock-a/Cargo.toml", manifest),
             ("crates/lock-a/LICENSE-APACHE", "apache"),
             ("crates/lock-a/LICENSE-MIT", "mit"),
             ("crates/lock-a/README.md", ""),
             ("crates/lock-a/src/lib.rs", lib),
+            ("docs/errors.md", "| message |\n| `is_there` |\n"),
+            ("docs/runbook.md", "| log event |\n| `is_there` |\n"),
             ("docs/operations.md", &versions),
             ("docs/performance.md", "| a | 4,165 (0.76) |\n"),
         ];

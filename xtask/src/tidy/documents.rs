@@ -1,31 +1,43 @@
 //! Rules for what people read first: the map names what is there, the README repeats no old figures, and no front page
 //! has marks that only rustdoc understands.
 
-use super::{File, Tree, Violation, code};
+use std::path::Path;
+
+use super::{EXTENSIONS, File, Tree, Violation, code};
 
 /// The page that has the measured figures.
 const MEASURED: &str = "docs/performance.md";
 
 pub(super) fn check(tree: &Tree) -> Vec<Violation> {
-    let find = |path| tree.find(path).unwrap_or_else(|| panic!("tidy checks {path}, but it does not exist"));
-    let mut violations = map(tree, find("ARCHITECTURE.md"));
-    violations.extend(figures(find("README.md"), find(MEASURED)));
+    let mut violations = map(tree, tree.require("ARCHITECTURE.md"));
+    violations.extend(figures(tree.require("README.md"), tree.require(MEASURED)));
     violations.extend(tree.documents().filter(|file| file.path.ends_with("README.md")).flat_map(marks));
     violations
 }
 
-/// The map names every crate, and neither a crate nor a test that does not exist.
+/// Checks that the map lists every crate, and that the crates, files and tests that it mentions exist.
 fn map(tree: &Tree, map: &File) -> Vec<Violation> {
     let is_word = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     let is_named = |name: &str| map.text.split(|c| !is_word(c)).any(|word| word == name);
     let unnamed = tree.crates().filter(|(name, _)| !is_named(name));
     let mut violations: Vec<_> =
         unnamed.map(|(_, home)| map.violation(1, format!("add a description of {home}"))).collect();
+    let tests = test_column(map);
+    if tests.is_empty() {
+        violations
+            .push(map.violation(1, "found no tests to check; list them in a table column called \"Test\""));
+    }
     for (line, number) in map.text.lines().zip(1..) {
+        for path in code(line).filter(|word| is_path(word) && !has_path(tree, word)) {
+            violations.push(map.violation(number, format!("there is no file or directory {path}")));
+        }
         for word in code(line).filter(|word| word.chars().all(is_word)) {
-            let is_test = word.matches('_').count() > 3;
-            let definition = format!("fn {word}");
-            if is_test && !tree.files.iter().any(|file| file.text.contains(&definition)) {
+            let is_test = tests.contains(&word) || word.matches('_').count() > 3;
+            let is_defined = |next: char| {
+                let definition = format!("fn {word}{next}");
+                tree.files.iter().any(|file| file.text.contains(&definition))
+            };
+            if is_test && !is_defined('(') && !is_defined('<') {
                 violations.push(map.violation(number, format!("there is no test {word}")));
             }
             if word.starts_with("lock-") && !tree.has_crate(word) {
@@ -36,14 +48,38 @@ fn map(tree: &Tree, map: &File) -> Vec<Violation> {
     violations
 }
 
+/// Returns the code in all table columns that are called "Test".
+fn test_column(document: &File) -> Vec<&str> {
+    let mut column = None;
+    let cells = document.text.lines().filter_map(|line| {
+        let header = line.split('|').position(|cell| cell.trim() == "Test");
+        column = column.or(header).filter(|_| line.starts_with('|'));
+        line.split('|').nth(column?)
+    });
+    cells.flat_map(code).collect()
+}
+
+fn is_path(word: &str) -> bool {
+    let has_extension = word.rsplit_once('.').is_some_and(|(_, extension)| EXTENSIONS.contains(&extension));
+    (has_extension || word.ends_with('/'))
+        && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c))
+}
+
+/// Returns whether the path of any file or directory ends with the components in `end`.
+fn has_path(tree: &Tree, end: &str) -> bool {
+    tree.files.iter().flat_map(|file| Path::new(&file.path).ancestors()).any(|path| path.ends_with(end))
+}
+
 /// Figures are kept on one page, and the README repeats some of them.
 fn figures(readme: &File, measured: &File) -> Vec<Violation> {
     let is_figure = |word: &&str| {
         word.contains(',') && !word.ends_with(',') && word.chars().all(|c| c.is_ascii_digit() || c == ',')
     };
     let mut violations = Vec::new();
+    let mut has_figures = false;
     for (line, number) in readme.text.lines().zip(1..).filter(|(line, _)| line.starts_with('|')) {
         for figure in line.split_whitespace().filter(is_figure) {
+            has_figures = true;
             if !measured.text.split_whitespace().any(|known| known == figure) {
                 violations.push(readme.violation(
                     number,
@@ -51,6 +87,9 @@ fn figures(readme: &File, measured: &File) -> Vec<Violation> {
                 ));
             }
         }
+    }
+    if !has_figures {
+        violations.push(readme.violation(1, "found no figures to check; write them in a table, like 4,165"));
     }
     violations
 }
@@ -84,7 +123,12 @@ mod tests {
     #[test]
     fn what_is_not_true_any_more_is_reported() {
         for (path, text, line) in [
-            ("ARCHITECTURE.md", "lock-a-b, a-lab\n", 1),
+            ("ARCHITECTURE.md", "lock-a-b, a-lab\n| Test |\n| `a_test_that_is_there` |\n", 1),
+            ("ARCHITECTURE.md", "lock-a, a-lab\n| Check |\n| `a_test_that_is_there` |\n", 1),
+            ("ARCHITECTURE.md", "lock-a, a-lab\n| Test |\n| `a_test` |\n", 3),
+            ("ARCHITECTURE.md", "lock-a, a-lab\n`ib.rs`\n", 2),
+            ("ARCHITECTURE.md", "lock-a, a-lab\n`gone/`\n", 2),
+            ("README.md", "# Locks\n| 4165 |\n", 1),
             ("ARCHITECTURE.md", "lock-a, a-lab\n`lock-b`\n", 2),
             ("ARCHITECTURE.md", "lock-a, a-lab\n`a_test_that_is_gone`\n", 2),
             ("README.md", "# Locks\n| a | 4,166 |\n", 2),
@@ -94,7 +138,7 @@ mod tests {
             let found = places(&[(path, text)]);
             assert!(found.contains(&format!("{path}:{line}")), "{text}: {found:?}");
         }
-        let map = "lock-a, a-lab, `lock_api`, `a_test_that_is_there`\n";
+        let map = "lock-a, a-lab, `lib.rs`, `src/`\n| A | Test |\n| `lock_api` | `a_test_that_is_there` |\n";
         let page = "[`src/`](src/lib.rs), `c`\n```rust\n#[test]\n```\n";
         assert_eq!(places(&[("ARCHITECTURE.md", map), ("crates/lock-a/README.md", page)]), [""; 0]);
     }

@@ -5,19 +5,25 @@ use super::{Tree, Violation, code, packages::is_published};
 /// The first cell of a table whose rows begin with messages.
 const HEADERS: [&str; 2] = ["message", "log event"];
 
+/// The pages that must have such a table.
+const PAGES: [&str; 2] = ["docs/errors.md", "docs/runbook.md"];
+
 pub(super) fn check(tree: &Tree) -> Vec<Violation> {
     let published: Vec<_> = tree.crates().filter(|(_, home)| is_published(tree, home)).collect();
     let is_source = |path: &str| published.iter().any(|(_, home)| path.starts_with(&format!("{home}/src/")));
     let sources: Vec<_> =
         tree.files.iter().filter(|file| is_source(&file.path)).map(|file| joined(&file.text)).collect();
     let mut violations = Vec::new();
+    let mut unchecked = PAGES.map(|path| tree.require(path)).to_vec();
     for document in tree.documents() {
         let mut is_about_messages = false;
         for (line, number) in document.text.lines().zip(1..) {
             let cell = line.strip_prefix('|').and_then(|row| row.split('|').next());
             let cell = cell.unwrap_or_default().trim();
-            is_about_messages = !cell.is_empty() && (is_about_messages || HEADERS.contains(&cell));
+            is_about_messages =
+                !cell.is_empty() && (is_about_messages || HEADERS.contains(&&*cell.to_lowercase()));
             for message in code(cell).filter(|_| is_about_messages) {
+                unchecked.retain(|page| page.path != document.path);
                 if !sources.iter().any(|source| has(source, message)) {
                     let advice = "quote the message exactly, with … in place of variables";
                     violations.push(
@@ -27,6 +33,9 @@ pub(super) fn check(tree: &Tree) -> Vec<Violation> {
             }
         }
     }
+    let advice =
+        format!("found no messages to check; the first column of their table must be one of {HEADERS:?}");
+    violations.extend(unchecked.iter().map(|page| page.violation(1, &advice)));
     violations
 }
 
@@ -68,6 +77,6 @@ mod tests {
         for quote in ["the rule is", "may delete … the policy", "only tested"] {
             assert_eq!(places("message", quote), ["docs/errors.md:3"], "{quote}");
         }
-        assert_eq!(places("option", "the rule is"), [""; 0]);
+        assert_eq!(places("option", "the rule is"), ["docs/errors.md:1"], "the page has no messages");
     }
 }

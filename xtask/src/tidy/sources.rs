@@ -26,7 +26,17 @@ pub(super) fn check(tree: &Tree) -> Vec<Violation> {
             before = line;
         }
     }
+    violations.extend(tree.files.iter().filter_map(|file| script_name(tree, file)));
     violations
+}
+
+/// Checks that a Lua script starts with its name, by which the simulation identifies it.
+fn script_name(tree: &Tree, file: &File) -> Option<Violation> {
+    let stem = file.path.strip_suffix(".lua")?.rsplit('/').next()?;
+    let (package, _) = tree.crates().find(|(_, home)| file.path.starts_with(&format!("{home}/")))?;
+    let line = format!("-- script: {package}/{stem}");
+    (file.text.lines().next() != Some(&line))
+        .then(|| file.violation(1, format!("start the script with `{line}`")))
 }
 
 pub(super) fn check_width(tree: &Tree) -> Vec<Violation> {
@@ -70,6 +80,7 @@ mod tests {
             ("a.rs", "use std::fs;\n", 1),
             ("a.rs", &*format!("//! Wide.\n{long}\n"), 2),
             ("a.md", &long, 1),
+            ("crates/lock-a/b.lua", "-- script: lock-a/c\n", 1),
             ("a.md", &"锁".repeat(61), 1),
             ("tests/b.rs", "//! A test.\nthread::sleep(SECOND);\n", 2), // why: a text
             ("src/b.rs", "//! With tests.\n#[cfg(test)]\nthread::sleep(SECOND);\n", 3), // why: a text

@@ -69,7 +69,7 @@ cargo xtask tutorial
 ```rust
 lock(); // waits
 ```
-| you have | crate |
+| you have | 4,165 |
 |---|---|
 | one or two of `lock-a` | [`lock-a`](crates/lock-a) |
 ";

@@ -9,10 +9,11 @@ const OPERATIONS: &str = "docs/operations.md";
 /// The versions that the page names are those that `cargo xtask conformance --servers` tests.
 pub(super) fn check(tree: &Tree) -> Vec<Violation> {
     let wanted = setup::tested_versions();
-    let mut pages: Vec<_> = tree.find(OPERATIONS).into_iter().collect();
-    pages.retain(|page| !page.text.split_whitespace().collect::<Vec<_>>().join(" ").contains(&wanted));
-    let advice = format!("list the tested server versions exactly as \"{wanted}\"");
-    pages.into_iter().map(|page| page.violation(1, advice.clone())).collect()
+    let page = tree.require(OPERATIONS);
+    if page.text.split_whitespace().collect::<Vec<_>>().join(" ").contains(&wanted) {
+        return Vec::new();
+    }
+    vec![page.violation(1, format!("list the tested server versions exactly as \"{wanted}\""))]
 }
 
 #[cfg(test)]
