@@ -31,10 +31,16 @@ pub(crate) struct Args {
     /// The commit to compare with. The default is the last one in `.ci/released`
     #[arg(value_name = "COMMIT", default_value = RELEASED.trim_ascii().rsplit('\n').next())]
     commit: String,
+    /// Only compile the programs of earlier releases, which doesn't require cargo-semver-checks
+    #[arg(long, conflicts_with = "commit")]
+    programs: bool,
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
     programs::check(&RELEASED.lines().collect::<Vec<_>>())?;
+    if args.programs {
+        return Ok(());
+    }
     workspace::succeed(
         &workspace::cargo(["semver-checks", "--version"]).stdout_null().stderr_null(),
         "cargo-semver-checks is required; run `cargo install --locked --no-default-features cargo-semver-checks`",
@@ -44,6 +50,11 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     packages.retain(|package| {
         package.is_publishable() && package.has_library() && was_there(&package.name, &args.commit)
     });
+    ensure!(
+        !packages.is_empty(),
+        "none of the crates exists at {}, so there is nothing to compare",
+        args.commit
+    );
     let before = describe(&earlier::sources(&args.commit)?, &packages)?;
     let now = describe(workspace::root(), &packages)?;
     let mut broken = Vec::new();

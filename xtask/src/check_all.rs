@@ -7,7 +7,7 @@ use std::{
     time::Instant,
 };
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use duct::Expression;
 use test_cluster::KINDS;
 
@@ -15,17 +15,32 @@ use crate::{
     docker, programs,
     progress::{self, Progress, Running, file_name, human, read, tail},
     setup::{self, Consent, Skipped},
+    test_output::Tally,
     workspace::{self, Package, Target},
 };
 
 /// The first step.
 const FORMAT: &str = "format";
 
+/// The step whose warnings are shown even if it passes.
+const TIDY: &str = "tidy";
+
 /// The step that follows the tests.
 const FEATURES: &str = "features";
 
 /// The step that lists the tests that need Docker, without running them.
 const LEFT_OUT: &str = "left out";
+
+/// Runs the tests and assertions that `--all-features` compiles out. Only the first three packages are tested. The
+/// other packages and the features make most dependencies the same as in [`programs::ALL`], so they aren't rebuilt.
+const WITHOUT_TLS: &str = "test -p lock-etcd -p lock-postgres -p lock-zk -p lock-bench -p lockctl -p shop \
+    --no-default-features --features lock-core/movable,lock-core/serde,lockctl/s3,tokio/test-util \
+    --lib --test promises -- what_is_missing_is_named a_build_without_tls_says_what_is_missing \
+    what_is_no_server_is_named";
+
+/// The same for `lock-redis`. It reuses the simulation's build, because `lock-bench` enables TLS in the Redis client.
+const REDIS_WITHOUT_TLS: &str =
+    "test --release -p lock-redis -p lock-sim --lib -- a_missing_tls_feature_names_the_crate";
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -76,6 +91,11 @@ fn run_all(steps: &[Step], logs: &Path) -> Result<()> {
             println!("\n$ {step}\n{}\n\nFull output: {}", tail(&log), log.display());
             bail!("{} failed; to repeat it: {step}", step.name);
         }
+        let output = read(&log);
+        step.check_that_tests_ran(&output)?;
+        if step.name == TIDY {
+            output.lines().filter(|line| line.starts_with("warning: ")).for_each(|line| println!("  {line}"));
+        }
     }
     Ok(())
 }
@@ -108,7 +128,7 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
     let opt_in = targets.filter(|target| target.kind == ["test"] && !target.test).map(|target| &*target.name);
     let mut steps = vec![
         Step::new(FORMAT, "fmt --all --check"),
-        Step::new("tidy", "xtask tidy"),
+        Step::new(TIDY, "xtask tidy"),
         // Without a build of each package, which would compile every dependency once more.
         Step::new("package", "package --no-verify --allow-dirty").and(workspace::published(packages)),
         Step::new("clippy", "clippy --workspace --all-targets --all-features -- -D warnings"),
@@ -120,6 +140,8 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
         Step::new("lab", "test").and(programs::ALL.into_iter().chain(lab)),
         // Selecting the whole workspace reuses more of the earlier builds than `--package` would.
         Step::new("simulation's tests", "test --workspace --all-features --bin lock-sim"),
+        Step::new("without TLS", WITHOUT_TLS),
+        Step::new("programs of earlier releases", "xtask api --programs"),
         Step::new("tutorial", "xtask tutorial"),
     ];
     // The fault lab and the simulation only work on Linux.
@@ -146,6 +168,7 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
             // The same seeds each time, so that a change is not blamed for what others left. CI searches new ones too.
             Step::new("races", "xtask sim --seed 1").building_early("build --release --package lock-sim"),
             Step::new("planted mistakes", "xtask sim --planted --quick"),
+            Step::new("Redis without TLS", REDIS_WITHOUT_TLS),
         ]);
     }
     steps
@@ -181,6 +204,24 @@ impl Step {
         Some(self.command(cargo))
     }
 
+    /// Fails if a `cargo test` step ran no test, or not all that it lists after `--`. Cargo itself accepts both.
+    fn check_that_tests_ran(&self, output: &str) -> Result<()> {
+        if self.arguments[0] != "test" || self.name == LEFT_OUT {
+            return Ok(());
+        }
+        let mut tally = Tally::default();
+        tally.add(output);
+        ensure!(tally.passed > 0, "{} ran no test; to repeat it: {self}", self.name);
+        for test in self.arguments.iter().skip_while(|argument| *argument != "--").skip(1) {
+            ensure!(
+                output.contains(&format!("{test} ...")),
+                "{} did not run {test}; to repeat it: {self}",
+                self.name
+            );
+        }
+        Ok(())
+    }
+
     fn log(&self, logs: &Path) -> PathBuf {
         logs.join(file_name(self.name) + ".log")
     }
@@ -212,8 +253,17 @@ impl fmt::Display for Step {
 
 #[cfg(test)]
 mod tests {
-    use super::checks;
+    use super::{Step, checks};
     use crate::workspace::tests::package;
+
+    #[test]
+    fn a_step_fails_unless_its_tests_ran() {
+        let passes = |arguments, output| Step::new("step", arguments).check_that_tests_ran(output).is_ok();
+        let output = "test a::first ... ok\ntest result: ok. 1 passed; 0 failed\n";
+        assert!(passes("test -- first", output));
+        assert!(!passes("test -- first second", output));
+        assert!(!passes("test", "test result: ok. 0 passed; 0 failed\n"));
+    }
 
     #[test]
     fn a_step_can_be_typed() {

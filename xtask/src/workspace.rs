@@ -21,6 +21,7 @@ pub(crate) struct Package {
     pub(crate) name: String,
     pub(crate) manifest_path: PathBuf,
     pub(crate) targets: Vec<Target>,
+    pub(crate) dependencies: Vec<Dependency>,
     /// What each feature turns on.
     pub(crate) features: BTreeMap<String, Vec<String>>,
     /// Where it may be published: anywhere if nothing is said.
@@ -33,6 +34,17 @@ pub(crate) struct Target {
     pub(crate) kind: Vec<String>,
     /// Whether a plain `cargo test` runs it.
     pub(crate) test: bool,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Dependency {
+    pub(crate) name: String,
+    /// The version requirement.
+    pub(crate) req: String,
+    /// The registry, or `None` for a package of the workspace.
+    pub(crate) source: Option<String>,
+    pub(crate) features: Vec<String>,
+    pub(crate) uses_default_features: bool,
 }
 
 /// When a test runs. Each tier includes the ones before it.
@@ -189,6 +201,7 @@ pub(crate) mod tests {
             name: name.to_owned(),
             manifest_path: format!("/crates/{name}/Cargo.toml").into(),
             targets: tests.iter().map(target).collect(),
+            dependencies: Vec::new(),
             features: BTreeMap::new(),
             publish: (!is_publishable).then(Vec::new),
         }

@@ -6,11 +6,14 @@ use std::{
     path::Path,
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use toml::{Table, Value};
 use walkdir::WalkDir;
 
-use crate::{earlier, workspace};
+use crate::{
+    earlier,
+    workspace::{self, Dependency, Package},
+};
 
 const NAMES: &str = include_str!("names.rs");
 
@@ -32,7 +35,8 @@ tokio = { workspace = true, features = ["full"] }
 pub(super) fn check(commits: &[&str]) -> Result<()> {
     let home = workspace::target().join("api/programs");
     workspace::empty(&home.join("pages"))?;
-    let mut members = vec!["pages".to_owned()];
+    let mut members = vec!["pages".to_owned(), "unify".to_owned()];
+    let mut texts = BTreeSet::new();
     let mut pages = "mod names;\n".to_owned();
     let mut features = BTreeMap::<String, BTreeSet<String>>::new();
     for commit in commits {
@@ -45,10 +49,16 @@ pub(super) fn check(commits: &[&str]) -> Result<()> {
                 members.push(format!("{commit}/{package}"));
             }
         }
+        let mut has_pages = false;
         for file in WalkDir::new(&sources).sort_by_file_name() {
             let file = file?.into_path();
             let path = file.strip_prefix(&home)?.to_string_lossy();
             if path.ends_with(".md") && fs::read_to_string(&file)?.contains("use lock_") {
+                has_pages = true;
+                // Many pages are the same in several releases.
+                if !texts.insert(fs::read(&file)?) {
+                    continue;
+                }
                 let name = path.replace(|c: char| !c.is_ascii_alphanumeric(), "_").to_lowercase();
                 pages += &format!("#[doc = include_str!(\"../{path}\")]\nmod of_{name} {{}}\n");
             }
@@ -60,12 +70,16 @@ pub(super) fn check(commits: &[&str]) -> Result<()> {
                 features.entry(name.to_owned()).or_default().extend(names);
             }
         }
+        let has_examples = members.contains(&format!("{commit}/examples"));
+        ensure!(has_examples && has_pages, "cannot find the examples or the documentation of {commit}");
     }
+    let packages = workspace::packages()?;
+    workspace::empty(&home.join("unify/tests"))?;
+    fs::write(home.join("unify/tests/empty.rs"), "")?;
+    fs::write(home.join("unify/Cargo.toml"), unifying_manifest(&packages))?;
     // A program may name each feature that its version had.
     let mut manifest = PAGES.to_owned();
-    for package in
-        workspace::packages()?.iter().filter(|package| package.is_publishable() && package.has_library())
-    {
+    for package in packages.iter().filter(|package| package.is_publishable() && package.has_library()) {
         // No released program can use a newer crate, so its dependencies need not be compiled.
         if !features.contains_key(&package.name) && !NAMES.contains(&package.name.replace('-', "_")) {
             continue;
@@ -79,7 +93,29 @@ pub(super) fn check(commits: &[&str]) -> Result<()> {
     fs::write(home.join("Cargo.toml"), root(members)?)?;
     fs::copy(workspace::root().join("Cargo.lock"), home.join("Cargo.lock"))?;
     cargo(&home, "check --workspace --lib --bins --examples")?;
-    cargo(&home, "test --doc --package pages")
+    cargo(&home, "test --doc --package pages --package unify")
+}
+
+/// Returns the manifest of a package that is never built, but enables the same features in third-party crates as
+/// [`ALL`](crate::programs::ALL) does. Cargo can then reuse their builds.
+fn unifying_manifest(packages: &[Package]) -> String {
+    let mut uses = BTreeMap::<&str, Vec<&Dependency>>::new();
+    let tested = packages.iter().filter(|package| package.name != "lock-sim");
+    // Loom is only a dependency under its own `cfg`.
+    let is_used = |one: &&Dependency| one.source.is_some() && one.name != "loom";
+    for dependency in tested.flat_map(|package| &package.dependencies).filter(is_used) {
+        uses.entry(&dependency.name).or_default().push(dependency);
+    }
+    let mut manifest = "[package]\nname = \"unify\"\nedition = \"2024\"\n".to_owned();
+    for (name, uses) in uses {
+        manifest += &format!(
+            "[dependencies.{name}]\nversion = {:?}\ndefault-features = {}\nfeatures = {:?}\n",
+            uses[0].req,
+            uses.iter().any(|one| one.uses_default_features),
+            uses.iter().flat_map(|one| &one.features).collect::<Vec<_>>()
+        );
+    }
+    manifest
 }
 
 /// Gives the package of a commit, if it is there, a name that no other has.
