@@ -175,12 +175,47 @@ fn cargo(command: &str, workspace: &Path) -> Command {
 mod tests {
     use super::*;
 
-    /// A change in the Rust of a lock shows here at once, and not in the weekly search.
+    /// Returns the concatenated files below `paths` that have this extension. The paths are relative to `crates/`.
+    fn sources(paths: &[&str], extension: &str) -> Result<String> {
+        let mut text = String::new();
+        for file in paths.iter().flat_map(|path| walkdir::WalkDir::new(root().join("crates").join(path))) {
+            let path = file?.into_path();
+            if path.extension() == Some(extension.as_ref()) {
+                text += &fs::read_to_string(path)?;
+            }
+        }
+        Ok(text)
+    }
+
+    /// Finds outdated entries immediately, and not only in the weekly search.
     #[test]
     fn each_mistake_has_its_place() -> Result<()> {
         let all = all()?;
-        for file in all.values().filter_map(|planted| planted.file.as_deref()) {
-            with_mistakes(file, fs::read_to_string(root().join("crates").join(file))?, &all)?;
+        let tests = sources(&TESTED, "rs")? + &sources(&["test/lock-conformance/src/register"], "rs")?;
+        for (name, planted) in &all {
+            ensure!(
+                planted.part_of.iter().all(|whole| all.contains_key(whole)),
+                "{name} is part of an unknown bug"
+            );
+            if let Some(file) = &planted.file {
+                with_mistakes(file, fs::read_to_string(root().join("crates").join(file))?, &all)?;
+            }
+            match &planted.finder {
+                Finder::Lock(lock) if planted.file.is_none() => {
+                    let backend = if *lock == Lock::Redlock { "lock-redlock" } else { "lock-setnx" };
+                    let scripts = sources(&["lock-redis", backend], "lua")?;
+                    ensure!(
+                        scripts.contains(&planted.right),
+                        "{name}: no script contains {:?}",
+                        planted.right
+                    );
+                }
+                Finder::Lock(_) => {}
+                Finder::Test(arguments) => {
+                    let test = arguments.rsplit([' ', ':']).next().unwrap_or_default();
+                    ensure!(tests.contains(&format!("fn {test}")), "{name}: no test starts with {test}");
+                }
+            }
         }
         Ok(())
     }

@@ -22,15 +22,15 @@ use tokio::time;
 static ENTER: LazyLock<Script> = LazyLock::new(|| with_live(include_str!("enter.lua")));
 static LEAVE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("leave.lua")));
 static POSITION: LazyLock<Script> = LazyLock::new(|| {
-    with_live("-- Tells the position of an entry\n-- include live.lua\nreturn {position(KEYS[1], ARGV[1])}")
+    with_live("-- script: lock-sim/position\n-- include live.lua\nreturn {position(KEYS[1], ARGV[1])}")
 });
 static OPEN: LazyLock<Script> = LazyLock::new(|| {
-    Script::new("-- Opens a session\nredis.call('SET', KEYS[1], '', 'PX', ARGV[1])\nreturn 1")
+    Script::new("-- script: lock-sim/open\nredis.call('SET', KEYS[1], '', 'PX', ARGV[1])\nreturn 1")
 });
 static KEEP: LazyLock<Script> =
-    LazyLock::new(|| Script::new("-- Renews a session\nreturn redis.call('PEXPIRE', KEYS[1], ARGV[1])"));
+    LazyLock::new(|| Script::new("-- script: lock-sim/keep\nreturn redis.call('PEXPIRE', KEYS[1], ARGV[1])"));
 static CLOSE: LazyLock<Script> =
-    LazyLock::new(|| Script::new("-- Closes a session\nreturn redis.call('DEL', KEYS[1])"));
+    LazyLock::new(|| Script::new("-- script: lock-sim/close\nreturn redis.call('DEL', KEYS[1])"));
 
 /// The pause between two looks at a queue: what a watch would tell.
 const PAUSE: Duration = Duration::from_millis(20);

@@ -90,25 +90,27 @@ pub(super) fn learn(text: &str) -> String {
         }
         let digest = redis::Script::new(text).get_hash().to_owned();
         let script = engine.lua.load(&*with_mistake(text)).set_name("user_script").into_function();
-        engine.compiled.insert(digest.clone(), (script.expect("the script is valid"), title_of(text)));
+        engine.compiled.insert(digest.clone(), (script.expect("the script is valid"), title_of(text).into()));
         engine.digests.insert(text.to_owned(), digest.clone());
         digest
     })
 }
 
-/// Returns the first words of a script, which say what it does. What stands before others does not count.
-fn title_of(text: &str) -> Rc<str> {
-    let before = [
+/// Returns the name in the line `-- script: NAME`, ignoring the files that are only prepended to other scripts.
+fn title_of(text: &str) -> &str {
+    fn names(text: &str) -> impl Iterator<Item = &str> {
+        text.lines().filter_map(|line| line.strip_prefix("-- script: "))
+    }
+    let prepended = [
         include_str!("../../../../lock-redis/scripts/trusting.lua"),
         include_str!("../../../../lock-redlock/scripts/refuse.lua"),
-    ];
-    let before = before.iter().find(|before| before.lines().next() == text.lines().next());
-    let first = text.lines().nth(before.map_or(0, |before| before.lines().count())).unwrap_or(text);
-    let words = first.trim_start_matches("-- ").split(['.', ',']).next().unwrap_or(first);
-    words.chars().take(60).collect::<String>().into()
+    ]
+    .map(|text| names(text).next());
+    let name = names(text).find(|name| !prepended.contains(&Some(name)));
+    name.unwrap_or_else(|| panic!("this script must start with `-- script: NAME`: {text}"))
 }
 
-/// Returns the first words of the script that a command runs, if there is one and some server has learned it.
+/// Returns the name of the script that a command runs, if there is one and some server has learned it.
 pub(crate) fn title(words: &[Bytes]) -> Option<Rc<str>> {
     let script = str::from_utf8(words.get(1)?).ok()?;
     ENGINE.with_borrow(|engine| {
@@ -124,8 +126,7 @@ pub(crate) fn title(words: &[Bytes]) -> Option<Rc<str>> {
 
 /// Returns whether a command runs one of these scripts.
 pub(crate) fn is_one_of(words: &[Bytes], scripts: &[&str]) -> bool {
-    title(words)
-        .is_some_and(|title| scripts.iter().any(|text| text.trim_start_matches("-- ").starts_with(&*title)))
+    title(words).is_some_and(|title| scripts.iter().any(|text| title_of(text) == &*title))
 }
 
 /// Returns what follows the keys in a command that runs a script.

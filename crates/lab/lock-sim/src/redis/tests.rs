@@ -106,7 +106,7 @@ const COMMANDS: &str = "GET k, MGET k k, SET k t, SET k t NX PX 90000, MSET k t 
     ZRANGE k n n WITHSCORES, ZREVRANGE k n n WITHSCORES, HSET k t t, HDEL k t, HMGET k t t";
 
 /// Runs the two commands that `;` parts. After a first that writes, a full memory refuses nothing.
-const SCRIPT: &str = "local at = 1 while ARGV[at] ~= ';' do at = at + 1 end \
+const SCRIPT: &str = "-- script: lock-sim/pair\nlocal at = 1 while ARGV[at] ~= ';' do at = at + 1 end \
     local function run(...) local told = redis.pcall(...) \
     return type(told) == 'table' and told.err and string.match(told.err, 'OOM') or told end \
     return {run(unpack(ARGV, 1, at - 1)), run(unpack(ARGV, at + 1))}";
