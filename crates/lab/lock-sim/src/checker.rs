@@ -31,10 +31,10 @@ pub(crate) struct Checker {
     newest: BTreeMap<&'static str, Newest>,
     /// The keys that a client considered held at the last check, and in which mode.
     held: BTreeMap<&'static str, Access>,
-    /// What each worker is acquiring, by process and number.
-    pub(crate) requests: BTreeMap<(usize, u32), Request>,
-    /// For each key that readers hold, who is waiting for it and since when, in microseconds.
-    pub(crate) blocked_since: BTreeMap<&'static str, (Blocked, u64)>,
+    /// What each worker is acquiring and [since when](ask), by process and number.
+    pub(crate) requests: BTreeMap<(usize, u32), (Request, u64)>,
+    /// For each key that readers hold, who is waiting for it.
+    pub(crate) blocked_since: BTreeMap<&'static str, Blockage>,
     /// For each free permit, since when it has been offered to a ticket, in microseconds.
     pub(crate) offered_since: BTreeMap<&'static str, u64>,
     /// What each worker does, by process and number.
@@ -58,6 +58,16 @@ pub(crate) struct Checker {
     pub(crate) is_over: bool,
 }
 
+/// An uninterrupted wait for a key that readers hold.
+#[derive(Clone, Copy)]
+pub(crate) struct Blockage {
+    blocked: Blocked,
+    /// In microseconds.
+    since: u64,
+    /// The largest number of dead waiters in the queue that only a probe can remove.
+    probes: u64,
+}
+
 /// Who is waiting for a key that readers hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Blocked {
@@ -78,6 +88,8 @@ struct Hold {
     key: &'static str,
     process: usize,
     guard: LockGuard,
+    /// When it was [requested](ask), in microseconds.
+    asked: u64,
     /// When it was acquired, in microseconds.
     since: u64,
     /// A server that has no vote for the hold, and since when, in microseconds.
@@ -87,8 +99,8 @@ struct Hold {
 impl Checker {
     /// Returns which process waits for what without a limit, once for each of its workers.
     fn waiters(&self) -> impl Iterator<Item = (usize, &Access)> {
-        let waiting = self.requests.iter().filter(|(_, request)| request.patience == Patience::Forever);
-        waiting.map(|((process, _), request)| (*process, &request.access))
+        let waiting = self.requests.iter().filter(|(_, (request, _))| request.patience == Patience::Forever);
+        waiting.map(|((process, _), (request, _))| (*process, &request.access))
     }
 }
 
@@ -106,8 +118,23 @@ pub(crate) fn is_calm_for(time: u64) -> bool {
     with(|checker| checker.calm_since.is_some_and(|since| now - since > time * 1000))
 }
 
+/// Records a request, and returns since when its process has been waiting for the same access, in microseconds. The
+/// callers of one locker share a position in the queue.
+pub(crate) fn ask(worker: (usize, u32), request: Request) -> u64 {
+    let now = network::with(|network| network.now);
+    with(|checker| {
+        let alike = checker
+            .requests
+            .iter()
+            .find(|((process, _), (other, _))| *process == worker.0 && other.access == request.access);
+        let since = alike.map_or(now, |(_, (_, since))| *since);
+        checker.requests.insert(worker, (request, since));
+        since
+    })
+}
+
 /// Notes that a process has a guard now, and returns the number of the hold.
-pub(crate) fn hold(key: &'static str, process: usize, guard: LockGuard) -> u64 {
+pub(crate) fn hold(key: &'static str, process: usize, guard: LockGuard, asked: u64) -> u64 {
     // Each look at a clock moves it, and must not depend on who reads the story.
     let (token, left) = (guard.fencing_token().get(), guard.remaining());
     let (is_shared, since): (bool, u64) = (guard.is_shared(), network::with(|network| network.now));
@@ -122,7 +149,7 @@ pub(crate) fn hold(key: &'static str, process: usize, guard: LockGuard) -> u64 {
     network::with(|network| network.granted.push((network.now, token)));
     let (number, newest) = with(|checker| {
         checker.next += 1;
-        checker.holds.insert(checker.next, Hold { key, process, guard, since, lacks: None });
+        checker.holds.insert(checker.next, Hold { key, process, guard, asked, since, lacks: None });
         let newest = checker.newest.entry(key).or_default();
         // Readers don't conflict with each other, so their tokens have no order.
         let before: u64 = if is_shared { newest.exclusive } else { newest.any };

@@ -23,6 +23,8 @@ pub(crate) struct Place {
     pub(crate) score: f64,
     /// Whether the place names a channel on which somebody listens.
     pub(crate) is_told: bool,
+    /// Whether the next release removes it, because this waiter and all ahead of it have unsubscribed.
+    pub(crate) is_skipped: bool,
 }
 
 /// Returns the holder of a key, by the name of its lock or of its queue with sessions. Of several readers in such a
@@ -42,6 +44,11 @@ pub(crate) fn holder(data: &mut Data, name: &[u8], token: Option<u64>) -> Option
     let length = digits.iter().take_while(|byte| byte.is_ascii_digit()).count();
     let token = std::str::from_utf8(&digits[..length]).ok()?.parse().ok()?;
     Some(Kept { owner: owner.to_vec(), token, left })
+}
+
+/// Returns the digits of an owner ID that an eviction doesn't overwrite.
+pub(crate) fn stable_digits(owner: &[u8]) -> &[u8] {
+    &owner[12..32]
 }
 
 /// Returns for how long the session of an entry lasts, in milliseconds.
@@ -145,17 +152,9 @@ pub(crate) fn acquire_reply<'a>(words: &[Bytes], reply: &'a Reply) -> &'a Reply 
     }
 }
 
-/// Returns whether a waiter on one Redis is next for a key that is free or being released, and another claim asks for
-/// it.
-pub(crate) fn is_next_another(server: &mut Server, words: &[Bytes]) -> bool {
-    let [_, _, count, lock, _, queue, claim, ..] = words else { return false };
-    let is_released = |held: &mut Bytes| handing_over(words).is_some_and(|holder| held.starts_with(holder));
-    if count != b"3" || !server.data.text(lock).is_ok_and(|held| held.is_none_or(is_released)) {
-        return false;
-    }
-    let waiters = server.data.members(queue);
-    let next = waiters.iter().find(|(_, place)| place.starts_with(claim) || server.has_listener(place));
-    next.is_some_and(|(_, place)| !place.starts_with(claim))
+/// Returns whether a release on a single Redis server skips this queue entry, because its waiter has unsubscribed.
+pub(crate) fn is_gone(server: &Server, entry: &[u8]) -> bool {
+    entry[32] == b'!' && !server.has_listener(entry)
 }
 
 /// Returns the place of a waiter on one Redis that asks again, if another claim has the key and the server has room.
@@ -165,9 +164,11 @@ pub(crate) fn place(server: &mut Server, words: &[Bytes]) -> Option<Place> {
         return None;
     }
     server.data.text(lock).ok()?.filter(|held| !held.starts_with(claim))?;
-    let (score, place) =
-        server.data.members(queue).into_iter().find(|(_, place)| place.starts_with(claim))?;
-    Some(Place { score, is_told: server.has_listener(&place) })
+    let waiters = server.data.members(queue);
+    let index = waiters.iter().position(|(_, place)| place.starts_with(claim))?;
+    let (score, place) = &waiters[index];
+    let is_skipped = waiters[..=index].iter().all(|(_, entry)| is_gone(server, entry));
+    Some(Place { score: *score, is_told: server.has_listener(place), is_skipped })
 }
 
 /// Returns for how many milliseconds one Redis keeps a key that it has just granted.

@@ -13,6 +13,7 @@ mod locks;
 #[expect(unsafe_code, reason = "it takes the place of functions of the C library")]
 mod machine;
 mod network;
+mod order;
 mod planted;
 mod process;
 mod program;

@@ -154,8 +154,9 @@ impl Worker {
             }
             let timeout: Duration = Duration::from_millis(self.setting.ttl / 3);
             let request: Request = self.setting.workload.choose(self.setting.keys, timeout, &mut self.dice);
+            let asked = checker::ask((self.process, self.number), request);
             if let Some(guard) = self.acquire(request, odds).await {
-                self.hold(request.access, guard, odds).await;
+                self.hold(request.access, guard, asked, odds).await;
             }
         }
     }
@@ -169,7 +170,6 @@ impl Worker {
         };
         self.begins(format!("{what} {access}"));
         let must_work = self.must_work(RECOVERY);
-        checker::with(|checker| checker.requests.insert(worker, request));
         let acquired = self.perhaps(request.send(self.locks.clone())).await;
         checker::with(|checker| checker.requests.remove(&worker));
         match acquired {
@@ -198,12 +198,12 @@ impl Worker {
         None
     }
 
-    async fn hold(&mut self, access: Access, guard: LockGuard, odds: u64) {
+    async fn hold(&mut self, access: Access, guard: LockGuard, asked: u64, odds: u64) {
         let key: Option<&str> = access.keys().iter().copied().find(|key| *key == guard.key().as_str());
         let Some(key) = key.filter(|key| guard.is_shared() == (access == Access::Shared(key))) else {
             return fail(format!("guard: p{} asked for {access}, and got {guard:?}", self.process));
         };
-        let (number, must_work) = (checker::hold(key, self.process, guard), self.must_work(0));
+        let (number, must_work) = (checker::hold(key, self.process, guard, asked), self.must_work(0));
         self.begins(format!("holds {key}"));
         self.compute(4 * odds).await;
         // With long leases, such holds would leave no time for anything else.

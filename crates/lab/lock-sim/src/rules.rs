@@ -4,6 +4,7 @@ use crate::{
     claims::Heard,
     keys,
     network::{Network, connection::Connection},
+    order::Contended,
     redis::{
         client,
         reply::{self, Bytes, Reply},
@@ -20,7 +21,7 @@ impl Network {
         let host = &mut self.hosts[server];
         host.set_time(now);
         let had_vote = keys::has_vote(&mut host.redis);
-        let is_next_another = !is_redlock && keys::is_next_another(&mut host.redis, words);
+        let contended = if is_redlock { Vec::new() } else { Contended::before(&mut host.redis, words) };
         let place = keys::place(&mut host.redis, words);
         let writers: Vec<Bytes> = keys::writers_ahead(&mut host.redis.data, words);
         let reply = client::run(&mut host.redis, number, words);
@@ -36,7 +37,7 @@ impl Network {
         let acquired: &Reply = keys::acquire_reply(words, &reply);
         // The release in a handover gives the waiter the key, or skips it if it isn't subscribed, like any release.
         let may_leave = |before: &keys::Place| {
-            keys::handing_over(words).is_some() && (matches!(acquired, Reply::Bulk(_)) || !before.is_told)
+            keys::handing_over(words).is_some() && (matches!(acquired, Reply::Bulk(_)) || before.is_skipped)
         };
         if let Some(before) = place.filter(|before| !may_leave(before)) {
             match keys::place(&mut host.redis, words).filter(|_| !keys::is_sent_away(acquired)) {
@@ -44,7 +45,7 @@ impl Network {
                 _ => fail(format!("order: a waiter lost its place at s{server}, or is no longer told there")),
             }
         }
-        if is_next_another && matches!(acquired, Reply::Bulk(_)) {
+        if contended.iter().any(|key| key.was_overtaken(&mut host.redis)) {
             fail(format!("order: s{server} gave a key to a claim that was not next"));
         }
         // The script removes the writers that it finds to be gone.

@@ -1,11 +1,17 @@
 //! Checks that readers take turns with writers, and don't wait for each other.
 
 use crate::{
-    checker::{self, Blocked, Checker},
+    checker::{self, Blockage, Blocked, Checker, Hold},
     network,
     verdict::fail,
-    workload::{Access, KEYS, Patience, Request},
+    workload::{Access, KEYS, Patience},
 };
+
+/// How long a writer can take to join the queue when there are no faults, in microseconds.
+const QUEUEING: u64 = 50_000;
+
+/// How long a reader takes to probe a dead writer and to remove it from the queue, in microseconds.
+const PROBE: u64 = 1_100_000;
 
 impl Checker {
     fn blocked(&self, key: &'static str) -> Option<Blocked> {
@@ -15,16 +21,13 @@ impl Checker {
         let waits = |access: Access| {
             self.requests
                 .values()
-                .any(|request| request.access == access && request.patience == Patience::Forever)
+                .any(|(request, _)| request.access == access && request.patience == Patience::Forever)
         };
         if waits(Access::Exclusive(key)) {
-            // Readers that arrived earlier may be queued behind a writer that will give up, and rightly get in then.
-            let may_give_up = |request: &Request| {
-                request.access == Access::Exclusive(key) && request.patience != Patience::Forever
-            };
-            return (!self.requests.values().any(may_give_up)).then_some(Blocked::Writer);
+            return Some(Blocked::Writer);
         }
-        let has_writer: bool = self.requests.values().any(|request| request.access == Access::Exclusive(key));
+        let has_writer: bool =
+            self.requests.values().any(|(request, _)| request.access == Access::Exclusive(key));
         (!has_writer && waits(Access::Shared(key))).then_some(Blocked::Reader)
     }
 }
@@ -35,23 +38,26 @@ pub(crate) fn look(limit: u64) {
     let now: u64 = network::with(|network| network.now);
     checker::with(|checker| {
         for key in KEYS {
-            let is_probing = |blocked: &Blocked| {
-                *blocked == Blocked::Reader && network::with(|network| network.undetectably_dead(key)) > 0
-            };
-            let Some(blocked) = checker.blocked(key).filter(|blocked| !is_probing(blocked)) else {
+            let Some(blocked) = checker.blocked(key) else {
                 checker.blocked_since.remove(key);
                 continue;
             };
-            let entry: &mut (Blocked, u64) = checker.blocked_since.entry(key).or_insert((blocked, now));
-            if entry.0 != blocked {
-                *entry = (blocked, now);
+            let new = Blockage { blocked, since: now, probes: 0 };
+            let entry = checker.blocked_since.entry(key).or_insert(new);
+            if entry.blocked != blocked {
+                *entry = new;
             }
-            let (due, waited): (u64, u64) = (entry.1 + limit, (now - entry.1) / 1000);
+            entry.probes = entry.probes.max(network::with(|network| network.undetectably_dead(key)));
+            let due = entry.since + limit;
+            let waited = (now - entry.since) / 1000;
+            // A reader that asked earlier may be queued behind another writer, and gets in when that one gives up.
+            let overtook =
+                |hold: &Hold| hold.key == key && hold.since > due && hold.asked > entry.since + QUEUEING;
             match blocked {
-                Blocked::Writer if checker.holds.values().any(|hold| hold.key == key && hold.since > due) => {
+                Blocked::Writer if checker.holds.values().any(overtook) => {
                     fail(format!("starvation: a reader got {key} after a writer had waited for {waited} ms"));
                 }
-                Blocked::Reader if now > due => {
+                Blocked::Reader if now > due + entry.probes * PROBE => {
                     fail(format!(
                         "reader: only readers use {key}, but one of them has waited for {waited} ms"
                     ));

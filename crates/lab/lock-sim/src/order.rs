@@ -1,0 +1,47 @@
+//! Checks that a single Redis server grants and reserves keys in the order of their queues, whichever script does it.
+
+use crate::{
+    keys,
+    redis::{reply::Bytes, server::Server},
+};
+
+/// A key that has waiters, as it was before a command.
+pub(crate) struct Contended {
+    lock: Bytes,
+    owner: Option<Bytes>,
+    /// The queue up to the first waiter that must not be skipped.
+    eligible: Vec<Bytes>,
+}
+
+impl Contended {
+    /// Returns the contended keys that a command uses.
+    pub(crate) fn before(server: &mut Server, words: &[Bytes]) -> Vec<Self> {
+        let locks = words.iter().skip(3).filter(|word| keys::is_lock(word) && !word.starts_with(keys::QUEUE));
+        locks.filter_map(|lock| Self::read(server, lock)).collect()
+    }
+
+    fn read(server: &mut Server, lock: &Bytes) -> Option<Self> {
+        let queue = String::from_utf8_lossy(lock).replacen("}:", "}#queue:", 1);
+        let waiters = server.data.members(queue.as_bytes());
+        let next = waiters.iter().position(|(_, entry)| !keys::is_gone(server, entry))?;
+        let eligible = waiters.into_iter().take(next + 1).map(|(_, entry)| entry).collect();
+        Some(Self { lock: lock.clone(), owner: owner(server, lock), eligible })
+    }
+
+    /// Returns whether the key has since gone to a claim that was not next.
+    pub(crate) fn was_overtaken(&self, server: &mut Server) -> bool {
+        owner(server, &self.lock).is_some_and(|new| {
+            !self.owner.iter().chain(&self.eligible).any(|claim| is_same_claim(claim, &new))
+        })
+    }
+}
+
+fn owner(server: &mut Server, lock: &[u8]) -> Option<Bytes> {
+    server.data.text(lock).ok()?.cloned()
+}
+
+/// Compares two owner IDs. A group of readers has the digits of its first reader in reverse order.
+fn is_same_claim(one: &[u8], other: &[u8]) -> bool {
+    let [one, other] = [one, other].map(keys::stable_digits);
+    one == other || one.iter().rev().eq(other)
+}
