@@ -6,10 +6,12 @@ pub(crate) mod readers;
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     task::Waker,
 };
 
 use lock_core::{AnyLocker, LockGuard};
+use tokio::sync::Notify;
 
 use crate::{
     machine::{self, Clocks},
@@ -52,6 +54,8 @@ pub(crate) struct Checker {
     pub(crate) starves: Option<u64>,
     /// The processes that close their lockers.
     pub(crate) closing: BTreeSet<usize>,
+    /// Asks the processes to shut down gracefully.
+    pub(crate) shutdown: Arc<Notify>,
     /// When the last fault ended, in microseconds. Since then the programs do nothing unusual.
     pub(crate) calm_since: Option<u64>,
     /// Whether no program may begin anything.
@@ -159,10 +163,14 @@ pub(crate) fn hold(key: &'static str, process: usize, guard: LockGuard, asked: u
         }
         (checker.next, before)
     });
-    if newest >= token {
+    if newest >= token && !network::with(|network| network.evictions.may_overlap(key, token)) {
         fail(format!("token: p{process} {holds} {key} with token {token} after one with {newest}"));
     }
     number
+}
+
+pub(crate) fn is_holder(process: usize) -> bool {
+    with(|checker| checker.holds.values().any(|hold| hold.process == process))
 }
 
 /// Takes a hold back from the checker, to end it.
@@ -190,10 +198,11 @@ pub(crate) fn take_all(process: usize) -> Vec<LockGuard> {
 
 /// Looks at all holds, each by the clock of its process.
 pub(crate) fn look(clocks: &[Clocks]) {
-    let found = with(|checker| {
-        let mut holders = BTreeMap::<&str, &Hold>::new();
-        checker.held.clear();
-        checker.holds.values().find_map(|hold| {
+    let found =
+        with(|checker| {
+            let mut holders = BTreeMap::<&str, &Hold>::new();
+            checker.held.clear();
+            checker.holds.values().find_map(|hold| {
             machine::set(clocks[hold.process]);
             let (left, token) = (hold.guard.remaining().as_millis() as u64, hold.guard.fencing_token().get());
             if left == 0 {
@@ -201,7 +210,8 @@ pub(crate) fn look(clocks: &[Clocks]) {
             }
             let (process, key) = (hold.process, hold.key);
             let is_shared: bool = hold.guard.is_shared();
-            if let Some(other) =
+            let may_overlap = network::with(|network| network.evictions.may_overlap(key, token));
+            if !may_overlap && let Some(other) =
                 holders.insert(key, hold).filter(|other| !(is_shared && other.guard.is_shared()))
             {
                 let (others, token) = (other.guard.fencing_token().get(), token);
@@ -210,13 +220,15 @@ pub(crate) fn look(clocks: &[Clocks]) {
                     other.process
                 ));
             }
-            checker.held.insert(key, if is_shared { Access::Shared(key) } else { Access::Exclusive(key) });
+            if !network::with(|network| network.evictions.contains(key, token)) {
+checker.held.insert(key, if is_shared { Access::Shared(key) } else { Access::Exclusive(key) });
+}
             let kept = network::with(|network| network.doubt(key, token, left))?;
             Some(format!(
                 "belief: p{process} counts on {key} with token {token} for {left} ms; the servers have {kept}"
             ))
         })
-    });
+        });
     if let Some(found) = found {
         fail(found);
     }

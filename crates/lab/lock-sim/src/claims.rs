@@ -126,12 +126,12 @@ impl Claims {
         self.0.get(id).is_some_and(|told| told.since > time)
     }
 
-    /// Forgets all claims, and returns what is wrong with one whose process is not `dead`. If undos `may_give_up`, no
-    /// server need hear of the end of a claim.
+    /// Forgets all claims, and returns what is wrong with one whose process is not `dead`. The cleanups of the
+    /// processes in `may_give_up` don't have to reach a server.
     pub(crate) fn settle(
         &mut self,
         dead: &[usize],
-        may_give_up: bool,
+        may_give_up: &[usize],
         connections: &[Connection],
     ) -> Option<String> {
         let mut of_the_living =
@@ -144,7 +144,7 @@ impl Claims {
             {
                 return Some(format!("late copy: s{server} has noted {claim} after its end"));
             }
-            let is_open = told.is_noted && told.ends.is_empty() && !may_give_up;
+            let is_open = told.is_noted && told.ends.is_empty() && !may_give_up.contains(&told.process);
             is_open.then(|| format!("undo: servers have noted {claim}, and none was told of its end"))
         })
     }

@@ -42,12 +42,12 @@ impl HandedOn {
         }
     }
 
-    /// Forgets all, and returns what is wrong with a process that is not `dead`. It need not hear a minority of the
+    /// Forgets all, and returns what is wrong with a process that is not `excused`. It need not hear a minority of the
     /// `servers`, and a look may get lost that is due before the network has `settled`.
-    pub(crate) fn settle(&mut self, servers: usize, settled: u64, dead: &[usize]) -> Option<String> {
+    pub(crate) fn settle(&mut self, servers: usize, settled: u64, excused: &[usize]) -> Option<String> {
         let End { process, lock, .. } = std::mem::take(&mut self.0).into_values().find(|end| {
             let due = end.at + RESERVATION.as_micros() as u64;
-            due > settled && end.servers.len() > servers / 2 && !dead.contains(&end.process)
+            due > settled && end.servers.len() > servers / 2 && !excused.contains(&end.process)
         })?;
         let lock = String::from_utf8_lossy(&lock);
         Some(format!("turn: p{process} handed {lock} on, and never looked whether the waiter came"))

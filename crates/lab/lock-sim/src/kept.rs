@@ -6,7 +6,7 @@ use crate::{
     host::Host,
     keys::{
         QUEUE, has_vote, holder, is_lock, is_lock_of, is_queue, is_readers, is_tickets, live, offered_to,
-        reserved_for,
+        reserved_for, stable_digits, token_in,
     },
     network::Network,
     redis::{data::Data, reply::Bytes},
@@ -32,30 +32,35 @@ impl Network {
         let count = self.hosts.len();
         let name = self.names(is_lock).into_iter().find(|name| is_lock_of(name, key));
         let name = name.unwrap_or_default();
-        let mut votes = BTreeMap::<Bytes, (bool, usize)>::new();
+        let mut votes = BTreeMap::<Bytes, (bool, BTreeSet<usize>)>::new();
         let mut kept = Vec::new();
         let mut without_vote = 0;
-        for host in &mut self.hosts {
+        for (server, host) in self.hosts.iter_mut().enumerate() {
             if count > 1 && !has_vote(&mut host.redis) {
                 // It votes for nobody, for longer than any lease.
                 without_vote += 1;
                 kept.push("no vote".to_owned());
                 continue;
             }
-            let Some(hold) = holder(&mut host.redis.data, &name, Some(token)) else {
-                kept.push("nothing".to_owned());
-                continue;
-            };
-            kept.push(format!("token {} for {} ms", hold.token, hold.left));
-            // A server may still have the vote that it gave to an earlier proposal of the claim.
-            if hold.token <= token && hold.left + 3 >= left {
-                let (has_token, count) = votes.entry(hold.owner).or_default();
-                *has_token |= hold.token == token;
-                *count += 1;
+            let stored = holder(&mut host.redis.data, &name, Some(token));
+            kept.push(
+                stored.as_ref().map_or("nothing".to_owned(), |hold| {
+                    format!("token {} for {} ms", hold.token, hold.left)
+                }),
+            );
+            for hold in stored.into_iter().chain(self.evictions.remainders(server, key, host.redis.data.now))
+            {
+                // A server may still have the vote that it gave to an earlier proposal of the claim.
+                if hold.token <= token && hold.left + 3 >= left {
+                    let (has_token, voters) = votes.entry(stable_digits(&hold.owner).to_vec()).or_default();
+                    *has_token |= hold.token == token;
+                    voters.insert(server);
+                }
             }
         }
         // Two claims may propose the same token, and only one of them gets a majority.
-        let of_token = votes.into_values().filter(|(has_token, _)| *has_token).map(|(_, count)| count);
+        let of_token =
+            votes.into_values().filter(|(has_token, _)| *has_token).map(|(_, voters)| voters.len());
         let most = of_token.max().unwrap_or_default();
         (most == 0 || most + without_vote <= count / 2).then(|| kept.join(", "))
     }
@@ -117,7 +122,14 @@ impl Network {
             }
             let data: &mut Data = &mut host.redis.data;
             for name in &readers {
-                found.extend(data.members(name).into_iter().map(|(_, reader)| (name.clone(), reader)));
+                // An immediate eviction leaves the readers to expire. Their old token makes them harmless.
+                let key =
+                    String::from_utf8_lossy(name.rsplit(|byte| *byte == b':').next().unwrap_or_default());
+                let mut members = data.members(name);
+                members.retain(|(_, reader)| {
+                    !token_in(reader).is_some_and(|token| self.evictions.may_overlap(&key, token))
+                });
+                found.extend(members.into_iter().map(|(_, reader)| (name.clone(), reader)));
             }
             // A fault can leave a ticket behind until it expires. Its score is its arrival by the server's clock.
             let calm_at_server: f64 = (data.now + calm - self.now) as f64;
@@ -136,15 +148,20 @@ impl Network {
         counts.keys().map(|(name, by)| format!("{} by {}", text(name), text(by))).collect()
     }
 
-    /// Returns whether one Redis has a hold, a reservation or a place of a process for `key`.
+    /// Returns whether a majority of the servers has a lock, a reservation or a queue entry of a process for `key`.
     pub(crate) fn knows(&mut self, process: usize, key: &str) -> bool {
-        let names = self.names(|name| is_lock(name) || is_queue(name) || is_readers(name));
-        let data = &mut self.hosts[0].redis.data;
-        names.iter().filter(|name| name.ends_with(format!(":{key}").as_bytes())).any(|name| {
-            let held = data.text(name).ok().flatten().cloned();
-            let mut claims = data.members(name).into_iter().map(|(_, place)| place).chain(held);
-            claims.any(|claim| self.claims.process_of(&claim) == Some(process))
-        })
+        let mut names = self.names(|name| is_lock(name) || is_queue(name) || is_readers(name));
+        names.retain(|name| name.ends_with(format!(":{key}").as_bytes()));
+        let knows = |host: &mut Host| {
+            let data = &mut host.redis.data;
+            names.iter().any(|name| {
+                let held = data.text(name).ok().flatten().cloned();
+                let entries = if name.starts_with(QUEUE) { live(data, name) } else { data.members(name) };
+                let mut claims = entries.into_iter().map(|(_, place)| place).chain(held);
+                claims.any(|claim| self.claims.process_of(&claim) == Some(process))
+            })
+        };
+        self.hosts.iter_mut().map(knows).filter(|knows| *knows).count() > self.hosts.len() / 2
     }
 
     /// Returns how many waiters for `key` on one Redis belong to a killed process and have no channel. The server can't

@@ -11,6 +11,7 @@ use crate::redis::{
 pub(crate) const QUEUE: &[u8] = b"queue:";
 
 /// A hold as one server keeps it.
+#[derive(Clone, Debug)]
 pub(crate) struct Kept {
     pub(crate) owner: Bytes,
     pub(crate) token: u64,
@@ -39,11 +40,14 @@ pub(crate) fn holder(data: &mut Data, name: &[u8], token: Option<u64>) -> Option
     }
     let left = data.left(name).unwrap_or(u64::MAX);
     let text = data.text(name).ok()??;
-    let (owner, rest) = text.split_at_checked(32)?;
-    let digits = rest.strip_prefix(b":")?;
+    Some(Kept { token: token_in(text)?, owner: text[..32].to_vec(), left })
+}
+
+/// Returns the token in a value that starts with `<owner ID>:<token>`.
+pub(crate) fn token_in(value: &[u8]) -> Option<u64> {
+    let digits = value.get(32..)?.strip_prefix(b":")?;
     let length = digits.iter().take_while(|byte| byte.is_ascii_digit()).count();
-    let token = std::str::from_utf8(&digits[..length]).ok()?.parse().ok()?;
-    Some(Kept { owner: owner.to_vec(), token, left })
+    str::from_utf8(&digits[..length]).ok()?.parse().ok()
 }
 
 /// Returns the digits of an owner ID that an eviction doesn't overwrite.
@@ -152,9 +156,11 @@ pub(crate) fn acquire_reply<'a>(words: &[Bytes], reply: &'a Reply) -> &'a Reply 
     }
 }
 
-/// Returns whether a release on a single Redis server skips this queue entry, because its waiter has unsubscribed.
-pub(crate) fn is_gone(server: &Server, entry: &[u8]) -> bool {
-    entry[32] == b'!' && !server.has_listener(entry)
+/// Returns until when the fence counter of `lock` says that there may be waiters, in milliseconds.
+pub(crate) fn waiters_marked_until(data: &mut Data, lock: &[u8]) -> Option<u64> {
+    let bucket = lock.split_inclusive(|byte| *byte == b'}').next()?;
+    let counter = data.text(&[bucket, b"#fence"].concat()).ok()??;
+    str::from_utf8(counter).ok()?.split(';').find_map(|mark| mark.strip_prefix("q@"))?.parse().ok()
 }
 
 /// Returns the place of a waiter on one Redis that asks again, if another claim has the key and the server has room.
@@ -167,7 +173,8 @@ pub(crate) fn place(server: &mut Server, words: &[Bytes]) -> Option<Place> {
     let waiters = server.data.members(queue);
     let index = waiters.iter().position(|(_, place)| place.starts_with(claim))?;
     let (score, place) = &waiters[index];
-    let is_skipped = waiters[..=index].iter().all(|(_, entry)| is_gone(server, entry));
+    let is_skipped =
+        waiters[..=index].iter().all(|(_, entry)| entry[32] == b'!' && !server.has_listener(entry));
     Some(Place { score: *score, is_told: server.has_listener(place), is_skipped })
 }
 

@@ -14,6 +14,10 @@ use crate::{dice::Dice, queue::Queues, stream::Stream, workload::Workload};
 /// 2026-12-22, in microseconds.
 const EPOCH: u64 = 1_797_897_600_000_000;
 
+/// A TTL and a request timeout, in milliseconds.
+const SHORT_LEASES: (u64, u64) = (1200, 200);
+const LONG_LEASES: (u64, u64) = (10_000, 500);
+
 /// A backend and its workload. Each workload has its own name, so that adding one doesn't change the runs of others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -75,6 +79,10 @@ pub(crate) struct Setting {
     /// In milliseconds, as the next.
     pub(crate) ttl: u64,
     pub(crate) request_timeout: u64,
+    /// A process that uses short leases, whatever the others use.
+    pub(crate) short_leases: Option<usize>,
+    /// A process that evicts holders instead of acquiring locks.
+    pub(crate) operator: Option<usize>,
     /// Whether all that goes wrong is a minority of the servers. Then no acquire may fail, and no hold be lost.
     pub(crate) spares_majority: bool,
     /// Whether the servers log their writes.
@@ -86,9 +94,9 @@ pub(crate) struct Setting {
 impl Setting {
     pub(crate) fn choose(lock: Lock, dice: &mut Dice) -> Self {
         // Short leases bring more events to a second; long ones show what is left behind.
-        let (ttl, request_timeout) = dice.one_of(&[(1200, 200), (10_000, 500)]);
+        let (ttl, request_timeout) = dice.one_of(&[SHORT_LEASES, LONG_LEASES]);
         let (backend, workload): (Backend, Workload) = lock.parts();
-        Self {
+        let mut setting = Self {
             backend,
             workload,
             servers: if lock == Lock::Redlock { dice.one_of(&[3, 3, 5]) } else { 1 },
@@ -100,10 +108,36 @@ impl Setting {
             rounds: dice.one_of(&[4, 12]),
             ttl,
             request_timeout,
-            logs: lock != Lock::Redlock || dice.one_in(2),
+            // Waiters on a single server only trust the notification of a grant if it has no log.
+            logs: !matches!(lock, Lock::Redlock | Lock::Setnx) || dice.one_in(2),
             spares_majority: lock == Lock::Redlock && dice.one_in(6),
             epoch: EPOCH,
+            short_leases: None,
+            operator: None,
+        };
+        if setting.processes > 1 && dice.one_in(2) {
+            setting.short_leases = Some(dice.index(setting.processes));
         }
+        // etcd and ZooKeeper implement evictions in code that isn't simulated. On Redlock, an evicted holder can keep
+        // a minority of the votes until it notices, so its successor can't tolerate the loss of another minority.
+        if backend != Backend::Queue && !setting.spares_majority && dice.one_in(3) {
+            setting.operator = Some(setting.processes);
+            setting.processes += 1;
+        }
+        setting
+    }
+
+    /// Returns the setting with the TTL and the request timeout of `process`.
+    pub(crate) fn of(&self, process: usize) -> Self {
+        let mut own = self.clone();
+        if self.short_leases == Some(process) {
+            (own.ttl, own.request_timeout) = SHORT_LEASES;
+        }
+        own
+    }
+
+    pub(crate) fn has_mixed_ttls(&self) -> bool {
+        self.short_leases.is_some_and(|process| self.of(process).ttl != self.ttl)
     }
 
     /// Returns how many of the servers have faults.

@@ -4,6 +4,7 @@ mod checker;
 mod claims;
 mod dice;
 mod events;
+mod evictions;
 mod faults;
 mod handed_on;
 mod host;
@@ -13,6 +14,7 @@ mod locks;
 #[expect(unsafe_code, reason = "it takes the place of functions of the C library")]
 mod machine;
 mod network;
+mod operator;
 mod order;
 mod planted;
 mod process;

@@ -22,6 +22,7 @@ use crate::{
     claims::Claims,
     dice::Dice,
     events::{self, Source},
+    evictions::Evictions,
     handed_on::HandedOn,
     host::Host,
     keys,
@@ -48,8 +49,9 @@ pub(crate) struct Network {
     /// Microseconds since the beginning.
     pub(crate) now: u64,
     seed: u64,
-    /// The TTL of all locks, in milliseconds, as the next.
-    pub(crate) ttl: u64,
+    /// The TTL of each process, in milliseconds.
+    pub(crate) ttls: Vec<u64>,
+    /// The longest request timeout, in milliseconds.
     pub(crate) request_timeout: u64,
     pub(crate) connections: Vec<Connection>,
     /// The connections that may still carry something.
@@ -74,6 +76,9 @@ pub(crate) struct Network {
     /// The processes that were killed in this round.
     pub(crate) dead: Vec<usize>,
     pub(crate) claims: Claims,
+    /// The process that evicts holders.
+    pub(crate) operator: Option<usize>,
+    pub(crate) evictions: Evictions,
     /// For each notice of a turn, the connection whose request has last caused it.
     pub(crate) turns: BTreeMap<Vec<u8>, usize>,
     pub(crate) handed_on: HandedOn,
@@ -226,6 +231,7 @@ impl Network {
             }
             for (listener, message) in std::mem::take(&mut self.hosts[server].redis.outbox) {
                 self.turns.insert(keys::lock_in(&message), number);
+                self.maybe_delay_notification(listener);
                 self.send(listener, ToClient, Packet::Data(message));
             }
         }

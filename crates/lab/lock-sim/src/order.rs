@@ -14,16 +14,22 @@ pub(crate) struct Contended {
 }
 
 impl Contended {
-    /// Returns the contended keys that a command uses.
-    pub(crate) fn before(server: &mut Server, words: &[Bytes]) -> Vec<Self> {
+    /// Returns the contended keys that a command uses. The claim that it has `released` doesn't count as a waiter.
+    pub(crate) fn before(server: &mut Server, words: &[Bytes], released: Option<&Bytes>) -> Vec<Self> {
         let locks = words.iter().skip(3).filter(|word| keys::is_lock(word) && !word.starts_with(keys::QUEUE));
-        locks.filter_map(|lock| Self::read(server, lock)).collect()
+        locks.filter_map(|lock| Self::read(server, lock, released)).collect()
     }
 
-    fn read(server: &mut Server, lock: &Bytes) -> Option<Self> {
+    fn read(server: &mut Server, lock: &Bytes, released: Option<&Bytes>) -> Option<Self> {
         let queue = String::from_utf8_lossy(lock).replacen("}:", "}#queue:", 1);
-        let waiters = server.data.members(queue.as_bytes());
-        let next = waiters.iter().position(|(_, entry)| !keys::is_gone(server, entry))?;
+        let mut waiters = server.data.members(queue.as_bytes());
+        waiters.retain(|(_, entry)| released.is_none_or(|claim| !entry.starts_with(claim)));
+        // A polling waiter counts as alive for as long as its requests keep the fence counter marked.
+        let may_poll = !waiters.is_empty()
+            && keys::waiters_marked_until(&mut server.data, lock) > Some(server.data.now / 1000);
+        let next = waiters
+            .iter()
+            .position(|(_, entry)| server.has_listener(entry) || may_poll && entry[32] == b'?')?;
         let eligible = waiters.into_iter().take(next + 1).map(|(_, entry)| entry).collect();
         Some(Self { lock: lock.clone(), owner: owner(server, lock), eligible })
     }

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use lock_core::{ErrorKind, backend::with_background};
+use lock_core::{AnyLocker, ErrorKind, backend::with_background};
 use tokio::{
     runtime::{Builder, Handle, Runtime},
     task::JoinSet,
@@ -22,10 +22,11 @@ use crate::{
     events::{self, Source},
     locks::Setting,
     machine::{self, Clocks},
-    network,
+    network, operator,
     program::{self, Worker},
     story::tell,
-    verdict::fail,
+    verdict::{count, fail},
+    workload::{KEYS, PERMITS},
 };
 
 const MILLISECOND: u64 = 1_000_000;
@@ -103,7 +104,7 @@ impl Process {
 
     fn start(&mut self, setting: &Setting) {
         let background = self.background.runtime.handle().clone();
-        self.program.runtime.spawn(live(self.number, setting.clone(), background, self.dice.fork()));
+        self.program.runtime.spawn(live(self.number, setting.of(self.number), background, self.dice.fork()));
     }
 
     /// Lets `step` milliseconds pass, or one more or less: that is how clocks drift.
@@ -179,7 +180,8 @@ impl Process {
 
 /// Makes a locker, works with it, and now and then drops all of it and begins anew.
 async fn live(process: usize, setting: Setting, background: Handle, mut dice: Dice) {
-    for life in 0.. {
+    let shutdown = checker::with(|checker| checker.shutdown.clone());
+    'lives: for life in 0.. {
         let locks = loop {
             match with_background(background.clone(), setting.connect(process)).await {
                 Ok(locks) => break locks,
@@ -197,12 +199,20 @@ async fn live(process: usize, setting: Setting, background: Handle, mut dice: Di
             let number = process as u32 * 100_000 + life * 100 + worker + 1;
             let (locks, dice) = (locks.clone(), dice.fork());
             let worker = Worker { process, number, locks, dice, setting: setting.clone() };
+            if setting.operator == Some(process) {
+                workers.spawn(with_background(background.clone(), operator::operate(worker)));
+                break;
+            }
             // A semaphore chooses the runtime for its background task when a caller starts to wait.
             workers.spawn(with_background(background.clone(), worker.work()));
         }
         let longest = dice.one_of(&[600, 3000, 60_000]);
         loop {
-            time::sleep(Duration::from_millis(dice.between(100, longest))).await;
+            let pause = Duration::from_millis(dice.between(100, longest));
+            if time::timeout(pause, shutdown.notified()).await.is_ok() && dice.one_in(2) {
+                shut_down(process, locks, workers, dice.between(1, 30)).await;
+                continue 'lives;
+            }
             if checker::is_calm() || !events::happens(Source::Worker(process as u32 * 100_000)) {
                 continue;
             }
@@ -234,5 +244,23 @@ async fn live(process: usize, setting: Setting, background: Handle, mut dice: Di
         }
         drop(checker::take_all(process));
         checker::with(|checker| checker.closing.remove(&process));
+    }
+}
+
+/// Cancels the workers and closes the locker. The process could exit then, so nothing of it may be left on the servers.
+async fn shut_down(process: usize, locks: AnyLocker, mut workers: JoinSet<()>, stall: u64) {
+    tell(|| format!("p{process} shuts down gracefully"));
+    checker::with(|checker| checker.lockers.remove(&process));
+    workers.abort_all();
+    // The background thread can now acquire locks for workers that will never take them.
+    program::stall(stall).await;
+    workers.shutdown().await;
+    drop(checker::take_all(process));
+    locks.close().await;
+    count("graceful shutdowns");
+    if let Some(key) =
+        KEYS.into_iter().chain(PERMITS).find(|key| network::with(|network| network.knows(process, key)))
+    {
+        fail(format!("shutdown: `close` has returned, but p{process} still holds or waits for {key}"));
     }
 }

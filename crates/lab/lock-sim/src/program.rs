@@ -62,6 +62,16 @@ pub(crate) async fn computes() {
     .await;
 }
 
+/// Blocks the program's thread for `time` milliseconds, while its background thread keeps running.
+pub(crate) async fn stall(time: u64) {
+    let root = checker::with(|checker| {
+        checker.computes = Some(time);
+        checker.root.take()
+    });
+    root.into_iter().for_each(Waker::wake);
+    tokio::task::yield_now().await;
+}
+
 impl Worker {
     fn happens(&self) -> bool {
         events::happens(Source::Worker(self.number))
@@ -135,12 +145,7 @@ impl Worker {
             return;
         }
         self.tell(|| format!("computes for {time} ms"));
-        let root = checker::with(|checker| {
-            checker.computes = Some(time);
-            checker.root.take()
-        });
-        root.into_iter().for_each(Waker::wake);
-        tokio::task::yield_now().await;
+        stall(time).await;
     }
 
     pub(crate) async fn work(mut self) {
@@ -212,7 +217,9 @@ impl Worker {
         let time = if self.dice.one_in(self.setting.long_holds) { long } else { short };
         time::sleep(Duration::from_millis(time)).await;
         let Some(guard) = checker::take(number) else { return };
-        if must_work && !guard.is_held() {
+        let is_evicted =
+            network::with(|network| network.evictions.contains(key, guard.fencing_token().get()));
+        if must_work && !guard.is_held() && !is_evicted {
             fail(format!("loss: p{} has lost {key} without a cause", self.process));
         }
         if self.dice.one_in(3) {

@@ -1,13 +1,16 @@
 //! What must hold of each command that a server executes. Most mistakes show here long before they harm a holder.
 
+use lock_core::Evict;
+
 use crate::{
-    claims::Heard,
+    claims::{ENDING, Heard},
     keys,
     network::{Network, connection::Connection},
     order::Contended,
     redis::{
         client,
         reply::{self, Bytes, Reply},
+        scripts,
     },
     story::tell,
     verdict::fail,
@@ -21,10 +24,23 @@ impl Network {
         let host = &mut self.hosts[server];
         host.set_time(now);
         let had_vote = keys::has_vote(&mut host.redis);
-        let contended = if is_redlock { Vec::new() } else { Contended::before(&mut host.redis, words) };
+        let released =
+            scripts::is_one_of(words, &ENDING).then(|| scripts::arguments(words).first()).flatten();
+        let released = released.or(keys::handing_over(words));
+        let contended =
+            if is_redlock { Vec::new() } else { Contended::before(&mut host.redis, words, released) };
         let place = keys::place(&mut host.redis, words);
         let writers: Vec<Bytes> = keys::writers_ahead(&mut host.redis.data, words);
+        let is_operator = self.operator == Some(process);
+        let target = words
+            .get(3)
+            .filter(|_| is_operator)
+            .and_then(|lock| keys::holder(&mut host.redis.data, lock, None));
         let reply = client::run(&mut host.redis, number, words);
+        if let Some(lease) = target {
+            let how = if scripts::is_one_of(words, &ENDING) { Evict::AtOnce } else { Evict::ToldFirst };
+            self.evictions.record(server, &mut host.redis.data, &words[3], lease, how);
+        }
         if !matches!(&*words[0], b"CLIENT" | b"SCRIPT" | b"INFO") {
             let closed = if is_left { ", which was closed" } else { "" };
             let shown = || format!("{} -> {}", client::shown(words), reply::shown(&reply));
@@ -55,18 +71,27 @@ impl Network {
         {
             fail(format!("order: s{server} let a reader in ahead of a waiting writer"));
         }
-        if keys::lease_of_grant(&host.redis, words, acquired).is_some_and(|lease| lease < self.ttl) {
+        if keys::lease_of_grant(&host.redis, words, acquired).is_some_and(|lease| lease < self.ttls[process])
+        {
             fail(format!(
                 "lease: s{server} granted a key for less than the TTL, in which the client believes"
             ));
         }
         let noted = std::mem::take(&mut host.redis.noted);
-        if is_redlock && !had_vote && noted.iter().any(|noted| keys::is_hold(noted)) {
+        if let Some(claim) = released.filter(|_| !is_operator)
+            && noted.iter().any(|noted| noted.starts_with(claim) && keys::is_hold(noted))
+        {
+            fail(format!(
+                "leftover: s{server} granted a key to the claim that released it, which was still queued"
+            ));
+        }
+        if is_redlock && !is_operator && !had_vote && noted.iter().any(|noted| keys::is_hold(noted)) {
             fail(format!("vote: s{server} voted, though it may have forgotten other votes"));
         }
         if let Some(last) = host.had_vote.filter(|_| !had_vote && keys::has_vote(&mut host.redis)) {
             // Until then a claim may count a vote that the server forgot.
-            let (over, floor) = (last + self.ttl * 1000, keys::floor(&mut host.redis));
+            let over = last + self.ttls.iter().max().expect("there is a process") * 1000;
+            let floor = keys::floor(&mut host.redis);
             if now < over {
                 fail(format!(
                     "vote: s{server} has its vote back while a holder may count on one that it forgot"
@@ -82,7 +107,10 @@ impl Network {
         // An undo waits for a thread for less than a request timeout, and then goes another way.
         let unhindered_since = self.stood[process] + self.request_timeout * 1000;
         let heard = Heard { connection: number, process, server, now, is_redlock, unhindered_since };
-        self.claims.hear(words, heard, &noted);
+        // An eviction doesn't end a claim. Its client can still ask again, and has to clean up.
+        if !is_operator {
+            self.claims.hear(words, heard, &noted);
+        }
         self.handed_on.hear(words, &reply, heard);
         reply
     }

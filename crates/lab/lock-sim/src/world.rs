@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     checker,
     dice::Dice,
-    events,
+    events::{self, Source},
     faults::Weather,
     host::Host,
     locks::{Backend, Lock, Setting},
@@ -40,6 +40,9 @@ pub(crate) struct World {
     now: u64,
     /// When the last fault had ended, and each attempt to connect whose bytes vanished. In microseconds.
     settled: u64,
+    /// Until when tickets were abandoned outside a storm, in microseconds. Both a killed process and a cancelled
+    /// `try_acquire` leave their offers to expire.
+    abandoning_until: u64,
 }
 
 /// For how many milliseconds faults come at most in all rounds of a run.
@@ -47,6 +50,9 @@ const STORMS: u64 = 24_000;
 
 /// The same for the storm before the lockers are closed.
 const LAST_STORM: u64 = 1000;
+
+/// How many times in a run the processes are asked to shut down gracefully.
+const SHUTDOWNS: usize = 8;
 
 /// For how long nothing may be left of the last use of a lock: an undo pauses for a second at most, and then takes two
 /// request timeouts at most.
@@ -62,6 +68,10 @@ const MOST_FREE: u64 = 1500;
 /// The same for a permit. If no release announces it, waiters find it with their first poll after the last scan has
 /// expired, which takes up to two seconds.
 const MOST_FREE_PERMIT: u64 = 2500;
+
+/// The same on a single Redis server with different TTLs. A waiter that isn't first polls every five seconds, in case
+/// the key has gone to a holder with a shorter lease.
+const MOST_FREE_MIXED: u64 = 5200;
 
 /// Simulates a run.
 pub(crate) fn simulate(lock: Lock, seed: u64) -> Outcome {
@@ -84,11 +94,13 @@ impl World {
         let mut host = |number| Host::new(number, setting.epoch, setting.logs, &mut dice);
         let hosts = (0..setting.servers).map(&mut host).collect();
         let mut network = Network::new(dice.number(), setting.processes, hosts);
-        (network.ttl, network.request_timeout, network.weak) =
-            (setting.ttl, setting.request_timeout, setting.weak());
+        network.ttls = (0..setting.processes).map(|process| setting.of(process).ttl).collect();
+        network.request_timeout = setting.request_timeout;
+        network.weak = setting.weak();
+        network.operator = setting.operator;
         network::with(|present| *present = network);
         let processes = (0..setting.processes).map(|number| Process::new(number, &setting, dice.fork()));
-        Self { processes: processes.collect(), setting, dice, now: 1, settled: 0 }
+        Self { processes: processes.collect(), setting, dice, now: 1, settled: 0, abandoning_until: 0 }
     }
 
     /// Lets a millisecond pass, or some if nothing is on the way. Returns `None` after a failure.
@@ -109,7 +121,11 @@ impl World {
         if checker::is_calm() && self.now * 1000 > self.settled {
             if self.setting.workload == Workload::Permits {
                 checker::look_for_waiters(MOST_FREE_PERMIT * 1000);
-                checker::offers::look(self.settled + 2 * self.setting.request_timeout * 1000);
+                checker::offers::look(
+                    self.settled.max(self.abandoning_until) + 2 * self.setting.request_timeout * 1000,
+                );
+            } else if self.setting.backend == Backend::Setnx && self.setting.has_mixed_ttls() {
+                checker::look_for_waiters(MOST_FREE_MIXED * 1000);
             } else {
                 checker::look_for_waiters(MOST_FREE * 1000);
             }
@@ -151,19 +167,38 @@ impl World {
     }
 
     fn run(&mut self) -> Option<()> {
-        let count = self.processes.len();
         // While the servers are set up, more than a minority may be without a vote.
         checker::with(|checker| checker.is_over = self.setting.spares_majority);
-        self.pass_until(20_000, "start: not all processes have a locker", || {
-            checker::with(|checker| checker.lockers.len() == count)
-        })?;
+        self.wait_for_lockers()?;
         for round in 0..self.setting.rounds {
             tell(|| format!("--- round {round}"));
             self.storm(STORMS / self.setting.rounds)?;
             tell(|| "--- all is whole again".to_owned());
             self.calm()?;
         }
+        self.shut_down_gracefully()?;
         self.close()
+    }
+
+    fn wait_for_lockers(&mut self) -> Option<()> {
+        let count = self.processes.len();
+        self.pass_until(20_000, "start: not all processes have a locker", || {
+            checker::with(|checker| checker.lockers.len() == count)
+        })
+    }
+
+    /// Makes busy processes shut down and start again, without any faults.
+    fn shut_down_gracefully(&mut self) -> Option<()> {
+        tell(|| "--- processes shut down gracefully".to_owned());
+        checker::with(|checker| checker.is_over = false);
+        for _ in 0..SHUTDOWNS {
+            checker::with(|checker| checker.shutdown.clone()).notify_waiters();
+            let time = self.dice.between(20, 200);
+            self.abandoning_until = (self.now + time) * 1000;
+            self.pass(time)?;
+        }
+        self.wait_for_lockers()?;
+        self.end_all()
     }
 
     fn storm(&mut self, longest: u64) -> Option<()> {
@@ -190,17 +225,41 @@ impl World {
         while self.now < end {
             self.tick()?;
         }
+        if let Some(process) = self.setting.short_leases
+            && self.dice.one_in(2)
+            && !self.setting.spares_majority
+            && events::happens(Source::Faults)
+        {
+            self.kill_last_holder(process)?;
+        }
         self.end_all()
+    }
+
+    /// Stops new requests, and kills `process` as soon as it holds a lock. The remaining waiters then have to notice by
+    /// themselves that its lease has expired.
+    fn kill_last_holder(&mut self, process: usize) -> Option<()> {
+        self.wind_down(|| checker::is_holder(process))?;
+        if checker::is_holder(process) {
+            tell(|| format!("FAULT: p{process} is killed"));
+            self.processes[process].kill(&self.setting, false);
+            self.abandoning_until = self.now * 1000;
+        }
+        Some(())
+    }
+
+    /// Stops new requests, and waits until the programs are idle or `is_done`.
+    fn wind_down(&mut self, is_done: impl Fn() -> bool) -> Option<()> {
+        tell(|| "--- no new requests".to_owned());
+        checker::with(|checker| checker.is_over = true);
+        self.pass_until(60_000, "idle: not all callers have an answer", || {
+            is_done() || checker::with(|checker| checker.busy.is_empty())
+        })
     }
 
     /// Lets nobody begin anything, until the programs are idle and nothing is left of them.
     fn end_all(&mut self) -> Option<()> {
         let Setting { ttl, request_timeout, rounds, .. } = self.setting;
-        tell(|| "--- nobody begins anything".to_owned());
-        checker::with(|checker| checker.is_over = true);
-        self.pass_until(60_000, "idle: not all callers have an answer", || {
-            checker::with(|checker| checker.busy.is_empty())
-        })?;
+        self.wind_down(|| false)?;
         let reservations: Option<u64> =
             network::with(|network| KEYS.iter().map(|key| network.undetectably_dead(key)).max());
         self.pass(reservations.unwrap_or_default() * RESERVATION_PASSED_ON)?;
@@ -214,13 +273,12 @@ impl World {
         }
         network::with(|network| network.turns.clear());
         // An undo is given up after a TTL, which a storm may outlast. Nor does anybody look after the key then.
-        let may_give_up = ttl < STORMS / rounds + GRACE;
+        let may_give_up = |process: &usize| self.setting.of(*process).ttl < STORMS / rounds + GRACE;
+        let giving_up: Vec<usize> = (0..self.processes.len()).filter(may_give_up).collect();
         let wrong = network::with(|network| {
-            let unwatched = network.handed_on.settle(self.setting.servers, self.settled, &dead);
-            network
-                .claims
-                .settle(&dead, may_give_up, &network.connections)
-                .or(unwatched.filter(|_| !may_give_up))
+            let excused = [&*dead, &giving_up].concat();
+            let unwatched = network.handed_on.settle(self.setting.servers, self.settled, &excused);
+            network.claims.settle(&dead, &giving_up, &network.connections).or(unwatched)
         });
         wrong.filter(|_| self.setting.backend != Backend::Queue).into_iter().for_each(verdict::fail);
         verdict::failure().is_none().then_some(())

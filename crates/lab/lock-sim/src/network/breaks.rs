@@ -7,7 +7,11 @@ use super::{
         Way::{ToClient, ToServer},
     },
 };
-use crate::{dice::Dice, story::tell};
+use crate::{
+    dice::Dice,
+    events::{self, Source},
+    story::tell,
+};
 
 /// What a fault does to a connection.
 #[derive(Clone, Copy, Debug)]
@@ -52,6 +56,17 @@ impl Network {
         for number in 0..self.connections.len() {
             if self.connections[number].process == process && self.connections[number].is_known_to_server {
                 self.harm(number, time, harm);
+            }
+        }
+    }
+
+    /// Sometimes stalls a subscriber's connection, so that an eviction and later responses overtake a notification.
+    pub(super) fn maybe_delay_notification(&mut self, number: usize) {
+        let dice = &mut self.connections[number].dice;
+        if self.operator.is_some() && self.faulty.0 > 0 && dice.one_in(16) {
+            let time = dice.between(0, 2_000_000);
+            if events::happens(Source::Requests(number as u32)) {
+                self.harm(number, time, Harm::Silence);
             }
         }
     }

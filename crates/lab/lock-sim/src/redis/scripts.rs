@@ -110,18 +110,14 @@ fn title_of(text: &str) -> &str {
     name.unwrap_or_else(|| panic!("this script must start with `-- script: NAME`: {text}"))
 }
 
-/// Returns the name of the script that a command runs, if there is one and some server has learned it.
+/// Returns the name of the script that a command runs, unless it has a digest that no server has learned.
 pub(crate) fn title(words: &[Bytes]) -> Option<Rc<str>> {
     let script = str::from_utf8(words.get(1)?).ok()?;
-    ENGINE.with_borrow(|engine| {
-        let engine = engine.as_ref()?;
-        let digest = match &*words[0] {
-            b"EVAL" => engine.digests.get(script)?,
-            b"EVALSHA" => script,
-            _ => return None,
-        };
-        Some(Rc::clone(&engine.compiled.get(digest)?.1))
-    })
+    match &*words[0] {
+        b"EVAL" => Some(title_of(script).into()),
+        b"EVALSHA" => ENGINE.with_borrow(|engine| Some(Rc::clone(&engine.as_ref()?.compiled.get(script)?.1))),
+        _ => None,
+    }
 }
 
 /// Returns whether a command runs one of these scripts.

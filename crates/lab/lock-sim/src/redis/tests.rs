@@ -33,7 +33,7 @@ fn executed(lock: Lock, seed: u64) -> (Duration, Vec<Executed>) {
     let run = move || {
         let mut dice = Dice::new(seed);
         machine::simulate(dice.fork());
-        let mut setting = Setting { epoch: soon, ..Setting::choose(lock, &mut dice) };
+        let mut setting = Setting { epoch: soon, operator: None, ..Setting::choose(lock, &mut dice) };
         (setting.processes, setting.workers, setting.keys) = (3, 3, 1);
         let mut world = World::new(setting, dice);
         network::with(|network| network.executed = Some(Vec::new()));
