@@ -12,7 +12,7 @@ use duct::Expression;
 use test_cluster::KINDS;
 
 use crate::{
-    docker, programs,
+    docker, earlier, programs,
     progress::{self, Progress, Running, file_name, human, read, tail},
     setup::{self, Consent, Skipped},
     test_output::Tally,
@@ -21,6 +21,8 @@ use crate::{
 
 /// The first step.
 const FORMAT: &str = "format";
+
+const EARLIER_PROGRAMS: &str = "programs of earlier releases";
 
 /// The step whose warnings are shown even if it passes.
 const TIDY: &str = "tidy";
@@ -55,8 +57,13 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let logs: PathBuf = workspace::target().join("check-all");
     workspace::empty(&logs)?;
     let engine = docker::engine();
-    let steps: Vec<Step> = checks(&workspace::packages()?, engine.is_ok());
+    let history = earlier::id(earlier::COMMIT);
+    let mut steps: Vec<Step> = checks(&workspace::packages()?, engine.is_ok());
+    steps.retain(|step| step.name != EARLIER_PROGRAMS || history.is_ok());
     run_all(&steps, &logs)?;
+    if let Err(reason) = history {
+        println!("\nThe {EARLIER_PROGRAMS} need the Git history and were skipped: {reason}");
+    }
     if let Err(reason) = engine {
         println!("\nThese tests need containers and were skipped: {reason:#}");
         let listed: String = read(&logs.join(file_name(LEFT_OUT) + ".log"));
@@ -122,7 +129,9 @@ enum HeadStart {
 /// Returns the steps. The lints come first so that they fail early, and the steps with a head start come late.
 fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
     let lab = packages.iter().filter(|package| package.is_in_lab() && package.name != "lock-sim");
-    let lab = lab.flat_map(|package| &package.targets).filter_map(Target::selection).flatten();
+    let lab = lab.flat_map(|package| &package.targets);
+    // `test-all --full` runs the tests that are marked `test = false`.
+    let lab = lab.filter(|target| target.test).filter_map(Target::selection).flatten();
     // `--all-targets` leaves out the tests that are marked `test = false`.
     let targets = packages.iter().flat_map(|package| &package.targets);
     let opt_in = targets.filter(|target| target.kind == ["test"] && !target.test).map(|target| &*target.name);
@@ -141,7 +150,7 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
         // Selecting the whole workspace reuses more of the earlier builds than `--package` would.
         Step::new("simulation's tests", "test --workspace --all-features --bin lock-sim"),
         Step::new("without TLS", WITHOUT_TLS),
-        Step::new("programs of earlier releases", "xtask api --programs"),
+        Step::new(EARLIER_PROGRAMS, "xtask api --programs"),
         Step::new("tutorial", "xtask tutorial"),
     ];
     // The fault lab and the simulation only work on Linux.

@@ -34,7 +34,8 @@ pub(crate) fn unpack(commit: &str, directory: &Path) -> Result<()> {
     unpacked.with_context(|| format!("cannot unpack {commit}")).map(drop)
 }
 
-fn id(commit: &str) -> Result<String> {
+/// Returns the full hash of `commit`.
+pub(crate) fn id(commit: &str) -> Result<String> {
     let named = format!("{commit}^{{commit}}");
     let known = cmd!("git", "rev-parse", "--verify", "--quiet", &named).dir(workspace::root()).read();
     known.with_context(|| {

@@ -92,7 +92,11 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 
 /// Builds the unit tests, and the integration tests of `tier` and the tiers below it whose servers are available.
 fn build(packages: &[Package], tier: Tier, skipped: &Skipped) -> Result<Vec<Program>> {
-    let targets = packages.iter().filter(|package| !package.is_in_lab()).flat_map(|package| &package.targets);
+    // `check-all` runs the lab's other tests. Fault injection only works on Linux.
+    let is_fault_test = |target: &Target| cfg!(target_os = "linux") && target.tier() == Some(Tier::Full);
+    let targets = packages.iter().flat_map(|package| {
+        package.targets.iter().filter(move |target| !package.is_in_lab() || is_fault_test(target))
+    });
     let selection: BTreeSet<[&str; 2]> = targets
         .filter(|target| target.tier().is_some_and(|own| own <= tier))
         .filter(|target| !skipped.servers().any(|server| target.needs(server)))

@@ -23,11 +23,13 @@ const THREADS: &str = "4";
 /// The jobs that take longest, by how their labels start, with the average share of a core that each uses in percent.
 /// The runner prefers them in this order, but starts a smaller job if they don't fit. `/usr/bin/time` does not count
 /// the servers; measure with `perf stat -e task-clock`.
-const LONGEST: [(&str, usize); 20] = [
+const LONGEST: [(&str, usize); 22] = [
     ("lock-sharded moves", 140),
     ("lock-postgres promises (slow)", 100),
     ("lock-kube conformance", 70),
     ("lock-object conformance", 60),
+    ("fault-lab mixed_", 80),
+    ("fault-lab mixed", 100),
     ("lock-etcd conformance", 80),
     ("lock-redlock conformance", 70),
     ("lockctl run", 30),
