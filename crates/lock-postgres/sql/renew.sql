@@ -8,4 +8,4 @@ WITH held AS MATERIALIZED (
 )
 UPDATE public.lock_lease AS lease SET until = clock_timestamp() + $3 * interval '1 ms'
 FROM held WHERE lease.name = held.name
-RETURNING held.number::integer, durably()
+RETURNING held.number::integer, lease.token, durably()

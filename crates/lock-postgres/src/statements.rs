@@ -121,13 +121,17 @@ impl Statements {
                 "SELECT * FROM public.lock_acquire_shared($1, $2, $3) not_a_waiting_writer()",
             ),
             confirm_shared: of(Kind::Durable, include_str!("../sql/confirm_shared.sql")),
-            renew_shared: of(Kind::Renewal, "SELECT public.lock_renew_shared($1, $2, $3)"),
+            renew_shared: of(
+                Kind::Renewal,
+                "SELECT number, (SELECT token FROM public.lock_lease WHERE name = ($1::text[])[number]) \
+                 FROM public.lock_renew_shared($1, $2, $3) AS number",
+            ),
             release_shared: of(Kind::Release, "SELECT public.lock_release_shared($1, $2)"),
             verify_shared: of(
                 Kind::Plain,
-                "SELECT FROM public.lock_lease WHERE name = (SELECT shares_of(holder) || ':' || $2 FROM (\
-                 SELECT owner AS holder FROM public.lock_lease WHERE name = $1 AND starts_with(owner, 'shared_lock:')\
-                 ) AS lease)",
+                "SELECT token FROM (SELECT owner AS holder, token FROM public.lock_lease WHERE name = $1) AS lease \
+                 WHERE starts_with(holder, 'shared_lock:') \
+                 AND (SELECT true FROM public.lock_lease WHERE name = shares_of(holder) || ':' || $2)",
             ),
             find_permit: of(Kind::Plain, "SELECT unnest(public.lock_find_permits($1, $2, 1, $3::boolean))"),
             wait_for_permits: of(
@@ -143,7 +147,7 @@ impl Statements {
             ),
             hand_on: of(Kind::Plain, include_str!("../sql/hand_on.sql")),
             clear: of(Kind::Plain, include_str!("../sql/clear.sql")),
-            verify: of(Kind::Plain, "SELECT FROM public.lock_lease WHERE name = $1 AND owner = $2"),
+            verify: of(Kind::Plain, "SELECT token FROM public.lock_lease WHERE name = $1 AND owner = $2"),
             write_record: of(
                 Kind::Durable,
                 "UPDATE public.lock_lease SET record = nullif($3, '') WHERE name = $1 AND owner = $2 \

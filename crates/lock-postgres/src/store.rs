@@ -54,7 +54,8 @@ const MAX_UNDOS: usize = 2;
 /// The requests for either exclusive or shared locks.
 pub(crate) struct Mode {
     pub(crate) acquires: Requests<Asked>,
-    renewals: Requests<()>,
+    /// Returns the token of each lock that was renewed.
+    renewals: Requests<Option<i64>>,
     releases: Requests<()>,
     verify: Statement,
     pub(crate) queue: Queue,
@@ -80,7 +81,7 @@ impl PostgresStore {
             |statement: &Statement| Requests::new(&server, statement, ttl, |row| (row.get(1), row.get(2)));
         let mode = |[acquire, renew, release, verify]: [&Statement; 4], is_reader: bool| Mode {
             acquires: acquires(acquire),
-            renewals: Requests::new(&server, renew, ttl, |_| ()),
+            renewals: Requests::new(&server, renew, ttl, |row| row.get(1)),
             releases: Requests::new(&server, release, None, |_| ()),
             verify: verify.clone(),
             queue: Queue::new(&server, &statements, timing, is_reader, options.has_direct_handoff()),
@@ -141,13 +142,19 @@ impl PostgresStore {
                         .background()
                         .spawn(async move { server.connections.recheck_table().await });
                 }
-                let of =
-                    |(told, claim): (Told<()>, &&Claim)| Ok(Renewal::of(told.row.is_some(), claim.ttl()));
+                let of = |(told, claim): (Told<Option<i64>>, &&Claim)| {
+                    Ok(Renewal::of(has_token(claim, told.row.flatten()), claim.ttl()))
+                };
                 told.into_iter().zip(claims).map(of).collect()
             }
             Err(error) => vec![Err(error); claims.len()],
         }
     }
+}
+
+/// Returns whether the guard of `claim` has the `stored` token; see [`Claim::token`].
+fn has_token(claim: &Claim, stored: Option<i64>) -> bool {
+    stored.is_some_and(|stored| claim.token() == Some(FencingToken::new(stored.cast_unsigned())))
 }
 
 impl LeaseStore for PostgresStore {
@@ -242,7 +249,8 @@ impl LeaseStore for PostgresStore {
     }
 
     async fn verify(&self, claim: &Claim) -> Result<bool> {
-        Ok(!self.ask(&self.mode(claim).verify, &self.named(claim), None).await?.rows.is_empty())
+        let Response { rows, .. } = self.ask(&self.mode(claim).verify, &self.named(claim), None).await?;
+        Ok(has_token(claim, rows.first().map(|row| row.get(0))))
     }
 
     async fn write_record(&self, claim: &Claim, text: &str) -> Result<bool> {

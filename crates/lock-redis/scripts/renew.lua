@@ -1,7 +1,7 @@
 -- script: lock-redis/renew
 -- Sets the leases of claims back to their full TTL, where the claim still holds the key. Never creates anything.
 --
--- KEYS the locks   ARGV[1] TTL in ms   ARGV[2..] the owner id of each
+-- KEYS the locks   ARGV[1] TTL in ms   ARGV[2..] the owner ID of each, optionally followed by ":<token>"
 --
 -- Returns for each lock 1 if the lease was renewed, 0 if the claim does not hold the key.
 local ttl, renewed = ARGV[1], {}
@@ -11,7 +11,7 @@ for index, lock in ipairs(KEYS) do
   if type(held) == 'table' and not string.find(held.err, '^WRONGTYPE') then
     return held
   end
-  local is_held = type(held) == 'string' and string.sub(held, 1, 32) == ARGV[index + 1]
+  local is_held = type(held) == 'string' and string.sub(held, 1, #ARGV[index + 1]) == ARGV[index + 1]
   renewed[index] = is_held and redis.call('PEXPIRE', lock, ttl) or 0
 end
 return renewed

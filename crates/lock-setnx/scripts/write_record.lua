@@ -2,7 +2,7 @@
 -- Keeps the record of the last run beside a lock, if the claim holds the key.
 --
 -- KEYS[1] the lock   KEYS[2] the record   KEYS[3] the queue
--- ARGV[1] owner id   ARGV[2] the text of the record, or "" for none
+-- ARGV[1] "<owner ID>:<token>"   ARGV[2] the text of the record, or "" for none
 --
 -- Returns 1 if the claim holds the key, else 0. Works even if the memory is full.
 local lock, record, queue, claim, text = KEYS[1], KEYS[2], KEYS[3], ARGV[1], ARGV[2]
@@ -10,7 +10,7 @@ local lock, record, queue, claim, text = KEYS[1], KEYS[2], KEYS[3], ARGV[1], ARG
 -- memory, Redis does not refuse the rest for lack of memory.
 redis.call('ZREM', queue, '')
 local held = redis.call('GET', lock)
-if not held or string.sub(held, 1, 33) ~= claim .. ':' then
+if not held or string.sub(held, 1, #claim) ~= claim then
   return 0
 elseif text == '' then
   redis.call('DEL', record)

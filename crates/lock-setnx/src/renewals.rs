@@ -5,11 +5,14 @@ use std::iter;
 use futures_util::future::join;
 use lock_core::{
     Result,
-    backend::{Claim, OwnerHex, Renewal},
+    backend::{Claim, Renewal},
 };
 use lock_redis::{Names, RENEW, Script};
 
-use crate::{scripts::RENEW_SHARED, store::SetnxStore};
+use crate::{
+    scripts::RENEW_SHARED,
+    store::{SetnxStore, held_as},
+};
 
 impl SetnxStore {
     /// Returns the results in the order of `claims`.
@@ -41,7 +44,7 @@ impl SetnxStore {
             (is_shared.then(|| names.readers()), names)
         };
         let names: Vec<(Option<String>, Names)> = claims.iter().map(names).collect();
-        let owners: Vec<OwnerHex> = claims.iter().map(|claim| claim.owner().hex()).collect();
+        let owners: Vec<String> = claims.iter().map(|claim| held_as(claim)).collect();
         let keys: Vec<&str> = names
             .iter()
             .flat_map(|(readers, names)| iter::once(names.lock()).chain(readers.as_deref()))

@@ -8,7 +8,7 @@ use lock_core::{
         AcquireReply, Claim, Inspect, LeaseStore, PermitQueue, ReleaseListener, Released, Renewal,
         WaitingStore, background_runtime,
     },
-    movable::Marker,
+    movable::{Epoch, Marker},
 };
 use lock_redis::{Answer, HandOn, INSPECT, KEEP, Names, Node, Prefix, Reservations, Script, Target, redis};
 
@@ -215,6 +215,16 @@ impl SetnxStore {
     }
 }
 
+/// Returns what the value of a lock starts with while the guard of `claim` holds it.
+pub(crate) fn held_as(claim: &Claim) -> String {
+    format!("{}:{}", claim.owner(), stored_token(claim))
+}
+
+/// Returns the token of the claim's guard without the epoch of its shard slot, which is stored separately.
+fn stored_token(claim: &Claim) -> u64 {
+    claim.token().map_or(0, Epoch::number_in)
+}
+
 impl LeaseStore for SetnxStore {
     fn capabilities(&self) -> Capabilities {
         let capabilities: Capabilities =
@@ -282,12 +292,13 @@ impl LeaseStore for SetnxStore {
             return self.verify_shared(claim).await;
         }
         let told = self.look(claim.key()).await?;
-        Ok(told.first().is_some_and(|owner| is_text(owner, &claim.owner().hex())))
+        let [owner, token, _] = told.as_slice() else { return Ok(false) };
+        Ok(is_text(owner, &claim.owner().hex()) && self.read::<u64>(token)? == stored_token(claim))
     }
 
     async fn write_record(&self, claim: &Claim, text: &str) -> Result<bool> {
         let names = self.names(claim.key());
-        let (record, owner) = (names.record(), claim.owner().hex());
+        let (record, owner) = (names.record(), held_as(claim));
         let keys = [names.lock(), &record, names.queue()];
         match self.node.run(&WRITE_RECORD, &keys, &[&*owner, text]).await? {
             Answer { value: false, repeated: true } => {

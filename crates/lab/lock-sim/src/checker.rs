@@ -198,11 +198,10 @@ pub(crate) fn take_all(process: usize) -> Vec<LockGuard> {
 
 /// Looks at all holds, each by the clock of its process.
 pub(crate) fn look(clocks: &[Clocks]) {
-    let found =
-        with(|checker| {
-            let mut holders = BTreeMap::<&str, &Hold>::new();
-            checker.held.clear();
-            checker.holds.values().find_map(|hold| {
+    let found = with(|checker| {
+        let mut holders = BTreeMap::<&str, &Hold>::new();
+        checker.held.clear();
+        checker.holds.values().find_map(|hold| {
             machine::set(clocks[hold.process]);
             let (left, token) = (hold.guard.remaining().as_millis() as u64, hold.guard.fencing_token().get());
             if left == 0 {
@@ -211,8 +210,9 @@ pub(crate) fn look(clocks: &[Clocks]) {
             let (process, key) = (hold.process, hold.key);
             let is_shared: bool = hold.guard.is_shared();
             let may_overlap = network::with(|network| network.evictions.may_overlap(key, token));
-            if !may_overlap && let Some(other) =
-                holders.insert(key, hold).filter(|other| !(is_shared && other.guard.is_shared()))
+            if !may_overlap
+                && let Some(other) =
+                    holders.insert(key, hold).filter(|other| !(is_shared && other.guard.is_shared()))
             {
                 let (others, token) = (other.guard.fencing_token().get(), token);
                 return Some(format!(
@@ -221,14 +221,17 @@ pub(crate) fn look(clocks: &[Clocks]) {
                 ));
             }
             if !network::with(|network| network.evictions.contains(key, token)) {
-checker.held.insert(key, if is_shared { Access::Shared(key) } else { Access::Exclusive(key) });
-}
+                checker
+                    .held
+                    .insert(key, if is_shared { Access::Shared(key) } else { Access::Exclusive(key) });
+            }
             let kept = network::with(|network| network.doubt(key, token, left))?;
             Some(format!(
-                "belief: p{process} counts on {key} with token {token} for {left} ms; the servers have {kept}"
+                "belief: p{process} counts on {key} with token {token} for {left} ms; \
+                 the servers have {kept}"
             ))
         })
-        });
+    });
     if let Some(found) = found {
         fail(found);
     }

@@ -3,7 +3,10 @@
 use std::{
     fmt,
     ops::Deref,
-    sync::atomic::{AtomicU64, Ordering},
+    sync::{
+        OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -13,6 +16,7 @@ use crate::{
     error::Effect,
     key::Key,
     movable::ExpectedSlot,
+    token::FencingToken,
     util::{clock::BootInstant, mutex::Mutex},
 };
 
@@ -34,6 +38,7 @@ pub struct Claim {
     slot: Mutex<Option<ExpectedSlot>>,
     begun: BootInstant,
     started: BootInstant,
+    token: OnceLock<FencingToken>,
     note: Note,
 }
 
@@ -80,6 +85,7 @@ impl Claim {
             slot,
             begun,
             started: begun,
+            token: OnceLock::new(),
             note: Note::default(),
         }
     }
@@ -117,6 +123,19 @@ impl Claim {
     #[must_use]
     pub fn owner(&self) -> OwnerId {
         self.owner
+    }
+
+    /// Returns the fencing token of the claim's guard, once a lease store has granted it.
+    ///
+    /// After an eviction, a delayed duplicate of the acquire may get the key again, with the same owner ID and a new
+    /// token. A store that allows this must compare the token when it renews or verifies a claim.
+    #[must_use]
+    pub fn token(&self) -> Option<FencingToken> {
+        self.token.get().copied()
+    }
+
+    pub(crate) fn set_token(&self, token: FencingToken) {
+        self.token.get_or_init(|| token);
     }
 
     /// Returns the TTL to ask for, in whole milliseconds.

@@ -169,6 +169,7 @@ fn conclude<S: LeaseStore>(
     let (effect, outcome) = match reply {
         Ok(AcquireReply::Granted { token, ttl }) => {
             let lease = pending.held();
+            claim.set_token(token);
             lease.grant(token, ttl, timing.deadline(claim.started(), ttl));
             let left = lease.validity().remaining();
             if left < timing.min_validity() {

@@ -58,6 +58,7 @@ pub(crate) async fn accept<S: LeaseStore>(
     if now.since(begun) > timing.renew_every() || deadline.since(now) < timing.min_validity() {
         return Err(queued);
     }
+    claim.set_token(token);
     lease.grant(token, timing.ttl(), deadline);
     engine.renew_counting_from(lease, begun);
     Ok(queued.into_guard(token))

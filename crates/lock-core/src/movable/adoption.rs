@@ -186,6 +186,7 @@ impl<S: MovableLease> Takeover<Leased<S>, S> {
         let earlier = self.uncertain.replace(pending).map(PendingClaim::settled);
         match engine.bounded(engine.store.adopt(&self.claim, epoch)).await {
             Ok(true) if lease.validity().remaining() >= timing.min_validity() => {
+                lease.subject().set_token(token);
                 lease.grant(token, timing.ttl(), deadline);
                 engine.renew_from_now_on(&lease);
                 Ok(self.uncertain.take().map(|pending| pending.into_guard(token)))

@@ -61,3 +61,23 @@ async fn a_broken_lock_keeps_its_token_while_a_transaction_blocks_it() -> Result
     assert_eq!(locks.holder(KEY).await?, None);
     Ok(())
 }
+
+/// After an eviction, a delayed duplicate of the holder's acquire can get the key again, with a new token.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_guard_is_lost_if_its_owner_is_granted_a_new_token() -> Result<()> {
+    let postgres = Postgres::start()?;
+    let verifying = connect(&postgres, lasting()).await?;
+    let renewing = connect(&postgres, lasting().with_renew_every(Duration::from_millis(100))).await?;
+    let verified = [verifying.lock("a").await?, verifying.lock_shared("b").await?];
+    let renewed = [renewing.lock("c").await?, renewing.lock_shared("d").await?];
+    for name in ["a", "b", "c", "d"] {
+        postgres.sql(&format!("UPDATE lock_lease SET token = token + 1 WHERE name = 'lock:{name}'"))?;
+    }
+    for guard in verified {
+        assert_refused(guard.verify().await, ErrorKind::Lost, "the lock was lost");
+    }
+    for guard in renewed {
+        soon("the loss", guard.lost()).await;
+    }
+    Ok(())
+}

@@ -232,3 +232,24 @@ fn breaking_a_lock_in_its_last_millisecond_does_not_extend_the_lease() -> Result
         Ok(())
     })
 }
+
+/// After an eviction, a delayed duplicate of the holder's acquire can get the key again, with a new token.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_second_grant_to_the_same_owner_does_not_keep_its_guard_alive() -> Result<()> {
+    const READERS: &str = "lock:{df}#readers:orders/42";
+    for (is_shared, verifies) in [(false, false), (false, true), (true, false), (true, true)] {
+        let redis = Redis::start()?;
+        let locks = connect(redis.address(), if verifies { long() } else { brief() }).await?;
+        let guard = if is_shared { locks.lock_shared(KEY).await? } else { locks.lock(KEY).await? };
+        let token = (guard.fencing_token().get() + 1).to_string();
+        if let [reader, expiry] = &redis.command(&["ZRANGE", READERS, "0", "0", "WITHSCORES"])?.texts()[..] {
+            redis.command(&["ZADD", READERS, expiry, &format!("{}:{token}", &reader[..32])])?;
+        }
+        redis.command(&["SETRANGE", NAME, "33", &token])?;
+        if verifies {
+            assert_eq!(guard.verify().await.unwrap_err().kind(), ErrorKind::Lost);
+        }
+        soon("the loss", guard.lost()).await;
+    }
+    Ok(())
+}
