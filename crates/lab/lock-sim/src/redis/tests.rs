@@ -61,7 +61,9 @@ fn timeless(reply: &Reply) -> String {
 
 /// Sends the same commands to a real server, at the same times. Returns how many answers are the same.
 fn compare(redis: &Redis, (epoch, executed): &(Duration, Vec<Executed>)) -> Result<usize> {
+    // The simulated server starts without data or cached scripts, also in a retry.
     redis.command(&["FLUSHALL"])?;
+    redis.command(&["SCRIPT", "FLUSH"])?;
     let mut connections = BTreeMap::<usize, Connection>::new();
     let mut compared = 0;
     for Executed { at, client, words, reply } in executed {
