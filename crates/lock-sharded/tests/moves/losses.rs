@@ -139,7 +139,12 @@ async fn a_third_cluster_keeps_what_was_forced() -> Result<()> {
 async fn two_forces_open_one_cluster() -> Result<()> {
     let space = Space::start(&[Redis, Redis, Redis]).await?;
     block_in_place(|| space.clusters[0].kill())?;
-    let forced = tokio::join!(space.force("b"), space.force("c"));
+    // Both use the same open connections, so that each reads the markers before the other has changed one.
+    let mover = space.mover().await?;
+    let [b, c] = [space.name("b").await?, space.name("c").await?];
+    mover.status().await?;
+    let force = |to| mover.force(space.slot, to, Duration::from_millis(100), &());
+    let forced = tokio::join!(force(&b), force(&c));
     ensure!(forced.0.is_err() || forced.1.is_err(), "{forced:?}");
     let open = if forced.1.is_ok() { "c" } else { "b" };
     space.force(open).await?;
