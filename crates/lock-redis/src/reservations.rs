@@ -79,6 +79,22 @@ impl<H: HandOn> Reservations<H> {
             names.clone(),
         )));
     }
+
+    /// Runs `request`, and then [watches](Self::watch) the key, even if the request fails or is cancelled.
+    ///
+    /// Use this to free a key without a claim, because no cleanup follows such a request.
+    pub async fn watch_after<T>(&self, names: &Names, request: impl Future<Output = T>) -> T {
+        let _watch = WatchOnDrop(self, names);
+        request.await
+    }
+}
+
+struct WatchOnDrop<'a, H: HandOn>(&'a Reservations<H>, &'a Names);
+
+impl<H: HandOn> Drop for WatchOnDrop<'_, H> {
+    fn drop(&mut self) {
+        self.0.watch(self.1);
+    }
 }
 
 async fn look_after<H: HandOn>(

@@ -140,15 +140,15 @@ impl InspectAsync for RedlockStore {
         };
         let asked = self.servers.ask::<u8>(request);
         let ended = |answer: &Answer<u8>| {
-            if how == Evict::AtOnce && answer.may_have_handed_on() {
-                self.reservations.watch(&names);
-            }
             // After a lost answer, nobody knows whether the first copy or somebody else has ended the vote.
             let has_ended: bool = answer.value & (FREED | EVICTED) != 0;
             (has_ended || !answer.repeated).then_some(has_ended)
         };
-        let has_ended =
-            self.servers.majority_of(asked, ended, |pending| self.unfinished.hear(pending)).await?;
+        let outcome = self.servers.majority_of(asked, ended, |pending| self.unfinished.hear(pending));
+        let has_ended = match how {
+            Evict::ToldFirst => outcome.await?,
+            Evict::AtOnce => self.reservations.watch_after(&names, outcome).await?,
+        };
         if has_ended {
             let kept: String = EVICTION_KEPT.as_millis().to_string();
             let arguments: Vec<String> = vec![eviction.to_text(), kept, "even if full".to_owned()];

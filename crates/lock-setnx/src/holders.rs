@@ -65,7 +65,9 @@ impl InspectAsync for SetnxStore {
                 self.node.run(&EVICT, &[names.lock(), &record], &[&holder.id, &nobody, &text, &kept]).await?
             }
             // To everything but its readers, a shared lock is an ordinary lock.
-            Evict::AtOnce => self.release_as(&holder.key, &holder.id, false).await?,
+            Evict::AtOnce => {
+                self.reservations.watch_after(&names, self.release_as(&holder.key, &holder.id, false)).await?
+            }
         };
         if ended.value == 0 && ended.repeated {
             let message = "the connection was interrupted during the eviction; the holder no longer has the \

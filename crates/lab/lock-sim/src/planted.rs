@@ -49,7 +49,7 @@ pub(crate) enum Finder {
 }
 
 /// The packages whose tests find mistakes. Cargo gets all of them each time, so that it builds their libraries once.
-const TESTED: [&str; 9] = [
+const TESTED: [&str; 10] = [
     "lock-core",
     "lock-etcd",
     "lock-kube",
@@ -57,6 +57,7 @@ const TESTED: [&str; 9] = [
     "lock-postgres",
     "lock-redlock",
     "lock-register",
+    "lock-setnx",
     "lock-sharded",
     "lock-zk",
 ];

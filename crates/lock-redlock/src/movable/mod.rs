@@ -181,14 +181,10 @@ impl SlotStore for RedlockStore {
             keys: of_queue(&names),
             arguments: vec![held(copy.owner, copy.token), label.to_string()],
         };
-        let heard = |answer: &Answer<u8>| {
-            if answer.may_have_handed_on() {
-                self.reservations.watch(&names);
-            }
-            Some(true)
-        };
         let asked = self.servers.ask_all(request);
-        self.servers.majority_of(asked, heard, |rest| self.unfinished.hear(rest)).await.map(drop)
+        let dropped =
+            self.servers.majority_of(asked, |_: &Answer<u8>| Some(true), |rest| self.unfinished.hear(rest));
+        self.reservations.watch_after(&names, dropped).await.map(drop)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Waiters: their order, who tells them of their turn, and those that have gone.
 
 use lock_conformance::Waiter;
-use lock_core::backend::with_background;
+use lock_core::{Evict, Identity, backend::with_background};
 use tokio::runtime::{self, Runtime};
 
 use crate::{
@@ -114,6 +114,29 @@ async fn an_unheard_release_stalls_no_queue() -> Result<()> {
     set.ask(&["ZADD", QUEUE, "1", &format!("{:032x}?", 1)])?;
     set.proxies.iter().for_each(Proxy::drop_next_reply);
     assert_refused(guard.release().await, ErrorKind::Unavailable, "");
+    Ok(served(waiter).await.release().await?)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cancelled_eviction_skips_a_dead_waiter() -> Result<()> {
+    let set = Set::start(3)?;
+    let locks = set.locker(long()).await?;
+    // Loads the script that the eviction runs.
+    cycle(&locks).await?;
+    set.has_votes(0).await;
+    let _guard = locks.lock(KEY).await?;
+    set.has_votes(3).await;
+    let holder = locks.holder(KEY).await?.context("the key is locked")?;
+    let waiter = wait(&*set.direct().await?, KEY);
+    set.stand(1).await;
+    set.listen(1).await;
+    set.ask(&["ZADD", QUEUE, "1", &format!("{:032x}?", 1)])?;
+    set.delay(0..3, ToClient, Stall);
+    tokio::select! {
+        evicted = locks.evict(&holder, Evict::AtOnce, Identity::here("operator")) => panic!("{evicted:?}"),
+        () = set.has_votes(0) => {}
+    }
+    set.delay(0..3, ToClient, Pass);
     Ok(served(waiter).await.release().await?)
 }
 

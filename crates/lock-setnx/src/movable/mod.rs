@@ -162,10 +162,9 @@ impl SlotStore for SetnxStore {
     async fn drop_copy(&self, _: Slot, copy: &SlotHold) -> Result<()> {
         let names = self.names(&copy.key);
         let keys = [names.lock(), names.queue()];
-        let dropped = self.node.run::<u8>(&DROP_COPY, &keys, &[&hold_value(copy)]).await?;
-        if dropped.may_have_handed_on() {
-            self.reservations.watch(&names);
-        }
+        self.reservations
+            .watch_after(&names, self.node.run::<u8>(&DROP_COPY, &keys, &[&hold_value(copy)]))
+            .await?;
         Ok(())
     }
 }

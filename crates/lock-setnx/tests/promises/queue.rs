@@ -2,7 +2,7 @@
 
 use std::{collections::HashSet, iter};
 
-use lock_core::backend::with_background;
+use lock_core::{Evict, Identity, backend::with_background};
 use tokio::{
     runtime::{self, Runtime},
     sync::mpsc,
@@ -83,6 +83,25 @@ async fn an_unheard_release_stalls_no_queue() -> Result<()> {
     redis.command(&["ZADD", QUEUE, "0", &format!("{:032x}?", 1)])?;
     proxy.drop_next_reply();
     assert_refused(guard.release().await, ErrorKind::Unavailable, "");
+    Ok(served(waiter).await.release().await?)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cancelled_eviction_skips_a_dead_waiter() -> Result<()> {
+    let (redis, proxy, locks) = proxied(long()).await?;
+    // Loads the script that the eviction runs.
+    locks.lock(KEY).await?.release().await?;
+    let _guard = locks.lock(KEY).await?;
+    let holder = locks.holder(KEY).await?.context("the key is locked")?;
+    let waiter = wait(&*connect(redis.address(), long()).await?, KEY);
+    stand(&redis, 1).await;
+    redis.command(&["ZADD", QUEUE, "0", &format!("{:032x}?", 1)])?;
+    proxy.set(ToClient, Stall);
+    tokio::select! {
+        evicted = locks.evict(&holder, Evict::AtOnce, Identity::here("operator")) => panic!("{evicted:?}"),
+        () = stand(&redis, 1) => {}
+    }
+    proxy.set(ToClient, Pass);
     Ok(served(waiter).await.release().await?)
 }
 
