@@ -57,7 +57,9 @@ end
 if not run or certain and (restarted or log ~= logs) then
   store('run', present, 'log', logs)
 end
-if moved then
+-- New metadata needs a line even without a handshake, or a rollback to it would look like data of an earlier version.
+-- That line is 0. If it is wrong, trusting.lua forces a handshake, which restarts the wait.
+if moved or not run then
   store('line', present_line)
 end
 local longest = math.max(tonumber(ttl or 0), tonumber(asked))

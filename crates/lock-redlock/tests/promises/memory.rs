@@ -297,13 +297,33 @@ async fn a_set_of_snapshots_waits_for_leases() -> Result<()> {
 /// A set, and a replica of one of its servers that gets nothing any more.
 async fn with_replica() -> Result<(Set, Redis, RedlockLocker, RedlockLocker)> {
     let (set, holder, rival) = scene([Persistence::Aof; 3]).await?;
+    let replica = disconnected_replica(&set)?;
+    Ok((set, replica, holder, rival))
+}
+
+fn disconnected_replica(set: &Set) -> Result<Redis> {
     let link = Proxy::start(set.servers[REPLACED].address())?;
     let replica = Redis::builder().persistence(Persistence::Aof).replica_of(link.port()).start()?;
     ensure!(remembers(&replica, MEMORY)?, "it has what the server remembers");
     link.set(ToClient, Swallow);
     replica.command(&["CONFIG", "SET", "repl-timeout", "3600"])?;
     link.refuse(true);
-    Ok((set, replica, holder, rival))
+    Ok(replica)
+}
+
+/// After a flush, the metadata is recreated over an open connection, without a handshake.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rollback_is_detected_after_a_flush() -> Result<()> {
+    let (set, holder, rival) = scene([Persistence::Aof; 3]).await?;
+    // The first recovery opens the connection of the background thread.
+    for _ in 0..2 {
+        set.servers[REPLACED].command(&["FLUSHALL"])?;
+        has_vote(&set.servers[REPLACED], MEMORY, &rival).await;
+    }
+    let replica = disconnected_replica(&set)?;
+    replica.command(&["REPLICAOF", "NO", "ONE"])?;
+    replaced(&set, &holder, &rival, |redis| redis.take_data_of(&replica)).await?;
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
