@@ -161,8 +161,11 @@ if held or not last then
     if first and first ~= called and first ~= before then
       -- A lease or a reservation has run out, and the first waiter in the queue is next.
       if hand_on(lock, queue) then
-        held = '~'
-        return refuse()
+        -- If all waiters ahead were gone, the reservation is this claim's own, and it must not be queued again.
+        held = redis.call('GET', lock)
+        if held ~= claim .. '~' then
+          return refuse()
+        end
       elseif place == '' and redis.call('EXISTS', queue) == 1 then
         return {0, RESERVATION}
       end

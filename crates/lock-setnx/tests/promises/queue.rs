@@ -105,6 +105,25 @@ async fn a_cancelled_eviction_skips_a_dead_waiter() -> Result<()> {
     Ok(served(waiter).await.release().await?)
 }
 
+/// If it were queued again instead, cancelling it would release the key and grant it to the same, cancelled waiter.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_waiter_that_skips_dead_waiters_gets_the_key() -> Result<()> {
+    let redis = Redis::start()?;
+    let _guard = connect(redis.address(), long()).await?.lock(KEY).await?;
+    let waiter = wait(&*connect(redis.address(), long()).await?, KEY);
+    stand(&redis, 1).await;
+    let entry = redis.command(&["ZRANGE", QUEUE, "0", "0"])?.texts().concat();
+    let (_, channel) = entry.split_once('!').context("the waiter is subscribed")?;
+    redis.command(&["ZADD", QUEUE, "0", &format!("{:032x}!lock:#killed", 1)])?;
+    let joins = redis.calls("zadd")?;
+    // The holder's lease expires, and the waiter checks the key.
+    redis.command(&["DEL", NAME])?;
+    redis.command(&["PUBLISH", channel, NAME])?;
+    let guard = served(waiter).await;
+    assert_eq!(redis.calls("zadd")?, joins);
+    Ok(guard.release().await?)
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_try_takes_nothing_from_waiters() -> Result<()> {
     let redis = Redis::start()?;
