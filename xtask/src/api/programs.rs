@@ -27,6 +27,8 @@ path = "lib.rs"
 [lints]
 workspace = true
 [dependencies]
+anyhow = { workspace = true }
+axum = { version = "0.8", default-features = false }
 metrics-exporter-prometheus = { version = "*", default-features = false, features = ["http-listener"] }
 tokio = { workspace = true, features = ["full"] }
 "#;
