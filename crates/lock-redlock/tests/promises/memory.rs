@@ -313,6 +313,7 @@ fn disconnected_replica(set: &Set) -> Result<Redis> {
 
 /// After a flush, the metadata is recreated over an open connection, without a handshake.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; `cargo xtask test-all --full` runs it"]
 async fn a_rollback_is_detected_after_a_flush() -> Result<()> {
     let (set, holder, rival) = scene([Persistence::Aof; 3]).await?;
     // The first recovery opens the connection of the background thread.
