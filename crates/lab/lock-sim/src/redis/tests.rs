@@ -11,7 +11,7 @@ use test_cluster::{Redis, resp::Connection};
 
 use super::{
     client,
-    reply::{Reply, shown},
+    reply::{Bytes, Reply, shown},
     server::Server,
 };
 use crate::{
@@ -59,12 +59,23 @@ fn timeless(reply: &Reply) -> String {
     parts.collect()
 }
 
+/// Returns the loss mark in the response to a Redlock survey. It ends with the server's time in microseconds, so the
+/// simulated and the real server choose different ones.
+fn loss_mark(reply: &Reply) -> Option<Bytes> {
+    let Reply::Array(fields) = reply else { return None };
+    match &fields[..] {
+        [_, _, _, Reply::Bulk(mark), Reply::Array(_)] => Some(mark.clone()),
+        _ => None,
+    }
+}
+
 /// Sends the same commands to a real server, at the same times. Returns how many answers are the same.
 fn compare(redis: &Redis, (epoch, executed): &(Duration, Vec<Executed>)) -> Result<usize> {
     // The simulated server starts without data or cached scripts, also in a retry.
     redis.command(&["FLUSHALL"])?;
     redis.command(&["SCRIPT", "FLUSH"])?;
     let mut connections = BTreeMap::<usize, Connection>::new();
+    let mut real_marks = BTreeMap::<Bytes, Bytes>::new();
     let mut compared = 0;
     for Executed { at, client, words, reply } in executed {
         // The scripts look at the server's clock.
@@ -76,10 +87,12 @@ fn compare(redis: &Redis, (epoch, executed): &(Duration, Vec<Executed>)) -> Resu
             None => redis.connect(Duration::from_secs(5))?,
         };
         let connection = connections.entry(*client).or_insert(connection);
-        let mut real = connection.call(words)?;
+        let sent: Vec<_> = words.iter().map(|word| real_marks.get(word).unwrap_or(word)).collect();
+        let mut real = connection.call(&sent)?;
         while shown(&real).starts_with("[message") {
             real = connection.read()?;
         }
+        real_marks.extend(loss_mark(reply).zip(loss_mark(&real)));
         if !matches!(&*words[0], b"INFO" | b"CONFIG" | b"CLIENT") {
             let (command, reply, real) = (client::shown(words), timeless(reply), timeless(&real));
             let late = UNIX_EPOCH.elapsed()?.saturating_sub(at);
