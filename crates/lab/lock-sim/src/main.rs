@@ -102,7 +102,8 @@ impl Arguments {
 }
 
 /// The seeds that have failed, by a fault of a lock or of a check. Each search begins with those of its locks.
-const FAILED: [(Lock, u64); 11] = [
+const FAILED: [(Lock, u64); 13] = [
+    (Lock::Setnx, 1_000_921),
     (Lock::Setnx, 1_018_131),
     (Lock::Redlock, 139),
     (Lock::Redlock, 292),
@@ -112,6 +113,7 @@ const FAILED: [(Lock, u64); 11] = [
     (Lock::Redlock, 400_083),
     (Lock::Redlock, 1_000_004),
     (Lock::Redlock, 1_000_329),
+    (Lock::Redlock, 1_000_519),
     (Lock::Redlock, 1_002_623),
     (Lock::Redlock, 1_011_600),
 ];

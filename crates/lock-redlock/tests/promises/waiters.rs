@@ -210,6 +210,24 @@ async fn a_waiter_that_one_server_tells_looks() -> Result<()> {
     Ok(served(waiter).await.release().await?)
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_waiter_polls_after_it_loses_its_subscriptions() -> Result<()> {
+    let set = Set::start(3)?;
+    let guard = set.direct().await?.lock(KEY).await?;
+    set.has_votes(3).await;
+    let waiter = wait(&*set.locker(long()).await?, KEY);
+    set.stand(1).await;
+    set.listen(1).await;
+    set.silence().await;
+    let before = set.requests()[0];
+    set.proxies.iter().for_each(|proxy| proxy.refuse(true));
+    set.ask(&["CLIENT", "KILL", "TYPE", "pubsub"])?;
+    // Each lost subscription also triggers a request, which could find the key free without any polling.
+    becomes("repeated polls", true, || Ok(set.requests()[0] >= before + 8)).await;
+    guard.release().await?;
+    Ok(served(waiter).await.release().await?)
+}
+
 /// A waiter that could not be told at first looks all the time, and no longer than it must.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiter_is_told_once_it_can_be() -> Result<()> {

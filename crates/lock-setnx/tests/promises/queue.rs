@@ -86,6 +86,26 @@ async fn an_unheard_release_stalls_no_queue() -> Result<()> {
     Ok(served(waiter).await.release().await?)
 }
 
+/// The cleanup of a cancelled acquire reserves the key for a dead waiter. Its response is lost, and the retry finds
+/// nothing to clean up.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retried_cleanup_skips_a_dead_waiter() -> Result<()> {
+    let (redis, proxy, locks) = proxied(long()).await?;
+    // Opens the connection, so that a single poll sends the next acquire.
+    locks.lock(KEY).await?.release().await?;
+    let mut cancelled = task::spawn(unconstrained(locks.try_lock(KEY)));
+    proxy.set(ToClient, Stall);
+    assert!(cancelled.poll().is_pending());
+    proxy.set(ToClient, Pass);
+    becomes("the response to the acquire", true, || Ok(cancelled.is_woken())).await;
+    let waiter = wait(&*connect(redis.address(), long()).await?, KEY);
+    stand(&redis, 1).await;
+    redis.command(&["ZADD", QUEUE, "0", &format!("{:032x}?", 1)])?;
+    proxy.drop_next_reply();
+    drop(cancelled);
+    Ok(served(waiter).await.release().await?)
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cancelled_eviction_skips_a_dead_waiter() -> Result<()> {
     let (redis, proxy, locks) = proxied(long()).await?;
