@@ -154,14 +154,16 @@ pub(crate) fn failure_of(test: &str, name: &str) -> Result<Option<String>> {
         let mut cargo = cargo("test", &root());
         cargo.args(TESTED.map(|package| format!("--package={package}"))).args(test.split(' '));
         let told = cargo.arg("--").args(switch).output().context("cannot run cargo")?;
-        anyhow::Ok(String::from_utf8_lossy(&[told.stdout, told.stderr].concat()).into_owned())
+        let printed = String::from_utf8_lossy(&[told.stdout, told.stderr].concat()).into_owned();
+        anyhow::Ok((told.status, printed))
     };
-    let without = run(None)?;
+    // Several packages can have a test of this name, and all of them have to pass.
+    let (status, without) = run(None)?;
     ensure!(
-        without.contains("ok. 1 passed"),
-        "{name}: its test fails even without the injected bug:\n{without}"
+        status.success() && without.contains("ok. 1 passed"),
+        "{name}: its test is missing, or fails even without the injected bug:\n{without}"
     );
-    let with = run(Some(name))?;
+    let (_, with) = run(Some(name))?;
     let printed = with.split_once(" stdout ----").filter(|_| with.contains("FAILED. 0 passed; 1 failed"));
     Ok(printed.map(|(_, rest)| rest.split("\nfailures:").next().unwrap_or(rest).trim().to_owned()))
 }
