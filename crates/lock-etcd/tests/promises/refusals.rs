@@ -149,11 +149,11 @@ async fn many_claims_need_rights_too() -> Result<()> {
     for refused in
         join_all((0..100).map(async |number| locks.try_lock(&format!("orders/{number}")).await)).await
     {
-        assert_refused(refused, ErrorKind::Auth, "");
+        assert_refused(refused, ErrorKind::Auth, "under the prefix");
     }
     // The watch of a waiter was granted before; the next one is not.
     way.reset_all();
-    assert_refused(soon("the refusal", waiting).await?, ErrorKind::Auth, "");
+    assert_refused(soon("the refusal", waiting).await?, ErrorKind::Auth, "under the prefix");
     grant_rights(&etcd, "READ", BELOW_PREFIX)?;
     refused(as_user(etcd.address(), "app")?, ErrorKind::Auth, "allowed to read and write").await;
     Ok(())
@@ -177,7 +177,11 @@ async fn an_inspector_writes_nothing_and_needs_only_read_permission() -> Result<
     grant_rights(&etcd, "READ", BELOW_PREFIX)?;
     let locks: EtcdLocker = inspect().await?;
     let holder: LockHolder = locks.holder("a").await?.context("the lock is held")?;
-    assert_refused(locks.evict(&holder, Evict::AtOnce, Identity::here("ann")).await, ErrorKind::Auth, "");
+    assert_refused(
+        locks.evict(&holder, Evict::AtOnce, Identity::here("ann")).await,
+        ErrorKind::Auth,
+        "under the prefix",
+    );
     Ok(guard.release().await?)
 }
 
@@ -195,7 +199,7 @@ async fn a_forbidden_key_takes_no_batches_apart() -> Result<()> {
         let keys = iter::once("x".to_owned()).chain((0..200).map(|number| format!("orders/{number}")));
         let mut locked = at_once(&etcd, join_all(keys.map(async |key| locks.lock(&key).await))).await?;
         requests = etcd.requests()? - before;
-        assert_refused(locked.remove(0), ErrorKind::Auth, "");
+        assert_refused(locked.remove(0), ErrorKind::Auth, "under the prefix");
         for guard in locked {
             guard?.release().await?;
         }

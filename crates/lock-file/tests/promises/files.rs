@@ -58,10 +58,10 @@ async fn what_is_no_lock_file_is_left_alone() {
     assert_eq!(fs::read_to_string(&path).unwrap(), "all we have");
     fs::remove_file(&path).unwrap();
     symlink(&precious, &path).unwrap();
-    assert_refused(locks.lock(KEY).await, ErrorKind::UnsafeConfig, "");
+    assert_refused(locks.lock(KEY).await, ErrorKind::UnsafeConfig, "symbolic link");
     assert_eq!(fs::read_to_string(&precious).unwrap(), "all we have");
-    assert_refused(FileLocker::open(&precious), ErrorKind::InvalidInput, "");
-    assert_refused(FileLocker::open(""), ErrorKind::InvalidInput, "");
+    assert_refused(FileLocker::open(&precious), ErrorKind::InvalidInput, "not a directory");
+    assert_refused(FileLocker::open(""), ErrorKind::InvalidInput, "invalid lock directory");
 }
 
 /// Whoever may open a file for reading may lock it.

@@ -21,7 +21,7 @@ async fn the_rights_that_the_sql_names_suffice() -> Result<()> {
     // PostgreSQL only prepares a single statement, and a single statement cannot be applied halfway.
     client(&postgres).await?.execute(&sql, &[]).await.context("a second time")?;
     // It may not read the table.
-    assert_refused(connect_as(&postgres, "program").await, ErrorKind::Auth, "");
+    assert_refused(connect_as(&postgres, "program").await, ErrorKind::Auth, "SELECT on lock_lease");
     assert_eq!(grants().lines().count(), 2, "{}", grants());
     postgres.sql(&grants())?;
     let locks = connect_as(&postgres, "program").await?;

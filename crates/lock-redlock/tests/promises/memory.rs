@@ -36,7 +36,7 @@ async fn tokens_grow_past_clocks_ahead() -> Result<()> {
     );
     set.servers.iter().try_for_each(|redis| set_counter(redis, (1 << 53) - 1))?;
     // No larger token can be compared exactly.
-    assert_refused(locks.try_lock(KEY).await, ErrorKind::UnsafeConfig, "");
+    assert_refused(locks.try_lock(KEY).await, ErrorKind::UnsafeConfig, "cannot issue a fencing token");
     Ok(())
 }
 
@@ -145,7 +145,7 @@ async fn a_set_that_forgot_is_not_new() -> Result<()> {
     let guard = locks.lock(KEY).await?;
     set.servers[3..].iter().try_for_each(Redis::restart)?;
     set.servers[..3].iter().try_for_each(Redis::restart_without_data)?;
-    assert_refused(set.locker(patient()).await, ErrorKind::UnsafeConfig, "");
+    assert_refused(set.locker(patient()).await, ErrorKind::UnsafeConfig, "have lost their data");
     for _ in 0..5 {
         let refused = rival.try_lock(KEY).await;
         ensure!(!matches!(refused, Ok(Some(_))), "{refused:?}");
@@ -281,7 +281,11 @@ async fn a_set_of_snapshots_waits_for_leases() -> Result<()> {
             time::sleep(scaled(Duration::from_secs(1))).await;
             set.servers[1..].iter().try_for_each(Redis::resume)?;
         } else {
-            assert_refused(set.locker(seldom_renewed()).await, ErrorKind::UnsafeConfig, "");
+            assert_refused(
+                set.locker(seldom_renewed()).await,
+                ErrorKind::UnsafeConfig,
+                "have lost their data",
+            );
             never_held_twice(&guard, &rival).await?;
         }
         let token = guard.fencing_token().get();

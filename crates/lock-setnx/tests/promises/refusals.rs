@@ -183,7 +183,7 @@ async fn what_others_keep_is_left_alone() -> Result<()> {
     let redis = Redis::start()?;
     let locks = connect(redis.address(), long()).await?;
     redis.command(&["HSET", NAME, "field", "value"])?;
-    assert_refused(locks.try_lock(KEY).await, ErrorKind::UnsafeConfig, "");
+    assert_refused(locks.try_lock(KEY).await, ErrorKind::UnsafeConfig, "another application");
     assert_eq!(redis.command(&["HGET", NAME, "field"])?.text(), "value");
     redis.command(&["DEL", NAME])?;
     // The last but one is as long as an owner id, and the last has a colon where a lock has it.

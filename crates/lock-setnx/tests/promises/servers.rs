@@ -193,7 +193,7 @@ async fn holders_outlast_full_servers_and_lost_rights() -> Result<()> {
     }
     admin.call(&["ACL", "SETUSER", "clerk", "-@all"])?;
     soon("the loss", guard.lost()).await;
-    assert_refused(locks.try_lock(KEY).await, ErrorKind::Auth, "");
+    assert_refused(locks.try_lock(KEY).await, ErrorKind::Auth, "isn't allowed to run");
     Ok(())
 }
 

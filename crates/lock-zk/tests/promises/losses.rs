@@ -172,7 +172,7 @@ async fn an_undo_waits_for_its_right() -> Result<()> {
     let guard = locks.lock(KEY).await?;
     let no_deletes = [Acl::new(Permission::READ | Permission::ADMIN, AuthId::anyone())];
     operator.set_acl(QUEUE, &no_deletes, None).await?;
-    assert_refused(guard.release().await, ErrorKind::Auth, "");
+    assert_refused(guard.release().await, ErrorKind::Auth, "permission denied");
     let closing = tokio::spawn(async move { locks.close().await });
     // why: several repetitions must fail
     time::sleep(scaled(Duration::from_millis(500))).await;

@@ -83,7 +83,7 @@ async fn tls_works_if_both_sides_are_trusted() -> Result<()> {
         (Tls::trusting(&authority.certificate.pem())?, Tls::trusting(&Authority::new()?.certificate.pem())?);
     let address = ends_tls(authority.server(false)?, zookeeper.address()).await?.to_string();
     hand_over(&*connect(&address, &trusting).await?, &*connect(&address, &trusting).await?, KEY).await;
-    assert_refused(connect(&address, &mistrusting).await, ErrorKind::Unavailable, "");
+    assert_refused(connect(&address, &mistrusting).await, ErrorKind::Unavailable, "certificate is trusted");
 
     // Another server wants a certificate of the client.
     let address = ends_tls(authority.server(true)?, zookeeper.address()).await?.to_string();
