@@ -257,6 +257,14 @@ async fn a_client_of_one_node_is_told() -> Result<()> {
 async fn sentinels_lead_to_each_primary() -> Result<()> {
     let primary = Redis::start()?;
     let sentinel = Sentinel::start(&primary, "locks")?;
+    // Clients ignore a primary that Sentinel considers down, so a stall of this machine must not look like a failure.
+    let set_down_after =
+        |ms: &str| sentinel.command(&["SENTINEL", "SET", "locks", "down-after-milliseconds", ms]);
+    set_down_after("600000")?;
+    becomes("a primary that is considered down", false, || {
+        Ok(sentinel.command(&["SENTINEL", "MASTER", "locks"])?.texts().concat().contains("s_down"))
+    })
+    .await;
     let (_listener, silent) = silent()?;
     let connect = async |ttl| -> Result<SetnxLocker> {
         // The first says nothing, and keeps nobody from the second.
@@ -279,6 +287,7 @@ async fn sentinels_lead_to_each_primary() -> Result<()> {
     .await;
     let guard = locks.lock(KEY).await?;
     primary.kill()?;
+    set_down_after(&scaled(Duration::from_millis(300)).as_millis().to_string())?;
     becomes("the port of the next primary", replica.port(), || sentinel.master_port("locks")).await;
     drop(guard);
     // The old hold may have been replicated, and then lasts until its lease ends.
