@@ -130,6 +130,8 @@ async fn a_ticket_survives_a_lost_response(
     let own: Permit = locks.permits("reset", 2).acquire().await?;
     let first = acquire(locks, "reset", 2);
     tickets(operator, "reset", 1).await;
+    // The second ticket is only sent once the first has its response, which arrives before that of this request.
+    verified(&own).await;
     proxy.set(ToClient, Stall);
     let second = acquire(locks, "reset", 2);
     tickets(operator, "reset", 2).await;
