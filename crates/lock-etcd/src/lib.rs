@@ -1,29 +1,15 @@
 #![doc = include_str!("../README.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod batches;
-mod entering;
-mod entry;
-mod evicting;
-mod failure;
-mod holders;
-mod identity;
-mod lanes;
-mod leases;
-mod leaving;
-mod login;
+mod admin;
+mod client;
+mod config;
+mod deprecated;
+mod error;
 mod movable;
-mod names;
-mod old_names;
 mod permits;
-mod requests;
-mod reuse;
-mod servers;
-mod slots;
+mod protocol;
 mod store;
-mod target;
-mod version;
-mod watches;
 
 pub use etcd_client;
 pub use lock_core::{
@@ -33,10 +19,10 @@ pub use lock_core::{
 };
 
 #[expect(deprecated, reason = "they are there for programs that use them")]
-pub use crate::old_names::{Etcd, LeaseOptions, Place};
+pub use crate::deprecated::{Etcd, LeaseOptions, Place};
 pub use crate::{
+    config::Target,
     store::{EtcdStore, QueueEntry},
-    target::Target,
 };
 
 use lock_core::backend::Queued;

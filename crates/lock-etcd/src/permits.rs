@@ -20,11 +20,13 @@ use lock_core::{
 };
 
 use crate::{
-    failure::{Failure, Fate},
-    requests,
-    servers::{Reply, Server, Servers},
+    client::{
+        endpoints::{Reply, Server, Servers},
+        watch::within,
+    },
+    error::{Failure, Fate},
+    protocol::txn,
     store::{EtcdStore, Session},
-    watches::within,
 };
 
 /// Every acquire reads the names of all held permits, which takes etcd a few milliseconds for this many.
@@ -158,7 +160,7 @@ impl EtcdStore {
                 return Ok(TicketsAdded::Queued(delayed));
             }
             // Duplicates of this request have the old fence too, so they fail as well.
-            let found: Vec<GetResponse> = requests::gets(&response);
+            let found: Vec<GetResponse> = txn::gets(&response);
             let current: Option<&KeyValue> = found.first().and_then(|found| found.kvs().first());
             session.fence.revision.store(current.map_or(0, KeyValue::mod_revision), Ordering::Release);
         }

@@ -11,13 +11,17 @@ use lock_core::{
 
 use crate::{
     EtcdLocker, EtcdStore,
-    entry::{Entry, token},
-    failure::Failure,
-    names::{self, queue_of},
-    requests,
-    slots::value,
-    store::Session,
-    target::Target,
+    config::Target,
+    error::Failure,
+    protocol::{
+        names::{self, queue_of},
+        slot::value,
+        txn,
+    },
+    store::{
+        Session,
+        entry::{Entry, token},
+    },
 };
 
 /// The most copies in one transaction, which may have 128 operations.
@@ -99,7 +103,7 @@ impl EtcdStore {
     }
 
     fn read_hold(&self, slot: Slot, entry: &KeyValue) -> Result<SlotHold> {
-        let name = requests::text(entry);
+        let name = txn::text(entry);
         let (token, copy) = read_label(entry)?;
         let read = || {
             let (key, owner) = name.strip_prefix(&self.prefix.slot(slot))?.rsplit_once(':')?;
@@ -127,7 +131,7 @@ impl SlotStore for EtcdStore {
         let names = self.prefix.markers();
         let found = self.get(&names, GetOptions::new().with_prefix()).await?;
         let read = |entry: &KeyValue| {
-            let number = usize::from_str_radix(&requests::text(entry)[names.len()..], 16).ok();
+            let number = usize::from_str_radix(&txn::text(entry)[names.len()..], 16).ok();
             number.and_then(Slot::new).map(|slot| Ok((slot, value(entry).parse()?)))
         };
         found.kvs().iter().filter_map(read).collect()
@@ -150,11 +154,11 @@ impl SlotStore for EtcdStore {
 
     async fn holds(&self, slot: Slot, key: Option<&Key>) -> Result<Vec<SlotHold>> {
         let names = key.map_or_else(|| self.prefix.slot(slot), |key| self.prefix.queue(key));
-        let found = self.get(&names, requests::eldest_first()).await?;
+        let found = self.get(&names, txn::eldest_first()).await?;
         let mut queues = std::collections::HashSet::new();
         let mut holds = Vec::new();
         for entry in found.kvs() {
-            let is_first = queues.insert(queue_of(&requests::text(entry)).to_owned());
+            let is_first = queues.insert(queue_of(&txn::text(entry)).to_owned());
             let hold = self.read_hold(slot, entry)?;
             if is_first || hold.copy.is_some() {
                 holds.push(hold);
@@ -223,20 +227,18 @@ impl MovableQueue for EtcdStore {
             let reply = self.ask(|| adopt.clone()).await;
             if reply.result.as_ref().is_err_and(Failure::is_out_of_space) {
                 // etcd may notice that its database is full only after it has changed the entry.
-                let look = || requests::look_at_all(iter::once(&*name));
+                let look = || txn::look_at_all(iter::once(&*name));
                 let found = self.ask(look).await.into_result();
                 let found = found.map_err(|error| error.with_effect(Effect::Possible))?;
-                let entries = requests::gets(&found).into_iter().flat_map(|mut get| get.take_kvs());
+                let entries = txn::gets(&found).into_iter().flat_map(|mut get| get.take_kvs());
                 if let Some(entry) = entries.into_iter().find(|entry| entry.lease() == session.lease) {
                     return Ok(Some(adopted(entry.create_revision())));
                 }
             }
             let effect = reply.effect;
             let answer = reply.into_result()?;
-            let found: Vec<_> = requests::gets(&answer)
-                .into_iter()
-                .map(|mut get| get.take_kvs().into_iter().next())
-                .collect();
+            let found: Vec<_> =
+                txn::gets(&answer).into_iter().map(|mut get| get.take_kvs().into_iter().next()).collect();
             match found.as_slice() {
                 [Some(entry)] => return Ok(Some(adopted(entry.create_revision()))),
                 [Some(entry), _] if entry.lease() == session.lease => {

@@ -2,9 +2,9 @@
 
 mod batches;
 mod common;
+mod errors;
 mod faults;
 mod permits;
 mod queue;
-mod refusals;
 mod servers;
 mod shared;

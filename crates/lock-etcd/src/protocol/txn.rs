@@ -10,9 +10,9 @@ use lock_core::{
     backend::{Position, Predecessor},
 };
 
-use crate::{
+use crate::protocol::{
     names::{end_of_conflicts, is_reader, queue_of},
-    slots::{Found, OpenSlot},
+    slot::{Found, OpenSlot},
 };
 
 /// A create revision that no key has.

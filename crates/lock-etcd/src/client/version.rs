@@ -4,7 +4,7 @@ use std::sync::Once;
 
 use lock_core::{Error, ErrorKind};
 
-use crate::failure::Failure;
+use crate::error::Failure;
 
 /// The oldest version that gives each watch the number that was asked for.
 const OLDEST: (u64, u64) = (3, 4);

@@ -29,11 +29,13 @@ use tokio::{
 };
 
 use crate::{
-    failure::{Failure, Fate},
-    identity::Identity,
-    login::{Login, WithToken},
-    target::Target,
-    version,
+    client::{
+        auth::{Login, WithToken},
+        cluster_id::Identity,
+        version,
+    },
+    config::Target,
+    error::{Failure, Fate},
 };
 
 const LONGEST_RETRY_DELAY: Duration = Duration::from_millis(100);

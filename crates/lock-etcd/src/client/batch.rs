@@ -26,9 +26,8 @@ use parking_lot::Mutex;
 use tokio::{runtime::Handle, time};
 
 use crate::{
-    names::queue_of,
-    requests::Answered,
-    servers::{Reply, Servers},
+    client::endpoints::{Reply, Servers},
+    protocol::{names::queue_of, txn::Answered},
 };
 
 /// A transaction that concerns a single queue, and may go out with others.

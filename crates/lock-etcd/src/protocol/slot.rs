@@ -7,7 +7,7 @@ use lock_core::{
     movable::{ExpectedSlot, Marker, NotOpen},
 };
 
-use crate::names::Prefix;
+use crate::protocol::names::Prefix;
 
 #[derive(Clone, Debug)]
 pub(crate) struct OpenSlot {

@@ -13,8 +13,8 @@ use lock_core::backend::OwnerId;
 use parking_lot::Mutex;
 
 use crate::{
-    entry::Attempt,
-    names::{self, stem_of},
+    protocol::names::{self, stem_of},
+    store::entry::Attempt,
 };
 
 #[derive(Default)]

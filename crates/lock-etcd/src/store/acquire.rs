@@ -18,13 +18,16 @@ use lock_core::{
 use tokio::runtime::Handle;
 
 use crate::{
-    batches::Part,
-    entry::{Attempt, Entry, token},
-    failure::Failure,
-    lanes::Lanes,
-    requests::{self, EnterReply},
-    reuse::EntryNames,
-    slots::OpenSlot,
+    client::{Lanes, batch::Part},
+    error::Failure,
+    protocol::{
+        slot::OpenSlot,
+        txn::{self, EnterReply},
+    },
+    store::{
+        entry::{Attempt, Entry, token},
+        name_pool::EntryNames,
+    },
 };
 
 /// With at least so many entries before a waiter, even a slow watch catches up before the waiter's turn comes.
@@ -114,7 +117,7 @@ pub(crate) async fn enter(
             let ticket: Option<String> = ticket.clone();
             Box::new(move |name: &str| {
                 let (slot, ticket) = (slot.as_ref(), ticket.as_deref());
-                requests::enter((name, &value), (&fence.name, revision), fence.lease, waits, slot, ticket)
+                txn::enter((name, &value), (&fence.name, revision), fence.lease, waits, slot, ticket)
             })
         };
         let enter =
@@ -129,7 +132,7 @@ pub(crate) async fn enter(
             let deleted = servers.delete_alone(&name).await.into_result();
             deleted.map_err(|error| error.with_effect(Effect::Possible))?;
         }
-        match requests::entered(&reply.into_result()?, &name, revision, slot.as_ref()) {
+        match txn::entered(&reply.into_result()?, &name, revision, slot.as_ref()) {
             EnterReply::Fenced(present) => {
                 fence.revision.store(present, Ordering::Release);
                 // Late copies of this request have the old fence, so they fail too.
@@ -143,9 +146,9 @@ pub(crate) async fn enter(
             // A claim that does not wait got the first entry, or none.
             EnterReply::Before { created } if !claim.waits() => break (created, Position::First, true),
             EnterReply::Before { created } => {
-                let look = |local| requests::look_ahead(&name, created, slot.as_ref(), local);
+                let look = |local| txn::look_ahead(&name, created, slot.as_ref(), local);
                 let found = servers.look(created, look).await.map_err(entered)?;
-                break (created, requests::position(&found, created, slot.as_ref())?, true);
+                break (created, txn::position(&found, created, slot.as_ref())?, true);
             }
             EnterReply::Busy => return Ok(Entered::Busy(copies)),
             EnterReply::NotOpen(found) => {

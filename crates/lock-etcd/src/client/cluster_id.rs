@@ -20,7 +20,7 @@ use lock_core::{
 };
 use parking_lot::Mutex;
 
-use crate::{failure::Failure, requests};
+use crate::{error::Failure, protocol::txn};
 
 /// What the client knows of the cluster that all endpoints must belong to.
 pub(crate) struct Identity {
@@ -77,7 +77,7 @@ impl Identity {
 
     /// Checks that a look found the known id. If not, the next connection tells why.
     pub(crate) fn check_id(&self, answer: &TxnResponse) -> Result<(), Failure> {
-        let found = requests::gets(answer).first().and_then(id);
+        let found = txn::gets(answer).first().and_then(id);
         if found.is_some() && found == *self.id.lock() {
             return Ok(());
         }
@@ -117,15 +117,15 @@ impl Identity {
         if found.is_none() && !self.is_inspect_only {
             let fresh = || format!("{:032x} {}", rand::random::<u128>(), now()).into();
             let id = known.clone().unwrap_or_else(fresh);
-            let written = client.kv_client().txn(requests::write_once(&self.name, &id)).await?;
-            found = requests::gets(&written).first().map_or(Some(id), self::id);
+            let written = client.kv_client().txn(txn::write_once(&self.name, &id)).await?;
+            found = txn::gets(&written).first().map_or(Some(id), self::id);
         }
-        let write_format = || requests::write_once(&self.format(), &FORMAT.to_string());
+        let write_format = || txn::write_once(&self.format(), &FORMAT.to_string());
         // A cluster that takes no number, for want of space or of rights, takes no locks in any format either.
         if !has_format
             && !self.is_inspect_only
             && let Ok(written) = client.kv_client().txn(write_format()).await
-            && let Some(format) = requests::gets(&written).first().and_then(id)
+            && let Some(format) = txn::gets(&written).first().and_then(id)
         {
             check_format(&format).map_err(Failure::Own)?;
         }

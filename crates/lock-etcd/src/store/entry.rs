@@ -8,7 +8,7 @@ use lock_core::{
 };
 use tokio::sync::SetOnce;
 
-use crate::slots::OpenSlot;
+use crate::protocol::slot::OpenSlot;
 
 /// A queue entry whose creation was confirmed, with its name and its create revision.
 #[derive(Debug)]

@@ -20,10 +20,12 @@ use lock_core::{
 };
 
 use crate::{
-    holders::{EVICTED_AS, is_evicted, is_reader},
-    leases::{Purpose, whole_seconds},
-    requests,
-    slots::value,
+    admin::{EVICTED_AS, is_evicted, is_reader},
+    protocol::{
+        lease_id::{Purpose, whole_seconds},
+        slot::value,
+        txn,
+    },
     store::{EtcdStore, beat},
 };
 
@@ -74,7 +76,7 @@ impl EtcdStore {
         first.push(TxnOp::put(record.as_str(), text.as_str(), Some(PutOptions::new().with_lease(note))));
         let last: &KeyValue = entries.last().expect("the holder's own entry is last");
         // Many versions of etcd don't check permissions in nested transactions, so this one names the queue too.
-        let check = TxnOp::delete(format!("{}?", requests::text(last)), None);
+        let check = TxnOp::delete(format!("{}?", txn::text(last)), None);
         let transaction = Txn::new()
             .when(is_unchanged(last))
             .and_then(first)
@@ -82,7 +84,7 @@ impl EtcdStore {
         let reply = self.ask(|| transaction.clone()).await;
         let effect = reply.effect;
         let answer = reply.into_result()?;
-        let recorded = requests::gets(&answer).first().and_then(|found| found.kvs().first().map(value));
+        let recorded = txn::gets(&answer).first().and_then(|found| found.kvs().first().map(value));
         // If a response was lost, the first copy of the request may have succeeded.
         if answer.succeeded() || effect == Effect::Possible && recorded.as_ref() == Some(&text) {
             for batch in batches {
@@ -140,7 +142,7 @@ impl EtcdStore {
 }
 
 fn is_unchanged(entry: &KeyValue) -> [Compare; 2] {
-    requests::is_held(&requests::text(entry), entry.create_revision(), entry.lease())
+    txn::is_held(&txn::text(entry), entry.create_revision(), entry.lease())
 }
 
 fn not_told() -> Error {

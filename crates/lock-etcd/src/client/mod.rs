@@ -1,5 +1,12 @@
 //! Which threads drive the connection that a request goes over, and which requests go together.
 
+pub(crate) mod auth;
+pub(crate) mod batch;
+pub(crate) mod cluster_id;
+pub(crate) mod endpoints;
+pub(crate) mod version;
+pub(crate) mod watch;
+
 use std::sync::Arc;
 
 use etcd_client::{Txn, TxnResponse};
@@ -10,13 +17,15 @@ use lock_core::{
 use tokio::runtime::Handle;
 
 use crate::{
-    batches::{self, DeniedKeys, Part},
-    failure::Failure,
-    identity::Identity,
-    login::Login,
-    requests::{self, Answered},
-    servers::{Reply, Servers},
-    target::Target,
+    client::{
+        auth::Login,
+        batch::{DeniedKeys, Part},
+        cluster_id::Identity,
+        endpoints::{Reply, Servers},
+    },
+    config::Target,
+    error::Failure,
+    protocol::txn::{self, Answered},
 };
 
 /// The endpoints of the cluster, reached from the background runtime and from the caller's runtime.
@@ -42,7 +51,7 @@ impl Lanes {
         let servers: PerRuntime<Arc<Servers>> = PerRuntime::new(background).map(|runtime| {
             Arc::new(Servers::new(target.clone(), login.clone(), Arc::clone(&identity), timing, runtime))
         });
-        let batches = batches::batches(servers.background(), background, timing.request_timeout(), unused);
+        let batches = batch::batches(servers.background(), background, timing.request_timeout(), unused);
         Self { servers, batches, denied: DeniedKeys::default() }
     }
 
@@ -65,7 +74,7 @@ impl Lanes {
         let part = Arc::new(part);
         let alone = async {
             part.set_sent();
-            batches::send_one(self.here(), || part.transaction()).await
+            batch::send_one(self.here(), || part.transaction()).await
         };
         self.with_others(key, || Arc::clone(&part), |answered| answered, alone).await
     }
@@ -74,10 +83,10 @@ impl Lanes {
     /// would cost the server more.
     pub(crate) async fn delete_with_others(&self, key: &Key, name: &str) -> Reply<bool> {
         let part = || {
-            let make = Box::new(requests::delete);
+            let make = Box::new(txn::delete);
             Arc::new(Part { entry: name.to_owned(), make, writes: false, is_sent: None })
         };
-        self.with_others(key, part, |left| requests::left(&left.answer), self.delete_alone(name)).await
+        self.with_others(key, part, |left| txn::left(&left.answer), self.delete_alone(name)).await
     }
 
     async fn with_others<T>(
@@ -107,7 +116,7 @@ impl Lanes {
     pub(crate) async fn look(&self, since: i64, transaction: impl Fn(bool) -> Txn) -> Result<TxnResponse> {
         let answer = self.ask(|| transaction(true)).await.into_result()?;
         // After a move to another endpoint, the answer may be older than what the endpoint before told.
-        if requests::revision(&answer) >= since {
+        if txn::revision(&answer) >= since {
             return Ok(answer);
         }
         self.ask(|| transaction(false)).await.into_result()

@@ -26,8 +26,8 @@ use tonic::{
 use tower::{ServiceExt, util::BoxCloneSyncService};
 
 use crate::{
-    failure::{Failure, Fate},
-    target::{Target, User},
+    config::{Target, User},
+    error::{Failure, Fate},
 };
 
 /// After how long without an answer the next member is asked as well. The one before may be dead, or only busy.

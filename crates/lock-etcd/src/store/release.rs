@@ -9,10 +9,9 @@ use lock_core::{
 use tokio::time;
 
 use crate::{
-    entry::Entry,
-    failure::Failure,
-    names, requests,
-    store::{EtcdStore, Session},
+    error::Failure,
+    protocol::{names, txn},
+    store::{EtcdStore, Session, entry::Entry},
 };
 
 impl EtcdStore {
@@ -55,15 +54,14 @@ impl EtcdStore {
         }
         let reply = match entry {
             Some(Entry { name, created, copies: Effect::None, .. }) => {
-                self.ask(|| requests::leave(name, *created)).await
+                self.ask(|| txn::leave(name, *created)).await
             }
             _ => {
                 session.names.fenced(owner);
                 let name = entry.map(|entry| entry.name.clone()).or_else(|| session.names.entering(owner));
                 let name = name.unwrap_or_else(|| names::entry(&self.prefix.stem(claim), owner));
                 let spares_copies = claim.slot().is_some();
-                let leave =
-                    || requests::leave_and_fence(&name, &session.fence.name, session.lease, spares_copies);
+                let leave = || txn::leave_and_fence(&name, &session.fence.name, session.lease, spares_copies);
                 let fenced = self.ask(leave).await;
                 if !spares_copies && fenced.result.as_ref().is_err_and(Failure::is_out_of_space) {
                     // A full database still deletes, so the entry goes at once. The fence is changed when there is
@@ -79,7 +77,7 @@ impl EtcdStore {
             return Ok(Released::NotOwner);
         }
         let effect = reply.effect;
-        let left = requests::left(&reply.into_result()?);
+        let left = txn::left(&reply.into_result()?);
         session.names.settled(owner);
         match (left, effect) {
             (true, _) => Ok(Released::Freed),

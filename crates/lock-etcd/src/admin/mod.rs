@@ -1,5 +1,7 @@
 //! Listing locks. The oldest entry of a queue is its holder, together with the readers that directly follow a reader.
 
+pub(crate) mod evict;
+
 use std::{
     collections::HashMap,
     slice,
@@ -13,11 +15,13 @@ use lock_core::{
 };
 
 use crate::{
-    entry::token,
-    leases::{Purpose, seconds},
-    names, requests,
-    slots::value,
-    store::EtcdStore,
+    protocol::{
+        lease_id::{Purpose, seconds},
+        names,
+        slot::value,
+        txn,
+    },
+    store::{EtcdStore, entry::token},
 };
 
 /// How many entries etcd reads for a page. That takes it some milliseconds.
@@ -138,9 +142,9 @@ impl EtcdStore {
     /// Returns the entries that hold `key`, oldest first, and the number of waiters.
     pub(crate) async fn holding(&self, key: &Key) -> Result<(Vec<KeyValue>, usize)> {
         let queue: String = self.prefix.queue(key);
-        let mut found = self.get(&queue, requests::eldest_first().with_limit(1)).await?;
+        let mut found = self.get(&queue, txn::eldest_first().with_limit(1)).await?;
         if found.more() && found.kvs().iter().any(is_reader) {
-            found = self.get(&queue, requests::eldest_first()).await?;
+            found = self.get(&queue, txn::eldest_first()).await?;
         }
         let mut entries: Vec<KeyValue> = found.take_kvs();
         entries.truncate(count_holders(&entries));
@@ -156,7 +160,7 @@ impl EtcdStore {
     /// Describes the oldest of `holding`, and returns its lease. Evicted readers only count if there are no others.
     fn describe(&self, key: Key, holding: &[KeyValue], waiting: usize) -> Result<Option<(LockHolder, i64)>> {
         let Some(eldest) = holding.iter().min_by_key(|entry| is_evicted(entry)) else { return Ok(None) };
-        let id = requests::text(eldest)[self.prefix.queue(&key).len()..].to_owned();
+        let id = txn::text(eldest)[self.prefix.queue(&key).len()..].to_owned();
         let mut holder = LockHolder::new(key, self.token_of(eldest)?, id);
         holder.waiting = Some(waiting);
         holder.is_evicted = is_evicted(eldest);

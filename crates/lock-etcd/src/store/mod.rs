@@ -20,6 +20,11 @@
 //!   The undo with a fence needs no condition, since such a name is never used again. Where slots can move, every
 //!   deletion has a condition: a hold that has moved away and come back has the same name as before.
 
+pub(crate) mod acquire;
+pub(crate) mod entry;
+pub(crate) mod name_pool;
+pub(crate) mod release;
+
 use std::{
     fmt, iter,
     sync::{
@@ -42,19 +47,25 @@ use lock_core::{
 use tokio::{runtime::Handle, time};
 
 use crate::{
-    entering::{self, Entering, Fence},
-    entry::{Entry, token},
-    failure::Failure,
-    identity::{self, Identity},
-    lanes::Lanes,
-    leases::{Purpose, seconds, whole_seconds},
-    names::{self, Prefix},
-    requests,
-    reuse::EntryNames,
-    servers::{Reply, Server},
-    slots::{OpenSlot, value},
-    target::Target,
-    watches::{self, Watches},
+    client::{
+        Lanes,
+        cluster_id::{self, Identity},
+        endpoints::{Reply, Server},
+        watch::{self, Watches},
+    },
+    config::Target,
+    error::Failure,
+    protocol::{
+        lease_id::{Purpose, seconds, whole_seconds},
+        names::{self, Prefix},
+        slot::{OpenSlot, value},
+        txn,
+    },
+    store::{
+        acquire::{Entering, Fence},
+        entry::{Entry, token},
+        name_pool::EntryNames,
+    },
 };
 
 /// Stores each lock as a queue in an etcd cluster. Applications use it through [`EtcdLocker`](crate::EtcdLocker).
@@ -122,11 +133,11 @@ impl EtcdStore {
 
     pub(crate) async fn queue(&self, key: &Key) -> Result<Vec<QueueEntry>> {
         let queue = self.prefix.queue(key);
-        let asking = self.get(&queue, requests::eldest_first().with_keys_only());
+        let asking = self.get(&queue, txn::eldest_first().with_keys_only());
         let limit = self.timing.request_timeout();
         let found = time::timeout(limit, asking).await.map_err(|_| Error::no_answer(limit))??;
         let entry = |entry: &etcd_client::KeyValue| {
-            let name: String = requests::text(entry);
+            let name: String = txn::text(entry);
             QueueEntry {
                 owner: name[names::stem_of(&name).len()..].to_owned(),
                 is_shared: names::is_reader(&name),
@@ -179,8 +190,8 @@ impl EtcdStore {
 
     async fn record(&self, key: &Key) -> Result<Option<String>> {
         let record = self.prefix.record(key);
-        let found = self.ask(|| requests::look_at_all(iter::once(&*record))).await.into_result()?;
-        Ok(requests::gets(&found).first().and_then(|found| found.kvs().first()).map(value))
+        let found = self.ask(|| txn::look_at_all(iter::once(&*record))).await.into_result()?;
+        Ok(txn::gets(&found).first().and_then(|found| found.kvs().first()).map(value))
     }
 
     /// Updates the time in the entry of a named locker that has waited, so that operators see when it got the lock.
@@ -189,7 +200,7 @@ impl EtcdStore {
         if self.name.is_none() || entry.slot.is_some() {
             return;
         }
-        let rewrite: Txn = requests::rewrite(&entry.name, entry.created, session.lease, &self.introduction());
+        let rewrite: Txn = txn::rewrite(&entry.name, entry.created, session.lease, &self.introduction());
         let servers = Arc::clone(self.servers.background());
         self.runtime.spawn(async move {
             if let Err(error) = servers.transact(|| rewrite.clone()).await.into_result() {
@@ -207,7 +218,7 @@ impl EtcdStore {
         let servers = self.servers.background();
         let (identity, fence) = (&servers.identity, self.prefix.fence(lease));
         let look = |server: Arc<Server>| {
-            let look = requests::look_as_writer(&identity.name, &fence);
+            let look = txn::look_as_writer(&identity.name, &fence);
             async move { server.kv.clone().txn(look).await }
         };
         let looked = servers.ask_until(look, |found| identity.check_id(found)).await;
@@ -218,7 +229,7 @@ impl EtcdStore {
             return Err(error);
         }
         is_granted.store(true, Ordering::Relaxed);
-        let sent = identity::now();
+        let sent = cluster_id::now();
         let kept = servers.ask(|server| beat(server, lease)).await.into_result()?;
         let kept = seconds(kept.ttl());
         if ttl.min(kept).is_zero() {
@@ -227,7 +238,7 @@ impl EtcdStore {
         }
         identity.set_seen(lease, sent);
         let (watches, orders) = Watches::new();
-        self.runtime.spawn(watches::serve(orders, Arc::clone(servers)));
+        self.runtime.spawn(watch::serve(orders, Arc::clone(servers)));
         let fence = Arc::new(Fence { name: fence, lease, revision: AtomicI64::new(0) });
         let session = Session { lease, fence, watches, names: EntryNames::default() };
         Ok((session, self.believed(ttl.min(kept))))
@@ -279,7 +290,7 @@ impl QueueStore for EtcdStore {
     }
 
     async fn keep_alive(&self, session: &Session) -> Result<Renewal> {
-        let sent = identity::now();
+        let sent = cluster_id::now();
         let reply = self.servers.background().ask(|server| beat(server, session.lease)).await;
         self.servers.background().use_login(BootInstant::now());
         match reply.result {
@@ -307,7 +318,7 @@ impl QueueStore for EtcdStore {
             let owner = claim.owner();
             let ticket: Option<String> = claim.ticket().map(|id| self.prefix.ticket(claim.key(), id));
             let begin = |attempt| {
-                Box::pin(entering::enter(servers, fence, (name, value), claim, slot, ticket, attempt))
+                Box::pin(acquire::enter(servers, fence, (name, value), claim, slot, ticket, attempt))
                     as BoxFuture<_>
             };
             Entering::new(&session.names, owner, &self.runtime, begin).outcome()
@@ -344,12 +355,12 @@ impl QueueStore for EtcdStore {
         let gone = session.watches.watch(&predecessor.name, entry.created, entry.is_near).gone().await?;
         let since = gone.max(entry.created);
         let answer = if predecessor.is_first {
-            self.servers.look(since, |local| requests::look(&entry.name, entry.slot.as_ref(), local)).await?
+            self.servers.look(since, |local| txn::look(&entry.name, entry.slot.as_ref(), local)).await?
         } else {
-            let look = |local| requests::look_ahead(&entry.name, entry.created, entry.slot.as_ref(), local);
+            let look = |local| txn::look_ahead(&entry.name, entry.created, entry.slot.as_ref(), local);
             self.servers.look(since, look).await?
         };
-        let position: Position = requests::position(&answer, entry.created, entry.slot.as_ref())?;
+        let position: Position = txn::position(&answer, entry.created, entry.slot.as_ref())?;
         if position == Position::First {
             self.note_grant(session, entry);
         }
@@ -368,7 +379,7 @@ impl QueueStore for EtcdStore {
     }
 
     async fn verify(&self, session: &Session, entry: &Entry) -> Result<bool> {
-        let reply = self.ask(|| requests::verify(&entry.name, entry.created, session.lease)).await;
+        let reply = self.ask(|| txn::verify(&entry.name, entry.created, session.lease)).await;
         Ok(reply.into_result()?.succeeded())
     }
 
@@ -380,8 +391,8 @@ impl QueueStore for EtcdStore {
         text: &str,
     ) -> Result<bool> {
         let record = self.prefix.record(claim.key());
-        let held = || requests::is_held(&entry.name, entry.created, session.lease);
-        let reply = self.ask(|| requests::write_record(&record, held(), text)).await;
+        let held = || txn::is_held(&entry.name, entry.created, session.lease);
+        let reply = self.ask(|| txn::write_record(&record, held(), text)).await;
         // etcd may notice that its database is full only after it has written.
         let may_be_written = reply.result.as_ref().is_err_and(Failure::is_out_of_space);
         let effect = if may_be_written { Effect::Possible } else { reply.effect };

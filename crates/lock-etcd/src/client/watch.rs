@@ -29,9 +29,9 @@ use tokio::{
 };
 
 use crate::{
-    failure::{Failure, Fate},
-    requests,
-    servers::{Server, Servers},
+    client::endpoints::{Server, Servers},
+    error::{Failure, Fate},
+    protocol::txn,
 };
 
 /// The most keys in a look, since a transaction may have 128 operations.
@@ -356,7 +356,7 @@ impl Stream {
         let server = answers.server;
         let mut batch = self.unproven.split_off(self.unproven.len().saturating_sub(MOST_LOOKS));
         batch.retain(|number| self.watched.contains_key(number));
-        let look = requests::look_at_all(batch.iter().map(|number| &*self.watched[number].key));
+        let look = txn::look_at_all(batch.iter().map(|number| &*self.watched[number].key));
         let look = async || server.kv.clone().txn(look.clone()).await;
         let answer = match answers.servers.logged_in(&server.name, look).await {
             Err(failure) if failure.fate() == Fate::Refused => {
@@ -366,13 +366,13 @@ impl Stream {
             }
             answer => answer?,
         };
-        let revision = requests::revision(&answer);
-        for (number, found) in batch.into_iter().zip(requests::gets(&answer)) {
+        let revision = txn::revision(&answer);
+        for (number, found) in batch.into_iter().zip(txn::gets(&answer)) {
             let Some(watched) = self.watched.get(&number) else { continue };
-            let is_kept = watched.lease.is_none_or(|lease| requests::is_bound_to(&found, lease));
-            if !is_kept || !requests::is_older(&found, watched.before) {
+            let is_kept = watched.lease.is_none_or(|lease| txn::is_bound_to(&found, lease));
+            if !is_kept || !txn::is_older(&found, watched.before) {
                 self.tell(number, Ok(revision));
-            } else if requests::is_endless(&found) {
+            } else if txn::is_endless(&found) {
                 let message = format!(
                     "the queue entry {:?} has no lease, so it would block the lock forever; if it was copied \
                      from another cluster, delete it",
