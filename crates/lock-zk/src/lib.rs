@@ -1,32 +1,15 @@
 #![doc = include_str!("../README.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod acl;
-mod asking;
-mod batches;
-mod connection;
-mod driver;
-mod ensemble;
-mod evicting;
-mod failure;
-mod holders;
-mod listing;
-mod making;
-mod markers;
+mod admin;
+mod client;
+mod config;
+mod deprecated;
+mod error;
 mod movable;
-mod names;
-mod old_names;
 mod permits;
-mod recent;
-mod records;
-mod second_place;
-mod session;
-mod slots;
+mod protocol;
 mod store;
-mod target;
-mod ticks;
-#[cfg(feature = "tls")]
-mod tls;
 
 pub use lock_core::{
     self, AnyLocker, Backoff, BlockingGuard, BlockingLocker, Capabilities, Error, ErrorKind, Evict, Eviction,
@@ -34,14 +17,14 @@ pub use lock_core::{
     Permit, Permits, Result, Run, RunGuard, RunHistory, RunRecord, Term,
 };
 
-pub use crate::movable::TextNode;
-#[expect(deprecated, reason = "it is there for programs that use it")]
-pub use crate::old_names::Node;
-#[expect(deprecated, reason = "they are there for programs that use them")]
-pub use crate::old_names::{LeaseOptions, Zk};
 #[cfg(feature = "tls")]
-pub use crate::tls::Tls;
-pub use crate::{store::ZkStore, target::Target};
+pub use crate::config::tls::Tls;
+#[expect(deprecated, reason = "it is there for programs that use it")]
+pub use crate::deprecated::Node;
+#[expect(deprecated, reason = "they are there for programs that use them")]
+pub use crate::deprecated::{LeaseOptions, Zk};
+pub use crate::movable::TextNode;
+pub use crate::{config::Target, store::ZkStore};
 
 use lock_core::backend::Queued;
 

@@ -1,7 +1,7 @@
 //! Slots on ZooKeeper: a marker as the name of a node, and copies of holds as nodes that no session owns.
 
-mod names;
-mod node;
+pub(crate) mod markers;
+mod text_node;
 
 use std::sync::Arc;
 
@@ -15,14 +15,15 @@ use zookeeper_client::{Client, CreateMode, Error as ZkError};
 
 use crate::{
     Target, ZkLocker, ZkStore,
-    connection::{ANY_VERSION, Connection},
-    names::EntryName,
-    session::Session,
-    slots::foreign,
+    client::{
+        connection::{ANY_VERSION, Connection},
+        session::Session,
+    },
+    protocol::{names::EntryName, slot::foreign},
     store::QueueEntry,
 };
 
-pub use self::node::TextNode;
+pub use self::text_node::TextNode;
 
 /// How many requests of a census, or for copies, are under way at once.
 const AT_ONCE: usize = 128;
@@ -120,7 +121,7 @@ impl ZkStore {
         preparing: &str,
         copy: &SlotHold,
     ) -> Result<bool> {
-        let Some(name) = names::copy(copy) else { return Ok(true) };
+        let Some(name) = crate::protocol::copy_names::copy(copy) else { return Ok(true) };
         let (queue, persistent) =
             (self.prefix.queue(&copy.key), CreateMode::Persistent.with_acls(self.ensemble.acls()));
         loop {
@@ -239,7 +240,7 @@ impl SlotStore for ZkStore {
     }
 
     async fn drop_copy(&self, _: Slot, copy: &SlotHold) -> Result<()> {
-        let Some(name) = names::copy(copy) else { return Ok(()) };
+        let Some(name) = crate::protocol::copy_names::copy(copy) else { return Ok(()) };
         let (connection, client) = self.asked().await?;
         let path = format!("{}/{name}", self.prefix.queue(&copy.key));
         match connection.answer(client.delete(&path, None)).await {
@@ -285,7 +286,9 @@ impl MovableQueue for ZkStore {
         loop {
             connection.vote().await.map_err(|error| self.failed(error))?;
             let nodes = self.list(&connection, &client, &entry.queue).await?;
-            let Some(found) = nodes.iter().find(|node| names::is_from_elsewhere(node, owner)) else {
+            let Some(found) =
+                nodes.iter().find(|node| crate::protocol::copy_names::is_from_elsewhere(node, owner))
+            else {
                 let is_open = connection.answer(client.check_stat(&open)).await;
                 return match is_open.map_err(|error| self.failed(error))? {
                     Some(_) => Ok(None),

@@ -12,12 +12,11 @@ use lock_core::{
 };
 use zookeeper_client::{Client, CreateMode, Error as ZkError};
 
-use super::names::Child;
+use crate::protocol::permit_names::Child;
 use crate::{
-    connection::Connection,
-    holders::HeldNode,
-    names,
-    session::Session,
+    admin::HeldNode,
+    client::{connection::Connection, session::Session},
+    protocol::names,
     store::{QueueEntry, ZkStore},
 };
 

@@ -6,10 +6,8 @@
 
 pub(crate) mod blockers;
 mod markers;
-pub(crate) mod names;
-mod reading;
-pub(crate) mod session_tickets;
 mod tickets;
+mod watch;
 
 use std::{convert::Infallible, sync::Arc};
 
@@ -18,11 +16,14 @@ use lock_core::{
     backend::{BoxFuture, Effect, OwnerId, PermitMirror, PermitRecord, Semaphore, TicketStore, TicketsAdded},
 };
 
-use crate::{connection::Connection, session::Session, store::ZkStore};
+use crate::{
+    client::{connection::Connection, session::Session},
+    store::ZkStore,
+};
 
 impl TicketStore<Session> for ZkStore {
     fn max_permits(&self) -> usize {
-        names::MAX_PERMITS
+        crate::protocol::permit_names::MAX_PERMITS
     }
 
     fn read<'a>(

@@ -9,11 +9,14 @@ use lock_core::{
 };
 use zookeeper_client::{Client, CreateMode, Error as ZkError};
 
-use super::{
-    names::{Child, ticket_stem},
-    session_tickets::State,
+use crate::{
+    client::tickets::State,
+    protocol::permit_names::{Child, ticket_stem},
 };
-use crate::{connection::Connection, session::Session, store::ZkStore};
+use crate::{
+    client::{connection::Connection, session::Session},
+    store::ZkStore,
+};
 
 /// The most bytes by which a ticket's share of the session's paths exceeds the path of its semaphore.
 const TICKET_LEN: usize = 64;

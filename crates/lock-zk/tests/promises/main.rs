@@ -1,12 +1,12 @@
 //! What lock-zk promises beside the suite, on real ZooKeepers.
 
+mod admin;
 mod batches;
 mod common;
+mod errors;
 mod handoff;
 mod losses;
-mod operators;
 mod permits;
-mod refusals;
 mod servers;
 #[cfg(feature = "tls")]
 mod tls;

@@ -1,5 +1,9 @@
 //! The ensemble to lock on, and the login.
 
+pub(crate) mod acl;
+#[cfg(feature = "tls")]
+pub(crate) mod tls;
+
 use std::fmt;
 
 use lock_core::{Error, ErrorKind, Result, backend::is_wrapping};
@@ -29,7 +33,7 @@ pub struct Target {
     pub(crate) auth: Vec<(String, Vec<u8>)>,
     pub(crate) acl: Option<String>,
     #[cfg(feature = "tls")]
-    pub(crate) tls: Option<crate::tls::Tls>,
+    pub(crate) tls: Option<crate::config::tls::Tls>,
 }
 
 impl Target {
@@ -98,7 +102,7 @@ impl Target {
     /// Uses TLS for all servers, except those that are listed with `tcp://`.
     #[cfg(feature = "tls")]
     #[must_use]
-    pub fn with_tls(mut self, tls: crate::tls::Tls) -> Self {
+    pub fn with_tls(mut self, tls: crate::config::tls::Tls) -> Self {
         self.tls = Some(tls);
         self
     }

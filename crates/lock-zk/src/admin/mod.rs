@@ -1,5 +1,8 @@
 //! Finds out who holds a lock: the first node of its queue, or all readers ahead of the first writer.
 
+pub(crate) mod evict;
+pub(crate) mod list;
+
 use std::{
     collections::HashMap,
     sync::Arc,
@@ -13,7 +16,8 @@ use lock_core::{
 use zookeeper_client::{Client, Error as ZkError, Stat};
 
 use crate::{
-    connection::Connection, names::EntryName, permits::names::is_ticket, session::Session, slots::foreign,
+    client::{connection::Connection, session::Session},
+    protocol::{names::EntryName, permit_names::is_ticket, slot::foreign},
     store::ZkStore,
 };
 

@@ -1,5 +1,13 @@
 //! The servers of an ensemble: opens sessions with them, and moves sessions from server to server.
 
+pub(crate) mod admin_session;
+pub(crate) mod batch;
+pub(crate) mod connection;
+pub(crate) mod driver;
+pub(crate) mod session;
+pub(crate) mod tick_time;
+pub(crate) mod tickets;
+
 use std::{collections::HashSet, future::Future, pin::pin, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
@@ -13,7 +21,11 @@ use tokio::{
 };
 use zookeeper_client::{Acl, Acls, Client, Connector, Error as ZkError, SessionInfo};
 
-use crate::{acl, connection::Connection, failure, target::Target};
+use crate::{
+    client::connection::Connection,
+    config::{Target, acl},
+    error,
+};
 
 pub(crate) struct Ensemble {
     target: Target,
@@ -37,7 +49,7 @@ impl Ensemble {
     pub(crate) fn new(target: Target, timing: LeaseTiming, runtime: Option<Handle>) -> Result<Self> {
         #[cfg(feature = "tls")]
         if target.tls.is_some() {
-            crate::tls::choose_cryptography();
+            crate::config::tls::choose_cryptography();
         }
         Ok(Self { acl: target.acl.as_deref().map(acl::parse).transpose()?, target, timing, runtime })
     }
@@ -154,7 +166,7 @@ impl Ensemble {
         // The client library gives up soon after the limit. On a busy machine, its error may arrive before the timeout
         // fires.
         let opened = opened.ok().filter(|opened| opened.is_ok() || Instant::now() < end);
-        let opened = opened.unwrap_or_else(|| Err(failure::silence(limit)));
+        let opened = opened.unwrap_or_else(|| Err(error::silence(limit)));
         opened.map_err(|error| error.with_server(self.addresses()))
     }
 
@@ -176,7 +188,7 @@ impl Ensemble {
                 Err(error) => failure = error,
             }
         }
-        Err(failure::of_connecting(failure, &self.target))
+        Err(error::of_connecting(failure, &self.target))
     }
 
     /// Moves a session to a server that keeps the session for no less than was granted, as soon as there is such a

@@ -5,17 +5,17 @@ use lock_core::{
     backend::{Claim, OwnerId, PermitRecord, PermitRecordKind},
 };
 
-use crate::names::{self, Prefix};
+use crate::protocol::names::{self, Prefix};
 
 /// The most permits in one semaphore. Every acquire lists a node for each held permit.
-pub(super) const MAX_PERMITS: usize = 1_000;
+pub(crate) const MAX_PERMITS: usize = 1_000;
 
 /// The most bytes by which the path of a marker is longer than the path of its entry.
 pub(crate) const MARKER_EXTRA_LEN: usize = 30;
 
 /// A child of a semaphore's node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Child {
+pub(crate) enum Child {
     /// `ticket:<id>:<count>:<sequence number>`
     Ticket { id: OwnerId, count: usize, sequence: i64 },
     /// `held:<index>:<owner>`, followed by `:<ticket>` if the permit was offered to one.
@@ -24,7 +24,7 @@ pub(super) enum Child {
 
 impl Child {
     /// Returns `None` if `name` has an unknown format.
-    pub(super) fn parse(name: &str) -> Option<Self> {
+    pub(crate) fn parse(name: &str) -> Option<Self> {
         let mut parts = name.split(':');
         match (parts.next()?, parts.next()?, parts.next()?, parts.next()) {
             ("ticket", id, count, Some(sequence)) => Some(Self::Ticket {
@@ -42,7 +42,7 @@ impl Child {
     }
 
     /// Parses the names that have a known format, and sorts the tickets oldest first.
-    pub(super) fn parse_all(names: Vec<String>) -> Vec<(String, Self)> {
+    pub(crate) fn parse_all(names: Vec<String>) -> Vec<(String, Self)> {
         let mut children: Vec<(String, Self)> =
             names.into_iter().filter_map(|name| Self::parse(&name).map(|child| (name, child))).collect();
         // The names break ties, which occur once the server has run out of sequence numbers.
@@ -55,7 +55,7 @@ impl Child {
         if let Self::Ticket { sequence, .. } = self { Some(sequence) } else { None }
     }
 
-    pub(super) fn record(self, name: String) -> PermitRecord {
+    pub(crate) fn record(self, name: String) -> PermitRecord {
         let kind: PermitRecordKind = match self {
             Self::Ticket { id, count, .. } => PermitRecordKind::Ticket { id, count },
             Self::Marker { index, .. } => PermitRecordKind::Held(index),
@@ -70,13 +70,13 @@ pub(crate) fn is_ticket(name: &str) -> bool {
 }
 
 /// Returns the path of a ticket under `parent`, without the sequence number that the server appends.
-pub(super) fn ticket_stem(parent: &str, id: OwnerId, count: usize) -> String {
+pub(crate) fn ticket_stem(parent: &str, id: OwnerId, count: usize) -> String {
     format!("{parent}/ticket:{id}:{count}:")
 }
 
 impl Prefix {
     /// Returns the node of the semaphore `name`. It starts with a dot, so no version lists it as a lock.
-    pub(super) fn semaphore(&self, name: &Key) -> String {
+    pub(crate) fn semaphore(&self, name: &Key) -> String {
         format!("{}/.permits:{}", self.path(), names::encoded(name))
     }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time;
 
-use crate::ensemble::Ensemble;
+use crate::client::Ensemble;
 
 /// The check costs a session, so it is skipped from this TTL on, which is enough for ticks of up to 7.5 seconds.
 const LONG_TTL: Duration = Duration::from_secs(30);

@@ -7,7 +7,7 @@ use lock_core::{
 };
 use zookeeper_client::{Client, Error as ZkError};
 
-use crate::names::Prefix;
+use crate::protocol::names::Prefix;
 
 /// Separates the words of a marker in the name of a node. Elsewhere spaces separate them.
 pub(crate) const BETWEEN_WORDS: &str = ":";

@@ -11,8 +11,8 @@ use lock_core::{HolderPage, Key, LockHolder, Result};
 use zookeeper_client::Client;
 
 use crate::{
-    connection::Connection,
-    names,
+    client::connection::Connection,
+    protocol::names,
     store::{Listing, ZkStore},
 };
 

@@ -8,7 +8,7 @@ use lock_core::{
 };
 use zookeeper_client::Error as Zk;
 
-use crate::target::{Target, bad_address};
+use crate::config::{Target, bad_address};
 
 /// Returns the error for a session that could not be opened. No lock can be affected.
 pub(crate) fn of_connecting(error: Zk, target: &Target) -> Error {

@@ -1,5 +1,10 @@
 //! The requests of the lock: to enter a queue, to wait for the node before the own node, and to leave.
 
+pub(crate) mod create_nodes;
+pub(crate) mod recent_queues;
+pub(crate) mod run_history;
+pub(crate) mod wait;
+
 use std::{fmt, future::pending, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::{join, maybe_done};
@@ -16,18 +21,23 @@ use tokio::{sync::OnceCell, time};
 use zookeeper_client::{Client, CreateMode, Error as ZkError};
 
 use crate::{
-    asking::AskingSession,
-    batches::{Made, NodeChange, Seen},
-    connection::{ANY_VERSION, Awaited, Connection, Unfired},
-    ensemble::Ensemble,
-    failure,
-    names::{self, EntryName, Prefix},
-    permits::{blockers::Blockers, names::MARKER_EXTRA_LEN},
-    recent::RecentQueues,
-    session::Session,
-    slots::OpenSlot,
-    target::Target,
-    ticks,
+    client::{
+        Ensemble,
+        admin_session::AskingSession,
+        batch::{Made, NodeChange, Seen},
+        connection::{ANY_VERSION, Awaited, Connection, Unfired},
+        session::Session,
+        tick_time,
+    },
+    config::Target,
+    error,
+    permits::blockers::Blockers,
+    protocol::{
+        names::{self, EntryName, Prefix},
+        permit_names::MARKER_EXTRA_LEN,
+        slot::OpenSlot,
+    },
+    store::recent_queues::RecentQueues,
 };
 
 /// Stores each lock as a queue of nodes. Applications use it through [`ZkLocker`](crate::ZkLocker).
@@ -104,7 +114,7 @@ impl ZkStore {
     pub(crate) async fn check_servers(&self) -> Result<()> {
         if !self.is_inspect_only {
             self.ensemble.check().await?;
-            ticks::warn_if_ttl_is_short(&self.ensemble).await;
+            tick_time::warn_if_ttl_is_short(&self.ensemble).await;
             return Ok(());
         }
         let session: Arc<Session> = self.asking.get(&self.ensemble).await?;
@@ -129,7 +139,7 @@ impl ZkStore {
             // A wrong chroot would look like an ensemble without locks. Other lockers notice it when they acquire.
             Err(ZkError::NoNode) if self.is_inspect_only => {
                 match connection.answer(client.check_stat("/")).await {
-                    Ok(None) => Err(failure::no_chroot(self.ensemble.addresses())),
+                    Ok(None) => Err(error::no_chroot(self.ensemble.addresses())),
                     Ok(Some(_)) | Err(ZkError::NoAuth) => Ok(()),
                     Err(error) => Err(self.failed(error).without_effect()),
                 }
@@ -140,7 +150,7 @@ impl ZkStore {
     }
 
     pub(crate) fn failed(&self, error: ZkError) -> Error {
-        failure::of_request(error, self.ensemble.target())
+        error::of_request(error, self.ensemble.target())
     }
 
     /// Returns a connection that shows everything that was agreed on before the call.
@@ -491,7 +501,7 @@ impl QueueStore for ZkStore {
         let unfired = match awaited.map_err(|error| self.failed(error))? {
             Awaited::Deleted(unfired) => Some(unfired),
             Awaited::Unclear => None,
-            Awaited::Endless => return Err(failure::endless(&path)),
+            Awaited::Endless => return Err(error::endless(&path)),
         };
         let looking = async {
             let client = connection.client().map_err(|error| self.failed(error))?;

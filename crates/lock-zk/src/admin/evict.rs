@@ -27,9 +27,9 @@ use rand::seq::SliceRandom;
 use zookeeper_client::{Client, CreateMode, Error as ZkError, MultiWriter, Stat};
 
 use crate::{
-    connection::Connection,
-    holders::{HeldNode, ttl_in, with_ttl},
-    names::{self, EVICTED},
+    admin::{HeldNode, ttl_in, with_ttl},
+    client::connection::Connection,
+    protocol::names::{self, EVICTED},
     store::ZkStore,
 };
 

@@ -14,8 +14,8 @@ use zookeeper_client::{
     AddWatchMode, Client, Error as ZkError, EventType, PersistentWatcher, Stat, WatchedEvent,
 };
 
-use super::names::Child;
-use crate::{connection::Connection, store::ZkStore};
+use crate::protocol::permit_names::Child;
+use crate::{client::connection::Connection, store::ZkStore};
 
 impl ZkStore {
     /// Returns the records of the semaphore whose node is `parent`, including every change from before the call.

@@ -20,11 +20,13 @@ use tokio::{
 use zookeeper_client::Error as ZkError;
 
 use crate::{
-    batches::{self, Change, Changed, NodeChange},
-    connection::Connection,
-    ensemble::Ensemble,
-    failure,
-    permits::session_tickets::SessionTickets,
+    client::{
+        Ensemble,
+        batch::{self, Change, Changed, NodeChange},
+        connection::Connection,
+        tickets::SessionTickets,
+    },
+    error,
 };
 
 /// A ZooKeeper session. If it is dropped, it expires on the servers after its timeout.
@@ -68,8 +70,8 @@ impl Session {
             granted,
             validity,
             carrier,
-            batches: batches::batches(ensemble),
-            votes: batches::votes(ensemble.runtime()),
+            batches: batch::batches(ensemble),
+            votes: batch::votes(ensemble.runtime()),
             tickets: SessionTickets::default(),
             task: Mutex::new(task),
         })
@@ -94,7 +96,7 @@ impl Session {
         let carried = carrier.wait_for(|carrier| !matches!(carrier, Carrier::Awaited)).await;
         let carried = carried.map(|carrier| carrier.clone());
         match carried {
-            Ok(Carrier::None(_)) => Err(failure::session_over(self.ensemble.addresses())),
+            Ok(Carrier::None(_)) => Err(error::session_over(self.ensemble.addresses())),
             // If the runtime has ended, the task ended with it, and could not report that.
             Ok(Carrier::Connection(connection)) if self.carrier.has_changed().is_ok() => Ok(connection),
             _ => Err(runtime_ended()),
@@ -136,7 +138,7 @@ impl Session {
             connection.give_up();
         }
         let voted = connection.vote().await;
-        voted.map_err(|error| failure::of_request(error, self.ensemble.target()))?;
+        voted.map_err(|error| error::of_request(error, self.ensemble.target()))?;
         self.validity.extend(sent.after(self.certain()));
         Ok(Renewal::Extended(self.certain()))
     }

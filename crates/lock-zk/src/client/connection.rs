@@ -34,7 +34,7 @@ use zookeeper_client::{
     Client, Connector, Error as ZkError, EventType, MultiWriteError, MultiWriter, SessionInfo, WatchedEvent,
 };
 
-use crate::driver::Driver;
+use crate::client::driver::Driver;
 
 /// The version with which a check accepts every version of a node.
 pub(crate) const ANY_VERSION: i32 = -1;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use lock_core::Result;
 use tokio::sync::Mutex;
 
-use crate::{ensemble::Ensemble, session::Session};
+use crate::client::{Ensemble, session::Session};
 
 /// A session that the first question opens. Each question renews the session.
 #[derive(Default)]

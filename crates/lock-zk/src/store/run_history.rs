@@ -4,7 +4,7 @@ use lock_core::{Key, Result};
 use zookeeper_client::{CreateMode, Error as ZkError, MultiWriter};
 
 use crate::{
-    connection::{ANY_VERSION, Connection},
+    client::connection::{ANY_VERSION, Connection},
     store::ZkStore,
 };
 

@@ -17,7 +17,7 @@ use lock_core::backend::{Batches, sent_at_once};
 use tokio::runtime::Handle;
 use zookeeper_client::{Acls, CreateMode, Error as ZkError, MultiWriteError, MultiWriteResult, MultiWriter};
 
-use crate::{connection::Connection, ensemble::Ensemble};
+use crate::client::{Ensemble, connection::Connection};
 
 pub(crate) struct Change {
     pub(crate) connection: Arc<Connection>,

@@ -3,7 +3,7 @@
 use lock_core::Result;
 use zookeeper_client::{Client, CreateMode, CreateOptions, Error as ZkError};
 
-use crate::{connection::Connection, failure, names, store::ZkStore};
+use crate::{client::connection::Connection, error, protocol::names, store::ZkStore};
 
 impl ZkStore {
     /// Makes the node of a queue. Returns `false` if the queue is in a slot that was never open here: only a mover
@@ -60,7 +60,7 @@ impl ZkStore {
         };
         match connection.answer(made).await {
             Ok(()) => Ok(()),
-            Err(ZkError::NoNode) => Err(failure::no_chroot(self.ensemble.addresses())),
+            Err(ZkError::NoNode) => Err(error::no_chroot(self.ensemble.addresses())),
             Err(error) => Err(self.failed(error).without_effect()),
         }
     }

@@ -9,7 +9,7 @@ use lock_core::backend::{Position, Predecessor};
 use tokio::time;
 
 use crate::{
-    connection::Connection,
+    client::connection::Connection,
     store::{QueueEntry, ZkStore},
 };
 

@@ -6,29 +6,29 @@ use lock_core::{
     movable::{CopyLabel, SlotHold},
 };
 
-use crate::names::{EntryName, FROM_ELSEWHERE, ID_LEN, Prefix};
+use crate::protocol::names::{EntryName, FROM_ELSEWHERE, ID_LEN, Prefix};
 
 impl Prefix {
     /// Returns the node whose data identifies this ensemble.
-    pub(super) fn identity(&self) -> String {
+    pub(crate) fn identity(&self) -> String {
         format!("{}/.ensemble", self.path())
     }
 }
 
 impl EntryName {
     /// Returns the name of a hold that was taken over into `session`: `<owner id>=held:<session>:<token>`.
-    pub(super) fn held(owner: OwnerId, session: i64, token: FencingToken) -> Self {
+    pub(crate) fn held(owner: OwnerId, session: i64, token: FencingToken) -> Self {
         Self::from_elsewhere(format!("{owner}{FROM_ELSEWHERE}held:{session:x}:{token}"))
     }
 
     /// Returns the owner of the entry.
-    pub(super) fn owner(&self) -> Option<OwnerId> {
+    pub(crate) fn owner(&self) -> Option<OwnerId> {
         OwnerId::parse(&self.as_str()[..ID_LEN])
     }
 
     /// Returns the owner and the token that the name tells, and the label unless the hold was taken over. `None` if the
     /// hold did not come from another cluster, or if the name is not ours.
-    pub(super) fn told(&self) -> Option<(OwnerId, FencingToken, Option<CopyLabel>)> {
+    pub(crate) fn told(&self) -> Option<(OwnerId, FencingToken, Option<CopyLabel>)> {
         let rest = self.as_str()[ID_LEN..].strip_prefix(FROM_ELSEWHERE)?;
         let (label, token) = rest.rsplit_once(':')?;
         let copy = if label.starts_with("held:") { None } else { Some(CopyLabel::parse(label)?) };
@@ -37,13 +37,13 @@ impl EntryName {
 }
 
 /// Returns the name of the node of a copy: `<owner id>=copy:<from>:<move>:<token>`; `None` if `hold` is no copy.
-pub(super) fn copy(hold: &SlotHold) -> Option<String> {
+pub(crate) fn copy(hold: &SlotHold) -> Option<String> {
     let label = hold.copy.as_ref()?;
     Some(format!("{}{FROM_ELSEWHERE}{label}:{}", hold.owner, hold.token))
 }
 
 /// Returns whether `node` is a hold of `owner` from another cluster, taken over or not.
-pub(super) fn is_from_elsewhere(node: &str, owner: OwnerId) -> bool {
+pub(crate) fn is_from_elsewhere(node: &str, owner: OwnerId) -> bool {
     node.split_at_checked(ID_LEN)
         .is_some_and(|(id, rest)| id == owner.to_string() && rest.starts_with(FROM_ELSEWHERE))
 }
@@ -51,7 +51,7 @@ pub(super) fn is_from_elsewhere(node: &str, owner: OwnerId) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::names::is_copy;
+    use crate::protocol::names::is_copy;
 
     #[test]
     fn what_came_from_elsewhere_is_before_all_numbers() {

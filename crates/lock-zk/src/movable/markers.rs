@@ -8,8 +8,8 @@ use lock_core::{
 use zookeeper_client::{Client, Error as ZkError};
 
 use crate::{
-    connection::Connection,
-    slots::{BETWEEN_WORDS, foreign},
+    client::connection::Connection,
+    protocol::slot::{BETWEEN_WORDS, foreign},
     store::ZkStore,
 };
 

@@ -9,7 +9,7 @@ use lock_core::{
 use parking_lot::Mutex;
 use zookeeper_client::Error as ZkError;
 
-use crate::connection::Connection;
+use crate::client::connection::Connection;
 
 /// How many bytes the paths of a session's tickets may have together. Like the paths of its entries, they go into the
 /// transaction that closes the session, which must not become too large.
@@ -26,7 +26,7 @@ struct Tickets {
 }
 
 #[derive(Default)]
-pub(super) enum State {
+pub(crate) enum State {
     /// Only listing the semaphore's nodes shows whether the ticket exists.
     #[default]
     Unknown,
@@ -38,25 +38,25 @@ pub(super) enum State {
 impl SessionTickets {
     /// Sends the request to delete a served ticket. The server executes it before the permit's release, so the caller
     /// doesn't have to wait for the response.
-    pub(super) fn start_delete(&self, connection: &Arc<Connection>, id: OwnerId) {
+    pub(crate) fn start_delete(&self, connection: &Arc<Connection>, id: OwnerId) {
         let (Some(State::At(path)), Ok(client)) = (self.take(id), connection.client()) else { return };
         let (deleted, connection) = (connection.send(|| client.delete(&path, None)), Arc::clone(connection));
         self.set(id, State::Deleting(Box::pin(async move { connection.answer(deleted).await })));
     }
 
     /// Returns the state of a ticket, and leaves it unknown until the caller's request has a response.
-    pub(super) fn take(&self, id: OwnerId) -> Option<State> {
+    pub(crate) fn take(&self, id: OwnerId) -> Option<State> {
         self.0.lock().states.get_mut(&id).map(mem::take)
     }
 
-    pub(super) fn set(&self, id: OwnerId, state: State) {
+    pub(crate) fn set(&self, id: OwnerId, state: State) {
         if let Some(known) = self.0.lock().states.get_mut(&id) {
             *known = state;
         }
     }
 
     /// Adds tickets of `len` bytes each, in the unknown state. Returns whether any of them was already there.
-    pub(super) fn insert(&self, ids: &[OwnerId], len: usize) -> Result<bool> {
+    pub(crate) fn insert(&self, ids: &[OwnerId], len: usize) -> Result<bool> {
         let mut tickets = self.0.lock();
         let new: usize = ids.iter().filter(|id| !tickets.states.contains_key(id)).count();
         if tickets.bytes + new * len > MAX_PATHS {
@@ -69,7 +69,7 @@ impl SessionTickets {
         Ok(new < ids.len())
     }
 
-    pub(super) fn forget(&self, ids: &[OwnerId], len: usize) {
+    pub(crate) fn forget(&self, ids: &[OwnerId], len: usize) {
         let mut tickets = self.0.lock();
         let removed: usize = ids.iter().filter(|id| tickets.states.remove(id).is_some()).count();
         tickets.bytes -= removed * len;

@@ -6,7 +6,11 @@ use lock_core::{Error, ErrorKind, Options, Result};
 use tokio::time;
 use zookeeper_client::{Client, CreateMode, Error as ZkError};
 
-use crate::{Target, connection::Connection, ensemble::Ensemble, failure};
+use crate::{
+    Target,
+    client::{Ensemble, connection::Connection},
+    error,
+};
 
 /// A node that stores text, such as the shard map of `lock-sharded`. Each call opens its own session.
 pub struct TextNode {
@@ -105,7 +109,7 @@ impl TextNode {
         let limit = self.ensemble.timing().request_timeout();
         let done = time::timeout(limit, connection.driving(work)).await;
         let done = done.map_err(|_| Error::no_answer(limit))?;
-        done.map_err(|error| failure::of_request(error, self.ensemble.target()))
+        done.map_err(|error| error::of_request(error, self.ensemble.target()))
     }
 }
 
