@@ -1,51 +1,38 @@
 #![doc = include_str!("../README.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod address;
-mod batches;
-#[cfg(feature = "cluster")]
-mod cluster;
-mod connection;
-mod connections;
-mod dialing;
-mod everywhere;
-mod failure;
-mod format;
-mod held;
-mod holders;
-mod info;
-mod mailbox;
-mod names;
-mod run;
-mod script;
-mod target;
-mod unanswered;
+mod admin;
+mod config;
+mod error;
+mod protocol;
 
-mod node;
-mod notices;
-mod old_names;
-mod reservations;
+mod client;
+mod deprecated;
 
 pub use redis;
 
 #[expect(deprecated, reason = "it is there for programs that use it")]
-pub use crate::old_names::Run;
+pub use crate::deprecated::Run;
 pub use crate::{
-    batches::{Arrange, Call, Together},
-    connection::Connection,
-    dialing::Handshake,
-    everywhere::ScriptCall,
-    failure::{endless, of_connecting},
-    held::{all_below, held, read_held},
-    holders::{EVICTION_KEPT, Walk, cards_in, cards_of, identify, read_holders},
-    info::fields,
-    mailbox::Mailbox,
-    names::{Names, Prefix},
-    node::{Answer, Node},
-    notices::{LockListener, Notices},
-    reservations::{HandOn, RESERVATION, Reservations},
-    run::ServerRun,
-    script::{EVICT, HOLDERS, INSPECT, KEEP, READ, RENEW, Script},
-    target::{Stream, Target},
-    unanswered::Unanswered,
+    admin::{EVICTION_KEPT, Walk, cards_in, cards_of, identify, read_holders},
+    client::{
+        Answer, Node,
+        abandoned::Unanswered,
+        batch::{Arrange, Call, Together},
+        cleanup::ScriptCall,
+        connect::Handshake,
+        connection::Connection,
+        mailbox::Mailbox,
+        pubsub::{LockListener, Notices},
+        reservations::{HandOn, RESERVATION, Reservations},
+        server_run::ServerRun,
+    },
+    config::{Stream, Target},
+    error::{endless, of_connecting},
+    protocol::{
+        info::fields,
+        names::{Names, Prefix},
+        scripts::{EVICT, HOLDERS, INSPECT, KEEP, READ, RENEW, Script},
+        value::{all_below, held, read_held},
+    },
 };

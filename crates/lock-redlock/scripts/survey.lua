@@ -58,7 +58,7 @@ if not run or certain and (restarted or log ~= logs) then
   store('run', present, 'log', logs)
 end
 -- New metadata needs a line even without a handshake, or a rollback to it would look like data of an earlier version.
--- That line is 0. If it is wrong, trusting.lua forces a handshake, which restarts the wait.
+-- That line is 0. If it is wrong, require_handshake.lua forces a handshake, which restarts the wait.
 if moved or not run then
   store('line', present_line)
 end

@@ -43,7 +43,7 @@ macro_rules! scripts {
 const MEMORY: &str = "lock:{redlock}#memory";
 
 /// What stands before each script that gives a vote.
-const TRUSTING: &str = include_str!("../../../../lock-redis/scripts/trusting.lua");
+const TRUSTING: &str = include_str!("../../../../lock-redis/scripts/require_handshake.lua");
 
 pub(super) fn subjects(setup: Setup, urls: &[String]) -> Vec<Subject> {
     let least = move |urls: Vec<String>| async move { Requests::connect(&urls, None).await };

@@ -102,7 +102,7 @@ fn title_of(text: &str) -> &str {
         text.lines().filter_map(|line| line.strip_prefix("-- script: "))
     }
     let prepended = [
-        include_str!("../../../../lock-redis/scripts/trusting.lua"),
+        include_str!("../../../../lock-redis/scripts/require_handshake.lua"),
         include_str!("../../../../lock-redlock/scripts/refuse.lua"),
     ]
     .map(|text| names(text).next());

@@ -6,7 +6,7 @@ use lock_core::{
 };
 use redis::{RedisResult, cmd};
 
-use crate::connection::Connection;
+use crate::client::connection::Connection;
 
 pub(crate) async fn read(connection: &Connection, name: &str) -> RedisResult<Option<String>> {
     connection.query(cmd("GET").arg(name)).await

@@ -23,9 +23,9 @@ use tokio::{
 };
 
 use crate::{
-    failure,
-    mailbox::{Mailbox, Mailboxes},
-    target::Target,
+    client::mailbox::{Mailbox, Mailboxes},
+    config::Target,
+    error,
 };
 
 /// Delivers release notifications to listeners. The connection is opened for the first waiter and closed with the
@@ -203,7 +203,7 @@ impl SharedNotices {
         let connection = time::timeout(limit, self.target.listen(&self.inbox))
             .await
             .map_err(|_| Error::no_answer(limit).with_server(&server))?
-            .map_err(|error| failure::of_connecting(error, &server))?;
+            .map_err(|error| error::of_connecting(error, &server))?;
         let (subscription, wanted) = mpsc::unbounded_channel();
         // This code runs in the locker's runtime, and so does the task that is spawned here. The task has only a weak
         // reference to `SharedNotices`: the task ends when the subscription in there is dropped, and must not keep

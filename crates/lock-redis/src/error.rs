@@ -8,7 +8,7 @@ use lock_core::{
 };
 use redis::{ErrorKind as Redis, RedisError, ServerErrorKind as Server};
 
-use crate::{address, info};
+use crate::{config::parse, protocol::info};
 
 /// Converts an error that occurred while connecting, and therefore affected no lock.
 #[must_use]
@@ -25,7 +25,7 @@ pub fn of_connecting(error: RedisError, server: &str) -> Error {
                            that the certificate's issuer is trusted";
             Error::new(ErrorKind::Unavailable, message).with_source(WithoutRepeats(error))
         }
-        Redis::InvalidClientConfig => address::unreadable(&error).with_source(WithoutRepeats(error)),
+        Redis::InvalidClientConfig => parse::unreadable(&error).with_source(WithoutRepeats(error)),
         _ => classified(error, "cannot connect to Redis: ").0,
     };
     error.with_server(server).without_effect()

@@ -1,6 +1,6 @@
 //! What earlier versions called otherwise, for programs that were written against them.
 
-use crate::{node::Node, script::Script};
+use crate::{client::Node, protocol::scripts::Script};
 
 /// The earlier name of [`ServerRun`](crate::ServerRun).
 #[deprecated(note = "use `ServerRun`")]

@@ -1,5 +1,9 @@
 //! Where the locks live: a single Redis, the primary that Sentinel names, or a cluster.
 
+#[cfg(feature = "cluster")]
+pub(crate) mod cluster;
+pub(crate) mod parse;
+
 use std::{fmt, io, panic::RefUnwindSafe, sync::Arc, time::Duration};
 
 use lock_core::{Result, backend::BoxFuture};
@@ -15,8 +19,7 @@ use tokio::{
 };
 
 #[cfg(feature = "cluster")]
-use crate::cluster;
-use crate::{address, connection::Connection};
+use crate::client::connection::Connection;
 
 /// After so long without a word the network is asked whether the server is still there. Firewalls forget connections
 /// after some minutes.
@@ -93,7 +96,7 @@ impl Target {
     /// [`InvalidInput`](lock_core::ErrorKind::InvalidInput) if the URL is malformed, or if it requires the `tls`
     /// feature and that is not enabled. The message never contains the password.
     pub fn url(url: &str) -> Result<Self> {
-        address::read(url).map(Self::from)
+        parse::read(url).map(Self::from)
     }
 
     /// Uses the current primary, as reported by Sentinel. Every reconnection queries Sentinel again.
@@ -123,7 +126,7 @@ impl Target {
     /// [`InvalidInput`](lock_core::ErrorKind::InvalidInput) if a URL is malformed.
     #[cfg(feature = "cluster")]
     pub fn cluster_urls(urls: &[&str]) -> Result<Self> {
-        let seeds = urls.iter().map(|url| address::read(url)).collect::<Result<Vec<_>>>()?;
+        let seeds = urls.iter().map(|url| parse::read(url)).collect::<Result<Vec<_>>>()?;
         let nodes = seeds.iter().map(|seed| seed.get_connection_info().clone());
         // A slot that is being moved may be whole again in a moment.
         let client = redis::cluster::ClusterClient::builder(nodes)
@@ -131,7 +134,7 @@ impl Target {
             .min_retry_wait(100)
             .max_retry_wait(400)
             .build();
-        Ok(Self::cluster(client.map_err(|error| address::unreadable(&error))?, seeds))
+        Ok(Self::cluster(client.map_err(|error| parse::unreadable(&error))?, seeds))
     }
 
     /// Names a single server, to which `open` opens streams. The simulation has such servers.
@@ -188,7 +191,7 @@ impl Target {
     #[must_use]
     pub fn address(&self) -> String {
         match &*self.kind {
-            TargetKind::Single(client) => address::written(client),
+            TargetKind::Single(client) => parse::written(client),
             _ => self.server(),
         }
     }

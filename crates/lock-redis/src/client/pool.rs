@@ -8,7 +8,7 @@ use std::{
 use lock_core::backend::BootInstant;
 use tokio::time::Instant;
 
-use crate::{connection::Connection, unanswered::Unanswered};
+use crate::client::{abandoned::Unanswered, connection::Connection};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lane {

@@ -10,22 +10,24 @@ pub struct Script {
     pub(crate) text: String,
     digest: redis::Script,
     pub(crate) is_left_before: bool,
-    /// The length of `trusting.lua` at the beginning of the text, if that stands there.
+    /// The length of `require_handshake.lua` at the beginning of the text, if that stands there.
     condition: usize,
 }
 
 /// Sets leases back to their full TTL.
-pub static RENEW: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("../scripts/renew.lua")));
+pub static RENEW: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("../../scripts/renew.lua")));
 /// Reads the values of several keys.
-pub static READ: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("../scripts/read.lua")));
+pub static READ: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("../../scripts/read.lua")));
 /// Stores information for operators.
-pub static KEEP: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("../scripts/keep.lua")));
+pub static KEEP: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("../../scripts/put_info.lua")));
 /// Lists the locks that are held.
-pub static HOLDERS: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("../scripts/holders.lua")));
+pub static HOLDERS: LazyLock<Script> =
+    LazyLock::new(|| Script::new(include_str!("../../scripts/holders.lua")));
 /// Evicts a holder. The key stays locked until its lease expires.
-pub static EVICT: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("../scripts/evict.lua")));
+pub static EVICT: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("../../scripts/evict.lua")));
 /// Returns the holder of a key.
-pub static INSPECT: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("../scripts/inspect.lua")));
+pub static INSPECT: LazyLock<Script> =
+    LazyLock::new(|| Script::new(include_str!("../../scripts/inspect.lua")));
 
 impl Script {
     /// Creates a script from its source.
@@ -54,7 +56,8 @@ impl Script {
     #[must_use]
     pub fn trusting(&self, judged: &[&str]) -> Self {
         let judged: Vec<_> = judged.iter().map(|word| quoted(word)).collect();
-        let condition = include_str!("../scripts/trusting.lua").replace("JUDGED", &judged.join(", "));
+        let condition =
+            include_str!("../../scripts/require_handshake.lua").replace("JUDGED", &judged.join(", "));
         let length = condition.len();
         Self { condition: length, ..Self::new(condition + &self.text).left_before() }
     }

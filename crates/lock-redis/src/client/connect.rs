@@ -15,12 +15,13 @@ use lock_core::{
 use tokio::time;
 
 use crate::{
-    batches::ScriptBatch,
-    connection::Connection,
-    failure, format,
-    info::{check, fields, is_loading},
-    script::Script,
-    target::Target,
+    client::{batch::ScriptBatch, connection::Connection, format_version},
+    config::Target,
+    error,
+    protocol::{
+        info::{check, fields, is_loading},
+        scripts::Script,
+    },
 };
 
 /// The pause between questions to a server that still loads its data.
@@ -74,14 +75,14 @@ impl Dialer {
     /// Returns the stored format version, which may be missing, or `None` if it could not be read.
     async fn read_format(&self, connection: &Connection) -> Option<Option<String>> {
         // In a cluster, the node that has the number may be silent while others serve.
-        time::timeout(self.request_timeout / 4, format::read(connection, self.format.as_ref()?))
+        time::timeout(self.request_timeout / 4, format_version::read(connection, self.format.as_ref()?))
             .await
             .ok()?
             .ok()
     }
 
     async fn dial(&self) -> Result<Connection> {
-        let failed = |error| failure::of_connecting(error, &self.server);
+        let failed = |error| error::of_connecting(error, &self.server);
         let limit = self.request_timeout;
         let (connection, seeds) = tokio::join!(self.target.connect(limit), self.target.check_seeds(limit));
         let connection: Connection = match connection {
@@ -160,7 +161,7 @@ impl Dialer {
         }
         check(told.as_deref(), self.target.accepts_eviction).map_err(named).map_err(Error::without_effect)?;
         if let (Some(name), Some(kept)) = (&self.format, kept) {
-            format::settle(&connection, name, kept).await.map_err(named)?;
+            format_version::settle(&connection, name, kept).await.map_err(named)?;
         }
         if let Some(handshake) = &self.handshake {
             handshake.run(&connection, told.as_deref()).await.map_err(named)?;

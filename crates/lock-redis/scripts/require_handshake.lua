@@ -1,4 +1,4 @@
--- script: lock-redis/trusting
+-- script: lock-redis/require_handshake
 -- Stands before scripts that trust the server's data. They run only where a handshake has judged the data and left the
 -- script. A call without keys leaves the script, and does nothing else.
 if #KEYS == 0 then

@@ -14,6 +14,18 @@
 //! Order alone is not enough if a connection broke since the acquire, or if the library of a cluster repeats requests.
 //! `keeps_order_since` tells that, and the lock then has to refuse late copies by itself.
 
+pub(crate) mod abandoned;
+pub(crate) mod batch;
+pub(crate) mod cleanup;
+pub(crate) mod connect;
+pub(crate) mod connection;
+pub(crate) mod format_version;
+pub(crate) mod mailbox;
+pub(crate) mod pool;
+pub(crate) mod pubsub;
+pub(crate) mod reservations;
+pub(crate) mod server_run;
+
 use std::{
     fmt, io,
     sync::{
@@ -33,12 +45,14 @@ use redis::{FromRedisValue, RedisError, RedisResult};
 use tokio::{runtime::Handle, time};
 
 use crate::{
-    batches::{ScriptBatch, Together},
-    connections::{Connections, Lane, Live},
-    dialing::{Dialer, Handshake},
-    failure,
-    script::{INSPECT, RENEW, Script, is_unknown_script},
-    target::Target,
+    client::{
+        batch::{ScriptBatch, Together},
+        connect::{Dialer, Handshake},
+        pool::{Connections, Lane, Live},
+    },
+    config::Target,
+    error,
+    protocol::scripts::{INSPECT, RENEW, Script, is_unknown_script},
 };
 
 /// A connection over which nothing was heard for so long, or for as long as a lease lasts, is at rest: the network may
@@ -329,7 +343,7 @@ impl Node {
     ) -> Result<Answer<T>> {
         if !(error.is_io_error() || is_unknown_script(&error)) || error.is_timeout() {
             let repeated = first.connection.repeats_requests();
-            let meaning = if repeated { failure::of_repeated_request } else { failure::of_request };
+            let meaning = if repeated { error::of_repeated_request } else { error::of_request };
             return Err(meaning(error, self.server()));
         }
         tracing::debug!(%error, server = self.server(), "the connection was interrupted; retrying");
@@ -346,7 +360,7 @@ impl Node {
         };
         let second = self.live(lane).await.map_err(broken)?;
         let value = self.watched(&second, BootInstant::now(), request).await;
-        let value = value.map_err(|error| broken(failure::of_request(error, self.server())))?;
+        let value = value.map_err(|error| broken(error::of_request(error, self.server())))?;
         Ok(Answer { value, repeated: may_have_run })
     }
 

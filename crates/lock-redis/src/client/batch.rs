@@ -20,7 +20,7 @@ use lock_core::backend::{Alone, Batches, sent_at_once};
 use redis::{Cmd, RedisError, RedisResult, ServerErrorKind, Value, aio::MultiplexedConnection};
 use tokio::{runtime::Handle, task::unconstrained, time};
 
-use crate::script::{Script, evaluation, is_unknown_script};
+use crate::protocol::scripts::{Script, evaluation, is_unknown_script};
 
 /// How many requests go out alone before others are collected. Fewer tasks than that gain nothing from batches.
 const MOST_ALONE: usize = 8;
@@ -81,7 +81,7 @@ impl ScriptBatch {
     pub(crate) fn new(Together { acquire, release, text, arrange }: Together) -> Self {
         let function = |script: &Script| format!("alone(function(KEYS, ARGV)\n{}\nend)", script.parts().1);
         let functions = format!("local acquire, release = {}, {}\n", function(&acquire), function(&release));
-        let functions = include_str!("../scripts/alone.lua").to_owned() + &functions;
+        let functions = include_str!("../../scripts/catch_errors.lua").to_owned() + &functions;
         let text = text.replace("-- include the scripts\n", &functions);
         // A condition of one script holds for the whole batch, and costs the server as much as a short script.
         let condition = [&acquire, &release].map(|script| script.parts().0).concat();

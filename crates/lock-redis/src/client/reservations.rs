@@ -10,7 +10,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-use crate::{names::Names, node::Answer};
+use crate::{client::Answer, protocol::names::Names};
 
 /// How long a key is reserved for the next waiter. The queue scripts use the same value.
 pub const RESERVATION: Duration = Duration::from_millis(500);

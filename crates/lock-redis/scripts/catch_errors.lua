@@ -1,4 +1,4 @@
--- script: lock-redis/alone
+-- script: lock-redis/catch_errors
 -- Makes a function of a script, which runs the script as if it had come alone: an error is the answer to one call.
 local function alone(script)
   return function(keys, arguments)

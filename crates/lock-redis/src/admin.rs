@@ -7,7 +7,7 @@ use std::{
 
 use lock_core::{Identity, Key, LockHolder, movable::Epoch};
 
-use crate::{held, names::Prefix};
+use crate::protocol::{names::Prefix, value};
 
 /// How long a server stores the record of an eviction: 30 days.
 pub const EVICTION_KEPT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
@@ -55,7 +55,7 @@ fn listed(told: &[String]) -> impl Iterator<Item = (LockHolder, &str)> {
 fn read_holder(told: &[String]) -> Option<(LockHolder, &str)> {
     let [name, value, left, counts] = told else { return None };
     let (_, key) = name.split_once("}:")?;
-    let (owner, token, _) = held::read(value)?;
+    let (owner, token, _) = value::read(value)?;
     let mut holder = LockHolder::new(Key::from_percent_encoded(key)?, token, owner);
     // A token begins as the time at which it was given, in microseconds.
     holder.since = UNIX_EPOCH.checked_add(Duration::from_micros(Epoch::number_in(token)));

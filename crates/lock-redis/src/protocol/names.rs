@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use lock_core::{Error, ErrorKind, Key, Result, movable::Slot};
 use rand::RngExt;
 
-use crate::held::literal;
+use crate::protocol::value::literal;
 
 /// The validated prefix of all Redis keys.
 #[derive(Clone, Debug)]

@@ -20,8 +20,8 @@ use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnord
 use lock_core::{Result, backend::BootInstant};
 
 use crate::{
-    node::{Answer, Node, Request},
-    script::Script,
+    client::{Answer, Node, Request},
+    protocol::scripts::Script,
 };
 
 /// A script with its keys and its arguments.

@@ -1,4 +1,4 @@
--- script: lock-redis/keep
+-- script: lock-redis/put_info
 -- Keeps a text for people.
 --
 -- KEYS[1] the name   ARGV[1] the text   ARGV[2] for how many ms

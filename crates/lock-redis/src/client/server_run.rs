@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use lock_core::{Error, ErrorKind, Result};
 
-use crate::{connection::Connection, info::fields};
+use crate::{client::connection::Connection, protocol::info::fields};
 
 /// Information about a server since its last start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,9 +6,9 @@ use futures_util::{StreamExt, stream};
 use redis::{Cmd, FromRedisValue, RedisResult, ServerErrorKind, Value, aio::MultiplexedConnection};
 
 use crate::{
-    batches::{Collector, ScriptBatch},
-    failure,
-    script::{Script, evaluation, is_unknown_script},
+    client::batch::{Collector, ScriptBatch},
+    error,
+    protocol::scripts::{Script, evaluation, is_unknown_script},
 };
 
 /// A connection that many tasks share. A single server executes its requests in the order in which they were sent.
@@ -71,7 +71,7 @@ impl Connection {
             Some(collector) => match collector.run(script, keys, arguments).await {
                 Ok(answer) => {
                     return Ok(redis::from_redis_value(
-                        answer.map_err(|error| failure::of_script(error, &script.text))?,
+                        answer.map_err(|error| error::of_script(error, &script.text))?,
                     )?);
                 }
                 Err(alone) => alone,
@@ -212,7 +212,7 @@ impl Kind {
             }
             result => result,
         };
-        result.map_err(|error| failure::of_script(error, &script.text))
+        result.map_err(|error| error::of_script(error, &script.text))
     }
 
     async fn send<T: FromRedisValue>(&mut self, command: &Cmd) -> RedisResult<T> {
