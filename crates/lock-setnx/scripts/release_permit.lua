@@ -1,10 +1,10 @@
 -- script: lock-setnx/release_permit
 -- Ends a claim on a permit, and offers the permit to the first ticket. See permits.lua.
 --
--- KEYS and ARGV[1...3] are those of end_claim.lua   ARGV[4] the permit's index   ARGV[5...7] those of permits.lua
+-- KEYS and ARGV[1...3] are those of release_or_undo.lua   ARGV[4] the permit's index   ARGV[5...7] those of permits.lua
 --
 -- Returns what release.lua returns. Works even if the memory is full.
--- include end_claim.lua
+-- include release_or_undo.lua
 -- include permits.lua
 local ended = end_claim()
 -- The release must succeed even if the server doesn't allow the queue to be used.

@@ -2,11 +2,11 @@
 -- Ends a reader's lease, reservation or position in the queue. The last reader frees the key, even after an eviction.
 -- See readers.lua.
 --
--- KEYS[1...3] and ARGV are those of end_claim.lua   KEYS[4] the readers   KEYS[5] the last probe
+-- KEYS[1...3] and ARGV are those of release_or_undo.lua   KEYS[4] the readers   KEYS[5] the last probe
 --
 -- Returns what release.lua returns, where 1 means that the claim has left its group. Works even if the memory is full.
 local lock, queue, readers, probe, claim = KEYS[1], KEYS[2], KEYS[4], KEYS[5], ARGV[1]
--- include end_claim.lua
+-- include release_or_undo.lua
 -- include readers.lua
 local ended = end_claim()
 local kind, token = parse(redis.call('GET', lock))

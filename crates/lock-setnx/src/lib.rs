@@ -1,18 +1,13 @@
 #![doc = include_str!("../README.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod acquire;
-mod batch;
-mod ending;
-mod holders;
+mod admin;
+mod client;
+mod deprecated;
 mod movable;
-mod old_names;
 mod permits;
-mod persistence;
-mod renewals;
-mod scripts;
+mod protocol;
 mod store;
-mod waiters;
 
 pub use lock_core::{
     self, AnyLocker, Backoff, BlockingGuard, BlockingLocker, Capabilities, Error, ErrorKind, Evict, Eviction,
@@ -22,13 +17,13 @@ pub use lock_core::{
 pub use lock_redis::{Target, redis};
 
 #[expect(deprecated, reason = "they are there for programs that use them")]
-pub use crate::old_names::{LeaseOptions, Setnx};
+pub use crate::deprecated::{LeaseOptions, Setnx};
 pub use crate::store::{Holder, SetnxStore};
 
 use lock_core::backend::Leased;
 use lock_redis::{Node, Prefix};
 
-use crate::scripts::ACQUIRE;
+use crate::protocol::scripts::ACQUIRE;
 
 /// Distributed locks on a single Redis server. Cloning is cheap, and clones share their connections.
 ///
@@ -81,7 +76,7 @@ impl SetnxLocker {
         Error: From<T::Error>,
     {
         let (target, prefix) = (target.try_into()?, Prefix::new(options.prefix())?);
-        let prepare = |node: Node| persistence::with_check(node).with_script(&ACQUIRE);
+        let prepare = |node: Node| client::with_check(node).with_script(&ACQUIRE);
         let mut store = SetnxStore::connect(target, &options, prefix, ACQUIRE.clone(), prepare).await?;
         store.has_permit_queue = store.node.has_all_keys();
         Ok(Self(Locker::new(Leased::new(store, &options)?)))

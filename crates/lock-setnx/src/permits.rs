@@ -13,7 +13,7 @@ use lock_redis::Mailbox;
 use parking_lot::Mutex;
 use tokio::time::{self, Instant};
 
-use crate::{scripts::UPDATE_TICKETS, store::SetnxStore};
+use crate::{protocol::scripts::UPDATE_TICKETS, store::SetnxStore};
 
 /// How often a waiter checks for permits that became free without a notification.
 const POLL: Duration = Duration::from_secs(1);

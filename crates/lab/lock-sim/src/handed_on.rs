@@ -13,7 +13,7 @@ use crate::{
 };
 
 const LOOKS: [&str; 2] = [
-    include_str!("../../../lock-setnx/scripts/hand_on.lua"),
+    include_str!("../../../lock-setnx/scripts/reserve_next.lua"),
     include_str!("../../../lock-redlock/scripts/hand_on.lua"),
 ];
 

@@ -144,7 +144,7 @@ pub(crate) fn floor(server: &mut Server) -> Option<u64> {
 
 /// Returns the holder's owner ID if the command releases a key and acquires it for another claim of the same locker.
 pub(crate) fn handing_over(words: &[Bytes]) -> Option<&Bytes> {
-    let script: &str = include_str!("../../../lock-setnx/scripts/hand_over.lua");
+    let script: &str = include_str!("../../../lock-setnx/scripts/local_handoff.lua");
     words.last().filter(|_| scripts::is_one_of(words, &[script]))
 }
 

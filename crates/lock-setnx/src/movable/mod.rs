@@ -11,7 +11,7 @@ use lock_redis::{Answer, HOLDERS, Prefix, READ, Script, Target, all_below, held,
 use rand::RngExt;
 
 use self::scripts::{ADOPT, CHANGE_MARKER, DROP_COPY, IDENTIFY, PUT_COPIES, prepare, trusting};
-use crate::{SetnxLocker, SetnxStore, scripts::ACQUIRE, store::read_marker};
+use crate::{SetnxLocker, SetnxStore, protocol::scripts::ACQUIRE, store::read_marker};
 
 /// How many copies one script writes at most, since the server answers no other request meanwhile.
 const MOST_COPIES: usize = 500;

@@ -6,7 +6,7 @@ use futures_util::future::{join, try_join_all};
 use lock_core::{Result, backend::BoxFuture, movable::Slot};
 use lock_redis::{Connection, HOLDERS, Handshake, Node, Prefix, READ, Script, ServerRun, of_connecting};
 
-use crate::scripts::{ACQUIRE, script};
+use crate::protocol::scripts::{ACQUIRE, script};
 
 macro_rules! scripts {
     ($($name:ident = $file:literal;)*) => {
@@ -17,8 +17,8 @@ macro_rules! scripts {
 
 scripts! {
     CHANGE_MARKER = "change_marker.lua";
-    RECOGNISE = "recognise.lua";
-    IDENTIFY = "identify.lua";
+    RECOGNISE = "validate_markers.lua";
+    IDENTIFY = "cluster_id.lua";
     PUT_COPIES = "put_copies.lua";
     ADOPT = "adopt.lua";
     DROP_COPY = "drop_copy.lua";

@@ -10,7 +10,7 @@ use lock_core::{
 use lock_redis::{Names, RENEW, Script};
 
 use crate::{
-    scripts::RENEW_SHARED,
+    protocol::scripts::RENEW_SHARED,
     store::{SetnxStore, held_as},
 };
 

@@ -1,4 +1,4 @@
--- script: lock-setnx/recognise
+-- script: lock-setnx/validate_markers
 -- Deletes the markers if they may be older than what clients were told last. That is possible after a restart, unless
 -- the server logged each write, and after the server replicated another, which may not have sent everything.
 --

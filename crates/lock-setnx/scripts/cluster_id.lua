@@ -1,4 +1,4 @@
--- script: lock-setnx/identify
+-- script: lock-setnx/cluster_id
 -- Returns the identity of the server, which never changes.
 --
 -- KEYS[1] the identity   ARGV[1] a new identity, for a server without any

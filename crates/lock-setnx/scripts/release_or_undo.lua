@@ -1,4 +1,4 @@
--- script: lock-setnx/end_claim
+-- script: lock-setnx/release_or_undo
 -- Runs release.lua, or undo.lua if delayed requests of the claim must be rejected, and returns its result.
 --
 -- KEYS[1] the lock   KEYS[2] the queue   KEYS[3] the fence counter

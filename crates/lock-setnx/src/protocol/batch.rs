@@ -4,11 +4,11 @@ use std::borrow::Cow;
 
 use lock_redis::{Call, Script, Together};
 
-use crate::scripts::RELEASE;
+use crate::protocol::scripts::RELEASE;
 
 /// Has the acquires and releases of many callers go together. `acquire` is the script that grants a key.
 pub(crate) fn together(acquire: &Script) -> Together {
-    let text = include_str!("../scripts/batch.lua");
+    let text = include_str!("../../scripts/batch.lua");
     Together { acquire: acquire.clone(), release: RELEASE.clone(), text, arrange }
 }
 

@@ -12,7 +12,7 @@ use rand::{RngExt, rngs::StdRng};
 use super::together;
 use batches::{RandomClaim, Told, compare};
 
-#[path = "../../../lock-redis/tests/batches/mod.rs"]
+#[path = "../../../../lock-redis/tests/batches/mod.rs"]
 mod batches;
 
 /// A lease and a reservation that outlast the test.
@@ -20,10 +20,10 @@ const LONG: &str = "3600000";
 
 /// Makes a script whose reservations do not end during the test.
 fn script(text: &str) -> Script {
-    let queue = include_str!("../../scripts/queue.lua");
+    let queue = include_str!("../../../scripts/queue.lua");
     let queue = queue.replace("RESERVATION = 500\n", &format!("RESERVATION = {LONG}\n"));
     assert!(queue.contains(LONG), "the reservation is somewhere else");
-    crate::scripts::script(&text.replace("-- include queue.lua\n", &queue))
+    crate::protocol::scripts::script(&text.replace("-- include queue.lua\n", &queue))
 }
 
 #[derive(Clone, Debug)]
@@ -68,8 +68,8 @@ impl RandomClaim for Claim {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_batch_does_what_its_scripts_do_alone() -> Result<()> {
-    let release = script(include_str!("../../scripts/release.lua"));
-    let together = Together { release, ..together(&script(include_str!("../../scripts/acquire.lua"))) };
+    let release = script(include_str!("../../../scripts/release.lua"));
+    let together = Together { release, ..together(&script(include_str!("../../../scripts/acquire.lua"))) };
     // What other programs may do.
     let disturb = |round| match round {
         9 => "SET lock:{00}:6 another's".to_owned(),

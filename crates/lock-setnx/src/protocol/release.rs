@@ -7,7 +7,7 @@
 use lock_core::Key;
 use lock_redis::{Names, Prefix, Script};
 
-use crate::scripts::{RELEASE, RELEASE_PERMIT, RELEASE_SHARED, UNDO};
+use crate::protocol::scripts::{RELEASE, RELEASE_PERMIT, RELEASE_SHARED, UNDO};
 
 /// The flag in the result of these scripts if the claim had been evicted. The key was freed all the same.
 pub(crate) const EVICTED: u8 = 8;

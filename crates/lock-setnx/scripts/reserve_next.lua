@@ -1,4 +1,4 @@
--- script: lock-setnx/hand_on
+-- script: lock-setnx/reserve_next
 -- Reserves a free key for the next waiter, after a reservation ran out because its waiter did not come.
 --
 -- KEYS[1] the lock   KEYS[2] the queue

@@ -1,5 +1,9 @@
 //! The requests of the lock, one script each.
 
+pub(crate) mod acquire;
+pub(crate) mod renew;
+pub(crate) mod wait;
+
 use std::{fmt, sync::Arc, time::Duration};
 
 use lock_core::{
@@ -13,10 +17,12 @@ use lock_core::{
 use lock_redis::{Answer, HandOn, INSPECT, KEEP, Names, Node, Prefix, Reservations, Script, Target, redis};
 
 use crate::{
-    batch::together,
-    ending::{Call, EVICTED, Ending},
-    scripts::{HAND_ON, READ_RECORD, RELEASE, UNDO, WRITE_RECORD},
-    waiters::Waiters,
+    protocol::{
+        batch::together,
+        release::{Call, EVICTED, Ending},
+        scripts::{HAND_ON, READ_RECORD, RELEASE, UNDO, WRITE_RECORD},
+    },
+    store::wait::Waiters,
 };
 
 /// Stores locks as keys on a single Redis server. Applications use it through [`SetnxLocker`](crate::SetnxLocker).

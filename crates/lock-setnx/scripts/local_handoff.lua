@@ -1,4 +1,4 @@
--- script: lock-setnx/hand_over
+-- script: lock-setnx/local_handoff
 -- Hands a key over within one locker. Runs release.lua for the holder, and then acquire.lua for the next waiter.
 --
 -- KEYS[1...3] and ARGV[1...4] are those of acquire.lua without shard slots   ARGV[5] the holder's owner ID

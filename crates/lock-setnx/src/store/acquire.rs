@@ -9,9 +9,11 @@ use lock_core::{
 use lock_redis::{Answer, Names, RESERVATION, Script, endless, redis::Value};
 
 use crate::{
-    scripts::{ACQUIRE_SHARED, HAND_OVER},
-    store::{SetnxStore, milliseconds, read_marker},
-    waiters::{UNTOLD, Waiters},
+    protocol::scripts::{ACQUIRE_SHARED, HAND_OVER},
+    store::{
+        SetnxStore, milliseconds, read_marker,
+        wait::{UNTOLD, Waiters},
+    },
 };
 
 /// The outcome of `acquire.lua` if the slot of the key is not open as the claim expects.
