@@ -1,7 +1,7 @@
 -- script: lock-redlock/accept
 -- Accepts a proposal, unless this server has promised a larger ballot; see prepare.lua.
 --
--- KEYS[1] what this server remembers; see survey.lua
+-- KEYS[1] what this server remembers; see check_metadata.lua
 -- ARGV[1] register   ARGV[2] ballot   ARGV[3] value
 --
 -- Returns {"yes", ""}, {"outbid", the promised ballot}, or {"forgot", mark or ""} if this server has no vote.

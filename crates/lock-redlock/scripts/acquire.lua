@@ -15,7 +15,7 @@
 -- server told.
 --
 -- KEYS[1] the lock: "<owner id>:<token>", followed by "+" if somebody waits for its release; with slots, see value.rs
--- KEYS[2] what this server remembers; see survey.lua
+-- KEYS[2] what this server remembers; see check_metadata.lua
 -- KEYS[3] the queue; see queue.lua
 -- ARGV[1] owner id   ARGV[2] TTL in ms
 -- ARGV[3] what a refused claim does: "come" into the queue, "wait" on there, or "go". A claim that has a majority sends
@@ -31,7 +31,7 @@
 --   {"busy", ms until the holder's lease ends or -1 if nothing ends it, the holder's owner id}
 --   {"next", ms until the reservation ends, the owner id of the waiter that is next}
 --   {"stale", the newest token, ""}
---   {"forgot", 0, the mark of the loss, or "" before survey.lua set a mark}
+--   {"forgot", 0, the mark of the loss, or "" before check_metadata.lua set a mark}
 --   {"closed", 0, ""} if the slot is not open here
 --   {"foreign", 0, ""} if another program keeps something under the name of the lock
 -- After "busy" and "next", " <ticket>" follows the owner id if this claim has a place in the queue.

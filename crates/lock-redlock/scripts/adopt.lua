@@ -2,7 +2,7 @@
 -- Takes over the copy of a hold: gives the copy a lease, if its slot is open in the epoch for which the copy was made.
 -- If the hold has a lease already, prolongs that. Never creates a hold.
 --
--- KEYS[1] the lock   KEYS[2] what this server remembers; see survey.lua
+-- KEYS[1] the lock   KEYS[2] what this server remembers; see check_metadata.lua
 -- ARGV[1] owner id   ARGV[2] TTL in ms   ARGV[3] epoch   ARGV[4] register of the slot; see prepare.lua
 --
 -- Returns {"yes", ""}, {"none", ""} if this server has no such hold of the owner, {"closed", ""} if this server does

@@ -5,7 +5,7 @@
 --
 -- With n acquires and m releases:
 -- KEYS[1...n] the locks to acquire   KEYS[n+1...2n] their queues   KEYS[2n+1...2n+m] the locks to release
--- KEYS[2n+m+1] with acquires, what this server remembers; see survey.lua
+-- KEYS[2n+m+1] with acquires, what this server remembers; see check_metadata.lua
 -- ARGV[1] n   ARGV[2] m   ARGV[3] TTL in ms   ARGV[4...n+3] the fields of the fence counters
 -- ARGV[n+4...2n+3] the proposed tokens   ARGV[2n+4...3n+3] the owner ids of the acquires
 -- ARGV[3n+4...4n+3] what a refused claim does, and all further arguments of acquire.lua, with spaces between

@@ -2,7 +2,7 @@
 -- Learns the proposals that were agreed on, and also accepts each of them unless a larger ballot was promised; see
 -- prepare.lua.
 --
--- KEYS[1] what this server remembers; see survey.lua
+-- KEYS[1] what this server remembers; see check_metadata.lua
 -- ARGV    register, ballot and value of each proposal
 --
 -- Returns {"yes", ""}, or {"forgot", mark or ""} if this server has no vote.

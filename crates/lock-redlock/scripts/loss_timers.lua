@@ -1,7 +1,7 @@
 -- script: lock-redlock/loss_timers
 -- Starts and deletes this server's timers for the data losses of other servers; see loss_timers.rs.
 --
--- KEYS[1] this server's metadata; see survey.lua
+-- KEYS[1] this server's metadata; see check_metadata.lua
 -- ARGV    pairs of "start" or "delete", and the mark of a loss
 --
 -- Returns 1. Starting a timer that is already running has no effect.

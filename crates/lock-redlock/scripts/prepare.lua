@@ -7,7 +7,7 @@
 --                         accepted the same
 --   <register> learned    the newest proposal "<ballot> <value>" of which this server was told that it was agreed on
 --
--- KEYS[1] what this server remembers; see survey.lua
+-- KEYS[1] what this server remembers; see check_metadata.lua
 -- ARGV[1] register   ARGV[2] ballot
 --
 -- Returns {"yes", the accepted proposal or ""}, {"outbid", the promised ballot} if that is larger, or {"forgot", mark

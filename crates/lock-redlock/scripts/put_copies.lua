@@ -1,7 +1,7 @@
 -- script: lock-redlock/put_copies
 -- Writes copies of holds, if the slot is being prepared here. A copy has no TTL.
 --
--- KEYS[1] what this server remembers; see survey.lua   KEYS[2...] the locks
+-- KEYS[1] what this server remembers; see check_metadata.lua   KEYS[2...] the locks
 -- ARGV[1] register of the slot; see prepare.lua   ARGV[2] the value that the register must have
 -- ARGV[3...] the copy for each lock
 --

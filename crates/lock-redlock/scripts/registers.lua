@@ -1,7 +1,7 @@
 -- script: lock-redlock/registers
 -- Returns what this server knows of a register, or of all registers; see prepare.lua.
 --
--- KEYS[1] what this server remembers; see survey.lua
+-- KEYS[1] what this server remembers; see check_metadata.lua
 -- ARGV[1] register, or "" for all
 --
 -- Returns {"yes", "", {register, promised, accepted, learned, ...}}, where "=" stands for a learned proposal that

@@ -1,7 +1,7 @@
 -- script: lock-redlock/restore_vote
 -- Tells a server that forgot its votes what the other servers know, and gives the vote back.
 --
--- KEYS[1] what this server remembers; see survey.lua
+-- KEYS[1] what this server remembers; see check_metadata.lua
 -- ARGV[1] the mark that was seen before the others were asked   ARGV[2] the newest token that any of them knows
 -- ARGV[3] the longest TTL in ms that any of them knows   ARGV[4...] fields of registers, each followed by the content
 --

@@ -1,30 +1,12 @@
 #![doc = include_str!("../README.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod asked;
-mod batch;
-mod claims;
-mod earlier;
-mod handshake;
-mod holders;
-mod lacking;
-mod listener;
-mod loss_timers;
+mod admin;
+mod client;
+mod deprecated;
 mod movable;
-mod names;
-mod old_names;
-mod queues;
-mod recovery;
-mod releases;
-mod renewals;
-mod requests;
-mod servers;
-mod status;
+mod protocol;
 mod store;
-mod undone;
-mod unfinished;
-mod voter;
-mod votes;
 
 pub use lock_core::{
     self, AnyLocker, Backoff, BlockingGuard, BlockingLocker, Capabilities, Error, ErrorKind, Evict, Eviction,
@@ -35,15 +17,15 @@ pub use lock_redis::Target;
 pub use redis;
 
 #[expect(deprecated, reason = "they are there for programs that use them")]
-pub use crate::old_names::{LeaseOptions, Redlock};
+pub use crate::deprecated::{LeaseOptions, Redlock};
 pub use crate::{
-    status::{ServerState, ServerStatus},
+    admin::status::{ServerState, ServerStatus},
     store::RedlockStore,
 };
 
 use lock_core::backend::Leased;
 
-use crate::names::RedlockNames;
+use crate::protocol::names::RedlockNames;
 
 /// Distributed locks on a majority of independent Redis servers. Cloning is cheap, and clones share their connections.
 ///

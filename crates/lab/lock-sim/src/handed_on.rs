@@ -14,7 +14,7 @@ use crate::{
 
 const LOOKS: [&str; 2] = [
     include_str!("../../../lock-setnx/scripts/reserve_next.lua"),
-    include_str!("../../../lock-redlock/scripts/hand_on.lua"),
+    include_str!("../../../lock-redlock/scripts/reserve_next.lua"),
 ];
 
 /// The ends of claims that handed a key on, unless their process has looked since. Those in batches are left out.

@@ -1,12 +1,11 @@
 //! Slots on several independent servers: each marker is a register on which a majority agrees, and the copy of a hold
 //! is a vote without a time to live.
 
-mod answers;
-mod census;
-mod register;
-mod registers;
-mod remembered;
-mod value;
+mod broadcast;
+mod paxos;
+mod proposer;
+mod recovery;
+mod scan;
 
 use std::sync::Arc;
 
@@ -18,15 +17,21 @@ use lock_core::{
 };
 use lock_redis::{Answer, Prefix, Target, all_below, held};
 
-use self::answers::{ACCEPT, ADOPT, Answers, CENSUS, DROP_COPY, LEARN, PREPARE, PUT_COPIES, REGISTERS, Said};
-pub(crate) use self::registers::Markers;
+use self::broadcast::{
+    ACCEPT, ADOPT, Answers, CENSUS, DROP_COPY, LEARN, PREPARE, PUT_COPIES, REGISTERS, Said,
+};
+pub(crate) use self::proposer::Markers;
 use crate::{
     RedlockLocker, RedlockStore,
-    asked::{Asked, indexed},
-    names::{RedlockNames, of_queue, register_of},
-    requests::{ACQUIRE, Request},
-    servers::Servers,
-    voter::Voter,
+    client::{
+        Servers,
+        fan_out::{Asked, indexed},
+        voter::Voter,
+    },
+    protocol::{
+        names::{RedlockNames, of_queue, register_of},
+        scripts::{ACQUIRE, Request},
+    },
 };
 
 /// How many copies one request writes at most.
@@ -78,7 +83,7 @@ impl RedlockNames {
 }
 
 fn to_restore(servers: &Servers) -> BoxFuture<'_, Result<Vec<String>>> {
-    Box::pin(remembered::to_restore(servers))
+    Box::pin(recovery::to_restore(servers))
 }
 
 impl RedlockStore {
@@ -88,7 +93,7 @@ impl RedlockStore {
         let mut keys = vec![self.servers.names.memory.clone()];
         let mut arguments = vec![register_of(slot), preparing.to_string()];
         for copy in copies {
-            if let Some(value) = value::copied(copy, epoch) {
+            if let Some(value) = crate::protocol::value::copied(copy, epoch) {
                 keys.push(self.names(&copy.key).lock().to_owned());
                 arguments.push(value);
             }
@@ -150,8 +155,8 @@ impl SlotStore for RedlockStore {
         for look in 1.. {
             // A repeated census waits for all servers, since the slowest may decide which of two claims has the hold.
             let (wanted, answers) = (wanted.clone(), self.markers.answers());
-            let heard = census::take(&self.servers, wanted, agreed.as_ref(), look > 1, answers).await?;
-            match census::holds(self.servers.voters.len(), &prefix, &heard, marker.as_ref()) {
+            let heard = scan::take(&self.servers, wanted, agreed.as_ref(), look > 1, answers).await?;
+            match scan::holds(self.servers.voters.len(), &prefix, &heard, marker.as_ref()) {
                 Err(error) if error.is_transient() && look < MOST_AGAIN => {
                     tracing::debug!(%slot, %error, "listing the locks of a slot again");
                 }

@@ -1,12 +1,12 @@
 //! What the lock promises beside the suite, on real servers that die, freeze, forget and answer late.
 
-mod crowds;
-mod memory;
-mod operators;
+mod admin;
+mod common;
+mod contention;
+mod data_loss;
+mod errors;
 mod outages;
 mod recovery;
-mod refusals;
-mod set;
 mod slots;
 mod waiters;
 mod wire;

@@ -2,7 +2,7 @@
 
 use test_cluster::{scaled, timing::TIMED_OUT};
 
-use crate::{crowds::take_turns, set::*};
+use crate::{common::*, contention::take_turns};
 
 /// Whatever breaks one server after the other up to a minority of five, each time while a lock is held for longer than
 /// its lease.

@@ -1,6 +1,6 @@
 //! Restoring the vote of a server that has lost its data.
 
-use crate::set::*;
+use crate::common::*;
 
 const LOST: usize = 2;
 
@@ -118,7 +118,7 @@ async fn the_wait_needs_a_majority_of_timers_for_the_latest_loss() -> Result<()>
 #[test]
 fn a_duplicate_survey_does_not_repeat_a_mark() -> Result<()> {
     let redis = Redis::start()?;
-    let script: &str = include_str!("../../scripts/survey.lua");
+    let script: &str = include_str!("../../scripts/check_metadata.lua");
     let mark = || {
         redis.command(&["FLUSHALL"])?;
         redis.command(&["EVAL", script, "1", MEMORY, "1000", "run", "1", "abc", "1", "0"])?;

@@ -9,7 +9,7 @@ use lock_redlock::{
 };
 use test_cluster::scaled;
 
-use crate::set::{
+use crate::common::{
     Context, Duration, Instant, KEY, Options, PATIENCE, Redis, RedlockLocker, Result, Set, becomes, brief,
     ensure, eventually, has_vote, patient, remembers, soon, time,
 };

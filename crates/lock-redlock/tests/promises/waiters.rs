@@ -5,8 +5,8 @@ use lock_core::{Evict, Identity, backend::with_background};
 use tokio::runtime::{self, Runtime};
 
 use crate::{
-    memory::{set_counter, tomorrow},
-    set::*,
+    common::*,
+    data_loss::{set_counter, tomorrow},
 };
 
 /// A waiter that then holds for good, with all that it needs in a runtime of its own, which can be shut down as a

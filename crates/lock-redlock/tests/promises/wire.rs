@@ -1,6 +1,6 @@
 //! What goes over the wire: one request to each server to acquire, and one to release.
 
-use crate::set::*;
+use crate::common::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_step_costs_each_server_one_request() -> Result<()> {

@@ -103,7 +103,7 @@ fn title_of(text: &str) -> &str {
     }
     let prepended = [
         include_str!("../../../../lock-redis/scripts/require_handshake.lua"),
-        include_str!("../../../../lock-redlock/scripts/refuse.lua"),
+        include_str!("../../../../lock-redlock/scripts/reject_delayed.lua"),
     ]
     .map(|text| names(text).next());
     let name = names(text).find(|name| !prepended.contains(&Some(name)));

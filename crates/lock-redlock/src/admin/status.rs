@@ -1,0 +1,128 @@
+//! Reports which servers can vote, without writing to them.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::{join, join_all};
+use lock_core::{Error, ErrorKind, Result};
+use lock_redis::ServerRun;
+
+use crate::{
+    RedlockLocker,
+    client::{Servers, loss_timers::LossTimers, recovery::wait_after_loss, voter::Voter},
+    protocol::scripts::{INFO, Memory, Request},
+};
+
+/// Whether one server can vote. Returned by [`RedlockLocker::server_status`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ServerStatus {
+    /// The server's host and port, without credentials.
+    pub server: String,
+    /// Whether this entry is about the locks of `lock-sharded`, for which a server has a separate vote.
+    pub is_sharded: bool,
+    /// Whether the server can vote, or why it can't.
+    pub state: ServerState,
+}
+
+impl ServerStatus {
+    /// Returns whether the server is [`Voting`](ServerState::Voting).
+    #[must_use]
+    pub fn is_voting(&self) -> bool {
+        matches!(self.state, ServerState::Voting)
+    }
+}
+
+/// The state of a server in a [`ServerStatus`].
+#[derive(Clone, Debug)]
+pub enum ServerState {
+    /// The server has its data, and counts toward the majority.
+    Voting,
+    /// The server is new or has lost its data.
+    NotVoting {
+        /// The time until a client can restore the vote. This is `None` if the wait hasn't started on a majority,
+        /// because no client has detected the loss yet, or because too few servers vote.
+        remaining_wait: Option<Duration>,
+    },
+    /// The server is unreachable, is a replica, or rejected the request.
+    Unavailable(Error),
+}
+
+impl RedlockLocker {
+    /// Returns whether each server can vote for locks with this locker's prefix. Check this before you
+    /// [replace or restart a server](crate#changing-the-servers).
+    ///
+    /// There is one entry per server, or two if both sharded and unsharded lockers may use the prefix. A server that
+    /// fails is reported as [`ServerState::Unavailable`], within two request timeouts.
+    ///
+    /// This only reads, so it doesn't restore a vote, and it doesn't detect a server that is out of memory. Use
+    /// [`Options::with_inspect_only`](crate::Options::with_inspect_only) to make connecting read-only too.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use lock_redlock::{RedlockLocker, ServerStatus};
+    ///
+    /// async fn all_servers_vote(locks: &RedlockLocker) -> bool {
+    ///     locks.server_status().await.iter().all(ServerStatus::is_voting)
+    /// }
+    /// ```
+    pub async fn server_status(&self) -> Vec<ServerStatus> {
+        let servers: &Servers = &self.0.backend().store().servers;
+        let read_all = |is_sharded: bool| {
+            join_all(servers.voters.iter().map(|voter| read(voter, servers.names.memory_of(is_sharded))))
+        };
+        let (unsharded, sharded) = join(read_all(false), read_all(true)).await;
+        let mut all: Vec<ServerStatus> = Vec::new();
+        // If a majority fails, the others can't show that these locks are unused.
+        let may_be_used = |responses: &[Result<Memory>]| {
+            responses.iter().flatten().count() < servers.majority()
+                || responses.iter().flatten().any(|(state, ..)| state != "new")
+        };
+        if may_be_used(&unsharded) || !may_be_used(&sharded) {
+            all.extend(statuses(servers, unsharded, false));
+        }
+        if may_be_used(&sharded) {
+            all.extend(statuses(servers, sharded, true));
+        }
+        all
+    }
+}
+
+/// Returns what a handshake would find. The stored metadata doesn't show a restart that no client has seen yet.
+async fn read(voter: &Arc<Voter>, memory: String) -> Result<Memory> {
+    let request = Request { script: &INFO, keys: vec![memory.clone()], arguments: Vec::new() };
+    let info: String = Arc::clone(voter).ask(Arc::new(request)).await?.value;
+    if !info.contains("role:master") {
+        let message = "the server is a replica; Redlock requires independent servers";
+        return Err(Error::new(ErrorKind::Unavailable, message).with_server(voter.server()).without_effect());
+    }
+    let request = Request::read_only_survey(&memory, &ServerRun::read(Some(&info))?);
+    Ok(Arc::clone(voter).ask(Arc::new(request)).await?.value)
+}
+
+fn statuses(servers: &Servers, responses: Vec<Result<Memory>>, is_sharded: bool) -> Vec<ServerStatus> {
+    let mut timers = LossTimers::default();
+    let mut wait = Duration::ZERO;
+    for (index, response) in responses.iter().enumerate() {
+        let Ok((state, _, ttl, _, ages)) = response else { continue };
+        wait = wait.max(wait_after_loss(*ttl));
+        if state == "votes" {
+            timers.add(index, ages.clone());
+        }
+    }
+    let status = |(voter, response): (&Arc<Voter>, Result<Memory>)| {
+        let state = match response {
+            Ok((state, ..)) if state == "votes" => ServerState::Voting,
+            Ok((.., mark, _)) => ServerState::NotVoting {
+                remaining_wait: timers.age(&mark, servers.majority()).map(|age| wait.saturating_sub(age)),
+            },
+            Err(error) => ServerState::Unavailable(error),
+        };
+        ServerStatus { server: voter.server().to_owned(), is_sharded, state }
+    };
+    servers.voters.iter().zip(responses).map(status).collect()
+}

@@ -1,0 +1,82 @@
+//! The value of a lock whose slot can move, on each server:
+//!
+//! - `<owner id>:<number>@<epoch>`, with the number and the epoch of the token.
+//! - `=<epoch>:copy:<from>:<move>` after that, if the value is the copy of a hold that was not taken over yet. The copy
+//!   can be taken over in this epoch only.
+//! - `+` at the end, if there are waiters.
+
+use lock_core::{
+    FencingToken, Key,
+    backend::OwnerId,
+    movable::{CopyLabel, Epoch, SlotHold},
+};
+use lock_redis::{held, read_held};
+
+/// A server's vote for a hold.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Value {
+    pub(crate) owner: OwnerId,
+    pub(crate) token: FencingToken,
+    pub(crate) copy: Option<Copied>,
+}
+
+/// What the value of a copy says besides the hold.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Copied {
+    /// The epoch in which the copy can be taken over.
+    pub(crate) epoch: Epoch,
+    pub(crate) label: CopyLabel,
+}
+
+impl Value {
+    /// Reads the value of a lock; returns `None` if the text is something else.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let text = text.strip_suffix('+').unwrap_or(text);
+        let (hold, copy) = text.split_once('=').map_or((text, None), |(hold, copy)| (hold, Some(copy)));
+        let (owner, token) = read_held(hold)?;
+        let read_copy = |copy: &str| {
+            let (epoch, label) = copy.split_once(':')?;
+            Some(Copied { epoch: Epoch::new(epoch.parse().ok()?)?, label: CopyLabel::parse(label)? })
+        };
+        let copy = match copy {
+            Some(copy) => Some(read_copy(copy)?),
+            None => None,
+        };
+        Some(Self { owner, token, copy })
+    }
+
+    /// Returns the hold of `key` that has this value.
+    pub(crate) fn into_hold(self, key: Key) -> SlotHold {
+        let Self { owner, token, copy } = self;
+        SlotHold { key, owner, token, copy: copy.map(|copy| copy.label) }
+    }
+}
+
+/// Returns the value of a copy that can be taken over in `epoch`, or `None` if `hold` has no label of a copy.
+pub(crate) fn copied(hold: &SlotHold, epoch: Epoch) -> Option<String> {
+    hold.copy.as_ref().map(|label| format!("{}={epoch}:{label}", held(hold.owner, hold.token)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hold_and_its_copy_are_read_as_written() {
+        let owner = OwnerId::parse(&"0af".repeat(11)[..32]).unwrap();
+        let token = Epoch::new(3).unwrap().token(FencingToken::new((1 << 53) - 1)).unwrap();
+        let label = CopyLabel::parse("copy:a.b-c_d:00000000000000ff").unwrap();
+        let hold = SlotHold { key: Key::new("orders/42").unwrap(), owner, token, copy: Some(label) };
+        let copy = copied(&hold, Epoch::LAST).unwrap();
+        assert_eq!(copy, format!("{owner}:9007199254740991@3=1023:copy:a.b-c_d:00000000000000ff"));
+        for (text, expected) in [(copy, hold.clone()), (held(owner, token), SlotHold { copy: None, ..hold })]
+        {
+            for text in [format!("{text}+"), text] {
+                assert_eq!(Value::parse(&text).unwrap().into_hold(expected.key.clone()), expected, "{text}");
+            }
+        }
+        for bad in ["", "x", &format!("{owner}:7"), &format!("{owner}:7@1024"), &format!("{owner}:7@1=2:x")] {
+            assert_eq!(Value::parse(bad), None, "{bad}");
+        }
+    }
+}
