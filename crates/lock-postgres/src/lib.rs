@@ -1,25 +1,13 @@
 #![doc = include_str!("../README.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-mod acquire;
-mod channel;
-mod cleanup;
-mod connect;
-mod connection;
-mod connections;
-mod entries;
-mod failure;
-mod holders;
-mod names;
-mod notifications;
+mod admin;
+mod client;
+mod config;
+mod error;
 mod permits;
-mod queue;
-mod requests;
-mod server;
-mod statements;
+mod protocol;
 mod store;
-mod table;
-mod target;
 
 pub use lock_core::{
     self, AnyLocker, Backoff, BlockingGuard, BlockingLocker, Capabilities, Error, ErrorKind, Evict, Eviction,
@@ -28,11 +16,13 @@ pub use lock_core::{
 };
 pub use tokio_postgres;
 
-pub use crate::{holders::FencedTransaction, statements::setup_sql, store::PostgresStore, target::Target};
+pub use crate::{
+    admin::FencedTransaction, config::Target, protocol::statements::setup_sql, store::PostgresStore,
+};
 
 use lock_core::backend::Leased;
 
-use crate::table::Setup;
+use crate::client::table::Setup;
 
 /// Distributed locks in a PostgreSQL database. Cloning is cheap, and clones share their connections.
 ///

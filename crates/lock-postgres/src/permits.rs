@@ -17,11 +17,15 @@ use tokio::{
 use tokio_postgres::Row;
 
 use crate::{
-    channel::{Channel, POLL_INTERVAL},
-    connection::Param,
-    names::Prefix,
-    server::Server,
-    statements::{Statement, Statements},
+    client::{
+        Server,
+        connection::Param,
+        listen::{Channel, POLL_INTERVAL},
+    },
+    protocol::{
+        names::Prefix,
+        statements::{Statement, Statements},
+    },
 };
 
 /// Searching this many held permits takes the server some tens of milliseconds.

@@ -1,17 +1,17 @@
 //! What this lock promises beyond the suite, on a real PostgreSQL.
 
-mod cleanup;
+mod admin;
 mod common;
 mod connecting;
 mod connections;
 mod fence;
-mod holders;
 mod losses;
 mod overlaps;
 mod permits;
 mod queue;
 mod servers;
 mod shared;
+mod sweep;
 mod table;
 #[cfg(feature = "tls")]
 mod tls;

@@ -10,7 +10,10 @@ use std::{
 use lock_core::{Error, Result, backend::SharedAttempt};
 use tokio::time;
 
-use crate::{connection::Connection, failure, server::Server};
+use crate::{
+    client::{Server, connection::Connection},
+    error,
+};
 
 /// How often a waiter checks its key if no notification will wake it.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(60);
@@ -64,7 +67,7 @@ impl Channel {
                 let listened = time::timeout(limit, main.listen(&name, Box::new(subscriber))).await;
                 listened
                     .map_err(|_| Error::no_answer(limit))?
-                    .map_err(|error| failure::of_request(error, server.name()))
+                    .map_err(|error| error::of_request(error, server.name()))
             }
         };
         let subscribed = time::timeout(POLL_INTERVAL, self.subscribing.run(present, attempt)).await;

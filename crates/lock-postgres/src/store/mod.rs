@@ -1,5 +1,10 @@
 //! The requests of the lock.
 
+pub(crate) mod acquire;
+pub(crate) mod queue;
+pub(crate) mod sweep;
+pub(crate) mod wait;
+
 use std::{fmt, sync::Arc, time::Duration};
 
 use lock_core::{
@@ -15,17 +20,23 @@ use tokio::{
 };
 
 use crate::{
-    cleanup::Cleanup,
-    connection::Param,
-    connections::Connections,
-    names::{self, Prefix},
+    client::{
+        Response, Server,
+        batch::{Asked, Named, Requests, Told},
+        connection::Param,
+        pool::Connections,
+        table::{Setup, Table},
+    },
+    config::Target,
     permits::{MAX_PERMITS, Queues},
-    queue::{Contended, Queue},
-    requests::{Asked, Named, Requests, Told},
-    server::{Response, Server},
-    statements::{Statement, Statements},
-    table::{Setup, Table},
-    target::Target,
+    protocol::{
+        names::{self, Prefix},
+        statements::{Statement, Statements},
+    },
+    store::{
+        queue::{Contended, Queue},
+        sweep::Cleanup,
+    },
 };
 
 /// Stores locks as rows of a table. Applications use it through [`PostgresLocker`](crate::PostgresLocker).

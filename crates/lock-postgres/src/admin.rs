@@ -11,7 +11,11 @@ use lock_core::{
 };
 use tokio_postgres::Row;
 
-use crate::{connection::Param, names, server::Response, statements::Statement, store::PostgresStore};
+use crate::{
+    client::{Response, connection::Param},
+    protocol::{names, statements::Statement},
+    store::PostgresStore,
+};
 
 /// How many rows one page of holders examines.
 const PAGE: i32 = 5000;

@@ -16,7 +16,11 @@ use lock_core::{
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, time};
 
-use crate::{connection::Connection, statements::Kind, table::Table, target::Target};
+use crate::{
+    client::{connection::Connection, table::Table},
+    config::Target,
+    protocol::statements::Kind,
+};
 
 /// The shortest timeout for connecting, because the server starts a process for each connection.
 const MIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

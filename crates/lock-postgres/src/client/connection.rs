@@ -17,7 +17,7 @@ use tokio_postgres::{
     types::{ToSql, Type},
 };
 
-use crate::{failure, statements::listen_sql, target::Target};
+use crate::{config::Target, error, protocol::statements::listen_sql};
 
 /// Describes the session. A pooler opens its server connections with its own startup parameters, and applies the
 /// client's `application_name` later or never. So if the name arrived at startup, the session belongs to this
@@ -113,7 +113,7 @@ impl Connection {
 
     /// Checks that the server is a primary, and sets up the session if it belongs to this connection.
     pub(crate) async fn prepare(&mut self, target: &Target, request_timeout: Duration) -> Result<()> {
-        let failed = |error: tokio_postgres::Error| failure::of_request(error, &target.server());
+        let failed = |error: tokio_postgres::Error| error::of_request(error, &target.server());
         let rows: Vec<Row> =
             self.query(DESCRIBE, &[target.application_name().into()]).await.map_err(failed)?;
         let [is_standby, is_read_only, is_direct]: [bool; 3] =

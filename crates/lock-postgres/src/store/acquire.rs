@@ -9,17 +9,17 @@ use lock_core::{
 use tokio::time;
 
 use crate::{
-    channel::POLL_INTERVAL,
-    notifications::Registration,
-    queue::Queue,
-    requests::{Asked, Named, Requests, Told},
-    store::{Mode, PostgresStore},
+    client::{
+        batch::{Asked, Named, Requests, Told},
+        listen::POLL_INTERVAL,
+    },
+    store::{Mode, PostgresStore, queue::Queue, wait::Registration},
 };
 
 /// After how long a waiter checks again in case a notification was lost, or the waiter ahead of it is unresponsive.
 const LOST_NOTICE: Duration = Duration::from_secs(1);
 
-/// A row whose lease ended so many ms ago may be about to be deleted, as `clear.sql` says.
+/// A row whose lease ended so many ms ago may be about to be deleted, as `sweep.sql` says.
 const OLD: i64 = 600_000;
 
 impl PostgresStore {

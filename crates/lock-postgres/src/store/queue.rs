@@ -11,12 +11,16 @@ use std::{
 use lock_core::backend::{Claim, LeaseTiming};
 
 use crate::{
-    entries,
-    names::INBOX_PREFIX,
-    notifications::Inbox,
-    requests::{Asked, Requests},
-    server::Server,
-    statements::{Statement, Statements},
+    client::{
+        Server,
+        batch::{Asked, Requests},
+    },
+    protocol::{
+        names::INBOX_PREFIX,
+        queue_entry,
+        statements::{Statement, Statements},
+    },
+    store::wait::Inbox,
 };
 
 /// How either the writers or the readers of a locker join queues.
@@ -38,7 +42,7 @@ impl Queue {
             (rand::random(), i32::try_from(timing.ttl().as_millis()).expect("at most a day"));
         let requests = |listens: bool| {
             let address: String =
-                entries::address(inbox, is_reader, listens, has_direct_handoff.then(|| timing.ttl()));
+                queue_entry::address(inbox, is_reader, listens, has_direct_handoff.then(|| timing.ttl()));
             // The schema's name comes first, and could contain the placeholder.
             let (start, end): (&str, &str) =
                 statements.queue.text.rsplit_once("address()").expect("it has one");

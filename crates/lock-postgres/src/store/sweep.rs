@@ -1,4 +1,4 @@
-//! Deletes the rows of keys that are no longer used, in the short steps of `clear.sql`.
+//! Deletes the rows of keys that are no longer used, in the short steps of `sweep.sql`.
 //!
 //! A locker runs one step when it connects, so that even a process that exits immediately deletes more rows than it
 //! adds. It starts again every minute while it acquires locks, and continues without a pause until it has passed over
@@ -13,7 +13,7 @@ use lock_core::Error;
 use parking_lot::Mutex;
 use tokio::time;
 
-use crate::{server::Server, statements::Statement};
+use crate::{client::Server, protocol::statements::Statement};
 
 const INTERVAL: Duration = Duration::from_secs(60);
 

@@ -5,7 +5,7 @@ use std::{error::Error as StdError, fmt, io, time::Duration};
 use lock_core::{Error, ErrorKind};
 use tokio_postgres::error::SqlState;
 
-use crate::failure;
+use crate::error;
 
 pub(crate) fn invalid(problem: &str) -> Error {
     Error::new(ErrorKind::InvalidInput, format!("invalid PostgreSQL connection string: {problem}"))
@@ -147,7 +147,7 @@ fn describe_client(error: &tokio_postgres::Error) -> (ErrorKind, String) {
                     format!("the connection pooler rejected the connection string: {said}"),
                 )
             }
-            _ => failure::meaning(response),
+            _ => error::meaning(response),
         };
     }
     let cause: String = error.source().map_or_else(|| error.to_string(), ToString::to_string);

@@ -3,6 +3,12 @@
 //! A delayed copy of a request is rejected because of what it finds in the row of its key (`setup.sql`, `undo.sql`), so
 //! nothing here depends on the order in which connections deliver requests.
 
+pub(crate) mod batch;
+pub(crate) mod connection;
+pub(crate) mod listen;
+pub(crate) mod pool;
+pub(crate) mod table;
+
 use std::{sync::Arc, time::Duration};
 
 use lock_core::{
@@ -13,11 +19,13 @@ use tokio::{sync::Semaphore, task::JoinSet, time};
 use tokio_postgres::Row;
 
 use crate::{
-    connection::{Connection, Param},
-    connections::Connections,
-    failure::{self, Fate},
-    statements::{Kind, Statement},
-    table::Table,
+    client::{
+        connection::{Connection, Param},
+        pool::Connections,
+        table::Table,
+    },
+    error::{self, Fate},
+    protocol::statements::{Kind, Statement},
 };
 
 /// How often a request is retried after the server rolled it back because of concurrent transactions.
@@ -122,7 +130,7 @@ impl Server {
                 Ok(rows) => return Ok(Response { rows, repeated }),
                 Err(error) => error,
             };
-            match failure::fate(&error) {
+            match error::fate(&error) {
                 Fate::RolledBack if rollbacks < MAX_ROLLBACKS => rollbacks += 1,
                 Fate::ReadOnly if !redirected => {
                     redirected = true;
@@ -137,7 +145,7 @@ impl Server {
                     repeated = true;
                     connection.abandon();
                 }
-                _ => return Err(effect(failure::of_request(error, &self.name))),
+                _ => return Err(effect(error::of_request(error, &self.name))),
             }
         }
     }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::names::INBOX_PREFIX;
+use crate::protocol::names::INBOX_PREFIX;
 
 /// The name and the expansion of each placeholder. `#1` and `#2` are its arguments, which can't contain parentheses. An
 /// expansion can use the placeholders after it.

@@ -10,10 +10,8 @@ use tokio::{runtime::Handle, time};
 use tokio_postgres::Row;
 
 use crate::{
-    connection::Param,
-    connections::Connections,
-    server::{Response, Server},
-    statements::Statement,
+    client::{Response, Server, connection::Param, pool::Connections},
+    protocol::statements::Statement,
 };
 
 /// How many batches are under way. The server executes the statements of a connection in turn, and a statement costs as

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use crate::{entries, names::in_schema};
+use crate::protocol::{names::in_schema, queue_entry};
 
 /// The version of the functions in `setup.sql`. Raise it with every change to them, so that clients replace old ones.
 pub(crate) const FUNCTIONS: i32 = 6;
@@ -113,14 +113,14 @@ impl Statements {
                 Kind::Durable,
                 "SELECT * FROM public.lock_wait($1, $2, $3, address()) not_a_waiting_writer()",
             ),
-            confirm_grant: of(Kind::Plain, include_str!("../sql/confirm_grant.sql")),
-            renew: of(Kind::Renewal, include_str!("../sql/renew.sql")),
+            confirm_grant: of(Kind::Plain, include_str!("../../sql/confirm_grant.sql")),
+            renew: of(Kind::Renewal, include_str!("../../sql/renew.sql")),
             release: of(Kind::Release, "SELECT public.lock_release($1, $2)"),
             acquire_shared: of(
                 Kind::Plain,
                 "SELECT * FROM public.lock_acquire_shared($1, $2, $3) not_a_waiting_writer()",
             ),
-            confirm_shared: of(Kind::Durable, include_str!("../sql/confirm_shared.sql")),
+            confirm_shared: of(Kind::Durable, include_str!("../../sql/confirm_shared.sql")),
             renew_shared: of(
                 Kind::Renewal,
                 "SELECT number, (SELECT token FROM public.lock_lease WHERE name = ($1::text[])[number]) \
@@ -138,15 +138,15 @@ impl Statements {
                 Kind::Plain,
                 "SELECT * FROM public.lock_wait_for_permits($1, $2, $3, $4, $5, $6)",
             ),
-            undo: of(Kind::Durable, include_str!("../sql/undo.sql")),
-            wait: of(Kind::Plain, include_str!("../sql/wait.sql")),
+            undo: of(Kind::Durable, include_str!("../../sql/undo.sql")),
+            wait: of(Kind::Plain, include_str!("../../sql/wait.sql")),
             stop_waiting: of(
                 Kind::Plain,
                 "UPDATE public.lock_lease SET waiters = array_remove(waiters, $2) \
                  WHERE name = $1 AND $2 = ANY (waiters) RETURNING lazily()",
             ),
-            hand_on: of(Kind::Plain, include_str!("../sql/hand_on.sql")),
-            clear: of(Kind::Plain, include_str!("../sql/clear.sql")),
+            hand_on: of(Kind::Plain, include_str!("../../sql/notify_next.sql")),
+            clear: of(Kind::Plain, include_str!("../../sql/sweep.sql")),
             verify: of(Kind::Plain, "SELECT token FROM public.lock_lease WHERE name = $1 AND owner = $2"),
             write_record: of(
                 Kind::Durable,
@@ -154,16 +154,16 @@ impl Statements {
                  RETURNING durably()",
             ),
             read_record: of(Kind::Plain, "SELECT record FROM public.lock_lease WHERE name = $1"),
-            holders: of(Kind::Plain, include_str!("../sql/holders.sql")),
+            holders: of(Kind::Plain, include_str!("../../sql/holders.sql")),
             holders_without_fences: of(
                 Kind::Plain,
-                &include_str!("../sql/holders.sql").replace("fenced_keys()", "SELECT 0 WHERE false"),
+                &include_str!("../../sql/holders.sql").replace("fenced_keys()", "SELECT 0 WHERE false"),
             ),
-            readers: of(Kind::Plain, include_str!("../sql/readers.sql")),
-            permit_waiters: of(Kind::Plain, include_str!("../sql/permit_waiters.sql")),
-            fences: of(Kind::Plain, include_str!("../sql/fences.sql")),
-            evict: of(Kind::Durable, include_str!("../sql/evict.sql")),
-            keep: of(Kind::Plain, include_str!("../sql/keep.sql")),
+            readers: of(Kind::Plain, include_str!("../../sql/readers.sql")),
+            permit_waiters: of(Kind::Plain, include_str!("../../sql/permit_waiters.sql")),
+            fences: of(Kind::Plain, include_str!("../../sql/fences.sql")),
+            evict: of(Kind::Durable, include_str!("../../sql/evict.sql")),
+            keep: of(Kind::Plain, include_str!("../../sql/put_info.sql")),
             read_kept: of(Kind::Plain, "SELECT told FROM public.lock_lease WHERE name = $1"),
         }
     }
@@ -187,10 +187,10 @@ impl Statements {
 pub fn setup_sql(schema: &str) -> String {
     // Migration tools drop `public` and create it again. If we created it in between, they would fail.
     let create_schema: &str = if schema == "public" { "" } else { CREATE_SCHEMA };
-    let sql: String = include_str!("../sql/setup.sql")
-        .replace("setup_queue();\n", include_str!("../sql/setup_queue.sql"))
-        .replace("setup_shared();\n", include_str!("../sql/setup_shared.sql"))
-        .replace("setup_permits();\n", include_str!("../sql/setup_permits.sql"))
+    let sql: String = include_str!("../../sql/setup.sql")
+        .replace("setup_queue();\n", include_str!("../../sql/setup_queue.sql"))
+        .replace("setup_shared();\n", include_str!("../../sql/setup_shared.sql"))
+        .replace("setup_permits();\n", include_str!("../../sql/setup_permits.sql"))
         .replace("functions()", &FUNCTIONS.to_string())
         .replace("create_schema();", create_schema);
     expand(&sql, schema)
@@ -198,7 +198,7 @@ pub fn setup_sql(schema: &str) -> String {
 
 /// Returns the SQL that stops all grants for `ttl` after a loss of data.
 pub(crate) fn pause_sql(schema: &str, ttl: Duration) -> String {
-    expand(&include_str!("../sql/pause.sql").replace("ttl()", &ttl.as_millis().to_string()), schema)
+    expand(&include_str!("../../sql/pause.sql").replace("ttl()", &ttl.as_millis().to_string()), schema)
 }
 
 /// Returns the SQL that subscribes a session to `inbox`. The advisory locks last as long as the session, which tells
@@ -213,7 +213,7 @@ pub(crate) fn listen_sql(inbox: &str) -> String {
 
 /// Replaces the placeholders in `sql`, and the word `public` with the name of the schema.
 pub(crate) fn expand(sql: &str, schema: &str) -> String {
-    let sql: String = entries::expand(sql)
+    let sql: String = queue_entry::expand(sql)
         .replace("durably()", DURABLY)
         .replace("lazily()", LAZILY)
         .replace("table_oid()", TABLE_OID)

@@ -10,7 +10,7 @@ const KEYS: &str = "SELECT string_agg(name, ' ' ORDER BY name) FROM lock_lease W
 const AGE: &str = "UPDATE lock_lease SET until = until - interval '11 minutes'";
 
 fn clear_sql() -> String {
-    include_str!("../../sql/clear.sql").replace("lazily()", "name")
+    include_str!("../../sql/sweep.sql").replace("lazily()", "name")
 }
 
 fn undo_sql() -> String {

@@ -10,10 +10,10 @@ use parking_lot::Mutex;
 use tokio_postgres::{Row, error::SqlState};
 
 use crate::{
-    connect::warn_once,
-    connection::Connection,
-    failure::{self, Fate},
-    statements::{FUNCTIONS, expand, pause_sql, setup_sql},
+    client::connection::Connection,
+    config::connect::warn_once,
+    error::{self, Fate},
+    protocol::statements::{FUNCTIONS, expand, pause_sql, setup_sql},
 };
 
 /// How often a check starts again because the table changed under it, or a concurrent setup made it fail.
@@ -151,13 +151,12 @@ impl Table {
         let mut last: Option<tokio_postgres::Error> = None;
         for _ in 0..MAX_ATTEMPTS {
             // Functions that refer to a missing table have been moved from another schema.
-            let is_broken: bool =
-                last.as_ref().and_then(|error| error.code()).is_some_and(failure::is_missing);
+            let is_broken: bool = last.as_ref().and_then(|error| error.code()).is_some_and(error::is_missing);
             match self.check_once(connection, is_broken).await {
                 Ok(()) => return Ok(()),
                 Err(Failure::Permanent(error)) => return Err(error),
                 Err(Failure::Request(error)) if is_race(&error) => last = Some(error),
-                Err(Failure::Request(error)) => return Err(failure::of_request(error, &self.server)),
+                Err(Failure::Request(error)) => return Err(error::of_request(error, &self.server)),
             }
         }
         let message: String = format!(
@@ -214,7 +213,7 @@ impl Table {
     async fn read(&self, connection: &Connection) -> Result<State, Failure> {
         let schema: &str = &self.schema;
         let catalog: Row =
-            connection.query(include_str!("../sql/catalog.sql"), &[schema.into()]).await?.remove(0);
+            connection.query(include_str!("../../sql/catalog.sql"), &[schema.into()]).await?.remove(0);
         let Some(oid) = catalog.get::<_, Option<u32>>("oid") else {
             return Ok(State { has_schema: catalog.get("has_schema"), ..State::default() });
         };
@@ -365,6 +364,6 @@ fn is_race(error: &tokio_postgres::Error) -> bool {
         SqlState::DUPLICATE_FUNCTION,
         SqlState::INTERNAL_ERROR,
     ];
-    failure::fate(error) == Fate::RolledBack
-        || error.code().is_some_and(|code| failure::is_missing(code) || DUPLICATES.contains(code))
+    error::fate(error) == Fate::RolledBack
+        || error.code().is_some_and(|code| error::is_missing(code) || DUPLICATES.contains(code))
 }

@@ -20,9 +20,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::{
-    channel::Channel,
-    server::{Response, Server},
-    statements::Statements,
+    client::{Response, Server, listen::Channel},
+    protocol::statements::Statements,
 };
 
 pub(crate) struct Inbox {
