@@ -1,23 +1,10 @@
 #![doc = include_str!("../README.md")]
 
-mod check;
 mod client;
 mod config;
-mod endpoint;
-mod failure;
-mod grace;
-mod input;
-mod kubeconfig;
-mod lease;
-mod pool;
-mod register;
-mod reply;
-mod resolve;
-mod sweep;
-mod target;
-mod tls;
-mod token;
-mod watch;
+mod error;
+mod protocol;
+mod store;
 
 pub use lock_core::{
     self, AnyLocker, Backoff, BlockingGuard, BlockingLocker, Capabilities, Error, ErrorKind, Evict, Eviction,
@@ -25,7 +12,7 @@ pub use lock_core::{
     Permit, Permits, Result, Run, RunGuard, RunHistory, RunRecord, Term,
 };
 
-pub use crate::{lease::Lease, register::KubeRegister, target::Target};
+pub use crate::{config::Target, protocol::lease::Lease, store::KubeRegister};
 
 use std::time::Duration;
 
@@ -33,7 +20,7 @@ use lock_core::backend::{Leased, background_runtime, runtime_ended};
 use lock_register::{RegisterLocker, Registered};
 use tokio::runtime::Handle;
 
-use crate::{client::Client, resolve::resolve};
+use crate::{client::Client, config::resolve::resolve};
 
 /// Distributed locks on Kubernetes Leases. Cloning is cheap, and clones share their connections.
 ///
@@ -90,7 +77,7 @@ impl KubeLocker {
         let setting_up =
             runtime.clone().spawn_blocking(move || Client::new(resolve(&target)?, request_timeout, runtime));
         let client: Client = setting_up.await.map_err(|error| runtime_ended().with_source(error))??;
-        check::check(&client, options.is_inspect_only()).await?;
+        store::check::check(&client, options.is_inspect_only()).await?;
         Ok(Self(Registered::locker(KubeRegister::new(client, options.prefix()), &options)?))
     }
 
@@ -151,7 +138,7 @@ impl KubeLocker {
     /// # Ok(()) }
     /// ```
     pub async fn sweep(&self) -> Result<usize> {
-        sweep::sweep(self.register()).await
+        store::sweep::sweep(self.register()).await
     }
 
     fn register(&self) -> &KubeRegister {

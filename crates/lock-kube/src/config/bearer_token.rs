@@ -6,7 +6,7 @@ use hyper::header::HeaderValue;
 use lock_core::Result;
 use parking_lot::Mutex;
 
-use crate::input::{misconfigured, read};
+use crate::config::files::{misconfigured, read};
 
 /// The source of the `Authorization` header.
 pub(crate) struct Token {

@@ -7,12 +7,12 @@ use std::{
 
 use lock_core::Result;
 
-use crate::{
+use crate::config::{
+    Server,
+    bearer_token::Token,
     endpoint::Endpoint,
-    input::{misconfigured, read},
-    target::Server,
+    files::{misconfigured, read},
     tls::TlsSettings,
-    token::Token,
 };
 
 /// Everything that a client needs. It contains secrets, so it doesn't implement `Debug`.

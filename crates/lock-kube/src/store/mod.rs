@@ -1,5 +1,9 @@
 //! Reads, writes and lists Leases.
 
+pub(crate) mod check;
+pub(crate) mod sweep;
+pub(crate) mod wait;
+
 use std::{fmt, sync::Arc};
 
 use hyper::{Method, StatusCode};
@@ -13,9 +17,11 @@ use serde_json::Value;
 
 use crate::{
     client::Client,
-    lease::{self, Lease},
-    reply::Reply,
-    watch::{Denial, Watch},
+    protocol::{
+        lease::{self, Lease},
+        response::Reply,
+    },
+    store::wait::{Denial, Watch},
 };
 
 /// The number of Leases in one page of a list.

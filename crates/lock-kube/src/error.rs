@@ -5,7 +5,7 @@ use std::{error::Error as StdError, io};
 use hyper::StatusCode;
 use lock_core::{Error, ErrorKind, backend::Effect};
 
-use crate::reply::Reply;
+use crate::protocol::response::Reply;
 
 /// The maximum number of characters that an error quotes from a server.
 const MAX_QUOTE: usize = 500;

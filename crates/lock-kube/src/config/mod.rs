@@ -1,11 +1,19 @@
 //! Parses `kube:` URLs.
 
+pub(crate) mod bearer_token;
+pub(crate) mod cluster;
+pub(crate) mod endpoint;
+pub(crate) mod files;
+pub(crate) mod kubeconfig;
+pub(crate) mod resolve;
+pub(crate) mod tls;
+
 use std::{fmt, path::PathBuf, str::FromStr};
 
 use lock_core::{Error, ErrorKind, Result, backend::is_wrapping};
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
-use crate::endpoint::Endpoint;
+use crate::config::endpoint::Endpoint;
 
 /// The characters of a file name that cannot appear literally in a URL.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'#').add(b'%').add(b'&').add(b'\'').add(b',');

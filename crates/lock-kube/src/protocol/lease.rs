@@ -15,7 +15,7 @@ use lock_register::State;
 use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 
-use crate::failure::one_line;
+use crate::error::one_line;
 
 const ANNOTATION: &str = "lock-kube/state";
 

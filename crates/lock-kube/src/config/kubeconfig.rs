@@ -14,8 +14,10 @@ use lock_core::{Error, ErrorKind, Result};
 use serde_json::Value;
 
 use crate::{
-    config::Config, endpoint::Endpoint, failure::one_line, input::misconfigured, tls::TlsSettings,
-    token::Token,
+    config::{
+        bearer_token::Token, cluster::Config, endpoint::Endpoint, files::misconfigured, tls::TlsSettings,
+    },
+    error::one_line,
 };
 
 /// Ignoring any of these settings would change who the client is, or how it reaches the server.

@@ -18,7 +18,7 @@ use tokio::{
 
 use crate::{
     client::{Client, read_reply},
-    reply::Reply,
+    protocol::response::Reply,
 };
 
 /// How long a watch lasts before it is replaced, which also bounds how long a dead one goes unnoticed.

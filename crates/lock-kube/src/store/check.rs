@@ -3,7 +3,10 @@
 use hyper::{Method, StatusCode};
 use lock_core::{Error, Result};
 
-use crate::{client::Client, lease, reply::Reply};
+use crate::{
+    client::Client,
+    protocol::{lease, response::Reply},
+};
 
 /// Fails if the server is unreachable, rejects the credentials, or doesn't have the namespace.
 ///

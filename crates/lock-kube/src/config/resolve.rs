@@ -4,11 +4,7 @@ use std::{env, path::Path};
 
 use lock_core::Result;
 
-use crate::{
-    config::Config,
-    kubeconfig,
-    target::{Target, check_namespace},
-};
+use crate::config::{Target, check_namespace, cluster::Config, kubeconfig};
 
 /// Where Kubernetes mounts the credentials of a pod.
 const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";

@@ -21,7 +21,10 @@ use tokio::{
     sync::oneshot,
 };
 
-use crate::{endpoint::Endpoint, failure, tls::Tls};
+use crate::{
+    config::{endpoint::Endpoint, tls::Tls},
+    error,
+};
 
 /// Load balancers commonly close a connection that has been idle for a minute, which could race with a request.
 const MAX_IDLE: Duration = Duration::from_secs(50);
@@ -95,7 +98,7 @@ impl Pool {
                 Err(error) => _ = sender.send(Err(error)),
             }
         });
-        receiver.await.map_err(|_| runtime_ended())?.map_err(failure::not_connected)
+        receiver.await.map_err(|_| runtime_ended())?.map_err(error::not_connected)
     }
 }
 

@@ -8,9 +8,11 @@ use serde_json::{Value, json};
 
 use crate::{
     client::Client,
-    lease::{LABEL, Lease},
-    register::KubeRegister,
-    reply::Reply,
+    protocol::{
+        lease::{LABEL, Lease},
+        response::Reply,
+    },
+    store::KubeRegister,
 };
 
 /// Deleting a Lease lets a delayed request create it again, so this must be far longer than any request can be delayed.

@@ -1,5 +1,8 @@
 //! Sends requests to the API server.
 
+pub(crate) mod pool;
+pub(crate) mod startup_grace;
+
 use std::{sync::Arc, time::Duration};
 
 use http_body_util::{BodyExt, Full, Limited};
@@ -20,14 +23,13 @@ use tokio::{
 };
 
 use crate::{
-    config::Config,
-    endpoint::Endpoint,
-    failure,
-    grace::Grace,
-    pool::{Connection, Pool},
-    reply::Reply,
-    tls::Tls,
-    token::Token,
+    client::{
+        pool::{Connection, Pool},
+        startup_grace::Grace,
+    },
+    config::{bearer_token::Token, cluster::Config, endpoint::Endpoint, tls::Tls},
+    error,
+    protocol::response::Reply,
 };
 
 /// The maximum number of concurrent requests, each of which needs a connection. Watches don't count.
@@ -91,7 +93,7 @@ impl Client {
 
     /// Returns the error for an unsuccessful `reply` to a request that needs the permission `verb`.
     pub(crate) fn rejected(&self, verb: &str, reply: &Reply) -> Error {
-        let mut error: Error = failure::rejected(verb, &self.namespace, reply);
+        let mut error: Error = error::rejected(verb, &self.namespace, reply);
         if error.kind() == ErrorKind::Auth && self.grace.note_denied(verb, BootInstant::now()) {
             let message: &str = "the API server has denied a request that it allowed earlier; try again in case it \
                                  is starting, and otherwise check the credentials and permissions";
@@ -137,13 +139,13 @@ impl Client {
     /// Sends a GET request on a connection of its own, and returns as soon as the response begins.
     pub(crate) async fn stream(&self, path: &str) -> Result<Response<Incoming>> {
         let request: Request<Full<Bytes>> = self.request(Method::GET, path, None)?;
-        self.pool.open().await?.send_request(request).await.map_err(failure::disconnected)
+        self.pool.open().await?.send_request(request).await.map_err(error::disconnected)
     }
 
     async fn exchange(&self, mut connection: Connection, request: Request<Full<Bytes>>) -> Result<Reply> {
         let response: Response<Incoming> = connection.try_send_request(request).await.map_err(|error| {
             let is_unsent: bool = error.message().is_some();
-            let error: Error = failure::disconnected(error.into_error());
+            let error: Error = error::disconnected(error.into_error());
             if is_unsent { error.without_effect() } else { error }
         })?;
         let reply: Reply = read_reply(response).await?;
@@ -175,11 +177,8 @@ impl Client {
 /// Reads the rest of `response`.
 pub(crate) async fn read_reply(response: Response<Incoming>) -> Result<Reply> {
     let status: StatusCode = response.status();
-    let body: Bytes = Limited::new(response.into_body(), MAX_BODY)
-        .collect()
-        .await
-        .map_err(failure::disconnected)?
-        .to_bytes();
+    let body: Bytes =
+        Limited::new(response.into_body(), MAX_BODY).collect().await.map_err(error::disconnected)?.to_bytes();
     Ok(Reply { status, body: serde_json::from_slice(&body).unwrap_or_default() })
 }
 

@@ -12,7 +12,7 @@ use rustls::{
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use crate::input::misconfigured;
+use crate::config::files::misconfigured;
 
 /// Certificates and keys in PEM format.
 pub(crate) struct TlsSettings {
