@@ -1,13 +1,10 @@
 #![doc = include_str!("../README.md")]
 
-mod check;
 mod client;
-mod credentials;
-mod failure;
-mod names;
-mod register;
-mod s3;
-mod target;
+mod config;
+mod error;
+mod protocol;
+mod store;
 
 pub use lock_core::{
     self, AnyLocker, Backoff, BlockingGuard, BlockingLocker, Capabilities, Error, ErrorKind, Evict, Eviction,
@@ -16,7 +13,7 @@ pub use lock_core::{
 };
 pub use object_store;
 
-pub use crate::{register::ObjectRegister, target::Target};
+pub use crate::{config::Target, store::ObjectRegister};
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,7 +21,7 @@ use lock_core::backend::{LeaseTiming, Leased, background_runtime};
 use lock_register::{RegisterLocker, Registered, run_in};
 use object_store::ObjectStore;
 
-use crate::{client::Client, names::Names};
+use crate::{client::Client, protocol::Names};
 
 /// Distributed locks in an object store, such as an Amazon S3 bucket. Cloning is cheap, and clones share their
 /// connections.
@@ -84,7 +81,7 @@ impl ObjectLocker {
         let target: Target = target.try_into()?;
         let timing: LeaseTiming = options.check()?;
         let names: Names = Names::new(target.path(), options.prefix())?;
-        let client: Client = s3::connect(&target, &timing).await?;
+        let client: Client = client::s3::connect(&target, &timing).await?;
         Self::open(client, names, options).await
     }
 
@@ -149,7 +146,7 @@ impl ObjectLocker {
             (options.check()?.request_timeout(), options.is_inspect_only());
         let checked = async move {
             // The check only writes to its own objects, so it never leaves a lock to clean up.
-            match check::store(&client, &names, timeout, is_inspect_only).await {
+            match store::check::store(&client, &names, timeout, is_inspect_only).await {
                 Ok(()) => Ok(ObjectRegister { client, names }),
                 Err(error) => Err(error.with_server(client.server()).without_effect()),
             }

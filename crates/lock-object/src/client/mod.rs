@@ -1,5 +1,8 @@
 //! The three requests that a locker sends to an object store, and their retries.
 
+pub(crate) mod auth;
+pub(crate) mod s3;
+
 use std::{sync::Arc, time::Duration};
 
 use futures_util::TryStreamExt;
@@ -13,7 +16,7 @@ use object_store::{
 };
 use tokio::time;
 
-use crate::failure::{Action, Failure};
+use crate::error::{Action, Failure};
 
 /// Each concurrent request needs its own connection, so this also limits the number of file descriptors.
 const MAX_CONCURRENT_REQUESTS: usize = 64;

@@ -6,7 +6,7 @@ use lock_core::{Error, ErrorKind, Result, backend::is_wrapping};
 use percent_encoding::percent_decode_str;
 use reqwest::Url;
 
-use crate::names::parse_path;
+use crate::protocol::parse_path;
 
 /// A path in an S3 bucket, and the settings for connecting to it.
 ///

@@ -1,11 +1,13 @@
 //! Stores the record of each key as one object.
 
+pub(crate) mod check;
+
 use futures_util::future::try_join_all;
 use lock_core::{Capabilities, Error, ErrorKind, Key, Result, Scope, TokenOrder, Waiting};
 use lock_register::{Page, Register, State, Versioned};
 use object_store::{UpdateVersion, path::Path};
 
-use crate::{client::Client, names::Names};
+use crate::{client::Client, protocol::Names};
 
 /// The [`Register`] behind an [`ObjectLocker`](crate::ObjectLocker). Applications don't use it directly.
 #[derive(Debug)]

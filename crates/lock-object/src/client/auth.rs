@@ -14,7 +14,7 @@ use object_store::{
 use parking_lot::Mutex;
 use tokio::time;
 
-use crate::failure::{Failure, REFRESH_FAILED};
+use crate::error::{Failure, REFRESH_FAILED};
 
 /// The time limit for obtaining credentials, which can take several requests.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -108,7 +108,7 @@ mod tests {
     use tokio::task;
 
     use super::*;
-    use crate::failure::Action;
+    use crate::error::Action;
 
     /// Returns credentials with this key ID, or fails if there is none.
     #[derive(Debug)]

@@ -10,7 +10,7 @@ use lock_core::{
 use object_store::{UpdateVersion, path::Path};
 use tokio::time;
 
-use crate::{client::Client, names::Names};
+use crate::{client::Client, protocol::Names};
 
 /// The objects on which writers race, all at the same time.
 const PROBES: [&str; 5] = ["0", "1", "2", "3", "4"];

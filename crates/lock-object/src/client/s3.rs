@@ -14,10 +14,9 @@ use object_store::{
 use reqwest::Url;
 
 use crate::{
-    client::Client,
-    credentials::Refreshing,
-    failure::Failure,
-    target::{Target, check_endpoint, check_region},
+    client::{Client, auth::Refreshing},
+    config::{Target, check_endpoint, check_region},
+    error::Failure,
 };
 
 /// Amazon S3 closes connections that have been idle for slightly longer than this.
