@@ -8,9 +8,9 @@ use std::{
 use lock_core::{Evict, Eviction, FencingToken, HolderPage, Key, LockHolder, Result, backend::InspectAsync};
 
 use crate::{
-    records::{MAX_ROUNDS, Records, Sighting, keeps_changing, possible},
+    protocol::record::State,
     register::Register,
-    state::State,
+    store::records::{MAX_ROUNDS, Records, Sighting, keeps_changing, possible},
 };
 
 fn holder_of(state: &State, token: Option<FencingToken>) -> Option<LockHolder> {

@@ -4,7 +4,7 @@ use std::future::Future;
 
 use lock_core::{Capabilities, FencingToken, Key, Result, backend::ReleaseListener};
 
-use crate::{state::State, waiting::Polling};
+use crate::{protocol::record::State, store::wait::Polling};
 
 /// A store with one record per key, which supports compare-and-swap. [`Registered`](crate::Registered) turns it into a
 /// lock.

@@ -12,10 +12,10 @@ use lock_core::{
 use tokio::runtime::Handle;
 
 use crate::{
-    recent::Recent,
+    protocol::record::State,
     register::{Page, Register},
     spawn::run_in,
-    state::State,
+    store::expiring_map::Recent,
 };
 
 /// How often one operation tries a write that is rejected, before it fails with [`keeps_changing`].

@@ -2,6 +2,10 @@
 //!
 //! `docs/models.md` gives the reason for each rule. Change the model first if you change one.
 
+pub(crate) mod expiring_map;
+pub(crate) mod records;
+pub(crate) mod wait;
+
 use std::{
     fmt,
     sync::{Arc, atomic::Ordering},
@@ -17,11 +21,13 @@ use lock_core::{
 };
 
 use crate::{
-    recent::Recent,
-    records::{MAX_ROUNDS, Records, Sighting, keeps_changing, possible},
+    protocol::record::State,
     register::Register,
-    state::State,
-    waiting::{Listener, Polling},
+    store::{
+        expiring_map::Recent,
+        records::{MAX_ROUNDS, Records, Sighting, keeps_changing, possible},
+        wait::{Listener, Polling},
+    },
 };
 
 /// A locker on the register `R`. A backend wraps this type in its own.

@@ -1,0 +1,4 @@
+//! The format of what is stored and sent.
+
+pub(crate) mod names;
+pub(crate) mod record;
