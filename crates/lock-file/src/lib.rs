@@ -6,33 +6,21 @@ compile_error!(
      lock-setnx"
 );
 
-mod backend;
-mod directory;
-mod draft;
-mod failure;
-mod gate;
-mod hold;
-mod holders;
-mod last_run;
-mod lock_file;
-mod lock_table;
+mod admin;
+mod error;
 mod locker;
-mod marks;
-mod name;
-mod notices;
-mod principal;
-mod process;
-mod readers;
-mod record;
+mod protocol;
+mod store;
+mod sys;
 
-pub use backend::FileBackend;
 pub use lock_core::{
     self, AnyLocker, Backoff, BlockingGuard, BlockingLocker, Capabilities, Error, ErrorKind, Evict, Eviction,
     FencingToken, Identity, Key, LockGuard, LockHolder, Locker, MultiGuard, Once, Options, Permit, Permits,
     Result, Run, RunGuard, RunHistory, RunRecord, Term,
 };
 pub use locker::FileLocker;
+pub use store::FileBackend;
 // For lockctl alone: they may change with any version.
+pub use protocol::record::Holder;
 #[doc(hidden)]
-pub use principal::{Handle, Principal};
-pub use record::Holder;
+pub use sys::delegation::{Handle, Principal};

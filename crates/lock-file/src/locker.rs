@@ -4,7 +4,12 @@ use std::path::{Path, PathBuf};
 
 use lock_core::{Identity, Key, LockGuard, Locker, Options, Result};
 
-use crate::{backend::FileBackend, holders, lock_file::Mode, principal::Principal, record::Holder};
+use crate::{
+    admin,
+    protocol::record::Holder,
+    store::FileBackend,
+    sys::{delegation::Principal, lock_file::Mode},
+};
 
 /// A locker for processes on one machine, which uses `flock` on files in a shared directory. It is cheap to clone.
 ///
@@ -141,7 +146,7 @@ impl FileLocker {
     /// ```
     pub fn holder(&self, key: &str) -> Result<Option<Holder>> {
         let key = Key::new(key)?;
-        let holder = holders::holder(self.backend(), &key).map_err(|error| error.with_key(&key))?;
+        let holder = admin::holder(self.backend(), &key).map_err(|error| error.with_key(&key))?;
         let identity: Option<Identity> = holder.and_then(|holder| holder.identity);
         Ok(identity.map(|Identity { pid, name, since, .. }| Holder { pid, program: name, since }))
     }

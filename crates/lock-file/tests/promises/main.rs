@@ -7,9 +7,9 @@ use lock_core::{Once, Run, RunGuard};
 use lock_file::{ErrorKind, FileLocker};
 use tempfile::{TempDir, tempdir};
 
-mod files;
 #[cfg(target_os = "linux")]
-mod holders;
+mod admin;
+mod files;
 mod processes;
 mod shared;
 

@@ -85,16 +85,16 @@ mod system {
         flock { l_type: kind as _, l_whence: SEEK_SET as _, l_start, l_len, l_pid: 0 }
     }
 
-    pub(super) fn lock(file: &File, bytes: Range<u32>) -> Option<()> {
+    pub(crate) fn lock(file: &File, bytes: Range<u32>) -> Option<()> {
         fcntl(file, FcntlArg::F_OFD_SETLK(&request(F_RDLCK, bytes))).ok().map(drop)
     }
 
-    pub(super) fn unlock(file: &File, bytes: Range<u32>) -> Option<()> {
+    pub(crate) fn unlock(file: &File, bytes: Range<u32>) -> Option<()> {
         fcntl(file, FcntlArg::F_OFD_SETLK(&request(F_UNLCK, bytes))).ok().map(drop)
     }
 
     /// Returns the range of a lock that overlaps `bytes` and was set through another open file.
-    pub(super) fn find(file: &File, bytes: Range<u32>) -> Option<Range<u32>> {
+    pub(crate) fn find(file: &File, bytes: Range<u32>) -> Option<Range<u32>> {
         let mut found: flock = request(F_WRLCK, bytes);
         fcntl(file, FcntlArg::F_OFD_GETLK(&mut found)).ok()?;
         let (start, len): (u32, u32) = (found.l_start.try_into().ok()?, found.l_len.try_into().ok()?);
@@ -107,15 +107,15 @@ mod system {
 mod system {
     use std::{fs::File, ops::Range};
 
-    pub(super) fn lock(_: &File, _: Range<u32>) -> Option<()> {
+    pub(crate) fn lock(_: &File, _: Range<u32>) -> Option<()> {
         None
     }
 
-    pub(super) fn unlock(_: &File, _: Range<u32>) -> Option<()> {
+    pub(crate) fn unlock(_: &File, _: Range<u32>) -> Option<()> {
         None
     }
 
-    pub(super) fn find(_: &File, _: Range<u32>) -> Option<Range<u32>> {
+    pub(crate) fn find(_: &File, _: Range<u32>) -> Option<Range<u32>> {
         None
     }
 }

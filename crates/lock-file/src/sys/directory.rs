@@ -7,7 +7,7 @@ use std::{
 
 use lock_core::{Error, ErrorKind, Result};
 
-use crate::failure::failure;
+use crate::error::failure;
 
 /// The environment variable by which a person vouches for directories, separated by colons: no other machine uses them.
 const LOCAL: &str = "LOCK_FILE_LOCAL";

@@ -13,9 +13,9 @@ use lock_core::Result;
 use rustix::fs::{Timespec, Timestamps, UTIME_NOW, futimens};
 
 use crate::{
-    failure::failure,
-    lock_file::{LockFile, Mode},
-    name::beside,
+    error::failure,
+    protocol::names::beside,
+    sys::lock_file::{LockFile, Mode},
 };
 
 /// How long readers respect a locked gate after its last modification. A waiting writer touches the gate at least once

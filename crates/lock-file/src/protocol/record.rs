@@ -8,7 +8,7 @@ use std::{
 
 use lock_core::{Identity, Key};
 
-use crate::process::Process;
+use crate::protocol::process::Process;
 
 /// The beginning of a lock file, with the number of the format. The token follows.
 const HEADER: &[u8] = b"lock-file 1\ntoken ";

@@ -22,15 +22,18 @@ use rustix::{
 };
 
 use crate::{
-    backend::FileBackend,
-    failure::failure,
-    lock_file::open_read_only,
-    lock_table::{Entry, LockTable},
-    marks::{self, Mark},
-    name::{self, ENDING},
-    process::{self, Process},
-    readers,
-    record::{self, Owner},
+    error::failure,
+    protocol::{
+        names::{self, ENDING},
+        process::{self, Process},
+        record::{self, Owner},
+    },
+    store::{FileBackend, readers},
+    sys::{
+        lock_file::open_read_only,
+        ofd_locks::{self, Mark},
+        proc_locks::{Entry, LockTable},
+    },
 };
 
 /// Whether holders set marks, and the system has a table of locks.
@@ -51,13 +54,13 @@ impl Listing {
     fn holder(&mut self, path: &Path, key: Key) -> Result<Option<LockHolder>> {
         let Some(file): Option<File> = open_read_only(path)? else { return Ok(None) };
         let metadata: Metadata = file.metadata().map_err(|error| failure(error, path))?;
-        let mut marks: Vec<Mark> = marks::list(&file);
+        let mut marks: Vec<Mark> = ofd_locks::list(&file);
         if marks.is_empty() && CAN_ASK_KERNEL {
             if self.table.entries(metadata.ino()).is_empty() {
                 return Ok(None);
             }
             // Reading the table takes milliseconds, in which a client may have acquired the lock.
-            marks = marks::list(&file);
+            marks = ofd_locks::list(&file);
         }
         let mut text: Vec<u8> = Vec::new();
         file.take(record::SIZE_WITH_KEY).read_to_end(&mut text).map_err(|error| failure(error, path))?;
@@ -66,7 +69,7 @@ impl Listing {
         let (identity, readers): (Option<Identity>, usize) = if marks.is_empty() {
             let Some(unmarked) = self.unmarked(&metadata, record::owner(&text)) else { return Ok(None) };
             unmarked
-        } else if marks.iter().any(|mark| mark.slot == marks::WRITER) {
+        } else if marks.iter().any(|mark| mark.slot == ofd_locks::WRITER) {
             // Without a record, the writer has just released the lock.
             let Some(owner) = record::owner(&text) else { return Ok(None) };
             (Some(self.verified(owner)), 0)
@@ -75,7 +78,7 @@ impl Listing {
             token = oldest.as_ref().map_or(token, |(token, _)| *token);
             (oldest.map(|(_, owner)| self.verified(owner)), marks.len())
         };
-        let key: Key = record::keys(&text).find(|key| path.ends_with(name::file_name(key))).unwrap_or(key);
+        let key: Key = record::keys(&text).find(|key| path.ends_with(names::file_name(key))).unwrap_or(key);
         let mut holder: LockHolder = LockHolder::new(key, FencingToken::new(token), token.to_string());
         holder.since = identity.as_ref().map(|identity| identity.since);
         (holder.identity, holder.readers) = (identity, (readers > 0).then_some(readers));
@@ -120,7 +123,7 @@ fn exists(pid: u32) -> bool {
 pub(crate) fn holder(backend: &FileBackend, key: &Key) -> Result<Option<LockHolder>> {
     let mut listing: Listing = Listing::new();
     match listing.holder(&backend.path_of(key), key.clone())? {
-        None if name::is_shortened(key.as_str()) => {
+        None if names::is_shortened(key.as_str()) => {
             listing.holder(&backend.directory().join(format!("{}{ENDING}", key.as_str())), key.clone())
         }
         holder => Ok(holder),
@@ -137,7 +140,7 @@ impl InspectAsync for FileBackend {
         let (mut listing, mut holders): (Listing, Vec<LockHolder>) = (Listing::new(), Vec::new());
         for entry in fs::read_dir(directory).map_err(|error| failure(error, directory))? {
             let path = entry.map_err(|error| failure(error, directory))?.path();
-            if let Some(key) = path.file_name().and_then(|name| name::key_of(name.to_str()?)) {
+            if let Some(key) = path.file_name().and_then(|name| names::key_of(name.to_str()?)) {
                 holders.extend(listing.holder(&path, key)?);
             }
         }

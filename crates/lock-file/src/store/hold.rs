@@ -8,10 +8,12 @@ use lock_core::{
 };
 
 use crate::{
-    failure::failure,
-    last_run::{self, NewRecord},
-    lock_file::{LockFile, Mode},
-    marks,
+    error::failure,
+    store::run_history::{self, NewRecord},
+    sys::{
+        lock_file::{LockFile, Mode},
+        ofd_locks,
+    },
 };
 
 /// A locked file. The hold has no lease: the kernel keeps the lock as long as the process lives, whatever the process
@@ -84,7 +86,7 @@ impl Hold for FileHold {
 
     fn write_record<'a>(&'a self, text: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let path = last_run::path_beside(self.file.path());
+            let path = run_history::path_beside(self.file.path());
             let fail = |error| failure(error, &path).with_key(&self.key);
             // A deleted directory is a loss too, and not an error of the disk.
             let look = || self.look().map_err(Error::without_effect);
@@ -94,7 +96,7 @@ impl Hold for FileHold {
             // the next holder is there.
             look()?;
             record.put(&path).map_err(fail)?;
-            last_run::sync(&path).await;
+            run_history::sync(&path).await;
             Ok(())
         })
     }
@@ -115,7 +117,7 @@ impl Drop for FileHold {
         if self.mode == Mode::Exclusive {
             self.file.sign_off();
         }
-        marks::clear(self.file.file());
+        ofd_locks::clear(self.file.file());
         self.file.unlock();
     }
 }

@@ -1,5 +1,10 @@
 //! The backend: tries on the caller's own thread, and a task for each key that has waiters.
 
+pub(crate) mod gate;
+pub(crate) mod hold;
+pub(crate) mod readers;
+pub(crate) mod run_history;
+
 use std::{
     borrow::Cow,
     env, fmt,
@@ -17,18 +22,19 @@ use lock_core::{
 use tokio::{runtime::Handle, sync::watch, time};
 
 use crate::{
-    directory,
-    failure::failure,
-    gate::{self, Gate},
-    hold::FileHold,
-    last_run,
-    lock_file::{LockFile, Mode},
-    marks,
-    name::{self, file_name},
-    notices::{Notices, Watch},
-    principal::Principal,
-    readers,
-    record::{Owner, State},
+    error::failure,
+    protocol::{
+        names::{self, file_name},
+        record::{Owner, State},
+    },
+    store::{gate::Gate, hold::FileHold},
+    sys::{
+        delegation::Principal,
+        directory,
+        lock_file::{LockFile, Mode},
+        notify::{Notices, Watch},
+        ofd_locks,
+    },
 };
 
 /// The pause before a waiter looks again after a notice. Each further pause is twice as long.
@@ -184,12 +190,12 @@ impl Files {
         if let Some(principal) = &self.principal {
             file.share(principal)?;
         }
-        let (owner, long_key) = (self.owner(), name::lacks_key(file.path()).then_some(key));
+        let (owner, long_key) = (self.owner(), names::lacks_key(file.path()).then_some(key));
         if mode == Mode::Shared {
             return readers::sign(file, &owner, long_key);
         }
         let token: FencingToken = file.sign(State::Held, &owner, long_key)?;
-        marks::publish(file.file(), marks::WRITER);
+        ofd_locks::publish(file.file(), ofd_locks::WRITER);
         Ok(token)
     }
 
@@ -285,7 +291,7 @@ impl Backend for FileBackend {
     }
 
     async fn read_record(&self, key: &Key) -> Result<Option<String>> {
-        last_run::read(&last_run::path_beside(&self.path_of(key)))
+        run_history::read(&run_history::path_beside(&self.path_of(key)))
     }
 
     fn inspect(&self) -> Option<Inspector<'_>> {

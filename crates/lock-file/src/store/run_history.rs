@@ -12,9 +12,9 @@ use lock_core::Result;
 use tokio::sync::oneshot;
 
 use crate::{
-    draft::{Draft, flags},
-    failure::failure,
-    name::beside,
+    error::failure,
+    protocol::names::beside,
+    sys::temp_file::{Draft, flags},
 };
 
 /// More than the longest record.

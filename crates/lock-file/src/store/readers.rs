@@ -12,11 +12,15 @@ use std::{
 use lock_core::{FencingToken, Key, Result};
 
 use crate::{
-    failure::failure,
-    lock_file::{LockFile, Mode, open_read_only},
-    marks::{self, Mark},
-    name::beside,
-    record::{self, Owner, State},
+    error::failure,
+    protocol::{
+        names::beside,
+        record::{self, Owner, State},
+    },
+    sys::{
+        lock_file::{LockFile, Mode, open_read_only},
+        ofd_locks::{self, Mark},
+    },
 };
 
 /// How long a reader waits for another reader to store its token, which normally takes microseconds.
@@ -37,11 +41,11 @@ pub(crate) fn sign(file: &LockFile, owner: &Owner, long_key: Option<&Key>) -> Re
     } else {
         unstored_token(file)?
     };
-    if let Some(slot) = marks::reserve(file.file()) {
+    if let Some(slot) = ofd_locks::reserve(file.file()) {
         let record: Vec<u8> = record::write(token.get(), State::Held, owner, SystemTime::now(), None);
         // If the disk is full, the reader is still counted.
         if records.file().write_all_at(&record, position(slot)).is_ok() {
-            marks::publish(file.file(), slot);
+            ofd_locks::publish(file.file(), slot);
         }
     }
     Ok(token)

@@ -15,11 +15,13 @@ use rustix::{
 };
 
 use crate::{
-    directory,
-    draft::{Draft, flags},
-    failure::failure,
-    principal::Principal,
-    record::{self, Foreign, Owner, State},
+    error::failure,
+    protocol::record::{self, Foreign, Owner, State},
+    sys::{
+        delegation::Principal,
+        directory,
+        temp_file::{Draft, flags},
+    },
 };
 
 /// An open lock file.

@@ -1,0 +1,9 @@
+//! Wrappers around the interfaces of the operating system.
+
+pub(crate) mod delegation;
+pub(crate) mod directory;
+pub(crate) mod lock_file;
+pub(crate) mod notify;
+pub(crate) mod ofd_locks;
+pub(crate) mod proc_locks;
+pub(crate) mod temp_file;
