@@ -2,20 +2,19 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod blocking;
-mod local;
+mod deprecated;
 mod locker;
-mod old_names;
-mod queues;
+mod store;
 mod sync;
 #[cfg(feature = "testing")]
 pub mod testing;
 
 #[expect(deprecated, reason = "they are there for programs that use them")]
-pub use crate::old_names::Local;
-pub use local::LocalBackend;
+pub use crate::deprecated::Local;
 pub use lock_core::{
     self, AnyLocker, Backoff, BlockingGuard, BlockingLocker, Capabilities, Error, ErrorKind, Evict, Eviction,
     FencingToken, Identity, Key, LockGuard, LockHolder, Locker, MultiGuard, Once, Permit, Permits, Result,
     Run, RunGuard, RunHistory, RunRecord, Term,
 };
 pub use locker::LocalLocker;
+pub use store::LocalBackend;

@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use lock_core::{Key, LockGuard, Locker, Result};
 
-use crate::{blocking::block_on, local::LocalBackend, queues::Mode};
+use crate::{
+    blocking::block_on,
+    store::{LocalBackend, queues::Mode},
+};
 
 /// A locker for the tasks and threads of one process, like a map of mutexes by key.
 ///

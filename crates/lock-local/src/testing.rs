@@ -14,7 +14,7 @@ use lock_core::{
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time;
 
-use crate::local::LocalBackend;
+use crate::store::LocalBackend;
 
 /// An in-process locker for tests that can simulate lost locks, errors and delays. It requires the Cargo feature
 /// `testing`.

@@ -1,5 +1,7 @@
 //! The backend: shards of queues, and the places in the queues.
 
+pub(crate) mod queues;
+
 use std::{
     array, fmt,
     hash::{BuildHasher, Hasher},
@@ -15,7 +17,7 @@ use lock_core::{
 };
 
 use crate::{
-    queues::{Left, Mode, Queues, Ticket},
+    store::queues::{Left, Mode, Queues, Ticket},
     sync::Mutex,
 };
 
