@@ -2,7 +2,7 @@
 
 use lock_core::{Key, LockGuard, Locker, Result};
 
-use crate::held::TryBackend;
+use crate::store::TryBackend;
 
 /// An in-process locker that never waits for a lock.
 ///
