@@ -1,19 +1,19 @@
 #![doc = include_str!("../README.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+mod admin;
 mod cluster;
+mod deprecated;
 mod drain;
 mod hold;
-mod holders;
 mod locker;
 mod map;
+mod map_source;
 mod members;
 mod mover;
-mod old_names;
 mod relocation;
 mod routing;
-mod shared;
-mod source;
+mod state;
 
 pub use lock_core::{
     self, AnyLocker, BlockingGuard, BlockingLocker, Capabilities, Error, ErrorKind, Evict, Eviction,
@@ -24,9 +24,9 @@ pub use lock_core::{
 
 pub use crate::{
     cluster::Cluster,
+    deprecated::Observer,
     locker::{ShardedBackend, ShardedLocker},
     map::{ShardMap, Slots},
+    map_source::MapSource,
     mover::*,
-    old_names::Observer,
-    source::MapSource,
 };

@@ -25,11 +25,11 @@ use tokio::time;
 use crate::{
     cluster::{Cluster, Member},
     drain::drain_key,
+    map_source::MapSource,
     members::Members,
     relocation::relocate,
     routing::{Refusals, leave},
-    shared::{Shared, weakest},
-    source::MapSource,
+    state::{Shared, weakest},
 };
 
 /// A locker that spreads its keys over several clusters. It is cheap to clone, and clones share their connections.

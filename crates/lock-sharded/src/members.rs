@@ -15,7 +15,7 @@ use tokio::runtime::Handle;
 use crate::{
     cluster::{Cluster, Member},
     map::ShardMap,
-    source::MapSource,
+    map_source::MapSource,
 };
 
 pub(crate) struct Members {

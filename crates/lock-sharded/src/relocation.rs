@@ -29,7 +29,7 @@ use lock_core::{
 };
 use tokio::{sync::Notify, task::JoinSet, time};
 
-use crate::{cluster::Member, hold::ShardedHold, shared::Shared};
+use crate::{cluster::Member, hold::ShardedHold, state::Shared};
 
 /// The first pause between two looks at whether the new cluster has opened a slot; each further pause is twice as long,
 /// up to `LONGEST_PAUSE`. Also the pause between two requests to take a hold over.

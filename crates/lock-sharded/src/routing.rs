@@ -23,7 +23,7 @@ use lock_core::{
 use rand::RngExt;
 use tokio::time;
 
-use crate::shared::Shared;
+use crate::state::Shared;
 
 /// The pause after a refusal without news; each further pause is twice as long, up to `LONGEST_PAUSE`.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);

@@ -2,7 +2,7 @@
 
 mod admin;
 mod init;
-mod lost;
+mod recovery;
 mod report;
 mod state;
 mod steps;
@@ -20,7 +20,7 @@ pub use self::{
     state::{SlotMove, Stage},
     steps::Moved,
 };
-use crate::{cluster::Cluster, map::ShardMap, members::Members, source::MapSource};
+use crate::{cluster::Cluster, map::ShardMap, map_source::MapSource, members::Members};
 
 /// Migrates shard slots between clusters while their locks are in use. The `lock-shards` command is built on this type.
 ///

@@ -1,10 +1,10 @@
 //! What moves of slots keep, on real clusters.
 
+mod admin;
+mod guarantees;
 mod history;
 mod losses;
-mod operators;
 mod program;
-mod promises;
 mod replicas;
 #[path = "../servers/mod.rs"]
 mod servers;

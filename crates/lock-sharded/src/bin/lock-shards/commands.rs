@@ -8,7 +8,7 @@ use lock_sharded::{
 };
 use serde_json::json;
 
-use crate::{Cli, Command, Move, screen::Screen};
+use crate::{Cli, Command, Move, output::Screen};
 
 /// Runs the command, and returns whether all is well.
 pub(crate) async fn run(cli: Cli) -> Result<bool> {

@@ -1,7 +1,7 @@
 //! `lock-shards`: shows where the slots of a lock space are, and moves them.
 
 mod commands;
-mod screen;
+mod output;
 
 use std::{process::ExitCode, time::Duration};
 
