@@ -1,17 +1,17 @@
 //! `lockctl` on a real Kubernetes API server.
 #![cfg(target_os = "linux")]
 
-mod registers;
 #[allow(dead_code, reason = "these tests need only a part of it")]
-#[path = "run/scene.rs"]
-mod scene;
+#[path = "run/fixture.rs"]
+mod fixture;
+mod registers;
 
 use std::fs;
 
 use anyhow::{Result, ensure};
 use test_cluster::kube::KIND;
 
-use scene::{Place, run};
+use fixture::{Place, run};
 
 #[test]
 fn verbose_prints_the_server_and_the_namespace() -> Result<()> {

@@ -1,10 +1,10 @@
 //! `lockctl` on a real S3-compatible server.
 #![cfg(target_os = "linux")]
 
-mod registers;
 #[allow(dead_code, reason = "these tests need only a part of it")]
-#[path = "run/scene.rs"]
-mod scene;
+#[path = "run/fixture.rs"]
+mod fixture;
+mod registers;
 
 use anyhow::{Context, Result, ensure};
 use test_cluster::minio::{BUCKET, KIND, SECRET_ACCESS_KEY};
@@ -14,7 +14,7 @@ fn verbose_prints_the_endpoint_from_the_environment() -> Result<()> {
     let (_server, place) = registers::place("verbose")?;
     let (url, endpoint) = place.url.split_once("?endpoint=").context("the URL has no endpoint")?;
     let mut lockctl = place.lockctl(["run", "-v", "--at", url, "verbose", "true"]);
-    let (code, _, said) = scene::run(lockctl.env("AWS_ENDPOINT_URL", endpoint))?;
+    let (code, _, said) = fixture::run(lockctl.env("AWS_ENDPOINT_URL", endpoint))?;
     let expected = format!("connected to s3://{BUCKET}?region=us-east-1&endpoint={endpoint} with prefix");
     ensure!(code == 0 && said.contains(&expected) && !said.contains(SECRET_ACCESS_KEY), "{said}");
     Ok(())

@@ -12,11 +12,11 @@ use lock_any::{Address, Options, text_of};
 use serde::Deserialize;
 
 use super::{
-    addresses,
-    cli::PlaceArgs,
-    duration,
-    outcome::{ExitReason, Voice, code},
-    passwords::has_password,
+    cli::{PlaceArgs, duration, url_examples},
+    output::{
+        exit::{ExitReason, Voice, code},
+        redact::has_password,
+    },
 };
 
 /// The variable that names the address or the profile.
@@ -135,7 +135,7 @@ fn nowhere() -> String {
     format!(
         "no lock URL was given; pass --at URL, set ${AT}, or set a default in the configuration file; use \
          file:/run/lock/jobs for a single machine, or a server URL for several: {}",
-        addresses::of_servers()
+        url_examples::of_servers()
     )
 }
 

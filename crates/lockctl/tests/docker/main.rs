@@ -2,7 +2,7 @@
 //! processes of several users.
 #![cfg(target_os = "linux")]
 
-mod strangers;
+mod other_users;
 
 use std::{fs, path::Path, time::Duration};
 

@@ -13,7 +13,7 @@ use test_cluster::{Cluster, Scaled, eventually, process::is_running};
 
 use crate::{
     KIND,
-    scene::{Place, Run, SOON, send},
+    fixture::{Place, Run, SOON, send},
 };
 
 /// The TTL of the holders. A sixth of it is their request timeout, which has to outlast a stall of the machine. The

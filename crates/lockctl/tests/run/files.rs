@@ -8,9 +8,9 @@ use tempfile::TempDir;
 use test_cluster::process::is_running;
 
 use crate::{
-    moments::kill_often,
-    promises::{LONG, STUBBORN},
-    scene::{Place, Rival, end, send, until},
+    exclusion::{LONG, STUBBORN},
+    fixture::{Place, Rival, end, send, until},
+    kill_timing::kill_often,
 };
 
 /// Runs until it is killed.

@@ -6,7 +6,7 @@ use test_cluster::{Behaviour, Direction, Proxy, Scaled};
 
 use crate::{
     files::ENDLESS,
-    scene::{Run, Scene, run, until},
+    fixture::{Run, Scene, run, until},
 };
 
 #[test]

@@ -8,8 +8,8 @@ use test_cluster::process::is_running;
 
 use crate::{
     files,
+    fixture::{Scene, children_of, run, until},
     once::EVER,
-    scene::{Scene, children_of, run, until},
 };
 
 /// Leaves a process that notes its id, and goes on for long.

@@ -9,7 +9,7 @@ use tokio::runtime::Runtime;
 
 use crate::{
     files::{self, ENDLESS},
-    scene::{Place, Run, Scene, run},
+    fixture::{Place, Run, Scene, run},
 };
 
 fn connect(runtime: &Runtime, place: &Place) -> Result<AnyLocker> {

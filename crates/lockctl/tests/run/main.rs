@@ -1,17 +1,17 @@
 //! `lockctl` as a process among others, on real servers and on files.
 #![cfg(target_os = "linux")]
 
+mod exclusion;
 mod files;
+mod fixture;
 mod holders;
+mod kill_timing;
 mod leftovers;
 mod listing;
 mod migration;
-mod moments;
 mod once;
 mod permits;
 mod postgres;
-mod promises;
-mod scene;
 #[cfg(feature = "redlock")]
 mod servers;
 mod shared;

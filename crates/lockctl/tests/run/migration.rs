@@ -3,7 +3,7 @@
 use anyhow::{Context, Result};
 use test_cluster::Postgres;
 
-use crate::scene::{Place, end, run};
+use crate::fixture::{Place, end, run};
 
 /// Fails if another one runs.
 const MIGRATION: &str =

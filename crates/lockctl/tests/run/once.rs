@@ -13,7 +13,7 @@ use test_cluster::{Postgres, ZooKeeper, eventually};
 
 use crate::{
     files,
-    scene::{Place, Run, SOON, Scene, end, run, send},
+    fixture::{Place, Run, SOON, Scene, end, run, send},
 };
 
 /// One period for as long as anybody will test this, so that no test meets the end of one.

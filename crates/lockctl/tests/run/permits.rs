@@ -8,8 +8,8 @@ use serde_json::Value;
 
 use crate::{
     files,
+    fixture::{Place, Run, Scene, end, run, until},
     once::each,
-    scene::{Place, Run, Scene, end, run, until},
 };
 
 /// Three slots for eight commands, each of which fails if another has its slot. The first three run together.

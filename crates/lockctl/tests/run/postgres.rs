@@ -5,7 +5,7 @@ use std::process::Child;
 use anyhow::{Result, ensure};
 use test_cluster::Postgres;
 
-use crate::scene::{Place, Run, end, until};
+use crate::fixture::{Place, Run, end, until};
 
 fn url_of(postgres: &Postgres, user: &str) -> String {
     postgres.url().replace("//postgres@", &format!("//{user}@"))

@@ -6,7 +6,7 @@ use test_cluster::Redis;
 
 use crate::{
     files,
-    scene::{Place, until},
+    fixture::{Place, until},
 };
 
 #[test]

@@ -7,7 +7,7 @@ use test_cluster::Scaled;
 
 use crate::{
     files,
-    scene::{Place, Run, Scene},
+    fixture::{Place, Run, Scene},
 };
 
 const TTL: Scaled = Scaled::from_secs(10);

@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use test_cluster::{eventually, process::is_running};
 
-use crate::scene::{SOON, Scene, send, until};
+use crate::fixture::{SOON, Scene, send, until};
 
 /// A shell in a terminal of its own, and what it has shown so far.
 struct Terminal {

@@ -13,8 +13,8 @@ use test_cluster::{Redis, process::is_running};
 
 use crate::{
     files::{self, ENDLESS},
+    fixture::{Scene, end, run, send},
     once::each,
-    scene::{Scene, end, run, send},
 };
 
 #[test]

@@ -1,0 +1,100 @@
+//! Runs the commands that query the servers or break a lock: connects, retries failed reads, and disconnects.
+
+pub(crate) mod connection;
+pub(crate) mod slots;
+
+use std::{fs, io::ErrorKind, path::Path, time::Duration};
+
+use lock_any::{Address, Options};
+use tokio::{
+    runtime::{self, Runtime},
+    time,
+};
+
+use super::{
+    admin::connection::Admin,
+    cli::PlaceArgs,
+    output::{
+        exit::{ExitReason, Voice, code},
+        warnings,
+    },
+    settings::{self, Settings},
+};
+
+/// How long `runs --forget` waits for a running job, and how long closing the connection may take.
+pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+
+/// The shortest TTL that has the longest request timeout. With it, a query waits at least as long as `lockctl run`.
+const PATIENT_TTL: Duration = Options::MAX_DEFAULT_REQUEST_TIMEOUT.saturating_mul(6);
+
+/// How often a read is sent before its failure is reported.
+const ATTEMPTS: u32 = 3;
+
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// What a command does on the servers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Access {
+    /// It lists or breaks locks, so connecting must not write anything.
+    Inspect,
+    /// It acquires locks.
+    Lock,
+}
+
+/// Connects and runs `question`. Returns `None` if the PostgreSQL lock table does not exist, and does not create it.
+pub(super) fn ask<T>(
+    place: &PlaceArgs,
+    access: Access,
+    question: impl AsyncFnOnce(&Admin, &Settings) -> Result<T, ExitReason>,
+) -> Result<Option<T>, ExitReason> {
+    warnings::forward(|text: String| Voice::PLAIN.say(text));
+    let settings: Settings = Settings::find(place, None)?;
+    settings::warn_of_password(place, Voice::PLAIN);
+    settings.directory.as_deref().map_or(Ok(()), check_exists)?;
+    let options: Options = Options::default()
+        .with_prefix(&settings.prefix)
+        .with_ttl(settings.ttl.max(PATIENT_TTL))
+        .with_inspect_only(access == Access::Inspect);
+    let runtime: Runtime = runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(async {
+        let address: Address = settings::address(&settings.address, settings.password.as_deref())?;
+        let Some(locks) = Admin::connect(address, options).await? else {
+            Voice::PLAIN.say(format_args!(
+                "{} has no lock table; if you expected one, check the database and the schema",
+                settings.shown
+            ));
+            return Ok(None);
+        };
+        let answer: Result<T, ExitReason> = question(&locks, &settings).await;
+        // A queue entry that is left behind would delay the next client until it expires.
+        let _ = time::timeout(PATIENCE, locks.close()).await;
+        answer.map(Some)
+    })
+}
+
+/// Rejects a missing directory, because a typo would otherwise look as if no locks were held. `lock-file` would create
+/// it for `runs --forget`.
+fn check_exists(directory: &Path) -> Result<(), ExitReason> {
+    if fs::metadata(directory).is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+        let why: String = format!(
+            "the lock directory {} does not exist; check the path, or create the directory if no lock has \
+             been acquired there yet",
+            directory.display()
+        );
+        return Err(ExitReason::new(code::CONFIG, why));
+    }
+    Ok(())
+}
+
+/// Runs `read`, and retries it after a transient error, so that one slow page doesn't fail a whole listing.
+pub(super) async fn retried<T, F: Future<Output = lock_any::Result<T>>>(
+    read: impl Fn() -> F,
+) -> lock_any::Result<T> {
+    for _ in 1..ATTEMPTS {
+        match read().await {
+            Err(error) if error.is_transient() => time::sleep(RETRY_DELAY).await,
+            result => return result,
+        }
+    }
+    read().await
+}

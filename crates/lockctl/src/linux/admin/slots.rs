@@ -1,0 +1,55 @@
+//! Finds the holders of a semaphore's slots, whose number the servers don't store.
+
+use std::collections::BTreeMap;
+
+use lock_any::{AnyLocker, ErrorKind, Key, LockHolder, Permit, Result, lock_core::HolderPage};
+
+use super::retried;
+use crate::linux::output::exit::Voice;
+
+/// Returns the text that the keys of all slots of `name` start with. The slot number follows.
+pub(crate) fn key_prefix(name: &str) -> String {
+    format!("{name}#permit")
+}
+
+/// Returns the warning for a name that is used both with and without `--slots`.
+pub(crate) fn mixed_use(name: &Key) -> String {
+    format!(
+        "warning: {name:?} is in use both as a lock and as a semaphore, which don't exclude each other; pass \
+         --slots to every command, and use `lockctl hold --slots NUMBER --drain` to block all slots"
+    )
+}
+
+/// Returns the holders of the slots of `name`, in order of their slot numbers. On Redis, this scans all keys.
+pub(crate) async fn scan(locks: &AnyLocker, name: &Key) -> Result<Vec<LockHolder>> {
+    if name.permit().is_some() {
+        return Ok(Vec::new());
+    }
+    let prefix: String = key_prefix(name.as_str());
+    let mut held: BTreeMap<usize, LockHolder> = BTreeMap::new();
+    let mut after: Option<String> = None;
+    loop {
+        let page: HolderPage = retried(|| locks.holders_with_prefix(&prefix, after.as_deref())).await?;
+        for holder in page.holders {
+            if let Some((_, slot)) = holder.key.permit().filter(|(found, _)| *found == name.as_str()) {
+                held.insert(slot, holder);
+            }
+        }
+        after = page.next;
+        if after.is_none() {
+            return Ok(held.into_values().collect());
+        }
+    }
+}
+
+/// Like [`scan`], but checks the first slots one by one if this user isn't allowed to list keys.
+pub(crate) async fn holders(locks: &AnyLocker, name: &Key) -> Result<Vec<LockHolder>> {
+    match scan(locks, name).await {
+        Err(error) if error.kind() == ErrorKind::Auth => {
+            let count: usize = Permit::MAX_SLOTS;
+            Voice::PLAIN.say(format_args!("warning: only the first {count} slots were checked: {error}"));
+            locks.permits(name.as_str(), count).holders().await
+        }
+        result => result,
+    }
+}

@@ -1,0 +1,108 @@
+//! `lockctl ls`: lists the held locks, and prints them while further pages are still being read.
+
+use std::{
+    collections::HashSet,
+    time::{Duration, Instant},
+};
+
+use lock_any::{Key, LockHolder, lock_core::HolderPage};
+
+use crate::linux::{
+    admin::{Access, ask, connection::Admin, retried},
+    cli::Ls,
+    output::{
+        exit::{ExitReason, Voice},
+        holders::{self, COLUMNS, age},
+        print,
+        table::Table,
+    },
+    settings::Settings,
+};
+
+/// Rows are collected and sorted until there are this many, or until [`BATCH_TIME`] has passed.
+const BATCH_ROWS: usize = 1000;
+
+const BATCH_TIME: Duration = Duration::from_secs(2);
+
+pub(crate) fn main(ls: &Ls) -> Result<u8, ExitReason> {
+    ask(&ls.place, Access::Inspect, async |locks, settings| list(ls, locks, settings).await)?;
+    Ok(0)
+}
+
+async fn list(ls: &Ls, locks: &Admin, settings: &Settings) -> Result<(), ExitReason> {
+    let prefix: &str = ls.pattern.split('*').next().unwrap_or_default();
+    // A lock can appear on two pages.
+    let mut seen: HashSet<Key> = HashSet::new();
+    let mut table: Table<6> = Table::new(COLUMNS);
+    let (mut batch, mut batch_start): (Vec<LockHolder>, Instant) = (Vec::new(), Instant::now());
+    let (mut listed, mut ageless): (usize, usize) = (0, 0);
+    let mut after: Option<String> = None;
+    loop {
+        let page: HolderPage = retried(|| locks.holders_with_prefix(prefix, after.as_deref())).await?;
+        for holder in page.holders {
+            if !matches(&ls.pattern, holder.key.as_str()) || !seen.insert(holder.key.clone()) {
+                continue;
+            }
+            match (ls.older, age(&holder)) {
+                (Some(_), None) => ageless += 1,
+                (Some(older), Some(age)) if age < older => {}
+                _ => batch.push(holder),
+            }
+        }
+        after = page.next;
+        let is_last: bool = after.is_none();
+        if is_last || batch.len() >= BATCH_ROWS || batch_start.elapsed() >= BATCH_TIME {
+            batch.sort_by(|one, other| sort_key(&one.key).cmp(&sort_key(&other.key)));
+            let lines: Vec<String> =
+                if ls.json { holders::json(&batch)? } else { table.lines(&holders::rows(&batch), is_last) };
+            listed += batch.len();
+            if !print(lines)? || is_last {
+                break;
+            }
+            (batch, batch_start) = (Vec::new(), Instant::now());
+        }
+    }
+    if ageless > 0 {
+        Voice::PLAIN.say(format_args!("omitted {ageless} lock(s) of unknown age"));
+    }
+    if listed == 0 && !ls.json {
+        Voice::PLAIN.say(format_args!("no matching locks are held on {}", settings.place()));
+    }
+    Ok(())
+}
+
+/// Returns whether `key` starts with `pattern`, in which `*` stands for any text.
+fn matches(pattern: &str, key: &str) -> bool {
+    let mut parts = pattern.split('*');
+    let Some(mut rest) = key.strip_prefix(parts.next().unwrap_or_default()) else { return false };
+    parts.all(|part| {
+        let found = rest.split_once(part);
+        rest = found.map_or("", |(_, rest)| rest);
+        found.is_some()
+    })
+}
+
+/// Sorts the slots of a semaphore by number, so that slot 2 comes before slot 10.
+fn sort_key(key: &Key) -> (&str, Option<usize>) {
+    key.permit().map_or((key.as_str(), None), |(name, index)| (name, Some(index)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::matches;
+
+    #[test]
+    fn a_pattern_may_have_stars() {
+        for (pattern, key, expected) in [
+            ("", "deploy/prod", true),
+            ("deploy", "deploy/prod", true),
+            ("deploy/*prod", "deploy/eu/prod", true),
+            ("*prod", "deploy/prod", true),
+            ("*prod*", "deploy/prod/1", true),
+            ("prod", "deploy/prod", false),
+            ("deploy/*test", "deploy/prod", false),
+        ] {
+            assert_eq!(matches(pattern, key), expected, "{pattern} {key}");
+        }
+    }
+}

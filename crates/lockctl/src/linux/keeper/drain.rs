@@ -1,0 +1,142 @@
+//! `lockctl hold --drain`: acquires every slot of a semaphore, each as soon as its holder releases it.
+//!
+//! It waits for each slot's own key instead of joining the semaphore's queue, and so doesn't wait behind the backlog.
+//! On a backend without that queue, all waiters compete for the slots' keys, so lockctl's waiters yield to a drain.
+
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+use futures_util::{StreamExt, stream};
+use lock_any::{AnyLocker, Error, ErrorKind, Key, LockGuard, LockHolder, Permit, Permits, Result};
+use tokio::time::{self, Interval, MissedTickBehavior};
+
+use crate::linux::{
+    admin::slots,
+    ipc::{FromKeeper, say},
+};
+
+/// The shortest time between two progress messages.
+const PROGRESS: Duration = Duration::from_secs(1);
+
+/// How often a waiter that has yielded checks whether the drain is over.
+const POLL: Duration = Duration::from_millis(500);
+
+/// How many slot numbers a progress message lists.
+const LISTED: usize = 8;
+
+/// How many requests `--no-wait` has in flight. The library only limits those of waiters.
+const MAX_ATTEMPTS: usize = 256;
+
+pub(crate) enum Drained {
+    All(Vec<LockGuard>),
+    /// This key was still held when the time was up. All others were released.
+    Busy(String),
+}
+
+/// Returns the key that a drain acquires first. Two concurrent drains would otherwise deadlock, each holding some
+/// slots.
+fn gate(name: &str) -> String {
+    format!("{name}#drain")
+}
+
+/// Acquires one of the `count` slots of `name`, waiting for at most `wait`, and leaves it to a drain if there is one.
+pub(crate) async fn acquire_slot(
+    locks: &AnyLocker,
+    name: &str,
+    count: usize,
+    wait: Option<Duration>,
+) -> Result<Option<Permit>> {
+    let (start, permits): (Instant, Permits) = (Instant::now(), locks.permits(name, count));
+    let left = || wait.map(|wait: Duration| wait.saturating_sub(start.elapsed()));
+    let has_queue: bool = locks.capabilities().max_permits > Permit::MAX_SLOTS;
+    // A wrong answer only delays the drain. Kubernetes and S3 keep listing a drain that has crashed, with no time left.
+    let is_alive = |drain: LockHolder| drain.free_in != Some(Duration::ZERO);
+    let is_draining =
+        async || !has_queue && locks.holder(&gate(name)).await.ok().flatten().is_some_and(is_alive);
+    loop {
+        let permit: Option<Permit> = match left() {
+            Some(_) if wait == Some(Duration::ZERO) => permits.try_acquire().await?,
+            Some(left) => permits.try_acquire_for(left).await?,
+            None => Some(permits.acquire().await?),
+        };
+        if permit.is_none() || !is_draining().await {
+            return Ok(permit);
+        }
+        drop(permit);
+        while is_draining().await {
+            if left() == Some(Duration::ZERO) {
+                return Ok(None);
+            }
+            time::sleep(left().unwrap_or(POLL).min(POLL)).await;
+        }
+    }
+}
+
+/// Acquires all `count` slots of `name`, waiting for at most `wait` in total.
+pub(crate) async fn drain(
+    locks: &AnyLocker,
+    name: &str,
+    count: usize,
+    wait: Option<Duration>,
+) -> Result<Drained> {
+    let limit: usize = locks.capabilities().max_permits;
+    if count > limit {
+        let message: String = format!(
+            "this backend supports at most {limit} permits per semaphore, but {count} were requested"
+        );
+        return Err(Error::new(ErrorKind::InvalidInput, message).without_effect());
+    }
+    let (start, quoted): (Instant, Key) = (Instant::now(), Key::new(name)?);
+    let lock = |key: String| async move {
+        match wait.map(|wait: Duration| wait.saturating_sub(start.elapsed())) {
+            Some(_) if wait == Some(Duration::ZERO) => locks.try_lock(&key).await,
+            Some(left) => locks.try_lock_for(&key, left).await,
+            None => locks.lock(&key).await.map(Some),
+        }
+    };
+    // Unlike a timeout of zero, `try_lock` may wait to take over from a crashed holder, and so exceed `wait`.
+    let mut first: Option<LockGuard> = match wait {
+        Some(Duration::ZERO) => locks.try_lock(&gate(name)).await?,
+        _ => locks.try_lock_for(&gate(name), Duration::ZERO).await?,
+    };
+    if first.is_none() && wait != Some(Duration::ZERO) {
+        say(&FromKeeper::Warning(format!("waiting for another drain of {quoted:?} to finish")));
+        first = lock(gate(name)).await?;
+    }
+    let Some(first) = first else { return Ok(Drained::Busy(gate(name))) };
+    let mut guards: Vec<LockGuard> = vec![first];
+    let key = |slot: usize| format!("{}{slot}", slots::key_prefix(name));
+    let mut attempts = stream::iter(0..count)
+        .map(|slot: usize| {
+            let locking = lock(key(slot));
+            async move { (slot, locking.await) }
+        })
+        .buffer_unordered(if wait == Some(Duration::ZERO) { MAX_ATTEMPTS } else { count });
+    let mut missing: BTreeSet<usize> = (0..count).collect();
+    let mut ticks: Interval = time::interval_at(time::Instant::now() + PROGRESS, PROGRESS);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut reported: usize = 0;
+    while !missing.is_empty() {
+        tokio::select! {
+            Some((slot, locked)) = attempts.next() => {
+                let Some(guard) = locked? else { return Ok(Drained::Busy(key(slot))) };
+                guards.push(guard);
+                missing.remove(&slot);
+            }
+            _ = ticks.tick(), if reported != missing.len() => {
+                reported = missing.len();
+                say(&FromKeeper::Warning(progress(&quoted, count, &missing)));
+            }
+        }
+    }
+    Ok(Drained::All(guards))
+}
+
+fn progress(name: &Key, count: usize, missing: &BTreeSet<usize>) -> String {
+    let listed: Vec<String> = missing.iter().take(LISTED).map(usize::to_string).collect();
+    let more: &str = if missing.len() > LISTED { ", …" } else { "" };
+    let held: usize = count - missing.len();
+    format!("draining {name:?}: holding {held} of {count} slots; still in use: {}{more}", listed.join(", "))
+}

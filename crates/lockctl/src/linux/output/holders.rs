@@ -1,0 +1,148 @@
+//! Describes the holder of a lock: in a message, as a row of a table, and in JSON.
+
+use std::{
+    io::{self, IsTerminal},
+    time::{Duration, SystemTime},
+};
+
+use lock_any::{Identity, LockHolder};
+use serde::Serialize;
+
+use super::{
+    table::{Column, Row, Table},
+    text::{self, listed, rounded, written},
+};
+
+const EVICTED: &str = "a former holder (the lock was broken)";
+
+const FENCED: &str = "an open transaction that called lock_fence";
+
+const EXCLUSIVE: &str = "exclusive";
+
+pub(crate) const COLUMNS: [Column; 6] =
+    [("KEY", "-"), ("MODE", EXCLUSIVE), ("HELD BY", "-"), ("FOR", "-"), ("WAITING", "-"), ("TOKEN", "-")];
+
+/// Scripts read these fields, so they must not be renamed or removed.
+#[derive(Debug, Serialize)]
+struct Held<'a> {
+    key: &'a str,
+    token: u64,
+    since: Option<String>,
+    ends_in_seconds: Option<f64>,
+    waiting: Option<usize>,
+    name: Option<&'a str>,
+    host: Option<&'a str>,
+    pid: Option<u32>,
+    reason: Option<&'a str>,
+    /// Whether the lock was broken, and is not free yet.
+    is_taken_away: bool,
+    is_fenced: bool,
+    mode: &'static str,
+    readers: Option<usize>,
+    semaphore: Option<&'a str>,
+    slot: Option<usize>,
+}
+
+pub(crate) fn age(holder: &LockHolder) -> Option<Duration> {
+    // Another machine's clock may be ahead.
+    holder.since.map(|since: SystemTime| since.elapsed().unwrap_or_default())
+}
+
+/// Returns the holder's pid, if it is known. A file lock that is held in another container can have a pid of 0.
+pub(crate) fn pid(holder: &LockHolder) -> Option<u32> {
+    holder.identity.as_ref().map(|identity| identity.pid).filter(|pid: &u32| *pid != 0)
+}
+
+/// Returns the name of the holder, if it is known. For a shared lock, that is one of the readers.
+fn name(holder: &LockHolder) -> Option<String> {
+    if holder.is_fenced {
+        Some(FENCED.to_owned())
+    } else if holder.is_evicted {
+        Some(EVICTED.to_owned())
+    } else {
+        holder.identity.as_ref().map(Identity::to_string)
+    }
+}
+
+fn count_readers(readers: usize) -> String {
+    format!("{readers} reader{}", if readers == 1 { "" } else { "s" })
+}
+
+/// Returns the mode of a shared lock, and `None` for an exclusive one.
+fn shared_mode(holder: &LockHolder) -> Option<String> {
+    holder.readers.map(|readers: usize| format!("shared ({})", count_readers(readers)))
+}
+
+/// Returns the text that follows "is held by".
+pub(crate) fn who(holder: &LockHolder) -> String {
+    let who: String = match (name(holder), holder.readers) {
+        (Some(name), _) if holder.is_evicted || holder.is_fenced => return name,
+        (Some(name), None) => name,
+        (None, None) => "an unnamed client".to_owned(),
+        (Some(name), Some(1)) => format!("1 reader, {name}"),
+        (Some(name), Some(readers)) => format!("{readers} readers, including {name}"),
+        (None, Some(readers)) => count_readers(readers),
+    };
+    match age(holder) {
+        Some(age) => format!("{who}, for {}", rounded(age)),
+        None => who,
+    }
+}
+
+pub(crate) fn rows(holders: &[LockHolder]) -> Vec<Row<6>> {
+    let is_terminal: bool = io::stdout().is_terminal();
+    let row = |holder: &LockHolder| -> Row<6> {
+        [
+            Some(listed(holder.key.as_str(), is_terminal)),
+            shared_mode(holder),
+            name(holder),
+            age(holder).map(rounded),
+            holder.waiting.map(|waiting: usize| waiting.to_string()),
+            Some(holder.fencing_token.to_string()),
+        ]
+    };
+    holders.iter().map(row).collect()
+}
+
+pub(crate) fn table(holders: &[LockHolder]) -> Vec<String> {
+    Table::new(COLUMNS).lines(&rows(holders), true)
+}
+
+/// Returns one line of JSON per holder.
+pub(crate) fn json<'a>(holders: impl IntoIterator<Item = &'a LockHolder>) -> io::Result<Vec<String>> {
+    let line = |holder: &LockHolder| -> io::Result<String> {
+        let identity: Option<&Identity> = holder.identity.as_ref();
+        let (semaphore, slot) = holder.key.permit().unzip();
+        text::json(&Held {
+            key: holder.key.as_str(),
+            token: holder.fencing_token.get(),
+            since: holder.since.and_then(written),
+            ends_in_seconds: holder.free_in.map(|left: Duration| left.as_secs_f64()),
+            waiting: holder.waiting,
+            name: identity.map(|identity| &*identity.name),
+            host: identity.map(|identity| &*identity.host),
+            pid: pid(holder),
+            reason: identity.and_then(|identity| identity.reason.as_deref()),
+            is_taken_away: holder.is_evicted,
+            is_fenced: holder.is_fenced,
+            mode: if holder.readers.is_some() { "shared" } else { EXCLUSIVE },
+            readers: holder.readers,
+            semaphore,
+            slot,
+        })
+    };
+    holders.into_iter().map(line).collect()
+}
+
+pub(crate) fn description(holder: &LockHolder) -> Vec<String> {
+    let unless: &str = if holder.is_evicted { "" } else { " unless it is renewed" };
+    let details: [(&str, Option<String>); 5] = [
+        ("mode", shared_mode(holder).or_else(|| Some(EXCLUSIVE.to_owned()))),
+        ("since", holder.since.and_then(written)),
+        ("token", Some(holder.fencing_token.to_string())),
+        ("waiting", holder.waiting.map(|waiting: usize| waiting.to_string())),
+        ("free", holder.free_in.map(|left: Duration| format!("in {}{unless}", rounded(left)))),
+    ];
+    let details = details.into_iter().filter_map(|(what, value)| Some(format!("  {what:8} {}", value?)));
+    [format!("{:?} is held by {}", holder.key, who(holder))].into_iter().chain(details).collect()
+}

@@ -1,0 +1,79 @@
+//! Turns the warnings that the lock crates log through `tracing` into lines for standard error.
+
+use std::fmt::{self, Write};
+
+use tracing::{
+    Event, Level, Metadata, Subscriber,
+    field::{Field, Visit},
+    level_filters::LevelFilter,
+    span,
+};
+
+/// The longest warning, in characters. Even with escapes, its JSON then fits into one atomic write to a pipe.
+pub(crate) const MAX_CHARS: usize = 600;
+
+/// Passes every warning and error that a lock crate logs in this process to `report`.
+pub(crate) fn forward(report: fn(String)) {
+    // This fails only if it was called before.
+    let _ = tracing::subscriber::set_global_default(Warnings { report });
+}
+
+struct Warnings {
+    report: fn(String),
+}
+
+impl Subscriber for Warnings {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        // The events of client libraries are left out, because we cannot be sure that they contain no credentials.
+        metadata.is_event() && *metadata.level() <= Level::WARN && metadata.target().starts_with("lock_")
+    }
+
+    fn max_level_hint(&self) -> Option<LevelFilter> {
+        Some(LevelFilter::WARN)
+    }
+
+    fn event(&self, event: &Event<'_>) {
+        let mut line: Line = Line::default();
+        event.record(&mut line);
+        // lockctl reports a lost lock itself, together with what became of the command.
+        if line.message.ends_with(" was lost") {
+            return;
+        }
+        let details: String =
+            if line.fields.is_empty() { String::new() } else { format!(" ({})", line.fields.join(", ")) };
+        let text: String = format!("warning: {}{details}", line.message);
+        // A server's message can contain anything, and must not control the terminal.
+        (self.report)(text.replace(char::is_control, " ").chars().take(MAX_CHARS).collect());
+    }
+
+    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+        span::Id::from_u64(1)
+    }
+
+    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+
+    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+
+    fn enter(&self, _: &span::Id) {}
+
+    fn exit(&self, _: &span::Id) {}
+}
+
+#[derive(Default)]
+struct Line {
+    message: String,
+    fields: Vec<String>,
+}
+
+impl Visit for Line {
+    fn record_str(&mut self, field: &Field, value: &str) {
+        self.record_debug(field, &format_args!("{value}"));
+    }
+
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        match field.name() {
+            "message" => _ = write!(self.message, "{value:?}"),
+            name => self.fields.push(format!("{name}: {value:?}")),
+        }
+    }
+}
