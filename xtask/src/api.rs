@@ -1,7 +1,7 @@
 //! `cargo xtask api`: programs of all released commits have to compile, and the public items of the crates are compared
 //! with those of the last.
 
-mod programs;
+mod released;
 
 use std::{
     ffi::OsString,
@@ -11,8 +11,8 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use duct::cmd;
 
-use crate::{
-    earlier,
+use crate::util::{
+    old_commit,
     workspace::{self, Package},
 };
 
@@ -37,7 +37,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
-    programs::check(&RELEASED.lines().collect::<Vec<_>>())?;
+    released::check(&RELEASED.lines().collect::<Vec<_>>())?;
     if args.programs {
         return Ok(());
     }
@@ -55,7 +55,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         "none of the crates exists at {}, so there is nothing to compare",
         args.commit
     );
-    let before = describe(&earlier::sources(&args.commit)?, &packages)?;
+    let before = describe(&old_commit::sources(&args.commit)?, &packages)?;
     let now = describe(workspace::root(), &packages)?;
     let mut broken = Vec::new();
     for Package { name, .. } in &packages {

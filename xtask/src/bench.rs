@@ -8,10 +8,8 @@ use duct::cmd;
 use test_cluster::{Kind, etcd, needs::Need, postgres, redis, zookeeper};
 
 use crate::{
-    programs,
-    progress::step,
     setup::{self, Consent},
-    workspace,
+    util::{artifacts, progress::step, workspace},
 };
 
 /// The crate that measures. It is built as users build, with optimisation.
@@ -116,6 +114,6 @@ fn needs(backends: &[String]) -> Vec<&'static Need> {
 
 fn run_program(words: impl Iterator<Item = String>) -> Result<()> {
     println!("Building {PROGRAM} in release mode; the first build takes a few minutes");
-    let program = programs::build_one(PROGRAM, ["build", "--release", "--package", PROGRAM])?;
+    let program = artifacts::build_one(PROGRAM, ["build", "--release", "--package", PROGRAM])?;
     workspace::succeed(&cmd(program, words), &format!("{PROGRAM} failed; see above")).map(drop)
 }

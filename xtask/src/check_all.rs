@@ -12,11 +12,15 @@ use duct::Expression;
 use test_cluster::KINDS;
 
 use crate::{
-    docker, earlier, programs,
-    progress::{self, Progress, Running, file_name, human, read, tail},
+    docker,
     setup::{self, Consent, Skipped},
-    test_output::Tally,
-    workspace::{self, Package, Target},
+    util::{
+        artifacts,
+        libtest::Tally,
+        old_commit,
+        progress::{self, Progress, Running, file_name, human, read, tail},
+        workspace::{self, Package, Target},
+    },
 };
 
 /// The first step.
@@ -34,7 +38,7 @@ const FEATURES: &str = "features";
 const LEFT_OUT: &str = "left out";
 
 /// Runs the tests and assertions that `--all-features` compiles out. Only the first three packages are tested. The
-/// other packages and the features make most dependencies the same as in [`programs::ALL`], so they aren't rebuilt.
+/// other packages and the features make most dependencies the same as in [`artifacts::ALL`], so they aren't rebuilt.
 const WITHOUT_TLS: &str = "test -p lock-etcd -p lock-postgres -p lock-zk -p lock-bench -p lockctl -p shop \
     --no-default-features --features lock-core/movable,lock-core/serde,lockctl/s3,tokio/test-util \
     --lib --test promises -- what_is_missing_is_named a_build_without_tls_says_what_is_missing \
@@ -57,7 +61,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let logs: PathBuf = workspace::target().join("check-all");
     workspace::empty(&logs)?;
     let engine = docker::engine();
-    let history = earlier::id(earlier::COMMIT);
+    let history = old_commit::id(old_commit::COMMIT);
     let mut steps: Vec<Step> = checks(&workspace::packages()?, engine.is_ok());
     steps.retain(|step| step.name != EARLIER_PROGRAMS || history.is_ok());
     run_all(&steps, &logs)?;
@@ -146,7 +150,7 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
         Step::new("tests", "xtask test-all --full"),
         Step::new(FEATURES, "xtask features"),
         Step::new("docs", "doc --workspace --no-deps --all-features").with("RUSTDOCFLAGS", "-D warnings"),
-        Step::new("lab", "test").and(programs::ALL.into_iter().chain(lab)),
+        Step::new("lab", "test").and(artifacts::ALL.into_iter().chain(lab)),
         // Selecting the whole workspace reuses more of the earlier builds than `--package` would.
         Step::new("simulation's tests", "test --workspace --all-features --bin lock-sim"),
         Step::new("without TLS", WITHOUT_TLS),
@@ -158,7 +162,7 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
         steps.push(Step::new("faults", "xtask faults --quick --workspace"));
     }
     let containers =
-        |name| Step::new(name, "test").and(programs::ALL.into_iter().chain(["--test", "docker"]));
+        |name| Step::new(name, "test").and(artifacts::ALL.into_iter().chain(["--test", "docker"]));
     if has_engine {
         steps.push(Step { head_start: Some(HeadStart::Step), ..Step::new("images", "xtask docker images") });
         steps.push(containers("containers"));
@@ -263,7 +267,7 @@ impl fmt::Display for Step {
 #[cfg(test)]
 mod tests {
     use super::{Step, checks};
-    use crate::workspace::tests::package;
+    use crate::util::workspace::tests::package;
 
     #[test]
     fn a_step_fails_unless_its_tests_ran() {

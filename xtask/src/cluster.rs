@@ -26,7 +26,7 @@ use test_cluster::{KINDS, Kind, eventually};
 use crate::{
     servers,
     setup::{self, Consent},
-    workspace,
+    util::workspace,
 };
 
 /// Several servers start at once on a busy machine, and each again if somebody took its port.

@@ -12,10 +12,12 @@ pub(crate) use self::{
     run::{Run, directory},
 };
 use crate::{
-    programs::{self, Program},
     servers::Source,
     setup::{self, Consent, Skipped},
-    workspace::{self, Package, Tier},
+    util::{
+        artifacts::{self, Program},
+        workspace::{self, Package, Tier},
+    },
 };
 
 /// What the names of the test targets begin with by which a backend runs the suite.
@@ -116,8 +118,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 /// Builds the suites of `backends`, with the same features as `test-all`, so that nothing is compiled twice.
 fn build<'a>(backends: &[&'a Package]) -> Result<Vec<(&'a Package, Program)>> {
     let names = || backends.iter().flat_map(|backend| backend.tests()).filter(|test| test.starts_with(TEST));
-    let words = ["test", "--no-run"].into_iter().chain(programs::ALL);
-    let built: Vec<Program> = programs::build(words.chain(names().flat_map(|name| ["--test", name])))?;
+    let words = ["test", "--no-run"].into_iter().chain(artifacts::ALL);
+    let built: Vec<Program> = artifacts::build(words.chain(names().flat_map(|name| ["--test", name])))?;
     // With tests, cargo builds the commands of their package too, in no order.
     let mut suites = Vec::new();
     for program in built {
@@ -154,7 +156,7 @@ fn choose<'a>(packages: &'a [Package], named: &[String]) -> Result<Vec<&'a Packa
 #[cfg(test)]
 mod tests {
     use super::choose;
-    use crate::workspace::tests::package;
+    use crate::util::workspace::tests::package;
 
     #[test]
     fn backends_are_chosen_by_name() {

@@ -2,7 +2,7 @@
 //! package for Debian and Ubuntu.
 
 mod debian;
-mod notices;
+mod licenses;
 
 use std::{
     fs,
@@ -12,7 +12,10 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use duct::cmd;
 
-use crate::{progress::step, setup::Consent, workspace};
+use crate::{
+    setup::Consent,
+    util::{progress::step, workspace},
+};
 
 /// The features of the distributed `lockctl`, besides its default ones.
 const FEATURES: &str = "etcd,s3";
@@ -91,7 +94,7 @@ fn build(platform: &str) -> Result<PathBuf> {
 
 /// Lays out the program and what belongs to it as below `/usr`.
 fn fill(tree: &Path, program: &Path, platform: &str) -> Result<()> {
-    let mut files = vec![(format!("{DOCUMENTS}/copyright"), notices::all(platform)?)];
+    let mut files = vec![(format!("{DOCUMENTS}/copyright"), licenses::all(platform)?)];
     for (words, path) in PRINTED {
         let printed = cmd(program, words).read().context("cannot run lockctl")?;
         files.push((path.to_owned(), printed + "\n"));

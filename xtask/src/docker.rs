@@ -7,7 +7,7 @@ use clap::Subcommand;
 use test_cluster::docker::{self, Engine};
 
 pub(crate) use self::base::mirror;
-use crate::progress::Progress;
+use crate::util::progress::Progress;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {

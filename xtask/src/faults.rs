@@ -7,9 +7,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::{
-    earlier, programs,
     setup::{self, Consent},
-    workspace,
+    util::{artifacts, old_commit, workspace},
 };
 
 const PROGRAM: &str = "fault-lab";
@@ -38,7 +37,7 @@ pub(crate) struct Args {
     #[arg(long)]
     list: bool,
     /// Test mixed versions: build an earlier commit, and use it for every second client
-    #[arg(long, value_name = "COMMIT", num_args = 0..=1, default_missing_value = earlier::COMMIT)]
+    #[arg(long, value_name = "COMMIT", num_args = 0..=1, default_missing_value = old_commit::COMMIT)]
     #[arg(conflicts_with = "planted")]
     beside: Option<String>,
     #[command(flatten)]
@@ -58,7 +57,7 @@ struct Build {
 pub(crate) fn run(args: &Args) -> Result<()> {
     let mut wanted = serde_json::to_value(args)?;
     if let Some(commit) = args.beside.as_ref().filter(|_| !args.list) {
-        wanted["earlier"] = json!(earlier::build(commit, PROGRAM)?);
+        wanted["earlier"] = json!(old_commit::build(commit, PROGRAM)?);
     }
     args.build.run("faults", wanted)
 }
@@ -95,11 +94,11 @@ impl Build {
         let mut words: Vec<&str> = vec!["build", "--bin", PROGRAM];
         if self.workspace {
             // Selecting the examples enables the features of the dev-dependencies, as in the build of the tests.
-            words.extend(programs::ALL.into_iter().chain(["--examples"]));
+            words.extend(artifacts::ALL.into_iter().chain(["--examples"]));
         } else {
             words.extend(["--package", PROGRAM]);
         }
-        let program = programs::build_one(PROGRAM, words)?;
+        let program = artifacts::build_one(PROGRAM, words)?;
         wanted["out"] = json!(workspace::target().join(name));
         let lab = cmd!(program, wanted.to_string()).dir(workspace::root());
         workspace::succeed(&lab, &format!("{name} failed; see above")).map(drop)

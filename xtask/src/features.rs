@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Result, bail};
 use walkdir::WalkDir;
 
-use crate::{
+use crate::util::{
     progress::{Progress, tail},
     workspace::{self, Package},
 };
@@ -58,7 +58,7 @@ fn arguments(package: &Package, feature: Option<&str>) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::{arguments, choices};
-    use crate::workspace::{Target, tests::package};
+    use crate::util::workspace::{Target, tests::package};
 
     #[test]
     fn none_and_each_feature_alone_are_checked() {

@@ -16,13 +16,9 @@ mod shop;
 mod test_all;
 mod tidy;
 mod tutorial;
+mod util;
 
-mod earlier;
-mod programs;
-mod progress;
 mod servers;
-mod test_output;
-mod workspace;
 
 use std::process::ExitCode;
 

@@ -3,7 +3,7 @@
 
 use anyhow::Result;
 
-use crate::workspace;
+use crate::util::workspace;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {

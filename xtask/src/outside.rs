@@ -11,10 +11,12 @@ use duct::{Expression, cmd};
 use test_cluster::{Kind, etcd, redis};
 
 use crate::{
-    progress::heading,
     servers::{Provided, Source},
     setup::{self, Consent},
-    workspace::{self, Package},
+    util::{
+        progress::heading,
+        workspace::{self, Package},
+    },
 };
 
 /// The program acquires locks with the first two, whose servers most people have. It only parses URLs with the others.

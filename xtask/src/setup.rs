@@ -2,7 +2,7 @@
 
 mod apt;
 mod conda;
-mod releases;
+mod server_versions;
 
 use std::io::{self, IsTerminal, Write};
 
@@ -14,8 +14,11 @@ use test_cluster::{
     tools,
 };
 
-pub(crate) use self::releases::{Brand, RELEASES, Release, Unpacked, tested_versions};
-use crate::{progress::step, servers, workspace};
+pub(crate) use self::server_versions::{Brand, RELEASES, Release, Unpacked, tested_versions};
+use crate::{
+    servers,
+    util::{progress::step, workspace},
+};
 
 #[derive(clap::Args)]
 pub(crate) struct Args {

@@ -7,8 +7,8 @@ use signal_hook::{consts::TERM_SIGNALS, iterator::Signals};
 use test_cluster::{Postgres, Program};
 
 use crate::{
-    programs,
     setup::{self, Consent},
+    util::artifacts,
 };
 
 /// More than the service allows itself.
@@ -23,7 +23,7 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<()> {
     setup::ensure(&[&test_cluster::postgres::NEED], &args.consent)?;
     println!("Building the shop");
-    let shop = programs::build_one("shop", ["build", "--package", "shop"])?;
+    let shop = artifacts::build_one("shop", ["build", "--package", "shop"])?;
 
     let mut signals = Signals::new(TERM_SIGNALS)?;
     let postgres = Postgres::start()?;

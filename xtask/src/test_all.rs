@@ -18,11 +18,13 @@ use self::{
 };
 use crate::{
     conformance::{self, Report},
-    programs::{self, Program},
-    progress::{heading, human, last_lines},
     setup::{self, Consent, Skipped},
-    test_output::Tally,
-    workspace::{self, Package, Target, Tier},
+    util::{
+        artifacts::{self, Program},
+        libtest::Tally,
+        progress::{heading, human, last_lines},
+        workspace::{self, Package, Target, Tier},
+    },
 };
 
 /// How many lines of a failed test's output are shown.
@@ -102,8 +104,8 @@ fn build(packages: &[Package], tier: Tier, skipped: &Skipped) -> Result<Vec<Prog
         .filter(|target| !skipped.servers().any(|server| target.needs(server)))
         .filter_map(Target::selection)
         .collect();
-    let words = ["test", "--no-run", "--lib"].into_iter().chain(programs::ALL);
-    programs::build(words.chain(selection.into_iter().flatten()))
+    let words = ["test", "--no-run", "--lib"].into_iter().chain(artifacts::ALL);
+    artifacts::build(words.chain(selection.into_iter().flatten()))
 }
 
 fn choose_scale() -> u32 {

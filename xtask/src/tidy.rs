@@ -1,31 +1,31 @@
 //! `cargo xtask tidy`: checks what a person would have to remember.
 
-mod circles;
 mod commands;
+mod cycles;
 mod documents;
 mod links;
 mod messages;
 mod packages;
+mod server_versions;
 mod sources;
 mod translations;
-mod written;
 
 use std::{fmt, fs, path::Path};
 
 use anyhow::{Context, Result, bail};
 use walkdir::{DirEntry, WalkDir};
 
-use crate::workspace;
+use crate::util::workspace;
 
 const CHECKS: [fn(&Tree) -> Vec<Violation>; 8] = [
     sources::check,
-    circles::check,
+    cycles::check,
     packages::check,
     documents::check,
     commands::check,
     links::check,
     messages::check,
-    written::check,
+    server_versions::check,
 ];
 
 /// Checks that only warn, so that a contributor does not have to edit Chinese to get a green build.

@@ -10,11 +10,13 @@ use duct::cmd;
 use test_cluster::{KINDS, Kind, etcd, kube, minio, postgres, redis, zookeeper};
 
 use crate::{
-    programs::{self, Program},
-    progress::{heading, human},
     servers::{Provided, Source},
     setup::{self, Consent, Skipped},
-    workspace,
+    util::{
+        artifacts::{self, Program},
+        progress::{heading, human},
+        workspace,
+    },
 };
 
 /// A line of this kind is what an example found out; the summary repeats it.
@@ -69,7 +71,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let servers: Vec<&Kind> = KINDS.iter().copied().filter(is_used).collect();
     setup::ensure(&args.source.needs(&servers), &args.consent)?;
     println!("Building the examples");
-    let programs = programs::build(["build", "--examples"].into_iter().chain(programs::ALL))?;
+    let programs = artifacts::build(["build", "--examples"].into_iter().chain(artifacts::ALL))?;
 
     let provided = args.source.provide(&servers)?;
     let (mut shown, mut failed) = (String::new(), Vec::new());
@@ -126,7 +128,7 @@ mod tests {
 
     #[test]
     fn every_example_is_in_the_tutorial() {
-        let packages = crate::workspace::packages().unwrap();
+        let packages = crate::util::workspace::packages().unwrap();
         let examples = packages.iter().find(|package| package.name == "examples").unwrap();
         let targets = examples.targets.iter().filter(|target| target.kind == ["example"]);
         let listed: Vec<_> = super::EXAMPLES.iter().map(|example| example.name).collect();

@@ -4,8 +4,8 @@ use std::{fmt, path::PathBuf};
 
 use duct::{Expression, cmd};
 
-use crate::{
-    programs::Program,
+use crate::util::{
+    artifacts::Program,
     progress::file_name,
     workspace::{self, Tier},
 };
@@ -107,6 +107,6 @@ mod tests {
     #[test]
     fn each_variant_belongs_to_a_backend() {
         let backends = super::VARIANTS.map(|(backend, ..)| backend.to_owned());
-        crate::conformance::choose(&crate::workspace::packages().unwrap(), &backends).unwrap();
+        crate::conformance::choose(&crate::util::workspace::packages().unwrap(), &backends).unwrap();
     }
 }

@@ -8,11 +8,13 @@ use duct::cmd;
 
 use super::{Args, run::SHARDS};
 use crate::{
-    programs::{self, Program},
-    progress::{Progress, read},
     setup::{self, Brand, RELEASES, Release, Unpacked},
-    test_output::{Failure, Tally, failures},
-    workspace::{self, Package},
+    util::{
+        artifacts::{self, Program},
+        libtest::{Failure, Tally, failures},
+        progress::{Progress, read},
+        workspace::{self, Package},
+    },
 };
 
 /// Makes a test binary run its slow tests too.
@@ -207,8 +209,8 @@ fn build(had: &[Had]) -> Result<Vec<Program>> {
     let mut tests: Vec<_> = backends().flat_map(|backend| backend.tests()).collect();
     tests.sort_unstable();
     tests.dedup();
-    let words = ["test", "--no-run"].into_iter().chain(programs::ALL);
-    let mut programs = programs::build(words.chain(tests.into_iter().flat_map(|test| ["--test", test])))?;
+    let words = ["test", "--no-run"].into_iter().chain(artifacts::ALL);
+    let mut programs = artifacts::build(words.chain(tests.into_iter().flat_map(|test| ["--test", test])))?;
     // The commands of a package are built with its tests.
     let is_test_of = |backend: &Package, program: &Program| {
         program.manifest == backend.manifest_path && backend.tests().any(|test| test == program.name)
@@ -221,7 +223,7 @@ fn build(had: &[Had]) -> Result<Vec<Program>> {
 #[cfg(test)]
 mod tests {
     use super::{RELEASES, Row, check_selection, choose, summarise};
-    use crate::workspace::tests::package;
+    use crate::util::workspace::tests::package;
 
     #[test]
     fn everything_that_is_listed_must_be_tested() {

@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use duct::cmd;
 
 use super::{MANUAL, VERSION, ZSH, write};
-use crate::workspace;
+use crate::util::workspace;
 
 /// Where the shell of Debian's packages looks.
 const VENDORS_ZSH: &str = "share/zsh/vendor-completions/_lockctl";

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail};
 use duct::cmd;
 use test_cluster::docker::Engine;
 
-use crate::{progress::step, workspace};
+use crate::util::{progress::step, workspace};
 
 /// Where Debian's packages come from, unless `DEBIAN_MIRROR` says otherwise.
 pub(crate) fn mirror() -> String {

@@ -12,8 +12,10 @@ use test_cluster::tools;
 
 use crate::{
     docker,
-    progress::{read, step},
-    workspace,
+    util::{
+        progress::{read, step},
+        workspace,
+    },
 };
 
 /// Downloads `wanted` and the libraries that this system lacks for them, and unpacks them into [`tools::tools_root`].

@@ -9,7 +9,7 @@ use test_cluster::{
     tools,
 };
 
-use crate::{progress::step, workspace};
+use crate::util::{progress::step, workspace};
 
 /// Creates an environment for `need` in [`tools::conda_root`], which is named after its first package.
 pub(super) fn fetch(need: &Need) -> Result<()> {

@@ -12,9 +12,11 @@ use test_cluster::{process, timing::SCALE_VARIABLE};
 
 use crate::{
     conformance,
-    programs::{self, Program},
-    progress::file_name,
-    workspace::{self, Package, Tier},
+    util::{
+        artifacts::{self, Program},
+        progress::file_name,
+        workspace::{self, Package, Tier},
+    },
 };
 
 /// How many tests of one binary run concurrently. Most tests wait for a server or a lease much of the time.
@@ -78,8 +80,11 @@ pub(super) struct Job {
 /// Returns the jobs of `tier` and the tiers below it, longest first.
 pub(super) fn list(packages: &[Package], programs: &[Program], tier: Tier) -> Result<Vec<Job>> {
     // `lock-model` has no doctests, and looking for them would compile its library with optimizations.
-    let flags: Vec<&str> =
-        ["test", "--doc", "--exclude", "lock-model"].into_iter().chain(programs::ALL).chain(["--"]).collect();
+    let flags: Vec<&str> = ["test", "--doc", "--exclude", "lock-model"]
+        .into_iter()
+        .chain(artifacts::ALL)
+        .chain(["--"])
+        .collect();
     let typed: String = format!("cargo {}", flags.join(" "));
     let mut jobs: Vec<Job> = vec![Job { label: DOCTESTS.to_owned(), typed, flags, ..Job::default() }];
     for package in packages {

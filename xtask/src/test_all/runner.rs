@@ -13,9 +13,9 @@ use super::{
     jobs::Job,
     slowdown::{self, Monitor},
 };
-use crate::{
+use crate::util::{
+    libtest::{self, Failure, Tally},
     progress::{Progress, file_name, read, tail},
-    test_output::{self, Failure, Tally},
 };
 
 /// The slowdown from which a timeout can be blamed on the machine.
@@ -131,7 +131,7 @@ impl<'a> Runner<'a> {
         let has_passed: bool = matches!(result, Ok(true)) && (test.is_none() || tally.passed == 1);
         progress.finish(has_passed);
 
-        let mut failures: Vec<Failure> = if has_passed { Vec::new() } else { test_output::failures(&output) };
+        let mut failures: Vec<Failure> = if has_passed { Vec::new() } else { libtest::failures(&output) };
         if !has_passed && failures.is_empty() {
             failures
                 .push(Failure::of_binary(result.map_or_else(|error| format!("{error:#}"), |_| tail(&log))));

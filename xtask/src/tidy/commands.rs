@@ -7,7 +7,7 @@ use clap::Parser;
 use super::{Tree, Violation, code};
 use crate::{
     Cli,
-    workspace::{self, Package},
+    util::workspace::{self, Package},
 };
 
 /// Where the README has readers put this repository.

@@ -1,7 +1,7 @@
 //! Links between documents lead somewhere: to a file or directory that is there, and to a heading that it has.
 
 use super::{File, Tree, Violation};
-use crate::workspace;
+use crate::util::workspace;
 
 pub(super) fn check(tree: &Tree) -> Vec<Violation> {
     let mut violations = Vec::new();

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use serde::Deserialize;
 
-use crate::workspace::{self, Target};
+use crate::util::workspace::{self, Target};
 
 /// The packages and features for building tests, examples and the fault lab.
 ///

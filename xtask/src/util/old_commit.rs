@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context, Result};
 use duct::cmd;
 
-use crate::workspace;
+use crate::util::workspace;
 
 /// The version that people upgrade from, unless another is named.
 pub(crate) const COMMIT: &str = "22a9151";

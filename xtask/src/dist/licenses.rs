@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use serde::Deserialize;
 
 use super::FEATURES;
-use crate::workspace;
+use crate::util::workspace;
 
 const OWN: &str = "\
 lockctl is licensed under MIT or Apache-2.0, at your option. It is linked with musl (https://musl.libc.org) and the Rust

@@ -10,12 +10,12 @@ use anyhow::{Context, Result, ensure};
 use toml::{Table, Value};
 use walkdir::WalkDir;
 
-use crate::{
-    earlier,
+use crate::util::{
+    old_commit,
     workspace::{self, Dependency, Package},
 };
 
-const NAMES: &str = include_str!("names.rs");
+const NAMES: &str = include_str!("compat_program.rs");
 
 /// The manifest of what uses all locks: the pages' programs and the names.
 const PAGES: &str = r#"
@@ -43,7 +43,7 @@ pub(super) fn check(commits: &[&str]) -> Result<()> {
     let mut features = BTreeMap::<String, BTreeSet<String>>::new();
     for commit in commits {
         let sources = home.join(commit);
-        earlier::unpack(commit, &sources)?;
+        old_commit::unpack(commit, &sources)?;
         // It would be a workspace within the workspace.
         fs::remove_file(sources.join("Cargo.toml"))?;
         for package in ["examples", "examples/shop"] {
@@ -99,7 +99,7 @@ pub(super) fn check(commits: &[&str]) -> Result<()> {
 }
 
 /// Returns the manifest of a package that is never built, but enables the same features in third-party crates as
-/// [`ALL`](crate::programs::ALL) does. Cargo can then reuse their builds.
+/// [`ALL`](crate::util::artifacts::ALL) does. Cargo can then reuse their builds.
 fn unifying_manifest(packages: &[Package]) -> String {
     let mut uses = BTreeMap::<&str, Vec<&Dependency>>::new();
     let tested = packages.iter().filter(|package| package.name != "lock-sim");

@@ -16,7 +16,7 @@ use test_cluster::{
 };
 
 use super::apt;
-use crate::{progress::step, workspace};
+use crate::util::{progress::step, workspace};
 
 /// A version of a server on which the locks are tested.
 #[derive(Clone, Copy, Debug)]

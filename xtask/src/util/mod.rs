@@ -1,0 +1,7 @@
+//! Helpers that several commands share.
+
+pub(crate) mod artifacts;
+pub(crate) mod libtest;
+pub(crate) mod old_commit;
+pub(crate) mod progress;
+pub(crate) mod workspace;
