@@ -22,29 +22,29 @@ pub mod busy;
 pub mod release;
 pub mod timeouts;
 
+pub mod blocked_runtime;
 pub mod cancellation;
-pub mod computing;
 pub mod crash;
 pub mod formats;
-pub mod impatience;
 pub mod lease;
 pub mod maintenance;
 pub mod network;
+pub mod short_timeouts;
 
 pub mod blocking;
 pub mod holders;
-pub mod leading;
+pub mod leader;
+pub mod lock_all;
 pub mod once;
 pub mod permits;
 pub mod run;
 pub mod scoped;
-pub mod several;
 pub mod shared;
 pub mod tokens;
 pub mod verify;
 
 pub mod fifo;
-pub mod handover;
+pub mod handoff;
 
 pub mod many;
 pub mod names;
@@ -62,8 +62,8 @@ pub fn properties() -> Vec<Property> {
         release::properties(),
         timeouts::properties(),
         cancellation::properties(),
-        impatience::properties(),
-        computing::properties(),
+        short_timeouts::properties(),
+        blocked_runtime::properties(),
         crash::properties(),
         lease::properties(),
         maintenance::properties(),
@@ -73,15 +73,15 @@ pub fn properties() -> Vec<Property> {
         scoped::properties(),
         blocking::properties(),
         once::properties(),
-        leading::properties(),
+        leader::properties(),
         holders::properties(),
-        several::properties(),
+        lock_all::properties(),
         permits::properties(),
         shared::properties(),
         verify::properties(),
         tokens::properties(),
         fifo::properties(),
-        handover::properties(),
+        handoff::properties(),
         names::properties(),
         options::properties(),
         many::properties(),
