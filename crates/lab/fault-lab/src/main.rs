@@ -3,20 +3,20 @@
 
 mod agent;
 mod backend;
-mod cells;
 mod checker;
 mod event;
 mod expected;
 mod gateway;
 mod history;
 mod lab;
-mod nursery;
 mod planted;
 mod report;
 mod run;
+mod scenarios;
 mod shim;
 mod slow_disk;
 mod soak;
+mod spawner;
 mod store;
 
 use std::{
@@ -58,7 +58,7 @@ fn main() -> ExitCode {
     let done = match &words[..] {
         [("agent", _)] => agent::serve().map(|()| true),
         [("bound", _), program @ ..] => {
-            nursery::become_bound(&program.iter().map(|(_, word)| (*word).clone()).collect::<Vec<OsString>>())
+            spawner::become_bound(&program.iter().map(|(_, word)| (*word).clone()).collect::<Vec<OsString>>())
         }
         [(wanted, _)] => {
             serde_json::from_str(wanted).context("cannot parse the options from xtask").and_then(run)
@@ -79,7 +79,7 @@ fn main() -> ExitCode {
 fn run(wanted: Wanted) -> Result<bool> {
     let backends = wanted.backend.iter().map(|name| name.parse()).collect::<Result<Vec<Backend>>>()?;
     let seed = wanted.seed.unwrap_or_else(rand::random);
-    let mut cells = cells::all();
+    let mut cells = scenarios::all();
     cells.retain(|cell| {
         // The oldest versions have no PostgreSQL backend, so it has to be requested.
         (wanted.earlier.is_none() || cell.backend != Backend::Postgres || !backends.is_empty())
@@ -122,7 +122,7 @@ fn run(wanted: Wanted) -> Result<bool> {
 /// Soaks locks, one after another, and says whether all of I1 to I6 held.
 fn soak(backends: &[Backend], time: Duration, seed: u64, out: &Path) -> Result<bool> {
     let (mut all_held, mut lines, mut all) = (true, Vec::new(), Vec::new());
-    for backend in if backends.is_empty() { cells::SOAK.on } else { backends } {
+    for backend in if backends.is_empty() { scenarios::SOAK.on } else { backends } {
         let started = Instant::now();
         let segments = soak::run(*backend, time, seed)?;
         let (line, held) = soak::summary(&segments, seed, started.elapsed());

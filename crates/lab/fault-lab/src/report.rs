@@ -7,11 +7,11 @@ use comfy_table::{Table, presets};
 
 use crate::{
     backend::Backend,
-    cells::Cell,
     checker::{Faults, attempts},
     event::{MS, Nanos},
     planted::Plant,
     run::{Outcome, Verdict},
+    scenarios::Cell,
 };
 
 fn sign(outcome: &Outcome) -> &'static str {

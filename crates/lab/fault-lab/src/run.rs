@@ -11,12 +11,12 @@ use parking_lot::Mutex;
 
 use crate::{
     backend::{Backend, Bug},
-    cells::{self, Cell},
     checker::{self, Report},
     event::{Event, Invariant},
     expected::Expected,
     lab::{Boot, Lab, Servers, Ticker},
     planted::{PLANTS, Plant},
+    scenarios::{self, Cell},
     store::{self, Store},
 };
 
@@ -163,7 +163,7 @@ pub(crate) fn planted(
     rows: &[u32],
     done: impl Fn(&Plant, &Outcome, &Outcome, bool),
 ) -> Result<bool> {
-    let cells = cells::all();
+    let cells = scenarios::all();
     let (mut lane, mut all_caught) = (Lane::default(), true);
     for plant in PLANTS.iter().filter(|plant| rows.is_empty() || rows.contains(&plant.row)) {
         let bug = plant.bug;

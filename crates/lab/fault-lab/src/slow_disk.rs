@@ -14,7 +14,7 @@ use test_cluster::{
     tools::{self, STRACE},
 };
 
-use crate::nursery;
+use crate::spawner;
 
 const BOUND: Duration = Duration::from_secs(10);
 
@@ -31,9 +31,9 @@ impl SlowDisk {
         let inject = format!("inject=fsync,fdatasync:delay_enter={}", delay.as_micros());
         let words = format!("-f -q -e trace=fsync,fdatasync -e {inject} -o /dev/null -p {pid}");
         let words = tools::find(&STRACE)?.command_line(&words.split(' ').collect::<Vec<_>>());
-        let mut command = nursery::bound(&words)?;
+        let mut command = spawner::bound(&words)?;
         command.stdin(Stdio::null()).stderr(Stdio::null());
-        let strace = nursery::spawn(command).context("cannot run strace")?;
+        let strace = spawner::spawn(command).context("cannot run strace")?;
         let mut disk = Self { strace, pid };
         eventually("strace to be attached", BOUND, || {
             ensure!(disk.strace.try_wait()?.is_none(), "strace ended: may it trace other processes here?");

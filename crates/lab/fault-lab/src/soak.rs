@@ -14,11 +14,11 @@ use test_cluster::{Behaviour, Direction};
 use crate::{
     agent::Pace,
     backend::Backend,
-    cells::{Cell, SOAK},
     event::{Invariant, MS},
     lab::{Agent, BOTH, Boot, LOCK, Lab, Load, PACE, Servers},
     report,
     run::{self, Outcome, Verdict},
+    scenarios::{Cell, SOAK},
     store::Store,
 };
 

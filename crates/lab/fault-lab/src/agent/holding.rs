@@ -21,7 +21,7 @@ use crate::{
     store::{Action, Client, Request},
 };
 
-use super::{Agent, Command, Gap, belief::Belief, say, told};
+use super::{Agent, Command, Gap, say, told, validity::Belief};
 
 type Told = Result<Answer, (String, String)>;
 

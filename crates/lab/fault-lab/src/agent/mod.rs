@@ -1,6 +1,5 @@
 //! A client in a process of its own: obeys commands, and writes down all that it sees.
 
-mod belief;
 mod connect;
 mod contend;
 mod holding;
@@ -8,6 +7,7 @@ mod mixed;
 mod moves;
 mod protocol;
 mod schedule;
+mod validity;
 
 use std::{
     collections::HashMap,

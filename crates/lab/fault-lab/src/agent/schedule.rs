@@ -15,7 +15,7 @@ use tokio::{task::JoinSet, time};
 
 use crate::event::{Event, How, Stage, What, now};
 
-use super::{Agent, Schedule, belief::Belief, say, say_at, told};
+use super::{Agent, Schedule, say, say_at, told, validity::Belief};
 
 const HOUR: Duration = Duration::from_secs(3600);
 

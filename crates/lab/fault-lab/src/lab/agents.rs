@@ -26,7 +26,7 @@ use crate::{
     agent::{Command, Gap, Order, Pace, SETUP, Setup},
     event::{Answer, Event, How, What},
     history::History,
-    nursery,
+    spawner,
 };
 
 /// No answer takes longer, unless a cell says so.
@@ -122,7 +122,7 @@ impl Process {
             .envs(environment.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
-        let mut child = nursery::spawn(program).context("cannot start an agent")?;
+        let mut child = spawner::spawn(program).context("cannot start an agent")?;
         let output = BufReader::new(child.stdout.take().expect("it is piped"));
         let heard = Arc::clone(history);
         thread::spawn(move || {
