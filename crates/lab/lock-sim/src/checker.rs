@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 use crate::{
     machine::{self, Clocks},
     network,
-    story::tell,
+    trace::tell,
     verdict::{count, fail},
     workload::{Access, KEYS, PERMITS, Patience, Request},
 };

@@ -1,13 +1,13 @@
 //! What goes wrong at times that nobody chose. Faults that meet single requests begin in `network.rs`.
 
 use crate::{
-    dice::Dice,
     events::{self, Source},
     keys::has_vote,
     locks::{Backend, Setting},
     network::{self, Network},
     process::{Process, Thread},
-    story::tell,
+    rng::Dice,
+    trace::tell,
 };
 
 /// A kind of fault.

@@ -1,9 +1,9 @@
 //! The machine of a server: its clock, and whether the server runs.
 
 use crate::{
-    dice::Dice,
     redis::{data::Data, server::Server},
-    story::tell,
+    rng::Dice,
+    trace::tell,
 };
 
 /// A server and its machine. Times are in microseconds.

@@ -9,7 +9,7 @@ use lock_redlock::RedlockLocker;
 use lock_setnx::SetnxLocker;
 use serde::Deserialize;
 
-use crate::{dice::Dice, queue::Queues, stream::Stream, workload::Workload};
+use crate::{queue::Queues, rng::Dice, stream::Stream, workload::Workload};
 
 /// 2026-12-22, in microseconds.
 const EPOCH: u64 = 1_797_897_600_000_000;

@@ -6,7 +6,7 @@
 
 use std::cell::{Cell, RefCell};
 
-use crate::dice::Dice;
+use crate::rng::Dice;
 
 thread_local! {
     static DICE: RefCell<Option<Dice>> = const { RefCell::new(None) };

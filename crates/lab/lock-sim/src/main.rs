@@ -2,13 +2,10 @@
 
 mod checker;
 mod claims;
-mod dice;
 mod events;
 mod evictions;
 mod faults;
-mod handed_on;
 mod host;
-mod kept;
 mod keys;
 mod locks;
 #[expect(unsafe_code, reason = "it takes the place of functions of the C library")]
@@ -21,10 +18,13 @@ mod process;
 mod program;
 mod queue;
 mod redis;
+mod reservations;
+mod rng;
 mod rules;
 mod search;
-mod story;
+mod server_state;
 mod stream;
+mod trace;
 mod verdict;
 mod workload;
 mod world;
@@ -232,8 +232,8 @@ fn fresh_seed() -> u64 {
 
 /// Runs `work` and tells all that happens, with what the locks log.
 fn in_full<T>(work: impl FnOnce() -> T) -> T {
-    story::begin();
+    trace::begin();
     let logs =
         tracing_subscriber::fmt().with_max_level(tracing::Level::DEBUG).without_time().with_ansi(false);
-    tracing::subscriber::with_default(logs.with_writer(|| story::Log).finish(), work)
+    tracing::subscriber::with_default(logs.with_writer(|| trace::Log).finish(), work)
 }

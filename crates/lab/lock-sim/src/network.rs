@@ -20,14 +20,14 @@ use self::connection::{
 };
 use crate::{
     claims::Claims,
-    dice::Dice,
     events::{self, Source},
     evictions::Evictions,
-    handed_on::HandedOn,
     host::Host,
     keys,
     redis::reply::{self, take_command},
-    story,
+    reservations::HandedOn,
+    rng::Dice,
+    trace,
 };
 
 thread_local! {
@@ -184,7 +184,7 @@ impl Network {
         let mut woken = Vec::new();
         while let Some((at, _, number, way)) = self.arrivals().min().filter(|(at, ..)| *at <= until) {
             self.now = self.now.max(at);
-            story::set_time(self.now);
+            trace::set_time(self.now);
             let packet = self.connections[number].ways[way as usize].pop_front();
             let (_, packet) = packet.expect("it arrives");
             match way {
@@ -196,7 +196,7 @@ impl Network {
             }
         }
         self.now = until;
-        story::set_time(until);
+        trace::set_time(until);
         woken
     }
 

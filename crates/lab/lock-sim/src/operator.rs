@@ -9,7 +9,7 @@ use crate::{
     checker,
     events::{self, Source},
     program::Worker,
-    story::tell,
+    trace::tell,
     verdict::fail,
     workload::{KEYS, PERMITS, Workload},
 };

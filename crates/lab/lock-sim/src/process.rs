@@ -18,13 +18,13 @@ use tokio::{
 
 use crate::{
     checker,
-    dice::Dice,
     events::{self, Source},
     locks::Setting,
     machine::{self, Clocks},
     network, operator,
     program::{self, Worker},
-    story::tell,
+    rng::Dice,
+    trace::tell,
     verdict::{count, fail},
     workload::{KEYS, PERMITS},
 };

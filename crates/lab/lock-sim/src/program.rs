@@ -12,11 +12,11 @@ use tokio::time;
 
 use crate::{
     checker,
-    dice::Dice,
     events::{self, Source},
     locks::Setting,
     network::{self, breaks::Harm},
-    story::tell,
+    rng::Dice,
+    trace::tell,
     verdict::{count, fail},
     workload::{Access, Patience, Request},
 };

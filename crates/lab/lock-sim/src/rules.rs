@@ -12,7 +12,7 @@ use crate::{
         reply::{self, Bytes, Reply},
         scripts,
     },
-    story::tell,
+    trace::tell,
     verdict::fail,
 };
 

@@ -2,7 +2,7 @@
 
 use std::{cell::RefCell, collections::BTreeMap};
 
-use crate::story::tell;
+use crate::trace::tell;
 
 thread_local! {
     static FAILURE: RefCell<Option<String>> = const { RefCell::new(None) };

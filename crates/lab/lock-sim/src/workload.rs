@@ -4,7 +4,7 @@ use std::{fmt, slice, time::Duration};
 
 use lock_core::{AnyLocker, LockGuard, Permit, Result};
 
-use crate::dice::Dice;
+use crate::rng::Dice;
 
 pub(crate) const KEYS: [&str; 3] = ["a", "b", "c"];
 

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     checker,
-    dice::Dice,
     events::{self, Source},
     faults::Weather,
     host::Host,
@@ -14,7 +13,8 @@ use crate::{
     machine,
     network::{self, Network},
     process::Process,
-    story::tell,
+    rng::Dice,
+    trace::tell,
     verdict,
     workload::{KEYS, Workload},
 };

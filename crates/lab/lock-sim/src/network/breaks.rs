@@ -8,9 +8,9 @@ use super::{
     },
 };
 use crate::{
-    dice::Dice,
     events::{self, Source},
-    story::tell,
+    rng::Dice,
+    trace::tell,
 };
 
 /// What a fault does to a connection.

@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, task::Waker};
 
-use crate::dice::Dice;
+use crate::rng::Dice;
 
 #[derive(Debug)]
 pub(crate) enum Packet {

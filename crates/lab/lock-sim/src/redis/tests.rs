@@ -16,10 +16,10 @@ use super::{
 };
 use crate::{
     checker,
-    dice::Dice,
     locks::{Lock, Setting},
     machine,
     network::{self, Executed},
+    rng::Dice,
     world::World,
 };
 
