@@ -12,10 +12,10 @@ use tokio::runtime::Runtime;
 
 use crate::{
     agent::{Agent, Orders, Task},
-    burden::{Place, WAYS},
     clock,
     load::Shape,
     locks,
+    overhead::{Place, WAYS},
     plan::{Cell, Plan},
     results::{Absent, Burden, Case, Clients, Failure, Load, Report, Series, compare},
     sample::{Record, Sample},

@@ -1,10 +1,10 @@
 //! Drives a person's own servers with a person's own load, within bounds, and says which lock to take.
 
 pub(crate) mod advice;
+pub(crate) mod cleanup;
 pub(crate) mod command;
 pub(crate) mod drive;
 pub(crate) mod login;
-pub(crate) mod remains;
 
 use std::{fmt::Write as _, time::Duration};
 
@@ -16,9 +16,9 @@ use tokio::time::timeout;
 
 use self::{
     advice::{Advice, Measured, Needs},
+    cleanup::Remains,
     drive::{Drive, Driven},
     login::Login,
-    remains::Remains,
 };
 use crate::{setup::Backend, table::time};
 
@@ -113,7 +113,7 @@ pub(crate) async fn measure(given: &[Given], load: &Drive, bar: &ProgressBar) ->
             Err(error) => Err(error.into()),
         };
         bar.set_message(format!("{}: cleaning up", backend.package()));
-        let remains = remains::remove(*backend, urls, login, &prefix).await;
+        let remains = cleanup::remove(*backend, urls, login, &prefix).await;
         found.push(Finding { backend: *backend, driven, remains });
         bar.inc(1);
     }

@@ -8,12 +8,12 @@
 
 mod agent;
 mod bench;
-mod burden;
 mod choose;
 mod clock;
 mod goals;
 mod load;
 mod locks;
+mod overhead;
 mod plan;
 mod results;
 mod sample;

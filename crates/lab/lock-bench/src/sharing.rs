@@ -11,7 +11,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-use crate::{agent::SPARE, burden::Place, load, locks, results::Burden};
+use crate::{agent::SPARE, load, locks, overhead::Place, results::Burden};
 
 /// The network delay of the `permits` case.
 pub(crate) const ROUND_TRIP: Duration = Duration::from_millis(100);

@@ -10,8 +10,8 @@ use tokio::{task::JoinSet, time};
 
 use crate::{
     agent::SPARE,
-    burden::Place,
     clock, load, locks,
+    overhead::Place,
     results::{Burden, Latency},
     sample::{Record, Sample, Turn},
 };
