@@ -41,7 +41,7 @@ const LEFT_OUT: &str = "left out";
 /// other packages and the features make most dependencies the same as in [`artifacts::ALL`], so they aren't rebuilt.
 const WITHOUT_TLS: &str = "test -p lock-etcd -p lock-postgres -p lock-zk -p lock-bench -p lockctl -p shop \
     --no-default-features --features lock-core/movable,lock-core/serde,lockctl/s3,tokio/test-util \
-    --lib --test promises -- what_is_missing_is_named a_build_without_tls_says_what_is_missing \
+    --lib --test integration -- what_is_missing_is_named a_build_without_tls_says_what_is_missing \
     what_is_no_server_is_named";
 
 /// The same for `lock-redis`. It reuses the simulation's build, because `lock-bench` enables TLS in the Redis client.

@@ -1,7 +1,7 @@
 //! The suite that every backend must pass, on a real API server.
 //!
 //! Starting an API server is expensive, so all fixtures share one cluster. Each has its own namespace, and its own
-//! proxy that freezes or replaces the server for its clients only. `promises/restart.rs` restarts the whole cluster.
+//! proxy that freezes or replaces the server for its clients only. `integration/restart.rs` restarts the whole cluster.
 
 use std::{process::ExitCode, sync::LazyLock};
 

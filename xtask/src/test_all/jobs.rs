@@ -27,7 +27,7 @@ const THREADS: &str = "4";
 /// the servers; measure with `perf stat -e task-clock`.
 const LONGEST: [(&str, usize); 22] = [
     ("lock-sharded moves", 140),
-    ("lock-postgres promises (slow)", 100),
+    ("lock-postgres integration (slow)", 100),
     ("lock-kube conformance", 70),
     ("lock-object conformance", 60),
     ("fault-lab mixed_", 80),
@@ -40,13 +40,13 @@ const LONGEST: [(&str, usize); 22] = [
     ("lock-zk conformance", 60),
     ("lock-sharded conformance", 60),
     ("lock-postgres conformance", 60),
-    ("lock-zk promises", 80),
+    ("lock-zk integration", 80),
     ("lock-setnx", 20),
-    ("lock-kube promises", 30),
-    ("lock-object promises", 30),
-    ("lock-postgres promises", 70),
-    ("lock-etcd promises", 60),
-    ("lock-redlock promises", 40),
+    ("lock-kube integration", 30),
+    ("lock-object integration", 30),
+    ("lock-postgres integration", 70),
+    ("lock-etcd integration", 60),
+    ("lock-redlock integration", 40),
     (DOCTESTS, 100),
 ];
 
@@ -55,7 +55,7 @@ const DEFAULT_CPU_PERCENT: usize = 30;
 
 /// The jobs that start too many clusters for the fast tier. Their tests aren't marked `#[ignore]`, because the checks
 /// of server versions and of injected bugs run them by name.
-const FULL_TIER_ONLY: [&str; 2] = ["lock-etcd promises", "lock-zk promises"];
+const FULL_TIER_ONLY: [&str; 2] = ["lock-etcd integration", "lock-zk integration"];
 
 const DOCTESTS: &str = "doctests";
 

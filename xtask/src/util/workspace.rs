@@ -76,7 +76,7 @@ impl Target {
         is_in_a_tier.then_some(if self.test { Tier::Fast } else { Tier::Full })
     }
 
-    /// Returns whether a test needs the optional `server`. Its name then ends with the server's, as in `promises_s3`.
+    /// Returns whether a test needs the optional `server`. Its name then ends with the server's, as in `integration_s3`.
     pub(crate) fn needs(&self, server: &Kind) -> bool {
         self.name.rsplit('_').next() == Some(server.name)
     }
