@@ -102,7 +102,7 @@ pub(crate) fn choose(args: &ChooseArgs) -> Result<()> {
 fn needs(backends: &[String]) -> Vec<&'static Need> {
     let is_chosen = |name: &str| backends.is_empty() || backends.iter().any(|backend| backend == name);
     let servers: [(&str, Kind); 4] = [
-        ("setnx", redis::FORGETFUL),
+        ("setnx", redis::VOLATILE),
         ("redlock", redis::DURABLE),
         ("etcd", etcd::KIND),
         ("zk", zookeeper::KIND),

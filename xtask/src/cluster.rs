@@ -271,12 +271,12 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let home = || Home(folder.path().to_owned());
         thread::scope(|scope| {
-            let keeper = scope.spawn(|| home().keep(&redis::FORGETFUL, 1));
-            let up = eventually("Redis", Duration::from_secs(60), || home().look(&redis::FORGETFUL));
+            let keeper = scope.spawn(|| home().keep(&redis::VOLATILE, 1));
+            let up = eventually("Redis", Duration::from_secs(60), || home().look(&redis::VOLATILE));
             assert!(matches!(&up.unwrap()[..], [(_, false)]));
-            home().ask(&redis::FORGETFUL, STOP).unwrap();
+            home().ask(&redis::VOLATILE, STOP).unwrap();
             keeper.join().unwrap().unwrap();
         });
-        assert!(home().look(&redis::FORGETFUL).is_err());
+        assert!(home().look(&redis::VOLATILE).is_err());
     }
 }

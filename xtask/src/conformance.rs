@@ -61,7 +61,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let mut needs: Vec<&Need> = args.source.needs(&servers);
     if backends.iter().any(|backend| backend.name == "lock-sharded") {
         // Besides etcd, its suites start these themselves.
-        needs.extend([redis::FORGETFUL, zookeeper::KIND].into_iter().flat_map(|server| server.needs));
+        needs.extend([redis::VOLATILE, zookeeper::KIND].into_iter().flat_map(|server| server.needs));
     }
     setup::ensure(&needs, &args.consent)?;
     let programs = build(&backends)?;

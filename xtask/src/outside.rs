@@ -22,7 +22,7 @@ use crate::{
 /// The program acquires locks with the first two, whose servers most people have. It only parses URLs with the others.
 const CRATES: [&str; 4] = ["lock-setnx", "lock-etcd", "lock-kube", "lock-object"];
 const PROGRAM: &str = include_str!("outside/program.rs");
-const SERVERS: [&Kind; 2] = [&redis::FORGETFUL, &etcd::KIND];
+const SERVERS: [&Kind; 2] = [&redis::VOLATILE, &etcd::KIND];
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -57,7 +57,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let words = "install --debug --locked --force lock-bench --git".split(' ');
     let words = words.chain([&*repository, "--root", &installed]);
     succeed("cargo install", workspace::cargo(words).env("CARGO_TARGET_DIR", home.join("target")))?;
-    let redis = &provided.variables.iter().find(|(name, _)| *name == redis::FORGETFUL.variable);
+    let redis = &provided.variables.iter().find(|(name, _)| *name == redis::VOLATILE.variable);
     let (_, redis) = redis.context("a Redis was provided")?;
     let choose =
         cmd!(home.join("installed/bin/lock-bench"), "choose", "--redis", redis, "--max-seconds", "1");

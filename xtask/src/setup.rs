@@ -10,7 +10,7 @@ use anyhow::{Result, bail};
 use duct::cmd;
 use test_cluster::{
     KINDS, Kind,
-    needs::{Look, Need, Packages, STRACE},
+    needs::{Lookup, Need, Packages, STRACE},
     tools,
 };
 
@@ -112,10 +112,10 @@ fn missing<'a>(needs: &[&'a Need]) -> Result<Vec<&'a Need>> {
         if needs[..index].iter().any(|earlier| earlier.what == need.what) {
             continue;
         }
-        match (need.look)() {
-            Look::Found(found) => println!("{}: {found}", need.what),
-            Look::Broken(error) => return Err(error.context(format!("cannot run {}", need.what))),
-            Look::Missing(_) => missing.push(need),
+        match (need.find)() {
+            Lookup::Found(found) => println!("{}: {found}", need.what),
+            Lookup::Broken(error) => return Err(error.context(format!("cannot run {}", need.what))),
+            Lookup::Missing(_) => missing.push(need),
         }
     }
     Ok(missing)
@@ -212,9 +212,9 @@ impl Source {
             Self::Micromamba => missing.iter().try_for_each(|need| conda::fetch(need))?,
         }
         for need in missing {
-            match (need.look)() {
-                Look::Found(found) => println!("{}: {found}", need.what),
-                Look::Broken(error) | Look::Missing(error) => return Err(error.context(by_hand(&[need]))),
+            match (need.find)() {
+                Lookup::Found(found) => println!("{}: {found}", need.what),
+                Lookup::Broken(error) | Lookup::Missing(error) => return Err(error.context(by_hand(&[need]))),
             }
         }
         Ok(())

@@ -31,14 +31,14 @@ struct Example {
 const EXAMPLES: &[Example] = &[
     Example { name: "01_local", servers: &[] },
     Example { name: "02_trylock", servers: &[] },
-    Example { name: "03_setnx", servers: &[&redis::FORGETFUL] },
+    Example { name: "03_setnx", servers: &[&redis::VOLATILE] },
     Example { name: "04_zk", servers: &[&zookeeper::KIND] },
     Example { name: "05_etcd", servers: &[&etcd::KIND] },
     Example { name: "06_redlock", servers: &[&redis::DURABLE] },
     Example { name: "07_shards", servers: &[&etcd::KIND, &etcd::SECOND] },
-    Example { name: "08_once", servers: &[&redis::FORGETFUL] },
+    Example { name: "08_once", servers: &[&redis::VOLATILE] },
     Example { name: "09_postgres", servers: &[&postgres::KIND] },
-    Example { name: "10_read_write", servers: &[&redis::FORGETFUL] },
+    Example { name: "10_read_write", servers: &[&redis::VOLATILE] },
     Example { name: "11_kube", servers: &[&kube::KIND] },
     Example { name: "12_s3", servers: &[&minio::KIND] },
 ];

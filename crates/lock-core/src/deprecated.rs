@@ -1,8 +1,21 @@
 //! Deprecated names, kept so that existing programs still compile.
 
+use std::{
+    sync::{Arc, atomic::AtomicU64},
+    time::Duration,
+};
+
+use tokio::runtime::Handle;
+
 use crate::{
-    backend,
+    admin::holder::LockHolder,
+    backend::{
+        self,
+        batch::{Batches, Responses, Unbatched, send_eagerly},
+        claim::Claim,
+    },
     error::{Effect, Error},
+    movable::{Marker, OpenEpochs, Slot},
     options::Options,
 };
 
@@ -33,5 +46,86 @@ impl Error {
     #[must_use]
     pub fn has_no_effect(&self) -> bool {
         self.effect() == Effect::None
+    }
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `Responses`")]
+pub type Answers<A> = Responses<A>;
+
+#[doc(hidden)]
+#[deprecated(note = "use `Unbatched`")]
+pub type Alone<'a, R, A> = Unbatched<'a, R, A>;
+
+#[doc(hidden)]
+#[deprecated(note = "use `send_eagerly`")]
+pub fn sent_at_once<A: Send + 'static>(
+    sending: impl Future<Output = Option<Vec<A>>> + Send + 'static,
+) -> Responses<A> {
+    send_eagerly(sending)
+}
+
+impl Error {
+    #[doc(hidden)]
+    #[deprecated(note = "use `no_response`")]
+    #[must_use]
+    pub fn no_answer(within: Duration) -> Self {
+        Self::no_response(within)
+    }
+}
+
+impl LockHolder {
+    #[doc(hidden)]
+    #[deprecated(note = "use `placeholder_owner`")]
+    #[must_use]
+    pub fn nobody(&self) -> String {
+        self.placeholder_owner()
+    }
+}
+
+impl<R: Send + 'static, A: Send + 'static> Batches<R, A> {
+    #[doc(hidden)]
+    #[deprecated(note = "use `with_max_in_flight`")]
+    pub fn with_most_under_way(
+        max_in_flight: usize,
+        runtime: Handle,
+        max_unbatched: usize,
+        send: impl Fn(Vec<R>) -> Responses<A> + Send + Sync + 'static,
+    ) -> Arc<Self> {
+        Self::with_max_in_flight(max_in_flight, runtime, max_unbatched, send)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `submit`")]
+    pub async fn ask(
+        self: &Arc<Self>,
+        key: Option<&str>,
+        request: impl FnOnce() -> R,
+    ) -> Result<A, Unbatched<'_, R, A>> {
+        self.submit(key, request).await
+    }
+}
+
+impl Claim {
+    #[doc(hidden)]
+    #[deprecated(note = "use `store_state`")]
+    #[must_use]
+    pub fn note(&self) -> &AtomicU64 {
+        self.store_state()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `may_be_delayed`")]
+    #[must_use]
+    pub fn may_come_late(&self) -> bool {
+        self.may_be_delayed()
+    }
+}
+
+impl OpenEpochs {
+    #[doc(hidden)]
+    #[deprecated(note = "use `record`")]
+    pub fn note(&self, slot: Slot, marker: Option<&Marker>) {
+        self.record(slot, marker)
     }
 }

@@ -112,7 +112,7 @@ impl Error {
 
     /// Creates the error for a request that got no response `within` its timeout.
     #[must_use]
-    pub fn no_answer(within: Duration) -> Self {
+    pub fn no_response(within: Duration) -> Self {
         let advice = if within < Duration::from_millis(50) {
             "this timeout is very short for a network request, so use a longer TTL or request timeout"
         } else {

@@ -115,7 +115,7 @@ impl Failure {
     pub(crate) fn into_error(self, server: &str, effect: Effect) -> Error {
         let (kind, fate, message) = self.meaning();
         let error = match self {
-            Self::NoAnswer(limit) => Error::no_answer(limit),
+            Self::NoAnswer(limit) => Error::no_response(limit),
             Self::Client(cause) => Error::new(kind, message).with_source(cause),
             Self::Own(error) => error,
         };

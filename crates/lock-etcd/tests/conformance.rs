@@ -89,7 +89,7 @@ impl Fixture for EtcdFixture {
         .with_runs()
         .with_shared_locks()
         .with_max_permits(1_000);
-    const TELLS_HOLDERS: bool = true;
+    const LISTS_HOLDERS: bool = true;
     const HANDOFF_TRIPS: Option<[u32; 2]> = Some([2, 2]);
     const FORMAT: Option<&'static str> = Some("etcd");
 
@@ -97,7 +97,7 @@ impl Fixture for EtcdFixture {
         let (own, urls) = match given::urls("LOCK_TEST_ETCD") {
             Some(urls) => (None, urls),
             None => {
-                let cluster = with_logins(Etcd::builder().as_it_comes()).start_cluster(3)?;
+                let cluster = with_logins(Etcd::builder().default_config()).start_cluster(3)?;
                 let urls = cluster.iter().map(Etcd::url).collect();
                 (Some(cluster), urls)
             }
@@ -133,7 +133,7 @@ impl Fixture for EtcdFixture {
         })
     }
 
-    async fn kept(&self) -> Result<Vec<(String, String)>> {
+    async fn dump(&self) -> Result<Vec<(String, String)>> {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         self.by_hand(async |mut operator| {
             let found = operator.get("", Some(GetOptions::new().with_all_keys())).await?;

@@ -23,7 +23,7 @@ impl Fixture for FileFixture {
     )
     .with_runs()
     .with_shared_locks();
-    const TELLS_HOLDERS: bool = true;
+    const LISTS_HOLDERS: bool = true;
 
     async fn start() -> Result<Self> {
         Ok(Self(tempfile::tempdir()?))

@@ -56,8 +56,8 @@ impl Fixture for KubeFixture {
     const CAPABILITIES: Capabilities =
         Capabilities::new(Scope::Servers, Waiting::Notified, TokenOrder::Cluster).with_runs();
     // A request costs the shared server several milliseconds of CPU time, so more properties would cause timeouts.
-    const AT_ONCE: usize = 4;
-    const TELLS_HOLDERS: bool = true;
+    const CONCURRENCY: usize = 4;
+    const LISTS_HOLDERS: bool = true;
     const IS_REGISTER: bool = true;
     const MANY_KEYS: usize = 50;
 

@@ -15,7 +15,7 @@ impl Fixture for LocalFixture {
         .with_runs()
         .with_shared_locks()
         .with_max_permits(usize::MAX);
-    const TELLS_HOLDERS: bool = true;
+    const LISTS_HOLDERS: bool = true;
 
     async fn start() -> Result<Self> {
         Ok(Self(LocalLocker::new()))

@@ -3,7 +3,7 @@
 use std::{process::ExitCode, sync::Arc};
 
 use anyhow::Result;
-use lock_conformance::{Data, Fixture, PATIENCE, leases_of};
+use lock_conformance::{Data, Fixture, PATIENCE, options_with_ttl};
 use lock_core::{AnyLocker, Capabilities, Key, Scope, TokenOrder, Waiting, backend::background_runtime};
 use lock_object::{ObjectLocker, ObjectRegister, Options};
 use lock_register::{Register, run_in};
@@ -25,9 +25,9 @@ impl Fixture for ObjectFixture {
     const CAPABILITIES: Capabilities =
         Capabilities::new(Scope::Servers, Waiting::Polling, TokenOrder::ServerData).with_runs();
     /// Each request costs MinIO several milliseconds of CPU time, so more would starve renewals on two cores.
-    const AT_ONCE: usize = 4;
-    const TELLS_HOLDERS: bool = true;
-    const HAS_NOTICES: bool = false;
+    const CONCURRENCY: usize = 4;
+    const LISTS_HOLDERS: bool = true;
+    const HAS_NOTIFICATIONS: bool = false;
     const IS_REGISTER: bool = true;
     /// More than one page of a listing.
     const MANY_KEYS: usize = 40;
@@ -35,7 +35,7 @@ impl Fixture for ObjectFixture {
     async fn start() -> Result<Self> {
         let minio: Minio = Minio::start()?;
         let front: Front = Front::of([minio.url()])?;
-        let options: Options = leases_of(PATIENCE.get()).with_prefix(front.prefix());
+        let options: Options = options_with_ttl(PATIENCE.get()).with_prefix(front.prefix());
         let locker: ObjectLocker = ObjectLocker::connect(minio.url(), options).await?;
         let operator: Arc<ObjectRegister> = Arc::clone(locker.backend().store().register());
         Ok(Self { minio, front, operator, runtime: background_runtime()? })

@@ -161,7 +161,7 @@ impl InspectAsync for PostgresStore {
     async fn evict(&self, holder: &LockHolder, how: Evict, eviction: &Eviction) -> Result<bool> {
         let (name, text) = (self.inspected_name(&holder.key).await?, eviction.to_text());
         let other = match how {
-            Evict::ToldFirst => holder.nobody(),
+            Evict::ToldFirst => holder.placeholder_owner(),
             Evict::AtOnce => String::new(),
         };
         let params: [Param; 4] = [name, holder.id.clone(), other, text].map(Param::Text);

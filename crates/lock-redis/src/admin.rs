@@ -10,7 +10,7 @@ use lock_core::{Identity, Key, LockHolder, movable::Epoch};
 use crate::protocol::{names::Prefix, value};
 
 /// How long a server stores the record of an eviction: 30 days.
-pub const EVICTION_KEPT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+pub const EVICTION_RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// The position in a scan of all locks on several servers.
 #[derive(Debug, Default)]
@@ -63,20 +63,20 @@ fn read_holder(told: &[String]) -> Option<(LockHolder, &str)> {
     let mut counts: Split<'_, char> = counts.split(' ');
     holder.waiting = counts.next().and_then(|waiting| waiting.parse().ok());
     holder.readers = counts.next().and_then(|readers| readers.parse().ok());
-    holder.is_evicted = holder.id == holder.nobody();
+    holder.is_evicted = holder.id == holder.placeholder_owner();
     Some((holder, counts.next().unwrap_or(owner)))
 }
 
 /// Returns the keys that describe the processes of the holders that [`read_holders`] finds in the same response.
 #[must_use]
-pub fn cards_in(prefix: &Prefix, told: &[String]) -> Vec<String> {
-    listed(told).map(|(_, owner)| prefix.card(owner.get(..12).unwrap_or_default())).collect()
+pub fn client_info_keys_in(prefix: &Prefix, told: &[String]) -> Vec<String> {
+    listed(told).map(|(_, owner)| prefix.client_info(owner.get(..12).unwrap_or_default())).collect()
 }
 
 /// Returns the keys that describe the processes of these holders.
 #[must_use]
-pub fn cards_of(prefix: &Prefix, holders: &[LockHolder]) -> Vec<String> {
-    holders.iter().map(|holder| prefix.card(holder.id.get(..12).unwrap_or_default())).collect()
+pub fn client_info_keys_of(prefix: &Prefix, holders: &[LockHolder]) -> Vec<String> {
+    holders.iter().map(|holder| prefix.client_info(holder.id.get(..12).unwrap_or_default())).collect()
 }
 
 /// Adds the description of its process to each holder that has one.

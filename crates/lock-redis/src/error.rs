@@ -12,7 +12,7 @@ use crate::{config::parse, protocol::info};
 
 /// Converts an error that occurred while connecting, and therefore affected no lock.
 #[must_use]
-pub fn of_connecting(error: RedisError, server: &str) -> Error {
+pub fn connect_error(error: RedisError, server: &str) -> Error {
     let error = match error.kind() {
         // The handshake is the first request that a server of another kind does not understand.
         Redis::Parse | Redis::UnexpectedReturnType => {
@@ -34,7 +34,7 @@ pub fn of_connecting(error: RedisError, server: &str) -> Error {
 /// Returns an error if a claim has waited for a whole TTL and the lock `name` still has no expiry. It waits that long
 /// because the next renewal restores the expiry of a lock that still has a holder.
 #[must_use]
-pub fn endless(claim: &Claim, name: &str) -> Option<Error> {
+pub fn no_ttl_error(claim: &Claim, name: &str) -> Option<Error> {
     let message = format!(
         "the Redis key {name} has no TTL, so the lock would never expire; if it was copied from another \
          server, delete it"
@@ -296,7 +296,7 @@ mod tests {
         for error in [io(io::ErrorKind::ConnectionRefused), read("NOAUTH Authentication required.").unwrap()]
         {
             let expected: String = error.to_string();
-            let meaning: Error = of_connecting(error, "here");
+            let meaning: Error = connect_error(error, "here");
             let causes = std::iter::successors(meaning.source(), |&cause| cause.source());
             assert_eq!(causes.map(ToString::to_string).collect::<Vec<String>>(), [expected]);
         }

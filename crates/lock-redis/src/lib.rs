@@ -12,27 +12,30 @@ mod deprecated;
 pub use redis;
 
 #[expect(deprecated, reason = "it is there for programs that use it")]
-pub use crate::deprecated::Run;
+pub use crate::deprecated::{
+    Answer, EVICTION_KEPT, KEEP, Notices, Run, Together, Unanswered, all_below, cards_in, cards_of, endless,
+    held, of_connecting, read_held,
+};
 pub use crate::{
-    admin::{EVICTION_KEPT, Walk, cards_in, cards_of, identify, read_holders},
+    admin::{EVICTION_RETENTION, Walk, client_info_keys_in, client_info_keys_of, identify, read_holders},
     client::{
-        Answer, Node,
-        abandoned::Unanswered,
-        batch::{Arrange, Call, Together},
+        Node, Response,
+        abandoned::LastAbandoned,
+        batch::{Arrange, BatchScripts, Call},
         cleanup::ScriptCall,
         connect::Handshake,
         connection::Connection,
         mailbox::Mailbox,
-        pubsub::{LockListener, Notices},
+        pubsub::{LockListener, Subscriber},
         reservations::{HandOn, RESERVATION, Reservations},
         server_run::ServerRun,
     },
     config::{Stream, Target},
-    error::{endless, of_connecting},
+    error::{connect_error, no_ttl_error},
     protocol::{
         info::fields,
         names::{Names, Prefix},
-        scripts::{EVICT, HOLDERS, INSPECT, KEEP, READ, RENEW, Script},
-        value::{all_below, held, read_held},
+        scripts::{EVICT, HOLDERS, INSPECT, PUT_INFO, READ, RENEW, Script},
+        value::{lock_value, parse_lock_value, prefix_pattern},
     },
 };

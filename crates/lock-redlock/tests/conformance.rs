@@ -57,8 +57,8 @@ impl Fixture for RedlockFixture {
     const NAME: &'static str = "redlock";
     const CAPABILITIES: Capabilities =
         Capabilities::new(Scope::Servers, Waiting::Notified, TokenOrder::ServerData);
-    const AT_ONCE: usize = 4;
-    const TELLS_HOLDERS: bool = true;
+    const CONCURRENCY: usize = 4;
+    const LISTS_HOLDERS: bool = true;
     const FORMAT: Option<&'static str> = Some("Redlock");
     const HANDOFF_TRIPS: Option<[u32; 2]> = Some([2, 1]);
 
@@ -85,7 +85,7 @@ impl Fixture for RedlockFixture {
     /// The record of a majority is one. Anything less is looked at once more: an acquire or a release is done when a
     /// majority has answered, and what goes to the others may still be on its way.
     async fn traces(&self, key: &Key) -> Result<usize> {
-        self.urls.iter().try_for_each(|url| logins::check_rights(url))?;
+        self.urls.iter().try_for_each(|url| logins::check_permissions(url))?;
         let name = self.operator.name_in_redis(key.as_str())?;
         let look = Instant::now();
         loop {
@@ -124,8 +124,8 @@ impl Fixture for RedlockFixture {
         Ok(())
     }
 
-    async fn kept(&self) -> Result<Vec<(String, String)>> {
-        Ok(self.own.iter().map(Redis::kept).collect::<Result<Vec<_>>>()?.concat())
+    async fn dump(&self) -> Result<Vec<(String, String)>> {
+        Ok(self.own.iter().map(Redis::dump).collect::<Result<Vec<_>>>()?.concat())
     }
 
     /// On one server alone, which is enough.

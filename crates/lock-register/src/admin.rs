@@ -22,7 +22,7 @@ fn holder_of(state: &State, token: Option<FencingToken>) -> Option<LockHolder> {
     holder.free_in = Some(state.ttl.saturating_sub(age));
     holder.since = state.since;
     holder.identity = state.identity.clone();
-    holder.is_evicted = holder.id == holder.nobody();
+    holder.is_evicted = holder.id == holder.placeholder_owner();
     Some(holder)
 }
 
@@ -48,7 +48,9 @@ impl<R: Register> InspectAsync for Records<R> {
             let state: State =
                 State { token: seen.token(), eviction: Some(eviction.clone()), ..seen.state.clone() };
             let state: State = match how {
-                Evict::ToldFirst => State { holder: Some(holder.nobody()), identity: None, ..state },
+                Evict::ToldFirst => {
+                    State { holder: Some(holder.placeholder_owner()), identity: None, ..state }
+                }
                 Evict::AtOnce => state.freed(),
             };
             if self.write(&seen, state).await?.is_some() {

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use lock_conformance::{assert_refused, log, register, soon};
+use lock_conformance::{assert_rejected, log, register, soon};
 use lock_core::{
     AnyLocker, Capabilities, Error, ErrorKind, FencingToken, Key, LockGuard, Once, Options, Permit, Permits,
     Result, Run, Scope, TokenOrder, Traced, Waiting,
@@ -102,19 +102,19 @@ async fn every_call_without_a_timeout_takes_over() -> Result<()> {
 async fn an_at_most_once_run_does_not_start_without_its_record() -> Result<()> {
     let locks = Registered::locker(Memory::default(), &Options::default())?;
     let started = locks.once(NO_HISTORY, &Run::named("1").start_at_most_once()).await;
-    assert_refused(started, ErrorKind::Unexpected, "may have been recorded");
+    assert_rejected(started, ErrorKind::Unexpected, "may have been recorded");
     soon("the release", locks.lock(NO_HISTORY)).await?.release().await
 }
 
 #[tokio::test]
 async fn a_semaphore_prefers_free_permits_and_keeps_its_timeout() -> Result<()> {
-    log::keep();
+    log::capture();
     let locks: AnyLocker = after_crash(&["cpu#permit0", "cpu#permit1", "cpu#permit3"], HOUR)?;
     let permits: Permits = locks.permits("cpu", 4);
     let free: Option<Permit> = soon("the free permit", permits.try_acquire()).await?;
     assert!(free.is_some());
     assert!(soon("a timeout", permits.try_acquire_for(Duration::from_millis(50))).await?.is_none());
-    assert_eq!(log::warnings_of("cpu#permit3").len(), 1);
+    assert_eq!(log::warnings_containing("cpu#permit3").len(), 1);
     Ok(())
 }
 

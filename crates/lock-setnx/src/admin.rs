@@ -3,7 +3,10 @@
 use lock_core::{
     Error, ErrorKind, Evict, Eviction, HolderPage, Key, LockHolder, Result, backend::InspectAsync,
 };
-use lock_redis::{Answer, EVICT, EVICTION_KEPT, HOLDERS, KEEP, READ, Walk, cards_in, identify, read_holders};
+use lock_redis::{
+    EVICT, EVICTION_RETENTION, HOLDERS, PUT_INFO, READ, Response, Walk, client_info_keys_in, identify,
+    read_holders,
+};
 
 use crate::store::SetnxStore;
 
@@ -14,7 +17,7 @@ impl SetnxStore {
     async fn holders_in(&self, told: &[String]) -> Result<Vec<LockHolder>> {
         let mut holders = read_holders(told);
         if !holders.is_empty() {
-            let cards = cards_in(&self.prefix, told);
+            let cards = client_info_keys_in(&self.prefix, told);
             let names: Vec<_> = cards.iter().map(String::as_str).collect();
             // A user without the right to read many names at once sees holders without names.
             if let Ok(cards) = self.node.run(&READ, &names, &[]).await {
@@ -57,11 +60,11 @@ impl InspectAsync for SetnxStore {
     async fn evict(&self, holder: &LockHolder, how: Evict, eviction: &Eviction) -> Result<bool> {
         let names = self.names(&holder.key);
         let (record, text) = (names.eviction(), eviction.to_text());
-        let kept: String = EVICTION_KEPT.as_millis().to_string();
-        let ended: Answer<u8> = match how {
+        let kept: String = EVICTION_RETENTION.as_millis().to_string();
+        let ended: Response<u8> = match how {
             // One step, so that the holder finds the record as soon as it notices the eviction.
             Evict::ToldFirst => {
-                let nobody: String = holder.nobody();
+                let nobody: String = holder.placeholder_owner();
                 self.node.run(&EVICT, &[names.lock(), &record], &[&holder.id, &nobody, &text, &kept]).await?
             }
             // To everything but its readers, a shared lock is an ordinary lock.
@@ -76,7 +79,8 @@ impl InspectAsync for SetnxStore {
         }
         if ended.value > 0
             && how == Evict::AtOnce
-            && let Err(error) = self.node.run::<u8>(&KEEP, &[&record], &[&text, &kept, "even if full"]).await
+            && let Err(error) =
+                self.node.run::<u8>(&PUT_INFO, &[&record], &[&text, &kept, "even if full"]).await
         {
             tracing::warn!(key = ?holder.key, %error, "the lock was broken, but the eviction was not recorded");
         }

@@ -47,7 +47,7 @@ impl Fixture for SetnxFixture {
             .with_shared_locks()
             .with_max_permits(10_000);
     const RESERVATION: Option<Duration> = Some(lock_redis::RESERVATION);
-    const TELLS_HOLDERS: bool = true;
+    const LISTS_HOLDERS: bool = true;
     const FORMAT: Option<&'static str> = Some("A single Redis server");
 
     async fn start() -> Result<Self> {
@@ -66,7 +66,7 @@ impl Fixture for SetnxFixture {
     }
 
     async fn traces(&self, key: &Key) -> Result<usize> {
-        logins::check_rights(&self.url)?;
+        logins::check_permissions(&self.url)?;
         let name = self.operator.name_in_redis(key.as_str())?;
         let locks = self.command(&["EXISTS", &name])?.as_int().context("a count")?;
         let queue = name.replacen("}:", "}#queue:", 1);
@@ -88,8 +88,8 @@ impl Fixture for SetnxFixture {
         Ok(())
     }
 
-    async fn kept(&self) -> Result<Vec<(String, String)>> {
-        self.own()?.kept()
+    async fn dump(&self) -> Result<Vec<(String, String)>> {
+        self.own()?.dump()
     }
 
     async fn set_format(&self, number: u32) -> Result<()> {

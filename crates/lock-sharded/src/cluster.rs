@@ -161,7 +161,7 @@ macro_rules! ask_slots {
                 let limit = self.backend().timing().request_timeout() * $times;
                 let request = self.backend().slots().$name($($argument),*);
                 Box::pin(async move {
-                    time::timeout(limit, request).await.unwrap_or_else(|_| Err(Error::no_answer(limit)))
+                    time::timeout(limit, request).await.unwrap_or_else(|_| Err(Error::no_response(limit)))
                 })
             })*
         }

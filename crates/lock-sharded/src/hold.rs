@@ -271,7 +271,7 @@ impl Hold for ShardedHold {
             let patience = self.holds.patience;
             match time::timeout(patience, self.taking_over.lock()).await {
                 Ok(left) => left.clone(),
-                Err(_) => Err(Error::no_answer(patience)),
+                Err(_) => Err(Error::no_response(patience)),
             }
             .map_err(|error| error.with_key(&self.key))
         }))
@@ -301,10 +301,10 @@ mod tests {
         let hold = holds.all().remove(0);
         hold.let_go_if_lost();
         assert!(guard.is_held() && locks.try_lock("orders").await?.is_none());
-        log::keep();
+        log::capture();
         hold.validity.end(LossReason::NotOwner);
         hold.let_go_if_lost();
-        assert_eq!(log::warnings_of("orders").len(), 1, "no cluster knows of this loss, and logs it");
+        assert_eq!(log::warnings_containing("orders").len(), 1, "no cluster knows of this loss, and logs it");
         assert!(!guard.is_held() && locks.try_lock("orders").await?.is_some());
         assert_eq!(guard.release().await.unwrap_err().kind(), ErrorKind::Lost);
         Ok(())

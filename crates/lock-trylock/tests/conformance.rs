@@ -12,7 +12,7 @@ struct TryFixture(TryLocker);
 impl Fixture for TryFixture {
     const NAME: &'static str = "trylock";
     const CAPABILITIES: Capabilities = Capabilities::new(Scope::Process, Waiting::Never, TokenOrder::Locker);
-    const TELLS_HOLDERS: bool = true;
+    const LISTS_HOLDERS: bool = true;
 
     async fn start() -> Result<Self> {
         Ok(Self(TryLocker::new()))

@@ -10,3 +10,12 @@ pub type Zk = crate::ZkStore;
 /// The earlier name of [`TextNode`](crate::TextNode).
 #[deprecated(note = "use `TextNode`")]
 pub type Node = crate::TextNode;
+
+#[cfg(feature = "tls")]
+impl crate::Tls {
+    #[doc(hidden)]
+    #[deprecated(note = "use `from_ca`")]
+    pub fn trusting(authority: &str) -> lock_core::Result<Self> {
+        Self::from_ca(authority)
+    }
+}

@@ -11,7 +11,7 @@ use zookeeper_client::Error as Zk;
 use crate::config::{Target, bad_address};
 
 /// Returns the error for a session that could not be opened. No lock can be affected.
-pub(crate) fn of_connecting(error: Zk, target: &Target) -> Error {
+pub(crate) fn connect_error(error: Zk, target: &Target) -> Error {
     match error {
         Zk::BadArguments(reason) => bad_address(reason),
         Zk::NoHosts if !cfg!(feature = "tls") && target.addresses.contains("tcp+tls://") => {
@@ -38,7 +38,7 @@ pub(crate) fn of_connecting(error: Zk, target: &Target) -> Error {
 pub(crate) fn silence(limit: Duration) -> Error {
     if limit < Options::MIN_TTL {
         // With so short a limit, the servers need not be at fault.
-        return Error::no_answer(limit).without_effect();
+        return Error::no_response(limit).without_effect();
     }
     let message = format!(
         "cannot connect to ZooKeeper: timed out after {limit:?}; check that a server is reachable and that \
@@ -182,7 +182,7 @@ mod tests {
             (Zk::BadArguments(&"invalid address"), ErrorKind::InvalidInput),
             (Zk::AuthFailed, ErrorKind::Auth),
         ] {
-            let meaning = of_connecting(error, &Target::new("here").unwrap());
+            let meaning = connect_error(error, &Target::new("here").unwrap());
             assert_eq!((meaning.kind(), meaning.effect() == Effect::None), (kind, true));
         }
     }

@@ -30,7 +30,7 @@ impl Fixture for ZkFixture {
         .with_runs()
         .with_shared_locks()
         .with_max_permits(1_000);
-    const TELLS_HOLDERS: bool = true;
+    const LISTS_HOLDERS: bool = true;
     const HANDOFF_TRIPS: Option<[u32; 2]> = Some([1, 1]);
     const FORMAT: Option<&'static str> = Some("ZooKeeper");
 
@@ -72,7 +72,7 @@ impl Fixture for ZkFixture {
         self.by_hand(async |operator| Ok(operator.delete(&node, None).await?))
     }
 
-    async fn kept(&self) -> Result<Vec<(String, String)>> {
+    async fn dump(&self) -> Result<Vec<(String, String)>> {
         self.by_hand(async |operator| {
             let (mut kept, mut left) = (Vec::new(), vec![format!("/{}", self.front.prefix())]);
             while let Some(path) = left.pop() {

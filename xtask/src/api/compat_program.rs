@@ -152,3 +152,23 @@ impl WaitingStore for Generous {
         }
     }
 }
+
+/// The former names of the items that backend authors use.
+fn backend_helpers(node: &lock_redis::Node) {
+    use lock_core::{
+        LockHolder,
+        backend::{Alone, Answers, Batches, present_runtime, sent_at_once},
+        movable::OpenEpochs,
+    };
+    use lock_redis::{
+        Answer, Connection, EVICTION_KEPT, KEEP, Node, Notices, Prefix, Script, Together, Unanswered, all_below,
+        cards_in, cards_of, endless, held, of_connecting, read_held,
+    };
+    let send = |requests: Vec<u8>| -> Answers<u8> { sent_at_once(async { Some(requests) }) };
+    let _ = Batches::with_most_under_way(tokio::runtime::Handle::current(), 1, 1, send).ask(None, || 1);
+    let _ = (Error::no_answer, LockHolder::nobody, Claim::note, Claim::may_come_late, OpenEpochs::note);
+    let _ = (Node::end_after_copies, Node::with_dialing_time, node.renews_at_once(), Connection::leave);
+    let _ = (Prefix::card, Prefix::beside, Prefix::all_locks, Script::left_before, Script::trusting);
+    let _ = (Answer { value: 0, repeated: false }.may_have_handed_on(), Unanswered::note);
+    let _ = lock_zk::Tls::trusting;
+}

@@ -160,7 +160,7 @@ impl Job {
             .env("RUST_TEST_THREADS", THREADS)
             .env("RUST_BACKTRACE", "0")
             .env(SCALE_VARIABLE, scale.to_string())
-            .env(process::DATA_VARIABLE, process::memory().map_or_else(env::temp_dir, Path::to_owned));
+            .env(process::DATA_VARIABLE, process::tmpfs_dir().map_or_else(env::temp_dir, Path::to_owned));
         self.variables.iter().fold(command, |command, (name, value)| command.env(name, value))
     }
 

@@ -101,7 +101,7 @@ fn run(wanted: Wanted) -> Result<bool> {
     if let Some(program) = wanted.earlier {
         lab::EARLIER.set(program).expect("it is set once");
     }
-    if let Some(memory) = process::memory() {
+    if let Some(memory) = process::tmpfs_dir() {
         tempfile::env::override_temp_dir(memory).expect("it is set once");
     }
     let _clock = shim::prepare()?;

@@ -259,7 +259,7 @@ fn commands(statistics: &str, sets: bool) -> Result<u64> {
 }
 
 fn packets(server: &ZooKeeper) -> Result<u64> {
-    let answer = server.ask("mntr")?;
+    let answer = server.command("mntr")?;
     let received = answer.lines().find_map(|line| line.strip_prefix("zk_packets_received"));
     let received =
         received.with_context(|| format!("ZooKeeper did not report a packet count: {}", answer.trim()))?;

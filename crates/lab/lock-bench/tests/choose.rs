@@ -64,7 +64,7 @@ fn what_must_hold_under_any_fault_goes_to_etcd_or_zookeeper_and_nothing_is_left(
     assert!(said.contains("question 2"), "{said}");
     assert_eq!(keys(&redis)?, Some(0));
     assert!(etcd.keys("choose-")?.is_empty());
-    assert!(!zk.ask("dump")?.contains("choose-"));
+    assert!(!zk.command("dump")?.contains("choose-"));
     Ok(())
 }
 

@@ -150,7 +150,7 @@ impl<S: Servers> Small<S> {
             // The mistake: a batch has one try for each owner, and not for each key.
             let (owner, token) = (pending.owner.clone(), micros().max(next));
             let this = || (key.clone(), owner.clone(), ttl, token);
-            let granted = match tries.ask(Some(&owner), this).await {
+            let granted = match tries.submit(Some(&owner), this).await {
                 Ok(granted) => granted,
                 Err(_alone) => {
                     shared.servers.ask_for_all(vec![this()]).await.is_some_and(|granted| granted[0])
@@ -167,7 +167,7 @@ impl<S: Servers> Small<S> {
         let limit = shared.limit().filter(|_| !shared.has(Mistake::MinValidityIgnored));
         let votes = shared.servers.ask(key, &pending.owner, Request::Acquire(ttl, token), limit).await;
         if votes.answers < shared.majority() {
-            return Err(votes.error.unwrap_or_else(|| Error::no_answer(shared.timing.request_timeout())));
+            return Err(votes.error.unwrap_or_else(|| Error::no_response(shared.timing.request_timeout())));
         }
         Ok(votes)
     }
@@ -202,7 +202,7 @@ impl<S: Servers> Small<S> {
         let deadline = shared.deadline(sent);
         let is_short = deadline.since(BootInstant::now()) < shared.timing.min_validity();
         if is_short && !shared.has(Mistake::MinValidityIgnored) {
-            return Err(Error::no_answer(shared.timing.request_timeout()));
+            return Err(Error::no_response(shared.timing.request_timeout()));
         }
         Ok(Some(pending.hold(votes.granted, deadline)))
     }

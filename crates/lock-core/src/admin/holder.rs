@@ -66,7 +66,7 @@ impl LockHolder {
     /// No process uses the placeholder. It is the same on every attempt, and the placeholder of a placeholder is the
     /// same ID again. Otherwise, a second eviction could give the lock back to the original holder.
     #[must_use]
-    pub fn nobody(&self) -> String {
+    pub fn placeholder_owner(&self) -> String {
         // No process has these digits.
         format!("{:0PROCESS_DIGITS$}{}", 0, self.id.get(PROCESS_DIGITS..).unwrap_or_default())
     }

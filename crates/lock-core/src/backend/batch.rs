@@ -58,18 +58,18 @@ pub struct Batches<R, A> {
     state: Mutex<BatchState<R, A>>,
 }
 
-type SendAll<R, A> = Box<dyn Fn(Vec<R>) -> Answers<A> + Send + Sync>;
+type SendAll<R, A> = Box<dyn Fn(Vec<R>) -> Responses<A> + Send + Sync>;
 
 /// The responses to a batch, in the order of its requests. `None` means that the servers rejected the whole batch
 /// because of one request, and executed nothing.
-pub type Answers<A> = BoxFuture<'static, Option<Vec<A>>>;
+pub type Responses<A> = BoxFuture<'static, Option<Vec<A>>>;
 
 /// Polls `sending` once, so that the batch is sent immediately. This prevents a later request, such as a cleanup, from
 /// overtaking it.
-pub fn sent_at_once<A: Send + 'static>(
+pub fn send_eagerly<A: Send + 'static>(
     sending: impl Future<Output = Option<Vec<A>>> + Send + 'static,
-) -> Answers<A> {
-    let mut sending = Box::pin(sending) as Answers<A>;
+) -> Responses<A> {
+    let mut sending = Box::pin(sending) as Responses<A>;
     match sending.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(answers) => Box::pin(ready(answers)),
         Poll::Pending => sending,
@@ -107,18 +107,18 @@ impl<R: Send + 'static, A: Send + 'static> Batches<R, A> {
     pub fn new(
         runtime: Handle,
         most_alone: usize,
-        send: impl Fn(Vec<R>) -> Answers<A> + Send + Sync + 'static,
+        send: impl Fn(Vec<R>) -> Responses<A> + Send + Sync + 'static,
     ) -> Arc<Self> {
-        Self::with_most_under_way(MOST_UNDER_WAY, runtime, most_alone, send)
+        Self::with_max_in_flight(MOST_UNDER_WAY, runtime, most_alone, send)
     }
 
     /// Like [`new`](Self::new), but sets the maximum number of batches in flight. Full batches are sent regardless of
     /// this limit. Use a low limit if a batch costs the server much more than each request in it.
-    pub fn with_most_under_way(
+    pub fn with_max_in_flight(
         most_under_way: usize,
         runtime: Handle,
         most_alone: usize,
-        send: impl Fn(Vec<R>) -> Answers<A> + Send + Sync + 'static,
+        send: impl Fn(Vec<R>) -> Responses<A> + Send + Sync + 'static,
     ) -> Arc<Self> {
         let (collected, keys) = (VecDeque::new(), HashSet::new());
         let state = BatchState { alone: 0, under_way: 0, callers: 0, is_hurried: false, collected, keys };
@@ -133,7 +133,7 @@ impl<R: Send + 'static, A: Send + 'static> Batches<R, A> {
     ///
     /// # Errors
     ///
-    /// Returns [`Alone`] if you must send the request yourself, for example because few requests are in flight or the
+    /// Returns [`Unbatched`] if you must send the request yourself, for example because few requests are in flight or the
     /// servers rejected the batch. Keep that value until you have the response.
     ///
     /// # Cancel safety
@@ -141,16 +141,16 @@ impl<R: Send + 'static, A: Send + 'static> Batches<R, A> {
     /// If the future is dropped, the request may already be in flight, but it will not be sent later.
     ///
     /// The future never completes if the runtime that sends the batches shuts down, so apply a timeout.
-    pub async fn ask(
+    pub async fn submit(
         self: &Arc<Self>,
         key: Option<&str>,
         request: impl FnOnce() -> R,
-    ) -> Result<A, Alone<'_, R, A>> {
+    ) -> Result<A, Unbatched<'_, R, A>> {
         let answer = self.collect(key, request)?;
         let answered = WaitingCaller { batches: self, answer }.answer().await;
         answered.ok_or_else(|| {
             self.state.lock().alone += 1;
-            Alone(self)
+            Unbatched(self)
         })
     }
 
@@ -159,14 +159,14 @@ impl<R: Send + 'static, A: Send + 'static> Batches<R, A> {
         self: &Arc<Self>,
         key: Option<&str>,
         request: impl FnOnce() -> R,
-    ) -> Result<oneshot::Receiver<Option<A>>, Alone<'_, R, A>> {
+    ) -> Result<oneshot::Receiver<Option<A>>, Unbatched<'_, R, A>> {
         let mut state = self.state.lock();
         let is_quiet = state.under_way == 0 && state.alone < self.most_alone;
         let is_long = key.is_some_and(|key| key.len() > LONGEST_KEY);
         let key = key.filter(|_| !is_quiet).map(|key| self.hasher.hash_one(key));
         if is_quiet || is_long || key.is_some_and(|key| !state.keys.insert(key)) {
             state.alone += 1;
-            return Err(Alone(self));
+            return Err(Unbatched(self));
         }
         let (answer, answered) = oneshot::channel();
         state.collected.push_back(Collected { key, request: request(), answer });
@@ -205,7 +205,7 @@ impl<R: Send + 'static, A: Send + 'static> Batches<R, A> {
 
     /// Sends the next batch. Returns `None`, and counts this task as gone, if there is nothing to send. Both
     /// happen under the lock, so a request that comes now finds either this task or room for another.
-    fn send_batch(&self, hurries: bool) -> Option<(Answers<A>, Vec<Caller<A>>)> {
+    fn send_batch(&self, hurries: bool) -> Option<(Responses<A>, Vec<Caller<A>>)> {
         let mut state = self.state.lock();
         state.is_hurried &= !hurries;
         let BatchState { collected, keys, under_way, .. } = &mut *state;
@@ -234,9 +234,9 @@ impl<R: Send + 'static, A: Send + 'static> Batches<R, A> {
 }
 
 /// A request that must be sent individually. It counts as in flight until this value is dropped.
-pub struct Alone<'a, R, A>(&'a Batches<R, A>);
+pub struct Unbatched<'a, R, A>(&'a Batches<R, A>);
 
-impl<R, A> Drop for Alone<'_, R, A> {
+impl<R, A> Drop for Unbatched<'_, R, A> {
     fn drop(&mut self) {
         self.0.state.lock().alone -= 1;
     }
@@ -280,7 +280,7 @@ impl<R, A> Drop for WaitingCaller<'_, R, A> {
     }
 }
 
-impl<R, A> fmt::Debug for Alone<'_, R, A> {
+impl<R, A> fmt::Debug for Unbatched<'_, R, A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Alone")
     }

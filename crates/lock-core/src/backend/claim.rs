@@ -49,7 +49,7 @@ pub(crate) enum Mode {
     Shared,
 }
 
-/// The flag in the note that [`Claim::may_come_late`] reads.
+/// The flag in the note that [`Claim::may_be_delayed`] reads.
 const MAY_COME_LATE: u64 = 1;
 
 /// The flag in the note that [`Claim::mark_ending`] sets.
@@ -188,7 +188,7 @@ impl Claim {
     /// first. The next request finds the note, whatever else of the claim has changed meanwhile. A hold that is taken
     /// over from another cluster begins without a note.
     #[must_use]
-    pub fn note(&self) -> &AtomicU64 {
+    pub fn store_state(&self) -> &AtomicU64 {
         &self.note.0
     }
 }
@@ -196,13 +196,13 @@ impl Claim {
 // For the stores of this workspace that use the note for nothing else. These methods may change with any version.
 #[doc(hidden)]
 impl Claim {
-    /// Records that an acquire is about to be sent. The claim [may come late](Self::may_come_late) from now on, unless
+    /// Records that an acquire is about to be sent. The claim [may come late](Self::may_be_delayed) from now on, unless
     /// the returned function is called with [`Effect::None`]. So the flag stays set if the request is cancelled.
     pub fn begin_acquire(&self) -> impl FnOnce(Effect) {
-        let before: u64 = self.note().swap(MAY_COME_LATE, Ordering::Relaxed);
+        let before: u64 = self.store_state().swap(MAY_COME_LATE, Ordering::Relaxed);
         move |effect: Effect| {
             if effect == Effect::None {
-                self.note().store(before, Ordering::Relaxed);
+                self.store_state().store(before, Ordering::Relaxed);
             }
         }
     }
@@ -210,18 +210,18 @@ impl Claim {
     /// Returns whether an acquire may still reach the server after the claim was cleaned up, because it was sent more
     /// than once or got no clear response.
     #[must_use]
-    pub fn may_come_late(&self) -> bool {
-        self.note().load(Ordering::Relaxed) & MAY_COME_LATE != 0
+    pub fn may_be_delayed(&self) -> bool {
+        self.store_state().load(Ordering::Relaxed) & MAY_COME_LATE != 0
     }
 
     /// Records that a request to end the claim is about to be sent. Returns whether an earlier one was recorded.
     pub fn mark_ending(&self) -> bool {
-        self.note().fetch_or(IS_ENDING, Ordering::Relaxed) & IS_ENDING != 0
+        self.store_state().fetch_or(IS_ENDING, Ordering::Relaxed) & IS_ENDING != 0
     }
 
     /// Clears both flags, once the server has confirmed the cleanup.
     pub fn mark_ended(&self) {
-        self.note().store(0, Ordering::Relaxed);
+        self.store_state().store(0, Ordering::Relaxed);
     }
 }
 

@@ -16,7 +16,7 @@ pub use crate::{
     admin::inspect::{InProcessKeys, Inspect, InspectAsync, Inspector},
     any::AnyBackend,
     backend::{
-        batch::{Alone, Answers, Batches, sent_at_once},
+        batch::{Batches, Responses, Unbatched, send_eagerly},
         claim::{Claim, OwnerHex, OwnerId},
         format::{FORMAT, check_format},
         permit_queue::{PermitOffer, PermitQueue, PermitWaiter, Semaphore, Ticket, TicketState},
@@ -58,4 +58,7 @@ pub use crate::util::wait_list::{Contender, First, LocalWaiters};
 pub use crate::util::{cause::WithoutRepeats, pasted::is_wrapping, per_runtime::PerRuntime};
 
 #[allow(deprecated, reason = "programs written against earlier versions use it")]
-pub use crate::util::runtime::present_runtime;
+pub use crate::{
+    deprecated::{Alone, Answers, sent_at_once},
+    util::runtime::present_runtime,
+};

@@ -134,7 +134,7 @@ impl<S: HoldStore> Engine<S> {
         let answers = time::timeout(limit, self.store.renew(&subjects)).await.unwrap_or_default();
         let mut answers = answers.into_iter();
         for lease in leases {
-            let answer = answers.next().unwrap_or_else(|| Err(Error::no_answer(limit)));
+            let answer = answers.next().unwrap_or_else(|| Err(Error::no_response(limit)));
             self.renewed(lease, sent, limit, answer);
         }
     }

@@ -69,21 +69,21 @@ impl OpenEpochs {
     }
 
     /// Updates the cache with the slot's current marker.
-    pub fn note(&self, slot: Slot, marker: Option<&Marker>) {
+    pub fn record(&self, slot: Slot, marker: Option<&Marker>) {
         let epoch = marker.and_then(Marker::open).map_or(NOT_SEEN, Epoch::number);
         self.0[slot.index()].store(epoch, Ordering::Relaxed);
     }
 
     /// Forgets the epoch in which the slot was seen open.
-    #[deprecated = "use `note(slot, None)`"]
+    #[deprecated = "use `record(slot, None)`"]
     pub fn forget(&self, slot: Slot) {
-        self.note(slot, None);
+        self.record(slot, None);
     }
 
     /// Updates the cache with a marker, and returns whether the slot is open in a different epoch than `sent`.
-    #[deprecated = "use `note`: lock-core retries the acquire when the epoch changes"]
+    #[deprecated = "use `record`: lock-core retries the acquire when the epoch changes"]
     pub fn learn(&self, slot: Slot, sent: Epoch, marker: Option<&Marker>) -> bool {
-        self.note(slot, marker);
+        self.record(slot, marker);
         marker.and_then(Marker::open).is_some_and(|epoch| epoch != sent)
     }
 }

@@ -86,7 +86,7 @@ impl Sending<'_> {
     fn refused(&mut self, marker: Option<Marker>, effect: Effect) -> Result<()> {
         self.effect = self.effect.and(effect);
         let sent = self.sent();
-        self.epochs.note(sent.slot, marker.as_ref());
+        self.epochs.record(sent.slot, marker.as_ref());
         let Some(epoch) = marker.as_ref().and_then(Marker::open) else {
             return Err(NotOpen { slot: sent.slot, marker }.error(self.effect));
         };
@@ -103,7 +103,7 @@ impl Sending<'_> {
     fn busy(&self, effect: Effect) -> Effect {
         let sent = self.sent();
         if !sent.was_seen {
-            self.epochs.note(sent.slot, Some(&sent.marker()));
+            self.epochs.record(sent.slot, Some(&sent.marker()));
         }
         self.effect.and(effect)
     }

@@ -47,7 +47,7 @@ pub(crate) fn bounded<T>(
     match check_runtime() {
         Ok(()) => Either::Left(
             time::timeout(limit, request)
-                .map(move |answer| answer.unwrap_or_else(|_| Err(Error::no_answer(limit)))),
+                .map(move |answer| answer.unwrap_or_else(|_| Err(Error::no_response(limit)))),
         ),
         Err(error) => Either::Right(future::ready(Err(error))),
     }

@@ -122,7 +122,7 @@ async fn send(
 ) -> Option<Vec<Reply<Answered>>> {
     // The callers wait no longer than this, and the next batch should not wait for servers that do not answer.
     let sending = time::timeout(limit, send_one(servers, || together(parts, unused)));
-    let reply = sending.await.unwrap_or_else(|_| Reply::no_answer(limit, servers.present_name()));
+    let reply = sending.await.unwrap_or_else(|_| Reply::no_response(limit, servers.present_name()));
     match &reply.result {
         Ok(Answered { answer, revision }) => {
             let answers = answer.op_responses().into_iter().filter_map(|response| match response {
@@ -137,6 +137,6 @@ async fn send(
         }
         Err(_) if reply.effect == Effect::None => None,
         // The refusal is of a single part, and an earlier copy of the others may be executed.
-        Err(_) => Some(parts.iter().map(|_| Reply::no_answer(limit, servers.present_name())).collect()),
+        Err(_) => Some(parts.iter().map(|_| Reply::no_response(limit, servers.present_name())).collect()),
     }
 }

@@ -108,7 +108,7 @@ pub(crate) struct Reply<T> {
 }
 
 impl<T> Reply<T> {
-    pub(crate) fn no_answer(limit: Duration, server: Arc<str>) -> Self {
+    pub(crate) fn no_response(limit: Duration, server: Arc<str>) -> Self {
         Self { result: Err(Failure::NoAnswer(limit)), effect: Effect::Possible, server }
     }
 

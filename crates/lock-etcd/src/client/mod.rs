@@ -99,7 +99,7 @@ impl Lanes {
         let _alone = if self.denied.has(key) {
             None
         } else {
-            match self.batches.ask(Some(key.as_str()), part).await {
+            match self.batches.submit(Some(key.as_str()), part).await {
                 Ok(reply) => return reply.map(read),
                 Err(alone) => Some(alone),
             }

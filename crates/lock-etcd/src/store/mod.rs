@@ -126,7 +126,7 @@ impl EtcdStore {
             // No session will be opened, so only this reports wrong endpoints or credentials.
             let limit: Duration = self.timing.request_timeout();
             let reading = time::timeout(limit, self.get(&identity.name, GetOptions::new())).await;
-            reading.unwrap_or_else(|_| Err(Error::no_answer(limit))).map_err(Error::without_effect)?;
+            reading.unwrap_or_else(|_| Err(Error::no_response(limit))).map_err(Error::without_effect)?;
         }
         Ok(())
     }
@@ -135,7 +135,7 @@ impl EtcdStore {
         let queue = self.prefix.queue(key);
         let asking = self.get(&queue, txn::eldest_first().with_keys_only());
         let limit = self.timing.request_timeout();
-        let found = time::timeout(limit, asking).await.map_err(|_| Error::no_answer(limit))??;
+        let found = time::timeout(limit, asking).await.map_err(|_| Error::no_response(limit))??;
         let entry = |entry: &etcd_client::KeyValue| {
             let name: String = txn::text(entry);
             QueueEntry {
@@ -272,7 +272,7 @@ impl QueueStore for EtcdStore {
         time::timeout(limit, self.grant(&is_granted)).await.unwrap_or_else(|_| {
             if limit < Options::MIN_TTL {
                 // With so short a limit, no server need be at fault.
-                return Err(Error::no_answer(limit));
+                return Err(Error::no_response(limit));
             }
             let message = if is_granted.load(Ordering::Relaxed) {
                 format!(

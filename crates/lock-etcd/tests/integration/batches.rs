@@ -37,7 +37,7 @@ async fn each_refusal_names_its_key() -> Result<()> {
     let locks = connect(etcd.url(), patient()).await?;
     set_no_space(&etcd, "ACTIVATE")?;
     for (refused, key) in lock_all(&locks).await.into_iter().zip(keys()) {
-        assert_refused(refused, ErrorKind::Unavailable, &format!("{key:?}"));
+        assert_rejected(refused, ErrorKind::Unavailable, &format!("{key:?}"));
     }
     set_no_space(&etcd, "DEACTIVATE")
 }

@@ -11,7 +11,8 @@ pub(crate) use std::{
 pub(crate) use anyhow::{Context, Result, ensure};
 pub(crate) use futures_util::future::{join_all, try_join_all};
 pub(crate) use lock_conformance::{
-    PATIENCE, Waiter, assert_refused, becomes, eventually, hand_over, leases_of, log, served, soon, wait,
+    HANG_TIMEOUT, Waiter, assert_handoff, assert_rejected, becomes, eventually, log, options_with_ttl,
+    served, soon, wait,
 };
 pub(crate) use lock_core::backend::{Effect, with_background};
 pub(crate) use lock_etcd::{ErrorKind, EtcdLocker, LockGuard, Options, Target};
@@ -62,7 +63,7 @@ pub(crate) async fn proxied(options: Options) -> Result<(Etcd, Proxy, EtcdLocker
 
 /// Asks until the answer is yes.
 pub(crate) async fn until<F: Future<Output = Result<()>>>(what: &str, probe: impl FnMut() -> F) {
-    eventually(what, PATIENCE.get(), probe).await;
+    eventually(what, HANG_TIMEOUT.get(), probe).await;
 }
 
 /// Waits until a lock can be had, and gives it back.
@@ -104,7 +105,7 @@ pub(crate) fn set_no_space(etcd: &Etcd, action: &str) -> Result<()> {
 
 /// Does `work`, of which all first requests come before any answer.
 pub(crate) async fn at_once<T>(etcd: &Etcd, work: impl Future<Output = T>) -> Result<T> {
-    lock_conformance::at_once(|| etcd.pause(), || etcd.resume(), work).await
+    lock_conformance::run_concurrently(|| etcd.pause(), || etcd.resume(), work).await
 }
 
 /// Polls `future` once, without a waker that would have it polled again.

@@ -15,7 +15,7 @@ use crate::common::*;
 /// The error of connecting to `target`, which must come soon, and not repeat the password.
 async fn refused(target: Target, kind: ErrorKind, words: &str) {
     let connected = soon("the refusal", EtcdLocker::connect(target, patient())).await;
-    assert_eq!(assert_refused(connected, kind, words).effect(), Effect::None);
+    assert_eq!(assert_rejected(connected, kind, words).effect(), Effect::None);
 }
 
 /// Starts a web server that knows nothing.
@@ -53,7 +53,7 @@ async fn what_is_no_server_is_named() -> Result<()> {
     let locks = connect(cluster.urls(), patient()).await?;
     let corrupt = r#"{"action": "ACTIVATE", "memberID": "1", "alarm": "CORRUPT"}"#;
     cluster[0].call("/v3/maintenance/alarm", corrupt)?;
-    assert_refused(locks.try_lock("a").await, ErrorKind::Unavailable, "CORRUPT");
+    assert_rejected(locks.try_lock("a").await, ErrorKind::Unavailable, "CORRUPT");
     Ok(())
 }
 
@@ -68,7 +68,7 @@ async fn a_waiter_is_never_told_of_another_key() -> Result<()> {
     way.retarget(proxy.address());
     way.reset_all();
     for waiting in waiting {
-        assert_refused(soon("the refusal", waiting).await?, ErrorKind::UnsafeConfig, "gRPC proxy");
+        assert_rejected(soon("the refusal", waiting).await?, ErrorKind::UnsafeConfig, "gRPC proxy");
     }
     drop(held);
     Ok(())
@@ -89,7 +89,7 @@ async fn an_endless_entry_of_a_slot_is_named() -> Result<()> {
     let copied = format!("lock/{:02x}/a:{:032x}", slot.index(), 7);
     let mut operator = lock_etcd::etcd_client::Client::connect([etcd.url()], None).await?;
     operator.put(&*copied, format!("epoch:{epoch}"), None).await?;
-    assert_refused(soon("the refusal", locks.lock("a")).await, ErrorKind::UnsafeConfig, &copied);
+    assert_rejected(soon("the refusal", locks.lock("a")).await, ErrorKind::UnsafeConfig, &copied);
     etcd.delete(&copied)?;
     Ok(soon("the lock", locks.lock("a")).await?.release().await?)
 }
@@ -149,11 +149,11 @@ async fn many_claims_need_rights_too() -> Result<()> {
     for refused in
         join_all((0..100).map(async |number| locks.try_lock(&format!("orders/{number}")).await)).await
     {
-        assert_refused(refused, ErrorKind::Auth, "under the prefix");
+        assert_rejected(refused, ErrorKind::Auth, "under the prefix");
     }
     // The watch of a waiter was granted before; the next one is not.
     way.reset_all();
-    assert_refused(soon("the refusal", waiting).await?, ErrorKind::Auth, "under the prefix");
+    assert_rejected(soon("the refusal", waiting).await?, ErrorKind::Auth, "under the prefix");
     grant_rights(&etcd, "READ", BELOW_PREFIX)?;
     refused(as_user(etcd.address(), "app")?, ErrorKind::Auth, "allowed to read and write").await;
     Ok(())
@@ -177,7 +177,7 @@ async fn an_inspector_writes_nothing_and_needs_only_read_permission() -> Result<
     grant_rights(&etcd, "READ", BELOW_PREFIX)?;
     let locks: EtcdLocker = inspect().await?;
     let holder: LockHolder = locks.holder("a").await?.context("the lock is held")?;
-    assert_refused(
+    assert_rejected(
         locks.evict(&holder, Evict::AtOnce, Identity::here("ann")).await,
         ErrorKind::Auth,
         "under the prefix",
@@ -199,7 +199,7 @@ async fn a_forbidden_key_takes_no_batches_apart() -> Result<()> {
         let keys = iter::once("x".to_owned()).chain((0..200).map(|number| format!("orders/{number}")));
         let mut locked = at_once(&etcd, join_all(keys.map(async |key| locks.lock(&key).await))).await?;
         requests = etcd.requests()? - before;
-        assert_refused(locked.remove(0), ErrorKind::Auth, "under the prefix");
+        assert_rejected(locked.remove(0), ErrorKind::Auth, "under the prefix");
         for guard in locked {
             guard?.release().await?;
         }
@@ -210,10 +210,10 @@ async fn a_forbidden_key_takes_no_batches_apart() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_release_without_the_lease_fix_causes_one_warning() -> Result<()> {
-    log::keep();
+    log::capture();
     let etcd = Etcd::start()?;
     connect(etcd.url(), long()).await?.lock("a").await?.release().await?;
-    let warned = log::warnings_of(&etcd.address().to_string()).concat();
+    let warned = log::warnings_containing(&etcd.address().to_string()).concat();
     // Both changes are in the same releases.
     let expected = usize::from(!renews_with_rights_only(&etcd));
     assert_eq!(warned.matches("can expire a lease").count(), expected, "{warned}");
@@ -296,7 +296,7 @@ async fn an_expired_login_ends_no_wait() -> Result<()> {
     // What ends all logins of the user, as time does.
     etcd.call("/v3/auth/user/changepw", r#"{"name": "app", "password": "secret"}"#)?;
     let before = proxy.connections();
-    hand_over(&one, &other, "a").await;
+    assert_handoff(&one, &other, "a").await;
     assert_eq!(proxy.connections(), before + 1, "the server is healthy, and there is one login");
     Ok(held.release().await?)
 }

@@ -44,7 +44,7 @@ async fn what_operators_end_is_lost_and_awaited_anew() -> Result<()> {
         revoke(&etcd, &holder, "a").await?;
         soon("the loss", guard.lost()).await;
         soon("the loss", same_session.lost()).await;
-        assert_refused(guard.release().await, ErrorKind::Lost, "");
+        assert_rejected(guard.release().await, ErrorKind::Lost, "");
         usable(&holder, "a").await;
     }
     Ok(())
@@ -80,17 +80,17 @@ async fn an_unseen_acquire_is_undone() -> Result<()> {
         proxy.set(ToClient, Stall);
         let cut_off = async {
             becomes("places of the try", 1, places).await;
-            proxy.refuse(true);
+            proxy.reject_connections(true);
             proxy.reset_all();
             proxy.set(ToClient, Pass);
         };
         let (tried, ()) = tokio::join!(locks.try_lock("a"), cut_off);
-        assert_eq!(assert_refused(tried, ErrorKind::Unavailable, "").effect(), Effect::Possible);
+        assert_eq!(assert_rejected(tried, ErrorKind::Unavailable, "").effect(), Effect::Possible);
         assert_eq!(places()?, 1, "no undo has reached the server");
         if is_full {
             set_no_space(&etcd, "ACTIVATE")?;
         }
-        proxy.refuse(false);
+        proxy.reject_connections(false);
         becomes("places after the undo", 0, places).await;
         if is_full {
             set_no_space(&etcd, "DEACTIVATE")?;
@@ -172,14 +172,14 @@ async fn a_broken_connection_costs_few_looks() -> Result<()> {
     let (etcd, proxy, locks) = proxied(long()).await?;
     let guards = hold_many(&locks, HOLDS).await?;
     watched(&etcd, HOLDS as u64).await;
-    proxy.refuse(true);
+    proxy.reject_connections(true);
     proxy.reset_all();
     watched(&etcd, 0).await;
     let before = etcd.requests()?;
     // What goes unnoticed by the new watches is found by the looks.
     let name = guards[0].key().as_str().replace('/', "%2F");
     etcd.delete(&etcd.keys(&format!("lock/{name}:"))?.remove(0))?;
-    proxy.refuse(false);
+    proxy.reject_connections(false);
     soon("the loss", guards[0].lost()).await;
     becomes("new watches", true, || Ok(etcd.watches()? >= HOLDS as u64 - 1)).await;
     // why: looks may still be under way; too short a time hides a fault but invents none
@@ -210,7 +210,7 @@ async fn an_unpolled_caller_holds_up_nobody() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn given_up_tries_use_nothing_up() -> Result<()> {
     let etcd = Etcd::start()?;
-    let locks = connect(etcd.url(), long().with_request_timeout(PATIENCE.get())).await?;
+    let locks = connect(etcd.url(), long().with_request_timeout(HANG_TIMEOUT.get())).await?;
     let held = locks.lock("held").await?;
     let mut names = HashSet::new();
     for key in ["free", "held"].repeat(20) {
@@ -234,7 +234,7 @@ async fn given_up_tries_use_nothing_up() -> Result<()> {
 async fn a_try_may_outlive_its_runtime() -> Result<()> {
     let etcd = Etcd::start()?;
     // The undo waits for the outcome of the try, and for a quarter of this if none comes.
-    let options = long().with_ttl(20 * PATIENCE.get()).with_request_timeout(6 * PATIENCE.get());
+    let options = long().with_ttl(20 * HANG_TIMEOUT.get()).with_request_timeout(6 * HANG_TIMEOUT.get());
     let locks = connect(etcd.url(), options).await?;
     etcd.pause()?;
     tokio::task::block_in_place(|| {
@@ -251,7 +251,7 @@ async fn a_try_may_outlive_its_runtime() -> Result<()> {
 fn compute_until(guard: LockGuard, is_over: &AtomicBool) -> bool {
     drop(guard);
     let begun = Instant::now();
-    while !is_over.load(Ordering::Relaxed) && begun.elapsed() < PATIENCE.get() {
+    while !is_over.load(Ordering::Relaxed) && begun.elapsed() < HANG_TIMEOUT.get() {
         // why: a computation, which no condition ends but its own
         thread::sleep(Duration::from_millis(1));
     }
@@ -262,7 +262,7 @@ fn compute_until(guard: LockGuard, is_over: &AtomicBool) -> bool {
 async fn a_thread_that_computes_keeps_no_key() -> Result<()> {
     let etcd = Etcd::start()?;
     // No request is given up while the thread computes.
-    let options = long().with_ttl(20 * PATIENCE.get()).with_request_timeout(2 * PATIENCE.get());
+    let options = long().with_ttl(20 * HANG_TIMEOUT.get()).with_request_timeout(2 * HANG_TIMEOUT.get());
     let locks = connect(etcd.url(), options).await?;
     for gives_up in [false, true] {
         let guard = locks.lock("a").await?;

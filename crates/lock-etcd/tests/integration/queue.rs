@@ -17,7 +17,7 @@ async fn each_step_costs_one_request() -> Result<()> {
     const WAITERS: usize = 100;
     let etcd = Etcd::start()?;
     // So many requests at once take a busy machine a while.
-    let locks = connect(etcd.url(), long().with_request_timeout(PATIENCE.get())).await?;
+    let locks = connect(etcd.url(), long().with_request_timeout(HANG_TIMEOUT.get())).await?;
     // The stream of watches is opened for the first hold that lasts, and stays open.
     let lasting = locks.lock("lasting").await?;
     watched(&etcd, 1).await;
@@ -80,7 +80,7 @@ async fn who_queues_again_is_behind() -> Result<()> {
     let (etcd, proxy, other) = proxied(long()).await?;
     let one = connect(etcd.url(), long()).await?;
     // The stream of watches stands.
-    hand_over(&one, &other, "a").await;
+    assert_handoff(&one, &other, "a").await;
     for _ in 0..3 {
         let guard = one.lock("a").await?;
         proxy.set(ToServer, Delay(scaled(Duration::from_millis(300))));
@@ -114,7 +114,7 @@ async fn the_evicted_may_release_early() -> Result<()> {
         let waiting = waiter(&other, "a", 1).await;
         ensure!(other.evict(&holder(&other).await?, Evict::ToldFirst, ann()).await?);
         if asks {
-            assert_refused(guard.verify().await, ErrorKind::Lost, "");
+            assert_rejected(guard.verify().await, ErrorKind::Lost, "");
         }
         soon("the loss", guard.lost()).await;
         let kept = holder(&other).await?;
@@ -143,7 +143,7 @@ async fn who_cannot_be_told_is_evicted_at_once() -> Result<()> {
     earlier.put(entry.as_str(), "", Some(PutOptions::new().with_lease(lease))).await?;
     let waiting = waiter(&locks, "a", 1).await;
     let seen = holder(&locks).await?;
-    assert_refused(locks.evict(&seen, Evict::ToldFirst, ann()).await, ErrorKind::Unsupported, "--now");
+    assert_rejected(locks.evict(&seen, Evict::ToldFirst, ann()).await, ErrorKind::Unsupported, "--now");
     assert_eq!(holder(&locks).await?.fencing_token, seen.fencing_token, "it still holds the key");
     ensure!(locks.evict(&seen, Evict::AtOnce, ann()).await?);
     Ok(served(waiting).await.release().await?)
@@ -157,7 +157,7 @@ async fn an_unanswered_eviction_takes_place_once() -> Result<()> {
         let guard = locks.lock("a").await?;
         let seen = holder(&locks).await?;
         proxy.set(ToClient, Delay(scaled(Duration::from_millis(300))));
-        let evicting = eventually("an answer", PATIENCE.get(), || operator.evict(&seen, how, ann()));
+        let evicting = eventually("an answer", HANG_TIMEOUT.get(), || operator.evict(&seen, how, ann()));
         let losing = async {
             soon("the loss", guard.lost()).await;
             // The answer is still on its way.
@@ -214,14 +214,14 @@ async fn many_waiters_hide_no_holder() -> Result<()> {
 /// the run.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_record_waits_for_space() -> Result<()> {
-    log::keep();
+    log::capture();
     let etcd = Etcd::start()?;
     let locks = connect(etcd.url(), long()).await?;
     let Once::Mine(run) = locks.once("a", &Run::named("1")).await? else { panic!("nobody has done it") };
     set_no_space(&etcd, "ACTIVATE")?;
     let recording = tokio::spawn(run.done());
     becomes("a warning", true, || {
-        let warned = log::warnings_of(&etcd.address().to_string()).concat();
+        let warned = log::warnings_containing(&etcd.address().to_string()).concat();
         Ok(warned.contains("cannot write the run history") && warned.contains("database is full"))
     })
     .await;

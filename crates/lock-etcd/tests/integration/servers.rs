@@ -19,16 +19,19 @@ async fn shorter_leases_make_no_two_holders() -> Result<()> {
         let cluster = Etcd::builder().member_flag(0, "--election-timeout=5000").start_cluster(3)?;
         cluster.move_leader(leader)?;
         let proxy = Proxy::start(cluster[0].address())?;
-        let holder =
-            eventually("a session", PATIENCE.get(), || connect(proxy.address(), leases_of(TTL.get()))).await;
-        let guard = eventually("a lock", PATIENCE.get(), || holder.lock("a")).await;
+        let holder = eventually("a session", HANG_TIMEOUT.get(), || {
+            connect(proxy.address(), options_with_ttl(TTL.get()))
+        })
+        .await;
+        let guard = eventually("a lock", HANG_TIMEOUT.get(), || holder.lock("a")).await;
         proxy.set(ToServer, Stall);
         proxy.set(ToClient, Stall);
         if leader == 0 {
             cluster[0].kill()?;
         }
         // Until the others have elected another leader, no session can be opened.
-        let rival = eventually("a session", PATIENCE.get(), || connect(cluster[1].url(), patient())).await;
+        let rival =
+            eventually("a session", HANG_TIMEOUT.get(), || connect(cluster[1].url(), patient())).await;
         let next = soon("the end of the lease", rival.lock("a")).await?;
         ensure!(!guard.is_held(), "two believe that they hold the key");
         next.release().await?;
@@ -44,7 +47,7 @@ async fn a_lagging_member_makes_no_two_holders() -> Result<()> {
     let holder = connect(cluster[0].url(), patient()).await?;
     let urls = [cluster[1].url(), cluster[0].url()].join(",");
     for _ in 0..3 {
-        let rival = eventually("a session", PATIENCE.get(), || connect(&urls, impatient())).await;
+        let rival = eventually("a session", HANG_TIMEOUT.get(), || connect(&urls, impatient())).await;
         rival.lock("b").await?.release().await?;
         cluster[1].pause()?;
         for _ in 0..50 {
@@ -64,7 +67,7 @@ async fn a_lagging_member_makes_no_two_holders() -> Result<()> {
 
 /// Two etcds, each a cluster of its own. As they come, etcd itself has the same number for both.
 fn two_clusters(are_alike: bool) -> Result<(Etcd, Etcd)> {
-    let start = || if are_alike { Etcd::builder().as_it_comes().start() } else { Etcd::start() };
+    let start = || if are_alike { Etcd::builder().default_config().start() } else { Etcd::start() };
     Ok((start()?, start()?))
 }
 
@@ -83,7 +86,7 @@ async fn endpoints_of_two_clusters_are_refused() -> Result<()> {
     for are_alike in [false, true] {
         let (one, other) = two_clusters(are_alike)?;
         for urls in [[one.url(), other.url()], [other.url(), one.url()]] {
-            assert_refused(
+            assert_rejected(
                 connect(urls.join(","), patient()).await,
                 ErrorKind::UnsafeConfig,
                 "different clusters",
@@ -103,11 +106,11 @@ async fn a_cluster_that_comes_later_grants_nothing() -> Result<()> {
         let locks = connect(format!("http://{},{}", proxy.address(), other.url()), patient()).await?;
         other.restart()?;
         let _guard = connect(one.url(), patient()).await?.lock("a").await?;
-        proxy.refuse(true);
+        proxy.reject_connections(true);
         proxy.reset_all();
         is_refused(&locks).await;
         ensure!(other.keys("lock/")?.is_empty(), "something was written there");
-        proxy.refuse(false);
+        proxy.reject_connections(false);
         usable(&locks, "b").await;
     }
     Ok(())
@@ -169,8 +172,11 @@ async fn a_frozen_member_is_left_soon() -> Result<()> {
         let guard = locks.lock("held").await?;
         cluster[frozen].pause()?;
         usable(&locks, "a").await;
-        usable(&eventually("a first lock", PATIENCE.get(), || connect(urls.join(","), long())).await, "a")
-            .await;
+        usable(
+            &eventually("a first lock", HANG_TIMEOUT.get(), || connect(urls.join(","), long())).await,
+            "a",
+        )
+        .await;
         cluster[frozen].resume()?;
         guard.verify().await?;
         guard.release().await?;
@@ -203,7 +209,7 @@ async fn a_server_without_leader_is_not_pinged_much() -> Result<()> {
 fn a_stopped_process_keeps_no_lost_session() -> Result<()> {
     let etcd = Etcd::start()?;
     let stopped = runtime::Builder::new_current_thread().enable_all().build()?;
-    let connecting = connect(etcd.url(), leases_of(3 * TTL.get()));
+    let connecting = connect(etcd.url(), options_with_ttl(3 * TTL.get()));
     let holder = stopped.block_on(with_background(stopped.handle().clone(), connecting))?;
     let guard = stopped.block_on(holder.lock("a"))?;
     let lease = stopped.block_on(holder.queue("a"))?[0].lease;

@@ -44,7 +44,7 @@ async fn an_eviction_of_many_readers_keeps_its_token_while_they_leave() -> Resul
     // More than etcd's limit of 128 operations per transaction.
     const READERS: usize = 130;
     let etcd = Etcd::start()?;
-    let locks = connect(etcd.url(), long().with_request_timeout(PATIENCE.get())).await?;
+    let locks = connect(etcd.url(), long().with_request_timeout(HANG_TIMEOUT.get())).await?;
     let oldest = locks.lock_shared("a").await?;
     let others = try_join_all((1..READERS).map(|_| locks.lock_shared("a"))).await?;
     let holder: LockHolder = locks.holder("a").await?.context("the readers hold the lock")?;

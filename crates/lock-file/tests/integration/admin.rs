@@ -113,9 +113,9 @@ async fn inspecting_changes_nothing() {
     let (directory, locks) = locks();
     let options: Options = Options::default().with_inspect_only(true);
     let missing = FileLocker::open_with(directory.path().join("missing"), &options);
-    assert_refused(missing, ErrorKind::InvalidInput, "does not exist");
+    assert_rejected(missing, ErrorKind::InvalidInput, "does not exist");
     let inspector: FileLocker = FileLocker::open_with(directory.path(), &options).unwrap();
-    assert_refused(inspector.lock(KEY).await, ErrorKind::InvalidInput, "with_inspect_only");
+    assert_rejected(inspector.lock(KEY).await, ErrorKind::InvalidInput, "with_inspect_only");
     assert_eq!(holder(&inspector, KEY).await, None);
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
 

@@ -37,13 +37,13 @@ async fn a_deleted_file_is_made_again() {
     let new = served(waiter).await;
     assert!(new.fencing_token() > old.fencing_token());
     assert!(old.is_held(), "no question to the file was asked yet");
-    assert_refused(old.release().await, ErrorKind::Lost, "deleted");
+    assert_rejected(old.release().await, ErrorKind::Lost, "deleted");
     new.verify().await.expect("the release of the old file leaves the new one");
     assert!(locks.try_lock(KEY).await.unwrap().is_none());
 
-    assert_refused(verified.verify().await, ErrorKind::Lost, "");
+    assert_rejected(verified.verify().await, ErrorKind::Lost, "");
     assert!(!verified.is_held());
-    assert_refused(verified.run(async {}).await, ErrorKind::Lost, "its lock file was deleted");
+    assert_rejected(verified.run(async {}).await, ErrorKind::Lost, "its lock file was deleted");
     soon("a loss that was seen", verified.lost()).await;
 }
 
@@ -54,14 +54,14 @@ async fn what_is_no_lock_file_is_left_alone() {
     fs::write(&precious, "all we have").unwrap();
     fs::copy(&precious, &path).unwrap();
     let words = "orders%2F42.lock: this is not a lock file";
-    assert_refused(locks.lock(KEY).await, ErrorKind::UnsafeConfig, words);
+    assert_rejected(locks.lock(KEY).await, ErrorKind::UnsafeConfig, words);
     assert_eq!(fs::read_to_string(&path).unwrap(), "all we have");
     fs::remove_file(&path).unwrap();
     symlink(&precious, &path).unwrap();
-    assert_refused(locks.lock(KEY).await, ErrorKind::UnsafeConfig, "symbolic link");
+    assert_rejected(locks.lock(KEY).await, ErrorKind::UnsafeConfig, "symbolic link");
     assert_eq!(fs::read_to_string(&precious).unwrap(), "all we have");
-    assert_refused(FileLocker::open(&precious), ErrorKind::InvalidInput, "not a directory");
-    assert_refused(FileLocker::open(""), ErrorKind::InvalidInput, "invalid lock directory");
+    assert_rejected(FileLocker::open(&precious), ErrorKind::InvalidInput, "not a directory");
+    assert_rejected(FileLocker::open(""), ErrorKind::InvalidInput, "invalid lock directory");
 }
 
 /// Whoever may open a file for reading may lock it.
@@ -116,7 +116,7 @@ async fn waiters_keep_their_order_until_the_close() {
     };
     let (waited, ()) =
         soon("a wait that ends with its locker", async { tokio::join!(locks.lock(KEY), closing) }).await;
-    assert_refused(waited, ErrorKind::Closed, "");
+    assert_rejected(waited, ErrorKind::Closed, "");
 }
 
 /// A command without a runtime may try, and wait later in one that did not exist when the locker was made.
@@ -158,7 +158,7 @@ async fn a_run_counts_if_its_file_is_there() {
     let run = Run::named("1");
     let late = begin(&locks, &run).await;
     fs::remove_dir_all(directory.path()).unwrap();
-    assert_refused(late.done().await, ErrorKind::Lost, "");
+    assert_rejected(late.done().await, ErrorKind::Lost, "");
     let done = begin(&locks, &run).await;
     done.mark_done("begun").await.unwrap();
     // One that fails after it was recorded is given to nobody again.

@@ -2,7 +2,7 @@
 
 use std::{fs, time::Duration};
 
-use lock_conformance::{assert_refused, do_run, served, soon, wait};
+use lock_conformance::{assert_rejected, do_run, served, soon, wait};
 use lock_core::{Once, Run, RunGuard};
 use lock_file::{ErrorKind, FileLocker};
 use tempfile::{TempDir, tempdir};

@@ -8,7 +8,7 @@ use std::{
     time::Instant,
 };
 
-use lock_conformance::run_again;
+use lock_conformance::test_subprocess;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, setrlimit, test_kill_process};
 use test_cluster::timing::TIMED_OUT;
 
@@ -66,7 +66,7 @@ fn another_process_obeys() {
 }
 
 fn process(directory: impl AsRef<Path>, role: &str) -> Command {
-    let mut command = run_again("processes::another_process_obeys");
+    let mut command = test_subprocess("processes::another_process_obeys");
     command.env(ROLE, format!("{role} {}", directory.as_ref().display())).stdout(Stdio::null());
     command
 }

@@ -133,7 +133,7 @@ impl Client {
     /// Like [`call`](Self::call), but applies the request timeout.
     pub(crate) async fn bounded(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Reply> {
         let result = time::timeout(self.request_timeout, self.call(method, path, body)).await;
-        result.unwrap_or_else(|_| Err(Error::no_answer(self.request_timeout).with_server(&self.server)))
+        result.unwrap_or_else(|_| Err(Error::no_response(self.request_timeout).with_server(&self.server)))
     }
 
     /// Sends a GET request on a connection of its own, and returns as soon as the response begins.

@@ -97,8 +97,9 @@ impl Lease {
         }
         let Some(identity) = identity else {
             // Another program has cleared the holder. As after an eviction, it cannot renew, and others wait for a TTL.
-            state.holder =
-                state.holder.map(|id| LockHolder::new(state.key.clone(), self.token(), id).nobody());
+            state.holder = state
+                .holder
+                .map(|id| LockHolder::new(state.key.clone(), self.token(), id).placeholder_owner());
             state.identity = None;
             return Ok(state);
         };

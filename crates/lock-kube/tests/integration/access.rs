@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use lock_conformance::{PATIENCE, assert_refused, eventually, hand_over, run_again};
+use lock_conformance::{PATIENCE, assert_rejected, eventually, hand_over, run_again};
 use lock_kube::{ErrorKind, KubeLocker, LockGuard, Options};
 use serde_json::{Value, json};
 use test_cluster::{
@@ -30,7 +30,7 @@ async fn get_create_and_update_are_sufficient() -> Result<()> {
     let options: Options = Options::default().with_ttl(scaled(Duration::from_secs(30)));
     let waiter: KubeLocker = KubeLocker::connect(&url, options).await?;
     hand_over(&holder, &waiter, "leader").await;
-    assert_refused(holder.holders(None).await, ErrorKind::Auth, "allows `list` on `leases`");
+    assert_rejected(holder.holders(None).await, ErrorKind::Auth, "allows `list` on `leases`");
     Ok(())
 }
 
@@ -45,7 +45,7 @@ async fn a_missing_permission_is_named() -> Result<()> {
     ] {
         let url: String = namespace.url_with(&namespace.account(&granted)?)?;
         let locks: KubeLocker = KubeLocker::connect(url, patient()).await?;
-        assert_refused(locks.lock(key).await, ErrorKind::Auth, &format!("allows `{missing}` on `leases`"));
+        assert_rejected(locks.lock(key).await, ErrorKind::Auth, &format!("allows `{missing}` on `leases`"));
     }
     Ok(())
 }
@@ -59,7 +59,7 @@ async fn a_standby_survives_a_temporary_denial() -> Result<()> {
     assert!(locks.holder("leader").await?.is_none());
 
     namespace.url_with("wrong-secret")?;
-    assert_refused(locks.holder("leader").await, ErrorKind::Unavailable, "authentication failed");
+    assert_rejected(locks.holder("leader").await, ErrorKind::Unavailable, "authentication failed");
     namespace.url_with(&token)?;
     assert!(locks.holder("leader").await?.is_none());
 
@@ -68,7 +68,7 @@ async fn a_standby_survives_a_temporary_denial() -> Result<()> {
     let denied = eventually("a denial", PATIENCE.get(), || async {
         locks.holder("leader").await.err().ok_or("the Role still applies")
     });
-    assert_refused(Err::<(), _>(denied.await), ErrorKind::Unavailable, "allows `get` on `leases`");
+    assert_rejected(Err::<(), _>(denied.await), ErrorKind::Unavailable, "allows `get` on `leases`");
     let led = time::timeout(Duration::from_millis(500), locks.lead("leader", |_| async {})).await;
     assert!(led.is_err(), "the standby has left the election: {led:?}");
     Ok(())
@@ -79,7 +79,7 @@ async fn a_rotated_token_is_used() -> Result<()> {
     let namespace: Namespace = Namespace::create().await?;
     let locks: KubeLocker =
         KubeLocker::connect(namespace.url_with(&namespace.account(&["get"])?)?, patient()).await?;
-    assert_refused(locks.try_lock("leader").await, ErrorKind::Auth, "allows `create`");
+    assert_rejected(locks.try_lock("leader").await, ErrorKind::Auth, "allows `create`");
     namespace.url_with(&namespace.account(&["get", "create", "update"])?)?;
     Ok(locks.lock("leader").await?.release().await?)
 }
@@ -104,7 +104,7 @@ async fn connecting_names_what_is_wrong() -> Result<()> {
     ] {
         for is_inspect_only in [false, true] {
             let options: Options = patient().with_inspect_only(is_inspect_only);
-            assert_refused(KubeLocker::connect(&url, options).await, kind, words);
+            assert_rejected(KubeLocker::connect(&url, options).await, kind, words);
         }
     }
     Ok(())

@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use lock_conformance::{assert_held_for, becomes, leases_of, soon};
+use lock_conformance::{assert_held_for, becomes, options_with_ttl, soon};
 use lock_kube::{FencingToken, Key, KubeLocker, KubeRegister, Lease, LockGuard};
 use lock_register::{Register, State};
 use test_cluster::{Scaled, kube::Elector};
@@ -20,7 +20,7 @@ const GO_TTL: Scaled = Scaled::from_secs(12);
 #[tokio::test(flavor = "multi_thread")]
 async fn go_and_rust_leaders_succeed_each_other() -> Result<()> {
     let namespace: Namespace = Namespace::create().await?;
-    let locks: KubeLocker = namespace.locker(leases_of(OUR_TTL.get())).await?;
+    let locks: KubeLocker = namespace.locker(options_with_ttl(OUR_TTL.get())).await?;
     let first: [LockGuard; 1] = [locks.lock("leader").await?];
     let go: Elector = Elector::start(namespace.kube, &namespace.name, "leader", GO_TTL.get())?;
     assert_held_for(&first, OUR_TTL.get() * 5 / 4).await;

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
-use lock_conformance::{assert_refused, becomes, do_run};
+use lock_conformance::{assert_rejected, becomes, do_run};
 use lock_kube::{ErrorKind, Identity, Key, KubeLocker, KubeRegister, LockGuard};
 use lock_register::{Register, State};
 use serde_json::{Value, json};
@@ -105,15 +105,15 @@ async fn an_unreadable_lease_is_never_free() -> Result<()> {
     ] {
         let lease: Value = json!({ "metadata": { "name": name, "annotations": annotations }, "spec": spec });
         namespace.post(&namespace.leases(""), &lease)?;
-        assert_refused(locks.lock(name).await, ErrorKind::UnsafeConfig, words);
-        assert_refused(locks.holder(name).await, ErrorKind::UnsafeConfig, &format!("the Lease {name:?}"));
+        assert_rejected(locks.lock(name).await, ErrorKind::UnsafeConfig, words);
+        assert_rejected(locks.holder(name).await, ErrorKind::UnsafeConfig, &format!("the Lease {name:?}"));
     }
 
     // Listing only fails for a Lease that is known to be under the locker's prefix.
     locks.holders(None).await?;
     let newer: Value = json!({ "lock-kube/state": "format 2\nkey original\n" });
     namespace.patch("original", &json!({ "metadata": { "annotations": newer } }))?;
-    assert_refused(locks.holders(None).await, ErrorKind::UnsafeConfig, "the Lease \"original\"");
+    assert_rejected(locks.holders(None).await, ErrorKind::UnsafeConfig, "the Lease \"original\"");
     namespace.locker(patient().with_prefix("other")).await?.holders(None).await?;
     Ok(())
 }
@@ -135,7 +135,7 @@ async fn sweep_only_deletes_our_old_and_free_leases() -> Result<()> {
     }
 
     let url: String = namespace.url_with(&namespace.account(&["list"])?)?;
-    assert_refused(
+    assert_rejected(
         KubeLocker::connect(url, patient()).await?.sweep().await,
         ErrorKind::Auth,
         "allows `delete`",

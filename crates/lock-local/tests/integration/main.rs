@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use lock_conformance::assert_refused;
+use lock_conformance::assert_rejected;
 use lock_local::{AnyLocker, ErrorKind, LocalLocker, lock_core::Locker};
 use tokio::{
     task::{self, JoinSet},
@@ -44,7 +44,7 @@ async fn keys_are_held_together_or_refused() {
     assert!(both.fencing_token("b").unwrap() > earlier);
     assert!(both.fencing_token("a").is_some() && both.fencing_token("c").is_none());
     for (keys, why) in [(&["a", "b", "a"][..], "twice"), (&[], "one key"), (&["a", ""], "empty")] {
-        assert_refused(locks.lock_all(keys).await, ErrorKind::InvalidInput, why);
+        assert_rejected(locks.lock_all(keys).await, ErrorKind::InvalidInput, why);
     }
 }
 
@@ -95,11 +95,11 @@ async fn one_timeout_is_for_all_keys() {
 async fn leaders_hear_what_waiting_does_not_cure() {
     let locks = LocalLocker::new();
     let endless = |_| future::pending::<()>();
-    assert_refused(locks.lead("", endless).await, ErrorKind::InvalidInput, "");
+    assert_rejected(locks.lead("", endless).await, ErrorKind::InvalidInput, "");
     let cannot_wait = AnyLocker::try_only(Locker::clone(&locks));
-    assert_refused(cannot_wait.lead(KEY, endless).await, ErrorKind::Unsupported, "");
+    assert_rejected(cannot_wait.lead(KEY, endless).await, ErrorKind::Unsupported, "");
     locks.close().await;
-    assert_refused(locks.lead(KEY, endless).await, ErrorKind::Closed, "");
+    assert_rejected(locks.lead(KEY, endless).await, ErrorKind::Closed, "");
 }
 
 #[cfg(feature = "testing")]

@@ -20,8 +20,8 @@ async fn a_failure_of_a_huge_semaphore_is_reported() {
     locks.fail_with(Some(ErrorKind::Unavailable));
     let permits: Permits = AnyLocker::from(locks).permits("gpu", usize::MAX);
     let (first, second) = tokio::join!(permits.acquire(), permits.acquire());
-    assert_refused(first, ErrorKind::Unavailable, "simulated");
-    assert_refused(second, ErrorKind::Unavailable, "simulated");
+    assert_rejected(first, ErrorKind::Unavailable, "simulated");
+    assert_rejected(second, ErrorKind::Unavailable, "simulated");
 }
 
 #[test]

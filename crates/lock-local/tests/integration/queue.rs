@@ -81,7 +81,7 @@ fn waiters_are_served_after_a_close() {
     let guard = holder(&locks);
     let mut waiter = waiter(&locks);
     tokio_test::block_on(locks.close());
-    assert_refused(locks.blocking_lock(KEY), ErrorKind::Closed, "");
+    assert_rejected(locks.blocking_lock(KEY), ErrorKind::Closed, "");
     drop(guard);
     tokio_test::block_on(assert_ready_ok!(waiter.poll()).release()).unwrap();
     assert_eq!(locks.keys_in_use(), 0);

@@ -76,6 +76,6 @@ async fn the_test_locker_simulates_failures_of_readers() {
     assert!(locks.try_lock(KEY).await.unwrap().is_some());
     assert!(!locks.lose(KEY));
     locks.fail_with(Some(ErrorKind::Unavailable));
-    assert_refused(locks.lock_shared(KEY).await, ErrorKind::Unavailable, "simulated");
-    assert_refused(locks.try_lock_shared(KEY).await, ErrorKind::Unavailable, "simulated");
+    assert_rejected(locks.lock_shared(KEY).await, ErrorKind::Unavailable, "simulated");
+    assert_rejected(locks.try_lock_shared(KEY).await, ErrorKind::Unavailable, "simulated");
 }

@@ -152,5 +152,5 @@ fn unsafe_store(problem: &str) -> Error {
 }
 
 async fn within<T>(limit: Duration, request: impl Future<Output = Result<T>>) -> Result<T> {
-    time::timeout(limit, request).await.unwrap_or_else(|_| Err(Error::no_answer(limit)))
+    time::timeout(limit, request).await.unwrap_or_else(|_| Err(Error::no_response(limit)))
 }

@@ -1,7 +1,7 @@
 //! A missing bucket, a wrong key or an unreadable record is an error that names the cause, and never a free lock.
 
 use anyhow::Result;
-use lock_conformance::{assert_refused, log};
+use lock_conformance::{assert_rejected, log};
 use lock_object::{ErrorKind, LockGuard, ObjectLocker, Options, Target};
 use test_cluster::minio::{ACCESS_KEY_ID, BUCKET, SECRET_ACCESS_KEY};
 
@@ -13,7 +13,7 @@ const NO_BUCKET: &str = "the bucket does not exist";
 async fn a_missing_bucket_is_not_a_missing_object() -> Result<()> {
     for is_inspect_only in [false, true] {
         let options: Options = options().with_inspect_only(is_inspect_only);
-        assert_refused(
+        assert_rejected(
             ObjectLocker::connect(target("doomed"), options).await,
             ErrorKind::InvalidInput,
             NO_BUCKET,
@@ -24,10 +24,10 @@ async fn a_missing_bucket_is_not_a_missing_object() -> Result<()> {
     let locker: ObjectLocker = ObjectLocker::connect(target("doomed"), options()).await?;
     let guard: LockGuard = locker.lock("a").await?;
     send("s3", http::Request::delete("/").header("x-minio-force-delete", "true"), "doomed", "").await?;
-    assert_refused(locker.try_lock("b").await, ErrorKind::InvalidInput, NO_BUCKET);
-    assert_refused(locker.holder("a").await, ErrorKind::InvalidInput, NO_BUCKET);
-    assert_refused(locker.holders(None).await, ErrorKind::InvalidInput, NO_BUCKET);
-    assert_refused(guard.release().await, ErrorKind::InvalidInput, NO_BUCKET);
+    assert_rejected(locker.try_lock("b").await, ErrorKind::InvalidInput, NO_BUCKET);
+    assert_rejected(locker.holder("a").await, ErrorKind::InvalidInput, NO_BUCKET);
+    assert_rejected(locker.holders(None).await, ErrorKind::InvalidInput, NO_BUCKET);
+    assert_rejected(guard.release().await, ErrorKind::InvalidInput, NO_BUCKET);
     Ok(())
 }
 
@@ -35,7 +35,7 @@ async fn a_missing_bucket_is_not_a_missing_object() -> Result<()> {
 async fn wrong_credentials_are_reported_at_connect() {
     for id in [ACCESS_KEY_ID, "stranger"] {
         let target: Target = target(BUCKET).with_credentials(id, "wrong-secret");
-        assert_refused(
+        assert_rejected(
             ObjectLocker::connect(target, options()).await,
             ErrorKind::Auth,
             "authentication failed",
@@ -51,8 +51,8 @@ async fn an_unreadable_record_is_named_and_left_alone() -> Result<()> {
     let object: String = locker.object_name("a")?;
     for content in ["", "{\"holder\": null}", &copied, &"x".repeat((1 << 20) + 1)] {
         s3("PUT", &format!("{BUCKET}/{object}"), content).await?;
-        assert_refused(locker.try_lock("a").await, ErrorKind::UnsafeConfig, &object);
-        assert_refused(locker.holders(None).await, ErrorKind::UnsafeConfig, &object);
+        assert_rejected(locker.try_lock("a").await, ErrorKind::UnsafeConfig, &object);
+        assert_rejected(locker.holders(None).await, ErrorKind::UnsafeConfig, &object);
         assert!(s3("GET", &format!("{BUCKET}/{object}"), "").await? == content, "the object was overwritten");
     }
     Ok(())
@@ -61,7 +61,7 @@ async fn an_unreadable_record_is_named_and_left_alone() -> Result<()> {
 #[tokio::test]
 async fn a_newer_format_is_rejected() -> Result<()> {
     s3("PUT", &format!("{BUCKET}/newer/lock/_format"), "2\n").await?;
-    assert_refused(connect("newer").await, ErrorKind::UnsafeConfig, "format \"2\"");
+    assert_rejected(connect("newer").await, ErrorKind::UnsafeConfig, "format \"2\"");
     Ok(())
 }
 
@@ -71,10 +71,10 @@ async fn an_endpoint_with_the_bucket_is_rejected_unless_it_is_in_use() -> Result
     log::keep();
     let url = format!("s3://{BUCKET}/twice?endpoint={}/{BUCKET}", MINIO.endpoint());
     let target = Target::new(&url)?.with_credentials(ACCESS_KEY_ID, SECRET_ACCESS_KEY);
-    assert_refused(ObjectLocker::connect(target.clone(), options()).await, ErrorKind::UnsafeConfig, PROBLEM);
+    assert_rejected(ObjectLocker::connect(target.clone(), options()).await, ErrorKind::UnsafeConfig, PROBLEM);
 
     let _held = connect(&format!("{BUCKET}/twice")).await?.lock("a").await?;
     assert!(ObjectLocker::connect(target, options()).await?.try_lock("a").await?.is_none());
-    assert_eq!(log::warnings_of(PROBLEM).len(), 1);
+    assert_eq!(log::warnings_containing(PROBLEM).len(), 1);
     Ok(())
 }

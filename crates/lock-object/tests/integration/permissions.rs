@@ -1,7 +1,7 @@
 //! The policy in the README is enough, and an error names the permission that is missing.
 
 use anyhow::{Context, Result};
-use lock_conformance::{assert_refused, do_run, hand_over, take_away};
+use lock_conformance::{assert_rejected, do_run, hand_over, take_away};
 use lock_object::{ErrorKind, LockGuard, ObjectLocker, Options, Target, lock_core::backend::Effect};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use test_cluster::minio::BUCKET;
@@ -52,11 +52,11 @@ async fn a_missing_permission_is_named() -> Result<()> {
     connect("missing").await?;
     for permission in ["s3:GetObject", "s3:PutObject"] {
         let connected = restricted("missing", permission, options()).await?;
-        assert_eq!(assert_refused(connected, ErrorKind::Auth, permission).effect(), Effect::None);
+        assert_eq!(assert_rejected(connected, ErrorKind::Auth, permission).effect(), Effect::None);
     }
     // Unlike Amazon S3, MinIO reports a missing object even without this permission.
     let locker: ObjectLocker = restricted("missing", "s3:ListBucket", options()).await??;
-    assert_refused(locker.holders(None).await, ErrorKind::Auth, "s3:ListBucket");
+    assert_rejected(locker.holders(None).await, ErrorKind::Auth, "s3:ListBucket");
     Ok(())
 }
 

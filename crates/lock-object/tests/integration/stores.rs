@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use anyhow::Result;
 use futures_util::future::try_join_all;
-use lock_conformance::assert_refused;
+use lock_conformance::assert_rejected;
 use lock_object::{ErrorKind, ObjectLocker};
 
 use crate::{
@@ -17,7 +17,7 @@ async fn assert_rejected(bug: Bug, objects: &[(&str, &str)], problem: &str) -> R
     let url: String = format!("s3://test:test@locks?endpoint=http://{address}");
     // The first client must leave nothing behind that makes the second one trust the store.
     for _ in 0..2 {
-        assert_refused(ObjectLocker::connect(&url, options()).await, ErrorKind::UnsafeConfig, problem);
+        assert_rejected(ObjectLocker::connect(&url, options()).await, ErrorKind::UnsafeConfig, problem);
     }
     Ok(())
 }

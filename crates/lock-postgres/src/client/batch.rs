@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use lock_core::{
     Error, ErrorKind, Result,
-    backend::{Alone, Batches, Effect, OwnerHex, PerRuntime},
+    backend::{Batches, Effect, OwnerHex, PerRuntime, Unbatched},
 };
 use tokio::{runtime::Handle, time};
 use tokio_postgres::Row;
@@ -65,7 +65,7 @@ impl<T: Copy + Send + 'static> Requests<T> {
         let sender = Arc::new(Sender { server: Arc::clone(server), statement: statement.clone(), ttl, read });
         let batches = |runtime: &Handle| -> Claims<T> {
             let sender: Arc<Sender<T>> = Arc::clone(&sender);
-            Batches::with_most_under_way(
+            Batches::with_max_in_flight(
                 MOST_UNDER_WAY,
                 runtime.clone(),
                 MOST_ALONE,
@@ -83,8 +83,8 @@ impl<T: Copy + Send + 'static> Requests<T> {
             // Without a connection the background runtime may have ended, and a batch would never be answered.
             connections.current_main().map(|_| self.batches.background())
         });
-        let _alone: Option<Alone<'_, _, _>> = match batches {
-            Some(batches) => match batches.ask(key, || claim.clone()).await {
+        let _alone: Option<Unbatched<'_, _, _>> = match batches {
+            Some(batches) => match batches.submit(key, || claim.clone()).await {
                 Ok(told) => return told,
                 Err(alone) => Some(alone),
             },
@@ -109,8 +109,8 @@ impl<T: Copy> Sender<T> {
     async fn send_batch(self: Arc<Self>, claims: Vec<Named>) -> Option<Vec<Result<Told<T>>>> {
         // The callers wait no longer than this.
         let limit: Duration = self.server.request_timeout();
-        let no_answer = |_| Err(Error::no_answer(limit).with_server(self.server.name()));
-        match time::timeout(limit, self.send(&claims)).await.unwrap_or_else(no_answer) {
+        let no_response = |_| Err(Error::no_response(limit).with_server(self.server.name()));
+        match time::timeout(limit, self.send(&claims)).await.unwrap_or_else(no_response) {
             Ok(told) => Some(told.into_iter().map(Ok).collect()),
             // One claim may be the cause. No copy of the batch can still arrive.
             Err(error) if is_refusal(&error) && claims.len() > 1 => None,

@@ -66,11 +66,11 @@ impl Channel {
                 let limit: Duration = server.request_timeout();
                 let listened = time::timeout(limit, main.listen(&name, Box::new(subscriber))).await;
                 listened
-                    .map_err(|_| Error::no_answer(limit))?
+                    .map_err(|_| Error::no_response(limit))?
                     .map_err(|error| error::of_request(error, server.name()))
             }
         };
         let subscribed = time::timeout(POLL_INTERVAL, self.subscribing.run(present, attempt)).await;
-        subscribed.unwrap_or_else(|_| Err(Error::no_answer(POLL_INTERVAL)))
+        subscribed.unwrap_or_else(|_| Err(Error::no_response(POLL_INTERVAL)))
     }
 }

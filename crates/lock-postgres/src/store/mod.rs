@@ -194,7 +194,7 @@ impl LeaseStore for PostgresStore {
 
     async fn confirm_grant(&self, claim: &Claim) -> Result<Option<FencingToken>> {
         // The row may come from an acquire whose wait for a standby was cancelled.
-        if claim.may_come_late() {
+        if claim.may_be_delayed() {
             return Ok(None);
         }
         let is_known_table = self.server.table().begin_acquire();
@@ -223,7 +223,7 @@ impl LeaseStore for PostgresStore {
 
     async fn release(&self, claim: &Claim) -> Result<Released> {
         let released = self.mode(claim).releases.ask(self.named(claim)).await?;
-        if claim.may_come_late() {
+        if claim.may_be_delayed() {
             self.undo(claim).await?;
         }
         match released {
@@ -240,7 +240,7 @@ impl LeaseStore for PostgresStore {
     async fn undo(&self, claim: &Claim) -> Result<()> {
         let (named, mode): (Named, &Mode) = (self.named(claim), self.mode(claim));
         mode.queue.inbox.forget(&named.name, claim.owner());
-        if claim.may_come_late() {
+        if claim.may_be_delayed() {
             // Only a release offers a permit to the queue of its semaphore.
             if claim.key().permit().is_some() {
                 mode.releases.ask(named.clone()).await?;

@@ -56,7 +56,9 @@ impl Cleanup {
 /// Returns whether this client should run another step.
 async fn run_step(server: &Server, step: &Statement) -> bool {
     let limit: Duration = server.request_timeout();
-    match time::timeout(limit, server.query(step, [])).await.unwrap_or_else(|_| Err(Error::no_answer(limit)))
+    match time::timeout(limit, server.query(step, []))
+        .await
+        .unwrap_or_else(|_| Err(Error::no_response(limit)))
     {
         Ok(response) => response.rows.first().is_some_and(|row| row.get(0)),
         Err(error) if error.is_transient() => {

@@ -9,7 +9,7 @@ async fn an_inspector_only_reads_and_accepts_the_keys_that_it_lists() -> Result<
     let postgres: Postgres = Postgres::start()?;
     let admin: Client = client(&postgres).await?;
     let inspecting: Options = lasting().with_name("monitor").with_inspect_only(true);
-    assert_refused(
+    assert_rejected(
         connect(&postgres, inspecting.clone()).await,
         ErrorKind::InvalidInput,
         "has no lock table",
@@ -32,7 +32,7 @@ async fn an_inspector_only_reads_and_accepts_the_keys_that_it_lists() -> Result<
 
     let operator: PostgresLocker = connect(&postgres, inspecting).await?;
     ensure!(operator.evict(&holder, Evict::AtOnce, Identity::here("ann")).await?, "it was held");
-    assert_refused(long.verify().await, ErrorKind::Lost, "");
+    assert_rejected(long.verify().await, ErrorKind::Lost, "");
     ensure!(viewer.last_eviction(key).await?.is_some(), "it was evicted");
 
     let lookalike: LockGuard = locks.lock(key).await?;
@@ -74,7 +74,7 @@ async fn a_guard_is_lost_if_its_owner_is_granted_a_new_token() -> Result<()> {
         postgres.sql(&format!("UPDATE lock_lease SET token = token + 1 WHERE name = 'lock:{name}'"))?;
     }
     for guard in verified {
-        assert_refused(guard.verify().await, ErrorKind::Lost, "the lock was lost");
+        assert_rejected(guard.verify().await, ErrorKind::Lost, "the lock was lost");
     }
     for guard in renewed {
         soon("the loss", guard.lost()).await;

@@ -103,14 +103,14 @@ async fn the_password_can_come_from_the_caller_or_from_a_private_file() -> Resul
     PostgresLocker::connect(target.clone(), lasting()).await?;
 
     fs::set_permissions(&file, Permissions::from_mode(0o644))?;
-    assert_refused(
+    assert_rejected(
         PostgresLocker::connect(target.clone(), lasting()).await,
         ErrorKind::Auth,
         "requires a password",
     );
     assert_eq!(warnings.count("chmod 600"), 1);
     let wrong: Target = target.clone().with_password("another secret");
-    assert_refused(
+    assert_rejected(
         PostgresLocker::connect(wrong, lasting()).await,
         ErrorKind::Auth,
         "wrong username or password",
@@ -126,7 +126,7 @@ async fn a_connection_error_names_the_product_and_prints_its_cause_once() -> Res
     let client = TcpStream::connect(listener.local_addr()?)?;
     let config: Config = format!("postgres://ann@{}", client.local_addr()?).parse()?;
     let refused = PostgresLocker::connect(&config, lasting()).await;
-    let error = assert_refused(refused, ErrorKind::Unavailable, "cannot connect to PostgreSQL");
+    let error = assert_rejected(refused, ErrorKind::Unavailable, "cannot connect to PostgreSQL");
     let printed: String = format!("{:#}", anyhow::Error::new(error));
     assert_eq!(printed.matches("refused").count(), 1, "{printed}");
     Ok(())
@@ -158,7 +158,7 @@ async fn a_build_without_tls_says_what_is_missing() -> Result<()> {
     connect(&postgres, lasting()).await?;
     assert_eq!(warnings.count("built without the `tls` feature"), 1);
     let refused = PostgresLocker::connect(format!("{}?sslmode=require", postgres.url()), lasting()).await;
-    assert_refused(refused, ErrorKind::InvalidInput, "enable the `tls` feature");
+    assert_rejected(refused, ErrorKind::InvalidInput, "enable the `tls` feature");
     Ok(())
 }
 

@@ -1,6 +1,6 @@
 //! How many connections a locker uses, and what it leaves in their sessions.
 
-use lock_conformance::PATIENCE;
+use lock_conformance::HANG_TIMEOUT;
 use rustix::process::{Pid, Signal, kill_process};
 use test_cluster::{PgBouncer, postgres::sql, scaled};
 
@@ -58,7 +58,7 @@ async fn a_stall_does_not_cost_the_only_connection() -> Result<()> {
     kill_process(backend, Signal::STOP)?;
     let stalled = guard.verify().await;
     kill_process(backend, Signal::CONT)?;
-    assert_refused(stalled, ErrorKind::Unavailable, "no response");
+    assert_rejected(stalled, ErrorKind::Unavailable, "no response");
     Ok(guard.release().await?)
 }
 
@@ -70,7 +70,7 @@ async fn a_locked_table_does_not_pile_up_connections() -> Result<()> {
     let migration: Client = client(&postgres).await?;
     migration.batch_execute("BEGIN; LOCK TABLE lock_lease").await?;
     for _ in 0..2 {
-        assert_refused(locks.try_lock(KEY).await, ErrorKind::Unavailable, "");
+        assert_rejected(locks.try_lock(KEY).await, ErrorKind::Unavailable, "");
     }
     says(&postgres, SESSIONS, "1").await;
     Ok(())
@@ -160,7 +160,7 @@ async fn a_pooler_cannot_mix_up_concurrent_requests() -> Result<()> {
         Ok(())
     };
     let client = async |number: usize| -> Result<()> {
-        let options: Options = lasting().with_request_timeout(PATIENCE.get());
+        let options: Options = lasting().with_request_timeout(HANG_TIMEOUT.get());
         let locks: PostgresLocker = PostgresLocker::connect(pool.url(), options).await?;
         try_join_all((0..50).map(|task| use_key(&locks, format!("{number}/{task:900}")))).await.map(drop)
     };

@@ -289,7 +289,7 @@ async fn idle_transactions_are_cut_off() -> Result<()> {
     let user = client_at(&test_cluster::postgres::url(proxy.port())).await?;
     user.batch_execute("BEGIN").await?;
     fence(&user, token(&guard)).await?;
-    proxy.silence();
+    proxy.blackhole_responses();
     drop(guard);
     Ok(soon("the key of a silent client", locks.lock(KEY)).await?.release().await?)
 }

@@ -82,8 +82,8 @@ async fn a_table_without_primary_key_is_rejected() -> Result<()> {
     let postgres: Postgres = Postgres::start()?;
     let locks: PostgresLocker = connect(&postgres, lasting()).await?;
     postgres.sql("ALTER TABLE lock_lease DROP CONSTRAINT lock_lease_pkey")?;
-    assert_refused(locks.try_lock(KEY).await, ErrorKind::UnsafeConfig, "has no primary key");
-    assert_refused(connect(&postgres, lasting()).await, ErrorKind::UnsafeConfig, "has no primary key");
+    assert_rejected(locks.try_lock(KEY).await, ErrorKind::UnsafeConfig, "has no primary key");
+    assert_rejected(connect(&postgres, lasting()).await, ErrorKind::UnsafeConfig, "has no primary key");
     postgres.sql("ALTER TABLE lock_lease ADD PRIMARY KEY (name)")?;
     Ok(locks.try_lock(KEY).await?.context("the key is free")?.release().await?)
 }

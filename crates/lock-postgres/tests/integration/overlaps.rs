@@ -13,7 +13,7 @@ use std::{
 
 use deadpool_postgres::{Manager, Pool};
 use futures_util::future::join_all;
-use lock_conformance::{leases_of, run_again};
+use lock_conformance::{options_with_ttl, test_subprocess};
 use lock_postgres::FencingToken;
 use rustix::process::{Pid, Signal, kill_process};
 use test_cluster::{Scaled, timing::TIMED_OUT};
@@ -76,7 +76,7 @@ fn count(kind: &str, is_enough: impl Fn(u64, u64) -> bool) -> Result<(u64, Strin
     postgres.sql("CREATE TABLE done (key bigint); CREATE TABLE account (key bigint, writes bigint)")?;
     postgres
         .sql(&format!("INSERT INTO account SELECT key, 0 FROM generate_series(0, {}) AS key", TASKS - 1))?;
-    let mut command = run_again("overlaps::writes_never_overlap_under_the_fence");
+    let mut command = test_subprocess("overlaps::writes_never_overlap_under_the_fence");
     command.env(WRITER, format!("{kind}@{}", postgres.url())).stdin(Stdio::piped()).stdout(Stdio::null());
     let processes = Processes((0..PROCESSES).map(|_| command.spawn()).collect::<Result<_, _>>()?);
     let begun = Instant::now();
@@ -129,7 +129,7 @@ async fn client(kind: &str, url: &str) -> Result<()> {
     let pool = Pool::builder(Manager::new(url.parse()?, NoTls)).max_size(8).build()?;
     let locks = loop {
         // It may stand still meanwhile.
-        match PostgresLocker::connect(url, leases_of(TTL.get())).await {
+        match PostgresLocker::connect(url, options_with_ttl(TTL.get())).await {
             Ok(locks) => break locks,
             // why: the others need the processor to connect
             Err(_) => time::sleep(TTL.get()).await,

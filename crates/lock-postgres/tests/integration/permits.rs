@@ -1,6 +1,6 @@
 //! The queue of a semaphore.
 
-use lock_conformance::{PATIENCE, eventually};
+use lock_conformance::{HANG_TIMEOUT, eventually};
 use lock_postgres::{Permit, Permits};
 
 use crate::common::*;
@@ -16,7 +16,7 @@ async fn a_fenced_permit_is_skipped_until_its_transaction_ends() -> Result<()> {
         tokio::spawn(async move { permits.acquire().await })
     };
     let waiting = async |count: usize| {
-        eventually("the number of waiters", PATIENCE.get(), || async {
+        eventually("the number of waiters", HANG_TIMEOUT.get(), || async {
             let holder = locks.holder("gpu#permit1").await.expect("the server responds").expect("it is held");
             if holder.waiting == Some(count) { Ok(()) } else { Err(format!("{holder:?}")) }
         })
@@ -42,6 +42,6 @@ async fn a_fenced_permit_is_skipped_until_its_transaction_ends() -> Result<()> {
     // The queue can't derive the shortened names of these permits.
     let name: String = "x".repeat(989);
     locks.permits(&name, 64).acquire().await?.release().await?;
-    assert_refused(locks.permits(&name, 65).acquire().await, ErrorKind::Unsupported, "too long");
+    assert_rejected(locks.permits(&name, 65).acquire().await, ErrorKind::Unsupported, "too long");
     Ok(locks.permits(&name[5..], 10_000).acquire().await?.release().await?)
 }

@@ -1,6 +1,6 @@
 //! The queue of a key: when a release grants the key to a waiter, and who else can get a turn.
 
-use lock_conformance::{PATIENCE, Waiter, eventually};
+use lock_conformance::{HANG_TIMEOUT, Waiter, eventually};
 use lock_postgres::{
     lock_core::Waiting,
     tokio_postgres::{Row, error::SqlState},
@@ -62,7 +62,7 @@ async fn a_granting_release_is_durable_and_rejects_old_fences() -> Result<()> {
         Ok(release_grants(&session).await?.then_some(token))
     };
     // After a stall of two seconds, the key is only reserved.
-    let token: i64 = eventually("a grant", PATIENCE.get(), || async {
+    let token: i64 = eventually("a grant", HANG_TIMEOUT.get(), || async {
         hand_over().await.expect("the statements succeed").ok_or("a reservation")
     })
     .await;
@@ -114,7 +114,7 @@ async fn a_release_only_grants_when_that_is_safe() -> Result<()> {
 
     postgres.sql("ALTER SYSTEM SET synchronous_standby_names = 'absent'")?;
     postgres.sql("SELECT pg_reload_conf()")?;
-    eventually("the new setting", PATIENCE.get(), || async {
+    eventually("the new setting", HANG_TIMEOUT.get(), || async {
         let names: Row = session.query_one("SHOW synchronous_standby_names", &[]).await.expect("a response");
         if names.get::<_, &str>(0) == "absent" { Ok(()) } else { Err("the old setting") }
     })

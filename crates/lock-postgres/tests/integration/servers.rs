@@ -14,7 +14,7 @@ async fn a_standby_grants_nothing_until_promoted() -> Result<()> {
     let guard = connect(&primary, lasting()).await?.lock(KEY).await?;
     let standby = primary.standby()?;
     let refused = connect(&standby, lasting()).await;
-    assert_refused(refused, ErrorKind::Unavailable, "is a standby");
+    assert_rejected(refused, ErrorKind::Unavailable, "is a standby");
 
     let both =
         format!("postgresql://postgres@127.0.0.1:{},127.0.0.1:{}/postgres", standby.port(), primary.port());
@@ -24,7 +24,7 @@ async fn a_standby_grants_nothing_until_promoted() -> Result<()> {
     let other = locks.lock("orders/43").await?;
     says(&standby, HELD, "2").await;
     primary.kill()?;
-    assert_refused(locks.try_lock(KEY).await, ErrorKind::Unavailable, "");
+    assert_rejected(locks.try_lock(KEY).await, ErrorKind::Unavailable, "");
     standby.promote()?;
     ensure!(locks.try_lock(KEY).await?.is_none(), "the hold has moved with the data");
     other.verify().await?;
@@ -46,7 +46,7 @@ async fn a_cancelled_wait_for_the_standby_is_no_grant() -> Result<()> {
     let trying = tokio::spawn(async move { locks.try_lock(KEY).await });
     let cancel: &str = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
     becomes("the end of the acquire", true, || postgres.sql(cancel).map(|_| trying.is_finished())).await;
-    assert_refused(trying.await?, ErrorKind::Unavailable, "synchronous standby");
+    assert_rejected(trying.await?, ErrorKind::Unavailable, "synchronous standby");
     Ok(())
 }
 

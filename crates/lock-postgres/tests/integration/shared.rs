@@ -1,6 +1,6 @@
 //! Shared locks: fencing for readers, and working next to older versions.
 
-use lock_conformance::{PATIENCE, eventually};
+use lock_conformance::{HANG_TIMEOUT, eventually};
 use lock_postgres::{Permits, tokio_postgres::error::SqlState};
 
 use crate::common::*;
@@ -109,7 +109,7 @@ async fn an_older_writer_stops_new_readers() -> Result<()> {
     .await?;
     let read: i64 = token(&reader);
     reader.release().await?;
-    let written: i64 = eventually("the key", PATIENCE.get(), || async {
+    let written: i64 = eventually("the key", HANG_TIMEOUT.get(), || async {
         acquire().await.expect("the server responds").ok_or("it is locked")
     })
     .await;
@@ -130,8 +130,8 @@ async fn older_functions_only_lack_the_newer_features() -> Result<()> {
     let (small, large): (Permits<_>, Permits<_>) = (locks.permits("small", 64), locks.permits("large", 65));
     locks.lock(KEY).await?.release().await?;
     small.acquire().await?.release().await?;
-    assert_refused(locks.lock_shared(KEY).await, ErrorKind::Unsupported, "lockctl sql --schema public");
-    assert_refused(large.acquire().await, ErrorKind::Unsupported, "lockctl sql --schema public");
+    assert_rejected(locks.lock_shared(KEY).await, ErrorKind::Unsupported, "lockctl sql --schema public");
+    assert_rejected(large.acquire().await, ErrorKind::Unsupported, "lockctl sql --schema public");
 
     admin.batch_execute(&setup_sql("public")).await?;
     locks.lock_shared(KEY).await?.release().await?;
@@ -141,6 +141,6 @@ async fn older_functions_only_lack_the_newer_features() -> Result<()> {
         .batch_execute("REVOKE EXECUTE ON FUNCTION lock_find_permits, lock_pass_permits FROM PUBLIC")
         .await?;
     small.acquire().await?.release().await?;
-    assert_refused(large.acquire().await, ErrorKind::Auth, "EXECUTE");
+    assert_rejected(large.acquire().await, ErrorKind::Auth, "EXECUTE");
     Ok(())
 }

@@ -15,13 +15,13 @@ async fn the_rights_that_the_sql_names_suffice() -> Result<()> {
     postgres.sql("CREATE ROLE program LOGIN")?;
     // PostgreSQL 14 lets every role create tables in this schema.
     postgres.sql("REVOKE CREATE ON SCHEMA public FROM PUBLIC")?;
-    assert_refused(connect_as(&postgres, "program").await, ErrorKind::Auth, "setup_sql");
+    assert_rejected(connect_as(&postgres, "program").await, ErrorKind::Auth, "setup_sql");
     let sql = setup_sql("public");
     postgres.sql(&sql)?;
     // PostgreSQL only prepares a single statement, and a single statement cannot be applied halfway.
     client(&postgres).await?.execute(&sql, &[]).await.context("a second time")?;
     // It may not read the table.
-    assert_refused(connect_as(&postgres, "program").await, ErrorKind::Auth, "SELECT on lock_lease");
+    assert_rejected(connect_as(&postgres, "program").await, ErrorKind::Auth, "SELECT on lock_lease");
     assert_eq!(grants().lines().count(), 2, "{}", grants());
     postgres.sql(&grants())?;
     let locks = connect_as(&postgres, "program").await?;
@@ -60,7 +60,7 @@ async fn a_newer_program_replaces_the_functions() -> Result<()> {
     postgres.sql("ALTER SCHEMA renamed RENAME TO public")?;
 
     postgres.sql("UPDATE lock_lease SET record = '2' WHERE name = ''")?;
-    assert_refused(connect(&postgres, lasting()).await, ErrorKind::UnsafeConfig, "format \"2\"");
+    assert_rejected(connect(&postgres, lasting()).await, ErrorKind::UnsafeConfig, "format \"2\"");
     Ok(())
 }
 
@@ -101,7 +101,7 @@ async fn a_schema_may_have_any_name() -> Result<()> {
     }
     postgres.sql("CREATE ROLE program LOGIN")?;
     let denied = PostgresLocker::connect(url_of(&postgres, "program") + "?schema=nowhere", lasting()).await;
-    assert_refused(denied, ErrorKind::Auth, "schema \"nowhere\" does not exist");
+    assert_rejected(denied, ErrorKind::Auth, "schema \"nowhere\" does not exist");
     Ok(())
 }
 
@@ -112,11 +112,11 @@ async fn settings_that_cannot_work_are_named() -> Result<()> {
     postgres.sql("CREATE ROLE reader LOGIN; ALTER ROLE reader SET default_transaction_read_only = on")?;
     postgres.sql("GRANT SELECT ON lock_lease TO reader")?;
     let refused = connect_as(&postgres, "reader").await;
-    assert_refused(refused, ErrorKind::UnsafeConfig, "default_transaction_read_only");
+    assert_rejected(refused, ErrorKind::UnsafeConfig, "default_transaction_read_only");
 
     postgres.sql("CREATE ROLE tenant LOGIN; GRANT ALL ON lock_lease TO tenant")?;
     postgres.sql("ALTER TABLE lock_lease ENABLE ROW LEVEL SECURITY")?;
-    assert_refused(connect_as(&postgres, "tenant").await, ErrorKind::UnsafeConfig, "row-level security");
+    assert_rejected(connect_as(&postgres, "tenant").await, ErrorKind::UnsafeConfig, "row-level security");
 
     let rules = "COPY (VALUES ('hostssl all reader all trust'), ('host all postgres all trust'), \
                  ('host all guest all scram-sha-256')) TO";
@@ -129,7 +129,7 @@ async fn settings_that_cannot_work_are_named() -> Result<()> {
     .await;
     let error = connect_as(&postgres, "reader").await.expect_err("it has no TLS");
     ensure!(error.to_string().contains("if the server requires TLS"), "{error}");
-    assert_refused(connect_as(&postgres, "guest").await, ErrorKind::Auth, "requires a password");
+    assert_rejected(connect_as(&postgres, "guest").await, ErrorKind::Auth, "requires a password");
     Ok(())
 }
 

@@ -76,7 +76,7 @@ impl Setup {
     }
 
     async fn assert_fails(&self, query: &str, kind: ErrorKind, words: &str) {
-        assert_refused(self.connect(query).await, kind, words);
+        assert_rejected(self.connect(query).await, kind, words);
     }
 }
 
@@ -128,7 +128,11 @@ async fn each_mode_verifies_what_it_does_in_libpq() -> Result<()> {
     setup.assert_fails("sslrootcert=system", ErrorKind::Unavailable, "UnknownIssuer").await;
     let mut config: Config = url_of(&setup.postgres, "ann:secret").parse()?;
     config.ssl_mode(SslMode::Require);
-    assert_refused(PostgresLocker::connect(config, lasting()).await, ErrorKind::Unavailable, "UnknownIssuer");
+    assert_rejected(
+        PostgresLocker::connect(config, lasting()).await,
+        ErrorKind::Unavailable,
+        "UnknownIssuer",
+    );
     Ok(())
 }
 
@@ -228,7 +232,7 @@ async fn a_full_server_is_unavailable_in_every_mode() -> Result<()> {
     setup.postgres.sql("ALTER ROLE ann NOSUPERUSER CONNECTION LIMIT 0")?;
     for query in ["sslmode=allow", "sslmode=prefer", "sslmode=require"] {
         let error =
-            assert_refused(setup.connect(query).await, ErrorKind::Unavailable, "too many connections");
+            assert_rejected(setup.connect(query).await, ErrorKind::Unavailable, "too many connections");
         ensure!(std::error::Error::source(&error).is_some_and(|source| source.is::<tokio_postgres::Error>()));
     }
     Ok(())

@@ -44,8 +44,8 @@ impl<const POOLED: bool> Fixture for PostgresFixture<POOLED> {
             .with_runs()
             .with_shared_locks()
             .with_max_permits(10_000);
-    const TELLS_HOLDERS: bool = true;
-    const HAS_NOTICES: bool = !POOLED;
+    const LISTS_HOLDERS: bool = true;
+    const HAS_NOTIFICATIONS: bool = !POOLED;
     const HANDOFF_TRIPS: Option<[u32; 2]> = if POOLED { None } else { Some([2, 2]) };
     const RESERVATION: Option<Duration> = Some(Duration::from_millis(500));
 

@@ -1,7 +1,7 @@
 //! What may still arrive at a server after its sender has given up.
 //!
 //! A request without an answer may be executed late, and the end of its claim has to come after it. Nobody lists such
-//! requests. Instead, whoever may have left one notes the time in an [`Unanswered`], and the end of a claim asks
+//! requests. Instead, whoever may have left one notes the time in an [`LastAbandoned`], and the end of a claim asks
 //! whether that was since the claim began:
 //!
 //! | who notes the time | what the end of a claim does if that was since |
@@ -18,11 +18,11 @@ use lock_core::backend::BootInstant;
 /// The last time that a request was abandoned but may still arrive, in nanoseconds of a [`BootInstant`], or 0 if that
 /// never happened.
 #[derive(Debug, Default)]
-pub struct Unanswered(AtomicU64);
+pub struct LastAbandoned(AtomicU64);
 
-impl Unanswered {
+impl LastAbandoned {
     /// Records that an abandoned request may arrive from now on.
-    pub fn note(&self) {
+    pub fn record(&self) {
         self.0.fetch_max(BootInstant::now().as_nanos(), Ordering::Relaxed);
     }
 

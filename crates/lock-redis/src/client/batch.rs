@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-use lock_core::backend::{Alone, Batches, sent_at_once};
+use lock_core::backend::{Batches, Unbatched, send_eagerly};
 use redis::{Cmd, RedisError, RedisResult, ServerErrorKind, Value, aio::MultiplexedConnection};
 use tokio::{runtime::Handle, task::unconstrained, time};
 
@@ -30,7 +30,7 @@ const MOST_ALONE: usize = 8;
 /// A cancelled acquire can then be granted late, as after a lost connection, so the backend must reject delayed
 /// requests itself.
 #[derive(Clone, Debug)]
-pub struct Together {
+pub struct BatchScripts {
     /// The script that acquires a key.
     pub acquire: Script,
     /// The script that releases a key.
@@ -78,7 +78,7 @@ const MOST_TEXTS: usize = 12;
 type Answer = RedisResult<Value>;
 
 impl ScriptBatch {
-    pub(crate) fn new(Together { acquire, release, text, arrange }: Together) -> Self {
+    pub(crate) fn new(BatchScripts { acquire, release, text, arrange }: BatchScripts) -> Self {
         let function = |script: &Script| format!("alone(function(KEYS, ARGV)\n{}\nend)", script.parts().1);
         let functions = format!("local acquire, release = {}, {}\n", function(&acquire), function(&release));
         let functions = include_str!("../../scripts/catch_errors.lua").to_owned() + &functions;
@@ -87,7 +87,7 @@ impl ScriptBatch {
         let condition = [&acquire, &release].map(|script| script.parts().0).concat();
         let script = Script::new(condition + &text);
         let is_left_before = acquire.is_left_before || release.is_left_before;
-        let script = if is_left_before { script.left_before() } else { script };
+        let script = if is_left_before { script.preloaded() } else { script };
         Self { script, acquire, release, arrange }
     }
 
@@ -132,7 +132,7 @@ impl Collector {
             // The callers have given up by then, and judged the connection.
             let late = 2 * limit;
             let sending = send(Arc::clone(&sent), connection.clone(), calls, late, Arc::clone(&refuses));
-            sent_at_once(unconstrained(sending))
+            send_eagerly(unconstrained(sending))
         });
         Self { batch, batches, refuses_many }
     }
@@ -147,10 +147,10 @@ impl Collector {
         script: &Script,
         keys: &[&str],
         arguments: &[&str],
-    ) -> Result<Answer, Option<Alone<'_, Call, Answer>>> {
+    ) -> Result<Answer, Option<Unbatched<'_, Call, Answer>>> {
         match self.batch.is_acquire(script) {
             Some(is_acquire) if !self.refuses_many.load(Ordering::Relaxed) => {
-                self.batches.ask(None, || Call::new(is_acquire, keys, arguments)).await.map_err(Some)
+                self.batches.submit(None, || Call::new(is_acquire, keys, arguments)).await.map_err(Some)
             }
             _ => Err(None),
         }

@@ -20,7 +20,7 @@ use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnord
 use lock_core::{Result, backend::BootInstant};
 
 use crate::{
-    client::{Answer, Node, Request},
+    client::{Node, Request, Response},
     protocol::scripts::Script,
 };
 
@@ -43,7 +43,7 @@ impl FoundFlags {
 
 /// Returns the flags in the answer to a copy. `None` if there is no answer, or if an earlier copy may have found
 /// something and was not heard.
-fn flags(answer: Result<Answer<u8>>) -> Option<u8> {
+fn flags(answer: Result<Response<u8>>) -> Option<u8> {
     answer.ok().and_then(|answer| (answer.value != 0 || !answer.repeated).then_some(answer.value))
 }
 
@@ -58,13 +58,13 @@ impl Node {
     /// # Cancel safety
     ///
     /// As [`run_everywhere`](Self::run_everywhere).
-    pub async fn end_after_copies(
+    pub async fn clean_up(
         &self,
         since: BootInstant,
         ending: ScriptCall<'_>,
         refusing: ScriptCall<'_>,
-    ) -> Result<Answer<u8>> {
-        let mut ended = Answer { value: 0, repeated: false };
+    ) -> Result<Response<u8>> {
+        let mut ended = Response { value: 0, repeated: false };
         loop {
             let is_ordered = self.keeps_order_since(since);
             let (script, keys, arguments) = if is_ordered { ending } else { refusing };
@@ -98,7 +98,7 @@ impl Node {
         script: &Script,
         keys: &[&str],
         arguments: &[&str],
-    ) -> Result<Answer<u8>> {
+    ) -> Result<Response<u8>> {
         let (limit, here) = (self.shared.dialer.request_timeout, self.lane());
         let (behind, others) = {
             let mut connections = self.shared.connections.lock();
@@ -135,7 +135,7 @@ impl Node {
             }
         };
         let is_rest_late = self.timeout(limit / 4, rest).await.is_err();
-        Ok(Answer {
+        Ok(Response {
             value: live.value | found.flags,
             repeated: live.repeated || found.is_open || is_rest_late,
         })

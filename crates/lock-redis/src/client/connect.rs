@@ -59,7 +59,7 @@ impl Dialer {
         time::timeout(limit, self.dial()).await.unwrap_or_else(|_| {
             let error = if limit < Options::MIN_TTL {
                 // With so short a limit, no server need be at fault.
-                Error::no_answer(limit)
+                Error::no_response(limit)
             } else {
                 let protocol = self.target.protocol();
                 let message = format!(
@@ -82,7 +82,7 @@ impl Dialer {
     }
 
     async fn dial(&self) -> Result<Connection> {
-        let failed = |error| error::of_connecting(error, &self.server);
+        let failed = |error| error::connect_error(error, &self.server);
         let limit = self.request_timeout;
         let (connection, seeds) = tokio::join!(self.target.connect(limit), self.target.check_seeds(limit));
         let connection: Connection = match connection {

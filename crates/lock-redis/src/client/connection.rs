@@ -101,7 +101,7 @@ impl Connection {
     }
 
     /// Loads a script into the current run of this server. From Redis 7.0 on, the script is neither replicated nor
-    /// persisted across a restart. On older servers, a script from [`trusting`](Script::trusting) checks the run
+    /// persisted across a restart. On older servers, a script from [`require_handshake`](Script::require_handshake) checks the run
     /// itself.
     ///
     /// The script must do nothing when it is called without keys. Batch scripts that contain it are loaded too.
@@ -113,7 +113,7 @@ impl Connection {
     /// # Cancel safety
     ///
     /// Cancel safe.
-    pub async fn leave(&self, script: &Script) -> RedisResult<()> {
+    pub async fn preload(&self, script: &Script) -> RedisResult<()> {
         let leave = async |script: &Script| {
             let [load, evaluate] = script.leaving();
             let left = match self.query::<Value>(&load).await {

@@ -5,7 +5,7 @@ use std::{collections::HashMap, fmt, mem, sync::Arc};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// Receives what is published as `<address> <message>` on the channel of a [`Notices`](crate::Notices).
+/// Receives what is published as `<address> <message>` on the channel of a [`Subscriber`](crate::Subscriber).
 ///
 /// Messages are lost while the connection is closed, so the owner has to poll as well.
 pub struct Mailbox<'a> {

@@ -46,7 +46,7 @@ use tokio::{runtime::Handle, time};
 
 use crate::{
     client::{
-        batch::{ScriptBatch, Together},
+        batch::{BatchScripts, ScriptBatch},
         connect::{Dialer, Handshake},
         pool::{Connections, Lane, Live},
     },
@@ -124,7 +124,7 @@ impl Node {
 
     /// Batches the acquires and releases of concurrent callers.
     #[must_use]
-    pub fn with_batches(self, together: Together) -> Self {
+    pub fn with_batches(self, together: BatchScripts) -> Self {
         self.change(|dialer| dialer.batch = Some(Arc::new(ScriptBatch::new(together))))
     }
 
@@ -157,7 +157,7 @@ impl Node {
     /// Sets the timeout for connecting, which needs several round trips. The default is the request timeout, or longer
     /// if unresponsive servers may have to be skipped.
     #[must_use]
-    pub fn with_dialing_time(self, time: Duration) -> Self {
+    pub fn with_connect_timeout(self, time: Duration) -> Self {
         self.change(|dialer| dialer.time = time)
     }
 
@@ -171,7 +171,7 @@ impl Node {
     ///
     /// The server does nothing else during such a request, which takes about a tenth of a millisecond.
     #[must_use]
-    pub fn renews_at_once(&self) -> usize {
+    pub fn max_renewals_per_request(&self) -> usize {
         if self.has_all_keys() { 32 } else { 1 }
     }
 
@@ -289,7 +289,7 @@ impl Node {
         script: &Script,
         keys: &[&str],
         arguments: &[&str],
-    ) -> Result<Answer<T>> {
+    ) -> Result<Response<T>> {
         self.run_over(self.lane(), Request { script, keys, arguments, goes_alone: false }).await
     }
 
@@ -297,14 +297,14 @@ impl Node {
         &self,
         lane: Lane,
         request: Request<'_>,
-    ) -> Result<Answer<T>> {
+    ) -> Result<Response<T>> {
         let live = self.live(lane).await?;
         let sent = BootInstant::now();
         if sent.as_nanos() - live.heard.load(Ordering::Relaxed).min(sent.as_nanos()) >= self.shared.rest() {
             return Box::pin(self.run_after_rest(lane, &live, sent, request)).await;
         }
         match self.watched(&live, sent, request).await {
-            Ok(value) => Ok(Answer { value, repeated: false }),
+            Ok(value) => Ok(Response { value, repeated: false }),
             Err(error) => Box::pin(self.run_again(lane, &live, error, request)).await,
         }
     }
@@ -317,11 +317,11 @@ impl Node {
         live: &Live,
         sent: BootInstant,
         request: Request<'_>,
-    ) -> Result<Answer<T>> {
+    ) -> Result<Response<T>> {
         let patience = self.shared.dialer.request_timeout / 3;
         let answer = self.timeout(patience, self.watched(live, sent, request)).await;
         let error = match answer {
-            Ok(Ok(value)) => return Ok(Answer { value, repeated: false }),
+            Ok(Ok(value)) => return Ok(Response { value, repeated: false }),
             Ok(Err(error)) => error,
             Err(_) => {
                 // The connection counts as broken: no answer is expected over it any more, and the request may be
@@ -340,7 +340,7 @@ impl Node {
         first: &Live,
         error: RedisError,
         request: Request<'_>,
-    ) -> Result<Answer<T>> {
+    ) -> Result<Response<T>> {
         if !(error.is_io_error() || is_unknown_script(&error)) || error.is_timeout() {
             let repeated = first.connection.repeats_requests();
             let meaning = if repeated { error::of_repeated_request } else { error::of_request };
@@ -361,7 +361,7 @@ impl Node {
         let second = self.live(lane).await.map_err(broken)?;
         let value = self.watched(&second, BootInstant::now(), request).await;
         let value = value.map_err(|error| broken(error::of_request(error, self.server())))?;
-        Ok(Answer { value, repeated: may_have_run })
+        Ok(Response { value, repeated: may_have_run })
     }
 
     /// Sends a request, and judges the connection by the outcome. A broken connection is dropped. A connection that is
@@ -406,7 +406,7 @@ impl SharedNode {
 
 /// The result of a script, and whether it was retried.
 #[derive(Debug)]
-pub struct Answer<T> {
+pub struct Response<T> {
     /// What the script returned.
     pub value: T,
     /// Whether the script was sent more than once, so that an unanswered attempt may have been executed too.
@@ -435,7 +435,7 @@ impl Drop for InFlightGuard<'_> {
             return;
         }
         let Self { shared, live, sent, .. } = *self;
-        live.unanswered.note();
+        live.unanswered.record();
         // The nodes of a cluster fall silent one by one, and a new connection finds the node that took over. But no
         // connection is made for each request that a silent node leaves without an answer.
         let speaks_as_one = !live.connection.repeats_requests() || sent.since(live.dialed_at) < shared.ttl;

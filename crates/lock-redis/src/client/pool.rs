@@ -8,7 +8,7 @@ use std::{
 use lock_core::backend::BootInstant;
 use tokio::time::Instant;
 
-use crate::client::{abandoned::Unanswered, connection::Connection};
+use crate::client::{abandoned::LastAbandoned, connection::Connection};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lane {
@@ -28,7 +28,7 @@ pub(crate) struct Connections {
     retired: Vec<Retired>,
     dialed: u64,
     /// When a connection was last given up, with all that it may still carry.
-    given_up: Unanswered,
+    given_up: LastAbandoned,
     /// When a live connection was given up; `None` again after the next connection.
     left: Option<Instant>,
 }
@@ -40,7 +40,7 @@ pub(crate) struct Live {
     /// When an answer was last heard, in nanoseconds of a [`BootInstant`].
     pub(crate) heard: AtomicU64,
     /// When a caller last gave up on a request without an answer.
-    pub(crate) unanswered: Unanswered,
+    pub(crate) unanswered: LastAbandoned,
 }
 
 struct Retired {
@@ -62,7 +62,7 @@ impl Connections {
     pub(crate) fn add(&mut self, lane: Lane, connection: Connection) -> (Arc<Live>, Option<Instant>) {
         self.dialed += 1;
         let now = BootInstant::now();
-        let (heard, unanswered) = (AtomicU64::new(now.as_nanos()), Unanswered::default());
+        let (heard, unanswered) = (AtomicU64::new(now.as_nanos()), LastAbandoned::default());
         let live = Arc::new(Live { number: self.dialed, connection, dialed_at: now, heard, unanswered });
         self.live[lane as usize] = Some(Arc::clone(&live));
         self.used[lane as usize] = true;
@@ -72,7 +72,7 @@ impl Connections {
     pub(crate) fn give_up(&mut self, number: u64) -> Option<Arc<Live>> {
         let live = self.live.iter_mut().find_map(|live| live.take_if(|live| live.number == number))?;
         self.left = Some(Instant::now());
-        self.given_up.note();
+        self.given_up.record();
         Some(live)
     }
 

@@ -30,7 +30,7 @@ use crate::{
 
 /// Delivers release notifications to listeners. The connection is opened for the first waiter and closed with the
 /// locker.
-pub struct Notices {
+pub struct Subscriber {
     shared: Arc<SharedNotices>,
     connecting: SharedAttempt<Subscription>,
 }
@@ -95,7 +95,7 @@ type Subscription = mpsc::UnboundedSender<Infallible>;
 
 /// Is notified when a lock is reserved for a waiter. Each lock has one listener at a time.
 pub struct LockListener<'a> {
-    notices: &'a Notices,
+    notices: &'a Subscriber,
     lock: String,
     listening: Option<Listening>,
 }
@@ -121,7 +121,7 @@ impl HeardNotices {
     }
 }
 
-impl Notices {
+impl Subscriber {
     /// Prepares to receive notifications from `target` on the channel `inbox`. The connection is opened later, in
     /// `runtime`.
     #[must_use]
@@ -202,8 +202,8 @@ impl SharedNotices {
         let limit = self.target.dialing_time(self.request_timeout);
         let connection = time::timeout(limit, self.target.listen(&self.inbox))
             .await
-            .map_err(|_| Error::no_answer(limit).with_server(&server))?
-            .map_err(|error| error::of_connecting(error, &server))?;
+            .map_err(|_| Error::no_response(limit).with_server(&server))?
+            .map_err(|error| error::connect_error(error, &server))?;
         let (subscription, wanted) = mpsc::unbounded_channel();
         // This code runs in the locker's runtime, and so does the task that is spawned here. The task has only a weak
         // reference to `SharedNotices`: the task ends when the subscription in there is dropped, and must not keep
@@ -290,7 +290,7 @@ impl Drop for Listening {
     }
 }
 
-impl fmt::Debug for Notices {
+impl fmt::Debug for Subscriber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Notices").field("target", &self.shared.target).finish_non_exhaustive()
     }

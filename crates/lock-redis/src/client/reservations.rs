@@ -10,7 +10,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-use crate::{client::Answer, protocol::names::Names};
+use crate::{client::Response, protocol::names::Names};
 
 /// How long a key is reserved for the next waiter. The queue scripts use the same value.
 pub const RESERVATION: Duration = Duration::from_millis(500);
@@ -27,10 +27,10 @@ const MAX_IN_FLIGHT: usize = 256;
 /// The flag that a script returns if it has reserved a key for a waiter.
 const HANDED_ON: u8 = 2;
 
-impl Answer<u8> {
+impl Response<u8> {
     /// Returns whether this request, or an unanswered attempt before it, may have reserved the key for a waiter.
     #[must_use]
-    pub fn may_have_handed_on(&self) -> bool {
+    pub fn may_have_reserved(&self) -> bool {
         self.value & HANDED_ON != 0 || self.repeated
     }
 }

@@ -145,19 +145,19 @@ impl Prefix {
     /// Returns the key that describes a client process: `<prefix>:{process}:<process>`. Redis Cluster stores all of
     /// them on one node, so that a single request can read many.
     #[must_use]
-    pub fn card(&self, process: &str) -> String {
+    pub fn client_info(&self, process: &str) -> String {
         format!("{}:{{{}process}}:{process}", self.prefix, self.mark)
     }
 
     /// Returns the name of a slot's marker: `<prefix>:{<slot>}#marker`.
     #[must_use]
     pub fn marker(&self, slot: Slot) -> String {
-        self.beside(slot, "marker")
+        self.slot_key(slot, "marker")
     }
 
     /// Returns the key for other data of a shard slot: `<prefix>:{<slot>}#<what>`.
     #[must_use]
-    pub fn beside(&self, slot: Slot, what: &str) -> String {
+    pub fn slot_key(&self, slot: Slot, what: &str) -> String {
         format!("{}:{{{}{:02x}}}#{what}", self.prefix, self.mark, slot.index())
     }
 }

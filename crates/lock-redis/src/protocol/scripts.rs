@@ -19,7 +19,8 @@ pub static RENEW: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("
 /// Reads the values of several keys.
 pub static READ: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("../../scripts/read.lua")));
 /// Stores information for operators.
-pub static KEEP: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("../../scripts/put_info.lua")));
+pub static PUT_INFO: LazyLock<Script> =
+    LazyLock::new(|| Script::new(include_str!("../../scripts/put_info.lua")));
 /// Lists the locks that are held.
 pub static HOLDERS: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("../../scripts/holders.lua")));
@@ -42,24 +43,24 @@ impl Script {
         Self { digest: redis::Script::new(&text), text, is_left_before: false, condition: 0 }
     }
 
-    /// Allows the script to run only on a server where a handshake has [loaded](crate::Connection::leave) it. A server
+    /// Allows the script to run only on a server where a handshake has [loaded](crate::Connection::preload) it. A server
     /// that doesn't know the script has replaced the one that did the handshake, and needs its own.
     #[must_use]
-    pub fn left_before(self) -> Self {
+    pub fn preloaded(self) -> Self {
         Self { is_left_before: true, ..self }
     }
 
     /// Returns a version of this script for clients that trust the server's data. A handshake validates the data,
-    /// records the server [run](crate::ServerRun) for which it is valid, and [loads](Self::left_before) the script. The
+    /// records the server [run](crate::ServerRun) for which it is valid, and [loads](Self::preloaded) the script. The
     /// command `judged` reads the recorded run ID and [`line`](crate::ServerRun::line), as two values or as the first
     /// two words of a string.
     #[must_use]
-    pub fn trusting(&self, judged: &[&str]) -> Self {
+    pub fn require_handshake(&self, judged: &[&str]) -> Self {
         let judged: Vec<_> = judged.iter().map(|word| quoted(word)).collect();
         let condition =
             include_str!("../../scripts/require_handshake.lua").replace("JUDGED", &judged.join(", "));
         let length = condition.len();
-        Self { condition: length, ..Self::new(condition + &self.text).left_before() }
+        Self { condition: length, ..Self::new(condition + &self.text).preloaded() }
     }
 
     pub(crate) fn parts(&self) -> (&str, &str) {

@@ -4,13 +4,13 @@ use lock_core::{FencingToken, backend::OwnerId, movable::Epoch};
 
 /// Returns the stored value of a held lock: `<owner id>:<number>@<epoch>`, with the token's number and epoch.
 #[must_use]
-pub fn held(owner: OwnerId, token: FencingToken) -> String {
+pub fn lock_value(owner: OwnerId, token: FencingToken) -> String {
     format!("{owner}:{}@{}", Epoch::number_in(token), Epoch::of(token))
 }
 
-/// Parses a value from [`held`]. Returns `None` for anything else.
+/// Parses a value from [`lock_value`]. Returns `None` for anything else.
 #[must_use]
-pub fn read_held(text: &str) -> Option<(OwnerId, FencingToken)> {
+pub fn parse_lock_value(text: &str) -> Option<(OwnerId, FencingToken)> {
     let (owner, token, rest) = read(text).filter(|_| text.contains('@'))?;
     rest.is_empty().then_some((OwnerId::parse(owner)?, token))
 }
@@ -29,7 +29,7 @@ pub(crate) fn read(value: &str) -> Option<(&str, FencingToken, &str)> {
 
 /// Returns a pattern that matches all keys that start with `prefix`. Special characters are escaped.
 #[must_use]
-pub fn all_below(prefix: &str) -> String {
+pub fn prefix_pattern(prefix: &str) -> String {
     literal(prefix) + "*"
 }
 
@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn patterns_mean_what_stands_there() {
-        assert_eq!(all_below("a*[b]:{redslot:0f}:"), "a\\*\\[b\\]:{redslot:0f}:*");
-        assert_eq!(all_below("a*[b]?\\{c}"), "a\\*\\[b\\]\\?\\\\{c}*");
+        assert_eq!(prefix_pattern("a*[b]:{redslot:0f}:"), "a\\*\\[b\\]:{redslot:0f}:*");
+        assert_eq!(prefix_pattern("a*[b]?\\{c}"), "a\\*\\[b\\]\\?\\\\{c}*");
     }
 }

@@ -4,7 +4,7 @@ use std::{fmt::Debug, pin::pin, sync::Arc, time::Duration};
 
 use anyhow::Result;
 use futures_util::{FutureExt, future::join_all};
-use lock_redis::{Node, Script, Target, Together, redis::Value};
+use lock_redis::{BatchScripts, Node, Script, Target, redis::Value};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use test_cluster::Redis;
 use tokio::{runtime, task::unconstrained};
@@ -20,7 +20,7 @@ pub(crate) trait RandomClaim: Clone + Debug {
     fn owner(&self) -> &str;
 
     /// Whether the acquire may come once more, after those of later claims.
-    fn may_come_late(&self) -> bool {
+    fn may_be_delayed(&self) -> bool {
         true
     }
 
@@ -36,7 +36,7 @@ fn without_numbers(text: &str) -> String {
 }
 
 fn state(redis: &Redis) -> Result<Vec<(String, String)>> {
-    let mut kept = redis.kept()?;
+    let mut kept = redis.dump()?;
     kept.iter_mut().for_each(|(_, value)| *value = without_numbers(value));
     kept.sort_unstable();
     Ok(kept)
@@ -45,7 +45,7 @@ fn state(redis: &Redis) -> Result<Vec<(String, String)>> {
 /// Sends the same calls to two servers, to one of them in batches, and compares answers and data. Before each of 20
 /// rounds both execute the command that `disturb` returns. `hear` checks the answers of a round further.
 pub(crate) async fn compare<C: RandomClaim>(
-    together: Together,
+    together: BatchScripts,
     disturb: impl Fn(u64) -> String,
     mut hear: impl FnMut(u64, Vec<(C, Told)>) -> Result<()>,
 ) -> Result<()> {
@@ -75,7 +75,7 @@ pub(crate) async fn compare<C: RandomClaim>(
         for number in 0..50 {
             let earlier = claims.get(rng.random_range(0..=claims.len())).cloned();
             let earlier =
-                earlier.filter(|claim: &C| number < releases || number % 8 == 0 && claim.may_come_late());
+                earlier.filter(|claim: &C| number < releases || number % 8 == 0 && claim.may_be_delayed());
             match earlier.filter(|claim| calls.iter().all(|(_, other)| other.owner() != claim.owner())) {
                 Some(claim) => calls.push((number >= releases, claim)),
                 None => calls.push((true, C::new(&mut rng, 10_200 + 50 * round + number))),

@@ -5,7 +5,10 @@ pub(crate) mod status;
 use std::{collections::HashMap, sync::Arc};
 
 use lock_core::{Evict, Eviction, HolderPage, Key, LockHolder, Result, backend::InspectAsync};
-use lock_redis::{Answer, EVICT, EVICTION_KEPT, HOLDERS, KEEP, READ, Walk, cards_of, identify, read_holders};
+use lock_redis::{
+    EVICT, EVICTION_RETENTION, HOLDERS, PUT_INFO, READ, Response, Walk, client_info_keys_of, identify,
+    read_holders,
+};
 use redis::FromRedisValue;
 
 use crate::{
@@ -63,7 +66,7 @@ impl RedlockStore {
             })
             .unzip();
         if !holders.is_empty() {
-            let keys = cards_of(&self.servers.names.prefix, &holders);
+            let keys = client_info_keys_of(&self.servers.names.prefix, &holders);
             // A user without the right to read many names at once sees holders without names.
             if let Ok(cards) = self.read_texts(keys).await {
                 identify(&mut holders, cards);
@@ -86,7 +89,7 @@ impl RedlockStore {
 
     pub(crate) async fn keep(&self, name: String, text: &str, lifetime: std::time::Duration) -> Result<()> {
         let arguments = vec![text.to_owned(), lifetime.as_millis().to_string()];
-        self.ask_all::<u8>(Request { script: &KEEP, keys: vec![name], arguments }).await.map(drop)
+        self.ask_all::<u8>(Request { script: &PUT_INFO, keys: vec![name], arguments }).await.map(drop)
     }
 }
 
@@ -135,7 +138,7 @@ impl InspectAsync for RedlockStore {
         let names = self.names(&holder.key);
         let request = match how {
             Evict::ToldFirst => {
-                let arguments = vec![holder.id.clone(), holder.nobody()];
+                let arguments = vec![holder.id.clone(), holder.placeholder_owner()];
                 Request { script: &EVICT, keys: vec![names.lock().to_owned()], arguments }
             }
             Evict::AtOnce => {
@@ -143,7 +146,7 @@ impl InspectAsync for RedlockStore {
             }
         };
         let asked = self.servers.ask::<u8>(request);
-        let ended = |answer: &Answer<u8>| {
+        let ended = |answer: &Response<u8>| {
             // After a lost answer, nobody knows whether the first copy or somebody else has ended the vote.
             let has_ended: bool = answer.value & (FREED | EVICTED) != 0;
             (has_ended || !answer.repeated).then_some(has_ended)
@@ -154,9 +157,9 @@ impl InspectAsync for RedlockStore {
             Evict::AtOnce => self.reservations.watch_after(&names, outcome).await?,
         };
         if has_ended {
-            let kept: String = EVICTION_KEPT.as_millis().to_string();
+            let kept: String = EVICTION_RETENTION.as_millis().to_string();
             let arguments: Vec<String> = vec![eviction.to_text(), kept, "even if full".to_owned()];
-            let record: Request = Request { script: &KEEP, keys: vec![names.eviction()], arguments };
+            let record: Request = Request { script: &PUT_INFO, keys: vec![names.eviction()], arguments };
             if let Err(error) = self.ask_all::<u8>(record).await {
                 tracing::warn!(key = ?holder.key, %error, "the lock was broken, but the eviction was not recorded");
             }

@@ -120,7 +120,7 @@ impl Wake for Bell {
 
 #[cfg(test)]
 mod tests {
-    use lock_redis::Answer;
+    use lock_redis::Response;
     use tokio::sync::oneshot;
 
     use super::*;
@@ -137,7 +137,7 @@ mod tests {
     #[test]
     fn a_majority_wakes_its_caller_once() {
         let (servers, replies): (Vec<_>, Vec<_>) = (0..5).map(|_| oneshot::channel::<()>()).unzip();
-        let answer = |_| Ok(Answer { value: (), repeated: false });
+        let answer = |_| Ok(Response { value: (), repeated: false });
         let mut asked: Asked<()> = replies.into_iter().map(|reply| indexed(0, reply.map(answer))).collect();
         asked.need(3);
         let wakes = Arc::<Wakes>::default();

@@ -11,7 +11,7 @@ use std::{
 
 use futures_util::future::{OptionFuture, join, try_join_all};
 use lock_core::{Error, ErrorKind, Result, backend::BoxFuture};
-use lock_redis::{Connection, Handshake, ServerRun, of_connecting};
+use lock_redis::{Connection, Handshake, ServerRun, connect_error};
 use parking_lot::Mutex;
 
 use crate::protocol::{
@@ -74,13 +74,13 @@ impl Handshake for VoterHandshake {
             let settled = async {
                 let (state, ..) = connection.clone().run::<Memory>(survey.script, &keys, &arguments).await?;
                 self.found_no_vote.store(state != "votes", Ordering::Relaxed);
-                try_join_all(self.trusting.all().map(|script| connection.leave(script))).await?;
+                try_join_all(self.trusting.all().map(|script| connection.preload(script))).await?;
                 Ok(state == "new")
             };
             let check =
                 OptionFuture::from(is_first.then(|| run.warn_unless_synced(connection, &self.server)));
             let (settled, _) = join(settled, check).await;
-            if settled.map_err(|error| of_connecting(error, &self.server))? {
+            if settled.map_err(|error| connect_error(error, &self.server))? {
                 format_v0::take_over(connection, &self.memory, &self.earlier, &self.server).await?;
             }
             Ok(())

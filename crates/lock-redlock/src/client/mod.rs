@@ -10,7 +10,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use lock_core::{Error, ErrorKind, Options, Result, backend::background_runtime};
-use lock_redis::{Answer, Node, Target};
+use lock_redis::{Node, Response, Target};
 use redis::FromRedisValue;
 use tokio::{runtime::Handle, time};
 
@@ -155,7 +155,7 @@ impl Servers {
     pub(crate) async fn majority_of<T: Send + 'static>(
         &self,
         pending: Asked<T>,
-        read: impl Fn(&Answer<T>) -> Option<bool>,
+        read: impl Fn(&Response<T>) -> Option<bool>,
         rest: impl FnOnce(Asked<T>),
     ) -> Result<bool> {
         self.majority_of_each(1, pending, |answer, _| read(answer), rest).await.remove(0)
@@ -166,7 +166,7 @@ impl Servers {
         &self,
         count: usize,
         mut pending: Asked<T>,
-        read: impl Fn(&Answer<T>, usize) -> Option<bool>,
+        read: impl Fn(&Response<T>, usize) -> Option<bool>,
         rest: impl FnOnce(Asked<T>),
     ) -> Vec<Result<bool>> {
         let decided = |(yes, no): &(usize, usize)| (*yes.max(no) >= self.majority()).then_some(yes > no);
@@ -179,7 +179,7 @@ impl Servers {
                 biased;
                 reply = pending.next() => reply,
                 () = &mut limit => {
-                    failures.extend((0..pending.len()).map(|_| Error::no_answer(self.patience())));
+                    failures.extend((0..pending.len()).map(|_| Error::no_response(self.patience())));
                     None
                 }
             };

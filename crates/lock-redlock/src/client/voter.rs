@@ -18,7 +18,7 @@ use std::{
 
 use futures_util::FutureExt;
 use lock_core::{Error, ErrorKind, Result, backend::BootInstant};
-use lock_redis::{Answer, Node, Unanswered};
+use lock_redis::{LastAbandoned, Node, Response};
 use redis::FromRedisValue;
 use tokio::{runtime::Handle, time};
 
@@ -43,9 +43,9 @@ pub(crate) struct Voter {
     pub(crate) patience: Duration,
     /// Until when the server need not be asked, in nanoseconds of a [`BootInstant`]; 0 if the server is not silent.
     silent_until: AtomicU64,
-    claimed: Unanswered,
+    claimed: LastAbandoned,
     /// When a claim was last left without an answer.
-    unanswered: Unanswered,
+    unanswered: LastAbandoned,
     dialing: AtomicBool,
     runtime: Handle,
 }
@@ -71,11 +71,11 @@ impl Voter {
             memory,
             found_no_vote,
             // Connecting takes several round trips, where a request takes one.
-            node: node.with_dialing_time(4 * patience),
+            node: node.with_connect_timeout(4 * patience),
             patience,
             silent_until: AtomicU64::new(0),
-            claimed: Unanswered::default(),
-            unanswered: Unanswered::default(),
+            claimed: LastAbandoned::default(),
+            unanswered: LastAbandoned::default(),
             dialing: AtomicBool::new(false),
             runtime,
         }
@@ -91,7 +91,7 @@ impl Voter {
     }
 
     pub(crate) fn renews_at_once(&self) -> usize {
-        self.node.renews_at_once()
+        self.node.max_renewals_per_request()
     }
 
     pub(crate) fn may_publish(&self) -> bool {
@@ -135,7 +135,7 @@ impl Voter {
     where
         T: FromRedisValue + Send + 'static,
     {
-        self.claimed.note();
+        self.claimed.record();
         let mut open = OpenClaim(Some(Arc::clone(self)));
         self.request(request).inspect(move |reply| {
             if let Ok(answer) = reply {
@@ -193,7 +193,7 @@ impl Voter {
         }
         // It was sent again over another connection, so an earlier request for the vote may have come after it.
         let ended = Box::pin(self.end(started, request, newest)).await?;
-        Ok(Answer { value: released.value | ended.value, repeated: true })
+        Ok(Response { value: released.value | ended.value, repeated: true })
     }
 
     async fn end_late_copies(
@@ -206,7 +206,7 @@ impl Voter {
         let ((keys, arguments), (all_keys, all_arguments)) = (request.borrowed(), undoing.borrowed());
         let ending = (&**request.script, &*keys, &*arguments);
         let refusing = (&**undoing.script, &*all_keys, &*all_arguments);
-        self.watched(self.node.end_after_copies(started, ending, refusing)).await
+        self.watched(self.node.clean_up(started, ending, refusing)).await
     }
 
     /// Makes a request that does what `request` does, and has late copies refused; see `reject_delayed.lua`.
@@ -252,7 +252,7 @@ impl Voter {
         self.node
             .timeout(time, request)
             .await
-            .unwrap_or_else(|_| Err(Error::no_answer(time).with_server(self.server())))
+            .unwrap_or_else(|_| Err(Error::no_response(time).with_server(self.server())))
     }
 
     fn request<T>(self: &Arc<Self>, request: &Arc<Request>) -> impl Future<Output = Reply<T>> + Send + use<T>
@@ -308,7 +308,7 @@ impl Voter {
 struct OpenClaim(Option<Arc<Voter>>);
 
 impl OpenClaim {
-    fn hear<T>(&mut self, answer: &Answer<T>) {
+    fn hear<T>(&mut self, answer: &Response<T>) {
         // An earlier copy of a request that was sent twice may still arrive.
         if !answer.repeated {
             self.0 = None;
@@ -319,7 +319,7 @@ impl OpenClaim {
 impl Drop for OpenClaim {
     fn drop(&mut self) {
         if let Some(voter) = &self.0 {
-            voter.unanswered.note();
+            voter.unanswered.record();
         }
     }
 }

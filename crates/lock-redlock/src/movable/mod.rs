@@ -15,7 +15,7 @@ use lock_core::{
     backend::{BootInstant, BoxFuture, Claim, Effect, Leased},
     movable::{Epoch, Marker, MovableLease, NotOpen, Slot, SlotHold, SlotStore},
 };
-use lock_redis::{Answer, Prefix, Target, all_below, held};
+use lock_redis::{Prefix, Response, Target, lock_value, prefix_pattern};
 
 use self::broadcast::{
     ACCEPT, ADOPT, Answers, CENSUS, DROP_COPY, LEARN, PREPARE, PUT_COPIES, REGISTERS, Said,
@@ -109,7 +109,7 @@ impl RedlockStore {
             let is_put = self.servers.until(request, hear).await;
             // A server that wrote the copies long ago may have lost them since, and have its vote back.
             if BootInstant::now().since(sent) > self.servers.limit {
-                return Err(Error::no_answer(self.servers.limit));
+                return Err(Error::no_response(self.servers.limit));
             }
             if is_put {
                 return Ok(true);
@@ -150,7 +150,7 @@ impl SlotStore for RedlockStore {
         let marker = agreed.as_ref().map(|(_, agreed)| agreed.value.parse::<Marker>()).transpose()?;
         let wanted = match key {
             Some(key) => [self.names(key).lock(), "name"].map(str::to_owned),
-            None => [all_below(&prefix), "all".to_owned()],
+            None => [prefix_pattern(&prefix), "all".to_owned()],
         };
         for look in 1.. {
             // A repeated census waits for all servers, since the slowest may decide which of two claims has the hold.
@@ -184,11 +184,11 @@ impl SlotStore for RedlockStore {
         let request = Request {
             script: &DROP_COPY,
             keys: of_queue(&names),
-            arguments: vec![held(copy.owner, copy.token), label.to_string()],
+            arguments: vec![lock_value(copy.owner, copy.token), label.to_string()],
         };
         let asked = self.servers.ask_all(request);
         let dropped =
-            self.servers.majority_of(asked, |_: &Answer<u8>| Some(true), |rest| self.unfinished.hear(rest));
+            self.servers.majority_of(asked, |_: &Response<u8>| Some(true), |rest| self.unfinished.hear(rest));
         self.reservations.watch_after(&names, dropped).await.map(drop)
     }
 }

@@ -244,7 +244,7 @@ impl Markers {
         };
         self.servers.until(request, hear).await;
         if BootInstant::now().since(begun) > self.servers.limit {
-            return Err(Error::no_answer(self.servers.limit));
+            return Err(Error::no_response(self.servers.limit));
         }
         let outbid = answers.said.iter().filter(|said| said.word == "outbid");
         let outbid = outbid.map(|said| Ballot::parse(&said.text).unwrap_or_default()).max();

@@ -6,7 +6,7 @@ use lock_core::{
     Error, ErrorKind, Result,
     movable::{Marker, Slot},
 };
-use lock_redis::all_below;
+use lock_redis::prefix_pattern;
 
 use super::{broadcast::Answers, paxos::Known, proposer::Look, scan};
 use crate::{client::Servers, protocol::names::register_of};
@@ -42,7 +42,7 @@ pub(super) async fn to_restore(servers: &Servers) -> Result<Vec<String>> {
 }
 
 async fn wait_for_copies(servers: &Servers, known: &HashMap<String, Known>) -> Result<()> {
-    let wanted = [all_below(&servers.names.slots()), "copies".to_owned()];
+    let wanted = [prefix_pattern(&servers.names.slots()), "copies".to_owned()];
     let heard = scan::take(servers, wanted, None, true, Answers::default()).await?;
     if heard.iter().all(HashMap::is_empty) {
         return Ok(());

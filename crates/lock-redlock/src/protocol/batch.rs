@@ -2,14 +2,14 @@
 
 use std::borrow::Cow;
 
-use lock_redis::{Call, Script, Together};
+use lock_redis::{BatchScripts, Call, Script};
 
 use crate::protocol::scripts::RELEASE;
 
 /// Has the acquires and releases of many callers go together. `acquire` is the script that gives the server's vote.
-pub(crate) fn together(acquire: &Script) -> Together {
+pub(crate) fn together(acquire: &Script) -> BatchScripts {
     let text = include_str!("../../scripts/batch.lua");
-    Together { acquire: acquire.clone(), release: RELEASE.clone(), text, arrange }
+    BatchScripts { acquire: acquire.clone(), release: RELEASE.clone(), text, arrange }
 }
 
 /// Arranges the keys and arguments of `acquire.lua` and `release.lua` as `batch.lua` takes them.

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use lock_core::{Error, ErrorKind, Options, Result};
-use lock_redis::{Connection, Script, of_connecting};
+use lock_redis::{Connection, Script, connect_error};
 use redis::ServerErrorKind;
 
 static TAKE_OVER: LazyLock<Script> =
@@ -45,7 +45,7 @@ pub(crate) async fn take_over(
             Err(error) if error.kind() == redis::ErrorKind::Server(ServerErrorKind::NoPerm) => {
                 tracing::debug!(server, earlier, "cannot check for locks of an earlier version");
             }
-            Err(error) => return Err(of_connecting(error, server)),
+            Err(error) => return Err(connect_error(error, server)),
         }
     }
     Ok(())

@@ -8,7 +8,7 @@ use std::{
 };
 
 use lock_core::Result;
-use lock_redis::{Answer, Script, ServerRun};
+use lock_redis::{Response, Script, ServerRun};
 use rand::RngExt;
 use redis::{FromRedisValue, ParsingError, Value, from_redis_value};
 
@@ -57,7 +57,7 @@ impl Trusting {
     /// `memory` is the name of what a server remembers.
     pub(crate) fn new(scripts: &[&'static LazyLock<Script>], memory: &str) -> Self {
         let judged = ["HMGET", memory, "run", "line"];
-        Self(scripts.iter().map(|script| (*script, script.trusting(&judged))).collect())
+        Self(scripts.iter().map(|script| (*script, script.require_handshake(&judged))).collect())
     }
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &Script> {
@@ -103,7 +103,7 @@ pub(crate) struct Request {
     pub(crate) arguments: Vec<String>,
 }
 
-pub(crate) type Reply<T> = Result<Answer<T>>;
+pub(crate) type Reply<T> = Result<Response<T>>;
 
 /// The answer to a claim; see `acquire.lua`.
 pub(crate) enum VoteReply {

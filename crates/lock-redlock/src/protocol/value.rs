@@ -10,7 +10,7 @@ use lock_core::{
     backend::OwnerId,
     movable::{CopyLabel, Epoch, SlotHold},
 };
-use lock_redis::{held, read_held};
+use lock_redis::{lock_value, parse_lock_value};
 
 /// A server's vote for a hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ impl Value {
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let text = text.strip_suffix('+').unwrap_or(text);
         let (hold, copy) = text.split_once('=').map_or((text, None), |(hold, copy)| (hold, Some(copy)));
-        let (owner, token) = read_held(hold)?;
+        let (owner, token) = parse_lock_value(hold)?;
         let read_copy = |copy: &str| {
             let (epoch, label) = copy.split_once(':')?;
             Some(Copied { epoch: Epoch::new(epoch.parse().ok()?)?, label: CopyLabel::parse(label)? })
@@ -54,7 +54,7 @@ impl Value {
 
 /// Returns the value of a copy that can be taken over in `epoch`, or `None` if `hold` has no label of a copy.
 pub(crate) fn copied(hold: &SlotHold, epoch: Epoch) -> Option<String> {
-    hold.copy.as_ref().map(|label| format!("{}={epoch}:{label}", held(hold.owner, hold.token)))
+    hold.copy.as_ref().map(|label| format!("{}={epoch}:{label}", lock_value(hold.owner, hold.token)))
 }
 
 #[cfg(test)]
@@ -69,7 +69,8 @@ mod tests {
         let hold = SlotHold { key: Key::new("orders/42").unwrap(), owner, token, copy: Some(label) };
         let copy = copied(&hold, Epoch::LAST).unwrap();
         assert_eq!(copy, format!("{owner}:9007199254740991@3=1023:copy:a.b-c_d:00000000000000ff"));
-        for (text, expected) in [(copy, hold.clone()), (held(owner, token), SlotHold { copy: None, ..hold })]
+        for (text, expected) in
+            [(copy, hold.clone()), (lock_value(owner, token), SlotHold { copy: None, ..hold })]
         {
             for text in [format!("{text}+"), text] {
                 assert_eq!(Value::parse(&text).unwrap().into_hold(expected.key.clone()), expected, "{text}");

@@ -34,42 +34,42 @@ const HOLDS: u64 = 2;
 const IS_ENDING: u64 = 1 << 63;
 
 pub(crate) fn note_hold(claim: &Claim, token: u64) {
-    claim.note().store(token << 2 | HOLDS, Ordering::Relaxed);
+    claim.store_state().store(token << 2 | HOLDS, Ordering::Relaxed);
 }
 
 /// Notes the token that a claim proposes, unless the note has the place of a waiter.
 pub(crate) fn note_proposal(claim: &Claim, token: u64) {
     if !claim.waits() {
-        claim.note().store(token << 2, Ordering::Relaxed);
+        claim.store_state().store(token << 2, Ordering::Relaxed);
     }
 }
 
 /// Notes that a claim is ending. Its last token stays.
 pub(crate) fn note_end(claim: &Claim) {
-    claim.note().fetch_and(!(HAS_PLACE | HOLDS), Ordering::Relaxed);
-    claim.note().fetch_or(IS_ENDING, Ordering::Relaxed);
+    claim.store_state().fetch_and(!(HAS_PLACE | HOLDS), Ordering::Relaxed);
+    claim.store_state().fetch_or(IS_ENDING, Ordering::Relaxed);
 }
 
 /// Returns whether a release or an undo of the claim has begun before.
 pub(crate) fn is_ending(claim: &Claim) -> bool {
-    claim.note().load(Ordering::Relaxed) & IS_ENDING != 0
+    claim.store_state().load(Ordering::Relaxed) & IS_ENDING != 0
 }
 
 /// Returns the newest token that a claim has proposed. `None` for a waiter.
 pub(crate) fn last_token_of(claim: &Claim) -> Option<u64> {
-    (!claim.waits()).then(|| (claim.note().load(Ordering::Relaxed) & !IS_ENDING) >> 2)
+    (!claim.waits()).then(|| (claim.store_state().load(Ordering::Relaxed) & !IS_ENDING) >> 2)
 }
 
 /// Returns the token of a hold. `None` if the hold is ending, and for a hold that was taken over from another cluster.
 pub(crate) fn token_of(claim: &Claim) -> Option<u64> {
-    let note = claim.note().load(Ordering::Relaxed);
+    let note = claim.store_state().load(Ordering::Relaxed);
     (note & (HAS_PLACE | HOLDS) == HOLDS).then_some(note >> 2)
 }
 
 impl Place {
     /// Returns the place of a claim, or `None` if the claim never had a place.
     pub(crate) fn of(claim: &Claim) -> Option<Self> {
-        let note = claim.note().load(Ordering::Relaxed);
+        let note = claim.store_state().load(Ordering::Relaxed);
         (note & HAS_PLACE != 0).then_some(Self { ticket: note >> 2, is_told: note & IS_TOLD != 0 })
     }
 
@@ -77,7 +77,7 @@ impl Place {
     pub(crate) fn keep(self, claim: &Claim) -> u64 {
         let ticket = Self::of(claim).map_or(self.ticket, |place| place.ticket);
         let is_told = if self.is_told { IS_TOLD } else { 0 };
-        claim.note().store(ticket << 2 | is_told | HAS_PLACE, Ordering::Relaxed);
+        claim.store_state().store(ticket << 2 | is_told | HAS_PLACE, Ordering::Relaxed);
         ticket
     }
 }

@@ -7,7 +7,7 @@
 use std::{collections::HashSet, mem};
 
 use lock_core::backend::{BootInstant, Claim, OwnerId};
-use lock_redis::Answer;
+use lock_redis::Response;
 use parking_lot::Mutex;
 
 use crate::protocol::scripts::Reply;
@@ -26,7 +26,7 @@ struct LackingVotes {
 
 impl Lacking {
     pub(crate) fn note(&self, owners: &[OwnerId], server: usize, reply: &Reply<Vec<bool>>) {
-        let Ok(Answer { value, .. }) = reply else { return };
+        let Ok(Response { value, .. }) = reply else { return };
         if !value.contains(&false) {
             return;
         }

@@ -51,7 +51,7 @@ use lock_core::{
     },
     movable::Marker,
 };
-use lock_redis::{Answer, INSPECT, Names, Notices, RESERVATION, Reservations, Target, endless};
+use lock_redis::{INSPECT, Names, RESERVATION, Reservations, Response, Subscriber, Target, no_ttl_error};
 use rand::RngExt;
 use redis::Value;
 use tokio::time;
@@ -100,7 +100,7 @@ pub struct RedlockStore {
     pub(crate) lacking: Arc<Lacking>,
     undone: Undone,
     pub(crate) reservations: Reservations<Servers>,
-    pub(crate) notices: Vec<Notices>,
+    pub(crate) notices: Vec<Subscriber>,
 }
 
 impl RedlockStore {
@@ -137,7 +137,9 @@ impl RedlockStore {
             reservations: Reservations::new(Arc::clone(&servers), servers.runtime.clone()),
             notices: targets
                 .into_iter()
-                .map(|target| Notices::new(target, servers.channel.clone(), servers.limit, &servers.runtime))
+                .map(|target| {
+                    Subscriber::new(target, servers.channel.clone(), servers.limit, &servers.runtime)
+                })
                 .collect(),
             recovery,
             servers,
@@ -226,8 +228,8 @@ impl RedlockStore {
             tokio::select! {
                 biased;
                 Some((index, reply)) = pending.next() => {
-                    if let Ok(Answer { value, repeated }) = &reply {
-                        tally.may_come_late |= repeated;
+                    if let Ok(Response { value, repeated }) = &reply {
+                        tally.may_be_delayed |= repeated;
                         refusing.extend(value.refusal().map(|counter| (index, counter)));
                     }
                     let vote = self.read(index, reply, claim, token);
@@ -240,7 +242,7 @@ impl RedlockStore {
                     if tally.has_quorum() {
                         break tally.without_the_rest();
                     }
-                    (0..pending.len()).for_each(|_| tally.count(Vote::Failed(Error::no_answer(patience))));
+                    (0..pending.len()).for_each(|_| tally.count(Vote::Failed(Error::no_response(patience))));
                 }
             }
         };
@@ -268,7 +270,7 @@ impl RedlockStore {
             Ok(VoteReply::Granted(token) | VoteReply::Stale(token)) => Vote::Stale(token),
             Ok(VoteReply::Busy { left, owner, is_next, ticket }) => {
                 if left < 0
-                    && let Some(error) = endless(claim, self.names(claim.key()).lock())
+                    && let Some(error) = no_ttl_error(claim, self.names(claim.key()).lock())
                 {
                     return Vote::Failed(error.with_server(server));
                 }
@@ -309,7 +311,7 @@ impl RedlockStore {
         let give_back =
             |voter: &Arc<Voter>| Arc::clone(voter).end_for_now(claim.begun(), Arc::clone(&request));
         let asked = self.knowing(claim).map(|(index, voter)| indexed(index, give_back(voter))).collect();
-        let heard = |_: &Answer<u8>| Some(true);
+        let heard = |_: &Response<u8>| Some(true);
         // A vote that is not given back ends with its lease, or is given to this claim again.
         let _ = self
             .servers
@@ -405,19 +407,19 @@ impl LeaseStore for RedlockStore {
             let ended = Arc::clone(voter).release(claim.begun(), Arc::clone(&ending), newest);
             let if_missing: Option<Arc<AmnesiaRecovery>> =
                 missing.contains(&index).then(|| Arc::clone(&self.recovery));
-            let mark = move |answer: Answer<u8>| {
+            let mark = move |answer: Response<u8>| {
                 let Some(recovery) = if_missing else { return answer };
                 if answer.value & FREED == 0 {
                     recovery.suspect();
                 }
-                Answer { value: answer.value | NEVER_VOTED, ..answer }
+                Response { value: answer.value | NEVER_VOTED, ..answer }
             };
             indexed(index, ended.map_ok(mark))
         };
         let asked = self.knowing(claim).map(end).collect();
         let said = ReleaseCount::default();
-        let read = |answer: &Answer<u8>| {
-            handed_on.fetch_or(answer.may_have_handed_on(), Ordering::Relaxed);
+        let read = |answer: &Response<u8>| {
+            handed_on.fetch_or(answer.may_have_reserved(), Ordering::Relaxed);
             said.hear(answer)
         };
         let freed = self.servers.majority_of(asked, read, |pending| self.unfinished.hear(pending)).await;
@@ -457,7 +459,7 @@ impl LeaseStore for RedlockStore {
         if undone.iter().flatten().any(|answer| answer.value & FREED == 0) {
             self.recovery.suspect();
         }
-        if was_ending || undone.iter().flatten().any(Answer::may_have_handed_on) {
+        if was_ending || undone.iter().flatten().any(Response::may_have_reserved) {
             self.reservations.watch(&names);
         }
         let is_confirmed = |(index, answer): (usize, &Result<_>)| answer.is_ok().then_some(index);
@@ -479,7 +481,7 @@ impl LeaseStore for RedlockStore {
         let keys = vec![self.names(claim.key()).lock().to_owned()];
         let owner = claim.owner().to_string();
         let asked = self.servers.ask::<Vec<Value>>(Request { script: &INSPECT, keys, arguments: Vec::new() });
-        let is_owner = |holder: &Answer<Vec<Value>>| {
+        let is_owner = |holder: &Response<Vec<Value>>| {
             Some(matches!(holder.value.first(), Some(Value::BulkString(id)) if id == owner.as_bytes()))
         };
         // The remaining answers are not needed.
@@ -487,7 +489,7 @@ impl LeaseStore for RedlockStore {
     }
 
     async fn write_card(&self, process: &str, card: &str, lifetime: Duration) -> Result<()> {
-        self.keep(self.servers.names.prefix.card(process), card, lifetime).await
+        self.keep(self.servers.names.prefix.client_info(process), card, lifetime).await
     }
 
     fn inspect(&self) -> Option<&dyn Inspect> {

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use lock_redis::Answer;
+use lock_redis::Response;
 
 use crate::protocol::scripts::FREED;
 
@@ -19,7 +19,7 @@ pub(crate) struct ReleaseCount {
 
 impl ReleaseCount {
     /// Counts an answer. Returns whether the server freed the key, or `None` if the answer says nothing of the hold.
-    pub(crate) fn hear(&self, answer: &Answer<u8>) -> Option<bool> {
+    pub(crate) fn hear(&self, answer: &Response<u8>) -> Option<bool> {
         let (count, said) = match answer.value {
             value if value & FREED != 0 => (&self.freed, Some(true)),
             value if value & NEVER_VOTED != 0 => (&self.never, None),
@@ -59,7 +59,7 @@ mod tests {
         ] {
             let said = ReleaseCount::default();
             for value in &values {
-                said.hear(&Answer { value: *value, repeated: false });
+                said.hear(&Response { value: *value, repeated: false });
             }
             assert_eq!(said.of_voters(2), of_three, "{values:?}");
         }

@@ -6,7 +6,7 @@ use lock_core::{
     Result,
     backend::{BoxFuture, Claim, OwnerId, Renewal},
 };
-use lock_redis::{Answer, RENEW};
+use lock_redis::{RENEW, Response};
 
 use crate::{
     protocol::scripts::{Refused, Request},
@@ -30,7 +30,7 @@ impl RedlockStore {
             };
             Box::pin(noted) as BoxFuture<'static, _>
         });
-        let read = |answer: &Answer<Vec<bool>>, index: usize| answer.value.get(index).copied();
+        let read = |answer: &Response<Vec<bool>>, index: usize| answer.value.get(index).copied();
         let rest = |pending| self.unfinished.hear(pending);
         let renewed = self.servers.majority_of_each(claims.len(), noted.collect(), read, rest).await;
         let renewed = renewed.into_iter().zip(claims).map(|(renewed, claim)| {

@@ -25,7 +25,7 @@ use std::{
 
 use futures_util::StreamExt;
 use lock_core::backend::{BoxFuture, Claim, OwnerId};
-use lock_redis::Answer;
+use lock_redis::Response;
 use parking_lot::Mutex;
 use tokio::time::{self, Instant};
 
@@ -202,7 +202,7 @@ impl LateVotes {
     fn is_open(&mut self, context: &mut Context<'_>, of: &Unfinished, now: Instant) -> bool {
         loop {
             match self.pending.poll_next_unpin(context) {
-                Poll::Ready(Some((index, Ok(Answer { value, .. })))) => match value {
+                Poll::Ready(Some((index, Ok(Response { value, .. })))) => match value {
                     VoteReply::Granted(_) => self.missing.retain(|missing| *missing != index),
                     VoteReply::Forgot(mark) => of.recovery.notice(index, &mark),
                     refused => {

@@ -49,7 +49,7 @@ pub(crate) struct Tally {
     not_open: usize,
     pub(crate) failures: Vec<Error>,
     /// Whether a server may get another copy of the claim, after its answer.
-    pub(crate) may_come_late: bool,
+    pub(crate) may_be_delayed: bool,
 }
 
 impl Tally {
@@ -154,7 +154,7 @@ impl Tally {
     pub(crate) fn effect(&self) -> Effect {
         // A claim that has to propose a larger token may have a place in the queue of that server.
         let may_wait = self.stale > 0 || !self.tickets.is_empty();
-        if may_wait || self.may_come_late || self.may_have_votes() { Effect::Possible } else { Effect::None }
+        if may_wait || self.may_be_delayed || self.may_have_votes() { Effect::Possible } else { Effect::None }
     }
 
     pub(crate) fn may_have_votes(&self) -> bool {

@@ -7,7 +7,7 @@ use lock_core::{
     Result,
     backend::{BootInstant, ReleaseListener},
 };
-use lock_redis::{LockListener, Notices};
+use lock_redis::{LockListener, Subscriber};
 use tokio::time;
 
 /// How long after the first notice the notices of the other servers are waited for. All were sent at the same time; a
@@ -17,7 +17,7 @@ const OTHERS: Duration = Duration::from_millis(5);
 pub(crate) struct MajorityListener<'a>(Vec<LockListener<'a>>);
 
 impl<'a> MajorityListener<'a> {
-    pub(crate) fn new(notices: &'a [Notices], lock: &str) -> Self {
+    pub(crate) fn new(notices: &'a [Subscriber], lock: &str) -> Self {
         Self(notices.iter().map(|notices| notices.listener(lock.to_owned())).collect())
     }
 

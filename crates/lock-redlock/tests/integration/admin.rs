@@ -18,13 +18,13 @@ async fn a_lock_can_be_broken_on_full_servers() -> Result<()> {
         let by: Identity = Identity::here(&format!("{how:?}"));
         ensure!(operator.evict(&seen, how, by.clone()).await?, "{how:?}");
         set.has_votes(votes).await;
-        eventually("the record", PATIENCE.get(), || async {
+        eventually("the record", HANG_TIMEOUT.get(), || async {
             ensure!(operator.last_eviction(KEY).await?.is_some_and(|eviction| eviction.by == by));
             Ok(())
         })
         .await;
     }
-    assert_refused(guard.release().await, ErrorKind::Lost, "");
+    assert_rejected(guard.release().await, ErrorKind::Lost, "");
     Ok(())
 }
 

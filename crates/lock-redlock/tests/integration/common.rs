@@ -9,8 +9,8 @@ pub(crate) use std::{
 pub(crate) use anyhow::{Context, Result, ensure};
 pub(crate) use futures_util::future::{join_all, try_join_all};
 pub(crate) use lock_conformance::{
-    PATIENCE, assert_held_for, assert_refused, becomes, eventually, hold_many, leases_of, log, served, soon,
-    wait,
+    HANG_TIMEOUT, assert_held_for, assert_rejected, becomes, eventually, hold_many, log, options_with_ttl,
+    served, soon, wait,
 };
 pub(crate) use lock_redlock::{ErrorKind, LockGuard, Options, RedlockLocker, Target};
 pub(crate) use test_cluster::{
@@ -39,7 +39,7 @@ impl Set {
     pub(crate) fn of(servers: &[Persistence]) -> Result<Self> {
         // What was written survives a kill, and no test waits for the disk.
         let start = |kept: &Persistence| match kept {
-            Persistence::AsItComes => Redis::builder().as_it_comes().start(),
+            Persistence::ServerDefault => Redis::builder().default_config().start(),
             kept => Redis::builder().persistence(*kept).config("appendfsync", "no").start(),
         };
         let servers = servers.iter().map(start).collect::<Result<Vec<_>>>()?;
@@ -107,7 +107,7 @@ impl Set {
 
     /// Waits until the servers are asked nothing for a while.
     pub(crate) async fn silence(&self) {
-        eventually("silence", PATIENCE.get(), || async {
+        eventually("silence", HANG_TIMEOUT.get(), || async {
             let before = self.requests();
             // why: silence can only be shown by letting time pass; too short a time hides a fault but invents none
             time::sleep(scaled(Duration::from_millis(500))).await;
@@ -132,7 +132,7 @@ pub(crate) fn remembers(redis: &Redis, memory: &str) -> Result<bool> {
 
 /// Waits until a server has its vote back, which it gets at the request of those who need it.
 pub(crate) async fn has_vote(redis: &Redis, memory: &str, locks: &RedlockLocker) {
-    eventually("the vote", PATIENCE.get(), || async {
+    eventually("the vote", HANG_TIMEOUT.get(), || async {
         if let Ok(Some(guard)) = locks.try_lock("another").await {
             guard.release().await?;
         }
@@ -164,5 +164,5 @@ pub(crate) fn patient() -> Options {
 
 /// A lease that ends in a test.
 pub(crate) fn brief() -> Options {
-    leases_of(scaled(Duration::from_secs(2)))
+    options_with_ttl(scaled(Duration::from_secs(2)))
 }

@@ -36,7 +36,7 @@ async fn tokens_grow_past_clocks_ahead() -> Result<()> {
     );
     set.servers.iter().try_for_each(|redis| set_counter(redis, (1 << 53) - 1))?;
     // No larger token can be compared exactly.
-    assert_refused(locks.try_lock(KEY).await, ErrorKind::UnsafeConfig, "cannot issue a fencing token");
+    assert_rejected(locks.try_lock(KEY).await, ErrorKind::UnsafeConfig, "cannot issue a fencing token");
     Ok(())
 }
 
@@ -59,7 +59,7 @@ async fn tokens_of_f3d1101_go_on() -> Result<()> {
     let fields = ["floor", "7", "ttl", "30000", "run", "x", "redlock:{df}#fence", &ahead.to_string()];
     set.ask(&[&["HSET", MEMORY], &fields[..]].concat())?;
     let refused = set.locker(Options::default()).await;
-    let error = assert_refused(refused, ErrorKind::UnsafeConfig, "wait 30000 ms");
+    let error = assert_rejected(refused, ErrorKind::UnsafeConfig, "wait 30000 ms");
     ensure!(error.to_string().contains(MEMORY), "{error}");
     set.number(&["HLEN", MEMORY], 4).await;
     set.ask(&["HDEL", MEMORY, "ttl"])?;
@@ -129,8 +129,8 @@ async fn people_settle_what_a_majority_forgot() -> Result<()> {
     let locks = set.locker(patient()).await?;
     cycle(&locks).await?;
     set.servers[..2].iter().try_for_each(Redis::restart_without_data)?;
-    assert_refused(locks.try_lock(KEY).await, ErrorKind::Unavailable, "");
-    assert_refused(set.locker(patient()).await, ErrorKind::UnsafeConfig, MEMORY);
+    assert_rejected(locks.try_lock(KEY).await, ErrorKind::Unavailable, "");
+    assert_rejected(set.locker(patient()).await, ErrorKind::UnsafeConfig, MEMORY);
     set.ask(&["DEL", MEMORY])?;
     cycle(&set.locker(patient()).await?).await.map(drop)
 }
@@ -145,7 +145,7 @@ async fn a_set_that_forgot_is_not_new() -> Result<()> {
     let guard = locks.lock(KEY).await?;
     set.servers[3..].iter().try_for_each(Redis::restart)?;
     set.servers[..3].iter().try_for_each(Redis::restart_without_data)?;
-    assert_refused(set.locker(patient()).await, ErrorKind::UnsafeConfig, "have lost their data");
+    assert_rejected(set.locker(patient()).await, ErrorKind::UnsafeConfig, "have lost their data");
     for _ in 0..5 {
         let refused = rival.try_lock(KEY).await;
         ensure!(!matches!(refused, Ok(Some(_))), "{refused:?}");
@@ -158,7 +158,7 @@ async fn a_set_that_forgot_is_not_new() -> Result<()> {
 async fn a_new_set_must_be_complete() -> Result<()> {
     let set = Set::start(3)?;
     set.servers[2].kill()?;
-    assert_refused(set.locker(patient()).await, ErrorKind::Unavailable, "2 of 3 servers are new");
+    assert_rejected(set.locker(patient()).await, ErrorKind::Unavailable, "2 of 3 servers are new");
     set.servers[2].restart()?;
     // Many may meet it at once.
     for set in [set, Set::start(3)?, Set::start(3)?, Set::start(3)?] {
@@ -251,12 +251,12 @@ async fn a_snapshot_gives_no_vote() -> Result<()> {
             _ => drop(server.command(&["SAVE"])?),
         }
         let restart = |redis: &Redis| {
-            set.proxies[REPLACED].refuse(true);
+            set.proxies[REPLACED].reject_connections(true);
             redis.restart()?;
             if content == "the begin of a log" {
                 redis.command(&["CONFIG", "SET", "appendonly", "yes"])?;
             }
-            set.proxies[REPLACED].refuse(false);
+            set.proxies[REPLACED].reject_connections(false);
             Ok(())
         };
         replaced(&set, &holder, &rival, restart).await.with_context(|| content.to_owned())?;
@@ -281,7 +281,7 @@ async fn a_set_of_snapshots_waits_for_leases() -> Result<()> {
             time::sleep(scaled(Duration::from_secs(1))).await;
             set.servers[1..].iter().try_for_each(Redis::resume)?;
         } else {
-            assert_refused(
+            assert_rejected(
                 set.locker(seldom_renewed()).await,
                 ErrorKind::UnsafeConfig,
                 "have lost their data",
@@ -291,7 +291,7 @@ async fn a_set_of_snapshots_waits_for_leases() -> Result<()> {
         let token = guard.fencing_token().get();
         drop(guard);
         ensure!(
-            eventually("a lock", PATIENCE.get(), || cycle(&rival)).await > token,
+            eventually("a lock", HANG_TIMEOUT.get(), || cycle(&rival)).await > token,
             "the clock still orders tokens"
         );
     }
@@ -311,7 +311,7 @@ fn disconnected_replica(set: &Set) -> Result<Redis> {
     ensure!(remembers(&replica, MEMORY)?, "it has what the server remembers");
     link.set(ToClient, Swallow);
     replica.command(&["CONFIG", "SET", "repl-timeout", "3600"])?;
-    link.refuse(true);
+    link.reject_connections(true);
     Ok(replica)
 }
 
@@ -327,7 +327,7 @@ async fn a_rollback_is_detected_after_a_flush() -> Result<()> {
     }
     let replica = disconnected_replica(&set)?;
     replica.command(&["REPLICAOF", "NO", "ONE"])?;
-    replaced(&set, &holder, &rival, |redis| redis.take_data_of(&replica)).await?;
+    replaced(&set, &holder, &rival, |redis| redis.copy_data_from(&replica)).await?;
     Ok(())
 }
 
@@ -364,7 +364,7 @@ async fn standing_connections_give_no_vote() -> Result<()> {
                 front.switch(replica.address());
                 Ok(())
             } else {
-                redis.take_data_of(&replica)
+                redis.copy_data_from(&replica)
             }
         };
         replaced(&set, &holder, &rival, take_over).await?;

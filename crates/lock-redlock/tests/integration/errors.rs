@@ -5,7 +5,7 @@ use lock_core::backend::Effect;
 use crate::common::*;
 
 async fn refused(urls: &[String], kind: ErrorKind, reason: &str) {
-    let error = assert_refused(RedlockLocker::connect(urls, patient()).await, kind, reason);
+    let error = assert_rejected(RedlockLocker::connect(urls, patient()).await, kind, reason);
     assert_eq!(error.effect(), Effect::None, "{error:?}");
 }
 
@@ -35,16 +35,16 @@ async fn each_server_has_one_vote() -> Result<()> {
 async fn a_double_that_comes_later_has_no_vote() -> Result<()> {
     let set = Set::start(3)?;
     drop(set.locker(patient()).await?);
-    set.proxies[2].refuse(true);
+    set.proxies[2].reject_connections(true);
     let locks = set.locker(patient()).await?;
     set.proxies[2].retarget(set.servers[0].address());
-    set.proxies[2].refuse(false);
+    set.proxies[2].reject_connections(false);
     for _ in 0..10 {
         cycle(&locks).await?;
     }
     set.servers[1].kill()?;
     // One server with two addresses is no majority of three.
-    assert_refused(locks.try_lock(KEY).await, ErrorKind::Unavailable, "");
+    assert_rejected(locks.try_lock(KEY).await, ErrorKind::Unavailable, "");
     refused(&set.urls(), ErrorKind::InvalidInput, "lead to the same server").await;
     Ok(())
 }
@@ -60,7 +60,7 @@ async fn unsafe_servers_are_refused() -> Result<()> {
     cycle(&RedlockLocker::connect(accepting(&set.urls())?, patient()).await?).await?;
     // A restart would not be noticed.
     let blind = RedlockLocker::connect(accepting(&set.with_user(&["-info"])?)?, patient()).await;
-    assert_refused(blind, ErrorKind::UnsafeConfig, "run ID");
+    assert_rejected(blind, ErrorKind::UnsafeConfig, "run ID");
     Ok(())
 }
 
@@ -83,21 +83,24 @@ async fn what_others_keep_is_reported() -> Result<()> {
     set.servers[0].command(&["SET", NAME, "a value"])?;
     cycle(&locks).await?;
     set.servers[1].command(&["LPUSH", NAME, "a list"])?;
-    let error =
-        assert_refused(locks.try_lock(KEY).await, ErrorKind::UnsafeConfig, "the 3 Redis servers: 2 rejected");
+    let error = assert_rejected(
+        locks.try_lock(KEY).await,
+        ErrorKind::UnsafeConfig,
+        "the 3 Redis servers: 2 rejected",
+    );
     let shown = error.to_string();
     ensure!(shown.contains("another application"), "{shown}");
     ensure!(set.proxies[..2].iter().any(|proxy| shown.contains(&proxy.address().to_string())), "{shown}");
     // Who refuses answers, so nobody should look for it.
     set.servers[1].kill()?;
-    let error = assert_refused(locks.try_lock(KEY).await, ErrorKind::Unavailable, "1 did not vote");
+    let error = assert_rejected(locks.try_lock(KEY).await, ErrorKind::Unavailable, "1 did not vote");
     ensure!(error.to_string().contains("another application"), "{error}");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unsafe_logs_are_warned_of() -> Result<()> {
-    log::keep();
+    log::capture();
     let aof = || Redis::builder().persistence(Persistence::AofAlways);
     let servers = [
         aof().start()?,
@@ -105,7 +108,8 @@ async fn unsafe_logs_are_warned_of() -> Result<()> {
         aof().config("appendfsync", "everysec").start()?,
     ];
     RedlockLocker::connect(servers.iter().map(Redis::url), patient()).await?;
-    let warned = servers.each_ref().map(|redis| log::warnings_of(&redis.address().to_string()).concat());
+    let warned =
+        servers.each_ref().map(|redis| log::warnings_containing(&redis.address().to_string()).concat());
     ensure!(warned[0].is_empty(), "{}", warned[0]);
     ensure!(warned[1].contains("no-appendfsync-on-rewrite") && warned[1].contains("power failure"));
     ensure!(warned[2].contains("appendfsync") && warned[2].contains("power failure"));
@@ -115,7 +119,7 @@ async fn unsafe_logs_are_warned_of() -> Result<()> {
 /// What they have may be older than what their primaries have granted since.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replicas_have_no_vote() -> Result<()> {
-    log::keep();
+    log::capture();
     let set = Set::start(3)?;
     let (locks, rival) = (set.locker(long()).await?, set.locker(long()).await?);
     let primary = Redis::start()?;
@@ -123,7 +127,7 @@ async fn replicas_have_no_vote() -> Result<()> {
     set.servers[1].command(&["REPLICAOF", "127.0.0.1", &port])?;
     let late = set.locker(long()).await?;
     cycle(&late).await?;
-    let warned = log::warnings_of(&set.proxies[1].address().to_string()).concat();
+    let warned = log::warnings_containing(&set.proxies[1].address().to_string()).concat();
     ensure!(warned.contains("replica"), "{warned:?}");
     let guard = locks.lock(KEY).await?;
     set.servers[2].command(&["REPLICAOF", "127.0.0.1", &port])?;
@@ -133,7 +137,7 @@ async fn replicas_have_no_vote() -> Result<()> {
         // These have been refused before, and leave a server out for a moment.
         (late.try_lock(KEY).await.map(drop), "did not vote"),
     ] {
-        assert_refused(answer, ErrorKind::Unavailable, words);
+        assert_rejected(answer, ErrorKind::Unavailable, words);
     }
     let verified = guard.verify().await.expect_err("a majority are replicas");
     // Once they have the data of their primary, they have lost the key.

@@ -19,7 +19,8 @@ async fn a_minority_may_fail() -> Result<()> {
     let survive = async |fail: Fault| -> Result<()> {
         let set = Set::start(5)?;
         let ttl = scaled(Duration::from_secs(5));
-        let (locks, rival) = (set.locker(leases_of(ttl)).await?, set.locker(leases_of(ttl)).await?);
+        let (locks, rival) =
+            (set.locker(options_with_ttl(ttl)).await?, set.locker(options_with_ttl(ttl)).await?);
         for broken in 0..2 {
             let guard = locks.lock(KEY).await?;
             fail(&set, broken);
@@ -91,12 +92,12 @@ async fn an_outage_is_no_refusal() -> Result<()> {
         guard.verify().await,
         set.locker(patient()).await.map(drop),
     ] {
-        let error = assert_refused(answer, ErrorKind::Unavailable, "");
+        let error = assert_rejected(answer, ErrorKind::Unavailable, "");
         ensure!(error.is_transient(), "two of five are no majority, for now: {error:?}");
     }
     ensure!(guard.is_held(), "an outage is no loss before the deadline: {:?}", guard.loss_reason());
     set.servers[..3].iter().try_for_each(Redis::resume)?;
-    eventually("the majority to be back", PATIENCE.get(), || guard.verify()).await;
+    eventually("the majority to be back", HANG_TIMEOUT.get(), || guard.verify()).await;
     guard.release().await?;
     set.has_votes(0).await;
     Ok(())
@@ -133,7 +134,7 @@ async fn a_holder_that_computes_has_all_votes() -> Result<()> {
     set.delay(0..1, ToServer, Delay(Duration::from_millis(50)));
     let guard = locks.lock(KEY).await?;
     // The thread does nothing else meanwhile.
-    test_cluster::eventually("all votes", PATIENCE.get(), || {
+    test_cluster::eventually("all votes", HANG_TIMEOUT.get(), || {
         ensure!(set.votes()? == 3);
         Ok(())
     })?;
@@ -164,7 +165,7 @@ const LOCKS: usize = 100;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_outage_is_warned_of_once() -> Result<()> {
-    log::keep();
+    log::capture();
     let set = Set::start(3)?;
     let locks = set.locker(brief().with_prefix("outage")).await?;
     let guards = hold_many(&locks, LOCKS).await?;
@@ -173,10 +174,10 @@ async fn an_outage_is_warned_of_once() -> Result<()> {
     assert_held_for(&guards, scaled(Duration::from_secs(2))).await;
     let requests = set.requests().iter().sum::<u64>() - before;
     ensure!((1..=LOCKS as u64 * 6).contains(&requests), "{requests} requests renewed {LOCKS} leases");
-    set.proxies.iter().for_each(|proxy| proxy.refuse(true));
+    set.proxies.iter().for_each(|proxy| proxy.reject_connections(true));
     set.proxies.iter().for_each(Proxy::reset_all);
     join_all(guards.iter().map(|guard| soon("the loss", guard.lost()))).await;
-    let warned = set.proxies.iter().flat_map(|proxy| log::warnings_of(&proxy.address().to_string()));
+    let warned = set.proxies.iter().flat_map(|proxy| log::warnings_containing(&proxy.address().to_string()));
     let warned: Vec<_> = warned.filter(|line| !line.contains("was lost")).collect();
     ensure!(warned.len() < 20, "{} warnings, such as {}", warned.len(), warned[0]);
     Ok(())
@@ -199,7 +200,7 @@ async fn a_lost_majority_costs_no_other() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_as_they_come_may_restart() -> Result<()> {
-    let set = Set::of(&[Persistence::AsItComes; 3])?;
+    let set = Set::of(&[Persistence::ServerDefault; 3])?;
     let turns = take_turns(&set, 6).await?;
     set.servers[0].restart()?;
     turns.await?;

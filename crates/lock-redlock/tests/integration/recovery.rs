@@ -5,22 +5,22 @@ use crate::common::*;
 const LOST: usize = 2;
 
 fn short_leases() -> Options {
-    leases_of(scaled(Duration::from_secs(3)))
+    options_with_ttl(scaled(Duration::from_secs(3)))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn short_lived_clients_restore_a_vote() -> Result<()> {
-    log::keep();
+    log::capture();
     let set = Set::start(3)?;
     cycle(&set.locker(short_leases()).await?).await?;
     set.servers[LOST].restart_without_data()?;
-    eventually("the vote", PATIENCE.get(), || async {
+    eventually("the vote", HANG_TIMEOUT.get(), || async {
         set.locker(short_leases()).await?.close().await;
         ensure!(remembers(&set.servers[LOST], MEMORY)?, "the server has no vote");
         Ok(())
     })
     .await;
-    let warnings: String = log::warnings_of(&set.proxies[LOST].address().to_string()).concat();
+    let warnings: String = log::warnings_containing(&set.proxies[LOST].address().to_string()).concat();
     ensure!(warnings.contains("cannot vote yet"), "{warnings}");
     Ok(())
 }

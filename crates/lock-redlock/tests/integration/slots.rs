@@ -10,8 +10,8 @@ use lock_redlock::{
 use test_cluster::scaled;
 
 use crate::common::{
-    Context, Duration, Instant, KEY, Options, PATIENCE, Redis, RedlockLocker, Result, Set, becomes, brief,
-    ensure, eventually, has_vote, patient, remembers, soon, time,
+    Context, Duration, HANG_TIMEOUT, Instant, KEY, Options, Redis, RedlockLocker, Result, Set, becomes,
+    brief, ensure, eventually, has_vote, patient, remembers, soon, time,
 };
 
 const NAME: &str = "lock:{redslot:df}:orders/42";
@@ -135,7 +135,7 @@ async fn a_server_without_data_gets_the_markers_back() -> Result<()> {
     }
     set.servers[1].kill()?;
     // Servers may be left out for a moment that have just come back.
-    let granted = eventually("the key", PATIENCE.get(), || locks.lock(KEY)).await;
+    let granted = eventually("the key", HANG_TIMEOUT.get(), || locks.lock(KEY)).await;
     ensure!(Epoch::of(granted.fencing_token()).number() == 3 && store(&locks).identity().await? == identity);
     Ok(())
 }
@@ -146,7 +146,7 @@ async fn a_server_without_data_waits_for_copies() -> Result<()> {
     let set = Set::start(3)?;
     let locks = marked(&set, PREPARING, brief()).await?;
     // A majority is enough to put it, and the last server may not have heard yet that it may.
-    eventually("a copy everywhere", PATIENCE.get(), || async {
+    eventually("a copy everywhere", HANG_TIMEOUT.get(), || async {
         ensure!(store(&locks).put_copies(slot(), &marker(PREPARING), &[copy()]).await?);
         for redis in &set.servers {
             ensure!(redis.command(&["EXISTS", NAME])?.as_int() == Some(1));
@@ -206,7 +206,7 @@ async fn a_census_ends_late_votes() -> Result<()> {
     set.servers[0].command(&["SET", NAME, &format!("{owner}:7@0")])?;
     set.servers[2].restart()?;
     ensure!(field(&set.servers[2], "learned")?.ends_with(" open 0"), "it was told while it was away");
-    eventually("the server to be heard", PATIENCE.get(), || async {
+    eventually("the server to be heard", HANG_TIMEOUT.get(), || async {
         let holds = store(&locks).holds(slot(), None).await?;
         let is_told = holds.iter().any(|hold| hold.owner.to_string() == owner);
         let may_vote = field(&set.servers[2], "learned")?.ends_with(" open 0");

@@ -113,7 +113,7 @@ async fn an_unheard_release_stalls_no_queue() -> Result<()> {
     set.listen(1).await;
     set.ask(&["ZADD", QUEUE, "1", &format!("{:032x}?", 1)])?;
     set.proxies.iter().for_each(Proxy::drop_next_reply);
-    assert_refused(guard.release().await, ErrorKind::Unavailable, "");
+    assert_rejected(guard.release().await, ErrorKind::Unavailable, "");
     Ok(served(waiter).await.release().await?)
 }
 
@@ -220,7 +220,7 @@ async fn a_waiter_polls_after_it_loses_its_subscriptions() -> Result<()> {
     set.listen(1).await;
     set.silence().await;
     let before = set.requests()[0];
-    set.proxies.iter().for_each(|proxy| proxy.refuse(true));
+    set.proxies.iter().for_each(|proxy| proxy.reject_connections(true));
     set.ask(&["CLIENT", "KILL", "TYPE", "pubsub"])?;
     // Each lost subscription also triggers a request, which could find the key free without any polling.
     becomes("repeated polls", true, || Ok(set.requests()[0] >= before + 8)).await;
@@ -233,10 +233,10 @@ async fn a_waiter_polls_after_it_loses_its_subscriptions() -> Result<()> {
 async fn a_waiter_is_told_once_it_can_be() -> Result<()> {
     let set = Set::start(3)?;
     let (guard, locks) = (set.direct().await?.lock(KEY).await?, set.locker(long()).await?);
-    set.proxies.iter().for_each(|proxy| proxy.refuse(true));
+    set.proxies.iter().for_each(|proxy| proxy.reject_connections(true));
     let waiter = wait(&locks, KEY);
     set.stand(1).await;
-    set.proxies.iter().for_each(|proxy| proxy.refuse(false));
+    set.proxies.iter().for_each(|proxy| proxy.reject_connections(false));
     let is_told = |told: &test_cluster::resp::Value| told.texts().concat().contains("lock:#");
     becomes("places of a waiter that is told", vec![true; 3], || {
         Ok(set.ask(&["ZRANGE", QUEUE, "0", "-1"])?.iter().map(is_told).collect())
@@ -258,7 +258,7 @@ async fn waiters_without_rights_are_told_or_look() -> Result<()> {
     let waiter = RedlockLocker::connect(clerk, brief()).await?;
     ensure!(waiter.try_lock(KEY).await?.is_none(), "it is held");
     // Nobody could tell such a waiter of a release.
-    assert_refused(soon("a refusal", waiter.lock(KEY)).await, ErrorKind::Auth, "to run Z");
+    assert_rejected(soon("a refusal", waiter.lock(KEY)).await, ErrorKind::Auth, "to run Z");
     guard.release().await?;
     waiter.lock(KEY).await?.release().await?;
     set.has_nothing().await;

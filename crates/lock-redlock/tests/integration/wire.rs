@@ -26,7 +26,7 @@ async fn scripts_of_others_cost_no_connection() -> Result<()> {
     let connections = || set.proxies.iter().map(Proxy::connections).collect::<Vec<_>>();
     let before = connections();
     for redis in &set.servers {
-        let mut other = redis.connect(PATIENCE.get())?;
+        let mut other = redis.connect(HANG_TIMEOUT.get())?;
         for number in 0..600 {
             other.call(&["EVAL", &format!("return {number}"), "0"])?;
         }

@@ -150,7 +150,7 @@ impl<R: Register> Registered<R> {
 /// Stores the token in the claim's note, which is zero until the claim is granted.
 fn grant<R: Register>(claim: &Claim, seen: &Sighting<R>) -> Result<AcquireReply> {
     let token: Option<FencingToken> = seen.token().filter(|token| token.get() > 0);
-    claim.note().store(token.map_or(1, FencingToken::get), Ordering::Relaxed);
+    claim.store_state().store(token.map_or(1, FencingToken::get), Ordering::Relaxed);
     let message: &str =
         "the server's version of the lock record is not a number, so it cannot be a fencing token";
     let token: FencingToken = token.ok_or_else(|| Error::new(ErrorKind::Unexpected, message))?;
@@ -158,7 +158,7 @@ fn grant<R: Register>(claim: &Claim, seen: &Sighting<R>) -> Result<AcquireReply>
 }
 
 fn granted_token(claim: &Claim) -> Option<FencingToken> {
-    Some(claim.note().load(Ordering::Relaxed)).filter(|token| *token > 0).map(FencingToken::new)
+    Some(claim.store_state().load(Ordering::Relaxed)).filter(|token| *token > 0).map(FencingToken::new)
 }
 
 impl<R: Register> LeaseStore for Registered<R> {

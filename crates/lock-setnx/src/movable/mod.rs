@@ -7,7 +7,9 @@ use lock_core::{
     backend::{Claim, Effect, Leased},
     movable::{CopyLabel, Epoch, Marker, MovableLease, NotOpen, Slot, SlotHold, SlotStore},
 };
-use lock_redis::{Answer, HOLDERS, Prefix, READ, Script, Target, all_below, held, read_held};
+use lock_redis::{
+    HOLDERS, Prefix, READ, Response, Script, Target, lock_value, parse_lock_value, prefix_pattern,
+};
 use rand::RngExt;
 
 use self::scripts::{ADOPT, CHANGE_MARKER, DROP_COPY, IDENTIFY, PUT_COPIES, prepare, trusting};
@@ -55,7 +57,7 @@ impl SetnxLocker {
 fn read_hold(key: Key, value: &str) -> Option<SlotHold> {
     let value = value.trim_end_matches('+');
     let (hold, label) = value.split_once('=').map_or((value, None), |(hold, label)| (hold, Some(label)));
-    let (owner, token) = read_held(hold)?;
+    let (owner, token) = parse_lock_value(hold)?;
     let copy = match label {
         Some(label) => Some(CopyLabel::parse(label)?),
         None => None,
@@ -66,7 +68,7 @@ fn read_hold(key: Key, value: &str) -> Option<SlotHold> {
 /// Returns the value that [`read_hold`] reads, without a `+`.
 fn hold_value(hold: &SlotHold) -> String {
     let label = hold.copy.as_ref().map_or_else(String::new, |label| format!("={label}"));
-    format!("{}{label}", held(hold.owner, hold.token))
+    format!("{}{label}", lock_value(hold.owner, hold.token))
 }
 
 impl SetnxStore {
@@ -92,7 +94,7 @@ impl SetnxStore {
 
 impl SlotStore for SetnxStore {
     async fn identity(&self) -> Result<String> {
-        let name = self.prefix.beside(Slot::default(), "identity");
+        let name = self.prefix.slot_key(Slot::default(), "identity");
         let fresh = format!("{:032x}", rand::rng().random::<u128>());
         let identity = self.node.run::<String>(&IDENTIFY, &[&name], &[&fresh]).await?.value;
         Ok(format!("Redis {identity}, {name}"))
@@ -124,7 +126,7 @@ impl SlotStore for SetnxStore {
             return held.map(|value| self.hold(names.lock(), Some(key.clone()), &value)).collect();
         }
         let stem = self.prefix.slot(slot);
-        let pattern = all_below(&stem);
+        let pattern = prefix_pattern(&stem);
         let (mut at, mut holds) = ("0".to_owned(), std::collections::HashMap::new());
         loop {
             let told: Vec<String> =
@@ -175,7 +177,7 @@ impl MovableLease for SetnxStore {
         let (marker, open) = (self.prefix.marker(slot), Marker::Open { epoch }.to_string());
         let arguments = [&*claim.owner().hex(), &self.ttl, &open];
         let (script, keys) = (trusting(&ADOPT, &self.prefix), [names.lock(), &marker]);
-        let Answer { value: (outcome, found), repeated } =
+        let Response { value: (outcome, found), repeated } =
             self.node.run::<(u8, String)>(&script, &keys, &arguments).await?;
         if outcome < 2 {
             return Ok(outcome == 1);

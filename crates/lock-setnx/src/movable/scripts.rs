@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use futures_util::future::{join, try_join_all};
 use lock_core::{Result, backend::BoxFuture, movable::Slot};
-use lock_redis::{Connection, HOLDERS, Handshake, Node, Prefix, READ, Script, ServerRun, of_connecting};
+use lock_redis::{Connection, HOLDERS, Handshake, Node, Prefix, READ, Script, ServerRun, connect_error};
 
 use crate::protocol::scripts::{ACQUIRE, script};
 
@@ -32,12 +32,12 @@ static TRUSTING: [&LazyLock<Script>; 6] = [&ACQUIRE, &READ, &CHANGE_MARKER, &HOL
 /// the markers were judged in this run of the server. So the handshake is repeated if another server has taken over
 /// behind an open connection.
 pub(super) fn trusting(script: &Script, prefix: &Prefix) -> Script {
-    script.trusting(&["GET", &run(prefix)])
+    script.require_handshake(&["GET", &run(prefix)])
 }
 
 /// Returns the name under which the server keeps the run for which its markers are true.
 fn run(prefix: &Prefix) -> String {
-    prefix.beside(Slot::default(), "run")
+    prefix.slot_key(Slot::default(), "run")
 }
 
 /// Adds a handshake to `node` that judges each server before its markers are trusted.
@@ -62,11 +62,11 @@ impl Handshake for Recognition {
             let (logs, line) = (if run.logs { "1" } else { "0" }, run.line.to_string());
             let settled = async {
                 let lost = connection.clone().run::<bool>(&RECOGNISE, &keys, &[run.id, logs, &line]).await?;
-                try_join_all(self.scripts.iter().map(|script| connection.leave(script))).await?;
+                try_join_all(self.scripts.iter().map(|script| connection.preload(script))).await?;
                 Ok(lost)
             };
             let (lost, ()) = join(settled, run.warn_unless_synced(connection, &self.server)).await;
-            if lost.map_err(|error| of_connecting(error, &self.server))? {
+            if lost.map_err(|error| connect_error(error, &self.server))? {
                 tracing::warn!(
                     server = self.server,
                     "a server was replaced or restarted without an append-only file, so no slot is open \

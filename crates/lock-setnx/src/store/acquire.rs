@@ -6,7 +6,7 @@ use lock_core::{
     Error, ErrorKind, FencingToken, Result,
     backend::{AcquireReply, Claim, Effect, OwnerHex, Released},
 };
-use lock_redis::{Answer, Names, RESERVATION, Script, endless, redis::Value};
+use lock_redis::{Names, RESERVATION, Response, Script, no_ttl_error, redis::Value};
 
 use crate::{
     protocol::scripts::{ACQUIRE_SHARED, HAND_OVER},
@@ -58,15 +58,15 @@ impl SetnxStore {
         let arguments: [&str; 5] = [&owner, &self.ttl, place, &self.writers.told_by, &previous];
         holder.mark_ending();
         let finish_acquire = next.begin_acquire();
-        let answer: Result<Answer<(u8, Value)>> = self.node.run(&HAND_OVER, &keys, &arguments).await;
+        let answer: Result<Response<(u8, Value)>> = self.node.run(&HAND_OVER, &keys, &arguments).await;
         finish_acquire(effect_of(&answer));
-        let Answer { value: (released, acquired), repeated } = answer?;
-        let released: Answer<u8> = Answer { value: released, repeated };
-        if released.may_have_handed_on() {
+        let Response { value: (released, acquired), repeated } = answer?;
+        let released: Response<u8> = Response { value: released, repeated };
+        if released.may_have_reserved() {
             self.reservations.watch(&names);
         }
         report(self.released(&released));
-        self.reply(next, &names, place, Answer { value: acquired, repeated })
+        self.reply(next, &names, place, Response { value: acquired, repeated })
     }
 
     /// Returns what follows the claim's owner ID in the queue, or nothing if the claim is not to be queued.
@@ -87,7 +87,7 @@ impl SetnxStore {
         claim: &Claim,
         names: &Names,
         place: &str,
-        answer: Answer<Value>,
+        answer: Response<Value>,
     ) -> Result<AcquireReply> {
         let effect: Effect = if answer.repeated { Effect::Possible } else { Effect::None };
         let (outcome, value, newest_token): (u8, Value, Option<u64>) = match answer.value {
@@ -106,7 +106,7 @@ impl SetnxStore {
         }
         let number = self.read(&value)?;
         if number < 0
-            && let Some(error) = endless(claim, names.lock())
+            && let Some(error) = no_ttl_error(claim, names.lock())
         {
             return Err(error.with_server(self.node.server()));
         }
@@ -137,10 +137,10 @@ impl SetnxStore {
 }
 
 /// Returns whether a copy of the request may have run, or may still run, without its result being known.
-fn effect_of<T>(answer: &Result<Answer<T>>) -> Effect {
+fn effect_of<T>(answer: &Result<Response<T>>) -> Effect {
     match answer {
-        Ok(Answer { repeated: false, .. }) => Effect::None,
-        Ok(Answer { repeated: true, .. }) => Effect::Possible,
+        Ok(Response { repeated: false, .. }) => Effect::None,
+        Ok(Response { repeated: true, .. }) => Effect::Possible,
         Err(error) => error.effect(),
     }
 }

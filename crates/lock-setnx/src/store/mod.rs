@@ -14,7 +14,9 @@ use lock_core::{
     },
     movable::{Epoch, Marker},
 };
-use lock_redis::{Answer, HandOn, INSPECT, KEEP, Names, Node, Prefix, Reservations, Script, Target, redis};
+use lock_redis::{
+    HandOn, INSPECT, Names, Node, PUT_INFO, Prefix, Reservations, Response, Script, Target, redis,
+};
 
 use crate::{
     protocol::{
@@ -147,23 +149,23 @@ impl SetnxStore {
     /// Frees the key, and keeps late copies of the claim's acquire from taking effect. Over connections that went
     /// silent the server runs the undo after the acquire, in the order of sending. A late copy that may come another
     /// way is refused; see `undo.lua`.
-    async fn undo_everywhere(&self, claim: &Claim) -> Result<Answer<u8>> {
+    async fn undo_everywhere(&self, claim: &Claim) -> Result<Response<u8>> {
         let names = self.names(claim.key());
         let (owner, keep) = (claim.owner().hex(), claim.ttl().max(LATEST).as_millis().to_string());
         let (since, place) = (claim.begun(), &*self.waiters(claim).told_by);
         let ending: Ending = self.ending(claim.key(), &names, claim.is_shared());
         let Call { script, keys, arguments } = ending.call(&names, &owner, place, "");
         let was_ending: bool = claim.mark_ending();
-        let undone = if claim.may_come_late() {
+        let undone = if claim.may_be_delayed() {
             let undo: Call<'_> = ending.call(&names, &owner, place, &keep);
             let (release, undo) =
                 ((script, &*keys, &*arguments), (undo.script, &*undo.keys, &*undo.arguments));
-            self.node.end_after_copies(since, release, undo).await?
+            self.node.clean_up(since, release, undo).await?
         } else {
             self.node.run_everywhere(since, script, &keys, &arguments).await?
         };
         // A request whose answer nobody heard may have handed the key on too.
-        if undone.may_have_handed_on() || was_ending {
+        if undone.may_have_reserved() || was_ending {
             self.reservations.watch(&names);
         }
         claim.mark_ended();
@@ -171,9 +173,9 @@ impl SetnxStore {
     }
 
     /// Releases the key if `owner` holds it.
-    pub(crate) async fn release_as(&self, key: &Key, owner: &str, is_shared: bool) -> Result<Answer<u8>> {
+    pub(crate) async fn release_as(&self, key: &Key, owner: &str, is_shared: bool) -> Result<Response<u8>> {
         let names: Names = self.names(key);
-        let answer: Answer<u8> = match self.ending(key, &names, is_shared) {
+        let answer: Response<u8> = match self.ending(key, &names, is_shared) {
             // The common case doesn't allocate.
             Ending::Exclusive => self.node.run(&RELEASE, &[names.lock(), names.queue()], &[owner]).await?,
             ending => {
@@ -181,19 +183,19 @@ impl SetnxStore {
                 Box::pin(self.node.run(script, &keys, &arguments)).await?
             }
         };
-        if answer.may_have_handed_on() {
+        if answer.may_have_reserved() {
             self.reservations.watch(&names);
         }
         Ok(answer)
     }
 
     /// Interprets the result of a script that ends a claim.
-    pub(crate) fn released(&self, answer: &Answer<u8>) -> Result<Released> {
+    pub(crate) fn released(&self, answer: &Response<u8>) -> Result<Released> {
         match *answer {
-            Answer { value, .. } if value & EVICTED != 0 => Ok(Released::NotOwner),
-            Answer { value: 1.., .. } => Ok(Released::Freed),
-            Answer { repeated: false, .. } => Ok(Released::NotOwner),
-            Answer { repeated: true, .. } => {
+            Response { value, .. } if value & EVICTED != 0 => Ok(Released::NotOwner),
+            Response { value: 1.., .. } => Ok(Released::Freed),
+            Response { repeated: false, .. } => Ok(Released::NotOwner),
+            Response { repeated: true, .. } => {
                 let message = "the connection was interrupted during the release; the lock is released, but \
                                it may have been lost before that";
                 Err(Error::new(ErrorKind::Unavailable, message).with_server(self.node.server()))
@@ -255,7 +257,7 @@ impl LeaseStore for SetnxStore {
     }
 
     fn renews_at_once(&self) -> usize {
-        self.node.renews_at_once()
+        self.node.max_renewals_per_request()
     }
 
     async fn renew_all(&self, claims: &[&Claim]) -> Vec<Result<Renewal>> {
@@ -263,7 +265,7 @@ impl LeaseStore for SetnxStore {
     }
 
     async fn release(&self, claim: &Claim) -> Result<Released> {
-        let answer = if claim.may_come_late() {
+        let answer = if claim.may_be_delayed() {
             self.undo_everywhere(claim).await?
         } else {
             claim.mark_ending();
@@ -282,7 +284,7 @@ impl LeaseStore for SetnxStore {
         next: &Claim,
         report: impl FnOnce(Result<Released>) + Send,
     ) -> Result<AcquireReply> {
-        if holder.may_come_late() {
+        if holder.may_be_delayed() {
             report(self.release(holder).await);
             return self.acquire(next).await;
         }
@@ -307,12 +309,12 @@ impl LeaseStore for SetnxStore {
         let (record, owner) = (names.record(), held_as(claim));
         let keys = [names.lock(), &record, names.queue()];
         match self.node.run(&WRITE_RECORD, &keys, &[&*owner, text]).await? {
-            Answer { value: false, repeated: true } => {
+            Response { value: false, repeated: true } => {
                 let message = "the connection was interrupted while writing the run history; the write may \
                                have taken effect";
                 Err(Error::new(ErrorKind::Unavailable, message).with_server(self.node.server()))
             }
-            Answer { value, .. } => Ok(value),
+            Response { value, .. } => Ok(value),
         }
     }
 
@@ -322,7 +324,10 @@ impl LeaseStore for SetnxStore {
 
     async fn write_card(&self, process: &str, card: &str, lifetime: Duration) -> Result<()> {
         let lifetime = lifetime.as_millis().to_string();
-        self.node.run::<u8>(&KEEP, &[&self.prefix.card(process)], &[card, &lifetime]).await.map(drop)
+        self.node
+            .run::<u8>(&PUT_INFO, &[&self.prefix.client_info(process)], &[card, &lifetime])
+            .await
+            .map(drop)
     }
 
     fn inspect(&self) -> Option<&dyn Inspect> {

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use lock_redis::{Notices, Target};
+use lock_redis::{Subscriber, Target};
 use tokio::runtime::Handle;
 
 /// What follows the owner ID of a waiter that receives no notifications.
@@ -11,7 +11,7 @@ pub(crate) const UNTOLD: &str = "?";
 /// The channel for either the writers or the readers of a locker. They can't share one, because a notification only
 /// names the key, and a reader and a writer may both be waiting for it.
 pub(crate) struct Waiters {
-    pub(crate) notices: Notices,
+    pub(crate) notices: Subscriber,
     /// What follows a waiter's owner ID in the queue, so that the server can notify it; see `queue.lua`.
     pub(crate) told_by: String,
 }
@@ -26,7 +26,7 @@ impl Waiters {
     ) -> Self {
         // Servers of a cluster count only their own listeners, and a waiter may listen at another server.
         let told_by: String = format!("{}{channel}", if target.is_one_server() { "!" } else { UNTOLD });
-        Self { notices: Notices::new(Arc::clone(target), channel, request_timeout, runtime), told_by }
+        Self { notices: Subscriber::new(Arc::clone(target), channel, request_timeout, runtime), told_by }
     }
 
     pub(crate) fn channel(&self) -> &str {

@@ -19,7 +19,7 @@ async fn a_lock_can_be_broken_on_a_full_server() -> Result<()> {
         assert_eq!(operator.holder(KEY).await?.map(|holder| holder.is_evicted), expected);
         assert_eq!(operator.last_eviction(KEY).await?.map(|eviction| eviction.by), Some(by));
     }
-    assert_refused(guard.release().await, ErrorKind::Lost, "");
+    assert_rejected(guard.release().await, ErrorKind::Lost, "");
     Ok(())
 }
 

@@ -6,7 +6,7 @@ use futures_util::{
     FutureExt,
     future::{BoxFuture, select_all},
 };
-use lock_conformance::at_once;
+use lock_conformance::run_concurrently;
 use lock_setnx::LossReason;
 use test_cluster::{Scaled, scaled};
 use tokio::task;
@@ -27,7 +27,7 @@ fn keys() -> impl Iterator<Item = String> {
 /// Acquires all keys at once.
 async fn lock_all(redis: &Redis, locks: &SetnxLocker) -> Result<Vec<lock_setnx::Result<LockGuard>>> {
     let locking = join_all(keys().map(async |key| locks.lock(&key).await));
-    at_once(|| redis.pause(), || redis.resume(), locking).await
+    run_concurrently(|| redis.pause(), || redis.resume(), locking).await
 }
 
 async fn hold_all(redis: &Redis, locks: &SetnxLocker) -> Result<Vec<LockGuard>> {
@@ -38,7 +38,10 @@ async fn hold_all(redis: &Redis, locks: &SetnxLocker) -> Result<Vec<LockGuard>> 
 async fn release_all(redis: &Redis, guards: Vec<LockGuard>) -> Result<u64> {
     let before = redis.calls("evalsha")?;
     let releasing = join_all(guards.into_iter().map(LockGuard::release));
-    at_once(|| redis.pause(), || redis.resume(), releasing).await?.into_iter().collect::<Result<(), _>>()?;
+    run_concurrently(|| redis.pause(), || redis.resume(), releasing)
+        .await?
+        .into_iter()
+        .collect::<Result<(), _>>()?;
     Ok(redis.calls("evalsha")? - before)
 }
 
@@ -109,7 +112,7 @@ async fn a_claim_that_fails_fails_alone() -> Result<()> {
     let mut guards = Vec::new();
     for (locked, key) in lock_all(&redis, &locks).await?.into_iter().zip(keys()) {
         if ["orders/50", "orders/150"].contains(&&*key) {
-            assert_refused(locked, ErrorKind::UnsafeConfig, &key);
+            assert_rejected(locked, ErrorKind::UnsafeConfig, &key);
         } else {
             guards.push(locked?);
         }

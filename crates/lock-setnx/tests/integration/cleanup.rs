@@ -48,7 +48,7 @@ async fn a_late_acquire_is_undone_after_it() -> Result<()> {
     let locks = connect(net.proxy.address(), long()).await?;
     net.hold();
     net.pass_by();
-    assert_refused(locks.try_lock(KEY).await, ErrorKind::Unavailable, "");
+    assert_rejected(locks.try_lock(KEY).await, ErrorKind::Unavailable, "");
     // The silent connection was given up: other locks go over a new one at once.
     locks.lock("another").await?.release().await?;
     ensure!(net.proxy.connections() >= 2);
@@ -80,7 +80,7 @@ async fn a_delayed_reader_cannot_join() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dropped_acquires_leave_nothing_to_read() -> Result<()> {
-    let (redis, proxy, locks) = proxied(long().with_request_timeout(PATIENCE.get())).await?;
+    let (redis, proxy, locks) = proxied(long().with_request_timeout(HANG_TIMEOUT.get())).await?;
     // No answer comes before all were dropped.
     proxy.set(ToClient, Stall);
     let before = redis.calls("evalsha")?;

@@ -2,7 +2,7 @@
 
 use std::{fs, net::SocketAddr, path::PathBuf, time::Instant};
 
-use lock_conformance::hand_over;
+use lock_conformance::assert_handoff;
 use lock_setnx::redis::{
     Client, TlsCertificates,
     sentinel::{SentinelClient, SentinelServerType},
@@ -101,11 +101,11 @@ async fn a_frozen_node_costs_its_own_locks() -> Result<()> {
     asking.abort();
     try_join_all(held.map(LockGuard::release)).await?;
     let (one_client, other) = (nodes.connect(10).await?, nodes.connect(10).await?);
-    hand_over(&one_client, &other, &one).await;
-    hand_over(&one_client, &other, &two).await;
+    assert_handoff(&one_client, &other, &one).await;
+    assert_handoff(&one_client, &other, &two).await;
     // With short leases, a request has little time left after a look for the frozen node.
-    let brief = lock_conformance::eventually("a client", PATIENCE.get(), || nodes.connect(2)).await;
-    lock_conformance::eventually("a lock", PATIENCE.get(), || async {
+    let brief = lock_conformance::eventually("a client", HANG_TIMEOUT.get(), || nodes.connect(2)).await;
+    lock_conformance::eventually("a lock", HANG_TIMEOUT.get(), || async {
         brief.lock(&one).await?.release().await
     })
     .await;
@@ -160,7 +160,7 @@ async fn nodes_of_two_clusters_are_refused() -> Result<()> {
         // A node has at least 250 ms to respond before the check skips it.
         let took: Duration = started.elapsed();
         ensure!(refused.is_err() || took.as_millis() < 250, "{TIMED_OUT} the check passed after {took:?}");
-        let error = assert_refused(refused, ErrorKind::UnsafeConfig, &here.address().to_string());
+        let error = assert_rejected(refused, ErrorKind::UnsafeConfig, &here.address().to_string());
         ensure!(error.to_string().contains(&there.address().to_string()), "{error}");
     }
     Ok(())
@@ -200,7 +200,7 @@ async fn the_rights_of_the_page_serve_clusters() -> Result<()> {
     let (locks, others) = (cluster(&url, with_ttl(30)).await?, cluster(&url, with_ttl(30)).await?);
     let many = hold_many(&locks, 100).await?;
     try_join_all(many.into_iter().map(LockGuard::release)).await?;
-    hand_over(&locks, &others, KEY).await;
+    assert_handoff(&locks, &others, KEY).await;
     lock_conformance::do_run(&locks, KEY, "1").await;
     let readers: [LockGuard; 2] = [locks.lock_shared(KEY).await?, others.lock_shared(KEY).await?];
     let writer = wait(&others, KEY);
@@ -246,7 +246,7 @@ async fn a_client_of_one_node_is_told() -> Result<()> {
     for node in [&two, &one] {
         node.command(&["CLUSTER", "SETSLOT", &slot, "NODE", &id])?;
     }
-    assert_refused(of_one.try_lock("a").await, ErrorKind::UnsafeConfig, "Redis Cluster");
+    assert_rejected(of_one.try_lock("a").await, ErrorKind::UnsafeConfig, "Redis Cluster");
     of_one.lock("b").await?.release().await?;
     let guard = soon("the other node", of_both.lock("a")).await?;
     ensure!(!two.command(&["KEYS", "lock:*:a"])?.texts().is_empty(), "the other node has it");
@@ -272,9 +272,9 @@ async fn sentinels_lead_to_each_primary() -> Result<()> {
         let client = SentinelClient::build(urls, "locks", None, SentinelServerType::Master)?;
         Ok(SetnxLocker::connect(Target::sentinel(client), with_ttl(ttl)).await?)
     };
-    hand_over(&*connect(10).await?, &*connect(10).await?, KEY).await;
+    assert_handoff(&*connect(10).await?, &*connect(10).await?, KEY).await;
     let (locks, others) = (connect(3).await?, connect(3).await?);
-    hand_over(&locks, &others, KEY).await;
+    assert_handoff(&locks, &others, KEY).await;
     locks.permits("gpu", 100).acquire().await?.release().await?;
 
     let replica = Redis::builder().replica_of(primary.port()).start()?;
@@ -291,7 +291,7 @@ async fn sentinels_lead_to_each_primary() -> Result<()> {
     becomes("the port of the next primary", replica.port(), || sentinel.master_port("locks")).await;
     drop(guard);
     // The old hold may have been replicated, and then lasts until its lease ends.
-    lock_conformance::eventually("a lock on the new primary", PATIENCE.get(), || async {
+    lock_conformance::eventually("a lock on the new primary", HANG_TIMEOUT.get(), || async {
         locks.try_lock(KEY).await?.context("it is held")?.release().await?;
         anyhow::Ok(())
     })
@@ -326,14 +326,14 @@ async fn tls_works_if_both_sides_want_it() -> Result<()> {
     };
     let (locks, others) =
         (SetnxLocker::connect(trusting()?, long()).await?, SetnxLocker::connect(trusting()?, long()).await?);
-    hand_over(&locks, &others, KEY).await;
+    assert_handoff(&locks, &others, KEY).await;
     let plain = Redis::start()?;
     for (url, words) in [
         (redis.url(), "TLS handshake failed"),
         (format!("rediss://{}", plain.address()), "this port serves Redis over TLS"),
         (format!("redis://{}", redis.address()), "may require TLS"),
     ] {
-        assert_refused(SetnxLocker::connect(&*url, long()).await, ErrorKind::Unavailable, words);
+        assert_rejected(SetnxLocker::connect(&*url, long()).await, ErrorKind::Unavailable, words);
     }
     Ok(())
 }

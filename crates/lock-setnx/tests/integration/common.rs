@@ -6,7 +6,8 @@ pub(crate) use std::{net::TcpListener, time::Duration};
 pub(crate) use anyhow::{Context, Result, ensure};
 pub(crate) use futures_util::future::{join_all, try_join_all};
 pub(crate) use lock_conformance::{
-    PATIENCE, assert_held_for, assert_refused, becomes, hold_many, leases_of, log, served, soon, wait,
+    HANG_TIMEOUT, assert_held_for, assert_rejected, becomes, hold_many, log, options_with_ttl, served, soon,
+    wait,
 };
 pub(crate) use lock_setnx::{ErrorKind, LockGuard, Options, SetnxLocker, Target};
 use test_cluster::logins;
@@ -31,7 +32,7 @@ pub(crate) fn long() -> Options {
 
 /// A lease that ends in a test.
 pub(crate) fn brief() -> Options {
-    leases_of(scaled(Duration::from_secs(3)))
+    options_with_ttl(scaled(Duration::from_secs(3)))
 }
 
 /// Connects to what is at this address, such as a proxy, or with a login before it.

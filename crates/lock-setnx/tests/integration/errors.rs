@@ -16,7 +16,7 @@ async fn refused(target: impl TryInto<Target, Error: Into<lock_setnx::Error>>, k
         Ok(target) => soon("a refusal", SetnxLocker::connect(target, Options::default())).await,
         Err(error) => Err(error.into()),
     };
-    let error = assert_refused(connected, kind, words);
+    let error = assert_rejected(connected, kind, words);
     assert_eq!(error.effect(), Effect::None, "nothing can have been locked: {error:?}");
 }
 
@@ -100,7 +100,7 @@ async fn what_cannot_work_is_named() -> Result<()> {
         (Options::default().with_prefix("{x}"), "prefix"),
         (Options::default().with_renew_every(Duration::from_secs(9)), "renew earlier"),
     ] {
-        assert_refused(SetnxLocker::connect(&*url, options).await, ErrorKind::InvalidInput, words);
+        assert_rejected(SetnxLocker::connect(&*url, options).await, ErrorKind::InvalidInput, words);
     }
     Ok(())
 }
@@ -149,21 +149,21 @@ async fn logins_without_rights_are_told_which() -> Result<()> {
     let clerk = with_user(&redis, &["-select"])?;
     refused(&*format!("redis://{clerk}/1"), ErrorKind::Auth, "SELECT").await;
     let locks = connect(with_user(&redis, &["-@all", "+@connection", "+info"])?, long()).await?;
-    assert_refused(locks.try_lock(KEY).await, ErrorKind::Auth, "EVALSHA");
+    assert_rejected(locks.try_lock(KEY).await, ErrorKind::Auth, "EVALSHA");
     // Nobody could tell a waiter without these of a release, and it can still try.
     for missing in ["append", "zadd", "zscore"] {
         let locks = connect(with_user(&redis, &["-script", &format!("-{missing}")])?, long()).await?;
         let guard = locks.lock(KEY).await?;
         ensure!(locks.try_lock(KEY).await?.is_none());
-        assert_refused(locks.lock(KEY).await, ErrorKind::Auth, &missing.to_uppercase());
+        assert_rejected(locks.lock(KEY).await, ErrorKind::Auth, &missing.to_uppercase());
         guard.release().await?;
         locks.lock(KEY).await?.release().await?;
     }
-    log::keep();
+    log::capture();
     for (rights, is_warned_of) in [(&["resetchannels"][..], true), (&["resetchannels", "&lock:*"], false)] {
         let redis = Redis::start()?;
         connect(with_user(&redis, rights)?, long()).await?;
-        let warned = log::warnings_of(&redis.address().to_string()).concat();
+        let warned = log::warnings_containing(&redis.address().to_string()).concat();
         assert_eq!(warned.contains("allowed to use Pub/Sub channels"), is_warned_of, "{warned}");
     }
     Ok(())
@@ -183,7 +183,7 @@ async fn what_others_keep_is_left_alone() -> Result<()> {
     let redis = Redis::start()?;
     let locks = connect(redis.address(), long()).await?;
     redis.command(&["HSET", NAME, "field", "value"])?;
-    assert_refused(locks.try_lock(KEY).await, ErrorKind::UnsafeConfig, "another application");
+    assert_rejected(locks.try_lock(KEY).await, ErrorKind::UnsafeConfig, "another application");
     assert_eq!(redis.command(&["HGET", NAME, "field"])?.text(), "value");
     redis.command(&["DEL", NAME])?;
     // The last but one is as long as an owner id, and the last has a colon where a lock has it.
@@ -195,26 +195,26 @@ async fn what_others_keep_is_left_alone() -> Result<()> {
             locks.lock(KEY).await.map(drop),
             locks.inspect(KEY).await.map(drop),
         ] {
-            assert_refused(met, ErrorKind::UnsafeConfig, "another application");
+            assert_rejected(met, ErrorKind::UnsafeConfig, "another application");
         }
         assert_eq!(redis.command(&["GET", NAME])?.text(), foreign);
     }
     redis.command(&["DEL", NAME])?;
     let guard = locks.lock(KEY).await?;
     redis.command(&["SET", NAME, "paid"])?;
-    assert_refused(guard.verify().await, ErrorKind::Lost, "");
+    assert_rejected(guard.verify().await, ErrorKind::Lost, "");
     Ok(())
 }
 
 #[tokio::test]
 async fn a_server_that_can_lose_writes_causes_one_warning() -> Result<()> {
-    log::keep();
+    log::capture();
     for (persistence, warnings) in
         [(Persistence::None, 1), (Persistence::Aof, 1), (Persistence::AofAlways, 0)]
     {
         let redis = Redis::builder().persistence(persistence).start()?;
         connect(redis.address(), long()).await?.lock(KEY).await?.release().await?;
-        let warned = log::warnings_of(&redis.address().to_string()).concat();
+        let warned = log::warnings_containing(&redis.address().to_string()).concat();
         assert_eq!(warned.matches("appendfsync to always").count(), warnings, "{warned}");
     }
     Ok(())

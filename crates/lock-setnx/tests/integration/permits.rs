@@ -80,6 +80,6 @@ async fn small_semaphores_work_if_the_queue_is_rejected() -> Result<()> {
     let user: String = with_user(&redis, &["resetkeys", "~lock:{??}*", "~lock:#*"])?;
     let locks: SetnxLocker = connect(user, long()).await?;
     locks.permits("gpu", 64).acquire().await?.release().await?;
-    assert_refused(locks.permits("gpu", 65).acquire().await, ErrorKind::Unsupported, "more than 64 permits");
+    assert_rejected(locks.permits("gpu", 65).acquire().await, ErrorKind::Unsupported, "more than 64 permits");
     Ok(())
 }

@@ -82,7 +82,7 @@ async fn an_unheard_release_stalls_no_queue() -> Result<()> {
     stand(&redis, 1).await;
     redis.command(&["ZADD", QUEUE, "0", &format!("{:032x}?", 1)])?;
     proxy.drop_next_reply();
-    assert_refused(guard.release().await, ErrorKind::Unavailable, "");
+    assert_rejected(guard.release().await, ErrorKind::Unavailable, "");
     Ok(served(waiter).await.release().await?)
 }
 
@@ -242,11 +242,11 @@ async fn a_turn_that_nobody_heard_of_is_not_missed() -> Result<()> {
     let mut waiter = task::spawn(unconstrained(locks.lock(KEY)));
     assert!(waiter.poll().is_pending(), "the answer is not heard yet");
     stand(&redis, 1).await;
-    proxy.refuse(true);
+    proxy.reject_connections(true);
     redis.command(&["CLIENT", "KILL", "TYPE", "pubsub"])?;
     becomes("a waiter that is told", false, is_told).await;
     guard.release().await?;
-    proxy.refuse(false);
+    proxy.reject_connections(false);
     becomes("a waiter that is told", true, is_told).await;
     soon("a free key", waiter).await?.release().await?;
     listening.abort();
@@ -275,13 +275,13 @@ async fn waiters_in_line_fail_together() -> Result<()> {
     stand(&redis, 1).await;
     redis.pause()?;
     for waited in soon("the end of all waits", join_all(waiters)).await {
-        let error = assert_refused(waited?, ErrorKind::Unavailable, "");
+        let error = assert_rejected(waited?, ErrorKind::Unavailable, "");
         ensure!(error.key().is_some_and(|key| key.as_str() == KEY), "{error:?}");
     }
     redis.kill()?;
     let callers = join_all((0..10).map(|_| wait(&locks, KEY)));
     for failed in soon("answers without a server", callers).await {
-        assert_refused(failed?, ErrorKind::Unavailable, "");
+        assert_rejected(failed?, ErrorKind::Unavailable, "");
     }
     Ok(())
 }

@@ -34,13 +34,13 @@ async fn a_server_that_loads_is_waited_for() -> Result<()> {
     redis.kill()?;
     std::thread::scope(|scope| {
         let restarted = scope.spawn(|| redis.restart());
-        eventually("the server to read its log", PATIENCE.get(), || {
+        eventually("the server to read its log", HANG_TIMEOUT.get(), || {
             let told = redis.command(&["INFO", "persistence"])?.text();
             ensure!(told.contains("\nloading:1"), "{told}");
             Ok(())
         })?;
         // It waits for half of that, in which a busy machine reads the log too.
-        let connecting = connect(redis.address(), long().with_request_timeout(PATIENCE.get()));
+        let connecting = connect(redis.address(), long().with_request_timeout(HANG_TIMEOUT.get()));
         let connected = block_in_place(|| Handle::current().block_on(connecting));
         restarted.join().expect("no panic")?;
         connected.map(drop).context("it is ready soon")
@@ -61,7 +61,7 @@ async fn a_former_primary_says_nothing() -> Result<()> {
         locks.try_lock(KEY).await.map(drop),
         others.last_run(KEY).await.map(drop),
     ] {
-        assert_refused(answer, ErrorKind::Unavailable, "replica");
+        assert_rejected(answer, ErrorKind::Unavailable, "replica");
     }
     Ok(())
 }
@@ -87,7 +87,7 @@ async fn notices_follow_a_failover() -> Result<()> {
             proxy.retarget(new.address());
             // The connections to the old server stay open.
             old.command(&["REPLICAOF", "127.0.0.1", &new.port().to_string()])?;
-            assert_refused(others.try_lock("another").await, ErrorKind::Unavailable, "replica");
+            assert_rejected(others.try_lock("another").await, ErrorKind::Unavailable, "replica");
             others.try_lock("another").await?.context("it is free")?.release().await?;
         }
         becomes("ears at the new primary", true, || {
@@ -126,7 +126,7 @@ async fn tokens_grow_past_an_older_counter() -> Result<()> {
         redis.command(&["SET", FENCE, &ahead.to_string()])?;
         ensure!(token().await? == ahead + 1);
     }
-    assert_refused(locks.try_lock(KEY).await, ErrorKind::UnsafeConfig, FENCE);
+    assert_rejected(locks.try_lock(KEY).await, ErrorKind::UnsafeConfig, FENCE);
     Ok(())
 }
 
@@ -181,19 +181,19 @@ async fn a_waiter_without_a_server_is_restrained() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn holders_outlast_full_servers_and_lost_rights() -> Result<()> {
     let redis = Redis::start()?;
-    let mut admin = redis.connect(PATIENCE.get())?;
+    let mut admin = redis.connect(HANG_TIMEOUT.get())?;
     let locks = connect(with_user(&redis, &[])?, brief()).await?;
     let guard = locks.lock(KEY).await?;
     admin.call(&["CONFIG", "SET", "maxclients", "2"])?;
     let refused = SetnxLocker::connect(redis.url(), brief()).await;
-    assert_refused(refused, ErrorKind::Unavailable, "maxclients");
+    assert_rejected(refused, ErrorKind::Unavailable, "maxclients");
     for _ in 0..2 {
         admin.call(&["SCRIPT", "FLUSH"])?;
         guard.verify().await?;
     }
     admin.call(&["ACL", "SETUSER", "clerk", "-@all"])?;
     soon("the loss", guard.lost()).await;
-    assert_refused(locks.try_lock(KEY).await, ErrorKind::Auth, "isn't allowed to run");
+    assert_rejected(locks.try_lock(KEY).await, ErrorKind::Auth, "isn't allowed to run");
     Ok(())
 }
 
@@ -205,7 +205,7 @@ async fn a_full_memory_still_releases() -> Result<()> {
     let waiter = wait(&others, KEY);
     stand(&redis, 1).await;
     redis.command(&["CONFIG", "SET", "maxmemory", "1"])?;
-    assert_refused(locks.try_lock("orders/43").await, ErrorKind::Unavailable, "out of memory");
+    assert_rejected(locks.try_lock("orders/43").await, ErrorKind::Unavailable, "out of memory");
     guard.verify().await?;
     guard.release().await?;
     // To hold what was reserved takes no more memory. A further waiter cannot leave its mark, and gives up in its time.
@@ -227,7 +227,7 @@ fn breaking_a_lock_in_its_last_millisecond_does_not_extend_the_lease() -> Result
     let (redis, holder, nobody): (Redis, String, String) = (Redis::start()?, "a".repeat(32), "0".repeat(32));
     redis.command(&["SET", NAME, &format!("{holder}:1"), "PX", "3600000"])?;
     assert_eq!(redis.command(&["EVAL", &script, "1", NAME, &holder, &nobody])?.as_int(), Some(1));
-    eventually("the lease to expire", PATIENCE.get(), || {
+    eventually("the lease to expire", HANG_TIMEOUT.get(), || {
         ensure!(redis.command(&["EXISTS", NAME])?.as_int() == Some(0), "the key is still locked");
         Ok(())
     })

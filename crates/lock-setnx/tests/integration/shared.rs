@@ -61,7 +61,7 @@ async fn readers_renew_and_release_on_a_full_server() -> Result<()> {
         || Ok::<_, anyhow::Error>(redis.command(&["ZRANGE", READERS, "0", "0", "WITHSCORES"])?.texts());
     let before: Vec<String> = leases()?;
     becomes("a renewal", true, || Ok(leases()? != before)).await;
-    assert_refused(locks.try_lock_shared(KEY).await, ErrorKind::Unavailable, "out of memory");
+    assert_rejected(locks.try_lock_shared(KEY).await, ErrorKind::Unavailable, "out of memory");
     for guard in guards {
         guard.verify().await?;
         guard.release().await?;
@@ -80,10 +80,10 @@ async fn an_evicted_group_is_freed_by_its_last_reader() -> Result<()> {
     ensure!(seen.readers == Some(2) && seen.identity.is_some(), "{seen:?}");
     ensure!(locks.evict(&seen, Evict::ToldFirst, Identity::here("ann")).await?);
     ensure!(locks.try_lock_shared(KEY).await?.is_none(), "a reader has joined an evicted group");
-    assert_refused(first.release().await, ErrorKind::Lost, "");
+    assert_rejected(first.release().await, ErrorKind::Lost, "");
     let seen: LockHolder = holder(&locks).await?;
     assert_eq!((seen.is_evicted, seen.readers, seen.fencing_token), (true, Some(1), second.fencing_token()));
-    assert_refused(second.release().await, ErrorKind::Lost, "");
+    assert_rejected(second.release().await, ErrorKind::Lost, "");
     assert_eq!(redis.command(&["EXISTS", NAME, READERS])?.as_int(), Some(0));
     Ok(())
 }
@@ -97,7 +97,7 @@ async fn a_former_reader_cannot_free_an_evicted_writer() -> Result<()> {
     ensure!(locks.evict(&holder(&locks).await?, Evict::AtOnce, Identity::here("ann")).await?);
     let _writer: LockGuard = soon("the freed key", locks.lock(KEY)).await?;
     ensure!(locks.evict(&holder(&locks).await?, Evict::ToldFirst, Identity::here("ann")).await?);
-    assert_refused(reader.release().await, ErrorKind::Lost, "");
+    assert_rejected(reader.release().await, ErrorKind::Lost, "");
     let seen: LockHolder = holder(&locks).await?;
     assert_eq!((seen.is_evicted, seen.readers), (true, None));
     Ok(())
@@ -107,7 +107,7 @@ async fn a_former_reader_cannot_free_an_evicted_writer() -> Result<()> {
 async fn a_missing_permission_leaves_the_key_free() -> Result<()> {
     let redis: Redis = Redis::start()?;
     let locks: SetnxLocker = connect(with_user(&redis, &["-zadd"])?, long()).await?;
-    assert_refused(locks.try_lock_shared(KEY).await, ErrorKind::Auth, "ZADD");
+    assert_rejected(locks.try_lock_shared(KEY).await, ErrorKind::Auth, "ZADD");
     assert_eq!(redis.command(&["EXISTS", NAME])?.as_int(), Some(0));
     Ok(())
 }

@@ -68,7 +68,7 @@ async fn data_of_an_older_copy_open_no_slot() -> Result<()> {
         let copy = Redis::builder().replica_of(redis.port()).start()?;
         copy.command(&["REPLICAOF", "NO", "ONE"])?;
         change(&mover, "open 0", SEALED).await?;
-        redis.take_data_of(&copy)?;
+        redis.copy_data_from(&copy)?;
         ensure!(redis.command(&["GET", MARKER])?.text() == "open 0", "it is the old marker");
         // Many go in one request.
         for tried in join_all((0..claims).map(|_| idle.try_lock(KEY))).await {
@@ -105,11 +105,11 @@ async fn a_list_outlives_a_restart() -> Result<()> {
 /// Without the last second of its log, a server would grant what was moved away.
 #[tokio::test]
 async fn a_log_that_may_lose_a_seal_is_warned_of() -> Result<()> {
-    log::keep();
+    log::capture();
     for (persistence, is_warned_of) in [(Persistence::Aof, true), (Persistence::AofAlways, false)] {
         let redis = Redis::builder().persistence(persistence).start()?;
         movable(&redis).await?;
-        let warned = log::warnings_of(&redis.address().to_string()).concat();
+        let warned = log::warnings_containing(&redis.address().to_string()).concat();
         ensure!(warned.contains("appendfsync") == is_warned_of, "{persistence:?}: {warned}");
     }
     Ok(())

@@ -12,7 +12,7 @@ impl Operator for OfEtcd {
     const NAME: &'static str = "sharded over etcds";
     const KIND: Kind = Kind::Etcd;
     /// Each property that stops servers brings two of its own, and a mover that keeps both busy.
-    const AT_ONCE: usize = 5;
+    const CONCURRENCY: usize = 5;
     const GIVEN: &'static [&'static str] = &["LOCK_TEST_ETCD", "LOCK_TEST_SECOND_ETCD"];
 
     async fn places(servers: &[String], prefix: &str, key: &Key) -> Result<Vec<String>> {

@@ -33,7 +33,7 @@ pub(crate) trait Operator: Send + Sync + 'static {
     const KIND: Kind;
 
     /// How many properties run at once.
-    const AT_ONCE: usize = 8;
+    const CONCURRENCY: usize = 8;
 
     /// The variables that name clusters which were given.
     const GIVEN: &'static [&'static str] = &[];
@@ -172,7 +172,7 @@ impl<O: Operator> Fixture for Sharded<O> {
             Kind::Redis | Kind::Redlock => TokenOrder::ServerData,
         },
     );
-    const AT_ONCE: usize = O::AT_ONCE;
+    const CONCURRENCY: usize = O::CONCURRENCY;
 
     async fn start() -> Result<Self> {
         let clusters = if env::var_os("LOCK_TEST_THREE_CLUSTERS").is_some() { 3 } else { 2 };

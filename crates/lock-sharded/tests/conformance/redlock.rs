@@ -20,7 +20,7 @@ impl Operator for OfRedlock {
     const NAME: &'static str = "sharded over Redlocks";
     const KIND: Kind = Kind::Redlock;
     /// Six servers or more for each.
-    const AT_ONCE: usize = 4;
+    const CONCURRENCY: usize = 4;
 
     /// The record of a majority is one. Anything less is looked at once more: what goes to the others may still be on
     /// its way.

@@ -3,7 +3,7 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use lock_conformance::assert_refused;
+use lock_conformance::assert_rejected;
 use lock_setnx::SetnxLocker;
 use lock_sharded::{Epoch, ErrorKind, MapSource, Mover, ShardMap, Step};
 use tokio::{
@@ -42,7 +42,7 @@ async fn a_wiped_cluster_grants_nothing() -> Result<()> {
         let locks = space.locker().await?;
         locks.lock(HELD).await?.release().await?;
         block_in_place(|| space.clusters[0].wipe())?;
-        assert_refused(
+        assert_rejected(
             space.locker().await?.try_lock(HELD).await,
             ErrorKind::Unavailable,
             "open on any cluster",
@@ -72,7 +72,7 @@ async fn only_the_planner_prepares() -> Result<()> {
     }
     block_in_place(|| space.clusters[1].wipe())?;
     keeper.release().await?;
-    assert_refused(goes_on.await?, ErrorKind::UnsafeConfig, "start the migration again");
+    assert_rejected(goes_on.await?, ErrorKind::UnsafeConfig, "start the migration again");
     // Nothing was sealed.
     space.locker().await?.lock(HELD).await?.release().await?;
     space.move_to("b").await.map(drop)

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lock_conformance::assert_refused;
+use lock_conformance::assert_rejected;
 use lock_etcd::etcd_client::{Client, GetOptions};
 use lock_sharded::{ErrorKind, Mover, ShardMap, ShardedLocker};
 use test_cluster::{Etcd, Redis, ZooKeeper};
@@ -30,7 +30,7 @@ async fn a_map_without_a_cluster_opens_nothing() -> Result<()> {
     let both = alone.clone().with_cluster("b", format!("etcd:{}", etcd.url()))?;
     let both = both.with_slots("b", &"254-255".parse()?)?;
     ensure!(mover(&both).await?.init().await? == 256);
-    assert_refused(mover(&alone).await?.init().await, ErrorKind::UnsafeConfig, "no cluster b");
+    assert_rejected(mover(&alone).await?.init().await, ErrorKind::UnsafeConfig, "no cluster b");
 
     let operator = mover(&both).await?;
     ensure!(operator.init().await? == 0 && operator.verify().await?.is_empty());
@@ -86,9 +86,9 @@ async fn an_older_space_learns_of_its_clusters() -> Result<()> {
             operator.delete(told.key(), None).await?;
         }
     }
-    assert_refused(mover(&alone).await?.init().await, ErrorKind::UnsafeConfig, "record of slots 128-255");
+    assert_rejected(mover(&alone).await?.init().await, ErrorKind::UnsafeConfig, "record of slots 128-255");
     ensure!(mover(&both).await?.init().await? == 0);
-    assert_refused(mover(&alone).await?.init().await, ErrorKind::UnsafeConfig, "no cluster b");
+    assert_rejected(mover(&alone).await?.init().await, ErrorKind::UnsafeConfig, "no cluster b");
     Ok(())
 }
 

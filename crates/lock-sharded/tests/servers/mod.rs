@@ -41,7 +41,7 @@ impl Servers {
             kind,
             match kind {
                 // As people start it: all such servers take each other's cluster for their own.
-                Kind::Etcd => Box::new(Etcd::builder().as_it_comes().start_cluster(1)?),
+                Kind::Etcd => Box::new(Etcd::builder().default_config().start_cluster(1)?),
                 Kind::Zk => Box::new(ZooKeeperCluster::start(1)?),
                 Kind::Redis => redis(1, "always")?,
                 // What was written survives a kill, and no test waits for three disks.

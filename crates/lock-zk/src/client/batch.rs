@@ -13,7 +13,7 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use lock_core::backend::{Batches, sent_at_once};
+use lock_core::backend::{Batches, send_eagerly};
 use tokio::runtime::Handle;
 use zookeeper_client::{Acls, CreateMode, Error as ZkError, MultiWriteError, MultiWriteResult, MultiWriter};
 
@@ -56,7 +56,7 @@ pub(crate) fn batches(ensemble: &Arc<Ensemble>) -> Arc<Batches<Change, Changed>>
     let (runtime, ensemble) = (ensemble.runtime(), Arc::clone(ensemble));
     let may_write = Arc::new(AtomicBool::new(true));
     Batches::new(runtime, MOST_ALONE, move |changes| {
-        sent_at_once(send(Arc::clone(&ensemble), Arc::clone(&may_write), changes))
+        send_eagerly(send(Arc::clone(&ensemble), Arc::clone(&may_write), changes))
     })
 }
 

@@ -188,7 +188,7 @@ impl Ensemble {
                 Err(error) => failure = error,
             }
         }
-        Err(error::of_connecting(failure, &self.target))
+        Err(error::connect_error(failure, &self.target))
     }
 
     /// Moves a session to a server that keeps the session for no less than was granted, as soon as there is such a

@@ -11,7 +11,7 @@ use std::{
 
 use lock_core::{
     Key, LossReason, Result,
-    backend::{Alone, Batches, BootInstant, BoxFuture, LeaseTiming, Renewal, Validity, runtime_ended},
+    backend::{Batches, BootInstant, BoxFuture, LeaseTiming, Renewal, Unbatched, Validity, runtime_ended},
 };
 use tokio::{
     sync::{Mutex, watch},
@@ -109,15 +109,15 @@ impl Session {
         connection: &Arc<Connection>,
         key: &Key,
         node: impl FnOnce() -> NodeChange,
-    ) -> Result<Changed, Alone<'_, Change, Changed>> {
+    ) -> Result<Changed, Unbatched<'_, Change, Changed>> {
         self.batches
-            .ask(Some(key.as_str()), || Change { connection: Arc::clone(connection), node: node() })
+            .submit(Some(key.as_str()), || Change { connection: Arc::clone(connection), node: node() })
             .await
     }
 
     /// Waits for a vote that begins now or later, which others may share.
     pub(crate) async fn vote_with_others(&self, connection: &Arc<Connection>) -> Result<(), ZkError> {
-        match self.votes.ask(None, || Arc::clone(connection)).await {
+        match self.votes.submit(None, || Arc::clone(connection)).await {
             Ok(voted) => voted,
             Err(_alone) => connection.vote().await,
         }

@@ -26,7 +26,7 @@ impl Tls {
     /// # Errors
     ///
     /// [`ErrorKind::InvalidInput`] if the text is not a certificate in PEM format.
-    pub fn trusting(authority: &str) -> Result<Self> {
+    pub fn from_ca(authority: &str) -> Result<Self> {
         TlsOptions::new().with_pem_ca(authority).map(Self).map_err(not_pem)
     }
 

@@ -27,7 +27,7 @@ impl ZkStore {
 
     pub(crate) async fn read_marker(&self, connection: &Connection, slot: Slot) -> Result<Option<Marker>> {
         let markers = self.read_markers(connection).await?;
-        markers.iter().for_each(|(of, marker)| self.epochs.note(*of, Some(marker)));
+        markers.iter().for_each(|(of, marker)| self.epochs.record(*of, Some(marker)));
         Ok(markers.into_iter().find(|(of, _)| *of == slot).map(|(_, marker)| marker))
     }
 

@@ -108,7 +108,7 @@ impl TextNode {
     ) -> Result<T> {
         let limit = self.ensemble.timing().request_timeout();
         let done = time::timeout(limit, connection.driving(work)).await;
-        let done = done.map_err(|_| Error::no_answer(limit))?;
+        let done = done.map_err(|_| Error::no_response(limit))?;
         done.map_err(|error| error::of_request(error, self.ensemble.target()))
     }
 }

@@ -126,7 +126,7 @@ impl ZkStore {
         let limit: Duration = self.ensemble.timing().request_timeout();
         // A session that is over by then is not driven any more, and answers nothing.
         let checked = time::timeout(limit, self.read_format(session)).await;
-        checked.unwrap_or_else(|_| Err(Error::no_answer(limit).without_effect()))
+        checked.unwrap_or_else(|_| Err(Error::no_response(limit).without_effect()))
     }
 
     async fn read_format(&self, session: &Session) -> Result<()> {
@@ -529,7 +529,7 @@ impl QueueStore for ZkStore {
             Ok(position)
         };
         let limit = self.ensemble.timing().request_timeout();
-        time::timeout(limit, looking).await.map_err(|_| Error::no_answer(limit))?
+        time::timeout(limit, looking).await.map_err(|_| Error::no_response(limit))?
     }
 
     async fn gone(&self, session: &Session, entry: &QueueEntry) {

@@ -17,7 +17,7 @@ async fn operators_see_and_break_locks() -> Result<()> {
 }
 
 async fn inspector(servers: &str) -> lock_zk::Result<ZkLocker> {
-    let options: Options = Options::default().with_ttl(LONG).with_request_timeout(PATIENCE.get());
+    let options: Options = Options::default().with_ttl(LONG).with_request_timeout(HANG_TIMEOUT.get());
     ZkLocker::connect(servers, options.with_inspect_only(true)).await
 }
 
@@ -26,7 +26,7 @@ async fn inspecting_creates_no_node(zookeeper: &ZooKeeper) -> Result<()> {
     assert_eq!((locks.holder(KEY).await?, locks.holders(None).await?.holders), (None, Vec::new()));
     assert_eq!(operator(zookeeper).await?.list_children("/").await?, ["zookeeper"]);
     let missing: String = format!("{}/missing", zookeeper.address());
-    assert_refused(inspector(&missing).await, ErrorKind::UnsafeConfig, "chroot");
+    assert_rejected(inspector(&missing).await, ErrorKind::UnsafeConfig, "chroot");
     Ok(())
 }
 
@@ -77,7 +77,7 @@ async fn evicted_readers_keep_the_key_until_each_has_released(zookeeper: &ZooKee
     let seen: LockHolder = holder().await?;
     assert_eq!((seen.is_evicted, seen.readers, seen.waiting), (true, Some(2), Some(1)));
     let [first, _second]: [LockGuard; 2] = readers;
-    assert_refused(first.release().await, ErrorKind::Lost, "");
+    assert_rejected(first.release().await, ErrorKind::Lost, "");
     // A lock that is already known to be lost is cleaned up in the background.
     queue_of(&operator(zookeeper).await?, 2).await;
     let seen: LockHolder = holder().await?;

@@ -28,7 +28,8 @@ async fn votes<T>(zookeeper: &ZooKeeper, work: impl Future<Output = Result<T>>) 
         anyhow::Ok(operator.create("/counted-", &[], &counted).await?.0.czxid)
     };
     let before = changes().await?;
-    let done = lock_conformance::at_once(|| zookeeper.pause(), || zookeeper.resume(), work).await??;
+    let done =
+        lock_conformance::run_concurrently(|| zookeeper.pause(), || zookeeper.resume(), work).await??;
     Ok((done, changes().await? - before))
 }
 
@@ -121,7 +122,7 @@ async fn batches_go_on_after_a_sleep() -> Result<()> {
 
 /// How many requests the server has received over the one connection that has a session.
 fn received_of_the_only_session(zookeeper: &ZooKeeper) -> Result<u64> {
-    let answer = zookeeper.ask("cons")?;
+    let answer = zookeeper.command("cons")?;
     let mut sessions = answer.lines().filter(|line| line.contains("sid="));
     let (session, other) = (sessions.next().context("no session")?, sessions.next());
     ensure!(other.is_none(), "more than one session: {answer}");

@@ -6,7 +6,7 @@ pub(crate) use std::{future::poll_fn, pin::pin, task::Poll, thread, time::Durati
 pub(crate) use anyhow::{Context, Result, anyhow, ensure};
 pub(crate) use futures_util::future::{join_all, try_join_all};
 pub(crate) use lock_conformance::{
-    PATIENCE, assert_refused, becomes, do_run, eventually, hand_over, log, served, soon, wait,
+    HANG_TIMEOUT, assert_handoff, assert_rejected, becomes, do_run, eventually, log, served, soon, wait,
 };
 pub(crate) use lock_core::backend::with_background;
 pub(crate) use lock_zk::{ErrorKind, LockGuard, Options, Target, ZkLocker};
@@ -33,7 +33,7 @@ pub(crate) fn persistent() -> zookeeper_client::CreateOptions<'static> {
 
 pub(crate) async fn locker(servers: impl Display, ttl: Duration) -> Result<ZkLocker> {
     // Requests may take long without a session being shorter for it.
-    let lease = Options::default().with_ttl(ttl).with_request_timeout((ttl / 5).min(PATIENCE.get()));
+    let lease = Options::default().with_ttl(ttl).with_request_timeout((ttl / 5).min(HANG_TIMEOUT.get()));
     Ok(ZkLocker::connect(&servers.to_string(), lease).await?)
 }
 
@@ -62,7 +62,7 @@ pub(crate) async fn queue(operator: &Client) -> Result<Vec<String>> {
 }
 
 pub(crate) async fn queue_of(operator: &Client, len: usize) -> Vec<String> {
-    eventually("a queue", PATIENCE.get(), || async {
+    eventually("a queue", HANG_TIMEOUT.get(), || async {
         let nodes = queue(operator).await?;
         if nodes.len() == len { Ok(nodes) } else { Err(anyhow!("{} nodes instead of {len}", nodes.len())) }
     })
@@ -76,18 +76,18 @@ pub(crate) async fn keep_queue(operator: &Client) -> Result<()> {
 
 /// Waits until the servers confirm a hold.
 pub(crate) async fn verified(guard: &LockGuard) {
-    eventually("a verified hold", PATIENCE.get(), || guard.verify()).await;
+    eventually("a verified hold", HANG_TIMEOUT.get(), || guard.verify()).await;
 }
 
 /// Waits until a lock can be had.
 pub(crate) async fn lock(locks: &ZkLocker, key: &str) -> LockGuard {
-    eventually("a lock", PATIENCE.get(), || locks.lock(key)).await
+    eventually("a lock", HANG_TIMEOUT.get(), || locks.lock(key)).await
 }
 
 /// Waits until `count` watches or more are set, by whomever.
 pub(crate) async fn watches(zookeeper: &ZooKeeper, count: usize) {
     becomes("watches", true, || {
-        let answer = zookeeper.ask("wchs")?;
+        let answer = zookeeper.command("wchs")?;
         let total = answer.lines().find_map(|line| line.strip_prefix("Total watches:"));
         Ok(total.context("no count")?.trim().parse::<usize>()? >= count)
     })

@@ -23,7 +23,7 @@ async fn refused_with(
         Ok(target) => soon("connecting", ZkLocker::connect(target, options)).await,
         Err(error) => Err(error.into()),
     };
-    assert_eq!(assert_refused(connected, kind, words).effect(), Effect::None);
+    assert_eq!(assert_rejected(connected, kind, words).effect(), Effect::None);
 }
 
 #[tokio::test]
@@ -42,7 +42,7 @@ async fn what_is_no_server_is_named() -> Result<()> {
     #[cfg(feature = "tls")]
     {
         // It chooses a provider of cryptography if the program has two and chose none.
-        let tls = lock_zk::Tls::trusting(include_str!("authority.pem"))?;
+        let tls = lock_zk::Tls::from_ca(include_str!("authority.pem"))?;
         let target = Target::new(&client.local_addr()?.to_string())?.with_tls(tls);
         refused(target, ErrorKind::Unavailable, "cannot connect to ZooKeeper").await;
     }
@@ -93,7 +93,7 @@ async fn addresses_work_as_they_are_pasted() -> Result<()> {
     let chroot = format!("127.0.0.1:{port}/app");
     let reference = ZkLocker::connect(&*chroot, Options::default()).await?;
     let missing = "the chroot in the connection string does not exist";
-    assert_refused(reference.lock(KEY).await, ErrorKind::UnsafeConfig, missing);
+    assert_rejected(reference.lock(KEY).await, ErrorKind::UnsafeConfig, missing);
     operator.create("/app", &[], &persistent()).await?;
     let guard = reference.lock(KEY).await?;
     for address in [
@@ -129,11 +129,11 @@ async fn settings_that_cannot_work_are_told_of() -> Result<()> {
         .start()?;
     let trying =
         async { ZkLocker::connect(&*sasl.address().to_string(), Options::default()).await?.lock(KEY).await };
-    assert_refused(soon("a lock", trying).await, ErrorKind::Auth, "SASL");
+    assert_rejected(soon("a lock", trying).await, ErrorKind::Auth, "SASL");
 
     let ensemble = ZooKeeper::builder().config("localSessionsEnabled", "true").start_cluster(3)?;
     let locks = locker(ensemble.node(0).address(), LONG).await?;
-    assert_refused(soon("a lock", locks.lock(KEY)).await, ErrorKind::UnsafeConfig, "localSessionsEnabled");
+    assert_rejected(soon("a lock", locks.lock(KEY)).await, ErrorKind::UnsafeConfig, "localSessionsEnabled");
 
     // They exclude nobody from each other.
     let (one, other) = (ZooKeeper::start()?, ZooKeeper::start()?);
@@ -142,7 +142,7 @@ async fn settings_that_cannot_work_are_told_of() -> Result<()> {
         // A server is not checked that takes half of this time for its first session.
         let options = Options::default().with_request_timeout(scaled(Duration::from_secs(20))).with_ttl(LONG);
         let connected = soon("connecting", ZkLocker::connect(&*servers, options)).await;
-        assert_refused(connected, ErrorKind::UnsafeConfig, "different ensembles");
+        assert_rejected(connected, ErrorKind::UnsafeConfig, "different ensembles");
     }
     Ok(())
 }
@@ -154,7 +154,7 @@ async fn one_connection_per_client_is_too_few() -> Result<()> {
         let zookeeper = ZooKeeper::builder().config("maxClientCnxns", allowed).start()?;
         let proxy = Proxy::start(zookeeper.address())?;
         let ttl = if is_kept { LONG } else { scaled(Duration::from_secs(5)) };
-        let locks = eventually("a session", PATIENCE.get(), || locker(proxy.address(), ttl)).await;
+        let locks = eventually("a session", HANG_TIMEOUT.get(), || locker(proxy.address(), ttl)).await;
         let guard = lock(&locks, KEY).await;
         if !is_kept {
             refused(&*zookeeper.address().to_string(), ErrorKind::Unavailable, "maxClientCnxns").await;
@@ -190,8 +190,8 @@ async fn nodes_are_for_their_user_only() -> Result<()> {
         (ben, "lacks permission"),
     ] {
         let stranger = connect(&stranger).await?;
-        assert_refused(soon("a stranger's try", stranger.try_lock(KEY)).await, ErrorKind::Auth, words);
-        assert_refused(soon("a stranger's wait", stranger.lock(KEY)).await, ErrorKind::Auth, words);
+        assert_rejected(soon("a stranger's try", stranger.try_lock(KEY)).await, ErrorKind::Auth, words);
+        assert_rejected(soon("a stranger's wait", stranger.lock(KEY)).await, ErrorKind::Auth, words);
     }
     ensure!(connect(&ann).await?.try_lock(KEY).await?.is_none());
     guard.release().await?;
@@ -205,28 +205,28 @@ async fn nodes_are_for_their_user_only() -> Result<()> {
     guard.release().await?;
     // Nobody has logged in.
     let nobody = connect(&nobody.with_acl("auth::cdrwa")).await?;
-    assert_refused(nobody.lock("another").await, ErrorKind::InvalidInput, "ACL");
+    assert_rejected(nobody.lock("another").await, ErrorKind::InvalidInput, "ACL");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_port_and_a_folder_are_enough() -> Result<()> {
-    let zookeeper = ZooKeeper::builder().as_it_comes().start()?;
+    let zookeeper = ZooKeeper::builder().default_config().start()?;
     let address = zookeeper.address().to_string();
     let connect = || ZkLocker::connect(&*address, Options::default());
-    hand_over(&*connect().await?, &*connect().await?, KEY).await;
+    assert_handoff(&*connect().await?, &*connect().await?, KEY).await;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_ttl_below_four_ticks_causes_one_warning() -> Result<()> {
-    log::keep();
+    log::capture();
     let tick = scaled(Duration::from_secs(2));
     let zookeeper =
-        ZooKeeper::builder().as_it_comes().config("tickTime", tick.as_millis().to_string()).start()?;
+        ZooKeeper::builder().default_config().config("tickTime", tick.as_millis().to_string()).start()?;
     for (ticks, warnings) in [(4, 0), (3, 1)] {
         locker(zookeeper.address(), ticks * tick).await?.lock(KEY).await?.release().await?;
-        let warned = log::warnings_of(&zookeeper.address().to_string()).concat();
+        let warned = log::warnings_containing(&zookeeper.address().to_string()).concat();
         assert_eq!(warned.matches("shorter than four ticks").count(), warnings, "{ticks} ticks: {warned}");
     }
     Ok(())

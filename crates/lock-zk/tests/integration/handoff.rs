@@ -10,7 +10,7 @@ async fn a_waiter_from_further_back_sends_nothing_at_its_turn() -> Result<()> {
     let (zookeeper, proxy, far) = proxied(LONG).await?;
     let (direct, operator) = (locker(zookeeper.address(), LONG).await?, operator(&zookeeper).await?);
     // A ping or a busy machine can add a request, so one handoff without any is proof.
-    eventually("a handoff without a request", PATIENCE.get(), || async {
+    eventually("a handoff without a request", HANG_TIMEOUT.get(), || async {
         let first: LockGuard = direct.lock(KEY).await?;
         let second: Waiter = wait(&direct, KEY);
         queue_of(&operator, 2).await;

@@ -9,7 +9,7 @@ use crate::common::*;
 async fn assert_lost(guard: LockGuard) {
     soon("the loss", guard.lost()).await;
     assert!(!guard.is_held());
-    assert_refused(guard.release().await, ErrorKind::Lost, "");
+    assert_rejected(guard.release().await, ErrorKind::Lost, "");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -40,7 +40,7 @@ async fn a_deleted_place_makes_no_holder() -> Result<()> {
     let third = wait(&locks, KEY);
     queue_of(&operator, 3).await;
     operator.delete(&nodes[1], None).await?;
-    eventually("the place to be taken anew", PATIENCE.get(), || async {
+    eventually("the place to be taken anew", HANG_TIMEOUT.get(), || async {
         let now = queue(&operator).await?;
         ensure!(now.len() == 3 && !now.contains(&nodes[1]), "the queue is {now:?}");
         Ok(())
@@ -143,7 +143,7 @@ async fn empty_queues_are_removed() -> Result<()> {
         // So slow that the caller is gone before it hears that there is a queue now.
         proxy.set(ToClient, Delay(scaled(Duration::from_millis(300))));
         let trying = wait(&locks, &key);
-        eventually("a queue", PATIENCE.get(), || async {
+        eventually("a queue", HANG_TIMEOUT.get(), || async {
             operator.check_stat(&format!("/lock/{key}")).await?.context("there is none")
         })
         .await;
@@ -152,7 +152,7 @@ async fn empty_queues_are_removed() -> Result<()> {
         locks.lock(KEY).await?.release().await?;
     }
     soon("closing", locks.close()).await;
-    eventually("the queues to be removed", PATIENCE.get(), || async {
+    eventually("the queues to be removed", HANG_TIMEOUT.get(), || async {
         let queues = match operator.list_children("/lock").await {
             Err(zookeeper_client::Error::NoNode) => return Ok(()),
             queues => queues?,
@@ -172,7 +172,7 @@ async fn an_undo_waits_for_its_right() -> Result<()> {
     let guard = locks.lock(KEY).await?;
     let no_deletes = [Acl::new(Permission::READ | Permission::ADMIN, AuthId::anyone())];
     operator.set_acl(QUEUE, &no_deletes, None).await?;
-    assert_refused(guard.release().await, ErrorKind::Auth, "permission denied");
+    assert_rejected(guard.release().await, ErrorKind::Auth, "permission denied");
     let closing = tokio::spawn(async move { locks.close().await });
     // why: several repetitions must fail
     time::sleep(scaled(Duration::from_millis(500))).await;
@@ -217,12 +217,12 @@ fn questions_about_slots_outlive_their_runtime() -> Result<()> {
     let new_runtime = || runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let ended = new_runtime()?;
     let (locks, identity) = ended.block_on(async {
-        let options = Options::default().with_ttl(LONG).with_request_timeout(PATIENCE.get());
+        let options = Options::default().with_ttl(LONG).with_request_timeout(HANG_TIMEOUT.get());
         let locks = ZkLocker::connect_movable(&address, options).await?;
         let identity = locks.backend().slots().identity().await?;
         anyhow::Ok((locks, identity))
     })?;
-    ended.shutdown_timeout(PATIENCE.get());
+    ended.shutdown_timeout(HANG_TIMEOUT.get());
     let again = new_runtime()?.block_on(soon("an answer", locks.backend().slots().identity()))?;
     assert_eq!(again, identity);
     Ok(())
@@ -279,7 +279,7 @@ async fn who_may_not_be_told_is_evicted_at_once() -> Result<()> {
     let locks = ZkLocker::connect(target, Options::default().with_ttl(LONG)).await?;
     let guard = locks.lock(KEY).await?;
     let seen = holder(&locks).await?;
-    assert_refused(locks.evict(&seen, Evict::ToldFirst, ann()).await, ErrorKind::Auth, "`w`");
+    assert_rejected(locks.evict(&seen, Evict::ToldFirst, ann()).await, ErrorKind::Auth, "`w`");
     guard.verify().await?;
     ensure!(locks.evict(&seen, Evict::AtOnce, ann()).await?);
     soon("the loss", guard.lost()).await;

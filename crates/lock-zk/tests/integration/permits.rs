@@ -43,7 +43,7 @@ async fn children(operator: &Client, path: &str) -> Result<Vec<String>> {
 }
 
 async fn becomes_empty(operator: &Client, path: &str) {
-    eventually("the nodes to be removed", PATIENCE.get(), || async {
+    eventually("the nodes to be removed", HANG_TIMEOUT.get(), || async {
         let left: Vec<String> = children(operator, path).await?;
         ensure!(left.iter().all(|name| name.starts_with(".evicted:")), "{path} has {left:?}");
         Ok(())
@@ -53,7 +53,7 @@ async fn becomes_empty(operator: &Client, path: &str) {
 
 /// Waits until the semaphore `name` has `count` tickets.
 async fn tickets(operator: &Client, name: &str, count: usize) {
-    eventually("tickets", PATIENCE.get(), || async {
+    eventually("tickets", HANG_TIMEOUT.get(), || async {
         let nodes: Vec<String> = children(operator, &format!("/lock/.permits:{name}")).await?;
         ensure!(
             nodes.iter().filter(|node| node.starts_with("ticket:")).count() == count,
@@ -157,7 +157,7 @@ async fn a_denied_queue_is_skipped(locks: &ZkLocker, other: &ZkLocker, operator:
     let waiting = acquire(locks, "denied", 1);
     permit.release().await?;
     soon("the permit", waiting).await??.release().await?;
-    assert_refused(locks.permits("denied", 65).try_acquire().await, ErrorKind::Unsupported, "`cdr`");
+    assert_rejected(locks.permits("denied", 65).try_acquire().await, ErrorKind::Unsupported, "`cdr`");
     Ok(operator.delete("/lock/.permits:denied", None).await?)
 }
 
@@ -178,7 +178,7 @@ async fn old_servers_wait_for_each_permit(
     let locks: ZkLocker = locker(address, LONG).await?;
     let held: Permit = other.permits("3-5", 1).acquire().await?;
     let waiting = acquire(&locks, "3-5", 1);
-    eventually("a waiter on the permit's own key", PATIENCE.get(), || async {
+    eventually("a waiter on the permit's own key", HANG_TIMEOUT.get(), || async {
         ensure!(children(operator, "/lock/3-5#permit0").await?.len() == 2, "there is none");
         Ok(())
     })
@@ -191,7 +191,7 @@ async fn old_servers_wait_for_each_permit(
     for _ in 0..65 {
         held.push(permits.try_acquire().await?.context("a permit is free")?);
     }
-    assert_refused(soon("the error", permits.acquire()).await, ErrorKind::Unsupported, "3.6");
+    assert_rejected(soon("the error", permits.acquire()).await, ErrorKind::Unsupported, "3.6");
     drop(held);
     soon("closing", locks.close()).await;
     Ok(())

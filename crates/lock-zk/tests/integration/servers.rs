@@ -27,7 +27,7 @@ async fn assert_no_two_believe(guard: &LockGuard, rival: &ZkLocker) -> Result<()
             Ok(None) => {}
             Err(error) => ensure!(error.is_transient(), "{error}"),
         }
-        ensure!(start.elapsed() < PATIENCE.get(), "{TIMED_OUT} nobody gets the key");
+        ensure!(start.elapsed() < HANG_TIMEOUT.get(), "{TIMED_OUT} nobody gets the key");
         // why: a bounded poll of a condition
         time::sleep(Duration::from_millis(5)).await;
     }
@@ -42,8 +42,8 @@ async fn a_follower_cut_off_misleads_nobody() -> Result<()> {
     let (leader, follower) = (ensemble.node(leader), (leader + 1) % 3);
     let there = ensemble.node(follower).address();
     let holder =
-        eventually("a session", PATIENCE.get(), || locker(there, scaled(Duration::from_secs(4)))).await;
-    let reader = eventually("a session", PATIENCE.get(), || locker(there, LONG)).await;
+        eventually("a session", HANG_TIMEOUT.get(), || locker(there, scaled(Duration::from_secs(4)))).await;
+    let reader = eventually("a session", HANG_TIMEOUT.get(), || locker(there, LONG)).await;
     let (writer, by_hand) = (locker(leader.address(), LONG).await?, operator(ensemble.node(follower)).await?);
     do_run(&writer, "jobs", "1").await;
     assert_eq!(reader.last_run("jobs").await?.map(|last| last.run).as_deref(), Some("1"));
@@ -69,11 +69,13 @@ async fn frozen_servers_are_left_soon() -> Result<()> {
     for node in ensemble.nodes() {
         node.pause()?;
         lock(&locks, KEY).await.release().await?;
-        eventually("a first session", PATIENCE.get(), || locker(&servers, scaled(Duration::from_secs(30))))
-            .await;
+        eventually("a first session", HANG_TIMEOUT.get(), || {
+            locker(&servers, scaled(Duration::from_secs(30)))
+        })
+        .await;
         node.resume()?;
         // The server makes a session only by a vote. Until then the others have no majority without another.
-        eventually("a session with the server", PATIENCE.get(), || operator(node)).await;
+        eventually("a session with the server", HANG_TIMEOUT.get(), || operator(node)).await;
     }
     verified(&guard).await;
     Ok(guard.release().await?)
@@ -85,11 +87,11 @@ async fn shorter_sessions_make_no_two_holders() -> Result<()> {
     let rival = locker(zookeeper.address(), TTL.get()).await?;
     let guard = holder.lock(KEY).await?;
     zookeeper.restart_with("maxSessionTimeout", SHORTER)?;
-    eventually("the hold to be verified or lost", PATIENCE.get(), || async {
+    eventually("the hold to be verified or lost", HANG_TIMEOUT.get(), || async {
         if guard.is_held() { guard.verify().await } else { Ok(()) }
     })
     .await;
-    proxy.refuse(true);
+    proxy.reject_connections(true);
     proxy.reset_all();
     assert_no_two_believe(&guard, &rival).await
 }
@@ -109,21 +111,21 @@ async fn a_session_stays_where_it_lasts() -> Result<()> {
         proxies.iter().for_each(Proxy::reset_all);
         verified(&guard).await;
     }
-    proxies.iter().for_each(|proxy| proxy.refuse(true));
+    proxies.iter().for_each(|proxy| proxy.reject_connections(true));
     proxies.iter().for_each(Proxy::reset_all);
     assert_no_two_believe(&guard, &rival).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shorter_sessions_are_warned_of_once() -> Result<()> {
-    log::keep();
+    log::capture();
     let (zookeeper, proxy, locks) = proxied(LONG).await?;
     let guard = locks.lock(KEY).await?;
     zookeeper.restart_with("maxSessionTimeout", SHORTER)?;
     let before = proxy.connections();
     becomes("a server that is asked often", true, || Ok(proxy.connections() - before > 10)).await;
     ensure!(guard.is_held(), "the session is still to be moved: {:?}", guard.loss_reason());
-    let mut warned = log::warnings_of(&proxy.address().to_string());
+    let mut warned = log::warnings_containing(&proxy.address().to_string());
     warned.retain(|line| line.contains("grants a shorter session timeout"));
     assert_eq!(warned.len(), 1, "{warned:?}");
     Ok(())
@@ -136,18 +138,19 @@ async fn the_granted_time_counts() -> Result<()> {
     let asked = Options::default().with_ttl(scaled(Duration::from_secs(60)));
     let ensemble = ZooKeeper::builder().config("maxSessionTimeout", "12000").start_cluster(3)?;
     for round in 0..3 {
-        let locks = eventually("a session with a follower", PATIENCE.get(), || async {
+        let locks = eventually("a session with a follower", HANG_TIMEOUT.get(), || async {
             let locks = ZkLocker::connect(&ensemble.connect_string(), asked.clone()).await?;
-            let leader = ensemble.node(ensemble.leader()?).ask("cons")?;
+            let leader = ensemble.node(ensemble.leader()?).command("cons")?;
             ensure!(!leader.contains("to=12000"), "it is with the leader");
             Ok(locks)
         })
         .await;
         let guard = lock(&locks, KEY).await;
-        let has_session = |node: &&ZooKeeper| node.ask("cons").is_ok_and(|told| told.contains("to=12000"));
+        let has_session =
+            |node: &&ZooKeeper| node.command("cons").is_ok_and(|told| told.contains("to=12000"));
         let connected = ensemble.nodes().iter().find(has_session).context("some server has the session")?;
         connected.pause()?;
-        let verified = time::timeout(PATIENCE.get(), async {
+        let verified = time::timeout(HANG_TIMEOUT.get(), async {
             while let Err(error) = guard.verify().await {
                 ensure!(error.kind() != ErrorKind::Lost, "round {round}: {error}");
             }
@@ -173,7 +176,7 @@ async fn late_sessions_do_not_heap_up() -> Result<()> {
     }
     // why: those that opened late have been told so by then
     time::sleep(late).await;
-    let dump = zookeeper.ask("dump")?;
+    let dump = zookeeper.command("dump")?;
     let sessions = dump.lines().filter(|line| line.trim_start().starts_with("0x")).count();
     ensure!(sessions <= CONNECTS, "{sessions} sessions after {CONNECTS} who gave up:\n{dump}");
     Ok(())
@@ -222,10 +225,10 @@ async fn a_queue_without_numbers_is_refused() -> Result<()> {
         guard.release().await?;
     }
     for locks in [&one, &other].repeat(10) {
-        assert_refused(locks.lock(KEY).await, ErrorKind::Unavailable, "numbers");
+        assert_rejected(locks.lock(KEY).await, ErrorKind::Unavailable, "numbers");
     }
     let operator = operator(&zookeeper).await?;
-    eventually("the queue to be removed", PATIENCE.get(), || async {
+    eventually("the queue to be removed", HANG_TIMEOUT.get(), || async {
         for path in [&format!("{QUEUE}/kept"), QUEUE] {
             let deleted = operator.delete(path, None).await;
             ensure!(matches!(deleted, Ok(()) | Err(zookeeper_client::Error::NoNode)), "{deleted:?}");
@@ -244,18 +247,18 @@ async fn a_queue_without_numbers_is_refused() -> Result<()> {
 async fn many_long_keys_take_no_server_along() -> Result<()> {
     // The longest key there is; in the name of a node it takes three times as much.
     let long_key = |number: usize| format!("{number:/>4096}");
-    let zookeeper = ZooKeeper::builder().as_it_comes().start()?;
+    let zookeeper = ZooKeeper::builder().default_config().start()?;
     let proxy = Proxy::start(zookeeper.address())?;
     let locks = locker(proxy.address(), scaled(Duration::from_secs(10))).await?;
     let mut guards = Vec::new();
     for number in 0..200 {
         guards.push(lock(&locks, &long_key(number)).await);
     }
-    proxy.refuse(true);
+    proxy.reject_connections(true);
     proxy.reset_all();
     join_all(guards.iter().map(|guard| soon("the loss", guard.lost()))).await;
     becomes("nodes of sessions", Some("0".to_owned()), || {
-        let answer = zookeeper.ask("mntr")?;
+        let answer = zookeeper.command("mntr")?;
         let left = answer.lines().find_map(|line| line.strip_prefix("zk_ephemerals_count"));
         Ok(left.map(|left| left.trim().to_owned()))
     })

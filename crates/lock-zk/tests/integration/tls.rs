@@ -80,14 +80,14 @@ async fn tls_works_if_both_sides_are_trusted() -> Result<()> {
         soon("connecting", ZkLocker::connect(target, Options::default())).await
     };
     let (trusting, mistrusting) =
-        (Tls::trusting(&authority.certificate.pem())?, Tls::trusting(&Authority::new()?.certificate.pem())?);
+        (Tls::from_ca(&authority.certificate.pem())?, Tls::from_ca(&Authority::new()?.certificate.pem())?);
     let address = ends_tls(authority.server(false)?, zookeeper.address()).await?.to_string();
-    hand_over(&*connect(&address, &trusting).await?, &*connect(&address, &trusting).await?, KEY).await;
-    assert_refused(connect(&address, &mistrusting).await, ErrorKind::Unavailable, "certificate is trusted");
+    assert_handoff(&*connect(&address, &trusting).await?, &*connect(&address, &trusting).await?, KEY).await;
+    assert_rejected(connect(&address, &mistrusting).await, ErrorKind::Unavailable, "certificate is trusted");
 
     // Another server wants a certificate of the client.
     let address = ends_tls(authority.server(true)?, zookeeper.address()).await?.to_string();
-    assert_refused(connect(&address, &trusting).await, ErrorKind::Unavailable, "with_identity");
+    assert_rejected(connect(&address, &trusting).await, ErrorKind::Unavailable, "with_identity");
     let (certificate, key) = authority.issue("ann")?;
     let ann = trusting.with_identity(&certificate.pem(), &key.serialize_pem())?;
     Ok(connect(&address, &ann).await?.lock(KEY).await?.release().await?)

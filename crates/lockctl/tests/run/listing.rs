@@ -105,7 +105,7 @@ fn a_wrong_place_is_reported_and_left_unchanged() -> Result<()> {
         let (out, said) = scene.ends(code, [words, &["--prefix", "typo"]].concat())?;
         ensure!(words[0] == "runs" || (out + &said).contains("with prefix \"typo\""), "{words:?}");
     }
-    assert_eq!(scene.redis.kept()?, []);
+    assert_eq!(scene.redis.dump()?, []);
     Ok(())
 }
 

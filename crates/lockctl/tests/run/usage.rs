@@ -356,7 +356,7 @@ fn configuration_and_report_are_files() -> Result<()> {
     assert_eq!(code, 4, "{said}");
     let report = scene.read("report");
     assert!(report.contains(r#""code":4,"by":"command""#), "{report}");
-    let names: Vec<_> = scene.redis.kept()?.into_iter().map(|(name, _)| name).collect();
+    let names: Vec<_> = scene.redis.dump()?.into_iter().map(|(name, _)| name).collect();
     assert!(names.iter().all(|name| name.starts_with("jobs")), "{names:?}");
     Ok(())
 }

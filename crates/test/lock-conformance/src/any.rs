@@ -27,7 +27,7 @@ impl AnyFixture {
     #[must_use]
     pub fn new<F: Fixture>(fixture: F) -> Self {
         let (name, format) = (F::NAME, F::FORMAT);
-        let (tells_holders, has_notices) = (F::TELLS_HOLDERS, F::HAS_NOTICES);
+        let (tells_holders, has_notices) = (F::LISTS_HOLDERS, F::HAS_NOTIFICATIONS);
         let (is_register, many_keys) = (F::IS_REGISTER, F::MANY_KEYS);
         Self {
             name,
@@ -107,7 +107,7 @@ erase! {
     traces(key: &'a Key) -> Result<usize>;
     lose(key: &'a Key) -> Result<()>;
     pin(key: &'a Key) -> Box<dyn Send>;
-    kept() -> Result<Vec<(String, String)>>;
+    dump() -> Result<Vec<(String, String)>>;
     set_format(number: u32) -> Result<()>;
     copy_hold(key: &'a Key) -> Result<String>;
     connections() -> Result<usize>;

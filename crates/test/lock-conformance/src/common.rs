@@ -25,10 +25,10 @@ use tokio::{
 pub(crate) const SOON: Scaled = Scaled::from_secs(5);
 
 /// Far above what anything takes, however busy the machine is; reached only when something hangs.
-pub const PATIENCE: Scaled = Scaled::from_secs(30);
+pub const HANG_TIMEOUT: Scaled = Scaled::from_secs(30);
 
 /// Options with which a lease survives the pauses of a busy machine as well as its length allows.
-pub fn leases_of(ttl: Duration) -> Options {
+pub fn options_with_ttl(ttl: Duration) -> Options {
     Options::default()
         .with_ttl(ttl)
         .with_renew_every(ttl / 4)
@@ -70,13 +70,13 @@ pub async fn within<T>(what: &str, bound: Duration, future: impl Future<Output =
     }
 }
 
-/// Waits until `look` returns `expected`, for as long as [`PATIENCE`].
+/// Waits until `look` returns `expected`, for as long as [`HANG_TIMEOUT`].
 pub async fn becomes<T: PartialEq + fmt::Debug>(
     what: &str,
     expected: T,
     mut look: impl FnMut() -> anyhow::Result<T>,
 ) {
-    eventually(what, PATIENCE.get(), || {
+    eventually(what, HANG_TIMEOUT.get(), || {
         let seen = look();
         let is_so = matches!(&seen, Ok(seen) if *seen == expected);
         ready(if is_so { Ok(()) } else { Err(format!("{seen:?}, not {expected:?}")) })
@@ -84,9 +84,9 @@ pub async fn becomes<T: PartialEq + fmt::Debug>(
     .await;
 }
 
-/// Awaits what ends within [`PATIENCE`] unless it hangs.
+/// Awaits what ends within [`HANG_TIMEOUT`] unless it hangs.
 pub async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
-    within(what, PATIENCE.get(), future).await
+    within(what, HANG_TIMEOUT.get(), future).await
 }
 
 /// A task that waits for a key.
@@ -104,7 +104,11 @@ pub async fn served(waiter: Waiter) -> LockGuard {
 }
 
 /// Has `one` hold `key`, refuse it to `other`, and hand it over to it.
-pub async fn hand_over<A: WaitingBackend, B: WaitingBackend>(one: &Locker<A>, other: &Locker<B>, key: &str) {
+pub async fn assert_handoff<A: WaitingBackend, B: WaitingBackend>(
+    one: &Locker<A>,
+    other: &Locker<B>,
+    key: &str,
+) {
     let guard = one.lock(key).await.expect("the key is free");
     guard.verify().await.expect("it is held");
     assert!(other.try_lock(key).await.expect("a try").is_none(), "{key:?} is held by another");
@@ -127,7 +131,7 @@ pub(crate) fn assert_fails<T: fmt::Debug>(what: &str, result: Result<T>, kind: E
 }
 
 /// Expects an error of `kind`, with `words` in its text or in a cause, and no password that has `secret` in it.
-pub fn assert_refused<T: fmt::Debug>(result: Result<T>, kind: ErrorKind, words: &str) -> Error {
+pub fn assert_rejected<T: fmt::Debug>(result: Result<T>, kind: ErrorKind, words: &str) -> Error {
     let error = assert_fails(words, result, kind);
     let (mut told, mut cause) = (error.to_string(), error::Error::source(&error));
     while let Some(error) = cause {
@@ -140,7 +144,7 @@ pub fn assert_refused<T: fmt::Debug>(result: Result<T>, kind: ErrorKind, words: 
 }
 
 /// Does `work`, of which all first requests come before any answer, since the servers are paused meanwhile.
-pub async fn at_once<T>(
+pub async fn run_concurrently<T>(
     pause: impl FnOnce() -> anyhow::Result<()>,
     resume: impl FnOnce() -> anyhow::Result<()>,
     work: impl Future<Output = T>,
@@ -155,7 +159,7 @@ pub async fn at_once<T>(
 /// Returns a command that runs one test of this program alone, in a process of its own. The test finds by a variable of
 /// its own that it is the other one. What it writes to standard error is all that stands there.
 #[must_use]
-pub fn run_again(test: &str) -> Command {
+pub fn test_subprocess(test: &str) -> Command {
     let mut command = Command::new(env::current_exe().expect("the path of this program"));
     command.args([test, "--exact", "--nocapture", "--include-ignored"]);
     command
@@ -182,7 +186,7 @@ pub async fn do_run<B: WaitingBackend>(locker: &Locker<B>, key: &str, name: &str
 }
 
 /// Takes `key` with a locker that has a name, and has an operator take the key away, at once.
-pub async fn take_away<B: WaitingBackend>(locker: &Locker<B>, key: &str) {
+pub async fn acquire_and_evict<B: WaitingBackend>(locker: &Locker<B>, key: &str) {
     let guard = soon("the key", locker.lock(key)).await.expect("the servers answer");
     let seen = eventually("the holder's name", SOON.get(), || async {
         let seen = locker.holder(key).await.map_err(|error| error.to_string())?;

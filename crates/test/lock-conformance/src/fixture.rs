@@ -53,13 +53,13 @@ pub trait Fixture: Sized + Send + Sync + 'static {
 
     /// How many properties run at once. Most wait most of the time, so they are more than there are processors. What
     /// brings many servers for each names fewer: renewals that wait for a processor come too late.
-    const AT_ONCE: usize = 8;
+    const CONCURRENCY: usize = 8;
 
     /// Whether the backend tells who holds a lock.
-    const TELLS_HOLDERS: bool = false;
+    const LISTS_HOLDERS: bool = false;
 
     /// Whether notices reach those who wait. Some pools let none through, and the backend polls behind them.
-    const HAS_NOTICES: bool = true;
+    const HAS_NOTIFICATIONS: bool = true;
 
     /// The most round trips that a handoff takes between two lockers, and between two tasks of one locker. `None` if
     /// the backend gives no such guarantee.
@@ -77,7 +77,7 @@ pub trait Fixture: Sized + Send + Sync + 'static {
     const MANY_KEYS: usize = 1_100;
 
     /// The heading of the table in `docs/formats.md` that lists what the servers keep. Whoever names one supplies
-    /// [`kept`](Self::kept), [`set_format`](Self::set_format) and [`copy_hold`](Self::copy_hold).
+    /// [`dump`](Self::dump), [`set_format`](Self::set_format) and [`copy_hold`](Self::copy_hold).
     const FORMAT: Option<&'static str> = None;
 
     /// Starts the servers, without any data; or takes those that are there, under names that nothing else uses.
@@ -150,7 +150,7 @@ pub trait Fixture: Sized + Send + Sync + 'static {
     }
 
     /// Returns all that the servers keep: names, and their values.
-    fn kept(&self) -> impl Future<Output = Result<Vec<(String, String)>>> + Send {
+    fn dump(&self) -> impl Future<Output = Result<Vec<(String, String)>>> + Send {
         missing::<Self, _>("kept")
     }
 

@@ -40,8 +40,9 @@ mod memory;
 
 pub use any::AnyFixture;
 pub use common::{
-    PATIENCE, Waiter, assert_held_for, assert_refused, at_once, becomes, do_run, eventually, hand_over,
-    hold_many, leases_of, run_again, served, soon, take_away, wait, within,
+    HANG_TIMEOUT, Waiter, acquire_and_evict, assert_handoff, assert_held_for, assert_rejected, becomes,
+    do_run, eventually, hold_many, options_with_ttl, run_concurrently, served, soon, test_subprocess, wait,
+    within,
 };
 pub use faulty::{Fault, Faults, FaultyStore, Operation};
 pub use fixture::{Data, Fixture};

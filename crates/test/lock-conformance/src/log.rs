@@ -24,7 +24,7 @@ impl io::Write for Writer {
 }
 
 /// Keeps what is logged from now on, by all threads.
-pub fn keep() {
+pub fn capture() {
     static KEPT: Once = Once::new();
     KEPT.call_once(|| {
         let kept = tracing_subscriber::fmt().with_writer(|| Writer).finish();
@@ -33,7 +33,7 @@ pub fn keep() {
 }
 
 /// Returns the warnings that have this word, such as the address of a server that one test alone has.
-pub fn warnings_of(word: &str) -> Vec<String> {
+pub fn warnings_containing(word: &str) -> Vec<String> {
     let lines = LINES.lock().unwrap_or_else(PoisonError::into_inner);
     lines.iter().filter(|line| line.contains(" WARN ") && line.contains(word)).cloned().collect()
 }

@@ -28,7 +28,7 @@ pub fn run<F: Fixture>() -> ExitCode {
     }
     run_all(Kind {
         name: F::NAME,
-        at_once: F::AT_ONCE,
+        at_once: F::CONCURRENCY,
         start: || Box::pin(async { F::start().await.map(AnyFixture::new) }),
     })
 }

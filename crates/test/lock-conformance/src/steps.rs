@@ -30,7 +30,7 @@ pub(crate) fn patient() -> Options {
 
 /// Options for properties that do.
 pub(crate) fn brief() -> Options {
-    leases_of(TTL.get())
+    options_with_ttl(TTL.get())
 }
 
 /// Options with which a client neither renews nor polls for a long time, so a waiter depends on being notified.

@@ -27,7 +27,7 @@ const LEADER_BOUND: Scaled = Scaled::from_secs(20);
 /// The etcd server.
 pub const NEED: Need = Need {
     what: "etcd",
-    look: || needs::look_for(&tools::ETCD),
+    find: || needs::look_for(&tools::ETCD),
     packages: Packages::System { debian: &["etcd-server"], brew: "etcd" },
     instead: "ETCD_BIN to the path of the etcd binary",
 };

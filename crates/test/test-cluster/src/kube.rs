@@ -34,7 +34,7 @@ pub const KUBECTL: Tool = Tool { name: "kubectl", env: "KUBECTL_BIN" };
 
 const NEED: Need = Need {
     what: "Kubernetes",
-    look: || needs::look_for_all(&[API_SERVER, SCHEDULER, KUBECTL]),
+    find: || needs::look_for_all(&[API_SERVER, SCHEDULER, KUBECTL]),
     packages: Packages::Conda(&["kubernetes-server=1.34.3", "kubernetes-client=1.34.3"]),
     instead: "KUBE_APISERVER_BIN, KUBE_SCHEDULER_BIN and KUBECTL_BIN to the paths of these programs",
 };
@@ -88,7 +88,7 @@ impl Kube {
     /// Like [`start`](Self::start), but also accepts client certificates signed by the PEM certificate `client_ca`.
     pub fn start_with_client_ca(client_ca: Option<&str>) -> Result<Kube> {
         // Without the short election timeout of other tests, which costs CPU time.
-        let etcd: Arc<Etcd> = Arc::new(Etcd::builder().as_it_comes().start()?);
+        let etcd: Arc<Etcd> = Arc::new(Etcd::builder().default_config().start()?);
         Self::start_on(&etcd, |directory| files::create(directory, client_ca))
     }
 

@@ -69,7 +69,7 @@ pub use zookeeper::{ZooKeeper, ZooKeeperBuilder, ZooKeeperCluster};
 
 /// The servers that `cargo xtask` can download and start, and give to examples and people.
 pub const KINDS: &[&Kind] = &[
-    &redis::FORGETFUL,
+    &redis::VOLATILE,
     &etcd::KIND,
     &etcd::SECOND,
     &zookeeper::KIND,

@@ -40,7 +40,7 @@ pub fn in_url(url: &str) -> String {
 }
 
 /// Checks that the Redis at `url` has refused nothing but a look at its configuration, which may show passwords.
-pub fn check_rights(url: &str) -> Result<()> {
+pub fn check_permissions(url: &str) -> Result<()> {
     if tokens().is_some() {
         let Value::Array(refused) = given::redis(url, &["ACL", "LOG"])? else { bail!("the log is a list") };
         for entry in refused {

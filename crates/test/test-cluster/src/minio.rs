@@ -54,7 +54,7 @@ const MINIO: Tool = Tool { name: "minio", env: "MINIO_BIN" };
 
 const NEED: Need = Need {
     what: "MinIO",
-    look: || needs::look_for_all(&[MINIO]),
+    find: || needs::look_for_all(&[MINIO]),
     packages: Packages::Conda(&["minio-server=2025.01.20.14.49.07"]),
     instead: "MINIO_BIN to the path of the minio binary",
 };

@@ -18,7 +18,7 @@ pub struct Need {
     /// Its name in messages.
     pub what: &'static str,
     /// Looks for it, without downloading anything.
-    pub look: fn() -> Look,
+    pub find: fn() -> Lookup,
     /// The packages that contain it.
     pub packages: Packages,
     /// The variable that a person can set instead, and to what. It follows the words "or set".
@@ -42,7 +42,7 @@ pub enum Packages {
 
 /// The result of looking for software.
 #[derive(Debug)]
-pub enum Look {
+pub enum Lookup {
     /// Its version, if it reports one, and its path.
     Found(String),
     /// Downloading it would help.
@@ -55,7 +55,7 @@ pub enum Look {
 /// Slows down the disk of a server, for fault injection. Linux only.
 pub const STRACE: Need = Need {
     what: "strace",
-    look: || look_for(&tools::STRACE),
+    find: || look_for(&tools::STRACE),
     packages: Packages::System { debian: &["strace"], brew: "strace" },
     instead: "STRACE_BIN to the path of the strace binary",
 };
@@ -69,7 +69,7 @@ impl Need {
 }
 
 /// Looks for `tool`, and checks that it runs.
-pub(crate) fn look_for(tool: &Tool) -> Look {
+pub(crate) fn look_for(tool: &Tool) -> Lookup {
     match tools::find(tool) {
         Ok(found) => runs(&found, "--version"),
         Err(error) => absent(error, &[tool.env]),
@@ -77,7 +77,7 @@ pub(crate) fn look_for(tool: &Tool) -> Look {
 }
 
 /// Looks for all of `wanted`, without running them.
-pub(crate) fn look_for_all(wanted: &[Tool]) -> Look {
+pub(crate) fn look_for_all(wanted: &[Tool]) -> Lookup {
     let mut paths: Vec<String> = Vec::new();
     for tool in wanted {
         match tools::find(tool) {
@@ -85,22 +85,22 @@ pub(crate) fn look_for_all(wanted: &[Tool]) -> Look {
             Err(error) => return absent(error, &[tool.env]),
         }
     }
-    Look::Found(paths.join(", "))
+    Lookup::Found(paths.join(", "))
 }
 
 /// Checks that `found` runs. One of our own downloads that doesn't counts as missing, because it was interrupted.
-pub(crate) fn runs(found: &Executable, argument: &str) -> Look {
+pub(crate) fn runs(found: &Executable, argument: &str) -> Lookup {
     match output(&found.command_line(&[argument])) {
-        Ok(output) => Look::Found(format!("{}, {}", number(&output), found.path.display())),
-        Err(error) if found.path.starts_with(tools::tools_root()) => Look::Missing(error),
-        Err(error) => Look::Broken(error),
+        Ok(output) => Lookup::Found(format!("{}, {}", number(&output), found.path.display())),
+        Err(error) if found.path.starts_with(tools::tools_root()) => Lookup::Missing(error),
+        Err(error) => Lookup::Broken(error),
     }
 }
 
 /// Classifies the `error` of a search in which `variables` take precedence.
-pub(crate) fn absent(error: Error, variables: &[&str]) -> Look {
+pub(crate) fn absent(error: Error, variables: &[&str]) -> Lookup {
     let is_chosen = variables.iter().any(|name| env::var_os(name).is_some_and(|value| !value.is_empty()));
-    if is_chosen { Look::Broken(error) } else { Look::Missing(error) }
+    if is_chosen { Lookup::Broken(error) } else { Lookup::Missing(error) }
 }
 
 /// Runs a command that must succeed, and returns what it printed to both outputs.
@@ -123,12 +123,12 @@ fn number(output: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{Look, absent};
+    use super::{Lookup, absent};
 
     #[test]
     fn fetching_does_not_help_against_a_variable() {
         let look = |variable| absent(anyhow::anyhow!("not found"), &[variable]);
-        assert!(matches!(look("PATH"), Look::Broken(_)));
-        assert!(matches!(look("NO_SUCH_VARIABLE"), Look::Missing(_)));
+        assert!(matches!(look("PATH"), Lookup::Broken(_)));
+        assert!(matches!(look("NO_SUCH_VARIABLE"), Lookup::Missing(_)));
     }
 }

@@ -25,7 +25,7 @@ use crate::{
 /// The PostgreSQL server and its client programs.
 pub const NEED: Need = Need {
     what: "PostgreSQL",
-    look: || needs::look_for(&tools::POSTGRES),
+    find: || needs::look_for(&tools::POSTGRES),
     packages: Packages::System { debian: &["postgresql", "postgresql-client"], brew: "postgresql" },
     instead: "POSTGRES_BIN to the path of the postgres binary (initdb and psql must be in the same directory)",
 };
@@ -33,7 +33,7 @@ pub const NEED: Need = Need {
 /// The tests also connect through a pooler.
 const POOLER: Need = Need {
     what: "PgBouncer",
-    look: || needs::look_for(&tools::PGBOUNCER),
+    find: || needs::look_for(&tools::PGBOUNCER),
     packages: Packages::System { debian: &["pgbouncer"], brew: "pgbouncer" },
     instead: "PGBOUNCER_BIN to the path of the pgbouncer binary",
 };

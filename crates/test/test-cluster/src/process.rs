@@ -34,7 +34,7 @@ pub const DATA_VARIABLE: &str = "TEST_SERVERS_DATA";
 const MEMORY_FOR_DATA: u64 = 4 << 30;
 
 /// Returns a directory in memory, if there is a large one: servers that sync each write answer late on a busy disk.
-pub fn memory() -> Option<&'static Path> {
+pub fn tmpfs_dir() -> Option<&'static Path> {
     let memory = Path::new("/dev/shm");
     let space = rustix::fs::statvfs(memory).ok()?;
     (space.f_bavail * space.f_frsize >= MEMORY_FOR_DATA).then_some(memory)

@@ -117,13 +117,13 @@ impl Proxy {
     /// Sets whether to reset new connections as soon as they are opened. Open ones are not touched.
     ///
     /// The port stays bound, so a client sees "connection reset", not "connection refused".
-    pub fn refuse(&self, refuse: bool) {
+    pub fn reject_connections(&self, refuse: bool) {
         self.shared.update(|state| state.refuse = refuse);
     }
 
     /// Lets nothing reach the client any more over connections that are open now, as if they were alive and nothing
     /// happened. Later ones are not touched. Returns how many there were.
-    pub fn silence(&self) -> usize {
+    pub fn blackhole_responses(&self) -> usize {
         self.shared.silence()
     }
 

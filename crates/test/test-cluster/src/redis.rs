@@ -30,13 +30,13 @@ const COMMAND_TIMEOUT: Scaled = Scaled::from_secs(5);
 /// The Redis server.
 pub const NEED: Need = Need {
     what: "Redis",
-    look: || needs::look_for(&tools::REDIS_SERVER),
+    find: || needs::look_for(&tools::REDIS_SERVER),
     packages: Packages::System { debian: &["redis-server", "redis-tools"], brew: "redis" },
     instead: "REDIS_SERVER_BIN to the path of redis-server",
 };
 
 /// Redis servers that know nothing of each other, and keep nothing over a restart.
-pub const FORGETFUL: Kind = Kind {
+pub const VOLATILE: Kind = Kind {
     name: "redis",
     about: "A single Redis server",
     variable: "LOCK_TEST_REDIS",
@@ -63,7 +63,7 @@ pub const DURABLE: Kind = Kind {
     nodes: 5,
     container: Some(Container { image: "redis", profile: "redlock" }),
     start: |count| start(count, Persistence::AofAlways),
-    ..FORGETFUL
+    ..VOLATILE
 };
 
 fn start(count: usize, persistence: Persistence) -> Result<Box<dyn Cluster>> {
@@ -155,7 +155,7 @@ impl Redis {
 
     /// Makes the server the replica of `other`, and a primary again as soon as it has the data. Its clients stay
     /// connected.
-    pub fn take_data_of(&self, other: &Redis) -> Result<()> {
+    pub fn copy_data_from(&self, other: &Redis) -> Result<()> {
         self.command(&["REPLICAOF", "127.0.0.1", &other.port().to_string()])?;
         startup::wait_until_replicated(self)?;
         self.command(&["REPLICAOF", "NO", "ONE"]).map(drop)
@@ -175,7 +175,7 @@ impl Redis {
     }
 
     /// Returns all that the server keeps, by name: texts, the members of sorted sets, and fields as `<field>=<value>`.
-    pub fn kept(&self) -> Result<Vec<(String, String)>> {
+    pub fn dump(&self) -> Result<Vec<(String, String)>> {
         let texts = |command: &[&str]| anyhow::Ok(self.command(command)?.texts());
         let mut kept = Vec::new();
         for name in texts(&["KEYS", "*"])? {

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::{
     Kind,
-    needs::{self, Look, Need, Packages},
+    needs::{self, Lookup, Need, Packages},
     ports::loopback,
     process::{DATA, Watched, is_running, log_tail, wait_until_ready},
     servers::{Container, one_process},
@@ -27,7 +27,7 @@ pub use installation::Installation;
 /// The Java runtime.
 pub const JAVA: Need = Need {
     what: "Java",
-    look: || match Installation::find_java() {
+    find: || match Installation::find_java() {
         Ok(java) => needs::runs(&java, "-version"),
         Err(error) => needs::absent(error, &["JAVA_HOME", tools::JAVA.env]),
     },
@@ -38,10 +38,10 @@ pub const JAVA: Need = Need {
 /// The jars of ZooKeeper. Debian's package `zookeeper` only has the scripts of a service.
 pub const NEED: Need = Need {
     what: "ZooKeeper",
-    look: || match Installation::find_class_path() {
+    find: || match Installation::find_class_path() {
         Ok(classes) => {
             let first = env::split_paths(&classes).next().unwrap_or_default();
-            Look::Found(first.display().to_string())
+            Lookup::Found(first.display().to_string())
         }
         Err(error) => needs::absent(error, &["ZOOKEEPER_HOME"]),
     },
@@ -142,7 +142,7 @@ impl ZooKeeper {
     }
 
     /// Sends one of ZooKeeper's four-letter words, such as `srvr`, `cons` or `wchs`, and returns the whole answer.
-    pub fn ask(&self, word: &str) -> Result<String> {
+    pub fn command(&self, word: &str) -> Result<String> {
         config::ask(self.address(), word).map_err(|error| match self.pid() {
             Some(pid) if !is_running(pid) => {
                 let log = log_tail(self.server.directory());
@@ -154,7 +154,7 @@ impl ZooKeeper {
 
     /// Returns how many packets the server has received.
     pub fn requests(&self) -> Result<u64> {
-        let answer = self.ask("mntr")?;
+        let answer = self.command("mntr")?;
         let received = answer.lines().find_map(|line| line.strip_prefix("zk_packets_received"));
         let received = received.with_context(|| format!("it counts no packets: {}", answer.trim()))?;
         Ok(received.trim().parse::<f64>()? as u64)
@@ -162,7 +162,7 @@ impl ZooKeeper {
 
     /// `leader`, `follower` or `standalone`.
     pub fn mode(&self) -> Result<String> {
-        read_mode(&self.ask("srvr")?)
+        read_mode(&self.command("srvr")?)
     }
 
     /// Returns the version of the server.

@@ -20,9 +20,9 @@ fn each_profile_serves_and_ends() -> Result<()> {
     let engine = Engine::find()?;
     images().into_iter().try_for_each(|image| engine.build(image))?;
     let profiles = [
-        ("redis", redis::FORGETFUL, 0),
-        ("sentinel", redis::FORGETFUL, 0),
-        ("cluster", redis::FORGETFUL, 0),
+        ("redis", redis::VOLATILE, 0),
+        ("sentinel", redis::VOLATILE, 0),
+        ("cluster", redis::VOLATILE, 0),
         ("redlock", redis::DURABLE, 0),
         ("etcd1", etcd::KIND, 1),
         ("etcd3", etcd::KIND, 1),

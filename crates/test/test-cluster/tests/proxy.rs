@@ -147,9 +147,9 @@ fn refusing_and_retargeting_spare_open_connections() -> Result<()> {
     let call = |name| Connection::open(proxy.address(), BOUND)?.call(&["GET", name]);
     let mut open = Connection::open(proxy.address(), BOUND)?;
     open.call(&["SET", "name", "first"])?;
-    proxy.refuse(true);
+    proxy.reject_connections(true);
     call("name").unwrap_err();
-    proxy.refuse(false);
+    proxy.reject_connections(false);
     assert_eq!(call("name")?.text(), "first");
 
     let second = Redis::start()?;
@@ -165,7 +165,7 @@ fn a_silenced_connection_tells_nothing() -> Result<()> {
     let (redis, proxy) = redis_behind_proxy()?;
     let mut silent = Connection::open(proxy.address(), 10 * SHORT)?;
     assert_eq!(silent.call(&["PING"])?.text(), "PONG");
-    assert_eq!(proxy.silence(), 1);
+    assert_eq!(proxy.blackhole_responses(), 1);
     assert!(silent.call(&["INCR", "visits"]).is_err());
     eventually_visited(&redis)?;
     assert_eq!(Connection::open(proxy.address(), BOUND)?.call(&["PING"])?.text(), "PONG");

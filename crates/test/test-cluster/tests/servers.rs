@@ -31,7 +31,7 @@ fn check_is_killed_restarted_and_emptied(kind: Kind, count: usize) {
 
 #[test]
 fn redis_is_killed_restarted_and_emptied() {
-    check_is_killed_restarted_and_emptied(redis::FORGETFUL, 1);
+    check_is_killed_restarted_and_emptied(redis::VOLATILE, 1);
     check_is_killed_restarted_and_emptied(redis::DURABLE, 2);
 }
 
@@ -90,19 +90,19 @@ fn an_isolated_zookeeper_follower_serves_nobody() -> Result<()> {
 
 #[test]
 fn servers_as_they_come_have_common_settings() -> Result<()> {
-    let redis = test_cluster::Redis::builder().as_it_comes().start()?;
+    let redis = test_cluster::Redis::builder().default_config().start()?;
     let save = redis.command(&["CONFIG", "GET", "save"])?.texts();
     assert!(save[1].contains("3600 1"), "{save:?}");
 
-    let settings = ZooKeeper::builder().as_it_comes().start()?.ask("conf")?;
+    let settings = ZooKeeper::builder().default_config().start()?.command("conf")?;
     assert!(settings.contains("minSessionTimeout=4000\nmaxSessionTimeout=40000"), "{settings}");
 
     let cluster = |etcd: Etcd| -> Result<String> {
         let status = etcd.call("/v3/maintenance/status", "{}")?;
         Ok(status.split("\"cluster_id\":\"").nth(1).unwrap_or_default().split('"').next().unwrap().to_owned())
     };
-    let as_it_comes = || cluster(Etcd::builder().as_it_comes().start()?);
-    assert_eq!(as_it_comes()?, as_it_comes()?, "they do not know their clusters apart");
-    assert_ne!(as_it_comes()?, cluster(Etcd::start()?)?);
+    let default_config = || cluster(Etcd::builder().default_config().start()?);
+    assert_eq!(default_config()?, default_config()?, "they do not know their clusters apart");
+    assert_ne!(default_config()?, cluster(Etcd::start()?)?);
     Ok(())
 }

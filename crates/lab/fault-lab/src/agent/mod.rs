@@ -21,7 +21,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use lock_conformance::agent::obeying;
+use lock_conformance::agent::stdio;
 use lock_core::{AnyLocker, LockGuard};
 use parking_lot::Mutex;
 use tokio::{runtime::Builder, sync::mpsc};
@@ -51,7 +51,7 @@ pub(crate) fn say(agent: u32, what: What) {
 }
 
 pub(crate) fn say_at(at: u64, agent: u32, what: What) {
-    obeying::say(&Event { at, agent, what });
+    stdio::respond(&Event { at, agent, what });
 }
 
 /// The kind and the words of an error, with what is below it.
@@ -62,7 +62,7 @@ pub(crate) fn told(error: &lock_core::Error) -> (String, String) {
 
 /// Runs an agent until its input ends.
 pub(crate) fn serve() -> Result<()> {
-    let orders = obeying::commands();
+    let orders = stdio::commands();
     let setup: Setup = serde_json::from_str(&env::var(SETUP).context("an agent is started by the lab")?)?;
     let runtime = Builder::new_multi_thread().worker_threads(setup.threads).enable_all().build()?;
     runtime.block_on(async {

@@ -105,7 +105,7 @@ impl Lab<'_> {
         let agents = self.agents.lock().clone();
         for agent in agents.iter().filter(|agent| !agent.process.has_ended()) {
             agent.network(&BOTH, Behaviour::Pass);
-            agent.process.proxies.iter().for_each(|proxy| proxy.refuse(false));
+            agent.process.proxies.iter().for_each(|proxy| proxy.reject_connections(false));
         }
         if load.is_some() {
             let (from, bound) = (self.history.len(), (self.recovery() + Duration::from_secs(1)) * 2);

@@ -210,7 +210,7 @@ impl Ground for EtcdCluster {
 impl Ground for ZooKeeperCluster {
     /// All entries, which are the ephemeral nodes. The server itself removes queues that are empty.
     fn leftovers(&self, prefix: &str) -> Result<Vec<String>> {
-        let sessions = self.node(self.leader()?).ask("dump")?;
+        let sessions = self.node(self.leader()?).command("dump")?;
         ensure!(sessions.contains("ephemeral nodes dump"), "the leader answers {sessions:?}");
         let below = format!("/{prefix}/");
         let nodes = sessions.lines().map(str::trim).filter(|line| line.starts_with(&below));
@@ -218,7 +218,7 @@ impl Ground for ZooKeeperCluster {
     }
 
     fn sessions(&self) -> Result<usize> {
-        let told = self.node(self.leader()?).ask("mntr")?;
+        let told = self.node(self.leader()?).command("mntr")?;
         let count = told.lines().find_map(|line| line.strip_prefix("zk_global_sessions"));
         Ok(count.with_context(|| format!("the leader answers {told:?}"))?.trim().parse()?)
     }

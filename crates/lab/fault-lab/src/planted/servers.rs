@@ -187,7 +187,7 @@ impl Server {
         };
         match limit {
             None => answer.await,
-            Some(limit) => time::timeout(limit, answer).await.map_err(|_| Error::no_answer(limit))?,
+            Some(limit) => time::timeout(limit, answer).await.map_err(|_| Error::no_response(limit))?,
         }
     }
 }

@@ -211,7 +211,7 @@ fn majorities(lab: &Lab<'_>, load: &Load) -> Result<()> {
     for (index, agent) in load.agents.iter().enumerate() {
         for server in cut(index) {
             let proxy = &agent.process.proxies[server];
-            proxy.refuse(true);
+            proxy.reject_connections(true);
             proxy.reset_all();
         }
     }
@@ -224,7 +224,7 @@ fn majorities(lab: &Lab<'_>, load: &Load) -> Result<()> {
     }
     fault.fired(format!("they are cut off from {:?}", (0..load.agents.len()).map(cut).collect::<Vec<_>>()));
     for agent in &load.agents {
-        agent.process.proxies.iter().for_each(|proxy| proxy.refuse(false));
+        agent.process.proxies.iter().for_each(|proxy| proxy.reject_connections(false));
     }
     fault.end();
     Ok(())

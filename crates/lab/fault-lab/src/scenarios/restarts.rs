@@ -150,7 +150,7 @@ fn set_back(lab: &Lab<'_>, to_snapshots: bool) -> Result<()> {
 fn voter(lab: &Lab<'_>, to_snapshot: bool) -> Result<()> {
     let (victim, other, redis) = (lab.agent()?, lab.agent()?, lab.servers.redis(0));
     for proxy in &victim.process.proxies[lab.servers.majority()..] {
-        proxy.refuse(true);
+        proxy.reject_connections(true);
         proxy.reset_all();
     }
     for _ in 0..2 {
@@ -305,7 +305,7 @@ fn failover(lab: &Lab<'_>) -> Result<()> {
         Ok(replica)
     };
     replaced(lab, &master, follow, |replica| {
-        link.refuse(true);
+        link.reject_connections(true);
         link.reset_all();
         replica.command(&["REPLICAOF", "NO", "ONE"]).map(drop)
     })

@@ -44,7 +44,7 @@ fn silence(lab: &Lab<'_>, _: &Load) -> Result<()> {
     let waiting = waiter.wait_for("other")?;
     lab.let_pass(MOMENT * 2);
     let fault = lab.fault("the waiter's connections fall silent for good");
-    let silenced: usize = waiter.process.proxies.iter().map(|proxy| proxy.silence()).sum();
+    let silenced: usize = waiter.process.proxies.iter().map(|proxy| proxy.blackhole_responses()).sum();
     ensure!(silenced > 0, "there is no connection");
     fault.fired(format!("{silenced} connections tell nothing any more"));
     fault.end();

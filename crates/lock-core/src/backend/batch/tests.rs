@@ -28,15 +28,15 @@ fn numbers() -> Numbers {
 }
 
 /// Takes all room for requests that go out alone.
-async fn busy(batches: &Arc<Batches<u32, u32>>) -> Vec<Alone<'_, u32, u32>> {
-    join_all((0..4).map(|_| async { batches.ask(Some("9"), || 9).await.unwrap_err() })).await
+async fn busy(batches: &Arc<Batches<u32, u32>>) -> Vec<Unbatched<'_, u32, u32>> {
+    join_all((0..4).map(|_| async { batches.submit(Some("9"), || 9).await.unwrap_err() })).await
 }
 
 #[tokio::test]
 async fn requests_that_come_while_others_are_under_way_go_together() {
     let (batches, sent) = &numbers();
     let _alone = busy(batches).await;
-    let asked = (1..=200).map(|number| async move { batches.ask(None, || number).await.ok() });
+    let asked = (1..=200).map(|number| async move { batches.submit(None, || number).await.ok() });
     let answers: Vec<_> = join_all(asked).await;
     assert!(answers.into_iter().zip(1..).all(|(answer, number)| answer == Some(number * 10)));
     let sizes: Vec<_> = sent.lock().iter().map(Vec::len).collect();
@@ -47,8 +47,9 @@ async fn requests_that_come_while_others_are_under_way_go_together() {
 async fn a_batch_has_one_request_for_each_key() {
     let (batches, sent) = &numbers();
     let _alone = busy(batches).await;
-    let asked = (1..=6)
-        .map(|number| async move { batches.ask(Some(&(number % 3).to_string()), || number).await.is_ok() });
+    let asked = (1..=6).map(|number| async move {
+        batches.submit(Some(&(number % 3).to_string()), || number).await.is_ok()
+    });
     assert_eq!(join_all(asked).await, [true, true, true, false, false, false]);
     assert_eq!(*sent.lock(), [[1, 2, 3]]);
 }
@@ -57,9 +58,9 @@ async fn a_batch_has_one_request_for_each_key() {
 async fn a_request_is_not_sent_after_its_caller_went_away() {
     let (batches, sent) = &numbers();
     let _alone = busy(batches).await;
-    let gone = batches.ask(Some("1"), || 1).now_or_never();
+    let gone = batches.submit(Some("1"), || 1).now_or_never();
     assert!(gone.is_none(), "it waits for its batch");
-    assert_eq!(batches.ask(Some("2"), || 2).await.ok(), Some(20));
+    assert_eq!(batches.submit(Some("2"), || 2).await.ok(), Some(20));
     assert_eq!(*sent.lock(), [[2]]);
 }
 
@@ -76,7 +77,7 @@ fn a_request_whose_answer_never_comes_is_not_sent_again() {
     });
     caller.block_on(async {
         let _alone = busy(&batches).await;
-        let mut asked = Box::pin(batches.ask(Some("1"), || 1));
+        let mut asked = Box::pin(batches.submit(Some("1"), || 1));
         tokio::select! {
             _ = &mut asked => panic!("there is no answer"),
             () = sent.notified() => {}
@@ -101,7 +102,7 @@ async fn a_full_batch_waits_for_no_other() {
         })
     });
     let _alone = busy(batches).await;
-    let asked = (0..1000).map(|number| async move { batches.ask(None, || number).await.ok() });
+    let asked = (0..1000).map(|number| async move { batches.submit(None, || number).await.ok() });
     let answers = time::timeout(Duration::from_secs(30), join_all(asked)).await;
     assert!(answers.expect("no batch waits for another").iter().all(Option::is_some));
 }
@@ -117,7 +118,7 @@ async fn half_of_the_callers_go_at_once() {
     });
     let mut callers = Vec::new();
     for (before, size) in [10, 10, 10, 10, 40].into_iter().enumerate() {
-        let mut asked = Box::pin(join_all((0..size).map(|_| batches.ask(None, || 1))).map(drop));
+        let mut asked = Box::pin(join_all((0..size).map(|_| batches.submit(None, || 1))).map(drop));
         tokio::select! {
             () = &mut asked => panic!("there is no answer"),
             sizes = time::timeout(Duration::from_secs(30), sent.wait_for(|sizes| sizes.len() > before)) => {
@@ -132,7 +133,7 @@ async fn half_of_the_callers_go_at_once() {
 async fn the_requests_of_a_refused_batch_go_out_alone() {
     let (batches, sent) = &numbers();
     let _alone = busy(batches).await;
-    let asked = (0..3).map(|number| async move { batches.ask(None, || number).await.is_ok() });
+    let asked = (0..3).map(|number| async move { batches.submit(None, || number).await.is_ok() });
     assert_eq!(join_all(asked).await, [false; 3]);
     assert_eq!(*sent.lock(), [[0, 1, 2]]);
     assert_eq!(batches.state.lock().alone, 4, "what is answered is under way no longer");

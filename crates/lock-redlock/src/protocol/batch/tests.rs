@@ -1,7 +1,7 @@
 //! What a batch does, compared with what its scripts do that run alone.
 
 use anyhow::Result;
-use lock_redis::{Node, Script, Together, redis::Value};
+use lock_redis::{BatchScripts, Node, Script, redis::Value};
 use rand::{RngExt, rngs::StdRng};
 
 use super::together;
@@ -59,7 +59,7 @@ impl RandomClaim for Claim {
     }
 
     /// Where keys share a counter, a batch tells late copies of newer tokens.
-    fn may_come_late(&self) -> bool {
+    fn may_be_delayed(&self) -> bool {
         self.key < 12
     }
 
@@ -80,7 +80,8 @@ impl RandomClaim for Claim {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_batch_does_what_its_scripts_do_alone() -> Result<()> {
     let release = script(include_str!("../../../scripts/release.lua"));
-    let together = Together { release, ..together(&script(include_str!("../../../scripts/acquire.lua"))) };
+    let together =
+        BatchScripts { release, ..together(&script(include_str!("../../../scripts/acquire.lua"))) };
     // A server has no vote at first, and loses it now and then.
     let disturb = |round| match round {
         1 => format!("HSET {MEMORY} floor 10001"),

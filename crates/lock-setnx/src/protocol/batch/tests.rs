@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use anyhow::Result;
 use lock_redis::{
-    Node, Script, Together,
+    BatchScripts, Node, Script,
     redis::{Value, from_redis_value},
 };
 use rand::{RngExt, rngs::StdRng};
@@ -69,7 +69,8 @@ impl RandomClaim for Claim {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_batch_does_what_its_scripts_do_alone() -> Result<()> {
     let release = script(include_str!("../../../scripts/release.lua"));
-    let together = Together { release, ..together(&script(include_str!("../../../scripts/acquire.lua"))) };
+    let together =
+        BatchScripts { release, ..together(&script(include_str!("../../../scripts/acquire.lua"))) };
     // What other programs may do.
     let disturb = |round| match round {
         9 => "SET lock:{00}:6 another's".to_owned(),

@@ -1,7 +1,7 @@
 //! A client in a process of its own: the test program, run again, which obeys commands, one JSON value a line.
 
 pub(crate) mod exiting;
-pub mod obeying;
+pub mod stdio;
 
 use std::{env, process::ExitCode, process::Stdio, time::Duration};
 
@@ -176,18 +176,18 @@ pub(crate) fn serve<F: Fixture>(address: &str) -> ExitCode {
     if let Some(code) = exiting::run_if_requested::<F>(address) {
         return code;
     }
-    let mut commands = obeying::commands();
+    let mut commands = stdio::commands();
     let ttl = env::var(TTL).ok().and_then(|millis| millis.parse().ok()).map(Duration::from_millis);
-    let options = steps::leases_of(ttl.expect("the test sets the TTL of its agent"));
+    let options = steps::options_with_ttl(ttl.expect("the test sets the TTL of its agent"));
     Runtime::new().expect("a runtime").block_on(async {
         let locker = match steps::repeated(|| F::connect(address, &options)).await {
             Ok(locker) => locker,
-            Err(error) => return obeying::say(&failed(&error)),
+            Err(error) => return stdio::respond(&failed(&error)),
         };
-        obeying::say(&Reply::Done);
+        stdio::respond(&Reply::Done);
         let mut held = None;
         while let Some(command) = commands.recv().await {
-            obeying::say(&answer(&locker, &mut held, command).await.unwrap_or_else(|error| failed(&error)));
+            stdio::respond(&answer(&locker, &mut held, command).await.unwrap_or_else(|error| failed(&error)));
         }
     });
     ExitCode::SUCCESS

@@ -103,7 +103,7 @@ async fn a_waiter_polled_once_does_not_block_its_locker(fx: &AnyFixture) {
     let holder = client(fx).await;
     let locker = client(fx).await;
     // This subscribes the locker to notifications.
-    hand_over(&holder, &locker, key.as_str()).await;
+    assert_handoff(&holder, &locker, key.as_str()).await;
     let guard = take(&holder, &key).await;
     let mut stored = pin!(locker.lock(key.as_str()));
     assert!(stored.as_mut().now_or_never().is_none(), "{key:?} is held");

@@ -23,13 +23,13 @@ async fn all_that_is_kept_is_documented(fx: &AnyFixture) {
     if locker.capabilities().runs {
         do_run(&locker, KEY, "1").await;
     }
-    take_away(&named, KEY).await;
+    acquire_and_evict(&named, KEY).await;
     let guard = named.lock(KEY).await.expect("the key is free");
     let waiting = wait(&locker, KEY);
     let address = fx.address().expect("servers have an address");
     let prefix = Front::parts(&address).0;
     eventually("what the page lists", 2 * SOON.get(), || async {
-        let kept = fx.kept().await.map_err(|error| format!("{error:#}"))?;
+        let kept = fx.dump().await.map_err(|error| format!("{error:#}"))?;
         let kept: Vec<_> =
             kept.into_iter().map(|(name, value)| (name.replace(prefix, "lock"), value)).collect();
         compare(fx.format.unwrap_or_default(), &kept, &["undone", "<lease>"])
@@ -42,7 +42,7 @@ async fn all_that_is_kept_is_documented(fx: &AnyFixture) {
 /// Whoever meets the number of a later format is told so, and no number means the present one.
 async fn a_later_format_is_refused(fx: &AnyFixture) {
     fx.set_format(2).await.expect("the fixture writes the number");
-    assert_refused(fx.locker(&patient()).await, ErrorKind::UnsafeConfig, "format \"2\"");
+    assert_rejected(fx.locker(&patient()).await, ErrorKind::UnsafeConfig, "format \"2\"");
     fx.set_format(1).await.expect("the fixture writes the number");
     release(take(&client(fx).await, &fresh_key()).await).await;
 }
@@ -53,7 +53,7 @@ async fn a_hold_that_nothing_ends_is_named(fx: &AnyFixture) {
     let name = fx.copy_hold(&key).await.expect("the fixture makes a hold");
     assert_held(&locker, &key).await;
     let refused = within("a wait that would never end", 4 * SOON.get(), locker.lock(key.as_str())).await;
-    assert_refused(refused, ErrorKind::UnsafeConfig, &name);
+    assert_rejected(refused, ErrorKind::UnsafeConfig, &name);
     fx.lose(&key).await.expect("the fixture loses a key");
     release(take_within(SOON.get(), &locker, &key).await).await;
 }

@@ -56,7 +56,7 @@ async fn waiters_outlive_an_outage_that_is_shorter_than_a_lease(fx: &AnyFixture)
     let guard = take(&holder, &key).await;
     let mut waiters = JoinSet::new();
     for _ in 0..10 {
-        let (waiter, key) = (client_with(fx, &leases_of(2 * TTL.get())).await, key.clone());
+        let (waiter, key) = (client_with(fx, &options_with_ttl(2 * TTL.get())).await, key.clone());
         waiters.spawn(async move { release(waiter.lock(key.as_str()).await.expect("the wait")).await });
     }
     // why: only by then may the last answer to a waiter be as old as a lease

@@ -276,11 +276,11 @@ async fn an_inspect_only_locker_lists_and_evicts_but_cannot_acquire(fx: &AnyFixt
     let operator: AnyLocker = client_with(fx, &patient().with_inspect_only(true)).await;
     assert_listed(&operator, &guards).await;
     let (kind, words): (ErrorKind, &str) = (ErrorKind::InvalidInput, "with_inspect_only");
-    assert_refused(operator.try_lock(free.as_str()).await, kind, words);
-    assert_refused(operator.lock(free.as_str()).await, kind, words);
-    assert_refused(operator.permits(free.as_str(), 2).try_acquire().await, kind, words);
+    assert_rejected(operator.try_lock(free.as_str()).await, kind, words);
+    assert_rejected(operator.lock(free.as_str()).await, kind, words);
+    assert_rejected(operator.permits(free.as_str(), 2).try_acquire().await, kind, words);
     if operator.capabilities().shared {
-        assert_refused(operator.lock_shared(&free).await, kind, words);
+        assert_rejected(operator.lock_shared(&free).await, kind, words);
     }
     evict(&operator, &seen(&operator, &key).await, Evict::AtOnce).await;
     release(take_within(SOON.get(), &locker, &key).await).await;

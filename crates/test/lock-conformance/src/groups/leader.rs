@@ -59,13 +59,13 @@ async fn a_leader_that_lost_its_lock_drops_the_work_and_leads_again(fx: &AnyFixt
 
 /// Servers that do not answer are no reason to give up: the work begins when they do.
 async fn a_leader_waits_out_an_outage(fx: &AnyFixture) {
-    log::keep();
+    log::capture();
     let (key, (begun, mut works)) = (fresh_key(), mpsc::unbounded_channel());
     let locker = client_with(fx, &patient().with_request_timeout(TTL.get() / 4)).await;
     fx.pause().await.expect("the fixture pauses its servers");
     let leader = lead(locker, &key, &begun);
     eventually("a warning that nobody can lead", SOON.get(), || async {
-        let warnings = log::warnings_of(key.as_str());
+        let warnings = log::warnings_containing(key.as_str());
         if warnings.is_empty() { Err("no warning") } else { Ok(()) }
     })
     .await;

@@ -75,7 +75,7 @@ async fn a_forgotten_holder_learns_it_by_its_next_renewal(fx: &AnyFixture) {
 /// The log names each lock that is lost by key and token, also if its holder drops it at once, and none that is given
 /// back.
 async fn a_lost_lock_is_named_in_the_log(fx: &AnyFixture) {
-    log::keep();
+    log::capture();
     let locker = client_with(fx, &often_renewed()).await;
     let [lost, kept, dropped] = [
         take(&locker, &fresh_key()).await,
@@ -96,14 +96,14 @@ async fn a_lost_lock_is_named_in_the_log(fx: &AnyFixture) {
     assert_fails("work under a lost lock", stopped, ErrorKind::Lost);
     for (key, token) in &names {
         eventually("a warning of the loss", GRACE.get(), || async {
-            match &log::warnings_of(key.as_str())[..] {
+            match &log::warnings_containing(key.as_str())[..] {
                 [warning] if warning.contains(token) => Ok(()),
                 warnings => Err(format!("{warnings:?}")),
             }
         })
         .await;
     }
-    assert_eq!(log::warnings_of(key.as_str()), [""; 0], "{key:?} was given back");
+    assert_eq!(log::warnings_containing(key.as_str()), [""; 0], "{key:?} was given back");
 }
 
 /// When one lock is lost, the other locks of the same client stay held.
@@ -143,7 +143,7 @@ async fn a_renewal_creates_no_key(fx: &AnyFixture) {
 
 /// Once a release has returned, at whatever moment between two renewals, no renewal comes after it.
 async fn nothing_is_renewed_after_a_release(fx: &AnyFixture) {
-    let options = leases_of(scaled(Duration::from_secs(9))).with_renew_every(2 * LOOK);
+    let options = options_with_ttl(scaled(Duration::from_secs(9))).with_renew_every(2 * LOOK);
     let (locker, mut keys) = (client_with(fx, &options).await, Vec::new());
     for _ in 0..20 {
         keys.push(fresh_key());
@@ -191,7 +191,7 @@ async fn a_loss_is_final(fx: &AnyFixture) {
     let ttl = scaled(Duration::from_secs(3));
     // So wide a margin that the servers know the holder long after it has given up.
     let options =
-        leases_of(ttl).with_renew_every(ttl / 12).with_request_timeout(ttl / 6).with_margin(ttl / 2);
+        options_with_ttl(ttl).with_renew_every(ttl / 12).with_request_timeout(ttl / 6).with_margin(ttl / 2);
     let (key, locker) = (fresh_key(), client_with(fx, &options).await);
     let guard = take(&locker, &key).await;
     fx.pause().await.expect("the fixture pauses its servers");
@@ -244,7 +244,7 @@ async fn a_lease_counts_from_the_sending(fx: &AnyFixture) {
     let (ttl, late) = (scaled(Duration::from_secs(20)), scaled(Duration::from_secs(1)));
     // Servers from which the key has moved would refuse it, and the lease would rightly count from the next request.
     let key = fresh_key();
-    let (_pinned, locker) = (fx.pin(&key).await, client_with(fx, &leases_of(ttl)).await);
+    let (_pinned, locker) = (fx.pin(&key).await, client_with(fx, &options_with_ttl(ttl)).await);
     // With this the locker knows the servers of the key, and its connection stands.
     release(take(&locker, &key).await).await;
     fx.pause().await.expect("the fixture pauses its servers");

@@ -14,8 +14,10 @@ properties! {
 
 /// Locks are held, and can be taken, after operators have added users and restarted the servers one after another.
 async fn maintenance_costs_no_lock(fx: &AnyFixture) {
-    let (locker, other) =
-        (client_with(fx, &leases_of(TTL.get())).await, client_with(fx, &leases_of(TTL.get())).await);
+    let (locker, other) = (
+        client_with(fx, &options_with_ttl(TTL.get())).await,
+        client_with(fx, &options_with_ttl(TTL.get())).await,
+    );
     let keys: Vec<_> = (0..10).map(|_| fresh_key()).collect();
     let guards = join_all(keys.iter().map(|key| take(&locker, key))).await;
     fx.maintain().await.expect("the fixture maintains its servers");

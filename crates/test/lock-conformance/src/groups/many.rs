@@ -21,7 +21,7 @@ properties! {
 /// A thousand keys are held by one locker for longer than a lease, and all are released.
 async fn one_locker_holds_a_thousand_keys(fx: &AnyFixture) {
     let ttl = scaled(Duration::from_secs(4));
-    let (locker, turns) = (client_with(fx, &leases_of(ttl)).await, Arc::new(Semaphore::new(AT_ONCE)));
+    let (locker, turns) = (client_with(fx, &options_with_ttl(ttl)).await, Arc::new(Semaphore::new(AT_ONCE)));
     let mut takes = JoinSet::new();
     for _ in 0..fx.many_keys {
         let (locker, turns) = (locker.clone(), Arc::clone(&turns));

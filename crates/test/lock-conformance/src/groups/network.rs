@@ -79,7 +79,7 @@ async fn forgotten_connections_cost_no_lock(fx: &AnyFixture) {
     drop(take_within(SOON.get(), &locker, &fresh_key()).await);
     // why: a connection is at rest when nothing went over it for as long as a lease lasts
     time::sleep(TTL.get() + TTL.get() / 10).await;
-    link.each(|proxy| _ = proxy.silence());
+    link.each(|proxy| _ = proxy.blackhole_responses());
     // A pool may have more of them, so the lock is given back in the background.
     drop(take_within(TTL.get(), &locker, &fresh_key()).await);
 }
@@ -113,9 +113,9 @@ async fn a_wait_outlasts_silent_notices(fx: &AnyFixture) {
     let waiting = wait(&waiter, key.as_str());
     // why: a waiter that does not listen by then finds a free key, which is only easier
     time::sleep(TTL.get() / 4).await;
-    link.each(|proxy| _ = proxy.silence());
+    link.each(|proxy| _ = proxy.blackhole_responses());
     release(guard).await;
-    match within("a wait without notices", PATIENCE.get(), waiting).await.expect("no panic") {
+    match within("a wait without notices", HANG_TIMEOUT.get(), waiting).await.expect("no panic") {
         Ok(guard) => drop(guard),
         Err(error) => assert_eq!(error.kind(), ErrorKind::Unavailable, "{error:?}"),
     }
@@ -148,7 +148,7 @@ async fn an_evicted_holder_cut_off_has_its_time(fx: &AnyFixture) {
     let (key, link, next) = (fresh_key(), Link::of(fx), client(fx).await);
     // Only of a holder with a name is it known how long its lease is.
     let ttl = 3 * TTL.get();
-    let guard = take(&link.client(fx, &leases_of(ttl).with_name("billing")).await, &key).await;
+    let guard = take(&link.client(fx, &options_with_ttl(ttl).with_name("billing")).await, &key).await;
     link.each(|proxy| proxy.set(ToClient, Stall));
     let holder = next.holder(key.as_str()).await.expect("the servers answer").expect("it is held");
     let evicted = next.evict(&holder, Evict::ToldFirst, Identity::here("ann")).await;
@@ -201,8 +201,8 @@ async fn a_handoff_takes_few_round_trips(fx: &AnyFixture) {
     let (link, key): (Link, Key) = (Link::of(fx), fresh_key());
     let (one, other): (AnyLocker, AnyLocker) =
         (link.client(fx, &patient()).await, link.client(fx, &patient()).await);
-    hand_over(&one, &other, key.as_str()).await;
-    hand_over(&other, &one, key.as_str()).await;
+    assert_handoff(&one, &other, key.as_str()).await;
+    assert_handoff(&other, &one, key.as_str()).await;
     link.each(|proxy| proxy.set(ToServer, Delay(TRIP)));
     for (waiter, trips) in [&other, &one].into_iter().zip(fx.handoff_trips.expect("the property needs it")) {
         // A busy machine can make a handoff slower, but never faster, so one fast handoff is proof.
@@ -247,7 +247,7 @@ async fn a_short_ttl_is_blamed_itself(fx: &AnyFixture) {
         // Where connecting takes no request, the first lock tells.
         Ok(locker) => _ = assert_fails("a try", locker.try_lock("a").await, ErrorKind::Unavailable),
         refused => {
-            let error = assert_refused(refused, ErrorKind::Unavailable, "a longer TTL");
+            let error = assert_rejected(refused, ErrorKind::Unavailable, "a longer TTL");
             assert_eq!(error.effect(), Effect::None, "nobody was asked for a lock: {error:?}");
         }
     }

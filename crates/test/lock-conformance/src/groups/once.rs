@@ -156,14 +156,14 @@ async fn a_record_outlives_a_restart_with_data(fx: &AnyFixture) {
 
 /// A run is done work: its record is written as soon as the servers answer again, if the lock lasts so long.
 async fn done_waits_out_servers_that_do_not_answer(fx: &AnyFixture) {
-    log::keep();
+    log::capture();
     let key = fresh_key();
     let locker = client_with(fx, &patient().with_request_timeout(scaled(Duration::from_secs(1)))).await;
     let work = mine(&locker, &key, &run(1)).await;
     fx.pause().await.expect("the fixture pauses its servers");
     let resuming = async {
         let is_retrying =
-            || Ok(log::warnings_of(key.as_str()).concat().contains("cannot write the run history"));
+            || Ok(log::warnings_containing(key.as_str()).concat().contains("cannot write the run history"));
         becomes("a retry after the first write has timed out", true, is_retrying).await;
         fx.resume().await.expect("the fixture resumes its servers");
     };

@@ -46,7 +46,7 @@ async fn impossible_options_are_refused(fx: &AnyFixture) {
 /// A lease that nobody renews is believed in for most of its TTL, and never when another has the key.
 async fn a_lease_lasts_as_long_as_asked_for(fx: &AnyFixture) {
     let (key, rival, ttl) = (fresh_key(), client(fx).await, scaled(Duration::from_secs(6)));
-    let orphan = orphan(fx, &leases_of(ttl), &key);
+    let orphan = orphan(fx, &options_with_ttl(ttl), &key);
     let left = orphan.remaining();
     assert!(left <= ttl, "a lease of {ttl:?} must not be believed in for {left:?}");
     assert!(left > ttl / 2, "{TIMED_OUT} most of a fresh lease of {ttl:?} must be left, not {left:?}");

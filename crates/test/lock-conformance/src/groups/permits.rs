@@ -84,7 +84,7 @@ async fn release(permit: Permit) {
 
 /// Acquires all permits of a semaphore that no other client is using.
 async fn take_all(locker: &AnyLocker, name: &Key, count: usize) -> Vec<Permit> {
-    join_all((0..count).map(|_| take_within(PATIENCE.get(), locker, name, count))).await
+    join_all((0..count).map(|_| take_within(HANG_TIMEOUT.get(), locker, name, count))).await
 }
 
 /// Awaits the permit of a waiter whose turn has come.
@@ -335,7 +335,7 @@ async fn what_cannot_be_permits_is_refused(fx: &AnyFixture) {
     for (name, count, words) in cases {
         let permits = locker.permits(name, count);
         let tried = permits.try_acquire().now_or_never().expect("the attempt must fail immediately");
-        assert_refused(tried, ErrorKind::InvalidInput, &words);
+        assert_rejected(tried, ErrorKind::InvalidInput, &words);
         let can_wait = locker.capabilities().waiting != Waiting::Never;
         let kind = if can_wait { ErrorKind::InvalidInput } else { ErrorKind::Unsupported };
         assert_fails(

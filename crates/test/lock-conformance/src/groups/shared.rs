@@ -100,7 +100,7 @@ async fn shared_locks_are_supported_as_declared(fx: &AnyFixture) {
         ];
         for result in results {
             let error =
-                assert_refused(result, ErrorKind::Unsupported, "use an exclusive lock, or one of lock-");
+                assert_rejected(result, ErrorKind::Unsupported, "use an exclusive lock, or one of lock-");
             assert_eq!(error.effect(), Effect::None, "nothing was sent: {error:?}");
         }
     }
@@ -282,7 +282,7 @@ async fn a_gentle_eviction_notifies_all_readers_first(fx: &AnyFixture) {
     let (key, operator) = (fresh_key(), client(fx).await);
     // The second reader has the longer lease, so waiting only for the first would not be enough.
     let one: AnyLocker = client_with(fx, &brief().with_name("reports")).await;
-    let other: AnyLocker = client_with(fx, &leases_of(TTL.get() * 3 / 2).with_name("exports")).await;
+    let other: AnyLocker = client_with(fx, &options_with_ttl(TTL.get() * 3 / 2).with_name("exports")).await;
     let readers: [LockGuard; 2] = [read(&one, &key).await, read(&other, &key).await];
     evict(&operator, &identified(&operator, &key).await, Evict::ToldFirst).await;
     let waiting = acquire(&operator, &key);
@@ -298,7 +298,7 @@ async fn a_hundred_readers_outlive_three_ttls(fx: &AnyFixture) {
     let (key, writer, ttl) = (fresh_key(), client(fx).await, 2 * TTL.get());
     let mut readers: Vec<LockGuard> = Vec::new();
     for _ in 0..4 {
-        let locker: AnyLocker = client_with(fx, &leases_of(ttl)).await;
+        let locker: AnyLocker = client_with(fx, &options_with_ttl(ttl)).await;
         readers.extend(join_all((0..25).map(|_| read(&locker, &key))).await);
     }
     assert_held_for(&readers, 3 * ttl).await;

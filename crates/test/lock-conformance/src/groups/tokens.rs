@@ -62,7 +62,7 @@ async fn tokens_grow_past_a_restart_with_data(fx: &AnyFixture) {
 /// The hold after a restart of the servers without their data has a larger token.
 async fn tokens_grow_past_a_restart_without_data(fx: &AnyFixture) {
     // A backend may grant nothing for one TTL after it has lost its data.
-    past_a_restart(fx, Data::Erased, &leases_of(SOON.get())).await;
+    past_a_restart(fx, Data::Erased, &options_with_ttl(SOON.get())).await;
 }
 
 async fn past_a_restart(fx: &AnyFixture, data: Data, options: &Options) {

@@ -65,12 +65,12 @@ impl<R: Register> Client<R> {
     async fn die_holding(&self, key: &Key) -> LockGuard {
         // If this were set after the acquire, a renewal could already be on its way.
         self.script().then = Fault::DropUnlessAcquire;
-        take_within(PATIENCE.get(), &self.locks, key).await
+        take_within(HANG_TIMEOUT.get(), &self.locks, key).await
     }
 
     /// Waits until `count` writes have got their responses.
     async fn wait_for_writes(&self, count: usize) {
-        eventually(&format!("{count} writes"), PATIENCE.get(), || {
+        eventually(&format!("{count} writes"), HANG_TIMEOUT.get(), || {
             let written: usize = self.script().writes.len();
             ready(if written >= count { Ok(()) } else { Err(written) })
         })
@@ -80,7 +80,7 @@ impl<R: Register> Client<R> {
     /// Tries to acquire `key` until a write is sent, and returns that write without delivering it.
     async fn delay_acquire(&self, key: &Key) -> (State, Option<R::Version>) {
         self.script().next.push_back(Fault::Delay);
-        eventually("an acquiring write", PATIENCE.get(), || async {
+        eventually("an acquiring write", HANG_TIMEOUT.get(), || async {
             let tried = self.locks.try_lock_for(key.as_str(), Duration::ZERO).await;
             self.script().delayed.take().ok_or_else(|| format!("{tried:?}"))
         })
@@ -91,7 +91,7 @@ impl<R: Register> Client<R> {
 /// Options with a long lease, and with requests that don't time out if the machine stalls for a few seconds. The
 /// cleanup after a timeout would use up scripted faults, and could leave a key locked for a moment.
 fn patient() -> Options {
-    leases_of(PATIENCE.get())
+    options_with_ttl(HANG_TIMEOUT.get())
 }
 
 /// Options with a long lease that is renewed several times per second.
@@ -101,7 +101,7 @@ fn often_renewed() -> Options {
 
 /// Has `rival` poll for the key of `dead`, and checks that the two never hold it at the same time.
 async fn assert_succeeded<R: Register>(dead: &LockGuard, rival: &Client<R>) {
-    let guard: LockGuard = take_within(PATIENCE.get(), &rival.locks, dead.key()).await;
+    let guard: LockGuard = take_within(HANG_TIMEOUT.get(), &rival.locks, dead.key()).await;
     assert!(!dead.is_held(), "{guard:?} was granted while {dead:?} was still held");
     assert!(guard.fencing_token() > dead.fencing_token(), "{guard:?} follows {dead:?}");
 }
@@ -175,7 +175,8 @@ pub async fn every_renewal_changes_the_version<R: Register>(register: &Arc<R>) {
 
 /// A waiter with a short TTL waits out the longer TTL of the holder.
 pub async fn a_waiter_uses_the_ttl_of_the_holder<R: Register>(register: &Arc<R>) {
-    let dead: LockGuard = Client::new(register, &leases_of(2 * TTL.get())).die_holding(&fresh_key()).await;
+    let dead: LockGuard =
+        Client::new(register, &options_with_ttl(2 * TTL.get())).die_holding(&fresh_key()).await;
     assert_succeeded(&dead, &Client::new(register, &brief())).await;
 }
 
@@ -189,7 +190,7 @@ pub async fn wrong_clocks_cause_no_overlap<R: Register>(register: &Arc<R>) {
 /// One `try_lock` of a new locker takes over from a dead holder, whatever its clock was, and logs that it waits. It
 /// leaves a live holder with a wrong clock alone.
 pub async fn one_try_takes_over_from_a_dead_holder_only<R: Register>(register: &Arc<R>) {
-    log::keep();
+    log::capture();
     let dead = join_all([Clock::Right, Clock::Ahead, Clock::Behind].map(|clock| async move {
         let key: Key = fresh_key();
         let dead: LockGuard = Client::with_clock(register, &brief(), clock).die_holding(&key).await;
@@ -219,7 +220,7 @@ pub async fn one_try_takes_over_from_a_dead_holder_only<R: Register>(register: &
 
 /// A call with a timeout doesn't wait out a dead holder's TTL, and logs why it has failed.
 pub async fn a_timeout_is_kept_behind_a_dead_holder<R: Register>(register: &Arc<R>) {
-    log::keep();
+    log::capture();
     for timeout in [Duration::ZERO, RENEW_EVERY] {
         let holder: Client<R> = Client::with_clock(register, &quiet(), Clock::Behind);
         let (key, rival): (Key, AnyLocker) = (fresh_key(), Client::new(register, &patient()).locks);
@@ -233,7 +234,7 @@ pub async fn a_timeout_is_kept_behind_a_dead_holder<R: Register>(register: &Arc<
 }
 
 fn warned(key: &Key, words: &str) -> Result<(), String> {
-    let warnings: Vec<String> = log::warnings_of(key.as_str());
+    let warnings: Vec<String> = log::warnings_containing(key.as_str());
     let is_warned: bool = warnings.iter().any(|warning| warning.contains(words));
     is_warned.then_some(()).ok_or_else(|| format!("expected {words:?} in {warnings:?}"))
 }
@@ -242,7 +243,7 @@ fn warned(key: &Key, words: &str) -> Result<(), String> {
 pub async fn requests_are_counted<R: Register>(register: &Arc<R>) {
     // No request times out, so none is repeated.
     let options: Options =
-        Options::default().with_ttl(20 * PATIENCE.get()).with_request_timeout(PATIENCE.get());
+        Options::default().with_ttl(20 * HANG_TIMEOUT.get()).with_request_timeout(HANG_TIMEOUT.get());
     let counts = |client: &Client<R>| -> (usize, usize) {
         let script = client.script();
         (script.reads, script.writes.len())

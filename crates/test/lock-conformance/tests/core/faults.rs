@@ -112,7 +112,7 @@ async fn a_release_whose_reply_was_lost_frees_once() {
 /// A leader that loses its lock in an outage leads again after the outage, of which the log has one line.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_leads_again_after_an_outage() {
-    log::keep();
+    log::capture();
     let (scene, mut terms) = (Scene::new(&brief()), 0);
     let work = |term| {
         terms += 1;
@@ -127,7 +127,7 @@ async fn a_leader_leads_again_after_an_outage() {
     let led = soon("the end of the outage", locker.lead("scheduler", work)).await;
     let term = led.expect("errors that may pass are waited out");
     assert!(term.fencing_token().get() > 1, "another hold than the first: {term:?}");
-    let mut lines = log::warnings_of("scheduler");
+    let mut lines = log::warnings_containing("scheduler");
     lines.retain(|line| line.contains("cannot join the leader election"));
     assert_eq!(lines.len(), 1, "one outage, whatever the number of tries: {lines:?}");
 }
@@ -135,10 +135,10 @@ async fn a_leader_leads_again_after_an_outage() {
 /// The second `lock` of a task waits for ever, and the log says why.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_locked_twice_is_logged() {
-    log::keep();
+    log::capture();
     let locker = memory(&MemoryServer::default(), &brief());
     let first = locker.lock("twice").await.unwrap();
     let second = lock_conformance::wait(&locker, "twice");
-    becomes("a warning", true, || Ok(!log::warnings_of("twice").is_empty())).await;
+    becomes("a warning", true, || Ok(!log::warnings_containing("twice").is_empty())).await;
     assert!(!second.is_finished(), "the key must still be held: {:?}", first.loss_reason());
 }

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use lock_conformance::{
-    Fault, Faults, FaultyStore, MemoryServer, MemoryStore, Operation, PATIENCE, becomes, log, soon,
+    Fault, Faults, FaultyStore, HANG_TIMEOUT, MemoryServer, MemoryStore, Operation, becomes, log, soon,
 };
 use lock_core::{Backoff, ErrorKind, Key, LockGuard, Locker, Options, backend::Leased};
 use tokio::time;

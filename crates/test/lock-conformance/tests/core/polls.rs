@@ -34,7 +34,7 @@ fn ends<F: Future<Output = ()>>(test: impl FnOnce(MemoryServer, Memory, Waker) -
         });
         sender.send(()).expect("somebody waits for the end");
     });
-    ended.recv_timeout(PATIENCE.get()).expect("no waker blocks a thread");
+    ended.recv_timeout(HANG_TIMEOUT.get()).expect("no waker blocks a thread");
 }
 
 #[test]

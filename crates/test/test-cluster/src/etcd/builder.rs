@@ -43,7 +43,7 @@ pub struct EtcdBuilder {
     password: Option<String>,
     tls: Option<Tls>,
     proxied_peers: bool,
-    as_it_comes: bool,
+    default_config: bool,
     extra: Vec<OsString>,
     of_members: Vec<(usize, OsString)>,
 }
@@ -75,8 +75,8 @@ impl EtcdBuilder {
 
     /// Tells the server nothing but its ports and its folder, as most people do: without these flags, all servers that
     /// are alone take each other's cluster for their own. A cluster learns its members besides.
-    pub fn as_it_comes(mut self) -> Self {
-        self.as_it_comes = true;
+    pub fn default_config(mut self) -> Self {
+        self.default_config = true;
         self
     }
 
@@ -172,7 +172,7 @@ impl EtcdBuilder {
         .map(OsString::from)
         .into();
         let is_alone = !peers.contains(',');
-        if !self.as_it_comes || !is_alone {
+        if !self.default_config || !is_alone {
             let of_cluster = [
                 format!("--name={name}"),
                 format!("--initial-advertise-peer-urls={}", plan.peer_url()),
@@ -180,7 +180,7 @@ impl EtcdBuilder {
             ];
             arguments.extend(of_cluster.map(OsString::from));
         }
-        if !self.as_it_comes {
+        if !self.default_config {
             arguments.extend(TIMERS.map(|(flag, time)| format!("{flag}={}", time.get().as_millis()).into()));
         }
         let with_path = |flag: &str, path: &Path| {

@@ -39,8 +39,8 @@ impl RedisBuilder {
     }
 
     /// Tells the server nothing but its port and its folder, as most people do. What is chosen besides is still told.
-    pub fn as_it_comes(self) -> Self {
-        self.persistence(Persistence::AsItComes)
+    pub fn default_config(self) -> Self {
+        self.persistence(Persistence::ServerDefault)
     }
 
     /// Speaks TLS on its port, with a certificate and its key, for clients that trust `ca`; all are PEM files.

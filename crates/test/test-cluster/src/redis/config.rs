@@ -26,7 +26,7 @@ pub enum Persistence {
     /// All that was acknowledged: the append-only file is synced before each answer.
     AofAlways,
     /// What it keeps if nobody tells it anything: a snapshot now and then.
-    AsItComes,
+    ServerDefault,
 }
 
 impl Persistence {
@@ -36,7 +36,7 @@ impl Persistence {
             Self::None => &[NO_SNAPSHOTS, AT_ONCE, ("appendonly", "no")],
             Self::Aof => &[NO_SNAPSHOTS, AT_ONCE, ("appendonly", "yes"), ("appendfsync", "everysec")],
             Self::AofAlways => &[NO_SNAPSHOTS, AT_ONCE, ("appendonly", "yes"), ("appendfsync", "always")],
-            Self::AsItComes => &[],
+            Self::ServerDefault => &[],
         }
     }
 }

@@ -49,8 +49,8 @@ impl ZooKeeperBuilder {
     /// Tells each server nothing but its port, its folder and who the others are, and what the sample says that comes
     /// with it, as most people do: sessions then last 4 s to 40 s. Its memory stays as [small](Self::heap) as it is
     /// here.
-    pub fn as_it_comes(mut self) -> Self {
-        self.settings.as_it_comes = true;
+    pub fn default_config(mut self) -> Self {
+        self.settings.default_config = true;
         self
     }
 

@@ -41,7 +41,7 @@ pub(super) struct Settings {
     /// The most memory for the server's objects, in MiB; little if it is not said.
     pub(super) heap: Option<u32>,
     /// Whether nothing is told but ports and folder.
-    pub(super) as_it_comes: bool,
+    pub(super) default_config: bool,
     /// Whether containers that are empty stay for a minute, not for a second.
     pub(super) keeps_containers: bool,
 }
@@ -78,7 +78,7 @@ impl Settings {
     }
 
     fn text(&self, data: &Path) -> Result<String> {
-        let timing: String = if self.as_it_comes { SAMPLE.to_owned() } else { short_timing() };
+        let timing: String = if self.default_config { SAMPLE.to_owned() } else { short_timing() };
         let mut text = format!("{timing}clientPortAddress=127.0.0.1\n");
         writeln!(text, "clientPort={}\ndataDir={}", self.port, data.display())?;
         for (id, Member { peer_port, election_port }) in (1..).zip(&self.members) {

@@ -106,7 +106,7 @@ impl Installation {
 
     /// The command line of a server.
     pub(super) fn command_line(&self, config: &Path, settings: &Settings) -> Vec<OsString> {
-        let flags = if settings.as_it_comes { &FLAGS[..OF_MACHINE] } else { &FLAGS };
+        let flags = if settings.default_config { &FLAGS[..OF_MACHINE] } else { &FLAGS };
         let mut arguments: Vec<OsString> = flags.iter().map(Into::into).collect();
         // The last one counts.
         arguments.extend(settings.heap.map(|heap| format!("-Xmx{heap}m").into()));

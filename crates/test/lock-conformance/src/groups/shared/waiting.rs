@@ -86,7 +86,7 @@ pub(super) async fn a_writer_gets_in_between_overlapping_readers(fx: &AnyFixture
             // why: staggers the readers, so that some of them always hold the key
             time::sleep(HOLD.get() * number / READERS).await;
             while !is_over.load(SeqCst) {
-                let guard: LockGuard = read_within(PATIENCE.get(), &locker, &key).await;
+                let guard: LockGuard = read_within(HANG_TIMEOUT.get(), &locker, &key).await;
                 // why: this is the hold time
                 time::sleep(HOLD.get()).await;
                 completed.fetch_add(1, SeqCst);

@@ -30,7 +30,7 @@ pub fn commands<T: DeserializeOwned + Send + 'static>() -> mpsc::UnboundedReceiv
 }
 
 /// Writes an answer. If nobody reads it, nobody needs this process.
-pub fn say(answer: &impl Serialize) {
+pub fn respond(answer: &impl Serialize) {
     let line = serde_json::to_string(answer).expect("an answer is JSON") + "\n";
     if io::stdout().lock().write_all(line.as_bytes()).is_err() {
         process::exit(1);
