@@ -4,6 +4,9 @@ use std::time::{Duration, SystemTime};
 
 use crate::{admin::identity::Identity, backend::claim::PROCESS_DIGITS, key::Key, token::FencingToken};
 
+/// How long the servers store the record of an eviction: 30 days.
+pub const EVICTION_RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
 /// A snapshot of who holds a lock, returned by [`Locker::holder`](crate::Locker::holder).
 ///
 /// The lock may have changed hands by the time you read it. Not every backend can fill in the optional fields.

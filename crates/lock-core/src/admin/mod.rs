@@ -3,6 +3,7 @@
 pub(crate) mod holder;
 pub(crate) mod identity;
 pub(crate) mod inspect;
+pub(crate) mod tickets;
 
 use crate::{
     admin::{

@@ -55,7 +55,13 @@ pub use crate::util::wait_list::{Contender, First, LocalWaiters};
 
 // Helpers that the backends of this workspace share. These names may change with any version too.
 #[doc(hidden)]
-pub use crate::util::{cause::WithoutRepeats, pasted::is_wrapping, per_runtime::PerRuntime};
+pub use crate::{
+    admin::{holder::EVICTION_RETENTION, tickets::add_ticket_counts},
+    util::{
+        cause::WithoutRepeats, expiring_map::ExpiringMap, pasted::is_wrapping, per_runtime::PerRuntime,
+        runtime::with_timeout,
+    },
+};
 
 #[allow(deprecated, reason = "programs written against earlier versions use it")]
 pub use crate::{

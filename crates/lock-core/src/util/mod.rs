@@ -3,6 +3,7 @@
 pub(crate) mod admission;
 pub(crate) mod cause;
 pub(crate) mod clock;
+pub(crate) mod expiring_map;
 pub(crate) mod log_throttle;
 pub(crate) mod mutex;
 pub(crate) mod pasted;

@@ -39,16 +39,27 @@ pub(crate) fn check_runtime() -> Result<()> {
     })
 }
 
-/// Bounds a request. An async function would have room for the request twice, and the futures of requests are large.
+/// Fails with [`Error::no_response`] if `request` takes longer than `limit`. The request may still take effect.
+///
+/// # Panics
+///
+/// Panics outside of a tokio runtime.
+// An async function would store the request's future twice, and these futures are large.
+pub fn with_timeout<T>(
+    limit: Duration,
+    request: impl Future<Output = Result<T>>,
+) -> impl Future<Output = Result<T>> {
+    time::timeout(limit, request)
+        .map(move |response| response.unwrap_or_else(|_| Err(Error::no_response(limit))))
+}
+
+/// Like [`with_timeout`], but returns an error outside of a tokio runtime.
 pub(crate) fn bounded<T>(
     limit: Duration,
     request: impl Future<Output = Result<T>>,
 ) -> impl Future<Output = Result<T>> {
     match check_runtime() {
-        Ok(()) => Either::Left(
-            time::timeout(limit, request)
-                .map(move |answer| answer.unwrap_or_else(|_| Err(Error::no_response(limit)))),
-        ),
+        Ok(()) => Either::Left(with_timeout(limit, request)),
         Err(error) => Either::Right(future::ready(Err(error))),
     }
 }

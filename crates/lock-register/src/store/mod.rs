@@ -2,7 +2,6 @@
 //!
 //! `docs/models.md` gives the reason for each rule. Change the model first if you change one.
 
-pub(crate) mod expiring_map;
 pub(crate) mod records;
 pub(crate) mod wait;
 
@@ -15,8 +14,8 @@ use std::{
 use lock_core::{
     Capabilities, Error, ErrorKind, FencingToken, Identity, Key, Locker, Options, Result, TokenOrder,
     backend::{
-        AcquireReply, BootInstant, Claim, Effect, Inspect, LeaseStore, Leased, OwnerId, ReleaseListener,
-        Released, Renewal, WaitingStore, background_runtime,
+        AcquireReply, BootInstant, Claim, Effect, ExpiringMap, Inspect, LeaseStore, Leased, OwnerId,
+        ReleaseListener, Released, Renewal, WaitingStore, background_runtime,
     },
 };
 
@@ -24,7 +23,6 @@ use crate::{
     protocol::record::State,
     register::Register,
     store::{
-        expiring_map::Recent,
         records::{MAX_ROUNDS, Records, Sighting, keeps_changing, possible},
         wait::{Listener, Polling},
     },
@@ -39,7 +37,7 @@ pub struct Registered<R: Register> {
     ttl: Duration,
     identity: Option<Identity>,
     /// For each claim whose acquiring write may still be applied, the record on which that write is conditional.
-    unsettled: Recent<OwnerId, Arc<Sighting<R>>>,
+    unsettled: ExpiringMap<OwnerId, Arc<Sighting<R>>>,
 }
 
 impl<R: Register> Registered<R> {
@@ -52,7 +50,8 @@ impl<R: Register> Registered<R> {
     pub fn locker(register: R, options: &Options) -> Result<RegisterLocker<R>> {
         let ttl: Duration = options.check()?.ttl();
         let records: Records<R> = Records::new(register, background_runtime()?);
-        let store: Self = Self { records, ttl, identity: options.identity(), unsettled: Recent::new() };
+        let store: Self =
+            Self { records, ttl, identity: options.identity(), unsettled: ExpiringMap::default() };
         Ok(Locker::new(Leased::new(store, options)?))
     }
 

@@ -7,7 +7,7 @@ use std::{
 
 use lock_core::{
     Error, ErrorKind, FencingToken, Key, Result,
-    backend::{BootInstant, Effect},
+    backend::{BootInstant, Effect, ExpiringMap},
 };
 use tokio::runtime::Handle;
 
@@ -15,7 +15,6 @@ use crate::{
     protocol::record::State,
     register::{Page, Register},
     spawn::run_in,
-    store::expiring_map::Recent,
 };
 
 /// How often one operation tries a write that is rejected, before it fails with [`keeps_changing`].
@@ -75,12 +74,12 @@ impl<R: Register> Sighting<R> {
 pub(crate) struct Records<R: Register> {
     pub(crate) register: Arc<R>,
     runtime: Handle,
-    held: Recent<Key, Arc<Sighting<R>>>,
+    held: ExpiringMap<Key, Arc<Sighting<R>>>,
 }
 
 impl<R: Register> Records<R> {
     pub(crate) fn new(register: R, runtime: Handle) -> Self {
-        Self { register: Arc::new(register), runtime, held: Recent::new() }
+        Self { register: Arc::new(register), runtime, held: ExpiringMap::default() }
     }
 
     /// Returns the last sighting of `key`, if the key was held then.
@@ -127,7 +126,7 @@ impl<R: Register> Records<R> {
             Some(_) => {
                 self.held.insert(key.clone(), Arc::clone(&sighting), seen.after(ttl.saturating_mul(2)))
             }
-            None => self.held.remove(key),
+            None => drop(self.held.remove(key)),
         }
         sighting
     }
