@@ -7,11 +7,7 @@ mod login;
 mod schemes;
 mod text;
 
-pub use lock_core::{
-    self, AnyLocker, Backoff, BlockingGuard, BlockingLocker, Capabilities, Error, ErrorKind, Evict, Eviction,
-    FencingToken, Identity, Key, LockGuard, LockHolder, Locker, LossReason, MultiGuard, Once, Options,
-    Permit, Permits, Result, Run, RunGuard, RunHistory, RunRecord, Term,
-};
+pub use lock_core::{self, prelude::*};
 
 pub use crate::{
     address::{Address, server_examples},

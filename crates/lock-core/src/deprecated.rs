@@ -20,19 +20,23 @@ use crate::{
 };
 
 /// The former name of [`Options`], from when each backend crate had its own options type.
+#[doc(hidden)]
 #[deprecated(note = "use `Options`, which all backends share")]
 pub type LeaseOptions = Options;
 
 /// The former name of [`LeaseTiming`](backend::LeaseTiming).
+#[doc(hidden)]
 #[deprecated(note = "use `lock_core::backend::LeaseTiming`")]
 pub type Terms = backend::LeaseTiming;
 
 /// The former path of [`Leased`](backend::Leased).
+#[doc(hidden)]
 #[deprecated(note = "use `lock_core::backend::Leased`")]
 pub type Leased<S> = backend::Leased<S>;
 
 impl Options {
     /// Copies every setting except the prefix from `lease`.
+    #[doc(hidden)]
     #[deprecated(note = "set these values directly on `Options`")]
     #[must_use]
     pub fn with_lease(self, lease: Options) -> Self {
@@ -42,6 +46,7 @@ impl Options {
 
 impl Error {
     /// Returns `true` if the operation is known to have changed nothing on any server.
+    #[doc(hidden)]
     #[deprecated(note = "compare `effect()` with `Effect::None`")]
     #[must_use]
     pub fn has_no_effect(&self) -> bool {

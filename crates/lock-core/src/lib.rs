@@ -16,6 +16,7 @@ mod locker;
 pub mod movable;
 mod observe;
 mod options;
+pub mod prelude;
 mod queue;
 mod recipes;
 mod shared;

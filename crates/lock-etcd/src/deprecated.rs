@@ -4,9 +4,11 @@
 pub use lock_core::LeaseOptions;
 
 /// The earlier name of [`EtcdStore`](crate::EtcdStore).
+#[doc(hidden)]
 #[deprecated(note = "use `EtcdStore`")]
 pub type Etcd = crate::EtcdStore;
 
 /// The earlier name of [`QueueEntry`](crate::QueueEntry).
+#[doc(hidden)]
 #[deprecated(note = "use `QueueEntry`")]
 pub type Place = crate::QueueEntry;

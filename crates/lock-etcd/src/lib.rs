@@ -12,11 +12,7 @@ mod protocol;
 mod store;
 
 pub use etcd_client;
-pub use lock_core::{
-    self, AnyLocker, Backoff, BlockingGuard, BlockingLocker, Capabilities, Error, ErrorKind, Evict, Eviction,
-    FencingToken, Identity, Key, LockGuard, LockHolder, Locker, LossReason, MultiGuard, Once, Options,
-    Permit, Permits, Result, Run, RunGuard, RunHistory, RunRecord, Term,
-};
+pub use lock_core::{self, prelude::*};
 
 #[expect(deprecated, reason = "they are there for programs that use them")]
 pub use crate::deprecated::{Etcd, LeaseOptions, Place};

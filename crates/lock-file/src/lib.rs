@@ -13,11 +13,7 @@ mod protocol;
 mod store;
 mod sys;
 
-pub use lock_core::{
-    self, AnyLocker, Backoff, BlockingGuard, BlockingLocker, Capabilities, Error, ErrorKind, Evict, Eviction,
-    FencingToken, Identity, Key, LockGuard, LockHolder, Locker, MultiGuard, Once, Options, Permit, Permits,
-    Result, Run, RunGuard, RunHistory, RunRecord, Term,
-};
+pub use lock_core::{self, prelude::*};
 pub use locker::FileLocker;
 pub use store::FileBackend;
 // For lockctl alone: they may change with any version.

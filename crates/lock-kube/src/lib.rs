@@ -6,11 +6,7 @@ mod error;
 mod protocol;
 mod store;
 
-pub use lock_core::{
-    self, AnyLocker, Backoff, BlockingGuard, BlockingLocker, Capabilities, Error, ErrorKind, Evict, Eviction,
-    FencingToken, Identity, Key, LockGuard, LockHolder, Locker, LossReason, MultiGuard, Once, Options,
-    Permit, Permits, Result, Run, RunGuard, RunHistory, RunRecord, Term,
-};
+pub use lock_core::{self, prelude::*};
 
 pub use crate::{config::Target, protocol::lease::Lease, store::KubeRegister};
 

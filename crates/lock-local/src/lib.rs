@@ -11,10 +11,6 @@ pub mod testing;
 
 #[expect(deprecated, reason = "they are there for programs that use them")]
 pub use crate::deprecated::Local;
-pub use lock_core::{
-    self, AnyLocker, Backoff, BlockingGuard, BlockingLocker, Capabilities, Error, ErrorKind, Evict, Eviction,
-    FencingToken, Identity, Key, LockGuard, LockHolder, Locker, MultiGuard, Once, Permit, Permits, Result,
-    Run, RunGuard, RunHistory, RunRecord, Term,
-};
+pub use lock_core::{self, prelude::*};
 pub use locker::LocalLocker;
 pub use store::LocalBackend;

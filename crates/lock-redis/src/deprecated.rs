@@ -16,11 +16,13 @@ use crate::{
 };
 
 /// The earlier name of [`ServerRun`](crate::ServerRun).
+#[doc(hidden)]
 #[deprecated(note = "use `ServerRun`")]
 pub type Run<'a> = crate::ServerRun<'a>;
 
 impl Node {
     /// Has no effect. In earlier versions, it batched these scripts.
+    #[doc(hidden)]
     #[deprecated(note = "use `with_batches`")]
     #[must_use]
     pub fn with_batches_of(self, _acquire: Script, _release: Script) -> Self {

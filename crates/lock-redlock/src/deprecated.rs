@@ -4,5 +4,6 @@
 pub use lock_core::LeaseOptions;
 
 /// The earlier name of [`RedlockStore`](crate::RedlockStore).
+#[doc(hidden)]
 #[deprecated(note = "use `RedlockStore`")]
 pub type Redlock = crate::RedlockStore;

@@ -8,11 +8,7 @@ mod movable;
 mod protocol;
 mod store;
 
-pub use lock_core::{
-    self, AnyLocker, Backoff, BlockingGuard, BlockingLocker, Capabilities, Error, ErrorKind, Evict, Eviction,
-    FencingToken, Identity, Key, LockGuard, LockHolder, Locker, LossReason, MultiGuard, Options, Permit,
-    Permits, Result, Term,
-};
+pub use lock_core::{self, prelude::*};
 pub use lock_redis::Target;
 pub use redis;
 

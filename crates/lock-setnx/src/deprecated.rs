@@ -4,5 +4,6 @@
 pub use lock_core::LeaseOptions;
 
 /// The earlier name of [`SetnxStore`](crate::SetnxStore).
+#[doc(hidden)]
 #[deprecated(note = "use `SetnxStore`")]
 pub type Setnx = crate::SetnxStore;

@@ -9,11 +9,7 @@ mod permits;
 mod protocol;
 mod store;
 
-pub use lock_core::{
-    self, AnyLocker, Backoff, BlockingGuard, BlockingLocker, Capabilities, Error, ErrorKind, Evict, Eviction,
-    FencingToken, Identity, Key, LockGuard, LockHolder, Locker, LossReason, MultiGuard, Once, Options,
-    Permit, Permits, Result, Run, RunGuard, RunHistory, RunRecord, Term,
-};
+pub use lock_core::{self, prelude::*};
 pub use lock_redis::{Target, redis};
 
 #[expect(deprecated, reason = "they are there for programs that use them")]

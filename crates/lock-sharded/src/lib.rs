@@ -16,10 +16,9 @@ mod routing;
 mod state;
 
 pub use lock_core::{
-    self, AnyLocker, BlockingGuard, BlockingLocker, Capabilities, Error, ErrorKind, Evict, Eviction,
-    FencingToken, Identity, Key, LockGuard, LockHolder, Locker, MultiGuard, Options, Permit, Permits, Result,
-    Term,
+    self,
     movable::{ClusterName, Epoch, Marker, MoveId, Slot},
+    prelude::*,
 };
 
 pub use crate::{

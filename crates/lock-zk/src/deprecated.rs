@@ -4,10 +4,12 @@
 pub use lock_core::LeaseOptions;
 
 /// The earlier name of [`ZkStore`](crate::ZkStore).
+#[doc(hidden)]
 #[deprecated(note = "use `ZkStore`")]
 pub type Zk = crate::ZkStore;
 
 /// The earlier name of [`TextNode`](crate::TextNode).
+#[doc(hidden)]
 #[deprecated(note = "use `TextNode`")]
 pub type Node = crate::TextNode;
 

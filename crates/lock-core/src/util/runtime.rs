@@ -174,6 +174,7 @@ pub fn caller_runtime(engine: &Handle) -> Option<Handle> {
 /// # Errors
 ///
 /// The same as [`background_runtime`].
+#[doc(hidden)]
 #[deprecated(note = "use `background_runtime`")]
 pub fn present_runtime() -> Result<Handle> {
     background_runtime()

@@ -94,6 +94,7 @@ fn is_marked(name: &str, marker: Option<&Marker>) -> Compare {
 
 impl EtcdStore {
     /// Returns whether a key in `slot` may just have been denied because a migration has copied a held lock here.
+    #[doc(hidden)]
     #[deprecated = "use `MovableBackend::may_have_copies`, which takes the slot's last known state into \
                     account"]
     #[must_use]

@@ -54,6 +54,7 @@ impl ZkLocker {
 
 impl ZkStore {
     /// Returns whether a key in `slot` may just have been denied because a migration has copied a held lock here.
+    #[doc(hidden)]
     #[deprecated = "use `MovableBackend::may_have_copies`, which takes the slot's last known state into \
                     account"]
     #[must_use]

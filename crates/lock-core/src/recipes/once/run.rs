@@ -155,6 +155,7 @@ impl Run {
     }
 
     /// The former name of [`reject_period_change`](Self::reject_period_change).
+    #[doc(hidden)]
     #[deprecated(
         note = "this doesn't stop a failed job from running again; use `start_at_most_once` for that, or \
                          `reject_period_change` to keep the current behavior"
