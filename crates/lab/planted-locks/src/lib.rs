@@ -1,5 +1,5 @@
-//! A lock by leases, as small as it can be, in which mistakes are planted on purpose. They prove the suite, on a server
-//! in memory, and the lab of faults, on Redis.
+//! A minimal lease-based lock into which bugs can be injected. The bugs check that the conformance suite (on an
+//! in-memory server) and the fault lab (on Redis) detect what they should.
 
 mod servers;
 
@@ -22,93 +22,93 @@ use serde::{Deserialize, Serialize};
 use test_cluster::scaled;
 use tokio::{runtime::Handle, task::AbortHandle, time};
 
-pub use servers::{Request, Servers, Token, Try, Votes};
+pub use servers::{Attempt, Request, Servers, Token, Votes};
 
-/// A mistake that lock libraries make, or could.
+/// A bug that lock libraries have, or could have.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, PartialEq, Serialize)]
 pub enum Mistake {
-    /// A release deletes whatever is there.
+    /// A release deletes the lock without checking its owner.
     ReleaseWithoutOwner,
-    /// A release ends with the future that began it.
+    /// A release is cancelled when its future is dropped.
     ReleaseTiedToFuture,
-    /// A renewal may follow the release, and takes the key for itself again.
+    /// A renewal can follow the release, and then acquires the key again.
     RenewalAfterRelease,
-    /// Belief is counted from the reply.
+    /// The validity is measured from the response instead of from the request.
     ValidityFromReply,
-    /// Belief lasts as long as the lease, to the end.
+    /// The lock is considered held for the whole TTL, with no allowance for clock drift.
     DriftIgnored,
     /// A lock is returned however little of its lease is left.
     MinValidityIgnored,
-    /// The deadline moves with each renewal, answered or not.
+    /// Every renewal extends the deadline, even if it gets no response.
     DeadlineWithoutAnswer,
-    /// The deadline is kept by the wall clock.
+    /// The deadline is measured with the wall clock.
     WallClock,
-    /// A renewal that is answered after the deadline makes the lock held again.
+    /// A renewal whose response arrives after the deadline makes a lost lock held again.
     LossRevived,
-    /// The loss is never told by `lost()`.
+    /// `lost()` never resolves.
     LossNotTold,
-    /// The loss is what a task has noticed, not what the clock says.
+    /// A lock only counts as lost once the renewal task has detected the loss, even if its deadline has passed.
     LossByTask,
-    /// The token is the largest of the servers' counters, which nobody has accepted.
+    /// The token is the maximum of the servers' counters, and the servers never get to accept it.
     TokenNotAccepted,
-    /// Tokens are counted in the client.
+    /// Tokens come from a counter in the client.
     TokenFromClient,
-    /// A batch has several tries for one key, and the server checks all of them before it grants any.
+    /// A batch contains several attempts for one key, and the server checks all of them before it grants any.
     TwoClaimsInABatch,
-    /// A renewal that is refused is taken for one that was granted, as where a session lives on without its lock.
+    /// A rejected renewal is treated as successful, as can happen when a session outlives its lock.
     RefusalIgnored,
-    /// Numbers in the queue are compared as texts.
+    /// Sequence numbers in the queue are compared as strings.
     OrderAsText,
-    /// A waiter before whom nobody is left does not look whether its own place is still there.
+    /// A waiter that has no predecessor left doesn't check that its own queue entry still exists.
     OwnPlaceNotChecked,
-    /// A waiter looks, and only then begins to listen.
+    /// A waiter checks the key first, and only then subscribes to notifications.
     LookBeforeListen,
-    /// A try for a held key waits.
+    /// `try_lock` waits if the key is held.
     TryThatWaits,
-    /// A waiter keeps its thread.
+    /// A waiter blocks its thread.
     WaitThatBlocksTheThread,
-    /// Any options will do.
+    /// Invalid options are accepted.
     OptionsUnchecked,
 }
 
-/// How long a waiter waits between two looks.
-const PAUSE: Duration = Duration::from_millis(5);
+/// The interval at which a waiter polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Connects to a lock that has `mistake`, or none.
+/// Creates a locker, and injects `bug` if there is one.
 ///
 /// # Errors
 ///
-/// The options are refused.
-pub fn connect<S: Servers>(servers: S, options: &Options, mistake: Option<Mistake>) -> Result<AnyLocker> {
+/// Returns an error if the options are invalid.
+pub fn connect<S: Servers>(servers: S, options: &Options, bug: Option<Mistake>) -> Result<AnyLocker> {
     let timing = match options.check() {
-        Err(_) if mistake == Some(Mistake::OptionsUnchecked) => Options::default().check()?,
+        Err(_) if bug == Some(Mistake::OptionsUnchecked) => Options::default().check()?,
         checked => checked?,
     };
-    let shared = Arc::new(Shared { servers, timing, mistake, counted: AtomicU64::new(0) });
-    let asked = Arc::clone(&shared);
-    let tries = (mistake == Some(Mistake::TwoClaimsInABatch)).then(|| {
-        Batches::new(Handle::current(), 4, move |tries| {
-            let asked = Arc::clone(&asked);
-            Box::pin(async move { asked.servers.ask_for_all(tries).await })
+    let shared = Arc::new(Shared { servers, timing, bug, max_token: AtomicU64::new(0) });
+    let batch_shared = Arc::clone(&shared);
+    let batches = (bug == Some(Mistake::TwoClaimsInABatch)).then(|| {
+        Batches::new(Handle::current(), 4, move |attempts| {
+            let batch_shared = Arc::clone(&batch_shared);
+            Box::pin(async move { batch_shared.servers.acquire_batch(attempts).await })
         })
     });
-    Ok(AnyLocker::new(Locker::new(Small { shared, tries })))
+    Ok(AnyLocker::new(Locker::new(MinimalBackend { shared, batches })))
 }
 
 struct Shared<S> {
     servers: S,
     timing: LeaseTiming,
-    mistake: Option<Mistake>,
+    bug: Option<Mistake>,
     /// The largest token that was seen.
-    counted: AtomicU64,
+    max_token: AtomicU64,
 }
 
-struct Small<S> {
+struct MinimalBackend<S> {
     shared: Arc<Shared<S>>,
-    tries: Option<Arc<Batches<Try, bool>>>,
+    batches: Option<Arc<Batches<Attempt, bool>>>,
 }
 
-fn micros() -> u64 {
+fn unix_micros() -> u64 {
     u64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_micros()).unwrap_or(u64::MAX)
 }
 
@@ -117,15 +117,15 @@ fn lost() -> Error {
 }
 
 impl<S: Servers> Shared<S> {
-    fn has(&self, mistake: Mistake) -> bool {
-        self.mistake == Some(mistake)
+    fn has(&self, bug: Mistake) -> bool {
+        self.bug == Some(bug)
     }
 
     fn majority(&self) -> usize {
         self.servers.count() / 2 + 1
     }
 
-    fn limit(&self) -> Option<Duration> {
+    fn timeout(&self) -> Option<Duration> {
         Some(self.timing.request_timeout())
     }
 
@@ -138,63 +138,65 @@ impl<S: Servers> Shared<S> {
 
     async fn release(&self, key: &Key, owner: &str) -> Votes {
         let request = Request::Release(self.has(Mistake::ReleaseWithoutOwner));
-        self.servers.ask(key, owner, request, self.limit()).await
+        self.servers.ask(key, owner, request, self.timeout()).await
     }
 }
 
-impl<S: Servers> Small<S> {
-    async fn ask(&self, pending: &Pending<S>, key: &Key) -> Result<Votes> {
+impl<S: Servers> MinimalBackend<S> {
+    async fn send_acquire(&self, pending: &Pending<S>, key: &Key) -> Result<Votes> {
         let (shared, ttl) = (&self.shared, self.shared.timing.ttl());
-        let next = shared.counted.load(Ordering::Relaxed) + 1;
-        if let Some(tries) = &self.tries {
-            // The mistake: a batch has one try for each owner, and not for each key.
-            let (owner, token) = (pending.owner.clone(), micros().max(next));
-            let this = || (key.clone(), owner.clone(), ttl, token);
-            let granted = match tries.submit(Some(&owner), this).await {
+        let next = shared.max_token.load(Ordering::Relaxed) + 1;
+        if let Some(batches) = &self.batches {
+            // The injected bug: a batch allows one attempt per owner instead of one per key.
+            let (owner, token) = (pending.owner.clone(), unix_micros().max(next));
+            let attempt = || (key.clone(), owner.clone(), ttl, token);
+            let granted = match batches.submit(Some(&owner), attempt).await {
                 Ok(granted) => granted,
-                Err(_alone) => {
-                    shared.servers.ask_for_all(vec![this()]).await.is_some_and(|granted| granted[0])
+                Err(_unbatched) => {
+                    shared.servers.acquire_batch(vec![attempt()]).await.is_some_and(|granted| granted[0])
                 }
             };
             return Ok(Votes { answers: 1, agreed: granted.into(), granted: token, ..Votes::default() });
         }
-        let token = match shared.mistake {
-            Some(Mistake::TokenFromClient) => Token::Any(shared.counted.fetch_add(1, Ordering::Relaxed) + 1),
+        let token = match shared.bug {
+            Some(Mistake::TokenFromClient) => {
+                Token::Any(shared.max_token.fetch_add(1, Ordering::Relaxed) + 1)
+            }
             Some(Mistake::TokenNotAccepted) => Token::Counted,
-            _ if shared.servers.has_queues() => Token::Any(pending.place),
-            _ => Token::Newest(micros().max(next)),
+            _ if shared.servers.has_queues() => Token::Any(pending.position),
+            _ => Token::Newest(unix_micros().max(next)),
         };
-        let limit = shared.limit().filter(|_| !shared.has(Mistake::MinValidityIgnored));
-        let votes = shared.servers.ask(key, &pending.owner, Request::Acquire(ttl, token), limit).await;
+        let timeout = shared.timeout().filter(|_| !shared.has(Mistake::MinValidityIgnored));
+        let votes = shared.servers.ask(key, &pending.owner, Request::Acquire(ttl, token), timeout).await;
         if votes.answers < shared.majority() {
             return Err(votes.error.unwrap_or_else(|| Error::no_response(shared.timing.request_timeout())));
         }
         Ok(votes)
     }
 
-    /// Tries once. Who waits in a queue goes on from its `place`.
-    async fn attempt(&self, key: &Key, place: &mut Option<Pending<S>>) -> Result<Option<LockGuard>> {
+    /// Makes one attempt. A waiter that is already in a queue continues from `queue_entry`.
+    async fn attempt(&self, key: &Key, queue_entry: &mut Option<Pending<S>>) -> Result<Option<LockGuard>> {
         let shared = &self.shared;
         let new = || Pending {
             shared: Arc::clone(shared),
             key: Some(key.clone()),
             owner: format!("{:032x}", rand::random::<u128>()),
-            place: 0,
+            position: 0,
         };
-        let mut pending = place.take().unwrap_or_else(new);
+        let mut pending = queue_entry.take().unwrap_or_else(new);
         let mut sent = BootInstant::now();
-        let asked = self.ask(&pending, key).await;
-        if shared.servers.has_queues() && !asked.as_ref().is_ok_and(|votes| votes.agreed > 0) {
-            pending.place = asked.as_ref().map_or(pending.place, |votes| votes.largest);
-            *place = Some(pending);
-            return asked.map(|_| None);
+        let response = self.send_acquire(&pending, key).await;
+        if shared.servers.has_queues() && !response.as_ref().is_ok_and(|votes| votes.agreed > 0) {
+            pending.position = response.as_ref().map_or(pending.position, |votes| votes.largest);
+            *queue_entry = Some(pending);
+            return response.map(|_| None);
         }
-        let votes = asked?;
+        let votes = response?;
         if shared.has(Mistake::ValidityFromReply) {
             sent = BootInstant::now();
         }
         if !shared.has(Mistake::TokenFromClient) {
-            shared.counted.fetch_max(votes.largest, Ordering::Relaxed);
+            shared.max_token.fetch_max(votes.largest, Ordering::Relaxed);
         }
         if votes.agreed < shared.majority() {
             return Ok(None);
@@ -208,24 +210,24 @@ impl<S: Servers> Small<S> {
     }
 }
 
-/// An attempt that may have taken something. Dropped, it gives that back.
+/// An attempt that may have acquired something on the servers. Dropping it releases that.
 struct Pending<S: Servers> {
     shared: Arc<Shared<S>>,
     key: Option<Key>,
     owner: String,
-    /// Its number in a queue.
-    place: u64,
+    /// The sequence number of its queue entry.
+    position: u64,
 }
 
 impl<S: Servers> Pending<S> {
     fn hold(mut self, token: u64, deadline: BootInstant) -> LockGuard {
-        let key = self.key.take().expect("it is settled once");
+        let key = self.key.take().expect("an attempt succeeds at most once");
         let (shared, owner) = (Arc::clone(&self.shared), self.owner.clone());
         let (until, lost) = (AtomicU64::new(0), AtomicBool::new(false));
-        let belief = Arc::new(Belief { shared, key, owner, token, deadline: until, lost });
-        belief.extend(deadline);
-        let renewal = tokio::spawn(Arc::clone(&belief).renew()).abort_handle();
-        LockGuard::new(Arc::new(Held { belief, renewal, runtime: Handle::current() }))
+        let lease = Arc::new(LeaseState { shared, key, owner, token, deadline: until, lost });
+        lease.extend(deadline);
+        let renewal = tokio::spawn(Arc::clone(&lease).renew()).abort_handle();
+        LockGuard::new(Arc::new(Held { lease, renewal, runtime: Handle::current() }))
     }
 }
 
@@ -237,7 +239,7 @@ impl<S: Servers> Drop for Pending<S> {
     }
 }
 
-impl<S: Servers> Backend for Small<S> {
+impl<S: Servers> Backend for MinimalBackend<S> {
     fn capabilities(&self) -> Capabilities {
         Capabilities::new(Scope::Servers, Waiting::Polling, TokenOrder::ServerData)
     }
@@ -252,14 +254,14 @@ impl<S: Servers> Backend for Small<S> {
     async fn close(&self) {}
 }
 
-impl<S: Servers> WaitingBackend for Small<S> {
+impl<S: Servers> WaitingBackend for MinimalBackend<S> {
     async fn lock(&self, key: Key) -> Result<LockGuard> {
-        let mut place = None;
+        let mut queue_entry = None;
         loop {
-            match self.attempt(&key, &mut place).await {
+            match self.attempt(&key, &mut queue_entry).await {
                 Ok(Some(guard)) => return Ok(guard),
-                // Who has a place keeps it.
-                Err(error) if place.is_none() => return Err(error),
+                // A waiter that is already queued keeps its position.
+                Err(error) if queue_entry.is_none() => return Err(error),
                 _ => {}
             }
             if self.shared.has(Mistake::LookBeforeListen) {
@@ -267,65 +269,68 @@ impl<S: Servers> WaitingBackend for Small<S> {
                 continue;
             }
             if self.shared.has(Mistake::WaitThatBlocksTheThread) {
-                // why: this is the mistake
+                // why: this is the injected bug
                 thread::sleep(scaled(Duration::from_secs(6)));
             }
             // why: this lock polls
-            time::sleep(PAUSE + Duration::from_millis(rand::random_range(0..10))).await;
+            time::sleep(POLL_INTERVAL + Duration::from_millis(rand::random_range(0..10))).await;
         }
     }
 }
 
-/// What a holder knows of its hold.
-struct Belief<S> {
+/// The holder's view of its lease.
+struct LeaseState<S> {
     shared: Arc<Shared<S>>,
     key: Key,
     owner: String,
     token: u64,
-    /// In nanoseconds of the boot clock, or of the wall clock if that is the mistake.
+    /// In nanoseconds of the boot clock, or of the wall clock with [`Mistake::WallClock`].
     deadline: AtomicU64,
     lost: AtomicBool,
 }
 
-impl<S: Servers> Belief<S> {
+impl<S: Servers> LeaseState<S> {
     fn now(&self) -> u64 {
-        if self.shared.has(Mistake::WallClock) { micros() * 1_000 } else { BootInstant::now().as_nanos() }
+        if self.shared.has(Mistake::WallClock) {
+            unix_micros() * 1_000
+        } else {
+            BootInstant::now().as_nanos()
+        }
     }
 
     fn extend(&self, deadline: BootInstant) {
-        let left = deadline.since(BootInstant::now()).as_nanos() as u64;
-        self.deadline.store(self.now() + left, Ordering::SeqCst);
+        let remaining = deadline.since(BootInstant::now()).as_nanos() as u64;
+        self.deadline.store(self.now() + remaining, Ordering::SeqCst);
     }
 
     fn remaining(&self) -> Duration {
-        let left = Duration::from_nanos(self.deadline.load(Ordering::SeqCst).saturating_sub(self.now()));
+        let remaining = Duration::from_nanos(self.deadline.load(Ordering::SeqCst).saturating_sub(self.now()));
         let is_lost = self.lost.load(Ordering::SeqCst);
-        match self.shared.mistake {
-            Some(Mistake::LossByTask) if !is_lost => return left.max(PAUSE),
-            Some(Mistake::LossRevived | Mistake::DeadlineWithoutAnswer) => return left,
+        match self.shared.bug {
+            Some(Mistake::LossByTask) if !is_lost => return remaining.max(POLL_INTERVAL),
+            Some(Mistake::LossRevived | Mistake::DeadlineWithoutAnswer) => return remaining,
             _ => {}
         }
-        // The first that sees the end writes it down.
-        self.lost.fetch_or(left.is_zero(), Ordering::SeqCst);
-        if is_lost { Duration::ZERO } else { left }
+        // The first caller that sees the expiry records it, so that the loss is final.
+        self.lost.fetch_or(remaining.is_zero(), Ordering::SeqCst);
+        if is_lost { Duration::ZERO } else { remaining }
     }
 
     async fn renew(self: Arc<Self>) {
-        let Shared { timing, mistake, .. } = &*self.shared;
-        let is_revived = *mistake == Some(Mistake::LossRevived);
-        let limit = self.shared.limit().filter(|_| !is_revived);
-        let request = Request::Renew(timing.ttl(), *mistake == Some(Mistake::RenewalAfterRelease));
+        let Shared { timing, bug, .. } = &*self.shared;
+        let is_revived = *bug == Some(Mistake::LossRevived);
+        let timeout = self.shared.timeout().filter(|_| !is_revived);
+        let request = Request::Renew(timing.ttl(), *bug == Some(Mistake::RenewalAfterRelease));
         loop {
-            // why: it renews by the clock
+            // why: this is the renewal interval
             time::sleep(timing.renew_every()).await;
             let sent = BootInstant::now();
             if self.remaining().is_zero() && !is_revived {
                 return;
             }
-            let votes = self.shared.servers.ask(&self.key, &self.owner, request, limit).await;
-            let is_refused =
-                votes.agreed < self.shared.majority() && *mistake != Some(Mistake::RefusalIgnored);
-            if votes.answers >= self.shared.majority() && !is_refused {
+            let votes = self.shared.servers.ask(&self.key, &self.owner, request, timeout).await;
+            let is_rejected = votes.agreed < self.shared.majority() && *bug != Some(Mistake::RefusalIgnored);
+            if votes.answers >= self.shared.majority() && !is_rejected {
                 if is_revived {
                     self.extend(self.shared.deadline(BootInstant::now()));
                 } else if !self.remaining().is_zero() {
@@ -334,7 +339,7 @@ impl<S: Servers> Belief<S> {
             } else if votes.answers >= self.shared.majority() {
                 self.lost.store(true, Ordering::SeqCst);
                 self.deadline.store(0, Ordering::SeqCst);
-            } else if *mistake == Some(Mistake::DeadlineWithoutAnswer) {
+            } else if *bug == Some(Mistake::DeadlineWithoutAnswer) {
                 self.extend(self.shared.deadline(sent));
             }
         }
@@ -342,14 +347,14 @@ impl<S: Servers> Belief<S> {
 }
 
 struct Held<S> {
-    belief: Arc<Belief<S>>,
+    lease: Arc<LeaseState<S>>,
     renewal: AbortHandle,
     runtime: Handle,
 }
 
 impl<S: Servers> Held<S> {
     fn stop_renewal(&self) {
-        if !self.belief.shared.has(Mistake::RenewalAfterRelease) {
+        if !self.lease.shared.has(Mistake::RenewalAfterRelease) {
             self.renewal.abort();
         }
     }
@@ -357,37 +362,37 @@ impl<S: Servers> Held<S> {
 
 impl<S: Servers> Hold for Held<S> {
     fn key(&self) -> &Key {
-        &self.belief.key
+        &self.lease.key
     }
 
     fn fencing_token(&self) -> FencingToken {
-        FencingToken::new(self.belief.token)
+        FencingToken::new(self.lease.token)
     }
 
     fn remaining(&self) -> Duration {
-        self.belief.remaining()
+        self.lease.remaining()
     }
 
     fn loss(&self) -> Option<LossReason> {
-        self.belief.lost.load(Ordering::SeqCst).then_some(LossReason::Deadline)
+        self.lease.lost.load(Ordering::SeqCst).then_some(LossReason::Deadline)
     }
 
     fn lost(&self) -> BoxFuture<'_, ()> {
-        if self.belief.shared.has(Mistake::LossNotTold) {
+        if self.lease.shared.has(Mistake::LossNotTold) {
             return Box::pin(future::pending());
         }
         Box::pin(async {
-            while !self.belief.remaining().is_zero() {
+            while !self.lease.remaining().is_zero() {
                 // why: a bounded poll of a condition
-                time::sleep(PAUSE).await;
+                time::sleep(POLL_INTERVAL).await;
             }
         })
     }
 
     fn verify(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async {
-            let Belief { shared, key, owner, .. } = &*self.belief;
-            let votes = shared.servers.ask(key, owner, Request::Holds, shared.limit()).await;
+            let LeaseState { shared, key, owner, .. } = &*self.lease;
+            let votes = shared.servers.ask(key, owner, Request::Holds, shared.timeout()).await;
             if votes.answers >= shared.majority() && votes.agreed < shared.majority() {
                 return Err(lost());
             }
@@ -397,16 +402,16 @@ impl<S: Servers> Hold for Held<S> {
 
     fn release(self: Arc<Self>) -> Release {
         self.stop_renewal();
-        let belief = Arc::clone(&self.belief);
+        let lease = Arc::clone(&self.lease);
         let release = async move {
-            let is_certain = !belief.remaining().is_zero();
-            let votes = belief.shared.release(&belief.key, &belief.owner).await;
-            if votes.answers < belief.shared.majority() {
+            let is_valid = !lease.remaining().is_zero();
+            let votes = lease.shared.release(&lease.key, &lease.owner).await;
+            if votes.answers < lease.shared.majority() {
                 return Err(votes.error.unwrap_or_else(lost));
             }
-            if votes.agreed >= belief.shared.majority() && is_certain { Ok(()) } else { Err(lost()) }
+            if votes.agreed >= lease.shared.majority() && is_valid { Ok(()) } else { Err(lost()) }
         };
-        if self.belief.shared.has(Mistake::ReleaseTiedToFuture) {
+        if self.lease.shared.has(Mistake::ReleaseTiedToFuture) {
             return Release::Pending(Box::pin(async move {
                 tokio::task::yield_now().await;
                 release.await
@@ -418,7 +423,7 @@ impl<S: Servers> Hold for Held<S> {
 
     fn abandon(self: Arc<Self>) {
         self.stop_renewal();
-        let belief = Arc::clone(&self.belief);
-        self.runtime.spawn(async move { belief.shared.release(&belief.key, &belief.owner).await });
+        let lease = Arc::clone(&self.lease);
+        self.runtime.spawn(async move { lease.shared.release(&lease.key, &lease.owner).await });
     }
 }

@@ -1,4 +1,4 @@
-//! What the small lock asks of servers, and how the server in memory answers.
+//! The requests that the minimal lock sends, and their implementation on the in-memory server.
 
 use std::{
     future::{self, Future},
@@ -12,51 +12,51 @@ use lock_core::{
 };
 use tokio::time;
 
-/// What the lock asks of each server.
+/// A request that is sent to every server.
 #[derive(Clone, Copy, Debug)]
 pub enum Request {
     /// Grants a free key, with a token.
     Acquire(Duration, Token),
-    /// Sets the lease of the owner back to its full length; or that of whoever asks, whatever there is.
+    /// Resets the owner's lease to its full TTL. If the flag is set, the sender doesn't have to hold the key.
     Renew(Duration, bool),
-    /// Frees the key of the owner; or whoever holds it.
+    /// Releases the owner's lock. If the flag is set, it releases the lock of any owner.
     Release(bool),
-    /// Tells whether the owner holds the key.
+    /// Checks whether the owner holds the key.
     Holds,
 }
 
-/// How a hold gets its token.
+/// How a lock gets its fencing token.
 #[derive(Clone, Copy, Debug)]
 pub enum Token {
-    /// The server accepts this one, if it is newer than all before.
+    /// The server accepts this token if it is larger than all earlier ones.
     Newest(u64),
-    /// The server accepts this one.
+    /// The server accepts this token unconditionally.
     Any(u64),
-    /// The server counts.
+    /// The server generates the token from a counter.
     Counted,
 }
 
-/// What the servers answered.
+/// A tally of the servers' responses.
 #[derive(Debug, Default)]
 pub struct Votes {
-    /// How many answered.
+    /// The number of servers that responded.
     pub answers: usize,
-    /// How many of them granted what was asked for.
+    /// The number of servers that granted the request.
     pub agreed: usize,
-    /// The largest token with which they did.
+    /// The largest token among the servers that granted the request.
     pub granted: u64,
-    /// The largest token that any of them told.
+    /// The largest token in any response.
     pub largest: u64,
-    /// Why one did not answer.
+    /// The error of one of the servers that didn't respond.
     pub error: Option<Error>,
 }
 
 impl Votes {
-    /// Counts answers: whether a server granted what was asked for, and the token that it told.
-    pub fn of(answers: impl IntoIterator<Item = Result<(usize, u64)>>) -> Self {
+    /// Tallies responses. Each consists of 1 if the server granted the request or else 0, and the token it returned.
+    pub fn of(responses: impl IntoIterator<Item = Result<(usize, u64)>>) -> Self {
         let mut votes = Self::default();
-        for answer in answers {
-            match answer {
+        for response in responses {
+            match response {
                 Ok((agreed, token)) => {
                     votes.answers += 1;
                     votes.agreed += agreed;
@@ -70,87 +70,88 @@ impl Votes {
     }
 }
 
-/// A key, its new owner, and the lease and the token that it asks for.
-pub type Try = (Key, String, Duration, u64);
+/// An attempt to acquire a lock: the key, the new owner, and the requested TTL and token.
+pub type Attempt = (Key, String, Duration, u64);
 
-/// Independent servers, each of which takes the requests of one client in their order.
+/// Independent servers, each of which executes a client's requests in order.
 pub trait Servers: Send + Sync + 'static {
-    /// Returns how many there are.
+    /// Returns the number of servers.
     fn count(&self) -> usize;
 
-    /// Asks all at once, and waits at most `limit` for each.
+    /// Sends `request` to all servers concurrently, and waits at most `timeout` for each.
     fn ask(
         &self,
         key: &Key,
         owner: &str,
         request: Request,
-        limit: Option<Duration>,
+        timeout: Option<Duration>,
     ) -> impl Future<Output = Votes> + Send;
 
-    /// Whether those who wait have a place in a queue, which is their token: another one is no more than a look.
+    /// Returns whether waiters are queued. If so, a waiter's sequence number is its token, and its further acquires
+    /// only check the queue.
     fn has_queues(&self) -> bool {
         false
     }
 
-    /// Waits until a release is heard that comes after this call.
+    /// Waits for the notification of a release that happens after this call.
     fn heard(&self, key: &Key) -> impl Future<Output = ()> + Send {
         let _ = key;
         future::pending()
     }
 
-    /// Has one server check the conditions of all tries before it grants any, as etcd does.
-    fn ask_for_all(&self, tries: Vec<Try>) -> impl Future<Output = Option<Vec<bool>>> + Send {
-        let _ = tries;
+    /// Sends a batch to one server, which checks the conditions of all attempts before it grants any, as etcd does.
+    fn acquire_batch(&self, attempts: Vec<Attempt>) -> impl Future<Output = Option<Vec<bool>>> + Send {
+        let _ = attempts;
         async { None }
     }
 }
 
-/// It counts the tokens itself.
+/// The in-memory server generates its own tokens.
 impl Servers for MemoryServer {
     fn count(&self) -> usize {
         1
     }
 
-    async fn ask(&self, key: &Key, owner: &str, request: Request, limit: Option<Duration>) -> Votes {
+    async fn ask(&self, key: &Key, owner: &str, request: Request, timeout: Option<Duration>) -> Votes {
         let (key, owner) = (key.clone(), owner.to_owned());
-        let answer = self.call(move |table| match request {
+        let response = self.call(move |table| match request {
             Request::Acquire(ttl, _) => match table.acquire(&key, &owner, ttl) {
                 AcquireReply::Granted { token, .. } => (true, token.get()),
                 _ => (false, 0),
             },
-            Request::Renew(ttl, takes) => {
-                if takes {
+            Request::Renew(ttl, reacquires) => {
+                if reacquires {
                     table.acquire(&key, &owner, ttl);
                 }
                 (table.renew(&key, &owner, ttl) != Renewal::NotOwner, 0)
             }
-            Request::Release(any) => {
+            Request::Release(ignores_owner) => {
                 let freed = table.release(&key, &owner) == Released::Freed;
-                if any {
+                if ignores_owner {
                     table.forget(&key);
                 }
                 (freed, 0)
             }
             Request::Holds => (table.holds(&key, &owner), 0),
         });
-        let answer = time::timeout(limit.unwrap_or(Duration::MAX), answer).await;
-        Votes::of(answer.ok().map(|answer| answer.map(|(agreed, token)| (agreed.into(), token))))
+        let response = time::timeout(timeout.unwrap_or(Duration::MAX), response).await;
+        Votes::of(response.ok().map(|response| response.map(|(agreed, token)| (agreed.into(), token))))
     }
 
-    async fn ask_for_all(&self, tries: Vec<Try>) -> Option<Vec<bool>> {
-        // why: while the first batches are under way, many tries are collected for the next
+    async fn acquire_batch(&self, attempts: Vec<Attempt>) -> Option<Vec<bool>> {
+        // why: while the first batches are in flight, many attempts accumulate for the next one
         time::sleep(Duration::from_millis(20)).await;
-        let answer = self.call(move |table| {
-            let free: Vec<_> = tries.iter().map(|(key, ..)| !table.is_held(key)).collect();
-            let grant = |((key, owner, ttl, _), is_free): (Try, bool)| {
+        let response = self.call(move |table| {
+            let free: Vec<_> = attempts.iter().map(|(key, ..)| !table.is_held(key)).collect();
+            let grant = |((key, owner, ttl, _), is_free): (Attempt, bool)| {
                 if is_free {
                     table.forget(&key);
                     table.acquire(&key, &owner, ttl);
                 }
                 is_free
             };
-            tries.into_iter().zip(free).map(grant).collect()
+            attempts.into_iter().zip(free).map(grant).collect()
         });
-        answer.await.ok()
+        response.await.ok()
     }
 }

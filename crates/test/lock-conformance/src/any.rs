@@ -1,4 +1,4 @@
-//! A fixture that has forgotten its type: so the properties are compiled once, and not for each backend.
+//! A type-erased fixture, so that the properties are compiled once instead of once per backend.
 
 use std::{fmt, ops::Deref, sync::Arc, time::Duration};
 
@@ -7,14 +7,14 @@ use lock_core::{AnyLocker, Capabilities, Key, Options, backend::BoxFuture};
 
 use crate::{Data, Fixture};
 
-/// What properties use of a [`Fixture`]. Cheap to clone; clones share the servers.
+/// A type-erased [`Fixture`]. It is cheap to clone, and clones share the servers.
 #[derive(Clone)]
 pub struct AnyFixture {
     pub(crate) name: &'static str,
     pub(crate) capabilities: Capabilities,
     pub(crate) format: Option<&'static str>,
-    pub(crate) tells_holders: bool,
-    pub(crate) has_notices: bool,
+    pub(crate) lists_holders: bool,
+    pub(crate) has_notifications: bool,
     pub(crate) handoff_trips: Option<[u32; 2]>,
     pub(crate) reservation: Option<Duration>,
     pub(crate) is_register: bool,
@@ -23,18 +23,18 @@ pub struct AnyFixture {
 }
 
 impl AnyFixture {
-    /// Forgets the type of `fixture`.
+    /// Erases the type of `fixture`.
     #[must_use]
     pub fn new<F: Fixture>(fixture: F) -> Self {
         let (name, format) = (F::NAME, F::FORMAT);
-        let (tells_holders, has_notices) = (F::LISTS_HOLDERS, F::HAS_NOTIFICATIONS);
+        let (lists_holders, has_notifications) = (F::LISTS_HOLDERS, F::HAS_NOTIFICATIONS);
         let (is_register, many_keys) = (F::IS_REGISTER, F::MANY_KEYS);
         Self {
             name,
             capabilities: F::CAPABILITIES,
             format,
-            tells_holders,
-            has_notices,
+            lists_holders,
+            has_notifications,
             handoff_trips: F::HANDOFF_TRIPS,
             reservation: F::RESERVATION,
             is_register,
@@ -58,9 +58,9 @@ impl fmt::Debug for AnyFixture {
     }
 }
 
-/// Makes a trait of some methods of [`Fixture`], with futures whose type is forgotten too.
+/// Defines a dyn-compatible trait with the given methods of [`Fixture`], whose futures are boxed.
 macro_rules! erase {
-    ($($name:ident($($argument:ident: $of:ty),*) -> $output:ty;)+) => {
+    ($($name:ident($($argument:ident: $ty:ty),*) -> $output:ty;)+) => {
         /// The methods of a [`Fixture`] that properties call.
         pub trait Erased: Send + Sync {
             fn address(&self) -> Option<String>;
@@ -71,7 +71,7 @@ macro_rules! erase {
                 address: &'a str,
                 options: &'a Options,
             ) -> BoxFuture<'a, lock_core::Result<AnyLocker>>;
-            $(fn $name<'a>(&'a self, $($argument: $of),*) -> BoxFuture<'a, $output>;)+
+            $(fn $name<'a>(&'a self, $($argument: $ty),*) -> BoxFuture<'a, $output>;)+
         }
 
         impl<F: Fixture> Erased for F {
@@ -95,7 +95,7 @@ macro_rules! erase {
                 Box::pin(F::connect(address, options))
             }
 
-            $(fn $name<'a>(&'a self, $($argument: $of),*) -> BoxFuture<'a, $output> {
+            $(fn $name<'a>(&'a self, $($argument: $ty),*) -> BoxFuture<'a, $output> {
                 Box::pin(Fixture::$name(self, $($argument),*))
             })+
         }

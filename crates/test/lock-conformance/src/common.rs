@@ -1,7 +1,7 @@
-//! Steps that the tests of all crates have in common.
+//! Helpers that the tests of all crates share.
 //!
-//! Each panics if it cannot be done, and says what was promised and what was seen. Dropped, it gives back what it
-//! holds.
+//! A helper that fails panics with what it expected and what it observed. If its future is dropped, it releases the
+//! locks that it holds.
 
 use std::{
     env, error, fmt,
@@ -21,13 +21,13 @@ use tokio::{
     time,
 };
 
-/// The bound of what takes a few round trips. No lease of the patient ends within it.
+/// The timeout for an operation that takes a few round trips. No lease with `long_ttl` options expires within it.
 pub(crate) const SOON: Scaled = Scaled::from_secs(5);
 
-/// Far above what anything takes, however busy the machine is; reached only when something hangs.
+/// A timeout that is only reached if something hangs, however busy the machine is.
 pub const HANG_TIMEOUT: Scaled = Scaled::from_secs(30);
 
-/// Options with which a lease survives the pauses of a busy machine as well as its length allows.
+/// Returns options with which a lease tolerates the stalls of a busy machine as well as `ttl` allows.
 pub fn options_with_ttl(ttl: Duration) -> Options {
     Options::default()
         .with_ttl(ttl)
@@ -36,55 +36,57 @@ pub fn options_with_ttl(ttl: Duration) -> Options {
         .with_min_validity(ttl / 5)
 }
 
-/// Calls `probe` until it returns `Ok`, for at most `bound`. The error of a probe is what it saw instead.
+/// Calls `probe` until it returns `Ok`, for at most `timeout`. A probe's error describes what it observed instead.
 pub async fn eventually<T, S: fmt::Display, F: Future<Output = Result<T, S>>>(
     what: &str,
-    bound: Duration,
+    timeout: Duration,
     mut probe: impl FnMut() -> F,
 ) -> T {
     let start = Instant::now();
     let mut pause = Duration::from_millis(1);
     loop {
-        // The clock is read before the probe, so that the last probe starts when the bound has passed, not before.
+        // Reading the clock first ensures that the last probe starts after the timeout has elapsed.
         let elapsed = start.elapsed();
         match probe().await {
             Ok(found) => return found,
-            Err(status) if elapsed >= bound => {
-                panic!("{TIMED_OUT} waited {bound:?} for {what}; last seen: {status}")
+            Err(status) if elapsed >= timeout => {
+                panic!("{TIMED_OUT} waited {timeout:?} for {what}; last seen: {status}")
             }
-            Err(_) => time::sleep(pause.min(bound.saturating_sub(start.elapsed()))).await,
+            Err(_) => time::sleep(pause.min(timeout.saturating_sub(start.elapsed()))).await,
         }
         pause = (pause * 2).min(Duration::from_millis(50));
     }
 }
 
-/// Awaits `future`, which must end within `bound`.
-pub async fn within<T>(what: &str, bound: Duration, future: impl Future<Output = T>) -> T {
+/// Awaits `future`, which must complete within `timeout`.
+pub async fn within<T>(what: &str, timeout: Duration, future: impl Future<Output = T>) -> T {
     let start = Instant::now();
-    let ended = time::timeout(bound, future).await;
-    // A future that blocks its thread is not interrupted, and may come late.
-    match (ended, start.elapsed()) {
-        (Ok(output), took) if took <= bound => output,
-        (Ok(_), took) => panic!("{TIMED_OUT} {what}: it must end within {bound:?}, and took {took:?}"),
-        (Err(_), _) => panic!("{TIMED_OUT} {what}: it must end within {bound:?}, and has not"),
+    let result = time::timeout(timeout, future).await;
+    // A future that blocks its thread can't be interrupted, so it may complete after the timeout.
+    match (result, start.elapsed()) {
+        (Ok(output), took) if took <= timeout => output,
+        (Ok(_), took) => panic!("{TIMED_OUT} {what}: it must complete within {timeout:?}, but took {took:?}"),
+        (Err(_), _) => {
+            panic!("{TIMED_OUT} {what}: it must complete within {timeout:?}, but is still pending")
+        }
     }
 }
 
-/// Waits until `look` returns `expected`, for as long as [`HANG_TIMEOUT`].
+/// Waits until `probe` returns `expected`, for at most [`HANG_TIMEOUT`].
 pub async fn becomes<T: PartialEq + fmt::Debug>(
     what: &str,
     expected: T,
-    mut look: impl FnMut() -> anyhow::Result<T>,
+    mut probe: impl FnMut() -> anyhow::Result<T>,
 ) {
     eventually(what, HANG_TIMEOUT.get(), || {
-        let seen = look();
-        let is_so = matches!(&seen, Ok(seen) if *seen == expected);
-        ready(if is_so { Ok(()) } else { Err(format!("{seen:?}, not {expected:?}")) })
+        let actual = probe();
+        let is_expected = matches!(&actual, Ok(actual) if *actual == expected);
+        ready(if is_expected { Ok(()) } else { Err(format!("{actual:?}, not {expected:?}")) })
     })
     .await;
 }
 
-/// Awaits what ends within [`HANG_TIMEOUT`] unless it hangs.
+/// Awaits `future`, which must complete within [`HANG_TIMEOUT`].
 pub async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
     within(what, HANG_TIMEOUT.get(), future).await
 }
@@ -92,7 +94,7 @@ pub async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
 /// A task that waits for a key.
 pub type Waiter = JoinHandle<Result<LockGuard>>;
 
-/// Has a task wait for `key`.
+/// Spawns a task that waits for `key`.
 pub fn wait<B: WaitingBackend>(locker: &Locker<B>, key: &str) -> Waiter {
     let (locker, key) = (locker.clone(), key.to_owned());
     tokio::spawn(async move { locker.lock(&key).await })
@@ -100,50 +102,52 @@ pub fn wait<B: WaitingBackend>(locker: &Locker<B>, key: &str) -> Waiter {
 
 /// Awaits the lock of a waiter.
 pub async fn served(waiter: Waiter) -> LockGuard {
-    soon("a wait for a key that is free", waiter).await.expect("no panic").expect("the wait ends in a lock")
+    soon("a wait for a key that is free", waiter).await.expect("no panic").expect("the waiter gets the lock")
 }
 
-/// Has `one` hold `key`, refuse it to `other`, and hand it over to it.
+/// Checks that `other` can't acquire `key` while `holder` has it, and that it gets the key after the release.
 pub async fn assert_handoff<A: WaitingBackend, B: WaitingBackend>(
-    one: &Locker<A>,
+    holder: &Locker<A>,
     other: &Locker<B>,
     key: &str,
 ) {
-    let guard = one.lock(key).await.expect("the key is free");
+    let guard = holder.lock(key).await.expect("the key is free");
     guard.verify().await.expect("it is held");
-    assert!(other.try_lock(key).await.expect("a try").is_none(), "{key:?} is held by another");
-    let waiting = wait(other, key);
-    // why: a waiter that does not wait by then finds a free key, which is only easier
+    assert!(other.try_lock(key).await.expect("an attempt").is_none(), "{key:?} is held by another client");
+    let waiter = wait(other, key);
+    // why: a waiter that starts later finds the key free, which can't make the test fail
     time::sleep(Duration::from_millis(300)).await;
     let token = guard.fencing_token();
-    guard.release().await.expect("it was held until now");
-    let next = served(waiting).await;
-    assert!(next.fencing_token() > token, "tokens grow: {token}, then {next:?}");
-    next.release().await.expect("it was held until now");
+    guard.release().await.expect("it must still be held");
+    let next = served(waiter).await;
+    assert!(next.fencing_token() > token, "tokens must increase: {token}, then {next:?}");
+    next.release().await.expect("it must still be held");
 }
 
-/// Expects `result` to be an error of `kind`; `what` says of which call.
+/// Asserts that `result` is an error of `kind`. `what` describes the call.
 pub(crate) fn assert_fails<T: fmt::Debug>(what: &str, result: Result<T>, kind: ErrorKind) -> Error {
     match result {
         Err(error) if error.kind() == kind => error,
-        other => panic!("{what} must fail as {kind:?}; it gave {other:?}"),
+        other => panic!("{what} must fail as {kind:?}; it returned {other:?}"),
     }
 }
 
-/// Expects an error of `kind`, with `words` in its text or in a cause, and no password that has `secret` in it.
-pub fn assert_rejected<T: fmt::Debug>(result: Result<T>, kind: ErrorKind, words: &str) -> Error {
-    let error = assert_fails(words, result, kind);
-    let (mut told, mut cause) = (error.to_string(), error::Error::source(&error));
+/// Asserts that `result` is an error of `kind`, and that its message or one of its sources contains `expected`. The
+/// error must not contain `secret`, which would mean that it reveals a password.
+pub fn assert_rejected<T: fmt::Debug>(result: Result<T>, kind: ErrorKind, expected: &str) -> Error {
+    let error = assert_fails(expected, result, kind);
+    let (mut message, mut cause) = (error.to_string(), error::Error::source(&error));
     while let Some(error) = cause {
-        told += &format!(": {error}");
+        message += &format!(": {error}");
         cause = error.source();
     }
-    assert!(told.contains(words), "expected {words:?} in {told:?}");
-    assert!(!format!("{told} {error:?}").contains("secret"), "a password is repeated: {error:?}");
+    assert!(message.contains(expected), "expected {expected:?} in {message:?}");
+    assert!(!format!("{message} {error:?}").contains("secret"), "the error reveals a password: {error:?}");
     error
 }
 
-/// Does `work`, of which all first requests come before any answer, since the servers are paused meanwhile.
+/// Runs `work` with the servers paused during its first poll, so that it issues all of its initial requests before any
+/// response arrives.
 pub async fn run_concurrently<T>(
     pause: impl FnOnce() -> anyhow::Result<()>,
     resume: impl FnOnce() -> anyhow::Result<()>,
@@ -156,16 +160,16 @@ pub async fn run_concurrently<T>(
     Ok(work.await)
 }
 
-/// Returns a command that runs one test of this program alone, in a process of its own. The test finds by a variable of
-/// its own that it is the other one. What it writes to standard error is all that stands there.
+/// Returns a command that runs a single test of this binary in a subprocess. The test needs its own environment
+/// variable to detect that it is the subprocess. Standard error only contains what the test writes to it.
 #[must_use]
 pub fn test_subprocess(test: &str) -> Command {
-    let mut command = Command::new(env::current_exe().expect("the path of this program"));
+    let mut command = Command::new(env::current_exe().expect("the path of the test binary"));
     command.args([test, "--exact", "--nocapture", "--include-ignored"]);
     command
 }
 
-/// Acquires the keys `orders/0` to `orders/<count - 1>`, all at once.
+/// Acquires the keys `orders/0` to `orders/<count - 1>` concurrently.
 pub async fn hold_many<B: WaitingBackend>(locker: &Locker<B>, count: usize) -> Result<Vec<LockGuard>> {
     let mut acquires = JoinSet::new();
     for number in 0..count {
@@ -175,31 +179,33 @@ pub async fn hold_many<B: WaitingBackend>(locker: &Locker<B>, count: usize) -> R
     acquires.join_all().await.into_iter().collect()
 }
 
-/// Does the run `name` of `key`, which must not be done yet, and expects its record.
+/// Completes the pending run `name` of `key`, and checks that it appears in the run history.
 pub async fn do_run<B: WaitingBackend>(locker: &Locker<B>, key: &str, name: &str) {
     match locker.once(key, &Run::named(name)).await {
         Ok(Once::Mine(run)) => run.done().await.expect("the lock is held, so the run can be recorded"),
-        other => panic!("run {name} of {key:?} is not done, so it must be given; once gave {other:?}"),
+        other => panic!("run {name} of {key:?} is pending, so it must be granted; once returned {other:?}"),
     }
-    let last = locker.last_run(key).await.expect("records are kept").expect("a run was done");
-    assert_eq!(last.run, name, "the record must name the last run");
+    let last = locker.last_run(key).await.expect("the backend stores a run history").expect("a run was done");
+    assert_eq!(last.run, name, "the run history must contain the last run");
 }
 
-/// Takes `key` with a locker that has a name, and has an operator take the key away, at once.
+/// Acquires `key` and then evicts the holder immediately, as an operator would. The locker must have a name.
 pub async fn acquire_and_evict<B: WaitingBackend>(locker: &Locker<B>, key: &str) {
-    let guard = soon("the key", locker.lock(key)).await.expect("the servers answer");
-    let seen = eventually("the holder's name", SOON.get(), || async {
-        let seen = locker.holder(key).await.map_err(|error| error.to_string())?;
-        seen.filter(|seen| seen.identity.is_some()).ok_or_else(|| "a holder without one".to_owned())
+    let guard = soon("the key", locker.lock(key)).await.expect("the servers respond");
+    let holder = eventually("the holder's name", SOON.get(), || async {
+        let holder = locker.holder(key).await.map_err(|error| error.to_string())?;
+        holder
+            .filter(|holder| holder.identity.is_some())
+            .ok_or_else(|| "a holder without an identity".to_owned())
     });
-    let evicted = locker.evict(&seen.await, Evict::AtOnce, Identity::here("ann")).await;
-    assert!(evicted.expect("the servers answer"), "the key was held");
+    let evicted = locker.evict(&holder.await, Evict::AtOnce, Identity::here("ann")).await;
+    assert!(evicted.expect("the servers respond"), "the key was held");
     drop(guard);
 }
 
-/// Lets leases pass, and expects the locks to be held still.
+/// Sleeps for `time`, and asserts that the locks are still held.
 pub async fn assert_held_for(guards: &[LockGuard], time: Duration) {
-    // why: that renewals go on can only be shown by letting leases pass
+    // why: only waiting for longer than the TTL can show that renewals continue
     time::sleep(time).await;
     for guard in guards {
         assert!(guard.is_held(), "{:?} was lost: {:?}", guard.key(), guard.loss_reason());

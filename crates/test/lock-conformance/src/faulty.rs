@@ -1,4 +1,4 @@
-//! A client that fails as networks do: late, silently, or after the server has acted.
+//! A store that simulates network faults: requests are delayed, get lost, or fail after the server has executed them.
 
 use std::{
     future::{self, Future},
@@ -15,20 +15,20 @@ use tokio::{sync::RwLock, time};
 
 use crate::MemoryStore;
 
-/// What is done to a request.
+/// A fault that is injected into one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// It arrives so much later, even if the caller has given it up by then.
+    /// The request arrives after this delay, even if the caller has abandoned it by then.
     Delay(Duration),
-    /// It never arrives, and fails at once.
+    /// The request never arrives, and fails immediately.
     Error,
-    /// It never arrives, and nothing is ever answered.
+    /// The request never arrives, and the caller never gets a response.
     Hang,
-    /// It arrives and is acted on, and then fails.
+    /// The server executes the request, but the caller gets an error.
     LoseReply,
 }
 
-/// Which request: the method of [`LeaseStore`] that sends it.
+/// A kind of request, named after the method of [`LeaseStore`] that sends it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
     /// An acquire.
@@ -41,41 +41,42 @@ pub enum Operation {
     Undo,
 }
 
-/// The faults that are to come. Clones share them.
+/// The faults that are scheduled for future requests. Clones share the schedule.
 #[derive(Clone, Debug, Default)]
 pub struct Faults(Arc<Mutex<Vec<(Operation, Fault, usize)>>>);
 
 impl Faults {
-    /// Plans `fault` for the next `count` requests of this kind, after those already planned.
+    /// Schedules `fault` for `count` requests of this kind, after the faults that are already scheduled.
     pub fn next(&self, operation: Operation, fault: Fault, count: usize) {
         self.0.lock().push((operation, fault, count));
     }
 
-    fn draw(&self, operation: Operation) -> Option<Fault> {
-        let mut planned = self.0.lock();
-        let (_, fault, count) = planned.iter_mut().find(|(of, _, count)| *of == operation && *count > 0)?;
+    fn take(&self, operation: Operation) -> Option<Fault> {
+        let mut scheduled = self.0.lock();
+        let (_, fault, count) =
+            scheduled.iter_mut().find(|(kind, _, count)| *kind == operation && *count > 0)?;
         *count -= 1;
         Some(*fault)
     }
 }
 
-/// A client between which and its server [`Faults`] happen.
+/// A [`MemoryStore`] whose requests suffer [`Faults`].
 ///
-/// Requests travel on their own: one that was sent arrives, be it late, also if its caller has gone. An undo arrives
-/// after all that are still on their way, as it must.
+/// Each request runs in its own task, so once it is sent, it arrives even if its caller is cancelled. An undo arrives
+/// after all requests that are in flight, as it is required to.
 #[derive(Debug)]
 pub struct FaultyStore {
     store: Arc<MemoryStore>,
     faults: Faults,
-    /// Read by each request on its way.
-    way: Arc<RwLock<()>>,
+    /// Every request holds a read lock while it is in flight.
+    in_flight: Arc<RwLock<()>>,
 }
 
 impl FaultyStore {
     /// Puts `faults` between `store` and its callers.
     #[must_use]
     pub fn new(store: MemoryStore, faults: &Faults) -> Self {
-        Self { store: Arc::new(store), faults: faults.clone(), way: Arc::default() }
+        Self { store: Arc::new(store), faults: faults.clone(), in_flight: Arc::default() }
     }
 
     async fn send<T: Send + 'static, F: Future<Output = Result<T>> + Send>(
@@ -84,24 +85,24 @@ impl FaultyStore {
         claim: &Claim,
         request: impl FnOnce(Arc<MemoryStore>, Claim) -> F + Send + 'static,
     ) -> Result<T> {
-        let fault = self.faults.draw(operation);
-        let lost = || Err(Error::new(ErrorKind::Unavailable, "a planned fault"));
+        let fault = self.faults.take(operation);
+        let lost = || Err(Error::new(ErrorKind::Unavailable, "an injected fault"));
         match fault {
             Some(Fault::Error) => return lost(),
             Some(Fault::Hang) => return future::pending().await,
             _ => {}
         }
-        let on_its_way = Arc::clone(&self.way).read_owned().await;
+        let in_flight = Arc::clone(&self.in_flight).read_owned().await;
         let (store, claim) = (Arc::clone(&self.store), claim.clone());
-        let answer = tokio::spawn(async move {
-            let _on_its_way = on_its_way;
+        let response = tokio::spawn(async move {
+            let _in_flight = in_flight;
             if let Some(Fault::Delay(time)) = fault {
                 time::sleep(time).await;
             }
             request(store, claim).await
         });
-        let answer = answer.await.expect("a store does not panic");
-        if fault == Some(Fault::LoseReply) { lost() } else { answer }
+        let response = response.await.expect("a store does not panic");
+        if fault == Some(Fault::LoseReply) { lost() } else { response }
     }
 }
 
@@ -123,7 +124,7 @@ impl LeaseStore for FaultyStore {
     }
 
     async fn undo(&self, claim: &Claim) -> Result<()> {
-        drop(self.way.write().await);
+        drop(self.in_flight.write().await);
         self.send(Operation::Undo, claim, |store, claim| async move { store.undo(&claim).await }).await
     }
 

@@ -1,4 +1,4 @@
-//! What a backend must supply to be tested.
+//! The trait that a backend implements to run the suite.
 
 use std::{
     future::{self, Future},
@@ -9,12 +9,12 @@ use anyhow::{Result, bail};
 use lock_core::{AnyLocker, Capabilities, Error, ErrorKind, Key, Options};
 use test_cluster::given::Front;
 
-/// The servers of a backend, or the state that stands for them, and what a test does to them.
+/// A backend's servers, or the state that replaces them, and the operations that tests perform on them.
 ///
-/// A backend of one process supplies [`start`](Self::start), [`locker`](Self::locker) and [`traces`](Self::traces), one
-/// of one machine [`address`](Self::address) and [`connect`](Self::connect) in place of `locker`. One that declares
-/// [`Scope::Servers`](lock_core::Scope::Servers) supplies the rest too: where a property needs a part that is missing,
-/// it fails and names that part.
+/// An in-process backend implements [`start`](Self::start), [`locker`](Self::locker) and [`traces`](Self::traces). A
+/// single-machine backend implements [`address`](Self::address) and [`connect`](Self::connect) instead of `locker`. A
+/// backend that declares [`Scope::Servers`](lock_core::Scope::Servers) also implements the other methods. A property
+/// that needs a missing method fails with that method's name.
 ///
 /// # Examples
 ///
@@ -44,21 +44,21 @@ use test_cluster::given::Front;
 /// }
 /// ```
 pub trait Fixture: Sized + Send + Sync + 'static {
-    /// What the backend is called in reports: `setnx` for `lock-setnx`.
+    /// The backend's name in reports, such as `setnx` for `lock-setnx`.
     const NAME: &'static str;
 
     /// The capabilities that the backend's documentation lists. They select the properties that it must pass, and the
     /// suite fails if its lockers report different ones.
     const CAPABILITIES: Capabilities;
 
-    /// How many properties run at once. Most wait most of the time, so they are more than there are processors. What
-    /// brings many servers for each names fewer: renewals that wait for a processor come too late.
+    /// How many properties run concurrently. They spend most of their time waiting, so this can exceed the number of
+    /// CPUs. Lower it if each fixture starts many servers, because renewals that wait for a CPU arrive too late.
     const CONCURRENCY: usize = 8;
 
-    /// Whether the backend tells who holds a lock.
+    /// Whether the backend can report who holds a lock.
     const LISTS_HOLDERS: bool = false;
 
-    /// Whether notices reach those who wait. Some pools let none through, and the backend polls behind them.
+    /// Whether waiters receive notifications. Some connection poolers don't forward them, so the backend polls.
     const HAS_NOTIFICATIONS: bool = true;
 
     /// The most round trips that a handoff takes between two lockers, and between two tasks of one locker. `None` if
@@ -76,45 +76,45 @@ pub trait Fixture: Sized + Send + Sync + 'static {
     /// How many keys one locker must be able to hold and renew. The default is more than any backend lists on one page.
     const MANY_KEYS: usize = 1_100;
 
-    /// The heading of the table in `docs/formats.md` that lists what the servers keep. Whoever names one supplies
+    /// The heading of the table in `docs/formats.md` that lists what the servers store. If you set this, also implement
     /// [`dump`](Self::dump), [`set_format`](Self::set_format) and [`copy_hold`](Self::copy_hold).
     const FORMAT: Option<&'static str> = None;
 
-    /// Starts the servers, without any data; or takes those that are there, under names that nothing else uses.
+    /// Starts empty servers, or uses existing ones under names that nothing else uses.
     ///
-    /// One fixture is shared by most properties, which use different keys; those that stop the servers or count
-    /// their connections get one of their own, as do all where locks exclude within one process. Dropping a fixture
-    /// stops its servers, paused or not.
+    /// Most properties share one fixture and use different keys. A property gets its own fixture if it stops the
+    /// servers or counts their connections, or if the backend is in-process. Dropping a fixture stops its servers, even
+    /// if they are paused.
     fn start() -> impl Future<Output = Result<Self>> + Send;
 
     /// Returns a fresh client, which must look to the servers like another process.
     ///
-    /// Where locks exclude only those who share one locker, it is a clone. Whatever it needs to run is started in
-    /// the runtime of the caller. By default it is what [`connect`](Self::connect) makes of the address.
+    /// If only the clones of one locker share locks, this returns a clone. Any tasks that the client needs are started
+    /// in the caller's runtime. The default calls [`connect`](Self::connect) with the fixture's address.
     fn locker(&self, options: &Options) -> impl Future<Output = lock_core::Result<AnyLocker>> + Send {
         let address = self.address().unwrap_or_default();
         async move { Self::connect(&address, options).await }
     }
 
-    /// Returns how many records, queue entries and subscriptions there are for `key`; in one process: how many keys are
-    /// in use.
+    /// Returns the number of records, queue entries and subscriptions for `key`, which the suite calls its traces. An
+    /// in-process backend returns the number of keys in use.
     ///
-    /// A held key without waiters has at least one, one that nobody holds or awaits has none. In a backend that
-    /// declares [`Fifo`](lock_core::Waiting::Fifo) on servers, each waiter that has its place counts.
+    /// A held key has at least one trace, and a key without a holder or waiters has none. If a backend with servers
+    /// declares [`Fifo`](lock_core::Waiting::Fifo), each queued waiter counts.
     fn traces(&self, key: &Key) -> impl Future<Output = Result<usize>> + Send;
 
-    /// The way to the servers, if they have addresses: with it, a fixture has the next one and
-    /// [`connections`](Self::connections) too.
+    /// Returns the proxies in front of the servers, if the servers have addresses. The default implementations of
+    /// [`address`](Self::address) and [`connections`](Self::connections) use them.
     fn front(&self) -> Option<&Front> {
         None
     }
 
-    /// Returns what another process must know to [`connect`](Self::connect); `None` if no other process can.
+    /// Returns the address that another process passes to [`connect`](Self::connect), or `None` if it can't connect.
     fn address(&self) -> Option<String> {
         self.front().map(Front::address)
     }
 
-    /// A client of the fixture with this address, in another process.
+    /// Connects to the fixture that has this address. This can be called in another process.
     fn connect(
         address: &str,
         options: &Options,
@@ -125,7 +125,8 @@ pub trait Fixture: Sized + Send + Sync + 'static {
         future::ready(Err(Error::new(ErrorKind::Unsupported, message)))
     }
 
-    /// Whether properties may [`pause`](Self::pause) and [`restart`](Self::restart) the servers; not those of others.
+    /// Returns whether properties may [`pause`](Self::pause) and [`restart`](Self::restart) the servers. That isn't
+    /// allowed for external servers.
     fn may_stop(&self) -> bool {
         true
     }
@@ -135,33 +136,34 @@ pub trait Fixture: Sized + Send + Sync + 'static {
         true
     }
 
-    /// Makes the servers forget who holds `key`, as an operator would who deletes a record.
+    /// Deletes the lock on `key` from the servers, as an operator might.
     fn lose(&self, key: &Key) -> impl Future<Output = Result<()>> + Send {
         let _ = key;
         missing::<Self, _>("lose")
     }
 
-    /// Keeps `key` on the servers where it is until the result is dropped. By default keys do not move.
+    /// Prevents `key` from migrating to other servers until the result is dropped. By default, keys don't migrate.
     ///
-    /// Call it while nobody holds the key. [`traces`](Self::traces) and [`lose`](Self::lose) may wait for the result.
+    /// Call it while the key is free. [`traces`](Self::traces) and [`lose`](Self::lose) may wait until the result is
+    /// dropped.
     fn pin(&self, key: &Key) -> impl Future<Output = Box<dyn Send>> + Send {
         let _ = key;
         future::ready(Box::new(()) as _)
     }
 
-    /// Returns all that the servers keep: names, and their values.
+    /// Returns everything that the servers store, as names and values.
     fn dump(&self) -> impl Future<Output = Result<Vec<(String, String)>>> + Send {
-        missing::<Self, _>("kept")
+        missing::<Self, _>("dump")
     }
 
-    /// Writes the number of the format, as a program of that format would.
-    fn set_format(&self, number: u32) -> impl Future<Output = Result<()>> + Send {
-        let _ = number;
+    /// Writes the format version, as a client that uses this format would.
+    fn set_format(&self, version: u32) -> impl Future<Output = Result<()>> + Send {
+        let _ = version;
         missing::<Self, _>("set_format")
     }
 
-    /// Makes a hold of `key` as f3d1101 wrote it, but one that nothing ends, as a tool leaves it that copies names and
-    /// no leases. Returns the name that an operator has to delete.
+    /// Stores a lock on `key` in the format of commit f3d1101, but without a TTL, as a tool that copies data without
+    /// leases would. Returns the name that an operator has to delete.
     fn copy_hold(&self, key: &Key) -> impl Future<Output = Result<String>> + Send {
         let _ = key;
         missing::<Self, _>("copy_hold")
@@ -169,42 +171,42 @@ pub trait Fixture: Sized + Send + Sync + 'static {
 
     /// Returns how many clients are connected to the servers, not counting what the fixture itself uses.
     fn connections(&self) -> impl Future<Output = Result<usize>> + Send {
-        let counted = self.front().map(Front::open_connections);
-        async move { counted.map_or(missing::<Self, _>("connections").await, Ok) }
+        let count = self.front().map(Front::open_connections);
+        async move { count.map_or(missing::<Self, _>("connections").await, Ok) }
     }
 
-    /// Freezes the servers: they take requests, and neither act on them nor answer.
+    /// Pauses the servers. They still accept requests, but don't execute them or respond.
     fn pause(&self) -> impl Future<Output = Result<()>> + Send {
         missing::<Self, _>("pause")
     }
 
-    /// Lets frozen servers go on, with the requests that have come meanwhile.
+    /// Resumes paused servers, which then execute the requests that arrived during the pause.
     fn resume(&self) -> impl Future<Output = Result<()>> + Send {
         missing::<Self, _>("resume")
     }
 
-    /// Does what operators do while locks are held, such as to add users and to restart one server after another.
-    /// Returns once all servers answer. By default nothing.
+    /// Performs routine maintenance while locks are held, such as adding users and a rolling restart. Returns once all
+    /// servers respond. The default does nothing.
     fn maintain(&self) -> impl Future<Output = Result<()>> + Send {
         future::ready(Ok(()))
     }
 
-    /// Kills the servers, starts them again under the same address, and returns once they answer.
+    /// Kills the servers, restarts them at the same address, and returns once they respond.
     fn restart(&self, data: Data) -> impl Future<Output = Result<()>> + Send {
         let _ = data;
         missing::<Self, _>("restart")
     }
 }
 
-/// What becomes of the servers' data at a [restart](Fixture::restart).
+/// What happens to the servers' data during a [restart](Fixture::restart).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Data {
-    /// All of it is still there.
+    /// All data survives.
     Kept,
-    /// None of it is.
+    /// All data is lost.
     Erased,
 }
 
-async fn missing<F: Fixture, T>(part: &str) -> Result<T> {
-    bail!("{} declares Scope::Servers: its fixture must implement {part}", F::NAME)
+async fn missing<F: Fixture, T>(method: &str) -> Result<T> {
+    bail!("{} declares Scope::Servers: its fixture must implement {method}", F::NAME)
 }

@@ -1,7 +1,7 @@
 //! The suite that every lock backend of this workspace must pass.
 //!
-//! Each property is a promise, stated in one line above one function of [`groups`]. A backend supplies a
-//! [`Fixture`], and a test without libtest's harness that hands it to [`run`]:
+//! Each property tests one guarantee. It is a function in [`groups`], whose doc comment states the guarantee. A backend
+//! implements [`Fixture`], and passes it to [`run`] in a test that doesn't use libtest's harness:
 //!
 //! ```toml
 //! [[test]]
@@ -9,14 +9,14 @@
 //! harness = false
 //! ```
 //!
-//! The whole of its `main` is `lock_conformance::run::<YourFixture>()`.
+//! The test's `main` only calls `lock_conformance::run::<YourFixture>()`.
 //!
-//! Properties that a backend does not promise, according to [`Fixture::CAPABILITIES`], are shown as
-//! ignored, with the reason. If `LOCK_CONFORMANCE_REPORT` names a file, a line of JSON per property is appended to
-//! it. Slow properties only run with `--ignored` or `--include-ignored`.
+//! Properties that don't apply to a backend, according to [`Fixture::CAPABILITIES`], are shown as ignored, with the
+//! reason. If `LOCK_CONFORMANCE_REPORT` is set to a path, a line of JSON per property is appended to that file. Slow
+//! properties only run with `--ignored` or `--include-ignored`.
 //!
-//! The suite is itself tested: [`MemoryServer`] is an honest server to run it on, [`FaultyStore`] makes any store
-//! fail in the ways that networks do, and a test plants bugs, each of which one property must catch.
+//! The suite is itself tested. [`MemoryServer`] is a correct server to run it on, [`FaultyStore`] simulates network
+//! faults, and the `planted-locks` crate injects bugs, each of which one property must catch.
 
 mod any;
 mod common;

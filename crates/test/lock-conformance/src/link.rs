@@ -21,33 +21,34 @@ pub(crate) struct Link {
 
 impl Link {
     pub(crate) fn of(fx: &AnyFixture) -> Self {
-        let address = fx.address().expect("a fixture without an address is given no property with a network");
+        let address = fx.address().expect("the property requires an address");
         let (prefix, urls) = Front::parts(&address);
         let front = Front::of(urls.split(',')).expect("the addresses of servers");
         Self { address: format!("{prefix} {}", front.urls()), front }
     }
 
-    /// Has `locker`, which goes this way, wait for `key`, and returns once it sends nothing more until it is told.
+    /// Starts a wait for `key` on a locker that uses this link. Returns once the waiter has stopped sending requests
+    /// and is waiting for a notification.
     pub(crate) async fn wait(&self, locker: &AnyLocker, key: &Key) -> Waiter {
-        let (before, waiting) = (self.sent(), wait(locker, key.as_str()));
-        eventually("a waiter that says nothing more", 4 * SOON.get(), || async {
+        let (before, waiter) = (self.sent(), wait(locker, key.as_str()));
+        eventually("the waiter to stop sending requests", 4 * SOON.get(), || async {
             let sent = self.sent();
-            // why: silence can only be shown by letting time pass; too short a time hides a fault but invents none
+            // why: only waiting shows that it is idle; too short a time can hide a bug, but not invent one
             time::sleep(Duration::from_millis(500)).await;
             let more = self.sent() - sent;
             if sent > before && more == 0 { Ok(()) } else { Err(format!("{more} bytes in half a second")) }
         })
         .await;
-        waiting
+        waiter
     }
 
     pub(crate) async fn client(&self, fx: &AnyFixture, options: &Options) -> AnyLocker {
-        eventually("a client with a network of its own", SOON.get(), || fx.connect(&self.address, options))
+        eventually("a client to connect through the link", SOON.get(), || fx.connect(&self.address, options))
             .await
     }
 
-    pub(crate) fn each(&self, act: impl Fn(&Proxy)) {
-        self.front.proxies().iter().for_each(act);
+    pub(crate) fn each(&self, action: impl Fn(&Proxy)) {
+        self.front.proxies().iter().for_each(action);
     }
 
     pub(crate) fn sent(&self) -> u64 {

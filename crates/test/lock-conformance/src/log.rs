@@ -1,6 +1,6 @@
-//! What the locks of this process log, kept for tests.
+//! Captures the log output of this process for tests.
 //!
-//! All tests of a program share it, so each looks for a word that only its own lines have: a key, an address.
+//! All tests in a binary share the log, so each must search for text that is unique to it, such as a key or a URL.
 
 use std::{
     io,
@@ -23,17 +23,17 @@ impl io::Write for Writer {
     }
 }
 
-/// Keeps what is logged from now on, by all threads.
+/// Starts capturing the log output of all threads.
 pub fn capture() {
-    static KEPT: Once = Once::new();
-    KEPT.call_once(|| {
-        let kept = tracing_subscriber::fmt().with_writer(|| Writer).finish();
-        tracing::subscriber::set_global_default(kept).expect("nobody else keeps it");
+    static INIT: Once = Once::new();
+    INIT.call_once(|| {
+        let subscriber = tracing_subscriber::fmt().with_writer(|| Writer).finish();
+        tracing::subscriber::set_global_default(subscriber).expect("no other subscriber is installed");
     });
 }
 
-/// Returns the warnings that have this word, such as the address of a server that one test alone has.
-pub fn warnings_containing(word: &str) -> Vec<String> {
+/// Returns the warnings that contain `text`, such as the address of a server that only one test uses.
+pub fn warnings_containing(text: &str) -> Vec<String> {
     let lines = LINES.lock().unwrap_or_else(PoisonError::into_inner);
-    lines.iter().filter(|line| line.contains(" WARN ") && line.contains(word)).cloned().collect()
+    lines.iter().filter(|line| line.contains(" WARN ") && line.contains(text)).cloned().collect()
 }

@@ -1,4 +1,4 @@
-//! A property as a value: its name, what it needs, and how it is tried.
+//! A property's name, its requirements, and the code that runs it.
 
 use std::{any::Any, sync::mpsc};
 
@@ -9,27 +9,27 @@ use tokio::{runtime, time};
 
 use crate::AnyFixture;
 
-/// No property takes longer, so one that does hangs.
-const BOUND: Scaled = Scaled::from_secs(60);
+/// A property that takes longer than this is considered to hang.
+const TIMEOUT: Scaled = Scaled::from_secs(60);
 
-/// One promise, made checkable.
+/// A test of one guarantee.
 #[derive(Debug)]
 pub struct Property {
     group: &'static str,
     name: &'static str,
-    needs: &'static [Need],
+    requirements: &'static [Requirement],
     check: fn(AnyFixture) -> BoxFuture<'static, ()>,
 }
 
-/// What a property cannot be tried without.
+/// A requirement that must be met for a property to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Need {
+pub(crate) enum Requirement {
     /// The backend can wait.
     Waiting,
-    /// Waiters are told, and do not poll.
-    Told,
-    /// Notices reach them.
-    Notices,
+    /// The backend notifies waiters of a release, so they don't poll.
+    Notified,
+    /// The fixture's setup delivers notifications to waiters.
+    Notifications,
     /// The number of round trips of a handoff is known.
     HandoffTrips,
     /// A waiter that doesn't take its turn loses it after a short reservation.
@@ -38,7 +38,7 @@ pub(crate) enum Need {
     Fifo,
     /// Locks are leases on servers, which can be lost.
     Servers,
-    /// A record of the last run is kept.
+    /// The backend stores a run history.
     Runs,
     /// The backend has shared locks.
     Shared,
@@ -46,29 +46,30 @@ pub(crate) enum Need {
     ManyPermits,
     /// The waiters of a semaphore are served in order of arrival.
     FairPermits,
-    /// Whoever asks is told who holds a lock.
+    /// The backend can report who holds a lock.
     Holders,
     /// The servers know who is waiting for a key.
     KnownWaiters,
-    /// What the servers keep is documented.
+    /// The format of the stored data is documented.
     Formats,
-    /// The way to the servers can be broken for one client.
+    /// Network faults can be injected for a single client.
     Network,
-    /// Tokens outlive a restart of the servers with their data.
+    /// Tokens keep increasing after the servers restart with their data.
     TokensWithData,
-    /// Tokens outlive a restart of the servers without their data.
+    /// Tokens keep increasing after the servers restart without their data.
     TokensWithoutData,
-    /// Clients in other processes take part.
+    /// Clients can run in other processes.
     Processes,
-    /// It counts what is on the servers, so no other property may use them meanwhile. Always there.
+    /// The property counts what is on the servers, so it can't share them. This requirement is always met.
     OwnServers,
-    /// The same, and it restarts them or changes their data.
+    /// The property restarts the servers or changes their data, so it can't share them.
     StoppedServers,
-    /// It pauses the servers, so no other property may use them meanwhile. Afterwards, another one can.
+    /// The property pauses the servers, so it can't share them. Another property can reuse them afterwards.
     PausedServers,
-    /// It keeps servers and processors busy, so no other property is tried meanwhile. Always there.
-    Alone,
-    /// It belongs to the full tier, like a test that is marked `#[ignore]`.
+    /// The property puts load on the servers and CPUs, so no other one runs concurrently. This requirement is always
+    /// met.
+    Exclusive,
+    /// The property belongs to the full tier, like a test that is marked `#[ignore]`.
     Slow,
 }
 
@@ -76,60 +77,63 @@ impl Property {
     pub(crate) fn new(
         module: &'static str,
         name: &'static str,
-        needs: &'static [Need],
+        requirements: &'static [Requirement],
         check: fn(AnyFixture) -> BoxFuture<'static, ()>,
     ) -> Self {
         let group = module.rsplit("::").next().expect("a split has a last part");
-        Self { group, name, needs, check }
+        Self { group, name, requirements, check }
     }
 
-    /// Returns the group: what the property is about.
+    /// Returns the name of the property's group.
     #[must_use]
     pub fn group(&self) -> &'static str {
         self.group
     }
 
-    /// Returns the name: what is promised.
+    /// Returns the property's name, which states the guarantee.
     #[must_use]
     pub fn name(&self) -> &'static str {
         self.name
     }
 
-    /// Whether it must be tried with a fixture that nobody else uses.
+    /// Returns whether the property needs its own fixture.
     pub(crate) fn needs_own_servers(&self) -> bool {
-        self.needs.iter().any(|need| matches!(need, Need::OwnServers | Need::StoppedServers))
+        self.requirements
+            .iter()
+            .any(|requirement| matches!(requirement, Requirement::OwnServers | Requirement::StoppedServers))
     }
 
-    /// Whether it needs servers to itself, but leaves them fit for reuse.
+    /// Returns whether the property needs exclusive use of the servers, but leaves them fit for reuse.
     pub(crate) fn borrows_servers(&self) -> bool {
-        self.needs.contains(&Need::PausedServers)
+        self.requirements.contains(&Requirement::PausedServers)
     }
 
-    /// Whether no other property may be tried meanwhile.
-    pub(crate) fn runs_alone(&self) -> bool {
-        self.needs.contains(&Need::Alone)
+    /// Returns whether the property must not run concurrently with any other.
+    pub(crate) fn is_exclusive(&self) -> bool {
+        self.requirements.contains(&Requirement::Exclusive)
     }
 
     /// Returns whether it belongs to the full tier.
     pub(crate) fn is_slow(&self) -> bool {
-        self.needs.contains(&Need::Slow)
+        self.requirements.contains(&Requirement::Slow)
     }
 
     /// Returns why it doesn't apply to the backend of `fixture`, or `None` if it does.
     pub(crate) fn reason_to_skip(&self, fixture: &AnyFixture) -> Option<String> {
-        let reason = self.needs.iter().find_map(|need| need.reason_to_skip(fixture))?;
+        let reason = self.requirements.iter().find_map(|requirement| requirement.reason_to_skip(fixture))?;
         Some(format!("{} {reason}", fixture.name))
     }
 
-    /// Tries it, in a runtime of its own, with the fixture that `start` gives.
+    /// Runs the property in its own runtime, with the fixture that `start` returns.
     ///
     /// # Errors
     ///
-    /// It does not hold: the error says what was promised and what was seen. Or the fixture did not start.
+    /// Returns an error if the fixture doesn't start, or if the property fails. In the latter case, the error states
+    /// what was expected and what was observed.
     ///
     /// # Panics
     ///
-    /// Called within a tokio runtime.
+    /// Panics if it is called within a tokio runtime.
     pub fn check(&self, start: impl Future<Output = Result<AnyFixture>>) -> Result<()> {
         let runtime = runtime::Builder::new_multi_thread()
             .worker_threads(2)
@@ -137,76 +141,80 @@ impl Property {
             .enable_all()
             .build()?;
         let fixture = runtime
-            .block_on(async { time::timeout(BOUND.get(), start).await })
-            .map_err(|_| anyhow!("{TIMED_OUT} the fixture has not started within {BOUND:?}"))??;
-        let (ended, end) = mpsc::channel();
+            .block_on(async { time::timeout(TIMEOUT.get(), start).await })
+            .map_err(|_| anyhow!("{TIMED_OUT} the fixture has not started within {TIMEOUT:?}"))??;
+        let (sender, result) = mpsc::channel();
         let check = (self.check)(fixture.clone());
-        // A task of its own turns a panic into a value, and a channel of threads gives up also when the property has
-        // blocked the whole runtime.
-        runtime.spawn(async move { ended.send(tokio::spawn(check).await) });
-        let end = end.recv_timeout(BOUND.get());
+        // The inner task turns a panic into a value. The channel is synchronous, so that the timeout also works if the
+        // property has blocked the whole runtime.
+        runtime.spawn(async move { sender.send(tokio::spawn(check).await) });
+        let result = result.recv_timeout(TIMEOUT.get());
         runtime.shutdown_background();
-        match end {
+        match result {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(failure)) => bail!("{}", message_of(&*failure.into_panic())),
-            Err(_) => bail!("{TIMED_OUT} it has not ended within {BOUND:?}"),
+            Ok(Err(failure)) => bail!("{}", panic_message(&*failure.into_panic())),
+            Err(_) => bail!("{TIMED_OUT} the property did not complete within {TIMEOUT:?}"),
         }
     }
 }
 
-impl Need {
+impl Requirement {
     fn reason_to_skip(self, fixture: &AnyFixture) -> Option<&'static str> {
         let Capabilities { scope, waiting, tokens, runs, shared, max_permits, .. } = fixture.capabilities;
         let has_many_permits: bool = max_permits > Permit::MAX_SLOTS;
-        let (met, reason) = match self {
+        let (is_met, reason) = match self {
             Self::Waiting => (waiting != Waiting::Never, "cannot wait"),
-            Self::Told => (matches!(waiting, Waiting::Notified | Waiting::Fifo), "is not told of releases"),
-            Self::Notices => (fixture.has_notices, "lets no notice through"),
+            Self::Notified => {
+                (matches!(waiting, Waiting::Notified | Waiting::Fifo), "doesn't notify waiters of releases")
+            }
+            Self::Notifications => (fixture.has_notifications, "doesn't deliver notifications"),
             Self::Reservations => (fixture.reservation.is_some(), "doesn't reserve a key for a waiter"),
             Self::HandoffTrips => {
                 (fixture.handoff_trips.is_some(), "doesn't limit the round trips of a handoff")
             }
-            Self::Fifo => (waiting == Waiting::Fifo, "promises waiters no order"),
+            Self::Fifo => (waiting == Waiting::Fifo, "doesn't guarantee the order of waiters"),
             Self::Servers => (scope == Scope::Servers, "has no servers: its locks cannot be lost"),
-            Self::Runs => (runs, "keeps no record of runs"),
+            Self::Runs => (runs, "doesn't store a run history"),
             Self::Shared => (shared, "has no shared locks"),
             Self::ManyPermits => (has_many_permits, "has no permit queue"),
             Self::FairPermits => (
                 waiting == Waiting::Fifo || (has_many_permits && scope == Scope::Servers),
-                "promises waiters no order",
+                "doesn't guarantee the order of waiters",
             ),
-            Self::Holders => (fixture.tells_holders, "does not tell who holds a lock"),
+            Self::Holders => (fixture.lists_holders, "can't report who holds a lock"),
             Self::KnownWaiters => (!fixture.is_register, "stores nothing about waiters"),
-            Self::Formats => (fixture.format.is_some(), "has no table of names"),
-            // The addresses of several clusters are as many words.
+            Self::Formats => (fixture.format.is_some(), "has no documented storage format"),
+            // An address with several clusters has one word per cluster.
             Self::Network => {
                 let address = fixture.address().filter(|_| scope == Scope::Servers);
                 (
                     address.is_some_and(|text| text.split(' ').count() == 2),
-                    "has no servers behind one network",
+                    "doesn't use a single cluster of servers",
                 )
             }
-            Self::TokensWithData => (tokens != TokenOrder::Locker, "promises token order per locker only"),
+            Self::TokensWithData => {
+                (tokens != TokenOrder::Locker, "only guarantees token order within a locker")
+            }
             Self::TokensWithoutData if !fixture.grants_without_data() => {
-                (false, "grants nothing without the servers' data")
+                (false, "doesn't grant locks after data loss")
             }
             Self::TokensWithoutData => {
-                (tokens == TokenOrder::ServerData, "promises no token order without the servers' data")
+                (tokens == TokenOrder::ServerData, "doesn't guarantee token order after data loss")
             }
             Self::Processes if scope != Scope::Process => {
                 (fixture.address().is_some(), "has its servers in the test process")
             }
-            Self::Processes => (false, "excludes within one process only"),
-            Self::OwnServers | Self::Alone | Self::Slow => (true, ""),
+            Self::Processes => (false, "only works within one process"),
+            Self::OwnServers | Self::Exclusive | Self::Slow => (true, ""),
             Self::StoppedServers | Self::PausedServers => {
-                (fixture.may_stop(), "was given servers, which are not ours to stop")
+                (fixture.may_stop(), "uses external servers, which the suite must not stop")
             }
         };
-        (!met).then_some(reason)
+        (!is_met).then_some(reason)
     }
 }
 
-fn message_of(panic: &(dyn Any + Send)) -> &str {
+fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a panic without a message")
 }

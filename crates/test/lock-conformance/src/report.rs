@@ -1,4 +1,4 @@
-//! The outcomes of a run as lines of JSON, for those who gather the runs of many backends.
+//! Writes the outcomes of a run as lines of JSON, so that xtask can combine the runs of several backends.
 
 use std::{env, fs::OpenOptions, io::Write, path::PathBuf, time::Duration};
 
@@ -9,14 +9,14 @@ use crate::Property;
 
 const FILE: &str = "LOCK_CONFORMANCE_REPORT";
 
-/// How a property fared.
+/// The result of one property.
 pub(crate) enum Outcome {
     Passed,
     Failed(String),
     Skipped(String),
 }
 
-/// The file to report to, if one is wanted.
+/// The report file, if one was requested.
 pub(crate) struct Report(Option<PathBuf>);
 
 impl Report {
@@ -46,7 +46,7 @@ impl Report {
             "reason": reason,
             "millis": took.as_millis() as u64,
         });
-        // One write of a whole line to a file opened for appending: lines of several writers do not mix.
+        // Appending the whole line in a single write keeps the lines of concurrent writers from interleaving.
         let file = OpenOptions::new().create(true).append(true).open(path);
         file.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()))
             .with_context(|| format!("{FILE}: cannot append to {}", path.display()))

@@ -20,35 +20,39 @@ use crate::{
 
 /// Runs the suite as a test that takes the arguments of libtest.
 ///
-/// It must be the whole of `main`: the suite runs the same program again where a property needs other processes.
+/// `main` must do nothing else, because the suite runs the same binary again when a property needs other processes.
 #[must_use]
 pub fn run<F: Fixture>() -> ExitCode {
     if let Ok(address) = env::var(agent::ADDRESS) {
         return agent::serve::<F>(&address);
     }
-    run_all(Kind {
+    run_all(FixtureKind {
         name: F::NAME,
-        at_once: F::CONCURRENCY,
+        concurrency: F::CONCURRENCY,
         start: || Box::pin(async { F::start().await.map(AnyFixture::new) }),
     })
 }
 
 /// What all fixtures of one backend have in common.
-struct Kind {
+struct FixtureKind {
     name: &'static str,
-    at_once: usize,
+    concurrency: usize,
     start: fn() -> BoxFuture<'static, Result<AnyFixture>>,
 }
 
 // Not generic, so that it is compiled with this crate, and not with each backend's test.
-fn run_all(kind: Kind) -> ExitCode {
+fn run_all(kind: FixtureKind) -> ExitCode {
     let mut arguments = Arguments::from_args();
-    arguments.test_threads.get_or_insert(kind.at_once);
-    let suite =
-        Arc::new(Suite { kind, shared: OnceLock::new(), turns: RwLock::new(()), report: Report::from_env() });
-    // Those that run alone come last, so that the others need not all end in between.
+    arguments.test_threads.get_or_insert(kind.concurrency);
+    let suite = Arc::new(Suite {
+        kind,
+        shared: OnceLock::new(),
+        exclusive: RwLock::new(()),
+        report: Report::from_env(),
+    });
+    // Exclusive properties come last, because each of them has to wait for all running properties to finish.
     let mut properties = properties();
-    properties.sort_by_key(Property::runs_alone);
+    properties.sort_by_key(Property::is_exclusive);
     let mut trials: Vec<Trial> =
         properties.into_iter().map(|property| Suite::trial(&suite, property)).collect();
     // libtest-mimic accepts only one filter, so several are separated by commas.
@@ -62,17 +66,17 @@ fn run_all(kind: Kind) -> ExitCode {
         trials.retain(|trial| filters.split(',').any(|filter| trial.name().contains(filter)));
     }
     let conclusion = libtest_mimic::run(&arguments, trials);
-    // The shared servers are stopped here, before the process ends.
+    // This stops the shared servers before the process exits.
     drop(suite);
     conclusion.exit_code()
 }
 
-/// What the properties of one run share. Nothing is started before a property asks for it.
+/// The state that the properties of one run share. Servers are only started when a property needs them.
 struct Suite {
-    kind: Kind,
+    kind: FixtureKind,
     shared: OnceLock<Result<Shared>>,
-    /// Written by a property that runs alone, and read by all others.
-    turns: RwLock<()>,
+    /// An exclusive property holds the write lock, and every other property holds a read lock.
+    exclusive: RwLock<()>,
     report: Report,
 }
 
@@ -110,22 +114,23 @@ impl Suite {
         if let Some(reason) = property.reason_to_skip(&shared.fixture) {
             return Outcome::Skipped(reason);
         }
-        let (_alone, _beside) = if property.runs_alone() {
-            (self.turns.write().ok(), None)
+        let (_write_guard, _read_guard) = if property.is_exclusive() {
+            (self.exclusive.write().ok(), None)
         } else {
-            (None, self.turns.read().ok())
+            (None, self.exclusive.read().ok())
         };
-        // In one process all clients are clones of one locker, which one property may close, and starting costs
-        // nothing.
-        let is_own = property.needs_own_servers() || shared.fixture.capabilities.scope == Scope::Process;
-        let checked = if is_own {
+        // With an in-process backend, all clients are clones of one locker, which a property may close. Starting
+        // another fixture also costs nothing there.
+        let needs_own_fixture =
+            property.needs_own_servers() || shared.fixture.capabilities.scope == Scope::Process;
+        let result = if needs_own_fixture {
             property.check((self.kind.start)())
         } else if property.borrows_servers() {
             self.check_on_spare_servers(property, shared)
         } else {
             property.check(async { Ok(shared.fixture.clone()) })
         };
-        match checked {
+        match result {
             Ok(()) => Outcome::Passed,
             Err(error) => Outcome::Failed(format!("{error:#}")),
         }

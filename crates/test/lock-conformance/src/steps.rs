@@ -1,4 +1,4 @@
-//! The steps that properties are made of. Each says, when it fails, what was promised and what was seen.
+//! The helpers that properties are built from. A helper that fails reports what it expected and what it observed.
 
 use std::{
     future::{Future, poll_fn},
@@ -17,113 +17,118 @@ use tokio::{runtime, task, time};
 use crate::AnyFixture;
 pub(crate) use crate::common::*;
 
-/// How much later than its lease ends a dead holder's key may be taken.
+/// How long after its lease has expired the key of a dead holder may take to become available.
 pub(crate) const GRACE: Scaled = Scaled::from_secs(2);
 
-/// The TTL of [`brief`] options.
+/// The TTL of [`short_ttl`] options.
 pub(crate) const TTL: Scaled = Scaled::from_secs(2);
 
-/// Options for properties that do not wait for the end of a lease.
-pub(crate) fn patient() -> Options {
+/// Options for properties that don't wait for a lease to expire.
+pub(crate) fn long_ttl() -> Options {
     Options::default().with_ttl(scaled(Duration::from_secs(30)))
 }
 
-/// Options for properties that do.
-pub(crate) fn brief() -> Options {
+/// Options for properties that wait for a lease to expire.
+pub(crate) fn short_ttl() -> Options {
     options_with_ttl(TTL.get())
 }
 
 /// Options with which a client neither renews nor polls for a long time, so a waiter depends on being notified.
-pub(crate) fn quiet() -> Options {
-    patient().with_ttl(30 * SOON.get())
+pub(crate) fn very_long_ttl() -> Options {
+    long_ttl().with_ttl(30 * SOON.get())
 }
 
-/// A key that nothing else uses.
+/// Returns a key that nothing else uses.
 pub(crate) fn fresh_key() -> Key {
     let number: u64 = rand::rng().random();
     Key::new(&format!("conformance-{number:016x}")).expect("a short key")
 }
 
-/// A fresh client with [`patient`] options.
+/// Connects a new client with [`long_ttl`] options.
 pub(crate) async fn client(fx: &AnyFixture) -> AnyLocker {
-    client_with(fx, &patient()).await
+    client_with(fx, &long_ttl()).await
 }
 
-/// A fresh client.
+/// Connects a new client with `options`.
 pub(crate) async fn client_with(fx: &AnyFixture, options: &Options) -> AnyLocker {
-    let connected = repeated(|| fx.locker(options)).await;
+    let connected = with_retries(|| fx.locker(options)).await;
     connected.unwrap_or_else(|error| panic!("a fresh client with {options:?}: {error:?}"))
 }
 
-/// Servers on a busy machine may not answer within a brief request timeout, so a transient error is tried again, as
-/// users are told to do.
-pub(crate) async fn repeated<T, F: Future<Output = Result<T>>>(call: impl Fn() -> F) -> Result<T> {
-    let begun = Instant::now();
+/// Retries `call` after transient errors, as users are advised to. On a busy machine, the servers may not respond
+/// within a short request timeout.
+pub(crate) async fn with_retries<T, F: Future<Output = Result<T>>>(call: impl Fn() -> F) -> Result<T> {
+    let start = Instant::now();
     loop {
         match call().await {
-            Err(error) if error.is_transient() && begun.elapsed() < 4 * SOON.get() => {}
+            Err(error) if error.is_transient() && start.elapsed() < 4 * SOON.get() => {}
             outcome => return outcome,
         }
     }
 }
 
-/// Takes a key that must be free. A try that failed since the machine is busy is repeated, as its users are told to do,
-/// and what it left may have the key for a moment.
+/// Acquires a key that must be free. If the attempt fails because the machine is busy, it is retried, as users are
+/// advised to do. The failed attempt may keep the key locked until it is cleaned up.
 pub(crate) async fn take(locker: &AnyLocker, key: &Key) -> LockGuard {
     match locker.try_lock(key.as_str()).await {
         Ok(Some(guard)) => guard,
         Ok(None) => panic!("{key:?} must be free, but is held"),
         Err(error) if error.is_transient() => take_within(SOON.get(), locker, key).await,
-        Err(error) => panic!("{key:?} must be free, but a try failed: {error:?}"),
+        Err(error) => panic!("{key:?} must be free, but an attempt failed: {error:?}"),
     }
 }
 
-/// Tries for a key that must be held.
+/// Asserts that `try_lock` finds `key` held.
 pub(crate) async fn assert_held(locker: &AnyLocker, key: &Key) {
-    let tried = locker.try_lock(key.as_str()).await;
-    assert!(matches!(tried, Ok(None)), "{key:?} must be held, so a try must be refused; it gave {tried:?}");
+    let attempt = locker.try_lock(key.as_str()).await;
+    assert!(
+        matches!(attempt, Ok(None)),
+        "{key:?} must be held, so an attempt must be rejected; it returned {attempt:?}"
+    );
 }
 
-/// Acquires a key, by waiting if the backend can, else by trying.
+/// Acquires a key, by waiting if the backend supports that, and otherwise by polling.
 pub(crate) async fn acquire(locker: &AnyLocker, key: &Key) -> LockGuard {
     if locker.capabilities().waiting != Waiting::Never {
         let acquired = locker.lock(key.as_str()).await;
-        return acquired.unwrap_or_else(|error| panic!("a wait for {key:?} must end in a lock: {error:?}"));
+        return acquired.unwrap_or_else(|error| panic!("a wait for {key:?} must succeed: {error:?}"));
     }
     loop {
-        let tried = locker.try_lock(key.as_str()).await;
-        match tried.unwrap_or_else(|error| panic!("a try for {key:?}: {error:?}")) {
+        let attempt = locker.try_lock(key.as_str()).await;
+        match attempt.unwrap_or_else(|error| panic!("an attempt on {key:?}: {error:?}")) {
             Some(guard) => return guard,
             None => time::sleep(Duration::from_millis(1)).await,
         }
     }
 }
 
-/// Takes a key that must become free within `bound`.
-pub(crate) async fn take_within(bound: Duration, locker: &AnyLocker, key: &Key) -> LockGuard {
-    eventually(&format!("{key:?} to be free"), bound, || async {
-        let tried = locker.try_lock(key.as_str()).await;
-        tried.map_err(|error| format!("a try failed: {error:?}"))?.ok_or_else(|| "it is held".to_owned())
+/// Acquires a key that must become free within `timeout`.
+pub(crate) async fn take_within(timeout: Duration, locker: &AnyLocker, key: &Key) -> LockGuard {
+    eventually(&format!("{key:?} to be free"), timeout, || async {
+        let attempt = locker.try_lock(key.as_str()).await;
+        attempt
+            .map_err(|error| format!("an attempt failed: {error:?}"))?
+            .ok_or_else(|| "it is held".to_owned())
     })
     .await
 }
 
-/// Gives back a lock that must be held until now.
+/// Releases a lock that must still be held.
 pub(crate) async fn release(guard: LockGuard) {
     let key = guard.key().clone();
-    guard.release().await.unwrap_or_else(|error| panic!("the lock on {key:?} was held until now: {error:?}"));
+    guard.release().await.unwrap_or_else(|error| panic!("the lock on {key:?} must still be held: {error:?}"));
 }
 
-/// How much there is for `key` on the servers.
+/// Returns the number of records, queue entries and subscriptions that the servers have for `key`.
 pub(crate) async fn traces(fx: &AnyFixture, key: &Key) -> usize {
     fx.traces(key)
         .await
         .unwrap_or_else(|error| panic!("the fixture must count the traces of {key:?}: {error:#}"))
 }
 
-/// Waits until nothing is left of `key`.
-pub(crate) async fn assert_no_traces(fx: &AnyFixture, key: &Key, bound: Duration) {
-    eventually(&format!("no trace of {key:?}"), bound, || async {
+/// Waits until the servers have no records, queue entries or subscriptions for `key`.
+pub(crate) async fn assert_no_traces(fx: &AnyFixture, key: &Key, timeout: Duration) {
+    eventually(&format!("no trace of {key:?}"), timeout, || async {
         match traces(fx, key).await {
             0 => Ok(()),
             left => Err(format!("{left} left")),
@@ -132,7 +137,7 @@ pub(crate) async fn assert_no_traces(fx: &AnyFixture, key: &Key, bound: Duration
     .await;
 }
 
-/// Drops `future` after its `polls`-th poll; `None` if it was not done by then.
+/// Polls `future` at most `polls` times, and then drops it. Returns `None` if it hasn't completed by then.
 pub(crate) async fn dropped_after<T>(polls: usize, future: impl Future<Output = T>) -> Option<T> {
     let mut future = pin!(future);
     let mut polled = 0;
@@ -146,10 +151,10 @@ pub(crate) async fn dropped_after<T>(polls: usize, future: impl Future<Output = 
     .await
 }
 
-/// Blocks on `future` in a runtime of its own, of one thread, and drops the runtime. Its lockers work in the background
-/// there too, as in a process of their own.
+/// Runs `future` in a new single-threaded runtime, and then drops the runtime. Lockers that the future creates also run
+/// their background tasks there, as if they were in a separate process.
 ///
-/// What blocks the thread there blocks all that runs in that runtime, and nothing else.
+/// Blocking that thread stalls everything in that runtime, and nothing else.
 pub(crate) fn in_own_runtime<T: Send>(future: impl Future<Output = T> + Send) -> T {
     let run = || {
         let runtime = runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -175,7 +180,7 @@ pub(crate) async fn start_waiting<T: Send + 'static>(
     tokio::spawn(wait)
 }
 
-/// A hold whose runtime has ended, so that nobody renews it and nobody can release it.
+/// Acquires `key` in a runtime that then shuts down, so that the lock is not renewed and can't be released.
 pub(crate) fn orphan(fx: &AnyFixture, options: &Options, key: &Key) -> LockGuard {
     in_own_runtime(async { take(&client_with(fx, options).await, key).await })
 }

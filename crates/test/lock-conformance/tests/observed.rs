@@ -1,5 +1,5 @@
-//! The suite on the honest server in memory, with locks that are observed. And of whatever happens there, each acquire
-//! and each hold ends once.
+//! Runs the suite on the in-memory server with an observer, and checks that the end of every acquire and of every held
+//! lock is reported exactly once.
 
 use std::{
     process::ExitCode,
@@ -15,20 +15,21 @@ use lock_core::{
 
 struct ObservedFixture(MemoryServer);
 
-/// What has begun and not yet ended, and how much there was in all.
+/// The numbers of acquires in progress, of held locks, and of acquires in total.
 #[derive(Debug)]
 struct Count {
     acquires: AtomicI64,
     holds: AtomicI64,
-    all: AtomicI64,
+    total: AtomicI64,
 }
 
-static COUNT: Count = Count { acquires: AtomicI64::new(0), holds: AtomicI64::new(0), all: AtomicI64::new(0) };
+static COUNT: Count =
+    Count { acquires: AtomicI64::new(0), holds: AtomicI64::new(0), total: AtomicI64::new(0) };
 
 impl Observer for &'static Count {
     fn acquire_began(&self, _: &Key) {
         self.acquires.fetch_add(1, Relaxed);
-        self.all.fetch_add(1, Relaxed);
+        self.total.fetch_add(1, Relaxed);
     }
 
     fn acquire_ended(&self, acquire: &AcquireEnd<'_>) {
@@ -88,8 +89,12 @@ impl Fixture for ObservedFixture {
 
 fn main() -> ExitCode {
     let code = lock_conformance::run::<ObservedFixture>();
-    let Count { acquires, holds, all } = &COUNT;
-    println!("{} acquires were observed", all.load(Relaxed));
-    assert_eq!((acquires.load(Relaxed), holds.load(Relaxed)), (0, 0), "acquires and holds without an end");
+    let Count { acquires, holds, total } = &COUNT;
+    println!("{} acquires were observed", total.load(Relaxed));
+    assert_eq!(
+        (acquires.load(Relaxed), holds.load(Relaxed)),
+        (0, 0),
+        "the end of every acquire and lock must be reported"
+    );
     code
 }

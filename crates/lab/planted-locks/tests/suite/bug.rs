@@ -1,188 +1,196 @@
-//! The bugs, and which property catches each.
+//! The injected bugs, and the property that catches each of them.
 
 use planted_locks::Mistake;
 
-/// A mistake that lock libraries make, or could.
+/// A bug that lock libraries have, or could have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Bug {
-    /// One of the small lock that does without lock-core's machinery.
-    Small(Mistake),
+    /// A bug in the minimal lock, which doesn't use `Leased` from lock-core.
+    Minimal(Mistake),
     CheckThenAct,
-    ReleaseThatIsAlwaysFine,
+    ReleaseAlwaysSucceeds,
     OneOwnerForAllAttempts,
     Reentrant,
     BusyIsAnError,
     NoUndoOnCancel,
     NoUndoAfterTimeout,
     NoReleaseOnDrop,
-    UndoThatNobodyAwaits,
+    UndoNotAwaited,
     WaiterLeftOnTheServer,
-    WaiterThatIsNotWoken,
+    WaiterNotWoken,
     LastComeFirstServed,
-    WaitingThatIsDenied,
-    UndoOfTheFirstHundred,
+    WaitingNotDeclared,
+    OnlyFirstHundredUndone,
     OthersWaitForUndos,
     NoRenewal,
-    NoLoginAfterTheFirst,
-    RenewalOfTheFirstHundred,
-    RenewalThatCreates,
-    LeaseLongerThanAskedFor,
+    NoReauthentication,
+    OnlyFirstHundredRenewed,
+    RenewalRecreatesLock,
+    LeaseLongerThanRequested,
     RandomToken,
-    TokenThatEndsWithTheLease,
+    TokenResetOnExpiry,
     TokenWithoutClock,
     CaseFolded,
     PathFolded,
     LineEndTrimmed,
     NumberTrimmed,
-    VerifyFromMemory,
+    VerifyWithoutRequest,
     TaskLeftRunning,
     ConnectionLeftOpen,
 }
 
-/// A bug, the property that must catch it, and a part of what the property must say.
-pub(crate) struct Plant {
+/// A bug, the property that must catch it, and a substring of the expected failure message.
+pub(crate) struct Case {
     pub(crate) bug: Bug,
     pub(crate) caught_by: &'static str,
-    pub(crate) because: &'static str,
+    pub(crate) message: &'static str,
 }
 
-const fn plant(bug: Bug, caught_by: &'static str, because: &'static str) -> Plant {
-    Plant { bug, caught_by, because }
+const fn case(bug: Bug, caught_by: &'static str, message: &'static str) -> Case {
+    Case { bug, caught_by, message }
 }
 
-pub(crate) const PLANTS: &[Plant] = &[
-    plant(Bug::CheckThenAct, "exclusion::clients_never_overlap", "two tasks held"),
-    plant(
-        Bug::Small(Mistake::TwoClaimsInABatch),
-        "many::each_of_many_tries_at_once_has_its_own_answer",
-        "was granted to two tries",
+pub(crate) const CASES: &[Case] = &[
+    case(Bug::CheckThenAct, "exclusion::clients_never_overlap", "two tasks held"),
+    case(
+        Bug::Minimal(Mistake::TwoClaimsInABatch),
+        "many::concurrent_attempts_get_independent_results",
+        "was granted to two attempts",
     ),
-    plant(
-        Bug::Small(Mistake::ReleaseWithoutOwner),
+    case(
+        Bug::Minimal(Mistake::ReleaseWithoutOwner),
         "release::a_stale_release_frees_nothing",
-        "must leave the hold of the successor",
+        "must not affect the successor",
     ),
-    plant(Bug::ReleaseThatIsAlwaysFine, "release::a_release_after_loss_says_so", "must fail as Lost"),
-    plant(
+    case(Bug::ReleaseAlwaysSucceeds, "release::releasing_a_lost_lock_fails", "must fail as Lost"),
+    case(
         Bug::OneOwnerForAllAttempts,
-        "cancellation::the_undo_of_a_dropped_try_leaves_the_next_hold",
-        "was freed by the undo of a dropped try",
+        "cancellation::cleanup_does_not_release_the_next_lock",
+        "was freed by the cleanup of a dropped attempt",
     ),
-    plant(Bug::Reentrant, "exclusion::locks_are_not_reentrant", "must be held, so a try must be refused"),
-    plant(
-        Bug::Small(Mistake::ReleaseTiedToFuture),
-        "cancellation::a_release_dropped_at_any_poll_still_frees",
+    case(
+        Bug::Reentrant,
+        "exclusion::locks_are_not_reentrant",
+        "must be held, so an attempt must be rejected",
+    ),
+    case(
+        Bug::Minimal(Mistake::ReleaseTiedToFuture),
+        "cancellation::a_release_dropped_at_any_poll_still_frees_the_key",
         "no trace",
     ),
-    plant(Bug::BusyIsAnError, "busy::busy_is_a_value", "must give Ok(None)"),
-    plant(Bug::NoUndoOnCancel, "cancellation::a_try_dropped_at_any_poll_leaves_nothing", "no trace"),
-    plant(Bug::UndoOfTheFirstHundred, "short_timeouts::those_who_gave_up_leave_nothing", "to be free"),
-    plant(
+    case(Bug::BusyIsAnError, "busy::try_lock_returns_none_for_a_held_key", "must return Ok(None)"),
+    case(Bug::NoUndoOnCancel, "cancellation::a_try_lock_dropped_at_any_poll_leaves_nothing", "no trace"),
+    case(Bug::OnlyFirstHundredUndone, "short_timeouts::cancelled_acquires_leave_nothing", "to be free"),
+    case(
         Bug::OthersWaitForUndos,
-        "short_timeouts::the_patient_keep_their_share_of_a_locker",
-        "must get its share",
+        "short_timeouts::cancelled_acquires_do_not_starve_other_callers",
+        "must not be starved",
     ),
-    plant(Bug::NoUndoAfterTimeout, "cancellation::a_late_grant_to_a_try_out_of_time_is_undone", "no trace"),
-    plant(Bug::NoReleaseOnDrop, "release::a_dropped_guard_frees", "to be free"),
-    plant(Bug::UndoThatNobodyAwaits, "release::close_waits_for_background_releases", "after close nothing"),
-    plant(
-        Bug::WaiterLeftOnTheServer,
-        "cancellation::a_waiter_dropped_at_any_poll_leaves_nothing",
-        "no trace",
+    case(Bug::NoUndoAfterTimeout, "cancellation::a_grant_after_a_timeout_is_cleaned_up", "no trace"),
+    case(Bug::NoReleaseOnDrop, "release::a_dropped_guard_frees_the_key", "to be free"),
+    case(Bug::UndoNotAwaited, "release::close_waits_for_background_releases", "after close nothing"),
+    case(Bug::WaiterLeftOnTheServer, "cancellation::a_waiter_dropped_at_any_poll_leaves_nothing", "no trace"),
+    case(Bug::WaiterNotWoken, "handoff::a_release_wakes_the_waiter", "a handoff: it must complete"),
+    case(Bug::LastComeFirstServed, "fifo::waiters_are_served_in_order_of_arrival", "in order of arrival"),
+    case(
+        Bug::WaitingNotDeclared,
+        "capabilities::all_clients_declare_the_documented_capabilities",
+        "the documented capabilities",
     ),
-    plant(Bug::WaiterThatIsNotWoken, "handoff::a_release_wakes_the_waiter", "a hand-over: it must end"),
-    plant(Bug::LastComeFirstServed, "fifo::waiters_are_served_in_order_of_arrival", "in order of arrival"),
-    plant(Bug::WaitingThatIsDenied, "capabilities::all_clients_say_the_same", "the documented capabilities"),
-    plant(Bug::WaitingThatIsDenied, "capabilities::it_waits_as_declared", "must fail as Unsupported"),
-    plant(Bug::CheckThenAct, "permits::no_more_hold_permits_than_there_are", "two held the permit"),
-    plant(Bug::NumberTrimmed, "permits::as_many_as_there_are_permits_get_one", "a wait for a permit"),
-    plant(
+    case(
+        Bug::WaitingNotDeclared,
+        "capabilities::waiting_is_supported_as_declared",
+        "must fail as Unsupported",
+    ),
+    case(Bug::CheckThenAct, "permits::holders_never_exceed_the_permit_count", "two tasks held the permit"),
+    case(Bug::NumberTrimmed, "permits::every_permit_can_be_acquired", "a wait for a permit"),
+    case(
         Bug::LastComeFirstServed,
         "permits::waiters_for_permits_are_served_in_order_of_arrival",
         "in order of arrival",
     ),
-    plant(Bug::NoRenewal, "lease::renewal_outlives_ten_leases", "must be held for ever"),
-    plant(Bug::NoLoginAfterTheFirst, "maintenance::maintenance_costs_no_lock", "was lost"),
-    plant(Bug::RenewalOfTheFirstHundred, "many::one_locker_holds_a_thousand_keys", "must be held for longer"),
-    plant(
-        Bug::Small(Mistake::RenewalAfterRelease),
+    case(Bug::NoRenewal, "lease::a_renewed_lock_outlives_ten_ttls", "must be held forever"),
+    case(Bug::NoReauthentication, "maintenance::locks_survive_maintenance", "was lost"),
+    case(Bug::OnlyFirstHundredRenewed, "many::one_locker_holds_a_thousand_keys", "must be held for longer"),
+    case(
+        Bug::Minimal(Mistake::RenewalAfterRelease),
         "lease::nothing_is_renewed_after_a_release",
         "must not follow the release",
     ),
-    plant(
-        Bug::LeaseLongerThanAskedFor,
-        "crash::a_holder_without_a_runtime_is_succeeded",
-        "it must end within",
+    case(
+        Bug::LeaseLongerThanRequested,
+        "crash::a_lock_expires_after_its_runtime_shuts_down",
+        "it must complete within",
     ),
-    plant(
-        Bug::Small(Mistake::DeadlineWithoutAnswer),
+    case(
+        Bug::Minimal(Mistake::DeadlineWithoutAnswer),
         "lease::a_loss_is_seen_by_the_deadline_when_servers_freeze",
-        "was still believed in",
+        "was still considered held",
     ),
-    plant(Bug::RenewalThatCreates, "lease::a_renewal_creates_no_key", "must not create"),
-    plant(
-        Bug::Small(Mistake::ValidityFromReply),
-        "lease::a_lease_counts_from_the_sending",
-        "is believed in for",
+    case(Bug::RenewalRecreatesLock, "lease::a_renewal_does_not_recreate_a_deleted_lock", "must not create"),
+    case(
+        Bug::Minimal(Mistake::ValidityFromReply),
+        "lease::a_lease_starts_when_the_request_is_sent",
+        "is considered valid for",
     ),
-    plant(Bug::RandomToken, "tokens::tokens_grow_from_client_to_client", "must be larger"),
-    plant(Bug::TokenThatEndsWithTheLease, "tokens::tokens_grow_past_the_end_of_a_lease", "must be larger"),
-    plant(Bug::TokenWithoutClock, "tokens::tokens_grow_past_a_restart_without_data", "must be larger"),
-    plant(Bug::CaseFolded, "names::different_names_are_different_locks", "A\" must be free, but is held"),
-    plant(Bug::PathFolded, "names::different_names_are_different_locks", "a/b\" must be free, but is held"),
-    plant(
+    case(Bug::RandomToken, "tokens::tokens_increase_across_clients", "must be larger"),
+    case(Bug::TokenResetOnExpiry, "tokens::tokens_increase_after_a_lease_expires", "must be larger"),
+    case(Bug::TokenWithoutClock, "tokens::tokens_increase_after_a_restart_without_data", "must be larger"),
+    case(Bug::CaseFolded, "names::different_names_are_different_locks", "A\" must be free, but is held"),
+    case(Bug::PathFolded, "names::different_names_are_different_locks", "a/b\" must be free, but is held"),
+    case(
         Bug::LineEndTrimmed,
         "names::different_names_are_different_locks",
         "\\n\" must be free, but is held",
     ),
-    plant(
-        Bug::Small(Mistake::LossByTask),
-        "lease::a_starved_holder_sees_its_loss_at_its_first_question",
-        "must see the loss at its first question",
+    case(
+        Bug::Minimal(Mistake::LossByTask),
+        "lease::a_starved_holder_sees_its_loss_on_the_first_check",
+        "must see the loss on its first check",
     ),
-    plant(Bug::Small(Mistake::LossRevived), "lease::a_loss_is_final", "must not be held again"),
-    plant(
-        Bug::Small(Mistake::LossNotTold),
+    case(Bug::Minimal(Mistake::LossRevived), "lease::a_loss_is_final", "must not be held again"),
+    case(
+        Bug::Minimal(Mistake::LossNotTold),
         "run::run_stops_the_work_on_loss",
         "run of work whose lock is lost",
     ),
-    plant(
-        Bug::Small(Mistake::TryThatWaits),
-        "busy::a_try_does_not_wait",
-        "a try for a held key: it must end",
+    case(
+        Bug::Minimal(Mistake::TryThatWaits),
+        "busy::try_lock_does_not_wait",
+        "an attempt on a held key: it must complete",
     ),
-    plant(
-        Bug::Small(Mistake::WaitThatBlocksTheThread),
-        "timeouts::a_short_timeout_is_kept",
-        "a wait of 200 ms: it must end",
+    case(
+        Bug::Minimal(Mistake::WaitThatBlocksTheThread),
+        "timeouts::a_short_timeout_is_honored",
+        "a wait of 200 ms: it must complete",
     ),
-    plant(
-        Bug::Small(Mistake::OptionsUnchecked),
-        "options::impossible_options_are_refused",
+    case(
+        Bug::Minimal(Mistake::OptionsUnchecked),
+        "options::invalid_options_are_rejected",
         "must fail as InvalidInput",
     ),
-    plant(Bug::VerifyFromMemory, "verify::verify_tells_a_loss", "must fail as Lost"),
-    plant(Bug::TaskLeftRunning, "leaks::no_trace_and_no_task_is_left", "tasks left"),
-    plant(Bug::ConnectionLeftOpen, "leaks::no_connection_is_left", "connections, 0 before"),
+    case(Bug::VerifyWithoutRequest, "verify::verify_reports_a_loss", "must fail as Lost"),
+    case(Bug::TaskLeftRunning, "leaks::no_trace_and_no_task_is_left", "tasks left"),
+    case(Bug::ConnectionLeftOpen, "leaks::no_connection_is_left", "connections, 0 before"),
 ];
 
-/// What a bug is planted in; each is sound without it.
+/// The lock implementation that a bug is injected into. Each is correct without the bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Soil {
-    /// A store under lock-core's machinery.
+pub(crate) enum Implementation {
+    /// A `LeaseStore` that is wrapped in `Leased`.
     Store,
-    /// Such a store whose waiters queue.
+    /// The same store, with a queue for waiters.
     Queue,
-    /// The lock of [`planted_locks`].
-    Small,
+    /// The minimal lock of [`planted_locks`].
+    Minimal,
 }
 
 impl Bug {
-    pub(crate) fn soil(self) -> Soil {
+    pub(crate) fn implementation(self) -> Implementation {
         match self {
-            Self::LastComeFirstServed => Soil::Queue,
-            Self::Small(_) => Soil::Small,
-            _ => Soil::Store,
+            Self::LastComeFirstServed => Implementation::Queue,
+            Self::Minimal(_) => Implementation::Minimal,
+            _ => Implementation::Store,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The server in memory, with clients that have a bug.
+//! A fixture with an in-memory server, whose clients can have an injected bug.
 
 use std::{
     collections::HashMap,
@@ -17,51 +17,53 @@ use lock_core::{
 use parking_lot::Mutex;
 
 use crate::{
-    bug::{Bug, Soil},
+    bug::{Bug, Implementation},
     store::{BuggyStore, Queue},
 };
 
-/// What the clients share, as if the server kept it.
+/// State that all clients share, as if the server stored it.
 #[derive(Default)]
-pub(crate) struct Kept {
-    /// Counters of tokens, each with the end of its lease.
+pub(crate) struct SharedState {
+    /// The token counter of each key, and the time at which its lease expires.
     pub(crate) counters: Mutex<HashMap<Key, (u64, BootInstant)>>,
-    /// The tickets of those who wait, if they are to be served in order.
+    /// The waiters' tickets, if waiters are served in order.
     pub(crate) queue: Option<Queue>,
-    /// Whether the servers want another login.
+    /// Whether maintenance has taken place, after which clients must authenticate again.
     pub(crate) maintained: AtomicBool,
 }
 
-pub(crate) struct Planted {
+pub(crate) struct BuggyFixture {
     server: MemoryServer,
-    kept: Arc<Kept>,
+    shared: Arc<SharedState>,
     bug: Option<Bug>,
-    soil: Soil,
+    implementation: Implementation,
 }
 
-impl Planted {
-    pub(crate) fn new(bug: Option<Bug>, soil: Soil) -> Self {
-        let kept = Kept { queue: (soil == Soil::Queue).then(Queue::default), ..Kept::default() };
-        Self { server: MemoryServer::default(), kept: Arc::new(kept), bug, soil }
+impl BuggyFixture {
+    pub(crate) fn new(bug: Option<Bug>, implementation: Implementation) -> Self {
+        let shared = SharedState {
+            queue: (implementation == Implementation::Queue).then(Queue::default),
+            ..SharedState::default()
+        };
+        Self { server: MemoryServer::default(), shared: Arc::new(shared), bug, implementation }
     }
 }
 
-impl Fixture for Planted {
+impl Fixture for BuggyFixture {
     const NAME: &'static str = "planted";
     const CAPABILITIES: Capabilities =
         Capabilities::new(Scope::Servers, Waiting::Notified, TokenOrder::ServerData);
 
     async fn start() -> Result<Self> {
-        Ok(Self::new(None, Soil::Store))
+        Ok(Self::new(None, Implementation::Store))
     }
 
     async fn locker(&self, options: &Options) -> lock_core::Result<AnyLocker> {
-        if self.soil == Soil::Small {
-            let mistake =
-                self.bug.and_then(|bug| if let Bug::Small(mistake) = bug { Some(mistake) } else { None });
-            return planted_locks::connect(self.server.clone(), options, mistake);
+        if self.implementation == Implementation::Minimal {
+            let bug = self.bug.and_then(|bug| if let Bug::Minimal(bug) = bug { Some(bug) } else { None });
+            return planted_locks::connect(self.server.clone(), options, bug);
         }
-        let store = BuggyStore::new(MemoryStore::new(&self.server), Arc::clone(&self.kept), self.bug);
+        let store = BuggyStore::new(MemoryStore::new(&self.server), Arc::clone(&self.shared), self.bug);
         Ok(AnyLocker::new(Locker::new(Leased::new(store, options)?)))
     }
 
@@ -89,14 +91,14 @@ impl Fixture for Planted {
     }
 
     async fn maintain(&self) -> Result<()> {
-        self.kept.maintained.store(true, Ordering::SeqCst);
+        self.shared.maintained.store(true, Ordering::SeqCst);
         Ok(())
     }
 
     async fn restart(&self, data: Data) -> Result<()> {
         self.server.restart(data);
         if data == Data::Erased {
-            self.kept.counters.lock().clear();
+            self.shared.counters.lock().clear();
         }
         Ok(())
     }

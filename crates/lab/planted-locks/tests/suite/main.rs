@@ -1,4 +1,5 @@
-//! Bugs planted on purpose: each must turn one property red, for the right reason, and the suite green without it.
+//! Tests the conformance suite with injected bugs. Each bug must make one property fail for the expected reason, and
+//! the property must pass without the bug.
 
 mod bug;
 mod fixture;
@@ -11,40 +12,41 @@ use libtest_mimic::{Arguments, Trial};
 use lock_conformance::{AnyFixture, Property, properties};
 use test_cluster::timing::is_timeout;
 
-use bug::{Bug, PLANTS, Plant, Soil};
-use fixture::Planted;
+use bug::{Bug, CASES, Case, Implementation};
+use fixture::BuggyFixture;
 
 fn main() -> ExitCode {
-    // The panics of properties are expected here, and are told apart below.
+    // Properties are expected to panic here, and `check` examines their messages.
     panic::set_hook(Box::new(|_| {}));
     let mut arguments = Arguments::from_args();
     arguments.test_threads.get_or_insert(8);
-    let trials = PLANTS.iter().map(|plant| {
-        let name = format!("{:?} is caught by {}", plant.bug, plant.caught_by);
-        Trial::test(name, || check(plant).map_err(|error| format!("{error:#}").into()))
+    let trials = CASES.iter().map(|case| {
+        let name = format!("{:?} is caught by {}", case.bug, case.caught_by);
+        Trial::test(name, || check(case).map_err(|error| format!("{error:#}").into()))
     });
     libtest_mimic::run(&arguments, trials.collect()).exit_code()
 }
 
-fn check(plant: &Plant) -> Result<()> {
-    let property = find(plant.caught_by)?;
-    attempt(&property, None, plant.bug.soil()).context("without the bug the property must hold")?;
-    let Err(caught) = attempt(&property, Some(plant.bug), plant.bug.soil()) else {
+fn check(case: &Case) -> Result<()> {
+    let property = find(case.caught_by)?;
+    run_property(&property, None, case.bug.implementation())
+        .context("without the bug the property must hold")?;
+    let Err(caught) = run_property(&property, Some(case.bug), case.bug.implementation()) else {
         bail!("the bug was not caught");
     };
     let reason = format!("{caught:#}");
-    ensure!(reason.contains(plant.because), "expected {:?} as the reason, got: {reason}", plant.because);
+    ensure!(reason.contains(case.message), "expected {:?} as the reason, got: {reason}", case.message);
     let is_safety_failure: bool =
-        ["exclusion::", "tokens::"].iter().any(|group| plant.caught_by.starts_with(group));
+        ["exclusion::", "tokens::"].iter().any(|group| case.caught_by.starts_with(group));
     ensure!(!(is_safety_failure && is_timeout(&reason)), "test-all would retry this failure: {reason}");
     Ok(())
 }
 
-fn attempt(property: &Property, planted: Option<Bug>, soil: Soil) -> Result<()> {
-    property.check(async { Ok(AnyFixture::new(Planted::new(planted, soil))) })
+fn run_property(property: &Property, bug: Option<Bug>, implementation: Implementation) -> Result<()> {
+    property.check(async { Ok(AnyFixture::new(BuggyFixture::new(bug, implementation))) })
 }
 
 fn find(name: &str) -> Result<Property> {
-    let named = |property: &Property| format!("{}::{}", property.group(), property.name()) == name;
-    properties().into_iter().find(named).with_context(|| format!("there is no property {name}"))
+    let has_name = |property: &Property| format!("{}::{}", property.group(), property.name()) == name;
+    properties().into_iter().find(has_name).with_context(|| format!("there is no property {name}"))
 }

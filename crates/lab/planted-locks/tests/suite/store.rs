@@ -1,4 +1,4 @@
-//! A client of the server in memory with a bug.
+//! A client of the in-memory server with an injected bug.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -18,26 +18,26 @@ use parking_lot::Mutex;
 use rand::RngExt;
 use tokio::time;
 
-use crate::{bug::Bug, fixture::Kept};
+use crate::{bug::Bug, fixture::SharedState};
 
-/// An attempt given up later than this has run out of time; one given up earlier was dropped.
-const OUT_OF_TIME: Duration = Duration::from_millis(600);
+/// An attempt that is abandoned after this long has timed out. If it is abandoned earlier, it was cancelled.
+const TIMEOUT_THRESHOLD: Duration = Duration::from_millis(600);
 
 pub(crate) struct BuggyStore {
     store: MemoryStore,
-    kept: Arc<Kept>,
+    shared: Arc<SharedState>,
     bug: Option<Bug>,
-    /// How long the attempts took that ended without an answer.
-    given_up: Mutex<HashMap<OwnerId, Duration>>,
-    /// The keys of undos that are under way, for a bug that shows when they arrive late.
-    late_undos: Mutex<Vec<Key>>,
-    /// The owners whose leases are renewed, for a bug that renews but a few.
+    /// The duration of each attempt that was abandoned without a response.
+    abandoned: Mutex<HashMap<OwnerId, Duration>>,
+    /// The keys whose cleanup is in flight, for a bug that only shows if the cleanup is delayed.
+    delayed_undos: Mutex<Vec<Key>>,
+    /// The owners whose leases are renewed, for a bug that only renews some leases.
     renewed: Mutex<HashSet<OwnerId>>,
     name: String,
 }
 
 impl BuggyStore {
-    pub(crate) fn new(store: MemoryStore, kept: Arc<Kept>, bug: Option<Bug>) -> Self {
+    pub(crate) fn new(store: MemoryStore, shared: Arc<SharedState>, bug: Option<Bug>) -> Self {
         let name = format!("{:x}", rand::rng().random::<u64>());
         match bug {
             Some(Bug::TaskLeftRunning) => drop(tokio::spawn(future::pending::<()>())),
@@ -46,10 +46,10 @@ impl BuggyStore {
         }
         Self {
             store,
-            kept,
+            shared,
             bug,
-            given_up: Mutex::default(),
-            late_undos: Mutex::default(),
+            abandoned: Mutex::default(),
+            delayed_undos: Mutex::default(),
             renewed: Mutex::default(),
             name,
         }
@@ -83,18 +83,18 @@ impl BuggyStore {
         }
     }
 
-    fn token(&self, claim: &Claim, honest: FencingToken) -> FencingToken {
+    fn token(&self, claim: &Claim, correct: FencingToken) -> FencingToken {
         let now = BootInstant::now();
-        let mut counters = self.kept.counters.lock();
+        let mut counters = self.shared.counters.lock();
         let counter = counters.entry(claim.key().clone()).or_insert((0, BootInstant::NEVER));
         match self.bug {
             Some(Bug::RandomToken) => return FencingToken::new(rand::rng().random_range(1..1 << 40)),
-            Some(Bug::TokenThatEndsWithTheLease) => {
+            Some(Bug::TokenResetOnExpiry) => {
                 let last = if counter.1 > now { counter.0 } else { 0 };
                 *counter = (last + 1, claim.started().after(claim.ttl()));
             }
             Some(Bug::TokenWithoutClock) => counter.0 += 1,
-            _ => return honest,
+            _ => return correct,
         }
         FencingToken::new(counter.0)
     }
@@ -103,25 +103,25 @@ impl BuggyStore {
 impl LeaseStore for BuggyStore {
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = self.store.capabilities();
-        if self.kept.queue.is_some() {
+        if self.shared.queue.is_some() {
             capabilities.waiting = Waiting::Fifo;
         }
-        if self.has(Bug::WaitingThatIsDenied) {
+        if self.has(Bug::WaitingNotDeclared) {
             capabilities.waiting = Waiting::Never;
         }
         capabilities
     }
 
     async fn acquire(&self, claim: &Claim) -> Result<AcquireReply> {
-        if self.has(Bug::OthersWaitForUndos) && !self.given_up.lock().is_empty() {
+        if self.has(Bug::OthersWaitForUndos) && !self.abandoned.lock().is_empty() {
             // why: this is the bug: every caller waits until the cancelled attempts are cleaned up
             time::sleep(Duration::from_secs(1)).await;
             // Only after the wait, so that a caller who is cancelled during it doesn't spare the others.
-            self.given_up.lock().clear();
+            self.abandoned.lock().clear();
         }
-        let given_up = GivenUp { store: self, claim: Some(claim), sent: BootInstant::now() };
+        let in_flight = InFlight { store: self, claim: Some(claim), sent: BootInstant::now() };
         let (key, owner, mut ttl) = (self.key(claim), self.owner(claim), claim.ttl());
-        if self.has(Bug::LeaseLongerThanAskedFor) {
+        if self.has(Bug::LeaseLongerThanRequested) {
             ttl *= 10;
         }
         let overwrites: bool = self.has(Bug::CheckThenAct) && !self.is_held(&key).await?;
@@ -136,9 +136,9 @@ impl LeaseStore for BuggyStore {
             table.acquire(&key, &owner, ttl)
         };
         let reply: AcquireReply = self.store.server().call(write).await?;
-        given_up.answered();
-        let late_undos = mem::take(&mut *self.late_undos.lock());
-        for key in late_undos {
+        in_flight.complete();
+        let delayed_undos = mem::take(&mut *self.delayed_undos.lock());
+        for key in delayed_undos {
             let owner = self.name.clone();
             self.store.server().call(move |table| table.release(&key, &owner)).await?;
         }
@@ -147,7 +147,7 @@ impl LeaseStore for BuggyStore {
                 Ok(AcquireReply::Granted { token: self.token(claim, token), ttl })
             }
             AcquireReply::Busy { .. } if self.has(Bug::BusyIsAnError) => {
-                Err(Error::new(ErrorKind::Unavailable, "the key is held by another"))
+                Err(Error::new(ErrorKind::Unavailable, "the key is held by another client"))
             }
             busy => Ok(busy),
         }
@@ -155,15 +155,15 @@ impl LeaseStore for BuggyStore {
 
     async fn renew(&self, claim: &Claim) -> Result<Renewal> {
         let (key, owner, ttl) = (self.key(claim), self.owner(claim), claim.ttl());
-        let few = self.has(Bug::RenewalOfTheFirstHundred) && {
+        let is_over_limit = self.has(Bug::OnlyFirstHundredRenewed) && {
             let mut renewed = self.renewed.lock();
             !renewed.contains(&claim.owner()) && (renewed.len() == 100 || !renewed.insert(claim.owner()))
         };
-        let is_refused = self.has(Bug::NoLoginAfterTheFirst) && self.kept.maintained.load(Ordering::SeqCst);
-        if self.has(Bug::NoRenewal) || few || is_refused {
+        let is_rejected = self.has(Bug::NoReauthentication) && self.shared.maintained.load(Ordering::SeqCst);
+        if self.has(Bug::NoRenewal) || is_over_limit || is_rejected {
             return future::pending().await;
         }
-        let creates = self.has(Bug::RenewalThatCreates);
+        let creates = self.has(Bug::RenewalRecreatesLock);
         let renewed = self.store.server().call(move |table| {
             if creates {
                 table.acquire(&key, &owner, ttl);
@@ -176,29 +176,29 @@ impl LeaseStore for BuggyStore {
     async fn release(&self, claim: &Claim) -> Result<Released> {
         let (key, owner) = (self.key(claim), self.owner(claim));
         let released = self.store.server().call(move |table| table.release(&key, &owner)).await?;
-        Ok(if self.has(Bug::ReleaseThatIsAlwaysFine) { Released::Freed } else { released })
+        Ok(if self.has(Bug::ReleaseAlwaysSucceeds) { Released::Freed } else { released })
     }
 
     async fn undo(&self, claim: &Claim) -> Result<()> {
-        let given_up = self.given_up.lock().get(&claim.owner()).copied();
-        let forgotten = match (self.bug, given_up) {
-            (Some(Bug::NoUndoOnCancel), Some(after)) => after < OUT_OF_TIME,
-            (Some(Bug::NoUndoAfterTimeout), Some(after)) => after >= OUT_OF_TIME,
-            (Some(Bug::UndoOfTheFirstHundred), Some(_)) => self.given_up.lock().len() > 100,
+        let abandoned = self.abandoned.lock().get(&claim.owner()).copied();
+        let is_skipped = match (self.bug, abandoned) {
+            (Some(Bug::NoUndoOnCancel), Some(after)) => after < TIMEOUT_THRESHOLD,
+            (Some(Bug::NoUndoAfterTimeout), Some(after)) => after >= TIMEOUT_THRESHOLD,
+            (Some(Bug::OnlyFirstHundredUndone), Some(_)) => self.abandoned.lock().len() > 100,
             (Some(Bug::NoReleaseOnDrop), None) => true,
             _ => false,
         };
-        if forgotten {
+        if is_skipped {
             return Ok(());
         }
         if self.has(Bug::OneOwnerForAllAttempts) {
-            // `GivenUp` has already queued the cleanup, so that the bug doesn't depend on when this task runs.
+            // `InFlight` has already queued the cleanup, so that the bug doesn't depend on when this task runs.
             return Ok(());
         }
-        if self.has(Bug::UndoThatNobodyAwaits) {
+        if self.has(Bug::UndoNotAwaited) {
             let (server, key, owner) = (self.store.server().clone(), self.key(claim), self.owner(claim));
             tokio::spawn(async move {
-                // why: this is the bug: a release that nobody awaits
+                // why: this is the bug: the release is never awaited
                 time::sleep(Duration::from_secs(60)).await;
                 server.call(move |table| table.release(&key, &owner)).await
             });
@@ -208,7 +208,7 @@ impl LeaseStore for BuggyStore {
     }
 
     async fn verify(&self, claim: &Claim) -> Result<bool> {
-        if self.has(Bug::VerifyFromMemory) {
+        if self.has(Bug::VerifyWithoutRequest) {
             return Ok(true);
         }
         let (key, owner) = (self.key(claim), self.owner(claim));
@@ -218,36 +218,36 @@ impl LeaseStore for BuggyStore {
 
 impl WaitingStore for BuggyStore {
     async fn lock(&self, acquirer: &Acquirer<'_, Self>) -> Result<LockGuard> {
-        let mut bell = self.store.server().subscribe(acquirer.key());
+        let mut subscription = self.store.server().subscribe(acquirer.key());
         match self.bug {
             Some(Bug::WaiterLeftOnTheServer) => mem::forget(self.store.server().subscribe(acquirer.key())),
-            Some(Bug::WaiterThatIsNotWoken) => {
+            Some(Bug::WaiterNotWoken) => {
                 return acquirer.wait(&mut self.listener(acquirer.key())).await;
             }
             _ => {}
         }
-        if let Some(queue) = &self.kept.queue {
-            let ticket = Ticket::draw(queue, acquirer.key());
+        if let Some(queue) = &self.shared.queue {
+            let ticket = Ticket::enqueue(queue, acquirer.key());
             let is_reversed: bool = self.has(Bug::LastComeFirstServed);
             // Every waiter is the last when it arrives, so the reversed order is only decided once the key is free.
             while (is_reversed && self.is_held(acquirer.key()).await?) || !ticket.is_next(is_reversed) {
                 // why: a bounded poll of a condition
                 time::sleep(Duration::from_millis(1)).await;
             }
-            return acquirer.wait(&mut bell).await;
+            return acquirer.wait(&mut subscription).await;
         }
-        acquirer.wait(&mut bell).await
+        acquirer.wait(&mut subscription).await
     }
 }
 
-/// The tickets of those who wait, each for a key.
+/// The waiters' tickets, each with the key that it waits for.
 pub(crate) type Queue = Arc<Mutex<Vec<(Key, u64)>>>;
 
-/// A place in the queue, until it is dropped.
+/// A position in the queue. Dropping the ticket leaves the queue.
 struct Ticket(Queue, (Key, u64));
 
 impl Ticket {
-    fn draw(queue: &Queue, key: &Key) -> Self {
+    fn enqueue(queue: &Queue, key: &Key) -> Self {
         let ticket = (key.clone(), rand::rng().random());
         queue.lock().push(ticket.clone());
         Self(Arc::clone(queue), ticket)
@@ -267,26 +267,26 @@ impl Drop for Ticket {
     }
 }
 
-/// Writes down an attempt that is dropped before it was answered.
-struct GivenUp<'a> {
+/// Records an attempt as abandoned if it is dropped before its response arrives.
+struct InFlight<'a> {
     store: &'a BuggyStore,
     claim: Option<&'a Claim>,
     sent: BootInstant,
 }
 
-impl GivenUp<'_> {
-    fn answered(mut self) {
+impl InFlight<'_> {
+    fn complete(mut self) {
         self.claim = None;
     }
 }
 
-impl Drop for GivenUp<'_> {
+impl Drop for InFlight<'_> {
     fn drop(&mut self) {
         if let Some(claim) = self.claim {
             let took = BootInstant::now().since(self.sent);
-            self.store.given_up.lock().insert(claim.owner(), took);
+            self.store.abandoned.lock().insert(claim.owner(), took);
             if self.store.has(Bug::OneOwnerForAllAttempts) {
-                self.store.late_undos.lock().push(self.store.key(claim));
+                self.store.delayed_undos.lock().push(self.store.key(claim));
             }
         }
     }

@@ -8,8 +8,8 @@ use tokio::{process::Command, runtime::Runtime};
 
 use crate::{
     AnyFixture, Fixture,
-    agent::{ADDRESS, BOUND},
-    steps::{client, fresh_key, patient, release, repeated, take, within},
+    agent::{ADDRESS, TIMEOUT},
+    steps::{client, fresh_key, long_ttl, release, take, with_retries, within},
 };
 
 /// The environment variable that contains the scenario and the key, as JSON.
@@ -33,13 +33,13 @@ impl Scenario {
         let successor: AnyLocker = client(fx).await;
         for _ in 0..RUNS {
             let key: Key = fresh_key();
-            let mut process = Command::new(env::current_exe().expect("the path of the test program"));
+            let mut process = Command::new(env::current_exe().expect("the path of the test binary"));
             process
                 .env(ADDRESS, fx.address().expect("the property requires an address"))
                 .env(SCENARIO, serde_json::to_string(&(self, key.as_str())).expect("a scenario is JSON"))
                 .kill_on_drop(true);
-            let status = within("a short-lived process", BOUND.get(), process.status()).await;
-            assert!(status.expect("the test program can be run again").success(), "{self:?} did not run");
+            let status = within("a short-lived process", TIMEOUT.get(), process.status()).await;
+            assert!(status.expect("the test binary can be run again").success(), "{self:?} did not run");
             release(take(&successor, &key).await).await;
         }
     }
@@ -49,8 +49,8 @@ impl Scenario {
 pub(super) fn run_if_requested<F: Fixture>(address: &str) -> Option<ExitCode> {
     let (scenario, key): (Scenario, String) =
         serde_json::from_str(&env::var(SCENARIO).ok()?).expect("the test passes a scenario and a key");
-    let options = patient();
-    let connecting = repeated(|| F::connect(address, &options));
+    let options = long_ttl();
+    let connecting = with_retries(|| F::connect(address, &options));
     match scenario {
         Scenario::FailingWork => Runtime::new().expect("a runtime").block_on(async {
             let locker: AnyLocker = connecting.await.expect("the process connects");

@@ -1,34 +1,37 @@
-//! Busy: that another holds a key is an answer, not an error, and it comes at once.
+//! Busy keys: `try_lock` reports a held key immediately, and not as an error.
 
 use crate::{AnyFixture, steps::*};
 
 properties! {
-    busy_is_a_value,
-    a_try_does_not_wait,
-    refused_tries_leave_nothing,
+    try_lock_returns_none_for_a_held_key,
+    try_lock_does_not_wait,
+    rejected_attempts_leave_nothing,
 }
 
-/// A try for a key that another client holds gives `Ok(None)`, and then the other way round.
-async fn busy_is_a_value(fx: &AnyFixture) {
-    let (key, one, other) = (fresh_key(), client(fx).await, client(fx).await);
-    for (holder, rival) in [(&one, &other), (&other, &one)] {
+/// `try_lock` returns `Ok(None)` if another client holds the key. This is checked in both directions.
+async fn try_lock_returns_none_for_a_held_key(fx: &AnyFixture) {
+    let (key, locker, other) = (fresh_key(), client(fx).await, client(fx).await);
+    for (holder, contender) in [(&locker, &other), (&other, &locker)] {
         let guard = take(holder, &key).await;
-        let tried = rival.try_lock(key.as_str()).await;
-        assert!(matches!(tried, Ok(None)), "a try for a held key must give Ok(None); it gave {tried:?}");
+        let attempt = contender.try_lock(key.as_str()).await;
+        assert!(
+            matches!(attempt, Ok(None)),
+            "an attempt on a held key must return Ok(None); it returned {attempt:?}"
+        );
         release(guard).await;
     }
 }
 
-/// A try for a held key returns long before the holder's lease could end.
-async fn a_try_does_not_wait(fx: &AnyFixture) {
+/// `try_lock` on a held key returns long before the holder's lease could expire.
+async fn try_lock_does_not_wait(fx: &AnyFixture) {
     let (key, holder, other) = (fresh_key(), client(fx).await, client(fx).await);
     let guard = take(&holder, &key).await;
-    within("a try for a held key", SOON.get(), assert_held(&other, &key)).await;
+    within("an attempt on a held key", SOON.get(), assert_held(&other, &key)).await;
     release(guard).await;
 }
 
-/// Refused tries leave nothing beside the hold that refused them.
-async fn refused_tries_leave_nothing(fx: &AnyFixture) {
+/// Attempts on a held key don't leave anything behind on the servers.
+async fn rejected_attempts_leave_nothing(fx: &AnyFixture) {
     let (key, holder, other) = (fresh_key(), client(fx).await, client(fx).await);
     let guard = take(&holder, &key).await;
     let before = traces(fx, &key).await;
@@ -36,7 +39,7 @@ async fn refused_tries_leave_nothing(fx: &AnyFixture) {
         assert_held(&other, &key).await;
     }
     let after = traces(fx, &key).await;
-    assert_eq!(after, before, "twenty refused tries must leave as many traces as there were");
+    assert_eq!(after, before, "rejected attempts must not change the number of traces");
     release(guard).await;
     release(take(&other, &key).await).await;
 }

@@ -1,4 +1,4 @@
-//! Capabilities: what a backend says of itself is what is seen.
+//! Capabilities: a backend behaves as it declares.
 
 use std::time::Duration;
 
@@ -8,14 +8,14 @@ use tokio::time;
 use crate::{AnyFixture, steps::*};
 
 properties! {
-    all_clients_say_the_same,
-    it_waits_as_declared,
-    it_can_be_lost_as_declared,
-    traces_are_seen,
+    all_clients_declare_the_documented_capabilities,
+    waiting_is_supported_as_declared,
+    locks_expire_as_declared,
+    the_fixture_counts_traces,
 }
 
 /// Every client of a backend, and every clone, declares the capabilities that the fixture expects.
-async fn all_clients_say_the_same(fx: &AnyFixture) {
+async fn all_clients_declare_the_documented_capabilities(fx: &AnyFixture) {
     let locker = client(fx).await;
     let declared = locker.capabilities();
     assert_eq!(declared, fx.capabilities, "a client must declare the documented capabilities");
@@ -23,45 +23,49 @@ async fn all_clients_say_the_same(fx: &AnyFixture) {
     assert_eq!(client(fx).await.capabilities(), declared, "another client must declare the same");
 }
 
-/// A backend that waits has `lock` and `try_lock_for`; one that does not refuses both as unsupported.
-async fn it_waits_as_declared(fx: &AnyFixture) {
+/// A backend that can wait supports `lock` and `try_lock_for`. Any other backend rejects both as unsupported.
+async fn waiting_is_supported_as_declared(fx: &AnyFixture) {
     let (key, locker) = (fresh_key(), client(fx).await);
     let locked = within("lock", SOON.get(), locker.lock(key.as_str())).await;
     if locker.capabilities().waiting == Waiting::Never {
         let error = assert_fails("lock", locked, ErrorKind::Unsupported);
-        assert_eq!(error.effect(), Effect::None, "a refusal has no effect, and must say so: {error:?}");
+        assert_eq!(
+            error.effect(),
+            Effect::None,
+            "a rejected call must report that it had no effect: {error:?}"
+        );
         let waited = within("try_lock_for", SOON.get(), locker.try_lock_for(key.as_str(), SOON.get())).await;
         assert_fails("try_lock_for", waited, ErrorKind::Unsupported);
     } else {
-        release(locked.expect("a declared wait for a free key")).await;
+        release(locked.expect("the backend declares that it can wait")).await;
         let waited = within("try_lock_for", SOON.get(), locker.try_lock_for(key.as_str(), SOON.get())).await;
-        release(waited.expect("a declared wait").expect("the key is free")).await;
+        release(waited.expect("the backend declares that it can wait").expect("the key is free")).await;
     }
     assert_eq!(traces(fx, &key).await, 0, "nothing is left");
 }
 
-/// A lock in one process or on one machine is held for ever; one on servers for its lease, counted down.
-async fn it_can_be_lost_as_declared(fx: &AnyFixture) {
+/// An in-process or single-machine lock never expires. A lock on servers is valid for at most its TTL.
+async fn locks_expire_as_declared(fx: &AnyFixture) {
     let locker = client(fx).await;
     let guard = take(&locker, &fresh_key()).await;
-    let (ttl, remaining) = (patient().check().expect("valid options").ttl(), guard.remaining());
+    let (ttl, remaining) = (long_ttl().check().expect("valid options").ttl(), guard.remaining());
     match locker.capabilities() {
         Capabilities { scope: Scope::Process | Scope::Machine, .. } => {
-            assert_eq!(remaining, Duration::MAX, "a lock that cannot be lost remains for ever");
+            assert_eq!(remaining, Duration::MAX, "a lock that cannot be lost never expires");
             let lost = time::timeout(Duration::from_millis(50), guard.lost()).await;
             assert!(lost.is_err(), "a lock that cannot be lost must not report a loss");
         }
         _ => assert!(
             Duration::ZERO < remaining && remaining <= ttl,
-            "of a lease of {ttl:?} at most all can be left, not {remaining:?}"
+            "the remaining time must be positive and at most {ttl:?}, but is {remaining:?}"
         ),
     }
-    assert!(guard.is_held(), "a fresh hold is held");
+    assert!(guard.is_held(), "a new lock must be held");
     release(guard).await;
 }
 
-/// The fixture sees a hold and its end: without this, no property that counts traces says anything.
-async fn traces_are_seen(fx: &AnyFixture) {
+/// The fixture detects a lock and its release. Otherwise, the properties that count traces would prove nothing.
+async fn the_fixture_counts_traces(fx: &AnyFixture) {
     let (key, locker) = (fresh_key(), client(fx).await);
     assert_eq!(traces(fx, &key).await, 0, "a fresh key has no traces");
     let guard = take(&locker, &key).await;

@@ -1,4 +1,4 @@
-//! Exclusion: one holder of a key at a time, whoever asks.
+//! Mutual exclusion: a key has one holder at a time, across tasks, clients and processes.
 
 use std::{
     sync::{
@@ -22,7 +22,7 @@ properties! {
     processes_never_overlap [Processes],
 }
 
-/// A task that holds a key is refused it like any other, also by a clone of its locker.
+/// A task that holds a key can't acquire it again, even through a clone of its locker.
 async fn locks_are_not_reentrant(fx: &AnyFixture) {
     let (key, locker) = (fresh_key(), client(fx).await);
     let guard = take(&locker, &key).await;
@@ -31,19 +31,19 @@ async fn locks_are_not_reentrant(fx: &AnyFixture) {
     release(guard).await;
 }
 
-/// Many tasks that share one client never hold one key at one time.
+/// Tasks that share a client never hold the same key at the same time.
 async fn tasks_of_one_client_never_overlap(fx: &AnyFixture) {
     let locker = client(fx).await;
     contend(fx, vec![locker; 12]).await;
 }
 
-/// Tasks of several clients never hold one key at one time, and the later one has the larger token.
+/// Tasks of several clients never hold the same key at the same time, and each holder has a larger token than the last.
 async fn clients_never_overlap(fx: &AnyFixture) {
     let clients = [client(fx).await, client(fx).await, client(fx).await, client(fx).await];
     contend(fx, [clients.clone(), clients.clone(), clients].concat()).await;
 }
 
-/// Holders in several processes never hold one key at one time, and the later one has the larger token.
+/// Several processes never hold the same key at the same time, and each holder has a larger token than the last.
 async fn processes_never_overlap(fx: &AnyFixture) {
     let key = fresh_key();
     let mut agents = JoinSet::new();
@@ -51,13 +51,16 @@ async fn processes_never_overlap(fx: &AnyFixture) {
         let (mut agent, key) = (Agent::start(fx, scaled(Duration::from_secs(30))).await, key.clone());
         agents.spawn(async move { agent.contend(&key, 20).await });
     }
-    let mut stays = agents.join_all().await.concat();
-    assert_eq!(stays.len(), 60, "each of three processes enters twenty times");
-    stays.sort_by_key(|stay| stay.entered);
-    for pair in stays.windows(2) {
+    let mut sections = agents.join_all().await.concat();
+    assert_eq!(sections.len(), 60, "each of three processes enters twenty times");
+    sections.sort_by_key(|section| section.entered);
+    for pair in sections.windows(2) {
         let (earlier, later) = (&pair[0], &pair[1]);
-        assert!(earlier.left <= later.entered, "two processes were in at once: {earlier:?} and {later:?}");
-        assert!(earlier.token < later.token, "tokens must grow: {earlier:?}, then {later:?}");
+        assert!(
+            earlier.left <= later.entered,
+            "two processes held the key concurrently: {earlier:?} and {later:?}"
+        );
+        assert!(earlier.token < later.token, "tokens must increase: {earlier:?}, then {later:?}");
     }
 }
 
@@ -67,8 +70,8 @@ async fn contend(fx: &AnyFixture, lockers: Vec<AnyLocker>) {
     assert_no_traces(fx, &key, SOON.get()).await;
 }
 
-/// Has a task for each locker enter `rounds` times a section that loses an update if two are in it at once. Panics if
-/// one is lost, or if a token is not larger than the one before.
+/// Spawns a task for each locker, which executes a critical section `rounds` times. The section loses an update if two
+/// tasks execute it concurrently. Panics if that happens, or if a token is not larger than the previous one.
 pub async fn take_turns(lockers: Vec<AnyLocker>, key: &Key, rounds: u64) {
     let (counter, tokens) = (Arc::new(AtomicU64::new(0)), Arc::new(Mutex::new(Vec::new())));
     let mut tasks = JoinSet::new();
@@ -83,15 +86,18 @@ pub async fn take_turns(lockers: Vec<AnyLocker>, key: &Key, rounds: u64) {
                 task::yield_now().await;
                 time::sleep(Duration::from_micros(100)).await;
                 let replaced = counter.swap(seen + 1, Ordering::Relaxed);
-                assert_eq!(replaced, seen, "two tasks held {key:?} at once: an update was lost");
+                assert_eq!(replaced, seen, "two tasks held {key:?} concurrently: an update was lost");
                 let released = guard.release().await;
-                assert!(released.is_ok(), "two tasks held {key:?} at once: a release gave {released:?}");
+                assert!(
+                    released.is_ok(),
+                    "two tasks held {key:?} concurrently: a release returned {released:?}"
+                );
             }
         });
     }
-    // It hands on the panic of a task.
+    // This propagates the panic of any task.
     tasks.join_all().await;
     assert_eq!(counter.load(Ordering::Relaxed), entries, "each entry counts once");
     let tokens = tokens.lock();
-    assert!(tokens.is_sorted_by(|earlier, later| earlier < later), "tokens must grow: {tokens:?}");
+    assert!(tokens.is_sorted_by(|earlier, later| earlier < later), "tokens must increase: {tokens:?}");
 }

@@ -1,4 +1,4 @@
-//! Order: where it is declared, waiters are served as they came.
+//! Fairness: a backend that declares FIFO order serves waiters in order of arrival.
 
 use lock_core::{AnyLocker, Key, LockGuard, Scope};
 use parking_lot::Mutex;
@@ -9,15 +9,15 @@ use crate::{AnyFixture, handoff::Handoff, steps::*};
 properties! {
     waiters_are_served_in_order_of_arrival [Fifo],
     a_waiter_that_leaves_does_not_change_the_order [Fifo],
-    a_try_does_not_overtake_waiters [Fifo],
-    waiters_of_one_client_are_served_in_their_order [Fifo],
+    try_lock_does_not_overtake_waiters [Fifo],
+    waiters_of_one_client_are_served_in_order [Fifo],
 }
 
-/// Ten waiters get the key in the order in which they came.
+/// Ten waiters get the key in order of arrival.
 async fn waiters_are_served_in_order_of_arrival(fx: &AnyFixture) {
     let (key, holder) = (fresh_key(), client(fx).await);
     let guard = take(&holder, &key).await;
-    let mut queue = Queue::form(fx, &key, 10).await;
+    let mut queue = Queue::new(fx, &key, 10).await;
     queue.assert_served(fx, guard, 0..10).await;
 }
 
@@ -25,36 +25,36 @@ async fn waiters_are_served_in_order_of_arrival(fx: &AnyFixture) {
 async fn a_waiter_that_leaves_does_not_change_the_order(fx: &AnyFixture) {
     let (key, holder) = (fresh_key(), client(fx).await);
     let guard = take(&holder, &key).await;
-    let mut queue = Queue::form(fx, &key, 10).await;
-    for place in [0, 8, 5, 4] {
-        queue.leave(place).await;
+    let mut queue = Queue::new(fx, &key, 10).await;
+    for position in [0, 8, 5, 4] {
+        queue.leave(position).await;
     }
     queue.assert_served(fx, guard, [1, 2, 3, 6, 7, 9]).await;
 }
 
-/// A try after the release does not get the key before those who wait.
-async fn a_try_does_not_overtake_waiters(fx: &AnyFixture) {
+/// A `try_lock` right after the release doesn't get the key ahead of a waiter.
+async fn try_lock_does_not_overtake_waiters(fx: &AnyFixture) {
     let (key, holder, other) = (fresh_key(), client(fx).await, client(fx).await);
     let guard = take(&holder, &key).await;
-    let mut queue = Queue::form(fx, &key, 1).await;
+    let mut queue = Queue::new(fx, &key, 1).await;
     let handoff: Handoff = Handoff::of_lock(fx);
     release(guard).await;
-    let tried = other.try_lock(key.as_str()).await;
+    let attempt = other.try_lock(key.as_str()).await;
     assert!(
-        matches!(tried, Ok(None)),
-        "a waiter is next, so a try must be refused; it gave {tried:?}; {handoff}"
+        matches!(attempt, Ok(None)),
+        "a waiter is next, so an attempt must be rejected; it returned {attempt:?}; {handoff}"
     );
     release(queue.next().await.1).await;
 }
 
-/// Two who wait in one client get the key in the order in which they came, whenever another client has its turn.
-async fn waiters_of_one_client_are_served_in_their_order(fx: &AnyFixture) {
+/// Two waiters of one client get the key in order of arrival, regardless of when another client is served.
+async fn waiters_of_one_client_are_served_in_order(fx: &AnyFixture) {
     let (key, holder, shared, other) = (fresh_key(), client(fx).await, client(fx).await, client(fx).await);
     let guard = take(&holder, &key).await;
     let (before, on_servers) = (traces(fx, &key).await, holder.capabilities().scope == Scope::Servers);
-    let come = async |waiters: usize| {
+    let until_queued = async |waiters: usize| {
         if on_servers {
-            eventually(&format!("{waiters} to have their places"), SOON.get(), || async {
+            eventually(&format!("{waiters} waiters to be queued"), SOON.get(), || async {
                 let traces = traces(fx, &key).await - before;
                 if traces >= waiters { Ok(()) } else { Err(format!("{traces} traces")) }
             })
@@ -68,21 +68,21 @@ async fn waiters_of_one_client_are_served_in_their_order(fx: &AnyFixture) {
         release(guard).await;
     };
     let all = async {
-        // Polled in this order, the first of the client stands before the second.
+        // Polling in this order queues the client's first waiter ahead of its second.
         tokio::join!(
             biased;
             wait("first", &shared),
-            async { come(1).await; wait("second", &shared).await },
-            async { come(1).await; wait("another client's", &other).await },
+            async { until_queued(1).await; wait("second", &shared).await },
+            async { until_queued(1).await; wait("another client's", &other).await },
             async {
-                come(2).await;
+                until_queued(2).await;
                 let handoff: Handoff = Handoff::of_lock(fx);
                 release(guard).await;
                 handoff
             },
         )
     };
-    let (.., handoff) = within("all to be served", SOON.get(), all).await;
+    let (.., handoff) = within("all waiters to be served", SOON.get(), all).await;
     let mut served = served.into_inner();
     assert_eq!(served.len(), 3, "each is served once: {served:?}");
     served.retain(|name| *name != "another client's");
@@ -93,31 +93,31 @@ async fn waiters_of_one_client_are_served_in_their_order(fx: &AnyFixture) {
     );
 }
 
-/// Waiters for one key, numbered in the order in which they came.
+/// Waiters for one key, numbered in order of arrival.
 struct Queue {
     waiters: Vec<JoinHandle<()>>,
     served: mpsc::UnboundedReceiver<(usize, LockGuard)>,
 }
 
 impl Queue {
-    /// Lets `len` waiters queue for `key`, which must be held. Each comes when the one before has its place.
-    async fn form(fx: &AnyFixture, key: &Key, len: usize) -> Self {
+    /// Queues `len` waiters for `key`, which must be held. Each starts once the previous one is queued.
+    async fn new(fx: &AnyFixture, key: &Key, len: usize) -> Self {
         let (sender, served) = mpsc::unbounded_channel();
         let mut waiters = Vec::new();
         let before = traces(fx, key).await;
-        for place in 0..len {
+        for position in 0..len {
             let (sender, locker) = (sender.clone(), client(fx).await);
             let wanted = key.clone();
             let scope = locker.capabilities().scope;
             let wait = async move {
                 let guard = locker.lock(wanted.as_str()).await.expect("a wait in a queue");
-                let _ = sender.send((place, guard));
+                let _ = sender.send((position, guard));
             };
             waiters.push(start_waiting(wait).await);
             if scope == Scope::Servers {
-                eventually(&format!("waiter {place} to have its place"), SOON.get(), || async {
+                eventually(&format!("waiter {position} to be queued"), SOON.get(), || async {
                     let traces = traces(fx, key).await;
-                    if traces == before + place + 1 { Ok(()) } else { Err(format!("{traces} traces")) }
+                    if traces == before + position + 1 { Ok(()) } else { Err(format!("{traces} traces")) }
                 })
                 .await;
             }
@@ -125,29 +125,30 @@ impl Queue {
         Self { waiters, served }
     }
 
-    async fn leave(&mut self, place: usize) {
-        let waiter = &mut self.waiters[place];
+    async fn leave(&mut self, position: usize) {
+        let waiter = &mut self.waiters[position];
         waiter.abort();
         let _ = waiter.await;
     }
 
     async fn next(&mut self) -> (usize, LockGuard) {
-        let served = within("the wait for the next to be served", SOON.get(), self.served.recv()).await;
+        let served =
+            within("the wait for the next waiter to be served", SOON.get(), self.served.recv()).await;
         served.expect("waiters are left")
     }
 
-    /// Releases `guard`, and expects the waiters to get the key in the order of `places`.
+    /// Releases `guard`, and expects the waiters to get the key in the order of `positions`.
     async fn assert_served(
         &mut self,
         fx: &AnyFixture,
         mut guard: LockGuard,
-        places: impl IntoIterator<Item = usize>,
+        positions: impl IntoIterator<Item = usize>,
     ) {
-        for expected in places {
+        for expected in positions {
             let handoff: Handoff = Handoff::of_lock(fx);
             release(guard).await;
-            let (place, next): (usize, LockGuard) = self.next().await;
-            assert_eq!(place, expected, "waiters must be served in order of arrival; {handoff}");
+            let (position, next): (usize, LockGuard) = self.next().await;
+            assert_eq!(position, expected, "waiters must be served in order of arrival; {handoff}");
             guard = next;
         }
         release(guard).await;

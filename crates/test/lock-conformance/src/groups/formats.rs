@@ -1,4 +1,4 @@
-//! Formats: what is kept on servers is documented, later formats are refused, and earlier ones understood.
+//! Storage formats: the stored data is documented, newer formats are rejected, and older formats are understood.
 
 use std::time::Duration;
 
@@ -9,51 +9,52 @@ use tokio::time;
 use crate::{AnyFixture, format::compare, steps::*};
 
 properties! {
-    all_that_is_kept_is_documented [Formats, Waiting, StoppedServers],
-    a_later_format_is_refused [Formats, StoppedServers],
-    a_hold_that_nothing_ends_is_named [Formats, Waiting],
+    all_stored_data_is_documented [Formats, Waiting, StoppedServers],
+    a_newer_format_is_rejected [Formats, StoppedServers],
+    a_lock_without_a_ttl_is_reported [Formats, Waiting],
 }
 
-/// After runs, evictions, refusals and waits, the page on formats has all that is there, and all that it has is there.
-async fn all_that_is_kept_is_documented(fx: &AnyFixture) {
+/// After runs, evictions, rejected attempts and waits, the stored data matches `docs/formats.md` in both directions.
+async fn all_stored_data_is_documented(fx: &AnyFixture) {
     const KEY: &str = "orders/42";
-    let (locker, named) = (client(fx).await, client_with(fx, &patient().with_name("billing")).await);
-    // An undo leaves a mark on some servers.
+    let (locker, named) = (client(fx).await, client_with(fx, &long_ttl().with_name("billing")).await);
+    // On some servers, a cleanup leaves a marker.
     let _ = time::timeout(Duration::from_micros(100), locker.try_lock(KEY)).await;
     if locker.capabilities().runs {
         do_run(&locker, KEY, "1").await;
     }
     acquire_and_evict(&named, KEY).await;
     let guard = named.lock(KEY).await.expect("the key is free");
-    let waiting = wait(&locker, KEY);
+    let waiter = wait(&locker, KEY);
     let address = fx.address().expect("servers have an address");
     let prefix = Front::parts(&address).0;
-    eventually("what the page lists", 2 * SOON.get(), || async {
-        let kept = fx.dump().await.map_err(|error| format!("{error:#}"))?;
-        let kept: Vec<_> =
-            kept.into_iter().map(|(name, value)| (name.replace(prefix, "lock"), value)).collect();
-        compare(fx.format.unwrap_or_default(), &kept, &["undone", "<lease>"])
+    eventually("the stored data to match the documentation", 2 * SOON.get(), || async {
+        let stored = fx.dump().await.map_err(|error| format!("{error:#}"))?;
+        let stored: Vec<_> =
+            stored.into_iter().map(|(name, value)| (name.replace(prefix, "lock"), value)).collect();
+        compare(fx.format.unwrap_or_default(), &stored, &["undone", "<lease>"])
     })
     .await;
     release(guard).await;
-    release(served(waiting).await).await;
+    release(served(waiter).await).await;
 }
 
-/// Whoever meets the number of a later format is told so, and no number means the present one.
-async fn a_later_format_is_refused(fx: &AnyFixture) {
-    fx.set_format(2).await.expect("the fixture writes the number");
-    assert_rejected(fx.locker(&patient()).await, ErrorKind::UnsafeConfig, "format \"2\"");
-    fx.set_format(1).await.expect("the fixture writes the number");
+/// Connecting fails if the servers have a newer format version. A missing version means the current one.
+async fn a_newer_format_is_rejected(fx: &AnyFixture) {
+    fx.set_format(2).await.expect("the fixture writes the format version");
+    assert_rejected(fx.locker(&long_ttl()).await, ErrorKind::UnsafeConfig, "format \"2\"");
+    fx.set_format(1).await.expect("the fixture writes the format version");
     release(take(&client(fx).await, &fresh_key()).await).await;
 }
 
-/// A hold of an earlier version counts. If nothing ends it, those who would wait for ever are told its name.
-async fn a_hold_that_nothing_ends_is_named(fx: &AnyFixture) {
-    let (key, locker) = (fresh_key(), client_with(fx, &brief()).await);
-    let name = fx.copy_hold(&key).await.expect("the fixture makes a hold");
+/// A lock that an older version wrote is respected. If it has no TTL, a waiter gets an error with the lock's name
+/// instead of waiting forever.
+async fn a_lock_without_a_ttl_is_reported(fx: &AnyFixture) {
+    let (key, locker) = (fresh_key(), client_with(fx, &short_ttl()).await);
+    let name = fx.copy_hold(&key).await.expect("the fixture stores a lock");
     assert_held(&locker, &key).await;
-    let refused = within("a wait that would never end", 4 * SOON.get(), locker.lock(key.as_str())).await;
-    assert_rejected(refused, ErrorKind::UnsafeConfig, &name);
-    fx.lose(&key).await.expect("the fixture loses a key");
+    let result = within("a wait for a lock without a TTL", 4 * SOON.get(), locker.lock(key.as_str())).await;
+    assert_rejected(result, ErrorKind::UnsafeConfig, &name);
+    fx.lose(&key).await.expect("the fixture deletes the lock");
     release(take_within(SOON.get(), &locker, &key).await).await;
 }

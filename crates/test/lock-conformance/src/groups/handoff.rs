@@ -1,4 +1,4 @@
-//! Hand-over: the next is told when the key is free.
+//! Handoffs: the next waiter is notified when the key is released.
 
 use std::time::Duration;
 
@@ -11,26 +11,26 @@ use tokio::{task::JoinSet, time};
 
 use crate::{AnyFixture, steps::*};
 
-/// The quickest hand-over to each waiter must take no longer, and on a busy machine ten times what a free key costs
-/// besides. It is far above a push. A waiter that looks now and then has just looked when the key becomes free, so its
-/// hand-overs all take as long as its period.
-const TYPICAL: Duration = Duration::from_millis(200);
+/// The limit for the fastest handoff to each waiter. To allow for a busy machine, the time of ten uncontended
+/// lock/unlock cycles is added. A notification takes far less. A waiter that polls has just polled when the key is
+/// released, so all of its handoffs take a whole polling interval.
+const MAX_HANDOFF: Duration = Duration::from_millis(200);
 
 properties! {
-    a_release_wakes_the_waiter [Told],
-    a_dropped_guard_wakes_the_waiter [Told],
+    a_release_wakes_the_waiter [Notified],
+    a_dropped_guard_wakes_the_waiter [Notified],
     fifty_waiters_all_get_the_key [Waiting],
-    waiters_outlive_an_outage_that_is_shorter_than_a_lease [Told, Servers, PausedServers],
+    waiters_outlive_an_outage_that_is_shorter_than_a_lease [Notified, Servers, PausedServers],
 }
 
-/// After a release a waiter has the key by being told, not by looking now and then, nor at the end of a lease.
+/// After a release, a waiter gets the key through a notification, and not by polling or when the lease expires.
 async fn a_release_wakes_the_waiter(fx: &AnyFixture) {
-    hand_over(fx, async |guard| release(guard).await).await;
+    assert_fast_handoffs(fx, async |guard| release(guard).await).await;
 }
 
-/// After the drop of a guard too.
+/// The same holds if the guard is dropped.
 async fn a_dropped_guard_wakes_the_waiter(fx: &AnyFixture) {
-    hand_over(fx, async |guard| drop(guard)).await;
+    assert_fast_handoffs(fx, async |guard| drop(guard)).await;
 }
 
 /// Fifty waiters for one key all get it, in turn.
@@ -46,11 +46,11 @@ async fn fifty_waiters_all_get_the_key(fx: &AnyFixture) {
     }
     time::sleep(Duration::from_millis(100)).await;
     release(guard).await;
-    within("the waits of fifty", 4 * SOON.get(), waiters.join_all()).await;
+    within("fifty waiters", 4 * SOON.get(), waiters.join_all()).await;
     assert_eq!(traces(fx, &key).await, 0, "after the last release nothing may be left of {key:?}");
 }
 
-/// Ten who have waited for longer than a lease lasts all get the key, though the servers were away for a moment.
+/// Ten waiters that have waited for longer than the TTL all get the key, despite a short outage.
 async fn waiters_outlive_an_outage_that_is_shorter_than_a_lease(fx: &AnyFixture) {
     let (key, holder) = (fresh_key(), client(fx).await);
     let guard = take(&holder, &key).await;
@@ -59,45 +59,45 @@ async fn waiters_outlive_an_outage_that_is_shorter_than_a_lease(fx: &AnyFixture)
         let (waiter, key) = (client_with(fx, &options_with_ttl(2 * TTL.get())).await, key.clone());
         waiters.spawn(async move { release(waiter.lock(key.as_str()).await.expect("the wait")).await });
     }
-    // why: only by then may the last answer to a waiter be as old as a lease
+    // why: only after this time can a waiter's last response be a whole TTL old
     time::sleep(2 * TTL.get()).await;
     fx.pause().await.expect("the fixture pauses its servers");
-    // why: longer than the request timeout, so that looks fail, and shorter than what is left of any lease
+    // why: longer than the request timeout, so that polls fail, and shorter than what is left of any lease
     time::sleep(TTL.get()).await;
     fx.resume().await.expect("the fixture resumes its servers");
     release(guard).await;
-    within("the waits of ten", 4 * SOON.get(), waiters.join_all()).await;
+    within("ten waiters", 4 * SOON.get(), waiters.join_all()).await;
 }
 
-async fn hand_over(fx: &AnyFixture, give_back: impl AsyncFn(LockGuard)) {
-    let (key, one, other) = (fresh_key(), client(fx).await, client(fx).await);
-    let mut guard = take(&one, &key).await;
-    let (mut quickest, mut pairs) = ([Duration::MAX; 2], Vec::new());
+async fn assert_fast_handoffs(fx: &AnyFixture, unlock: impl AsyncFn(LockGuard)) {
+    let (key, locker, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let mut guard = take(&locker, &key).await;
+    let (mut fastest, mut cycles) = ([Duration::MAX; 2], Vec::new());
     for round in 0..20 {
-        let waiter = if round % 2 == 0 { &other } else { &one };
+        let waiter = if round % 2 == 0 { &other } else { &locker };
         let hold = async {
             time::sleep(Duration::from_millis(30)).await;
-            let freed = BootInstant::now();
-            give_back(guard).await;
-            freed
+            let released_at = BootInstant::now();
+            unlock(guard).await;
+            released_at
         };
-        let (freed, (next, got)) =
-            within("a hand-over", SOON.get(), async { tokio::join!(hold, wait(waiter, &key)) }).await;
-        quickest[round % 2] = quickest[round % 2].min(got.since(freed));
+        let (released_at, (next, acquired_at)) =
+            within("a handoff", SOON.get(), async { tokio::join!(hold, wait(waiter, &key)) }).await;
+        fastest[round % 2] = fastest[round % 2].min(acquired_at.since(released_at));
         guard = next;
-        let begun = BootInstant::now();
+        let start = BootInstant::now();
         release(take(waiter, &fresh_key()).await).await;
-        // A waiter is told by the background thread, which all properties of the process keep busy.
-        background_runtime().expect("the background").spawn(async {}).await.expect("an empty task");
-        pairs.push(BootInstant::now().since(begun));
+        // Notifications pass through the background thread, which all properties of the process keep busy.
+        background_runtime().expect("the background runtime").spawn(async {}).await.expect("an empty task");
+        cycles.push(BootInstant::now().since(start));
     }
     release(guard).await;
-    pairs.sort();
-    let pair = pairs[pairs.len() / 2];
+    cycles.sort();
+    let cycle = cycles[cycles.len() / 2];
     assert!(
-        quickest.iter().all(|time| *time < TYPICAL + 10 * pair),
-        "{TIMED_OUT} a waiter must be told of a release; the handoffs to each took {quickest:?} or more, and a \
-         free key {pair:?}"
+        fastest.iter().all(|time| *time < MAX_HANDOFF + 10 * cycle),
+        "{TIMED_OUT} a waiter must be notified of a release; the handoffs to each took {fastest:?} or more, and a \
+         lock/unlock cycle took {cycle:?}"
     );
 }
 

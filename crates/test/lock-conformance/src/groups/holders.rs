@@ -1,4 +1,4 @@
-//! Holders: who has a lock, and what an operator does about it.
+//! Administration: inspecting, listing and evicting the holders of locks.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -12,125 +12,125 @@ use tokio::time;
 use crate::{AnyFixture, steps::*};
 
 properties! {
-    the_holder_of_a_key_is_told [Holders],
+    the_holder_of_a_key_is_reported [Holders],
     waiters_are_counted [Holders, Fifo, Servers],
     all_held_keys_are_listed [Holders],
-    who_is_told_first_never_overlaps [Holders, Servers],
-    a_second_eviction_gives_nothing_back [Holders, Servers],
-    an_eviction_at_once_frees_the_key [Holders, Servers],
+    a_gentle_eviction_causes_no_overlap [Holders, Servers],
+    a_second_eviction_does_not_restore_the_lock [Holders, Servers],
+    an_immediate_eviction_frees_the_key [Holders, Servers],
     an_eviction_spares_later_holders [Holders, Servers],
     a_gentle_eviction_keeps_the_token_and_can_be_escalated [Holders, Servers],
     the_age_of_a_lock_excludes_the_wait [Holders, Waiting, Servers],
-    waiters_that_left_are_not_counted [Holders, Waiting, Notices, Servers, KnownWaiters],
+    waiters_that_left_are_not_counted [Holders, Waiting, Notifications, Servers, KnownWaiters],
     holders_are_listed_by_prefix [Holders],
     an_inspect_only_locker_lists_and_evicts_but_cannot_acquire [Holders, Servers],
 }
 
 async fn holder(locker: &AnyLocker, key: &Key) -> Option<LockHolder> {
     let holder = locker.holder(key.as_str()).await;
-    holder.unwrap_or_else(|error| panic!("the servers must tell who holds {key:?}: {error:?}"))
+    holder.unwrap_or_else(|error| panic!("the servers must report the holder of {key:?}: {error:?}"))
 }
 
 /// Returns the holder that another client sees.
-pub(super) async fn seen(locker: &AnyLocker, key: &Key) -> LockHolder {
-    holder(locker, key).await.unwrap_or_else(|| panic!("{key:?} is held, and nobody is told as its holder"))
+pub(super) async fn current_holder(locker: &AnyLocker, key: &Key) -> LockHolder {
+    holder(locker, key).await.unwrap_or_else(|| panic!("{key:?} is held, but no holder is reported"))
 }
 
 /// Returns the holder once it has stored its identity, which can happen after it has acquired the lock.
-pub(super) async fn identified(locker: &AnyLocker, key: &Key) -> LockHolder {
+pub(super) async fn identified_holder(locker: &AnyLocker, key: &Key) -> LockHolder {
     eventually("the holder's identity", SOON.get(), || async {
-        Some(seen(locker, key).await).filter(|seen| seen.identity.is_some()).ok_or("none")
+        Some(current_holder(locker, key).await).filter(|reported| reported.identity.is_some()).ok_or("none")
     })
     .await
 }
 
 /// Evicts `holder`, which must still hold its lock.
-pub(super) async fn evict(operator: &AnyLocker, holder: &LockHolder, how: Evict) {
-    let evicted = operator.evict(holder, how, Identity::here("ann")).await;
-    assert!(evicted.expect("the servers respond"), "{how:?} must evict {holder:?}");
+pub(super) async fn evict(operator: &AnyLocker, holder: &LockHolder, mode: Evict) {
+    let evicted = operator.evict(holder, mode, Identity::here("ann")).await;
+    assert!(evicted.expect("the servers respond"), "{mode:?} must evict {holder:?}");
 }
 
-/// Whoever asks is told the token of the holder, and which process that is, if it has a name. A free key has no holder.
-async fn the_holder_of_a_key_is_told(fx: &AnyFixture) {
-    let (key, nameless) = (fresh_key(), client(fx).await);
-    assert_eq!(holder(&nameless, &key).await, None, "nobody has taken the key yet");
-    let named = client_with(fx, &patient().with_name("billing").with_reason("ask ann")).await;
+/// `holder` reports the holder's token, and its identity if the locker has a name. A free key has no holder.
+async fn the_holder_of_a_key_is_reported(fx: &AnyFixture) {
+    let (key, unnamed) = (fresh_key(), client(fx).await);
+    assert_eq!(holder(&unnamed, &key).await, None, "the key has not been acquired yet");
+    let named = client_with(fx, &long_ttl().with_name("billing").with_reason("ask ann")).await;
     let guard = take(&named, &key).await;
-    // A process may introduce itself after its first lock.
-    let told = eventually("the holder's identity", SOON.get(), || async {
-        let seen = seen(&nameless, &key).await;
-        seen.identity.clone().map(|identity| (seen, identity)).ok_or("a holder without one")
+    // A client may store its identity only after it has acquired its first lock.
+    let lookup = eventually("the holder's identity", SOON.get(), || async {
+        let reported = current_holder(&unnamed, &key).await;
+        reported.identity.clone().map(|identity| (reported, identity)).ok_or("a holder without an identity")
     });
-    let (seen, identity) = told.await;
-    assert_eq!((&seen.key, seen.fencing_token), (&key, guard.fencing_token()));
+    let (reported, identity) = lookup.await;
+    assert_eq!((&reported.key, reported.fencing_token), (&key, guard.fencing_token()));
     assert_eq!(identity.pid, process::id());
     if named.capabilities().scope == Scope::Servers {
         assert_eq!((&*identity.name, identity.reason.as_deref()), ("billing", Some("ask ann")));
     }
     release(guard).await;
-    assert_eq!(holder(&nameless, &key).await, None, "the key was released");
-    let guard = take(&nameless, &key).await;
-    assert_eq!(self::seen(&named, &key).await.fencing_token, guard.fencing_token());
+    assert_eq!(holder(&unnamed, &key).await, None, "the key was released");
+    let guard = take(&unnamed, &key).await;
+    assert_eq!(current_holder(&named, &key).await.fencing_token, guard.fencing_token());
 }
 
-/// The holder is told with the number of clients that wait.
+/// `holder` reports the number of waiting clients.
 async fn waiters_are_counted(fx: &AnyFixture) {
     let (key, locker) = (fresh_key(), client(fx).await);
     let guard = take(&locker, &key).await;
-    assert_eq!(seen(&locker, &key).await.waiting, Some(0));
+    assert_eq!(current_holder(&locker, &key).await.waiting, Some(0));
     let others = [client(fx).await, client(fx).await];
     let waiting = async { tokio::join!(others[0].lock(key.as_str()), others[1].lock(key.as_str())) };
-    let counting = eventually("two waiters", SOON.get(), || async {
-        match seen(&locker, &key).await.waiting {
+    let count_waiters = eventually("two waiters", SOON.get(), || async {
+        match current_holder(&locker, &key).await.waiting {
             Some(2) => Ok(()),
             other => Err(format!("{other:?}")),
         }
     });
     tokio::select! {
-        _ = waiting => panic!("the key is held all the while"),
-        () = counting => {}
+        _ = waiting => panic!("the key is still held"),
+        () = count_waiters => {}
     }
     release(guard).await;
 }
 
-/// Each held key is told with its token, whatever its name.
+/// Every held key is listed with its token, whatever characters it contains.
 async fn all_held_keys_are_listed(fx: &AnyFixture) {
     let (locker, stem, mut guards) = (client(fx).await, fresh_key(), Vec::new());
-    for end in ["", "/a", ":b", "é\n {x}*", "#run", "7"] {
-        let key = Key::new(&format!("{stem}{end}")).expect("it is short");
+    for suffix in ["", "/a", ":b", "é\n {x}*", "#run", "7"] {
+        let key = Key::new(&format!("{stem}{suffix}")).expect("it is short");
         guards.push(take(&locker, &key).await);
     }
     assert_listed(&locker, &guards).await;
 }
 
-/// Expects that all of them are told, page by page.
+/// Reads all pages of the listing, and asserts that it contains every lock in `guards`.
 pub(super) async fn assert_listed(locker: &AnyLocker, guards: &[LockGuard]) {
-    let (mut after, mut seen) = (None::<String>, HashMap::new());
+    let (mut after, mut listed) = (None::<String>, HashMap::new());
     loop {
-        let page = locker.holders(after.as_deref()).await.expect("the servers tell of all locks");
-        seen.extend(page.holders.into_iter().map(|holder| (holder.key, holder.fencing_token)));
+        let page = locker.holders(after.as_deref()).await.expect("the servers list the locks");
+        listed.extend(page.holders.into_iter().map(|holder| (holder.key, holder.fencing_token)));
         after = page.next;
         if after.is_none() {
             break;
         }
     }
     for guard in guards {
-        assert_eq!(seen.get(guard.key()), Some(&guard.fencing_token()), "{:?} is held", guard.key());
+        assert_eq!(listed.get(guard.key()), Some(&guard.fencing_token()), "{:?} is held", guard.key());
     }
 }
 
-/// An evicted holder that is told first knows that its lock is lost before anybody else has the key.
-async fn who_is_told_first_never_overlaps(fx: &AnyFixture) {
-    let (key, operator, next) = (fresh_key(), client(fx).await, client_with(fx, &brief()).await);
-    let guard = take(&client_with(fx, &brief().with_name("billing")).await, &key).await;
+/// After a gentle eviction, the holder knows that its lock is lost before another client gets the key.
+async fn a_gentle_eviction_causes_no_overlap(fx: &AnyFixture) {
+    let (key, operator, next) = (fresh_key(), client(fx).await, client_with(fx, &short_ttl()).await);
+    let guard = take(&client_with(fx, &short_ttl().with_name("billing")).await, &key).await;
     let by = Identity::here("ann").with_reason("it hangs");
-    let evicting = async {
-        let seen: LockHolder = identified(&operator, &key).await;
-        let evicted = operator.evict(&seen, Evict::ToldFirst, by.clone()).await;
-        assert!(evicted.expect("the servers answer"), "the key was held");
+    let evict_holder = async {
+        let reported: LockHolder = identified_holder(&operator, &key).await;
+        let evicted = operator.evict(&reported, Evict::ToldFirst, by.clone()).await;
+        assert!(evicted.expect("the servers respond"), "the key was held");
     };
-    let (successor, ()) = within("a key from which its holder is evicted", TTL.get() + SOON.get(), async {
-        tokio::join!(acquire(&next, &key), evicting)
+    let (successor, ()) = within("the wait behind an evicted holder", TTL.get() + SOON.get(), async {
+        tokio::join!(acquire(&next, &key), evict_holder)
     })
     .await;
     assert!(
@@ -138,52 +138,52 @@ async fn who_is_told_first_never_overlaps(fx: &AnyFixture) {
         "the next client has the key, so the evicted one must know that its lock is lost"
     );
     assert!(successor.fencing_token() > guard.fencing_token());
-    let eviction = operator.last_eviction(key.as_str()).await.expect("the servers answer");
+    let eviction = operator.last_eviction(key.as_str()).await.expect("the servers respond");
     let eviction = eviction.expect("the eviction was a moment ago");
     assert_eq!((eviction.fencing_token, eviction.by), (guard.fencing_token(), by));
     drop(guard);
-    successor.verify().await.expect("the evicted client's release must not free the key of the next");
+    successor.verify().await.expect("the evicted client's release must not free the next holder's lock");
 }
 
-/// An operator who finds the key still taken, and takes it away once more, does not give it back to the first holder.
-async fn a_second_eviction_gives_nothing_back(fx: &AnyFixture) {
+/// Evicting again while the key is still locked doesn't restore the lock of the evicted holder.
+async fn a_second_eviction_does_not_restore_the_lock(fx: &AnyFixture) {
     let (key, operator) = (fresh_key(), client(fx).await);
-    let guard = take(&client_with(fx, &patient().with_name("billing")).await, &key).await;
+    let guard = take(&client_with(fx, &long_ttl().with_name("billing")).await, &key).await;
     for is_evicted in [false, true, true] {
-        let seen = seen(&operator, &key).await;
-        assert_eq!(seen.is_evicted, is_evicted, "{seen:?}");
-        let evicted = operator.evict(&seen, Evict::ToldFirst, Identity::here("ann")).await;
-        evicted.expect("the servers answer");
+        let reported = current_holder(&operator, &key).await;
+        assert_eq!(reported.is_evicted, is_evicted, "{reported:?}");
+        let evicted = operator.evict(&reported, Evict::ToldFirst, Identity::here("ann")).await;
+        evicted.expect("the servers respond");
         assert_fails("verify after the eviction", guard.verify().await, ErrorKind::Lost);
         assert_held(&operator, &key).await;
     }
 }
 
-/// After an eviction at once, a client that waits or tries has the key, and the evicted one learns of its loss.
-async fn an_eviction_at_once_frees_the_key(fx: &AnyFixture) {
+/// After an immediate eviction, another client can acquire the key, and the evicted holder detects its loss.
+async fn an_immediate_eviction_frees_the_key(fx: &AnyFixture) {
     let (key, operator, next) = (fresh_key(), client(fx).await, client(fx).await);
-    let guard = take(&client_with(fx, &brief()).await, &key).await;
+    let guard = take(&client_with(fx, &short_ttl()).await, &key).await;
     let by = Identity::here("ann");
-    let evicted = operator.evict(&seen(&operator, &key).await, Evict::AtOnce, by).await;
-    assert!(evicted.expect("the servers answer"), "the key was held");
+    let evicted = operator.evict(&current_holder(&operator, &key).await, Evict::AtOnce, by).await;
+    assert!(evicted.expect("the servers respond"), "the key was held");
     let successor = take_within(SOON.get(), &next, &key).await;
     within("the evicted client's loss", TTL.get() + GRACE.get(), guard.lost()).await;
     drop(guard);
-    successor.verify().await.expect("the evicted client's release must not free the key of the next");
+    successor.verify().await.expect("the evicted client's release must not free the next holder's lock");
 }
 
-/// Whoever has taken the key since an operator looked keeps it.
+/// An eviction doesn't affect a client that acquired the key after the operator inspected it.
 async fn an_eviction_spares_later_holders(fx: &AnyFixture) {
     let (key, operator, locker) = (fresh_key(), client(fx).await, client(fx).await);
     let guard = take(&locker, &key).await;
-    let seen = seen(&operator, &key).await;
+    let reported = current_holder(&operator, &key).await;
     release(guard).await;
     let later = take(&locker, &key).await;
-    for how in [Evict::ToldFirst, Evict::AtOnce] {
-        let evicted = operator.evict(&seen, how, Identity::here("ann")).await;
-        assert!(!evicted.expect("the servers answer"), "another hold was seen than the one that stands now");
+    for mode in [Evict::ToldFirst, Evict::AtOnce] {
+        let evicted = operator.evict(&reported, mode, Identity::here("ann")).await;
+        assert!(!evicted.expect("the servers respond"), "the holder has changed since it was inspected");
         assert_held(&operator, &key).await;
-        later.verify().await.expect("another hold was to be ended");
+        later.verify().await.expect("the eviction was meant for an earlier holder");
     }
     release(later).await;
 }
@@ -191,9 +191,9 @@ async fn an_eviction_spares_later_holders(fx: &AnyFixture) {
 /// After a gentle eviction, the holder is reported with its original token, and an immediate eviction frees the key.
 async fn a_gentle_eviction_keeps_the_token_and_can_be_escalated(fx: &AnyFixture) {
     let (key, operator) = (fresh_key(), client(fx).await);
-    let guard: LockGuard = take(&client_with(fx, &patient().with_name("billing")).await, &key).await;
-    evict(&operator, &identified(&operator, &key).await, Evict::ToldFirst).await;
-    let evicted: LockHolder = seen(&operator, &key).await;
+    let guard: LockGuard = take(&client_with(fx, &long_ttl().with_name("billing")).await, &key).await;
+    evict(&operator, &identified_holder(&operator, &key).await, Evict::ToldFirst).await;
+    let evicted: LockHolder = current_holder(&operator, &key).await;
     assert_eq!((evicted.is_evicted, evicted.fencing_token), (true, guard.fencing_token()), "{evicted:?}");
     evict(&operator, &evicted, Evict::AtOnce).await;
     let eviction = operator.last_eviction(key.as_str()).await.expect("the servers respond");
@@ -206,11 +206,12 @@ async fn a_gentle_eviction_keeps_the_token_and_can_be_escalated(fx: &AnyFixture)
 /// `since` is when the lock was granted, and not when its holder started to wait.
 async fn the_age_of_a_lock_excludes_the_wait(fx: &AnyFixture) {
     const WAIT: Duration = Duration::from_millis(600);
-    let (key, options) = (fresh_key(), patient().with_name("billing"));
+    let (key, options) = (fresh_key(), long_ttl().with_name("billing"));
     let (first, second) = (client_with(fx, &options).await, client_with(fx, &options).await);
     let guard: LockGuard = take(&first, &key).await;
     // Comparing two grants instead of reading this machine's clock also works with remote servers.
-    let earlier: SystemTime = identified(&first, &key).await.since.expect("the time of the first grant");
+    let earlier: SystemTime =
+        identified_holder(&first, &key).await.since.expect("the time of the first grant");
     let waiter: Waiter = wait(&second, key.as_str());
     // why: the wait must be long enough to measure, and a slow machine only makes it longer
     time::sleep(WAIT).await;
@@ -218,7 +219,7 @@ async fn the_age_of_a_lock_excludes_the_wait(fx: &AnyFixture) {
     let guard: LockGuard = served(waiter).await;
     // Some backends store the time shortly after the grant.
     eventually("the time of the second grant", SOON.get(), || async {
-        let later: Option<SystemTime> = seen(&first, &key).await.since;
+        let later: Option<SystemTime> = current_holder(&first, &key).await.since;
         let is_after_wait: bool = later.is_some_and(|later| later >= earlier + WAIT * 9 / 10);
         if is_after_wait { Ok(()) } else { Err(format!("{later:?}, and the first grant was at {earlier:?}")) }
     })
@@ -233,7 +234,7 @@ async fn waiters_that_left_are_not_counted(fx: &AnyFixture) {
     let waiter: Waiter = wait(&other, key.as_str());
     for expected in [1, 0] {
         eventually(&format!("{expected} waiters"), SOON.get(), || async {
-            let waiting: Option<usize> = seen(&locker, &key).await.waiting;
+            let waiting: Option<usize> = current_holder(&locker, &key).await.waiting;
             if waiting == Some(expected) { Ok(()) } else { Err(format!("{waiting:?}")) }
         })
         .await;
@@ -245,11 +246,11 @@ async fn waiters_that_left_are_not_counted(fx: &AnyFixture) {
 /// A listing by prefix contains exactly the held keys that start with it. No character of the prefix is a wildcard.
 async fn holders_are_listed_by_prefix(fx: &AnyFixture) {
     let (locker, stem, mut guards) = (client(fx).await, fresh_key(), Vec::<LockGuard>::new());
-    for end in ["", "/a", "/B", ".c:d", "[*?]\\1", "%_2", "é{x}", "#permit7"] {
-        guards.push(take(&locker, &Key::new(&format!("{stem}{end}")).expect("a short key")).await);
+    for suffix in ["", "/a", "/B", ".c:d", "[*?]\\1", "%_2", "é{x}", "#permit7"] {
+        guards.push(take(&locker, &Key::new(&format!("{stem}{suffix}")).expect("a short key")).await);
     }
-    for end in ["", "/", "/B", ".c:", "[*?]\\", "%_", "é{", "#permit", "*"] {
-        let prefix: String = format!("{stem}{end}");
+    for suffix in ["", "/", "/B", ".c:", "[*?]\\", "%_", "é{", "#permit", "*"] {
+        let prefix: String = format!("{stem}{suffix}");
         let held = guards.iter().map(|guard| guard.key().to_string());
         let expected: BTreeSet<String> = held.filter(|key| key.starts_with(&prefix)).collect();
         assert_eq!(keys_with_prefix(&locker, &prefix).await, expected, "the keys that start with {prefix:?}");
@@ -273,15 +274,15 @@ async fn keys_with_prefix(locker: &AnyLocker, prefix: &str) -> BTreeSet<String> 
 async fn an_inspect_only_locker_lists_and_evicts_but_cannot_acquire(fx: &AnyFixture) {
     let (key, free, locker) = (fresh_key(), fresh_key(), client(fx).await);
     let guards: [LockGuard; 1] = [take(&locker, &key).await];
-    let operator: AnyLocker = client_with(fx, &patient().with_inspect_only(true)).await;
+    let operator: AnyLocker = client_with(fx, &long_ttl().with_inspect_only(true)).await;
     assert_listed(&operator, &guards).await;
-    let (kind, words): (ErrorKind, &str) = (ErrorKind::InvalidInput, "with_inspect_only");
-    assert_rejected(operator.try_lock(free.as_str()).await, kind, words);
-    assert_rejected(operator.lock(free.as_str()).await, kind, words);
-    assert_rejected(operator.permits(free.as_str(), 2).try_acquire().await, kind, words);
+    let (kind, expected): (ErrorKind, &str) = (ErrorKind::InvalidInput, "with_inspect_only");
+    assert_rejected(operator.try_lock(free.as_str()).await, kind, expected);
+    assert_rejected(operator.lock(free.as_str()).await, kind, expected);
+    assert_rejected(operator.permits(free.as_str(), 2).try_acquire().await, kind, expected);
     if operator.capabilities().shared {
-        assert_rejected(operator.lock_shared(&free).await, kind, words);
+        assert_rejected(operator.lock_shared(&free).await, kind, expected);
     }
-    evict(&operator, &seen(&operator, &key).await, Evict::AtOnce).await;
+    evict(&operator, &current_holder(&operator, &key).await, Evict::AtOnce).await;
     release(take_within(SOON.get(), &locker, &key).await).await;
 }

@@ -1,4 +1,4 @@
-//! Leaks: when all is over, nothing is left, on the servers or here.
+//! Leaks: clients that are dropped leave nothing behind, on the servers or in the process.
 
 use std::time::Duration;
 
@@ -13,24 +13,28 @@ properties! {
     no_connection_is_left [Servers, OwnServers],
 }
 
-/// After tries, waits, cancels, drops and releases by many, no record, no waiter and no task is left.
+/// After many clients have acquired, waited, cancelled and released, no record, waiter or task remains.
 async fn no_trace_and_no_task_is_left(fx: &AnyFixture) {
     let tasks = || Handle::current().metrics().num_alive_tasks();
     let before = tasks();
-    // All that the clients do in the background is counted with the rest.
+    // This runs the clients' background tasks in this runtime, so that they are counted too.
     let keys = with_background(Handle::current(), churn(fx)).await;
     eventually("the traces and tasks of the churn to be gone", SOON.get(), || async {
         let mut left = 0;
         for key in &keys {
             left += traces(fx, key).await;
         }
-        let more = tasks().saturating_sub(before);
-        if left + more == 0 { Ok(()) } else { Err(format!("{left} traces and {more} tasks left")) }
+        let extra_tasks = tasks().saturating_sub(before);
+        if left + extra_tasks == 0 {
+            Ok(())
+        } else {
+            Err(format!("{left} traces and {extra_tasks} tasks left"))
+        }
     })
     .await;
 }
 
-/// After all handles of all clients were dropped, no connection of theirs is left.
+/// Dropping all handles of a client closes its connections.
 async fn no_connection_is_left(fx: &AnyFixture) {
     let connections = || async { fx.connections().await.expect("the fixture counts connections") };
     let before = connections().await;
@@ -47,17 +51,17 @@ async fn no_connection_is_left(fx: &AnyFixture) {
     .await;
 }
 
-/// Four clients use three keys in every way, and are dropped.
+/// Runs random operations on three keys with eight clients, and then drops the clients.
 async fn churn(fx: &AnyFixture) -> [Key; 3] {
     let keys = [fresh_key(), fresh_key(), fresh_key()];
     let mut tasks = JoinSet::new();
     for seed in 0..8 {
         let (locker, keys) = (client(fx).await, keys.clone());
         tasks.spawn(async move {
-            let mut dice = StdRng::seed_from_u64(seed);
+            let mut rng = StdRng::seed_from_u64(seed);
             for _ in 0..40 {
-                let key = keys[dice.random_range(0..keys.len())].as_str();
-                use_somehow(&locker, key, &mut dice).await;
+                let key = keys[rng.random_range(0..keys.len())].as_str();
+                random_operation(&locker, key, &mut rng).await;
             }
         });
     }
@@ -65,20 +69,20 @@ async fn churn(fx: &AnyFixture) -> [Key; 3] {
     keys
 }
 
-async fn use_somehow(locker: &AnyLocker, key: &str, dice: &mut StdRng) {
+async fn random_operation(locker: &AnyLocker, key: &str, rng: &mut StdRng) {
     let can_wait = locker.capabilities().waiting != Waiting::Never;
-    let moment = Duration::from_micros(dice.random_range(0..3_000));
-    let acquired = match dice.random_range(0..4) {
-        0 if can_wait => time::timeout(10 * moment, locker.lock(key)).await.ok().map(|lock| lock.map(Some)),
-        1 if can_wait => Some(locker.try_lock_for(key, moment).await),
-        2 => dropped_after(dice.random_range(1..6), locker.try_lock(key)).await,
+    let delay = Duration::from_micros(rng.random_range(0..3_000));
+    let acquired = match rng.random_range(0..4) {
+        0 if can_wait => time::timeout(10 * delay, locker.lock(key)).await.ok().map(|lock| lock.map(Some)),
+        1 if can_wait => Some(locker.try_lock_for(key, delay).await),
+        2 => dropped_after(rng.random_range(1..6), locker.try_lock(key)).await,
         _ => Some(locker.try_lock(key).await),
     };
-    let Some(guard) = acquired.transpose().expect("the servers answer").flatten() else { return };
-    time::sleep(moment / 10).await;
-    match dice.random_range(0..3) {
+    let Some(guard) = acquired.transpose().expect("the servers respond").flatten() else { return };
+    time::sleep(delay / 10).await;
+    match rng.random_range(0..3) {
         0 => drop(guard),
-        1 => drop(dropped_after(dice.random_range(1..4), guard.release()).await),
-        _ => guard.release().await.expect("the lock was held until now"),
+        1 => drop(dropped_after(rng.random_range(1..4), guard.release()).await),
+        _ => guard.release().await.expect("the lock must still be held"),
     }
 }

@@ -1,4 +1,4 @@
-//! Several: keys that are taken together are held together, or not at all.
+//! Multiple keys: `lock_all` holds either all of its keys or none of them.
 
 use std::{future, time::Duration};
 
@@ -10,13 +10,13 @@ use crate::{AnyFixture, steps::*};
 const MANY_POLLS: usize = 128;
 
 properties! {
-    opposite_orders_make_no_circle [Waiting],
+    opposite_orders_do_not_deadlock [Waiting],
     a_busy_second_key_leaves_the_first_free,
-    several_dropped_at_any_poll_leave_nothing [Waiting],
-    the_loss_of_one_is_that_of_all [Waiting, Servers],
+    lock_all_dropped_at_any_poll_leaves_nothing [Waiting],
+    losing_one_lock_invalidates_the_guard [Waiting, Servers],
 }
 
-/// Two keys, the first by the order in which keys are taken.
+/// Returns two new keys, in the order in which `lock_all` acquires them.
 fn two_keys() -> [Key; 2] {
     let mut keys = [fresh_key(), fresh_key()];
     keys.sort();
@@ -25,40 +25,49 @@ fn two_keys() -> [Key; 2] {
 
 async fn take_both(locker: &AnyLocker, keys: [&Key; 2]) -> MultiGuard {
     let locked = within("a wait for two keys", SOON.get(), locker.lock_all(keys.map(Key::as_str))).await;
-    locked.unwrap_or_else(|error| panic!("a wait for {keys:?} must end in their locks: {error:?}"))
+    locked.unwrap_or_else(|error| panic!("a wait for {keys:?} must succeed: {error:?}"))
 }
 
-/// Two who name the same keys in opposite orders both get them, again and again.
-async fn opposite_orders_make_no_circle(fx: &AnyFixture) {
-    let ([first, second], one, other) = (two_keys(), client(fx).await, client(fx).await);
-    let use_often = async |locker: &AnyLocker, keys: [&Key; 2]| {
+/// Two clients that repeatedly lock the same keys in opposite orders don't deadlock.
+async fn opposite_orders_do_not_deadlock(fx: &AnyFixture) {
+    let ([first, second], client_a, client_b) = (two_keys(), client(fx).await, client(fx).await);
+    let lock_repeatedly = async |locker: &AnyLocker, keys: [&Key; 2]| {
         for _ in 0..10 {
             // Where waiters have no order, this can wait for all of the other client's rounds.
             let locked = soon("a wait for two keys", locker.lock_all(keys.map(Key::as_str))).await;
-            locked.expect("the wait ends in both locks").release().await.expect("both were held until now");
+            locked.expect("the wait succeeds").release().await.expect("both must still be held");
         }
     };
-    tokio::join!(use_often(&one, [&first, &second]), use_often(&other, [&second, &first]));
+    tokio::join!(
+        lock_repeatedly(&client_a, [&first, &second]),
+        lock_repeatedly(&client_b, [&second, &first])
+    );
 }
 
-/// When the second key is busy, the first is free again as soon as that is said.
+/// If the second key is busy, the first key is free again by the time the call returns.
 async fn a_busy_second_key_leaves_the_first_free(fx: &AnyFixture) {
     let ([first, second], locker, other) = (two_keys(), client(fx).await, client(fx).await);
     let busy = take(&other, &second).await;
-    let tried = locker.try_lock_all([second.as_str(), first.as_str()]).await;
-    assert!(matches!(tried, Ok(None)), "{second:?} is held by another; a try for both gave {tried:?}");
+    let attempt = locker.try_lock_all([second.as_str(), first.as_str()]).await;
+    assert!(
+        matches!(attempt, Ok(None)),
+        "{second:?} is held by another client; an attempt on both returned {attempt:?}"
+    );
     release(take(&other, &first).await).await;
     if locker.capabilities().waiting != Waiting::Never {
         let waited =
             locker.try_lock_all_for([&first, &second].map(Key::as_str), Duration::from_millis(20)).await;
-        assert!(matches!(waited, Ok(None)), "{second:?} is held by another; a wait for both gave {waited:?}");
+        assert!(
+            matches!(waited, Ok(None)),
+            "{second:?} is held by another client; a wait for both returned {waited:?}"
+        );
         release(take(&other, &first).await).await;
     }
     release(busy).await;
 }
 
-/// A wait for two free keys dropped after its first, second, … last poll leaves nothing that stays until a lease ends.
-async fn several_dropped_at_any_poll_leave_nothing(fx: &AnyFixture) {
+/// A `lock_all` on two free keys that is dropped after any poll is cleaned up before its leases expire.
+async fn lock_all_dropped_at_any_poll_leaves_nothing(fx: &AnyFixture) {
     let locker = client(fx).await;
     for polls in 1..=MANY_POLLS {
         let keys = two_keys();
@@ -75,20 +84,23 @@ async fn several_dropped_at_any_poll_leave_nothing(fx: &AnyFixture) {
     panic!("a wait for two free keys must be done after {MANY_POLLS} polls");
 }
 
-/// When one of the locks is lost, the work under all of them is dropped, and the others can be given back.
-async fn the_loss_of_one_is_that_of_all(fx: &AnyFixture) {
-    let locker = client_with(fx, &patient().with_renew_every(TTL.get() / 5)).await;
+/// If one of the locks is lost, the work is cancelled, and the other locks can still be released.
+async fn losing_one_lock_invalidates_the_guard(fx: &AnyFixture) {
+    let locker = client_with(fx, &long_ttl().with_renew_every(TTL.get() / 5)).await;
     let [first, second] = two_keys();
     let guard = take_both(&locker, [&first, &second]).await;
-    guard.verify().await.expect("both locks stand");
+    guard.verify().await.expect("both locks are held");
     assert!(guard.is_held() && guard.fencing_token(first.as_str()).is_some(), "both are held: {guard:?}");
     let mut running = Box::pin(guard.run(future::pending::<()>()));
-    assert!(dropped_after(1, &mut running).await.is_none(), "the work goes on while both are held");
-    fx.lose(&second).await.expect("the fixture loses a key");
-    let stopped = within("work under two locks, of which one is lost", SOON.get(), running).await;
-    let error = assert_fails("run", stopped, ErrorKind::Lost);
-    assert_eq!(error.key(), Some(&second), "the error names the key that was lost");
-    assert!(!guard.is_held() && guard.remaining().is_zero(), "one is lost, so all are: {guard:?}");
+    assert!(dropped_after(1, &mut running).await.is_none(), "the work continues while both are held");
+    fx.lose(&second).await.expect("the fixture deletes the lock");
+    let result = within("work under two locks, of which one is lost", SOON.get(), running).await;
+    let error = assert_fails("run", result, ErrorKind::Lost);
+    assert_eq!(error.key(), Some(&second), "the error must include the lost key");
+    assert!(
+        !guard.is_held() && guard.remaining().is_zero(),
+        "losing one lock must invalidate the guard: {guard:?}"
+    );
     assert_held(&client(fx).await, &first).await;
     assert_fails("a release after the loss", guard.release().await, ErrorKind::Lost);
     release(take(&locker, &first).await).await;

@@ -1,4 +1,4 @@
-//! Maintenance: operators add users and restart servers, and nobody who uses locks notices.
+//! Maintenance: adding users and restarting servers doesn't affect clients.
 
 use futures_util::future::join_all;
 use test_cluster::Scaled;
@@ -9,11 +9,11 @@ use crate::{AnyFixture, steps::*};
 const TTL: Scaled = Scaled::from_secs(15);
 
 properties! {
-    maintenance_costs_no_lock [Servers, StoppedServers],
+    locks_survive_maintenance [Servers, StoppedServers],
 }
 
-/// Locks are held, and can be taken, after operators have added users and restarted the servers one after another.
-async fn maintenance_costs_no_lock(fx: &AnyFixture) {
+/// Locks stay held, and can be acquired, after operators have added users and performed a rolling restart.
+async fn locks_survive_maintenance(fx: &AnyFixture) {
     let (locker, other) = (
         client_with(fx, &options_with_ttl(TTL.get())).await,
         client_with(fx, &options_with_ttl(TTL.get())).await,
@@ -21,7 +21,7 @@ async fn maintenance_costs_no_lock(fx: &AnyFixture) {
     let keys: Vec<_> = (0..10).map(|_| fresh_key()).collect();
     let guards = join_all(keys.iter().map(|key| take(&locker, key))).await;
     fx.maintain().await.expect("the fixture maintains its servers");
-    // No lease lasts so long without a renewal.
+    // Without renewals, every lease would expire within this time.
     assert_held_for(&guards, TTL.get()).await;
     join_all(guards.into_iter().map(release)).await;
     for key in &keys {

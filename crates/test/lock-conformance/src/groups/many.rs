@@ -1,4 +1,4 @@
-//! Many: one locker holds a thousand keys like one, and tries for many keys at once like one after the other.
+//! Many keys: a locker behaves the same with a thousand locks, or with many concurrent attempts, as with one.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,27 +10,28 @@ use tokio::{sync::Semaphore, task::JoinSet, time};
 use super::holders::assert_listed;
 use crate::{AnyFixture, steps::*};
 
-/// How many requests are under way at once.
-const AT_ONCE: usize = 12;
+/// The maximum number of concurrent requests.
+const MAX_IN_FLIGHT: usize = 12;
 
 properties! {
-    one_locker_holds_a_thousand_keys [Alone],
-    each_of_many_tries_at_once_has_its_own_answer [Alone],
+    one_locker_holds_a_thousand_keys [Exclusive],
+    concurrent_attempts_get_independent_results [Exclusive],
 }
 
 /// A thousand keys are held by one locker for longer than a lease, and all are released.
 async fn one_locker_holds_a_thousand_keys(fx: &AnyFixture) {
     let ttl = scaled(Duration::from_secs(4));
-    let (locker, turns) = (client_with(fx, &options_with_ttl(ttl)).await, Arc::new(Semaphore::new(AT_ONCE)));
-    let mut takes = JoinSet::new();
+    let (locker, limiter) =
+        (client_with(fx, &options_with_ttl(ttl)).await, Arc::new(Semaphore::new(MAX_IN_FLIGHT)));
+    let mut acquires = JoinSet::new();
     for _ in 0..fx.many_keys {
-        let (locker, turns) = (locker.clone(), Arc::clone(&turns));
-        takes.spawn(async move {
-            let _turn = turns.acquire().await;
+        let (locker, limiter) = (locker.clone(), Arc::clone(&limiter));
+        acquires.spawn(async move {
+            let _permit = limiter.acquire().await;
             take_within(SOON.get(), &locker, &fresh_key()).await
         });
     }
-    let guards = takes.join_all().await;
+    let guards = acquires.join_all().await;
     if locker.capabilities().scope == Scope::Servers {
         time::sleep(ttl + ttl / 4).await;
     }
@@ -41,44 +42,44 @@ async fn one_locker_holds_a_thousand_keys(fx: &AnyFixture) {
             guard.loss_reason()
         );
     }
-    if fx.tells_holders {
+    if fx.lists_holders {
         assert_listed(&client(fx).await, &guards).await;
     }
-    let some: Vec<_> = guards.iter().step_by(10).map(LockGuard::key).cloned().collect();
+    let sample: Vec<_> = guards.iter().step_by(10).map(LockGuard::key).cloned().collect();
     let mut releases = JoinSet::new();
     for guard in guards {
-        let turns = Arc::clone(&turns);
+        let limiter = Arc::clone(&limiter);
         releases.spawn(async move {
-            let _turn = turns.acquire().await;
+            let _permit = limiter.acquire().await;
             release(guard).await;
         });
     }
     releases.join_all().await;
-    for key in &some {
+    for key in &sample {
         assert_no_traces(fx, key, SOON.get()).await;
     }
 }
 
-/// One locker tries for many keys at once. Some are free, some are held by another client, and for some there are two
-/// tries. A backend may send all of them in one request, and must answer each as if it were alone.
-async fn each_of_many_tries_at_once_has_its_own_answer(fx: &AnyFixture) {
-    const OF_EACH_KIND: usize = 40;
+/// One locker tries to lock many keys concurrently. Some are free, some are held by another client, and some get two
+/// attempts. A backend may batch the attempts, but each must get the same result as it would unbatched.
+async fn concurrent_attempts_get_independent_results(fx: &AnyFixture) {
+    const KEYS_PER_KIND: usize = 40;
     let (locker, other) = (client(fx).await, client(fx).await);
-    let fresh_keys = || (0..OF_EACH_KIND).map(|_| fresh_key()).collect::<Vec<_>>();
-    // Twice, since a server may treat a key that it has seen before in another way.
+    let fresh_keys = || (0..KEYS_PER_KIND).map(|_| fresh_key()).collect::<Vec<_>>();
+    // These are used for two rounds, because a server may treat a key differently if it has seen it before.
     let (free, held, contested) = (fresh_keys(), fresh_keys(), fresh_keys());
     // The two attempts for a key are adjacent, so that they are likely to be in the same request.
     let twice: Vec<Key> = contested.iter().flat_map(|key| [key.clone(), key.clone()]).collect();
     for _ in 0..2 {
         let holds = join_all(held.iter().map(|key| take(&other, key))).await;
-        let (got, refused, pairs) =
+        let (granted, rejected, pairs) =
             tokio::join!(try_all(&locker, &free), try_all(&locker, &held), try_all(&locker, &twice));
-        assert!(got.iter().all(Option::is_some), "each free key must be granted");
-        assert!(refused.iter().all(Option::is_none), "no held key must be granted");
+        assert!(granted.iter().all(Option::is_some), "each free key must be granted");
+        assert!(rejected.iter().all(Option::is_none), "a held key must not be granted");
         for (key, both) in contested.iter().zip(pairs.chunks(2)) {
-            assert!(both.iter().any(Option::is_none), "{key:?} was granted to two tries");
+            assert!(both.iter().any(Option::is_none), "{key:?} was granted to two attempts");
         }
-        let guards = got.into_iter().chain(pairs).flatten().chain(holds);
+        let guards = granted.into_iter().chain(pairs).flatten().chain(holds);
         join_all(guards.map(release)).await;
     }
     for key in free.iter().chain(&held).chain(&contested) {

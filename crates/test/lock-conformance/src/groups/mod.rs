@@ -1,15 +1,15 @@
-//! The properties, in groups. Each is a promise, which the first line above it states.
+//! The properties, in groups. Each tests one guarantee, which its doc comment states.
 
 use crate::Property;
 
-/// Lists the properties of a group, each with what it needs.
+/// Lists the properties of a group, each with its requirements.
 macro_rules! properties {
-    ($($name:ident $([$($need:ident),+])?),+ $(,)?) => {
+    ($($name:ident $([$($requirement:ident),+])?),+ $(,)?) => {
         pub(super) fn properties() -> Vec<$crate::Property> {
             vec![$($crate::Property::new(
                 module_path!(),
                 stringify!($name),
-                &[$($($crate::property::Need::$need),+)?],
+                &[$($($crate::property::Requirement::$requirement),+)?],
                 |fixture| Box::pin(async move { $name(&fixture).await }),
             )),+]
         }

@@ -1,4 +1,4 @@
-//! Names: different keys are different locks, whatever they look like, and bad ones are refused before any I/O.
+//! Key names: different keys are different locks, however similar they are. Invalid keys are rejected before any I/O.
 
 use lock_core::{AnyLocker, ErrorKind, Key, Waiting, backend::Effect};
 
@@ -6,13 +6,13 @@ use crate::{AnyFixture, steps::*};
 
 properties! {
     different_names_are_different_locks,
-    a_name_may_have_one_byte_or_four_thousand,
-    bad_names_are_refused,
-    bad_names_are_refused_without_asking_the_servers [Servers, PausedServers],
+    the_shortest_and_longest_names_work,
+    invalid_names_are_rejected,
+    invalid_names_are_rejected_without_a_request [Servers, PausedServers],
 }
 
-/// Names that an encoding might confuse: each of them, behind one prefix, is a lock of its own. Among them are a
-/// precomposed and a combined letter, and letters that fold to one.
+/// Names that an encoding might confuse. Appended to the same prefix, each must be a separate lock. They include a
+/// precomposed and a decomposed letter, and letters that are equal after case folding.
 const SIMILAR: &[&str] = &[
     "a", "A", "ab", "a/b", "a/b/", "a//b", "/a", "//a", "a/", "/", "//", ".", "..", "a/.", "a/..", "a/../b",
     "./a", "../a", "a%2Fb", "a%2fb", "%", "%%", "%25", "a b", " a", "a ", "a\0", "a\0b", "\0", "a\r\n",
@@ -22,7 +22,8 @@ const SIMILAR: &[&str] = &[
     "\u{ffff}", "\u{fffd}",
 ];
 
-/// The same: ligatures, directions, no width, a noncharacter, and one beyond the first plane.
+/// More such names, with right-to-left text, directional and zero-width characters, and a character outside the Basic
+/// Multilingual Plane.
 const LONGER: &[&str] = &[
     "\r\nDEL x\r\n",
     "zookeeper",
@@ -34,7 +35,7 @@ const LONGER: &[&str] = &[
     "\u{1f512}",
 ];
 
-/// All names of a list made to be confused can be held at one time, and each refuses only itself.
+/// Easily confused names can all be held at the same time, and each only blocks attempts on the same name.
 async fn different_names_are_different_locks(fx: &AnyFixture) {
     let (prefix, holder, other) = (fresh_key(), client(fx).await, client(fx).await);
     let key = |name: &str| Key::new(&format!("{}{name}", prefix.as_str())).expect("a short name");
@@ -46,9 +47,9 @@ async fn different_names_are_different_locks(fx: &AnyFixture) {
         assert_held(&other, guard.key()).await;
     }
     for (guard, name) in guards.into_iter().zip(&names) {
-        assert_eq!(guard.key(), &key(name), "a guard must know the key that it was asked for");
+        assert_eq!(guard.key(), &key(name), "a guard must have the requested key");
         release(guard).await;
-        // The names that follow are still held, so this one was not one of them.
+        // The remaining names are still held, so this shows that the name doesn't collide with any of them.
         release(take(&other, &key(name)).await).await;
     }
     for name in &names {
@@ -57,7 +58,7 @@ async fn different_names_are_different_locks(fx: &AnyFixture) {
 }
 
 /// The shortest and the longest name are locks like any other.
-async fn a_name_may_have_one_byte_or_four_thousand(fx: &AnyFixture) {
+async fn the_shortest_and_longest_names_work(fx: &AnyFixture) {
     let (holder, other) = (client(fx).await, client(fx).await);
     let long = fresh_key().as_str().repeat(Key::MAX_LEN)[..Key::MAX_LEN].to_owned();
     let almost = format!("{}x", &long[..Key::MAX_LEN - 1]);
@@ -65,7 +66,7 @@ async fn a_name_may_have_one_byte_or_four_thousand(fx: &AnyFixture) {
     let mut guards = Vec::new();
     for name in names {
         let key = Key::new(name).expect("at most as long as allowed");
-        // Another run of the suite on the same servers may use so short a name.
+        // Another run of the suite on the same servers may be using the same short name.
         guards.push(take_within(SOON.get(), &holder, &key).await);
         assert_held(&other, &key).await;
     }
@@ -74,25 +75,25 @@ async fn a_name_may_have_one_byte_or_four_thousand(fx: &AnyFixture) {
     }
 }
 
-/// No name and too long a name are refused as invalid input, and nothing is done.
-async fn bad_names_are_refused(fx: &AnyFixture) {
-    refuse_bad_names(&client(fx).await).await;
+/// An empty or overlong name is rejected as invalid input, without any effect.
+async fn invalid_names_are_rejected(fx: &AnyFixture) {
+    assert_invalid_names_rejected(&client(fx).await).await;
 }
 
-/// Bad names are refused even if the servers answer nothing.
-async fn bad_names_are_refused_without_asking_the_servers(fx: &AnyFixture) {
+/// Invalid names are rejected even if the servers don't respond.
+async fn invalid_names_are_rejected_without_a_request(fx: &AnyFixture) {
     let locker = client(fx).await;
     fx.pause().await.expect("the fixture pauses its servers");
-    refuse_bad_names(&locker).await;
+    assert_invalid_names_rejected(&locker).await;
     fx.resume().await.expect("the fixture resumes its servers");
 }
 
-async fn refuse_bad_names(locker: &AnyLocker) {
+async fn assert_invalid_names_rejected(locker: &AnyLocker) {
     for name in [String::new(), "x".repeat(Key::MAX_LEN + 1), "\u{e9}".repeat(1 << 20)] {
-        let what = format!("a try for a name of {} bytes", name.len());
-        let tried = within(&what, SOON.get(), locker.try_lock(&name)).await;
-        let error = assert_fails(&what, tried, ErrorKind::InvalidInput);
-        assert_eq!(error.effect(), Effect::None, "{what} does nothing, and the error must say so: {error:?}");
+        let what = format!("an attempt on a name of {} bytes", name.len());
+        let attempt = within(&what, SOON.get(), locker.try_lock(&name)).await;
+        let error = assert_fails(&what, attempt, ErrorKind::InvalidInput);
+        assert_eq!(error.effect(), Effect::None, "{what} must report that it had no effect: {error:?}");
         assert!(error.to_string().len() < 500, "the message must not repeat a name of {} bytes", name.len());
         if locker.capabilities().waiting != Waiting::Never {
             let waited = within(&what, SOON.get(), locker.lock(&name)).await;

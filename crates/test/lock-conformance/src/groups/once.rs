@@ -1,4 +1,4 @@
-//! Once: a run that is done is done for all, and one that is not goes to the next.
+//! Scheduled jobs: a completed run is complete for all clients, and a pending run passes to the next caller.
 
 use std::time::{Duration, SystemTime};
 
@@ -9,15 +9,15 @@ use tokio::time;
 use crate::{AnyFixture, fixture::Data, log, steps::*};
 
 properties! {
-    a_run_that_is_done_is_given_to_nobody_again [Runs],
-    a_run_that_was_given_up_goes_to_the_next_waiter [Runs],
+    a_completed_run_is_not_granted_again [Runs],
+    an_abandoned_run_passes_to_the_next_waiter [Runs],
     an_at_most_once_run_never_starts_again [Runs],
-    a_run_that_a_later_one_overtook_is_still_to_be_done [Runs],
+    a_run_stays_pending_if_a_later_one_completes_first [Runs],
     a_run_whose_lock_was_lost_is_not_recorded [Runs, Servers],
-    a_record_outlives_a_restart_with_data [Runs, Servers, StoppedServers],
-    done_waits_out_servers_that_do_not_answer [Runs, Servers, PausedServers],
-    each_key_has_a_record_of_its_own [Runs],
-    records_are_kept_as_declared,
+    the_run_history_survives_a_restart_with_data [Runs, Servers, StoppedServers],
+    done_retries_until_the_servers_respond [Runs, Servers, PausedServers],
+    each_key_has_its_own_run_history [Runs],
+    run_history_is_supported_as_declared,
 }
 
 /// The n-th run of a test.
@@ -25,58 +25,63 @@ fn run(number: u32) -> Run {
     Run::named(format!("{number:03}"))
 }
 
-async fn mine(locker: &AnyLocker, key: &Key, run: &Run) -> RunGuard {
-    match within("a run that nobody does", SOON.get(), locker.once(key.as_str(), run)).await {
+async fn start_run(locker: &AnyLocker, key: &Key, run: &Run) -> RunGuard {
+    match within("a pending run", SOON.get(), locker.once(key.as_str(), run)).await {
         Ok(Once::Mine(run)) => run,
-        other => panic!("the run of {key:?} is not done, so it must be given; once gave {other:?}"),
+        other => panic!("the run of {key:?} is pending, so it must be granted; once returned {other:?}"),
     }
 }
 
-async fn done(locker: &AnyLocker, key: &Key, run: &Run) -> RunRecord {
+async fn assert_done(locker: &AnyLocker, key: &Key, run: &Run) -> RunRecord {
     match within("a run that is done", SOON.get(), locker.once(key.as_str(), run)).await {
         Ok(Once::Done(record)) => record,
-        other => panic!("the run of {key:?} is done, so nobody may get it; once gave {other:?}"),
+        other => panic!("the run of {key:?} is done, so it must not be granted; once returned {other:?}"),
     }
 }
 
-/// After `done`, nobody gets that run or an earlier one, and whoever waited for it hears so. The next run is given.
-async fn a_run_that_is_done_is_given_to_nobody_again(fx: &AnyFixture) {
-    let (key, one, other) = (fresh_key(), client(fx).await, client(fx).await);
-    assert_eq!(one.last_run(key.as_str()).await.expect("records are kept"), None, "nothing was done yet");
-    let first = mine(&one, &key, &run(2)).await;
-    let present = run(2);
-    let waiting = other.once(key.as_str(), &present);
-    let working = async {
-        // why: the other waits meanwhile, and if it is slow to do so, the test is only easier
+/// After `done`, no client is granted that run or an earlier one, and waiters get `Once::Done`. The next run is
+/// granted.
+async fn a_completed_run_is_not_granted_again(fx: &AnyFixture) {
+    let (key, client_a, client_b) = (fresh_key(), client(fx).await, client(fx).await);
+    assert_eq!(
+        client_a.last_run(key.as_str()).await.expect("the backend stores a run history"),
+        None,
+        "nothing was done yet"
+    );
+    let first = start_run(&client_a, &key, &run(2)).await;
+    let current = run(2);
+    let waiting = client_b.once(key.as_str(), &current);
+    let work = async {
+        // why: lets the other client start waiting; if it starts later, that can't make the test fail
         time::sleep(Duration::from_millis(50)).await;
         first.done_with("7 files").await
     };
-    let both = async { tokio::join!(waiting, working) };
-    let (waited, finished) = within("a run for which another waits", SOON.get(), both).await;
+    let both = async { tokio::join!(waiting, work) };
+    let (waited, finished) = within("a run with a waiter", SOON.get(), both).await;
     finished.expect("the lock is held, so the run can be recorded");
-    assert!(matches!(waited, Ok(Once::Done(_))), "the waiter must hear that it is done; it got {waited:?}");
+    assert!(matches!(waited, Ok(Once::Done(_))), "the waiter must find the run done; it got {waited:?}");
     for earlier in [1, 2] {
-        let record = done(&other, &key, &run(earlier)).await;
+        let record = assert_done(&client_b, &key, &run(earlier)).await;
         assert_eq!((&*record.run, &*record.outcome), ("002", "7 files"));
     }
-    release(take(&one, &key).await).await;
-    mine(&other, &key, &run(3)).await.done().await.expect("the next run is another");
-    assert_eq!(done(&one, &key, &run(3)).await.run, "003");
+    release(take(&client_a, &key).await).await;
+    start_run(&client_b, &key, &run(3)).await.done().await.expect("the next run is independent");
+    assert_eq!(assert_done(&client_a, &key, &run(3)).await.run, "003");
 }
 
-/// Whoever drops a run leaves it to the next waiter, who is not told that it is done.
-async fn a_run_that_was_given_up_goes_to_the_next_waiter(fx: &AnyFixture) {
-    let (key, one, other) = (fresh_key(), client(fx).await, client(fx).await);
+/// If a run's guard is dropped, the run stays pending and passes to the next waiter.
+async fn an_abandoned_run_passes_to_the_next_waiter(fx: &AnyFixture) {
+    let (key, client_a, client_b) = (fresh_key(), client(fx).await, client(fx).await);
     let run = run(1);
-    let given_up = mine(&one, &key, &run).await;
-    let busy = other.try_once_for(key.as_str(), &run, Duration::ZERO).await;
-    assert!(matches!(busy, Ok(None)), "another does the run, so there is nothing to say yet: {busy:?}");
-    let giving_up = async {
-        // why: the other waits meanwhile, and if it is slow to do so, the test is only easier
+    let abandoned = start_run(&client_a, &key, &run).await;
+    let busy = client_b.try_once_for(key.as_str(), &run, Duration::ZERO).await;
+    assert!(matches!(busy, Ok(None)), "the run is in progress in another client: {busy:?}");
+    let abandon = async {
+        // why: lets the other client start waiting; if it starts later, that can't make the test fail
         time::sleep(Duration::from_millis(50)).await;
-        drop(given_up);
+        drop(abandoned);
     };
-    let (second, ()) = tokio::join!(mine(&other, &key, &run), giving_up);
+    let (second, ()) = tokio::join!(start_run(&client_b, &key, &run), abandon);
     assert!(second.fencing_token().get() > 0);
     second.done().await.expect("the lock is held");
 }
@@ -84,122 +89,126 @@ async fn a_run_that_was_given_up_goes_to_the_next_waiter(fx: &AnyFixture) {
 /// Only one of two concurrent callers gets an at-most-once run, and it is not retried however it ends.
 async fn an_at_most_once_run_never_starts_again(fx: &AnyFixture) {
     let key = fresh_key();
-    let (one, other) = (client(fx).await, client(fx).await);
+    let (client_a, client_b) = (client(fx).await, client(fx).await);
     let abandoned = run(1).start_at_most_once();
     let starts = async |locker: &AnyLocker| {
         matches!(locker.once(key.as_str(), &abandoned).await.expect("the servers respond"), Once::Mine(_))
     };
-    let (first, second) = soon("both callers", async { tokio::join!(starts(&one), starts(&other)) }).await;
+    let (first, second) =
+        soon("both callers", async { tokio::join!(starts(&client_a), starts(&client_b)) }).await;
     assert_ne!(first, second, "exactly one caller must start the run");
 
-    let failed = mine(&one, &key, &run(2).start_at_most_once().reject_period_change()).await;
-    assert_eq!(done(&other, &key, &run(2)).await.outcome, RunRecord::STARTED);
+    let failed = start_run(&client_a, &key, &run(2).start_at_most_once().reject_period_change()).await;
+    assert_eq!(assert_done(&client_b, &key, &run(2)).await.outcome, RunRecord::STARTED);
     failed.mark_failed("no paper").await.expect("the lock is held");
     drop(failed);
-    assert_eq!(done(&other, &key, &run(2)).await.outcome, RunRecord::STARTED);
+    assert_eq!(assert_done(&client_b, &key, &run(2)).await.outcome, RunRecord::STARTED);
 
     // Without the option, an abandoned run stays pending.
-    drop(mine(&one, &key, &run(3).reject_period_change()).await);
-    mine(&one, &key, &run(3).start_at_most_once()).await.done_with("sent").await.expect("the lock is held");
-    assert_eq!(done(&other, &key, &run(3)).await.outcome, "sent");
+    drop(start_run(&client_a, &key, &run(3).reject_period_change()).await);
+    start_run(&client_a, &key, &run(3).start_at_most_once())
+        .await
+        .done_with("sent")
+        .await
+        .expect("the lock is held");
+    assert_eq!(assert_done(&client_b, &key, &run(3)).await.outcome, "sent");
 }
 
-/// A queue may serve machines in another order than that of their runs. None of a schedule's runs is lost by that.
-async fn a_run_that_a_later_one_overtook_is_still_to_be_done(fx: &AnyFixture) {
+/// A queue may serve clients in a different order than their runs. That doesn't cause any scheduled run to be skipped.
+async fn a_run_stays_pending_if_a_later_one_completes_first(fx: &AnyFixture) {
     const HOUR: Duration = Duration::from_secs(3600);
     let (key, locker) = (fresh_key(), client(fx).await);
     let yesterday = SystemTime::now() - 24 * HOUR;
     let hourly = |number: u32| Run::every(HOUR).at(yesterday + number * HOUR);
     for number in [1, 5, 3] {
-        mine(&locker, &key, &hourly(number)).await.done().await.expect("the lock is held");
+        start_run(&locker, &key, &hourly(number)).await.done().await.expect("the lock is held");
     }
-    let last = done(&locker, &key, &hourly(5)).await;
+    let last = assert_done(&locker, &key, &hourly(5)).await;
     for number in [0, 1, 3] {
-        assert_eq!(done(&locker, &key, &hourly(number)).await.run, last.run);
+        assert_eq!(assert_done(&locker, &key, &hourly(number)).await.run, last.run);
     }
-    drop(mine(&locker, &key, &hourly(2)).await);
+    drop(start_run(&locker, &key, &hourly(2)).await);
     for number in [4, 2] {
-        mine(&locker, &key, &hourly(number)).await.done().await.expect("the lock is held");
-        let record = done(&locker, &key, &hourly(number)).await;
+        start_run(&locker, &key, &hourly(number)).await.done().await.expect("the lock is held");
+        let record = assert_done(&locker, &key, &hourly(number)).await;
         assert_eq!(
             (record.run, record.done),
             (last.run.clone(), last.done),
-            "it stays that of the latest run"
+            "the record must still describe the latest run"
         );
     }
 }
 
-/// Whoever has lost the lock cannot record the run, even if nobody else has taken it yet.
+/// A client that has lost the lock can't record the run, even if no other client has acquired the lock yet.
 async fn a_run_whose_lock_was_lost_is_not_recorded(fx: &AnyFixture) {
     for has_successor in [false, true] {
-        let (key, one, other) = (fresh_key(), client(fx).await, client(fx).await);
-        let late = mine(&one, &key, &run(1)).await;
-        fx.lose(&key).await.expect("the fixture loses a key");
-        let successor = if has_successor { Some(mine(&other, &key, &run(1)).await) } else { None };
-        assert_fails("done after the loss", late.done().await, ErrorKind::Lost);
-        let last = other.last_run(key.as_str()).await.expect("records are kept");
-        assert_eq!(last, None, "nobody has done the run");
+        let (key, client_a, client_b) = (fresh_key(), client(fx).await, client(fx).await);
+        let stale = start_run(&client_a, &key, &run(1)).await;
+        fx.lose(&key).await.expect("the fixture deletes the lock");
+        let successor = if has_successor { Some(start_run(&client_b, &key, &run(1)).await) } else { None };
+        assert_fails("done after the loss", stale.done().await, ErrorKind::Lost);
+        let last = client_b.last_run(key.as_str()).await.expect("the backend stores a run history");
+        assert_eq!(last, None, "the run must still be pending");
         if let Some(successor) = successor {
-            assert_held(&one, &key).await;
+            assert_held(&client_a, &key).await;
             successor.done().await.expect("this lock is held");
         }
     }
 }
 
-/// Servers that come back with their data know which run is done.
-async fn a_record_outlives_a_restart_with_data(fx: &AnyFixture) {
+/// The run history survives if the servers restart with their data.
+async fn the_run_history_survives_a_restart_with_data(fx: &AnyFixture) {
     let key = fresh_key();
-    mine(&client(fx).await, &key, &run(1)).await.done().await.expect("the lock is held");
+    start_run(&client(fx).await, &key, &run(1)).await.done().await.expect("the lock is held");
     fx.restart(Data::Kept).await.expect("the fixture restarts its servers");
-    done(&client(fx).await, &key, &run(1)).await;
+    assert_done(&client(fx).await, &key, &run(1)).await;
 }
 
-/// A run is done work: its record is written as soon as the servers answer again, if the lock lasts so long.
-async fn done_waits_out_servers_that_do_not_answer(fx: &AnyFixture) {
+/// The work has already happened, so `done` retries until the servers respond, for as long as the lock is held.
+async fn done_retries_until_the_servers_respond(fx: &AnyFixture) {
     log::capture();
     let key = fresh_key();
-    let locker = client_with(fx, &patient().with_request_timeout(scaled(Duration::from_secs(1)))).await;
-    let work = mine(&locker, &key, &run(1)).await;
+    let locker = client_with(fx, &long_ttl().with_request_timeout(scaled(Duration::from_secs(1)))).await;
+    let work = start_run(&locker, &key, &run(1)).await;
     fx.pause().await.expect("the fixture pauses its servers");
-    let resuming = async {
+    let resume = async {
         let is_retrying =
             || Ok(log::warnings_containing(key.as_str()).concat().contains("cannot write the run history"));
         becomes("a retry after the first write has timed out", true, is_retrying).await;
         fx.resume().await.expect("the fixture resumes its servers");
     };
-    let (recorded, ()) =
-        tokio::join!(within("done at frozen servers", 4 * SOON.get(), work.done()), resuming);
+    let (recorded, ()) = tokio::join!(within("done on paused servers", 4 * SOON.get(), work.done()), resume);
     recorded.expect("the lock lasted longer than the outage");
-    done(&client(fx).await, &key, &run(1)).await;
+    assert_done(&client(fx).await, &key, &run(1)).await;
 }
 
-/// Names of keys that resemble each other, or those of records, have nothing in common.
-async fn each_key_has_a_record_of_its_own(fx: &AnyFixture) {
+/// Keys have separate run histories, even if their names resemble each other or the names of run records.
+async fn each_key_has_its_own_run_history(fx: &AnyFixture) {
     let (stem, locker) = (fresh_key(), client(fx).await);
     let keys = ["", "/a", ":a", "#run", "#run:a", ".run", "//run", "é\n\0 {x} \"", "A"];
     let long = "x".repeat(Key::MAX_LEN - stem.as_str().len());
-    let key = |end: &&str| Key::new(&format!("{}{end}", stem.as_str())).expect("it is short enough");
+    let key = |suffix: &&str| Key::new(&format!("{}{suffix}", stem.as_str())).expect("it is short enough");
     let keys: Vec<_> = keys.iter().chain([&&*long]).map(key).collect();
     for (number, key) in (1..).zip(&keys) {
-        mine(&locker, key, &run(number)).await.done().await.expect("the lock is held");
+        start_run(&locker, key, &run(number)).await.done().await.expect("the lock is held");
     }
     for (number, key) in (1..).zip(&keys) {
-        assert_eq!(done(&locker, key, &run(number)).await.run, format!("{number:03}"), "{key:?}");
+        assert_eq!(assert_done(&locker, key, &run(number)).await.run, format!("{number:03}"), "{key:?}");
     }
-    locker.forget_runs(keys[0].as_str()).await.expect("a record can be forgotten");
-    assert_eq!(locker.last_run(keys[0].as_str()).await.expect("records are kept"), None);
-    done(&locker, &keys[1], &run(2)).await;
+    locker.forget_runs(keys[0].as_str()).await.expect("the run history can be deleted");
+    assert_eq!(locker.last_run(keys[0].as_str()).await.expect("the backend stores a run history"), None);
+    assert_done(&locker, &keys[1], &run(2)).await;
 }
 
-/// A backend that keeps no records says so before it takes a lock.
-async fn records_are_kept_as_declared(fx: &AnyFixture) {
+/// A backend without a run history reports that before it acquires a lock.
+async fn run_history_is_supported_as_declared(fx: &AnyFixture) {
     let (key, locker) = (fresh_key(), client(fx).await);
     let last = locker.last_run(key.as_str()).await;
     if locker.capabilities().runs {
-        assert_eq!(last.expect("records are kept, as declared"), None);
+        assert_eq!(last.expect("the backend stores a run history, as declared"), None);
     } else {
-        let told = assert_fails("last_run", last, ErrorKind::Unsupported);
-        assert!(told.to_string().contains("use lock-setnx"), "it must say which locks do: {told}");
+        let error = assert_fails("last_run", last, ErrorKind::Unsupported);
+        assert!(error.to_string().contains("use lock-setnx"), "the error must list alternatives: {error}");
         let once = locker.once(key.as_str(), &run(1)).await;
         assert_fails("once", once, ErrorKind::Unsupported);
     }

@@ -1,4 +1,4 @@
-//! Permits: no more hold one than there are, and none is taken for nothing, whoever waits, gives up or dies.
+//! Semaphores: the number of holders never exceeds the limit, and no permit leaks when clients wait, cancel or crash.
 
 mod cost;
 mod queue;
@@ -30,56 +30,59 @@ use crate::{AnyFixture, agent::Agent, handoff::Handoff, steps::*};
 const POLL_DELAY: Duration = Duration::from_secs(2);
 
 properties! {
-    as_many_as_there_are_permits_get_one,
-    no_more_hold_permits_than_there_are,
-    a_short_wait_for_a_permit_ends [Waiting],
-    a_waiter_dropped_as_permits_come_leaves_them_free [Waiting],
-    a_killed_waiter_keeps_no_permit_from_others [Processes, Waiting],
-    a_killed_holder_keeps_a_permit_for_a_lease [Processes],
-    waiters_for_permits_are_served_in_order_of_arrival [FairPermits, Notices],
-    a_try_does_not_overtake_those_who_wait_for_permits [FairPermits, Notices, Servers],
-    programs_may_name_different_numbers,
-    what_cannot_be_permits_is_refused,
+    every_permit_can_be_acquired,
+    holders_never_exceed_the_permit_count,
+    a_wait_for_a_permit_times_out [Waiting],
+    a_waiter_dropped_during_a_grant_leaves_the_permits_free [Waiting],
+    a_killed_waiter_does_not_block_permits [Processes, Waiting],
+    the_permit_of_a_killed_holder_expires [Processes],
+    waiters_for_permits_are_served_in_order_of_arrival [FairPermits, Notifications],
+    try_acquire_does_not_overtake_waiters [FairPermits, Notifications, Servers],
+    clients_may_use_different_permit_counts,
+    invalid_semaphores_are_rejected,
     permits_and_direct_locks_exclude_each_other [Waiting],
     close_fails_waiters_and_leaves_no_tickets [Waiting],
     n_callers_always_fit_into_n_permits [ManyPermits],
     a_frozen_waiter_delays_at_most_one_permit [ManyPermits, Network],
     free_permits_reach_a_backlog_concurrently [ManyPermits, Servers],
     the_waiters_of_a_permit_include_the_queue [ManyPermits, Holders, Servers],
-    a_handoff_takes_few_requests_with_4_permits [ManyPermits, Network, Notices],
-    a_handoff_takes_few_requests_with_64_permits [ManyPermits, Network, Notices],
-    a_handoff_takes_few_requests_with_1000_permits [ManyPermits, Network, Notices, Slow, Alone],
+    a_handoff_takes_few_requests_with_4_permits [ManyPermits, Network, Notifications],
+    a_handoff_takes_few_requests_with_64_permits [ManyPermits, Network, Notifications],
+    a_handoff_takes_few_requests_with_1000_permits [ManyPermits, Network, Notifications, Slow, Exclusive],
 }
 
-/// Takes a permit that must be free.
+/// Acquires a permit that must be free.
 async fn take(locker: &AnyLocker, name: &Key, count: usize) -> Permit {
     match locker.permits(name.as_str(), count).try_acquire().await {
         Ok(Some(permit)) => permit,
-        other => panic!("one of {count} permits of {name:?} must be free; a try gave {other:?}"),
+        other => panic!("one of {count} permits of {name:?} must be free; an attempt returned {other:?}"),
     }
 }
 
-/// Takes a permit that must become free within `bound`, by waiting if the backend can.
-async fn take_within(bound: Duration, locker: &AnyLocker, name: &Key, count: usize) -> Permit {
+/// Acquires a permit that must become free within `timeout`, by waiting if the backend supports that.
+async fn take_within(timeout: Duration, locker: &AnyLocker, name: &Key, count: usize) -> Permit {
     let permits = locker.permits(name.as_str(), count);
     if locker.capabilities().waiting != Waiting::Never {
-        let acquired = within("a wait for a permit", bound, permits.acquire()).await;
+        let acquired = within("a wait for a permit", timeout, permits.acquire()).await;
         return acquired.unwrap_or_else(|error| panic!("a wait for a permit of {name:?}: {error:?}"));
     }
-    eventually(&format!("a free permit of {name:?}"), bound, || async {
+    eventually(&format!("a free permit of {name:?}"), timeout, || async {
         permits.try_acquire().await.map_err(|error| error.to_string())?.ok_or_else(|| "none".to_owned())
     })
     .await
 }
 
-async fn assert_taken(locker: &AnyLocker, name: &Key, count: usize) {
-    let tried = locker.permits(name.as_str(), count).try_acquire().await;
-    assert!(matches!(tried, Ok(None)), "all {count} permits of {name:?} are taken; a try gave {tried:?}");
+async fn assert_all_held(locker: &AnyLocker, name: &Key, count: usize) {
+    let attempt = locker.permits(name.as_str(), count).try_acquire().await;
+    assert!(
+        matches!(attempt, Ok(None)),
+        "all {count} permits of {name:?} are held; an attempt returned {attempt:?}"
+    );
 }
 
 async fn release(permit: Permit) {
     let key = permit.key().clone();
-    permit.release().await.unwrap_or_else(|error| panic!("{key:?} was held until now: {error:?}"));
+    permit.release().await.unwrap_or_else(|error| panic!("{key:?} must still be held: {error:?}"));
 }
 
 /// Acquires all permits of a semaphore that no other client is using.
@@ -90,26 +93,26 @@ async fn take_all(locker: &AnyLocker, name: &Key, count: usize) -> Vec<Permit> {
 /// Awaits the permit of a waiter whose turn has come.
 async fn granted(waiter: JoinHandle<Result<Permit>>) -> Permit {
     let waited = within("a wait for a free permit", SOON.get() + POLL_DELAY, waiter).await;
-    waited.expect("no panic").expect("the wait ends with a permit")
+    waited.expect("no panic").expect("the waiter gets a permit")
 }
 
-/// Of four permits, each of four clients that come at once gets another one, and a fifth client none.
-async fn as_many_as_there_are_permits_get_one(fx: &AnyFixture) {
+/// Four concurrent clients each get a different one of four permits, and a fifth client gets none.
+async fn every_permit_can_be_acquired(fx: &AnyFixture) {
     let (name, other) = (fresh_key(), client(fx).await);
     let lockers = join_all((0..4).map(|_| client(fx))).await;
     for _ in 0..5 {
-        // Where votes decide, those who try at once may refuse each other, so a single try is not enough.
+        // On a backend that uses votes, concurrent attempts can all fail, so a single attempt is not enough.
         let permits = join_all(lockers.iter().map(|locker| take_within(SOON.get(), locker, &name, 4))).await;
         let mut slots: Vec<_> = permits.iter().map(Permit::slot).collect();
         slots.sort_unstable();
         assert_eq!(slots, [0, 1, 2, 3], "each holder must have a slot of its own");
-        assert_taken(&other, &name, 4).await;
+        assert_all_held(&other, &name, 4).await;
         join_all(permits.into_iter().map(release)).await;
     }
 }
 
-/// Ten who take and give back three permits, and often give up, never hold more than three, and lose none.
-async fn no_more_hold_permits_than_there_are(fx: &AnyFixture) {
+/// Ten tasks that acquire and release three permits, and often cancel, never hold more than three and don't leak any.
+async fn holders_never_exceed_the_permit_count(fx: &AnyFixture) {
     let (name, lockers) = (fresh_key(), join_all((0..5).map(|_| client(fx))).await);
     let held: Arc<[AtomicBool; 3]> = Arc::default();
     let mut users = JoinSet::new();
@@ -119,55 +122,64 @@ async fn no_more_hold_permits_than_there_are(fx: &AnyFixture) {
         users.spawn(async move {
             for round in 0..30 {
                 let polls = rand::rng().random_range(1..30);
-                let patience = Duration::from_micros(rand::rng().random_range(0..5_000));
-                let answer = match round % 3 {
+                let timeout = Duration::from_micros(rand::rng().random_range(0..5_000));
+                let result = match round % 3 {
                     0 if can_wait => Some(permits.acquire().await.map(Some)),
                     1 if can_wait => {
-                        let waited = time::timeout(patience, dropped_after(polls, permits.acquire())).await;
+                        let waited = time::timeout(timeout, dropped_after(polls, permits.acquire())).await;
                         waited.ok().flatten().map(|waited| waited.map(Some))
                     }
-                    _ => time::timeout(patience, dropped_after(polls, permits.try_acquire()))
+                    _ => time::timeout(timeout, dropped_after(polls, permits.try_acquire()))
                         .await
                         .ok()
                         .flatten(),
                 };
-                let Some(answer) = answer else { continue };
-                let Some(permit) = answer.expect("the servers answer") else { continue };
+                let Some(result) = result else { continue };
+                let Some(permit) = result.expect("the servers respond") else { continue };
                 let is_held = &held[permit.slot()];
-                assert!(!is_held.swap(true, Ordering::SeqCst), "two held the permit {:?}", permit.key());
+                assert!(
+                    !is_held.swap(true, Ordering::SeqCst),
+                    "two tasks held the permit {:?}",
+                    permit.key()
+                );
                 time::sleep(Duration::from_millis(1)).await;
-                assert!(permit.is_held(), "nobody has taken it away: {permit:?}");
+                assert!(permit.is_held(), "the permit must still be held: {permit:?}");
                 is_held.store(false, Ordering::SeqCst);
                 if round % 2 == 0 {
                     let (key, released) = (permit.key().clone(), permit.release().await);
-                    released.unwrap_or_else(|error| panic!("two held the permit {key:?}: {error:?}"));
+                    released.unwrap_or_else(|error| panic!("two tasks held the permit {key:?}: {error:?}"));
                 }
             }
         });
     }
     users.join_all().await;
-    // Those that were dropped are given back in the background.
-    let left = join_all(lockers[..3].iter().map(|locker| take_within(SOON.get(), locker, &name, 3))).await;
-    assert_taken(&lockers[4], &name, 3).await;
-    join_all(left.into_iter().map(release)).await;
+    // Dropped permits are released in the background.
+    let remaining =
+        join_all(lockers[..3].iter().map(|locker| take_within(SOON.get(), locker, &name, 3))).await;
+    assert_all_held(&lockers[4], &name, 3).await;
+    join_all(remaining.into_iter().map(release)).await;
 }
 
-/// A wait with a timeout ends without a permit if all are taken, and leaves them to others.
-async fn a_short_wait_for_a_permit_ends(fx: &AnyFixture) {
-    let (name, holder, waiting) = (fresh_key(), client(fx).await, client(fx).await);
+/// If all permits are held, a wait with a timeout returns `None`, and doesn't block other clients afterwards.
+async fn a_wait_for_a_permit_times_out(fx: &AnyFixture) {
+    let (name, holder, locker) = (fresh_key(), client(fx).await, client(fx).await);
     let held = take(&holder, &name, 1).await;
     for time in [Duration::ZERO, Duration::from_millis(20)] {
-        let permits = waiting.permits(name.as_str(), 1);
+        let permits = locker.permits(name.as_str(), 1);
         let waited = within("a short wait for a permit", SOON.get(), permits.try_acquire_for(time)).await;
-        assert!(matches!(waited, Ok(None)), "the only permit is taken; a wait of {time:?} gave {waited:?}");
+        assert!(
+            matches!(waited, Ok(None)),
+            "the only permit is held; a wait of {time:?} returned {waited:?}"
+        );
     }
     release(held).await;
     release(take_within(SOON.get(), &holder, &name, 1).await).await;
 }
 
-/// A waiter that is dropped when permits come, be it none, one or two, leaves nothing that stays until a lease ends.
-async fn a_waiter_dropped_as_permits_come_leaves_them_free(fx: &AnyFixture) {
-    let (name, holder, waiting) = (fresh_key(), client(fx).await, client(fx).await);
+/// A waiter that is dropped while zero, one or two permits are being granted to it is cleaned up before its lease
+/// expires.
+async fn a_waiter_dropped_during_a_grant_leaves_the_permits_free(fx: &AnyFixture) {
+    let (name, holder, locker) = (fresh_key(), client(fx).await, client(fx).await);
     for round in 0..20 {
         // A ticket that was left in the previous round would keep one of these.
         let held: [Permit; 2] = [
@@ -175,18 +187,18 @@ async fn a_waiter_dropped_as_permits_come_leaves_them_free(fx: &AnyFixture) {
             take_within(SOON.get(), &holder, &name, 2).await,
         ];
         let keys = held.each_ref().map(|permit| permit.key().clone());
-        let permits = waiting.permits(name.as_str(), 2);
+        let permits = locker.permits(name.as_str(), 2);
         let waiter = tokio::spawn(async move { permits.acquire().await });
-        // why: the waiter is dropped at any moment, from before its first request to after the permits have come
+        // why: varies when the waiter is dropped, from before its first request to after the grants
         time::sleep(Duration::from_millis(round)).await;
-        let given_back = join_all(held.into_iter().map(release));
-        let moment = Duration::from_micros(rand::rng().random_range(0..2_000));
+        let releases = join_all(held.into_iter().map(release));
+        let delay = Duration::from_micros(rand::rng().random_range(0..2_000));
         let dropped = async {
-            time::sleep(moment).await;
+            time::sleep(delay).await;
             waiter.abort();
             drop(waiter.await);
         };
-        tokio::join!(given_back, dropped);
+        tokio::join!(releases, dropped);
         for key in &keys {
             assert_no_traces(fx, key, SOON.get()).await;
         }
@@ -194,40 +206,40 @@ async fn a_waiter_dropped_as_permits_come_leaves_them_free(fx: &AnyFixture) {
 }
 
 /// Returns how long a crashed client can delay a permit.
-fn expiry_bound(locker: &AnyLocker) -> Duration {
+fn expiry_timeout(locker: &AnyLocker) -> Duration {
     let has_queue: bool = locker.capabilities().max_permits > Permit::MAX_SLOTS;
     TTL.get() + GRACE.get() + if has_queue { POLL_DELAY } else { Duration::ZERO }
 }
 
-/// A waiter that was killed while it was next for all permits keeps them from others for no longer than a lease.
-async fn a_killed_waiter_keeps_no_permit_from_others(fx: &AnyFixture) {
+/// A waiter that is killed while it is next for all permits blocks them for at most one TTL.
+async fn a_killed_waiter_does_not_block_permits(fx: &AnyFixture) {
     let (name, holder, next) = (fresh_key(), client(fx).await, client(fx).await);
     let held = [take(&holder, &name, 2).await, take(&holder, &name, 2).await];
     let mut waiter = Agent::start(fx, TTL.get()).await;
-    waiter.begin_to_wait_for_permit(&name, 2).await;
-    // why: gives the waiter the time to be next, which not all servers tell
+    waiter.start_waiting_for_permit(&name, 2).await;
+    // why: gives the waiter time to join the queue, which not all servers report
     time::sleep(Duration::from_millis(200)).await;
     waiter.signal(Signal::KILL);
     join_all(held.map(release)).await;
-    let bound: Duration = expiry_bound(&next);
-    let (one, other) =
-        tokio::join!(take_within(bound, &next, &name, 2), take_within(bound, &holder, &name, 2));
-    join_all([one, other].map(release)).await;
+    let timeout: Duration = expiry_timeout(&next);
+    let (first, second) =
+        tokio::join!(take_within(timeout, &next, &name, 2), take_within(timeout, &holder, &name, 2));
+    join_all([first, second].map(release)).await;
 }
 
 /// The permit of a holder that was killed is granted again soon after its lease expires, with a larger token.
-async fn a_killed_holder_keeps_a_permit_for_a_lease(fx: &AnyFixture) {
+async fn the_permit_of_a_killed_holder_expires(fx: &AnyFixture) {
     let (name, locker) = (fresh_key(), client(fx).await);
     let mut holder = Agent::start(fx, TTL.get()).await;
     let token = holder.take_permit(&name, 1).await;
-    assert_taken(&locker, &name, 1).await;
+    assert_all_held(&locker, &name, 1).await;
     holder.signal(Signal::KILL);
-    let permit = take_within(expiry_bound(&locker), &locker, &name, 1).await;
+    let permit = take_within(expiry_timeout(&locker), &locker, &name, 1).await;
     assert!(permit.fencing_token() > token, "the successor's token must be larger");
     release(permit).await;
 }
 
-/// Five who wait for two permits get one in the order in which they came.
+/// Five waiters for two permits are served in order of arrival.
 async fn waiters_for_permits_are_served_in_order_of_arrival(fx: &AnyFixture) {
     let (name, holder) = (fresh_key(), client(fx).await);
     let (kept, mut next) = (take(&holder, &name, 2).await, take(&holder, &name, 2).await);
@@ -235,29 +247,29 @@ async fn waiters_for_permits_are_served_in_order_of_arrival(fx: &AnyFixture) {
     for expected in 0..5 {
         let handoff: Handoff = Handoff::of_permit();
         release(next).await;
-        let (place, permit) = next_of(&mut served).await;
-        assert_eq!(
-            place, expected,
-            "those who wait for permits must be served in order of arrival; {handoff}"
-        );
+        let (position, permit) = next_served(&mut served).await;
+        assert_eq!(position, expected, "waiters for permits must be served in order of arrival; {handoff}");
         next = permit;
     }
     join_all([kept, next].map(release)).await;
 }
 
-/// A try after a release does not get the permit before those who wait for any.
-async fn a_try_does_not_overtake_those_who_wait_for_permits(fx: &AnyFixture) {
+/// A `try_acquire` right after a release doesn't get the permit ahead of a waiter.
+async fn try_acquire_does_not_overtake_waiters(fx: &AnyFixture) {
     let (name, holder, other) = (fresh_key(), client(fx).await, client(fx).await);
     let held = [take(&holder, &name, 2).await, take(&holder, &name, 2).await];
     let mut served = queue_up(fx, &name, held.each_ref().map(|permit| permit.key()), 2).await;
     let handoff: Handoff = Handoff::of_permit();
     for permit in held {
         release(permit).await;
-        let tried: Result<Option<Permit>> = other.permits(name.as_str(), 2).try_acquire().await;
-        assert!(matches!(tried, Ok(None)), "a waiter is next, but an attempt returned {tried:?}; {handoff}");
+        let attempt: Result<Option<Permit>> = other.permits(name.as_str(), 2).try_acquire().await;
+        assert!(
+            matches!(attempt, Ok(None)),
+            "a waiter is next, but an attempt returned {attempt:?}; {handoff}"
+        );
     }
     for _ in 0..2 {
-        release(next_of(&mut served).await.1).await;
+        release(next_served(&mut served).await.1).await;
     }
 }
 
@@ -269,11 +281,11 @@ async fn queue_up(
     len: usize,
 ) -> UnboundedReceiver<(usize, Permit)> {
     let (sender, served) = mpsc::unbounded_channel();
-    for place in 0..len {
+    for position in 0..len {
         let waiter: JoinHandle<Result<Permit>> = enqueue(fx, &client(fx).await, name, keys).await;
         let sender = sender.clone();
         tokio::spawn(async move {
-            let _ = sender.send((place, waiter.await.expect("no panic").expect("a wait for a permit")));
+            let _ = sender.send((position, waiter.await.expect("no panic").expect("a wait for a permit")));
         });
     }
     served
@@ -294,11 +306,11 @@ async fn enqueue(
     if capabilities.scope != Scope::Servers || capabilities.waiting != Waiting::Fifo {
         return start_waiting(wait).await;
     }
-    let places = || join_all(keys.map(|key| traces(fx, key)));
-    let before: Vec<usize> = places().await;
+    let trace_counts = || join_all(keys.map(|key| traces(fx, key)));
+    let before: Vec<usize> = trace_counts().await;
     let waiter: JoinHandle<Result<Permit>> = start_waiting(wait).await;
     eventually("the waiter to be queued for each permit", SOON.get(), || async {
-        let now: Vec<usize> = places().await;
+        let now: Vec<usize> = trace_counts().await;
         let is_queued: bool = now.iter().zip(&before).all(|(now, before)| *now == before + 1);
         if is_queued { Ok(()) } else { Err(format!("{now:?} traces, {before:?} before")) }
     })
@@ -306,25 +318,27 @@ async fn enqueue(
     waiter
 }
 
-async fn next_of(served: &mut UnboundedReceiver<(usize, Permit)>) -> (usize, Permit) {
-    within("the wait for the next to be served", SOON.get(), served.recv()).await.expect("waiters are left")
+async fn next_served(served: &mut UnboundedReceiver<(usize, Permit)>) -> (usize, Permit) {
+    within("the wait for the next waiter to be served", SOON.get(), served.recv())
+        .await
+        .expect("waiters are left")
 }
 
-/// With one permit in some programs and three in others, there are three holders at most, of which one is at the first.
-async fn programs_may_name_different_numbers(fx: &AnyFixture) {
+/// If some clients specify one permit and others three, there are at most three holders, and only one has permit 0.
+async fn clients_may_use_different_permit_counts(fx: &AnyFixture) {
     let (name, few, many) = (fresh_key(), client(fx).await, client(fx).await);
     let first = take(&few, &name, 1).await;
     let others = [take(&many, &name, 3).await, take(&many, &name, 3).await];
-    assert!(others.iter().all(|permit| permit.slot() > 0), "slot 0 is taken: {others:?}");
-    assert_taken(&many, &name, 3).await;
+    assert!(others.iter().all(|permit| permit.slot() > 0), "permit 0 is held: {others:?}");
+    assert_all_held(&many, &name, 3).await;
     join_all(others.map(release)).await;
-    assert_taken(&few, &name, 1).await;
+    assert_all_held(&few, &name, 1).await;
     release(first).await;
     release(take(&few, &name, 1).await).await;
 }
 
 /// A count of zero, a count above the backend's limit and an empty name are rejected without a request.
-async fn what_cannot_be_permits_is_refused(fx: &AnyFixture) {
+async fn invalid_semaphores_are_rejected(fx: &AnyFixture) {
     let (name, locker) = (fresh_key(), client(fx).await);
     let limit: usize = locker.capabilities().max_permits;
     assert!(limit >= Permit::MAX_SLOTS, "every backend must support 64 permits, but the limit is {limit}");
@@ -332,10 +346,10 @@ async fn what_cannot_be_permits_is_refused(fx: &AnyFixture) {
         vec![(name.as_str(), 0, "at least 1".to_owned()), ("", 1, "empty".to_owned())];
     cases
         .extend(limit.checked_add(1).map(|count| (name.as_str(), count, format!("at most {limit} permits"))));
-    for (name, count, words) in cases {
+    for (name, count, expected) in cases {
         let permits = locker.permits(name, count);
-        let tried = permits.try_acquire().now_or_never().expect("the attempt must fail immediately");
-        assert_rejected(tried, ErrorKind::InvalidInput, &words);
+        let attempt = permits.try_acquire().now_or_never().expect("the attempt must fail immediately");
+        assert_rejected(attempt, ErrorKind::InvalidInput, &expected);
         let can_wait = locker.capabilities().waiting != Waiting::Never;
         let kind = if can_wait { ErrorKind::InvalidInput } else { ErrorKind::Unsupported };
         assert_fails(
@@ -354,10 +368,10 @@ async fn permits_and_direct_locks_exclude_each_other(fx: &AnyFixture) {
     let [first, second]: [Key; 2] =
         [0, 1].map(|index| Key::new(&format!("{name}#permit{index}")).expect("a short key"));
     let (_kept, direct): (LockGuard, LockGuard) = (acquire(&old, &first).await, acquire(&old, &second).await);
-    assert_taken(&new, &name, 2).await;
+    assert_all_held(&new, &name, 2).await;
     let waiter: JoinHandle<Result<Permit>> = enqueue(fx, &new, &name, [&first, &second]).await;
     let token = direct.fencing_token();
-    direct.release().await.expect("the lock was held until now");
+    direct.release().await.expect("the lock must still be held");
     let permit: Permit = granted(waiter).await;
     assert_eq!(permit.key(), &second, "the other permit is still held");
     assert!(permit.fencing_token() > token, "the token must be larger than {token}: {permit:?}");
@@ -365,7 +379,7 @@ async fn permits_and_direct_locks_exclude_each_other(fx: &AnyFixture) {
     let waiter: Waiter = wait(&old, second.as_str());
     release(permit).await;
     let _direct: LockGuard = served(waiter).await;
-    assert_taken(&new, &name, 2).await;
+    assert_all_held(&new, &name, 2).await;
 }
 
 /// `close` fails a waiter as `Closed`, and leaves nothing in the queue that would keep a permit from other clients.

@@ -1,4 +1,4 @@
-//! Release: a key given back is free at once, and nobody else's hold ever is.
+//! Releases: a release frees the key immediately, and never affects the lock of another holder.
 
 use std::{panic, thread, time::Duration};
 
@@ -10,37 +10,37 @@ use tokio::time;
 use crate::{AnyFixture, link::Link, steps::*};
 
 properties! {
-    release_frees_at_once,
-    a_dropped_guard_frees,
+    release_frees_the_key_immediately,
+    a_dropped_guard_frees_the_key,
     a_guard_may_outlive_its_runtime,
-    a_release_after_the_end_of_its_runtime_says_so [Servers],
-    a_background_release_leaves_the_next_hold,
-    a_release_after_loss_says_so [Servers],
+    a_failure_after_runtime_shutdown_is_reported_as_closed [Servers],
+    a_background_release_does_not_affect_the_next_lock,
+    releasing_a_lost_lock_fails [Servers],
     a_stale_release_frees_nothing [Servers],
-    a_stale_guard_dropped_frees_nothing [Servers],
-    a_release_without_an_answer_is_repeated [Servers, PausedServers],
+    dropping_a_stale_guard_frees_nothing [Servers],
+    a_release_without_a_response_is_retried [Servers, PausedServers],
     close_waits_for_background_releases,
-    close_leaves_live_guards_alone,
-    close_leaves_no_place_in_a_queue [Told, Servers],
-    close_releases_a_lock_that_no_waiter_has_taken [Told, Servers, Network],
-    a_closed_locker_refuses,
+    close_does_not_release_live_guards,
+    close_removes_waiters_from_the_queue [Notified, Servers],
+    close_releases_a_lock_that_no_waiter_has_taken [Notified, Servers, Network],
+    a_closed_locker_rejects_acquires,
 }
 
-/// As soon as a release has returned, the key can be taken, and nothing is left of the hold.
-async fn release_frees_at_once(fx: &AnyFixture) {
-    let (key, one, other) = (fresh_key(), client(fx).await, client(fx).await);
+/// As soon as a release has returned, the key can be acquired. The lock leaves nothing behind.
+async fn release_frees_the_key_immediately(fx: &AnyFixture) {
+    let (key, locker, other) = (fresh_key(), client(fx).await, client(fx).await);
     for _ in 0..20 {
-        release(take(&one, &key).await).await;
+        release(take(&locker, &key).await).await;
         release(take(&other, &key).await).await;
     }
     assert_no_traces(fx, &key, SOON.get()).await;
 }
 
-/// Dropping a guard gives its key back in the background: in a task, on a thread that knows nothing of the runtime, or
-/// by a panic.
-async fn a_dropped_guard_frees(fx: &AnyFixture) {
-    let (key, one, other) = (fresh_key(), client(fx).await, client(fx).await);
-    let ways: [fn(LockGuard); 3] = [
+/// Dropping a guard releases its key in the background, whether that happens in a task, on a thread without a runtime,
+/// or during a panic.
+async fn a_dropped_guard_frees_the_key(fx: &AnyFixture) {
+    let (key, locker, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let ways_to_drop: [fn(LockGuard); 3] = [
         drop,
         |guard| thread::spawn(move || drop(guard)).join().expect("the drop of a guard never panics"),
         |guard| {
@@ -52,96 +52,95 @@ async fn a_dropped_guard_frees(fx: &AnyFixture) {
             assert!(panicked.is_err(), "the holder panics");
         },
     ];
-    for give_up in ways {
-        give_up(take(&one, &key).await);
+    for drop_guard in ways_to_drop {
+        drop_guard(take(&locker, &key).await);
         release(take_within(SOON.get(), &other, &key).await).await;
         assert_no_traces(fx, &key, SOON.get()).await;
     }
 }
 
-/// A guard dropped after its runtime has ended does not panic; at the latest the end of the lease frees the key.
+/// Dropping a guard after its runtime has shut down doesn't panic. The key is free when the lease expires, if not
+/// before.
 async fn a_guard_may_outlive_its_runtime(fx: &AnyFixture) {
     let (key, other) = (fresh_key(), client(fx).await);
-    drop(orphan(fx, &brief(), &key));
+    drop(orphan(fx, &short_ttl(), &key));
     release(take_within(TTL.get() + GRACE.get(), &other, &key).await).await;
 }
 
-/// What fails because the guard's runtime has ended says that this is why. Where no runtime is needed, nothing fails.
-async fn a_release_after_the_end_of_its_runtime_says_so(fx: &AnyFixture) {
+/// A call that fails because the guard's runtime has shut down returns `Closed`. It may succeed if the backend doesn't
+/// need that runtime.
+async fn a_failure_after_runtime_shutdown_is_reported_as_closed(fx: &AnyFixture) {
     let keys = [fresh_key(), fresh_key()];
-    let [released, verified] = keys.each_ref().map(|key| orphan(fx, &patient(), key));
-    let looked = within("a look", SOON.get(), verified.verify()).await;
+    let [released, verified] = keys.each_ref().map(|key| orphan(fx, &long_ttl(), key));
+    let verify_result = within("verify", SOON.get(), verified.verify()).await;
     let released = within("a release", SOON.get(), released.release()).await;
-    for (what, outcome) in [("a look", looked), ("a release", released)] {
+    for (what, outcome) in [("verify", verify_result), ("a release", released)] {
         if outcome.is_err() {
-            assert_fails(&format!("{what} after the end of its runtime"), outcome, ErrorKind::Closed);
+            assert_fails(&format!("{what} after the runtime has shut down"), outcome, ErrorKind::Closed);
         }
     }
 }
 
-/// The release of a dropped guard, which may be late, does not touch the hold that the same client has next.
-async fn a_background_release_leaves_the_next_hold(fx: &AnyFixture) {
+/// The release of a dropped guard doesn't affect the same client's next lock, even if the release is delayed.
+async fn a_background_release_does_not_affect_the_next_lock(fx: &AnyFixture) {
     let (key, locker) = (fresh_key(), client(fx).await);
     for round in 0..50 {
         drop(take_within(SOON.get(), &locker, &key).await);
         let next = take_within(SOON.get(), &locker, &key).await;
-        // Whatever was under way when the key was taken has arrived by the time of the second answer.
+        // Any request that was in flight when the key was acquired has arrived by the time of the second response.
         for _ in 0..2 {
             let verified = next.verify().await;
             assert!(
                 verified.is_ok(),
-                "round {round}: the next hold was freed by the release of the one before: {verified:?}"
+                "round {round}: the next lock was freed by the release of the one before: {verified:?}"
             );
         }
         release(next).await;
     }
 }
 
-/// Releasing a lock that was lost fails as `Lost`, also if the holder learns of the loss only now.
-async fn a_release_after_loss_says_so(fx: &AnyFixture) {
+/// Releasing a lost lock fails as `Lost`, even if the holder hadn't detected the loss before.
+async fn releasing_a_lost_lock_fails(fx: &AnyFixture) {
     let (key, locker) = (fresh_key(), client(fx).await);
     let guard = take(&locker, &key).await;
-    fx.lose(&key).await.expect("the fixture loses a key");
+    fx.lose(&key).await.expect("the fixture deletes the lock");
     assert_fails("a release after the loss", guard.release().await, ErrorKind::Lost);
 }
 
-/// The release of a lost lock leaves the hold of whoever came after.
+/// Releasing a lost lock doesn't affect the next holder.
 async fn a_stale_release_frees_nothing(fx: &AnyFixture) {
-    let (key, one, other) = (fresh_key(), client(fx).await, client(fx).await);
-    let stale = take(&one, &key).await;
-    fx.lose(&key).await.expect("the fixture loses a key");
+    let (key, locker, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let stale = take(&locker, &key).await;
+    fx.lose(&key).await.expect("the fixture deletes the lock");
     let successor = take(&other, &key).await;
     let released = stale.release().await;
     let verified = successor.verify().await;
-    assert!(
-        verified.is_ok(),
-        "a stale release must leave the hold of the successor, which found {verified:?}"
-    );
+    assert!(verified.is_ok(), "a stale release must not affect the successor, which found {verified:?}");
     assert_fails("a stale release", released, ErrorKind::Lost);
-    assert_held(&one, &key).await;
+    assert_held(&locker, &key).await;
     release(successor).await;
 }
 
-/// The drop of a lost guard leaves the hold of whoever came after.
-async fn a_stale_guard_dropped_frees_nothing(fx: &AnyFixture) {
-    let (key, one, other) = (fresh_key(), client(fx).await, client(fx).await);
-    let stale = take(&one, &key).await;
-    fx.lose(&key).await.expect("the fixture loses a key");
+/// Dropping the guard of a lost lock doesn't affect the next holder.
+async fn dropping_a_stale_guard_frees_nothing(fx: &AnyFixture) {
+    let (key, locker, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let stale = take(&locker, &key).await;
+    fx.lose(&key).await.expect("the fixture deletes the lock");
     let successor = take(&other, &key).await;
     drop(stale);
-    within("the release in the background", SOON.get(), one.close()).await;
+    within("the release in the background", SOON.get(), locker.close()).await;
     let verified = successor.verify().await;
-    assert!(verified.is_ok(), "a stale drop must leave the hold of the successor, which found {verified:?}");
+    assert!(verified.is_ok(), "a stale drop must not affect the successor, which found {verified:?}");
     release(successor).await;
 }
 
-/// A release that got no answer fails as `Unavailable` and is repeated until the key is free.
-async fn a_release_without_an_answer_is_repeated(fx: &AnyFixture) {
+/// A release that gets no response fails as `Unavailable`, and is retried until the key is free.
+async fn a_release_without_a_response_is_retried(fx: &AnyFixture) {
     let (key, locker) = (fresh_key(), client(fx).await);
     let guard = take(&locker, &key).await;
     fx.pause().await.expect("the fixture pauses its servers");
-    let released = within("a release from frozen servers", 2 * SOON.get(), guard.release()).await;
-    assert_fails("a release from frozen servers", released, ErrorKind::Unavailable);
+    let released = within("a release on paused servers", 2 * SOON.get(), guard.release()).await;
+    assert_fails("a release on paused servers", released, ErrorKind::Unavailable);
     fx.resume().await.expect("the fixture resumes its servers");
     assert_no_traces(fx, &key, SOON.get()).await;
 }
@@ -161,19 +160,19 @@ async fn close_waits_for_background_releases(fx: &AnyFixture) {
     }
 }
 
-/// A guard that lives when its locker is closed stays held, and can be released.
-async fn close_leaves_live_guards_alone(fx: &AnyFixture) {
+/// A guard stays held when its locker is closed, and can still be released.
+async fn close_does_not_release_live_guards(fx: &AnyFixture) {
     let (key, locker) = (fresh_key(), client(fx).await);
     let guard = take(&locker, &key).await;
     within("close with a live guard", SOON.get(), locker.close()).await;
     assert!(guard.is_held(), "close must leave a live guard held");
-    guard.verify().await.expect("close leaves the hold of a live guard");
+    guard.verify().await.expect("close must not release the lock of a live guard");
     release(guard).await;
     assert_eq!(traces(fx, &key).await, 0, "a release after close leaves nothing");
 }
 
-/// `close` ends those who wait, and when it returns they have left the queue.
-async fn close_leaves_no_place_in_a_queue(fx: &AnyFixture) {
+/// `close` fails all waiters, and they have left the queue by the time it returns.
+async fn close_removes_waiters_from_the_queue(fx: &AnyFixture) {
     let (key, holder, locker) = (fresh_key(), client(fx).await, client(fx).await);
     let guard = take(&holder, &key).await;
     let before = traces(fx, &key).await;
@@ -181,13 +180,12 @@ async fn close_leaves_no_place_in_a_queue(fx: &AnyFixture) {
         let (locker, key) = (locker.clone(), key.clone());
         tokio::spawn(async move { locker.lock(key.as_str()).await })
     });
-    // why: where no order is promised, a place in a queue need not be seen; too short a time hides a fault but invents
-    // none
+    // why: a backend without FIFO order may not show waiters; too short a time can hide a bug, but not invent one
     time::sleep(GRACE.get() / 4).await;
     within("close", SOON.get(), locker.close()).await;
-    assert_eq!(traces(fx, &key).await, before, "after close no waiter has a place in the queue of {key:?}");
+    assert_eq!(traces(fx, &key).await, before, "after close, no waiter may be queued for {key:?}");
     for waiter in waiters {
-        let waited = within("the end of a wait", SOON.get(), waiter).await.expect("no panic");
+        let waited = within("a wait in a closed locker", SOON.get(), waiter).await.expect("no panic");
         assert_fails("a wait in a closed locker", waited, ErrorKind::Closed);
     }
     release(guard).await;
@@ -199,7 +197,7 @@ async fn close_releases_a_lock_that_no_waiter_has_taken(fx: &AnyFixture) {
     for kind in ["lock", "permit", "shared lock"] {
         let name = fresh_key();
         let link = Link::of(fx);
-        let locker = link.client(fx, &patient()).await;
+        let locker = link.client(fx, &long_ttl()).await;
         // Closing a locker must also cover the waiters of its wrappers.
         let permits = AnyLocker::new((*locker).clone()).permits(name.as_str(), 1);
         let (key, mut waiting) = match kind {
@@ -224,12 +222,12 @@ async fn close_releases_a_lock_that_no_waiter_has_taken(fx: &AnyFixture) {
     }
 }
 
-/// After `close`, in all clones, an acquire fails as `Closed` and does nothing.
-async fn a_closed_locker_refuses(fx: &AnyFixture) {
+/// After `close`, an acquire on any clone fails as `Closed` and has no effect.
+async fn a_closed_locker_rejects_acquires(fx: &AnyFixture) {
     let (key, locker) = (fresh_key(), client(fx).await);
     let clone = locker.clone();
     within("close", SOON.get(), locker.close()).await;
-    let error = assert_fails("a try after close", clone.try_lock(key.as_str()).await, ErrorKind::Closed);
-    assert_eq!(error.effect(), Effect::None, "a refusal has no effect, and must say so: {error:?}");
-    assert_eq!(traces(fx, &key).await, 0, "a refused try leaves nothing");
+    let error = assert_fails("an attempt after close", clone.try_lock(key.as_str()).await, ErrorKind::Closed);
+    assert_eq!(error.effect(), Effect::None, "a rejected call must report that it had no effect: {error:?}");
+    assert_eq!(traces(fx, &key).await, 0, "a rejected attempt leaves nothing");
 }

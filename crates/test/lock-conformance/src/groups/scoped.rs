@@ -29,18 +29,18 @@ async fn with_lock_holds_the_key_only_during_the_work(fx: &AnyFixture) {
 /// Work that is running when the lock is lost is cancelled, and `with_lock` fails as `Lost`.
 async fn with_lock_cancels_the_work_when_the_lock_is_lost(fx: &AnyFixture) {
     let (key, started) = (fresh_key(), Notify::new());
-    let locker = client_with(fx, &patient().with_renew_every(TTL.get() / 5)).await;
+    let locker = client_with(fx, &long_ttl().with_renew_every(TTL.get() / 5)).await;
     let running = locker.with_lock(&key, async |_| {
         started.notify_one();
         future::pending::<Result<()>>().await
     });
-    let losing = async {
+    let delete_lock = async {
         started.notified().await;
         fx.lose(&key).await
     };
-    let both = async { tokio::join!(running, losing) };
+    let both = async { tokio::join!(running, delete_lock) };
     let (outcome, lost) = within("work whose lock is lost", 4 * SOON.get(), both).await;
-    lost.expect("the fixture loses a key");
+    lost.expect("the fixture deletes the lock");
     assert_fails("work whose lock is lost", outcome, ErrorKind::Lost);
 }
 

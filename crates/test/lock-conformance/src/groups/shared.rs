@@ -23,7 +23,7 @@ use tokio::{
 use self::{failures::*, waiting::*};
 use crate::{
     AnyFixture,
-    groups::holders::{assert_listed, evict, identified, seen},
+    groups::holders::{assert_listed, current_holder, evict, identified_holder},
     steps::*,
 };
 
@@ -54,18 +54,18 @@ properties! {
     a_waiting_reader_dropped_at_any_poll_leaves_nothing [Shared, Waiting],
 }
 
-/// Acquires a shared lock on a key that no writer has asked for.
+/// Acquires a shared lock on a key that no writer has requested.
 async fn read(locker: &AnyLocker, key: &Key) -> LockGuard {
     match locker.try_lock_shared(key).await {
         Ok(Some(guard)) => guard,
         Err(error) if error.is_transient() => read_within(SOON.get(), locker, key).await,
-        other => panic!("no writer has {key:?}, so a reader must get it; the attempt gave {other:?}"),
+        other => panic!("no writer has {key:?}, so a reader must get it; the attempt returned {other:?}"),
     }
 }
 
-/// Waits for a shared lock, which must be granted within `bound`.
-async fn read_within(bound: Duration, locker: &AnyLocker, key: &Key) -> LockGuard {
-    let locked = within("a wait for a shared lock", bound, repeated(|| locker.lock_shared(key))).await;
+/// Waits for a shared lock, which must be granted within `timeout`.
+async fn read_within(timeout: Duration, locker: &AnyLocker, key: &Key) -> LockGuard {
+    let locked = within("a wait for a shared lock", timeout, with_retries(|| locker.lock_shared(key))).await;
     locked.unwrap_or_else(|error| panic!("a wait for a shared lock on {key:?}: {error:?}"))
 }
 
@@ -76,9 +76,9 @@ fn wait_to_read(locker: &AnyLocker, key: &Key) -> Waiter {
 }
 
 /// Waits until the holder of `key` is reported with `count` readers.
-async fn wait_for_readers(bound: Duration, locker: &AnyLocker, key: &Key, count: usize) {
-    eventually(&format!("{key:?} to have {count} readers"), bound, || async {
-        let holder: LockHolder = seen(locker, key).await;
+async fn wait_for_readers(timeout: Duration, locker: &AnyLocker, key: &Key, count: usize) {
+    eventually(&format!("{key:?} to have {count} readers"), timeout, || async {
+        let holder: LockHolder = current_holder(locker, key).await;
         if holder.readers == Some(count) { Ok(()) } else { Err(format!("{holder:?}")) }
     })
     .await;
@@ -111,22 +111,23 @@ async fn shared_locks_are_supported_as_declared(fx: &AnyFixture) {
 
 /// Readers hold a key together, and a writer only gets it after the last of them. Tokens increase across both changes.
 async fn readers_overlap_and_exclude_a_writer(fx: &AnyFixture) {
-    let (key, one, other) = (fresh_key(), client(fx).await, client(fx).await);
-    let writer: LockGuard = take(&one, &key).await;
-    for locker in [&one, &other] {
-        let tried: Result<Option<LockGuard>> = locker.try_lock_shared(&key).await;
-        assert!(matches!(tried, Ok(None)), "a writer holds {key:?}, but a reader got {tried:?}");
+    let (key, client_a, client_b) = (fresh_key(), client(fx).await, client(fx).await);
+    let writer: LockGuard = take(&client_a, &key).await;
+    for locker in [&client_a, &client_b] {
+        let attempt: Result<Option<LockGuard>> = locker.try_lock_shared(&key).await;
+        assert!(matches!(attempt, Ok(None)), "a writer holds {key:?}, but a reader got {attempt:?}");
     }
     let written = writer.fencing_token();
     release(writer).await;
-    let readers: [LockGuard; 3] = [read(&one, &key).await, read(&other, &key).await, read(&one, &key).await];
+    let readers: [LockGuard; 3] =
+        [read(&client_a, &key).await, read(&client_b, &key).await, read(&client_a, &key).await];
     let tokens = readers.each_ref().map(LockGuard::fencing_token);
     assert!(tokens.iter().all(|token| *token > written), "{tokens:?} must be larger than {written}");
     for reader in readers {
-        assert_held(&other, &key).await;
+        assert_held(&client_b, &key).await;
         release(reader).await;
     }
-    let writer: LockGuard = take(&other, &key).await;
+    let writer: LockGuard = take(&client_b, &key).await;
     assert!(tokens.iter().all(|token| *token < writer.fencing_token()), "{writer:?} must follow {tokens:?}");
     release(writer).await;
     assert_no_traces(fx, &key, SOON.get()).await;
@@ -178,14 +179,14 @@ async fn a_writer_never_overlaps_under_contention(fx: &AnyFixture) {
                 let lock = async {
                     if is_reader { locker.lock_shared(&key).await } else { locker.lock(key.as_str()).await }
                 };
-                let moment: Duration = Duration::from_micros(rand::rng().random_range(0..4_000));
-                let patience: Duration = if round % 4 == 1 { moment } else { Duration::MAX };
-                let Ok(locked) = time::timeout(patience, lock).await else { continue };
+                let delay: Duration = Duration::from_micros(rand::rng().random_range(0..4_000));
+                let timeout: Duration = if round % 4 == 1 { delay } else { Duration::MAX };
+                let Ok(locked) = time::timeout(timeout, lock).await else { continue };
                 let guard: LockGuard = locked.expect("the servers respond");
                 assert_eq!(guard.is_shared(), is_reader, "{guard:?} has the wrong mode");
                 resource.lock().enter(&guard);
                 // why: gives a wrongly granted lock the time to overlap with this one
-                time::sleep(moment).await;
+                time::sleep(delay).await;
                 resource.lock().leave(&guard);
                 if round % 3 != 0 {
                     release(guard).await;
@@ -200,44 +201,44 @@ async fn a_writer_never_overlaps_under_contention(fx: &AnyFixture) {
 
 /// The timeout forms give up while a writer holds the key, and `with_lock_shared` holds it only during the work.
 async fn timeout_and_scoped_forms_lock_in_shared_mode(fx: &AnyFixture) {
-    let (key, one, other) = (fresh_key(), client(fx).await, client(fx).await);
-    let writer: LockGuard = take(&one, &key).await;
+    let (key, client_a, client_b) = (fresh_key(), client(fx).await, client(fx).await);
+    let writer: LockGuard = take(&client_a, &key).await;
     let short: Duration = Duration::from_millis(20);
-    let waited = within("a short wait", SOON.get(), other.try_lock_shared_for(&key, short)).await;
+    let waited = within("a short wait", SOON.get(), client_b.try_lock_shared_for(&key, short)).await;
     assert!(matches!(waited, Ok(None)), "a writer holds {key:?}, but a reader got {waited:?}");
-    let waited = within("a short wait", SOON.get(), other.lock_shared_timeout(&key, short)).await;
+    let waited = within("a short wait", SOON.get(), client_b.lock_shared_timeout(&key, short)).await;
     assert_eq!(assert_fails("a wait behind a writer", waited, ErrorKind::Busy).key(), Some(&key));
     release(writer).await;
 
     let work = async |guard: &LockGuard| {
-        let second: LockGuard = other.lock_shared_timeout(&key, SOON.get()).await?;
+        let second: LockGuard = client_b.lock_shared_timeout(&key, SOON.get()).await?;
         assert!(guard.is_shared() && second.is_shared(), "{guard:?} and {second:?} overlap");
         release(second).await;
-        assert_held(&other, &key).await;
+        assert_held(&client_b, &key).await;
         anyhow::bail!("the work failed")
     };
-    let failed: anyhow::Result<()> = one.with_lock_shared(&key, work).await;
+    let failed: anyhow::Result<()> = client_a.with_lock_shared(&key, work).await;
     assert_eq!(failed.expect_err("the work fails").to_string(), "the work failed");
-    release(take_within(SOON.get(), &other, &key).await).await;
+    release(take_within(SOON.get(), &client_b, &key).await).await;
 }
 
 /// Every blocking form acquires a shared lock, and dropping its guard waits for the release.
 async fn blocking_forms_lock_in_shared_mode(fx: &AnyFixture) {
-    let (one, other): (BlockingLocker, BlockingLocker) =
+    let (client_a, client_b): (BlockingLocker, BlockingLocker) =
         (client(fx).await.blocking(), client(fx).await.blocking());
     let calls = move || -> Result<()> {
         let key: Key = fresh_key();
-        one.with_lock_shared(&key, |scoped: &BlockingGuard| -> Result<()> {
+        client_a.with_lock_shared(&key, |scoped: &BlockingGuard| -> Result<()> {
             let others: [BlockingGuard; 3] = [
-                other.lock_shared(&key)?,
-                other.lock_shared_timeout(&key, SOON.get())?,
-                other.try_lock_shared(&key)?.expect("only readers hold the key"),
+                client_b.lock_shared(&key)?,
+                client_b.lock_shared_timeout(&key, SOON.get())?,
+                client_b.try_lock_shared(&key)?.expect("only readers hold the key"),
             ];
             assert!(scoped.is_shared() && others.iter().all(BlockingGuard::is_shared), "{others:?}");
             Ok(())
         })?;
-        let writer: BlockingGuard = one.try_lock(&key)?.expect("all readers have released the key");
-        let waited = other.lock_shared_timeout(&key, Duration::from_millis(20));
+        let writer: BlockingGuard = client_a.try_lock(&key)?.expect("all readers have released the key");
+        let waited = client_b.lock_shared_timeout(&key, Duration::from_millis(20));
         assert_fails("a wait behind a writer", waited, ErrorKind::Busy);
         writer.release()
     };
@@ -246,28 +247,32 @@ async fn blocking_forms_lock_in_shared_mode(fx: &AnyFixture) {
 
 /// `holder` reports the number of readers, and no readers for an exclusive lock. A shared lock appears in listings.
 async fn readers_are_counted(fx: &AnyFixture) {
-    let (key, one, other) = (fresh_key(), client(fx).await, client(fx).await);
-    let first: [LockGuard; 1] = [read(&one, &key).await];
-    assert_eq!(seen(&other, &key).await.readers, Some(1));
-    assert_listed(&other, &first).await;
-    let second: LockGuard = read(&other, &key).await;
-    assert_eq!(seen(&other, &key).await.readers, Some(2));
+    let (key, client_a, client_b) = (fresh_key(), client(fx).await, client(fx).await);
+    let first: [LockGuard; 1] = [read(&client_a, &key).await];
+    assert_eq!(current_holder(&client_b, &key).await.readers, Some(1));
+    assert_listed(&client_b, &first).await;
+    let second: LockGuard = read(&client_b, &key).await;
+    assert_eq!(current_holder(&client_b, &key).await.readers, Some(2));
     join_all(first.map(release)).await;
-    assert_eq!(seen(&other, &key).await.readers, Some(1));
+    assert_eq!(current_holder(&client_b, &key).await.readers, Some(1));
     release(second).await;
-    assert_eq!(other.holder(key.as_str()).await.expect("the servers respond"), None, "all readers have left");
-    let writer: LockGuard = take(&one, &key).await;
-    assert_eq!(seen(&other, &key).await.readers, None, "a writer holds the key");
+    assert_eq!(
+        client_b.holder(key.as_str()).await.expect("the servers respond"),
+        None,
+        "all readers have left"
+    );
+    let writer: LockGuard = take(&client_a, &key).await;
+    assert_eq!(current_holder(&client_b, &key).await.readers, None, "a writer holds the key");
     release(writer).await;
 }
 
 /// An immediate eviction frees the key for a writer, and every reader learns that its lock is lost.
 async fn an_immediate_eviction_removes_all_readers(fx: &AnyFixture) {
     let (key, operator) = (fresh_key(), client(fx).await);
-    let options = patient().with_renew_every(TTL.get() / 5);
-    let (one, other) = (client_with(fx, &options).await, client_with(fx, &options).await);
-    let readers: [LockGuard; 2] = [read(&one, &key).await, read(&other, &key).await];
-    evict(&operator, &seen(&operator, &key).await, Evict::AtOnce).await;
+    let options = long_ttl().with_renew_every(TTL.get() / 5);
+    let (client_a, client_b) = (client_with(fx, &options).await, client_with(fx, &options).await);
+    let readers: [LockGuard; 2] = [read(&client_a, &key).await, read(&client_b, &key).await];
+    evict(&operator, &current_holder(&operator, &key).await, Evict::AtOnce).await;
     let writer: LockGuard = take_within(SOON.get(), &operator, &key).await;
     for reader in readers {
         within("the loss of an evicted reader", SOON.get(), reader.lost()).await;
@@ -281,13 +286,13 @@ async fn an_immediate_eviction_removes_all_readers(fx: &AnyFixture) {
 async fn a_gentle_eviction_notifies_all_readers_first(fx: &AnyFixture) {
     let (key, operator) = (fresh_key(), client(fx).await);
     // The second reader has the longer lease, so waiting only for the first would not be enough.
-    let one: AnyLocker = client_with(fx, &brief().with_name("reports")).await;
+    let client_a: AnyLocker = client_with(fx, &short_ttl().with_name("reports")).await;
     let other: AnyLocker = client_with(fx, &options_with_ttl(TTL.get() * 3 / 2).with_name("exports")).await;
-    let readers: [LockGuard; 2] = [read(&one, &key).await, read(&other, &key).await];
-    evict(&operator, &identified(&operator, &key).await, Evict::ToldFirst).await;
-    let waiting = acquire(&operator, &key);
+    let readers: [LockGuard; 2] = [read(&client_a, &key).await, read(&other, &key).await];
+    evict(&operator, &identified_holder(&operator, &key).await, Evict::ToldFirst).await;
+    let write_lock = acquire(&operator, &key);
     let writer: LockGuard =
-        within("a wait behind evicted readers", 2 * TTL.get() + SOON.get(), waiting).await;
+        within("a wait behind evicted readers", 2 * TTL.get() + SOON.get(), write_lock).await;
     assert!(!readers.iter().any(LockGuard::is_held), "a writer has the key, but so do {readers:?}");
     drop(readers);
     release(writer).await;

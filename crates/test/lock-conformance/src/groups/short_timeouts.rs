@@ -1,4 +1,4 @@
-//! Impatience: callers who give up after a moment take no more than their share, and leave nothing behind.
+//! Short timeouts: callers that cancel almost immediately don't starve other callers, and leave nothing behind.
 
 use std::time::{Duration, Instant};
 
@@ -9,89 +9,89 @@ use tokio::{task::JoinSet, time};
 
 use crate::{AnyFixture, steps::*};
 
-const IMPATIENT: usize = 100;
+const CALLERS: usize = 100;
 
-/// How long each of them waits for an answer, if it is not gone at once.
-const PATIENCE: Duration = Duration::from_millis(3);
+/// How long a caller waits for a response, unless it is dropped earlier.
+const TIMEOUT: Duration = Duration::from_millis(3);
 
-/// After how long they ask again. More often would be more than five servers and a build without optimizations bear on
-/// a busy machine.
-const PAUSE: Duration = Duration::from_millis(300);
+/// The delay before a caller tries again. On a busy machine, a higher rate would overload five servers and a debug
+/// build.
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 
-/// How long they go on at least.
-const TURN: Duration = Duration::from_millis(500);
+/// The minimum duration of one measurement.
+const MIN_MEASUREMENT: Duration = Duration::from_millis(500);
 
 properties! {
-    the_patient_keep_their_share_of_a_locker [OwnServers, Alone],
-    those_who_gave_up_leave_nothing [OwnServers, Alone],
+    cancelled_acquires_do_not_starve_other_callers [OwnServers, Exclusive],
+    cancelled_acquires_leave_nothing [OwnServers, Exclusive],
 }
 
-/// Beside a hundred who give up, a patient caller gets a fifth or more of the locks that it gets if they have another
-/// locker. On a quiet machine it gets most of them.
-async fn the_patient_keep_their_share_of_a_locker(fx: &AnyFixture) {
-    let (patient, other, key) = (client(fx).await, client(fx).await, fresh_key());
-    // How long a lock took, beside those who have the same locker, and beside those who have another.
-    let (mut shared, mut apart) = (Vec::new(), Vec::new());
-    release(take_within(SOON.get(), &patient, &key).await).await;
-    // In turns, so that both have the same share of a busy machine.
+/// A caller that shares its locker with a hundred callers that keep cancelling has at least a fifth of the throughput
+/// that it has if they use another locker. On an idle machine, it keeps most of its throughput.
+async fn cancelled_acquires_do_not_starve_other_callers(fx: &AnyFixture) {
+    let (locker, other, key) = (client(fx).await, client(fx).await, fresh_key());
+    // The time per lock while the cancelling callers use the same locker, and while they use a separate one.
+    let (mut shared, mut separate) = (Vec::new(), Vec::new());
+    release(take_within(SOON.get(), &locker, &key).await).await;
+    // The two measurements alternate, so that a busy machine affects both equally.
     for _ in 0..4 {
-        for (impatient, times) in [(&patient, &mut shared), (&other, &mut apart)] {
+        for (noisy_locker, times) in [(&locker, &mut shared), (&other, &mut separate)] {
             let keys = fresh_keys();
             let work = async {
-                let begun = Instant::now();
+                let start = Instant::now();
                 for locks in 1.. {
-                    release(acquire(&patient, &key).await).await;
-                    if locks >= 5 && begun.elapsed() > TURN {
-                        times.push(begun.elapsed() / locks);
+                    release(acquire(&locker, &key).await).await;
+                    if locks >= 5 && start.elapsed() > MIN_MEASUREMENT {
+                        times.push(start.elapsed() / locks);
                         return;
                     }
                 }
             };
             tokio::select! {
                 () = work => {}
-                () = give_up_again_and_again(impatient, &keys, usize::MAX) => {}
+                () = cancel_repeatedly(noisy_locker, &keys, usize::MAX) => {}
             }
         }
     }
-    let (shared, apart) = (shared.iter().sum::<Duration>(), apart.iter().sum::<Duration>());
+    let (shared, separate) = (shared.iter().sum::<Duration>(), separate.iter().sum::<Duration>());
     assert!(
-        shared <= 5 * apart,
-        "{TIMED_OUT} a patient caller must get its share: four locks take {shared:?} beside the impatient, and \
-         {apart:?} if these have another locker"
+        shared <= 5 * separate,
+        "{TIMED_OUT} a caller must not be starved: four locks take {shared:?} next to cancelling callers, and \
+         {separate:?} if those use another locker"
     );
 }
 
-/// Once a hundred callers have given up again and again, every key is free, and nothing is left of it.
-async fn those_who_gave_up_leave_nothing(fx: &AnyFixture) {
-    let (impatient, other, keys) = (client(fx).await, client(fx).await, fresh_keys());
-    give_up_again_and_again(&impatient, &keys, 6).await;
+/// After a hundred callers have cancelled repeatedly, every key is free and has no traces.
+async fn cancelled_acquires_leave_nothing(fx: &AnyFixture) {
+    let (locker, other, keys) = (client(fx).await, client(fx).await, fresh_keys());
+    cancel_repeatedly(&locker, &keys, 6).await;
     join_all(keys.iter().map(async |key| release(take_within(SOON.get(), &other, key).await).await)).await;
     for key in &keys {
         assert_no_traces(fx, key, SOON.get()).await;
     }
 }
 
-/// Each key is wanted by several callers.
+/// Returns few enough keys that several callers compete for each.
 fn fresh_keys() -> Vec<Key> {
-    (0..IMPATIENT / 4).map(|_| fresh_key()).collect()
+    (0..CALLERS / 4).map(|_| fresh_key()).collect()
 }
 
 /// Starts a hundred callers, each of which requests a key `rounds` times and gives up within 3 ms.
-async fn give_up_again_and_again(locker: &AnyLocker, keys: &[Key], rounds: usize) {
+async fn cancel_repeatedly(locker: &AnyLocker, keys: &[Key], rounds: usize) {
     let can_wait = locker.capabilities().waiting != Waiting::Never;
     let mut callers = JoinSet::new();
-    for (number, key) in (0..IMPATIENT).zip(keys.iter().cycle()) {
+    for (number, key) in (0..CALLERS).zip(keys.iter().cycle()) {
         let (locker, key) = (locker.clone(), key.clone());
         callers.spawn(async move {
-            let ask = async || match number % 2 {
+            let attempt = async || match number % 2 {
                 0 if can_wait => locker.lock(key.as_str()).await.map(Some),
                 _ => locker.try_lock(key.as_str()).await,
             };
             for polls in (1..5).cycle().skip(number).take(rounds) {
-                if let Ok(Some(answer)) = time::timeout(PATIENCE, dropped_after(polls, ask())).await {
-                    drop(answer.expect("the servers answer"));
+                if let Ok(Some(result)) = time::timeout(TIMEOUT, dropped_after(polls, attempt())).await {
+                    drop(result.expect("the servers respond"));
                 }
-                time::sleep(PAUSE).await;
+                time::sleep(RETRY_DELAY).await;
             }
         });
     }

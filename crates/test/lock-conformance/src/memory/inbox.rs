@@ -1,4 +1,4 @@
-//! A server in memory: it keeps a `T`, takes requests in their order, and can be frozen and restarted.
+//! The request queue of an in-memory server. It runs requests in order on a `T`, and can be paused and restarted.
 
 use std::{fmt, mem, sync::Arc};
 
@@ -6,73 +6,73 @@ use lock_core::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, task};
 
-/// Clones are the same server.
+/// A handle to the server's state and its request queue. Clones share both.
 #[derive(Default)]
 pub(super) struct Inbox<T>(Arc<Mutex<State<T>>>);
 
 #[derive(Default)]
 struct State<T> {
     table: T,
-    frozen: bool,
-    /// Requests that came while the server was frozen.
-    waiting: Vec<Request<T>>,
+    is_paused: bool,
+    /// The requests that arrived while the server was paused.
+    pending: Vec<Request<T>>,
 }
 
 type Request<T> = Box<dyn FnOnce(&mut T) + Send>;
 
 impl<T> Inbox<T> {
-    /// Sends a request and awaits the answer. Dropped at its first await, nothing was sent. Dropped later, the server
-    /// acts all the same.
+    /// Sends a request and awaits the response. If the future is dropped at its first await point, nothing is sent. If
+    /// it is dropped later, the server still executes the request.
     pub(super) async fn call<R: Send + 'static>(
         &self,
         request: impl FnOnce(&mut T) -> R + Send + 'static,
     ) -> Result<R> {
-        let (reply, answer) = oneshot::channel();
-        // A network has a moment before the request has left, and one before the reply has come.
+        let (sender, response) = oneshot::channel();
+        // As on a real network, the caller yields before the request is sent and before the response arrives.
         task::yield_now().await;
-        let request: Request<T> = Box::new(move |table| drop(reply.send(request(table))));
+        let request: Request<T> = Box::new(move |table| drop(sender.send(request(table))));
         {
             let mut state = self.0.lock();
-            if state.frozen {
-                state.waiting.push(request);
+            if state.is_paused {
+                state.pending.push(request);
             } else {
                 request(&mut state.table);
             }
         }
         task::yield_now().await;
-        answer.await.map_err(|_| Error::new(ErrorKind::Unavailable, "the server was restarted"))
+        response.await.map_err(|_| Error::new(ErrorKind::Unavailable, "the server was restarted"))
     }
 
-    /// Looks past the network, as only a test can.
-    pub(super) fn look<R>(&self, at: impl FnOnce(&mut T) -> R) -> R {
-        at(&mut self.0.lock().table)
+    /// Accesses the state directly, bypassing the simulated network.
+    pub(super) fn with_table<R>(&self, access: impl FnOnce(&mut T) -> R) -> R {
+        access(&mut self.0.lock().table)
     }
 
-    /// Takes requests from now on, but neither acts on them nor answers.
+    /// Pauses the server, which still accepts requests but doesn't execute them.
     pub(super) fn pause(&self) {
-        self.0.lock().frozen = true;
+        self.0.lock().is_paused = true;
     }
 
-    /// Goes on, with the requests that have come meanwhile.
+    /// Resumes the server, and executes the requests that arrived during the pause.
     pub(super) fn resume(&self) {
-        self.wake(|state| {
-            for request in mem::take(&mut state.waiting) {
+        self.unpause(|state| {
+            for request in mem::take(&mut state.pending) {
                 request(&mut state.table);
             }
         });
     }
 
-    /// Forgets all requests that it has not come to, and what `forget` takes away.
-    pub(super) fn restart(&self, forget: impl FnOnce(&mut T)) {
-        self.wake(|state| {
-            state.waiting.clear();
-            forget(&mut state.table);
+    /// Discards all pending requests, and calls `erase` to remove the data that doesn't survive the restart.
+    pub(super) fn restart(&self, erase: impl FnOnce(&mut T)) {
+        self.unpause(|state| {
+            state.pending.clear();
+            erase(&mut state.table);
         });
     }
 
-    fn wake(&self, change: impl FnOnce(&mut State<T>)) {
+    fn unpause(&self, change: impl FnOnce(&mut State<T>)) {
         let mut state = self.0.lock();
-        state.frozen = false;
+        state.is_paused = false;
         change(&mut state);
     }
 }

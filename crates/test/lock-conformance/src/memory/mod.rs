@@ -1,4 +1,4 @@
-//! An honest lease server in memory, the measure for what a backend must do.
+//! A correct in-memory lease server, which is the reference for how a backend must behave.
 
 mod inbox;
 mod server;

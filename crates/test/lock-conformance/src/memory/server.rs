@@ -1,4 +1,4 @@
-//! The server: records with an end, one counter for tokens, and bells for those who wait.
+//! The in-memory server, which stores expiring records, one token counter and the waiters' subscriptions.
 
 use std::{
     collections::HashMap,
@@ -20,33 +20,33 @@ use tokio::sync::{Notify, futures::OwnedNotified};
 use super::inbox::Inbox;
 use crate::Data;
 
-/// A server that grants leases. Clones are the same server.
+/// A server that grants leases. Clones refer to the same server.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryServer {
     inbox: Inbox<Table>,
     clients: Arc<AtomicUsize>,
 }
 
-/// What a server knows. A request is a function of it.
+/// The server's state. A request is a closure that runs on it.
 #[derive(Default)]
 pub struct Table {
     records: HashMap<Key, Record>,
-    bells: HashMap<Key, (Arc<Notify>, usize)>,
+    subscribers: HashMap<Key, (Arc<Notify>, usize)>,
     last_token: u64,
 }
 
 struct Record {
     owner: String,
     token: FencingToken,
-    ends: BootInstant,
+    expires_at: BootInstant,
 }
 
 impl MemoryServer {
-    /// Sends a request and awaits the answer, which is acted on also if the caller is dropped meanwhile.
+    /// Sends a request and awaits the response. Once sent, the request is executed even if the caller is cancelled.
     ///
     /// # Errors
     ///
-    /// The server was restarted before it came to the request.
+    /// Returns an error if the server was restarted before it executed the request.
     pub async fn call<T: Send + 'static>(
         &self,
         request: impl FnOnce(&mut Table) -> T + Send + 'static,
@@ -54,17 +54,17 @@ impl MemoryServer {
         self.inbox.call(request).await
     }
 
-    /// Takes requests from now on, but neither acts on them nor answers.
+    /// Pauses the server, which still accepts requests but doesn't execute them.
     pub fn pause(&self) {
         self.inbox.pause();
     }
 
-    /// Goes on, with the requests that have come meanwhile.
+    /// Resumes the server, and executes the requests that arrived during the pause.
     pub fn resume(&self) {
         self.inbox.resume();
     }
 
-    /// Forgets all requests that it has not come to, and the data if they are to be erased.
+    /// Discards all pending requests. With [`Data::Erased`], it also discards the data.
     pub fn restart(&self, data: Data) {
         self.inbox.restart(|table| {
             if data == Data::Erased {
@@ -74,21 +74,21 @@ impl MemoryServer {
         });
     }
 
-    /// Deletes the record of `key`, whoever holds it.
+    /// Deletes the record of `key`, regardless of its owner.
     pub fn forget(&self, key: &Key) {
-        self.inbox.look(|table| table.forget(key));
+        self.inbox.with_table(|table| table.forget(key));
     }
 
-    /// Returns the records and the subscriptions for `key`.
+    /// Returns the number of records and subscriptions for `key`.
     #[must_use]
     pub fn traces(&self, key: &Key) -> usize {
-        self.inbox.look(|table| {
-            let waiters = table.bells.get(key).map_or(0, |(_, waiters)| *waiters);
+        self.inbox.with_table(|table| {
+            let waiters = table.subscribers.get(key).map_or(0, |(_, waiters)| *waiters);
             usize::from(table.is_held(key)) + waiters
         })
     }
 
-    /// Returns how many clients there are.
+    /// Returns the number of connected clients.
     #[must_use]
     pub fn clients(&self) -> usize {
         self.clients.load(Ordering::SeqCst)
@@ -99,21 +99,21 @@ impl MemoryServer {
         Connection(self.clone())
     }
 
-    /// Asks to be told of releases of `key`, as long as the value lives.
+    /// Subscribes to the releases of `key` until the result is dropped.
     #[must_use]
     pub fn subscribe(&self, key: &Key) -> Subscription {
-        let bell = self.inbox.look(|table| {
-            let (bell, waiters) = table.bells.entry(key.clone()).or_default();
+        let notify = self.inbox.with_table(|table| {
+            let (notify, waiters) = table.subscribers.entry(key.clone()).or_default();
             *waiters += 1;
-            Arc::clone(bell)
+            Arc::clone(notify)
         });
-        Subscription { server: self.clone(), key: key.clone(), bell, listening: None }
+        Subscription { server: self.clone(), key: key.clone(), notify, notified: None }
     }
 }
 
 impl Table {
     fn holder(&self, key: &Key) -> Option<&Record> {
-        self.records.get(key).filter(|record| record.ends > BootInstant::now())
+        self.records.get(key).filter(|record| record.expires_at > BootInstant::now())
     }
 
     fn held_by(&mut self, key: &Key, owner: &str) -> Option<&mut Record> {
@@ -121,30 +121,31 @@ impl Table {
         self.records.get_mut(key).filter(|record| record.owner == owner)
     }
 
-    /// Makes `owner` the holder of `key` if nobody is, or if it is already.
+    /// Grants `key` to `owner` if the key is free, or if `owner` already holds it.
     pub fn acquire(&mut self, key: &Key, owner: &str, ttl: Duration) -> AcquireReply {
         let now = BootInstant::now();
         if let Some(record) = self.held_by(key, owner) {
-            record.ends = now.after(ttl);
+            record.expires_at = now.after(ttl);
             return AcquireReply::Granted { token: record.token, ttl };
         }
         if let Some(record) = self.holder(key) {
-            return AcquireReply::Busy { free_in: record.ends.since(now), effect: Effect::None };
+            return AcquireReply::Busy { free_in: record.expires_at.since(now), effect: Effect::None };
         }
-        // The clock is the floor, so that the order outlives the loss of the counter.
+        // The current time is a lower bound, so that tokens keep increasing even if the counter is lost.
         let micros = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_micros());
         self.last_token = (self.last_token + 1).max(u64::try_from(micros).unwrap_or(0));
         let token = FencingToken::new(self.last_token);
-        self.records.insert(key.clone(), Record { owner: owner.to_owned(), token, ends: now.after(ttl) });
+        self.records
+            .insert(key.clone(), Record { owner: owner.to_owned(), token, expires_at: now.after(ttl) });
         AcquireReply::Granted { token, ttl }
     }
 
-    /// Sets the lease back to its full TTL if `owner` holds `key`.
+    /// Resets the lease to its full TTL if `owner` holds `key`.
     pub fn renew(&mut self, key: &Key, owner: &str, ttl: Duration) -> Renewal {
         match self.held_by(key, owner) {
             None => Renewal::NotOwner,
             Some(record) => {
-                record.ends = BootInstant::now().after(ttl);
+                record.expires_at = BootInstant::now().after(ttl);
                 Renewal::Extended(ttl)
             }
         }
@@ -156,11 +157,11 @@ impl Table {
             return Released::NotOwner;
         }
         self.records.remove(key);
-        self.ring(key);
+        self.notify_subscribers(key);
         Released::Freed
     }
 
-    /// Returns whether anybody holds `key`.
+    /// Returns whether `key` is held.
     #[must_use]
     pub fn is_held(&self, key: &Key) -> bool {
         self.holder(key).is_some()
@@ -172,14 +173,14 @@ impl Table {
         self.held_by(key, owner).is_some()
     }
 
-    /// Deletes the record of `key`, whoever holds it.
+    /// Deletes the record of `key`, regardless of its owner.
     pub fn forget(&mut self, key: &Key) {
         self.records.remove(key);
     }
 
-    fn ring(&self, key: &Key) {
-        if let Some((bell, _)) = self.bells.get(key) {
-            bell.notify_waiters();
+    fn notify_subscribers(&self, key: &Key) {
+        if let Some((notify, _)) = self.subscribers.get(key) {
+            notify.notify_waiters();
         }
     }
 }
@@ -190,7 +191,7 @@ impl fmt::Debug for Table {
     }
 }
 
-/// One client's connection, which counts as long as it lives.
+/// A client's connection, which is counted until it is dropped.
 #[derive(Debug)]
 pub(super) struct Connection(MemoryServer);
 
@@ -206,36 +207,36 @@ impl Drop for Connection {
     }
 }
 
-/// The wish to be told of releases of a key.
+/// A subscription to the releases of one key.
 #[derive(Debug)]
 pub struct Subscription {
     server: MemoryServer,
     key: Key,
-    bell: Arc<Notify>,
-    listening: Option<Pin<Box<OwnedNotified>>>,
+    notify: Arc<Notify>,
+    notified: Option<Pin<Box<OwnedNotified>>>,
 }
 
 impl ReleaseListener for Subscription {
     async fn listen(&mut self) -> Result<()> {
-        self.listening.get_or_insert_with(|| Box::pin(Arc::clone(&self.bell).notified_owned()));
+        self.notified.get_or_insert_with(|| Box::pin(Arc::clone(&self.notify).notified_owned()));
         Ok(())
     }
 
     async fn released(&mut self) {
-        if let Some(rung) = &mut self.listening {
-            rung.await;
-            self.listening = None;
+        if let Some(notified) = &mut self.notified {
+            notified.await;
+            self.notified = None;
         }
     }
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.server.inbox.look(|Table { bells, .. }| {
-            let (_, waiters) = bells.get_mut(&self.key).expect("each subscription has counted itself");
+        self.server.inbox.with_table(|Table { subscribers, .. }| {
+            let (_, waiters) = subscribers.get_mut(&self.key).expect("every subscription is counted");
             *waiters -= 1;
             if *waiters == 0 {
-                bells.remove(&self.key);
+                subscribers.remove(&self.key);
             }
         });
     }

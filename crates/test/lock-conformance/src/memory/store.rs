@@ -1,4 +1,4 @@
-//! A client of the server, as lock-core's machinery wants it.
+//! The [`LeaseStore`] implementation for the in-memory server.
 
 use lock_core::{
     Capabilities, Key, Result, Scope, TokenOrder, Waiting,
@@ -40,7 +40,7 @@ impl LeaseStore for MemoryStore {
         self.server().call(move |table| table.renew(&key, &owner, ttl)).await
     }
 
-    // Few, so that some leases are renewed with others and some are not.
+    // The limit is small, so that some renewals are batched and others are not.
     fn renews_at_once(&self) -> usize {
         4
     }
@@ -63,7 +63,7 @@ impl LeaseStore for MemoryStore {
         self.server().call(move |table| table.release(&key, &owner)).await
     }
 
-    // The server takes the requests of one client in the order in which they were sent.
+    // The server executes a client's requests in the order in which they were sent.
     async fn undo(&self, claim: &Claim) -> Result<()> {
         self.release(claim).await.map(drop)
     }

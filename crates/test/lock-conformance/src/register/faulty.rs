@@ -32,7 +32,7 @@ pub(super) enum Fault {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Clock {
     #[default]
-    Right,
+    Correct,
     Ahead,
     Behind,
     Stopped,
@@ -40,7 +40,7 @@ pub(super) enum Clock {
 
 const SKEW: Duration = Duration::from_secs(60 * 60);
 
-/// The faults that are to come, and the requests that were sent.
+/// The scheduled faults, and the requests that were sent.
 pub(super) struct Script<V> {
     /// The faults of the next writes.
     pub(super) next: VecDeque<Fault>,
@@ -90,7 +90,7 @@ impl<R: Register> Register for FaultyRegister<R> {
     async fn write(&self, state: &State, only_if: Option<&R::Version>) -> Result<Option<R::Version>> {
         let mut state: State = state.clone();
         state.stamp = match self.clock {
-            Clock::Right => state.stamp,
+            Clock::Correct => state.stamp,
             Clock::Ahead => state.stamp + SKEW,
             Clock::Behind => state.stamp - SKEW,
             Clock::Stopped => SystemTime::UNIX_EPOCH + SKEW,

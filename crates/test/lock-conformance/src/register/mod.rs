@@ -20,7 +20,7 @@ use tokio::time;
 use crate::{log, steps::*};
 use faulty::{Clock, Fault, FaultyRegister, Script};
 
-/// The interval between the renewals of a locker with [`often_renewed`] options.
+/// The interval between the renewals of a locker with [`frequent_renewals`] options.
 const RENEW_EVERY: Duration = Duration::from_millis(200);
 
 /// Runs all tests of this module concurrently, on the register of `locker`.
@@ -48,7 +48,7 @@ struct Client<R: Register> {
 
 impl<R: Register> Client<R> {
     fn new(register: &Arc<R>, options: &Options) -> Self {
-        Self::with_clock(register, options, Clock::Right)
+        Self::with_clock(register, options, Clock::Correct)
     }
 
     fn with_clock(register: &Arc<R>, options: &Options, clock: Clock) -> Self {
@@ -63,7 +63,7 @@ impl<R: Register> Client<R> {
 
     /// Acquires `key`, and never renews or releases it, as if the process had crashed.
     async fn die_holding(&self, key: &Key) -> LockGuard {
-        // If this were set after the acquire, a renewal could already be on its way.
+        // If this were set after the acquire, a renewal could already be in flight.
         self.script().then = Fault::DropUnlessAcquire;
         take_within(HANG_TIMEOUT.get(), &self.locks, key).await
     }
@@ -81,8 +81,8 @@ impl<R: Register> Client<R> {
     async fn delay_acquire(&self, key: &Key) -> (State, Option<R::Version>) {
         self.script().next.push_back(Fault::Delay);
         eventually("an acquiring write", HANG_TIMEOUT.get(), || async {
-            let tried = self.locks.try_lock_for(key.as_str(), Duration::ZERO).await;
-            self.script().delayed.take().ok_or_else(|| format!("{tried:?}"))
+            let attempt = self.locks.try_lock_for(key.as_str(), Duration::ZERO).await;
+            self.script().delayed.take().ok_or_else(|| format!("{attempt:?}"))
         })
         .await
     }
@@ -90,18 +90,18 @@ impl<R: Register> Client<R> {
 
 /// Options with a long lease, and with requests that don't time out if the machine stalls for a few seconds. The
 /// cleanup after a timeout would use up scripted faults, and could leave a key locked for a moment.
-fn patient() -> Options {
+fn long_ttl() -> Options {
     options_with_ttl(HANG_TIMEOUT.get())
 }
 
 /// Options with a long lease that is renewed several times per second.
-fn often_renewed() -> Options {
-    patient().with_renew_every(RENEW_EVERY)
+fn frequent_renewals() -> Options {
+    long_ttl().with_renew_every(RENEW_EVERY)
 }
 
-/// Has `rival` poll for the key of `dead`, and checks that the two never hold it at the same time.
-async fn assert_succeeded<R: Register>(dead: &LockGuard, rival: &Client<R>) {
-    let guard: LockGuard = take_within(HANG_TIMEOUT.get(), &rival.locks, dead.key()).await;
+/// Polls for the key of `dead` with `contender`, and checks that the two never hold it at the same time.
+async fn assert_taken_over<R: Register>(dead: &LockGuard, contender: &Client<R>) {
+    let guard: LockGuard = take_within(HANG_TIMEOUT.get(), &contender.locks, dead.key()).await;
     assert!(!dead.is_held(), "{guard:?} was granted while {dead:?} was still held");
     assert!(guard.fencing_token() > dead.fencing_token(), "{guard:?} follows {dead:?}");
 }
@@ -109,25 +109,25 @@ async fn assert_succeeded<R: Register>(dead: &LockGuard, rival: &Client<R>) {
 /// An acquire that is delivered after its cleanup has no effect, whether the key was new, free or expired.
 pub async fn a_delayed_acquire_fails_after_its_cleanup<R: Register>(register: &Arc<R>) {
     let [new, free, expired]: [Key; 3] = [fresh_key(), fresh_key(), fresh_key()];
-    release(take(&Client::new(register, &patient()).locks, &free).await).await;
-    let _dead: LockGuard = Client::new(register, &brief()).die_holding(&expired).await;
+    release(take(&Client::new(register, &long_ttl()).locks, &free).await).await;
+    let _dead: LockGuard = Client::new(register, &short_ttl()).die_holding(&expired).await;
     for (key, what) in [(new, "new"), (free, "free"), (expired, "expired")] {
-        let client: Client<R> = Client::new(register, &patient());
+        let client: Client<R> = Client::new(register, &long_ttl());
         let (state, only_if) = client.delay_acquire(&key).await;
         client.locks.close().await;
         let written = soon("a write", register.write(&state, only_if.as_ref())).await.expect("a response");
         assert!(written.is_none(), "a delayed acquire has locked a key that was {what}");
-        release(take(&Client::new(register, &patient()).locks, &key).await).await;
+        release(take(&Client::new(register, &long_ttl()).locks, &key).await).await;
     }
 }
 
 /// The first acquire of a key has no effect if it is delivered after another client has held and released the key.
 pub async fn a_delayed_create_fails_after_a_release<R: Register>(register: &Arc<R>) {
-    let (key, client): (Key, Client<R>) = (fresh_key(), Client::new(register, &patient()));
+    let (key, client): (Key, Client<R>) = (fresh_key(), Client::new(register, &long_ttl()));
     // Without this, the client's own cleanup would stop the write.
     client.script().then = Fault::Drop;
     let (state, only_if) = client.delay_acquire(&key).await;
-    release(take(&Client::new(register, &patient()).locks, &key).await).await;
+    release(take(&Client::new(register, &long_ttl()).locks, &key).await).await;
     let written = soon("a write", register.write(&state, only_if.as_ref())).await.expect("a response");
     assert!(written.is_none(), "a delayed create has locked a key that was released");
     client.script().then = Fault::None;
@@ -136,34 +136,34 @@ pub async fn a_delayed_create_fails_after_a_release<R: Register>(register: &Arc<
 
 /// An acquire, a release and a renewal succeed if they are delivered twice, although the second copy is rejected.
 pub async fn a_duplicated_write_counts_once<R: Register>(register: &Arc<R>) {
-    let client: Client<R> = Client::new(register, &patient());
+    let client: Client<R> = Client::new(register, &long_ttl());
     client.script().next.extend([Fault::Duplicate; 2]);
     release(take(&client.locks, &fresh_key()).await).await;
     assert!(client.script().writes.contains(&None), "the register must reject a duplicate");
 
-    let client: Client<R> = Client::new(register, &often_renewed());
+    let client: Client<R> = Client::new(register, &frequent_renewals());
     client.script().next.extend([Fault::None, Fault::Duplicate]);
     let guard: LockGuard = take(&client.locks, &fresh_key()).await;
     tokio::select! {
-        () = guard.lost() => panic!("a duplicated renewal has cost {guard:?}: {:?}", guard.loss_reason()),
+        () = guard.lost() => panic!("a duplicated renewal caused the loss of {guard:?}: {:?}", guard.loss_reason()),
         () = client.wait_for_writes(4) => release(guard).await,
     }
 }
 
-/// After a renewal whose response was lost, reading that renewal back doesn't extend the lease. A rival has been
+/// After a renewal whose response was lost, reading that renewal back doesn't extend the lease. A contender has been
 /// counting the TTL since the write.
 pub async fn a_read_is_not_a_renewal<R: Register>(register: &Arc<R>) {
-    let holder: Client<R> = Client::new(register, &brief());
+    let holder: Client<R> = Client::new(register, &short_ttl());
     let guard: LockGuard = take(&holder.locks, &fresh_key()).await;
     // The retry of the renewal is rejected, and nothing is written after that.
     holder.script().next.extend([Fault::LoseResponse, Fault::None]);
     holder.script().then = Fault::Drop;
-    assert_succeeded(&guard, &Client::new(register, &patient())).await;
+    assert_taken_over(&guard, &Client::new(register, &long_ttl())).await;
 }
 
-/// Every renewal creates a new version, even if the holder's clock has stopped. Otherwise rivals would miss it.
+/// Every renewal creates a new version, even if the holder's clock has stopped. Otherwise contenders would miss it.
 pub async fn every_renewal_changes_the_version<R: Register>(register: &Arc<R>) {
-    let holder: Client<R> = Client::with_clock(register, &often_renewed(), Clock::Stopped);
+    let holder: Client<R> = Client::with_clock(register, &frequent_renewals(), Clock::Stopped);
     let guard: LockGuard = take(&holder.locks, &fresh_key()).await;
     holder.wait_for_writes(4).await;
     let versions: Vec<R::Version> = holder.script().writes.iter().flatten().cloned().collect();
@@ -177,42 +177,44 @@ pub async fn every_renewal_changes_the_version<R: Register>(register: &Arc<R>) {
 pub async fn a_waiter_uses_the_ttl_of_the_holder<R: Register>(register: &Arc<R>) {
     let dead: LockGuard =
         Client::new(register, &options_with_ttl(2 * TTL.get())).die_holding(&fresh_key()).await;
-    assert_succeeded(&dead, &Client::new(register, &brief())).await;
+    assert_taken_over(&dead, &Client::new(register, &short_ttl())).await;
 }
 
-/// A holder whose clock is an hour behind keeps its key until its lease is over.
+/// A holder whose clock is an hour behind keeps its key until its lease expires.
 pub async fn wrong_clocks_cause_no_overlap<R: Register>(register: &Arc<R>) {
     let dead: LockGuard =
-        Client::with_clock(register, &brief(), Clock::Behind).die_holding(&fresh_key()).await;
-    assert_succeeded(&dead, &Client::new(register, &patient())).await;
+        Client::with_clock(register, &short_ttl(), Clock::Behind).die_holding(&fresh_key()).await;
+    assert_taken_over(&dead, &Client::new(register, &long_ttl())).await;
 }
 
 /// One `try_lock` of a new locker takes over from a dead holder, whatever its clock was, and logs that it waits. It
 /// leaves a live holder with a wrong clock alone.
 pub async fn one_try_takes_over_from_a_dead_holder_only<R: Register>(register: &Arc<R>) {
     log::capture();
-    let dead = join_all([Clock::Right, Clock::Ahead, Clock::Behind].map(|clock| async move {
+    let dead = join_all([Clock::Correct, Clock::Ahead, Clock::Behind].map(|clock| async move {
         let key: Key = fresh_key();
-        let dead: LockGuard = Client::with_clock(register, &brief(), clock).die_holding(&key).await;
-        if clock == Clock::Right {
+        let dead: LockGuard = Client::with_clock(register, &short_ttl(), clock).die_holding(&key).await;
+        if clock == Clock::Correct {
             // why: the record only looks abandoned once it is older than its TTL
             time::sleep(TTL.get() + TTL.get() / 20).await;
         }
-        let locks: AnyLocker = Client::new(register, &patient()).locks;
-        let tried = soon("one try", repeated(|| locks.try_lock(key.as_str()))).await.expect("a response");
-        let guard: LockGuard = tried.unwrap_or_else(|| panic!("a dead holder has kept its key: {clock:?}"));
+        let locks: AnyLocker = Client::new(register, &long_ttl()).locks;
+        let attempt =
+            soon("one attempt", with_retries(|| locks.try_lock(key.as_str()))).await.expect("a response");
+        let guard: LockGuard = attempt.unwrap_or_else(|| panic!("a dead holder has kept its key: {clock:?}"));
         assert!(
             !dead.is_held() && guard.fencing_token() > dead.fencing_token(),
             "{guard:?} follows {dead:?}"
         );
         // If the machine stalls for a TTL right after the first read, there is nothing left to wait for.
-        warned(&key, "waiting for up to one TTL").unwrap_or_else(|missing| panic!("{TIMED_OUT} {missing}"));
+        check_warning(&key, "waiting for up to one TTL")
+            .unwrap_or_else(|missing| panic!("{TIMED_OUT} {missing}"));
     }));
     let live = async {
-        let holder: Client<R> = Client::with_clock(register, &often_renewed(), Clock::Behind);
+        let holder: Client<R> = Client::with_clock(register, &frequent_renewals(), Clock::Behind);
         let guard: LockGuard = take(&holder.locks, &fresh_key()).await;
-        let rival: AnyLocker = Client::new(register, &patient()).locks;
-        within("a try behind a live holder", 4 * SOON.get(), assert_held(&rival, guard.key())).await;
+        let contender: AnyLocker = Client::new(register, &long_ttl()).locks;
+        within("an attempt behind a live holder", 4 * SOON.get(), assert_held(&contender, guard.key())).await;
         release(guard).await;
     };
     tokio::join!(dead, live);
@@ -222,26 +224,27 @@ pub async fn one_try_takes_over_from_a_dead_holder_only<R: Register>(register: &
 pub async fn a_timeout_is_kept_behind_a_dead_holder<R: Register>(register: &Arc<R>) {
     log::capture();
     for timeout in [Duration::ZERO, RENEW_EVERY] {
-        let holder: Client<R> = Client::with_clock(register, &quiet(), Clock::Behind);
-        let (key, rival): (Key, AnyLocker) = (fresh_key(), Client::new(register, &patient()).locks);
+        let holder: Client<R> = Client::with_clock(register, &very_long_ttl(), Clock::Behind);
+        let (key, contender): (Key, AnyLocker) = (fresh_key(), Client::new(register, &long_ttl()).locks);
         let dead: LockGuard = holder.die_holding(&key).await;
-        let tried =
-            soon("a try with a timeout", repeated(|| rival.try_lock_for(key.as_str(), timeout))).await;
-        assert!(matches!(tried, Ok(None)), "{dead:?} is still held, but the try returned {tried:?}");
-        warned(&key, "timed out behind a holder").unwrap_or_else(|missing| panic!("{missing}"));
+        let attempt =
+            soon("an attempt with a timeout", with_retries(|| contender.try_lock_for(key.as_str(), timeout)))
+                .await;
+        assert!(matches!(attempt, Ok(None)), "{dead:?} is still held, but the attempt returned {attempt:?}");
+        check_warning(&key, "timed out behind a holder").unwrap_or_else(|missing| panic!("{missing}"));
         holder.script().then = Fault::None;
     }
 }
 
-fn warned(key: &Key, words: &str) -> Result<(), String> {
+fn check_warning(key: &Key, expected: &str) -> Result<(), String> {
     let warnings: Vec<String> = log::warnings_containing(key.as_str());
-    let is_warned: bool = warnings.iter().any(|warning| warning.contains(words));
-    is_warned.then_some(()).ok_or_else(|| format!("expected {words:?} in {warnings:?}"))
+    let is_warned: bool = warnings.iter().any(|warning| warning.contains(expected));
+    is_warned.then_some(()).ok_or_else(|| format!("expected {expected:?} in {warnings:?}"))
 }
 
 /// An uncontended acquire costs one read and one write. A release and a renewal cost one write each.
 pub async fn requests_are_counted<R: Register>(register: &Arc<R>) {
-    // No request times out, so none is repeated.
+    // No request times out, so none is retried.
     let options: Options =
         Options::default().with_ttl(20 * HANG_TIMEOUT.get()).with_request_timeout(HANG_TIMEOUT.get());
     let counts = |client: &Client<R>| -> (usize, usize) {

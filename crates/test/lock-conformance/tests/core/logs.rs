@@ -1,4 +1,4 @@
-//! What is logged while servers are away: enough to act on, and no more.
+//! During an outage, the log contains enough to act on, and no more.
 
 use std::{
     io::{self, Write},
@@ -39,7 +39,7 @@ impl Log {
     }
 }
 
-/// Makes a locker whose background work is logged too: the log is that of this thread.
+/// Creates a locker whose background tasks run on this thread, because only this thread's log is captured.
 async fn locker(server: &MemoryServer) -> Memory {
     with_background(Handle::current(), async {
         let options = Options::default().with_ttl(Duration::from_secs(1));
@@ -49,9 +49,9 @@ async fn locker(server: &MemoryServer) -> Memory {
 }
 
 #[tokio::test]
-async fn an_outage_is_told_once_and_each_lost_lock_by_its_key() {
+async fn an_outage_and_each_lost_lock_are_logged_once() {
     let log = Log::default();
-    let _logged = log.start();
+    let _subscriber = log.start();
     let server = MemoryServer::default();
     let locks = locker(&server).await;
     let guards = hold_many(&locks, HELD).await.expect("the keys are free");
@@ -65,14 +65,14 @@ async fn an_outage_is_told_once_and_each_lost_lock_by_its_key() {
         let name = format!("the lock {:?} was lost", guard.key());
         assert_eq!(losses.iter().filter(|line| line.contains(&name)).count(), 1, "{name}: {losses:?}");
     }
-    let [failure] = &others[..] else { panic!("one line must tell of the outage: {others:?}") };
+    let [failure] = &others[..] else { panic!("one line must report the outage: {others:?}") };
     assert!(failure.contains("renewal of") && failure.contains(&format!("held={HELD}")), "{failure}");
 }
 
 #[tokio::test]
-async fn releases_that_nobody_confirms_are_told_once() {
+async fn unconfirmed_releases_are_logged_once() {
     let log = Log::default();
-    let _logged = log.start();
+    let _subscriber = log.start();
     let server = MemoryServer::default();
     let locks = locker(&server).await;
     let guards = hold_many(&locks, HELD).await.expect("the keys are free");
@@ -80,6 +80,6 @@ async fn releases_that_nobody_confirms_are_told_once() {
     drop(guards);
     locks.close().await;
     let lines = log.lines();
-    let [unconfirmed] = &lines[..] else { panic!("one line must tell of the outage: {lines:?}") };
+    let [unconfirmed] = &lines[..] else { panic!("one line must report the outage: {lines:?}") };
     assert!(unconfirmed.contains("cannot confirm a release"), "{unconfirmed}");
 }

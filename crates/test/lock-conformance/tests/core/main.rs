@@ -1,4 +1,4 @@
-//! What lock-core makes of any store: observed, logged, polled as callers like, and on networks that fail.
+//! Tests of what lock-core adds to any store: observers, logging, and tolerance of unusual polling and network faults.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,14 +21,14 @@ fn memory(server: &MemoryServer, options: &Options) -> Memory {
     Locker::new(Leased::new(MemoryStore::new(server), options).expect("valid options within a runtime"))
 }
 
-/// A client whose requests fail when the test says so.
+/// Creates a client whose requests fail as scheduled in `faults`.
 fn faulty(server: &MemoryServer, faults: &Faults, options: &Options) -> Faulty {
     let store = FaultyStore::new(MemoryStore::new(server), faults);
     Locker::new(Leased::new(store, options).expect("valid options within a runtime"))
 }
 
-/// Options under which renewals come often and the deadline soon.
-fn brief() -> Options {
+/// Options with frequent renewals and a short TTL.
+fn short_ttl() -> Options {
     Options::default()
         .with_ttl(Duration::from_secs(1))
         .with_renew_every(Duration::from_millis(100))

@@ -1,4 +1,4 @@
-//! What an observer is told, of locks that are waited for, given up, released, dropped and lost.
+//! The events that an observer receives when locks are awaited, cancelled, released, dropped and lost.
 
 use std::mem;
 
@@ -12,60 +12,61 @@ use super::*;
 
 const KEY: &str = "orders/42";
 const TTL: Duration = Duration::from_secs(5);
-const A_WHILE: Duration = Duration::from_millis(60);
+const DELAY: Duration = Duration::from_millis(60);
 
-/// Keeps what it is told.
+/// An observer that records its events.
 #[derive(Default)]
-struct Log(Mutex<Vec<Told>>);
+struct Log(Mutex<Vec<Event>>);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Told {
-    Asks,
-    Answered(AcquireOutcome, Duration),
-    Ended(HoldOutcome, Duration, Option<Duration>),
+enum Event {
+    AcquireStarted,
+    AcquireEnded(AcquireOutcome, Duration),
+    HoldEnded(HoldOutcome, Duration, Option<Duration>),
 }
 
 impl Log {
-    /// Checks what was told since the last call, in words. A time that must be a while or longer has a `+`.
+    /// Compares the events since the last call with a comma-separated list. A `+` after an event means that its
+    /// duration must be at least `DELAY`.
     #[track_caller]
-    fn has(&self, expected: &str) {
-        let told = mem::take(&mut *self.0.lock()).into_iter().map(|told| match told {
-            Told::Asks => ("asks".to_owned(), Duration::ZERO),
-            Told::Answered(AcquireOutcome::Acquired(_), time) => ("acquired".to_owned(), time),
-            Told::Answered(outcome, time) => (format!("{outcome:?}"), time),
-            Told::Ended(outcome, time, _) => (format!("{outcome:?}"), time),
+    fn assert_events(&self, expected: &str) {
+        let events = mem::take(&mut *self.0.lock()).into_iter().map(|event| match event {
+            Event::AcquireStarted => ("started".to_owned(), Duration::ZERO),
+            Event::AcquireEnded(AcquireOutcome::Acquired(_), time) => ("acquired".to_owned(), time),
+            Event::AcquireEnded(outcome, time) => (format!("{outcome:?}"), time),
+            Event::HoldEnded(outcome, time, _) => (format!("{outcome:?}"), time),
         });
-        let told: Vec<_> = told.collect();
-        let words = expected.split(", ").filter(|word| !word.is_empty());
-        let is_told = words.clone().count() == told.len()
-            && words.zip(&told).all(|(word, (told, time))| match word.strip_suffix('+') {
-                Some(word) => word == told && *time >= A_WHILE,
-                None => word == told,
+        let events: Vec<_> = events.collect();
+        let names = expected.split(", ").filter(|name| !name.is_empty());
+        let is_match = names.clone().count() == events.len()
+            && names.zip(&events).all(|(name, (actual, time))| match name.strip_suffix('+') {
+                Some(name) => name == actual && *time >= DELAY,
+                None => name == actual,
             });
-        assert!(is_told, "expected {expected:?}, was told {told:?}");
+        assert!(is_match, "expected {expected:?}, got {events:?}");
     }
 }
 
 impl Observer for Log {
     fn acquire_began(&self, key: &Key) {
         assert_eq!(key.as_str(), KEY);
-        self.0.lock().push(Told::Asks);
+        self.0.lock().push(Event::AcquireStarted);
     }
 
     fn acquire_ended(&self, acquire: &AcquireEnd<'_>) {
         assert_eq!(acquire.key.as_str(), KEY);
-        self.0.lock().push(Told::Answered(acquire.outcome, acquire.duration));
+        self.0.lock().push(Event::AcquireEnded(acquire.outcome, acquire.duration));
     }
 
     fn hold_ended(&self, hold: &HoldEnd<'_>) {
         assert_eq!(hold.key.as_str(), KEY);
-        self.0.lock().push(Told::Ended(hold.outcome, hold.duration, hold.least_remaining));
+        self.0.lock().push(Event::HoldEnded(hold.outcome, hold.duration, hold.least_remaining));
     }
 }
 
-/// A server with three clients: one that nobody observes, one that `log` hears of, and one that `log` hears of and that
-/// has `faults`.
-struct Scene {
+/// A server with three clients. `plain` has no observer, `observed` reports to `log`, and `faulty` reports to `log` and
+/// suffers `faults`.
+struct Fixture {
     server: MemoryServer,
     log: Arc<Log>,
     plain: Memory,
@@ -74,7 +75,7 @@ struct Scene {
     faulty: Locker<Observed<Leased<FaultyStore>>>,
 }
 
-impl Scene {
+impl Fixture {
     fn new(options: &Options) -> Self {
         let (server, log, faults) = (MemoryServer::default(), Arc::<Log>::default(), Faults::default());
         let (plain, observed) = (memory(&server, options), memory(&server, options));
@@ -85,112 +86,114 @@ impl Scene {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hold_ends_by_a_release_or_with_its_guard() {
-    let Scene { observed, log, .. } = Scene::new(&Options::default());
+async fn releases_and_dropped_guards_are_reported() {
+    let Fixture { observed, log, .. } = Fixture::new(&Options::default());
     let guard = observed.lock(KEY).await.unwrap();
-    log.has("asks, acquired");
-    time::sleep(A_WHILE).await; // why: a time that is told
+    log.assert_events("started, acquired");
+    time::sleep(DELAY).await; // why: the observer must report this duration
     guard.release().await.unwrap();
-    log.has("Released+");
+    log.assert_events("Released+");
     drop(observed.try_lock(KEY).await.unwrap().unwrap());
-    log.has("asks, acquired, Dropped");
+    log.assert_events("started, acquired, Dropped");
     let guard = observed.lock(KEY).await.unwrap();
-    drop(guard.release()); // It was never polled, and goes on in the background.
-    log.has("asks, acquired, Dropped");
+    drop(guard.release()); // The release is never polled, and continues in the background.
+    log.assert_events("started, acquired, Dropped");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wait_is_one_acquire_however_it_ends() {
-    let Scene { observed, plain, log, .. } = Scene::new(&Options::default());
+    let Fixture { observed, plain, log, .. } = Fixture::new(&Options::default());
     let other = plain.lock(KEY).await.unwrap();
     assert!(observed.try_lock(KEY).await.unwrap().is_none());
-    log.has("asks, Busy");
-    assert!(observed.try_lock_for(KEY, A_WHILE).await.unwrap().is_none());
-    log.has("asks, Busy+");
+    log.assert_events("started, Busy");
+    assert!(observed.try_lock_for(KEY, DELAY).await.unwrap().is_none());
+    log.assert_events("started, Busy+");
     let mut waiting = Box::pin(observed.lock(KEY));
     assert!(waiting.as_mut().now_or_never().is_none(), "the key is held");
-    time::timeout(A_WHILE, waiting).await.unwrap_err();
-    log.has("asks, GivenUp+");
-    drop(observed.lock(KEY)); // It was never polled, so nothing was asked.
-    log.has("");
+    time::timeout(DELAY, waiting).await.unwrap_err();
+    log.assert_events("started, GivenUp+");
+    drop(observed.lock(KEY)); // The future is never polled, so no acquire starts.
+    log.assert_events("");
     let (waited, ()) = tokio::join!(observed.try_lock_for(KEY, Duration::from_secs(60)), async {
-        time::sleep(2 * A_WHILE).await; // why: a time that is told
+        time::sleep(2 * DELAY).await; // why: the observer must report this duration
         other.release().await.unwrap();
     });
-    log.has("asks, acquired+");
+    log.assert_events("started, acquired+");
     waited.unwrap().unwrap().release().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failure_is_told_by_its_kind() {
-    let Scene { faulty, faults, log, .. } = Scene::new(&Options::default());
+async fn a_failure_is_reported_with_its_kind() {
+    let Fixture { faulty, faults, log, .. } = Fixture::new(&Options::default());
     faults.next(Operation::Acquire, Fault::Error, 1);
     faulty.try_lock(KEY).await.unwrap_err();
-    log.has("asks, Failed(Unavailable)");
+    log.assert_events("started, Failed(Unavailable)");
     let guard = faulty.try_lock(KEY).await.unwrap().unwrap();
     faults.next(Operation::Release, Fault::Error, 1);
     assert_eq!(guard.release().await.unwrap_err().kind(), ErrorKind::Unavailable);
-    log.has("asks, acquired, Dropped");
+    log.assert_events("started, acquired, Dropped");
     faulty.close().await;
     faulty.try_lock(KEY).await.unwrap_err();
-    log.has("asks, Failed(Closed)");
+    log.assert_events("started, Failed(Closed)");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_loss_is_told_once_by_the_first_who_notices() {
-    let Scene { observed, server, log, .. } = Scene::new(&brief());
+async fn a_loss_is_reported_once_when_it_is_first_detected() {
+    let Fixture { observed, server, log, .. } = Fixture::new(&short_ttl());
     let key = Key::new(KEY).unwrap();
     let lost = HoldOutcome::Lost(LossReason::NotOwner);
 
     let guard = observed.lock(KEY).await.unwrap();
     server.forget(&key);
     guard.run(std::future::pending::<()>()).await.unwrap_err();
-    log.has(&format!("asks, acquired, {lost:?}"));
+    log.assert_events(&format!("started, acquired, {lost:?}"));
     assert!(!guard.is_held());
     guard.release().await.unwrap_err();
-    log.has("");
+    log.assert_events("");
 
     let guard = observed.lock(KEY).await.unwrap();
     server.forget(&key);
     guard.verify().await.unwrap_err();
-    log.has(&format!("asks, acquired, {lost:?}"));
+    log.assert_events(&format!("started, acquired, {lost:?}"));
     drop(guard);
 
     let guard = observed.lock(KEY).await.unwrap();
     server.forget(&key);
     guard.release().await.unwrap_err();
-    log.has(&format!("asks, acquired, {lost:?}"));
+    log.assert_events(&format!("started, acquired, {lost:?}"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_least_that_was_left_at_a_renewal_is_told() {
-    let Scene { faulty, faults, log, .. } = Scene::new(&brief().with_ttl(TTL));
+async fn the_minimum_remaining_time_at_a_renewal_is_reported() {
+    let Fixture { faulty, faults, log, .. } = Fixture::new(&short_ttl().with_ttl(TTL));
     let guard = faulty.try_lock(KEY).await.unwrap().unwrap();
     assert_eq!(guard.least_remaining(), None, "there was no renewal");
     becomes("a renewal", true, || Ok(guard.least_remaining().is_some())).await;
-    let calm = guard.least_remaining().unwrap();
-    assert!(calm < TTL, "a lease of {TTL:?} has less than that left: {calm:?}");
+    let baseline = guard.least_remaining().unwrap();
+    assert!(baseline < TTL, "a lease of {TTL:?} has less than that left: {baseline:?}");
     // Each failure delays the renewal by 25 ms, and the first renewal may have been late itself.
-    faults.next(Operation::Renew, Fault::Error, 8 + (TTL - calm).as_millis() as usize / 25);
-    let is_late = |least: Duration| least + Duration::from_millis(100) < calm;
+    faults.next(Operation::Renew, Fault::Error, 8 + (TTL - baseline).as_millis() as usize / 25);
+    let is_late = |least: Duration| least + Duration::from_millis(100) < baseline;
     becomes("a late renewal", true, || Ok(guard.least_remaining().is_some_and(is_late))).await;
-    let close = guard.least_remaining();
+    let after_failures = guard.least_remaining();
     guard.release().await.unwrap();
-    let Some(Told::Ended(HoldOutcome::Released, _, least)) = log.0.lock().pop() else { panic!("it ends") };
-    assert!(least <= close, "{least:?} was told, and {close:?} seen before");
+    let Some(Event::HoldEnded(HoldOutcome::Released, _, least)) = log.0.lock().pop() else {
+        panic!("the last event must be the release")
+    };
+    assert!(least <= after_failures, "{least:?} was reported, but {after_failures:?} was seen earlier");
 }
 
 #[tokio::test]
 async fn a_locker_that_can_only_try_is_observed_as_well() {
     let (server, log) = (MemoryServer::default(), Arc::<Log>::default());
-    let tries = memory(&server, &Options::default());
-    let observed = AnyLocker::try_only(tries.observed(Arc::clone(&log)));
+    let locker = memory(&server, &Options::default());
+    let observed = AnyLocker::try_only(locker.observed(Arc::clone(&log)));
     let guard = observed.try_lock(KEY).await.unwrap().unwrap();
     assert!(observed.try_lock(KEY).await.unwrap().is_none());
-    log.has("asks, acquired, asks, Busy");
+    log.assert_events("started, acquired, started, Busy");
     let backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(5)).unwrap();
-    let patient = tries.retrying(backoff).observed(Arc::clone(&log));
-    assert!(patient.try_lock_for(KEY, A_WHILE).await.unwrap().is_none());
-    log.has("asks, Busy+");
+    let retrying = locker.retrying(backoff).observed(Arc::clone(&log));
+    assert!(retrying.try_lock_for(KEY, DELAY).await.unwrap().is_none());
+    log.assert_events("started, Busy+");
     guard.release().await.unwrap();
 }

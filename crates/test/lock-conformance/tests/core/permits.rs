@@ -1,4 +1,4 @@
-//! What permits ask of the servers, and what they make of servers that fail.
+//! The requests that a semaphore sends, and how it handles servers that fail.
 
 use std::{
     future::pending,
@@ -14,17 +14,17 @@ use tokio::runtime::Handle;
 
 use super::*;
 
-/// Servers that count what they are asked for. Each slot is on another one, which may be down.
+/// A backend that counts requests. It simulates a separate server for each permit, which can be down.
 struct Servers {
     locks: Memory,
-    asked: Arc<AtomicUsize>,
-    /// A bit for each slot.
+    requests: Arc<AtomicUsize>,
+    /// A bit for each permit whose server is down.
     down: Arc<AtomicUsize>,
 }
 
 impl Servers {
-    fn ask(&self, key: &Key) -> Result<()> {
-        self.asked.fetch_add(1, Ordering::SeqCst);
+    fn record_request(&self, key: &Key) -> Result<()> {
+        self.requests.fetch_add(1, Ordering::SeqCst);
         let slot: u32 =
             key.as_str().rsplit("permit").next().and_then(|slot| slot.parse().ok()).expect("a slot");
         if self.down.load(Ordering::SeqCst) & (1 << slot) != 0 {
@@ -40,7 +40,7 @@ impl Backend for Servers {
     }
 
     async fn try_lock(&self, key: Key) -> Result<Option<LockGuard>> {
-        self.ask(&key)?;
+        self.record_request(&key)?;
         self.locks.backend().try_lock(key).await
     }
 
@@ -51,76 +51,79 @@ impl Backend for Servers {
 
 impl WaitingBackend for Servers {
     async fn lock(&self, key: Key) -> Result<LockGuard> {
-        self.ask(&key)?;
+        self.record_request(&key)?;
         self.locks.backend().lock(key).await
     }
 }
 
-struct Scene {
+struct Fixture {
     locks: Locker<Servers>,
-    asked: Arc<AtomicUsize>,
+    requests: Arc<AtomicUsize>,
     down: Arc<AtomicUsize>,
 }
 
-impl Scene {
+impl Fixture {
     fn new() -> Self {
         let locks = memory(&MemoryServer::default(), &Options::default());
-        let [asked, down] = [(); 2].map(|()| Arc::<AtomicUsize>::default());
-        let servers = Servers { locks, asked: Arc::clone(&asked), down: Arc::clone(&down) };
-        Self { locks: Locker::new(servers), asked, down }
+        let [requests, down] = [(); 2].map(|()| Arc::<AtomicUsize>::default());
+        let servers = Servers { locks, requests: Arc::clone(&requests), down: Arc::clone(&down) };
+        Self { locks: Locker::new(servers), requests, down }
     }
 
     fn permits(&self, count: usize) -> Permits<Servers> {
         self.locks.permits("llm/gpt", count)
     }
 
-    /// How often a slot was asked for since the last call.
-    fn asked(&self) -> usize {
-        self.asked.swap(0, Ordering::SeqCst)
+    /// Returns the number of requests since the last call.
+    fn take_request_count(&self) -> usize {
+        self.requests.swap(0, Ordering::SeqCst)
     }
 }
 
-/// Has all callers stand in line before the first is served. On another thread, their contender could serve each before
-/// the next has come.
-async fn at_once<F: Future>(callers: impl Iterator<Item = F>) -> Vec<F::Output> {
+/// Runs the callers so that all of them join the wait list before the first is served. On another thread, their
+/// contender could serve each caller before the next one arrives.
+async fn join_queued<F: Future>(callers: impl Iterator<Item = F>) -> Vec<F::Output> {
     with_background(Handle::current(), join_all(callers)).await
 }
 
 #[tokio::test]
 async fn a_free_permit_costs_no_more_than_a_lock() -> Result<()> {
-    let scene = Scene::new();
-    scene.permits(8).acquire().await?.release().await?;
-    assert_eq!(scene.asked(), 1);
-    let held = at_once((0..8).map(async |_| scene.permits(8).acquire().await)).await;
+    let fixture = Fixture::new();
+    fixture.permits(8).acquire().await?.release().await?;
+    assert_eq!(fixture.take_request_count(), 1);
+    let held = join_queued((0..8).map(async |_| fixture.permits(8).acquire().await)).await;
     assert_eq!(held.into_iter().filter_map(Result::ok).count(), 8);
-    assert!(scene.asked() <= 16, "one pass over the slots for all, and the tries of the first");
+    assert!(
+        fixture.take_request_count() <= 16,
+        "the first caller's attempts, plus one shared pass over the slots"
+    );
     Ok(())
 }
 
 #[tokio::test]
 async fn many_waiters_of_a_locker_cost_no_more_than_for_a_lock() -> Result<()> {
     const WAITERS: usize = 50;
-    let scene = Scene::new();
-    let held = [scene.permits(4).acquire().await?, scene.permits(4).acquire().await?];
-    scene.asked();
-    let wait = async |_| scene.permits(4).acquire().await?.release().await;
-    let waited = soon("all to be served", at_once((0..WAITERS).map(wait))).await;
+    let fixture = Fixture::new();
+    let held = [fixture.permits(4).acquire().await?, fixture.permits(4).acquire().await?];
+    fixture.take_request_count();
+    let wait = async |_| fixture.permits(4).acquire().await?.release().await;
+    let waited = soon("all waiters to be served", join_queued((0..WAITERS).map(wait))).await;
     waited.into_iter().collect::<Result<()>>()?;
-    let asked = scene.asked();
-    assert!(asked <= WAITERS * 3 / 2, "{asked} requests for {WAITERS} waiters and 4 slots");
+    let requests = fixture.take_request_count();
+    assert!(requests <= WAITERS * 3 / 2, "{requests} requests for {WAITERS} waiters and 4 slots");
     drop(held);
     Ok(())
 }
 
 #[tokio::test]
-async fn servers_that_fail_take_only_their_own_permits_along() -> Result<()> {
-    let scene = Scene::new();
-    scene.down.store(0b10, Ordering::SeqCst);
+async fn a_failed_server_only_affects_its_own_permits() -> Result<()> {
+    let fixture = Fixture::new();
+    fixture.down.store(0b10, Ordering::SeqCst);
     for _ in 0..10 {
-        let held = [scene.permits(3).try_acquire().await?, scene.permits(3).try_acquire().await?];
-        assert!(held.iter().all(Option::is_some), "two permits have their servers: {held:?}");
-        // Nobody knows whether the third is free.
-        assert_eq!(scene.permits(3).try_acquire().await.unwrap_err().kind(), ErrorKind::Unavailable);
+        let held = [fixture.permits(3).try_acquire().await?, fixture.permits(3).try_acquire().await?];
+        assert!(held.iter().all(Option::is_some), "the servers of two permits are up: {held:?}");
+        // It is unknown whether the third permit is free.
+        assert_eq!(fixture.permits(3).try_acquire().await.unwrap_err().kind(), ErrorKind::Unavailable);
         for permit in held.into_iter().flatten() {
             permit.release().await?;
         }
@@ -130,58 +133,58 @@ async fn servers_that_fail_take_only_their_own_permits_along() -> Result<()> {
 
 #[tokio::test]
 async fn a_waiter_outlasts_servers_that_fail_if_others_have_permits() -> Result<()> {
-    let scene = Scene::new();
-    let mut held = vec![scene.permits(2).acquire().await?, scene.permits(2).acquire().await?];
+    let fixture = Fixture::new();
+    let mut held = vec![fixture.permits(2).acquire().await?, fixture.permits(2).acquire().await?];
     held.sort_by_key(|permit| permit.slot());
-    scene.down.store(0b10, Ordering::SeqCst);
-    scene.asked();
-    let permits = scene.permits(2);
+    fixture.down.store(0b10, Ordering::SeqCst);
+    fixture.take_request_count();
+    let permits = fixture.permits(2);
     let freed = async {
-        // The tries for both, and the wait for both, of which one fails.
-        becomes("the waiter to wait", true, || Ok(scene.asked.load(Ordering::SeqCst) >= 4)).await;
+        // There is one attempt and one wait for each permit. One of the waits fails.
+        becomes("the waiter to wait", true, || Ok(fixture.requests.load(Ordering::SeqCst) >= 4)).await;
         held.remove(0).release().await
     };
     let (permit, freed) = soon("the wait", async { tokio::join!(permits.acquire(), freed) }).await;
     freed?;
     assert_eq!(permit?.slot(), 0);
-    // Who gives up does not know whether all are taken.
-    let held_again = scene.permits(1).acquire().await?;
-    let waited = scene.permits(2).try_acquire_for(Duration::from_millis(20)).await;
+    // A caller that times out doesn't know whether all permits are held.
+    let held_again = fixture.permits(1).acquire().await?;
+    let waited = fixture.permits(2).try_acquire_for(Duration::from_millis(20)).await;
     assert_eq!(waited.unwrap_err().kind(), ErrorKind::Unavailable);
     held_again.release().await
 }
 
 #[tokio::test]
-async fn no_answer_from_any_server_is_an_error_at_once() {
-    let scene = Scene::new();
-    scene.down.store(0b1111, Ordering::SeqCst);
-    let waited = soon("a wait in an outage", scene.permits(4).acquire()).await;
+async fn a_wait_fails_immediately_if_all_servers_are_down() {
+    let fixture = Fixture::new();
+    fixture.down.store(0b1111, Ordering::SeqCst);
+    let waited = soon("a wait in an outage", fixture.permits(4).acquire()).await;
     assert_eq!(waited.unwrap_err().kind(), ErrorKind::Unavailable);
 }
 
 #[tokio::test]
-async fn a_waiter_that_is_not_polled_holds_up_nobody() -> Result<()> {
-    let scene = Scene::new();
-    let held = scene.permits(1).acquire().await?;
-    let permits = scene.permits(1);
-    let mut stored = Box::pin(permits.acquire());
-    let polled = time::timeout(Duration::from_millis(50), &mut stored).await;
+async fn an_unpolled_waiter_does_not_block_others() -> Result<()> {
+    let fixture = Fixture::new();
+    let held = fixture.permits(1).acquire().await?;
+    let permits = fixture.permits(1);
+    let mut unpolled = Box::pin(permits.acquire());
+    let polled = time::timeout(Duration::from_millis(50), &mut unpolled).await;
     assert!(polled.is_err(), "the permit is held: {polled:?}");
     held.release().await?;
-    soon("the wait behind a future that is only stored", scene.permits(1).acquire()).await?.release().await?;
-    soon("the stored future, polled after all", stored).await?.release().await
+    soon("the wait behind an unpolled future", fixture.permits(1).acquire()).await?.release().await?;
+    soon("the future that is polled again", unpolled).await?.release().await
 }
 
 #[tokio::test]
-async fn a_waiter_for_fewer_permits_holds_up_nobody() -> Result<()> {
-    let scene = Scene::new();
-    let first = scene.permits(1).acquire().await?;
-    let second = scene.permits(2).acquire().await?;
-    let (few, many) = (scene.permits(1), scene.permits(2));
-    scene.asked();
+async fn a_waiter_with_a_smaller_permit_count_does_not_block_others() -> Result<()> {
+    let fixture = Fixture::new();
+    let first = fixture.permits(1).acquire().await?;
+    let second = fixture.permits(2).acquire().await?;
+    let (few, many) = (fixture.permits(1), fixture.permits(2));
+    fixture.take_request_count();
     let few = tokio::spawn(async move { few.acquire().await });
-    // The try, and the place in the queue.
-    becomes("a waiter for the first permit", true, || Ok(scene.asked.load(Ordering::SeqCst) >= 2)).await;
+    // One request is the attempt, and the other joins the queue.
+    becomes("a waiter for the first permit", true, || Ok(fixture.requests.load(Ordering::SeqCst) >= 2)).await;
     second.release().await?;
     assert_eq!(soon("the wait for either", many.acquire()).await?.slot(), 1);
     first.release().await?;

@@ -1,4 +1,4 @@
-//! Callers who poll as they like: their wakers may use the locker, and futures that nobody polls any more block nobody.
+//! Unusual polling: a waker may use the locker, and a future that is no longer polled doesn't block other waiters.
 
 use std::{
     pin::pin,
@@ -11,35 +11,37 @@ use tokio::runtime::Builder;
 
 use super::*;
 
-/// Begins to wait for the same key, and gives up.
-struct UsesTheLocker(Memory);
+/// A waker that starts to wait for the same key, and then cancels the wait.
+struct ReentrantWaker(Memory);
 
-impl Wake for UsesTheLocker {
+impl Wake for ReentrantWaker {
     fn wake(self: Arc<Self>) {
         let _ = pin!(self.0.lock("a")).poll(&mut Context::from_waker(Waker::noop()));
     }
 }
 
-/// Runs `test` in a thread of its own, with a waker that uses the locker, and waits for its end.
-fn ends<F: Future<Output = ()>>(test: impl FnOnce(MemoryServer, Memory, Waker) -> F + Send + 'static) {
-    let (sender, ended) = mpsc::channel();
+/// Runs `test` on its own thread with a waker that uses the locker, and fails if it hangs.
+fn assert_completes<F: Future<Output = ()>>(
+    test: impl FnOnce(MemoryServer, Memory, Waker) -> F + Send + 'static,
+) {
+    let (sender, receiver) = mpsc::channel();
     thread::spawn(move || {
         let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
         runtime.block_on(async {
             let (server, options) = (MemoryServer::default(), Options::default());
             let options = options.with_ttl(Duration::from_millis(500));
             let locks = memory(&server, &options);
-            let waker = Waker::from(Arc::new(UsesTheLocker(locks.clone())));
+            let waker = Waker::from(Arc::new(ReentrantWaker(locks.clone())));
             test(server, locks, waker).await;
         });
-        sender.send(()).expect("somebody waits for the end");
+        sender.send(()).expect("the test is still waiting");
     });
-    ended.recv_timeout(HANG_TIMEOUT.get()).expect("no waker blocks a thread");
+    receiver.recv_timeout(HANG_TIMEOUT.get()).expect("no waker blocks a thread");
 }
 
 #[test]
 fn a_waiter_may_use_the_locker_when_it_is_woken() {
-    ends(async |server, locks, waker| {
+    assert_completes(async |server, locks, waker| {
         let (guard, key) = (locks.lock("a").await.expect("it is free"), Key::new("a").expect("a key"));
         let mut waiter = pin!(locks.lock("a"));
         becomes("traces of the holder and the waiter", 2, || {
@@ -48,7 +50,7 @@ fn a_waiter_may_use_the_locker_when_it_is_woken() {
         })
         .await;
         guard.release().await.expect("it is held");
-        becomes("the hand-over", true, || {
+        becomes("the handoff", true, || {
             Ok(waiter.as_mut().poll(&mut Context::from_waker(&waker)).is_ready())
         })
         .await;
@@ -56,8 +58,8 @@ fn a_waiter_may_use_the_locker_when_it_is_woken() {
 }
 
 #[test]
-fn whoever_is_told_of_a_loss_may_use_the_locker() {
-    ends(async |server, locks, waker| {
+fn a_waker_may_use_the_locker_when_a_lock_is_lost() {
+    assert_completes(async |server, locks, waker| {
         let guard = locks.lock("a").await.expect("it is free");
         let mut lost = Box::pin(guard.lost());
         assert!(lost.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
@@ -69,14 +71,14 @@ fn whoever_is_told_of_a_loss_may_use_the_locker() {
     });
 }
 
-/// A guard is offered to the first for half a second, and then to all for as long.
+/// A guard is offered to the first waiter for half a second, and then to all waiters for another half second.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_comes_during_an_offer_is_served() {
+async fn a_waiter_that_arrives_during_an_offer_is_served() {
     let server = MemoryServer::default();
     let locks = memory(&server, &Options::default());
     let (guard, key) = (locks.lock("a").await.expect("it is free"), Key::new("a").expect("a key"));
     let mut unpolled: Vec<_> = (0..3).map(|_| Box::pin(locks.lock("a"))).collect();
-    becomes("waiters in line", 2, || {
+    becomes("the waiters to be queued", 2, || {
         for waiter in &mut unpolled {
             assert!(waiter.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
         }
@@ -84,7 +86,7 @@ async fn who_comes_during_an_offer_is_served() {
     })
     .await;
     guard.release().await.expect("it is held");
-    // why: the guard is offered to all by now
+    // why: after this time, the guard is offered to all waiters
     time::sleep(Duration::from_millis(700)).await;
     let _guard = soon("a late waiter", locks.lock("a")).await.expect("it is free");
 }

@@ -10,7 +10,7 @@ use super::{release, spy::Spy, take_all};
 use crate::{
     AnyFixture,
     link::Link,
-    steps::{SOON, client_with, fresh_key, quiet, within},
+    steps::{SOON, client_with, fresh_key, very_long_ttl, within},
 };
 
 /// The lockers that take turns with one permit. Another locker holds all other permits.
@@ -36,12 +36,12 @@ pub(super) async fn a_handoff_takes_few_requests_with_1000_permits(fx: &AnyFixtu
 /// Counts everything that the lockers send while a holder releases, a waiter gets the permit, and the former holder
 /// joins the queue again.
 async fn count_requests(fx: &AnyFixture, count: usize) {
-    let (name, link, filler) = (fresh_key(), Link::of(fx), client_with(fx, &quiet()).await);
+    let (name, link, filler) = (fresh_key(), Link::of(fx), client_with(fx, &very_long_ttl()).await);
     let mut held: Vec<Permit> = take_all(&filler, &name, count).await;
     let mut lockers: Vec<Spy> = Vec::new();
     let mut waiters: Vec<JoinHandle<Result<Permit>>> = Vec::new();
     for _ in 0..LOCKERS {
-        let spy: Spy = Spy::new(link.client(fx, &quiet()).await);
+        let spy: Spy = Spy::new(link.client(fx, &very_long_ttl()).await);
         waiters.push(spy.enqueue(&name, count).await);
         lockers.push(spy);
     }
@@ -53,7 +53,7 @@ async fn count_requests(fx: &AnyFixture, count: usize) {
     for turn in 0..=LOCKERS as u64 + HANDOFFS {
         release(permit).await;
         let (waited, index, _) = within("a handoff", 2 * SOON.get(), select_all(&mut waiters)).await;
-        permit = waited.expect("no panic").expect("the wait ends with a permit");
+        permit = waited.expect("no panic").expect("the waiter gets a permit");
         drop(waiters.remove(index));
         if let Some(former) = holder.replace(lockers.remove(index)) {
             waiters.push(former.enqueue(&name, count).await);
@@ -69,7 +69,7 @@ async fn count_requests(fx: &AnyFixture, count: usize) {
 
     // A slow machine adds the requests that depend on time: each waiter may poll once per second, and each locker
     // renews its lease or session.
-    let renewal_interval: Duration = quiet().check().expect("valid options").ttl() / 3;
+    let renewal_interval: Duration = very_long_ttl().check().expect("valid options").ttl() / 3;
     let polls: u64 = waiters.len() as u64 * (elapsed.as_secs() + 1);
     let renewals: u64 = LOCKERS as u64 * (elapsed.as_secs() / renewal_interval.as_secs() + 1);
     let uses_sessions: bool = filler.capabilities().tokens == TokenOrder::Cluster;

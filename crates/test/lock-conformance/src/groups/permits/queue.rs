@@ -13,9 +13,9 @@ use tokio::{
 use super::{POLL_DELAY, granted, release, spy::Spy, take_all, take_within};
 use crate::{
     AnyFixture,
-    groups::holders::seen,
+    groups::holders::current_holder,
     link::Link,
-    steps::{SOON, client, eventually, fresh_key, patient},
+    steps::{SOON, client, eventually, fresh_key, long_ttl},
 };
 
 /// Four callers that keep acquiring and releasing one of four permits never find them all held.
@@ -28,8 +28,8 @@ pub(super) async fn n_callers_always_fit_into_n_permits(fx: &AnyFixture) {
         let permits = lockers[index].permits(name.as_str(), 4);
         callers.spawn(async move {
             for round in 0..15 {
-                let tried: Option<Permit> = permits.try_acquire().await.expect("the servers respond");
-                let Some(permit) = tried else {
+                let attempt: Option<Permit> = permits.try_acquire().await.expect("the servers respond");
+                let Some(permit) = attempt else {
                     panic!("round {round}: four callers must fit into four permits")
                 };
                 release(permit).await;
@@ -43,7 +43,7 @@ pub(super) async fn n_callers_always_fit_into_n_permits(fx: &AnyFixture) {
 pub(super) async fn a_frozen_waiter_delays_at_most_one_permit(fx: &AnyFixture) {
     let (name, link, holder) = (fresh_key(), Link::of(fx), client(fx).await);
     let held: Vec<Permit> = take_all(&holder, &name, 4).await;
-    let frozen: AnyLocker = link.client(fx, &patient()).await;
+    let frozen: AnyLocker = link.client(fx, &long_ttl()).await;
     let waiter: JoinHandle<Result<Permit>> = Spy::new(frozen).enqueue(&name, 4).await;
     link.set(Stall);
     join_all(held.into_iter().map(release)).await;
@@ -76,13 +76,13 @@ pub(super) async fn free_permits_reach_a_backlog_concurrently(fx: &AnyFixture) {
 pub(super) async fn the_waiters_of_a_permit_include_the_queue(fx: &AnyFixture) {
     let (name, holder) = (fresh_key(), client(fx).await);
     let held: Vec<Permit> = take_all(&holder, &name, 2).await;
-    assert_eq!(seen(&holder, held[0].key()).await.waiting, Some(0), "the queue is empty");
+    assert_eq!(current_holder(&holder, held[0].key()).await.waiting, Some(0), "the queue is empty");
     let mut waiters: Vec<JoinHandle<Result<Permit>>> = Vec::new();
     for _ in 0..3 {
         waiters.push(Spy::new(client(fx).await).enqueue(&name, 2).await);
     }
     eventually("three waiters for each permit", SOON.get() + POLL_DELAY, || async {
-        let mut holders: Vec<LockHolder> = vec![seen(&holder, held[0].key()).await];
+        let mut holders: Vec<LockHolder> = vec![current_holder(&holder, held[0].key()).await];
         let mut after: Option<String> = None;
         loop {
             let page: HolderPage = holder

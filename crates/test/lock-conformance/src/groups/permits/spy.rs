@@ -32,7 +32,7 @@ impl Spy {
         tokio::select! {
             biased;
             () = within("joining the queue of a semaphore", 2 * SOON.get(), queued) => {}
-            ended = &mut waiter => panic!("all permits are held, so the caller must wait; it got {ended:?}"),
+            result = &mut waiter => panic!("all permits are held, so the caller must wait; it got {result:?}"),
         }
         waiter
     }

@@ -19,7 +19,7 @@ use crate::{
 /// The lock of a killed reader expires after its own TTL, while another reader keeps renewing (redisson#1458,
 /// redisson#7098).
 pub(super) async fn a_killed_reader_expires_while_another_renews(fx: &AnyFixture) {
-    let (key, locker) = (fresh_key(), client_with(fx, &patient().with_renew_every(TTL.get() / 5)).await);
+    let (key, locker) = (fresh_key(), client_with(fx, &long_ttl().with_renew_every(TTL.get() / 5)).await);
     let mut killed: Agent = Agent::start(fx, TTL.get()).await;
     killed.read(&key).await;
     let survivor: LockGuard = read(&locker, &key).await;
@@ -33,15 +33,16 @@ pub(super) async fn a_killed_reader_expires_while_another_renews(fx: &AnyFixture
 
 /// A reader with a short TTL doesn't shorten the lease of another reader, whichever came first (Redisson 3.11.1).
 pub(super) async fn a_short_ttl_does_not_cut_a_longer_lease(fx: &AnyFixture) {
-    let (keys, locker): ([Key; 2], AnyLocker) = ([fresh_key(), fresh_key()], client_with(fx, &quiet()).await);
+    let (keys, locker): ([Key; 2], AnyLocker) =
+        ([fresh_key(), fresh_key()], client_with(fx, &very_long_ttl()).await);
     let earlier: LockGuard = read(&locker, &keys[0]).await;
     // Their runtime is gone afterwards, so these locks are neither renewed nor released.
     let _orphans: [LockGuard; 2] = in_own_runtime(async {
-        let short: AnyLocker = client_with(fx, &brief()).await;
+        let short: AnyLocker = client_with(fx, &short_ttl()).await;
         [read(&short, &keys[0]).await, read(&short, &keys[1]).await]
     });
     let later: LockGuard = read(&locker, &keys[1]).await;
-    // On PostgreSQL, a writer that is refused also updates the key's row.
+    // On PostgreSQL, a writer that finds the key busy also updates the key's row.
     for key in &keys {
         assert_held(&locker, key).await;
     }
@@ -54,9 +55,9 @@ pub(super) async fn a_short_ttl_does_not_cut_a_longer_lease(fx: &AnyFixture) {
 
 /// A reader whose lock was deleted on the servers learns of that long before its deadline.
 pub(super) async fn a_reader_is_notified_of_its_loss(fx: &AnyFixture) {
-    let (key, locker) = (fresh_key(), client_with(fx, &patient().with_renew_every(TTL.get() / 5)).await);
+    let (key, locker) = (fresh_key(), client_with(fx, &long_ttl().with_renew_every(TTL.get() / 5)).await);
     let reader: LockGuard = read(&locker, &key).await;
-    fx.lose(&key).await.expect("the fixture loses a key");
+    fx.lose(&key).await.expect("the fixture deletes the lock");
     // The reader must neither mistake the writer's lock for its own, nor release it.
     let writer: LockGuard = take_within(SOON.get(), &client(fx).await, &key).await;
     within("the loss of a deleted shared lock", SOON.get(), reader.lost()).await;
@@ -68,16 +69,16 @@ pub(super) async fn a_reader_is_notified_of_its_loss(fx: &AnyFixture) {
 /// A waiting reader that is partitioned until a writer has overtaken it is not granted the lock when the network
 /// recovers (etcd#16221).
 pub(super) async fn a_reader_whose_session_expired_is_not_granted(fx: &AnyFixture) {
-    let (key, link, writing) = (fresh_key(), Link::of(fx), client(fx).await);
-    let first: LockGuard = take(&writing, &key).await;
-    let mut reader: Waiter = wait_to_read(&link.client(fx, &brief()).await, &key);
-    // why: a reader that isn't queued by then blocks no writer, which is only easier
+    let (key, link, write_client) = (fresh_key(), Link::of(fx), client(fx).await);
+    let first: LockGuard = take(&write_client, &key).await;
+    let mut reader: Waiter = wait_to_read(&link.client(fx, &short_ttl()).await, &key);
+    // why: a reader that isn't queued by then blocks no writer, which can't make the test fail
     time::sleep(TTL.get() / 10).await;
     link.set(Stall);
     release(first).await;
-    let bound: Duration = 2 * TTL.get() + SOON.get();
+    let timeout: Duration = 2 * TTL.get() + SOON.get();
     let second: LockGuard =
-        within("a wait behind a partitioned reader", bound, acquire(&writing, &key)).await;
+        within("a wait behind a partitioned reader", timeout, acquire(&write_client, &key)).await;
     link.set(Pass);
     // The reader may fail, or queue again.
     let waited = time::timeout(TTL.get() / 4, &mut reader).await;

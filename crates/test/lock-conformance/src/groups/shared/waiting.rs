@@ -33,7 +33,7 @@ async fn unless_the_writer_stalls<F: Future<Output = Result<(), String>>>(scenar
 }
 
 /// Waits until a writer that is waiting for `key` keeps new readers out.
-async fn wait_until_readers_are_refused(locker: &AnyLocker, key: &Key) {
+async fn wait_until_readers_are_blocked(locker: &AnyLocker, key: &Key) {
     eventually("a waiting writer to stop new readers", 2 * SOON.get(), || async {
         let Some(guard) = locker.try_lock_shared(key).await.expect("the servers respond") else {
             return Ok(());
@@ -46,13 +46,13 @@ async fn wait_until_readers_are_refused(locker: &AnyLocker, key: &Key) {
 
 /// A reader that arrives after a waiting writer gets the key after that writer, even if its locker is already reading.
 pub(super) async fn a_waiting_writer_stops_new_readers(fx: &AnyFixture) {
-    let (reading, writing) = (client(fx).await, client(fx).await);
+    let (read_client, write_client) = (client(fx).await, client(fx).await);
     unless_the_writer_stalls(|| async {
         let key: Key = fresh_key();
-        let first: LockGuard = read(&reading, &key).await;
-        let mut writer: Waiter = wait(&writing, key.as_str());
-        wait_until_readers_are_refused(&reading, &key).await;
-        let mut late: Waiter = wait_to_read(&reading, &key);
+        let first: LockGuard = read(&read_client, &key).await;
+        let mut writer: Waiter = wait(&write_client, key.as_str());
+        wait_until_readers_are_blocked(&read_client, &key).await;
+        let mut late: Waiter = wait_to_read(&read_client, &key);
         // why: gives the late reader the time to overtake the writer
         time::sleep(HEAD_START.get()).await;
         assert!(!writer.is_finished(), "a reader holds {key:?}, so the writer must wait");
@@ -112,11 +112,12 @@ pub(super) async fn a_writer_gets_in_between_overlapping_readers(fx: &AnyFixture
 /// A writer's release wakes all waiting readers (redisson#1542), and the last of them wakes the next writer. No waiter
 /// sleeps until a lease would have expired (redisson#3891).
 pub(super) async fn waiting_readers_enter_together_after_a_writer(fx: &AnyFixture) {
-    let (key, options): (Key, Options) = (fresh_key(), if fx.has_notices { quiet() } else { patient() });
+    let (key, options): (Key, Options) =
+        (fresh_key(), if fx.has_notifications { very_long_ttl() } else { long_ttl() });
     let lockers: Vec<AnyLocker> = join_all((0..3).map(|_| client_with(fx, &options))).await;
     let writer: LockGuard = take(&lockers[0], &key).await;
     let waiters: [Waiter; 4] = [0, 1, 2, 2].map(|index| wait_to_read(&lockers[index], &key));
-    // why: a reader that isn't waiting by then finds a free key, which is only easier
+    // why: a reader that starts later finds the key free, which can't make the test fail
     time::sleep(HEAD_START.get()).await;
     assert!(!waiters.iter().any(Waiter::is_finished), "a writer holds {key:?}, so readers must wait");
     release(writer).await;
@@ -127,7 +128,7 @@ pub(super) async fn waiting_readers_enter_together_after_a_writer(fx: &AnyFixtur
     let last: LockGuard = readers.pop().expect("there are four readers");
     join_all(readers.into_iter().map(release)).await;
     let writer: Waiter = wait(&lockers[0], key.as_str());
-    wait_until_readers_are_refused(&lockers[1], &key).await;
+    wait_until_readers_are_blocked(&lockers[1], &key).await;
     last.verify().await.expect("the last reader still holds the key");
     assert!(!writer.is_finished(), "a reader holds {key:?}, so the writer must wait");
     drop(last);
@@ -137,10 +138,10 @@ pub(super) async fn waiting_readers_enter_together_after_a_writer(fx: &AnyFixtur
 /// In the queue writer, reader, writer, the reader doesn't wait for the second writer (kazoo#649).
 pub(super) async fn a_reader_does_not_wait_for_a_later_writer(fx: &AnyFixture) {
     let (key, first) = (fresh_key(), client(fx).await);
-    let (reading, writing) = (client(fx).await, client(fx).await);
+    let (read_client, write_client) = (client(fx).await, client(fx).await);
     let guard: LockGuard = take(&first, &key).await;
-    let reader: Waiter = enqueue(fx, &reading, &key, true).await;
-    let writer: Waiter = enqueue(fx, &writing, &key, false).await;
+    let reader: Waiter = enqueue(fx, &read_client, &key, true).await;
+    let writer: Waiter = enqueue(fx, &write_client, &key, false).await;
     release(guard).await;
     // If the second writer were served first, its task would keep the key, and this wait would not end.
     release(within("the reader's wait", SOON.get(), served(reader)).await).await;
@@ -166,9 +167,9 @@ async fn enqueue(fx: &AnyFixture, locker: &AnyLocker, key: &Key, is_reader: bool
 
 /// When a waiting writer is cancelled, the readers behind it join the current reader (corefx#3364).
 pub(super) async fn a_writer_that_gives_up_lets_readers_in(fx: &AnyFixture) {
-    let (key, writing) = (fresh_key(), client(fx).await);
+    let (key, write_client) = (fresh_key(), client(fx).await);
     let first: LockGuard = read(&client(fx).await, &key).await;
-    let writer: Waiter = wait(&writing, key.as_str());
+    let writer: Waiter = wait(&write_client, key.as_str());
     assert_readers_get_in(fx, first, || writer.abort()).await;
 }
 
@@ -186,19 +187,19 @@ async fn signal_a_waiting_writer(fx: &AnyFixture, signal: Signal) {
     let key: Key = fresh_key();
     let first: LockGuard = read(&client(fx).await, &key).await;
     let mut writer: Agent = Agent::start(fx, TTL.get()).await;
-    writer.begin_to_wait(&key).await;
+    writer.start_waiting(&key).await;
     assert_readers_get_in(fx, first, || writer.signal(signal)).await;
 }
 
 /// Queues a reader behind a waiting writer, and expects it to join `first` after `stop_writer`.
 async fn assert_readers_get_in(fx: &AnyFixture, first: LockGuard, stop_writer: impl FnOnce()) {
     let locker: AnyLocker = client(fx).await;
-    wait_until_readers_are_refused(&locker, first.key()).await;
+    wait_until_readers_are_blocked(&locker, first.key()).await;
     let late: Waiter = wait_to_read(&locker, first.key());
-    // why: a reader that isn't waiting by then doesn't have to be woken, which is only easier
+    // why: a reader that starts later doesn't have to be woken, which can't make the test fail
     time::sleep(HEAD_START.get()).await;
     stop_writer();
-    let bound: Duration = TTL.get() + SOON.get();
-    release(within("a wait behind a writer that is gone", bound, served(late)).await).await;
+    let timeout: Duration = TTL.get() + SOON.get();
+    release(within("a wait behind a writer that is gone", timeout, served(late)).await).await;
     release(first).await;
 }
