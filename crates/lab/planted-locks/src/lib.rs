@@ -144,11 +144,13 @@ impl<S: Servers> Shared<S> {
 
 impl<S: Servers> MinimalBackend<S> {
     async fn send_acquire(&self, pending: &Pending<S>, key: &Key) -> Result<Votes> {
-        let (shared, ttl) = (&self.shared, self.shared.timing.ttl());
+        let shared = &self.shared;
+        let ttl = self.shared.timing.ttl();
         let next = shared.max_token.load(Ordering::Relaxed) + 1;
         if let Some(batches) = &self.batches {
             // The injected bug: a batch allows one attempt per owner instead of one per key.
-            let (owner, token) = (pending.owner.clone(), unix_micros().max(next));
+            let owner = pending.owner.clone();
+            let token = unix_micros().max(next);
             let attempt = || (key.clone(), owner.clone(), ttl, token);
             let granted = match batches.submit(Some(&owner), attempt).await {
                 Ok(granted) => granted,
@@ -223,7 +225,8 @@ impl<S: Servers> Pending<S> {
     fn hold(mut self, token: u64, deadline: BootInstant) -> LockGuard {
         let key = self.key.take().expect("an attempt succeeds at most once");
         let (shared, owner) = (Arc::clone(&self.shared), self.owner.clone());
-        let (until, lost) = (AtomicU64::new(0), AtomicBool::new(false));
+        let until = AtomicU64::new(0);
+        let lost = AtomicBool::new(false);
         let lease = Arc::new(LeaseState { shared, key, owner, token, deadline: until, lost });
         lease.extend(deadline);
         let renewal = tokio::spawn(Arc::clone(&lease).renew()).abort_handle();

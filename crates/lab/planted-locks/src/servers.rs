@@ -113,7 +113,8 @@ impl Servers for MemoryServer {
     }
 
     async fn ask(&self, key: &Key, owner: &str, request: Request, timeout: Option<Duration>) -> Votes {
-        let (key, owner) = (key.clone(), owner.to_owned());
+        let key = key.clone();
+        let owner = owner.to_owned();
         let response = self.call(move |table| match request {
             Request::Acquire(ttl, _) => match table.acquire(&key, &owner, ttl) {
                 AcquireReply::Granted { token, .. } => (true, token.get()),

@@ -26,19 +26,16 @@ impl AnyFixture {
     /// Erases the type of `fixture`.
     #[must_use]
     pub fn new<F: Fixture>(fixture: F) -> Self {
-        let (name, format) = (F::NAME, F::FORMAT);
-        let (lists_holders, has_notifications) = (F::LISTS_HOLDERS, F::HAS_NOTIFICATIONS);
-        let (is_register, many_keys) = (F::IS_REGISTER, F::MANY_KEYS);
         Self {
-            name,
+            name: F::NAME,
             capabilities: F::CAPABILITIES,
-            format,
-            lists_holders,
-            has_notifications,
+            format: F::FORMAT,
+            lists_holders: F::LISTS_HOLDERS,
+            has_notifications: F::HAS_NOTIFICATIONS,
             handoff_trips: F::HANDOFF_TRIPS,
             reservation: F::RESERVATION,
-            is_register,
-            many_keys,
+            is_register: F::IS_REGISTER,
+            many_keys: F::MANY_KEYS,
             fixture: Arc::new(fixture),
         }
     }

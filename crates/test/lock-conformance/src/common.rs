@@ -96,7 +96,8 @@ pub type Waiter = JoinHandle<Result<LockGuard>>;
 
 /// Spawns a task that waits for `key`.
 pub fn wait<B: WaitingBackend>(locker: &Locker<B>, key: &str) -> Waiter {
-    let (locker, key) = (locker.clone(), key.to_owned());
+    let locker = locker.clone();
+    let key = key.to_owned();
     tokio::spawn(async move { locker.lock(&key).await })
 }
 
@@ -136,7 +137,8 @@ pub(crate) fn assert_fails<T: fmt::Debug>(what: &str, result: Result<T>, kind: E
 /// error must not contain `secret`, which would mean that it reveals a password.
 pub fn assert_rejected<T: fmt::Debug>(result: Result<T>, kind: ErrorKind, expected: &str) -> Error {
     let error = assert_fails(expected, result, kind);
-    let (mut message, mut cause) = (error.to_string(), error::Error::source(&error));
+    let mut message = error.to_string();
+    let mut cause = error::Error::source(&error);
     while let Some(error) = cause {
         message += &format!(": {error}");
         cause = error.source();

@@ -18,25 +18,22 @@
 //! The suite is itself tested. [`MemoryServer`] is a correct server to run it on, [`FaultyStore`] simulates network
 //! faults, and the `planted-locks` crate injects bugs, each of which one property must catch.
 
+pub mod agent;
 mod any;
 mod common;
+mod faulty;
 mod fixture;
-mod handoff;
-mod link;
-mod property;
-mod report;
-mod run;
-
 pub mod format;
 pub mod groups;
+mod handoff;
+mod link;
 pub mod log;
-pub mod register;
-mod steps;
-
-pub mod agent;
-
-mod faulty;
 mod memory;
+mod property;
+pub mod register;
+mod report;
+mod run;
+mod steps;
 
 pub use any::AnyFixture;
 pub use common::{

@@ -30,7 +30,8 @@ impl Link {
     /// Starts a wait for `key` on a locker that uses this link. Returns once the waiter has stopped sending requests
     /// and is waiting for a notification.
     pub(crate) async fn wait(&self, locker: &AnyLocker, key: &Key) -> Waiter {
-        let (before, waiter) = (self.sent(), wait(locker, key.as_str()));
+        let before = self.sent();
+        let waiter = wait(locker, key.as_str());
         eventually("the waiter to stop sending requests", 4 * SOON.get(), || async {
             let sent = self.sent();
             // why: only waiting shows that it is idle; too short a time can hide a bug, but not invent one

@@ -161,7 +161,7 @@ impl Property {
 impl Requirement {
     fn reason_to_skip(self, fixture: &AnyFixture) -> Option<&'static str> {
         let Capabilities { scope, waiting, tokens, runs, shared, max_permits, .. } = fixture.capabilities;
-        let has_many_permits: bool = max_permits > Permit::MAX_SLOTS;
+        let has_many_permits = max_permits > Permit::MAX_SLOTS;
         let (is_met, reason) = match self {
             Self::Waiting => (waiting != Waiting::Never, "cannot wait"),
             Self::Notified => {

@@ -92,7 +92,7 @@ impl Suite {
     fn trial(suite: &Arc<Self>, property: Property) -> Trial {
         let suite = Arc::clone(suite);
         let name = format!("{}::{}", property.group(), property.name());
-        let is_slow: bool = property.is_slow();
+        let is_slow = property.is_slow();
         Trial::ignorable_test(name, move || {
             let start = Instant::now();
             let outcome = suite.outcome(&property);

@@ -175,7 +175,7 @@ pub(crate) async fn start_waiting<T: Send + 'static>(
     wait: impl Future<Output = T> + Send + 'static,
 ) -> task::JoinHandle<T> {
     let mut wait = Box::pin(wait);
-    let is_pending: bool = poll_fn(|context| Poll::Ready(wait.as_mut().poll(context).is_pending())).await;
+    let is_pending = poll_fn(|context| Poll::Ready(wait.as_mut().poll(context).is_pending())).await;
     assert!(is_pending, "the lock is held, so the caller must wait");
     tokio::spawn(wait)
 }

@@ -36,8 +36,7 @@ fn check(case: &Case) -> Result<()> {
     };
     let reason = format!("{caught:#}");
     ensure!(reason.contains(case.message), "expected {:?} as the reason, got: {reason}", case.message);
-    let is_safety_failure: bool =
-        ["exclusion::", "tokens::"].iter().any(|group| case.caught_by.starts_with(group));
+    let is_safety_failure = ["exclusion::", "tokens::"].iter().any(|group| case.caught_by.starts_with(group));
     ensure!(!(is_safety_failure && is_timeout(&reason)), "test-all would retry this failure: {reason}");
     Ok(())
 }

@@ -60,7 +60,7 @@ impl BuggyStore {
     }
 
     async fn is_held(&self, key: &Key) -> Result<bool> {
-        let key: Key = key.clone();
+        let key = key.clone();
         self.store.server().call(move |table| table.is_held(&key)).await
     }
 
@@ -196,7 +196,9 @@ impl LeaseStore for BuggyStore {
             return Ok(());
         }
         if self.has(Bug::UndoNotAwaited) {
-            let (server, key, owner) = (self.store.server().clone(), self.key(claim), self.owner(claim));
+            let server = self.store.server().clone();
+            let key = self.key(claim);
+            let owner = self.owner(claim);
             tokio::spawn(async move {
                 // why: this is the bug: the release is never awaited
                 time::sleep(Duration::from_secs(60)).await;
@@ -228,7 +230,7 @@ impl WaitingStore for BuggyStore {
         }
         if let Some(queue) = &self.shared.queue {
             let ticket = Ticket::enqueue(queue, acquirer.key());
-            let is_reversed: bool = self.has(Bug::LastComeFirstServed);
+            let is_reversed = self.has(Bug::LastComeFirstServed);
             // Every waiter is the last when it arrives, so the reversed order is only decided once the key is free.
             while (is_reversed && self.is_held(acquirer.key()).await?) || !ticket.is_next(is_reversed) {
                 // why: a bounded poll of a condition

@@ -30,9 +30,9 @@ pub(crate) enum Scenario {
 impl Scenario {
     /// Runs the process a few times. After each exit, the first attempt to lock its key must succeed.
     pub(crate) async fn assert_leaves_the_key_free(self, fx: &AnyFixture) {
-        let successor: AnyLocker = client(fx).await;
+        let successor = client(fx).await;
         for _ in 0..RUNS {
-            let key: Key = fresh_key();
+            let key = fresh_key();
             let mut process = Command::new(env::current_exe().expect("the path of the test binary"));
             process
                 .env(ADDRESS, fx.address().expect("the property requires an address"))

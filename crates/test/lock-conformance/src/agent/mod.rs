@@ -223,7 +223,8 @@ async fn execute(locker: &AnyLocker, held: &mut Option<LockGuard>, command: Comm
             let mut sections = Vec::new();
             for _ in 0..rounds {
                 let guard = steps::acquire(locker, &key).await;
-                let (token, entered) = (guard.fencing_token().get(), BootInstant::now().as_nanos());
+                let token = guard.fencing_token().get();
+                let entered = BootInstant::now().as_nanos();
                 time::sleep(Duration::from_millis(1)).await;
                 sections.push(CriticalSection { token, entered, left: BootInstant::now().as_nanos() });
                 guard.release().await?;

@@ -25,7 +25,9 @@ properties! {
 
 /// A lock outlives its TTL while its single-threaded runtime is blocked, and can be released afterwards.
 async fn a_lock_is_renewed_while_its_runtime_is_blocked(fx: &AnyFixture) {
-    let (key, contender, mut runtime) = (fresh_key(), client(fx).await, BlockedRuntime::new());
+    let key = fresh_key();
+    let contender = client(fx).await;
+    let mut runtime = BlockedRuntime::new();
     let guard = runtime.take(fx, &short_ttl(), &key);
     // why: only waiting for longer than the TTL can show that the lock is renewed
     task::block_in_place(|| thread::sleep(2 * TTL.get()));
@@ -41,7 +43,9 @@ async fn a_lock_is_renewed_while_its_runtime_is_blocked(fx: &AnyFixture) {
 
 /// Dropping a guard frees its key immediately, even if the runtime is blocked from then on.
 async fn a_dropped_guard_is_released_while_its_runtime_is_blocked(fx: &AnyFixture) {
-    let (key, contender, mut runtime) = (fresh_key(), client(fx).await, BlockedRuntime::new());
+    let key = fresh_key();
+    let contender = client(fx).await;
+    let mut runtime = BlockedRuntime::new();
     let guard = runtime.take(fx, &long_ttl(), &key);
     runtime.run(async { drop(guard) });
     release(take_within(GRACE.get(), &contender, &key).await).await;
@@ -49,7 +53,8 @@ async fn a_dropped_guard_is_released_while_its_runtime_is_blocked(fx: &AnyFixtur
 
 /// An attempt that is dropped while in flight is cleaned up, even if the runtime is blocked from then on.
 async fn a_dropped_try_lock_is_cleaned_up_while_its_runtime_is_blocked(fx: &AnyFixture) {
-    let (contender, mut runtime) = (client(fx).await, BlockedRuntime::new());
+    let contender = client(fx).await;
+    let mut runtime = BlockedRuntime::new();
     let locker = runtime.run(client_with(fx, &short_request_timeout()));
     for polls in 1..4 {
         let key = fresh_key();
@@ -61,7 +66,10 @@ async fn a_dropped_try_lock_is_cleaned_up_while_its_runtime_is_blocked(fx: &AnyF
 
 /// An acquire that is in flight but no longer polled doesn't delay the notifications for other waiters of its locker.
 async fn an_unpolled_acquire_does_not_delay_other_waiters(fx: &AnyFixture) {
-    let (key, other, contender, locker) = (fresh_key(), fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let other = fresh_key();
+    let contender = client(fx).await;
+    let locker = client(fx).await;
     let held = take(&contender, &key).await;
     release(take(&locker, &other).await).await;
     let mut unpolled = pin!(locker.try_lock(other.as_str()));
@@ -79,7 +87,9 @@ async fn an_unpolled_acquire_does_not_delay_other_waiters(fx: &AnyFixture) {
 
 /// Tasks in another runtime can acquire and release a key while the runtime that created the locker is blocked.
 async fn a_locker_works_while_its_runtime_is_blocked(fx: &AnyFixture) {
-    let (key, contender, mut runtime) = (fresh_key(), client(fx).await, BlockedRuntime::new());
+    let key = fresh_key();
+    let contender = client(fx).await;
+    let mut runtime = BlockedRuntime::new();
     let locker = runtime.run(client_with(fx, &short_request_timeout()));
     let guard = take_within(2 * GRACE.get(), &locker, &key).await;
     assert_held(&contender, &key).await;
@@ -89,7 +99,9 @@ async fn a_locker_works_while_its_runtime_is_blocked(fx: &AnyFixture) {
 
 /// `close` completes in another runtime while the runtime that created the locker is blocked.
 async fn a_locker_closes_while_its_runtime_is_blocked(fx: &AnyFixture) {
-    let (key, contender, mut runtime) = (fresh_key(), client(fx).await, BlockedRuntime::new());
+    let key = fresh_key();
+    let contender = client(fx).await;
+    let mut runtime = BlockedRuntime::new();
     let (locker, guard) = runtime.run(async {
         let locker = client_with(fx, &short_request_timeout()).await;
         let guard = take(&locker, &key).await;
@@ -102,7 +114,9 @@ async fn a_locker_closes_while_its_runtime_is_blocked(fx: &AnyFixture) {
 
 /// On a thread without a runtime, calls fail with the same error as `connect`. A release still frees the key.
 async fn calls_outside_of_a_runtime_fail_and_do_not_panic(fx: &AnyFixture) {
-    let (key, other, locker) = (fresh_key(), fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let other = fresh_key();
+    let locker = client(fx).await;
     let guard = take(&locker, &key).await;
     let calls = || {
         let errors = [

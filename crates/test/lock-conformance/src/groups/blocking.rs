@@ -21,7 +21,7 @@ async fn blocking_calls_work_in_spawn_blocking_and_in_a_task(fx: &AnyFixture) {
 
 /// Blocking calls don't depend on the single-threaded runtime that they block, even if the locker was created there.
 async fn blocking_calls_work_while_they_stall_the_lockers_runtime(fx: &AnyFixture) {
-    let fx: AnyFixture = fx.clone();
+    let fx = fx.clone();
     let calls = async move {
         let (holder, other): (AnyLocker, AnyLocker) = (client(&fx).await, client(&fx).await);
         // Some backends now open a connection in this runtime.
@@ -39,7 +39,7 @@ async fn a_process_that_returns_with_a_guard_leaves_the_key_free(fx: &AnyFixture
 }
 
 fn take_turns(holder: &BlockingLocker, other: &BlockingLocker) -> Result<()> {
-    let key: Key = fresh_key();
+    let key = fresh_key();
     drop(holder.lock(&key)?);
     let guard: BlockingGuard = other.try_lock(&key)?.expect("dropping a guard must wait for the release");
     guard.verify()?;

@@ -10,7 +10,9 @@ properties! {
 
 /// `try_lock` returns `Ok(None)` if another client holds the key. This is checked in both directions.
 async fn try_lock_returns_none_for_a_held_key(fx: &AnyFixture) {
-    let (key, locker, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let locker = client(fx).await;
+    let other = client(fx).await;
     for (holder, contender) in [(&locker, &other), (&other, &locker)] {
         let guard = take(holder, &key).await;
         let attempt = contender.try_lock(key.as_str()).await;
@@ -24,7 +26,9 @@ async fn try_lock_returns_none_for_a_held_key(fx: &AnyFixture) {
 
 /// `try_lock` on a held key returns long before the holder's lease could expire.
 async fn try_lock_does_not_wait(fx: &AnyFixture) {
-    let (key, holder, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let holder = client(fx).await;
+    let other = client(fx).await;
     let guard = take(&holder, &key).await;
     within("an attempt on a held key", SOON.get(), assert_held(&other, &key)).await;
     release(guard).await;
@@ -32,7 +36,9 @@ async fn try_lock_does_not_wait(fx: &AnyFixture) {
 
 /// Attempts on a held key don't leave anything behind on the servers.
 async fn rejected_attempts_leave_nothing(fx: &AnyFixture) {
-    let (key, holder, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let holder = client(fx).await;
+    let other = client(fx).await;
     let guard = take(&holder, &key).await;
     let before = traces(fx, &key).await;
     for _ in 0..20 {

@@ -91,9 +91,12 @@ async fn a_waiter_dropped_at_any_poll_leaves_nothing(fx: &AnyFixture) {
 
 /// The waiter behind one that was dropped gets the key.
 async fn a_dropped_waiter_does_not_block_the_next(fx: &AnyFixture) {
-    let (key, holder, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let holder = client(fx).await;
+    let other = client(fx).await;
     let guard = take(&holder, &key).await;
-    let (dropped, next) = (client(fx).await, other.clone());
+    let dropped = client(fx).await;
+    let next = other.clone();
     let waits = async {
         let cancelled = time::timeout(PARKED, dropped.lock(key.as_str()));
         let (cancelled, acquired) = tokio::join!(cancelled, next.lock(key.as_str()));
@@ -147,7 +150,8 @@ async fn a_release_dropped_at_any_poll_still_frees_the_key(fx: &AnyFixture) {
 
 /// The cleanup of a dropped attempt doesn't affect the same client's next lock, even if the cleanup is delayed.
 async fn cleanup_does_not_release_the_next_lock(fx: &AnyFixture) {
-    let (key, locker) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let locker = client(fx).await;
     for round in 0..60 {
         drop(dropped_after(1 + round % 4, locker.try_lock(key.as_str())).await);
         let next = take_within(SOON.get(), &locker, &key).await;
@@ -186,7 +190,8 @@ async fn a_grant_after_a_timeout_is_cleaned_up(fx: &AnyFixture) {
 }
 
 async fn assert_late_grant_is_undone(fx: &AnyFixture, locker: &AnyLocker, give_up: impl AsyncFnOnce(&Key)) {
-    let (key, other) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let other = client(fx).await;
     // This opens the connection on which the request below is sent.
     release(take(locker, &key).await).await;
     fx.pause().await.expect("the fixture pauses its servers");

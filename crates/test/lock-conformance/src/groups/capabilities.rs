@@ -25,7 +25,8 @@ async fn all_clients_declare_the_documented_capabilities(fx: &AnyFixture) {
 
 /// A backend that can wait supports `lock` and `try_lock_for`. Any other backend rejects both as unsupported.
 async fn waiting_is_supported_as_declared(fx: &AnyFixture) {
-    let (key, locker) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let locker = client(fx).await;
     let locked = within("lock", SOON.get(), locker.lock(key.as_str())).await;
     if locker.capabilities().waiting == Waiting::Never {
         let error = assert_fails("lock", locked, ErrorKind::Unsupported);
@@ -48,7 +49,8 @@ async fn waiting_is_supported_as_declared(fx: &AnyFixture) {
 async fn locks_expire_as_declared(fx: &AnyFixture) {
     let locker = client(fx).await;
     let guard = take(&locker, &fresh_key()).await;
-    let (ttl, remaining) = (long_ttl().check().expect("valid options").ttl(), guard.remaining());
+    let ttl = long_ttl().check().expect("valid options").ttl();
+    let remaining = guard.remaining();
     match locker.capabilities() {
         Capabilities { scope: Scope::Process | Scope::Machine, .. } => {
             assert_eq!(remaining, Duration::MAX, "a lock that cannot be lost never expires");
@@ -66,7 +68,8 @@ async fn locks_expire_as_declared(fx: &AnyFixture) {
 
 /// The fixture detects a lock and its release. Otherwise, the properties that count traces would prove nothing.
 async fn the_fixture_counts_traces(fx: &AnyFixture) {
-    let (key, locker) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let locker = client(fx).await;
     assert_eq!(traces(fx, &key).await, 0, "a fresh key has no traces");
     let guard = take(&locker, &key).await;
     assert!(traces(fx, &key).await > 0, "a held key must have traces");

@@ -21,7 +21,8 @@ properties! {
 
 /// The key of a killed holder can be acquired within 2 s after its lease expires.
 async fn the_lock_of_a_killed_holder_expires(fx: &AnyFixture) {
-    let (key, successor) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let successor = client(fx).await;
     let mut holder = Agent::start(fx, TTL.get()).await;
     let token = holder.take(&key).await;
     assert_held(&successor, &key).await;
@@ -35,7 +36,8 @@ async fn the_lock_of_a_killed_holder_expires(fx: &AnyFixture) {
 
 /// A process that was stopped until another client acquired its key considers the lock lost as soon as it resumes.
 async fn a_stopped_holder_sees_its_loss_on_the_first_check(fx: &AnyFixture) {
-    let (key, contender) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let contender = client(fx).await;
     let mut holder = Agent::start(fx, TTL.get()).await;
     let token = holder.take(&key).await;
     assert!(holder.is_held().await, "a new lock must be held");
@@ -54,7 +56,9 @@ async fn a_stopped_holder_sees_its_loss_on_the_first_check(fx: &AnyFixture) {
 
 /// A killed waiter delays the next waiter by at most one TTL.
 async fn a_killed_waiter_does_not_block_the_next(fx: &AnyFixture) {
-    let (key, holder, next) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let holder = client(fx).await;
+    let next = client(fx).await;
     let guard = take(&holder, &key).await;
     let mut waiter = Agent::start(fx, TTL.get()).await;
     waiter.start_waiting(&key).await;
@@ -67,7 +71,8 @@ async fn a_killed_waiter_does_not_block_the_next(fx: &AnyFixture) {
 
 /// If a holder's runtime shuts down, renewals stop, and the key can be acquired within 2 s after the lease expires.
 async fn a_lock_expires_after_its_runtime_shuts_down(fx: &AnyFixture) {
-    let (key, successor) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let successor = client(fx).await;
     let orphan = orphan(fx, &short_ttl(), &key);
     assert_held(&successor, &key).await;
     let guard =
@@ -81,9 +86,12 @@ async fn a_lock_expires_after_its_runtime_shuts_down(fx: &AnyFixture) {
 
 /// A waiter that is no longer polled blocks other clients for at most a few TTLs, and only loses its turn.
 async fn an_unpolled_waiter_does_not_block_other_clients(fx: &AnyFixture) {
-    let (key, holder, next) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let holder = client(fx).await;
+    let next = client(fx).await;
     // The waiter learns which servers have the key, so that polling doesn't stop in the middle of its first attempt.
-    let (pinned, locker) = (fx.pin(&key).await, client_with(fx, &short_ttl()).await);
+    let pinned = fx.pin(&key).await;
+    let locker = client_with(fx, &short_ttl()).await;
     release(take(&locker, &key).await).await;
     let guard = take_within(SOON.get(), &holder, &key).await;
     let mut waiting = pin!(locker.lock(key.as_str()));

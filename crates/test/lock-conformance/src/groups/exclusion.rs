@@ -24,7 +24,8 @@ properties! {
 
 /// A task that holds a key can't acquire it again, even through a clone of its locker.
 async fn locks_are_not_reentrant(fx: &AnyFixture) {
-    let (key, locker) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let locker = client(fx).await;
     let guard = take(&locker, &key).await;
     assert_held(&locker, &key).await;
     assert_held(&locker.clone(), &key).await;
@@ -48,7 +49,8 @@ async fn processes_never_overlap(fx: &AnyFixture) {
     let key = fresh_key();
     let mut agents = JoinSet::new();
     for _ in 0..3 {
-        let (mut agent, key) = (Agent::start(fx, scaled(Duration::from_secs(30))).await, key.clone());
+        let mut agent = Agent::start(fx, scaled(Duration::from_secs(30))).await;
+        let key = key.clone();
         agents.spawn(async move { agent.contend(&key, 20).await });
     }
     let mut sections = agents.join_all().await.concat();
@@ -73,7 +75,8 @@ async fn contend(fx: &AnyFixture, lockers: Vec<AnyLocker>) {
 /// Spawns a task for each locker, which executes a critical section `rounds` times. The section loses an update if two
 /// tasks execute it concurrently. Panics if that happens, or if a token is not larger than the previous one.
 pub async fn take_turns(lockers: Vec<AnyLocker>, key: &Key, rounds: u64) {
-    let (counter, tokens) = (Arc::new(AtomicU64::new(0)), Arc::new(Mutex::new(Vec::new())));
+    let counter = Arc::new(AtomicU64::new(0));
+    let tokens = Arc::new(Mutex::new(Vec::new()));
     let mut tasks = JoinSet::new();
     let entries = lockers.len() as u64 * rounds;
     for locker in lockers {

@@ -15,7 +15,8 @@ properties! {
 
 /// Ten waiters get the key in order of arrival.
 async fn waiters_are_served_in_order_of_arrival(fx: &AnyFixture) {
-    let (key, holder) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let holder = client(fx).await;
     let guard = take(&holder, &key).await;
     let mut queue = Queue::new(fx, &key, 10).await;
     queue.assert_served(fx, guard, 0..10).await;
@@ -23,7 +24,8 @@ async fn waiters_are_served_in_order_of_arrival(fx: &AnyFixture) {
 
 /// When waiters in the queue are dropped, the others keep their order.
 async fn a_waiter_that_leaves_does_not_change_the_order(fx: &AnyFixture) {
-    let (key, holder) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let holder = client(fx).await;
     let guard = take(&holder, &key).await;
     let mut queue = Queue::new(fx, &key, 10).await;
     for position in [0, 8, 5, 4] {
@@ -34,10 +36,12 @@ async fn a_waiter_that_leaves_does_not_change_the_order(fx: &AnyFixture) {
 
 /// A `try_lock` right after the release doesn't get the key ahead of a waiter.
 async fn try_lock_does_not_overtake_waiters(fx: &AnyFixture) {
-    let (key, holder, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let holder = client(fx).await;
+    let other = client(fx).await;
     let guard = take(&holder, &key).await;
     let mut queue = Queue::new(fx, &key, 1).await;
-    let handoff: Handoff = Handoff::of_lock(fx);
+    let handoff = Handoff::of_lock(fx);
     release(guard).await;
     let attempt = other.try_lock(key.as_str()).await;
     assert!(
@@ -49,9 +53,13 @@ async fn try_lock_does_not_overtake_waiters(fx: &AnyFixture) {
 
 /// Two waiters of one client get the key in order of arrival, regardless of when another client is served.
 async fn waiters_of_one_client_are_served_in_order(fx: &AnyFixture) {
-    let (key, holder, shared, other) = (fresh_key(), client(fx).await, client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let holder = client(fx).await;
+    let shared = client(fx).await;
+    let other = client(fx).await;
     let guard = take(&holder, &key).await;
-    let (before, on_servers) = (traces(fx, &key).await, holder.capabilities().scope == Scope::Servers);
+    let before = traces(fx, &key).await;
+    let on_servers = holder.capabilities().scope == Scope::Servers;
     let until_queued = async |waiters: usize| {
         if on_servers {
             eventually(&format!("{waiters} waiters to be queued"), SOON.get(), || async {
@@ -76,7 +84,7 @@ async fn waiters_of_one_client_are_served_in_order(fx: &AnyFixture) {
             async { until_queued(1).await; wait("another client's", &other).await },
             async {
                 until_queued(2).await;
-                let handoff: Handoff = Handoff::of_lock(fx);
+                let handoff = Handoff::of_lock(fx);
                 release(guard).await;
                 handoff
             },
@@ -106,7 +114,8 @@ impl Queue {
         let mut waiters = Vec::new();
         let before = traces(fx, key).await;
         for position in 0..len {
-            let (sender, locker) = (sender.clone(), client(fx).await);
+            let sender = sender.clone();
+            let locker = client(fx).await;
             let wanted = key.clone();
             let scope = locker.capabilities().scope;
             let wait = async move {
@@ -145,7 +154,7 @@ impl Queue {
         positions: impl IntoIterator<Item = usize>,
     ) {
         for expected in positions {
-            let handoff: Handoff = Handoff::of_lock(fx);
+            let handoff = Handoff::of_lock(fx);
             release(guard).await;
             let (position, next): (usize, LockGuard) = self.next().await;
             assert_eq!(position, expected, "waiters must be served in order of arrival; {handoff}");

@@ -17,7 +17,8 @@ properties! {
 /// After runs, evictions, rejected attempts and waits, the stored data matches `docs/formats.md` in both directions.
 async fn all_stored_data_is_documented(fx: &AnyFixture) {
     const KEY: &str = "orders/42";
-    let (locker, named) = (client(fx).await, client_with(fx, &long_ttl().with_name("billing")).await);
+    let locker = client(fx).await;
+    let named = client_with(fx, &long_ttl().with_name("billing")).await;
     // On some servers, a cleanup leaves a marker.
     let _ = time::timeout(Duration::from_micros(100), locker.try_lock(KEY)).await;
     if locker.capabilities().runs {
@@ -50,7 +51,8 @@ async fn a_newer_format_is_rejected(fx: &AnyFixture) {
 /// A lock that an older version wrote is respected. If it has no TTL, a waiter gets an error with the lock's name
 /// instead of waiting forever.
 async fn a_lock_without_a_ttl_is_reported(fx: &AnyFixture) {
-    let (key, locker) = (fresh_key(), client_with(fx, &short_ttl()).await);
+    let key = fresh_key();
+    let locker = client_with(fx, &short_ttl()).await;
     let name = fx.copy_hold(&key).await.expect("the fixture stores a lock");
     assert_held(&locker, &key).await;
     let result = within("a wait for a lock without a TTL", 4 * SOON.get(), locker.lock(key.as_str())).await;

@@ -35,7 +35,9 @@ async fn a_dropped_guard_wakes_the_waiter(fx: &AnyFixture) {
 
 /// Fifty waiters for one key all get it, in turn.
 async fn fifty_waiters_all_get_the_key(fx: &AnyFixture) {
-    let (key, holder, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let holder = client(fx).await;
+    let other = client(fx).await;
     let guard = take(&holder, &key).await;
     let mut waiters = JoinSet::new();
     for _ in 0..25 {
@@ -52,11 +54,13 @@ async fn fifty_waiters_all_get_the_key(fx: &AnyFixture) {
 
 /// Ten waiters that have waited for longer than the TTL all get the key, despite a short outage.
 async fn waiters_outlive_an_outage_that_is_shorter_than_a_lease(fx: &AnyFixture) {
-    let (key, holder) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let holder = client(fx).await;
     let guard = take(&holder, &key).await;
     let mut waiters = JoinSet::new();
     for _ in 0..10 {
-        let (waiter, key) = (client_with(fx, &options_with_ttl(2 * TTL.get())).await, key.clone());
+        let waiter = client_with(fx, &options_with_ttl(2 * TTL.get())).await;
+        let key = key.clone();
         waiters.spawn(async move { release(waiter.lock(key.as_str()).await.expect("the wait")).await });
     }
     // why: only after this time can a waiter's last response be a whole TTL old
@@ -70,9 +74,12 @@ async fn waiters_outlive_an_outage_that_is_shorter_than_a_lease(fx: &AnyFixture)
 }
 
 async fn assert_fast_handoffs(fx: &AnyFixture, unlock: impl AsyncFn(LockGuard)) {
-    let (key, locker, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let locker = client(fx).await;
+    let other = client(fx).await;
     let mut guard = take(&locker, &key).await;
-    let (mut fastest, mut cycles) = ([Duration::MAX; 2], Vec::new());
+    let mut fastest = [Duration::MAX; 2];
+    let mut cycles = Vec::new();
     for round in 0..20 {
         let waiter = if round % 2 == 0 { &other } else { &locker };
         let hold = async {

@@ -52,7 +52,8 @@ pub(super) async fn evict(operator: &AnyLocker, holder: &LockHolder, mode: Evict
 
 /// `holder` reports the holder's token, and its identity if the locker has a name. A free key has no holder.
 async fn the_holder_of_a_key_is_reported(fx: &AnyFixture) {
-    let (key, unnamed) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let unnamed = client(fx).await;
     assert_eq!(holder(&unnamed, &key).await, None, "the key has not been acquired yet");
     let named = client_with(fx, &long_ttl().with_name("billing").with_reason("ask ann")).await;
     let guard = take(&named, &key).await;
@@ -75,7 +76,8 @@ async fn the_holder_of_a_key_is_reported(fx: &AnyFixture) {
 
 /// `holder` reports the number of waiting clients.
 async fn waiters_are_counted(fx: &AnyFixture) {
-    let (key, locker) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let locker = client(fx).await;
     let guard = take(&locker, &key).await;
     assert_eq!(current_holder(&locker, &key).await.waiting, Some(0));
     let others = [client(fx).await, client(fx).await];
@@ -95,7 +97,9 @@ async fn waiters_are_counted(fx: &AnyFixture) {
 
 /// Every held key is listed with its token, whatever characters it contains.
 async fn all_held_keys_are_listed(fx: &AnyFixture) {
-    let (locker, stem, mut guards) = (client(fx).await, fresh_key(), Vec::new());
+    let locker = client(fx).await;
+    let stem = fresh_key();
+    let mut guards = Vec::new();
     for suffix in ["", "/a", ":b", "é\n {x}*", "#run", "7"] {
         let key = Key::new(&format!("{stem}{suffix}")).expect("it is short");
         guards.push(take(&locker, &key).await);
@@ -105,7 +109,8 @@ async fn all_held_keys_are_listed(fx: &AnyFixture) {
 
 /// Reads all pages of the listing, and asserts that it contains every lock in `guards`.
 pub(super) async fn assert_listed(locker: &AnyLocker, guards: &[LockGuard]) {
-    let (mut after, mut listed) = (None::<String>, HashMap::new());
+    let mut after = None::<String>;
+    let mut listed = HashMap::new();
     loop {
         let page = locker.holders(after.as_deref()).await.expect("the servers list the locks");
         listed.extend(page.holders.into_iter().map(|holder| (holder.key, holder.fencing_token)));
@@ -121,7 +126,9 @@ pub(super) async fn assert_listed(locker: &AnyLocker, guards: &[LockGuard]) {
 
 /// After a gentle eviction, the holder knows that its lock is lost before another client gets the key.
 async fn a_gentle_eviction_causes_no_overlap(fx: &AnyFixture) {
-    let (key, operator, next) = (fresh_key(), client(fx).await, client_with(fx, &short_ttl()).await);
+    let key = fresh_key();
+    let operator = client(fx).await;
+    let next = client_with(fx, &short_ttl()).await;
     let guard = take(&client_with(fx, &short_ttl().with_name("billing")).await, &key).await;
     let by = Identity::here("ann").with_reason("it hangs");
     let evict_holder = async {
@@ -147,7 +154,8 @@ async fn a_gentle_eviction_causes_no_overlap(fx: &AnyFixture) {
 
 /// Evicting again while the key is still locked doesn't restore the lock of the evicted holder.
 async fn a_second_eviction_does_not_restore_the_lock(fx: &AnyFixture) {
-    let (key, operator) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let operator = client(fx).await;
     let guard = take(&client_with(fx, &long_ttl().with_name("billing")).await, &key).await;
     for is_evicted in [false, true, true] {
         let reported = current_holder(&operator, &key).await;
@@ -161,7 +169,9 @@ async fn a_second_eviction_does_not_restore_the_lock(fx: &AnyFixture) {
 
 /// After an immediate eviction, another client can acquire the key, and the evicted holder detects its loss.
 async fn an_immediate_eviction_frees_the_key(fx: &AnyFixture) {
-    let (key, operator, next) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let operator = client(fx).await;
+    let next = client(fx).await;
     let guard = take(&client_with(fx, &short_ttl()).await, &key).await;
     let by = Identity::here("ann");
     let evicted = operator.evict(&current_holder(&operator, &key).await, Evict::AtOnce, by).await;
@@ -174,7 +184,9 @@ async fn an_immediate_eviction_frees_the_key(fx: &AnyFixture) {
 
 /// An eviction doesn't affect a client that acquired the key after the operator inspected it.
 async fn an_eviction_spares_later_holders(fx: &AnyFixture) {
-    let (key, operator, locker) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let operator = client(fx).await;
+    let locker = client(fx).await;
     let guard = take(&locker, &key).await;
     let reported = current_holder(&operator, &key).await;
     release(guard).await;
@@ -190,8 +202,9 @@ async fn an_eviction_spares_later_holders(fx: &AnyFixture) {
 
 /// After a gentle eviction, the holder is reported with its original token, and an immediate eviction frees the key.
 async fn a_gentle_eviction_keeps_the_token_and_can_be_escalated(fx: &AnyFixture) {
-    let (key, operator) = (fresh_key(), client(fx).await);
-    let guard: LockGuard = take(&client_with(fx, &long_ttl().with_name("billing")).await, &key).await;
+    let key = fresh_key();
+    let operator = client(fx).await;
+    let guard = take(&client_with(fx, &long_ttl().with_name("billing")).await, &key).await;
     evict(&operator, &identified_holder(&operator, &key).await, Evict::ToldFirst).await;
     let evicted: LockHolder = current_holder(&operator, &key).await;
     assert_eq!((evicted.is_evicted, evicted.fencing_token), (true, guard.fencing_token()), "{evicted:?}");
@@ -206,21 +219,22 @@ async fn a_gentle_eviction_keeps_the_token_and_can_be_escalated(fx: &AnyFixture)
 /// `since` is when the lock was granted, and not when its holder started to wait.
 async fn the_age_of_a_lock_excludes_the_wait(fx: &AnyFixture) {
     const WAIT: Duration = Duration::from_millis(600);
-    let (key, options) = (fresh_key(), long_ttl().with_name("billing"));
+    let key = fresh_key();
+    let options = long_ttl().with_name("billing");
     let (first, second) = (client_with(fx, &options).await, client_with(fx, &options).await);
-    let guard: LockGuard = take(&first, &key).await;
+    let guard = take(&first, &key).await;
     // Comparing two grants instead of reading this machine's clock also works with remote servers.
     let earlier: SystemTime =
         identified_holder(&first, &key).await.since.expect("the time of the first grant");
-    let waiter: Waiter = wait(&second, key.as_str());
+    let waiter = wait(&second, key.as_str());
     // why: the wait must be long enough to measure, and a slow machine only makes it longer
     time::sleep(WAIT).await;
     release(guard).await;
-    let guard: LockGuard = served(waiter).await;
+    let guard = served(waiter).await;
     // Some backends store the time shortly after the grant.
     eventually("the time of the second grant", SOON.get(), || async {
         let later: Option<SystemTime> = current_holder(&first, &key).await.since;
-        let is_after_wait: bool = later.is_some_and(|later| later >= earlier + WAIT * 9 / 10);
+        let is_after_wait = later.is_some_and(|later| later >= earlier + WAIT * 9 / 10);
         if is_after_wait { Ok(()) } else { Err(format!("{later:?}, and the first grant was at {earlier:?}")) }
     })
     .await;
@@ -229,9 +243,11 @@ async fn the_age_of_a_lock_excludes_the_wait(fx: &AnyFixture) {
 
 /// A waiter that has given up is no longer counted, even though its locker is still connected.
 async fn waiters_that_left_are_not_counted(fx: &AnyFixture) {
-    let (key, locker, other) = (fresh_key(), client(fx).await, client(fx).await);
-    let guard: LockGuard = take(&locker, &key).await;
-    let waiter: Waiter = wait(&other, key.as_str());
+    let key = fresh_key();
+    let locker = client(fx).await;
+    let other = client(fx).await;
+    let guard = take(&locker, &key).await;
+    let waiter = wait(&other, key.as_str());
     for expected in [1, 0] {
         eventually(&format!("{expected} waiters"), SOON.get(), || async {
             let waiting: Option<usize> = current_holder(&locker, &key).await.waiting;
@@ -245,12 +261,14 @@ async fn waiters_that_left_are_not_counted(fx: &AnyFixture) {
 
 /// A listing by prefix contains exactly the held keys that start with it. No character of the prefix is a wildcard.
 async fn holders_are_listed_by_prefix(fx: &AnyFixture) {
-    let (locker, stem, mut guards) = (client(fx).await, fresh_key(), Vec::<LockGuard>::new());
+    let locker = client(fx).await;
+    let stem = fresh_key();
+    let mut guards = Vec::<LockGuard>::new();
     for suffix in ["", "/a", "/B", ".c:d", "[*?]\\1", "%_2", "é{x}", "#permit7"] {
         guards.push(take(&locker, &Key::new(&format!("{stem}{suffix}")).expect("a short key")).await);
     }
     for suffix in ["", "/", "/B", ".c:", "[*?]\\", "%_", "é{", "#permit", "*"] {
-        let prefix: String = format!("{stem}{suffix}");
+        let prefix = format!("{stem}{suffix}");
         let held = guards.iter().map(|guard| guard.key().to_string());
         let expected: BTreeSet<String> = held.filter(|key| key.starts_with(&prefix)).collect();
         assert_eq!(keys_with_prefix(&locker, &prefix).await, expected, "the keys that start with {prefix:?}");
@@ -258,7 +276,8 @@ async fn holders_are_listed_by_prefix(fx: &AnyFixture) {
 }
 
 async fn keys_with_prefix(locker: &AnyLocker, prefix: &str) -> BTreeSet<String> {
-    let (mut after, mut keys): (Option<String>, BTreeSet<String>) = (None, BTreeSet::new());
+    let mut after: Option<String> = None;
+    let mut keys: BTreeSet<String> = BTreeSet::new();
     loop {
         let page: HolderPage =
             locker.holders_with_prefix(prefix, after.as_deref()).await.expect("the servers respond");
@@ -272,11 +291,14 @@ async fn keys_with_prefix(locker: &AnyLocker, prefix: &str) -> BTreeSet<String> 
 
 /// An inspect-only locker lists and breaks locks, and rejects every kind of acquire.
 async fn an_inspect_only_locker_lists_and_evicts_but_cannot_acquire(fx: &AnyFixture) {
-    let (key, free, locker) = (fresh_key(), fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let free = fresh_key();
+    let locker = client(fx).await;
     let guards: [LockGuard; 1] = [take(&locker, &key).await];
-    let operator: AnyLocker = client_with(fx, &long_ttl().with_inspect_only(true)).await;
+    let operator = client_with(fx, &long_ttl().with_inspect_only(true)).await;
     assert_listed(&operator, &guards).await;
-    let (kind, expected): (ErrorKind, &str) = (ErrorKind::InvalidInput, "with_inspect_only");
+    let kind = ErrorKind::InvalidInput;
+    let expected = "with_inspect_only";
     assert_rejected(operator.try_lock(free.as_str()).await, kind, expected);
     assert_rejected(operator.lock(free.as_str()).await, kind, expected);
     assert_rejected(operator.permits(free.as_str(), 2).try_acquire().await, kind, expected);

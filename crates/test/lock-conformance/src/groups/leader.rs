@@ -22,7 +22,9 @@ properties! {
 
 /// `lead` returns the output of the work, and the key is free by then.
 async fn lead_releases_the_key_before_it_returns(fx: &AnyFixture) {
-    let (key, leader, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let leader = client(fx).await;
+    let other = client(fx).await;
     let work = |term: Term| async {
         assert!(term.is_held(), "the lock must be held when the work starts: {term:?}");
         assert_held(&other, &key).await;
@@ -36,7 +38,8 @@ async fn lead_releases_the_key_before_it_returns(fx: &AnyFixture) {
 
 /// A waiting client takes over as soon as the leader's future is dropped, long before the lease expires.
 async fn a_waiter_takes_over_when_the_leader_is_dropped(fx: &AnyFixture) {
-    let (key, (started, mut terms)) = (fresh_key(), mpsc::unbounded_channel());
+    let key = fresh_key();
+    let (started, mut terms) = mpsc::unbounded_channel();
     let leader = lead(client(fx).await, &key, &started);
     let first = next(&mut terms).await;
     let successor = lead(client(fx).await, &key, &started);
@@ -49,7 +52,8 @@ async fn a_waiter_takes_over_when_the_leader_is_dropped(fx: &AnyFixture) {
 
 /// When the lock is lost, the work is cancelled, and the same locker leads again.
 async fn a_leader_that_lost_its_lock_drops_the_work_and_leads_again(fx: &AnyFixture) {
-    let (key, (started, mut terms)) = (fresh_key(), mpsc::unbounded_channel());
+    let key = fresh_key();
+    let (started, mut terms) = mpsc::unbounded_channel();
     let leader = lead(client_with(fx, &long_ttl().with_renew_every(TTL.get() / 5)).await, &key, &started);
     let first = next(&mut terms).await;
     fx.lose(&key).await.expect("the fixture deletes the lock");
@@ -60,7 +64,8 @@ async fn a_leader_that_lost_its_lock_drops_the_work_and_leads_again(fx: &AnyFixt
 /// `lead` keeps retrying while the servers are unresponsive, and starts the work once they respond.
 async fn a_leader_waits_out_an_outage(fx: &AnyFixture) {
     log::capture();
-    let (key, (started, mut terms)) = (fresh_key(), mpsc::unbounded_channel());
+    let key = fresh_key();
+    let (started, mut terms) = mpsc::unbounded_channel();
     let locker = client_with(fx, &long_ttl().with_request_timeout(TTL.get() / 4)).await;
     fx.pause().await.expect("the fixture pauses its servers");
     let leader = lead(locker, &key, &started);

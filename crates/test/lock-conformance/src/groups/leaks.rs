@@ -56,7 +56,8 @@ async fn churn(fx: &AnyFixture) -> [Key; 3] {
     let keys = [fresh_key(), fresh_key(), fresh_key()];
     let mut tasks = JoinSet::new();
     for seed in 0..8 {
-        let (locker, keys) = (client(fx).await, keys.clone());
+        let locker = client(fx).await;
+        let keys = keys.clone();
         tasks.spawn(async move {
             let mut rng = StdRng::seed_from_u64(seed);
             for _ in 0..40 {

@@ -29,7 +29,9 @@ properties! {
 
 /// A lock stays held, and unavailable to other clients, for ten TTLs.
 async fn a_renewed_lock_outlives_ten_ttls(fx: &AnyFixture) {
-    let (key, holder, contender) = (fresh_key(), client_with(fx, &short_ttl()).await, client(fx).await);
+    let key = fresh_key();
+    let holder = client_with(fx, &short_ttl()).await;
+    let contender = client(fx).await;
     let guard = take(&holder, &key).await;
     assert_held_for(10 * TTL.get(), &guard, &contender).await;
     release(guard).await;
@@ -37,7 +39,8 @@ async fn a_renewed_lock_outlives_ten_ttls(fx: &AnyFixture) {
 
 /// A guard is still renewed after every handle of its locker was dropped.
 async fn a_lock_outlives_its_locker(fx: &AnyFixture) {
-    let (key, contender) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let contender = client(fx).await;
     let holder = client_with(fx, &short_ttl()).await;
     let guard = take(&holder, &key).await;
     drop(holder);
@@ -48,7 +51,9 @@ async fn a_lock_outlives_its_locker(fx: &AnyFixture) {
 
 /// A lock survives if the servers are killed and restarted with their data.
 async fn a_lock_survives_a_restart_with_data(fx: &AnyFixture) {
-    let (key, holder, contender) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let holder = client(fx).await;
+    let contender = client(fx).await;
     let guard = take(&holder, &key).await;
     fx.restart(Data::Kept).await.expect("the fixture restarts its servers");
     eventually("the lock to be verified after the restart", 2 * SOON.get(), || guard.verify()).await;
@@ -63,7 +68,8 @@ async fn a_lock_survives_a_restart_with_data(fx: &AnyFixture) {
 
 /// If a lock is deleted on the servers, its holder detects that by the next renewal, long before the deadline.
 async fn a_deleted_lock_is_detected_by_the_next_renewal(fx: &AnyFixture) {
-    let (key, locker) = (fresh_key(), client_with(fx, &frequent_renewals()).await);
+    let key = fresh_key();
+    let locker = client_with(fx, &frequent_renewals()).await;
     let guard = take(&locker, &key).await;
     fx.lose(&key).await.expect("the fixture deletes the lock");
     within("the loss of a deleted lock", GRACE.get(), guard.lost()).await;
@@ -107,7 +113,8 @@ async fn a_lost_lock_is_logged(fx: &AnyFixture) {
 
 /// When one lock is lost, the other locks of the same client stay held.
 async fn losing_one_lock_does_not_affect_the_others(fx: &AnyFixture) {
-    let (holder, contender) = (client_with(fx, &frequent_renewals()).await, client(fx).await);
+    let holder = client_with(fx, &frequent_renewals()).await;
+    let contender = client(fx).await;
     let mut guards = Vec::new();
     for _ in 0..5 {
         guards.push(take(&holder, &fresh_key()).await);
@@ -129,7 +136,8 @@ async fn losing_one_lock_does_not_affect_the_others(fx: &AnyFixture) {
 
 /// A renewal doesn't recreate a lock that was deleted on the servers.
 async fn a_renewal_does_not_recreate_a_deleted_lock(fx: &AnyFixture) {
-    let (key, locker) = (fresh_key(), client_with(fx, &frequent_renewals()).await);
+    let key = fresh_key();
+    let locker = client_with(fx, &frequent_renewals()).await;
     let guard = take(&locker, &key).await;
     fx.lose(&key).await.expect("the fixture deletes the lock");
     let start = BootInstant::now();
@@ -143,7 +151,8 @@ async fn a_renewal_does_not_recreate_a_deleted_lock(fx: &AnyFixture) {
 /// No renewal follows a release, at whatever point between two renewals the release happens.
 async fn nothing_is_renewed_after_a_release(fx: &AnyFixture) {
     let options = options_with_ttl(scaled(Duration::from_secs(9))).with_renew_every(2 * POLL_INTERVAL);
-    let (locker, mut keys) = (client_with(fx, &options).await, Vec::new());
+    let locker = client_with(fx, &options).await;
+    let mut keys = Vec::new();
     for _ in 0..20 {
         keys.push(fresh_key());
         let guard = take(&locker, &keys[keys.len() - 1]).await;
@@ -159,7 +168,8 @@ async fn nothing_is_renewed_after_a_release(fx: &AnyFixture) {
 
 /// When the servers are paused, the holder detects the loss before another client could acquire the key.
 async fn a_loss_is_seen_by_the_deadline_when_servers_freeze(fx: &AnyFixture) {
-    let (key, locker) = (fresh_key(), client_with(fx, &short_ttl()).await);
+    let key = fresh_key();
+    let locker = client_with(fx, &short_ttl()).await;
     let guard = take(&locker, &key).await;
     fx.pause().await.expect("the fixture pauses its servers");
     // No renewal that the servers have seen was sent later than this.
@@ -191,7 +201,8 @@ async fn a_loss_is_final(fx: &AnyFixture) {
     // The margin is so large that the servers store the lock long after the holder considers it lost.
     let options =
         options_with_ttl(ttl).with_renew_every(ttl / 12).with_request_timeout(ttl / 6).with_margin(ttl / 2);
-    let (key, locker) = (fresh_key(), client_with(fx, &options).await);
+    let key = fresh_key();
+    let locker = client_with(fx, &options).await;
     let guard = take(&locker, &key).await;
     fx.pause().await.expect("the fixture pauses its servers");
     within("the loss of a lock on paused servers", ttl + GRACE.get(), guard.lost()).await;
@@ -208,7 +219,8 @@ async fn a_loss_is_final(fx: &AnyFixture) {
 /// A holder whose runtime was blocked for longer than its TTL sees the loss immediately. No contender gets the key
 /// before the holder's deadline.
 async fn a_starved_holder_sees_its_loss_on_the_first_check(fx: &AnyFixture) {
-    let (key, contender) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let contender = client(fx).await;
     let (sender, receiver) = oneshot::channel();
     let contender = tokio::spawn({
         let key = key.clone();
@@ -241,11 +253,13 @@ async fn a_starved_holder_sees_its_loss_on_the_first_check(fx: &AnyFixture) {
 /// A lock is valid for one TTL from when its request was sent, however late the response arrives.
 async fn a_lease_starts_when_the_request_is_sent(fx: &AnyFixture) {
     // No session renewal is due while the servers are paused. It would extend the lease from when it was sent.
-    let (ttl, delay) = (scaled(Duration::from_secs(20)), scaled(Duration::from_secs(1)));
+    let ttl = scaled(Duration::from_secs(20));
+    let delay = scaled(Duration::from_secs(1));
     // If the key migrated, the old servers would reject the request, and the lease would correctly count from the
     // retry.
     let key = fresh_key();
-    let (_pinned, locker) = (fx.pin(&key).await, client_with(fx, &options_with_ttl(ttl)).await);
+    let _pinned = fx.pin(&key).await;
+    let locker = client_with(fx, &options_with_ttl(ttl)).await;
     // This lets the locker find the key's servers and connect to them.
     release(take(&locker, &key).await).await;
     fx.pause().await.expect("the fixture pauses its servers");

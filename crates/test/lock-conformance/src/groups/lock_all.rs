@@ -30,7 +30,9 @@ async fn take_both(locker: &AnyLocker, keys: [&Key; 2]) -> MultiGuard {
 
 /// Two clients that repeatedly lock the same keys in opposite orders don't deadlock.
 async fn opposite_orders_do_not_deadlock(fx: &AnyFixture) {
-    let ([first, second], client_a, client_b) = (two_keys(), client(fx).await, client(fx).await);
+    let [first, second] = two_keys();
+    let client_a = client(fx).await;
+    let client_b = client(fx).await;
     let lock_repeatedly = async |locker: &AnyLocker, keys: [&Key; 2]| {
         for _ in 0..10 {
             // Where waiters have no order, this can wait for all of the other client's rounds.
@@ -46,7 +48,9 @@ async fn opposite_orders_do_not_deadlock(fx: &AnyFixture) {
 
 /// If the second key is busy, the first key is free again by the time the call returns.
 async fn a_busy_second_key_leaves_the_first_free(fx: &AnyFixture) {
-    let ([first, second], locker, other) = (two_keys(), client(fx).await, client(fx).await);
+    let [first, second] = two_keys();
+    let locker = client(fx).await;
+    let other = client(fx).await;
     let busy = take(&other, &second).await;
     let attempt = locker.try_lock_all([second.as_str(), first.as_str()]).await;
     assert!(

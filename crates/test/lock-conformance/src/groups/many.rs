@@ -21,8 +21,8 @@ properties! {
 /// A thousand keys are held by one locker for longer than a lease, and all are released.
 async fn one_locker_holds_a_thousand_keys(fx: &AnyFixture) {
     let ttl = scaled(Duration::from_secs(4));
-    let (locker, limiter) =
-        (client_with(fx, &options_with_ttl(ttl)).await, Arc::new(Semaphore::new(MAX_IN_FLIGHT)));
+    let locker = client_with(fx, &options_with_ttl(ttl)).await;
+    let limiter = Arc::new(Semaphore::new(MAX_IN_FLIGHT));
     let mut acquires = JoinSet::new();
     for _ in 0..fx.many_keys {
         let (locker, limiter) = (locker.clone(), Arc::clone(&limiter));

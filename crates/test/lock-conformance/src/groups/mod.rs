@@ -16,42 +16,36 @@ macro_rules! properties {
     };
 }
 
-pub mod exclusion;
-
-pub mod busy;
-pub mod release;
-pub mod timeouts;
-
 pub mod blocked_runtime;
-pub mod cancellation;
-pub mod crash;
-pub mod formats;
-pub mod lease;
-pub mod maintenance;
-pub mod network;
-pub mod short_timeouts;
-
 pub mod blocking;
+pub mod busy;
+pub mod cancellation;
+pub mod capabilities;
+pub mod crash;
+pub mod exclusion;
+pub mod fifo;
+pub mod formats;
+pub mod handoff;
 pub mod holders;
 pub mod leader;
+pub mod leaks;
+pub mod lease;
 pub mod lock_all;
+pub mod maintenance;
+pub mod many;
+pub mod names;
+pub mod network;
 pub mod once;
+pub mod options;
 pub mod permits;
+pub mod release;
 pub mod run;
 pub mod scoped;
 pub mod shared;
+pub mod short_timeouts;
+pub mod timeouts;
 pub mod tokens;
 pub mod verify;
-
-pub mod fifo;
-pub mod handoff;
-
-pub mod many;
-pub mod names;
-pub mod options;
-
-pub mod capabilities;
-pub mod leaks;
 
 /// Returns all properties, in the order of the groups.
 #[must_use]

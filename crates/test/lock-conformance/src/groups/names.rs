@@ -37,9 +37,12 @@ const LONGER: &[&str] = &[
 
 /// Easily confused names can all be held at the same time, and each only blocks attempts on the same name.
 async fn different_names_are_different_locks(fx: &AnyFixture) {
-    let (prefix, holder, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let prefix = fresh_key();
+    let holder = client(fx).await;
+    let other = client(fx).await;
     let key = |name: &str| Key::new(&format!("{}{name}", prefix.as_str())).expect("a short name");
-    let (names, mut guards) = ([SIMILAR, LONGER].concat(), Vec::new());
+    let names = [SIMILAR, LONGER].concat();
+    let mut guards = Vec::new();
     for name in &names {
         guards.push(take(&holder, &key(name)).await);
     }

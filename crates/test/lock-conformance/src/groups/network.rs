@@ -37,7 +37,8 @@ fn short_request_timeout() -> Options {
 /// If a connection breaks before the response to an acquire or release arrives, the request is recovered or cleaned up.
 /// It isn't reported as a lost lock.
 async fn a_lost_response_leaves_nothing(fx: &AnyFixture) {
-    let (link, other) = (Link::of(fx), client(fx).await);
+    let link = Link::of(fx);
+    let other = client(fx).await;
     let locker = link.client(fx, &short_request_timeout()).await;
     for _ in 0..5 {
         let key = fresh_key();
@@ -92,7 +93,8 @@ async fn locking_works_after_idle_connections_are_dropped(fx: &AnyFixture) {
 /// If the connections of a holder and a waiter break repeatedly, the lock stays held, and the waiter is still notified
 /// of the release.
 async fn locks_and_waiters_survive_broken_connections(fx: &AnyFixture) {
-    let (key, link) = (fresh_key(), Link::of(fx));
+    let key = fresh_key();
+    let link = Link::of(fx);
     let (holder, waiter) =
         (link.client(fx, &short_request_timeout()).await, link.client(fx, &short_request_timeout()).await);
     let guard = take(&holder, &key).await;
@@ -114,7 +116,9 @@ async fn locks_and_waiters_survive_broken_connections(fx: &AnyFixture) {
 
 /// If a waiter's connections permanently stop delivering notifications, it either polls or fails in time.
 async fn a_wait_does_not_hang_without_notifications(fx: &AnyFixture) {
-    let (key, link, holder) = (fresh_key(), Link::of(fx), client(fx).await);
+    let key = fresh_key();
+    let link = Link::of(fx);
+    let holder = client(fx).await;
     let waiter = link.client(fx, &short_ttl()).await;
     let guard = take(&holder, &key).await;
     let waiting = wait(&waiter, key.as_str());
@@ -132,7 +136,10 @@ async fn a_wait_does_not_hang_without_notifications(fx: &AnyFixture) {
 /// To the servers, a partitioned waiter still appears to be subscribed. The next waiter gets the key long before the
 /// partitioned waiter's lease expires.
 async fn a_partitioned_waiter_does_not_block_the_next(fx: &AnyFixture) {
-    let (key, link, holder, next) = (fresh_key(), Link::of(fx), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let link = Link::of(fx);
+    let holder = client(fx).await;
+    let next = client(fx).await;
     // On a backend whose first queue entry holds the key, it does so until its session expires.
     let first_entry_holds = holder.capabilities().waiting == Waiting::Fifo;
     let partitioned = link.client(fx, &if first_entry_holds { short_ttl() } else { long_ttl() }).await;
@@ -154,7 +161,9 @@ async fn a_partitioned_waiter_does_not_block_the_next(fx: &AnyFixture) {
 /// An evicted holder that can't be notified considers its lock held until the lease expires, so the next client has to
 /// wait until then.
 async fn a_gentle_eviction_waits_for_a_partitioned_holder(fx: &AnyFixture) {
-    let (key, link, next) = (fresh_key(), Link::of(fx), client(fx).await);
+    let key = fresh_key();
+    let link = Link::of(fx);
+    let next = client(fx).await;
     // A holder's TTL is only known if the holder has a name.
     let ttl = 3 * TTL.get();
     let guard = take(&link.client(fx, &options_with_ttl(ttl).with_name("billing")).await, &key).await;
@@ -170,7 +179,9 @@ async fn a_gentle_eviction_waits_for_a_partitioned_holder(fx: &AnyFixture) {
 
 /// A waiter doesn't send anything until it is notified.
 async fn a_waiter_sends_nothing_until_it_is_notified(fx: &AnyFixture) {
-    let (key, link, holder) = (fresh_key(), Link::of(fx), client(fx).await);
+    let key = fresh_key();
+    let link = Link::of(fx);
+    let holder = client(fx).await;
     // A waiter may poll after a tenth of its TTL, which must not be mistaken for a notification.
     let waiter = link.client(fx, &very_long_ttl()).await;
     let guard = take(&holder, &key).await;
@@ -183,7 +194,8 @@ async fn a_waiter_sends_nothing_until_it_is_notified(fx: &AnyFixture) {
 async fn a_lock_costs_one_round_trip(fx: &AnyFixture) {
     const TRIP: Scaled = Scaled::from_millis(200);
     let link = Link::of(fx);
-    let (locker, key) = (link.client(fx, &long_ttl()).await, fresh_key());
+    let locker = link.client(fx, &long_ttl()).await;
+    let key = fresh_key();
     release(take(&locker, &key).await).await;
     link.each(|proxy| proxy.set(ToServer, Delay(TRIP.get())));
     let mut fastest = [Duration::MAX; 2];
@@ -208,7 +220,8 @@ async fn a_lock_costs_one_round_trip(fx: &AnyFixture) {
 async fn a_handoff_takes_few_round_trips(fx: &AnyFixture) {
     // Not scaled, because a waiter is only granted the key directly in the first two seconds.
     const TRIP: Duration = Duration::from_millis(100);
-    let (link, key): (Link, Key) = (Link::of(fx), fresh_key());
+    let link = Link::of(fx);
+    let key = fresh_key();
     let (locker, other): (AnyLocker, AnyLocker) =
         (link.client(fx, &long_ttl()).await, link.client(fx, &long_ttl()).await);
     assert_handoff(&locker, &other, key.as_str()).await;
@@ -218,11 +231,11 @@ async fn a_handoff_takes_few_round_trips(fx: &AnyFixture) {
     {
         // A busy machine can make a handoff slower, but never faster, so one fast handoff is proof.
         eventually(&format!("a handoff in {trips} round trips of {TRIP:?}"), 4 * SOON.get(), || async {
-            let guard: LockGuard = acquire(&locker, &key).await;
-            let waiting: Waiter = wait(waiter, key.as_str());
+            let guard = acquire(&locker, &key).await;
+            let waiting = wait(waiter, key.as_str());
             // why: the waiter must have no request in flight, which nothing reports
             time::sleep(8 * TRIP).await;
-            let released: Instant = Instant::now();
+            let released = Instant::now();
             let next = async { (served(waiting).await, released.elapsed()) };
             let ((), (next, took)): ((), (LockGuard, Duration)) = tokio::join!(release(guard), next);
             release(next).await;

@@ -42,7 +42,9 @@ async fn assert_done(locker: &AnyLocker, key: &Key, run: &Run) -> RunRecord {
 /// After `done`, no client is granted that run or an earlier one, and waiters get `Once::Done`. The next run is
 /// granted.
 async fn a_completed_run_is_not_granted_again(fx: &AnyFixture) {
-    let (key, client_a, client_b) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let client_a = client(fx).await;
+    let client_b = client(fx).await;
     assert_eq!(
         client_a.last_run(key.as_str()).await.expect("the backend stores a run history"),
         None,
@@ -71,7 +73,9 @@ async fn a_completed_run_is_not_granted_again(fx: &AnyFixture) {
 
 /// If a run's guard is dropped, the run stays pending and passes to the next waiter.
 async fn an_abandoned_run_passes_to_the_next_waiter(fx: &AnyFixture) {
-    let (key, client_a, client_b) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let client_a = client(fx).await;
+    let client_b = client(fx).await;
     let run = run(1);
     let abandoned = start_run(&client_a, &key, &run).await;
     let busy = client_b.try_once_for(key.as_str(), &run, Duration::ZERO).await;
@@ -117,7 +121,8 @@ async fn an_at_most_once_run_never_starts_again(fx: &AnyFixture) {
 /// A queue may serve clients in a different order than their runs. That doesn't cause any scheduled run to be skipped.
 async fn a_run_stays_pending_if_a_later_one_completes_first(fx: &AnyFixture) {
     const HOUR: Duration = Duration::from_secs(3600);
-    let (key, locker) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let locker = client(fx).await;
     let yesterday = SystemTime::now() - 24 * HOUR;
     let hourly = |number: u32| Run::every(HOUR).at(yesterday + number * HOUR);
     for number in [1, 5, 3] {
@@ -142,7 +147,9 @@ async fn a_run_stays_pending_if_a_later_one_completes_first(fx: &AnyFixture) {
 /// A client that has lost the lock can't record the run, even if no other client has acquired the lock yet.
 async fn a_run_whose_lock_was_lost_is_not_recorded(fx: &AnyFixture) {
     for has_successor in [false, true] {
-        let (key, client_a, client_b) = (fresh_key(), client(fx).await, client(fx).await);
+        let key = fresh_key();
+        let client_a = client(fx).await;
+        let client_b = client(fx).await;
         let stale = start_run(&client_a, &key, &run(1)).await;
         fx.lose(&key).await.expect("the fixture deletes the lock");
         let successor = if has_successor { Some(start_run(&client_b, &key, &run(1)).await) } else { None };
@@ -184,7 +191,8 @@ async fn done_retries_until_the_servers_respond(fx: &AnyFixture) {
 
 /// Keys have separate run histories, even if their names resemble each other or the names of run records.
 async fn each_key_has_its_own_run_history(fx: &AnyFixture) {
-    let (stem, locker) = (fresh_key(), client(fx).await);
+    let stem = fresh_key();
+    let locker = client(fx).await;
     let keys = ["", "/a", ":a", "#run", "#run:a", ".run", "//run", "é\n\0 {x} \"", "A"];
     let long = "x".repeat(Key::MAX_LEN - stem.as_str().len());
     let key = |suffix: &&str| Key::new(&format!("{}{suffix}", stem.as_str())).expect("it is short enough");
@@ -202,7 +210,8 @@ async fn each_key_has_its_own_run_history(fx: &AnyFixture) {
 
 /// A backend without a run history reports that before it acquires a lock.
 async fn run_history_is_supported_as_declared(fx: &AnyFixture) {
-    let (key, locker) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let locker = client(fx).await;
     let last = locker.last_run(key.as_str()).await;
     if locker.capabilities().runs {
         assert_eq!(last.expect("the backend stores a run history, as declared"), None);

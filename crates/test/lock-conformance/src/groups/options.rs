@@ -45,7 +45,9 @@ async fn invalid_options_are_rejected(fx: &AnyFixture) {
 
 /// A lease that isn't renewed is valid for most of its TTL, and never while another client holds the key.
 async fn a_lease_lasts_for_the_requested_ttl(fx: &AnyFixture) {
-    let (key, contender, ttl) = (fresh_key(), client(fx).await, scaled(Duration::from_secs(6)));
+    let key = fresh_key();
+    let contender = client(fx).await;
+    let ttl = scaled(Duration::from_secs(6));
     let orphan = orphan(fx, &options_with_ttl(ttl), &key);
     let remaining = orphan.remaining();
     assert!(remaining <= ttl, "a lease of {ttl:?} must not be considered valid for {remaining:?}");
@@ -61,7 +63,8 @@ async fn a_lease_lasts_for_the_requested_ttl(fx: &AnyFixture) {
 
 /// A TTL doesn't have to be a whole number of milliseconds.
 async fn fractions_of_a_millisecond_are_truncated(fx: &AnyFixture) {
-    let (key, ttl) = (fresh_key(), Duration::from_nanos(10_000_999_999));
+    let key = fresh_key();
+    let ttl = Duration::from_nanos(10_000_999_999);
     let locker = client_with(fx, &Options::default().with_ttl(ttl)).await;
     let guard = take(&locker, &key).await;
     assert!(

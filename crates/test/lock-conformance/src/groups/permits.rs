@@ -98,7 +98,8 @@ async fn granted(waiter: JoinHandle<Result<Permit>>) -> Permit {
 
 /// Four concurrent clients each get a different one of four permits, and a fifth client gets none.
 async fn every_permit_can_be_acquired(fx: &AnyFixture) {
-    let (name, other) = (fresh_key(), client(fx).await);
+    let name = fresh_key();
+    let other = client(fx).await;
     let lockers = join_all((0..4).map(|_| client(fx))).await;
     for _ in 0..5 {
         // On a backend that uses votes, concurrent attempts can all fail, so a single attempt is not enough.
@@ -113,11 +114,13 @@ async fn every_permit_can_be_acquired(fx: &AnyFixture) {
 
 /// Ten tasks that acquire and release three permits, and often cancel, never hold more than three and don't leak any.
 async fn holders_never_exceed_the_permit_count(fx: &AnyFixture) {
-    let (name, lockers) = (fresh_key(), join_all((0..5).map(|_| client(fx))).await);
+    let name = fresh_key();
+    let lockers = join_all((0..5).map(|_| client(fx))).await;
     let held: Arc<[AtomicBool; 3]> = Arc::default();
     let mut users = JoinSet::new();
     for locker in lockers.iter().chain(&lockers) {
-        let (permits, held) = (locker.permits(name.as_str(), held.len()), Arc::clone(&held));
+        let permits = locker.permits(name.as_str(), held.len());
+        let held = Arc::clone(&held);
         let can_wait = locker.capabilities().waiting != Waiting::Never;
         users.spawn(async move {
             for round in 0..30 {
@@ -146,7 +149,8 @@ async fn holders_never_exceed_the_permit_count(fx: &AnyFixture) {
                 assert!(permit.is_held(), "the permit must still be held: {permit:?}");
                 is_held.store(false, Ordering::SeqCst);
                 if round % 2 == 0 {
-                    let (key, released) = (permit.key().clone(), permit.release().await);
+                    let key = permit.key().clone();
+                    let released = permit.release().await;
                     released.unwrap_or_else(|error| panic!("two tasks held the permit {key:?}: {error:?}"));
                 }
             }
@@ -162,7 +166,9 @@ async fn holders_never_exceed_the_permit_count(fx: &AnyFixture) {
 
 /// If all permits are held, a wait with a timeout returns `None`, and doesn't block other clients afterwards.
 async fn a_wait_for_a_permit_times_out(fx: &AnyFixture) {
-    let (name, holder, locker) = (fresh_key(), client(fx).await, client(fx).await);
+    let name = fresh_key();
+    let holder = client(fx).await;
+    let locker = client(fx).await;
     let held = take(&holder, &name, 1).await;
     for time in [Duration::ZERO, Duration::from_millis(20)] {
         let permits = locker.permits(name.as_str(), 1);
@@ -179,7 +185,9 @@ async fn a_wait_for_a_permit_times_out(fx: &AnyFixture) {
 /// A waiter that is dropped while zero, one or two permits are being granted to it is cleaned up before its lease
 /// expires.
 async fn a_waiter_dropped_during_a_grant_leaves_the_permits_free(fx: &AnyFixture) {
-    let (name, holder, locker) = (fresh_key(), client(fx).await, client(fx).await);
+    let name = fresh_key();
+    let holder = client(fx).await;
+    let locker = client(fx).await;
     for round in 0..20 {
         // A ticket that was left in the previous round would keep one of these.
         let held: [Permit; 2] = [
@@ -207,13 +215,15 @@ async fn a_waiter_dropped_during_a_grant_leaves_the_permits_free(fx: &AnyFixture
 
 /// Returns how long a crashed client can delay a permit.
 fn expiry_timeout(locker: &AnyLocker) -> Duration {
-    let has_queue: bool = locker.capabilities().max_permits > Permit::MAX_SLOTS;
+    let has_queue = locker.capabilities().max_permits > Permit::MAX_SLOTS;
     TTL.get() + GRACE.get() + if has_queue { POLL_DELAY } else { Duration::ZERO }
 }
 
 /// A waiter that is killed while it is next for all permits blocks them for at most one TTL.
 async fn a_killed_waiter_does_not_block_permits(fx: &AnyFixture) {
-    let (name, holder, next) = (fresh_key(), client(fx).await, client(fx).await);
+    let name = fresh_key();
+    let holder = client(fx).await;
+    let next = client(fx).await;
     let held = [take(&holder, &name, 2).await, take(&holder, &name, 2).await];
     let mut waiter = Agent::start(fx, TTL.get()).await;
     waiter.start_waiting_for_permit(&name, 2).await;
@@ -229,7 +239,8 @@ async fn a_killed_waiter_does_not_block_permits(fx: &AnyFixture) {
 
 /// The permit of a holder that was killed is granted again soon after its lease expires, with a larger token.
 async fn the_permit_of_a_killed_holder_expires(fx: &AnyFixture) {
-    let (name, locker) = (fresh_key(), client(fx).await);
+    let name = fresh_key();
+    let locker = client(fx).await;
     let mut holder = Agent::start(fx, TTL.get()).await;
     let token = holder.take_permit(&name, 1).await;
     assert_all_held(&locker, &name, 1).await;
@@ -241,11 +252,12 @@ async fn the_permit_of_a_killed_holder_expires(fx: &AnyFixture) {
 
 /// Five waiters for two permits are served in order of arrival.
 async fn waiters_for_permits_are_served_in_order_of_arrival(fx: &AnyFixture) {
-    let (name, holder) = (fresh_key(), client(fx).await);
+    let name = fresh_key();
+    let holder = client(fx).await;
     let (kept, mut next) = (take(&holder, &name, 2).await, take(&holder, &name, 2).await);
     let mut served = queue_up(fx, &name, [kept.key(), next.key()], 5).await;
     for expected in 0..5 {
-        let handoff: Handoff = Handoff::of_permit();
+        let handoff = Handoff::of_permit();
         release(next).await;
         let (position, permit) = next_served(&mut served).await;
         assert_eq!(position, expected, "waiters for permits must be served in order of arrival; {handoff}");
@@ -256,10 +268,12 @@ async fn waiters_for_permits_are_served_in_order_of_arrival(fx: &AnyFixture) {
 
 /// A `try_acquire` right after a release doesn't get the permit ahead of a waiter.
 async fn try_acquire_does_not_overtake_waiters(fx: &AnyFixture) {
-    let (name, holder, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let name = fresh_key();
+    let holder = client(fx).await;
+    let other = client(fx).await;
     let held = [take(&holder, &name, 2).await, take(&holder, &name, 2).await];
     let mut served = queue_up(fx, &name, held.each_ref().map(|permit| permit.key()), 2).await;
-    let handoff: Handoff = Handoff::of_permit();
+    let handoff = Handoff::of_permit();
     for permit in held {
         release(permit).await;
         let attempt: Result<Option<Permit>> = other.permits(name.as_str(), 2).try_acquire().await;
@@ -298,7 +312,8 @@ async fn enqueue(
     name: &Key,
     keys: [&Key; 2],
 ) -> JoinHandle<Result<Permit>> {
-    let (permits, capabilities) = (locker.permits(name.as_str(), 2), locker.capabilities());
+    let permits = locker.permits(name.as_str(), 2);
+    let capabilities = locker.capabilities();
     if capabilities.scope == Scope::Servers && capabilities.max_permits > Permit::MAX_SLOTS {
         return Spy::new(locker.clone()).enqueue(name, 2).await;
     }
@@ -311,7 +326,7 @@ async fn enqueue(
     let waiter: JoinHandle<Result<Permit>> = start_waiting(wait).await;
     eventually("the waiter to be queued for each permit", SOON.get(), || async {
         let now: Vec<usize> = trace_counts().await;
-        let is_queued: bool = now.iter().zip(&before).all(|(now, before)| *now == before + 1);
+        let is_queued = now.iter().zip(&before).all(|(now, before)| *now == before + 1);
         if is_queued { Ok(()) } else { Err(format!("{now:?} traces, {before:?} before")) }
     })
     .await;
@@ -326,7 +341,9 @@ async fn next_served(served: &mut UnboundedReceiver<(usize, Permit)>) -> (usize,
 
 /// If some clients specify one permit and others three, there are at most three holders, and only one has permit 0.
 async fn clients_may_use_different_permit_counts(fx: &AnyFixture) {
-    let (name, few, many) = (fresh_key(), client(fx).await, client(fx).await);
+    let name = fresh_key();
+    let few = client(fx).await;
+    let many = client(fx).await;
     let first = take(&few, &name, 1).await;
     let others = [take(&many, &name, 3).await, take(&many, &name, 3).await];
     assert!(others.iter().all(|permit| permit.slot() > 0), "permit 0 is held: {others:?}");
@@ -339,7 +356,8 @@ async fn clients_may_use_different_permit_counts(fx: &AnyFixture) {
 
 /// A count of zero, a count above the backend's limit and an empty name are rejected without a request.
 async fn invalid_semaphores_are_rejected(fx: &AnyFixture) {
-    let (name, locker) = (fresh_key(), client(fx).await);
+    let name = fresh_key();
+    let locker = client(fx).await;
     let limit: usize = locker.capabilities().max_permits;
     assert!(limit >= Permit::MAX_SLOTS, "every backend must support 64 permits, but the limit is {limit}");
     let mut cases: Vec<(&str, usize, String)> =
@@ -364,10 +382,13 @@ async fn invalid_semaphores_are_rejected(fx: &AnyFixture) {
 /// Older versions lock the keys of the permits directly. They never share a permit with this version, and each gets a
 /// permit that the other releases.
 async fn permits_and_direct_locks_exclude_each_other(fx: &AnyFixture) {
-    let (name, old, new) = (fresh_key(), client(fx).await, client(fx).await);
+    let name = fresh_key();
+    let old = client(fx).await;
+    let new = client(fx).await;
     let [first, second]: [Key; 2] =
         [0, 1].map(|index| Key::new(&format!("{name}#permit{index}")).expect("a short key"));
-    let (_kept, direct): (LockGuard, LockGuard) = (acquire(&old, &first).await, acquire(&old, &second).await);
+    let _kept: LockGuard = acquire(&old, &first).await;
+    let direct: LockGuard = acquire(&old, &second).await;
     assert_all_held(&new, &name, 2).await;
     let waiter: JoinHandle<Result<Permit>> = enqueue(fx, &new, &name, [&first, &second]).await;
     let token = direct.fencing_token();
@@ -376,7 +397,7 @@ async fn permits_and_direct_locks_exclude_each_other(fx: &AnyFixture) {
     assert_eq!(permit.key(), &second, "the other permit is still held");
     assert!(permit.fencing_token() > token, "the token must be larger than {token}: {permit:?}");
     assert_held(&old, &second).await;
-    let waiter: Waiter = wait(&old, second.as_str());
+    let waiter = wait(&old, second.as_str());
     release(permit).await;
     let _direct: LockGuard = served(waiter).await;
     assert_all_held(&new, &name, 2).await;
@@ -384,7 +405,9 @@ async fn permits_and_direct_locks_exclude_each_other(fx: &AnyFixture) {
 
 /// `close` fails a waiter as `Closed`, and leaves nothing in the queue that would keep a permit from other clients.
 async fn close_fails_waiters_and_leaves_no_tickets(fx: &AnyFixture) {
-    let (name, holder, closing) = (fresh_key(), client(fx).await, client(fx).await);
+    let name = fresh_key();
+    let holder = client(fx).await;
+    let closing = client(fx).await;
     let held: [Permit; 2] = [take(&holder, &name, 2).await, take(&holder, &name, 2).await];
     let waiter: JoinHandle<Result<Permit>> =
         enqueue(fx, &closing, &name, [held[0].key(), held[1].key()]).await;

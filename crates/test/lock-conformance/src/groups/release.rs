@@ -28,7 +28,9 @@ properties! {
 
 /// As soon as a release has returned, the key can be acquired. The lock leaves nothing behind.
 async fn release_frees_the_key_immediately(fx: &AnyFixture) {
-    let (key, locker, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let locker = client(fx).await;
+    let other = client(fx).await;
     for _ in 0..20 {
         release(take(&locker, &key).await).await;
         release(take(&other, &key).await).await;
@@ -39,7 +41,9 @@ async fn release_frees_the_key_immediately(fx: &AnyFixture) {
 /// Dropping a guard releases its key in the background, whether that happens in a task, on a thread without a runtime,
 /// or during a panic.
 async fn a_dropped_guard_frees_the_key(fx: &AnyFixture) {
-    let (key, locker, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let locker = client(fx).await;
+    let other = client(fx).await;
     let ways_to_drop: [fn(LockGuard); 3] = [
         drop,
         |guard| thread::spawn(move || drop(guard)).join().expect("the drop of a guard never panics"),
@@ -62,7 +66,8 @@ async fn a_dropped_guard_frees_the_key(fx: &AnyFixture) {
 /// Dropping a guard after its runtime has shut down doesn't panic. The key is free when the lease expires, if not
 /// before.
 async fn a_guard_may_outlive_its_runtime(fx: &AnyFixture) {
-    let (key, other) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let other = client(fx).await;
     drop(orphan(fx, &short_ttl(), &key));
     release(take_within(TTL.get() + GRACE.get(), &other, &key).await).await;
 }
@@ -83,7 +88,8 @@ async fn a_failure_after_runtime_shutdown_is_reported_as_closed(fx: &AnyFixture)
 
 /// The release of a dropped guard doesn't affect the same client's next lock, even if the release is delayed.
 async fn a_background_release_does_not_affect_the_next_lock(fx: &AnyFixture) {
-    let (key, locker) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let locker = client(fx).await;
     for round in 0..50 {
         drop(take_within(SOON.get(), &locker, &key).await);
         let next = take_within(SOON.get(), &locker, &key).await;
@@ -101,7 +107,8 @@ async fn a_background_release_does_not_affect_the_next_lock(fx: &AnyFixture) {
 
 /// Releasing a lost lock fails as `Lost`, even if the holder hadn't detected the loss before.
 async fn releasing_a_lost_lock_fails(fx: &AnyFixture) {
-    let (key, locker) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let locker = client(fx).await;
     let guard = take(&locker, &key).await;
     fx.lose(&key).await.expect("the fixture deletes the lock");
     assert_fails("a release after the loss", guard.release().await, ErrorKind::Lost);
@@ -109,7 +116,9 @@ async fn releasing_a_lost_lock_fails(fx: &AnyFixture) {
 
 /// Releasing a lost lock doesn't affect the next holder.
 async fn a_stale_release_frees_nothing(fx: &AnyFixture) {
-    let (key, locker, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let locker = client(fx).await;
+    let other = client(fx).await;
     let stale = take(&locker, &key).await;
     fx.lose(&key).await.expect("the fixture deletes the lock");
     let successor = take(&other, &key).await;
@@ -123,7 +132,9 @@ async fn a_stale_release_frees_nothing(fx: &AnyFixture) {
 
 /// Dropping the guard of a lost lock doesn't affect the next holder.
 async fn dropping_a_stale_guard_frees_nothing(fx: &AnyFixture) {
-    let (key, locker, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let locker = client(fx).await;
+    let other = client(fx).await;
     let stale = take(&locker, &key).await;
     fx.lose(&key).await.expect("the fixture deletes the lock");
     let successor = take(&other, &key).await;
@@ -136,7 +147,8 @@ async fn dropping_a_stale_guard_frees_nothing(fx: &AnyFixture) {
 
 /// A release that gets no response fails as `Unavailable`, and is retried until the key is free.
 async fn a_release_without_a_response_is_retried(fx: &AnyFixture) {
-    let (key, locker) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let locker = client(fx).await;
     let guard = take(&locker, &key).await;
     fx.pause().await.expect("the fixture pauses its servers");
     let released = within("a release on paused servers", 2 * SOON.get(), guard.release()).await;
@@ -162,7 +174,8 @@ async fn close_waits_for_background_releases(fx: &AnyFixture) {
 
 /// A guard stays held when its locker is closed, and can still be released.
 async fn close_does_not_release_live_guards(fx: &AnyFixture) {
-    let (key, locker) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let locker = client(fx).await;
     let guard = take(&locker, &key).await;
     within("close with a live guard", SOON.get(), locker.close()).await;
     assert!(guard.is_held(), "close must leave a live guard held");
@@ -173,7 +186,9 @@ async fn close_does_not_release_live_guards(fx: &AnyFixture) {
 
 /// `close` fails all waiters, and they have left the queue by the time it returns.
 async fn close_removes_waiters_from_the_queue(fx: &AnyFixture) {
-    let (key, holder, locker) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let holder = client(fx).await;
+    let locker = client(fx).await;
     let guard = take(&holder, &key).await;
     let before = traces(fx, &key).await;
     let waiters = [(); 2].map(|()| {
@@ -224,7 +239,8 @@ async fn close_releases_a_lock_that_no_waiter_has_taken(fx: &AnyFixture) {
 
 /// After `close`, an acquire on any clone fails as `Closed` and has no effect.
 async fn a_closed_locker_rejects_acquires(fx: &AnyFixture) {
-    let (key, locker) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let locker = client(fx).await;
     let clone = locker.clone();
     within("close", SOON.get(), locker.close()).await;
     let error = assert_fails("an attempt after close", clone.try_lock(key.as_str()).await, ErrorKind::Closed);

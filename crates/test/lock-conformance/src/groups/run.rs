@@ -69,7 +69,9 @@ async fn run_starts_nothing_after_a_loss(fx: &AnyFixture) {
 
 /// Dropping `run` drops the work and leaves the lock held.
 async fn a_dropped_run_leaves_the_lock_held(fx: &AnyFixture) {
-    let (key, holder, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let holder = client(fx).await;
+    let other = client(fx).await;
     let guard = take(&holder, &key).await;
     let result = time::timeout(Duration::from_millis(20), guard.run(future::pending::<()>())).await;
     assert!(result.is_err(), "the work never completes, but run returned {result:?}");

@@ -16,7 +16,9 @@ properties! {
 
 /// The key is held while the work runs, and is free as soon as `with_lock` returns the work's error.
 async fn with_lock_holds_the_key_only_during_the_work(fx: &AnyFixture) {
-    let (key, holder, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let holder = client(fx).await;
+    let other = client(fx).await;
     let work = async |_: &LockGuard| {
         assert_held(&other, &key).await;
         anyhow::bail!("the work failed")
@@ -28,7 +30,8 @@ async fn with_lock_holds_the_key_only_during_the_work(fx: &AnyFixture) {
 
 /// Work that is running when the lock is lost is cancelled, and `with_lock` fails as `Lost`.
 async fn with_lock_cancels_the_work_when_the_lock_is_lost(fx: &AnyFixture) {
-    let (key, started) = (fresh_key(), Notify::new());
+    let key = fresh_key();
+    let started = Notify::new();
     let locker = client_with(fx, &long_ttl().with_renew_every(TTL.get() / 5)).await;
     let running = locker.with_lock(&key, async |_| {
         started.notify_one();
@@ -51,8 +54,10 @@ async fn a_process_whose_work_fails_leaves_the_key_free(fx: &AnyFixture) {
 
 /// `lock_timeout` fails as `Busy` while the key is held, and acquires the key once it is free.
 async fn lock_timeout_fails_as_busy_while_the_key_is_held(fx: &AnyFixture) {
-    let (key, holder, other) = (fresh_key(), client(fx).await, client(fx).await);
-    let guard: LockGuard = take(&holder, &key).await;
+    let key = fresh_key();
+    let holder = client(fx).await;
+    let other = client(fx).await;
+    let guard = take(&holder, &key).await;
     let timed_out = within("a short wait", SOON.get(), other.lock_timeout(&key, TTL.get() / 10)).await;
     let error = assert_fails("a wait for a held key", timed_out, ErrorKind::Busy);
     assert_eq!(error.key(), Some(&key), "the error must include the key");

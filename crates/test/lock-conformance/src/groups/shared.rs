@@ -86,9 +86,10 @@ async fn wait_for_readers(timeout: Duration, locker: &AnyLocker, key: &Key, coun
 
 /// A backend without shared locks rejects them as `Unsupported`, and lists the alternatives.
 async fn shared_locks_are_supported_as_declared(fx: &AnyFixture) {
-    let (key, locker) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let locker = client(fx).await;
     if locker.capabilities().shared {
-        let guard: LockGuard = read(&locker, &key).await;
+        let guard = read(&locker, &key).await;
         assert!(guard.is_shared() && guard.is_held() && guard.key() == &key, "{guard:?}");
         guard.verify().await.expect("the shared lock is held");
         release(guard).await;
@@ -104,14 +105,16 @@ async fn shared_locks_are_supported_as_declared(fx: &AnyFixture) {
             assert_eq!(error.effect(), Effect::None, "nothing was sent: {error:?}");
         }
     }
-    let guard: LockGuard = take(&locker, &key).await;
+    let guard = take(&locker, &key).await;
     assert!(!guard.is_shared(), "{guard:?} is exclusive");
     release(guard).await;
 }
 
 /// Readers hold a key together, and a writer only gets it after the last of them. Tokens increase across both changes.
 async fn readers_overlap_and_exclude_a_writer(fx: &AnyFixture) {
-    let (key, client_a, client_b) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let client_a = client(fx).await;
+    let client_b = client(fx).await;
     let writer: LockGuard = take(&client_a, &key).await;
     for locker in [&client_a, &client_b] {
         let attempt: Result<Option<LockGuard>> = locker.try_lock_shared(&key).await;
@@ -169,7 +172,8 @@ impl Resource {
 /// Among four readers and two writers that also give up and drop guards, no writer overlaps anyone, and of two
 /// conflicting locks the later one has the larger token.
 async fn a_writer_never_overlaps_under_contention(fx: &AnyFixture) {
-    let (key, lockers) = (fresh_key(), join_all((0..3).map(|_| client(fx))).await);
+    let key = fresh_key();
+    let lockers = join_all((0..3).map(|_| client(fx))).await;
     let resource: Arc<Mutex<Resource>> = Arc::default();
     let mut users: JoinSet<()> = JoinSet::new();
     for (index, is_reader) in [(0, true), (0, true), (1, true), (2, true), (1, false), (2, false)] {
@@ -179,10 +183,10 @@ async fn a_writer_never_overlaps_under_contention(fx: &AnyFixture) {
                 let lock = async {
                     if is_reader { locker.lock_shared(&key).await } else { locker.lock(key.as_str()).await }
                 };
-                let delay: Duration = Duration::from_micros(rand::rng().random_range(0..4_000));
+                let delay = Duration::from_micros(rand::rng().random_range(0..4_000));
                 let timeout: Duration = if round % 4 == 1 { delay } else { Duration::MAX };
                 let Ok(locked) = time::timeout(timeout, lock).await else { continue };
-                let guard: LockGuard = locked.expect("the servers respond");
+                let guard = locked.expect("the servers respond");
                 assert_eq!(guard.is_shared(), is_reader, "{guard:?} has the wrong mode");
                 resource.lock().enter(&guard);
                 // why: gives a wrongly granted lock the time to overlap with this one
@@ -201,9 +205,11 @@ async fn a_writer_never_overlaps_under_contention(fx: &AnyFixture) {
 
 /// The timeout forms give up while a writer holds the key, and `with_lock_shared` holds it only during the work.
 async fn timeout_and_scoped_forms_lock_in_shared_mode(fx: &AnyFixture) {
-    let (key, client_a, client_b) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let client_a = client(fx).await;
+    let client_b = client(fx).await;
     let writer: LockGuard = take(&client_a, &key).await;
-    let short: Duration = Duration::from_millis(20);
+    let short = Duration::from_millis(20);
     let waited = within("a short wait", SOON.get(), client_b.try_lock_shared_for(&key, short)).await;
     assert!(matches!(waited, Ok(None)), "a writer holds {key:?}, but a reader got {waited:?}");
     let waited = within("a short wait", SOON.get(), client_b.lock_shared_timeout(&key, short)).await;
@@ -227,7 +233,7 @@ async fn blocking_forms_lock_in_shared_mode(fx: &AnyFixture) {
     let (client_a, client_b): (BlockingLocker, BlockingLocker) =
         (client(fx).await.blocking(), client(fx).await.blocking());
     let calls = move || -> Result<()> {
-        let key: Key = fresh_key();
+        let key = fresh_key();
         client_a.with_lock_shared(&key, |scoped: &BlockingGuard| -> Result<()> {
             let others: [BlockingGuard; 3] = [
                 client_b.lock_shared(&key)?,
@@ -247,7 +253,9 @@ async fn blocking_forms_lock_in_shared_mode(fx: &AnyFixture) {
 
 /// `holder` reports the number of readers, and no readers for an exclusive lock. A shared lock appears in listings.
 async fn readers_are_counted(fx: &AnyFixture) {
-    let (key, client_a, client_b) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let client_a = client(fx).await;
+    let client_b = client(fx).await;
     let first: [LockGuard; 1] = [read(&client_a, &key).await];
     assert_eq!(current_holder(&client_b, &key).await.readers, Some(1));
     assert_listed(&client_b, &first).await;
@@ -268,7 +276,8 @@ async fn readers_are_counted(fx: &AnyFixture) {
 
 /// An immediate eviction frees the key for a writer, and every reader learns that its lock is lost.
 async fn an_immediate_eviction_removes_all_readers(fx: &AnyFixture) {
-    let (key, operator) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let operator = client(fx).await;
     let options = long_ttl().with_renew_every(TTL.get() / 5);
     let (client_a, client_b) = (client_with(fx, &options).await, client_with(fx, &options).await);
     let readers: [LockGuard; 2] = [read(&client_a, &key).await, read(&client_b, &key).await];
@@ -284,10 +293,11 @@ async fn an_immediate_eviction_removes_all_readers(fx: &AnyFixture) {
 
 /// After a gentle eviction, a writer only gets the key once every reader knows that its lock is lost.
 async fn a_gentle_eviction_notifies_all_readers_first(fx: &AnyFixture) {
-    let (key, operator) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let operator = client(fx).await;
     // The second reader has the longer lease, so waiting only for the first would not be enough.
-    let client_a: AnyLocker = client_with(fx, &short_ttl().with_name("reports")).await;
-    let other: AnyLocker = client_with(fx, &options_with_ttl(TTL.get() * 3 / 2).with_name("exports")).await;
+    let client_a = client_with(fx, &short_ttl().with_name("reports")).await;
+    let other = client_with(fx, &options_with_ttl(TTL.get() * 3 / 2).with_name("exports")).await;
     let readers: [LockGuard; 2] = [read(&client_a, &key).await, read(&other, &key).await];
     evict(&operator, &identified_holder(&operator, &key).await, Evict::ToldFirst).await;
     let write_lock = acquire(&operator, &key);
@@ -300,10 +310,12 @@ async fn a_gentle_eviction_notifies_all_readers_first(fx: &AnyFixture) {
 
 /// A hundred readers keep their locks for three TTLs (redisson#1604).
 async fn a_hundred_readers_outlive_three_ttls(fx: &AnyFixture) {
-    let (key, writer, ttl) = (fresh_key(), client(fx).await, 2 * TTL.get());
+    let key = fresh_key();
+    let writer = client(fx).await;
+    let ttl = 2 * TTL.get();
     let mut readers: Vec<LockGuard> = Vec::new();
     for _ in 0..4 {
-        let locker: AnyLocker = client_with(fx, &options_with_ttl(ttl)).await;
+        let locker = client_with(fx, &options_with_ttl(ttl)).await;
         readers.extend(join_all((0..25).map(|_| read(&locker, &key))).await);
     }
     assert_held_for(&readers, 3 * ttl).await;

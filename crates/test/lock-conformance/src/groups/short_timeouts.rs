@@ -29,7 +29,9 @@ properties! {
 /// A caller that shares its locker with a hundred callers that keep cancelling has at least a fifth of the throughput
 /// that it has if they use another locker. On an idle machine, it keeps most of its throughput.
 async fn cancelled_acquires_do_not_starve_other_callers(fx: &AnyFixture) {
-    let (locker, other, key) = (client(fx).await, client(fx).await, fresh_key());
+    let locker = client(fx).await;
+    let other = client(fx).await;
+    let key = fresh_key();
     // The time per lock while the cancelling callers use the same locker, and while they use a separate one.
     let (mut shared, mut separate) = (Vec::new(), Vec::new());
     release(take_within(SOON.get(), &locker, &key).await).await;
@@ -53,7 +55,8 @@ async fn cancelled_acquires_do_not_starve_other_callers(fx: &AnyFixture) {
             }
         }
     }
-    let (shared, separate) = (shared.iter().sum::<Duration>(), separate.iter().sum::<Duration>());
+    let shared = shared.iter().sum::<Duration>();
+    let separate = separate.iter().sum::<Duration>();
     assert!(
         shared <= 5 * separate,
         "{TIMED_OUT} a caller must not be starved: four locks take {shared:?} next to cancelling callers, and \
@@ -63,7 +66,9 @@ async fn cancelled_acquires_do_not_starve_other_callers(fx: &AnyFixture) {
 
 /// After a hundred callers have cancelled repeatedly, every key is free and has no traces.
 async fn cancelled_acquires_leave_nothing(fx: &AnyFixture) {
-    let (locker, other, keys) = (client(fx).await, client(fx).await, fresh_keys());
+    let locker = client(fx).await;
+    let other = client(fx).await;
+    let keys = fresh_keys();
     cancel_repeatedly(&locker, &keys, 6).await;
     join_all(keys.iter().map(async |key| release(take_within(SOON.get(), &other, key).await).await)).await;
     for key in &keys {

@@ -19,7 +19,9 @@ properties! {
 
 /// With a timeout of zero, the call acquires a free key and returns `None` for a held one.
 async fn a_timeout_of_zero_makes_one_attempt(fx: &AnyFixture) {
-    let (key, holder, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let holder = client(fx).await;
+    let other = client(fx).await;
     let guard = holder.try_lock_for(key.as_str(), Duration::ZERO).await.expect("an attempt on a free key");
     let guard = guard.unwrap_or_else(|| panic!("{key:?} is free, so one attempt must acquire it"));
     let result = within("a wait of zero", SOON.get(), other.try_lock_for(key.as_str(), Duration::ZERO)).await;
@@ -32,7 +34,9 @@ async fn a_timeout_of_zero_makes_one_attempt(fx: &AnyFixture) {
 
 /// A wait for a key that stays held returns `None`, not before its timeout and not long after.
 async fn a_short_timeout_is_honored(fx: &AnyFixture) {
-    let (key, holder, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let holder = client(fx).await;
+    let other = client(fx).await;
     let guard = take(&holder, &key).await;
     let start = BootInstant::now();
     let result = within("a wait of 200 ms", SOON.get(), other.try_lock_for(key.as_str(), SHORT)).await;
@@ -45,7 +49,9 @@ async fn a_short_timeout_is_honored(fx: &AnyFixture) {
 
 /// A wait returns a guard if the key is released before the timeout. `Duration::MAX` is a valid timeout.
 async fn a_key_freed_in_time_is_acquired(fx: &AnyFixture) {
-    let (key, holder, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let holder = client(fx).await;
+    let other = client(fx).await;
     for timeout in [2 * SOON.get(), Duration::MAX] {
         let guard = holder.try_lock_for(key.as_str(), timeout).await.expect("an attempt on a free key");
         let guard = guard.unwrap_or_else(|| panic!("{key:?} is free, so the wait must acquire it"));
@@ -62,7 +68,9 @@ async fn a_key_freed_in_time_is_acquired(fx: &AnyFixture) {
 
 /// A waiter that is notified of many releases, and loses the race each time, still times out on schedule.
 async fn wakeups_do_not_extend_the_timeout(fx: &AnyFixture) {
-    let (key, holder, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let holder = client(fx).await;
+    let other = client(fx).await;
     let (stop, mut stopped) = oneshot::channel();
     let guard = take(&holder, &key).await;
     let churn_key = key.clone();
@@ -90,7 +98,9 @@ async fn wakeups_do_not_extend_the_timeout(fx: &AnyFixture) {
 
 /// A waiter times out on schedule while the waiters ahead of it time out one by one.
 async fn waiters_that_leave_do_not_extend_the_timeout(fx: &AnyFixture) {
-    let (key, holder, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let holder = client(fx).await;
+    let other = client(fx).await;
     let guard = take(&holder, &key).await;
     let mut earlier_waiters = JoinSet::new();
     for number in 1..=20 {

@@ -15,7 +15,8 @@ properties! {
 
 /// Each lock has a larger token than the previous one, whichever client held that.
 async fn tokens_increase_across_clients(fx: &AnyFixture) {
-    let (key, clients) = (fresh_key(), [client(fx).await, client(fx).await, client(fx).await]);
+    let key = fresh_key();
+    let clients = [client(fx).await, client(fx).await, client(fx).await];
     let mut last = None;
     for locker in clients.iter().cycle().take(30) {
         last = Some(next_token(last, locker, &key).await);
@@ -24,7 +25,9 @@ async fn tokens_increase_across_clients(fx: &AnyFixture) {
 
 /// Tokens keep increasing if attempts are rejected, and if guards are dropped instead of released.
 async fn tokens_increase_after_dropped_guards_and_rejected_attempts(fx: &AnyFixture) {
-    let (key, client_a, client_b) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let client_a = client(fx).await;
+    let client_b = client(fx).await;
     let mut last = None;
     for _ in 0..10 {
         let guard = take_within(SOON.get(), &client_a, &key).await;
@@ -36,7 +39,8 @@ async fn tokens_increase_after_dropped_guards_and_rejected_attempts(fx: &AnyFixt
 
 /// Tokens keep increasing after a lease has expired.
 async fn tokens_increase_after_a_lease_expires(fx: &AnyFixture) {
-    let (key, locker) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let locker = client(fx).await;
     let orphan = orphan(fx, &short_ttl(), &key);
     let guard = take_within(TTL.get() + GRACE.get(), &locker, &key).await;
     assert_increased(Some(orphan.fencing_token()), guard.fencing_token());
@@ -45,7 +49,9 @@ async fn tokens_increase_after_a_lease_expires(fx: &AnyFixture) {
 
 /// Tokens keep increasing after a lock's record was deleted.
 async fn tokens_increase_after_the_key_is_deleted(fx: &AnyFixture) {
-    let (key, client_a, client_b) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let client_a = client(fx).await;
+    let client_b = client(fx).await;
     let mut last = None;
     for locker in [&client_a, &client_b, &client_a, &client_b] {
         let guard = take(locker, &key).await;
@@ -66,7 +72,8 @@ async fn tokens_increase_after_a_restart_without_data(fx: &AnyFixture) {
 }
 
 async fn assert_increase_across_restart(fx: &AnyFixture, data: Data, options: &Options) {
-    let (key, locker) = (fresh_key(), client_with(fx, options).await);
+    let key = fresh_key();
+    let locker = client_with(fx, options).await;
     let mut last = None;
     for _ in 0..3 {
         last = Some(next_token(last, &locker, &key).await);

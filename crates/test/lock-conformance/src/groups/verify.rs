@@ -12,7 +12,9 @@ properties! {
 /// If the lock was deleted or has another holder, `verify` fails as `Lost`, and the guard reports the loss too.
 async fn verify_reports_a_loss(fx: &AnyFixture) {
     for has_successor in [false, true] {
-        let (key, locker, other) = (fresh_key(), client(fx).await, client(fx).await);
+        let key = fresh_key();
+        let locker = client(fx).await;
+        let other = client(fx).await;
         let guard = take(&locker, &key).await;
         fx.lose(&key).await.expect("the fixture deletes the lock");
         let successor = if has_successor { Some(take(&other, &key).await) } else { None };

@@ -88,7 +88,7 @@ impl<R: Register> Register for FaultyRegister<R> {
     }
 
     async fn write(&self, state: &State, only_if: Option<&R::Version>) -> Result<Option<R::Version>> {
-        let mut state: State = state.clone();
+        let mut state = state.clone();
         state.stamp = match self.clock {
             Clock::Correct => state.stamp,
             Clock::Ahead => state.stamp + SKEW,
@@ -97,7 +97,7 @@ impl<R: Register> Register for FaultyRegister<R> {
         };
         let fault: Fault = {
             let mut script = self.script.lock();
-            let is_acquire: bool = state.holder.clone().is_some_and(|holder| script.holders.insert(holder));
+            let is_acquire = state.holder.clone().is_some_and(|holder| script.holders.insert(holder));
             let fault: Fault = match script.next.pop_front().unwrap_or(script.then) {
                 Fault::DropUnlessAcquire if !is_acquire => Fault::Drop,
                 fault => fault,

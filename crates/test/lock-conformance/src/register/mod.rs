@@ -101,7 +101,7 @@ fn frequent_renewals() -> Options {
 
 /// Polls for the key of `dead` with `contender`, and checks that the two never hold it at the same time.
 async fn assert_taken_over<R: Register>(dead: &LockGuard, contender: &Client<R>) {
-    let guard: LockGuard = take_within(HANG_TIMEOUT.get(), &contender.locks, dead.key()).await;
+    let guard = take_within(HANG_TIMEOUT.get(), &contender.locks, dead.key()).await;
     assert!(!dead.is_held(), "{guard:?} was granted while {dead:?} was still held");
     assert!(guard.fencing_token() > dead.fencing_token(), "{guard:?} follows {dead:?}");
 }
@@ -112,7 +112,7 @@ pub async fn a_delayed_acquire_fails_after_its_cleanup<R: Register>(register: &A
     release(take(&Client::new(register, &long_ttl()).locks, &free).await).await;
     let _dead: LockGuard = Client::new(register, &short_ttl()).die_holding(&expired).await;
     for (key, what) in [(new, "new"), (free, "free"), (expired, "expired")] {
-        let client: Client<R> = Client::new(register, &long_ttl());
+        let client = Client::new(register, &long_ttl());
         let (state, only_if) = client.delay_acquire(&key).await;
         client.locks.close().await;
         let written = soon("a write", register.write(&state, only_if.as_ref())).await.expect("a response");
@@ -123,7 +123,8 @@ pub async fn a_delayed_acquire_fails_after_its_cleanup<R: Register>(register: &A
 
 /// The first acquire of a key has no effect if it is delivered after another client has held and released the key.
 pub async fn a_delayed_create_fails_after_a_release<R: Register>(register: &Arc<R>) {
-    let (key, client): (Key, Client<R>) = (fresh_key(), Client::new(register, &long_ttl()));
+    let key = fresh_key();
+    let client = Client::new(register, &long_ttl());
     // Without this, the client's own cleanup would stop the write.
     client.script().then = Fault::Drop;
     let (state, only_if) = client.delay_acquire(&key).await;
@@ -136,14 +137,14 @@ pub async fn a_delayed_create_fails_after_a_release<R: Register>(register: &Arc<
 
 /// An acquire, a release and a renewal succeed if they are delivered twice, although the second copy is rejected.
 pub async fn a_duplicated_write_counts_once<R: Register>(register: &Arc<R>) {
-    let client: Client<R> = Client::new(register, &long_ttl());
+    let client = Client::new(register, &long_ttl());
     client.script().next.extend([Fault::Duplicate; 2]);
     release(take(&client.locks, &fresh_key()).await).await;
     assert!(client.script().writes.contains(&None), "the register must reject a duplicate");
 
-    let client: Client<R> = Client::new(register, &frequent_renewals());
+    let client = Client::new(register, &frequent_renewals());
     client.script().next.extend([Fault::None, Fault::Duplicate]);
-    let guard: LockGuard = take(&client.locks, &fresh_key()).await;
+    let guard = take(&client.locks, &fresh_key()).await;
     tokio::select! {
         () = guard.lost() => panic!("a duplicated renewal caused the loss of {guard:?}: {:?}", guard.loss_reason()),
         () = client.wait_for_writes(4) => release(guard).await,
@@ -153,8 +154,8 @@ pub async fn a_duplicated_write_counts_once<R: Register>(register: &Arc<R>) {
 /// After a renewal whose response was lost, reading that renewal back doesn't extend the lease. A contender has been
 /// counting the TTL since the write.
 pub async fn a_read_is_not_a_renewal<R: Register>(register: &Arc<R>) {
-    let holder: Client<R> = Client::new(register, &short_ttl());
-    let guard: LockGuard = take(&holder.locks, &fresh_key()).await;
+    let holder = Client::new(register, &short_ttl());
+    let guard = take(&holder.locks, &fresh_key()).await;
     // The retry of the renewal is rejected, and nothing is written after that.
     holder.script().next.extend([Fault::LoseResponse, Fault::None]);
     holder.script().then = Fault::Drop;
@@ -163,8 +164,8 @@ pub async fn a_read_is_not_a_renewal<R: Register>(register: &Arc<R>) {
 
 /// Every renewal creates a new version, even if the holder's clock has stopped. Otherwise contenders would miss it.
 pub async fn every_renewal_changes_the_version<R: Register>(register: &Arc<R>) {
-    let holder: Client<R> = Client::with_clock(register, &frequent_renewals(), Clock::Stopped);
-    let guard: LockGuard = take(&holder.locks, &fresh_key()).await;
+    let holder = Client::with_clock(register, &frequent_renewals(), Clock::Stopped);
+    let guard = take(&holder.locks, &fresh_key()).await;
     holder.wait_for_writes(4).await;
     let versions: Vec<R::Version> = holder.script().writes.iter().flatten().cloned().collect();
     for (index, version) in versions.iter().enumerate() {
@@ -192,7 +193,7 @@ pub async fn wrong_clocks_cause_no_overlap<R: Register>(register: &Arc<R>) {
 pub async fn one_try_takes_over_from_a_dead_holder_only<R: Register>(register: &Arc<R>) {
     log::capture();
     let dead = join_all([Clock::Correct, Clock::Ahead, Clock::Behind].map(|clock| async move {
-        let key: Key = fresh_key();
+        let key = fresh_key();
         let dead: LockGuard = Client::with_clock(register, &short_ttl(), clock).die_holding(&key).await;
         if clock == Clock::Correct {
             // why: the record only looks abandoned once it is older than its TTL
@@ -201,7 +202,7 @@ pub async fn one_try_takes_over_from_a_dead_holder_only<R: Register>(register: &
         let locks: AnyLocker = Client::new(register, &long_ttl()).locks;
         let attempt =
             soon("one attempt", with_retries(|| locks.try_lock(key.as_str()))).await.expect("a response");
-        let guard: LockGuard = attempt.unwrap_or_else(|| panic!("a dead holder has kept its key: {clock:?}"));
+        let guard = attempt.unwrap_or_else(|| panic!("a dead holder has kept its key: {clock:?}"));
         assert!(
             !dead.is_held() && guard.fencing_token() > dead.fencing_token(),
             "{guard:?} follows {dead:?}"
@@ -211,8 +212,8 @@ pub async fn one_try_takes_over_from_a_dead_holder_only<R: Register>(register: &
             .unwrap_or_else(|missing| panic!("{TIMED_OUT} {missing}"));
     }));
     let live = async {
-        let holder: Client<R> = Client::with_clock(register, &frequent_renewals(), Clock::Behind);
-        let guard: LockGuard = take(&holder.locks, &fresh_key()).await;
+        let holder = Client::with_clock(register, &frequent_renewals(), Clock::Behind);
+        let guard = take(&holder.locks, &fresh_key()).await;
         let contender: AnyLocker = Client::new(register, &long_ttl()).locks;
         within("an attempt behind a live holder", 4 * SOON.get(), assert_held(&contender, guard.key())).await;
         release(guard).await;
@@ -224,8 +225,9 @@ pub async fn one_try_takes_over_from_a_dead_holder_only<R: Register>(register: &
 pub async fn a_timeout_is_kept_behind_a_dead_holder<R: Register>(register: &Arc<R>) {
     log::capture();
     for timeout in [Duration::ZERO, RENEW_EVERY] {
-        let holder: Client<R> = Client::with_clock(register, &very_long_ttl(), Clock::Behind);
-        let (key, contender): (Key, AnyLocker) = (fresh_key(), Client::new(register, &long_ttl()).locks);
+        let holder = Client::with_clock(register, &very_long_ttl(), Clock::Behind);
+        let key = fresh_key();
+        let contender: AnyLocker = Client::new(register, &long_ttl()).locks;
         let dead: LockGuard = holder.die_holding(&key).await;
         let attempt =
             soon("an attempt with a timeout", with_retries(|| contender.try_lock_for(key.as_str(), timeout)))
@@ -238,32 +240,33 @@ pub async fn a_timeout_is_kept_behind_a_dead_holder<R: Register>(register: &Arc<
 
 fn check_warning(key: &Key, expected: &str) -> Result<(), String> {
     let warnings: Vec<String> = log::warnings_containing(key.as_str());
-    let is_warned: bool = warnings.iter().any(|warning| warning.contains(expected));
+    let is_warned = warnings.iter().any(|warning| warning.contains(expected));
     is_warned.then_some(()).ok_or_else(|| format!("expected {expected:?} in {warnings:?}"))
 }
 
 /// An uncontended acquire costs one read and one write. A release and a renewal cost one write each.
 pub async fn requests_are_counted<R: Register>(register: &Arc<R>) {
     // No request times out, so none is retried.
-    let options: Options =
+    let options =
         Options::default().with_ttl(20 * HANG_TIMEOUT.get()).with_request_timeout(HANG_TIMEOUT.get());
     let counts = |client: &Client<R>| -> (usize, usize) {
         let script = client.script();
         (script.reads, script.writes.len())
     };
-    let (key, clients): (Key, [Client<R>; 2]) =
-        (fresh_key(), [(); 2].map(|()| Client::new(register, &options)));
+    let key = fresh_key();
+    let clients: [Client<R>; 2] = [(); 2].map(|()| Client::new(register, &options));
     for round in 1..=2 {
         for client in &clients {
-            let guard: LockGuard = acquire(&client.locks, &key).await;
+            let guard = acquire(&client.locks, &key).await;
             assert_eq!(counts(client), (round, 2 * round - 1), "reads and writes after acquire {round}");
             release(guard).await;
             assert_eq!(counts(client), (round, 2 * round), "reads and writes after release {round}");
         }
     }
 
-    let (client, start) = (Client::new(register, &options.with_renew_every(RENEW_EVERY)), Instant::now());
-    let _guard: LockGuard = acquire(&client.locks, &key).await;
+    let client = Client::new(register, &options.with_renew_every(RENEW_EVERY));
+    let start = Instant::now();
+    let _guard = acquire(&client.locks, &key).await;
     client.wait_for_writes(6).await;
     let (reads, writes): (usize, usize) = counts(&client);
     // A renewal can be early by an eighth of the interval. A slow machine only causes fewer writes.

@@ -17,7 +17,8 @@ struct Fixture {
 
 impl Fixture {
     fn new(options: &Options) -> Self {
-        let (server, faults) = (MemoryServer::default(), Faults::default());
+        let server = MemoryServer::default();
+        let faults = Faults::default();
         let locker = faulty(&server, &faults, options);
         Self { server, faults, locker, key: Key::new("orders/42").unwrap() }
     }
@@ -113,7 +114,8 @@ async fn a_release_whose_reply_was_lost_frees_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_leads_again_after_an_outage() {
     log::capture();
-    let (fixture, mut terms) = (Fixture::new(&short_ttl()), 0);
+    let fixture = Fixture::new(&short_ttl());
+    let mut terms = 0;
     let work = |term| {
         terms += 1;
         let has_lost = terms > 1;

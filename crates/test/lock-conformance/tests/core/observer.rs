@@ -77,7 +77,9 @@ struct Fixture {
 
 impl Fixture {
     fn new(options: &Options) -> Self {
-        let (server, log, faults) = (MemoryServer::default(), Arc::<Log>::default(), Faults::default());
+        let server = MemoryServer::default();
+        let log = Arc::<Log>::default();
+        let faults = Faults::default();
         let (plain, observed) = (memory(&server, options), memory(&server, options));
         let observed = AnyLocker::new(observed.observed(Arc::clone(&log)));
         let faulty = faulty(&server, &faults, options).observed(Arc::clone(&log));
@@ -185,7 +187,8 @@ async fn the_minimum_remaining_time_at_a_renewal_is_reported() {
 
 #[tokio::test]
 async fn a_locker_that_can_only_try_is_observed_as_well() {
-    let (server, log) = (MemoryServer::default(), Arc::<Log>::default());
+    let server = MemoryServer::default();
+    let log = Arc::<Log>::default();
     let locker = memory(&server, &Options::default());
     let observed = AnyLocker::try_only(locker.observed(Arc::clone(&log)));
     let guard = observed.try_lock(KEY).await.unwrap().unwrap();

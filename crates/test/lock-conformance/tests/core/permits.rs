@@ -180,7 +180,8 @@ async fn a_waiter_with_a_smaller_permit_count_does_not_block_others() -> Result<
     let fixture = Fixture::new();
     let first = fixture.permits(1).acquire().await?;
     let second = fixture.permits(2).acquire().await?;
-    let (few, many) = (fixture.permits(1), fixture.permits(2));
+    let few = fixture.permits(1);
+    let many = fixture.permits(2);
     fixture.take_request_count();
     let few = tokio::spawn(async move { few.acquire().await });
     // One request is the attempt, and the other joins the queue.
@@ -219,7 +220,7 @@ impl Backend for Outages {
 
 impl WaitingBackend for Outages {
     async fn lock(&self, key: Key) -> Result<LockGuard> {
-        let slot: u64 = u64::from(key.as_str().ends_with('1'));
+        let slot = u64::from(key.as_str().ends_with('1'));
         if self.failed.fetch_or(1 << slot, Ordering::SeqCst) & (1 << slot) != 0 {
             return pending().await;
         }
@@ -238,7 +239,7 @@ async fn a_wait_continues_if_the_slots_fail_at_different_times() -> Result<()> {
 
 #[tokio::test(start_paused = true)]
 async fn a_wait_fails_if_all_slots_stay_unreachable() {
-    let outages: Outages = Outages { are_permanent: true, ..Outages::default() };
+    let outages = Outages { are_permanent: true, ..Outages::default() };
     let permits: Permits<Outages> = Locker::new(outages).permits("gpu", 2);
     let waiting = permits.try_acquire_for(Duration::from_secs(60));
     assert_eq!(with_background(Handle::current(), waiting).await.unwrap_err().kind(), ErrorKind::Unavailable);

@@ -28,7 +28,8 @@ fn assert_completes<F: Future<Output = ()>>(
     thread::spawn(move || {
         let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("a runtime");
         runtime.block_on(async {
-            let (server, options) = (MemoryServer::default(), Options::default());
+            let server = MemoryServer::default();
+            let options = Options::default();
             let options = options.with_ttl(Duration::from_millis(500));
             let locks = memory(&server, &options);
             let waker = Waker::from(Arc::new(ReentrantWaker(locks.clone())));
@@ -42,7 +43,8 @@ fn assert_completes<F: Future<Output = ()>>(
 #[test]
 fn a_waiter_may_use_the_locker_when_it_is_woken() {
     assert_completes(async |server, locks, waker| {
-        let (guard, key) = (locks.lock("a").await.expect("it is free"), Key::new("a").expect("a key"));
+        let guard = locks.lock("a").await.expect("it is free");
+        let key = Key::new("a").expect("a key");
         let mut waiter = pin!(locks.lock("a"));
         becomes("traces of the holder and the waiter", 2, || {
             assert!(waiter.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
@@ -76,7 +78,8 @@ fn a_waker_may_use_the_locker_when_a_lock_is_lost() {
 async fn a_waiter_that_arrives_during_an_offer_is_served() {
     let server = MemoryServer::default();
     let locks = memory(&server, &Options::default());
-    let (guard, key) = (locks.lock("a").await.expect("it is free"), Key::new("a").expect("a key"));
+    let guard = locks.lock("a").await.expect("it is free");
+    let key = Key::new("a").expect("a key");
     let mut unpolled: Vec<_> = (0..3).map(|_| Box::pin(locks.lock("a"))).collect();
     becomes("the waiters to be queued", 2, || {
         for waiter in &mut unpolled {

@@ -36,12 +36,14 @@ pub(super) async fn a_handoff_takes_few_requests_with_1000_permits(fx: &AnyFixtu
 /// Counts everything that the lockers send while a holder releases, a waiter gets the permit, and the former holder
 /// joins the queue again.
 async fn count_requests(fx: &AnyFixture, count: usize) {
-    let (name, link, filler) = (fresh_key(), Link::of(fx), client_with(fx, &very_long_ttl()).await);
+    let name = fresh_key();
+    let link = Link::of(fx);
+    let filler = client_with(fx, &very_long_ttl()).await;
     let mut held: Vec<Permit> = take_all(&filler, &name, count).await;
     let mut lockers: Vec<Spy> = Vec::new();
     let mut waiters: Vec<JoinHandle<Result<Permit>>> = Vec::new();
     for _ in 0..LOCKERS {
-        let spy: Spy = Spy::new(link.client(fx, &very_long_ttl()).await);
+        let spy = Spy::new(link.client(fx, &very_long_ttl()).await);
         waiters.push(spy.enqueue(&name, count).await);
         lockers.push(spy);
     }
@@ -49,7 +51,8 @@ async fn count_requests(fx: &AnyFixture, count: usize) {
     // Each locker has one turn before the counting starts, because its first turn also opens connections.
     let mut holder: Option<Spy> = None;
     let mut permit: Permit = held.pop().expect("there are permits");
-    let (mut before, mut start): (u64, Instant) = (0, Instant::now());
+    let mut before: u64 = 0;
+    let mut start = Instant::now();
     for turn in 0..=LOCKERS as u64 + HANDOFFS {
         release(permit).await;
         let (waited, index, _) = within("a handoff", 2 * SOON.get(), select_all(&mut waiters)).await;
@@ -65,16 +68,17 @@ async fn count_requests(fx: &AnyFixture, count: usize) {
             (start, before) = (Instant::now(), link.requests());
         }
     }
-    let (requests, elapsed): (u64, Duration) = (link.requests() - before, start.elapsed());
+    let requests: u64 = link.requests() - before;
+    let elapsed: Duration = start.elapsed();
 
     // A slow machine adds the requests that depend on time: each waiter may poll once per second, and each locker
     // renews its lease or session.
     let renewal_interval: Duration = very_long_ttl().check().expect("valid options").ttl() / 3;
     let polls: u64 = waiters.len() as u64 * (elapsed.as_secs() + 1);
     let renewals: u64 = LOCKERS as u64 * (elapsed.as_secs() / renewal_interval.as_secs() + 1);
-    let uses_sessions: bool = filler.capabilities().tokens == TokenOrder::Cluster;
+    let uses_sessions = filler.capabilities().tokens == TokenOrder::Cluster;
     let limit: u64 = if uses_sessions { 15 } else { 8 };
-    let summary: String = format!(
+    let summary = format!(
         "{}, {count} permits: {:.1} requests per handoff ({requests} in {elapsed:.1?})",
         fx.name,
         requests as f64 / HANDOFFS as f64

@@ -41,9 +41,11 @@ pub(super) async fn n_callers_always_fit_into_n_permits(fx: &AnyFixture) {
 
 /// While the first waiter is unresponsive and its lease has not expired, other clients get all permits but one.
 pub(super) async fn a_frozen_waiter_delays_at_most_one_permit(fx: &AnyFixture) {
-    let (name, link, holder) = (fresh_key(), Link::of(fx), client(fx).await);
+    let name = fresh_key();
+    let link = Link::of(fx);
+    let holder = client(fx).await;
     let held: Vec<Permit> = take_all(&holder, &name, 4).await;
-    let frozen: AnyLocker = link.client(fx, &long_ttl()).await;
+    let frozen = link.client(fx, &long_ttl()).await;
     let waiter: JoinHandle<Result<Permit>> = Spy::new(frozen).enqueue(&name, 4).await;
     link.set(Stall);
     join_all(held.into_iter().map(release)).await;
@@ -57,13 +59,14 @@ pub(super) async fn a_frozen_waiter_delays_at_most_one_permit(fx: &AnyFixture) {
 
 /// When four permits become free, four waiters are offered one without having to wait for each other.
 pub(super) async fn free_permits_reach_a_backlog_concurrently(fx: &AnyFixture) {
-    let (name, holder) = (fresh_key(), client(fx).await);
+    let name = fresh_key();
+    let holder = client(fx).await;
     let held: Vec<Permit> = take_all(&holder, &name, 4).await;
     // No waiter can lock its permit until all four have an offer.
     let barrier: Arc<Barrier> = Arc::new(Barrier::new(4));
     let mut waiters: Vec<JoinHandle<Result<Permit>>> = Vec::new();
     for _ in 0..4 {
-        let spy: Spy = Spy::new(client(fx).await);
+        let spy = Spy::new(client(fx).await);
         waiters.push(spy.enqueue(&name, 4).await);
         spy.delay_next_attempt(Arc::clone(&barrier));
     }
@@ -74,7 +77,8 @@ pub(super) async fn free_permits_reach_a_backlog_concurrently(fx: &AnyFixture) {
 
 /// Both `holder` and a listing count the lockers in the queue of a semaphore as waiters of each of its permits.
 pub(super) async fn the_waiters_of_a_permit_include_the_queue(fx: &AnyFixture) {
-    let (name, holder) = (fresh_key(), client(fx).await);
+    let name = fresh_key();
+    let holder = client(fx).await;
     let held: Vec<Permit> = take_all(&holder, &name, 2).await;
     assert_eq!(current_holder(&holder, held[0].key()).await.waiting, Some(0), "the queue is empty");
     let mut waiters: Vec<JoinHandle<Result<Permit>>> = Vec::new();
@@ -96,8 +100,7 @@ pub(super) async fn the_waiters_of_a_permit_include_the_queue(fx: &AnyFixture) {
             }
         }
         holders.retain(|listed| held.iter().any(|permit| *permit.key() == listed.key));
-        let is_counted: bool =
-            holders.len() > held.len() && holders.iter().all(|permit| permit.waiting == Some(3));
+        let is_counted = holders.len() > held.len() && holders.iter().all(|permit| permit.waiting == Some(3));
         if is_counted { Ok(()) } else { Err(format!("{holders:?}")) }
     })
     .await;

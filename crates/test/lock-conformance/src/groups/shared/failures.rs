@@ -19,8 +19,9 @@ use crate::{
 /// The lock of a killed reader expires after its own TTL, while another reader keeps renewing (redisson#1458,
 /// redisson#7098).
 pub(super) async fn a_killed_reader_expires_while_another_renews(fx: &AnyFixture) {
-    let (key, locker) = (fresh_key(), client_with(fx, &long_ttl().with_renew_every(TTL.get() / 5)).await);
-    let mut killed: Agent = Agent::start(fx, TTL.get()).await;
+    let key = fresh_key();
+    let locker = client_with(fx, &long_ttl().with_renew_every(TTL.get() / 5)).await;
+    let mut killed = Agent::start(fx, TTL.get()).await;
     killed.read(&key).await;
     let survivor: LockGuard = read(&locker, &key).await;
     killed.signal(Signal::KILL);
@@ -33,12 +34,12 @@ pub(super) async fn a_killed_reader_expires_while_another_renews(fx: &AnyFixture
 
 /// A reader with a short TTL doesn't shorten the lease of another reader, whichever came first (Redisson 3.11.1).
 pub(super) async fn a_short_ttl_does_not_cut_a_longer_lease(fx: &AnyFixture) {
-    let (keys, locker): ([Key; 2], AnyLocker) =
-        ([fresh_key(), fresh_key()], client_with(fx, &very_long_ttl()).await);
+    let keys: [Key; 2] = [fresh_key(), fresh_key()];
+    let locker = client_with(fx, &very_long_ttl()).await;
     let earlier: LockGuard = read(&locker, &keys[0]).await;
     // Their runtime is gone afterwards, so these locks are neither renewed nor released.
     let _orphans: [LockGuard; 2] = in_own_runtime(async {
-        let short: AnyLocker = client_with(fx, &short_ttl()).await;
+        let short = client_with(fx, &short_ttl()).await;
         [read(&short, &keys[0]).await, read(&short, &keys[1]).await]
     });
     let later: LockGuard = read(&locker, &keys[1]).await;
@@ -55,7 +56,8 @@ pub(super) async fn a_short_ttl_does_not_cut_a_longer_lease(fx: &AnyFixture) {
 
 /// A reader whose lock was deleted on the servers learns of that long before its deadline.
 pub(super) async fn a_reader_is_notified_of_its_loss(fx: &AnyFixture) {
-    let (key, locker) = (fresh_key(), client_with(fx, &long_ttl().with_renew_every(TTL.get() / 5)).await);
+    let key = fresh_key();
+    let locker = client_with(fx, &long_ttl().with_renew_every(TTL.get() / 5)).await;
     let reader: LockGuard = read(&locker, &key).await;
     fx.lose(&key).await.expect("the fixture deletes the lock");
     // The reader must neither mistake the writer's lock for its own, nor release it.
@@ -69,9 +71,11 @@ pub(super) async fn a_reader_is_notified_of_its_loss(fx: &AnyFixture) {
 /// A waiting reader that is partitioned until a writer has overtaken it is not granted the lock when the network
 /// recovers (etcd#16221).
 pub(super) async fn a_reader_whose_session_expired_is_not_granted(fx: &AnyFixture) {
-    let (key, link, write_client) = (fresh_key(), Link::of(fx), client(fx).await);
+    let key = fresh_key();
+    let link = Link::of(fx);
+    let write_client = client(fx).await;
     let first: LockGuard = take(&write_client, &key).await;
-    let mut reader: Waiter = wait_to_read(&link.client(fx, &short_ttl()).await, &key);
+    let mut reader = wait_to_read(&link.client(fx, &short_ttl()).await, &key);
     // why: a reader that isn't queued by then blocks no writer, which can't make the test fail
     time::sleep(TTL.get() / 10).await;
     link.set(Stall);
@@ -92,12 +96,12 @@ pub(super) async fn a_reader_whose_session_expired_is_not_granted(fx: &AnyFixtur
 pub(super) async fn a_reader_dropped_at_any_poll_leaves_nothing(fx: &AnyFixture) {
     let (locker, other) = (client(fx).await, client(fx).await);
     for has_other_reader in [false, true] {
-        let key: Key = fresh_key();
+        let key = fresh_key();
         for polls in 1.. {
             assert!(polls <= MANY_POLLS, "the acquire must be done after {MANY_POLLS} polls");
             let reader: Option<LockGuard> =
                 if has_other_reader { Some(read_within(SOON.get(), &other, &key).await) } else { None };
-            let is_done: bool = dropped_after(polls, locker.lock_shared(&key)).await.is_some();
+            let is_done = dropped_after(polls, locker.lock_shared(&key)).await.is_some();
             if let Some(reader) = reader {
                 release(reader).await;
             }
@@ -112,7 +116,9 @@ pub(super) async fn a_reader_dropped_at_any_poll_leaves_nothing(fx: &AnyFixture)
 
 /// The same holds for a reader that is waiting for a writer.
 pub(super) async fn a_waiting_reader_dropped_at_any_poll_leaves_nothing(fx: &AnyFixture) {
-    let (key, locker, other) = (fresh_key(), client(fx).await, client(fx).await);
+    let key = fresh_key();
+    let locker = client(fx).await;
+    let other = client(fx).await;
     for polls in 1.. {
         assert!(polls <= MANY_POLLS, "the waiter must be parked after {MANY_POLLS} polls");
         let writer: LockGuard = take_within(SOON.get(), &other, &key).await;

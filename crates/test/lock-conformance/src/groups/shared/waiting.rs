@@ -48,11 +48,11 @@ async fn wait_until_readers_are_blocked(locker: &AnyLocker, key: &Key) {
 pub(super) async fn a_waiting_writer_stops_new_readers(fx: &AnyFixture) {
     let (read_client, write_client) = (client(fx).await, client(fx).await);
     unless_the_writer_stalls(|| async {
-        let key: Key = fresh_key();
+        let key = fresh_key();
         let first: LockGuard = read(&read_client, &key).await;
-        let mut writer: Waiter = wait(&write_client, key.as_str());
+        let mut writer = wait(&write_client, key.as_str());
         wait_until_readers_are_blocked(&read_client, &key).await;
-        let mut late: Waiter = wait_to_read(&read_client, &key);
+        let mut late = wait_to_read(&read_client, &key);
         // why: gives the late reader the time to overtake the writer
         time::sleep(HEAD_START.get()).await;
         assert!(!writer.is_finished(), "a reader holds {key:?}, so the writer must wait");
@@ -75,7 +75,8 @@ pub(super) async fn a_waiting_writer_stops_new_readers(fx: &AnyFixture) {
 pub(super) async fn a_writer_gets_in_between_overlapping_readers(fx: &AnyFixture) {
     const READERS: u32 = 8;
     const HOLD: Scaled = Scaled::from_millis(300);
-    let (key, writer) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let writer = client(fx).await;
     let lockers: [AnyLocker; 2] = [client(fx).await, client(fx).await];
     let (completed, is_over): (Arc<AtomicUsize>, Arc<AtomicBool>) = Default::default();
     let mut readers: JoinSet<()> = JoinSet::new();
@@ -86,7 +87,7 @@ pub(super) async fn a_writer_gets_in_between_overlapping_readers(fx: &AnyFixture
             // why: staggers the readers, so that some of them always hold the key
             time::sleep(HOLD.get() * number / READERS).await;
             while !is_over.load(SeqCst) {
-                let guard: LockGuard = read_within(HANG_TIMEOUT.get(), &locker, &key).await;
+                let guard = read_within(HANG_TIMEOUT.get(), &locker, &key).await;
                 // why: this is the hold time
                 time::sleep(HOLD.get()).await;
                 completed.fetch_add(1, SeqCst);
@@ -98,9 +99,9 @@ pub(super) async fn a_writer_gets_in_between_overlapping_readers(fx: &AnyFixture
         let earlier: usize = completed.load(SeqCst);
         becomes("the readers to overlap", true, || Ok(completed.load(SeqCst) > earlier)).await;
         let before: usize = completed.load(SeqCst);
-        let guard: LockGuard = within("a writer among readers", 2 * SOON.get(), acquire(&writer, &key)).await;
+        let guard = within("a writer among readers", 2 * SOON.get(), acquire(&writer, &key)).await;
         let holds: usize = completed.load(SeqCst) - before;
-        let is_in_time: bool = holds <= 2 * READERS as usize;
+        let is_in_time = holds <= 2 * READERS as usize;
         is_over.store(is_in_time, SeqCst);
         release(guard).await;
         if is_in_time { Ok(()) } else { Err(format!("the readers completed {holds} holds")) }
@@ -112,8 +113,8 @@ pub(super) async fn a_writer_gets_in_between_overlapping_readers(fx: &AnyFixture
 /// A writer's release wakes all waiting readers (redisson#1542), and the last of them wakes the next writer. No waiter
 /// sleeps until a lease would have expired (redisson#3891).
 pub(super) async fn waiting_readers_enter_together_after_a_writer(fx: &AnyFixture) {
-    let (key, options): (Key, Options) =
-        (fresh_key(), if fx.has_notifications { very_long_ttl() } else { long_ttl() });
+    let key = fresh_key();
+    let options: Options = if fx.has_notifications { very_long_ttl() } else { long_ttl() };
     let lockers: Vec<AnyLocker> = join_all((0..3).map(|_| client_with(fx, &options))).await;
     let writer: LockGuard = take(&lockers[0], &key).await;
     let waiters: [Waiter; 4] = [0, 1, 2, 2].map(|index| wait_to_read(&lockers[index], &key));
@@ -127,7 +128,7 @@ pub(super) async fn waiting_readers_enter_together_after_a_writer(fx: &AnyFixtur
     // The last reader may have been granted together with another one of its locker, but it must keep the key.
     let last: LockGuard = readers.pop().expect("there are four readers");
     join_all(readers.into_iter().map(release)).await;
-    let writer: Waiter = wait(&lockers[0], key.as_str());
+    let writer = wait(&lockers[0], key.as_str());
     wait_until_readers_are_blocked(&lockers[1], &key).await;
     last.verify().await.expect("the last reader still holds the key");
     assert!(!writer.is_finished(), "a reader holds {key:?}, so the writer must wait");
@@ -137,9 +138,10 @@ pub(super) async fn waiting_readers_enter_together_after_a_writer(fx: &AnyFixtur
 
 /// In the queue writer, reader, writer, the reader doesn't wait for the second writer (kazoo#649).
 pub(super) async fn a_reader_does_not_wait_for_a_later_writer(fx: &AnyFixture) {
-    let (key, first) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let first = client(fx).await;
     let (read_client, write_client) = (client(fx).await, client(fx).await);
-    let guard: LockGuard = take(&first, &key).await;
+    let guard = take(&first, &key).await;
     let reader: Waiter = enqueue(fx, &read_client, &key, true).await;
     let writer: Waiter = enqueue(fx, &write_client, &key, false).await;
     release(guard).await;
@@ -150,7 +152,9 @@ pub(super) async fn a_reader_does_not_wait_for_a_later_writer(fx: &AnyFixture) {
 
 /// Starts a wait for a held key, and returns once the waiter is queued.
 async fn enqueue(fx: &AnyFixture, locker: &AnyLocker, key: &Key, is_reader: bool) -> Waiter {
-    let (before, own, wanted): (usize, AnyLocker, Key) = (traces(fx, key).await, locker.clone(), key.clone());
+    let before: usize = traces(fx, key).await;
+    let own = locker.clone();
+    let wanted = key.clone();
     let lock = async move {
         if is_reader { own.lock_shared(wanted).await } else { own.lock(wanted.as_str()).await }
     };
@@ -167,9 +171,10 @@ async fn enqueue(fx: &AnyFixture, locker: &AnyLocker, key: &Key, is_reader: bool
 
 /// When a waiting writer is cancelled, the readers behind it join the current reader (corefx#3364).
 pub(super) async fn a_writer_that_gives_up_lets_readers_in(fx: &AnyFixture) {
-    let (key, write_client) = (fresh_key(), client(fx).await);
+    let key = fresh_key();
+    let write_client = client(fx).await;
     let first: LockGuard = read(&client(fx).await, &key).await;
-    let writer: Waiter = wait(&write_client, key.as_str());
+    let writer = wait(&write_client, key.as_str());
     assert_readers_get_in(fx, first, || writer.abort()).await;
 }
 
@@ -184,18 +189,18 @@ pub(super) async fn a_frozen_writer_lets_readers_in(fx: &AnyFixture) {
 }
 
 async fn signal_a_waiting_writer(fx: &AnyFixture, signal: Signal) {
-    let key: Key = fresh_key();
+    let key = fresh_key();
     let first: LockGuard = read(&client(fx).await, &key).await;
-    let mut writer: Agent = Agent::start(fx, TTL.get()).await;
+    let mut writer = Agent::start(fx, TTL.get()).await;
     writer.start_waiting(&key).await;
     assert_readers_get_in(fx, first, || writer.signal(signal)).await;
 }
 
 /// Queues a reader behind a waiting writer, and expects it to join `first` after `stop_writer`.
 async fn assert_readers_get_in(fx: &AnyFixture, first: LockGuard, stop_writer: impl FnOnce()) {
-    let locker: AnyLocker = client(fx).await;
+    let locker = client(fx).await;
     wait_until_readers_are_blocked(&locker, first.key()).await;
-    let late: Waiter = wait_to_read(&locker, first.key());
+    let late = wait_to_read(&locker, first.key());
     // why: a reader that starts later doesn't have to be woken, which can't make the test fail
     time::sleep(HEAD_START.get()).await;
     stop_writer();
