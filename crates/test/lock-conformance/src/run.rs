@@ -18,6 +18,15 @@ use crate::{
     report::{Outcome, Report},
 };
 
+/// Alternative names that a test filter may use for a group, as `(alias, group)`.
+const GROUP_ALIASES: [(&str, &str); 5] = [
+    ("computing", "blocked_runtime"),
+    ("handover", "handoff"),
+    ("impatience", "short_timeouts"),
+    ("leading", "leader"),
+    ("several", "lock_all"),
+];
+
 /// Runs the suite as a test that takes the arguments of libtest.
 ///
 /// `main` must do nothing else, because the suite runs the same binary again when a property needs other processes.
@@ -44,6 +53,9 @@ struct FixtureKind {
 fn run_all(kind: FixtureKind) -> ExitCode {
     let mut arguments = Arguments::from_args();
     arguments.test_threads.get_or_insert(kind.concurrency);
+    for filters in arguments.filter.iter_mut().chain(&mut arguments.skip) {
+        *filters = resolve_aliases(filters);
+    }
     let suite = Arc::new(Suite {
         kind,
         shared: OnceLock::new(),
@@ -69,6 +81,18 @@ fn run_all(kind: FixtureKind) -> ExitCode {
     // This stops the shared servers before the process exits.
     drop(suite);
     conclusion.exit_code()
+}
+
+/// Replaces the [`GROUP_ALIASES`] in comma-separated filters. An alias must be a whole filter, or be followed by `::`.
+fn resolve_aliases(filters: &str) -> String {
+    let resolve = |filter: &str| {
+        let (prefix, property) = filter.split_once("::").unwrap_or((filter, ""));
+        match GROUP_ALIASES.iter().find(|(alias, _)| *alias == prefix) {
+            Some((_, group)) => format!("{group}::{property}"),
+            None => filter.to_owned(),
+        }
+    };
+    filters.split(',').map(resolve).collect::<Vec<_>>().join(",")
 }
 
 /// The state that the properties of one run share. Servers are only started when a property needs them.
@@ -158,5 +182,25 @@ impl Suite {
             Ok(Shared { fixture, spare: Mutex::default(), runtime })
         });
         shared.as_ref().map_err(|error| anyhow!("{error:#}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn aliases_are_only_resolved_as_group_names() {
+        assert_eq!(resolve_aliases("handover"), "handoff::");
+        assert_eq!(resolve_aliases("busy,leading::,several::a_busy"), "busy,leader::,lock_all::a_busy");
+        assert_eq!(resolve_aliases("several_keys,run::leading"), "several_keys,run::leading");
+    }
+
+    #[test]
+    fn every_alias_refers_to_a_group_and_hides_none() {
+        let groups: Vec<&str> = properties().iter().map(Property::group).collect();
+        for (alias, group) in GROUP_ALIASES {
+            assert!(groups.contains(&group) && !groups.contains(&alias), "{alias} is an alias of {group}");
+        }
     }
 }
