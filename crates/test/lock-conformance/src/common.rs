@@ -113,16 +113,16 @@ pub async fn assert_handoff<A: WaitingBackend, B: WaitingBackend>(
     key: &str,
 ) {
     let guard = holder.lock(key).await.expect("the key is free");
-    guard.verify().await.expect("it is held");
+    guard.verify().await.expect("the lock is held");
     assert!(other.try_lock(key).await.expect("an attempt").is_none(), "{key:?} is held by another client");
     let waiter = wait(other, key);
     // why: a waiter that starts later finds the key free, which can't make the test fail
     time::sleep(Duration::from_millis(300)).await;
     let token = guard.fencing_token();
-    guard.release().await.expect("it must still be held");
+    guard.release().await.expect("the lock must still be held");
     let next = served(waiter).await;
     assert!(next.fencing_token() > token, "tokens must increase: {token}, then {next:?}");
-    next.release().await.expect("it must still be held");
+    next.release().await.expect("the lock must still be held");
 }
 
 /// Asserts that `result` is an error of `kind`. `what` describes the call.

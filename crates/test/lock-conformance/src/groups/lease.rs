@@ -272,8 +272,8 @@ async fn a_lease_starts_when_the_request_is_sent(fx: &AnyFixture) {
     let validity = BootInstant::now().after(guard.remaining()).since(sent);
     assert!(
         validity < ttl + delay / 2,
-        "the response came {delay:?} late, and the lock is considered valid for {validity:?} after the request; its TTL \
-         is {ttl:?}"
+        "the response came {delay:?} late, and the lock is considered valid for {validity:?} after the request; \
+         its TTL is {ttl:?}"
     );
     release(guard).await;
 }

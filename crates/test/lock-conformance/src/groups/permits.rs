@@ -106,7 +106,7 @@ async fn every_permit_can_be_acquired(fx: &AnyFixture) {
         let permits = join_all(lockers.iter().map(|locker| take_within(SOON.get(), locker, &name, 4))).await;
         let mut slots: Vec<_> = permits.iter().map(Permit::slot).collect();
         slots.sort_unstable();
-        assert_eq!(slots, [0, 1, 2, 3], "each holder must have a slot of its own");
+        assert_eq!(slots, [0, 1, 2, 3], "each holder must have a different permit");
         assert_all_held(&other, &name, 4).await;
         join_all(permits.into_iter().map(release)).await;
     }

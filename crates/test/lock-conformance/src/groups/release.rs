@@ -98,7 +98,7 @@ async fn a_background_release_does_not_affect_the_next_lock(fx: &AnyFixture) {
             let verified = next.verify().await;
             assert!(
                 verified.is_ok(),
-                "round {round}: the next lock was freed by the release of the one before: {verified:?}"
+                "round {round}: the next lock was freed by the previous release: {verified:?}"
             );
         }
         release(next).await;
@@ -124,7 +124,7 @@ async fn a_stale_release_frees_nothing(fx: &AnyFixture) {
     let successor = take(&other, &key).await;
     let released = stale.release().await;
     let verified = successor.verify().await;
-    assert!(verified.is_ok(), "a stale release must not affect the successor, which found {verified:?}");
+    assert!(verified.is_ok(), "a stale release must not affect the successor; verify returned {verified:?}");
     assert_fails("a stale release", released, ErrorKind::Lost);
     assert_held(&locker, &key).await;
     release(successor).await;
@@ -141,7 +141,7 @@ async fn dropping_a_stale_guard_frees_nothing(fx: &AnyFixture) {
     drop(stale);
     within("the release in the background", SOON.get(), locker.close()).await;
     let verified = successor.verify().await;
-    assert!(verified.is_ok(), "a stale drop must not affect the successor, which found {verified:?}");
+    assert!(verified.is_ok(), "a stale drop must not affect the successor; verify returned {verified:?}");
     release(successor).await;
 }
 

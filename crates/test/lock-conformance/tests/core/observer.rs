@@ -172,7 +172,7 @@ async fn the_minimum_remaining_time_at_a_renewal_is_reported() {
     assert_eq!(guard.least_remaining(), None, "there was no renewal");
     becomes("a renewal", true, || Ok(guard.least_remaining().is_some())).await;
     let baseline = guard.least_remaining().unwrap();
-    assert!(baseline < TTL, "a lease of {TTL:?} has less than that left: {baseline:?}");
+    assert!(baseline < TTL, "less than the TTL of {TTL:?} must remain: {baseline:?}");
     // Each failure delays the renewal by 25 ms, and the first renewal may have been late itself.
     faults.next(Operation::Renew, Fault::Error, 8 + (TTL - baseline).as_millis() as usize / 25);
     let is_late = |least: Duration| least + Duration::from_millis(100) < baseline;
