@@ -2,7 +2,7 @@
 
 use std::{env, process::ExitCode};
 
-use lock_core::{AnyLocker, BlockingGuard, BlockingLocker, Key};
+use lock_core::{AnyLocker, BlockingGuard, BlockingLocker};
 use serde::{Deserialize, Serialize};
 use tokio::{process::Command, runtime::Runtime};
 

@@ -1,6 +1,6 @@
 //! The blocking API: it works on any thread, and its guard waits for the release.
 
-use lock_core::{AnyLocker, BlockingGuard, BlockingLocker, ErrorKind, Key, Result};
+use lock_core::{AnyLocker, BlockingGuard, BlockingLocker, ErrorKind, Result};
 use tokio::{runtime, task};
 
 use crate::{AnyFixture, agent::exiting::Scenario, steps::*};

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use lock_core::{AnyLocker, ErrorKind, Evict, Identity, Key, LockGuard, Options, Waiting, backend::Effect};
+use lock_core::{AnyLocker, ErrorKind, Evict, Identity, LockGuard, Options, Waiting, backend::Effect};
 use test_cluster::{
     Behaviour::{Delay, Pass, Stall, Swallow},
     Direction::{ToClient, ToServer},

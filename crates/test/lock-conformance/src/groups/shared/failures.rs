@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_core::{AnyLocker, ErrorKind, Key, LockGuard};
+use lock_core::{ErrorKind, Key, LockGuard};
 use rustix::process::Signal;
 use test_cluster::Behaviour::{Pass, Stall};
 use tokio::time;
