@@ -158,7 +158,7 @@ impl<S: Servers> MinimalBackend<S> {
                     shared.servers.acquire_batch(vec![attempt()]).await.is_some_and(|granted| granted[0])
                 }
             };
-            return Ok(Votes { answers: 1, agreed: granted.into(), granted: token, ..Votes::default() });
+            return Ok(Votes { responses: 1, agreed: granted.into(), granted: token, ..Votes::default() });
         }
         let token = match shared.bug {
             Some(Mistake::TokenFromClient) => {
@@ -170,7 +170,7 @@ impl<S: Servers> MinimalBackend<S> {
         };
         let timeout = shared.timeout().filter(|_| !shared.has(Mistake::MinValidityIgnored));
         let votes = shared.servers.ask(key, &pending.owner, Request::Acquire(ttl, token), timeout).await;
-        if votes.answers < shared.majority() {
+        if votes.responses < shared.majority() {
             return Err(votes.error.unwrap_or_else(|| Error::no_response(shared.timing.request_timeout())));
         }
         Ok(votes)
@@ -333,13 +333,13 @@ impl<S: Servers> LeaseState<S> {
             }
             let votes = self.shared.servers.ask(&self.key, &self.owner, request, timeout).await;
             let is_rejected = votes.agreed < self.shared.majority() && *bug != Some(Mistake::RefusalIgnored);
-            if votes.answers >= self.shared.majority() && !is_rejected {
+            if votes.responses >= self.shared.majority() && !is_rejected {
                 if is_revived {
                     self.extend(self.shared.deadline(BootInstant::now()));
                 } else if !self.remaining().is_zero() {
                     self.extend(self.shared.deadline(sent));
                 }
-            } else if votes.answers >= self.shared.majority() {
+            } else if votes.responses >= self.shared.majority() {
                 self.lost.store(true, Ordering::SeqCst);
                 self.deadline.store(0, Ordering::SeqCst);
             } else if *bug == Some(Mistake::DeadlineWithoutAnswer) {
@@ -396,7 +396,7 @@ impl<S: Servers> Hold for Held<S> {
         Box::pin(async {
             let LeaseState { shared, key, owner, .. } = &*self.lease;
             let votes = shared.servers.ask(key, owner, Request::Holds, shared.timeout()).await;
-            if votes.answers >= shared.majority() && votes.agreed < shared.majority() {
+            if votes.responses >= shared.majority() && votes.agreed < shared.majority() {
                 return Err(lost());
             }
             votes.error.map_or(Ok(()), Err)
@@ -409,7 +409,7 @@ impl<S: Servers> Hold for Held<S> {
         let release = async move {
             let is_valid = !lease.remaining().is_zero();
             let votes = lease.shared.release(&lease.key, &lease.owner).await;
-            if votes.answers < lease.shared.majority() {
+            if votes.responses < lease.shared.majority() {
                 return Err(votes.error.unwrap_or_else(lost));
             }
             if votes.agreed >= lease.shared.majority() && is_valid { Ok(()) } else { Err(lost()) }

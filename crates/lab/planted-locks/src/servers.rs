@@ -40,7 +40,7 @@ pub enum Token {
 #[derive(Debug, Default)]
 pub struct Votes {
     /// The number of servers that responded.
-    pub answers: usize,
+    pub responses: usize,
     /// The number of servers that granted the request.
     pub agreed: usize,
     /// The largest token among the servers that granted the request.
@@ -58,7 +58,7 @@ impl Votes {
         for response in responses {
             match response {
                 Ok((agreed, token)) => {
-                    votes.answers += 1;
+                    votes.responses += 1;
                     votes.agreed += agreed;
                     votes.granted = votes.granted.max(if agreed == 1 { token } else { 0 });
                     votes.largest = votes.largest.max(token);
