@@ -1,11 +1,11 @@
--- Takes a key from its holder, and keeps the text of the eviction for a month. If somebody else's id is given, the key
--- stays taken until the lease ends: the holder believes in its hold for no longer. Otherwise it is reserved for the
--- first waiter, who is notified.
+-- Evicts the holder of a key, and stores a description of the eviction for a month. If a placeholder owner is given,
+-- the key stays locked until the lease expires, by which time the holder no longer considers the lock held. Otherwise
+-- the key is reserved for the first waiter, which is notified.
 --
--- `lock_fence` refuses the holder from now on, since it finds a larger token. Only the first eviction of a holder
--- changes the token. A transaction that was fenced before keeps the key until it ends.
+-- `lock_fence` rejects the holder from now on, since it finds a larger token. Only the first eviction of a holder
+-- changes the token. A transaction that was fenced earlier blocks the key until it ends.
 --
--- Parameters: the name, the owner id, the id that no client has or an empty text, the text.
+-- Parameters: the name, the owner id, the placeholder owner or an empty string, the description.
 WITH evicted AS (
   UPDATE public.lock_lease AS lease SET
     token = lease.token + (NOT starts_with(lease.owner, '000000000000'))::integer,
@@ -16,7 +16,7 @@ WITH evicted AS (
   WHERE lease.name = $1 AND lease.owner IN ($2, overlay($2 PLACING '000000000000' FROM 1))
   RETURNING lease.told
 )
-INSERT INTO public.lock_lease AS kept (name, token, until, told)
+INSERT INTO public.lock_lease AS eviction (name, token, until, told)
 SELECT '%evicted:' || $1, 0, clock_timestamp() + interval '30 days', $4 FROM evicted
 ON CONFLICT (name) DO UPDATE SET until = excluded.until, told = excluded.told
 RETURNING durably(), (SELECT pg_notify(channel_of(evicted.told), $1) FROM evicted WHERE evicted.told IS NOT NULL)

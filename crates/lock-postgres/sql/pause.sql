@@ -1,6 +1,6 @@
 -- Stops all grants until `ttl()` ms after the table lost its data. The loss happened before the row `%table` was
--- created, so the pause counts from then, and a client that notices the loss much later does not pause the others
--- again. A row that was restored from a dump names another table in `told`; in that case the pause starts now.
+-- created, so the pause counts from then, and a client that detects the loss much later does not pause the others
+-- again. A row that was restored from a dump has another table's OID in `told`; in that case the pause starts now.
 UPDATE public.lock_lease SET
   token = CASE WHEN told = table_oid()::text THEN token ELSE date_part('epoch', clock_timestamp()) * 1000000 END,
   until = CASE WHEN told = table_oid()::text THEN until + greatest(ttl() - ttl, 0) * interval '1 ms'

@@ -1,4 +1,4 @@
--- Locks the rows in the order of their names, as a release does: neither then waits for the other in a circle.
+-- Renews exclusive locks. It locks their rows in the order of their names, as a release does, to avoid deadlocks.
 -- Parameters: the names, the owner ids, the TTL in ms.
 WITH held AS MATERIALIZED (
   SELECT lease.name, claim.number FROM public.lock_lease AS lease

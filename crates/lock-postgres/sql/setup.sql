@@ -14,6 +14,9 @@ PERFORM pg_advisory_xact_lock(hashtextextended('', seed()));
 create_schema();
 
 -- One row for each key that was locked recently, and a few rows of bookkeeping whose names are empty or start with `%`.
+--
+-- In the row of a key, `until` is when the lease expires or was released, `told` is the waiter that was notified last,
+-- `undone` has the owner ids of cancelled acquires, and `record` is the run history.
 CREATE TABLE IF NOT EXISTS public.lock_lease (
   name text COLLATE "C" PRIMARY KEY,
   token bigint NOT NULL,
@@ -28,7 +31,7 @@ CREATE TABLE IF NOT EXISTS public.lock_lease (
 
 -- Grants free keys to claims, with leases of `ttl` ms, and never waits for a holder. It returns a row for each claim. A
 -- rejected claim has no token, and `free_in` is the time until the key may be free. For a granted claim, `free_in`
--- identifies this table instead, so that a client notices when the table has been replaced. Older clients depend on the
+-- identifies this table instead, so that a client detects when the table has been replaced. Older clients depend on the
 -- signature, so it cannot have another column.
 --
 -- This is a function because its plans are cached: planning the statements costs three times as much as executing them.
@@ -266,7 +269,7 @@ BEGIN
       -- An unresponsive waiter blocks the key for its TTL. After that, all others have waited too long for a grant.
       may_grant := names[claim] = ANY (grantable) AND CASE WHEN NOT is_channel(waiter)
         THEN age_of(waiter) < least(2000, ttl_of(waiter) / 3) END;
-      -- A dead inbox looks alive while another transaction tests it. Tests of its second lock don't conflict that way.
+      -- A dead inbox seems alive while another transaction tests it. Tests of its second lock don't conflict that way.
       IF may_grant AND pg_try_advisory_xact_lock_shared(hashtextextended(channel_of(waiter), 1)) THEN
         may_grant := channel_of(waiter) IN (SELECT pg_listening_channels());
       END IF;

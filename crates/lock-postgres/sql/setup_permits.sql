@@ -1,10 +1,10 @@
 -- Semaphores. A permit is the ordinary lock `<stem><index>`, where the stem ends with `#permit`. These functions only
--- tell clients which permit to try, so a mistake or a lost row costs time but never grants anything.
+-- suggest which permit a client should try, so a bug or a lost row costs time but never grants anything.
 --
 -- Each waiting caller has a ticket, which is the row `%queue:<hash of the stem>:<ticket id>`. Its `token` is the time
 -- of arrival, `ttl` is the caller's number of permits, and `waiters` has the channel and the id of its waiter. `told`
 -- is NULL until the ticket is offered an index, and becomes empty when that permit is released again. The row
--- `%queue:<hash of the stem>` says that the first `ttl` permits were all held or offered less than a second ago.
+-- `%queue:<hash of the stem>` records that the first `ttl` permits were all held or offered less than a second ago.
 --
 -- An advisory lock on that name orders the changes of a queue. Its holder never waits for the row of a key.
 
@@ -95,30 +95,30 @@ DECLARE
   queue text := queue_of(stem);
   old_offer text;
   offer text;
-  lasts interval;
+  expires_in interval;
   has_unused_offer boolean := false;
   waiting integer;
   free integer[];
 BEGIN
   PERFORM pg_advisory_xact_lock(hashtextextended(queue, seed()));
-  FOR place IN 1..cardinality(ids) LOOP
-    SELECT told, until - clock_timestamp() INTO old_offer, lasts FROM public.lock_lease
-    WHERE name = queue || ':' || ids[place];
+  FOR i IN 1..cardinality(ids) LOOP
+    SELECT told, until - clock_timestamp() INTO old_offer, expires_in FROM public.lock_lease
+    WHERE name = queue || ':' || ids[i];
     -- A ticket that has expired keeps its position, but not its offer.
-    offer := CASE WHEN lasts > '0' THEN old_offer END;
-    IF states[place] = 'done' THEN
-      has_unused_offer := has_unused_offer OR (offer NOT IN ('', tried[place])) IS true;
-      DELETE FROM public.lock_lease WHERE name = queue || ':' || ids[place];
+    offer := CASE WHEN expires_in > '0' THEN old_offer END;
+    IF states[i] = 'done' THEN
+      has_unused_offer := has_unused_offer OR (offer NOT IN ('', tried[i])) IS true;
+      DELETE FROM public.lock_lease WHERE name = queue || ':' || ids[i];
       CONTINUE;
-    ELSIF states[place] = 'trying' THEN
-      offer := coalesce(offer, tried[place]);
-    ELSIF offer IN ('', tried[place]) THEN
+    ELSIF states[i] = 'trying' THEN
+      offer := coalesce(offer, tried[i]);
+    ELSIF offer IN ('', tried[i]) THEN
       has_unused_offer := true;
       offer := NULL;
     END IF;
-    IF offer IS DISTINCT FROM old_offer OR (lasts BETWEEN '2.5 s' AND '3 s') IS NOT true THEN
+    IF offer IS DISTINCT FROM old_offer OR (expires_in BETWEEN '2.5 s' AND '3 s') IS NOT true THEN
       INSERT INTO public.lock_lease (name, token, until, ttl, waiters, told)
-      VALUES (queue || ':' || ids[place], date_part('epoch', clock_timestamp()) * 1000000,
+      VALUES (queue || ':' || ids[i], date_part('epoch', clock_timestamp()) * 1000000,
         clock_timestamp() + interval '3 s', permits, waiter, offer)
       ON CONFLICT (name) DO UPDATE SET until = excluded.until, told = excluded.told;
     END IF;

@@ -1,8 +1,8 @@
 -- Shared locks. The readers of a key form a group, which holds the key like any other owner. Its owner id starts with
 -- `shared_lock:`. An eviction overwrites those 12 characters, so no reader joins or renews an evicted group.
 --
--- Each reader has a row `%share:<rest of the group's id>:<owner id>`, whose `until` is the end of its own lease. The
--- key's lease ends with the last of them. Every change of a share locks and updates the row of the key, so it cannot
+-- Each reader has a row `%share:<rest of the group's id>:<owner id>`, whose `until` is when its own lease expires. The
+-- key's lease expires with the last of them. Every change of a share locks and updates the row of the key, so it cannot
 -- run concurrently with a grant, and it fails with 40001 if its snapshot is out of date.
 
 -- Like `lock_acquire`, but a claim can also join a group, whose token it gets. `names` is sorted, and may have
@@ -14,7 +14,7 @@ CREATE OR REPLACE FUNCTION public.lock_acquire_shared(names text[], owners text[
 RETURNS TABLE (number integer, token bigint, free_in bigint) LANGUAGE plpgsql
 index_scans() AS $lock$
 DECLARE
-  ends timestamptz := clock_timestamp() + ttl * interval '1 ms';
+  expiry timestamptz := clock_timestamp() + ttl * interval '1 ms';
   table_id bigint;
   holder text;
   is_group boolean;
@@ -39,7 +39,7 @@ BEGIN
       -- A writer is waiting. A longer time would mean that the clock has moved backward. Only the readers that are
       -- ahead of it in the queue can still join.
       IF (array_position(queue, entry_of(queue, owners[claim])) < (
-        SELECT min(place) FROM unnest(queue) WITH ORDINALITY AS queued (entry, place) WHERE NOT is_reader(entry)
+        SELECT min(ordinal) FROM unnest(queue) WITH ORDINALITY AS queued (entry, ordinal) WHERE NOT is_reader(entry)
       )) IS NOT true THEN
         RETURN NEXT;
         CONTINUE;
@@ -49,7 +49,7 @@ BEGIN
     IF is_group AND table_id IS NOT NULL THEN
       -- The row keeps the longest TTL, because `lock_acquire` shortens a lease that exceeds it.
       UPDATE public.lock_lease AS lease
-      SET until = greatest(lease.until, ends), ttl = greatest(lease.ttl, lock_acquire_shared.ttl),
+      SET until = greatest(lease.until, expiry), ttl = greatest(lease.ttl, lock_acquire_shared.ttl),
         waiters = array_remove(lease.waiters, entry_of(lease.waiters, owners[claim]))
       WHERE lease.name = names[claim] AND lease.owner = holder AND NOT lease.undone ? owners[claim]
       RETURNING lease.token, table_id INTO token, free_in;
@@ -62,9 +62,9 @@ BEGIN
       FROM public.lock_acquire(ARRAY[names[claim]], ARRAY[owners[claim]], lock_acquire_shared.ttl) AS granted;
       IF token IS NOT NULL THEN
         holder := 'shared_lock:' || substr(owners[claim], 13) || ':' || token;
-        UPDATE public.lock_lease AS lease SET owner = holder, until = ends WHERE lease.name = names[claim]
+        UPDATE public.lock_lease AS lease SET owner = holder, until = expiry WHERE lease.name = names[claim]
         RETURNING lease.waiters INTO queue;
-        -- The readers at the front can join now, and the first writer must ask again to keep later readers out.
+        -- The readers at the front can join now, and the first writer must retry to keep later readers out.
         FOREACH waiter IN ARRAY queue LOOP
           IF NOT polls(waiter) THEN
             PERFORM pg_notify(channel_of(waiter), names[claim]);
@@ -75,8 +75,8 @@ BEGIN
     END IF;
     IF token IS NOT NULL THEN
       INSERT INTO public.lock_lease AS share (name, token, until)
-      VALUES (shares_of(holder) || ':' || owners[claim], date_part('epoch', clock_timestamp()) * 1000000, ends)
-      ON CONFLICT (name) DO UPDATE SET until = greatest(share.until, ends);
+      VALUES (shares_of(holder) || ':' || owners[claim], date_part('epoch', clock_timestamp()) * 1000000, expiry)
+      ON CONFLICT (name) DO UPDATE SET until = greatest(share.until, expiry);
     END IF;
     RETURN NEXT;
   END LOOP;
@@ -89,15 +89,15 @@ CREATE OR REPLACE FUNCTION public.lock_renew_shared(names text[], owners text[],
 LANGUAGE plpgsql index_scans() AS $lock$
 DECLARE
   durable text := durably();
-  ends timestamptz := clock_timestamp() + ttl * interval '1 ms';
+  expiry timestamptz := clock_timestamp() + ttl * interval '1 ms';
   holder text;
 BEGIN
   FOR claim IN 1..cardinality(names) LOOP
     SELECT owner INTO holder FROM public.lock_lease
     WHERE name = names[claim] AND starts_with(owner, 'shared_lock:') FOR NO KEY UPDATE;
-    UPDATE public.lock_lease SET until = greatest(until, ends) WHERE name = shares_of(holder) || ':' || owners[claim];
+    UPDATE public.lock_lease SET until = greatest(until, expiry) WHERE name = shares_of(holder) || ':' || owners[claim];
     CONTINUE WHEN NOT FOUND;
-    UPDATE public.lock_lease SET until = greatest(until, ends) WHERE name = names[claim];
+    UPDATE public.lock_lease SET until = greatest(until, expiry) WHERE name = names[claim];
     RETURN NEXT claim;
   END LOOP;
 END $lock$;
@@ -110,23 +110,23 @@ DECLARE
   lazily text := lazily();
   holder text;
   has_waiters boolean;
-  group_ends timestamptz;
-  share_ends timestamptz;
+  group_expiry timestamptz;
+  share_expiry timestamptz;
 BEGIN
   FOR claim IN 1..cardinality(names) LOOP
     PERFORM pg_advisory_xact_lock(hashtextextended('%readers:' || names[claim], seed()));
-    SELECT owner, until, waiters <> '{}' INTO holder, group_ends, has_waiters FROM public.lock_lease
+    SELECT owner, until, waiters <> '{}' INTO holder, group_expiry, has_waiters FROM public.lock_lease
     WHERE name = names[claim] AND strpos(owner, ':') > 0 FOR NO KEY UPDATE;
     DELETE FROM public.lock_lease WHERE name = shares_of(holder) || ':' || owners[claim]
-    RETURNING until INTO share_ends;
+    RETURNING until INTO share_expiry;
     CONTINUE WHEN NOT FOUND;
     -- Otherwise another reader has the longest lease, and there is no need to read all shares.
-    IF share_ends >= group_ends OR group_ends <= clock_timestamp() THEN
-      SELECT max(until) INTO group_ends FROM public.lock_lease
+    IF share_expiry >= group_expiry OR group_expiry <= clock_timestamp() THEN
+      SELECT max(until) INTO group_expiry FROM public.lock_lease
       WHERE name > shares_of(holder) || ':' AND name < shares_of(holder) || ';' AND until > clock_timestamp();
     END IF;
-    IF group_ends IS NOT NULL THEN
-      UPDATE public.lock_lease SET until = group_ends WHERE name = names[claim];
+    IF group_expiry IS NOT NULL THEN
+      UPDATE public.lock_lease SET until = group_expiry WHERE name = names[claim];
     ELSIF has_waiters THEN
       PERFORM public.lock_release(ARRAY[names[claim]], ARRAY[holder]);
     ELSE

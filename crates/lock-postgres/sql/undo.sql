@@ -5,7 +5,7 @@
 -- A key that has waiters is left to `lock_release`. That turns `synchronous_commit` off, so the last step restores it.
 WITH marked AS (
   INSERT INTO public.lock_lease AS lease (name, token, until, undone)
-  VALUES ($1, greatest(0, (SELECT newest.token FROM public.lock_lease AS newest WHERE newest.name = '')),
+  VALUES ($1, greatest(0, (SELECT deleted.token FROM public.lock_lease AS deleted WHERE deleted.name = '')),
     clock_timestamp(), jsonb_build_object($2::text, extract(epoch FROM clock_timestamp())::bigint))
   ON CONFLICT (name) DO UPDATE SET
     (owner, until, told) = (
@@ -18,8 +18,8 @@ WITH marked AS (
         SELECT lease.owner IN ($2, overlay($2 PLACING '000000000000' FROM 1)) AND lease.waiters = '{}' AS is_freed
       ) AS claim),
     undone = excluded.undone || coalesce((
-      SELECT jsonb_object_agg(late.key, late.value) FROM jsonb_each(lease.undone) AS late
-      WHERE late.value::bigint > extract(epoch FROM clock_timestamp()) - 600), '{}')
+      SELECT jsonb_object_agg(cancelled.key, cancelled.value) FROM jsonb_each(lease.undone) AS cancelled
+      WHERE cancelled.value::bigint > extract(epoch FROM clock_timestamp()) - 600), '{}')
   RETURNING lease.waiters <> '{}' AS has_waiters, durably(), current_setting('synchronous_commit') AS setting
 )
 SELECT set_config('synchronous_commit', replace(setting, 'off', 'on'), true) FROM marked

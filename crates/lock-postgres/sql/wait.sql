@@ -2,8 +2,9 @@
 -- are gone. Returns no row if the key is free. Parameters: the name, the channel.
 UPDATE public.lock_lease SET waiters = ARRAY (
   SELECT waiter
-  FROM unnest(CASE WHEN $2 = ANY (waiters) THEN waiters ELSE waiters || $2 END) WITH ORDINALITY AS queue (waiter, place)
-  WHERE is_alive(waiter) ORDER BY place
+  FROM unnest(CASE WHEN $2 = ANY (waiters) THEN waiters ELSE waiters || $2 END)
+    WITH ORDINALITY AS queue (waiter, ordinal)
+  WHERE is_alive(waiter) ORDER BY ordinal
 )
 WHERE name = $1 AND owner IS NOT NULL AND until > clock_timestamp()
 RETURNING lazily()

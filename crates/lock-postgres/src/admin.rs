@@ -1,4 +1,4 @@
-//! Who holds a lock in this database, and how a hold is ended from outside.
+//! Lists the holders of locks, and evicts them.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// How many rows one page of holders examines.
-const PAGE: i32 = 5000;
+const PAGE_SIZE: i32 = 5000;
 
 /// An open transaction that has called `lock_fence`. No client is granted the key until it ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,16 +33,16 @@ impl PostgresStore {
     /// Returns the name of `key`. This also accepts the shortened form in which a long key is listed, unless a lock
     /// really has that key.
     async fn inspected_name(&self, key: &Key) -> Result<String> {
-        let name: String = self.prefix.name(key);
+        let name = self.prefix.name(key);
         let Some(shortened) = self.prefix.shortened(key) else { return Ok(name) };
-        let exact: Response = self.server.query(&self.statements.read_kept, [name.as_str().into()]).await?;
+        let exact = self.server.query(&self.statements.read_info, [name.as_str().into()]).await?;
         Ok(if exact.rows.is_empty() { shortened } else { name })
     }
 
     /// Returns the rows of `holders.sql`, from the name `first` on, whose names start with `start`.
-    async fn examine(&self, first: &str, start: &str, limit: i32) -> Result<Vec<Row>> {
+    async fn scan(&self, first: &str, start: &str, limit: i32) -> Result<Vec<Row>> {
         let params = || -> [Param; 3] { [first.into(), start.into(), Param::Int(limit)] };
-        let response: Response = match self.server.query(&self.statements.holders, params()).await {
+        let response = match self.server.query(&self.statements.holders, params()).await {
             Err(error) if error.kind() == ErrorKind::Auth => {
                 self.server.query(&self.statements.holders_without_fences, params()).await?
             }
@@ -53,21 +53,21 @@ impl PostgresStore {
 
     /// Returns the holders in the rows of `holders.sql`, with the readers of shared locks and the waiters for permits.
     async fn describe(&self, rows: Vec<(Key, &Row)>) -> Result<Vec<LockHolder>> {
-        let groups: HashSet<&str> = rows.iter().filter_map(|(_, row)| group(row)).collect();
+        let groups: HashSet<&str> = rows.iter().filter_map(|(_, row)| reader_group(row)).collect();
         let stems: HashSet<&str> = rows.iter().filter_map(|(key, row)| stem(key, row)).collect();
-        let readers: HashMap<String, Row> = self.look_up(&self.statements.readers, groups).await?;
-        let queues: HashMap<String, Row> = self.look_up(&self.statements.permit_waiters, stems).await?;
+        let readers: HashMap<String, Row> = self.query_by_id(&self.statements.readers, groups).await?;
+        let queues: HashMap<String, Row> = self.query_by_id(&self.statements.permit_waiters, stems).await?;
         let mut holders: Vec<LockHolder> = Vec::new();
         for (key, row) in rows {
-            let mut holder: LockHolder = read(row, key);
+            let mut holder: LockHolder = parse_holder(row, key);
             if let Some(queue) = stem(&holder.key, row).and_then(|stem| queues.get(stem)) {
                 holder.waiting = holder.waiting.map(|waiting| waiting + count(queue.get(1)));
             }
-            if let Some(group) = group(row) {
+            if let Some(reader_group) = reader_group(row) {
                 // The last reader has left since the first statement.
-                let Some(oldest) = readers.get(group) else { continue };
+                let Some(oldest) = readers.get(reader_group) else { continue };
                 holder.readers = Some(count(oldest.get(1)));
-                holder.since = time_of(oldest.get(2));
+                holder.since = time_from_micros(oldest.get(2));
                 holder.identity = oldest.get::<_, Option<&str>>(3).and_then(Identity::parse);
             }
             holders.push(holder);
@@ -75,19 +75,19 @@ impl PostgresStore {
         Ok(holders)
     }
 
-    /// Sends a statement about `subjects`, if there are any, and returns its rows by their first column.
-    async fn look_up(&self, statement: &Statement, subjects: HashSet<&str>) -> Result<HashMap<String, Row>> {
-        if subjects.is_empty() {
+    /// Runs a statement for `ids`, if there are any, and returns its rows indexed by their first column.
+    async fn query_by_id(&self, statement: &Statement, ids: HashSet<&str>) -> Result<HashMap<String, Row>> {
+        if ids.is_empty() {
             return Ok(HashMap::new());
         }
-        let subjects: Param = Param::Texts(subjects.into_iter().map(str::to_owned).collect());
-        let response: Response = self.server.query(statement, [subjects]).await?;
+        let ids: Param = Param::Texts(ids.into_iter().map(str::to_owned).collect());
+        let response = self.server.query(statement, [ids]).await?;
         Ok(response.rows.into_iter().map(|row| (row.get(0), row)).collect())
     }
 
     pub(crate) async fn fenced_transactions(&self, key: &Key) -> Result<Vec<FencedTransaction>> {
-        let name: Param = Param::Text(self.inspected_name(key).await?);
-        let response: Response = self.server.query(&self.statements.fences, [name]).await?;
+        let name = Param::Text(self.inspected_name(key).await?);
+        let response = self.server.query(&self.statements.fences, [name]).await?;
         Ok(response.rows.iter().map(|row| FencedTransaction { pid: row.get(0) }).collect())
     }
 }
@@ -97,7 +97,7 @@ fn is_locked(row: &Row) -> bool {
 }
 
 /// Returns the owner id if readers hold the key. No other owner id has a colon.
-fn group(row: &Row) -> Option<&str> {
+fn reader_group(row: &Row) -> Option<&str> {
     row.get::<_, Option<&str>>("owner").filter(|owner| row.get("is_held") && owner.contains(':'))
 }
 
@@ -110,20 +110,21 @@ fn count(number: i64) -> usize {
     usize::try_from(number).unwrap_or_default()
 }
 
-fn time_of(microseconds: i64) -> Option<SystemTime> {
+fn time_from_micros(microseconds: i64) -> Option<SystemTime> {
     UNIX_EPOCH.checked_add(Duration::from_micros(microseconds.cast_unsigned()))
 }
 
-fn read(row: &Row, key: Key) -> LockHolder {
+fn parse_holder(row: &Row, key: Key) -> LockHolder {
     let is_evicted: bool = row.get("is_evicted");
     let token: i64 = row.get::<_, i64>("token") - i64::from(is_evicted);
     let id: &str = row.get::<_, Option<&str>>("owner").unwrap_or_default();
-    let mut holder: LockHolder = LockHolder::new(key, FencingToken::new(token.cast_unsigned()), id);
+    let mut holder = LockHolder::new(key, FencingToken::new(token.cast_unsigned()), id);
     // A token is the time of its grant, unless the clock has moved backward.
-    holder.since = time_of(token);
+    holder.since = time_from_micros(token);
     holder.waiting = Some(count(row.get("waiting")));
-    holder.identity = row.get::<_, Option<&str>>("card").and_then(Identity::parse);
-    (holder.is_evicted, holder.is_fenced) = (is_evicted, row.get("is_fenced"));
+    holder.identity = row.get::<_, Option<&str>>("client_info").and_then(Identity::parse);
+    holder.is_evicted = is_evicted;
+    holder.is_fenced = row.get("is_fenced");
     holder.free_in = u64::try_from(row.get::<_, i64>("free_in"))
         .ok()
         .filter(|_| !holder.is_fenced)
@@ -133,11 +134,11 @@ fn read(row: &Row, key: Key) -> LockHolder {
 
 impl InspectAsync for PostgresStore {
     async fn holder(&self, key: &Key) -> Result<Option<LockHolder>> {
-        let name: String = self.inspected_name(key).await?;
-        let rows: Vec<Row> = self.examine(&name, &name, 1).await?;
-        let own = rows.iter().filter(|row| is_locked(row) && row.get::<_, &str>("name") == name);
-        let own: Vec<(Key, &Row)> = own.map(|row| (key.clone(), row)).collect();
-        Ok(self.describe(own).await?.pop())
+        let name = self.inspected_name(key).await?;
+        let rows: Vec<Row> = self.scan(&name, &name, 1).await?;
+        let matching = rows.iter().filter(|row| is_locked(row) && row.get::<_, &str>("name") == name);
+        let matching: Vec<(Key, &Row)> = matching.map(|row| (key.clone(), row)).collect();
+        Ok(self.describe(matching).await?.pop())
     }
 
     async fn holders(&self, after: Option<&str>) -> Result<HolderPage> {
@@ -145,38 +146,39 @@ impl InspectAsync for PostgresStore {
     }
 
     async fn holders_with_prefix(&self, prefix: &str, after: Option<&str>) -> Result<HolderPage> {
-        let start: String = self.prefix.start(prefix);
-        let rows: Vec<Row> = self.examine(after.unwrap_or(&start), &start, PAGE).await?;
+        let start: String = self.prefix.scan_prefix(prefix);
+        let rows: Vec<Row> = self.scan(after.unwrap_or(&start), &start, PAGE_SIZE).await?;
         let locked: Vec<(Key, &Row)> = rows
             .iter()
             .filter(|row| is_locked(row))
             .filter_map(|row| Some((self.prefix.key(row.get("name"))?, row)))
             .collect();
-        // No other name comes between a name and the same with this character.
+        // Appending this character gives the smallest name that sorts after the last one.
         let next: Option<String> =
             rows.iter().find(|row| row.get("is_last")).map(|row| row.get::<_, String>("name") + "\u{1}");
         Ok(HolderPage::new(self.describe(locked).await?, next))
     }
 
-    async fn evict(&self, holder: &LockHolder, how: Evict, eviction: &Eviction) -> Result<bool> {
-        let (name, text) = (self.inspected_name(&holder.key).await?, eviction.to_text());
-        let other = match how {
+    async fn evict(&self, holder: &LockHolder, mode: Evict, eviction: &Eviction) -> Result<bool> {
+        let name = self.inspected_name(&holder.key).await?;
+        let text = eviction.to_text();
+        let placeholder = match mode {
             Evict::ToldFirst => holder.placeholder_owner(),
             Evict::AtOnce => String::new(),
         };
-        let params: [Param; 4] = [name, holder.id.clone(), other, text].map(Param::Text);
-        let answer = self.server.query(&self.statements.evict, params).await?;
-        if answer.repeated && answer.rows.is_empty() {
+        let params: [Param; 4] = [name, holder.id.clone(), placeholder, text].map(Param::Text);
+        let response = self.server.query(&self.statements.evict, params).await?;
+        if response.resent && response.rows.is_empty() {
             let message = "the connection was interrupted during the eviction; the holder no longer has the \
                            lock, but may have released it first";
             return Err(Error::new(ErrorKind::Unavailable, message).with_server(self.server.name()));
         }
-        Ok(!answer.rows.is_empty())
+        Ok(!response.rows.is_empty())
     }
 
     async fn eviction(&self, key: &Key) -> Result<Option<Eviction>> {
         let name = names::eviction(&self.inspected_name(key).await?);
-        let answer = self.server.query(&self.statements.read_kept, [Param::Text(name)]).await?;
-        Ok(answer.rows.first().and_then(|row| Eviction::parse(row.get::<_, Option<&str>>(0)?)))
+        let response = self.server.query(&self.statements.read_info, [Param::Text(name)]).await?;
+        Ok(response.rows.first().and_then(|row| Eviction::parse(row.get::<_, Option<&str>>(0)?)))
     }
 }

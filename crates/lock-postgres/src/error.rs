@@ -1,39 +1,43 @@
-//! What an error of the client library means for a lock.
+//! Classifies the errors of `tokio-postgres`, and converts them to lock errors.
 
 use lock_core::{Error, ErrorKind, backend::Effect};
 use tokio_postgres::{
-    Error as Client,
+    Error as ClientError,
     error::{DbError, SqlState},
 };
 
+/// What happened to a failed request, which determines whether and how it is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
-    /// The transaction was rolled back because of others at the same time. The same request may do better at once.
+pub(crate) enum ErrorClass {
+    /// The transaction was rolled back because of concurrent transactions. An immediate retry may succeed.
     RolledBack,
     /// The server accepts no writes, and nothing has changed. A new connection may reach the primary.
     ReadOnly,
     /// Something that the setup creates does not exist, and nothing has changed.
     Missing,
-    Refused,
+    /// The server rejected the request for another reason, and nothing has changed.
+    Rejected,
     /// The request may have been executed, or may be later.
     Unknown,
 }
 
-pub(crate) fn fate(error: &Client) -> Fate {
-    let Some(told) = error.as_db_error() else { return Fate::Unknown };
-    let code = told.code();
-    // A server, or a pool before the server, that ends the connection does not say what became of the request.
-    if told.severity() != "ERROR" && told.parsed_severity() != Some(tokio_postgres::error::Severity::Error) {
-        return Fate::Unknown;
+pub(crate) fn classify(error: &ClientError) -> ErrorClass {
+    let Some(db_error) = error.as_db_error() else { return ErrorClass::Unknown };
+    let code = db_error.code();
+    // If the server or a pooler closes the connection, its error doesn't show whether the request was executed.
+    if db_error.severity() != "ERROR"
+        && db_error.parsed_severity() != Some(tokio_postgres::error::Severity::Error)
+    {
+        return ErrorClass::Unknown;
     }
     match code {
         &SqlState::T_R_SERIALIZATION_FAILURE
         | &SqlState::T_R_DEADLOCK_DETECTED
-        | &SqlState::LOCK_NOT_AVAILABLE => Fate::RolledBack,
-        &SqlState::READ_ONLY_SQL_TRANSACTION => Fate::ReadOnly,
-        _ if is_missing(code) => Fate::Missing,
-        _ if code.code().starts_with("08") => Fate::Unknown,
-        _ => Fate::Refused,
+        | &SqlState::LOCK_NOT_AVAILABLE => ErrorClass::RolledBack,
+        &SqlState::READ_ONLY_SQL_TRANSACTION => ErrorClass::ReadOnly,
+        _ if is_missing(code) => ErrorClass::Missing,
+        _ if code.code().starts_with("08") => ErrorClass::Unknown,
+        _ => ErrorClass::Rejected,
     }
 }
 
@@ -48,26 +52,30 @@ pub(crate) fn is_missing(code: &SqlState) -> bool {
     )
 }
 
-pub(crate) fn of_request(error: Client, server: &str) -> Error {
+/// Converts the error of a request to `server`, and records whether the request may have had an effect.
+pub(crate) fn request_error(error: ClientError, server: &str) -> Error {
     let (kind, message) = match error.as_db_error() {
-        Some(told) => meaning(told),
+        Some(db_error) => describe(db_error),
         None if error.is_closed() || source_is_io(&error) => {
             (ErrorKind::Unavailable, "the connection to PostgreSQL was interrupted".to_owned())
         }
         None => (ErrorKind::Unexpected, "the response does not follow PostgreSQL's protocol".to_owned()),
     };
-    let effect = if fate(&error) == Fate::Unknown { Effect::Possible } else { Effect::None };
+    let effect = if classify(&error) == ErrorClass::Unknown { Effect::Possible } else { Effect::None };
     Error::new(kind, message).with_server(server).with_effect(effect).with_source(error)
 }
 
-fn source_is_io(error: &Client) -> bool {
+fn source_is_io(error: &ClientError) -> bool {
     std::error::Error::source(error).is_some_and(|source| source.is::<std::io::Error>())
 }
 
+/// Returns the error kind and the message for an error response.
+///
 /// The server's own message is the source of the error, so it is quoted only where nothing else explains the failure.
-pub(crate) fn meaning(told: &DbError) -> (ErrorKind, String) {
-    let (code, said) = (told.code(), told.message());
-    let (kind, message): (ErrorKind, &str) = match *code {
+pub(crate) fn describe(db_error: &DbError) -> (ErrorKind, String) {
+    let code = db_error.code();
+    let server_message = db_error.message();
+    let (kind, message) = match *code {
         SqlState::READ_ONLY_SQL_TRANSACTION => (
             ErrorKind::Unavailable,
             "the server is a standby, or its transactions are read-only; connect to the primary, or list all \
@@ -94,9 +102,11 @@ pub(crate) fn meaning(told: &DbError) -> (ErrorKind, String) {
             ),
             "3D" => (ErrorKind::InvalidInput, "the database does not exist; check the connection string"),
             "08" | "40" | "53" | "55" | "57" | "58" => {
-                return (ErrorKind::Unavailable, format!("the server is unavailable: {said}"));
+                return (ErrorKind::Unavailable, format!("the server is unavailable: {server_message}"));
             }
-            _ => return (ErrorKind::Unexpected, format!("the server rejected the request: {said}")),
+            _ => {
+                return (ErrorKind::Unexpected, format!("the server rejected the request: {server_message}"));
+            }
         },
     };
     (kind, message.to_owned())

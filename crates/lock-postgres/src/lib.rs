@@ -78,9 +78,9 @@ impl PostgresLocker {
         Error: From<T::Error>,
     {
         let target: Target = target.try_into()?;
-        let store: PostgresStore = PostgresStore::connect(target.clone(), &options, Setup::Automatic).await?;
+        let store = PostgresStore::connect(target.clone(), &options, Setup::Automatic).await?;
         if options.is_inspect_only() && !store.server.table().was_seen() {
-            let message: String = format!(
+            let message = format!(
                 "schema {:?} has no lock table, so no lock was ever acquired there; check the database and the schema",
                 target.schema()
             );
@@ -145,7 +145,8 @@ impl PostgresLocker {
     ///
     /// Cancel safe.
     pub async fn fenced_transactions(&self, key: &str) -> Result<Vec<FencedTransaction>> {
-        let (key, backend): (Key, &Leased<PostgresStore>) = (Key::new(key)?, self.0.backend());
+        let key = Key::new(key)?;
+        let backend: &Leased<PostgresStore> = self.0.backend();
         backend.bounded(backend.store().fenced_transactions(&key)).await.map_err(|error| error.with_key(&key))
     }
 }

@@ -32,13 +32,13 @@ use crate::{
 pub(crate) const MAX_PERMITS: usize = 10_000;
 
 /// How often a waiter polls while nothing changes. Its tickets expire after three seconds.
-const IDLE_POLL: Duration = Duration::from_secs(1);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often a semaphore that works without the queue checks whether outdated functions have been upgraded.
-const UPGRADE_CHECK: Duration = Duration::from_secs(60);
+const UPGRADE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The queues of all semaphores, as one locker uses them.
-pub(crate) struct Queues {
+pub(crate) struct PermitQueues {
     server: Arc<Server>,
     statements: Arc<Statements>,
     prefix: Prefix,
@@ -52,20 +52,20 @@ type Mailboxes = Mutex<HashMap<String, Arc<Mailbox>>>;
 
 #[derive(Default)]
 struct Mailbox {
-    state: Mutex<Mail>,
+    state: Mutex<MailboxState>,
     changed: Notify,
 }
 
 #[derive(Default)]
-struct Mail {
+struct MailboxState {
     offers: Vec<PermitOffer>,
     /// `None` while an update is requested or in flight.
     next_poll: Option<Instant>,
 }
 
 impl Mailbox {
-    fn change(&self, change: impl FnOnce(&mut Mail)) {
-        change(&mut self.state.lock());
+    fn update(&self, update: impl FnOnce(&mut MailboxState)) {
+        update(&mut self.state.lock());
         self.changed.notify_one();
     }
 }
@@ -74,7 +74,7 @@ impl Mailbox {
 fn receive(mailboxes: &Mailboxes, payload: Option<&str>) {
     let Some(payload) = payload else {
         for mailbox in mailboxes.lock().values() {
-            mailbox.change(|mail| mail.next_poll = Some(Instant::now()));
+            mailbox.update(|state| state.next_poll = Some(Instant::now()));
         }
         return;
     };
@@ -82,11 +82,11 @@ fn receive(mailboxes: &Mailboxes, payload: Option<&str>) {
         && let (Some(ticket), Ok(index)) = (OwnerId::parse(ticket), index.parse())
         && let Some(mailbox) = mailboxes.lock().get(waiter)
     {
-        mailbox.change(|mail| mail.offers.push(PermitOffer { ticket, index }));
+        mailbox.update(|state| state.offers.push(PermitOffer { ticket, index }));
     }
 }
 
-impl Queues {
+impl PermitQueues {
     pub(crate) fn new(server: &Arc<Server>, statements: &Arc<Statements>, prefix: &Prefix) -> Self {
         Self {
             server: Arc::clone(server),
@@ -104,21 +104,21 @@ impl Queues {
         semaphore: &Semaphore,
         rest: Vec<Param>,
     ) -> Result<Vec<Row>> {
-        let can_fall_back: bool = semaphore.count() <= Permit::MAX_SLOTS;
+        let can_fall_back = semaphore.count() <= Permit::MAX_SLOTS;
         let Some(stem) = self.prefix.stem(semaphore) else {
-            let message: &str = "the name is too long for a semaphore with more than 64 permits; together with the \
+            let message = "the name is too long for a semaphore with more than 64 permits; together with the \
                                  prefix, it can have up to 988 bytes";
             return Err(Error::new(ErrorKind::Unsupported, message).without_effect());
         };
-        let max_age: Duration = if can_fall_back { UPGRADE_CHECK } else { Duration::ZERO };
+        let max_age = if can_fall_back { UPGRADE_CHECK_INTERVAL } else { Duration::ZERO };
         self.server.require_current_functions("semaphores with more than 64 permits", max_age).await?;
-        let count: i32 = i32::try_from(semaphore.count()).expect("at most MAX_PERMITS");
+        let count = i32::try_from(semaphore.count()).expect("at most MAX_PERMITS");
         let params: Arc<[Param]> = [Param::Text(stem), Param::Int(count)].into_iter().chain(rest).collect();
         match self.server.query(statement, params).await {
             Ok(response) => Ok(response.rows),
             // The role may have been granted EXECUTE on the functions of an older version only.
             Err(error) if can_fall_back && error.kind() == ErrorKind::Auth => {
-                let message: &str = "this user isn't allowed to use the queue of a semaphore";
+                let message = "this user isn't allowed to use the queue of a semaphore";
                 Err(Error::new(ErrorKind::Unsupported, message).with_source(error))
             }
             Err(error) => Err(error),
@@ -130,26 +130,26 @@ fn index(number: i32) -> usize {
     number.cast_unsigned() as usize
 }
 
-impl PermitQueue for Queues {
+impl PermitQueue for PermitQueues {
     fn find<'a>(&'a self, semaphore: &'a Semaphore, ticket: Ticket) -> BoxFuture<'a, Result<Option<usize>>> {
         Box::pin(async move {
-            // A fenced transaction can block a permit that looks free. That is rare, so the first attempt ignores it.
-            let is_retry: Param = Param::Int(matches!(ticket.state, TicketState::Refused(_)).into());
+            // A fenced transaction can block a permit that seems free. That is rare, so the first attempt ignores it.
+            let is_retry = Param::Int(matches!(ticket.state, TicketState::Refused(_)).into());
             let rows: Vec<Row> = self.query(&self.statements.find_permit, semaphore, vec![is_retry]).await?;
             Ok(rows.first().map(|row| index(row.get(0))))
         })
     }
 
     fn waiter<'a>(&'a self, semaphore: &'a Semaphore) -> Box<dyn PermitWaiter + 'a> {
-        let (id, mailbox): (String, Arc<Mailbox>) =
-            (format!("{:016x}", rand::random::<u64>()), Arc::default());
+        let id = format!("{:016x}", rand::random::<u64>());
+        let mailbox: Arc<Mailbox> = Arc::default();
         self.mailboxes.lock().insert(id.clone(), Arc::clone(&mailbox));
         Box::new(Waiter { queues: self, semaphore, id, mailbox, last_progress: Mutex::new(Instant::now()) })
     }
 }
 
 struct Waiter<'a> {
-    queues: &'a Queues,
+    queues: &'a PermitQueues,
     semaphore: &'a Semaphore,
     id: String,
     mailbox: Arc<Mailbox>,
@@ -161,9 +161,9 @@ impl Waiter<'_> {
     /// Without notifications, polling adds at most a quarter to the time that the waiter has already waited.
     fn poll_interval(&self, is_listening: bool) -> Duration {
         if is_listening {
-            return IDLE_POLL;
+            return IDLE_POLL_INTERVAL;
         }
-        (self.last_progress.lock().elapsed() / 4).clamp(POLL_INTERVAL, IDLE_POLL)
+        (self.last_progress.lock().elapsed() / 4).clamp(POLL_INTERVAL, IDLE_POLL_INTERVAL)
     }
 }
 
@@ -188,8 +188,8 @@ fn columns(tickets: &[Ticket]) -> [Param; 3] {
 impl PermitWaiter for Waiter<'_> {
     fn update<'a>(&'a self, tickets: &'a [Ticket]) -> BoxFuture<'a, Result<Vec<PermitOffer>>> {
         Box::pin(async move {
-            let Queues { server, statements, channel, mailboxes, .. } = self.queues;
-            self.mailbox.change(|mail| mail.next_poll = None);
+            let PermitQueues { server, statements, channel, mailboxes, .. } = self.queues;
+            self.mailbox.update(|state| state.next_poll = None);
             if tickets.iter().any(|ticket| matches!(ticket.state, TicketState::Served(_))) {
                 *self.last_progress.lock() = Instant::now();
             }
@@ -198,16 +198,16 @@ impl PermitWaiter for Waiter<'_> {
             {
                 tracing::debug!(%error, "cannot subscribe to the offers of a semaphore yet; polling");
             }
-            let is_listening: bool = channel.is_listening();
-            // A commit with a notification takes a server-wide lock, so don't ask for one that cannot arrive.
-            let is_pooled: bool = server.connections.current_main().is_some_and(|main| !main.owns_session);
+            let is_listening = channel.is_listening();
+            // A commit with a notification takes a server-wide lock, so don't request one that cannot arrive.
+            let is_pooled = server.connections.current_main().is_some_and(|main| !main.owns_session);
             let address: Vec<String> =
                 vec![if is_pooled { "" } else { channel.name() }.into(), self.id.clone()];
             let params: Vec<Param> = [Param::Texts(address)].into_iter().chain(columns(tickets)).collect();
             let rows: Vec<Row> =
                 self.queues.query(&statements.wait_for_permits, self.semaphore, params).await?;
-            let next_poll: Instant = Instant::now() + self.poll_interval(is_listening);
-            self.mailbox.change(|mail| mail.next_poll = Some(next_poll));
+            let next_poll = Instant::now() + self.poll_interval(is_listening);
+            self.mailbox.update(|state| state.next_poll = Some(next_poll));
             let offer = |row: &Row| {
                 Some(PermitOffer { ticket: OwnerId::parse(row.get(0))?, index: index(row.get(1)) })
             };
@@ -219,13 +219,13 @@ impl PermitWaiter for Waiter<'_> {
         Box::pin(async {
             loop {
                 let next_poll: Option<Instant> = {
-                    let mut mail = self.mailbox.state.lock();
-                    if !mail.offers.is_empty()
-                        || mail.next_poll.take_if(|due| *due <= Instant::now()).is_some()
+                    let mut state = self.mailbox.state.lock();
+                    if !state.offers.is_empty()
+                        || state.next_poll.take_if(|due| *due <= Instant::now()).is_some()
                     {
-                        return Ok(mem::take(&mut mail.offers));
+                        return Ok(mem::take(&mut state.offers));
                     }
-                    mail.next_poll
+                    state.next_poll
                 };
                 match next_poll {
                     Some(due) => time::timeout_at(due, self.mailbox.changed.notified()).await.unwrap_or(()),

@@ -1,4 +1,4 @@
-//! The suite that every backend passes, on a real PostgreSQL.
+//! Runs the conformance suite against a real PostgreSQL server.
 
 mod suite;
 

@@ -1,4 +1,4 @@
-//! The same suite, with PgBouncer in transaction mode before the server.
+//! Runs the conformance suite through PgBouncer in transaction mode.
 
 mod suite;
 

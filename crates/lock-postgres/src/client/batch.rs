@@ -1,4 +1,4 @@
-//! Requests for many claims at once.
+//! Batches the requests of concurrent claims into one statement.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,111 +14,115 @@ use crate::{
     protocol::statements::Statement,
 };
 
-/// How many batches are under way. The server executes the statements of a connection in turn, and a statement costs as
-/// much as thirty claims in it. So none goes out alone either: callers that an answer woke would wait for the first.
-const MOST_UNDER_WAY: usize = 1;
-const MOST_ALONE: usize = 0;
+/// The server executes the statements of a connection one at a time, and the overhead of a statement equals the cost of
+/// thirty claims in it.
+const MAX_BATCHES_IN_FLIGHT: usize = 1;
 
+/// A response wakes several callers. If the first one sent its next request unbatched, the others would wait behind it.
+const MAX_UNBATCHED: usize = 0;
+
+/// The values that identify a claim in a statement.
 #[derive(Clone)]
-pub(crate) struct Named {
+pub(crate) struct ClaimArgs {
     pub(crate) name: String,
     pub(crate) owner: OwnerHex,
     pub(crate) is_shared: bool,
 }
 
-/// What the row of a claim says in an answer, if there is a row.
+/// The part of a response that concerns one claim. `row` is `None` if the statement returned no row for it.
 #[derive(Clone, Copy)]
-pub(crate) struct Told<T> {
+pub(crate) struct ClaimResponse<T> {
     pub(crate) row: Option<T>,
-    /// Whether a copy of the request went unheard, and may have been executed too, or may be later.
-    pub(crate) repeated: bool,
+    /// Whether the request was sent more than once. The earlier copy may have been executed too, or may be later.
+    pub(crate) resent: bool,
 }
 
 /// The response to an acquire. A grant has the token and the id of the table. A rejection has no token, and the time in
 /// ms until the holder's lease expires.
-pub(crate) type Asked = (Option<i64>, Option<i64>);
+pub(crate) type AcquireRow = (Option<i64>, Option<i64>);
 
-/// A statement for many claims, which are collected while others are under way.
-pub(crate) struct Requests<T> {
+/// A statement that accepts many claims. New claims are collected while the previous batch is in flight.
+pub(crate) struct BatchedStatement<T> {
     sender: Arc<Sender<T>>,
     /// Each runtime collects its own claims, because the background must not wait for the application's threads.
-    batches: PerRuntime<Claims<T>>,
+    batches: PerRuntime<ClaimBatches<T>>,
 }
 
-type Claims<T> = Arc<Batches<Named, Result<Told<T>>>>;
+type ClaimBatches<T> = Arc<Batches<ClaimArgs, Result<ClaimResponse<T>>>>;
 
 struct Sender<T> {
     server: Arc<Server>,
     statement: Statement,
     /// The TTL in ms, if the statement has such a parameter.
     ttl: Option<i32>,
-    read: fn(&Row) -> T,
+    parse_row: fn(&Row) -> T,
 }
 
-impl<T: Copy + Send + 'static> Requests<T> {
+impl<T: Copy + Send + 'static> BatchedStatement<T> {
     pub(crate) fn new(
         server: &Arc<Server>,
         statement: &Statement,
         ttl: Option<i32>,
-        read: fn(&Row) -> T,
+        parse_row: fn(&Row) -> T,
     ) -> Self {
-        let sender = Arc::new(Sender { server: Arc::clone(server), statement: statement.clone(), ttl, read });
-        let batches = |runtime: &Handle| -> Claims<T> {
-            let sender: Arc<Sender<T>> = Arc::clone(&sender);
+        let sender =
+            Arc::new(Sender { server: Arc::clone(server), statement: statement.clone(), ttl, parse_row });
+        let batches = |runtime: &Handle| -> ClaimBatches<T> {
+            let sender = Arc::clone(&sender);
             Batches::with_max_in_flight(
-                MOST_UNDER_WAY,
+                MAX_BATCHES_IN_FLIGHT,
                 runtime.clone(),
-                MOST_ALONE,
-                move |claims: Vec<Named>| Box::pin(Arc::clone(&sender).send_batch(claims)),
+                MAX_UNBATCHED,
+                move |claims: Vec<ClaimArgs>| Box::pin(Arc::clone(&sender).send_batch(claims)),
             )
         };
         Self { batches: server.connections.runtimes.map(batches), sender }
     }
 
-    pub(crate) async fn ask(&self, claim: Named) -> Result<Told<T>> {
+    pub(crate) async fn submit(&self, claim: ClaimArgs) -> Result<ClaimResponse<T>> {
         let connections: &Connections = &self.sender.server.connections;
         // The functions for readers accept several claims on one key.
         let key: Option<&str> = (!claim.is_shared).then_some(&claim.name);
-        let batches: Option<&Claims<T>> = self.batches.caller_if_current().or_else(|| {
-            // Without a connection the background runtime may have ended, and a batch would never be answered.
+        let batches: Option<&ClaimBatches<T>> = self.batches.caller_if_current().or_else(|| {
+            // Without a connection, the background runtime may have shut down, and a batch would never complete.
             connections.current_main().map(|_| self.batches.background())
         });
-        let _alone: Option<Unbatched<'_, _, _>> = match batches {
+        let _unbatched: Option<Unbatched<'_, _, _>> = match batches {
             Some(batches) => match batches.submit(key, || claim.clone()).await {
-                Ok(told) => return told,
-                Err(alone) => Some(alone),
+                Ok(response) => return response,
+                Err(unbatched) => Some(unbatched),
             },
             None => None,
         };
         Ok(self.sender.send(&[claim]).await?.remove(0))
     }
 
-    /// Sends these claims together, and returns what is told of each, in their order.
-    pub(crate) async fn ask_all(&self, claims: &[Named]) -> Result<Vec<Told<T>>> {
+    /// Sends these claims in one statement, and returns their responses in the same order.
+    pub(crate) async fn send_all(&self, claims: &[ClaimArgs]) -> Result<Vec<ClaimResponse<T>>> {
         self.sender.send(claims).await
     }
 }
 
-/// Returns whether the server has refused the request for good, and executed nothing.
-fn is_refusal(error: &Error) -> bool {
+/// Returns whether the server has rejected the request permanently, and executed nothing.
+fn is_permanent_rejection(error: &Error) -> bool {
     error.effect() == Effect::None && !error.is_transient()
 }
 
 impl<T: Copy> Sender<T> {
     /// Returns `None` if each claim must be sent again separately.
-    async fn send_batch(self: Arc<Self>, claims: Vec<Named>) -> Option<Vec<Result<Told<T>>>> {
+    async fn send_batch(self: Arc<Self>, claims: Vec<ClaimArgs>) -> Option<Vec<Result<ClaimResponse<T>>>> {
         // The callers wait no longer than this.
-        let limit: Duration = self.server.request_timeout();
-        let no_response = |_| Err(Error::no_response(limit).with_server(self.server.name()));
-        match time::timeout(limit, self.send(&claims)).await.unwrap_or_else(no_response) {
-            Ok(told) => Some(told.into_iter().map(Ok).collect()),
+        let timeout = self.server.request_timeout();
+        let no_response = |_| Err(Error::no_response(timeout).with_server(self.server.name()));
+        match time::timeout(timeout, self.send(&claims)).await.unwrap_or_else(no_response) {
+            Ok(responses) => Some(responses.into_iter().map(Ok).collect()),
             // One claim may be the cause. No copy of the batch can still arrive.
-            Err(error) if is_refusal(&error) && claims.len() > 1 => None,
+            Err(error) if is_permanent_rejection(&error) && claims.len() > 1 => None,
             Err(error) => Some(vec![Err(error); claims.len()]),
         }
     }
 
-    async fn send(&self, claims: &[Named]) -> Result<Vec<Told<T>>> {
+    async fn send(&self, claims: &[ClaimArgs]) -> Result<Vec<ClaimResponse<T>>> {
         // Sorted, so that no two statements wait for each other's new rows.
         let mut sorted: Vec<_> = (0..claims.len()).collect();
         sorted.sort_unstable_by_key(|index| &claims[*index].name);
@@ -126,16 +130,16 @@ impl<T: Copy> Sender<T> {
         let owners: Param =
             Param::Texts(sorted.iter().map(|index| (*claims[*index].owner).to_owned()).collect());
         let params: Arc<[Param]> = [names, owners].into_iter().chain(self.ttl.map(Param::Int)).collect();
-        let Response { rows, repeated } = self.server.query(&self.statement, params).await?;
-        let mut told = vec![Told { row: None, repeated }; claims.len()];
+        let Response { rows, resent } = self.server.query(&self.statement, params).await?;
+        let mut responses = vec![ClaimResponse { row: None, resent }; claims.len()];
         for row in rows {
             let number = usize::try_from(row.get::<_, i32>(0)).ok().and_then(|number| number.checked_sub(1));
             let Some(index) = number.and_then(|number| sorted.get(number)) else {
                 let message = "the server's response refers to a lock that was not in the request";
                 return Err(Error::new(ErrorKind::Unexpected, message).with_server(self.server.name()));
             };
-            told[*index].row = Some((self.read)(&row));
+            responses[*index].row = Some((self.parse_row)(&row));
         }
-        Ok(told)
+        Ok(responses)
     }
 }

@@ -64,7 +64,7 @@ pub(crate) struct Connection {
     events: Arc<Events>,
     /// When the last response arrived, in nanoseconds of a [`BootInstant`].
     last_response: AtomicU64,
-    is_silent: AtomicBool,
+    is_unresponsive: AtomicBool,
     is_abandoned: AtomicBool,
 }
 
@@ -96,30 +96,30 @@ impl Events {
 
 impl Connection {
     /// Opens a connection that a task of the current runtime drives. Call [`prepare`](Self::prepare) before using it.
-    pub(crate) async fn open(target: &Target, limit: Duration) -> Result<Self> {
+    pub(crate) async fn open(target: &Target, timeout: Duration) -> Result<Self> {
         let events: Arc<Events> = Arc::default();
-        let receiver: Arc<Events> = Arc::clone(&events);
+        let receiver = Arc::clone(&events);
         Ok(Self {
-            client: target.connect(limit, move |message| receiver.receive(message)).await?,
+            client: target.connect(timeout, move |message| receiver.receive(message)).await?,
             is_idle: Mutex::new(true),
             owns_session: false,
             is_read_only: false,
             events,
             last_response: BootInstant::now().as_nanos().into(),
-            is_silent: AtomicBool::new(false),
+            is_unresponsive: AtomicBool::new(false),
             is_abandoned: AtomicBool::new(false),
         })
     }
 
     /// Checks that the server is a primary, and sets up the session if it belongs to this connection.
     pub(crate) async fn prepare(&mut self, target: &Target, request_timeout: Duration) -> Result<()> {
-        let failed = |error: tokio_postgres::Error| error::of_request(error, &target.server());
+        let to_error = |error: tokio_postgres::Error| error::request_error(error, &target.server());
         let rows: Vec<Row> =
-            self.query(DESCRIBE, &[target.application_name().into()]).await.map_err(failed)?;
+            self.query(DESCRIBE, &[target.application_name().into()]).await.map_err(to_error)?;
         let [is_standby, is_read_only, is_direct]: [bool; 3] =
             std::array::from_fn(|column| rows[0].get(column));
         if is_standby {
-            let message: &str = "the server is a standby, which grants no locks; connect to the primary, or list all \
+            let message = "the server is a standby, which grants no locks; connect to the primary, or list all \
                                  servers in the connection string";
             return Err(Error::new(ErrorKind::Unavailable, message));
         }
@@ -130,11 +130,11 @@ impl Connection {
             //
             // Without a lock timeout, a locked table would look like a dead connection. The locker would open one
             // connection after another, and each would stay on the server until the table is unlocked.
-            let sql: String = format!(
+            let sql = format!(
                 "SET default_transaction_isolation = 'read committed'; SET lock_timeout = {}",
-                (silence_limit(request_timeout) / 2).as_millis()
+                (unresponsive_after(request_timeout) / 2).as_millis()
             );
-            self.client.batch_execute(&sql).await.map_err(failed)?;
+            self.client.batch_execute(&sql).await.map_err(to_error)?;
         }
         Ok(())
     }
@@ -146,7 +146,7 @@ impl Connection {
     pub(crate) async fn query(&self, sql: &str, params: &[Param]) -> Result<Vec<Row>, tokio_postgres::Error> {
         let params: Vec<(&(dyn ToSql + Sync), Type)> = params.iter().map(Param::typed).collect();
         let response = self.send(self.client.query_typed(sql, &params)).await;
-        self.is_silent.store(false, Ordering::Relaxed);
+        self.is_unresponsive.store(false, Ordering::Relaxed);
         self.last_response.fetch_max(BootInstant::now().as_nanos(), Ordering::Relaxed);
         response
     }
@@ -173,13 +173,13 @@ impl Connection {
             // This is a single message, so it cannot be split, and its response follows all earlier ones.
             self.client.batch_execute("").await?;
         }
-        let response: T = request.await?;
+        let response = request.await?;
         *is_idle = true;
         Ok(response)
     }
 
-    /// Counts the commits that succeeded without the confirmation of a synchronous standby, because somebody cancelled
-    /// the wait. The count increases before the response of such a commit arrives.
+    /// Counts the commits that succeeded without the confirmation of a synchronous standby, because the wait was
+    /// cancelled. The count increases before the response of such a commit arrives.
     pub(crate) fn cancelled_standby_waits(&self) -> u64 {
         self.events.cancelled_standby_waits.load(Ordering::SeqCst)
     }
@@ -203,10 +203,10 @@ impl Connection {
         !self.is_abandoned.load(Ordering::Relaxed) && !self.client.is_closed()
     }
 
-    /// Returns whether a request has waited in vain since the last response. The connection may be half-open, or the
-    /// server may only be slow.
-    pub(crate) fn is_silent(&self) -> bool {
-        self.is_silent.load(Ordering::Relaxed)
+    /// Returns whether a request has timed out since the last response. The connection may be half-open, or the server
+    /// may only be slow.
+    pub(crate) fn is_unresponsive(&self) -> bool {
+        self.is_unresponsive.load(Ordering::Relaxed)
     }
 
     /// Makes later requests use another connection.
@@ -216,20 +216,20 @@ impl Connection {
 
     /// Tracks a request whose caller gives up after `timeout`.
     pub(crate) fn track(&self, timeout: Duration) -> InFlight<'_> {
-        InFlight { connection: self, sent: BootInstant::now().as_nanos(), timeout }
+        InFlight { connection: self, sent_at: BootInstant::now().as_nanos(), timeout }
     }
 }
 
-/// Returns how long a connection may stay silent before it is suspected to be dead.
-fn silence_limit(request_timeout: Duration) -> Duration {
+/// Returns how long a connection may go without a response before it is suspected to be dead.
+fn unresponsive_after(request_timeout: Duration) -> Duration {
     (request_timeout / 2).max(Duration::from_millis(250))
 }
 
-/// A request in flight. If its caller gives up after a long silence, the connection is marked as silent, because a
-/// half-open connection does not fail by itself.
+/// A request in flight. If its caller gives up after a long time without any response, the connection is marked as
+/// unresponsive, because a half-open connection does not fail by itself.
 pub(crate) struct InFlight<'a> {
     connection: &'a Connection,
-    sent: u64,
+    sent_at: u64,
     timeout: Duration,
 }
 
@@ -241,10 +241,10 @@ impl InFlight<'_> {
 
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
-        let last: u64 = self.sent.max(self.connection.last_response.load(Ordering::Relaxed));
-        let silence: Duration = Duration::from_nanos(BootInstant::now().as_nanos().saturating_sub(last));
-        if silence >= silence_limit(self.timeout) {
-            self.connection.is_silent.store(true, Ordering::Relaxed);
+        let last: u64 = self.sent_at.max(self.connection.last_response.load(Ordering::Relaxed));
+        let waited = Duration::from_nanos(BootInstant::now().as_nanos().saturating_sub(last));
+        if waited >= unresponsive_after(self.timeout) {
+            self.connection.is_unresponsive.store(true, Ordering::Relaxed);
         }
     }
 }

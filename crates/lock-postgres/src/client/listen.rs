@@ -21,15 +21,14 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(60);
 pub(crate) struct Channel {
     server: Arc<Server>,
     name: String,
-    subscribing: SharedAttempt<()>,
+    subscribe_attempt: SharedAttempt<()>,
 }
 
 impl Channel {
     /// Does not subscribe yet.
     pub(crate) fn new(server: &Arc<Server>, name: String) -> Self {
-        let subscribing: SharedAttempt<()> =
-            SharedAttempt::new(server.connections.runtimes.background().clone());
-        Self { server: Arc::clone(server), name, subscribing }
+        let subscribe_attempt = SharedAttempt::new(server.connections.runtimes.background().clone());
+        Self { server: Arc::clone(server), name, subscribe_attempt }
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -50,11 +49,12 @@ impl Channel {
         receive: fn(&R, Option<&str>),
     ) -> Result<()> {
         let is_done = |main: &Connection, name: &str| main.is_listening(name) || !main.owns_session;
-        let present =
+        let current =
             || self.server.connections.current_main().filter(|main| is_done(main, &self.name)).map(drop);
         let attempt = || {
-            let (server, name): (Arc<Server>, String) = (Arc::clone(&self.server), self.name.clone());
-            let receiver: Weak<R> = Arc::downgrade(receiver);
+            let server = Arc::clone(&self.server);
+            let name = self.name.clone();
+            let receiver = Arc::downgrade(receiver);
             let subscriber = move |payload: Option<&str>| {
                 receiver.upgrade().map_or((), |receiver| receive(&receiver, payload))
             };
@@ -63,14 +63,14 @@ impl Channel {
                 if is_done(&main, &name) {
                     return Ok(());
                 }
-                let limit: Duration = server.request_timeout();
+                let limit = server.request_timeout();
                 let listened = time::timeout(limit, main.listen(&name, Box::new(subscriber))).await;
                 listened
                     .map_err(|_| Error::no_response(limit))?
-                    .map_err(|error| error::of_request(error, server.name()))
+                    .map_err(|error| error::request_error(error, server.name()))
             }
         };
-        let subscribed = time::timeout(POLL_INTERVAL, self.subscribing.run(present, attempt)).await;
+        let subscribed = time::timeout(POLL_INTERVAL, self.subscribe_attempt.run(current, attempt)).await;
         subscribed.unwrap_or_else(|_| Err(Error::no_response(POLL_INTERVAL)))
     }
 }

@@ -1,7 +1,7 @@
 //! Sends statements to the server, and retries those that are safe to retry.
 //!
-//! A delayed copy of a request is rejected because of what it finds in the row of its key (`setup.sql`, `undo.sql`), so
-//! nothing here depends on the order in which connections deliver requests.
+//! The row of a key has all that is needed to reject a delayed request (`setup.sql`, `undo.sql`), so nothing here
+//! depends on the order in which connections deliver requests.
 
 pub(crate) mod batch;
 pub(crate) mod connection;
@@ -24,11 +24,11 @@ use crate::{
         pool::Connections,
         table::Table,
     },
-    error::{self, Fate},
+    error::{self, ErrorClass},
     protocol::statements::{Kind, Statement},
 };
 
-/// How often a request is retried after the server rolled it back because of concurrent transactions.
+/// How many times a request is retried after the server rolled it back because of concurrent transactions.
 const MAX_ROLLBACKS: usize = 20;
 
 /// How many requests other than renewals are in flight on the main connection. The server executes them in order, so
@@ -40,6 +40,7 @@ const PERMITS_BEHIND_POOLER: u32 = 8;
 
 type Outcome = Result<Vec<Row>, tokio_postgres::Error>;
 
+/// A locker's client for its PostgreSQL server.
 pub(crate) struct Server {
     pub(crate) connections: Connections,
     name: String,
@@ -50,7 +51,7 @@ pub(crate) struct Server {
 pub(crate) struct Response {
     pub(crate) rows: Vec<Row>,
     /// Whether the request was sent more than once, and an earlier copy may have been executed too.
-    pub(crate) repeated: bool,
+    pub(crate) resent: bool,
 }
 
 impl Server {
@@ -76,7 +77,7 @@ impl Server {
         if self.table().age_if_outdated().is_some_and(|age| age >= max_age) {
             self.connections.recheck_table().await?;
         }
-        self.table().age_if_outdated().map_or(Ok(()), |_| Err(self.table().too_old_for(feature)))
+        self.table().age_if_outdated().map_or(Ok(()), |_| Err(self.table().outdated_error(feature)))
     }
 
     /// Sends a statement. It is retried after a rollback, which has changed nothing, and once after an unknown outcome,
@@ -89,11 +90,13 @@ impl Server {
         params: impl Into<Arc<[Param]>>,
     ) -> Result<Response> {
         let params: Arc<[Param]> = params.into();
-        let (mut repeated, mut redirected, mut rechecked): (bool, bool, bool) = Default::default();
+        let mut resent = false;
+        let mut redirected = false;
+        let mut rechecked = false;
         let mut rollbacks: usize = 0;
         let mut extra: Option<Arc<Connection>> = self.connections.extra(statement.kind);
         loop {
-            let effect = |error: Error| if repeated { error.with_effect(Effect::Possible) } else { error };
+            let effect = |error: Error| if resent { error.with_effect(Effect::Possible) } else { error };
             extra.take_if(|extra| !extra.is_usable());
             let connection: Arc<Connection> = match &extra {
                 Some(extra) => Arc::clone(extra),
@@ -115,44 +118,45 @@ impl Server {
                 }
             };
             in_flight.finish();
-            let needs_standby: bool = matches!(statement.kind, Kind::Durable | Kind::Renewal);
+            let needs_standby = matches!(statement.kind, Kind::Durable | Kind::Renewal);
             let error: tokio_postgres::Error = match outcome {
                 // The commit may be missing on the standby. A retry writes the row again, and waits again.
                 Ok(_) if needs_standby && connection.cancelled_standby_waits() != cancelled_waits => {
-                    if repeated {
+                    if resent {
                         let message: &str = "the wait for the synchronous standby was cancelled, so the request took \
                                              effect on the primary but may be lost in a failover; check the standby";
                         return Err(Error::new(ErrorKind::Unavailable, message).with_server(&self.name));
                     }
-                    repeated = true;
+                    resent = true;
                     continue;
                 }
-                Ok(rows) => return Ok(Response { rows, repeated }),
+                Ok(rows) => return Ok(Response { rows, resent }),
                 Err(error) => error,
             };
-            match error::fate(&error) {
-                Fate::RolledBack if rollbacks < MAX_ROLLBACKS => rollbacks += 1,
-                Fate::ReadOnly if !redirected => {
+            match error::classify(&error) {
+                ErrorClass::RolledBack if rollbacks < MAX_ROLLBACKS => rollbacks += 1,
+                ErrorClass::ReadOnly if !redirected => {
                     redirected = true;
                     connection.abandon();
                 }
-                Fate::Missing if !rechecked => {
+                ErrorClass::Missing if !rechecked => {
                     rechecked = true;
                     self.connections.recheck_table().await.map_err(effect)?;
                 }
-                Fate::Unknown if !repeated => {
+                ErrorClass::Unknown if !resent => {
                     tracing::debug!(%error, server = self.name, "the connection was interrupted; retrying");
-                    repeated = true;
+                    resent = true;
                     connection.abandon();
                 }
-                _ => return Err(effect(error::of_request(error, &self.name))),
+                _ => return Err(effect(error::request_error(error, &self.name))),
             }
         }
     }
 
     /// Sends a statement whose outcome does not matter, without waiting for it.
     pub(crate) fn send_and_forget(self: &Arc<Self>, statement: &Statement, params: Vec<Param>) {
-        let (server, statement): (Arc<Self>, Statement) = (Arc::clone(self), statement.clone());
+        let server = Arc::clone(self);
+        let statement = statement.clone();
         self.connections.runtimes.background().spawn(async move {
             let _ = time::timeout(server.request_timeout, server.query(&statement, params)).await;
         });
@@ -167,8 +171,9 @@ impl Server {
         params: &Arc<[Param]>,
         permits: u32,
     ) -> Result<Outcome> {
-        let (connection, sql, params) =
-            (Arc::clone(connection), Arc::clone(&statement.text), Arc::clone(params));
+        let connection = Arc::clone(connection);
+        let sql = Arc::clone(&statement.text);
+        let params = Arc::clone(params);
         let limit: Option<Arc<Semaphore>> = (permits > 0).then(|| Arc::clone(&self.in_flight));
         let request = async move {
             let _permit = match &limit {

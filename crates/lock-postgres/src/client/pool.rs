@@ -29,14 +29,14 @@ const MIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const BUSY_REQUESTS: u32 = 100;
 
 /// The shortest time between two attempts to open an extra connection.
-const EXTRA_RETRY: Duration = Duration::from_secs(10);
+const EXTRA_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) struct Connections {
     dialer: Arc<Dialer>,
     pub(crate) runtimes: PerRuntime<Handle>,
     main: Arc<Slot>,
-    dialing_main: SharedAttempt<Arc<Connection>>,
-    rechecking: SharedAttempt<()>,
+    dial_attempt: SharedAttempt<Arc<Connection>>,
+    recheck_attempt: SharedAttempt<()>,
     extra: Extra,
     extra_for_releases: Extra,
 }
@@ -73,8 +73,8 @@ impl Connections {
             dialer: Arc::new(Dialer { table, target, request_timeout }),
             runtimes: PerRuntime::new(background),
             main: Arc::default(),
-            dialing_main: SharedAttempt::new(background.clone()),
-            rechecking: SharedAttempt::new(background.clone()),
+            dial_attempt: SharedAttempt::new(background.clone()),
+            recheck_attempt: SharedAttempt::new(background.clone()),
             extra: Extra::default(),
             extra_for_releases: Extra::default(),
         }
@@ -86,10 +86,10 @@ impl Connections {
 
     /// Checks the lock table again, because a response suggests that it has changed.
     pub(crate) async fn recheck_table(&self) -> Result<()> {
-        let (dialer, connection): (Arc<Dialer>, Arc<Connection>) =
-            (Arc::clone(&self.dialer), self.main_or_fallback().await?);
-        let check = || async move { dialer.bounded(dialer.table.check(&connection)).await };
-        self.rechecking.run(|| None, check).await
+        let dialer = Arc::clone(&self.dialer);
+        let connection: Arc<Connection> = self.main_or_fallback().await?;
+        let check = || async move { dialer.check_with_timeout(dialer.table.check(&connection)).await };
+        self.recheck_attempt.run(|| None, check).await
     }
 
     /// Returns the main connection if it is open and responsive.
@@ -100,15 +100,18 @@ impl Connections {
     /// Returns the main connection, and opens it if necessary. The attempt continues if the caller gives up.
     pub(crate) async fn main(&self) -> Result<Arc<Connection>> {
         let dial = || Arc::clone(&self.dialer).dial_into(Arc::clone(&self.main));
-        self.dialing_main.run(|| self.main.get(), dial).await
+        self.dial_attempt.run(|| self.main.get(), dial).await
     }
 
     /// As [`main`](Self::main). If no new connection can be opened, for example because the server has no free slot,
-    /// this falls back to an extra connection, or to a main connection that has been silent.
+    /// this falls back to an extra connection, or to a main connection that has been unresponsive.
     pub(crate) async fn main_or_fallback(&self) -> Result<Arc<Connection>> {
-        self.main().await.or_else(|error: Error| {
+        self.main().await.or_else(|error| {
             let extra = self.extra.slot.get().or_else(|| self.extra_for_releases.slot.get());
-            extra.or_else(|| self.main.get_even_if_silent()).filter(|_| error.is_transient()).ok_or(error)
+            extra
+                .or_else(|| self.main.get_even_if_unresponsive())
+                .filter(|_| error.is_transient())
+                .ok_or(error)
         })
     }
 
@@ -119,9 +122,9 @@ impl Connections {
         let extra: &Extra = if kind == Kind::Release { &self.extra_for_releases } else { &self.extra };
         let connection: Option<Arc<Connection>> = extra.slot.get();
         if connection.is_none() && extra.demand.lock().count(Instant::now()) {
-            let dialing = Arc::clone(&self.dialer).dial_into(Arc::clone(&extra.slot));
+            let dial = Arc::clone(&self.dialer).dial_into(Arc::clone(&extra.slot));
             tokio::spawn(async move {
-                if let Err(error) = dialing.await {
+                if let Err(error) = dial.await {
                     tracing::debug!(%error, "cannot open an extra connection; requests use the main connection");
                 }
             });
@@ -136,8 +139,8 @@ impl Dialer {
     }
 
     async fn dial_into(self: Arc<Self>, slot: Arc<Slot>) -> Result<Arc<Connection>> {
-        let mut connection: Connection = Connection::open(&self.target, self.timeout()).await?;
-        self.bounded(async {
+        let mut connection = Connection::open(&self.target, self.timeout()).await?;
+        self.check_with_timeout(async {
             connection.prepare(&self.target, self.request_timeout).await?;
             self.table.check(&connection).await
         })
@@ -145,8 +148,8 @@ impl Dialer {
         Ok(Arc::clone(slot.0.lock().insert(Arc::new(connection))))
     }
 
-    async fn bounded(&self, check: impl Future<Output = Result<()>>) -> Result<()> {
-        let checked: Result<()> = time::timeout(self.timeout(), check).await.unwrap_or_else(|_| {
+    async fn check_with_timeout(&self, check: impl Future<Output = Result<()>>) -> Result<()> {
+        let result: Result<()> = time::timeout(self.timeout(), check).await.unwrap_or_else(|_| {
             let message: String = format!(
                 "checking the lock table took more than {:?}; the server or the connection pool may be overloaded, or \
                  another transaction may have locked the table",
@@ -154,16 +157,16 @@ impl Dialer {
             );
             Err(Error::new(ErrorKind::Unavailable, message))
         });
-        checked.map_err(|error: Error| error.with_server(&self.target.server()).without_effect())
+        result.map_err(|error| error.with_server(&self.target.server()).without_effect())
     }
 }
 
 impl Slot {
     fn get(&self) -> Option<Arc<Connection>> {
-        self.get_even_if_silent().filter(|connection| !connection.is_silent())
+        self.get_even_if_unresponsive().filter(|connection| !connection.is_unresponsive())
     }
 
-    fn get_even_if_silent(&self) -> Option<Arc<Connection>> {
+    fn get_even_if_unresponsive(&self) -> Option<Arc<Connection>> {
         let mut connection = self.0.lock();
         connection.take_if(|connection| !connection.is_usable());
         connection.clone()
@@ -174,11 +177,12 @@ impl Demand {
     /// Counts a request, and returns whether to open the connection now.
     fn count(&mut self, now: Instant) -> bool {
         if self.since.is_none_or(|since| now - since > Duration::from_secs(1)) {
-            (self.since, self.requests) = (Some(now), 0);
+            self.since = Some(now);
+            self.requests = 0;
         }
         self.requests += 1;
-        let is_due: bool =
-            self.requests >= BUSY_REQUESTS && self.last_attempt.is_none_or(|last| now - last > EXTRA_RETRY);
+        let is_due = self.requests >= BUSY_REQUESTS
+            && self.last_attempt.is_none_or(|last| now - last > EXTRA_RETRY_INTERVAL);
         if is_due {
             self.last_attempt = Some(now);
         }

@@ -1,4 +1,4 @@
-//! Checks the lock table, installs it, and notices when it has lost its data.
+//! Checks the lock table, installs it, and detects data loss.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -12,11 +12,11 @@ use tokio_postgres::{Row, error::SqlState};
 use crate::{
     client::connection::Connection,
     config::connect::warn_once,
-    error::{self, Fate},
+    error::{self, ErrorClass},
     protocol::statements::{FUNCTIONS, expand, pause_sql, setup_sql},
 };
 
-/// How often a check starts again because the table changed under it, or a concurrent setup made it fail.
+/// How many times a check is attempted if the table changes during it, or a concurrent setup makes it fail.
 const MAX_ATTEMPTS: usize = 5;
 
 /// The first version of `lock_acquire` that reports the id of the table.
@@ -28,7 +28,7 @@ const FIRST_WITH_RELIABLE_FENCE: i32 = 4;
 /// The first version with queues, shared locks and semaphore queues.
 const FIRST_WITH_QUEUES: i32 = 5;
 
-/// The first version of `lock_fence` that notices when the table was rewritten or replaced.
+/// The first version of `lock_fence` that detects when the table was rewritten or replaced.
 const FIRST_WITH_REWRITE_CHECK: i32 = 6;
 
 /// Reads the bookkeeping rows: the format version, the version of the functions, the table's id as `lock_acquire`
@@ -38,7 +38,7 @@ const BOOKKEEPING: &str = "SELECT version.record, version.ttl, state.token + tab
     LEFT JOIN public.lock_lease AS version ON version.name = '' \
     LEFT JOIN public.lock_lease AS state ON state.name = '%table'";
 
-/// Changes nothing, but fails if the role lacks a permission.
+/// Changes nothing, but fails if the role is missing a permission.
 const PROBE: &str = "SELECT public.lock_release('{}', '{}')";
 
 /// Whether a locker creates and upgrades the table.
@@ -71,12 +71,12 @@ struct Incarnation {
     functions: Option<i32>,
     /// Whether the functions have queues, and the role is allowed to call `lock_wait`.
     has_queue: bool,
-    checked: Instant,
+    checked_at: Instant,
 }
 
 impl Incarnation {
-    fn continues(self, earlier: Self) -> bool {
-        self.oid == earlier.oid && (earlier.id.is_none() || self.id == earlier.id)
+    fn is_same_as(self, previous: Self) -> bool {
+        self.oid == previous.oid && (previous.id.is_none() || self.id == previous.id)
     }
 }
 
@@ -96,8 +96,15 @@ impl State {
 
 impl Table {
     pub(crate) fn new(server: String, schema: &str, setup: Setup, ttl: Duration) -> Self {
-        let (seen, has_acquired, has_warned_of_functions) = Default::default();
-        Self { server, schema: schema.to_owned(), setup, ttl, seen, has_acquired, has_warned_of_functions }
+        Self {
+            server,
+            schema: schema.to_owned(),
+            setup,
+            ttl,
+            seen: Mutex::new(None),
+            has_acquired: AtomicBool::new(false),
+            has_warned_of_functions: AtomicBool::new(false),
+        }
     }
 
     /// Returns whether any check has found the table.
@@ -110,26 +117,26 @@ impl Table {
         self.seen.lock().is_some_and(|seen| seen.has_queue)
     }
 
-    /// Returns the time since the last check, if that check found functions that lack features.
+    /// Returns the time since the last check, if that check found functions that don't support all features.
     pub(crate) fn age_if_outdated(&self) -> Option<Duration> {
         self.seen
             .lock()
             .filter(|seen| seen.functions < Some(FIRST_WITH_QUEUES))
-            .map(|seen| seen.checked.elapsed())
+            .map(|seen| seen.checked_at.elapsed())
     }
 
     /// Returns the error for a `feature` that the outdated functions don't have.
-    pub(crate) fn too_old_for(&self, feature: &str) -> Error {
+    pub(crate) fn outdated_error(&self, feature: &str) -> Error {
         let schema: &str = &self.schema;
-        let message: String = format!(
+        let message = format!(
             "the lock functions in schema {schema:?} are too old for {feature}; ask their owner to run the SQL from \
              `lockctl sql --schema {schema}` or `lock_postgres::setup_sql`"
         );
         Error::new(ErrorKind::Unsupported, message).with_server(&self.server).without_effect()
     }
 
-    /// Notes that the locker sends an acquire. Returns a test of whether the id in a grant is that of the table as it
-    /// has been checked until now.
+    /// Records that the locker is sending an acquire. Returns a predicate for whether the table id in a grant belongs
+    /// to the table that was last checked before this call.
     pub(crate) fn begin_acquire(&self) -> impl Fn(Option<i64>) -> bool + use<> {
         self.has_acquired.store(true, Ordering::Relaxed);
         let seen: Option<Incarnation> = *self.seen.lock();
@@ -144,38 +151,37 @@ impl Table {
     /// still be working. This then pauses grants for all clients.
     pub(crate) async fn check(&self, connection: &Connection) -> Result<()> {
         if self.setup == Setup::Automatic && connection.is_read_only {
-            let message: &str =
-                "this user's transactions are read-only; turn off default_transaction_read_only";
+            let message = "this user's transactions are read-only; turn off default_transaction_read_only";
             return Err(Error::new(ErrorKind::UnsafeConfig, message));
         }
-        let mut last: Option<tokio_postgres::Error> = None;
+        let mut last_error: Option<tokio_postgres::Error> = None;
         for _ in 0..MAX_ATTEMPTS {
             // Functions that refer to a missing table have been moved from another schema.
-            let is_broken: bool = last.as_ref().and_then(|error| error.code()).is_some_and(error::is_missing);
+            let is_broken = last_error.as_ref().and_then(|error| error.code()).is_some_and(error::is_missing);
             match self.check_once(connection, is_broken).await {
                 Ok(()) => return Ok(()),
                 Err(Failure::Permanent(error)) => return Err(error),
-                Err(Failure::Request(error)) if is_race(&error) => last = Some(error),
-                Err(Failure::Request(error)) => return Err(error::of_request(error, &self.server)),
+                Err(Failure::Request(error)) if is_race(&error) => last_error = Some(error),
+                Err(Failure::Request(error)) => return Err(error::request_error(error, &self.server)),
             }
         }
-        let message: String = format!(
+        let message = format!(
             "cannot check the lock table in schema {:?}; another session may be changing or \
              locking it, so try again",
             self.schema
         );
-        Err(Error::new(ErrorKind::Unavailable, message).with_source(last.expect("an attempt failed")))
+        Err(Error::new(ErrorKind::Unavailable, message).with_source(last_error.expect("an attempt failed")))
     }
 
     async fn check_once(&self, connection: &Connection, is_broken: bool) -> Result<(), Failure> {
         // A locker that only monitors the locks must not write.
-        let may_pause: bool = self.setup == Setup::Automatic || self.has_acquired.load(Ordering::Relaxed);
-        let earlier: Option<Incarnation> = self.seen.lock().filter(|_| may_pause);
+        let may_pause = self.setup == Setup::Automatic || self.has_acquired.load(Ordering::Relaxed);
+        let previous: Option<Incarnation> = self.seen.lock().filter(|_| may_pause);
         let mut state: State = self.read(connection).await?;
-        let is_lost: bool =
-            earlier.is_some_and(|earlier| !state.table.is_some_and(|table| table.continues(earlier)));
+        let is_lost =
+            previous.is_some_and(|previous| !state.table.is_some_and(|table| table.is_same_as(previous)));
         let pause: String = if is_lost { pause_sql(&self.schema, self.ttl) } else { String::new() };
-        let mut is_installed: bool = false;
+        let mut is_installed = false;
         if self.setup == Setup::Automatic && (is_broken || state.functions() < Some(FUNCTIONS)) {
             is_installed = self.install(connection, &state, &pause).await?;
         }
@@ -200,7 +206,7 @@ impl Table {
             [("has_fsync", "set fsync to on"), ("is_logged", "alter the table lock_lease with SET LOGGED")]
         {
             if !catalog.get::<_, bool>(column) {
-                let message: String = format!(
+                let message = format!(
                     "the lock table in schema {:?} is not durable, so a key could have two holders after a crash; \
                      {advice}",
                     self.schema
@@ -239,15 +245,22 @@ impl Table {
             None => {}
         }
         let pause_ms: Option<u64> = row.get::<_, Option<i64>>(3).and_then(|ms| u64::try_from(ms).ok());
-        let newest: i32 = if catalog.get("has_newest_functions") { i32::MAX } else { FIRST_WITH_QUEUES - 1 };
+        let max_version: i32 =
+            if catalog.get("has_newest_functions") { i32::MAX } else { FIRST_WITH_QUEUES - 1 };
         let functions: Option<i32> = row
             .get::<_, Option<i32>>(1)
             .filter(|_| catalog.get("has_functions"))
-            .map(|version| version.min(newest));
+            .map(|version| version.min(max_version));
         let has_queue: bool = functions >= Some(FIRST_WITH_QUEUES) && catalog.get("may_queue");
         Ok(State {
             has_schema: true,
-            table: Some(Incarnation { oid, id: row.get(2), functions, has_queue, checked: Instant::now() }),
+            table: Some(Incarnation {
+                oid,
+                id: row.get(2),
+                functions,
+                has_queue,
+                checked_at: Instant::now(),
+            }),
             pause: pause_ms.filter(|ms| *ms > 0).map(Duration::from_millis),
         })
     }
@@ -266,12 +279,12 @@ impl Table {
             }
             return Ok(true);
         };
-        let is_denied: bool = error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE);
-        let lacks_schema: bool = !state.has_schema && error.code() == Some(&SqlState::INVALID_SCHEMA_NAME);
-        let advice: String = format!(
+        let is_denied = error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE);
+        let is_schema_missing = !state.has_schema && error.code() == Some(&SqlState::INVALID_SCHEMA_NAME);
+        let advice = format!(
             "ask an administrator to run the SQL from `lockctl sql --schema {schema}` or `lock_postgres::setup_sql`"
         );
-        let (kind, message): (ErrorKind, String) = match state.table {
+        let (kind, message) = match state.table {
             _ if is_denied && state.functions().is_some() => return Ok(false),
             // An event trigger that forbids DDL can raise any error. All features work without this upgrade.
             _ if state.functions() == Some(FIRST_WITH_QUEUES)
@@ -281,11 +294,11 @@ impl Table {
                 return Ok(false);
             }
             // This is transient while a migration tool recreates the schema.
-            _ if lacks_schema && schema == "public" => (
+            _ if is_schema_missing && schema == "public" => (
                 ErrorKind::Unavailable,
                 "schema \"public\" does not exist; create it, or set schema=locks".to_owned(),
             ),
-            _ if lacks_schema => (
+            _ if is_schema_missing => (
                 ErrorKind::Auth,
                 format!(
                     "schema {schema:?} does not exist, and this user isn't allowed to create it; {advice}"
@@ -310,7 +323,8 @@ impl Table {
     }
 
     fn warn(&self, state: &State, is_lost: bool) {
-        let (server, schema): (&str, &str) = (&self.server, &self.schema);
+        let server: &str = &self.server;
+        let schema: &str = &self.schema;
         if let Some(version @ ..FIRST_WITH_REWRITE_CHECK) = state.functions()
             && !self.has_warned_of_functions.swap(true, Ordering::Relaxed)
         {
@@ -321,7 +335,7 @@ impl Table {
                  overlap{when}; ask their owner to run the SQL from `lockctl sql --schema {schema}`"
             );
         }
-        let consequence: String = match state.pause {
+        let consequence = match state.pause {
             Some(pause) if is_lost || !self.was_seen() => {
                 format!(
                     "no lock is granted for {pause:.1?}, so that the leases of its last holders can expire"
@@ -364,6 +378,6 @@ fn is_race(error: &tokio_postgres::Error) -> bool {
         SqlState::DUPLICATE_FUNCTION,
         SqlState::INTERNAL_ERROR,
     ];
-    error::fate(error) == Fate::RolledBack
+    error::classify(error) == ErrorClass::RolledBack
         || error.code().is_some_and(|code| error::is_missing(code) || DUPLICATES.contains(code))
 }

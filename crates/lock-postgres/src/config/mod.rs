@@ -20,7 +20,7 @@ const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b
 ///
 /// A target that is created from a `Config` doesn't use environment variables or the files in the home directory.
 /// `SslMode::Require` in a `Config` verifies the server's certificate and host name against the system's root
-/// certificates, because a `Config` has no other way to ask for that.
+/// certificates, because a `Config` has no other way to request that.
 ///
 /// # Examples
 ///
@@ -52,7 +52,7 @@ impl Target {
     /// [`InvalidInput`](lock_core::ErrorKind::InvalidInput) if the string is malformed, or if a parameter is unknown,
     /// unsupported or has an invalid value. The message never contains the password.
     pub fn url(url: &str) -> Result<Self> {
-        Ok(Self::new(Settings::parse(url, AmbiguousAt::InDatabase, &Environment::of_process())?))
+        Ok(Self::new(Settings::parse(url, AmbiguousAt::InDatabase, &Environment::from_process())?))
     }
 
     /// Like [`url`](Self::url), for `lock-any`: in `user:a@b/c@d`, the password is `a@b/c`, as for its other backends.
@@ -63,7 +63,7 @@ impl Target {
     #[doc(hidden)]
     pub fn from_address(address: &str, password: Option<&str>) -> Result<Self> {
         let target =
-            Self::new(Settings::parse(address, AmbiguousAt::InPassword, &Environment::of_process())?);
+            Self::new(Settings::parse(address, AmbiguousAt::InPassword, &Environment::from_process())?);
         match password {
             Some(_) if target.has_password() => {
                 Err(invalid("there are two passwords; remove the one in the connection string"))
@@ -86,7 +86,7 @@ impl Target {
     /// Sets the password, replacing any from the connection string or the environment. It needs no escaping.
     #[must_use]
     pub fn with_password(self, password: impl AsRef<[u8]>) -> Self {
-        let mut settings: Settings = self.dialer.settings.clone();
+        let mut settings = self.dialer.settings.clone();
         settings.config.password(password);
         settings.has_own_password = true;
         Self { dialer: Arc::new(Dialer::new(settings)), ..self }
@@ -119,7 +119,7 @@ impl Target {
             true => format!("{}:{}", utf8_percent_encode(&endpoint.name(), RESERVED), endpoint.port),
             false => endpoint.to_string().replace('%', "%25").replace('/', "%2F"),
         });
-        let mut address: String = format!("postgres://{}", hosts.collect::<Vec<String>>().join(","));
+        let mut address = format!("postgres://{}", hosts.collect::<Vec<String>>().join(","));
         if let Some(database) = settings.config.get_dbname() {
             address += &format!("/{}", utf8_percent_encode(database, RESERVED));
         }
@@ -147,27 +147,27 @@ impl Target {
         self.dialer.settings.config.get_application_name().unwrap_or_default()
     }
 
-    /// Returns whether a connection keeps its server session, if the connection string says so.
+    /// Returns whether a connection keeps its server session, if the connection string specifies that.
     pub(crate) fn owns_session(&self) -> Option<bool> {
         self.dialer.settings.owns_session
     }
 
     /// Opens a connection, and spawns its task on the current runtime. With several hosts, connects to the primary.
     ///
-    /// Each host gets `connect_timeout`, or `limit` if that isn't set, for everything from the DNS lookup to the login.
-    /// `limit` is also the default for `tcp_user_timeout`. `hear` receives every notice and notification of the
-    /// returned connection in order, and then `None` when the connection ends.
+    /// Each host gets `connect_timeout`, or `default_timeout` if that isn't set, for everything from the DNS lookup to
+    /// authentication. `default_timeout` also applies to `tcp_user_timeout`. `on_message` receives every asynchronous
+    /// message of the returned connection in order, and then `None` when the connection closes.
     pub(crate) async fn connect(
         &self,
-        limit: Duration,
-        hear: impl Fn(Option<AsyncMessage>) + Send + 'static,
+        default_timeout: Duration,
+        on_message: impl Fn(Option<AsyncMessage>) + Send + 'static,
     ) -> Result<Client> {
         if self.dialer.settings.has_search_path && self.schema.is_none() {
-            let message: &str = "the search path does not affect the lock table, which is in the schema `public`; add \
+            let message = "the search path does not affect the lock table, which is in the schema `public`; add \
                                  the parameter schema=public to silence this warning";
             warn_once(&self.server(), message);
         }
-        self.dialer.connect(limit, hear).await
+        self.dialer.connect(default_timeout, on_message).await
     }
 }
 

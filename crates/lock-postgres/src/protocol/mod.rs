@@ -1,4 +1,4 @@
-//! The format of what is stored and sent.
+//! What is stored and sent: row names, queue entries and SQL statements.
 
 pub(crate) mod names;
 pub(crate) mod queue_entry;

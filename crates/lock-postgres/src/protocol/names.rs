@@ -1,16 +1,20 @@
-//! How keys are named in the table, and where the table is.
+//! Maps keys to row names, and qualifies SQL with the schema of the lock table.
 
 use lock_core::{Error, ErrorKind, Key, Result, backend::Semaphore};
 
-/// Names longer than this are shortened: an index takes no more than about 2,700 bytes.
-const LONGEST: usize = 1000;
+/// Names longer than this are shortened, because an index entry is limited to about 2,700 bytes.
+const MAX_NAME_LEN: usize = 1000;
 
 /// How many characters of a long name are kept.
-const KEPT: usize = 60;
+const HEAD_CHARS: usize = 60;
 
-/// How the name of a locker's notification channel starts. The channels of older versions start differently.
+/// The prefix of a locker's notification channel. The channels of older versions have a different one.
 pub(crate) const INBOX_PREFIX: &str = "lock_inbox_";
 
+/// The prefix of the rows that store client info.
+const CLIENT_INFO_PREFIX: &str = "%card:";
+
+/// A validated key prefix, which starts the row name of each of a locker's keys.
 #[derive(Clone, Debug)]
 pub(crate) struct Prefix(String);
 
@@ -29,21 +33,21 @@ impl Prefix {
         Err(Error::new(ErrorKind::InvalidInput, message).without_effect())
     }
 
-    /// Returns the name of `key`, as the function `lock_fence` in `setup.sql` makes it too.
+    /// Returns the row name of `key`. `lock_fence` in `setup.sql` must compute the same name.
     pub(crate) fn name(&self, key: &Key) -> String {
         let key = key.as_str();
         let mut name = String::with_capacity(self.0.len() + 1 + key.len());
         name.extend([&self.0, ":"]);
         if key.contains(['%', '\0']) {
-            // PostgreSQL takes no NUL in a text.
+            // PostgreSQL doesn't allow NUL in text values.
             name.push_str(&key.replace('%', "%25").replace('\0', "%00"));
         } else {
             name.push_str(key);
         }
-        if name.len() <= LONGEST {
+        if name.len() <= MAX_NAME_LEN {
             return name;
         }
-        let mut short: String = name.chars().take(KEPT).collect();
+        let mut short: String = name.chars().take(HEAD_CHARS).collect();
         // No other name has these two characters in a row.
         short.push_str("%~");
         for byte in hmac_sha256::Hash::hash(name.as_bytes()) {
@@ -52,14 +56,14 @@ impl Prefix {
         short
     }
 
-    /// Returns the text that the names of all permits start with, unless some of them are shortened.
+    /// Returns the common prefix of the names of all permits, unless some of them are shortened.
     pub(crate) fn stem(&self, semaphore: &Semaphore) -> Option<String> {
-        let last: String = self.name(&semaphore.key(semaphore.count() - 1));
+        let last = self.name(&semaphore.key(semaphore.count() - 1));
         (!is_shortened(&last)).then(|| stem(&last).to_owned())
     }
 
-    /// Returns a text that the names of all keys that start with `prefix` start with.
-    pub(crate) fn start(&self, prefix: &str) -> String {
+    /// Returns the name prefix to scan for the keys that start with `prefix`.
+    pub(crate) fn scan_prefix(&self, prefix: &str) -> String {
         format!("{}:{}", self.0, prefix.split(['%', '\0']).next().unwrap_or_default())
     }
 
@@ -68,7 +72,7 @@ impl Prefix {
         Some(format!("{}:{}", self.0, key.as_str())).filter(|name| is_shortened(name))
     }
 
-    /// Returns the key of `name`. A name that was shortened stands for its key.
+    /// Returns the key of `name`. A long key can't be recovered, so its shortened form is returned instead.
     pub(crate) fn key(&self, name: &str) -> Option<Key> {
         let encoded = name.strip_prefix(&self.0)?.strip_prefix(':')?;
         Key::from_percent_encoded(encoded).or_else(|| Key::new(encoded).ok())
@@ -76,7 +80,8 @@ impl Prefix {
 }
 
 fn is_shortened(name: &str) -> bool {
-    name.rsplit_once("%~").is_some_and(|(kept, digest)| kept.chars().count() == KEPT && digest.len() == 64)
+    name.rsplit_once("%~")
+        .is_some_and(|(head, digest)| head.chars().count() == HEAD_CHARS && digest.len() == 64)
 }
 
 /// Returns the name of a permit without its index.
@@ -84,15 +89,17 @@ pub(crate) fn stem(name: &str) -> &str {
     name.trim_end_matches(|character: char| character.is_ascii_digit())
 }
 
-/// Returns the name under which the last eviction from the key of this name is kept. No key's name begins so.
+/// Returns the name of the row that stores the last eviction from the lock `name`. No lock's name starts with `%`.
 pub(crate) fn eviction(name: &str) -> String {
     format!("%evicted:{name}")
 }
 
-pub(crate) fn card(process: &str) -> String {
-    format!("%card:{process}")
+/// Returns the name of the row that stores the client info of `process`.
+pub(crate) fn client_info(process: &str) -> String {
+    format!("{CLIENT_INFO_PREFIX}{process}")
 }
 
+/// Replaces the word `public` in `statement` with the quoted name of `schema`.
 pub(crate) fn in_schema(statement: &str, schema: &str) -> String {
     if schema == "public" {
         return statement.to_owned();
@@ -101,12 +108,12 @@ pub(crate) fn in_schema(statement: &str, schema: &str) -> String {
     for character in schema.chars() {
         match character {
             '"' => quoted.push_str("\"\""),
-            // Line breaks would end a comment, and `$lock$` a function.
+            // A line break would terminate a comment, and `$lock$` would terminate a function body.
             '\\' | '$' | '\0'..='\x1f' => quoted.push_str(&format!("\\{:04X}", u32::from(character))),
             _ => quoted.push(character),
         }
     }
-    // Most names need no escapes, and people read the SQL.
-    let plain = if quoted.contains('\\') { 0 } else { 2 };
-    statement.replace("public", &format!("{}\"", &quoted[plain..]))
+    // Omit the `U&` if there are no escapes, as in most names, because administrators read this SQL.
+    let skip = if quoted.contains('\\') { 0 } else { 2 };
+    statement.replace("public", &format!("{}\"", &quoted[skip..]))
 }

@@ -10,7 +10,7 @@ use crate::protocol::names::INBOX_PREFIX;
 /// The name and the expansion of each placeholder. `#1` and `#2` are its arguments, which can't contain parentheses. An
 /// expansion can use the placeholders after it.
 const PLACEHOLDERS: [(&str, &str); 12] = [
-    // A session never conflicts with its own advisory locks, so it has to look for its own channels.
+    // A session never conflicts with its own advisory locks, so it has to check its own channels separately.
     ("is_alive", "is_alive_elsewhere(#1) OR channel_of(#1) IN (SELECT pg_listening_channels())"),
     // A polling waiter refreshes its entry every five seconds. Older clients take no advisory lock, so they always
     // count as alive.
@@ -39,19 +39,19 @@ const PLACEHOLDERS: [(&str, &str); 12] = [
 
 /// Replaces the placeholders for entries in `sql`.
 pub(crate) fn expand(sql: &str) -> String {
-    let mut sql: String = sql.to_owned();
+    let mut sql = sql.to_owned();
     for (name, expansion) in PLACEHOLDERS {
-        let (call, mut from): (String, usize) = (format!("{name}("), 0);
+        let call = format!("{name}(");
+        let mut from: usize = 0;
         while let Some(start) = sql[from..].find(&call).map(|offset| from + offset) {
             from = start + call.len();
             // The end of a longer name, such as `clock_timestamp`.
             if sql[..start].ends_with(|character: char| character.is_alphanumeric() || character == '_') {
                 continue;
             }
-            let end: usize = from + sql[from..].find(')').expect("the parenthesis is closed");
-            let (first, second): (&str, &str) =
-                sql[from..end].split_once(", ").unwrap_or((&sql[from..end], ""));
-            let expanded: String = format!("({})", expansion.replace("#1", first).replace("#2", second));
+            let end = from + sql[from..].find(')').expect("the parenthesis is closed");
+            let (first, second) = sql[from..end].split_once(", ").unwrap_or((&sql[from..end], ""));
+            let expanded = format!("({})", expansion.replace("#1", first).replace("#2", second));
             sql.replace_range(start..=end, &expanded);
             from = start;
         }
@@ -62,8 +62,8 @@ pub(crate) fn expand(sql: &str) -> String {
 /// Returns the part of an entry that describes the locker. `direct_ttl` is the TTL with which a release may grant it a
 /// key.
 pub(crate) fn address(inbox: u64, is_reader: bool, listens: bool, direct_ttl: Option<Duration>) -> String {
-    let kind: char = if is_reader { 'r' } else { 'w' };
-    let kind: char = if listens { kind } else { kind.to_ascii_uppercase() };
+    let kind = if is_reader { 'r' } else { 'w' };
+    let kind = if listens { kind } else { kind.to_ascii_uppercase() };
     let ttl: Duration = direct_ttl.filter(|_| listens && !is_reader).unwrap_or_default();
     format!("{inbox:016x}{kind}{:07x}", ttl.as_millis())
 }

@@ -1,10 +1,13 @@
-//! The SQL that the lock sends, and the placeholders that the files in `sql/` may use.
+//! The SQL statements of this backend, and the placeholders that the files in `sql/` may use.
 
 use std::{sync::Arc, time::Duration};
 
 use crate::protocol::{names::in_schema, queue_entry};
 
-/// The version of the functions in `setup.sql`. Raise it with every change to them, so that clients replace old ones.
+/// The version of the functions in `setup*.sql`. Clients replace functions that have a lower version.
+///
+/// Raise it when their behavior changes, but not for new comments or an equivalent rewrite. Every database would then
+/// count as outdated, and many roles aren't allowed to upgrade the functions.
 pub(crate) const FUNCTIONS: i32 = 6;
 
 /// Expands `durably()`. The commit waits for the disk, even if the role's other transactions do not, and any setting
@@ -22,7 +25,7 @@ const LAZILY: &str = "set_config('synchronous_commit', 'off', true)";
 const TABLE_OID: &str = "pg_typeof(NULL::public.lock_lease)::oid::bigint";
 
 /// Expands `create_schema();`. `CREATE SCHEMA IF NOT EXISTS` needs a permission on the database even if the schema
-/// exists. If the schema is really missing, the next statement fails and says so.
+/// exists. If the schema is really missing, the next statement fails and reports that.
 const CREATE_SCHEMA: &str =
     "BEGIN CREATE SCHEMA IF NOT EXISTS public; EXCEPTION WHEN insufficient_privilege THEN NULL; END;";
 
@@ -51,7 +54,7 @@ pub(crate) struct Statement {
     pub(crate) kind: Kind,
 }
 
-/// What decides how a statement is sent.
+/// The kind of a statement, which determines how it is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// A read, or a write that a crash or a failover is allowed to lose.
@@ -84,8 +87,8 @@ pub(crate) struct Statements {
     pub(crate) undo: Statement,
     pub(crate) wait: Statement,
     pub(crate) stop_waiting: Statement,
-    pub(crate) hand_on: Statement,
-    pub(crate) clear: Statement,
+    pub(crate) notify_next: Statement,
+    pub(crate) sweep: Statement,
     pub(crate) verify: Statement,
     pub(crate) write_record: Statement,
     pub(crate) read_record: Statement,
@@ -96,75 +99,81 @@ pub(crate) struct Statements {
     pub(crate) permit_waiters: Statement,
     pub(crate) fences: Statement,
     pub(crate) evict: Statement,
-    pub(crate) keep: Statement,
-    pub(crate) read_kept: Statement,
+    pub(crate) put_info: Statement,
+    pub(crate) read_info: Statement,
 }
 
 impl Statements {
     pub(crate) fn new(schema: &str) -> Self {
-        let of = |kind: Kind, sql: &str| Statement { text: expand(sql, schema).into(), kind };
+        let statement = |kind: Kind, sql: &str| Statement { text: expand(sql, schema).into(), kind };
         Self {
-            acquire: of(Kind::Durable, "SELECT * FROM public.lock_acquire($1, $2, $3)"),
-            try_acquire: of(
+            acquire: statement(Kind::Durable, "SELECT * FROM public.lock_acquire($1, $2, $3)"),
+            try_acquire: statement(
                 Kind::Durable,
                 "SELECT * FROM public.lock_acquire($1, $2, $3) not_a_waiting_writer()",
             ),
-            queue: of(
+            queue: statement(
                 Kind::Durable,
                 "SELECT * FROM public.lock_wait($1, $2, $3, address()) not_a_waiting_writer()",
             ),
-            confirm_grant: of(Kind::Plain, include_str!("../../sql/confirm_grant.sql")),
-            renew: of(Kind::Renewal, include_str!("../../sql/renew.sql")),
-            release: of(Kind::Release, "SELECT public.lock_release($1, $2)"),
-            acquire_shared: of(
+            confirm_grant: statement(Kind::Plain, include_str!("../../sql/confirm_grant.sql")),
+            renew: statement(Kind::Renewal, include_str!("../../sql/renew.sql")),
+            release: statement(Kind::Release, "SELECT public.lock_release($1, $2)"),
+            acquire_shared: statement(
                 Kind::Plain,
                 "SELECT * FROM public.lock_acquire_shared($1, $2, $3) not_a_waiting_writer()",
             ),
-            confirm_shared: of(Kind::Durable, include_str!("../../sql/confirm_shared.sql")),
-            renew_shared: of(
+            confirm_shared: statement(Kind::Durable, include_str!("../../sql/confirm_shared.sql")),
+            renew_shared: statement(
                 Kind::Renewal,
                 "SELECT number, (SELECT token FROM public.lock_lease WHERE name = ($1::text[])[number]) \
                  FROM public.lock_renew_shared($1, $2, $3) AS number",
             ),
-            release_shared: of(Kind::Release, "SELECT public.lock_release_shared($1, $2)"),
-            verify_shared: of(
+            release_shared: statement(Kind::Release, "SELECT public.lock_release_shared($1, $2)"),
+            verify_shared: statement(
                 Kind::Plain,
                 "SELECT token FROM (SELECT owner AS holder, token FROM public.lock_lease WHERE name = $1) AS lease \
                  WHERE starts_with(holder, 'shared_lock:') \
                  AND (SELECT true FROM public.lock_lease WHERE name = shares_of(holder) || ':' || $2)",
             ),
-            find_permit: of(Kind::Plain, "SELECT unnest(public.lock_find_permits($1, $2, 1, $3::boolean))"),
-            wait_for_permits: of(
+            find_permit: statement(
+                Kind::Plain,
+                "SELECT unnest(public.lock_find_permits($1, $2, 1, $3::boolean))",
+            ),
+            wait_for_permits: statement(
                 Kind::Plain,
                 "SELECT * FROM public.lock_wait_for_permits($1, $2, $3, $4, $5, $6)",
             ),
-            undo: of(Kind::Durable, include_str!("../../sql/undo.sql")),
-            wait: of(Kind::Plain, include_str!("../../sql/wait.sql")),
-            stop_waiting: of(
+            undo: statement(Kind::Durable, include_str!("../../sql/undo.sql")),
+            wait: statement(Kind::Plain, include_str!("../../sql/wait.sql")),
+            stop_waiting: statement(
                 Kind::Plain,
                 "UPDATE public.lock_lease SET waiters = array_remove(waiters, $2) \
                  WHERE name = $1 AND $2 = ANY (waiters) RETURNING lazily()",
             ),
-            hand_on: of(Kind::Plain, include_str!("../../sql/notify_next.sql")),
-            clear: of(Kind::Plain, include_str!("../../sql/sweep.sql")),
-            verify: of(Kind::Plain, "SELECT token FROM public.lock_lease WHERE name = $1 AND owner = $2"),
-            write_record: of(
+            notify_next: statement(Kind::Plain, include_str!("../../sql/notify_next.sql")),
+            sweep: statement(Kind::Plain, include_str!("../../sql/sweep.sql")),
+            verify: statement(
+                Kind::Plain,
+                "SELECT token FROM public.lock_lease WHERE name = $1 AND owner = $2",
+            ),
+            write_record: statement(
                 Kind::Durable,
                 "UPDATE public.lock_lease SET record = nullif($3, '') WHERE name = $1 AND owner = $2 \
                  RETURNING durably()",
             ),
-            read_record: of(Kind::Plain, "SELECT record FROM public.lock_lease WHERE name = $1"),
-            holders: of(Kind::Plain, include_str!("../../sql/holders.sql")),
-            holders_without_fences: of(
+            read_record: statement(Kind::Plain, "SELECT record FROM public.lock_lease WHERE name = $1"),
+            holders: statement(Kind::Plain, include_str!("../../sql/holders.sql")),
+            holders_without_fences: statement(
                 Kind::Plain,
                 &include_str!("../../sql/holders.sql").replace("fenced_keys()", "SELECT 0 WHERE false"),
             ),
-            readers: of(Kind::Plain, include_str!("../../sql/readers.sql")),
-            permit_waiters: of(Kind::Plain, include_str!("../../sql/permit_waiters.sql")),
-            fences: of(Kind::Plain, include_str!("../../sql/fences.sql")),
-            evict: of(Kind::Durable, include_str!("../../sql/evict.sql")),
-            keep: of(Kind::Plain, include_str!("../../sql/put_info.sql")),
-            read_kept: of(Kind::Plain, "SELECT told FROM public.lock_lease WHERE name = $1"),
+            readers: statement(Kind::Plain, include_str!("../../sql/readers.sql")),
+            permit_waiters: statement(Kind::Plain, include_str!("../../sql/permit_waiters.sql")),
+            fences: statement(Kind::Plain, include_str!("../../sql/fences.sql")),
+            evict: statement(Kind::Durable, include_str!("../../sql/evict.sql")),
+            put_info: statement(Kind::Plain, include_str!("../../sql/put_info.sql")),
+            read_info: statement(Kind::Plain, "SELECT told FROM public.lock_lease WHERE name = $1"),
         }
     }
 }
@@ -186,8 +195,8 @@ impl Statements {
 #[must_use]
 pub fn setup_sql(schema: &str) -> String {
     // Migration tools drop `public` and create it again. If we created it in between, they would fail.
-    let create_schema: &str = if schema == "public" { "" } else { CREATE_SCHEMA };
-    let sql: String = include_str!("../../sql/setup.sql")
+    let create_schema = if schema == "public" { "" } else { CREATE_SCHEMA };
+    let sql = include_str!("../../sql/setup.sql")
         .replace("setup_queue();\n", include_str!("../../sql/setup_queue.sql"))
         .replace("setup_shared();\n", include_str!("../../sql/setup_shared.sql"))
         .replace("setup_permits();\n", include_str!("../../sql/setup_permits.sql"))
@@ -213,7 +222,7 @@ pub(crate) fn listen_sql(inbox: &str) -> String {
 
 /// Replaces the placeholders in `sql`, and the word `public` with the name of the schema.
 pub(crate) fn expand(sql: &str, schema: &str) -> String {
-    let sql: String = queue_entry::expand(sql)
+    let sql = queue_entry::expand(sql)
         .replace("durably()", DURABLY)
         .replace("lazily()", LAZILY)
         .replace("table_oid()", TABLE_OID)

@@ -10,88 +10,93 @@ use tokio::time;
 
 use crate::{
     client::{
-        batch::{Asked, Named, Requests, Told},
+        batch::{AcquireRow, BatchedStatement, ClaimArgs, ClaimResponse},
         listen::POLL_INTERVAL,
     },
     store::{Mode, PostgresStore, queue::Queue, wait::Registration},
 };
 
-/// After how long a waiter checks again in case a notification was lost, or the waiter ahead of it is unresponsive.
-const LOST_NOTICE: Duration = Duration::from_secs(1);
+/// How long a waiter sleeps at most, in case a notification was lost or the waiter ahead of it is unresponsive.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A row whose lease ended so many ms ago may be about to be deleted, as `sweep.sql` says.
-const OLD: i64 = 600_000;
+/// `sweep.sql` deletes a row once its lease has been expired for this long.
+const SWEEP_AGE_MS: i64 = 600_000;
 
 impl PostgresStore {
     /// Acquires the key for a claim that waits, or else queues the claim.
-    pub(crate) async fn acquire_or_queue(&self, claim: &Claim, named: &Named) -> Result<AcquireReply> {
+    pub(crate) async fn acquire_or_queue(&self, claim: &Claim, args: &ClaimArgs) -> Result<AcquireReply> {
         let Mode { acquires, queue, .. } = self.mode(claim);
-        let is_first_request: bool = claim.begun() == claim.started();
+        let is_first_request = claim.begun() == claim.started();
         let mut rejection: Option<Duration> = None;
-        if claim.is_shared() || is_first_request && !self.contended.contains(&named.name) {
-            let ((token, free_in), _) = self.acquire_in_known_table(acquires, claim, named).await?;
+        if claim.is_shared() || is_first_request && !self.contended.contains(&args.name) {
+            let ((token, free_in), _) = self.acquire_in_known_table(acquires, claim, args).await?;
             if let Some(token) = token {
                 if !is_first_request {
-                    queue.inbox.forget(&named.name, claim.owner());
+                    queue.inbox.forget(&args.name, claim.owner());
                 }
-                return self.granted(claim, named, token).await;
+                return self.finish_grant(claim, args, token).await;
             }
             // Both requests share one timeout. If the server is this slow, the next attempt joins the queue instead.
             if BootInstant::now().since(claim.started()) > self.server.request_timeout() / 3 {
-                return Ok(AcquireReply::Queued { free_in: duration_of(free_in).min(POLL_INTERVAL) });
+                return Ok(AcquireReply::Queued { free_in: retry_delay(free_in).min(POLL_INTERVAL) });
             }
-            rejection = Some(duration_of(free_in));
+            rejection = Some(retry_delay(free_in));
         }
         // Boxed so that it doesn't enlarge the future of every acquire.
-        let joined: Result<(Asked, Effect)> =
-            Box::pin(self.acquire_in_known_table(queue.prepare(claim, &named.name), claim, named)).await;
-        match joined {
+        let response: Result<(AcquireRow, Effect)> =
+            Box::pin(self.acquire_in_known_table(queue.prepare(claim, &args.name), claim, args)).await;
+        match response {
             Ok(((Some(token), _), _)) => {
-                queue.inbox.forget(&named.name, claim.owner());
-                self.contended.set(&named.name, !is_first_request);
-                self.granted(claim, named, token).await
+                queue.inbox.forget(&args.name, claim.owner());
+                self.contended.set(&args.name, !is_first_request);
+                self.finish_grant(claim, args, token).await
             }
             Ok(((None, free_in), _)) => {
-                self.contended.set(&named.name, true);
-                // Only the rejection of a reader says for how long a waiting writer keeps it out.
-                let longest: Duration = rejection.filter(|_| claim.is_shared()).unwrap_or(LOST_NOTICE);
-                Ok(AcquireReply::Queued { free_in: duration_of(free_in).min(longest).min(LOST_NOTICE) })
+                self.contended.set(&args.name, true);
+                // Only the rejection of a reader reports for how long a waiting writer keeps it out.
+                let max_wait = rejection.filter(|_| claim.is_shared()).unwrap_or(RECHECK_INTERVAL);
+                Ok(AcquireReply::Queued { free_in: retry_delay(free_in).min(max_wait).min(RECHECK_INTERVAL) })
             }
-            // The server has just responded, so the wait goes on. The claim may be in the queue.
+            // The server has just responded, so keep waiting. The claim may be in the queue.
             Err(_) if rejection.is_some() => Ok(AcquireReply::Queued { free_in: POLL_INTERVAL }),
             Err(error) => {
-                queue.inbox.forget(&named.name, claim.owner());
+                queue.inbox.forget(&args.name, claim.owner());
                 Err(error)
             }
         }
     }
 
     /// Acquires the key for a claim that doesn't wait, or whose locker can't use the queue.
-    pub(crate) async fn acquire_without_queue(&self, claim: &Claim, named: &Named) -> Result<AcquireReply> {
+    pub(crate) async fn acquire_without_queue(
+        &self,
+        claim: &Claim,
+        args: &ClaimArgs,
+    ) -> Result<AcquireReply> {
         let Mode { acquires, queue: Queue { inbox, .. }, .. } = self.mode(claim);
-        let acquires: &Requests<Asked> =
-            if claim.waits() || claim.is_shared() { acquires } else { &self.attempts };
-        let (began, mut attempts): (Instant, usize) = (Instant::now(), 0);
+        let acquires: &BatchedStatement<AcquireRow> =
+            if claim.waits() || claim.is_shared() { acquires } else { &self.try_acquires };
+        let start = Instant::now();
+        let mut attempts: usize = 0;
         loop {
             attempts += 1;
-            let ((token, free_in), effect) = self.acquire_in_known_table(acquires, claim, named).await?;
+            let ((token, free_in), effect) = self.acquire_in_known_table(acquires, claim, args).await?;
             if let Some(token) = token {
-                return self.granted(claim, named, token).await;
+                return self.finish_grant(claim, args, token).await;
             }
-            // A waiter looks again anyway.
-            let is_old = !claim.waits() && free_in.is_some_and(|left| left < -OLD);
-            if is_old && effect == Effect::None && began.elapsed() < self.server.request_timeout() / 2 {
+            // The sweep may have locked the row of a free key, so retry. A waiter retries anyway.
+            let is_sweepable = !claim.waits() && free_in.is_some_and(|ms| ms < -SWEEP_AGE_MS);
+            if is_sweepable && effect == Effect::None && start.elapsed() < self.server.request_timeout() / 2 {
                 time::sleep(POLL_INTERVAL.min(self.server.request_timeout() / 20)).await;
                 continue;
             }
-            let free_in: Duration = duration_of(free_in);
-            let free_in: Duration = match (claim.waits(), effect) {
+            let free_in = retry_delay(free_in);
+            let free_in = match (claim.waits(), effect) {
                 (false, _) => free_in,
-                (true, Effect::None) => match inbox.register(&named.name).await {
-                    Ok(Registration::Listed) => free_in.min(LOST_NOTICE),
+                (true, Effect::None) => match inbox.register(&args.name).await {
+                    Ok(Registration::Registered) => free_in.min(RECHECK_INTERVAL),
                     // The key may have been released just now.
                     Ok(Registration::NotHeld) if attempts == 1 => continue,
-                    // Nothing announces the end of a fenced transaction that has outlived its lease.
+                    // No notification is sent at the end of a fenced transaction that has outlived its lease.
                     Ok(Registration::NotHeld | Registration::NotListening) | Err(_) => {
                         free_in.min(POLL_INTERVAL)
                     }
@@ -104,15 +109,15 @@ impl PostgresStore {
 
     /// Sends one acquire, and returns the response and whether a copy of the request may have had an effect.
     async fn send_acquire(
-        acquires: &Requests<Asked>,
+        acquires: &BatchedStatement<AcquireRow>,
         claim: &Claim,
-        named: &Named,
-    ) -> Result<(Asked, Effect)> {
+        args: &ClaimArgs,
+    ) -> Result<(AcquireRow, Effect)> {
         let finish_acquire = claim.begin_acquire();
-        let response: Result<Told<Asked>> = acquires.ask(named.clone()).await;
-        let effect: Effect = match &response {
-            Ok(Told { repeated: false, .. }) => Effect::None,
-            Ok(Told { repeated: true, .. }) => Effect::Possible,
+        let response: Result<ClaimResponse<AcquireRow>> = acquires.submit(args.clone()).await;
+        let effect = match &response {
+            Ok(ClaimResponse { resent: false, .. }) => Effect::None,
+            Ok(ClaimResponse { resent: true, .. }) => Effect::Possible,
             Err(error) => error.effect(),
         };
         finish_acquire(effect);
@@ -125,43 +130,43 @@ impl PostgresStore {
     /// grants, and the acquire is sent again to learn whether the pause is over.
     async fn acquire_in_known_table(
         &self,
-        acquires: &Requests<Asked>,
+        acquires: &BatchedStatement<AcquireRow>,
         claim: &Claim,
-        named: &Named,
-    ) -> Result<(Asked, Effect)> {
-        let mut earlier: Effect = Effect::None;
-        let uncertain = |error: Error, earlier: Effect| match earlier {
+        args: &ClaimArgs,
+    ) -> Result<(AcquireRow, Effect)> {
+        let mut prior_effect = Effect::None;
+        let with_prior_effect = |error: Error, prior_effect: Effect| match prior_effect {
             Effect::None => error,
-            _ => error.with_effect(earlier),
+            _ => error.with_effect(prior_effect),
         };
         for _ in 0..3 {
             let is_known_table = self.server.table().begin_acquire();
-            match Self::send_acquire(acquires, claim, named)
+            match Self::send_acquire(acquires, claim, args)
                 .await
-                .map_err(|error| uncertain(error, earlier))?
+                .map_err(|error| with_prior_effect(error, prior_effect))?
             {
-                ((Some(_), id), _) if !is_known_table(id) => {
-                    earlier = Effect::Possible;
+                ((Some(_), table_id), _) if !is_known_table(table_id) => {
+                    prior_effect = Effect::Possible;
                     self.server
                         .connections
                         .recheck_table()
                         .await
-                        .map_err(|error| uncertain(error, earlier))?;
+                        .map_err(|error| with_prior_effect(error, prior_effect))?;
                 }
-                (response, effect) => return Ok((response, effect.and(earlier))),
+                (response, effect) => return Ok((response, effect.and(prior_effect))),
             }
         }
-        let message: &str =
-            "the lock table was replaced repeatedly during the acquire, which is being cancelled";
+        let message = "the lock table was replaced repeatedly during the acquire, which is being cancelled";
         Err(Error::new(ErrorKind::Unavailable, message).with_server(self.server.name()))
     }
 
     /// Returns the reply for a claim that was granted `token`. A shared grant must first reach the disk, and doesn't
     /// count if a server crash or an eviction came before that.
-    async fn granted(&self, claim: &Claim, named: &Named, token: i64) -> Result<AcquireReply> {
+    async fn finish_grant(&self, claim: &Claim, args: &ClaimArgs, token: i64) -> Result<AcquireReply> {
         if claim.is_shared() {
-            let told: Result<Told<i64>> = Box::pin(self.confirmations.ask(named.clone())).await;
-            if told.map_err(|error| error.with_effect(Effect::Possible))?.row != Some(token) {
+            let response: Result<ClaimResponse<i64>> =
+                Box::pin(self.confirmations.submit(args.clone())).await;
+            if response.map_err(|error| error.with_effect(Effect::Possible))?.row != Some(token) {
                 return Ok(AcquireReply::Busy { free_in: POLL_INTERVAL, effect: Effect::Possible });
             }
         }
@@ -169,7 +174,7 @@ impl PostgresStore {
     }
 }
 
-/// Returns the `free_in` of a rejection. If the lease is over or unknown, the key is worth another attempt soon.
-fn duration_of(free_in: Option<i64>) -> Duration {
-    free_in.and_then(|left| u64::try_from(left).ok()).map_or(POLL_INTERVAL, Duration::from_millis)
+/// Converts the `free_in` of a rejection. If the lease has expired or is unknown, the caller should retry soon.
+fn retry_delay(free_in: Option<i64>) -> Duration {
+    free_in.and_then(|ms| u64::try_from(ms).ok()).map_or(POLL_INTERVAL, Duration::from_millis)
 }

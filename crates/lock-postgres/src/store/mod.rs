@@ -1,4 +1,4 @@
-//! The requests of the lock.
+//! The lock algorithm: [`PostgresStore`] implements [`LeaseStore`] with one row per key.
 
 pub(crate) mod acquire;
 pub(crate) mod queue;
@@ -22,20 +22,20 @@ use tokio::{
 use crate::{
     client::{
         Response, Server,
-        batch::{Asked, Named, Requests, Told},
+        batch::{AcquireRow, BatchedStatement, ClaimArgs, ClaimResponse},
         connection::Param,
         pool::Connections,
         table::{Setup, Table},
     },
     config::Target,
-    permits::{MAX_PERMITS, Queues},
+    permits::{MAX_PERMITS, PermitQueues},
     protocol::{
         names::{self, Prefix},
         statements::{Statement, Statements},
     },
     store::{
-        queue::{Contended, Queue},
-        sweep::Cleanup,
+        queue::{ContendedKeys, Queue},
+        sweep::Sweeper,
     },
 };
 
@@ -47,14 +47,14 @@ pub struct PostgresStore {
     exclusive: Mode,
     shared: Mode,
     /// The exclusive acquires of callers that don't wait, and so must not keep readers out.
-    pub(crate) attempts: Requests<Asked>,
+    pub(crate) try_acquires: BatchedStatement<AcquireRow>,
     /// Makes shared grants durable, and returns their tokens.
-    pub(crate) confirmations: Requests<i64>,
+    pub(crate) confirmations: BatchedStatement<i64>,
     /// Reads the grants that notifications have reported.
-    grants: Requests<Asked>,
-    pub(crate) contended: Contended,
-    queues: Queues,
-    cleanup: Cleanup,
+    grants: BatchedStatement<AcquireRow>,
+    pub(crate) contended: ContendedKeys,
+    permit_queues: PermitQueues,
+    sweeper: Sweeper,
     undo_permits: Semaphore,
 }
 
@@ -64,36 +64,39 @@ const MAX_UNDOS: usize = 2;
 
 /// The requests for either exclusive or shared locks.
 pub(crate) struct Mode {
-    pub(crate) acquires: Requests<Asked>,
+    pub(crate) acquires: BatchedStatement<AcquireRow>,
     /// Returns the token of each lock that was renewed.
-    renewals: Requests<Option<i64>>,
-    releases: Requests<()>,
+    renewals: BatchedStatement<Option<i64>>,
+    releases: BatchedStatement<()>,
     verify: Statement,
     pub(crate) queue: Queue,
 }
 
 impl PostgresStore {
     pub(crate) async fn connect(target: Target, options: &Options, setup: Setup) -> Result<Self> {
-        let (timing, prefix, background): (LeaseTiming, Prefix, Handle) =
-            (options.check()?, Prefix::new(options.prefix())?, background_runtime()?);
-        let statements: Arc<Statements> = Arc::new(Statements::new(target.schema()));
-        let (name, timeout): (String, Duration) = (target.server(), timing.request_timeout());
-        let setup: Setup = if options.is_inspect_only() { Setup::InspectOnly } else { setup };
-        let table: Table = Table::new(name.clone(), target.schema(), setup, timing.ttl());
-        let connections: Connections = Connections::new(target, table, timeout, &background);
+        let timing: LeaseTiming = options.check()?;
+        let prefix = Prefix::new(options.prefix())?;
+        let background: Handle = background_runtime()?;
+        let statements = Arc::new(Statements::new(target.schema()));
+        let name = target.server();
+        let timeout = timing.request_timeout();
+        let setup = if options.is_inspect_only() { Setup::InspectOnly } else { setup };
+        let table = Table::new(name.clone(), target.schema(), setup, timing.ttl());
+        let connections = Connections::new(target, table, timeout, &background);
         connections.main().await?;
-        let server: Arc<Server> = Arc::new(Server::new(connections, name, timeout));
-        let cleanup: Cleanup = Cleanup::new(&statements.clear);
+        let server = Arc::new(Server::new(connections, name, timeout));
+        let sweeper = Sweeper::new(&statements.sweep);
         if setup == Setup::Automatic {
-            cleanup.start(&server).await;
+            sweeper.start(&server).await;
         }
-        let ttl: Option<i32> = Some(i32::try_from(timing.ttl().as_millis()).expect("at most a day"));
-        let acquires =
-            |statement: &Statement| Requests::new(&server, statement, ttl, |row| (row.get(1), row.get(2)));
+        let ttl = Some(i32::try_from(timing.ttl().as_millis()).expect("at most a day"));
+        let acquires = |statement: &Statement| {
+            BatchedStatement::new(&server, statement, ttl, |row| (row.get(1), row.get(2)))
+        };
         let mode = |[acquire, renew, release, verify]: [&Statement; 4], is_reader: bool| Mode {
             acquires: acquires(acquire),
-            renewals: Requests::new(&server, renew, ttl, |row| row.get(1)),
-            releases: Requests::new(&server, release, None, |_| ()),
+            renewals: BatchedStatement::new(&server, renew, ttl, |row| row.get(1)),
+            releases: BatchedStatement::new(&server, release, None, |_| ()),
             verify: verify.clone(),
             queue: Queue::new(&server, &statements, timing, is_reader, options.has_direct_handoff()),
         };
@@ -104,12 +107,12 @@ impl PostgresStore {
                 true,
             ),
             exclusive: mode([&sql.acquire, &sql.renew, &sql.release, &sql.verify], false),
-            contended: Contended::new(),
-            attempts: acquires(&sql.try_acquire),
-            confirmations: Requests::new(&server, &sql.confirm_shared, None, |row| row.get(1)),
-            grants: Requests::new(&server, &sql.confirm_grant, None, |row| (row.get(1), row.get(2))),
-            queues: Queues::new(&server, &statements, &prefix),
-            cleanup,
+            contended: ContendedKeys::new(),
+            try_acquires: acquires(&sql.try_acquire),
+            confirmations: BatchedStatement::new(&server, &sql.confirm_shared, None, |row| row.get(1)),
+            grants: BatchedStatement::new(&server, &sql.confirm_grant, None, |row| (row.get(1), row.get(2))),
+            permit_queues: PermitQueues::new(&server, &statements, &prefix),
+            sweeper,
             undo_permits: Semaphore::new(MAX_UNDOS),
             server,
             prefix,
@@ -117,8 +120,8 @@ impl PostgresStore {
         })
     }
 
-    fn named(&self, claim: &Claim) -> Named {
-        Named {
+    fn claim_args(&self, claim: &Claim) -> ClaimArgs {
+        ClaimArgs {
             name: self.prefix.name(claim.key()),
             owner: claim.owner().hex(),
             is_shared: claim.is_shared(),
@@ -130,33 +133,38 @@ impl PostgresStore {
     }
 
     /// Sends a statement whose parameters are the name, the owner id and, optionally, a text.
-    async fn ask(&self, statement: &Statement, claim: &Named, text: Option<&str>) -> Result<Response> {
+    async fn query_claim(
+        &self,
+        statement: &Statement,
+        claim: &ClaimArgs,
+        text: Option<&str>,
+    ) -> Result<Response> {
         let params: Arc<[Param]> =
             [&*claim.name, &*claim.owner].into_iter().chain(text).map(Param::from).collect();
         self.server.query(statement, params).await
     }
 
     /// Renews claims that are all in `mode`, and returns their results in order.
-    async fn renew_in(&self, mode: &Mode, claims: &[&Claim]) -> Vec<Result<Renewal>> {
+    async fn renew_batch(&self, mode: &Mode, claims: &[&Claim]) -> Vec<Result<Renewal>> {
         if claims.is_empty() {
             return Vec::new();
         }
-        let named: Vec<_> = claims.iter().map(|claim| self.named(claim)).collect();
-        match mode.renewals.ask_all(&named).await {
-            Ok(told) => {
-                if told.iter().any(|told| told.row.is_none()) {
+        let args: Vec<_> = claims.iter().map(|claim| self.claim_args(claim)).collect();
+        match mode.renewals.send_all(&args).await {
+            Ok(responses) => {
+                if responses.iter().any(|response| response.row.is_none()) {
                     // The table may have been replaced, and a holder may be the only client that knows the old one.
-                    let server: Arc<Server> = Arc::clone(&self.server);
+                    let server = Arc::clone(&self.server);
                     self.server
                         .connections
                         .runtimes
                         .background()
                         .spawn(async move { server.connections.recheck_table().await });
                 }
-                let of = |(told, claim): (Told<Option<i64>>, &&Claim)| {
-                    Ok(Renewal::of(has_token(claim, told.row.flatten()), claim.ttl()))
+                let to_renewal = |(response, claim): (ClaimResponse<Option<i64>>, &&Claim)| {
+                    Ok(Renewal::of(has_token(claim, response.row.flatten()), claim.ttl()))
                 };
-                told.into_iter().zip(claims).map(of).collect()
+                responses.into_iter().zip(claims).map(to_renewal).collect()
             }
             Err(error) => vec![Err(error); claims.len()],
         }
@@ -170,8 +178,7 @@ fn has_token(claim: &Claim, stored: Option<i64>) -> bool {
 
 impl LeaseStore for PostgresStore {
     fn capabilities(&self) -> Capabilities {
-        let waiting: Waiting =
-            if self.server.table().has_queue() { Waiting::Fifo } else { Waiting::Notified };
+        let waiting = if self.server.table().has_queue() { Waiting::Fifo } else { Waiting::Notified };
         Capabilities::new(Scope::Servers, waiting, TokenOrder::ServerData)
             .with_runs()
             .with_shared_locks()
@@ -179,16 +186,16 @@ impl LeaseStore for PostgresStore {
     }
 
     async fn acquire(&self, claim: &Claim) -> Result<AcquireReply> {
-        self.cleanup.start_if_due(&self.server);
+        self.sweeper.start_if_due(&self.server);
         if claim.is_shared() {
             // Boxed so that it doesn't enlarge the future of every exclusive acquire.
             Box::pin(self.server.require_current_functions("shared locks", Duration::ZERO)).await?;
         }
-        let named: Named = self.named(claim);
+        let args = self.claim_args(claim);
         if claim.waits() && self.server.table().has_queue() {
-            self.acquire_or_queue(claim, &named).await
+            self.acquire_or_queue(claim, &args).await
         } else {
-            self.acquire_without_queue(claim, &named).await
+            self.acquire_without_queue(claim, &args).await
         }
     }
 
@@ -198,7 +205,7 @@ impl LeaseStore for PostgresStore {
             return Ok(None);
         }
         let is_known_table = self.server.table().begin_acquire();
-        let (token, table) = self.grants.ask(self.named(claim)).await?.row.unwrap_or_default();
+        let (token, table) = self.grants.submit(self.claim_args(claim)).await?.row.unwrap_or_default();
         Ok(token.filter(|_| is_known_table(table)).map(|token| FencingToken::new(token.cast_unsigned())))
     }
 
@@ -213,8 +220,8 @@ impl LeaseStore for PostgresStore {
     async fn renew_all(&self, claims: &[&Claim]) -> Vec<Result<Renewal>> {
         let (readers, writers): (Vec<&Claim>, Vec<&Claim>) =
             claims.iter().partition(|claim| claim.is_shared());
-        let mut writers = self.renew_in(&self.exclusive, &writers).await.into_iter();
-        let mut readers = self.renew_in(&self.shared, &readers).await.into_iter();
+        let mut writers = self.renew_batch(&self.exclusive, &writers).await.into_iter();
+        let mut readers = self.renew_batch(&self.shared, &readers).await.into_iter();
         claims
             .iter()
             .filter_map(|claim| if claim.is_shared() { readers.next() } else { writers.next() })
@@ -222,14 +229,14 @@ impl LeaseStore for PostgresStore {
     }
 
     async fn release(&self, claim: &Claim) -> Result<Released> {
-        let released = self.mode(claim).releases.ask(self.named(claim)).await?;
+        let released = self.mode(claim).releases.submit(self.claim_args(claim)).await?;
         if claim.may_be_delayed() {
             self.undo(claim).await?;
         }
         match released {
-            Told { row: Some(()), .. } => Ok(Released::Freed),
-            Told { repeated: false, .. } => Ok(Released::NotOwner),
-            Told { repeated: true, .. } => {
+            ClaimResponse { row: Some(()), .. } => Ok(Released::Freed),
+            ClaimResponse { resent: false, .. } => Ok(Released::NotOwner),
+            ClaimResponse { resent: true, .. } => {
                 let message = "the connection was interrupted during the release; the lock is released, but \
                                it may have been lost before that";
                 Err(Error::new(ErrorKind::Unavailable, message).with_server(self.server.name()))
@@ -238,15 +245,16 @@ impl LeaseStore for PostgresStore {
     }
 
     async fn undo(&self, claim: &Claim) -> Result<()> {
-        let (named, mode): (Named, &Mode) = (self.named(claim), self.mode(claim));
-        mode.queue.inbox.forget(&named.name, claim.owner());
+        let args = self.claim_args(claim);
+        let mode = self.mode(claim);
+        mode.queue.inbox.forget(&args.name, claim.owner());
         if claim.may_be_delayed() {
             // Only a release offers a permit to the queue of its semaphore.
             if claim.key().permit().is_some() {
-                mode.releases.ask(named.clone()).await?;
+                mode.releases.submit(args.clone()).await?;
             }
             let permit: SemaphorePermit<'_> = self.undo_permits.acquire().await.expect("it is never closed");
-            self.ask(&self.statements.undo, &named, None).await?;
+            self.query_claim(&self.statements.undo, &args, None).await?;
             drop(permit);
             // `undo.sql` has stopped delayed copies from joining a group, but doesn't remove a share.
             if !claim.is_shared() {
@@ -254,36 +262,39 @@ impl LeaseStore for PostgresStore {
             }
         } else if claim.is_shared() && claim.waits() {
             // Only the release of an exclusive lock removes a claim from the queue. Its batches need distinct keys.
-            self.exclusive.releases.ask(Named { is_shared: false, ..named.clone() }).await?;
+            self.exclusive.releases.submit(ClaimArgs { is_shared: false, ..args.clone() }).await?;
         }
-        mode.releases.ask(named).await.map(drop)
+        mode.releases.submit(args).await.map(drop)
     }
 
     async fn verify(&self, claim: &Claim) -> Result<bool> {
-        let Response { rows, .. } = self.ask(&self.mode(claim).verify, &self.named(claim), None).await?;
+        let Response { rows, .. } =
+            self.query_claim(&self.mode(claim).verify, &self.claim_args(claim), None).await?;
         Ok(has_token(claim, rows.first().map(|row| row.get(0))))
     }
 
     async fn write_record(&self, claim: &Claim, text: &str) -> Result<bool> {
-        let answer = self.ask(&self.statements.write_record, &self.named(claim), Some(text)).await?;
-        if answer.repeated && answer.rows.is_empty() {
+        let response =
+            self.query_claim(&self.statements.write_record, &self.claim_args(claim), Some(text)).await?;
+        if response.resent && response.rows.is_empty() {
             let message = "the connection was interrupted while writing the run history; the write may have \
                            taken effect";
             return Err(Error::new(ErrorKind::Unavailable, message).with_server(self.server.name()));
         }
-        Ok(!answer.rows.is_empty())
+        Ok(!response.rows.is_empty())
     }
 
     async fn read_record(&self, key: &Key) -> Result<Option<String>> {
-        let answer =
+        let response =
             self.server.query(&self.statements.read_record, [Param::Text(self.prefix.name(key))]).await?;
-        Ok(answer.rows.first().and_then(|row| row.get(0)))
+        Ok(response.rows.first().and_then(|row| row.get(0)))
     }
 
-    async fn write_card(&self, process: &str, card: &str, lifetime: Duration) -> Result<()> {
-        let (name, ms) = (names::card(process), i32::try_from(lifetime.as_millis()).unwrap_or(i32::MAX));
+    async fn write_card(&self, process: &str, client_info: &str, lifetime: Duration) -> Result<()> {
+        let name = names::client_info(process);
+        let ttl_ms = i32::try_from(lifetime.as_millis()).unwrap_or(i32::MAX);
         self.server
-            .query(&self.statements.keep, [Param::Text(name), card.into(), Param::Int(ms)])
+            .query(&self.statements.put_info, [Param::Text(name), client_info.into(), Param::Int(ttl_ms)])
             .await
             .map(drop)
     }
@@ -293,7 +304,7 @@ impl LeaseStore for PostgresStore {
     }
 
     fn permit_queue(&self) -> Option<&dyn PermitQueue> {
-        Some(&self.queues)
+        Some(&self.permit_queues)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The client of the queues of keys, which `setup_queue.sql` describes.
+//! Adds waiters to the queue of a key, which `setup_queue.sql` describes.
 
 use std::{
     hash::{BuildHasher, RandomState},
@@ -13,7 +13,7 @@ use lock_core::backend::{Claim, LeaseTiming};
 use crate::{
     client::{
         Server,
-        batch::{Asked, Requests},
+        batch::{AcquireRow, BatchedStatement},
     },
     protocol::{
         names::INBOX_PREFIX,
@@ -23,11 +23,11 @@ use crate::{
     store::wait::Inbox,
 };
 
-/// How either the writers or the readers of a locker join queues.
+/// The statements and the inbox with which a locker joins queues. Writers and readers each have their own.
 pub(crate) struct Queue {
     pub(crate) inbox: Arc<Inbox>,
-    listening: Requests<Asked>,
-    polling: Requests<Asked>,
+    listening: BatchedStatement<AcquireRow>,
+    polling: BatchedStatement<AcquireRow>,
 }
 
 impl Queue {
@@ -38,19 +38,18 @@ impl Queue {
         is_reader: bool,
         has_direct_handoff: bool,
     ) -> Self {
-        let (inbox, ttl): (u64, i32) =
-            (rand::random(), i32::try_from(timing.ttl().as_millis()).expect("at most a day"));
+        let inbox: u64 = rand::random();
+        let ttl = i32::try_from(timing.ttl().as_millis()).expect("at most a day");
         let requests = |listens: bool| {
             let address: String =
                 queue_entry::address(inbox, is_reader, listens, has_direct_handoff.then(|| timing.ttl()));
             // The schema's name comes first, and could contain the placeholder.
-            let (start, end): (&str, &str) =
-                statements.queue.text.rsplit_once("address()").expect("it has one");
-            let statement: Statement =
+            let (start, end) = statements.queue.text.rsplit_once("address()").expect("it has one");
+            let statement =
                 Statement { text: format!("{start}'{address}'{end}").into(), kind: statements.queue.kind };
-            Requests::new(server, &statement, Some(ttl), |row| (row.get(1), row.get(2)))
+            BatchedStatement::new(server, &statement, Some(ttl), |row| (row.get(1), row.get(2)))
         };
-        let channel: String = format!("{INBOX_PREFIX}{inbox:016x}{}", if is_reader { "r" } else { "" });
+        let channel = format!("{INBOX_PREFIX}{inbox:016x}{}", if is_reader { "r" } else { "" });
         Self {
             inbox: Inbox::new(server, statements, channel),
             listening: requests(true),
@@ -59,7 +58,7 @@ impl Queue {
     }
 
     /// Prepares the inbox for notifications about `claim`, and returns the request that queues it.
-    pub(crate) fn prepare(&self, claim: &Claim, name: &str) -> &Requests<Asked> {
+    pub(crate) fn prepare(&self, claim: &Claim, name: &str) -> &BatchedStatement<AcquireRow> {
         if self.inbox.expect(name, claim.owner()) { &self.listening } else { &self.polling }
     }
 }
@@ -67,12 +66,12 @@ impl Queue {
 /// Remembers some of the keys for which this locker last had to wait. A waiter for such a key starts with `lock_wait`,
 /// which saves it a request if the key is held again. All others start with `lock_acquire`, which is faster if the key
 /// is free. Both requests are correct for any key, so collisions don't matter.
-pub(crate) struct Contended {
+pub(crate) struct ContendedKeys {
     hasher: RandomState,
     hashes: Box<[AtomicU64]>,
 }
 
-impl Contended {
+impl ContendedKeys {
     const CAPACITY: usize = 256;
 
     pub(crate) fn new() -> Self {
@@ -80,12 +79,12 @@ impl Contended {
     }
 
     pub(crate) fn contains(&self, name: &str) -> bool {
-        let (slot, hash): (&AtomicU64, u64) = self.slot(name);
+        let (slot, hash) = self.slot(name);
         slot.load(Ordering::Relaxed) == hash
     }
 
     pub(crate) fn set(&self, name: &str, is_contended: bool) {
-        let (slot, hash): (&AtomicU64, u64) = self.slot(name);
+        let (slot, hash) = self.slot(name);
         slot.store(if is_contended { hash } else { 0 }, Ordering::Relaxed);
     }
 

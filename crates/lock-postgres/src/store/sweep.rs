@@ -17,12 +17,12 @@ use crate::{client::Server, protocol::statements::Statement};
 
 const INTERVAL: Duration = Duration::from_secs(60);
 
-pub(crate) struct Cleanup {
+pub(crate) struct Sweeper {
     step: Statement,
     last_start: Mutex<Instant>,
 }
 
-impl Cleanup {
+impl Sweeper {
     pub(crate) fn new(step: &Statement) -> Self {
         Self { step: step.clone(), last_start: Mutex::new(Instant::now()) }
     }
@@ -44,7 +44,8 @@ impl Cleanup {
 
     fn spawn(&self, server: &Arc<Server>) {
         // The task must not keep the connections of a dropped locker open.
-        let (weak, step): (Weak<Server>, Statement) = (Arc::downgrade(server), self.step.clone());
+        let weak = Arc::downgrade(server);
+        let step = self.step.clone();
         server.connections.runtimes.background().spawn(async move {
             while let Some(server) = weak.upgrade()
                 && run_step(&server, &step).await
@@ -55,7 +56,7 @@ impl Cleanup {
 
 /// Returns whether this client should run another step.
 async fn run_step(server: &Server, step: &Statement) -> bool {
-    let limit: Duration = server.request_timeout();
+    let limit = server.request_timeout();
     match time::timeout(limit, server.query(step, []))
         .await
         .unwrap_or_else(|_| Err(Error::no_response(limit)))

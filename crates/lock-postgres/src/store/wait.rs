@@ -1,8 +1,8 @@
-//! Tells the waiters of a locker when it is their turn.
+//! Wakes the waiters of a locker when a key is released or granted to them.
 //!
 //! Each locker has an inbox, which is a `LISTEN` channel on its main connection. A waiter's entry in the queue of its
-//! key names the inbox, and a release notifies the first waiter there. A commit with a notification takes a server-wide
-//! lock, so a release sends none unless somebody waits.
+//! key identifies the inbox, and a release notifies the first waiter there. A commit with a notification takes a
+//! server-wide lock, so a release only sends one if there is a waiter.
 //!
 //! The payload is the name of a lock if its waiter should try again, or `%<owner id> <token> <table id> <name>` if the
 //! release has granted the lock to that claim. No name starts with `%`. Any role can send a notification, so the waiter
@@ -40,12 +40,12 @@ struct Waiter {
     /// Usually one. The cleanup of a cancelled claim can overlap with the next claim.
     claims: Vec<QueuedClaim>,
     /// Whether `wait.sql` may have added the inbox to the row of the key.
-    is_listed: bool,
+    is_registered: bool,
 }
 
 struct QueuedClaim {
     owner: OwnerId,
-    /// Whether its entry asks for notifications.
+    /// Whether its queue entry requests notifications.
     listens: bool,
     grant: Option<FencingToken>,
 }
@@ -68,9 +68,9 @@ impl<'a> Grant<'a> {
     }
 }
 
-/// What became of a request to be notified of a release.
+/// The result of [`Inbox::register`].
 pub(crate) enum Registration {
-    Listed,
+    Registered,
     /// The key has no valid lease, so there will be no release.
     NotHeld,
     /// The waiter does not listen yet, or cannot receive notifications at all.
@@ -91,11 +91,11 @@ impl Inbox {
         LockListener { inbox: self, name, notified: None }
     }
 
-    /// Keeps the notifications for a claim that is about to be queued, until [`forget`](Self::forget) is called or its
-    /// grant is taken. Returns whether the inbox is listening.
+    /// Buffers the notifications for a claim that is about to be queued, until [`forget`](Self::forget) is called or
+    /// its grant is taken. Returns whether the inbox is listening.
     pub(crate) fn expect(&self, name: &str, owner: OwnerId) -> bool {
         let listens = self.channel.is_listening();
-        self.change(name, |waiter| match waiter.claims.iter_mut().find(|claim| claim.owner == owner) {
+        self.with_waiter(name, |waiter| match waiter.claims.iter_mut().find(|claim| claim.owner == owner) {
             Some(claim) => claim.listens = listens,
             None => waiter.claims.push(QueuedClaim { owner, listens, grant: None }),
         });
@@ -103,29 +103,29 @@ impl Inbox {
     }
 
     pub(crate) fn forget(&self, name: &str, owner: OwnerId) {
-        self.change(name, |waiter| waiter.claims.retain(|claim| claim.owner != owner));
+        self.with_waiter(name, |waiter| waiter.claims.retain(|claim| claim.owner != owner));
     }
 
-    /// Asks for a notification when the lock `name` is released. This is for lockers that can't use the queue.
+    /// Requests a notification when the lock `name` is released. This is for lockers that can't use the queue.
     pub(crate) async fn register(&self, name: &str) -> Result<Registration> {
-        let list = |waiter: &mut Waiter| {
-            waiter.is_listed = waiter.has_listener;
-            waiter.is_listed
+        let register = |waiter: &mut Waiter| {
+            waiter.is_registered = waiter.has_listener;
+            waiter.is_registered
         };
-        if !self.channel.is_listening() || !self.change(name, list) {
+        if !self.channel.is_listening() || !self.with_waiter(name, register) {
             return Ok(Registration::NotListening);
         }
         let Response { rows, .. } =
             self.server.query(&self.statements.wait, [name.into(), self.channel.name().into()]).await?;
-        Ok(if rows.is_empty() { Registration::NotHeld } else { Registration::Listed })
+        Ok(if rows.is_empty() { Registration::NotHeld } else { Registration::Registered })
     }
 
-    /// Calls `change` with the waiter for the lock `name`, and only keeps that waiter if it is needed.
-    fn change<T>(&self, name: &str, change: impl FnOnce(&mut Waiter) -> T) -> T {
+    /// Calls `update` with the waiter for the lock `name`, and removes that waiter if it is no longer needed.
+    fn with_waiter<T>(&self, name: &str, update: impl FnOnce(&mut Waiter) -> T) -> T {
         let mut waiters = self.waiters.lock();
         let (name, mut waiter): (String, Waiter) =
             waiters.remove_entry(name).unwrap_or_else(|| (name.to_owned(), Waiter::default()));
-        let result: T = change(&mut waiter);
+        let result = update(&mut waiter);
         if waiter.has_listener || !waiter.claims.is_empty() {
             waiters.insert(name, waiter);
         }
@@ -149,11 +149,11 @@ impl Inbox {
                 waiter.notified.notify_one();
             }
             (None, Some(waiter)) => {
-                waiter.is_listed = false;
+                waiter.is_registered = false;
                 waiter.notified.notify_one();
             }
             // The waiter has given up, and the next one must not miss the release.
-            (None, None) => self.server.send_and_forget(&self.statements.hand_on, vec![payload.into()]),
+            (None, None) => self.server.send_and_forget(&self.statements.notify_next, vec![payload.into()]),
         }
     }
 }
@@ -168,7 +168,7 @@ pub(crate) struct LockListener<'a> {
 impl ReleaseListener for LockListener<'_> {
     async fn listen(&mut self) -> Result<()> {
         if self.notified.is_none() {
-            self.notified = Some(self.inbox.change(&self.name, |waiter| {
+            self.notified = Some(self.inbox.with_waiter(&self.name, |waiter| {
                 waiter.has_listener = true;
                 Arc::clone(&waiter.notified)
             }));
@@ -178,8 +178,9 @@ impl ReleaseListener for LockListener<'_> {
 
     /// If the connection has closed since the claim was queued, the waiter has been woken.
     fn has_listened(&self) -> bool {
-        self.inbox
-            .change(&self.name, |waiter| matches!(waiter.claims[..], [QueuedClaim { listens: true, .. }]))
+        self.inbox.with_waiter(&self.name, |waiter| {
+            matches!(waiter.claims[..], [QueuedClaim { listens: true, .. }])
+        })
     }
 
     async fn released(&mut self) {
@@ -190,9 +191,9 @@ impl ReleaseListener for LockListener<'_> {
     }
 
     fn take_grant(&mut self, owner: OwnerId) -> Option<FencingToken> {
-        self.inbox.change(&self.name, |waiter| {
+        self.inbox.with_waiter(&self.name, |waiter| {
             let is_granted = |claim: &QueuedClaim| claim.owner == owner && claim.grant.is_some();
-            let index: usize = waiter.claims.iter().position(is_granted)?;
+            let index = waiter.claims.iter().position(is_granted)?;
             waiter.claims.swap_remove(index).grant
         })
     }
@@ -200,11 +201,11 @@ impl ReleaseListener for LockListener<'_> {
 
 impl Drop for LockListener<'_> {
     fn drop(&mut self) {
-        let leave = |waiter: &mut Waiter| {
+        let unregister = |waiter: &mut Waiter| {
             waiter.has_listener = false;
-            std::mem::take(&mut waiter.is_listed)
+            std::mem::take(&mut waiter.is_registered)
         };
-        if self.notified.is_some() && self.inbox.change(&self.name, leave) {
+        if self.notified.is_some() && self.inbox.with_waiter(&self.name, unregister) {
             let params = vec![(*self.name).into(), self.inbox.channel.name().into()];
             self.inbox.server.send_and_forget(&self.inbox.statements.stop_waiting, params);
         }

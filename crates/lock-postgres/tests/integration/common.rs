@@ -1,4 +1,4 @@
-//! What these tests have in common.
+//! Helpers that the integration tests share.
 
 use std::net::SocketAddr;
 pub(crate) use std::time::Duration;
@@ -15,8 +15,8 @@ pub(crate) use tokio::time;
 
 pub(crate) const KEY: &str = "orders/42";
 
-/// A lease that neither ends nor is renewed during a test.
-pub(crate) fn lasting() -> Options {
+/// Returns options with a TTL so long that no lease expires or is renewed during a test.
+pub(crate) fn long_ttl() -> Options {
     Options::default().with_ttl(Duration::from_secs(3600))
 }
 
@@ -26,18 +26,18 @@ pub(crate) async fn connect(postgres: &Postgres, options: Options) -> lock_postg
 
 /// Connects as another user.
 pub(crate) async fn connect_as(postgres: &Postgres, user: &str) -> lock_postgres::Result<PostgresLocker> {
-    PostgresLocker::connect(url_of(postgres, user), lasting()).await
+    PostgresLocker::connect(url_for_user(postgres, user), long_ttl()).await
 }
 
-pub(crate) fn url_of(postgres: &Postgres, user: &str) -> String {
+pub(crate) fn url_for_user(postgres: &Postgres, user: &str) -> String {
     postgres.url().replace("//postgres@", &format!("//{user}@"))
 }
 
-pub(crate) fn url_of_database(postgres: &Postgres, database: &str) -> String {
+pub(crate) fn url_for_database(postgres: &Postgres, database: &str) -> String {
     format!("postgresql://postgres@127.0.0.1:{}/{database}", postgres.port())
 }
 
-/// Returns a client of the program that the locks serve.
+/// Opens an ordinary connection, like the one that an application uses for its own queries.
 pub(crate) async fn client(postgres: &Postgres) -> Result<Client> {
     client_at(&postgres.url()).await
 }
@@ -48,17 +48,17 @@ pub(crate) async fn client_at(url: &str) -> Result<Client> {
     Ok(client)
 }
 
-/// Returns the address of a port of this machine.
-pub(crate) fn at(port: u16) -> SocketAddr {
+/// Returns the loopback address with `port`.
+pub(crate) fn localhost(port: u16) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], port))
 }
 
-/// Returns the token of a hold, as SQL takes it.
+/// Returns the fencing token of `guard` as an SQL `bigint`.
 pub(crate) fn token(guard: &LockGuard) -> i64 {
     guard.fencing_token().get().cast_signed()
 }
 
-/// Waits until the server answers this question so.
-pub(crate) async fn says(postgres: &Postgres, question: &str, answer: &str) {
-    becomes(question, answer.to_owned(), || postgres.sql(question)).await;
+/// Waits until `query` returns `expected`.
+pub(crate) async fn wait_for_sql(postgres: &Postgres, query: &str, expected: &str) {
+    becomes(query, expected.to_owned(), || postgres.sql(query)).await;
 }

@@ -11,7 +11,7 @@ const SESSIONS: &str = "SELECT count(*) FROM pg_stat_activity WHERE application_
 const WAITERS: &str = "SELECT cardinality(waiters) FROM lock_lease WHERE name = 'lock:orders/42'";
 
 /// Locks and releases keys in many tasks, until `is_done` returns `true`.
-async fn be_busy_until(locks: &PostgresLocker, is_done: impl Fn() -> Result<bool>) -> Result<()> {
+async fn run_load_until(locks: &PostgresLocker, is_done: impl Fn() -> Result<bool>) -> Result<()> {
     while !is_done()? {
         // Long keys are not batched, so each is a request of its own.
         let cycle = async |number: usize| locks.lock(&format!("{number:300}")).await?.release().await;
@@ -22,38 +22,38 @@ async fn be_busy_until(locks: &PostgresLocker, is_done: impl Fn() -> Result<bool
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_connection_is_enough() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
-    let other: PostgresLocker = connect(&postgres, lasting()).await?;
+    let postgres = Postgres::start()?;
+    let other = connect(&postgres, long_ttl()).await?;
     postgres.sql("CREATE ROLE program LOGIN CONNECTION LIMIT 1; GRANT ALL ON lock_lease TO program")?;
-    let options: Options = lasting().with_renew_every(Duration::from_millis(50));
-    let locks: PostgresLocker = PostgresLocker::connect(url_of(&postgres, "program"), options).await?;
+    let options = long_ttl().with_renew_every(Duration::from_millis(50));
+    let locks = PostgresLocker::connect(url_for_user(&postgres, "program"), options).await?;
 
-    let first: LockGuard = other.lock(KEY).await?;
-    let waiting = wait(&locks, KEY);
-    says(&postgres, WAITERS, "1").await;
+    let first = other.lock(KEY).await?;
+    let waiter = wait(&locks, KEY);
+    wait_for_sql(&postgres, WAITERS, "1").await;
     first.release().await?;
-    let guard: LockGuard = served(waiting).await;
-    let until: &str = "SELECT until FROM lock_lease WHERE name = 'lock:orders/42'";
-    let granted: String = postgres.sql(until)?;
+    let guard = served(waiter).await;
+    let until = "SELECT until FROM lock_lease WHERE name = 'lock:orders/42'";
+    let granted = postgres.sql(until)?;
     becomes("a renewal", true, || Ok(postgres.sql(until)? != granted)).await;
     let was_rejected = || Ok(postgres.log().contains("too many connections for role"));
     ensure!(!was_rejected()?, "waiting and renewing open no other connection");
 
-    soon("an attempt to open an extra connection", be_busy_until(&locks, was_rejected)).await?;
+    soon("an attempt to open an extra connection", run_load_until(&locks, was_rejected)).await?;
     Ok(guard.release().await?)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stall_does_not_cost_the_only_connection() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
+async fn a_stalled_connection_is_reused_if_no_other_can_be_opened() -> Result<()> {
+    let postgres = Postgres::start()?;
     postgres.sql(&setup_sql("public"))?;
     postgres.sql("CREATE ROLE program LOGIN; GRANT ALL ON lock_lease TO program")?;
-    let options: Options = lasting().with_request_timeout(scaled(Duration::from_secs(2)));
-    let locks: PostgresLocker = PostgresLocker::connect(url_of(&postgres, "program"), options).await?;
-    let guard: LockGuard = locks.lock(KEY).await?;
+    let options = long_ttl().with_request_timeout(scaled(Duration::from_secs(2)));
+    let locks = PostgresLocker::connect(url_for_user(&postgres, "program"), options).await?;
+    let guard = locks.lock(KEY).await?;
     postgres.sql("ALTER ROLE program CONNECTION LIMIT 0")?;
     let pid: i32 = postgres.sql("SELECT pid FROM pg_stat_activity WHERE usename = 'program'")?.parse()?;
-    let backend: Pid = Pid::from_raw(pid).context("a process id")?;
+    let backend = Pid::from_raw(pid).context("a process id")?;
 
     kill_process(backend, Signal::STOP)?;
     let stalled = guard.verify().await;
@@ -64,32 +64,31 @@ async fn a_stall_does_not_cost_the_only_connection() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_locked_table_does_not_pile_up_connections() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
-    let locks: PostgresLocker =
-        connect(&postgres, lasting().with_request_timeout(scaled(Duration::from_secs(2)))).await?;
-    let migration: Client = client(&postgres).await?;
+    let postgres = Postgres::start()?;
+    let locks = connect(&postgres, long_ttl().with_request_timeout(scaled(Duration::from_secs(2)))).await?;
+    let migration = client(&postgres).await?;
     migration.batch_execute("BEGIN; LOCK TABLE lock_lease").await?;
     for _ in 0..2 {
         assert_rejected(locks.try_lock(KEY).await, ErrorKind::Unavailable, "");
     }
-    says(&postgres, SESSIONS, "1").await;
+    wait_for_sql(&postgres, SESSIONS, "1").await;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_busy_locker_has_three_connections() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
-    let locks: PostgresLocker = connect(&postgres, lasting()).await?;
-    soon("the extra connections", be_busy_until(&locks, || Ok(postgres.sql(SESSIONS)? == "3"))).await?;
+    let postgres = Postgres::start()?;
+    let locks = connect(&postgres, long_ttl()).await?;
+    soon("the extra connections", run_load_until(&locks, || Ok(postgres.sql(SESSIONS)? == "3"))).await?;
 
     // The main connection is the oldest, and there is no room for a new one.
-    let guard: LockGuard = locks.lock(KEY).await?;
-    let operator: Client = client_at(&url_of_database(&postgres, "template1")).await?;
+    let guard = locks.lock(KEY).await?;
+    let operator = client_at(&url_for_database(&postgres, "template1")).await?;
     operator.batch_execute("ALTER DATABASE postgres ALLOW_CONNECTIONS false").await?;
-    let kill: &str = "SELECT pg_terminate_backend(pid, 30000) FROM (SELECT pid FROM pg_stat_activity \
+    let kill = "SELECT pg_terminate_backend(pid, 30000) FROM (SELECT pid FROM pg_stat_activity \
                       WHERE application_name = 'lock-postgres' ORDER BY backend_start LIMIT 1) AS main";
     operator.batch_execute(kill).await?;
-    // The background thread releases a dropped guard, as it renews.
+    // A dropped guard is released by the background thread, which also sends the renewals.
     drop(guard);
     soon("the dropped key", async {
         while locks.try_lock(KEY).await?.is_none() {}
@@ -100,45 +99,44 @@ async fn a_busy_locker_has_three_connections() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_live_waiters_are_counted() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
-    let holder: PostgresLocker = connect(&postgres, lasting()).await?;
-    let _guard: LockGuard = holder.lock(KEY).await?;
-    let locks: PostgresLocker = connect(&postgres, lasting()).await?;
-    let waiting = wait(&locks, KEY);
-    says(&postgres, WAITERS, "1").await;
-    waiting.abort();
-    says(&postgres, WAITERS, "0").await;
+    let postgres = Postgres::start()?;
+    let holder = connect(&postgres, long_ttl()).await?;
+    let _guard = holder.lock(KEY).await?;
+    let locks = connect(&postgres, long_ttl()).await?;
+    let waiter = wait(&locks, KEY);
+    wait_for_sql(&postgres, WAITERS, "1").await;
+    waiter.abort();
+    wait_for_sql(&postgres, WAITERS, "0").await;
 
     // The inbox of a client that has crashed, and that of an older client, which cannot be tested.
     // New waiters only clean up the queue of a key that was granted a while ago.
-    let stale: &str = "waiters = '{lock_inbox_dead, lock_0123}', token = token - 2000000";
+    let stale = "waiters = '{lock_inbox_dead, lock_0123}', token = token - 2000000";
     postgres.sql(&format!("UPDATE lock_lease SET {stale} WHERE owner IS NOT NULL"))?;
-    assert_eq!(holder.holder(KEY).await?.context("it is held")?.waiting, Some(1));
-    let _waiting = wait(&locks, KEY);
-    says(&postgres, "SELECT waiters[1] FROM lock_lease WHERE owner IS NOT NULL", "lock_0123").await;
+    assert_eq!(holder.holder(KEY).await?.context("the key is held")?.waiting, Some(1));
+    let _waiter = wait(&locks, KEY);
+    wait_for_sql(&postgres, "SELECT waiters[1] FROM lock_lease WHERE owner IS NOT NULL", "lock_0123").await;
     for observer in [&holder, &locks] {
-        assert_eq!(observer.holder(KEY).await?.context("it is held")?.waiting, Some(2));
+        assert_eq!(observer.holder(KEY).await?.context("the key is held")?.waiting, Some(2));
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_is_left_in_pooled_sessions() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
+    let postgres = Postgres::start()?;
     postgres.sql("ALTER ROLE postgres SET default_transaction_isolation = serializable")?;
-    let pool: PgBouncer = PgBouncer::start(&postgres)?;
-    let _guard: LockGuard = connect(&postgres, lasting()).await?.lock(KEY).await?;
-    let locks: PostgresLocker = PostgresLocker::connect(pool.url(), lasting()).await?;
-    ensure!(locks.try_lock_for(KEY, Duration::from_millis(500)).await?.is_none(), "it is held");
+    let pool = PgBouncer::start(&postgres)?;
+    let _guard = connect(&postgres, long_ttl()).await?.lock(KEY).await?;
+    let locks = PostgresLocker::connect(pool.url(), long_ttl()).await?;
+    ensure!(locks.try_lock_for(KEY, Duration::from_millis(500)).await?.is_none(), "the key is held");
     // The pool hands out the connection that was used last.
-    let state: &str =
-        "SELECT current_setting('transaction_isolation'), count(*) FROM pg_listening_channels()";
+    let state = "SELECT current_setting('transaction_isolation'), count(*) FROM pg_listening_channels()";
     assert_eq!(sql(&pool.url(), state)?, "serializable|0");
 
     // The connection string overrides the detection.
-    let locks: PostgresLocker = PostgresLocker::connect(pool.url() + "?pool_mode=session", lasting()).await?;
-    let _waiting = wait(&locks, KEY);
-    says(&postgres, WAITERS, "1").await;
+    let locks = PostgresLocker::connect(pool.url() + "?pool_mode=session", long_ttl()).await?;
+    let _waiter = wait(&locks, KEY);
+    wait_for_sql(&postgres, WAITERS, "1").await;
     Ok(())
 }
 
@@ -147,11 +145,11 @@ async fn nothing_is_left_in_pooled_sessions() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; `cargo xtask test-all --full` runs it"]
 async fn a_pooler_cannot_mix_up_concurrent_requests() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
-    let pool: PgBouncer = PgBouncer::start(&postgres)?;
+    let postgres = Postgres::start()?;
+    let pool = PgBouncer::start(&postgres)?;
     let use_key = async |locks: &PostgresLocker, key: String| -> Result<()> {
         for _ in 0..10 {
-            let guard: LockGuard = locks.lock(&key).await?;
+            let guard = locks.lock(&key).await?;
             // A cancelled request is still in flight when the next one is due.
             let _ = time::timeout(Duration::from_micros(100), guard.verify()).await;
             guard.verify().await?;
@@ -160,8 +158,8 @@ async fn a_pooler_cannot_mix_up_concurrent_requests() -> Result<()> {
         Ok(())
     };
     let client = async |number: usize| -> Result<()> {
-        let options: Options = lasting().with_request_timeout(HANG_TIMEOUT.get());
-        let locks: PostgresLocker = PostgresLocker::connect(pool.url(), options).await?;
+        let options = long_ttl().with_request_timeout(HANG_TIMEOUT.get());
+        let locks = PostgresLocker::connect(pool.url(), options).await?;
         try_join_all((0..50).map(|task| use_key(&locks, format!("{number}/{task:900}")))).await.map(drop)
     };
     try_join_all((0..4).map(client)).await.map(drop)

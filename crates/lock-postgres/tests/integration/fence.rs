@@ -1,4 +1,4 @@
-//! `lock_fence`: nobody else is granted a key before the holder's transaction has ended.
+//! `lock_fence`: no other client is granted a key before the holder's transaction has ended.
 
 use lock_conformance::hold_many;
 use lock_postgres::{
@@ -13,37 +13,39 @@ async fn fence(client: &Client, token: i64) -> Result<u64, tokio_postgres::Error
     client.execute("SELECT lock_fence($1, $2)", &[&KEY, &token]).await
 }
 
-/// Ends the lease of the key, as if the holder had stood still for that long.
-async fn end_lease(client: &Client) -> Result<()> {
-    let ended =
+/// Expires the lease of the key, as if the holder had stalled for a whole TTL.
+async fn expire_lease(client: &Client) -> Result<()> {
+    let sql =
         "UPDATE lock_lease SET until = clock_timestamp() - interval '1 s' WHERE name = 'lock:orders/42'";
-    assert_eq!(client.execute(ended, &[]).await?, 1);
+    assert_eq!(client.execute(sql, &[]).await?, 1);
     Ok(())
 }
 
 fn assert_lost(error: &tokio_postgres::Error) {
-    let told = error.as_db_error().expect("an answer of the server");
-    assert_eq!(told.code(), &SqlState::from_code("LOST0"), "{told:?}");
-    assert!(told.message().contains(KEY), "{told:?}");
+    let db_error = error.as_db_error().expect("an error from the server");
+    assert_eq!(db_error.code(), &SqlState::from_code("LOST0"), "{db_error:?}");
+    assert!(db_error.message().contains(KEY), "{db_error:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fenced_transaction_keeps_its_key() -> Result<()> {
     let postgres = Postgres::start()?;
-    let (holder, rival) = (connect(&postgres, lasting()).await?, connect(&postgres, lasting()).await?);
-    let (user, operator) = (client(&postgres).await?, client(&postgres).await?);
+    let holder = connect(&postgres, long_ttl()).await?;
+    let contender = connect(&postgres, long_ttl()).await?;
+    let user = client(&postgres).await?;
+    let operator = client(&postgres).await?;
     let guard = holder.lock(KEY).await?;
     user.batch_execute("BEGIN").await?;
     fence(&user, token(&guard)).await?;
-    end_lease(&operator).await?;
+    expire_lease(&operator).await?;
     for _ in 0..10 {
-        ensure!(rival.try_lock(KEY).await?.is_none(), "the transaction goes on");
+        ensure!(contender.try_lock(KEY).await?.is_none(), "the transaction is still open");
     }
-    let next = wait(&rival, KEY);
+    let next = wait(&contender, KEY);
     user.batch_execute("COMMIT").await?;
     let next = served(next).await;
     ensure!(next.fencing_token() > guard.fencing_token());
-    assert_lost(&fence(&user, token(&guard)).await.expect_err("the hold is over"));
+    assert_lost(&fence(&user, token(&guard)).await.expect_err("the lock was lost"));
     fence(&user, token(&next)).await?;
     Ok(())
 }
@@ -51,19 +53,19 @@ async fn a_fenced_transaction_keeps_its_key() -> Result<()> {
 /// PostgreSQL can lose the row lock of a fence. This takes the advisory lock of a fence without its row lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_fence_holds_without_its_row_lock() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
-    let locks: PostgresLocker = connect(&postgres, lasting()).await?;
-    let (guard, user): (LockGuard, Client) = (locks.lock(KEY).await?, client(&postgres).await?);
+    let postgres = Postgres::start()?;
+    let locks = connect(&postgres, long_ttl()).await?;
+    let guard = locks.lock(KEY).await?;
+    let user = client(&postgres).await?;
     user.batch_execute("BEGIN").await?;
     fence(&user, token(&guard)).await?;
-    let advisory: &str =
-        "SELECT classid::bigint << 32 | objid::bigint FROM pg_locks WHERE locktype = 'advisory'";
-    let advisory: String = postgres.sql(advisory)?;
+    let advisory = "SELECT classid::bigint << 32 | objid::bigint FROM pg_locks WHERE locktype = 'advisory'";
+    let advisory = postgres.sql(advisory)?;
     user.batch_execute(&format!("COMMIT; BEGIN; SELECT pg_advisory_xact_lock_shared({advisory})")).await?;
     guard.release().await?;
 
-    let row_lock: &str = "SELECT xmax FROM lock_lease WHERE name = 'lock:orders/42'";
-    let before: String = postgres.sql(row_lock)?;
+    let row_lock = "SELECT xmax FROM lock_lease WHERE name = 'lock:orders/42'";
+    let before = postgres.sql(row_lock)?;
     ensure!(locks.try_lock(KEY).await?.is_none(), "the transaction is open");
     assert_eq!(
         postgres.sql(row_lock)?,
@@ -72,8 +74,7 @@ async fn the_fence_holds_without_its_row_lock() -> Result<()> {
     );
     postgres.sql("DELETE FROM lock_lease WHERE name = 'lock:orders/42'")?;
     ensure!(locks.try_lock(KEY).await?.is_none(), "the transaction is open, and the key has no row");
-    let elsewhere: PostgresLocker =
-        PostgresLocker::connect(postgres.url() + "?schema=other", lasting()).await?;
+    let elsewhere = PostgresLocker::connect(postgres.url() + "?schema=other", long_ttl()).await?;
     ensure!(elsewhere.try_lock(KEY).await?.is_some(), "another schema has its own locks");
     user.batch_execute("COMMIT").await?;
     Ok(locks.try_lock(KEY).await?.context("the key is free")?.release().await?)
@@ -83,32 +84,35 @@ async fn the_fence_holds_without_its_row_lock() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_fence_holds_while_a_release_moves_the_row() -> Result<()> {
     const FENCES_PER_TASK: usize = 300;
-    let postgres: Postgres = Postgres::start()?;
-    let (holder, rival) = (connect(&postgres, lasting()).await?, connect(&postgres, lasting()).await?);
-    let backup: Client = client(&postgres).await?;
+    let postgres = Postgres::start()?;
+    let holder = connect(&postgres, long_ttl()).await?;
+    let contender = connect(&postgres, long_ttl()).await?;
+    let backup = client(&postgres).await?;
     backup.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").await?;
     let race = async |task: usize| -> Result<()> {
-        let (user, mut fences, mut round): (Client, usize, usize) = (client(&postgres).await?, 0, 0);
+        let user = client(&postgres).await?;
+        let mut fences: usize = 0;
+        let mut round: usize = 0;
         let fence = user.prepare("SELECT lock_fence($1, $2)").await?;
         while fences < FENCES_PER_TASK {
             round += 1;
             // A new key now and then keeps the chains of row versions short.
-            let key: String = format!("{task}/{:x<900}", round / 100);
-            let guard: LockGuard = holder.lock(&key).await?;
+            let key = format!("{task}/{:x<900}", round / 100);
+            let guard = holder.lock(&key).await?;
             let token: i64 = token(&guard);
             user.batch_execute("BEGIN").await?;
-            let fencing = async {
+            let delayed_fence = async {
                 for _ in 0..round % 40 {
                     tokio::task::yield_now().await;
                 }
                 user.execute(&fence, &[&key, &token]).await
             };
-            let (fenced, released) = tokio::join!(fencing, guard.release());
+            let (fenced, released) = tokio::join!(delayed_fence, guard.release());
             released?;
             if fenced.is_ok() {
                 fences += 1;
                 ensure!(
-                    rival.try_lock(&key).await?.is_none(),
+                    contender.try_lock(&key).await?.is_none(),
                     "a key was granted during a fenced transaction"
                 );
             }
@@ -121,12 +125,12 @@ async fn the_fence_holds_while_a_release_moves_the_row() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_transaction_fences_many_keys_through_a_pooler() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
-    let pool: PgBouncer = PgBouncer::start(&postgres)?;
-    let options: Options = lasting().with_request_timeout(scaled(Duration::from_secs(60)));
-    let locks: PostgresLocker = PostgresLocker::connect(pool.url(), options).await?;
+    let postgres = Postgres::start()?;
+    let pool = PgBouncer::start(&postgres)?;
+    let options = long_ttl().with_request_timeout(scaled(Duration::from_secs(60)));
+    let locks = PostgresLocker::connect(pool.url(), options).await?;
     let guards: Vec<LockGuard> = hold_many(&locks, 1000).await?;
-    let user: Client = client_at(&pool.url()).await?;
+    let user = client_at(&pool.url()).await?;
     let fence =
         |guard: &LockGuard| format!("SELECT lock_fence('{}', {});", guard.key().as_str(), token(guard));
     user.batch_execute(&format!("BEGIN; {}", guards.iter().map(fence).collect::<String>())).await?;
@@ -144,59 +148,61 @@ async fn one_transaction_fences_many_keys_through_a_pooler() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_renewal_does_not_abort_a_serializable_transaction() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
+    let postgres = Postgres::start()?;
     postgres.sql("CREATE TABLE orders AS SELECT 0 AS paid")?;
     postgres.sql("ALTER ROLE postgres SET default_transaction_isolation = serializable")?;
-    let locks: PostgresLocker =
-        connect(&postgres, lasting().with_renew_every(Duration::from_millis(50))).await?;
-    let guard: LockGuard = locks.lock(KEY).await?;
-    let (user, reader): (Client, Client) = tokio::try_join!(client(&postgres), client(&postgres))?;
+    let locks = connect(&postgres, long_ttl().with_renew_every(Duration::from_millis(50))).await?;
+    let guard = locks.lock(KEY).await?;
+    let (user, reader) = tokio::try_join!(client(&postgres), client(&postgres))?;
     reader.batch_execute("BEGIN; SELECT * FROM orders").await?;
     user.batch_execute("BEGIN").await?;
     fence(&user, token(&guard)).await?;
-    let until: &str = "SELECT until FROM lock_lease WHERE name = 'lock:orders/42'";
-    let fenced: String = postgres.sql(until)?;
+    let until = "SELECT until FROM lock_lease WHERE name = 'lock:orders/42'";
+    let fenced = postgres.sql(until)?;
     becomes("a renewal", true, || Ok(postgres.sql(until)? != fenced)).await;
     Ok(user.batch_execute("UPDATE orders SET paid = 1; COMMIT").await?)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn long_keys_are_fenced_in_any_encoding() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
+    let postgres = Postgres::start()?;
     for encoding in ["utf8", "latin1", "sql_ascii"] {
         postgres.sql(&format!("CREATE DATABASE {encoding} ENCODING '{encoding}' TEMPLATE template0"))?;
-        let (url, key): (String, String) = (url_of_database(&postgres, encoding), "café".repeat(250));
-        let guard: LockGuard = PostgresLocker::connect(&url, lasting()).await?.lock(&key).await?;
-        let user: Client = client_at(&url).await?;
+        let url: String = url_for_database(&postgres, encoding);
+        let key: String = "café".repeat(250);
+        let guard = PostgresLocker::connect(&url, long_ttl()).await?.lock(&key).await?;
+        let user = client_at(&url).await?;
         user.execute("SELECT lock_fence($1, $2)", &[&key, &token(&guard)]).await.context(encoding)?;
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_fence_refuses_the_evicted() -> Result<()> {
+async fn the_fence_rejects_an_evicted_holder() -> Result<()> {
     let postgres = Postgres::start()?;
-    let (locks, operator) = (connect(&postgres, lasting()).await?, connect(&postgres, lasting()).await?);
-    for how in [Evict::AtOnce, Evict::ToldFirst] {
-        let (guard, user) = (locks.lock(KEY).await?, client(&postgres).await?);
+    let locks = connect(&postgres, long_ttl()).await?;
+    let operator = connect(&postgres, long_ttl()).await?;
+    for mode in [Evict::AtOnce, Evict::ToldFirst] {
+        let guard = locks.lock(KEY).await?;
+        let user = client(&postgres).await?;
         user.batch_execute("BEGIN").await?;
         fence(&user, token(&guard)).await?;
-        let holder = operator.holder(KEY).await?.context("it is held")?;
-        ensure!(operator.evict(&holder, how, Identity::here("ann")).await?, "it was held");
-        ensure!(operator.try_lock(KEY).await?.is_none(), "the transaction goes on");
+        let holder = operator.holder(KEY).await?.context("the key is held")?;
+        ensure!(operator.evict(&holder, mode, Identity::here("ann")).await?, "the key was held");
+        ensure!(operator.try_lock(KEY).await?.is_none(), "the transaction is still open");
         user.batch_execute("COMMIT").await?;
         assert_lost(&fence(&user, token(&guard)).await.expect_err("the holder was evicted"));
         let is_free = operator.try_lock(KEY).await?.is_some();
-        assert_eq!(is_free, how == Evict::AtOnce, "a holder is told first if that was asked for");
+        assert_eq!(is_free, mode == Evict::AtOnce, "only an immediate eviction frees the key");
     }
     Ok(())
 }
 
-/// The transaction has a snapshot from before the next grant: a lock on what it sees must not be enough.
+/// The transaction's snapshot predates the next grant, so locking the row version that it sees must not be enough.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_old_snapshot_is_no_fence() -> Result<()> {
+async fn the_fence_rejects_an_old_snapshot() -> Result<()> {
     let postgres = Postgres::start()?;
-    let locks = connect(&postgres, lasting()).await?;
+    let locks = connect(&postgres, long_ttl()).await?;
     let user = client(&postgres).await?;
     for is_released in [false, true] {
         let guard = locks.lock(KEY).await?;
@@ -205,10 +211,10 @@ async fn an_old_snapshot_is_no_fence() -> Result<()> {
         if is_released {
             guard.release().await?;
         } else {
-            end_lease(&client(&postgres).await?).await?;
+            expire_lease(&client(&postgres).await?).await?;
         }
         let next = locks.lock(KEY).await?;
-        let error = fence(&user, old).await.expect_err("another has the key");
+        let error = fence(&user, old).await.expect_err("another client holds the key");
         assert_eq!(error.code(), Some(&SqlState::T_R_SERIALIZATION_FAILURE), "{error:?}");
         user.batch_execute("ROLLBACK").await?;
         next.release().await?;
@@ -217,7 +223,7 @@ async fn an_old_snapshot_is_no_fence() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_old_snapshot_is_no_fence_after_table_maintenance() -> Result<()> {
+async fn the_fence_rejects_an_old_snapshot_after_table_maintenance() -> Result<()> {
     // Online migration tools copy the table, replay later changes on the copy, and swap the names.
     const COPY: &str = "CREATE SCHEMA copy; CREATE TABLE copy.lock_lease (LIKE lock_lease INCLUDING ALL); \
                         INSERT INTO copy.lock_lease TABLE lock_lease";
@@ -251,7 +257,7 @@ async fn an_old_snapshot_is_no_fence_after_table_maintenance() -> Result<()> {
             admin.batch_execute(COPY).await?;
             let begin = format!("BEGIN ISOLATION LEVEL {level}; SELECT 1");
             user.batch_execute(&begin).await?;
-            end_lease(&admin).await?;
+            expire_lease(&admin).await?;
             let new = acquire("new").await?;
             admin.batch_execute(REPLAY).await?;
             admin.batch_execute(maintenance).await?;
@@ -267,29 +273,31 @@ async fn an_old_snapshot_is_no_fence_after_table_maintenance() -> Result<()> {
     Ok(())
 }
 
-/// The server cuts off an idle transaction after a TTL, unless the program allows more. So does it if the network goes
-/// silent, as if the machine had lost its power; without these limits the next would wait for two hours.
+/// The server terminates an idle transaction after one TTL, unless the application allows more. It does the same if the
+/// client becomes unreachable, as after a power failure. Without these limits, the next holder would wait two hours.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_transactions_are_cut_off() -> Result<()> {
+async fn idle_fenced_transactions_are_terminated() -> Result<()> {
     let postgres = Postgres::start()?;
     let ttl = scaled(Duration::from_secs(5));
-    let brief = Options::default().with_ttl(ttl).with_request_timeout(ttl * 3 / 10);
-    let locks = connect(&postgres, brief).await?;
+    let short_ttl = Options::default().with_ttl(ttl).with_request_timeout(ttl * 3 / 10);
+    let locks = connect(&postgres, short_ttl).await?;
     let guard = locks.lock(KEY).await?;
-    for (allowed, is_cut) in [("", true), ("SET LOCAL idle_in_transaction_session_timeout = '1min'", false)] {
+    for (setting, is_terminated) in
+        [("", true), ("SET LOCAL idle_in_transaction_session_timeout = '1min'", false)]
+    {
         let user = client(&postgres).await?;
         user.batch_execute("BEGIN").await?;
         fence(&user, token(&guard)).await?;
-        user.batch_execute(allowed).await?;
-        // why: the time of the server decides
+        user.batch_execute(setting).await?;
+        // why: the timeout runs on the server's clock
         time::sleep(ttl + scaled(Duration::from_secs(1))).await;
-        assert_eq!(user.batch_execute("COMMIT").await.is_err(), is_cut, "{allowed:?}");
+        assert_eq!(user.batch_execute("COMMIT").await.is_err(), is_terminated, "{setting:?}");
     }
-    let proxy = Proxy::start(at(postgres.port()))?;
+    let proxy = Proxy::start(localhost(postgres.port()))?;
     let user = client_at(&test_cluster::postgres::url(proxy.port())).await?;
     user.batch_execute("BEGIN").await?;
     fence(&user, token(&guard)).await?;
     proxy.blackhole_responses();
     drop(guard);
-    Ok(soon("the key of a silent client", locks.lock(KEY)).await?.release().await?)
+    Ok(soon("the key of an unreachable client", locks.lock(KEY)).await?.release().await?)
 }

@@ -11,31 +11,31 @@ const RESTORE: &str = "CREATE TABLE dump (LIKE lock_lease INCLUDING ALL); INSERT
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_loss_pauses_grants_for_one_ttl() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
-    let drop_schema: &str = "DROP SCHEMA public CASCADE; CREATE SCHEMA public";
-    let delete: &str = "DELETE FROM lock_lease WHERE name <> ''";
+    let postgres = Postgres::start()?;
+    let drop_schema = "DROP SCHEMA public CASCADE; CREATE SCHEMA public";
+    let delete = "DELETE FROM lock_lease WHERE name <> ''";
     for loss in [drop_schema, "TRUNCATE lock_lease", delete, RESTORE] {
-        // A client that connects after the loss cannot know of it, and may set the table up before the others notice.
-        for has_newcomer in [false, true] {
-            let (holder, rival, idle) = tokio::try_join!(
-                connect(&postgres, lasting()),
-                connect(&postgres, lasting()),
-                connect(&postgres, lasting())
+        // A client that connects after the loss cannot know of it, and may set the table up before others detect it.
+        for has_new_client in [false, true] {
+            let (holder, contender, idle) = tokio::try_join!(
+                connect(&postgres, long_ttl()),
+                connect(&postgres, long_ttl()),
+                connect(&postgres, long_ttl())
             )?;
-            let guard: LockGuard = holder.lock(KEY).await?;
+            let guard = holder.lock(KEY).await?;
             postgres.sql(loss)?;
-            if has_newcomer {
-                connect(&postgres, lasting()).await?;
+            if has_new_client {
+                connect(&postgres, long_ttl()).await?;
             }
-            ensure!(rival.try_lock(KEY).await?.is_none(), "{loss}: the holder may still be working");
-            let later: PostgresLocker = connect(&postgres, lasting()).await?;
+            ensure!(contender.try_lock(KEY).await?.is_none(), "{loss}: the holder may still be working");
+            let later = connect(&postgres, long_ttl()).await?;
             ensure!(
                 later.try_lock("other").await?.is_none(),
                 "{loss}: the pause applies to all clients and keys"
             );
 
             postgres.sql(END_PAUSE)?;
-            let next: LockGuard = soon("the key after the pause", rival.lock(KEY)).await?;
+            let next = soon("the key after the pause", contender.lock(KEY)).await?;
             ensure!(next.fencing_token() > guard.fencing_token(), "{loss}: tokens increase");
             next.release().await?;
             let late: Option<LockGuard> = idle.try_lock("other").await?;
@@ -49,15 +49,14 @@ async fn data_loss_pauses_grants_for_one_ttl() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_holder_starts_the_pause_and_a_monitor_does_not() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
-    let holder: PostgresLocker =
-        connect(&postgres, lasting().with_renew_every(Duration::from_millis(50))).await?;
+    let postgres = Postgres::start()?;
+    let holder = connect(&postgres, long_ttl().with_renew_every(Duration::from_millis(50))).await?;
     let monitor =
-        PostgresLocker::connect_existing(postgres.url(), lasting()).await?.context("the table exists")?;
-    let pause: &str = "SELECT ttl FROM lock_lease WHERE name = '%table'";
-    let _guard: LockGuard = holder.lock(KEY).await?;
+        PostgresLocker::connect_existing(postgres.url(), long_ttl()).await?.context("the table exists")?;
+    let pause = "SELECT ttl FROM lock_lease WHERE name = '%table'";
+    let _guard = holder.lock(KEY).await?;
     postgres.sql(RESTORE)?;
-    says(&postgres, pause, "3600000").await;
+    wait_for_sql(&postgres, pause, "3600000").await;
 
     postgres.sql("UPDATE lock_lease SET ttl = 0 WHERE name = '%table'")?;
     postgres.restart()?;
@@ -67,9 +66,9 @@ async fn a_holder_starts_the_pause_and_a_monitor_does_not() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rewriting_the_table_is_no_loss() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
-    let locks: PostgresLocker = connect(&postgres, lasting()).await?;
+async fn rewriting_the_table_does_not_count_as_data_loss() -> Result<()> {
+    let postgres = Postgres::start()?;
+    let locks = connect(&postgres, long_ttl()).await?;
     for maintenance in ["VACUUM FULL lock_lease", &setup_sql("public"), "DROP FUNCTION lock_acquire"] {
         postgres.sql(maintenance)?;
         locks.try_lock(KEY).await?.context("the key is free")?.release().await?;
@@ -79,11 +78,11 @@ async fn rewriting_the_table_is_no_loss() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_table_without_primary_key_is_rejected() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
-    let locks: PostgresLocker = connect(&postgres, lasting()).await?;
+    let postgres = Postgres::start()?;
+    let locks = connect(&postgres, long_ttl()).await?;
     postgres.sql("ALTER TABLE lock_lease DROP CONSTRAINT lock_lease_pkey")?;
     assert_rejected(locks.try_lock(KEY).await, ErrorKind::UnsafeConfig, "has no primary key");
-    assert_rejected(connect(&postgres, lasting()).await, ErrorKind::UnsafeConfig, "has no primary key");
+    assert_rejected(connect(&postgres, long_ttl()).await, ErrorKind::UnsafeConfig, "has no primary key");
     postgres.sql("ALTER TABLE lock_lease ADD PRIMARY KEY (name)")?;
     Ok(locks.try_lock(KEY).await?.context("the key is free")?.release().await?)
 }

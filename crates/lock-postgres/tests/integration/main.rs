@@ -1,4 +1,4 @@
-//! What this lock promises beyond the suite, on a real PostgreSQL.
+//! Tests of the guarantees that the conformance suite doesn't cover, against a real PostgreSQL server.
 
 mod admin;
 mod common;

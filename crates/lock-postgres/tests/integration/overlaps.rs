@@ -1,7 +1,7 @@
-//! Counts how often writes overlap while holders stand still in the middle of them and the server's clock jumps: with
-//! advisory locks over a pool, with this lock alone, and with its fence.
+//! Counts how often writes overlap while holders are paused in the middle of them and the server's clock jumps. It
+//! compares advisory locks over a pool, this backend without `lock_fence`, and this backend with it.
 //!
-//! A write reads a number and later puts the next one in its place, so each overlap loses a write.
+//! A write reads a counter and later stores the incremented value, so each overlap loses a write.
 
 use std::{
     env, io,
@@ -23,79 +23,82 @@ use crate::common::*;
 
 const TTL: Scaled = Scaled::from_millis(500);
 
-/// How long a process stands still.
+/// How long a process is paused.
 const PAUSE: Scaled = Scaled::from_millis(750);
 
 /// The longest time without a new write.
-const STALL: Scaled = Scaled::from_secs(60);
+const STALL_TIMEOUT: Scaled = Scaled::from_secs(60);
 
 /// The longest time for all writes.
-const BOUND: Scaled = Scaled::from_secs(400);
+const TOTAL_TIMEOUT: Scaled = Scaled::from_secs(400);
 
-/// Writes with the fence.
+/// How many writes must succeed with the fence.
 const WRITES: u64 = 10_000;
 
 const PROCESSES: usize = 3;
 
-/// Tasks of a process, which want as many keys, and share half as many connections.
+/// The number of tasks in each process, and also the number of keys. The tasks share half as many connections.
 const TASKS: i64 = 16;
 
 const ADVISORY: &str = "advisory locks over a pool";
-const ALONE: &str = "lock-postgres alone";
+const UNFENCED: &str = "lock-postgres without lock_fence";
 const FENCED: &str = "lock-postgres with lock_fence";
 
-/// The variable that makes this program one of those that write, with the kind of its locks and the server.
-const WRITER: &str = "LOCK_TEST_WRITER";
+/// The environment variable that turns this test into a writer process. Its value is `<kind of lock>@<server URL>`.
+const WRITER_ENV: &str = "LOCK_TEST_WRITER";
 
 #[test]
 #[ignore = "slow; `cargo xtask test-all --full` runs it"]
 fn writes_never_overlap_under_the_fence() -> Result<()> {
-    if let Some((kind, url)) = env::var(WRITER).ok().as_deref().and_then(|words| words.split_once('@')) {
-        let (runtime, kind, url) = (Runtime::new()?, kind.to_owned(), url.to_owned());
-        runtime.spawn(async move { client(&kind, &url).await.expect("a client") });
-        // The test ends its processes by closing their input, also when it is killed.
+    if let Some((kind, url)) = env::var(WRITER_ENV).ok().as_deref().and_then(|value| value.split_once('@')) {
+        let runtime = Runtime::new()?;
+        let kind = kind.to_owned();
+        let url = url.to_owned();
+        runtime.spawn(async move { run_writer(&kind, &url).await.expect("a client") });
+        // The writer exits when its stdin is closed, which also happens if the parent is killed.
         let _ = io::stdin().read_to_end(&mut Vec::new());
         runtime.shutdown_background();
         return Ok(());
     }
-    // So the test would notice.
-    count(ADVISORY, |_, lost| lost > 0)?;
-    count(ALONE, |_, lost| lost > 0)?;
-    let (lost, log) = count(FENCED, |writes, lost| writes >= WRITES || lost > 0)?;
+    // These two runs show that the test can detect lost writes.
+    count_lost_writes(ADVISORY, |_, lost| lost > 0)?;
+    count_lost_writes(UNFENCED, |_, lost| lost > 0)?;
+    let (lost, log) = count_lost_writes(FENCED, |writes, lost| writes >= WRITES || lost > 0)?;
     ensure!(lost == 0, "writes are lost with the fence");
-    // So a holder stood still within its transaction, and for longer than its lease.
-    ensure!(log.contains("idle-in-transaction timeout"), "no transaction was cut off");
+    // This shows that a holder was paused inside its transaction for longer than its lease.
+    ensure!(log.contains("idle-in-transaction timeout"), "no transaction was terminated");
     Ok(())
 }
 
-/// Has processes write until it `is_enough`, by the number of writes and of those that are lost. Returns how many are
-/// lost, and the server's log.
-fn count(kind: &str, is_enough: impl Fn(u64, u64) -> bool) -> Result<(u64, String)> {
+/// Runs writer processes until `is_enough(writes, lost_writes)` returns `true`. Returns the number of lost writes and
+/// the server's log.
+fn count_lost_writes(kind: &str, is_enough: impl Fn(u64, u64) -> bool) -> Result<(u64, String)> {
     let postgres = Postgres::start()?;
     postgres.sql(&setup_sql("public"))?;
     postgres.sql("CREATE TABLE done (key bigint); CREATE TABLE account (key bigint, writes bigint)")?;
     postgres
         .sql(&format!("INSERT INTO account SELECT key, 0 FROM generate_series(0, {}) AS key", TASKS - 1))?;
     let mut command = test_subprocess("overlaps::writes_never_overlap_under_the_fence");
-    command.env(WRITER, format!("{kind}@{}", postgres.url())).stdin(Stdio::piped()).stdout(Stdio::null());
+    command.env(WRITER_ENV, format!("{kind}@{}", postgres.url())).stdin(Stdio::piped()).stdout(Stdio::null());
     let processes = Processes((0..PROCESSES).map(|_| command.spawn()).collect::<Result<_, _>>()?);
-    let begun = Instant::now();
-    let mut progress: (u64, Instant) = (0, begun);
+    let start = Instant::now();
+    let mut progress: (u64, Instant) = (0, start);
     loop {
         for process in &processes.0 {
             let id = Pid::from_child(process);
             kill_process(id, Signal::STOP)?;
-            // To the locks this is the same as a clock that jumps ahead: they compare it with these times alone.
+            // This simulates a clock that jumps forward, because the locks only compare the clock with these times.
             postgres.sql("UPDATE lock_lease SET until = until - interval '1 hour' WHERE name <> ''")?;
-            // why: the others have to get its keys in the meantime, which they cannot with the fence
+            // why: the other processes need time to acquire its keys, which the fence prevents
             thread::sleep(PAUSE.get());
             kill_process(id, Signal::CONT)?;
         }
-        // A write and its mark are of one transaction, so this is right at any moment.
-        let counted = postgres
+        // A write and its row in `done` are committed together, so this count is always consistent.
+        let counts = postgres
             .sql("SELECT count(*), count(*) - (SELECT sum(writes) FROM account)::bigint FROM done")?;
-        let (writes, lost) = counted.split_once('|').context("two columns")?;
-        let (writes, lost) = (writes.parse()?, lost.parse()?);
+        let (writes, lost) = counts.split_once('|').context("two columns")?;
+        let writes = writes.parse()?;
+        let lost = lost.parse()?;
         if is_enough(writes, lost) {
             println!("{kind}: {lost} of {writes} writes are lost");
             return Ok((lost, postgres.log()));
@@ -104,9 +107,9 @@ fn count(kind: &str, is_enough: impl Fn(u64, u64) -> bool) -> Result<(u64, Strin
             progress = (writes, Instant::now());
         }
         ensure!(
-            begun.elapsed() < BOUND.get() && progress.1.elapsed() < STALL.get(),
+            start.elapsed() < TOTAL_TIMEOUT.get() && progress.1.elapsed() < STALL_TIMEOUT.get(),
             "{TIMED_OUT} {kind}: only {writes} writes after {:?}\n{}\n{}",
-            begun.elapsed(),
+            start.elapsed(),
             postgres.sql("SELECT name, owner, until - now(), pg_column_size(undone) FROM lock_lease")?,
             postgres
                 .sql("SELECT state, wait_event, now() - xact_start, left(query, 40) FROM pg_stat_activity")?
@@ -125,22 +128,22 @@ impl Drop for Processes {
 }
 
 /// Writes until the process is killed.
-async fn client(kind: &str, url: &str) -> Result<()> {
+async fn run_writer(kind: &str, url: &str) -> Result<()> {
     let pool = Pool::builder(Manager::new(url.parse()?, NoTls)).max_size(8).build()?;
     let locks = loop {
-        // It may stand still meanwhile.
+        // Connecting can fail, because the process may be paused in the meantime.
         match PostgresLocker::connect(url, options_with_ttl(TTL.get())).await {
             Ok(locks) => break locks,
-            // why: the others need the processor to connect
+            // why: the other processes need the CPU to connect
             Err(_) => time::sleep(TTL.get()).await,
         }
     };
-    join_all((0..TASKS).map(|task| write_on(kind, &pool, &locks, task))).await;
+    join_all((0..TASKS).map(|task| write_forever(kind, &pool, &locks, task))).await;
     Ok(())
 }
 
-/// Writes under one key after the other. A write that fails has changed nothing.
-async fn write_on(kind: &str, pool: &Pool, locks: &PostgresLocker, first: i64) {
+/// Cycles through the keys, and writes under the lock of each. A write that fails has changed nothing.
+async fn write_forever(kind: &str, pool: &Pool, locks: &PostgresLocker, first: i64) {
     for key in (first..first + TASKS).map(|key| key % TASKS).cycle() {
         if kind == ADVISORY {
             let _ = write_under_advisory_lock(pool, key).await;
@@ -150,15 +153,14 @@ async fn write_on(kind: &str, pool: &Pool, locks: &PostgresLocker, first: i64) {
     }
 }
 
-/// Takes and gives back the lock as many programs do: each time over whatever connection the pool has.
+/// Acquires and releases an advisory lock as many applications do: each time on any connection from the pool.
 async fn write_under_advisory_lock(pool: &Pool, key: i64) -> Result<()> {
-    let ask = async |question: &str| -> Result<bool> {
-        Ok(pool.get().await?.query_one(question, &[&key]).await?.get(0))
-    };
-    ensure!(ask("SELECT pg_try_advisory_lock($1)").await?, "it is taken");
-    let written = write(pool, key, None).await;
-    ask("SELECT pg_advisory_unlock($1)").await?;
-    written
+    let query =
+        async |sql: &str| -> Result<bool> { Ok(pool.get().await?.query_one(sql, &[&key]).await?.get(0)) };
+    ensure!(query("SELECT pg_try_advisory_lock($1)").await?, "the key is locked");
+    let result = write(pool, key, None).await;
+    query("SELECT pg_advisory_unlock($1)").await?;
+    result
 }
 
 async fn write(pool: &Pool, key: i64, fence: Option<FencingToken>) -> Result<()> {
@@ -168,9 +170,9 @@ async fn write(pool: &Pool, key: i64, fence: Option<FencingToken>) -> Result<()>
         let token = token.get().cast_signed();
         transaction.execute("SELECT lock_fence($1, $2)", &[&key.to_string(), &token]).await?;
     }
-    let found = transaction.query_one("SELECT writes FROM account WHERE key = $1", &[&key]).await?;
-    let next = found.get::<_, i64>(0) + 1;
-    // why: work takes time
+    let row = transaction.query_one("SELECT writes FROM account WHERE key = $1", &[&key]).await?;
+    let next = row.get::<_, i64>(0) + 1;
+    // why: simulates work between the read and the write
     time::sleep(Duration::from_millis(1)).await;
     transaction.execute("UPDATE account SET writes = $2 WHERE key = $1", &[&key, &next]).await?;
     transaction.execute("INSERT INTO done VALUES ($1)", &[&key]).await?;

@@ -7,35 +7,36 @@ use crate::common::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fenced_permit_is_skipped_until_its_transaction_ends() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
-    let (locks, user): (PostgresLocker, Client) =
-        (connect(&postgres, lasting()).await?, client(&postgres).await?);
-    let permits: Permits<_> = locks.permits("gpu", 2);
+    let postgres = Postgres::start()?;
+    let locks = connect(&postgres, long_ttl()).await?;
+    let user = client(&postgres).await?;
+    let permits = locks.permits("gpu", 2);
     let acquire = || {
-        let permits: Permits<_> = permits.clone();
+        let permits = permits.clone();
         tokio::spawn(async move { permits.acquire().await })
     };
-    let waiting = async |count: usize| {
+    let expect_waiters = async |count: usize| {
         eventually("the number of waiters", HANG_TIMEOUT.get(), || async {
-            let holder = locks.holder("gpu#permit1").await.expect("the server responds").expect("it is held");
+            let holder =
+                locks.holder("gpu#permit1").await.expect("the server responds").expect("the key is held");
             if holder.waiting == Some(count) { Ok(()) } else { Err(format!("{holder:?}")) }
         })
         .await;
     };
-    let (fenced, other): (LockGuard, LockGuard) =
-        (locks.lock("gpu#permit0").await?, locks.lock("gpu#permit1").await?);
+    let fenced = locks.lock("gpu#permit0").await?;
+    let other = locks.lock("gpu#permit1").await?;
     user.batch_execute(&format!("BEGIN; SELECT lock_fence('gpu#permit0', {})", token(&fenced))).await?;
     let first = acquire();
-    waiting(1).await;
+    expect_waiters(1).await;
     fenced.release().await?;
     other.release().await?;
     let first: Permit = soon("the other permit", first).await??;
     assert_eq!(first.slot(), 1);
-    waiting(0).await;
+    expect_waiters(0).await;
     ensure!(permits.try_acquire().await?.is_none(), "one permit is held, and the other is fenced");
 
     let second = acquire();
-    waiting(1).await;
+    expect_waiters(1).await;
     user.batch_execute("COMMIT").await?;
     assert_eq!(soon("the permit that was fenced", second).await??.slot(), 0);
 

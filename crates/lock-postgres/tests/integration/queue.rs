@@ -1,4 +1,4 @@
-//! The queue of a key: when a release grants the key to a waiter, and who else can get a turn.
+//! The queue of a key: when a release grants the key to a waiter, and how older clients are served.
 
 use lock_conformance::{HANG_TIMEOUT, Waiter, eventually};
 use lock_postgres::{
@@ -8,7 +8,7 @@ use lock_postgres::{
 
 use crate::common::*;
 
-/// The owner id of the waiter that these tests play.
+/// The owner id of the waiter that these tests simulate.
 const WAITER: &str = "0123456789abcdef0123456789abcdef";
 
 /// Its inbox, its kind and its TTL of one hour.
@@ -30,22 +30,22 @@ async fn is_durable(session: &Client, sql: &str) -> Result<bool> {
 
 /// Acquires a new lock on the key, and queues the waiter behind it. Returns the token.
 async fn hold_with_waiter(session: &Client, address: &str) -> Result<i64> {
-    let reset: &str = "DELETE FROM lock_lease WHERE name = 'lock:orders/42'; \
+    let reset = "DELETE FROM lock_lease WHERE name = 'lock:orders/42'; \
                        UPDATE lock_lease SET ttl = 0 WHERE name = '%table'";
     session.batch_execute(reset).await?;
     let wait =
         |owner: &str| format!("SELECT lock_wait('{{lock:{KEY}}}', '{{{owner}}}', 3600000, '{address}')");
     ensure!(is_durable(session, &wait("holder")).await?, "a grant waits for the disk");
     ensure!(!is_durable(session, &wait(WAITER)).await?, "joining the queue doesn't");
-    let token: &str = "SELECT token FROM lock_lease WHERE name = 'lock:orders/42'";
+    let token = "SELECT token FROM lock_lease WHERE name = 'lock:orders/42'";
     Ok(session.query_one(token, &[]).await?.get(0))
 }
 
 /// Releases the holder's lock, and returns whether that granted the key to the waiter.
 async fn release_grants(session: &Client) -> Result<bool> {
-    let is_durable: bool =
+    let is_durable =
         is_durable(session, &format!("SELECT lock_release('{{lock:{KEY}}}', '{{holder}}')")).await?;
-    let owner: &str = "SELECT owner FROM lock_lease WHERE name = 'lock:orders/42'";
+    let owner = "SELECT owner FROM lock_lease WHERE name = 'lock:orders/42'";
     let owner: Option<String> = session.query_one(owner, &[]).await?.get(0);
     assert_eq!(owner.as_deref(), is_durable.then_some(WAITER), "a release is durable exactly if it grants");
     Ok(is_durable)
@@ -53,17 +53,17 @@ async fn release_grants(session: &Client) -> Result<bool> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_granting_release_is_durable_and_rejects_old_fences() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
-    let (session, user): (Client, Client) = tokio::try_join!(client(&postgres), client(&postgres))?;
+    let postgres = Postgres::start()?;
+    let (session, user) = tokio::try_join!(client(&postgres), client(&postgres))?;
     session.batch_execute(&format!("{} SET synchronous_commit = off; {LISTEN}", setup_sql("public"))).await?;
-    let hand_over = async || -> Result<Option<i64>> {
+    let handoff = async || -> Result<Option<i64>> {
         let token: i64 = hold_with_waiter(&session, DIRECT).await?;
         user.batch_execute("ROLLBACK; BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM lock_lease").await?;
         Ok(release_grants(&session).await?.then_some(token))
     };
     // After a stall of two seconds, the key is only reserved.
     let token: i64 = eventually("a grant", HANG_TIMEOUT.get(), || async {
-        hand_over().await.expect("the statements succeed").ok_or("a reservation")
+        handoff().await.expect("the statements succeed").ok_or("a reservation")
     })
     .await;
     let error =
@@ -74,15 +74,15 @@ async fn a_granting_release_is_durable_and_rejects_old_fences() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_release_only_grants_when_that_is_safe() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
-    let (session, user): (Client, Client) = tokio::try_join!(client(&postgres), client(&postgres))?;
+    let postgres = Postgres::start()?;
+    let (session, user) = tokio::try_join!(client(&postgres), client(&postgres))?;
     session
         .batch_execute(&format!("{} SET synchronous_commit = local; {LISTEN}", setup_sql("public")))
         .await?;
     let change = |change: &str| format!("UPDATE lock_lease SET {change} WHERE name = 'lock:orders/42'");
-    let pause: &str = "UPDATE lock_lease SET ttl = 3600000, until = now() + '1 hour' WHERE name = '%table'";
+    let pause = "UPDATE lock_lease SET ttl = 3600000, until = now() + '1 hour' WHERE name = '%table'";
     // Flipping this bit of the time changes it by about 17 minutes.
-    let age: &str = "to_hex(('x' || substr(waiters[1], 58, 1))::bit(4)::integer # 1)";
+    let age = "to_hex(('x' || substr(waiters[1], 58, 1))::bit(4)::integer # 1)";
     let cases: [(&str, &str, String); 6] = [
         ("a waiter that has opted out", "00000000000000aaw0000000", String::new()),
         ("a waiter that is not listening", "00000000000000bbw036ee80", String::new()),
@@ -106,7 +106,7 @@ async fn a_release_only_grants_when_that_is_safe() -> Result<()> {
 
     // PostgreSQL can lose the row lock of a fence, so this only keeps its advisory lock.
     let token: i64 = hold_with_waiter(&session, DIRECT).await?;
-    let advisory: &str = "SELECT pg_advisory_lock_shared(classid::bigint << 32 | objid::bigint) FROM pg_locks \
+    let advisory = "SELECT pg_advisory_lock_shared(classid::bigint << 32 | objid::bigint) FROM pg_locks \
                           WHERE locktype = 'advisory' AND pid = pg_backend_pid()";
     user.batch_execute(&format!("BEGIN; SELECT lock_fence('{KEY}', {token}); {advisory}; COMMIT")).await?;
     ensure!(!release_grants(&session).await?, "the key was granted during a fenced transaction");
@@ -129,48 +129,54 @@ async fn a_release_only_grants_when_that_is_safe() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiter_does_not_accept_a_grant_from_a_replaced_table() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
-    let (holder, locks) = (connect(&postgres, lasting()).await?, connect(&postgres, lasting()).await?);
-    let guard: LockGuard = holder.lock(KEY).await?;
-    let waiting: Waiter = wait(&locks, KEY);
-    says(&postgres, "SELECT substr(waiters[1], 49, 1) FROM lock_lease WHERE owner IS NOT NULL", "w").await;
+    let postgres = Postgres::start()?;
+    let holder = connect(&postgres, long_ttl()).await?;
+    let locks = connect(&postgres, long_ttl()).await?;
+    let guard = holder.lock(KEY).await?;
+    let waiter = wait(&locks, KEY);
+    wait_for_sql(&postgres, "SELECT substr(waiters[1], 49, 1) FROM lock_lease WHERE owner IS NOT NULL", "w")
+        .await;
     postgres.sql("UPDATE lock_lease SET token = token + 1 WHERE name = '%table'")?;
     guard.release().await?;
     let is_paused = || anyhow::Ok(postgres.sql("SELECT ttl FROM lock_lease WHERE name = '%table'")? != "0");
-    becomes("a pause", true, || Ok(waiting.is_finished() || is_paused()?)).await;
-    ensure!(!waiting.is_finished(), "the holders in the old table may still be working");
+    becomes("a pause", true, || Ok(waiter.is_finished() || is_paused()?)).await;
+    ensure!(!waiter.is_finished(), "the holders in the old table may still be working");
     Ok(())
 }
 
 /// Any role can send a notification, and one that can read the table knows what to put in it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_notification_alone_grants_nothing() -> Result<()> {
+async fn a_forged_notification_does_not_grant_the_lock() -> Result<()> {
     let postgres = Postgres::start()?;
-    let holder = connect(&postgres, lasting()).await?;
+    let holder = connect(&postgres, long_ttl()).await?;
     for is_direct in [true, false] {
         let guard = holder.lock(KEY).await?;
-        let locks = connect(&postgres, lasting().with_direct_handoff(is_direct)).await?;
-        let mut waiting = wait(&locks, KEY);
-        says(&postgres, "SELECT substr(waiters[1], 49, 1) FROM lock_lease WHERE owner IS NOT NULL", "w")
-            .await;
+        let locks = connect(&postgres, long_ttl().with_direct_handoff(is_direct)).await?;
+        let mut waiter = wait(&locks, KEY);
+        wait_for_sql(
+            &postgres,
+            "SELECT substr(waiters[1], 49, 1) FROM lock_lease WHERE owner IS NOT NULL",
+            "w",
+        )
+        .await;
         postgres.sql(
             "SELECT pg_notify('lock_inbox_' || substr(lease.waiters[1], 33, 16), concat_ws(' ', \
              '%' || left(lease.waiters[1], 32), lease.token + 1, state.token + state.told::bigint, lease.name)) \
              FROM lock_lease AS lease, lock_lease AS state WHERE lease.owner IS NOT NULL AND state.name = '%table'",
         )?;
-        let early = time::timeout(Duration::from_millis(500), &mut waiting).await;
+        let early = time::timeout(Duration::from_millis(500), &mut waiter).await;
         ensure!(early.is_err(), "the key is held, but the waiter got {early:?}");
         guard.release().await?;
-        served(waiting).await.release().await?;
+        served(waiter).await.release().await?;
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn older_clients_get_their_turn_and_unused_turns_pass_on() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
-    let (locks, session): (PostgresLocker, Client) =
-        (connect(&postgres, lasting()).await?, client(&postgres).await?);
+async fn older_clients_are_served_and_unused_reservations_expire() -> Result<()> {
+    let postgres = Postgres::start()?;
+    let locks = connect(&postgres, long_ttl()).await?;
+    let session = client(&postgres).await?;
     session.batch_execute(LISTEN).await?;
     // The queue: an older client, a waiter that never responds, a role that can't call `lock_wait`, and a new client.
     hold_with_waiter(&session, "00000000000000aaw0000000").await?;
@@ -179,7 +185,7 @@ async fn older_clients_get_their_turn_and_unused_turns_pass_on() -> Result<()> {
          CREATE ROLE program LOGIN; GRANT ALL ON lock_lease TO program; \
          REVOKE EXECUTE ON FUNCTION lock_wait FROM PUBLIC",
     )?;
-    let restricted: PostgresLocker = connect_as(&postgres, "program").await?;
+    let restricted = connect_as(&postgres, "program").await?;
     assert_eq!(
         [&locks, &restricted].map(|locks| locks.capabilities().waiting),
         [Waiting::Fifo, Waiting::Notified]
@@ -187,13 +193,13 @@ async fn older_clients_get_their_turn_and_unused_turns_pass_on() -> Result<()> {
     let mut waiters: Vec<Waiter> = Vec::new();
     for (locks, count) in [(&restricted, "3"), (&locks, "4")] {
         waiters.push(wait(locks, KEY));
-        says(&postgres, WAITERS, count).await;
+        wait_for_sql(&postgres, WAITERS, count).await;
     }
     // Older clients use any entry as a channel.
     postgres.sql("SELECT pg_notify(unnest(waiters), name) FROM lock_lease")?;
 
     // In one transaction, so that the older client's reservation can't run out.
-    let turn: String = postgres.sql(&format!(
+    let turn = postgres.sql(&format!(
         "SELECT lock_release('{{lock:{KEY}}}', '{{holder}}'); \
          SELECT token FROM lock_acquire('{{lock:{KEY}}}', '{{older}}', 3600000); \
          SELECT told, owner FROM lock_lease WHERE name = 'lock:{KEY}'"
@@ -201,6 +207,6 @@ async fn older_clients_get_their_turn_and_unused_turns_pass_on() -> Result<()> {
     ensure!(turn.ends_with("lock_0123|older"), "{turn}");
     postgres.sql(&format!("SELECT lock_release('{{lock:{KEY}}}', '{{older}}')"))?;
     try_join_all(waiters.into_iter().map(|waiter| async { served(waiter).await.release().await })).await?;
-    ensure!(!postgres.sql("SELECT waiters FROM lock_lease")?.contains(WAITER), "it has had its turn");
+    ensure!(!postgres.sql("SELECT waiters FROM lock_lease")?.contains(WAITER), "its reservation has expired");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Shared locks: fencing for readers, and working next to older versions.
+//! Shared locks: fencing for readers, and compatibility with older versions.
 
 use lock_conformance::{HANG_TIMEOUT, eventually};
 use lock_postgres::{Permits, tokio_postgres::error::SqlState};
@@ -7,7 +7,7 @@ use crate::common::*;
 
 /// Returns the SQL blocks of the page about read-write locks.
 fn documented_sql() -> [&'static str; 4] {
-    let page: &str = include_str!("../../../../docs/read-write-locks.md");
+    let page = include_str!("../../../../docs/read-write-locks.md");
     let blocks: Vec<&str> =
         page.split("```sql\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
     blocks.try_into().expect("the fence, the columns, the read and the write")
@@ -15,44 +15,44 @@ fn documented_sql() -> [&'static str; 4] {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fenced_readers_only_keep_writers_out() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
-    let locks: PostgresLocker = connect(&postgres, lasting()).await?;
-    let (one, other): (Client, Client) = tokio::try_join!(client(&postgres), client(&postgres))?;
-    let [fence, ..]: [&str; 4] = documented_sql();
+    let postgres = Postgres::start()?;
+    let locks = connect(&postgres, long_ttl()).await?;
+    let (first, second) = tokio::try_join!(client(&postgres), client(&postgres))?;
+    let [fence, ..] = documented_sql();
     let mut readers: Vec<LockGuard> = Vec::new();
-    for user in [&one, &other] {
-        let reader: LockGuard = locks.try_lock_shared("prices").await?.context("no writer is waiting")?;
+    for user in [&first, &second] {
+        let reader = locks.try_lock_shared("prices").await?.context("no writer is waiting")?;
         user.batch_execute("BEGIN").await?;
         user.execute(fence, &[&token(&reader)]).await?;
-        ensure!(locks.try_lock("prices").await?.is_none(), "it has a reader");
+        ensure!(locks.try_lock("prices").await?.is_none(), "a reader holds the key");
         readers.push(reader);
     }
-    let read: i64 = token(&readers[0]);
+    let reader_token: i64 = token(&readers[0]);
     try_join_all(readers.into_iter().map(LockGuard::release)).await?;
-    for user in [&one, &other] {
+    for user in [&first, &second] {
         ensure!(locks.try_lock("prices").await?.is_none(), "a reader's transaction is open");
         user.batch_execute("COMMIT").await?;
     }
 
-    let writer: LockGuard = soon("the key", locks.lock("prices")).await?;
-    let error = one.execute(fence, &[&read]).await.expect_err("a writer has the key");
+    let writer = soon("the key", locks.lock("prices")).await?;
+    let error = first.execute(fence, &[&reader_token]).await.expect_err("a writer has the key");
     assert_eq!(error.code(), Some(&SqlState::from_code("LOST0")), "{error:?}");
 
     // A writer with an old snapshot must not mistake the first reader's grant for a renewal.
-    let written: i64 = token(&writer);
-    one.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM lock_lease").await?;
+    let writer_token: i64 = token(&writer);
+    first.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM lock_lease").await?;
     writer.release().await?;
-    let _reader: LockGuard = soon("the key", locks.lock_shared("prices")).await?;
-    let error = one.execute(fence, &[&written]).await.expect_err("a reader has the key");
+    let _reader = soon("the key", locks.lock_shared("prices")).await?;
+    let error = first.execute(fence, &[&writer_token]).await.expect_err("a reader has the key");
     assert_eq!(error.code(), Some(&SqlState::T_R_SERIALIZATION_FAILURE), "{error:?}");
     Ok(())
 }
 
 #[tokio::test]
 async fn the_documented_two_column_rule_rejects_former_holders() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
-    let user: Client = client(&postgres).await?;
-    let [_, columns, read, write]: [&str; 4] = documented_sql();
+    let postgres = Postgres::start()?;
+    let user = client(&postgres).await?;
+    let [_, columns, read, write] = documented_sql();
     user.batch_execute(&format!("CREATE TABLE prices AS SELECT 42 AS id, 0 AS amount; {columns}")).await?;
     let read = async |token: i64| -> Result<Option<i32>> {
         Ok(user.query_opt(read, &[&token]).await?.map(|row| row.get(0)))
@@ -77,9 +77,9 @@ async fn the_documented_two_column_rule_rejects_former_holders() -> Result<()> {
 /// The first of a reader's two statements doesn't wait for the disk, so a server crash can lose it.
 #[tokio::test]
 async fn a_share_that_is_lost_before_its_confirmation_is_not_granted() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
-    let locks: PostgresLocker = connect(&postgres, lasting()).await?;
-    let _first: LockGuard = locks.lock_shared(KEY).await?;
+    let postgres = Postgres::start()?;
+    let locks = connect(&postgres, long_ttl()).await?;
+    let _first = locks.lock_shared(KEY).await?;
     postgres.sql(
         "CREATE FUNCTION lose() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'; \
          CREATE TRIGGER lose BEFORE INSERT ON lock_lease FOR EACH ROW EXECUTE FUNCTION lose()",
@@ -91,43 +91,47 @@ async fn a_share_that_is_lost_before_its_confirmation_is_not_granted() -> Result
 /// Behind a pooler, an older client does nothing but repeat this statement.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_older_writer_stops_new_readers() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
-    let (locks, older): (PostgresLocker, Client) =
-        (connect(&postgres, lasting()).await?, client(&postgres).await?);
+    let postgres = Postgres::start()?;
+    let locks = connect(&postgres, long_ttl()).await?;
+    let older = client(&postgres).await?;
     let acquire = async || -> Result<Option<i64>> {
-        let sql: &str = "SELECT * FROM lock_acquire('{lock:orders/42}', '{older}', 60000)";
+        let sql = "SELECT * FROM lock_acquire('{lock:orders/42}', '{older}', 60000)";
         Ok(older.query_one(sql, &[]).await?.get("token"))
     };
-    let reader: LockGuard = locks.lock_shared(KEY).await?;
+    let reader = locks.lock_shared(KEY).await?;
     soon("a rejected reader", async {
         loop {
-            assert_eq!(acquire().await?, None, "it has a reader");
+            assert_eq!(acquire().await?, None, "a reader holds the key");
             let Some(late) = locks.try_lock_shared(KEY).await? else { return anyhow::Ok(()) };
             late.release().await?;
         }
     })
     .await?;
-    let read: i64 = token(&reader);
+    let reader_token: i64 = token(&reader);
     reader.release().await?;
-    let written: i64 = eventually("the key", HANG_TIMEOUT.get(), || async {
+    let writer_token: i64 = eventually("the key", HANG_TIMEOUT.get(), || async {
         acquire().await.expect("the server responds").ok_or("it is locked")
     })
     .await;
-    ensure!(written > read && locks.try_lock_shared(KEY).await?.is_none(), "the writer has the key");
+    ensure!(
+        writer_token > reader_token && locks.try_lock_shared(KEY).await?.is_none(),
+        "the writer has the key"
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn older_functions_only_lack_the_newer_features() -> Result<()> {
-    let postgres: Postgres = Postgres::start()?;
-    let admin: Client = client(&postgres).await?;
+async fn outdated_functions_only_disable_the_newer_features() -> Result<()> {
+    let postgres = Postgres::start()?;
+    let admin = client(&postgres).await?;
     admin.batch_execute(&setup_sql("public")).await?;
-    let downgrade: &str = "CREATE ROLE program LOGIN; GRANT ALL ON lock_lease TO program; \
+    let downgrade = "CREATE ROLE program LOGIN; GRANT ALL ON lock_lease TO program; \
          DROP FUNCTION lock_acquire_shared, lock_find_permits, lock_wait_for_permits, lock_pass_permits; \
          UPDATE lock_lease SET ttl = 4 WHERE name = ''";
     admin.batch_execute(downgrade).await?;
-    let locks: PostgresLocker = connect_as(&postgres, "program").await?;
-    let (small, large): (Permits<_>, Permits<_>) = (locks.permits("small", 64), locks.permits("large", 65));
+    let locks = connect_as(&postgres, "program").await?;
+    let small = locks.permits("small", 64);
+    let large = locks.permits("large", 65);
     locks.lock(KEY).await?.release().await?;
     small.acquire().await?.release().await?;
     assert_rejected(locks.lock_shared(KEY).await, ErrorKind::Unsupported, "lockctl sql --schema public");

@@ -1,16 +1,16 @@
-//! The table of the locks: who is allowed to set it up, and what its functions do.
+//! The lock table: which roles can set it up, and what its functions do.
 
 use lock_postgres::{Target, lock_core::Waiting, tokio_postgres::types::Type};
 
 use crate::{common::*, connecting::Warnings};
 
-/// The statements that the setup names for a program.
+/// Returns the `GRANT` statements from the comment at the top of the setup SQL.
 fn grants() -> String {
     setup_sql("public").lines().filter_map(|line| line.strip_prefix("--   ")).collect::<Vec<_>>().join("\n")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_rights_that_the_sql_names_suffice() -> Result<()> {
+async fn the_documented_permissions_are_sufficient() -> Result<()> {
     let postgres = Postgres::start()?;
     postgres.sql("CREATE ROLE program LOGIN")?;
     // PostgreSQL 14 lets every role create tables in this schema.
@@ -20,7 +20,7 @@ async fn the_rights_that_the_sql_names_suffice() -> Result<()> {
     postgres.sql(&sql)?;
     // PostgreSQL only prepares a single statement, and a single statement cannot be applied halfway.
     client(&postgres).await?.execute(&sql, &[]).await.context("a second time")?;
-    // It may not read the table.
+    // The role isn't allowed to read the table.
     assert_rejected(connect_as(&postgres, "program").await, ErrorKind::Auth, "SELECT on lock_lease");
     assert_eq!(grants().lines().count(), 2, "{}", grants());
     postgres.sql(&grants())?;
@@ -28,39 +28,39 @@ async fn the_rights_that_the_sql_names_suffice() -> Result<()> {
     do_run(&locks, KEY, "1").await;
     let guard = locks.lock(KEY).await?;
     let fence = format!("SELECT lock_fence('{KEY}', {})", token(&guard));
-    test_cluster::postgres::sql(&url_of(&postgres, "program"), &fence)?;
+    test_cluster::postgres::sql(&url_for_user(&postgres, "program"), &fence)?;
     Ok(guard.release().await?)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_newer_program_replaces_the_functions() -> Result<()> {
+async fn a_newer_client_replaces_the_functions() -> Result<()> {
     let postgres = Postgres::start()?;
-    connect(&postgres, lasting()).await?;
-    let number = "SELECT ttl FROM lock_lease WHERE name = ''";
-    let present = postgres.sql(number)?;
+    connect(&postgres, long_ttl()).await?;
+    let version_query = "SELECT ttl FROM lock_lease WHERE name = ''";
+    let current = postgres.sql(version_query)?;
     postgres.sql("DROP FUNCTION lock_fence; UPDATE lock_lease SET ttl = 0 WHERE name = ''")?;
-    let (_first, second) = tokio::try_join!(connect(&postgres, lasting()), connect(&postgres, lasting()))?;
-    assert_eq!(postgres.sql(number)?, present);
+    let (_first, second) = tokio::try_join!(connect(&postgres, long_ttl()), connect(&postgres, long_ttl()))?;
+    assert_eq!(postgres.sql(version_query)?, current);
     let guard = second.lock(KEY).await?;
     postgres.sql(&format!("SELECT lock_fence('{KEY}' COLLATE \"POSIX\", {})", token(&guard)))?;
 
-    // Whoever may not replace them goes on with the old ones.
+    // A role that isn't allowed to replace the functions keeps using the old ones.
     let old = "UPDATE lock_lease SET ttl = 0 WHERE name = ''";
     postgres.sql(&format!("CREATE ROLE program LOGIN; {} {old}", grants()))?;
-    // Those report no table id with a grant.
-    let function: String = postgres.sql("SELECT pg_get_functiondef('lock_acquire'::regproc)")?;
+    // The old functions report no table id with a grant.
+    let function = postgres.sql("SELECT pg_get_functiondef('lock_acquire'::regproc)")?;
     postgres.sql(&function.replace("lease.token, table_id", "lease.token, NULL::bigint"))?;
     connect_as(&postgres, "program").await?.lock("other").await?.release().await?;
-    assert_eq!(postgres.sql(number)?, "0");
+    assert_eq!(postgres.sql(version_query)?, "0");
 
-    // The functions name their schema, so they are replaced after it is renamed.
-    connect(&postgres, lasting()).await?;
+    // The functions refer to their schema by name, so they are replaced after it is renamed.
+    connect(&postgres, long_ttl()).await?;
     postgres.sql("ALTER SCHEMA public RENAME TO renamed")?;
-    PostgresLocker::connect(postgres.url() + "?schema=renamed", lasting()).await?;
+    PostgresLocker::connect(postgres.url() + "?schema=renamed", long_ttl()).await?;
     postgres.sql("ALTER SCHEMA renamed RENAME TO public")?;
 
     postgres.sql("UPDATE lock_lease SET record = '2' WHERE name = ''")?;
-    assert_rejected(connect(&postgres, lasting()).await, ErrorKind::UnsafeConfig, "format \"2\"");
+    assert_rejected(connect(&postgres, long_ttl()).await, ErrorKind::UnsafeConfig, "format \"2\"");
     Ok(())
 }
 
@@ -83,7 +83,7 @@ async fn a_role_that_cannot_upgrade_the_fence_is_warned_and_keeps_its_features()
     connect_as(&postgres, "program").await?.lock_shared(KEY).await?.release().await?;
     postgres.sql("DROP EVENT TRIGGER forbid")?;
 
-    connect(&postgres, lasting()).await?;
+    connect(&postgres, long_ttl()).await?;
     assert_eq!(postgres.sql("SELECT ttl > 5 FROM lock_lease WHERE name = ''")?, "t");
     Ok(())
 }
@@ -91,28 +91,29 @@ async fn a_role_that_cannot_upgrade_the_fence_is_warned_and_keeps_its_features()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_schema_may_have_any_name() -> Result<()> {
     let postgres = Postgres::start()?;
-    let program = client(&postgres).await?;
+    let app = client(&postgres).await?;
     for name in ["locks", "My \"Locks\"", "select", "public.x", "a$lock$;\\ --", "two\nlines", "it's $setup$"]
     {
         let quoted = format!("\"{}\"", name.replace('"', "\"\""));
         let target = Target::url(&postgres.url())?.with_schema(name);
-        let guard = PostgresLocker::connect(target, lasting()).await?.lock(KEY).await?;
-        program.execute(&format!("SELECT {quoted}.lock_fence($1, $2)"), &[&KEY, &token(&guard)]).await?;
+        let guard = PostgresLocker::connect(target, long_ttl()).await?.lock(KEY).await?;
+        app.execute(&format!("SELECT {quoted}.lock_fence($1, $2)"), &[&KEY, &token(&guard)]).await?;
     }
     postgres.sql("CREATE ROLE program LOGIN")?;
-    let denied = PostgresLocker::connect(url_of(&postgres, "program") + "?schema=nowhere", lasting()).await;
+    let denied =
+        PostgresLocker::connect(url_for_user(&postgres, "program") + "?schema=nowhere", long_ttl()).await;
     assert_rejected(denied, ErrorKind::Auth, "schema \"nowhere\" does not exist");
     Ok(())
 }
 
 #[tokio::test]
-async fn settings_that_cannot_work_are_named() -> Result<()> {
+async fn connect_reports_unusable_server_settings() -> Result<()> {
     let postgres = Postgres::start()?;
-    connect(&postgres, lasting()).await?;
+    connect(&postgres, long_ttl()).await?;
     postgres.sql("CREATE ROLE reader LOGIN; ALTER ROLE reader SET default_transaction_read_only = on")?;
     postgres.sql("GRANT SELECT ON lock_lease TO reader")?;
-    let refused = connect_as(&postgres, "reader").await;
-    assert_rejected(refused, ErrorKind::UnsafeConfig, "default_transaction_read_only");
+    let result = connect_as(&postgres, "reader").await;
+    assert_rejected(result, ErrorKind::UnsafeConfig, "default_transaction_read_only");
 
     postgres.sql("CREATE ROLE tenant LOGIN; GRANT ALL ON lock_lease TO tenant")?;
     postgres.sql("ALTER TABLE lock_lease ENABLE ROW LEVEL SECURITY")?;
@@ -122,10 +123,12 @@ async fn settings_that_cannot_work_are_named() -> Result<()> {
                  ('host all guest all scram-sha-256')) TO";
     postgres.sql(&format!("{rules} '{}'", postgres.sql("SHOW hba_file")?))?;
     postgres.sql("SELECT pg_reload_conf()")?;
-    let url = url_of(&postgres, "reader");
-    becomes("a server that insists on TLS", true, || {
-        Ok(test_cluster::postgres::sql(&url, "SELECT 1").is_err())
-    })
+    let url = url_for_user(&postgres, "reader");
+    becomes(
+        "a server that requires TLS",
+        true,
+        || Ok(test_cluster::postgres::sql(&url, "SELECT 1").is_err()),
+    )
     .await;
     let error = connect_as(&postgres, "reader").await.expect_err("it has no TLS");
     ensure!(error.to_string().contains("if the server requires TLS"), "{error}");
@@ -133,21 +136,21 @@ async fn settings_that_cannot_work_are_named() -> Result<()> {
     Ok(())
 }
 
-/// The functions have a short way for a batch in which all claims fare alike.
+/// The functions have a fast path for a batch in which all claims have the same outcome.
 #[test]
-fn each_claim_of_a_batch_has_its_answer() -> Result<()> {
+fn each_claim_in_a_batch_gets_its_own_result() -> Result<()> {
     let postgres = Postgres::start()?;
     postgres.sql(&setup_sql("public"))?;
-    // The claims that are told of the token which their row has.
+    // Returns the owners whose response has the token that is stored in their row.
     let acquire = |owners: &str| {
         postgres.sql(&format!(
-            "CREATE TABLE told AS SELECT * FROM lock_acquire('{{a,b}}', '{{{owners}}}', 60000)"
+            "CREATE TABLE response AS SELECT * FROM lock_acquire('{{a,b}}', '{{{owners}}}', 60000)"
         ))?;
         let granted = postgres.sql(&format!(
-            "SELECT string_agg(owner, ',' ORDER BY number) FROM told JOIN lock_lease USING (token) \
+            "SELECT string_agg(owner, ',' ORDER BY number) FROM response JOIN lock_lease USING (token) \
              WHERE name = ('{{a,b}}'::text[])[number] AND owner = ('{{{owners}}}'::text[])[number]"
         ))?;
-        postgres.sql("DROP TABLE told").map(|_| granted)
+        postgres.sql("DROP TABLE response").map(|_| granted)
     };
     let release = |owners: &str| {
         postgres.sql(&format!("SELECT ARRAY (SELECT lock_release('{{a,b}}', '{{{owners}}}') ORDER BY 1)"))
@@ -156,33 +159,37 @@ fn each_claim_of_a_batch_has_its_answer() -> Result<()> {
         || postgres.sql("SELECT array_agg(token ORDER BY name) FROM lock_lease WHERE name IN ('a', 'b')");
     assert_eq!([acquire("a1,b1")?, release("a1,b1")?, acquire("a2,b2")?], ["a1,b1", "{1,2}", "a2,b2"]);
     let first = tokens()?;
-    assert_eq!([acquire("a2,b2")?, tokens()?], ["a2,b2", &first], "a copy of the request changes no token");
+    assert_eq!([acquire("a2,b2")?, tokens()?], ["a2,b2", &first], "a duplicate request keeps its tokens");
     assert_eq!([release("a1,b2")?, release("a1,b2")?, acquire("a3,b3")?], ["{2}", "{}", "b3"]);
     assert_eq!([release("a2,b1")?, release("a2,b3")?], ["{1}", "{2}"], "a key that was free is not freed");
     postgres.sql("UPDATE lock_lease SET token = 9e15 WHERE name = 'b'")?;
     assert_eq!(acquire("a4,b4")?, "a4,b4");
-    ensure!(tokens()?.ends_with(",9000000000000001}"), "tokens grow though the clock is behind");
+    ensure!(tokens()?.ends_with(",9000000000000001}"), "tokens increase even if the clock is behind");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn renewals_lock_rows_by_name() -> Result<()> {
+async fn renewals_lock_rows_in_name_order() -> Result<()> {
     let postgres = Postgres::start()?;
-    let locks = connect(&postgres, lasting()).await?;
+    let locks = connect(&postgres, long_ttl()).await?;
     let _held = (locks.lock("b").await?, locks.lock("a").await?);
-    let (renewing, releasing) = (client(&postgres).await?, client(&postgres).await?);
+    let renew_session = client(&postgres).await?;
+    let release_session = client(&postgres).await?;
     let owners = "SELECT array_agg(owner ORDER BY name) FROM lock_lease WHERE name LIKE 'lock:%'";
-    let owners: Vec<String> = releasing.query_one(owners, &[]).await?.get(0);
-    releasing.batch_execute("BEGIN; SELECT FROM lock_lease WHERE name = 'lock:a' FOR NO KEY UPDATE").await?;
+    let owners: Vec<String> = release_session.query_one(owners, &[]).await?.get(0);
+    release_session
+        .batch_execute("BEGIN; SELECT FROM lock_lease WHERE name = 'lock:a' FOR NO KEY UPDATE")
+        .await?;
     let renewal = tokio::spawn(async move {
         let renew = include_str!("../../sql/renew.sql").replace("durably()", "''");
         let names = ["lock:a", "lock:b"].as_slice();
         let values =
             [(&names as _, Type::TEXT_ARRAY), (&owners as _, Type::TEXT_ARRAY), (&1000 as _, Type::INT4)];
-        renewing.query_typed(&renew, &values).await
+        renew_session.query_typed(&renew, &values).await
     });
-    says(&postgres, "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'", "1").await;
-    releasing
+    wait_for_sql(&postgres, "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'", "1")
+        .await;
+    release_session
         .batch_execute("SELECT FROM lock_lease WHERE name = 'lock:b' FOR NO KEY UPDATE NOWAIT; COMMIT")
         .await?;
     assert_eq!(renewal.await??.len(), 2);

@@ -26,7 +26,7 @@ fn parameters(common_name: &str, alternative_names: &[&str]) -> Result<Certifica
 
 /// Returns a self-signed CA certificate, like the ones that `openssl req -x509` creates.
 fn authority(common_name: &str) -> Result<Authority> {
-    let mut parameters: CertificateParams = parameters(common_name, &[])?;
+    let mut parameters = parameters(common_name, &[])?;
     parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     Ok(CertifiedIssuer::self_signed(parameters, KeyPair::generate()?)?)
 }
@@ -54,29 +54,30 @@ impl Setup {
     /// Gives the server a certificate for `host` that the authority has signed.
     fn certify(&self, host: &str, rules: &str) -> Result<()> {
         let key = KeyPair::generate()?;
-        let certificate: String = parameters("server", &[host])?.signed_by(&key, &self.authority)?.pem();
+        let certificate = parameters("server", &[host])?.signed_by(&key, &self.authority)?.pem();
         enable_tls(&self.postgres, &certificate, &key.serialize_pem(), rules)
     }
 
-    /// Connects as `ann`. In `query`, `./` stands for the directory of the files.
+    /// Connects as `ann`. In `query`, `./` is replaced with the directory of the files.
     async fn connect(&self, query: &str) -> lock_postgres::Result<PostgresLocker> {
-        let query: String = query.replace("./", &format!("{}/", self.files.path().display()));
-        PostgresLocker::connect(format!("{}?{query}", url_of(&self.postgres, "ann:secret")), lasting()).await
+        let query = query.replace("./", &format!("{}/", self.files.path().display()));
+        PostgresLocker::connect(format!("{}?{query}", url_for_user(&self.postgres, "ann:secret")), long_ttl())
+            .await
     }
 
     async fn is_encrypted(&self, query: &str) -> Result<bool> {
-        let name: String = format!("test{}", rand::random::<u64>());
+        let name = format!("test{}", rand::random::<u64>());
         let _locks =
             self.connect(&format!("{query}&application_name={name}")).await.context(query.to_owned())?;
-        let answer: String = self.postgres.sql(&format!(
+        let response = self.postgres.sql(&format!(
             "SELECT bool_and(ssl) FROM pg_stat_ssl JOIN pg_stat_activity USING (pid) WHERE application_name = '{name}'"
         ))?;
-        ensure!(!answer.is_empty(), "the locker has no connection");
-        Ok(answer == "t")
+        ensure!(!response.is_empty(), "the locker has no connection");
+        Ok(response == "t")
     }
 
-    async fn assert_fails(&self, query: &str, kind: ErrorKind, words: &str) {
-        assert_rejected(self.connect(query).await, kind, words);
+    async fn assert_fails(&self, query: &str, kind: ErrorKind, needle: &str) {
+        assert_rejected(self.connect(query).await, kind, needle);
     }
 }
 
@@ -95,7 +96,7 @@ async fn each_mode_verifies_what_it_does_in_libpq() -> Result<()> {
     ] {
         ensure!(setup.is_encrypted(query).await?, "{query}");
     }
-    for (query, kind, words) in [
+    for (query, kind, needle) in [
         ("sslmode=disable", ErrorKind::Auth, "use sslmode=require"),
         ("sslmode=prefer&sslrootcert=./other.crt", ErrorKind::Unavailable, "UnknownIssuer"),
         ("sslmode=require&sslrootcert=./other.crt", ErrorKind::Unavailable, "UnknownIssuer"),
@@ -107,14 +108,16 @@ async fn each_mode_verifies_what_it_does_in_libpq() -> Result<()> {
             "a host name that the certificate",
         ),
     ] {
-        setup.assert_fails(query, kind, words).await;
+        setup.assert_fails(query, kind, needle).await;
     }
 
     setup.certify("127.0.0.1", TLS_ONLY)?;
     ensure!(setup.is_encrypted("sslmode=verify-full&sslrootcert=./ca.crt").await?);
     // Certificates with the authority's name and key, which must not vouch for the server.
-    let (mut expired, mut leaf) = (parameters("ca", &[])?, parameters("ca", &[])?);
-    (expired.not_after, leaf.is_ca) = (date_time_ymd(2000, 1, 1), IsCa::ExplicitNoCa);
+    let mut expired = parameters("ca", &[])?;
+    let mut leaf = parameters("ca", &[])?;
+    expired.not_after = date_time_ymd(2000, 1, 1);
+    leaf.is_ca = IsCa::ExplicitNoCa;
     for root in [expired, leaf] {
         setup.write("unfit.crt", &root.self_signed(setup.authority.key())?.pem())?;
         setup
@@ -126,10 +129,10 @@ async fn each_mode_verifies_what_it_does_in_libpq() -> Result<()> {
             .await;
     }
     setup.assert_fails("sslrootcert=system", ErrorKind::Unavailable, "UnknownIssuer").await;
-    let mut config: Config = url_of(&setup.postgres, "ann:secret").parse()?;
+    let mut config: Config = url_for_user(&setup.postgres, "ann:secret").parse()?;
     config.ssl_mode(SslMode::Require);
     assert_rejected(
-        PostgresLocker::connect(config, lasting()).await,
+        PostgresLocker::connect(config, long_ttl()).await,
         ErrorKind::Unavailable,
         "UnknownIssuer",
     );
@@ -147,7 +150,7 @@ async fn falling_back_to_plaintext_logs_a_warning() -> Result<()> {
 
     ensure!(!setup.is_encrypted("sslrootcert=./other.crt").await?);
     assert_eq!(warnings.count("unencrypted"), 1);
-    let bound: &str = "sslrootcert=./other.crt&channel_binding=require";
+    let bound = "sslrootcert=./other.crt&channel_binding=require";
     setup.assert_fails(bound, ErrorKind::Unavailable, "UnknownIssuer").await;
     setup.assert_fails("password=wrong", ErrorKind::Auth, "password authentication failed").await;
     assert_eq!(warnings.count("unencrypted"), 1);
@@ -162,23 +165,23 @@ async fn falling_back_to_plaintext_logs_a_warning() -> Result<()> {
 #[ignore = "slow; `cargo xtask test-all --full` runs it"]
 async fn a_self_signed_certificate_can_be_its_own_root() -> Result<()> {
     let setup = Setup::new()?;
-    let server: Authority = authority("db.invalid")?;
+    let server = authority("db.invalid")?;
     enable_tls(&setup.postgres, &server.pem(), &server.key().serialize_pem(), TLS_ONLY)?;
     setup.write("server.crt", &server.pem())?;
     ensure!(setup.is_encrypted("sslmode=verify-ca&sslrootcert=./server.crt").await?);
-    let full: &str = "sslmode=verify-full&sslrootcert=./server.crt";
+    let full = "sslmode=verify-full&sslrootcert=./server.crt";
     setup.assert_fails(full, ErrorKind::Unavailable, "NotValidForName").await;
-    let by_common_name: String = format!(
+    let by_common_name = format!(
         "host=db.invalid hostaddr=127.0.0.1 port={} user=ann password=secret dbname=postgres sslmode=verify-full \
          sslrootcert={}/server.crt",
         setup.postgres.port(),
         setup.files.path().display()
     );
-    PostgresLocker::connect(by_common_name, lasting()).await?;
+    PostgresLocker::connect(by_common_name, long_ttl()).await?;
 
-    let mut expired: CertificateParams = parameters("server", &["127.0.0.1"])?;
+    let mut expired = parameters("server", &["127.0.0.1"])?;
     expired.not_after = date_time_ymd(2000, 1, 1);
-    let expired: String = expired.self_signed(server.key())?.pem();
+    let expired = expired.self_signed(server.key())?.pem();
     enable_tls(&setup.postgres, &expired, &server.key().serialize_pem(), TLS_ONLY)?;
     setup.write("server.crt", &expired)?;
     setup.assert_fails(full, ErrorKind::Unavailable, "Expired").await;
@@ -193,12 +196,11 @@ async fn a_version_1_certificate_is_enough_to_encrypt() -> Result<()> {
     certificate.tbs_certificate.version = x509_cert::Version::V1;
     certificate.tbs_certificate.extensions = None;
     let hex: String = certificate.to_der()?.iter().map(|byte| format!("{byte:02x}")).collect();
-    let base64: String = setup.postgres.sql(&format!("SELECT encode('\\x{hex}', 'base64')"))?;
-    let pem: String = format!("-----BEGIN CERTIFICATE-----\n{base64}\n-----END CERTIFICATE-----\n");
+    let base64 = setup.postgres.sql(&format!("SELECT encode('\\x{hex}', 'base64')"))?;
+    let pem = format!("-----BEGIN CERTIFICATE-----\n{base64}\n-----END CERTIFICATE-----\n");
     enable_tls(&setup.postgres, &pem, &setup.authority.key().serialize_pem(), TLS_ONLY)?;
     for version in ["TLSv1.2", "TLSv1.3"] {
-        let query: String =
-            format!("sslmode=require&channel_binding=require&ssl_max_protocol_version={version}");
+        let query = format!("sslmode=require&channel_binding=require&ssl_max_protocol_version={version}");
         ensure!(setup.is_encrypted(&query).await?, "{version}");
     }
     Ok(())
@@ -208,7 +210,7 @@ async fn a_version_1_certificate_is_enough_to_encrypt() -> Result<()> {
 #[ignore = "slow; `cargo xtask test-all --full` runs it"]
 async fn a_client_certificate_authenticates_the_user() -> Result<()> {
     let setup = Setup::new()?;
-    let authorities: String = format!("{}/ca.crt", setup.postgres.sql("SHOW data_directory")?);
+    let authorities = format!("{}/ca.crt", setup.postgres.sql("SHOW data_directory")?);
     fs::write(&authorities, setup.authority.pem())?;
     setup.postgres.sql(&format!("ALTER SYSTEM SET ssl_ca_file = '{authorities}'"))?;
     setup.certify("127.0.0.1", "hostssl all ann 127.0.0.1/32 cert")?;
@@ -219,7 +221,7 @@ async fn a_client_certificate_authenticates_the_user() -> Result<()> {
 
     ensure!(setup.is_encrypted("sslcert=./ann.crt&sslkey=./ann.key").await?);
     setup.assert_fails("", ErrorKind::Auth, "client certificate").await;
-    let mismatch: &str = "sslmode=require&sslcert=./ann.crt&sslkey=./other.key";
+    let mismatch = "sslmode=require&sslcert=./ann.crt&sslkey=./other.key";
     setup.assert_fails(mismatch, ErrorKind::InvalidInput, "does not match").await;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The fixture of the suite: a PostgreSQL of its own, or that at `LOCK_TEST_POSTGRES`.
+//! The conformance fixture. It starts a PostgreSQL server, or uses the one at `LOCK_TEST_POSTGRES`.
 
 use std::{process::ExitCode, time::Duration};
 
@@ -17,21 +17,21 @@ use test_cluster::{
 
 /// A fixture whose clients go through PgBouncer if it is `POOLED`.
 struct PostgresFixture<const POOLED: bool> {
-    /// None, if it was given.
-    own: Option<Postgres>,
+    /// The server that the fixture started, or `None` if it uses an external one.
+    server: Option<Postgres>,
     _pool: Option<PgBouncer>,
     url: String,
-    /// Through which the suite's clients reach it, so that they can be counted.
+    /// The proxy through which the suite's clients connect, so that they can be counted.
     front: Front,
 }
 
 impl<const POOLED: bool> PostgresFixture<POOLED> {
-    fn own(&self) -> Result<&Postgres> {
-        self.own.as_ref().context("the server was given")
+    fn server(&self) -> Result<&Postgres> {
+        self.server.as_ref().context("the server is external")
     }
 
     /// Returns the condition for the row of `key`.
-    fn of_key(&self, key: &Key) -> String {
+    fn row_filter(&self, key: &Key) -> String {
         let key = key.as_str().replace('%', "%25").replace('\0', "%00").replace('\'', "''");
         format!("name = '{}:{key}'", self.front.prefix())
     }
@@ -50,7 +50,7 @@ impl<const POOLED: bool> Fixture for PostgresFixture<POOLED> {
     const RESERVATION: Option<Duration> = Some(Duration::from_millis(500));
 
     async fn start() -> Result<Self> {
-        let (own, url) = match given::urls("LOCK_TEST_POSTGRES") {
+        let (server, url) = match given::urls("LOCK_TEST_POSTGRES") {
             Some(urls) => (None, urls[0].clone()),
             None => {
                 let postgres = Postgres::start()?;
@@ -58,19 +58,19 @@ impl<const POOLED: bool> Fixture for PostgresFixture<POOLED> {
                 (Some(postgres), url)
             }
         };
-        let pool = own.as_ref().filter(|_| POOLED).map(PgBouncer::start).transpose()?;
+        let pool = server.as_ref().filter(|_| POOLED).map(PgBouncer::start).transpose()?;
         let front = Front::of([pool.as_ref().map_or(url.clone(), PgBouncer::url)])?;
-        Ok(Self { own, _pool: pool, url, front })
+        Ok(Self { server, _pool: pool, url, front })
     }
 
     async fn traces(&self, key: &Key) -> Result<usize> {
         let held = "owner IS NOT NULL AND until > clock_timestamp()";
         let traces = format!("coalesce(sum(({held})::integer + cardinality(waiters)), 0)");
-        let count = format!("SELECT {traces} FROM lock_lease WHERE {}", self.of_key(key));
+        let count = format!("SELECT {traces} FROM lock_lease WHERE {}", self.row_filter(key));
         // Quicker than `psql`, and without a task that the suite would count.
         let (client, connection) = tokio_postgres::connect(&self.url, NoTls).await?;
-        let (answer, _) = tokio::join!(async move { client.query_one(&count, &[]).await }, connection);
-        Ok(usize::try_from(answer?.get::<_, i64>(0))?)
+        let (response, _) = tokio::join!(async move { client.query_one(&count, &[]).await }, connection);
+        Ok(usize::try_from(response?.get::<_, i64>(0))?)
     }
 
     fn front(&self) -> Option<&Front> {
@@ -83,24 +83,24 @@ impl<const POOLED: bool> Fixture for PostgresFixture<POOLED> {
     }
 
     async fn lose(&self, key: &Key) -> Result<()> {
-        postgres::sql(&self.url, &format!("DELETE FROM lock_lease WHERE {}", self.of_key(key))).map(drop)
+        postgres::sql(&self.url, &format!("DELETE FROM lock_lease WHERE {}", self.row_filter(key))).map(drop)
     }
 
     fn may_stop(&self) -> bool {
-        self.own.is_some()
+        self.server.is_some()
     }
 
     async fn pause(&self) -> Result<()> {
-        self.own()?.pause()
+        self.server()?.pause()
     }
 
     async fn resume(&self) -> Result<()> {
-        self.own()?.resume()
+        self.server()?.resume()
     }
 
     async fn restart(&self, data: Data) -> Result<()> {
-        let postgres = self.own()?;
-        // A release does not wait for the disk, unlike this message.
+        let postgres = self.server()?;
+        // A release does not wait for the disk, so flush the log with a message that does.
         postgres.sql("SELECT pg_logical_emit_message(true, '', '')")?;
         postgres.restart()?;
         if data == Data::Erased {

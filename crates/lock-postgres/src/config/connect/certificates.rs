@@ -38,8 +38,9 @@ impl Loader {
 
     /// Blocks while it reads the files.
     pub(super) fn load(&self) -> Result<ClientConfig, BadFile> {
-        let provider: Arc<CryptoProvider> = Arc::new(ring::default_provider());
-        let (trust, identity) = (self.trust(), self.identity(&provider));
+        let provider = Arc::new(ring::default_provider());
+        let trust = self.trust();
+        let identity = self.identity(&provider);
         let Some(error) = trust.as_ref().err().or(identity.as_ref().err()) else {
             let config: ClientConfig = self.config(provider, trust?, identity?);
             *self.last_good.lock() = Some(config.clone());
@@ -105,7 +106,8 @@ impl Loader {
         }
         let certificates: Vec<CertificateDer<'static>> =
             file.map(|file| read_certificates("sslrootcert", &file)).transpose()?.unwrap_or_default();
-        let (mut file_roots, mut system_roots) = (RootCertStore::empty(), RootCertStore::empty());
+        let mut file_roots = RootCertStore::empty();
+        let mut system_roots = RootCertStore::empty();
         file_roots.add_parsable_certificates(certificates.iter().filter(|root| can_issue(root)).cloned());
         if certificates.is_empty() {
             system_roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
@@ -161,7 +163,7 @@ fn read_certificates(parameter: &str, file: &Path) -> Result<Vec<CertificateDer<
 
 fn bad_file(parameter: &str, file: &Path, problem: impl Display) -> BadFile {
     // Some drivers accept the contents of the file in place of its path.
-    let path: String = file.display().to_string();
-    let shown: &str = if path.contains("-----") { "(PEM text instead of a path)" } else { &path };
+    let path = file.display().to_string();
+    let shown = if path.contains("-----") { "(PEM text instead of a path)" } else { &path };
     BadFile(format!("cannot use the `{parameter}` file {shown}: {problem}"))
 }

@@ -30,7 +30,7 @@ type BoxError = Box<dyn Error + Send + Sync>;
 pub(super) struct Tls {
     #[cfg(feature = "tls")]
     loader: certificates::Loader,
-    /// Whether a server has offered TLS to a build that doesn't support it. There is no need to ask again.
+    /// Whether a server has offered TLS to a build that doesn't support it. Later attempts don't request TLS.
     is_declined: AtomicBool,
 }
 

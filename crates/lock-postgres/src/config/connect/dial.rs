@@ -45,34 +45,34 @@ impl Dialer {
     /// See [`Target::connect`](crate::Target::connect).
     pub(crate) async fn connect(
         &self,
-        limit: Duration,
-        hear: impl Fn(Option<AsyncMessage>) + Send + 'static,
+        default_timeout: Duration,
+        on_message: impl Fn(Option<AsyncMessage>) + Send + 'static,
     ) -> Result<Client> {
-        let server: String = self.settings.server();
+        let server = self.settings.server();
         for warning in &self.settings.warnings {
             warn_once(&server, warning);
         }
-        let timeout: Duration =
-            self.settings.config.get_connect_timeout().map_or(limit, |set| MIN_TIMEOUT.max(*set));
+        let timeout =
+            self.settings.config.get_connect_timeout().map_or(default_timeout, |set| MIN_TIMEOUT.max(*set));
         let mut failures: Vec<(String, Failure)> = Vec::new();
         let mut best: Option<(usize, Session)> = None;
         for index in self.order() {
             let endpoint: &Endpoint = &self.settings.endpoints[index];
-            let attempt = time::timeout(timeout, self.try_host(endpoint, timeout, limit)).await;
+            let attempt = time::timeout(timeout, self.try_host(endpoint, timeout, default_timeout)).await;
             match attempt.unwrap_or(Err(Failure::Timeout(timeout))) {
                 Ok((session, Role::Primary)) => {
                     best = Some((index, session));
                     break;
                 }
                 // This is enough for a read-only role. But a server that was retired by making it read-only looks the
-                // same, so the remaining hosts get their turn.
+                // same, so the remaining hosts are tried too.
                 Ok((session, _)) => best = best.or(Some((index, session))),
                 Err(failure) => failures.push((endpoint.to_string(), failure)),
             }
         }
-        let Some((index, session)) = best else { return Err(errors::of_hosts(failures, &server)) };
+        let Some((index, session)) = best else { return Err(errors::connect_error(failures, &server)) };
         *self.last.lock() = Some(index);
-        Ok(session.start(hear))
+        Ok(session.start(on_message))
     }
 
     /// Returns the indices of the endpoints, starting with the one that worked last.
@@ -95,16 +95,17 @@ impl Dialer {
         &self,
         endpoint: &Endpoint,
         timeout: Duration,
-        limit: Duration,
+        default_timeout: Duration,
     ) -> Result<(Session, Role), Failure> {
         let started = Instant::now();
-        let mut config: Config = self.settings.config.clone();
+        let mut config = self.settings.config.clone();
         config
             .port(endpoint.port)
-            .tcp_user_timeout(*self.settings.config.get_tcp_user_timeout().unwrap_or(&limit));
+            .tcp_user_timeout(*self.settings.config.get_tcp_user_timeout().unwrap_or(&default_timeout));
         if let (None, Some(file)) = (config.get_password(), self.settings.passfile.clone()) {
-            let (endpoint, login): (Endpoint, Config) = (endpoint.clone(), config.clone());
-            let lookup = task::spawn_blocking(move || passfile::password(&file, &endpoint, &login));
+            let endpoint = endpoint.clone();
+            let lookup_config = config.clone();
+            let lookup = task::spawn_blocking(move || passfile::password(&file, &endpoint, &lookup_config));
             if let Ok(Some(password)) = lookup.await {
                 config.password(password);
             }
@@ -131,9 +132,8 @@ impl Dialer {
         let mut failure = Failure::Lookup(io::Error::other("it has no address"));
         for (index, address) in addresses.iter().enumerate() {
             // This covers only the TCP handshake, so that an unreachable address leaves time for the others.
-            let share: Duration =
-                timeout.saturating_sub(started.elapsed()) / (addresses.len() - index) as u32;
-            let mut config: Config = config.clone();
+            let share = timeout.saturating_sub(started.elapsed()) / (addresses.len() - index) as u32;
+            let mut config = config.clone();
             config.host(name).hostaddr(*address).connect_timeout(share);
             match async { self.check_role(self.negotiate(&config, endpoint).await?).await }.await {
                 Ok(connected) => return Ok(connected),
@@ -158,14 +158,14 @@ impl Dialer {
     /// Connects to one IP address with TLS, without it, or both in turn, depending on `sslmode`.
     async fn negotiate(&self, config: &Config, endpoint: &Endpoint) -> Result<Session, Failure> {
         let mode: Mode = self.settings.tls.mode;
-        let needs_binding: bool = config.get_channel_binding() == ChannelBinding::Require;
+        let needs_binding = config.get_channel_binding() == ChannelBinding::Require;
         if mode >= Mode::Require || needs_binding && mode != Mode::Disable {
             if !cfg!(feature = "tls") {
                 return Err(Failure::TlsNotBuilt);
             }
             return self.open(config, SslMode::Require).await.0;
         }
-        let starts_with_tls: bool = mode == Mode::Prefer && !self.tls.is_declined();
+        let starts_with_tls = mode == Mode::Prefer && !self.tls.is_declined();
         let (first, was_offered) =
             match self.open(config, if starts_with_tls { SslMode::Prefer } else { SslMode::Disable }).await {
                 (Ok(session), _) => return Ok(session),
@@ -178,7 +178,7 @@ impl Dialer {
                           lock-postgres"
                     .to_owned(),
             };
-            let message: String = format!(
+            let message = format!(
                 "falling back to an unencrypted connection: {reason} (sslmode=require forbids this, and \
                  sslmode=disable silences this warning)"
             );
@@ -203,7 +203,7 @@ impl Dialer {
 
     /// Makes one attempt. Also returns whether the server offered TLS.
     async fn open(&self, config: &Config, mode: SslMode) -> (Result<Session, Failure>, bool) {
-        let mut config: Config = config.clone();
+        let mut config = config.clone();
         config.ssl_mode(mode);
         if self.settings.tls.direct && mode == SslMode::Require {
             config.ssl_negotiation(SslNegotiation::Direct);

@@ -15,7 +15,7 @@ pub(crate) struct Environment {
 }
 
 impl Environment {
-    pub(crate) fn of_process() -> Self {
+    pub(crate) fn from_process() -> Self {
         let names = SUPPORTED.iter().chain(UNSUPPORTED).filter_map(|(_, variable)| *variable);
         let read = |name: &'static str| Some((name, env::var_os(name)?.to_string_lossy().into_owned()));
         Self { variables: names.filter_map(read).collect(), home: env::home_dir() }
@@ -27,8 +27,9 @@ impl Environment {
     /// the same string could use different lock tables, and both hold the same lock.
     pub(super) fn apply(&self, parameters: &mut Parameters) -> Vec<String> {
         let is_set = |name: &str| parameters.all(name).iter().any(|value| !value.is_empty());
-        let has_host: bool = is_set("host") || is_set("hostaddr");
-        let (has_port, has_database): (bool, bool) = (is_set("port"), is_set("dbname"));
+        let has_host = is_set("host") || is_set("hostaddr");
+        let has_port = is_set("port");
+        let has_database = is_set("dbname");
         let user: Option<String> = parameters.get("user").map(str::to_owned);
         let is_default_database =
             |name: &str| user.clone().or_else(|| whoami::username().ok()).is_some_and(|user| user == name);
@@ -40,7 +41,7 @@ impl Environment {
             else {
                 continue;
             };
-            let is_specified: bool = if *name == "port" { has_port } else { parameters.contains(name) };
+            let is_specified = if *name == "port" { has_port } else { parameters.contains(name) };
             if is_specified || value.is_empty() {
                 continue;
             }

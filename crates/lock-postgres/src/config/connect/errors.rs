@@ -1,4 +1,4 @@
-//! Errors of parsing a connection string and of connecting.
+//! Errors that occur while parsing a connection string or connecting.
 
 use std::{error::Error as StdError, fmt, io, time::Duration};
 
@@ -53,10 +53,10 @@ impl Failure {
         matches!(self, Self::Client(error) if error.to_string().contains("TLS"))
     }
 
-    /// Returns a lower number for a failure that says more about why connecting failed.
+    /// Returns a lower number for a failure that better explains why connecting failed.
     pub(super) fn rank(&self) -> u8 {
         match self {
-            // A full server is worth retrying, whatever the others say.
+            // A full server is worth retrying, regardless of how the other hosts failed.
             _ if self.code() == Some(&SqlState::TOO_MANY_CONNECTIONS) => 0,
             _ if self.describe().0 != ErrorKind::Unavailable => 1,
             _ if self.code().is_some() || self.is_tls() => 2,
@@ -66,7 +66,7 @@ impl Failure {
     }
 
     pub(super) fn describe(&self) -> (ErrorKind, String) {
-        let message: String = match self {
+        let message = match self {
             Self::Client(error) if self.is_tls() => return describe_tls(error),
             Self::Client(error) => return describe_client(error),
             Self::TlsNotBuilt => return tls_not_built(),
@@ -83,18 +83,18 @@ impl Failure {
 }
 
 /// Combines the failures of all hosts. The most informative one determines the kind and the source.
-pub(super) fn of_hosts(failures: Vec<(String, Failure)>, server: &str) -> Error {
-    let each: Vec<String> =
+pub(super) fn connect_error(failures: Vec<(String, Failure)>, server: &str) -> Error {
+    let per_host: Vec<String> =
         failures.iter().map(|(host, failure)| format!("[{host}: {}]", failure.describe().1)).collect();
     let Some(main) = failures.into_iter().map(|(_, failure)| failure).min_by_key(Failure::rank) else {
         return invalid("there is no host, or the numbers of hosts, `hostaddr` values and ports don't match");
     };
-    let (kind, reason): (ErrorKind, String) = main.describe();
-    let message: String = match each.len() {
+    let (kind, reason) = main.describe();
+    let message = match per_host.len() {
         1 => format!("cannot connect to PostgreSQL: {reason}"),
-        _ => format!("cannot connect to a PostgreSQL primary: {}", each.join(" ")),
+        _ => format!("cannot connect to a PostgreSQL primary: {}", per_host.join(" ")),
     };
-    let error: Error = Error::new(kind, message).with_server(server).without_effect();
+    let error = Error::new(kind, message).with_server(server).without_effect();
     // A cause that the message quotes would be printed twice. A server's response stays, because it has the SQLSTATE.
     let is_quoted = |source: &tokio_postgres::Error| {
         source.code().is_none() && source.source().is_some_and(|cause| reason.contains(&cause.to_string()))
@@ -107,21 +107,21 @@ pub(super) fn of_hosts(failures: Vec<(String, Failure)>, server: &str) -> Error 
 }
 
 fn tls_not_built() -> (ErrorKind, String) {
-    let message: &str = "the connection requires TLS, but this program was built without it; enable the `tls` feature \
+    let message = "the connection requires TLS, but this program was built without it; enable the `tls` feature \
                          of lock-postgres, lock-any or lockctl";
     (ErrorKind::InvalidInput, message.to_owned())
 }
 
 fn describe_client(error: &tokio_postgres::Error) -> (ErrorKind, String) {
     if let Some(response) = error.as_db_error() {
-        let said: &str = response.message();
+        let server_message: &str = response.message();
         return match response.code() {
             &SqlState::TOO_MANY_CONNECTIONS => (
                 ErrorKind::Unavailable,
                 "the server has no free connection; retry later, or raise the connection limit".to_owned(),
             ),
-            code if code.code().starts_with("28") && said.ends_with("no encryption") => {
-                let advice: &str = if cfg!(feature = "tls") {
+            code if code.code().starts_with("28") && server_message.ends_with("no encryption") => {
+                let advice = if cfg!(feature = "tls") {
                     "use sslmode=require"
                 } else {
                     "enable the `tls` feature of lock-postgres, lock-any or lockctl"
@@ -135,28 +135,28 @@ fn describe_client(error: &tokio_postgres::Error) -> (ErrorKind, String) {
                 )
             }
             // PgBouncer has one code for all of its errors, and doesn't translate them.
-            &SqlState::PROTOCOL_VIOLATION if said.contains("authentication failed") => {
+            &SqlState::PROTOCOL_VIOLATION if server_message.contains("authentication failed") => {
                 (ErrorKind::Auth, "the connection pooler rejected the username or password".to_owned())
             }
             &SqlState::PROTOCOL_VIOLATION
-                if said.starts_with("no such database")
-                    || said.starts_with("unsupported startup parameter") =>
+                if server_message.starts_with("no such database")
+                    || server_message.starts_with("unsupported startup parameter") =>
             {
                 (
                     ErrorKind::InvalidInput,
-                    format!("the connection pooler rejected the connection string: {said}"),
+                    format!("the connection pooler rejected the connection string: {server_message}"),
                 )
             }
-            _ => error::meaning(response),
+            _ => error::describe(response),
         };
     }
     let cause: String = error.source().map_or_else(|| error.to_string(), ToString::to_string);
     if cause == "password missing" {
-        let message: &str =
+        let message =
             "the server requires a password; put it in the connection string, PGPASSWORD or ~/.pgpass";
         (ErrorKind::Auth, message.to_owned())
     } else if cause.contains("did not use channel binding") {
-        let message: &str = "the server did not use channel binding, which `channel_binding=require` demands; it \
+        let message = "the server did not use channel binding, which `channel_binding=require` demands; it \
                              needs TLS, scram-sha-256 authentication, and a certificate with a supported signature \
                              algorithm";
         (ErrorKind::Auth, message.to_owned())
@@ -175,7 +175,7 @@ fn describe_tls(error: &tokio_postgres::Error) -> (ErrorKind, String) {
     if error.source().is_some_and(|source| source.is::<BadFile>()) {
         return (ErrorKind::InvalidInput, cause);
     }
-    let advice: &str = if cause.contains("does not support TLS") {
+    let advice = if cause.contains("does not support TLS") {
         "enable `ssl` on the server, or don't require TLS with `sslmode` or `channel_binding`"
     } else if cause.contains("not valid for name") || cause.contains("NotValidForName") {
         "connect to a host name that the certificate lists, or use sslmode=verify-ca with `sslrootcert`"

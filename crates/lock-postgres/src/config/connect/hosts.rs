@@ -48,9 +48,9 @@ impl fmt::Display for Endpoint {
 
 /// Returns where libpq looks for a server if no host is specified.
 pub(super) fn default_host() -> &'static str {
-    const DISTRIBUTIONS: &str = "/var/run/postgresql";
+    const DISTRO_SOCKET_DIR: &str = "/var/run/postgresql";
     match cfg!(unix) {
-        true if Path::new(DISTRIBUTIONS).is_dir() => DISTRIBUTIONS,
+        true if Path::new(DISTRO_SOCKET_DIR).is_dir() => DISTRO_SOCKET_DIR,
         true => "/tmp",
         false => "localhost",
     }
@@ -58,8 +58,10 @@ pub(super) fn default_host() -> &'static str {
 
 /// Pairs up the hosts, addresses and ports of `config`. Returns `None` if there is no host or the numbers don't match.
 pub(super) fn from_config(config: &Config) -> Option<Vec<Endpoint>> {
-    let (hosts, addresses, ports) = (config.get_hosts(), config.get_hostaddrs(), config.get_ports());
-    let count: usize = hosts.len().max(addresses.len());
+    let hosts = config.get_hosts();
+    let addresses = config.get_hostaddrs();
+    let ports = config.get_ports();
+    let count = hosts.len().max(addresses.len());
     let fits = |length: usize| length == 0 || length == count;
     if count == 0 || !fits(hosts.len()) || !fits(addresses.len()) || !(ports.len() == 1 || fits(ports.len()))
     {
@@ -98,12 +100,12 @@ pub(super) fn from_parameters(parameters: &Parameters, warnings: &mut Vec<String
     })
 }
 
-/// Collects the `last` so many lists of each parameter.
-fn lists(parameters: &Parameters, last: usize) -> Result<Config> {
+/// Collects the hosts, addresses and ports from the last `max_lists` occurrences of each parameter.
+fn lists(parameters: &Parameters, max_lists: usize) -> Result<Config> {
     let entries = |name: &str| -> Vec<&str> {
         let mut lists: Vec<&str> = parameters.all(name);
         lists.retain(|list| name == "port" || !list.is_empty());
-        lists[lists.len().saturating_sub(last)..]
+        lists[lists.len().saturating_sub(max_lists)..]
             .iter()
             .flat_map(|list| list.split(','))
             .map(str::trim)

@@ -194,9 +194,9 @@ impl Parameters {
         }
     }
 
-    /// Rejects unknown and unsupported parameters, and values that have swallowed a password.
+    /// Rejects unknown and unsupported parameters, and values that accidentally include a password.
     pub(super) fn check(&self) -> Result<()> {
-        let mut previous: &str = "";
+        let mut previous = "";
         for Parameter { name, value, .. } in &self.0 {
             if !is_known(name) {
                 return Err(self.unknown(name, previous));
@@ -206,15 +206,15 @@ impl Parameters {
                 return Err(invalid(&format!("{label} is not supported; remove it to connect without it")));
             }
             if name != "password" {
-                let text: &str = str::from_utf8(value).map_err(|_| self.invalid(name, "valid UTF-8"))?;
+                let text = str::from_utf8(value).map_err(|_| self.invalid(name, "valid UTF-8"))?;
                 if text.contains('\0') {
                     return Err(self.invalid(name, "free of NUL characters"));
                 }
                 // In `user= password=secret`, the user is `password=secret`, which the server would quote.
-                let text: String = text.to_ascii_lowercase().replace(char::is_whitespace, "");
-                let has_url: bool = text.contains("://") && name != "application_name";
+                let text = text.to_ascii_lowercase().replace(char::is_whitespace, "");
+                let has_url = text.contains("://") && name != "application_name";
                 // The name of a custom server setting in `options`, such as `app.password`, always has a dot.
-                let has_password: bool = ["password=", "pwd="]
+                let has_password = ["password=", "pwd="]
                     .iter()
                     .flat_map(|key| text.match_indices(key))
                     .any(|(index, _)| name != "options" || !text[..index].ends_with(['.', '_']));

@@ -26,13 +26,12 @@ pub(super) fn password(file: &Path, endpoint: &Endpoint, config: &Config) -> Opt
         }
     };
     let user: String = config.get_user().map(str::to_owned).or_else(|| whoami::username().ok())?;
-    let host: String =
-        Some(endpoint.name()).filter(|name| name != default_host()).unwrap_or("localhost".into());
+    let host = Some(endpoint.name()).filter(|name| name != default_host()).unwrap_or("localhost".into());
     find(&text, [&host, &endpoint.port.to_string(), config.get_dbname().unwrap_or(&user), &user])
 }
 
 fn read(file: &Path) -> io::Result<Vec<u8>> {
-    let metadata: fs::Metadata = fs::metadata(file)?;
+    let metadata = fs::metadata(file)?;
     if !metadata.is_file() {
         // `PGPASSFILE=/dev/null` is a common way to disable the lookup.
         return Ok(Vec::new());
@@ -66,7 +65,8 @@ pub(super) fn find(text: &[u8], wanted: [&str; 4]) -> Option<Vec<u8>> {
 
 /// Returns the first field without its escapes, and the text after the colon that ends it.
 fn field(line: &[u8]) -> (Vec<u8>, Option<&[u8]>) {
-    let (mut value, mut rest): (Vec<u8>, &[u8]) = (Vec::new(), line);
+    let mut value: Vec<u8> = Vec::new();
+    let mut rest: &[u8] = line;
     loop {
         match rest {
             [] => return (value, None),

@@ -54,16 +54,16 @@ impl Session {
     }
 
     /// Spawns the task that drives the connection until the client is dropped or the connection fails.
-    pub(super) fn start(self, hear: impl Fn(Option<AsyncMessage>) + Send + 'static) -> Client {
+    pub(super) fn start(self, on_message: impl Fn(Option<AsyncMessage>) + Send + 'static) -> Client {
         let Self { client, mut connection, early } = self;
         tokio::spawn(async move {
             for message in early {
-                hear(Some(message));
+                on_message(Some(message));
             }
             while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await {
-                hear(Some(message));
+                on_message(Some(message));
             }
-            hear(None);
+            on_message(None);
         });
         client
     }

@@ -26,7 +26,7 @@ pub(crate) struct Settings {
     /// The settings that are the same for every host. It has no hosts, ports or TLS mode.
     pub(crate) config: Config,
     pub(crate) schema: Option<String>,
-    /// Whether a connection keeps its server session, if `pool_mode` says so.
+    /// Whether a connection keeps its server session, if `pool_mode` specifies that.
     pub(crate) owns_session: Option<bool>,
     /// Whether the password was specified directly, rather than through the environment.
     pub(crate) has_own_password: bool,
@@ -34,15 +34,15 @@ pub(crate) struct Settings {
     pub(crate) has_search_path: bool,
     pub(super) tls: TlsSettings,
     pub(super) passfile: Option<PathBuf>,
-    /// Logged when connecting, because a program may parse a string before it has set up logging.
+    /// Logged when connecting, because an application may parse a string before it has set up logging.
     pub(super) warnings: Vec<String>,
 }
 
 impl Settings {
     pub(crate) fn parse(text: &str, ambiguous: AmbiguousAt, environment: &Environment) -> Result<Self> {
-        let mut parameters: Parameters = syntax::parse(text, ambiguous)?;
+        let mut parameters = syntax::parse(text, ambiguous)?;
         parameters.check()?;
-        let has_own_password: bool = parameters.password().is_some();
+        let has_own_password = parameters.password().is_some();
         let mut warnings: Vec<String> = environment.apply(&mut parameters);
         parameters.check()?;
         let search_path: Option<&str> = (parameters.get("search_path").or(parameters.get("currentSchema")))
@@ -66,10 +66,10 @@ impl Settings {
         let mode: Mode = match source.get_ssl_mode() {
             SslMode::Disable => Mode::Disable,
             SslMode::Prefer => Mode::Prefer,
-            // A `Config` has no other way to ask for verification.
+            // A `Config` has no other way to request verification.
             _ => Mode::VerifyFull,
         };
-        let direct: bool = source.get_ssl_negotiation() == SslNegotiation::Direct;
+        let direct = source.get_ssl_negotiation() == SslNegotiation::Direct;
         Self {
             endpoints: hosts::from_config(source).unwrap_or_default(),
             config: shared(source),

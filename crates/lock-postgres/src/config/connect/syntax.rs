@@ -21,15 +21,15 @@ pub(crate) enum AmbiguousAt {
     InPassword,
 }
 
-pub(super) fn parse(pasted: &str, ambiguous: AmbiguousAt) -> Result<Parameters> {
-    let text: &str = pasted.trim_matches(|c| is_blank(c) || is_quote(c));
+pub(super) fn parse(input: &str, ambiguous: AmbiguousAt) -> Result<Parameters> {
+    let text: &str = input.trim_matches(|c| is_blank(c) || is_quote(c));
     let is_scheme = |scheme: &str| scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+:_-".contains(c));
     match text.split_once("://").filter(|(scheme, _)| is_scheme(scheme)) {
         Some((scheme, rest)) => url(&scheme.to_ascii_lowercase(), rest, ambiguous),
         None if is_npgsql(text) => Err(invalid(
             "the .NET format with semicolons is not supported; write `host=HOST port=PORT dbname=DATABASE user=USER`",
         )),
-        None if text.contains('=') => pairs(unquoted(pasted)),
+        None if text.contains('=') => pairs(unquoted(input)),
         None if text.is_empty() => Err(invalid(&format!("it is empty; {FORMATS}"))),
         None => Err(invalid(&format!("it doesn't start with a scheme and `://`; {FORMATS}"))),
     }
@@ -44,8 +44,8 @@ fn is_quote(character: char) -> bool {
 }
 
 /// Removes the quotes around the whole string, but not the one that closes the last value.
-fn unquoted(pasted: &str) -> &str {
-    let mut text: &str = pasted.trim_matches(is_blank);
+fn unquoted(input: &str) -> &str {
+    let mut text: &str = input.trim_matches(is_blank);
     while let Some(quote) = text.chars().next().filter(|first| is_quote(*first)) {
         text = text[1..].strip_suffix(quote).unwrap_or(&text[1..]).trim_matches(is_blank);
     }
@@ -71,7 +71,7 @@ fn pairs(text: &str) -> Result<Parameters> {
             ));
         }
         skip_spaces(&mut rest);
-        let is_quoted: bool = rest.next_if_eq(&'\'').is_some();
+        let is_quoted = rest.next_if_eq(&'\'').is_some();
         let mut value = String::new();
         loop {
             match rest.next() {
@@ -132,16 +132,16 @@ fn url(scheme: &str, rest: &str, ambiguous: AmbiguousAt) -> Result<Parameters> {
 
 /// Splits `rest` at the `@` that ends the credentials.
 ///
-/// People don't always percent-encode, so both the password and parameter values can contain `@`, `/` and `?`. The
+/// Users don't always percent-encode, so both the password and parameter values can contain `@`, `/` and `?`. The
 /// credentials end at the last `@` before the first known parameter.
 fn split_credentials(rest: &str, ambiguous: AmbiguousAt) -> Result<(&str, &str)> {
     let name_after = |index: usize| rest[index + 1..].split_once('=').map_or("", |(name, _)| name);
     let mut separators = rest.match_indices(['?', '&']).map(|(index, _)| index);
-    let end: usize = separators.find(|index| is_known(name_after(*index))).unwrap_or(rest.len());
+    let end = separators.find(|index| is_known(name_after(*index))).unwrap_or(rest.len());
     let Some(last) = rest[..end].rfind('@') else { return Ok(("", rest)) };
     let credentials: &str = &rest[..last];
 
-    // The `@` may also be in the value of an unknown parameter. A wrong guess would send the password to a stranger.
+    // The `@` may also be in the value of an unknown parameter. A wrong guess would send the password to another host.
     for (index, _) in credentials.match_indices('?').filter(|(index, _)| credentials[*index..].contains('='))
     {
         let location: &str = credentials[..index].rsplit('@').next().unwrap_or_default();
@@ -168,7 +168,8 @@ fn split_credentials(rest: &str, ambiguous: AmbiguousAt) -> Result<(&str, &str)>
 
 /// Splits `a:1,[::1]` into the lists `a,::1` and `1,`. Returns `None` if a port is malformed.
 fn split_hosts(list: &str) -> Option<(String, String)> {
-    let (mut hosts, mut ports): (Vec<&str>, Vec<&str>) = (Vec::new(), Vec::new());
+    let mut hosts: Vec<&str> = Vec::new();
+    let mut ports: Vec<&str> = Vec::new();
     for entry in list.split(',') {
         let (host, port) = match entry.strip_prefix('[') {
             Some(bracketed) => match bracketed.split_once(']')? {
@@ -186,7 +187,7 @@ fn split_hosts(list: &str) -> Option<(String, String)> {
     Some((hosts.join(","), ports.join(",")))
 }
 
-/// Decodes percent escapes. A `%` that doesn't start an escape stands for itself.
+/// Decodes percent escapes. A `%` that doesn't start an escape is left as it is.
 fn decoded(text: &str) -> Vec<u8> {
     percent_decode_str(text).collect()
 }

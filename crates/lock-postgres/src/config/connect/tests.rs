@@ -21,12 +21,13 @@ fn parse(text: &str) -> Settings {
 fn summary(settings: &Settings) -> String {
     let config: &Config = &settings.config;
     let password = String::from_utf8_lossy(config.get_password().unwrap_or_default());
-    let (user, database) = (config.get_user().unwrap_or_default(), config.get_dbname().unwrap_or_default());
+    let user = config.get_user().unwrap_or_default();
+    let database = config.get_dbname().unwrap_or_default();
     format!("{user}|{password}|{}|{database}", settings.server())
 }
 
 #[test]
-fn both_formats_are_accepted_as_people_paste_them() {
+fn urls_and_key_value_strings_are_parsed_leniently() {
     for (text, expected) in [
         ("\u{feff} \"POSTGRES://ann:pw@a/shop\"\r\n", "ann|pw|a:5432|shop"),
         ("postgresql+psycopg://ann@[::1]:1,b/my%20shop", "ann||[::1]:1,b:5432|my shop"),
@@ -55,7 +56,8 @@ fn strings_that_tokio_postgres_accepts_keep_their_meaning() {
         "host=a connect_timeout=9 tcp_user_timeout=8 keepalives=0 keepalives_idle=7 keepalives_interval=6",
         "host=a connect_timeout=-1 keepalives_retries=5",
     ] {
-        let (ours, theirs) = (parse(text), Settings::from_config(&text.parse().unwrap()));
+        let ours = parse(text);
+        let theirs = Settings::from_config(&text.parse().unwrap());
         assert_eq!((ours.endpoints, ours.config), (theirs.endpoints, theirs.config), "{text}");
     }
 }
@@ -103,7 +105,7 @@ fn variables_provide_defaults_but_never_redirect_a_string_with_a_host() {
         ("postgres://a/shop", "eve|pw|a:5432|shop", &["PGPORT"]),
         ("host=a port=1", "|pw|a:1|", &["PGDATABASE", "PGUSER"]),
     ] {
-        let settings: Settings = parse_in(text, &variables).unwrap();
+        let settings = parse_in(text, &variables).unwrap();
         let warned: Vec<&str> = settings.warnings.iter().filter_map(|text| text.split(' ').next()).collect();
         assert_eq!((&*summary(&settings), &*warned), (expected, ignored), "{text}");
     }
@@ -138,26 +140,22 @@ fn the_first_matching_line_of_a_password_file_applies() {
     assert_eq!(passfile::find(text, ["a", "2", "shop", "ann"]), None);
 }
 
-/// Returns up to `most` pieces, most of which mean something to one of the formats.
-fn noise(random: &mut StdRng, most: usize) -> String {
+/// Returns up to `max_pieces` pieces, most of which mean something to one of the formats.
+fn noise(rng: &mut StdRng, max_pieces: usize) -> String {
     const PIECES: [&str; 26] = [
         "@", ":", "/", "?", "&", "=", ",", ";", "#", "%", "%40", "[", "]", "'", "\"", "\\", " ", "\n", "+",
         "é", "a", "b", "1", "://", "x=", "-",
     ];
-    (0..random.random_range(0..=most)).map(|_| *PIECES.choose(random).unwrap()).collect()
+    (0..rng.random_range(0..=max_pieces)).map(|_| *PIECES.choose(rng).unwrap()).collect()
 }
 
 #[test]
 fn no_password_is_shown_however_badly_it_is_escaped() {
-    let mut random = StdRng::seed_from_u64(1);
+    let mut rng = StdRng::seed_from_u64(1);
     for _ in 0..3_000 {
-        let password: String = format!(
-            "{}secret{}secret{}",
-            noise(&mut random, 3),
-            noise(&mut random, 3),
-            noise(&mut random, 3)
-        );
-        let tail: String = noise(&mut random, 2);
+        let password =
+            format!("{}secret{}secret{}", noise(&mut rng, 3), noise(&mut rng, 3), noise(&mut rng, 3));
+        let tail = noise(&mut rng, 2);
         for text in [
             format!("postgres://ann:{password}@a/shop?sslmode=prefer{tail}"),
             format!("postgres://a/shop?password={password}&user=ann{tail}"),
@@ -165,11 +163,16 @@ fn no_password_is_shown_however_badly_it_is_escaped() {
             format!("password='{password}' host=a{tail}"),
             format!("Host=a;Password={password}{tail}"),
         ] {
-            let shown: String = match Settings::parse(&text, AmbiguousAt::InPassword, &Environment::default())
-            {
+            let shown = match Settings::parse(&text, AmbiguousAt::InPassword, &Environment::default()) {
                 // The server quotes the user and the database in its errors.
-                Ok(read) => {
-                    format!("{} {:?} {:?} {:?}", read.server(), read.config, read.schema, read.warnings)
+                Ok(settings) => {
+                    format!(
+                        "{} {:?} {:?} {:?}",
+                        settings.server(),
+                        settings.config,
+                        settings.schema,
+                        settings.warnings
+                    )
                 }
                 Err(error) => format!("{error:?}"),
             };
@@ -180,30 +183,29 @@ fn no_password_is_shown_however_badly_it_is_escaped() {
 
 #[test]
 fn arbitrary_text_causes_no_panic() {
-    let mut random = StdRng::seed_from_u64(2);
+    let mut rng = StdRng::seed_from_u64(2);
     for _ in 0..5_000 {
         for start in ["", "postgres://", "host="] {
-            let _ = parse_in(&format!("{start}{}", noise(&mut random, 10)), &[]);
+            let _ = parse_in(&format!("{start}{}", noise(&mut rng, 10)), &[]);
         }
     }
 }
 
 #[test]
 fn escaped_values_survive_a_round_trip() {
-    let mut random = StdRng::seed_from_u64(3);
+    let mut rng = StdRng::seed_from_u64(3);
     let encoded = |value: &str| utf8_percent_encode(value, NON_ALPHANUMERIC).to_string();
     let quoted = |value: &str| format!("'{}'", value.replace('\\', r"\\").replace('\'', r"\'"));
     for _ in 0..1_000 {
-        let [user, database, schema] =
-            [(); 3].map(|()| format!("n{}", noise(&mut random, 5).replace('/', "")));
-        let password: String = noise(&mut random, 8);
-        let host: &str = ["a", "::1", "fe80::1%eth0", "/run/my pg"].choose(&mut random).unwrap();
+        let [user, database, schema] = [(); 3].map(|()| format!("n{}", noise(&mut rng, 5).replace('/', "")));
+        let password = noise(&mut rng, 8);
+        let host: &str = ["a", "::1", "fe80::1%eth0", "/run/my pg"].choose(&mut rng).unwrap();
         let values: [&str; 5] = [&user, &password, host, &database, &schema];
         let [u, p, h, d, s] = values.map(encoded);
-        let url: String = format!("postgres://{u}:{p}@{h}:1/{d}?schema={s}");
+        let url = format!("postgres://{u}:{p}@{h}:1/{d}?schema={s}");
         let [u, p, h, d, s] = values.map(quoted);
-        let pairs: String = format!("user={u} password={p} host={h} port=1 dbname={d} schema={s}");
-        let shown: Settings = parse(&Target::url(&url).unwrap().address());
+        let pairs = format!("user={u} password={p} host={h} port=1 dbname={d} schema={s}");
+        let shown = parse(&Target::url(&url).unwrap().address());
         for settings in [&parse(&url), &parse(&pairs), &shown] {
             assert_eq!(settings.endpoints[0].name(), host, "{url}");
             assert_eq!(settings.config.get_dbname(), Some(&*database), "{url}");

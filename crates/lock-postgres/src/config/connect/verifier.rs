@@ -1,4 +1,4 @@
-//! Verifies a server's certificate as strictly as `sslmode` asks for.
+//! Verifies a server's certificate as strictly as `sslmode` requires.
 
 use std::time::Duration;
 
@@ -58,7 +58,7 @@ impl ServerCertVerifier for Verifier {
         let verify_chain = |roots: &RootCertStore| {
             verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, self.algorithms.all)
         };
-        let checks_name: bool = match verify_chain(&trust.file_roots) {
+        let checks_name = match verify_chain(&trust.file_roots) {
             Ok(()) => trust.checks_name,
             Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
                 verify_chain(&trust.system_roots)?;
@@ -78,7 +78,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        // rustls has no function for a bare key in TLS 1.2, where one scheme can stand for several algorithms.
+        // rustls has no function for a bare key in TLS 1.2, where one scheme can map to several algorithms.
         let key: SubjectPublicKeyInfoDer<'_> = public_key(certificate)?;
         let key = RawPublicKeyEntity::try_from(&key).map_err(|_| CertificateError::BadEncoding)?;
         let schemes = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
@@ -138,7 +138,7 @@ fn check_validity(certificate: &TbsCertificate, now: UnixTime) -> Result<(), Err
 /// has expired, or that is marked as not being a CA.
 pub(super) fn can_issue(certificate: &CertificateDer<'_>) -> bool {
     decode(certificate).is_ok_and(|root: TbsCertificate| {
-        let is_leaf: bool = matches!(root.get(), Ok(Some((_, BasicConstraints { ca: false, .. }))));
+        let is_leaf = matches!(root.get(), Ok(Some((_, BasicConstraints { ca: false, .. }))));
         !is_leaf && check_validity(&root, UnixTime::now()).is_ok()
     })
 }
