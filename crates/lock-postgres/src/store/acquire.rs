@@ -23,8 +23,34 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 const SWEEP_AGE_MS: i64 = 600_000;
 
 impl PostgresStore {
+    /// Tries to acquire the key of `claim`, and uses the queue if the claim waits and the database supports it.
+    pub(super) async fn acquire_claim(&self, claim: &Claim) -> Result<AcquireReply> {
+        self.sweeper.start_if_due(&self.server);
+        if claim.is_shared() {
+            // Boxed so that it doesn't enlarge the future of every exclusive acquire.
+            Box::pin(self.server.require_current_functions("shared locks", Duration::ZERO)).await?;
+        }
+        let args = self.claim_args(claim);
+        if claim.waits() && self.server.table().has_queue() {
+            self.acquire_or_queue(claim, &args).await
+        } else {
+            self.acquire_without_queue(claim, &args).await
+        }
+    }
+
+    /// Confirms a grant that a notification has reported, and returns its token.
+    pub(super) async fn read_grant(&self, claim: &Claim) -> Result<Option<FencingToken>> {
+        // The row may come from an acquire whose wait for a standby was cancelled.
+        if claim.may_be_delayed() {
+            return Ok(None);
+        }
+        let is_known_table = self.server.table().begin_acquire();
+        let (token, table) = self.grants.submit(self.claim_args(claim)).await?.row.unwrap_or_default();
+        Ok(token.filter(|_| is_known_table(table)).map(|token| FencingToken::new(token.cast_unsigned())))
+    }
+
     /// Acquires the key for a claim that waits, or else queues the claim.
-    pub(crate) async fn acquire_or_queue(&self, claim: &Claim, args: &ClaimArgs) -> Result<AcquireReply> {
+    async fn acquire_or_queue(&self, claim: &Claim, args: &ClaimArgs) -> Result<AcquireReply> {
         let Mode { acquires, queue, .. } = self.mode(claim);
         let is_first_request = claim.begun() == claim.started();
         let mut rejection: Option<Duration> = None;
@@ -67,11 +93,7 @@ impl PostgresStore {
     }
 
     /// Acquires the key for a claim that doesn't wait, or whose locker can't use the queue.
-    pub(crate) async fn acquire_without_queue(
-        &self,
-        claim: &Claim,
-        args: &ClaimArgs,
-    ) -> Result<AcquireReply> {
+    async fn acquire_without_queue(&self, claim: &Claim, args: &ClaimArgs) -> Result<AcquireReply> {
         let Mode { acquires, queue: Queue { inbox, .. }, .. } = self.mode(claim);
         let acquires: &BatchedStatement<AcquireRow> =
             if claim.waits() || claim.is_shared() { acquires } else { &self.try_acquires };

@@ -1,9 +1,11 @@
 //! The lock algorithm: [`PostgresStore`] implements [`LeaseStore`] with one row per key.
 
-pub(crate) mod acquire;
-pub(crate) mod queue;
-pub(crate) mod sweep;
-pub(crate) mod wait;
+mod acquire;
+mod queue;
+mod release;
+mod renew;
+mod sweep;
+mod wait;
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -14,15 +16,12 @@ use lock_core::{
         Renewal, WaitingStore, background_runtime,
     },
 };
-use tokio::{
-    runtime::Handle,
-    sync::{Semaphore, SemaphorePermit},
-};
+use tokio::{runtime::Handle, sync::Semaphore};
 
 use crate::{
     client::{
         Response, Server,
-        batch::{AcquireRow, BatchedStatement, ClaimArgs, ClaimResponse},
+        batch::{AcquireRow, BatchedStatement, ClaimArgs},
         connection::Param,
         pool::Connections,
         table::{Setup, Table},
@@ -35,6 +34,8 @@ use crate::{
     },
     store::{
         queue::{ContendedKeys, Queue},
+        release::MAX_UNDOS,
+        renew::MAX_RENEWALS_PER_REQUEST,
         sweep::Sweeper,
     },
 };
@@ -47,29 +48,25 @@ pub struct PostgresStore {
     exclusive: Mode,
     shared: Mode,
     /// The exclusive acquires of callers that don't wait, and so must not keep readers out.
-    pub(crate) try_acquires: BatchedStatement<AcquireRow>,
+    try_acquires: BatchedStatement<AcquireRow>,
     /// Makes shared grants durable, and returns their tokens.
-    pub(crate) confirmations: BatchedStatement<i64>,
+    confirmations: BatchedStatement<i64>,
     /// Reads the grants that notifications have reported.
     grants: BatchedStatement<AcquireRow>,
-    pub(crate) contended: ContendedKeys,
+    contended: ContendedKeys,
     permit_queues: PermitQueues,
     sweeper: Sweeper,
     undo_permits: Semaphore,
 }
 
-/// How many cancelled acquires are cleaned up concurrently. Each needs its own durable commit, and a connection
-/// executes its statements in order, so other requests would otherwise wait behind all of them.
-const MAX_UNDOS: usize = 2;
-
 /// The requests for either exclusive or shared locks.
-pub(crate) struct Mode {
-    pub(crate) acquires: BatchedStatement<AcquireRow>,
+struct Mode {
+    acquires: BatchedStatement<AcquireRow>,
     /// Returns the token of each lock that was renewed.
     renewals: BatchedStatement<Option<i64>>,
     releases: BatchedStatement<()>,
     verify: Statement,
-    pub(crate) queue: Queue,
+    queue: Queue,
 }
 
 impl PostgresStore {
@@ -128,7 +125,7 @@ impl PostgresStore {
         }
     }
 
-    pub(crate) fn mode(&self, claim: &Claim) -> &Mode {
+    fn mode(&self, claim: &Claim) -> &Mode {
         if claim.is_shared() { &self.shared } else { &self.exclusive }
     }
 
@@ -142,32 +139,6 @@ impl PostgresStore {
         let params: Arc<[Param]> =
             [&*claim.name, &*claim.owner].into_iter().chain(text).map(Param::from).collect();
         self.server.query(statement, params).await
-    }
-
-    /// Renews claims that are all in `mode`, and returns their results in order.
-    async fn renew_batch(&self, mode: &Mode, claims: &[&Claim]) -> Vec<Result<Renewal>> {
-        if claims.is_empty() {
-            return Vec::new();
-        }
-        let args: Vec<_> = claims.iter().map(|claim| self.claim_args(claim)).collect();
-        match mode.renewals.send_all(&args).await {
-            Ok(responses) => {
-                if responses.iter().any(|response| response.row.is_none()) {
-                    // The table may have been replaced, and a holder may be the only client that knows the old one.
-                    let server = Arc::clone(&self.server);
-                    self.server
-                        .connections
-                        .runtimes
-                        .background()
-                        .spawn(async move { server.connections.recheck_table().await });
-                }
-                let to_renewal = |(response, claim): (ClaimResponse<Option<i64>>, &&Claim)| {
-                    Ok(Renewal::of(has_token(claim, response.row.flatten()), claim.ttl()))
-                };
-                responses.into_iter().zip(claims).map(to_renewal).collect()
-            }
-            Err(error) => vec![Err(error); claims.len()],
-        }
     }
 }
 
@@ -185,28 +156,12 @@ impl LeaseStore for PostgresStore {
             .with_max_permits(MAX_PERMITS)
     }
 
-    async fn acquire(&self, claim: &Claim) -> Result<AcquireReply> {
-        self.sweeper.start_if_due(&self.server);
-        if claim.is_shared() {
-            // Boxed so that it doesn't enlarge the future of every exclusive acquire.
-            Box::pin(self.server.require_current_functions("shared locks", Duration::ZERO)).await?;
-        }
-        let args = self.claim_args(claim);
-        if claim.waits() && self.server.table().has_queue() {
-            self.acquire_or_queue(claim, &args).await
-        } else {
-            self.acquire_without_queue(claim, &args).await
-        }
+    fn acquire(&self, claim: &Claim) -> impl Future<Output = Result<AcquireReply>> + Send {
+        self.acquire_claim(claim)
     }
 
-    async fn confirm_grant(&self, claim: &Claim) -> Result<Option<FencingToken>> {
-        // The row may come from an acquire whose wait for a standby was cancelled.
-        if claim.may_be_delayed() {
-            return Ok(None);
-        }
-        let is_known_table = self.server.table().begin_acquire();
-        let (token, table) = self.grants.submit(self.claim_args(claim)).await?.row.unwrap_or_default();
-        Ok(token.filter(|_| is_known_table(table)).map(|token| FencingToken::new(token.cast_unsigned())))
+    fn confirm_grant(&self, claim: &Claim) -> impl Future<Output = Result<Option<FencingToken>>> + Send {
+        self.read_grant(claim)
     }
 
     async fn renew(&self, claim: &Claim) -> Result<Renewal> {
@@ -214,57 +169,19 @@ impl LeaseStore for PostgresStore {
     }
 
     fn renews_at_once(&self) -> usize {
-        256
+        MAX_RENEWALS_PER_REQUEST
     }
 
-    async fn renew_all(&self, claims: &[&Claim]) -> Vec<Result<Renewal>> {
-        let (readers, writers): (Vec<&Claim>, Vec<&Claim>) =
-            claims.iter().partition(|claim| claim.is_shared());
-        let mut writers = self.renew_batch(&self.exclusive, &writers).await.into_iter();
-        let mut readers = self.renew_batch(&self.shared, &readers).await.into_iter();
-        claims
-            .iter()
-            .filter_map(|claim| if claim.is_shared() { readers.next() } else { writers.next() })
-            .collect()
+    fn renew_all(&self, claims: &[&Claim]) -> impl Future<Output = Vec<Result<Renewal>>> + Send {
+        self.renew_claims(claims)
     }
 
-    async fn release(&self, claim: &Claim) -> Result<Released> {
-        let released = self.mode(claim).releases.submit(self.claim_args(claim)).await?;
-        if claim.may_be_delayed() {
-            self.undo(claim).await?;
-        }
-        match released {
-            ClaimResponse { row: Some(()), .. } => Ok(Released::Freed),
-            ClaimResponse { resent: false, .. } => Ok(Released::NotOwner),
-            ClaimResponse { resent: true, .. } => {
-                let message = "the connection was interrupted during the release; the lock is released, but \
-                               it may have been lost before that";
-                Err(Error::new(ErrorKind::Unavailable, message).with_server(self.server.name()))
-            }
-        }
+    fn release(&self, claim: &Claim) -> impl Future<Output = Result<Released>> + Send {
+        self.release_claim(claim)
     }
 
-    async fn undo(&self, claim: &Claim) -> Result<()> {
-        let args = self.claim_args(claim);
-        let mode = self.mode(claim);
-        mode.queue.inbox.forget(&args.name, claim.owner());
-        if claim.may_be_delayed() {
-            // Only a release offers a permit to the queue of its semaphore.
-            if claim.key().permit().is_some() {
-                mode.releases.submit(args.clone()).await?;
-            }
-            let permit: SemaphorePermit<'_> = self.undo_permits.acquire().await.expect("it is never closed");
-            self.query_claim(&self.statements.undo, &args, None).await?;
-            drop(permit);
-            // `undo.sql` has stopped delayed copies from joining a group, but doesn't remove a share.
-            if !claim.is_shared() {
-                return Ok(());
-            }
-        } else if claim.is_shared() && claim.waits() {
-            // Only the release of an exclusive lock removes a claim from the queue. Its batches need distinct keys.
-            self.exclusive.releases.submit(ClaimArgs { is_shared: false, ..args.clone() }).await?;
-        }
-        mode.releases.submit(args).await.map(drop)
+    fn undo(&self, claim: &Claim) -> impl Future<Output = Result<()>> + Send {
+        self.undo_claim(claim)
     }
 
     async fn verify(&self, claim: &Claim) -> Result<bool> {
