@@ -7,8 +7,10 @@ use std::{
     time::Duration,
 };
 
-use lock_core::{Error, Result, backend::SharedAttempt};
-use tokio::time;
+use lock_core::{
+    Result,
+    backend::{SharedAttempt, with_timeout},
+};
 
 use crate::{
     client::{Server, connection::Connection},
@@ -63,14 +65,13 @@ impl Channel {
                 if is_done(&main, &name) {
                     return Ok(());
                 }
-                let limit = server.request_timeout();
-                let listened = time::timeout(limit, main.listen(&name, Box::new(subscriber))).await;
-                listened
-                    .map_err(|_| Error::no_response(limit))?
-                    .map_err(|error| error::request_error(error, server.name()))
+                let listen = async {
+                    let result = main.listen(&name, Box::new(subscriber)).await;
+                    result.map_err(|error| error::request_error(error, server.name()))
+                };
+                with_timeout(server.request_timeout(), listen).await
             }
         };
-        let subscribed = time::timeout(POLL_INTERVAL, self.subscribe_attempt.run(current, attempt)).await;
-        subscribed.unwrap_or_else(|_| Err(Error::no_response(POLL_INTERVAL)))
+        with_timeout(POLL_INTERVAL, self.subscribe_attempt.run(current, attempt)).await
     }
 }

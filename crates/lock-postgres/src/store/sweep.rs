@@ -9,9 +9,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lock_core::Error;
+use lock_core::backend::with_timeout;
 use parking_lot::Mutex;
-use tokio::time;
 
 use crate::{client::Server, protocol::statements::Statement};
 
@@ -56,11 +55,7 @@ impl Sweeper {
 
 /// Returns whether this client should run another step.
 async fn run_step(server: &Server, step: &Statement) -> bool {
-    let limit = server.request_timeout();
-    match time::timeout(limit, server.query(step, []))
-        .await
-        .unwrap_or_else(|_| Err(Error::no_response(limit)))
-    {
+    match with_timeout(server.request_timeout(), server.query(step, [])).await {
         Ok(response) => response.rows.first().is_some_and(|row| row.get(0)),
         Err(error) if error.is_transient() => {
             tracing::debug!(%error, "cannot delete unused rows of the lock table; retrying later");
