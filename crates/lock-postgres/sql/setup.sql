@@ -53,33 +53,36 @@ CREATE OR REPLACE FUNCTION public.lock_acquire(names text[], owners text[], ttl 
 RETURNS TABLE (number integer, token bigint, free_in bigint) LANGUAGE plpgsql
 SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET enable_bitmapscan = off AS $lock$
 DECLARE
-  ends interval := ttl * interval '1 ms';
-  newest bigint := date_part('epoch', clock_timestamp()) * 1000000;
+  lease_length CONSTANT interval := ttl * interval '1 ms';
+  -- A new token is the current time in microseconds, unless the key has already had a larger one.
+  clock_token CONSTANT bigint := date_part('epoch', clock_timestamp()) * 1000000;
   table_id bigint;
   paused_until timestamptz;
-  longest integer;
-  free tid[];
-  are_released boolean;
-  granted integer;
+  pause_ms integer;
+  locked_rows tid[];
+  all_released boolean;
+  granted_count integer;
   holder text;
+  holder_ttl integer;
 BEGIN
-  -- The commit waits for the disk, even if the role's other transactions do not. If the wait for a synchronous standby
-  -- is cancelled, the server reports that only as a warning, so the client must receive warnings.
+  -- 1. Make the commit wait for the disk, even if the role's other transactions do not. If the wait for a synchronous
+  -- standby is cancelled, the server reports that only as a warning, so the client must receive warnings.
   IF current_setting('synchronous_commit') = 'off' OR current_setting('client_min_messages') = 'error' THEN
     PERFORM durably();
   END IF;
-  SELECT state.token + table_oid(), state.until, state.ttl INTO table_id, paused_until, longest
+
+  -- 2. If the table has lost its rows, their holders may still be working. Reject all claims until those leases expire.
+  SELECT state.token + table_oid(), state.until, state.ttl INTO table_id, paused_until, pause_ms
   FROM public.lock_lease AS state WHERE state.name = '%table';
-  IF table_id IS NULL OR longest > 0 AND paused_until > clock_timestamp() THEN
-    -- The table has lost its rows, and their holders may still be working. Nothing is granted until their leases
-    -- expire.
+  IF table_id IS NULL OR (pause_ms > 0 AND paused_until > clock_timestamp()) THEN
     IF table_id IS NULL THEN
-      paused_until := clock_timestamp() + ends;
+      -- This call is the first to detect the loss, so it starts the pause.
+      paused_until := clock_timestamp() + lease_length;
       INSERT INTO public.lock_lease (name, token, until, ttl, told, record)
-      VALUES ('%table', newest, paused_until, lock_acquire.ttl, table_oid(), '') ON CONFLICT (name) DO NOTHING;
-    ELSIF paused_until > clock_timestamp() + longest * interval '1 ms' THEN
+      VALUES ('%table', clock_token, paused_until, lock_acquire.ttl, table_oid(), '') ON CONFLICT (name) DO NOTHING;
+    ELSIF paused_until > clock_timestamp() + pause_ms * interval '1 ms' THEN
       -- The clock moved backward, which must not lengthen the pause.
-      paused_until := clock_timestamp() + longest * interval '1 ms';
+      paused_until := clock_timestamp() + pause_ms * interval '1 ms';
       UPDATE public.lock_lease AS state SET until = paused_until WHERE state.name = '%table';
     END IF;
     free_in := extract(epoch FROM paused_until - clock_timestamp()) * 1000;
@@ -89,45 +92,52 @@ BEGIN
     END LOOP;
     RETURN;
   END IF;
+
+  -- 3. Lock the rows of the keys that are free and have no waiters, or that their claim already holds.
+  --
   -- The advisory lock must come before the row lock. Otherwise a fence could add its row lock next to ours, and a later
   -- fence with an older snapshot would mistake this grant for a renewal.
-  SELECT array_agg(locked.place), bool_and(locked.is_released) INTO free, are_released FROM (
-    SELECT lease.ctid AS place, lease.owner IS NULL AND lease.token < newest AND lease.ttl > 0 AS is_released
+  SELECT array_agg(locked.row_id), bool_and(locked.is_released) INTO locked_rows, all_released FROM (
+    SELECT lease.ctid AS row_id, lease.owner IS NULL AND lease.token < clock_token AND lease.ttl > 0 AS is_released
     FROM public.lock_lease AS lease
     WHERE lease.name = ANY (names) AND CASE
-      WHEN ((lease.owner IS NULL OR lease.until < clock_timestamp()) AND lease.waiters = '{}'
-          OR lease.owner = ANY (owners))
+      WHEN ((is_free(lease) AND lease.waiters = '{}') OR lease.owner = ANY (owners))
         AND (lease.undone = '{}' OR NOT lease.undone ?| owners)
       THEN pg_try_advisory_xact_lock(hashtextextended(lease.name, seed()))
     END
     FOR UPDATE SKIP LOCKED
   ) AS locked;
-  IF are_released AND cardinality(free) = cardinality(names) THEN
-    -- The common case avoids RETURNING, which is expensive: every claim gets its key, and the clock is its token.
+
+  -- 4. The fast path: every claim gets its key, and the clock is its token. This avoids RETURNING, which is expensive.
+  IF all_released AND cardinality(locked_rows) = cardinality(names) THEN
     UPDATE public.lock_lease AS lease
-    SET owner = owners[array_position(names, lease.name)], until = clock_timestamp() + ends, ttl = lock_acquire.ttl,
-      token = newest
-    WHERE lease.ctid = ANY (free);
-    GET DIAGNOSTICS granted = ROW_COUNT;
-    IF granted < cardinality(names) THEN
+    SET owner = owners[array_position(names, lease.name)], until = clock_timestamp() + lease_length,
+      ttl = lock_acquire.ttl, token = clock_token
+    WHERE lease.ctid = ANY (locked_rows);
+    GET DIAGNOSTICS granted_count = ROW_COUNT;
+    IF granted_count < cardinality(names) THEN
       RAISE EXCEPTION 'a trigger or a policy prevents updates of lock_lease';
     END IF;
-    token := newest;
+    token := clock_token;
     free_in := table_id;
-    FOR claim IN 1..granted LOOP
+    FOR claim IN 1..granted_count LOOP
       number := claim;
       RETURN NEXT;
     END LOOP;
     RETURN;
-  ELSIF free IS NOT NULL THEN
-    -- A row without a TTL was inserted by an undo, possibly while cleanup deleted the key's previous row and token.
-    RETURN QUERY UPDATE public.lock_lease AS lease
-    SET owner = owners[array_position(names, lease.name)], until = clock_timestamp() + ends, ttl = lock_acquire.ttl,
-      token = CASE WHEN lease.owner = ANY (owners) THEN lease.token ELSE greatest(lease.token + 1, newest,
-        (SELECT deleted.token + 1 FROM public.lock_lease AS deleted WHERE deleted.name = '' AND lease.ttl = 0)) END
-    WHERE lease.ctid = ANY (free) RETURNING array_position(names, lease.name), lease.token, table_id;
   END IF;
-  FOR number, free_in, longest, holder IN
+
+  -- 5. Grant the keys that step 3 locked. A claim that already holds its key keeps its token.
+  IF locked_rows IS NOT NULL THEN
+    RETURN QUERY UPDATE public.lock_lease AS lease
+    SET owner = owners[array_position(names, lease.name)], until = clock_timestamp() + lease_length,
+      ttl = lock_acquire.ttl,
+      token = CASE WHEN lease.owner = ANY (owners) THEN lease.token ELSE next_token(lease, clock_token) END
+    WHERE lease.ctid = ANY (locked_rows) RETURNING array_position(names, lease.name), lease.token, table_id;
+  END IF;
+
+  -- The remaining steps run for each claim that doesn't hold its key yet.
+  FOR number, free_in, holder_ttl, holder IN
     SELECT claim.number, extract(epoch FROM lease.until - clock_timestamp()) * 1000, lease.ttl, lease.owner
     FROM unnest(names, owners) WITH ORDINALITY AS claim (name, owner, number) LEFT JOIN LATERAL (
       SELECT * FROM public.lock_lease AS lease WHERE lease.name = claim.name LIMIT 1
@@ -135,52 +145,66 @@ BEGIN
     WHERE lease.owner IS DISTINCT FROM claim.owner ORDER BY claim.number
   LOOP
     token := NULL;
+
+    -- 6. If the key has no row, grant it by inserting one.
     IF free_in IS NULL THEN
       IF pg_try_advisory_xact_lock(hashtextextended(names[number], seed())) THEN
         INSERT INTO public.lock_lease AS lease (name, token, owner, until, ttl)
         VALUES (names[number],
-          greatest(newest, (SELECT deleted.token + 1 FROM public.lock_lease AS deleted WHERE deleted.name = '')),
-          owners[number], clock_timestamp() + ends, lock_acquire.ttl)
+          greatest(clock_token, (SELECT deleted.token + 1 FROM public.lock_lease AS deleted WHERE deleted.name = '')),
+          owners[number], clock_timestamp() + lease_length, lock_acquire.ttl)
         ON CONFLICT (name) DO NOTHING RETURNING lease.token, table_id INTO token, free_in;
       END IF;
-    ELSIF holder IS NULL OR free_in <= 0 THEN
-      -- A free key with a queue is only granted to its first waiter, or to anyone if it is the turn of an older client,
-      -- whose claim we can't recognize. Waiters that are alive keep `until` recent, so after a second there are none.
+      RETURN NEXT;
+      CONTINUE;
+    END IF;
+
+    -- 7. If the key is free, grant it unless another waiter comes first. The grant removes the claim's own entry from
+    -- the queue, and the entry for which the key was reserved.
+    IF holder IS NULL OR free_in <= 0 THEN
       UPDATE public.lock_lease AS lease
-      SET owner = owners[number], until = clock_timestamp() + ends, ttl = lock_acquire.ttl,
-        token = greatest(lease.token + 1, newest,
-          (SELECT deleted.token + 1 FROM public.lock_lease AS deleted WHERE deleted.name = '' AND lease.ttl = 0)),
-        waiters = ARRAY (SELECT waiter FROM unnest(lease.waiters) AS waiter WHERE left(waiter, 32) <> owners[number]
-          AND (lease.owner IS NULL AND left(waiter, 32) = left(lease.told, 32)) IS NOT true)
+      SET owner = owners[number], until = clock_timestamp() + lease_length, ttl = lock_acquire.ttl,
+        token = next_token(lease, clock_token),
+        waiters = ARRAY (
+          SELECT waiter FROM unnest(lease.waiters) AS waiter WHERE owner_of(waiter) <> owners[number]
+            AND (lease.owner IS NULL AND owner_of(waiter) = owner_of(lease.told)) IS NOT true)
       WHERE lease.name = (
         SELECT queued.name FROM public.lock_lease AS queued WHERE queued.name = names[number] AND CASE
-          WHEN (queued.owner IS NULL OR queued.until < clock_timestamp()) AND NOT queued.undone ? owners[number]
-            AND (starts_with(queued.waiters[1], owners[number]) IS NOT false OR is_channel(queued.waiters[1])
-              OR queued.owner IS NULL AND is_channel(queued.told) OR ms_since(queued.until) NOT BETWEEN 0 AND 1000)
+          WHEN is_free(queued) AND NOT queued.undone ? owners[number] AND (
+            -- The claim is the first waiter, or the queue is empty.
+            starts_with(queued.waiters[1], owners[number]) IS NOT false
+            -- An older client is next. Its claim can't be recognized, so any claim is accepted.
+            OR is_channel(queued.waiters[1]) OR (queued.owner IS NULL AND is_channel(queued.told))
+            -- All waiters are dead, because live ones keep `until` recent.
+            OR ms_since(queued.until) NOT BETWEEN 0 AND ABANDONED_QUEUE_MS)
           THEN pg_try_advisory_xact_lock(hashtextextended(queued.name, seed()))
         END
         FOR UPDATE SKIP LOCKED)
       RETURNING lease.token INTO token;
       IF FOUND THEN
         free_in := table_id;
-        holder := NULL;
+        RETURN NEXT;
+        CONTINUE;
       END IF;
-    ELSIF free_in > longest THEN
-      -- The clock moved backward. No lease may last longer than its TTL from now. This skips a locked row, because a
-      -- release that has locked it may be waiting for a row that is locked here.
+
+    -- 8. If the key is held and the clock has moved backward, shorten the lease to its TTL from now. This skips a
+    -- locked row, because a release that has locked it may be waiting for a row that is locked here.
+    ELSIF free_in > holder_ttl THEN
       UPDATE public.lock_lease AS lease SET until = clock_timestamp() + lease.ttl * interval '1 ms'
       WHERE lease.until > clock_timestamp() + lease.ttl * interval '1 ms' AND lease.name = (
-        SELECT late.name FROM public.lock_lease AS late WHERE late.name = names[number] FOR NO KEY UPDATE SKIP LOCKED);
-      free_in := longest;
+        SELECT held.name FROM public.lock_lease AS held WHERE held.name = names[number] FOR NO KEY UPDATE SKIP LOCKED);
+      free_in := holder_ttl;
     END IF;
-    -- A writer that waits for readers keeps new readers out for a second, and must ask again before that. The signature
-    -- has no room to say that the caller won't wait, so such a caller says it in a comment. Older clients never do.
-    IF starts_with(holder, 'shared_lock:') AND strpos(current_query(), 'not_a_waiting_writer()') = 0 THEN
+
+    -- 9. Reject the claim. A writer that waits for readers keeps new readers out for a second, and must retry before
+    -- that. The signature has no parameter for a caller that won't wait, so such a caller marks its query with a
+    -- comment. Older clients never do.
+    IF is_reader_group(holder) AND strpos(current_query(), 'not_a_waiting_writer()') = 0 THEN
       INSERT INTO public.lock_lease (name, token, until)
       SELECT '%wanted:' || lease.name, lease.token, clock_timestamp() + interval '1 s'
       FROM public.lock_lease AS lease WHERE lease.name = names[number] AND lease.owner = holder
       ON CONFLICT (name) DO UPDATE SET token = excluded.token, until = excluded.until;
-      free_in := least(free_in, 250);
+      free_in := least(free_in, WRITER_RETRY_MS);
     END IF;
     RETURN NEXT;
   END LOOP;
@@ -259,7 +283,7 @@ BEGIN
       LOOP
         waiter := queue[1];
         EXIT WHEN waiter IS NULL;
-        IF NOT lease.undone ? left(waiter, 32) THEN
+        IF NOT lease.undone ? owner_of(waiter) THEN
           -- The first test is much cheaper, and only misses the waiters of this session.
           EXIT WHEN is_alive_elsewhere(waiter);
           EXIT WHEN is_alive(waiter);
@@ -275,7 +299,7 @@ BEGIN
       END IF;
       IF may_grant THEN
         UPDATE public.lock_lease AS held
-        SET owner = left(waiter, 32), ttl = ttl_of(waiter),
+        SET owner = owner_of(waiter), ttl = ttl_of(waiter),
           until = clock_timestamp() + ttl_of(waiter) * interval '1 ms',
           token = greatest(held.token + 1, (date_part('epoch', clock_timestamp()) * 1000000)::bigint),
           told = waiter, waiters = queue[2:]
@@ -284,7 +308,7 @@ BEGIN
         IF FOUND THEN
           has_granted := true;
           unused := pg_notify(channel_of(waiter),
-            concat_ws(' ', '%' || left(waiter, 32), granted, table_id, names[claim]));
+            concat_ws(' ', '%' || owner_of(waiter), granted, table_id, names[claim]));
           CONTINUE;
         END IF;
       END IF;

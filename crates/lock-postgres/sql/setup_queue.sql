@@ -15,7 +15,7 @@
 -- so a lost entry costs time but never grants a key twice.
 
 -- Like `lock_acquire`, but a claim that isn't granted its key joins the queue, or keeps its position there. `free_in`
--- is then the time until it should ask again. `address` is the three middle fields of an entry, and `names` is sorted.
+-- is then the time until it should retry. `address` is the three middle fields of an entry, and `names` is sorted.
 -- Readers are only queued, because `lock_acquire_shared` grants their keys.
 --
 -- This waits for row locks, so it takes them in the order of their names, as releases and renewals do.
@@ -23,123 +23,153 @@ CREATE OR REPLACE FUNCTION public.lock_wait(names text[], owners text[], ttl int
 RETURNS TABLE (number integer, token bigint, free_in bigint) LANGUAGE plpgsql
 index_scans() AS $lock$
 DECLARE
-  longest_poll CONSTANT integer := 60;
-  usual_commit text := current_setting('synchronous_commit');
+  commit_setting text := current_setting('synchronous_commit');
   has_granted boolean := false;
-  behind_readers text[];
+  -- The keys for which a writer of this batch is waiting behind readers.
+  held_by_readers text[];
+  -- The row of the current claim's key. All of its fields are NULL if the key has no row.
   lease record;
-  entry text;
-  own text;
   queue text[];
-  is_due boolean;
-  idle bigint;
+  new_entry text;
+  -- NULL if the claim was not queued before this call.
+  old_entry text;
+  may_acquire boolean;
+  must_reserve boolean;
+  idle_ms bigint;
 BEGIN
   FOR claim IN 1..cardinality(names) LOOP
+    -- 1. Read the row of the key, without locking it.
     number := claim;
     token := NULL;
-    entry := owners[claim] || address || lpad(to_hex(stamp()), 7, '0');
+    new_entry := owners[claim] || address || lpad(to_hex(stamp()), 7, '0');
     SELECT state.* INTO lease FROM public.lock_lease AS state WHERE state.name = names[claim];
-    -- `lock_acquire` also renews a grant whose notification was missed, and corrects a lease after the clock has moved
-    -- backward. A channel in `told` means that the key is reserved for an older client.
-    IF NOT is_reader(entry) AND (lease.owner = owners[claim] OR -ms_since(lease.until) > lease.ttl
-      OR (lease.owner IS NULL OR lease.until < clock_timestamp())
-        AND starts_with(lease.waiters[1], owners[claim]) IS NOT false
-        AND (lease.owner IS NULL AND is_channel(lease.told) AND ms_since(lease.until) BETWEEN 0 AND 500) IS NOT true)
-    THEN
-      -- The advisory lock comes first, as for every grant. `lock_acquire` would skip a row that a waiter has locked.
-      IF pg_try_advisory_xact_lock(hashtextextended(names[claim], seed())) THEN
-        PERFORM FROM public.lock_lease WHERE name = names[claim] FOR NO KEY UPDATE;
-        SELECT granted.token, granted.free_in INTO token, free_in
-        FROM public.lock_acquire(ARRAY[names[claim]], ARRAY[owners[claim]], lock_wait.ttl) AS granted;
-        IF token IS NOT NULL THEN
-          has_granted := true;
-          RETURN NEXT;
-          CONTINUE;
-        END IF;
-      END IF;
-    END IF;
 
-    -- Most polls find nothing to change, and lock nothing.
-    own := entry_of(lease.waiters, owners[claim]);
-    queue := lease.waiters;
-    IF (left(own, 56) = left(entry, 56) AND NOT (polls(own) AND age_of(own) > 5000) AND CASE WHEN lease.owner IS NULL
-      THEN lease.told IS NOT NULL AND ms_since(lease.until) BETWEEN 0 AND 200
-      ELSE lease.until > clock_timestamp() END) IS NOT true
-    THEN
+    -- 2. Try to acquire the key, unless the row shows that the attempt would have no effect.
+    <<try_acquire>> BEGIN
+      may_acquire := NOT is_reader(new_entry) AND CASE
+        -- The claim has missed the notification of its grant, which `lock_acquire` renews.
+        WHEN lease.owner = owners[claim] THEN true
+        -- The clock has moved backward, and `lock_acquire` corrects the lease.
+        WHEN -ms_since(lease.until) > lease.ttl THEN true
+        WHEN NOT is_free(lease) THEN false
+        -- Another waiter is first in the queue.
+        WHEN NOT starts_with(lease.waiters[1], owners[claim]) THEN false
+        -- The key is reserved for an older client.
+        WHEN lease.owner IS NULL AND is_channel(lease.told) AND ms_since(lease.until) BETWEEN 0 AND RESERVATION_MS
+          THEN false
+        ELSE true
+      END;
+      EXIT try_acquire WHEN may_acquire IS NOT true;
+      -- The advisory lock comes first, as for every grant.
+      EXIT try_acquire WHEN pg_try_advisory_xact_lock(hashtextextended(names[claim], seed())) IS NOT true;
+      -- Wait for the row lock here, because `lock_acquire` would skip a row that another waiter has locked.
+      PERFORM FROM public.lock_lease WHERE name = names[claim] FOR NO KEY UPDATE;
+      SELECT granted.token, granted.free_in INTO token, free_in
+      FROM public.lock_acquire(ARRAY[names[claim]], ARRAY[owners[claim]], lock_wait.ttl) AS granted;
+      EXIT try_acquire WHEN token IS NULL;
+      has_granted := true;
+      RETURN NEXT;
+      CONTINUE;
+    END try_acquire;
+
+    <<update_queue>> BEGIN
+      -- 3. Skip to step 8 if the claim is queued with a current entry, and the key is held or was just reserved. Most
+      -- polls take this exit, and lock nothing.
+      old_entry := entry_of(lease.waiters, owners[claim]);
+      queue := lease.waiters;
+      EXIT update_queue WHEN NOT is_outdated(old_entry, new_entry) AND CASE
+        WHEN lease.owner IS NULL THEN lease.told IS NOT NULL AND ms_since(lease.until) BETWEEN 0 AND RESERVE_AGAIN_MS
+        ELSE lease.until > clock_timestamp()
+      END;
+
+      -- 4. Lock the row, and read it again. Don't queue a claim that holds the key or was cancelled.
       SELECT state.* INTO lease FROM public.lock_lease AS state
       WHERE state.name = names[claim] AND state.owner IS DISTINCT FROM owners[claim]
         AND NOT state.undone ? owners[claim]
       FOR NO KEY UPDATE;
       IF NOT FOUND THEN
-        free_in := longest_poll;
+        free_in := MAX_POLL_MS;
         RETURN NEXT;
         CONTINUE;
       END IF;
-      own := entry_of(lease.waiters, owners[claim]);
+
+      -- 5. Add the claim's entry to the queue, or refresh it.
+      old_entry := entry_of(lease.waiters, owners[claim]);
       queue := lease.waiters;
-      IF own IS NULL THEN
-        -- Releases remove dead waiters, but a key that is held for a long time has none.
-        IF ms_since_grant(lease.token) > 1000 THEN
-          queue := ARRAY (SELECT waiter FROM unnest(queue) AS waiter WHERE is_alive(waiter));
-        END IF;
-        queue := queue || entry;
-      ELSIF left(own, 56) <> left(entry, 56) OR polls(own) AND age_of(own) > 5000 THEN
-        queue := array_replace(queue, own, entry);
+      IF old_entry IS NULL AND ms_since_grant(lease.token) > LONG_HOLD_MS THEN
+        -- Dead waiters are normally removed by a release, but this key has not had one for a while.
+        queue := ARRAY (SELECT waiter FROM unnest(queue) AS waiter WHERE is_alive(waiter)) || new_entry;
+      ELSIF old_entry IS NULL THEN
+        queue := queue || new_entry;
+      ELSIF is_outdated(old_entry, new_entry) THEN
+        queue := array_replace(queue, old_entry, new_entry);
       END IF;
+
+      -- 6. Decide whether to start a reservation for the first waiter.
       IF lease.owner IS NOT NULL THEN
-        is_due := lease.until < clock_timestamp();
+        -- The holder's lease may have expired without a release.
+        must_reserve := lease.until < clock_timestamp();
       ELSIF is_channel(lease.told) THEN
-        is_due := ms_since(lease.until) NOT BETWEEN 0 AND 500;
-      ELSIF left(lease.told, 32) IS DISTINCT FROM left(queue[1], 32) THEN
-        is_due := true;
+        -- The key is reserved for an older client, which has already left the queue.
+        must_reserve := ms_since(lease.until) NOT BETWEEN 0 AND RESERVATION_MS;
+      ELSIF owner_of(lease.told) IS DISTINCT FROM owner_of(queue[1]) THEN
+        -- The key is free, but not reserved for the first waiter.
+        must_reserve := true;
       ELSIF starts_with(queue[1], owners[claim]) THEN
-        -- A fenced transaction or a pause blocks the key. The first waiter keeps its reservation by starting it again.
-        is_due := ms_since(lease.until) NOT BETWEEN 0 AND 200;
+        -- The key is reserved for this claim, but a fenced transaction or a pause blocks it. Keep the reservation.
+        must_reserve := ms_since(lease.until) NOT BETWEEN 0 AND RESERVE_AGAIN_MS;
       ELSE
-        is_due := ms_since(lease.until) NOT BETWEEN 0 AND 500;
-        queue := CASE WHEN is_due THEN queue[2:] ELSE queue END;
+        -- The key is reserved for another waiter, which is dropped from the queue if its reservation has expired.
+        must_reserve := ms_since(lease.until) NOT BETWEEN 0 AND RESERVATION_MS;
+        queue := CASE WHEN must_reserve THEN queue[2:] ELSE queue END;
       END IF;
-      IF is_due THEN
-        -- Releasing the key in the name of a placeholder reserves it for the first waiter.
-        UPDATE public.lock_lease SET waiters = queue, owner = 'nobody' WHERE name = names[claim];
-        PERFORM public.lock_release(ARRAY[names[claim]], '{nobody}');
+
+      -- 7. Write the changes. Releasing the key as a placeholder owner reserves it for the first waiter.
+      IF must_reserve THEN
+        UPDATE public.lock_lease SET waiters = queue, owner = PLACEHOLDER_OWNER WHERE name = names[claim];
+        PERFORM public.lock_release(ARRAY[names[claim]], ARRAY[PLACEHOLDER_OWNER]);
         lease.owner := NULL;
         lease.until := clock_timestamp();
       ELSIF queue <> lease.waiters THEN
         UPDATE public.lock_lease SET waiters = queue WHERE name = names[claim];
       END IF;
-    END IF;
+    END update_queue;
 
+    -- 8. Return when the claim should retry, which is no later than when the reservation or the lease expires.
     IF lease.owner IS NULL THEN
-      idle := ms_since(lease.until);
-      free_in := 500 - idle;
+      idle_ms := ms_since(lease.until);
+      free_in := RESERVATION_MS - idle_ms;
     ELSE
-      idle := ms_since_grant(lease.token);
+      idle_ms := ms_since_grant(lease.token);
       free_in := -ms_since(lease.until);
     END IF;
-    IF polls(entry) OR lease.owner = owners[claim] OR lease.owner IS NULL AND starts_with(queue[1], owners[claim]) THEN
-      -- No notification will come. The waiters at the front of a queue that is moving ask most often.
-      free_in := least(free_in, longest_poll,
-        array_position(queue, entry_of(queue, owners[claim])) * greatest(2, idle / 4));
+    IF polls(new_entry) OR lease.owner = owners[claim] OR (lease.owner IS NULL AND starts_with(queue[1], owners[claim]))
+    THEN
+      -- No notification will come. The waiters at the front of a queue that is moving poll most often.
+      free_in := least(free_in, MAX_POLL_MS,
+        array_position(queue, entry_of(queue, owners[claim])) * greatest(MIN_POLL_MS, idle_ms / 4));
     END IF;
-    IF starts_with(lease.owner, 'shared_lock:') AND NOT is_reader(entry) THEN
-      behind_readers := behind_readers || names[claim];
-      free_in := least(free_in, 250);
-    ELSIF starts_with(lease.owner, 'shared_lock:') AND own IS NULL THEN
+    IF is_reader_group(lease.owner) AND NOT is_reader(new_entry) THEN
+      held_by_readers := held_by_readers || names[claim];
+      free_in := least(free_in, WRITER_RETRY_MS);
+    ELSIF is_reader_group(lease.owner) AND old_entry IS NULL THEN
       -- The group may have formed since this reader was rejected.
       free_in := 0;
     END IF;
     free_in := greatest(free_in, 0);
     RETURN NEXT;
   END LOOP;
-  -- Keeps new readers out. As in `lock_acquire`, these rows are locked after the rows of all keys.
-  IF behind_readers IS NOT NULL THEN
+
+  -- 9. Keep new readers out for a second. As in `lock_acquire`, these rows are locked after the rows of all keys.
+  IF held_by_readers IS NOT NULL THEN
     INSERT INTO public.lock_lease (name, token, until)
     SELECT '%wanted:' || state.name, state.token, clock_timestamp() + interval '1 s' FROM public.lock_lease AS state
-    WHERE state.name = ANY (behind_readers) AND starts_with(state.owner, 'shared_lock:') ORDER BY state.name
+    WHERE state.name = ANY (held_by_readers) AND is_reader_group(state.owner) ORDER BY state.name
     ON CONFLICT (name) DO UPDATE SET token = excluded.token, until = excluded.until;
   END IF;
-  -- This comes last, because `lock_acquire` and `lock_release` change the same setting.
-  usual_commit := set_config('synchronous_commit',
-    CASE WHEN has_granted THEN replace(usual_commit, 'off', 'on') ELSE 'off' END, true);
+
+  -- 10. Make the commit wait for the disk only if a key was granted. This comes last, because `lock_acquire` and
+  -- `lock_release` change the same setting.
+  commit_setting := set_config('synchronous_commit',
+    CASE WHEN has_granted THEN replace(commit_setting, 'off', 'on') ELSE 'off' END, true);
 END $lock$;

@@ -1,5 +1,5 @@
 //! The format of the entries in the queue of a key, which `setup_queue.sql` describes, and the placeholders with which
-//! the SQL reads them.
+//! the SQL reads those entries and the row of their key.
 //!
 //! These are not SQL functions, because a role may only have been granted `EXECUTE` on those of an older version.
 
@@ -9,7 +9,21 @@ use crate::protocol::names::INBOX_PREFIX;
 
 /// The name and the expansion of each placeholder. `#1` and `#2` are its arguments, which can't contain parentheses. An
 /// expansion can use the placeholders after it.
-const PLACEHOLDERS: [(&str, &str); 12] = [
+const PLACEHOLDERS: [(&str, &str); 17] = [
+    // Whether the key of the row #1 was released or its lease has expired. It may still be reserved or fenced.
+    ("is_free", "#1.owner IS NULL OR #1.until < clock_timestamp()"),
+    ("is_reader_group", "starts_with(#1, 'shared_lock:')"),
+    // The token for the next grant of the row #1, which is at least #2. A row without a TTL was inserted by an undo,
+    // possibly while the sweep deleted the key's previous row, so its next token must also exceed all deleted ones.
+    (
+        "next_token",
+        "greatest(#1.token + 1, #2, \
+         (SELECT deleted.token + 1 FROM public.lock_lease AS deleted WHERE deleted.name = '' AND #1.ttl = 0))",
+    ),
+    // Whether the stored entry #1 must be replaced with #2, because they differ in more than their time, or because a
+    // polling waiter is due to refresh it. NULL if #1 is NULL.
+    ("is_outdated", "left(#1, 56) <> left(#2, 56) OR (polls(#1) AND age_of(#1) > 5000)"),
+    ("owner_of", "left(#1, 32)"),
     // A session never conflicts with its own advisory locks, so it has to check its own channels separately.
     ("is_alive", "is_alive_elsewhere(#1) OR channel_of(#1) IN (SELECT pg_listening_channels())"),
     // A polling waiter refreshes its entry every five seconds. Older clients take no advisory lock, so they always
@@ -37,7 +51,7 @@ const PLACEHOLDERS: [(&str, &str); 12] = [
     ("ms_since_grant", "date_part('epoch', clock_timestamp()) * 1000 - #1 / 1000"),
 ];
 
-/// Replaces the placeholders for entries in `sql`.
+/// Replaces the [`PLACEHOLDERS`] in `sql`.
 pub(crate) fn expand(sql: &str) -> String {
     let mut sql = sql.to_owned();
     for (name, expansion) in PLACEHOLDERS {

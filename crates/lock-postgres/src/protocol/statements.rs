@@ -10,6 +10,26 @@ use crate::protocol::{names::in_schema, queue_entry};
 /// count as outdated, and many roles aren't allowed to upgrade the functions.
 pub(crate) const FUNCTIONS: i32 = 6;
 
+/// The constants in `setup*.sql`. They are replaced as text, because PL/pgSQL evaluates its own on every call and
+/// can't share them between functions.
+const CONSTANTS: [(&str, &str); 8] = [
+    // How long a released key stays reserved for the first waiter.
+    ("RESERVATION_MS", "500"),
+    // The age at which a waiter restarts a reservation that it can't use yet.
+    ("RESERVE_AGAIN_MS", "200"),
+    // If a free key has not been reserved for this long, its waiters count as dead.
+    ("ABANDONED_QUEUE_MS", "1000"),
+    // If a key was granted this long ago, a new waiter removes the dead ones from its queue.
+    ("LONG_HOLD_MS", "1000"),
+    // The range of the interval at which a waiter polls if it won't be notified.
+    ("MIN_POLL_MS", "2"),
+    ("MAX_POLL_MS", "60"),
+    // How often a writer that waits for readers retries, so that it continues to keep new readers out.
+    ("WRITER_RETRY_MS", "250"),
+    // An owner id that no claim has.
+    ("PLACEHOLDER_OWNER", "'nobody'"),
+];
+
 /// Expands `durably()`. The commit waits for the disk, even if the role's other transactions do not, and any setting
 /// for standbys stays in effect. The client also receives warnings, which is how it learns of a cancelled wait for a
 /// standby.
@@ -202,6 +222,7 @@ pub fn setup_sql(schema: &str) -> String {
         .replace("setup_permits();\n", include_str!("../../sql/setup_permits.sql"))
         .replace("functions()", &FUNCTIONS.to_string())
         .replace("create_schema();", create_schema);
+    let sql = CONSTANTS.iter().fold(sql, |sql, (name, value)| sql.replace(name, value));
     expand(&sql, schema)
 }
 
