@@ -6,7 +6,7 @@
 SELECT lease.name, lease.owner, lease.token, lease.is_held, lease.is_fenced, lease.is_last,
   (extract(epoch FROM lease.until - clock_timestamp()) * 1000)::bigint AS free_in,
   (SELECT count(*) FROM unnest(lease.waiters) AS waiter WHERE is_alive(waiter)) AS waiting,
-  (SELECT client_info.told FROM public.lock_lease AS client_info WHERE client_info.name = '%card:' || left(lease.owner, 12)) AS client_info,
+  (SELECT info.told FROM public.lock_lease AS info WHERE info.name = '%card:' || left(lease.owner, 12)) AS client_info,
   -- An eviction adds one to the token, and no grant ever has that value.
   coalesce(starts_with(lease.owner, '000000000000'), (
     SELECT starts_with(eviction.told, 'evicted ' || lease.token - 1 || chr(10)) FROM public.lock_lease AS eviction

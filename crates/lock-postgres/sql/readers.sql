@@ -1,6 +1,6 @@
 -- For each group in $1 that has readers, returns their number, and the start time and identity of the oldest.
 SELECT holder, oldest.readers, oldest.token,
-  (SELECT client_info.told FROM public.lock_lease AS client_info WHERE client_info.name = '%card:' || left(right(oldest.name, 32), 12))
+  (SELECT info.told FROM public.lock_lease AS info WHERE info.name = '%card:' || left(right(oldest.name, 32), 12))
 FROM unnest($1) AS holder, LATERAL (
   SELECT name, token, count(*) OVER () AS readers FROM public.lock_lease
   WHERE name > shares_of(holder) || ':' AND name < shares_of(holder) || ';' AND until > clock_timestamp()

@@ -82,7 +82,8 @@ BEGIN
         ELSE lease.until > clock_timestamp()
       END;
 
-      -- 4. Lock the row, and read it again. Don't queue a claim that holds the key or was cancelled.
+      -- 4. Lock the row, and read it again. Don't queue the claim if it holds the key or was cancelled, or if the key
+      -- has no row.
       SELECT state.* INTO lease FROM public.lock_lease AS state
       WHERE state.name = names[claim] AND state.owner IS DISTINCT FROM owners[claim]
         AND NOT state.undone ? owners[claim]

@@ -12,7 +12,7 @@ use lock_core::{
 use tokio_postgres::Row;
 
 use crate::{
-    client::{Response, connection::Param},
+    client::connection::Param,
     protocol::{names, statements::Statement},
     store::PostgresStore,
 };

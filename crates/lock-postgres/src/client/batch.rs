@@ -1,6 +1,6 @@
 //! Batches the requests of concurrent claims into one statement.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use lock_core::{
     Error, ErrorKind, Result,

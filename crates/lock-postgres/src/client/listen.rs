@@ -2,10 +2,7 @@
 //!
 //! Behind a pooler, `LISTEN` would stay on a connection that other clients use next. Waiters poll there instead.
 
-use std::{
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use lock_core::{
     Result,

@@ -231,7 +231,7 @@ pub(crate) fn pause_sql(schema: &str, ttl: Duration) -> String {
     expand(&include_str!("../../sql/pause.sql").replace("ttl()", &ttl.as_millis().to_string()), schema)
 }
 
-/// Returns the SQL that subscribes a session to `inbox`. The advisory locks last as long as the session, which tells
+/// Returns the SQL that subscribes a session to `inbox`. The advisory locks last as long as the session, which shows
 /// other clients that the inbox is in use. If a previous session still has the second one, this session's waiters only
 /// get reservations once that session has ended.
 pub(crate) fn listen_sql(inbox: &str) -> String {

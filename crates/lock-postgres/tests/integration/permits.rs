@@ -1,7 +1,7 @@
 //! The queue of a semaphore.
 
 use lock_conformance::{HANG_TIMEOUT, eventually};
-use lock_postgres::{Permit, Permits};
+use lock_postgres::Permit;
 
 use crate::common::*;
 

@@ -1,7 +1,7 @@
 //! Shared locks: fencing for readers, and compatibility with older versions.
 
 use lock_conformance::{HANG_TIMEOUT, eventually};
-use lock_postgres::{Permits, tokio_postgres::error::SqlState};
+use lock_postgres::tokio_postgres::error::SqlState;
 
 use crate::common::*;
 
