@@ -80,7 +80,7 @@ impl PostgresStore {
         if ids.is_empty() {
             return Ok(HashMap::new());
         }
-        let ids: Param = Param::Texts(ids.into_iter().map(str::to_owned).collect());
+        let ids = Param::Texts(ids.into_iter().map(str::to_owned).collect());
         let response = self.server.query(statement, [ids]).await?;
         Ok(response.rows.into_iter().map(|row| (row.get(0), row)).collect())
     }

@@ -126,9 +126,8 @@ impl<T: Copy> Sender<T> {
         // Sorted, so that no two statements wait for each other's new rows.
         let mut sorted: Vec<_> = (0..claims.len()).collect();
         sorted.sort_unstable_by_key(|index| &claims[*index].name);
-        let names: Param = Param::Texts(sorted.iter().map(|index| claims[*index].name.clone()).collect());
-        let owners: Param =
-            Param::Texts(sorted.iter().map(|index| (*claims[*index].owner).to_owned()).collect());
+        let names = Param::Texts(sorted.iter().map(|index| claims[*index].name.clone()).collect());
+        let owners = Param::Texts(sorted.iter().map(|index| (*claims[*index].owner).to_owned()).collect());
         let params: Arc<[Param]> = [names, owners].into_iter().chain(self.ttl.map(Param::Int)).collect();
         let Response { rows, resent } = self.server.query(&self.statement, params).await?;
         let mut responses = vec![ClaimResponse { row: None, resent }; claims.len()];

@@ -34,11 +34,15 @@ use crate::{
     },
     store::{
         queue::{ContendedKeys, Queue},
-        release::MAX_UNDOS,
-        renew::MAX_RENEWALS_PER_REQUEST,
         sweep::Sweeper,
     },
 };
+
+/// How many cancelled acquires are cleaned up concurrently. Each needs its own durable commit, and a connection
+/// executes its statements in order, so other requests would otherwise wait behind all of them.
+const MAX_UNDOS: usize = 2;
+
+const MAX_RENEWALS_PER_REQUEST: usize = 256;
 
 /// Stores locks as rows of a table. Applications use it through [`PostgresLocker`](crate::PostgresLocker).
 pub struct PostgresStore {

@@ -10,10 +10,6 @@ use crate::{
     store::PostgresStore,
 };
 
-/// How many cancelled acquires are cleaned up concurrently. Each needs its own durable commit, and a connection
-/// executes its statements in order, so other requests would otherwise wait behind all of them.
-pub(super) const MAX_UNDOS: usize = 2;
-
 impl PostgresStore {
     /// Releases the lock of `claim`, and ensures that a delayed acquire cannot lock the key again.
     pub(super) async fn release_claim(&self, claim: &Claim) -> Result<Released> {

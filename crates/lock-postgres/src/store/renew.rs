@@ -12,8 +12,6 @@ use crate::{
     store::{Mode, PostgresStore, has_token},
 };
 
-pub(super) const MAX_RENEWALS_PER_REQUEST: usize = 256;
-
 impl PostgresStore {
     /// Renews the exclusive locks and then the shared ones, and returns the results in the order of `claims`.
     pub(super) async fn renew_claims(&self, claims: &[&Claim]) -> Vec<Result<Renewal>> {
