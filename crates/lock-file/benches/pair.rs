@@ -1,10 +1,10 @@
-//! What it costs to take a free key and give it back.
+//! Measures an uncontended lock/unlock cycle.
 
 use std::time::Instant;
 
 use lock_file::FileLocker;
 
-const PAIRS: u32 = 10_000;
+const CYCLES: u32 = 10_000;
 
 fn main() {
     for parent in ["/dev/shm", "/var/tmp"] {
@@ -12,10 +12,11 @@ fn main() {
         let locks = FileLocker::open(directory.path()).expect("a local directory");
         let mut rounds: Vec<_> = (0..21)
             .map(|_| {
-                let begun = Instant::now();
-                (0..PAIRS)
-                    .for_each(|_| drop(locks.try_lock_now("orders/42").expect("a try").expect("it is free")));
-                begun.elapsed() / PAIRS
+                let start = Instant::now();
+                (0..CYCLES).for_each(|_| {
+                    drop(locks.try_lock_now("orders/42").expect("the attempt succeeds").expect("it is free"))
+                });
+                start.elapsed() / CYCLES
             })
             .collect();
         rounds.sort_unstable();

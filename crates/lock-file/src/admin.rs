@@ -22,9 +22,9 @@ use rustix::{
 };
 
 use crate::{
-    error::failure,
+    error::io_error,
     protocol::{
-        names::{self, ENDING},
+        names::{self, SUFFIX},
         process::{self, Process},
         record::{self, Owner},
     },
@@ -37,7 +37,7 @@ use crate::{
 };
 
 /// Whether holders set marks, and the system has a table of locks.
-const CAN_ASK_KERNEL: bool = cfg!(any(target_os = "linux", target_os = "android"));
+const CAN_QUERY_KERNEL: bool = cfg!(any(target_os = "linux", target_os = "android"));
 
 /// One listing. It caches the lookups that are too slow to repeat for every file.
 struct Listing {
@@ -53,9 +53,9 @@ impl Listing {
     /// Returns the holder of the file at `path`. It is reported under `key`, unless the file stores a long key.
     fn holder(&mut self, path: &Path, key: Key) -> Result<Option<LockHolder>> {
         let Some(file): Option<File> = open_read_only(path)? else { return Ok(None) };
-        let metadata: Metadata = file.metadata().map_err(|error| failure(error, path))?;
+        let metadata: Metadata = file.metadata().map_err(|error| io_error(error, path))?;
         let mut marks: Vec<Mark> = ofd_locks::list(&file);
-        if marks.is_empty() && CAN_ASK_KERNEL {
+        if marks.is_empty() && CAN_QUERY_KERNEL {
             if self.table.entries(metadata.ino()).is_empty() {
                 return Ok(None);
             }
@@ -63,7 +63,7 @@ impl Listing {
             marks = ofd_locks::list(&file);
         }
         let mut text: Vec<u8> = Vec::new();
-        file.take(record::SIZE_WITH_KEY).read_to_end(&mut text).map_err(|error| failure(error, path))?;
+        file.take(record::SIZE_WITH_KEY).read_to_end(&mut text).map_err(|error| io_error(error, path))?;
 
         let mut token: u64 = record::token(&text).unwrap_or_default();
         let (identity, readers): (Option<Identity>, usize) = if marks.is_empty() {
@@ -97,7 +97,7 @@ impl Listing {
     /// Returns the holder and the number of readers of a file without marks, or `None` if it is not locked.
     fn unmarked(&self, file: &Metadata, recorded: Option<Owner>) -> Option<(Option<Identity>, usize)> {
         let recorded: Option<Identity> = recorded.map(|owner| owner.identity);
-        if !CAN_ASK_KERNEL {
+        if !CAN_QUERY_KERNEL {
             return recorded.filter(|identity| exists(identity.pid)).map(|identity| (Some(identity), 0));
         }
         let entries: &[Entry] = self.table.entries(file.ino());
@@ -124,7 +124,7 @@ pub(crate) fn holder(backend: &FileBackend, key: &Key) -> Result<Option<LockHold
     let mut listing: Listing = Listing::new();
     match listing.holder(&backend.path_of(key), key.clone())? {
         None if names::is_shortened(key.as_str()) => {
-            listing.holder(&backend.directory().join(format!("{}{ENDING}", key.as_str())), key.clone())
+            listing.holder(&backend.directory().join(format!("{}{SUFFIX}", key.as_str())), key.clone())
         }
         holder => Ok(holder),
     }
@@ -138,8 +138,8 @@ impl InspectAsync for FileBackend {
     async fn holders(&self, _: Option<&str>) -> Result<HolderPage> {
         let directory: &Path = self.directory();
         let (mut listing, mut holders): (Listing, Vec<LockHolder>) = (Listing::new(), Vec::new());
-        for entry in fs::read_dir(directory).map_err(|error| failure(error, directory))? {
-            let path = entry.map_err(|error| failure(error, directory))?.path();
+        for entry in fs::read_dir(directory).map_err(|error| io_error(error, directory))? {
+            let path = entry.map_err(|error| io_error(error, directory))?.path();
             if let Some(key) = path.file_name().and_then(|name| names::key_of(name.to_str()?)) {
                 holders.extend(listing.holder(&path, key)?);
             }
@@ -149,8 +149,8 @@ impl InspectAsync for FileBackend {
 
     /// The kernel has no way to take a file lock from its holder.
     async fn evict(&self, holder: &LockHolder, _: Evict, _: &Eviction) -> Result<bool> {
-        let who = holder.identity.as_ref().map_or_else(|| "unknown".to_owned(), Identity::to_string);
-        let message = format!("cannot break a file lock; terminate the process that holds it: {who}");
+        let identity = holder.identity.as_ref().map_or_else(|| "unknown".to_owned(), Identity::to_string);
+        let message = format!("cannot break a file lock; terminate the process that holds it: {identity}");
         Err(Error::new(ErrorKind::Unsupported, message).without_effect())
     }
 

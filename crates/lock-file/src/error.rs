@@ -1,19 +1,19 @@
-//! Translates the system's errors into their meaning for a lock.
+//! Classifies I/O errors.
 
 use std::{io, path::Path};
 
 use lock_core::{Error, ErrorKind};
 use rustix::io::Errno;
 
-/// Returns the error of a lock that could not be taken because `error` occurred at `path`, a file or a directory. The
-/// failed attempt has no effect: its lock ends with the descriptor.
-pub(crate) fn failure(error: impl Into<io::Error>, path: &Path) -> Error {
+/// Converts an I/O error on the file or directory at `path`. The failed attempt has no effect, because closing the
+/// descriptor releases its lock.
+pub(crate) fn io_error(error: impl Into<io::Error>, path: &Path) -> Error {
     let error = error.into();
-    let (kind, advice) = judge(Errno::from_io_error(&error));
+    let (kind, advice) = classify(Errno::from_io_error(&error));
     Error::new(kind, format!("{}: {advice}", path.display())).with_source(error).without_effect()
 }
 
-fn judge(errno: Option<Errno>) -> (ErrorKind, &'static str) {
+fn classify(errno: Option<Errno>) -> (ErrorKind, &'static str) {
     match errno {
         Some(Errno::ACCESS | Errno::PERM) => (
             ErrorKind::Auth,
@@ -57,8 +57,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_say_where_and_what_to_do() {
-        for (errno, kind, words) in [
+    fn errors_include_the_path_and_advice() {
+        for (errno, kind, expected) in [
             (Errno::ACCESS, ErrorKind::Auth, "permission denied"),
             (Errno::ROFS, ErrorKind::Auth, "read-only"),
             (Errno::NOSPC, ErrorKind::Unavailable, "no space"),
@@ -67,10 +67,10 @@ mod tests {
             (Errno::LOOP, ErrorKind::UnsafeConfig, "symbolic link"),
             (Errno::IO, ErrorKind::Unexpected, "cannot be used"),
         ] {
-            let error = failure(errno, Path::new("/run/lock/app/x.lock"));
+            let error = io_error(errno, Path::new("/run/lock/app/x.lock"));
             assert_eq!((error.kind(), error.effect()), (kind, Effect::None), "{error:?}");
             let text = error.to_string();
-            assert!(text.starts_with("/run/lock/app/x.lock: ") && text.contains(words), "{text}");
+            assert!(text.starts_with("/run/lock/app/x.lock: ") && text.contains(expected), "{text}");
         }
     }
 }

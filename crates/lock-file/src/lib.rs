@@ -14,9 +14,8 @@ mod store;
 mod sys;
 
 pub use lock_core::{self, prelude::*};
-pub use locker::FileLocker;
-pub use store::FileBackend;
-// For lockctl alone: they may change with any version.
-pub use protocol::record::Holder;
+
+// These are only for lockctl, and may change in any version.
 #[doc(hidden)]
-pub use sys::delegation::{Handle, Principal};
+pub use crate::sys::delegation::{Handle, Principal};
+pub use crate::{locker::FileLocker, protocol::record::Holder, store::FileBackend};

@@ -73,13 +73,14 @@ impl FileLocker {
         Ok(Self(Locker::new(FileBackend::new(directory.as_ref(), options, None)?)))
     }
 
-    /// Makes a locker as [`open`](Self::open) does, whose locks are for another process: files name that as the holder,
-    /// and a lock lasts until both have ended.
+    /// Like [`open`](Self::open), but acquires locks on behalf of another process. Lock files record that process as
+    /// the holder, and a lock that isn't released lasts until both processes have exited.
     ///
     /// # Errors
     ///
-    /// Those of [`open`](Self::open). A lock that cannot be shared with the other process fails, and is not held.
-    // For lockctl alone: this may change with any version.
+    /// Same as [`open`](Self::open). An acquire fails, and holds nothing, if it cannot share the lock with the other
+    /// process.
+    // This is only for lockctl, and may change in any version.
     #[doc(hidden)]
     pub fn open_for(principal: Principal, directory: impl AsRef<Path>) -> Result<Self> {
         let options: Options = principal.options.clone();

@@ -29,8 +29,8 @@ impl Fixture for FileFixture {
         Ok(Self(tempfile::tempdir()?))
     }
 
-    /// Whether the kernel has a lock for the key's file, as only a lock can tell: a list of all locks changes while it
-    /// is read. No property looks while others may try.
+    /// Checks whether the file is locked by trying to lock it, because the kernel's lock table changes while it is
+    /// read. No test calls this while other clients may be acquiring the key.
     async fn traces(&self, key: &Key) -> Result<usize> {
         let Ok(file) = File::open(FileLocker::open(self.0.path())?.path(key.as_str())?) else { return Ok(0) };
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {

@@ -5,7 +5,7 @@ use std::{error::Error as StdError, io};
 use hyper::StatusCode;
 use lock_core::{Error, ErrorKind, backend::Effect};
 
-use crate::protocol::response::Reply;
+use crate::protocol::response::ApiResponse;
 
 /// The maximum number of characters that an error quotes from a server.
 const MAX_QUOTE: usize = 500;
@@ -33,23 +33,23 @@ pub(crate) fn disconnected(error: impl Into<Box<dyn StdError + Send + Sync>>) ->
     .with_source(error)
 }
 
-/// Returns the error for an unsuccessful `reply` to a request that needs the permission `verb`.
-pub(crate) fn rejected(verb: &str, namespace: &str, reply: &Reply) -> Error {
-    let status: StatusCode = reply.status;
-    let said: String = one_line(reply.body["message"].as_str().unwrap_or_default());
-    let is_kubernetes: bool = reply.body["kind"] == "Status";
+/// Returns the error for an unsuccessful `response` to a request that needs the permission `verb`.
+pub(crate) fn rejected(verb: &str, namespace: &str, response: &ApiResponse) -> Error {
+    let status: StatusCode = response.status;
+    let server_message: String = one_line(response.body["message"].as_str().unwrap_or_default());
+    let is_kubernetes: bool = response.body["kind"] == "Status";
     let (kind, message): (ErrorKind, String) = match status.as_u16() {
         401 => (
             ErrorKind::Auth,
             "authentication failed: the token or client certificate is missing, wrong or expired".to_owned(),
         ),
-        403 if reply.is_anonymous() => (
+        403 if response.is_anonymous() => (
             ErrorKind::Auth,
             "authentication failed: no credentials were sent; pass `token-file`, or `cert` and `key`"
                 .to_owned(),
         ),
         // Quotas, admission policies and namespaces that are being deleted also cause a 403.
-        403 if said.contains(&format!("cannot {verb} resource")) => (
+        403 if server_message.contains(&format!("cannot {verb} resource")) => (
             ErrorKind::Auth,
             format!(
                 "permission denied: bind a Role that allows `{verb}` on `leases` in the API group \
@@ -57,7 +57,7 @@ pub(crate) fn rejected(verb: &str, namespace: &str, reply: &Reply) -> Error {
                 if verb == "create" { " (a rule with `resourceNames` never does)" } else { "" }
             ),
         ),
-        404 if reply.is_missing("namespaces") => (
+        404 if response.is_missing("namespaces") => (
             ErrorKind::InvalidInput,
             format!("the namespace {namespace:?} does not exist; create it, or specify another one"),
         ),
@@ -66,7 +66,7 @@ pub(crate) fn rejected(verb: &str, namespace: &str, reply: &Reply) -> Error {
         }
         400..=499 if is_kubernetes => (
             if status == StatusCode::FORBIDDEN { ErrorKind::Auth } else { ErrorKind::Unexpected },
-            format!("the API server refused to {verb} a Lease (HTTP {status}): {said}"),
+            format!("the API server refused to {verb} a Lease (HTTP {status}): {server_message}"),
         ),
         _ => (
             ErrorKind::Unexpected,
@@ -77,14 +77,14 @@ pub(crate) fn rejected(verb: &str, namespace: &str, reply: &Reply) -> Error {
         ),
     };
     let is_read: bool = matches!(verb, "get" | "list" | "watch");
-    let was_refused: bool = status.is_client_error() && status != StatusCode::REQUEST_TIMEOUT;
-    let is_quoted: bool = message.contains(&said);
-    let error: Error = Error::new(kind, message).with_effect(if is_read || was_refused {
+    let was_rejected: bool = status.is_client_error() && status != StatusCode::REQUEST_TIMEOUT;
+    let is_quoted: bool = message.contains(&server_message);
+    let error: Error = Error::new(kind, message).with_effect(if is_read || was_rejected {
         Effect::None
     } else {
         Effect::Possible
     });
-    if is_quoted { error } else { error.with_source(said) }
+    if is_quoted { error } else { error.with_source(server_message) }
 }
 
 /// Makes a text from another program safe to print.
@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn responses_have_a_kind_and_an_effect() {
         let status = |message: &str| json!({ "kind": "Status", "message": message });
-        for (code, body, kind, effect, words) in [
+        for (code, body, kind, effect, expected) in [
             (403, status("exceeded\nquota"), ErrorKind::Auth, Effect::None, "exceeded quota"),
             (422, status("a policy denied it"), ErrorKind::Unexpected, Effect::None, "a policy denied it"),
             (429, Value::Null, ErrorKind::Unavailable, Effect::None, "429"),
@@ -111,11 +111,11 @@ mod tests {
             (404, Value::Null, ErrorKind::Unexpected, Effect::None, "not from a Kubernetes API server"),
             (302, Value::Null, ErrorKind::Unexpected, Effect::Possible, "not from a Kubernetes API server"),
         ] {
-            let reply: Reply = Reply { status: StatusCode::from_u16(code).unwrap(), body };
-            assert!(!reply.is_missing("leases") && !reply.is_conflict(), "{code}");
-            let error: Error = rejected("update", "jobs", &reply);
+            let response: ApiResponse = ApiResponse { status: StatusCode::from_u16(code).unwrap(), body };
+            assert!(!response.is_missing("leases") && !response.is_conflict(), "{code}");
+            let error: Error = rejected("update", "jobs", &response);
             assert_eq!((error.kind(), error.effect()), (kind, effect), "{error:?}");
-            assert!(format!("{error:?}").contains(words), "{error:?}");
+            assert!(format!("{error:?}").contains(expected), "{error:?}");
         }
     }
 }

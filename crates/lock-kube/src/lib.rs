@@ -70,9 +70,9 @@ impl KubeLocker {
         let target: Target = target.try_into()?;
         let request_timeout: Duration = options.check()?.request_timeout();
         let runtime: Handle = background_runtime()?;
-        let setting_up =
+        let setup =
             runtime.clone().spawn_blocking(move || Client::new(resolve(&target)?, request_timeout, runtime));
-        let client: Client = setting_up.await.map_err(|error| runtime_ended().with_source(error))??;
+        let client: Client = setup.await.map_err(|error| runtime_ended().with_source(error))??;
         store::check::check(&client, options.is_inspect_only()).await?;
         Ok(Self(Registered::locker(KubeRegister::new(client, options.prefix()), &options)?))
     }

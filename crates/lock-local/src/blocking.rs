@@ -13,7 +13,7 @@ use crate::sync::thread::{self, Thread};
 /// timeout.
 pub(crate) fn block_on<F: Future>(future: F, timeout: Option<Duration>) -> Option<F::Output> {
     let mut future = pin!(future);
-    // A free key needs no waker, and so no allocation for one.
+    // Acquiring a free key needs no waker, so try that before allocating one.
     if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
         return Some(output);
     }
@@ -21,15 +21,15 @@ pub(crate) fn block_on<F: Future>(future: F, timeout: Option<Duration>) -> Optio
     let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     loop {
-        // The clock is read before the future is polled, so that a result that was ready in time is not taken for late.
-        let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+        // Read the clock before polling, so that a result that was ready in time is never reported as a timeout.
+        let remaining = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
             return Some(output);
         }
-        match left {
+        match remaining {
             None => thread::park(),
             Some(Duration::ZERO) => return None,
-            Some(left) => thread::park_timeout(left),
+            Some(remaining) => thread::park_timeout(remaining),
         }
     }
 }
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wake_ups_do_not_start_the_time_anew() {
+    fn wake_ups_do_not_reset_the_timeout() {
         let never_ready = poll_fn(|context| {
             context.waker().wake_by_ref();
             Poll::<()>::Pending
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_ready_when_the_time_is_up_is_not_lost() {
+    fn a_result_that_is_ready_at_the_deadline_is_returned() {
         let mut polls = 0;
         let ready_late = poll_fn(|_| {
             polls += 1;

@@ -1,4 +1,4 @@
-//! What earlier versions called otherwise, for programs that were written against them.
+//! Deprecated names, which keep existing applications compiling.
 
 /// The old name of [`LocalBackend`](crate::LocalBackend).
 #[doc(hidden)]

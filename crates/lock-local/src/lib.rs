@@ -9,8 +9,8 @@ mod sync;
 #[cfg(feature = "testing")]
 pub mod testing;
 
-#[expect(deprecated, reason = "they are there for programs that use them")]
-pub use crate::deprecated::Local;
 pub use lock_core::{self, prelude::*};
-pub use locker::LocalLocker;
-pub use store::LocalBackend;
+
+#[expect(deprecated, reason = "re-exported for backward compatibility")]
+pub use crate::deprecated::Local;
+pub use crate::{locker::LocalLocker, store::LocalBackend};

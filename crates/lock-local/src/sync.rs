@@ -30,7 +30,7 @@ mod modelled {
 
         pub(crate) use loom::thread::{Thread, current, park, yield_now};
 
-        /// A model has no clock: the time may be up at once.
+        /// Loom has no clock, so the timeout may expire immediately.
         pub(crate) fn park_timeout(_: Duration) {
             yield_now();
         }

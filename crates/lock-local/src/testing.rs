@@ -42,8 +42,8 @@ use crate::store::LocalBackend;
 /// assert_eq!(lost.unwrap_err().kind(), ErrorKind::Lost);
 ///
 /// test.fail_with(Some(ErrorKind::Unavailable));
-/// let refused = pay(&locks, async { panic!("nobody may charge without the lock") }).await;
-/// assert_eq!(refused.unwrap_err().kind(), ErrorKind::Unavailable);
+/// let result = pay(&locks, async { panic!("must not charge without the lock") }).await;
+/// assert_eq!(result.unwrap_err().kind(), ErrorKind::Unavailable);
 ///
 /// test.fail_with(None);
 /// assert!(pay(&locks, async {}).await.is_ok(), "the servers are back");
@@ -73,8 +73,8 @@ impl TestLocker {
             hold.validity.end(LossReason::Deadline);
             hold.inner.lock().take()
         };
-        let taken: Vec<LockGuard> = holds.iter().filter_map(lose).collect();
-        !taken.is_empty()
+        let guards: Vec<LockGuard> = holds.iter().filter_map(lose).collect();
+        !guards.is_empty()
     }
 
     /// Makes every request fail with an error of this kind, until you pass `None`.
@@ -111,19 +111,19 @@ struct TestServers {
 }
 
 impl TestServers {
-    fn answer(&self, key: &Key) -> Result<()> {
-        let refuse = |kind| Error::new(kind, "simulated failure from `TestLocker::fail_with`").with_key(key);
-        self.failure.map_or(Ok(()), |kind| Err(refuse(kind)))
+    fn injected_failure(&self, key: &Key) -> Result<()> {
+        let error = |kind| Error::new(kind, "simulated failure from `TestLocker::fail_with`").with_key(key);
+        self.failure.map_or(Ok(()), |kind| Err(error(kind)))
     }
 }
 
 impl TestBackend {
-    async fn ask(&self, key: &Key) -> Result<()> {
+    async fn simulate_request(&self, key: &Key) -> Result<()> {
         let delay = self.servers.lock().delay;
         if !delay.is_zero() {
             time::sleep(delay).await;
         }
-        self.servers.lock().answer(key)
+        self.servers.lock().injected_failure(key)
     }
 
     fn guard(&self, inner: LockGuard) -> LockGuard {
@@ -149,12 +149,12 @@ impl Backend for TestBackend {
     }
 
     async fn try_lock(&self, key: Key) -> Result<Option<LockGuard>> {
-        self.ask(&key).await?;
+        self.simulate_request(&key).await?;
         Ok(self.locks.try_lock(key).await?.map(|inner| self.guard(inner)))
     }
 
     async fn try_lock_shared(&self, key: Key) -> Result<Option<LockGuard>> {
-        self.ask(&key).await?;
+        self.simulate_request(&key).await?;
         Ok(self.locks.try_lock_shared(key).await?.map(|inner| self.guard(inner)))
     }
 
@@ -164,19 +164,19 @@ impl Backend for TestBackend {
 
     async fn read_record(&self, key: &Key) -> Result<Option<String>> {
         let servers = self.servers.lock();
-        servers.answer(key)?;
+        servers.injected_failure(key)?;
         Ok(servers.records.get(key.as_str()).cloned())
     }
 }
 
 impl WaitingBackend for TestBackend {
     async fn lock(&self, key: Key) -> Result<LockGuard> {
-        self.ask(&key).await?;
+        self.simulate_request(&key).await?;
         Ok(self.guard(self.locks.lock(key).await?))
     }
 
     async fn lock_shared(&self, key: Key) -> Result<LockGuard> {
-        self.ask(&key).await?;
+        self.simulate_request(&key).await?;
         Ok(self.guard(self.locks.lock_shared(key).await?))
     }
 }
@@ -191,7 +191,7 @@ struct TestHold {
     key: Key,
     token: FencingToken,
     is_shared: bool,
-    /// The lock in this process; `None` once the test has taken the lock away.
+    /// The underlying lock, or `None` once it has been lost or released.
     inner: Mutex<Option<LockGuard>>,
     validity: Validity,
     servers: Arc<Mutex<TestServers>>,
@@ -202,9 +202,9 @@ impl TestHold {
         self.validity.reason().map_or(Ok(()), |reason| Err(Error::lost(reason).with_key(&self.key)))
     }
 
-    fn ask(&self) -> Result<()> {
+    fn simulate_request(&self) -> Result<()> {
         self.check()?;
-        self.servers.lock().answer(&self.key)
+        self.servers.lock().injected_failure(&self.key)
     }
 }
 
@@ -234,12 +234,12 @@ impl Hold for TestHold {
     }
 
     fn verify(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async { self.ask() })
+        Box::pin(async { self.simulate_request() })
     }
 
     fn write_record<'a>(&'a self, text: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            self.ask()?;
+            self.simulate_request()?;
             self.servers.lock().records.insert(self.key.as_str().to_owned(), text.to_owned());
             Ok(())
         })
@@ -247,7 +247,7 @@ impl Hold for TestHold {
 
     fn release(self: Arc<Self>) -> Release {
         drop(self.inner.lock().take());
-        Release::Done(self.ask())
+        Release::Done(self.simulate_request())
     }
 
     fn abandon(self: Arc<Self>) {}
@@ -262,14 +262,14 @@ mod tests {
     #[tokio::test]
     async fn a_key_that_is_lost_goes_to_the_next_waiter() {
         let locks = TestLocker::new();
-        assert!(!locks.lose("a"), "nobody holds it");
+        assert!(!locks.lose("a"), "the key is free");
         let first = locks.lock("a").await.unwrap();
         let (second, was_held) = tokio::join!(locks.lock("a"), async { locks.lose("a") });
         let second = second.unwrap();
         assert!(was_held && !first.is_held() && second.is_held());
         assert!(second.fencing_token() > first.fencing_token());
         assert_eq!(first.release().await.unwrap_err().kind(), ErrorKind::Lost);
-        assert!(locks.try_lock("a").await.unwrap().is_none(), "the second holds it still");
+        assert!(locks.try_lock("a").await.unwrap().is_none(), "the second guard still holds it");
         second.release().await.unwrap();
         assert!(locks.try_lock("a").await.unwrap().is_some());
     }
@@ -277,31 +277,37 @@ mod tests {
     #[tokio::test]
     async fn a_run_whose_lock_was_lost_is_not_done() {
         let (locks, run) = (TestLocker::new(), Run::named("1"));
-        let Once::Mine(mine) = locks.once("report", &run).await.unwrap() else { panic!("nobody did it") };
+        let Once::Mine(guard) = locks.once("report", &run).await.unwrap() else {
+            panic!("the run is already done")
+        };
         assert!(locks.lose("report"));
-        assert_eq!(mine.done().await.unwrap_err().kind(), ErrorKind::Lost);
-        let Once::Mine(mine) = locks.once("report", &run).await.unwrap() else { panic!("nobody did it") };
-        mine.done().await.unwrap();
+        assert_eq!(guard.done().await.unwrap_err().kind(), ErrorKind::Lost);
+        let Once::Mine(guard) = locks.once("report", &run).await.unwrap() else {
+            panic!("the run is already done")
+        };
+        guard.done().await.unwrap();
         assert!(matches!(locks.once("report", &run).await.unwrap(), Once::Done(_)));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_run_is_recorded_as_soon_as_that_is_possible() {
+    async fn recording_a_run_is_retried_until_it_succeeds() {
         let (locks, run) = (TestLocker::new(), Run::named("1"));
-        let Once::Mine(mine) = locks.once("report", &run).await.unwrap() else { panic!("nobody did it") };
+        let Once::Mine(guard) = locks.once("report", &run).await.unwrap() else {
+            panic!("the run is already done")
+        };
         locks.fail_with(Some(ErrorKind::Unavailable));
         let repair = async {
-            // why: the record fails meanwhile; the clock of this test costs no time
+            // why: recording fails during this time, which passes instantly on the paused clock
             time::sleep(Duration::from_secs(60)).await;
             locks.fail_with(None);
         };
-        let (recorded, ()) = tokio::join!(mine.done(), repair);
-        recorded.unwrap();
+        let (result, ()) = tokio::join!(guard.done(), repair);
+        result.unwrap();
         assert!(matches!(locks.once("report", &run).await.unwrap(), Once::Done(_)));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_acquire_can_be_given_up() {
+    async fn a_slow_acquire_can_be_cancelled() {
         let locks = TestLocker::new();
         locks.delay(Duration::from_secs(60));
         assert!(time::timeout(Duration::from_secs(1), locks.lock("a")).await.is_err());

@@ -27,7 +27,7 @@ fn explore(model: impl Fn(&LocalLocker) + Send + Sync + 'static) {
     });
 }
 
-/// What only one thread may use at a time.
+/// A resource that only one thread may use at a time.
 #[derive(Clone, Default)]
 struct Resource(Arc<Inner>);
 
@@ -39,7 +39,7 @@ struct Inner {
 
 impl Resource {
     fn use_with(&self, guard: &LockGuard) {
-        assert!(!self.0.in_use.swap(true, SeqCst), "two hold the key");
+        assert!(!self.0.in_use.swap(true, SeqCst), "two threads hold the key");
         self.0.tokens.lock().unwrap().push(guard.fencing_token());
         self.0.in_use.store(false, SeqCst);
     }
@@ -126,17 +126,17 @@ fn a_writer_that_gives_up_wakes_the_reader_behind_it() {
 fn a_timeout_as_the_key_is_granted_loses_no_lock() {
     explore(|locks| {
         let guard = locks.blocking_lock(KEY).unwrap();
-        let impatient = thread::spawn({
+        let with_timeout = thread::spawn({
             let locks = locks.clone();
             move || locks.blocking_try_lock_for(KEY, Duration::ZERO).map(drop).unwrap()
         });
-        let patient = thread::spawn({
+        let without_timeout = thread::spawn({
             let locks = locks.clone();
             move || locks.blocking_lock(KEY).map(drop).unwrap()
         });
         drop(guard);
-        impatient.join().unwrap();
-        patient.join().unwrap();
+        with_timeout.join().unwrap();
+        without_timeout.join().unwrap();
     });
 }
 
@@ -154,7 +154,7 @@ fn a_guard_dropped_on_another_thread_wakes_the_waiter() {
 }
 
 #[test]
-fn after_close_all_are_refused_but_those_who_wait() {
+fn close_rejects_new_acquires_but_serves_waiters() {
     explore(|locks| {
         let guard = locks.blocking_lock(KEY).unwrap();
         let waiter = thread::spawn({
@@ -164,7 +164,7 @@ fn after_close_all_are_refused_but_those_who_wait() {
         block_on(locks.close());
         assert!(locks.blocking_lock(KEY).is_err());
         drop(guard);
-        // It came before the close or after it; either way it does not wait for ever.
+        // The waiter may have arrived before or after `close`. In either case, it must not hang.
         let _ = waiter.join().unwrap();
     });
 }

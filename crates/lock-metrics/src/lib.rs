@@ -61,22 +61,22 @@ impl LockMetrics {
         class.into_iter().chain(fixed.map(|(name, value)| Label::from_static_parts(name, value))).collect()
     }
 
-    /// Changes a gauge by `step`.
+    /// Changes a gauge by `delta`.
     ///
-    /// An exporter may forget a gauge that has not changed for long, which would then be counted from zero. So the
-    /// counts are kept here, for all lockers of the process.
-    fn count(&self, gauge: &'static str, key: &Key, is_shared: bool, step: i32) {
+    /// An exporter may drop an idle gauge, which would then restart from zero. The counts are therefore stored here,
+    /// for all lockers in the process.
+    fn count(&self, gauge: &'static str, key: &Key, is_shared: bool, delta: i32) {
         /// The name of a gauge, the class of a key, and whether the lock is shared.
         type Series = (&'static str, Option<String>, bool);
         static COUNTS: Mutex<BTreeMap<Series, i32>> = Mutex::new(BTreeMap::new());
 
-        let (class, gauge_of_class) =
+        let (class, series) =
             (self.class(key).map(str::to_owned), gauge!(gauge, self.labels(key, is_shared, None)));
         let mut counts = COUNTS.lock().unwrap_or_else(PoisonError::into_inner);
         let count = counts.entry((gauge, class, is_shared)).or_default();
-        *count += step;
-        // Under the mutex, so that the newest count is set last.
-        gauge_of_class.set(*count);
+        *count += delta;
+        // Set this while the mutex is held, so that the newest count is set last.
+        series.set(*count);
     }
 }
 
@@ -94,8 +94,8 @@ impl Observer for LockMetrics {
             .record(*duration);
         if let AcquireOutcome::Acquired(_) = outcome {
             self.count(names::HELD, key, *is_shared, 1);
-            // To Prometheus, a counter that appears with the first loss has not grown, and no alert would tell of it.
-            for reason in names::LOSSES {
+            // Initialize the counters. Prometheus sees no increase in one that starts at 1, so no alert would fire.
+            for reason in names::LOSS_REASONS {
                 counter!(names::LOST, self.labels(key, *is_shared, Some(("reason", reason)))).increment(0);
             }
         }
@@ -104,10 +104,10 @@ impl Observer for LockMetrics {
     fn hold_ended(&self, hold: &HoldEnd<'_>) {
         let HoldEnd { key, is_shared, duration, outcome, least_remaining, .. } = hold;
         self.count(names::HELD, key, *is_shared, -1);
-        let end = ("end", names::end(*outcome));
-        histogram!(names::HOLD_DURATION, self.labels(key, *is_shared, Some(end))).record(*duration);
-        if let Some(left) = least_remaining {
-            histogram!(names::LEAST_REMAINING, self.labels(key, *is_shared, None)).record(*left);
+        let hold_outcome = ("end", names::hold_outcome(*outcome));
+        histogram!(names::HOLD_DURATION, self.labels(key, *is_shared, Some(hold_outcome))).record(*duration);
+        if let Some(remaining) = least_remaining {
+            histogram!(names::LEAST_REMAINING, self.labels(key, *is_shared, None)).record(*remaining);
         }
         if let HoldOutcome::Lost(reason) = outcome {
             counter!(names::LOST, self.labels(key, *is_shared, Some(("reason", names::loss(*reason)))))

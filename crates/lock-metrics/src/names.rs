@@ -11,7 +11,7 @@ pub(crate) const LEAST_REMAINING: &str = "lock.renewal.least_remaining";
 pub(crate) const LOST: &str = "lock.lost";
 pub(crate) const RUN_DONE: &str = "lock.run.done";
 
-pub(crate) const LOSSES: [&str; 3] = ["deadline", "not_owner", "session_ended"];
+pub(crate) const LOSS_REASONS: [&str; 3] = ["deadline", "not_owner", "session_ended"];
 
 pub(crate) fn describe() {
     let seconds = Unit::Seconds;
@@ -33,12 +33,12 @@ pub(crate) fn outcome(outcome: AcquireOutcome) -> &'static str {
         AcquireOutcome::Acquired(_) => "acquired",
         AcquireOutcome::Busy => "busy",
         AcquireOutcome::GivenUp => "given_up",
-        AcquireOutcome::Failed(kind) => failure(kind),
+        AcquireOutcome::Failed(kind) => error_kind(kind),
         _ => "other",
     }
 }
 
-fn failure(kind: ErrorKind) -> &'static str {
+fn error_kind(kind: ErrorKind) -> &'static str {
     match kind {
         ErrorKind::InvalidInput => "invalid_input",
         ErrorKind::Unsupported => "unsupported",
@@ -51,7 +51,7 @@ fn failure(kind: ErrorKind) -> &'static str {
     }
 }
 
-pub(crate) fn end(outcome: HoldOutcome) -> &'static str {
+pub(crate) fn hold_outcome(outcome: HoldOutcome) -> &'static str {
     match outcome {
         HoldOutcome::Released => "released",
         HoldOutcome::Dropped => "dropped",
@@ -62,9 +62,9 @@ pub(crate) fn end(outcome: HoldOutcome) -> &'static str {
 
 pub(crate) fn loss(reason: LossReason) -> &'static str {
     match reason {
-        LossReason::Deadline => LOSSES[0],
-        LossReason::NotOwner | LossReason::FileReplaced => LOSSES[1],
-        LossReason::SessionEnded => LOSSES[2],
+        LossReason::Deadline => LOSS_REASONS[0],
+        LossReason::NotOwner | LossReason::FileReplaced => LOSS_REASONS[1],
+        LossReason::SessionEnded => LOSS_REASONS[2],
         _ => "other",
     }
 }

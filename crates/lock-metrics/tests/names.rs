@@ -1,4 +1,4 @@
-//! The exporter writes what the README lists, and what the dashboard and the alerts ask for.
+//! The exported metrics must match the README, the dashboard and the alerts.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -12,7 +12,7 @@ use metrics_util::MetricKindMask;
 use serde_json::Value;
 use tokio::time;
 
-/// One line of a scrape, or what a query asks for: a name, and labels with their values.
+/// A metric name with its labels, from a line of a scrape or from a selector in a query.
 #[derive(Debug)]
 struct Series {
     name: String,
@@ -20,20 +20,20 @@ struct Series {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_exporter_writes_what_is_documented_and_asked_for() -> Result<()> {
+async fn exported_metrics_match_the_readme_and_the_dashboard() -> Result<()> {
     let exporter = PrometheusBuilder::new().install_recorder()?;
-    see_everything().await?;
+    emit_all_metrics().await?;
     let scrape = exporter.render();
-    let written: Vec<_> = scrape.lines().filter(|line| !line.starts_with('#')).flat_map(series).collect();
+    let exported: Vec<_> = scrape.lines().filter(|line| !line.starts_with('#')).flat_map(series).collect();
 
     let queries = dashboard()?;
     ensure!(queries.len() > 15, "too few queries were found: {queries:?}");
     for query in queries {
-        let asked = series(&query);
-        ensure!(!asked.is_empty() || query.starts_with("vector("), "no metric of locks is in {query}");
-        for asked in asked {
-            let is_written = written.iter().any(|written| written.is_asked_for_by(&asked));
-            ensure!(is_written, "{query}\nasks for {asked:?}, which is not in\n{scrape}");
+        let selectors = series(&query);
+        ensure!(!selectors.is_empty() || query.starts_with("vector("), "no metric of locks is in {query}");
+        for selector in selectors {
+            let is_exported = exported.iter().any(|exported| exported.matches(&selector));
+            ensure!(is_exported, "{query}\nselects {selector:?}, which is not in\n{scrape}");
         }
     }
 
@@ -59,15 +59,15 @@ async fn each_alert_finds_its_metric_however_the_exporter_is_configured() -> Res
         buckets(PrometheusBuilder::new().with_recommended_naming(true))?,
     ] {
         let recorder = exporter.build_recorder();
-        let recording = metrics::set_default_local_recorder(&recorder);
-        see_everything().await?;
-        drop(recording);
+        let recorder_guard = metrics::set_default_local_recorder(&recorder);
+        emit_all_metrics().await?;
+        drop(recorder_guard);
         let scrape = recorder.handle().render();
-        let written: Vec<_> = scrape.lines().flat_map(series).collect();
+        let exported: Vec<_> = scrape.lines().flat_map(series).collect();
         let alerts = alerts()?;
         ensure!(alerts.len() == 4, "there are other alerts: {alerts:?}");
         for alert in alerts {
-            let is_found = |asked: &Series| written.iter().any(|written| written.is_asked_for_by(asked));
+            let is_found = |selector: &Series| exported.iter().any(|exported| exported.matches(selector));
             ensure!(series(&alert).iter().any(is_found), "{alert}\nfinds nothing in\n{scrape}");
         }
     }
@@ -75,10 +75,10 @@ async fn each_alert_finds_its_metric_however_the_exporter_is_configured() -> Res
 }
 
 #[tokio::test]
-async fn a_gauge_that_the_exporter_forgot_is_right_when_it_changes_again() -> Result<()> {
+async fn a_gauge_is_correct_after_the_exporter_drops_it_as_idle() -> Result<()> {
     let idle = Some(Duration::from_millis(50));
     let recorder = PrometheusBuilder::new().idle_timeout(MetricKindMask::ALL, idle).build_recorder();
-    let _recording = metrics::set_default_local_recorder(&recorder);
+    let _recorder_guard = metrics::set_default_local_recorder(&recorder);
     let held = || {
         recorder
             .handle()
@@ -94,7 +94,7 @@ async fn a_gauge_that_the_exporter_forgot_is_right_when_it_changes_again() -> Re
         }
     })
     .await
-    .context("the exporter forgets nothing")?;
+    .context("the exporter did not drop the idle gauge")?;
     guard.release().await?;
     assert_eq!(held().as_deref(), Some("0"));
     Ok(())
@@ -103,7 +103,7 @@ async fn a_gauge_that_the_exporter_forgot_is_right_when_it_changes_again() -> Re
 #[tokio::test]
 async fn only_shared_locks_have_a_mode() -> Result<()> {
     let recorder = PrometheusBuilder::new().build_recorder();
-    let _recording = metrics::set_default_local_recorder(&recorder);
+    let _recorder_guard = metrics::set_default_local_recorder(&recorder);
     let locks = LocalLocker::new().observed(LockMetrics::new().by_class(|_| "modes"));
     let _held = (locks.lock("a").await?, locks.lock_shared("b").await?, locks.lock_shared("b").await?);
     locks.lock_shared("b").await?.release().await?;
@@ -123,8 +123,8 @@ async fn only_shared_locks_have_a_mode() -> Result<()> {
     Ok(())
 }
 
-/// Makes each metric appear.
-async fn see_everything() -> Result<()> {
+/// Emits every metric at least once.
+async fn emit_all_metrics() -> Result<()> {
     let metrics = || LockMetrics::new().by_class(|key| key.split('/').next().unwrap_or(key));
     let options = Options::default()
         .with_ttl(Duration::from_secs(2))
@@ -150,32 +150,31 @@ async fn see_everything() -> Result<()> {
     local.lock_shared("prices").await?.release().await?;
     match local.once("jobs/tidy", &Run::every(Duration::from_secs(60))).await? {
         Once::Mine(run) => Ok(run.done().await?),
-        Once::Done(record) => anyhow::bail!("nobody has done it: {record}"),
+        Once::Done(record) => anyhow::bail!("the run should be pending: {record}"),
     }
 }
 
 impl Series {
-    /// Returns whether a query for `asked` finds this series. Variables of the dashboard may have any value, and
+    /// Returns whether `selector` matches this series. Dashboard variables can have any value, and
     /// Prometheus adds the label `job`.
-    fn is_asked_for_by(&self, asked: &Self) -> bool {
-        self.name == asked.name
-            && asked.labels.iter().all(|(name, value)| {
+    fn matches(&self, selector: &Self) -> bool {
+        self.name == selector.name
+            && selector.labels.iter().all(|(name, value)| {
                 value.starts_with('$')
                     || name == "job"
-                    || self
-                        .labels
-                        .iter()
-                        .any(|(own, is)| own == name && value.split('|').any(|value| value == is))
+                    || self.labels.iter().any(|(own_name, own_value)| {
+                        own_name == name && value.split('|').any(|value| value == own_value)
+                    })
             })
     }
 }
 
 /// Finds all series of locks in a scrape or a query, such as `lock_held{class="orders"}`.
 fn series(text: &str) -> Vec<Series> {
-    let starts = text.match_indices("lock_").filter(|(at, _)| !text[..*at].ends_with(is_of_name));
+    let starts = text.match_indices("lock_").filter(|(at, _)| !text[..*at].ends_with(is_name_char));
     let found = starts.map(|(at, _)| {
         let text = &text[at..];
-        let end = text.find(|letter| !is_of_name(letter)).unwrap_or(text.len());
+        let end = text.find(|letter| !is_name_char(letter)).unwrap_or(text.len());
         let labels = text[end..].strip_prefix('{').and_then(|labels| labels.split('}').next());
         let labels = labels.into_iter().flat_map(|labels| labels.split(',')).filter_map(|label| {
             let (name, value) = label.split_once('=')?;
@@ -187,11 +186,11 @@ fn series(text: &str) -> Vec<Series> {
     found.collect()
 }
 
-fn is_of_name(letter: char) -> bool {
+fn is_name_char(letter: char) -> bool {
     letter.is_ascii_alphanumeric() || letter == '_'
 }
 
-/// The queries of the dashboard: of its panels, and of the variables above them.
+/// Returns the queries of the dashboard's panels and variables.
 fn dashboard() -> Result<Vec<String>> {
     fn find(value: &Value, queries: &mut Vec<String>) {
         match value {

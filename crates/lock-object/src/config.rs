@@ -56,10 +56,10 @@ impl Target {
             _ => return Err(invalid("it must start with s3://")),
         };
         let (location, query): (&str, &str) = rest.split_once('?').unwrap_or((rest, ""));
-        // A secret access key often contains slashes, and people don't percent-encode them.
+        // A secret access key often contains slashes, and users don't percent-encode them.
         let (credentials, location): (Option<(String, String)>, &str) = match location.rsplit_once('@') {
             None => (None, location),
-            Some((login, location)) => match login.split_once(':') {
+            Some((userinfo, location)) => match userinfo.split_once(':') {
                 Some((id, secret)) if !id.contains('/') => (Some((decode(id)?, decode(secret)?)), location),
                 _ => {
                     return Err(invalid(

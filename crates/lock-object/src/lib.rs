@@ -17,7 +17,7 @@ use lock_core::backend::{LeaseTiming, Leased, background_runtime};
 use lock_register::{RegisterLocker, Registered, run_in};
 use object_store::ObjectStore;
 
-use crate::{client::Client, protocol::Names};
+use crate::{client::Client, protocol::Names, store::check::check_store};
 
 /// Distributed locks in an object store, such as an Amazon S3 bucket. Cloning is cheap, and clones share their
 /// connections.
@@ -140,14 +140,14 @@ impl ObjectLocker {
     async fn open(client: Client, names: Names, options: Options) -> Result<Self> {
         let (timeout, is_inspect_only): (Duration, bool) =
             (options.check()?.request_timeout(), options.is_inspect_only());
-        let checked = async move {
+        let setup = async move {
             // The check only writes to its own objects, so it never leaves a lock to clean up.
-            match store::check::store(&client, &names, timeout, is_inspect_only).await {
+            match check_store(&client, &names, timeout, is_inspect_only).await {
                 Ok(()) => Ok(ObjectRegister { client, names }),
                 Err(error) => Err(error.with_server(client.server()).without_effect()),
             }
         };
-        let register: ObjectRegister = run_in(&background_runtime()?, checked).await?;
+        let register: ObjectRegister = run_in(&background_runtime()?, setup).await?;
         Ok(Self(Registered::locker(register, &options)?))
     }
 }

@@ -3,7 +3,7 @@
 use std::{process::ExitCode, sync::Arc};
 
 use anyhow::Result;
-use lock_conformance::{Data, Fixture, PATIENCE, options_with_ttl};
+use lock_conformance::{Data, Fixture, HANG_TIMEOUT, options_with_ttl};
 use lock_core::{AnyLocker, Capabilities, Key, Scope, TokenOrder, Waiting, backend::background_runtime};
 use lock_object::{ObjectLocker, ObjectRegister, Options};
 use lock_register::{Register, run_in};
@@ -16,7 +16,7 @@ struct ObjectFixture {
     front: Front,
     /// Reads and changes records without going through the proxy.
     operator: Arc<ObjectRegister>,
-    /// Drives the operator's connections, which outlive the runtime of any one property.
+    /// Drives the operator's connections, which outlive the runtime of any one test.
     runtime: Handle,
 }
 
@@ -35,7 +35,7 @@ impl Fixture for ObjectFixture {
     async fn start() -> Result<Self> {
         let minio: Minio = Minio::start()?;
         let front: Front = Front::of([minio.url()])?;
-        let options: Options = options_with_ttl(PATIENCE.get()).with_prefix(front.prefix());
+        let options: Options = options_with_ttl(HANG_TIMEOUT.get()).with_prefix(front.prefix());
         let locker: ObjectLocker = ObjectLocker::connect(minio.url(), options).await?;
         let operator: Arc<ObjectRegister> = Arc::clone(locker.backend().store().register());
         Ok(Self { minio, front, operator, runtime: background_runtime()? })

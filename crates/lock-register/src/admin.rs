@@ -10,7 +10,7 @@ use lock_core::{Evict, Eviction, FencingToken, HolderPage, Key, LockHolder, Resu
 use crate::{
     protocol::record::State,
     register::Register,
-    store::records::{MAX_ROUNDS, Records, Sighting, keeps_changing, possible},
+    store::records::{MAX_ATTEMPTS, Observation, Records, too_many_conflicts, with_possible_effect},
 };
 
 fn holder_of(state: &State, token: Option<FencingToken>) -> Option<LockHolder> {
@@ -28,8 +28,8 @@ fn holder_of(state: &State, token: Option<FencingToken>) -> Option<LockHolder> {
 
 impl<R: Register> InspectAsync for Records<R> {
     async fn holder(&self, key: &Key) -> Result<Option<LockHolder>> {
-        let seen: Arc<Sighting<R>> = self.read(key).await?;
-        Ok(holder_of(&seen.state, seen.token()))
+        let record: Arc<Observation<R>> = self.read(key).await?;
+        Ok(holder_of(&record.state, record.token()))
     }
 
     async fn holders(&self, after: Option<&str>) -> Result<HolderPage> {
@@ -40,29 +40,29 @@ impl<R: Register> InspectAsync for Records<R> {
     }
 
     async fn evict(&self, holder: &LockHolder, how: Evict, eviction: &Eviction) -> Result<bool> {
-        let mut seen: Arc<Sighting<R>> = self.read(&holder.key).await?;
-        for _ in 0..MAX_ROUNDS {
-            if holder_of(&seen.state, None).is_none_or(|current| current.id != holder.id) {
+        let mut record: Arc<Observation<R>> = self.read(&holder.key).await?;
+        for _ in 0..MAX_ATTEMPTS {
+            if holder_of(&record.state, None).is_none_or(|current| current.id != holder.id) {
                 return Ok(false);
             }
             let state: State =
-                State { token: seen.token(), eviction: Some(eviction.clone()), ..seen.state.clone() };
+                State { token: record.token(), eviction: Some(eviction.clone()), ..record.state.clone() };
             let state: State = match how {
                 Evict::ToldFirst => {
                     State { holder: Some(holder.placeholder_owner()), identity: None, ..state }
                 }
                 Evict::AtOnce => state.freed(),
             };
-            if self.write(&seen, state).await?.is_some() {
+            if self.write(&record, state).await?.is_some() {
                 return Ok(true);
             }
-            seen = self.read(&holder.key).await.map_err(possible)?;
+            record = self.read(&holder.key).await.map_err(with_possible_effect)?;
             // An earlier copy of the write has succeeded.
-            if seen.state.eviction.as_ref() == Some(eviction) && !seen.is_held_by(&holder.id) {
+            if record.state.eviction.as_ref() == Some(eviction) && !record.is_held_by(&holder.id) {
                 return Ok(true);
             }
         }
-        Err(keeps_changing())
+        Err(too_many_conflicts())
     }
 
     async fn eviction(&self, key: &Key) -> Result<Option<Eviction>> {

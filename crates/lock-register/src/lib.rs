@@ -6,8 +6,9 @@ mod register;
 mod spawn;
 mod store;
 
-pub use protocol::names::name_of;
-pub use protocol::record::State;
-pub use register::{Page, Register, Versioned};
-pub use spawn::run_in;
-pub use store::{RegisterLocker, Registered};
+pub use crate::{
+    protocol::{names::name_of, record::State},
+    register::{Page, Register, Versioned},
+    spawn::run_in,
+    store::{RegisterLocker, Registered},
+};

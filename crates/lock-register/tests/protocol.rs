@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 
 /// A record's version is its text, like an ETag that is a hash of the content.
 #[derive(Clone, Default)]
-struct Memory(Arc<Mutex<HashMap<Key, String>>>);
+struct MemoryRegister(Arc<Mutex<HashMap<Key, String>>>);
 
 /// Writing the run history of this key fails.
 const NO_HISTORY: &str = "no-history";
@@ -25,7 +25,7 @@ fn parse(text: &str) -> Result<Versioned<String>> {
     Ok((State::parse(text)?, text.to_owned()))
 }
 
-impl Register for Memory {
+impl Register for MemoryRegister {
     type Version = String;
 
     fn capabilities(&self) -> Capabilities {
@@ -57,7 +57,7 @@ macro_rules! in_memory {
     ($($name:ident),+ $(,)?) => {$(
         #[tokio::test]
         async fn $name() {
-            register::$name(&Arc::new(Memory::default())).await;
+            register::$name(&Arc::new(MemoryRegister::default())).await;
         }
     )+};
 }
@@ -77,7 +77,7 @@ in_memory! {
 
 /// Returns a new locker, behind the usual wrappers, on which a holder with `ttl` has died on each of `keys`.
 fn after_crash(keys: &[&str], ttl: Duration) -> Result<AnyLocker> {
-    let memory: Memory = Memory::default();
+    let memory: MemoryRegister = MemoryRegister::default();
     for key in keys {
         let mut state: State = State::free(Key::new(key)?);
         (state.holder, state.ttl, state.stamp) = (Some("dead".to_owned()), ttl, SystemTime::UNIX_EPOCH);
@@ -100,9 +100,9 @@ async fn every_call_without_a_timeout_takes_over() -> Result<()> {
 
 #[tokio::test]
 async fn an_at_most_once_run_does_not_start_without_its_record() -> Result<()> {
-    let locks = Registered::locker(Memory::default(), &Options::default())?;
-    let started = locks.once(NO_HISTORY, &Run::named("1").start_at_most_once()).await;
-    assert_rejected(started, ErrorKind::Unexpected, "may have been recorded");
+    let locks = Registered::locker(MemoryRegister::default(), &Options::default())?;
+    let result = locks.once(NO_HISTORY, &Run::named("1").start_at_most_once()).await;
+    assert_rejected(result, ErrorKind::Unexpected, "may have been recorded");
     soon("the release", locks.lock(NO_HISTORY)).await?.release().await
 }
 
@@ -121,15 +121,15 @@ async fn a_semaphore_prefers_free_permits_and_keeps_its_timeout() -> Result<()> 
 #[tokio::test]
 async fn the_wait_for_a_dead_holder_ends_when_the_locker_is_closed() -> Result<()> {
     let locks: AnyLocker = after_crash(&["closed"], HOUR)?;
-    let (tried, ()): (Result<Option<LockGuard>>, ()) =
+    let (result, ()): (Result<Option<LockGuard>>, ()) =
         soon("a closed locker", async { tokio::join!(locks.try_lock("closed"), locks.close()) }).await;
-    assert_eq!(tried.unwrap_err().kind(), ErrorKind::Closed);
+    assert_eq!(result.unwrap_err().kind(), ErrorKind::Closed);
     Ok(())
 }
 
 #[tokio::test]
 async fn tokens_increase_after_a_rollback_and_with_a_slow_clock() -> Result<()> {
-    let memory = Memory::default();
+    let memory = MemoryRegister::default();
     let locks = Registered::locker(memory.clone(), &Options::default())?;
     let token_after = async |stored: u64| -> Result<u64> {
         let mut state = State::free(Key::new("leader")?);

@@ -4,8 +4,8 @@ mod deprecated;
 mod locker;
 mod store;
 
-#[expect(deprecated, reason = "they are there for programs that use them")]
-pub use crate::deprecated::Try;
 pub use lock_core::{self, prelude::*};
-pub use locker::TryLocker;
-pub use store::TryBackend;
+
+#[expect(deprecated, reason = "re-exported for backward compatibility")]
+pub use crate::deprecated::Try;
+pub use crate::{locker::TryLocker, store::TryBackend};

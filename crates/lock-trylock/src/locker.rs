@@ -18,7 +18,7 @@ use crate::store::TryBackend;
 /// use lock_trylock::TryLocker;
 ///
 /// let locks = TryLocker::new();
-/// let guard = locks.try_lock_now("orders/42")?.expect("nobody else holds it");
+/// let guard = locks.try_lock_now("orders/42")?.expect("the key is free");
 /// assert!(locks.try_lock_now("orders/42")?.is_none(), "busy is a value, not an error");
 /// drop(guard);
 /// assert!(locks.try_lock_now("orders/42")?.is_some());

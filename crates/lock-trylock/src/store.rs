@@ -1,4 +1,4 @@
-//! The backend: shards of the keys that are held.
+//! The backend: a sharded set of the keys that are held.
 
 use std::{array, fmt, hash::BuildHasher, sync::Arc};
 
@@ -14,7 +14,7 @@ const SHARDS: usize = 64;
 /// The backend of a [`TryLocker`](crate::TryLocker).
 pub struct TryBackend {
     hasher: DefaultHashBuilder,
-    // Each shard has its own reference count. All guards would contend for the count of the whole.
+    // Each shard has its own reference count, because all guards would contend for a single one.
     shards: [Arc<Mutex<Shard>>; SHARDS],
 }
 
@@ -38,7 +38,7 @@ impl TryBackend {
 
     pub(crate) fn try_now(&self, key: Key) -> Result<Option<LockGuard>> {
         let hash = self.hasher.hash_one(&key);
-        // The table takes the lowest bits and the highest seven.
+        // Use the middle bits, because the hash table uses the lowest bits and the highest seven.
         let shard = &self.shards[(hash >> 40) as usize % SHARDS];
         let acquired = shard.lock().acquire(hash, &key)?;
         let hold = |token| Arc::new(TryHold { shard: Arc::clone(shard), hash, key, token });
@@ -83,16 +83,16 @@ impl InProcessKeys for TryBackend {
         let mut held = Vec::new();
         for shard in &self.shards {
             let shard = shard.lock();
-            let wanted = shard.held.iter().filter(|held| only.is_none_or(|only| held.key == *only));
-            held.extend(wanted.map(|held| (held.key.clone(), held.token, 0)));
+            let matches = shard.held.iter().filter(|held| only.is_none_or(|only| held.key == *only));
+            held.extend(matches.map(|held| (held.key.clone(), held.token, 0)));
         }
         held
     }
 }
 
 impl Shard {
-    /// Tables up to this size are kept when they are empty, so that a busy key does not allocate.
-    const KEPT_BUCKETS: usize = 16;
+    /// A table up to this size never shrinks, so that locking a key repeatedly doesn't reallocate it.
+    const RETAINED_BUCKETS: usize = 16;
 
     fn acquire(&mut self, hash: u64, key: &Key) -> Result<Option<FencingToken>> {
         if self.closed {
@@ -109,10 +109,10 @@ impl Shard {
 
     fn release(&mut self, hash: u64, key: &Key) {
         let held = self.held.find_entry(hash, |held| held.key == *key).ok();
-        held.expect("only its one hold releases a key").remove();
+        held.expect("only its holder releases a key").remove();
 
         let buckets = self.held.num_buckets();
-        if buckets > Self::KEPT_BUCKETS && self.held.len() < buckets / 8 {
+        if buckets > Self::RETAINED_BUCKETS && self.held.len() < buckets / 8 {
             self.held.shrink_to(2 * self.held.len(), |held| held.hash);
         }
     }
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_hold_is_told() {
+    fn held_reports_every_held_key() {
         let (locks, key) = (TryBackend::default(), Key::new("orders/42").unwrap());
         let _other = locks.try_now(Key::new("orders/43").unwrap()).unwrap();
         let guard = locks.try_now(key.clone()).unwrap().unwrap();
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_given_back() {
+    fn tables_shrink_as_keys_are_released() {
         let locks = TryBackend::default();
         let acquire = |n| locks.try_now(Key::new(&format!("orders/{n}")).unwrap()).unwrap().unwrap();
         let guards: Vec<_> = (0..100_000).map(acquire).collect();
@@ -167,7 +167,7 @@ mod tests {
         for shard in &locks.shards {
             let shard = shard.lock();
             assert!(shard.held.is_empty());
-            assert!(shard.held.num_buckets() <= Shard::KEPT_BUCKETS);
+            assert!(shard.held.num_buckets() <= Shard::RETAINED_BUCKETS);
         }
     }
 }

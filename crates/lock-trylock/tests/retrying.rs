@@ -1,4 +1,4 @@
-//! A try-lock that was given waiting passes the suite too.
+//! The conformance suite, on a try-lock that waits by retrying.
 
 use std::{process::ExitCode, time::Duration};
 
@@ -23,11 +23,11 @@ impl Fixture for RetryingFixture {
         Ok(AnyLocker::new(self.0.retrying(backoff)))
     }
 
-    /// What one of those who retry holds is refused to those who only try.
+    /// A key that the retrying locker holds is also busy for the underlying locker.
     async fn traces(&self, key: &Key) -> Result<usize> {
         match self.0.try_lock_now(key.as_str()) {
             Err(error) if error.kind() == ErrorKind::Closed => Ok(self.0.keys_in_use()),
-            tried => Ok(usize::from(tried?.is_none())),
+            result => Ok(usize::from(result?.is_none())),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The format of what is stored and sent.
+//! The names and contents of lock files.
 
 pub(crate) mod names;
 pub(crate) mod process;

@@ -10,26 +10,26 @@ use lock_core::{Identity, Key};
 
 use crate::protocol::process::Process;
 
-/// The beginning of a lock file, with the number of the format. The token follows.
+/// The start of a lock file, which includes the format version. The token follows it.
 const HEADER: &[u8] = b"lock-file 1\ntoken ";
 
 /// The number of digits of the largest token.
 const DIGITS: usize = 19;
 
-/// The position of the word that tells whether the key is held.
-pub(crate) const STATE: u64 = (HEADER.len() + DIGITS + 1) as u64;
+/// The offset of the word that shows whether the key is held.
+pub(crate) const STATE_OFFSET: u64 = (HEADER.len() + DIGITS + 1) as u64;
 pub(crate) const FREE: &[u8] = b"free\n";
 const HELD: &[u8] = b"held\n";
 const READ: &[u8] = b"read\n";
 
-/// More than the longest record without a key. The records of readers are stored at multiples of this size.
+/// An upper bound on the size of a record without a key. The records of readers are stored at multiples of this size.
 pub(crate) const SIZE: usize = 2560;
 
-/// More than the longest record.
+/// An upper bound on the size of any record.
 pub(crate) const SIZE_WITH_KEY: u64 = (SIZE + 3 * Key::MAX_LEN) as u64;
 
 /// The longest `program` line, in characters. Earlier versions read only that line, and only the first 512 bytes.
-const LONGEST_PROGRAM: usize = 64;
+const MAX_PROGRAM_LEN: usize = 64;
 
 /// The kind of lock for which the token in a record was issued.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -75,18 +75,19 @@ impl fmt::Display for Holder {
     }
 }
 
+/// Why a file cannot be used as a lock file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Foreign {
-    Later,
-    /// Something else wrote the file.
-    Other,
+pub(crate) enum FormatError {
+    /// A newer version of this crate wrote the file.
+    NewerVersion,
+    /// Another program wrote the file.
+    NotALockFile,
 }
 
 /// Returns the record that the holder of `token` writes.
 ///
-/// The token stands before everything that changes, and always has the same number of digits. So if the holder is
-/// killed in the middle of the write, the file begins like the new record and ends like the old record, and the token
-/// in the file is no smaller than the old token.
+/// The token is the first variable field, and has a fixed width. If the holder is killed during the write, the file
+/// contains the start of the new record and the rest of the old one, so its token is never smaller than the old token.
 pub(crate) fn write(
     token: u64,
     state: State,
@@ -100,7 +101,7 @@ pub(crate) fn write(
     let mut record = HEADER.to_vec();
     let mut add = |text: fmt::Arguments<'_>| record.write_fmt(text).expect("writing to memory cannot fail");
     let state: &str = if state == State::Held { "held" } else { "read" };
-    add(format_args!("{token:0DIGITS$}\n{state}\npid {pid}\nprogram {program:.LONGEST_PROGRAM$}\n"));
+    add(format_args!("{token:0DIGITS$}\n{state}\npid {pid}\nprogram {program:.MAX_PROGRAM_LEN$}\n"));
     add(format_args!("since {since}\nname {name}\nhost {host}\n"));
     if let Some(reason) = reason {
         add(format_args!("reason {reason}\n"));
@@ -111,19 +112,19 @@ pub(crate) fn write(
     if let Some(key) = key {
         add(format_args!("key {}\n", key.percent_encoded(|byte| byte.is_ascii_graphic())));
     }
-    // The rest of a longer old record stands behind the empty line.
+    // An empty line separates this record from the remains of a longer, older one.
     record.push(b'\n');
     record
 }
 
 /// Returns the last token. Returns zero if there is none yet, or if a power failure left no readable token.
-pub(crate) fn token(record: &[u8]) -> Result<u64, Foreign> {
+pub(crate) fn token(record: &[u8]) -> Result<u64, FormatError> {
     if HEADER.starts_with(record) || record.iter().all(|byte| *byte == 0) {
         return Ok(0);
     }
     let Some(rest) = record.strip_prefix(HEADER) else {
-        let is_later = record.starts_with(b"lock-file ");
-        return Err(if is_later { Foreign::Later } else { Foreign::Other });
+        let is_newer = record.starts_with(b"lock-file ");
+        return Err(if is_newer { FormatError::NewerVersion } else { FormatError::NotALockFile });
     };
     let digits = rest.get(..DIGITS).and_then(|digits| std::str::from_utf8(digits).ok());
     Ok(digits.and_then(|digits| digits.parse().ok()).unwrap_or(0))
@@ -131,12 +132,12 @@ pub(crate) fn token(record: &[u8]) -> Result<u64, Foreign> {
 
 /// Returns whether the last token was issued to a reader.
 pub(crate) fn is_read(record: &[u8]) -> bool {
-    record.get(STATE as usize..).is_some_and(|state| state.starts_with(READ))
+    record.get(STATE_OFFSET as usize..).is_some_and(|state| state.starts_with(READ))
 }
 
 /// Returns the holder that the record describes, unless it has released the lock.
 pub(crate) fn owner(record: &[u8]) -> Option<Owner> {
-    let text = String::from_utf8_lossy(record.get(STATE as usize..)?.strip_prefix(HELD)?);
+    let text = String::from_utf8_lossy(record.get(STATE_OFFSET as usize..)?.strip_prefix(HELD)?);
     let text: &str = text.split("\n\n").next()?;
     let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name));
     if let Some(identity) = Identity::parse(text) {
@@ -168,7 +169,7 @@ pub(crate) fn keys(text: &[u8]) -> impl Iterator<Item = Key> {
 mod tests {
     use super::*;
 
-    fn someone(name: &str) -> Owner {
+    fn test_owner(name: &str) -> Owner {
         let mut identity: Identity = Identity::here(name);
         (identity.pid, identity.host) = (812, "web-2".to_owned());
         identity.since = SystemTime::UNIX_EPOCH + Duration::from_millis(1_766_239_200_123);
@@ -180,22 +181,22 @@ mod tests {
     }
 
     #[test]
-    fn it_reads_what_it_writes() {
-        let record = write(1_766_239_200_123_456, &someone("backup"));
+    fn a_record_round_trips() {
+        let record = write(1_766_239_200_123_456, &test_owner("backup"));
         let text = "lock-file 1\ntoken 0001766239200123456\nheld\npid 812\nprogram backup\nsince 1766239200123\n\
             name backup\nhost web-2\nprocess 4026531836 5170\n\n";
-        assert_eq!(String::from_utf8_lossy(&record), text, "docs/formats.md says the same");
+        assert_eq!(String::from_utf8_lossy(&record), text, "must match docs/formats.md");
         assert_eq!(token(&record), Ok(1_766_239_200_123_456));
-        assert_eq!(owner(&record), Some(someone("backup")));
+        assert_eq!(owner(&record), Some(test_owner("backup")));
         let mut released = record;
-        released[STATE as usize..][..FREE.len()].copy_from_slice(FREE);
+        released[STATE_OFFSET as usize..][..FREE.len()].copy_from_slice(FREE);
         assert_eq!((token(&released), owner(&released)), (Ok(1_766_239_200_123_456), None));
     }
 
     #[test]
     fn the_longest_record_fits() {
         let widest = "\u{10000}".repeat(200);
-        let mut longest: Owner = someone(&widest);
+        let mut longest: Owner = test_owner(&widest);
         longest.identity = longest.identity.with_reason(&widest);
         // A host name has at most 64 bytes, each of which may be invalid UTF-8.
         (longest.identity.pid, longest.identity.host) = (u32::MAX, "\u{fffd}".repeat(64));
@@ -210,24 +211,24 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_was_cut_off_anywhere_leaves_no_smaller_token() {
+    fn a_torn_write_never_decreases_the_token() {
         for (old, new) in [(101, 203), (199, 200), (999_999, 1_000_000), (1, i64::MAX as u64)] {
-            let (before, after) = (write(old, &someone("a long name")), write(new, &someone("b")));
+            let (before, after) = (write(old, &test_owner("a long name")), write(new, &test_owner("b")));
             for cut in 0..=after.len() {
                 let torn = [&after[..cut], before.get(cut..).unwrap_or_default()].concat();
                 let found = token(&torn).unwrap();
                 assert!(found >= old, "{old}, then {new}, cut at {cut}: {found}");
             }
-            for cut in 0..STATE as usize - 1 {
-                assert_eq!(token(&after[..cut]), Ok(0), "the first write of all, cut at {cut}");
+            for cut in 0..STATE_OFFSET as usize - 1 {
+                assert_eq!(token(&after[..cut]), Ok(0), "the first write, cut at {cut}");
             }
         }
     }
 
     #[test]
-    fn what_is_no_lock_file_is_told_from_one() {
-        assert_eq!(token(b"root:x:0:0:root:/root:/bin/bash\n"), Err(Foreign::Other));
-        assert_eq!(token(b"lock-file 2\n"), Err(Foreign::Later));
+    fn other_file_formats_are_detected() {
+        assert_eq!(token(b"root:x:0:0:root:/root:/bin/bash\n"), Err(FormatError::NotALockFile));
+        assert_eq!(token(b"lock-file 2\n"), Err(FormatError::NewerVersion));
         assert_eq!(token(b""), Ok(0));
         assert_eq!(token(&[0; 90]), Ok(0), "a file whose blocks were not written before the power failed");
     }

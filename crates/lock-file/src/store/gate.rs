@@ -13,8 +13,8 @@ use lock_core::Result;
 use rustix::fs::{Timespec, Timestamps, UTIME_NOW, futimens};
 
 use crate::{
-    error::failure,
-    protocol::names::beside,
+    error::io_error,
+    protocol::names::sibling,
     sys::lock_file::{LockFile, Mode},
 };
 
@@ -24,17 +24,17 @@ const EXPIRY: Duration = Duration::from_secs(5);
 
 /// Returns whether a writer is waiting for `lock_file`. Creates the gate if it is missing.
 pub(crate) fn is_closed(lock_file: &Path) -> Result<bool> {
-    let gate: LockFile = LockFile::open(&beside(lock_file, "gate"))?;
+    let gate: LockFile = LockFile::open(&sibling(lock_file, "gate"))?;
     if gate.lock(Mode::Shared)? {
         gate.unlock();
         return Ok(false);
     }
     let modified = gate.file().metadata().and_then(|metadata| metadata.modified());
-    let modified: SystemTime = modified.map_err(|error| failure(error, gate.path()))?;
+    let modified: SystemTime = modified.map_err(|error| io_error(error, gate.path()))?;
     Ok(modified.elapsed().unwrap_or_else(|ahead| ahead.duration()) < EXPIRY)
 }
 
-/// A waiting writer's handle of the gate. Dropping it opens the gate.
+/// A waiting writer's handle to the gate. Dropping it opens the gate.
 pub(crate) struct Gate {
     path: PathBuf,
     file: Option<LockFile>,
@@ -42,13 +42,13 @@ pub(crate) struct Gate {
 
 impl Gate {
     pub(crate) fn of(lock_file: &Path) -> Self {
-        Self { path: beside(lock_file, "gate"), file: None }
+        Self { path: sibling(lock_file, "gate"), file: None }
     }
 
     /// Stops new readers, if the key has ever had any. Call this after every failed attempt, because the gate may be
     /// new, or may have been locked by another client the last time.
     pub(crate) fn close(&mut self) -> Result<()> {
-        if !self.file.as_ref().is_some_and(|gate| gate.is_in_place().unwrap_or(true)) {
+        if !self.file.as_ref().is_some_and(|gate| gate.is_at_path().unwrap_or(true)) {
             self.file = LockFile::open_existing(&self.path)?;
         }
         let Some(gate) = &self.file else { return Ok(()) };
@@ -56,7 +56,7 @@ impl Gate {
         // a time other than "now".
         let now: Timespec = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
         let times: Timestamps = Timestamps { last_access: now, last_modification: now };
-        futimens(gate.file(), &times).map_err(|error| failure(error, &self.path))?;
+        futimens(gate.file(), &times).map_err(|error| io_error(error, &self.path))?;
         gate.lock(Mode::Exclusive).map(drop)
     }
 }

@@ -1,4 +1,4 @@
-//! A lock that is held, until its release.
+//! A held lock, and how it is verified and released.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,7 +8,7 @@ use lock_core::{
 };
 
 use crate::{
-    error::failure,
+    error::io_error,
     store::run_history::{self, NewRecord},
     sys::{
         lock_file::{LockFile, Mode},
@@ -16,11 +16,11 @@ use crate::{
     },
 };
 
-/// A locked file. The hold has no lease: the kernel keeps the lock as long as the process lives, whatever the process
-/// does.
+/// A locked file. There is no lease, because the kernel maintains the lock for as long as the process exists, even if
+/// it stalls.
 ///
-/// The hold is lost only if somebody deletes the file, since others then lock another file. `verify` and `release`
-/// check that.
+/// The lock is only lost if the file is deleted, because other clients then lock a new file. `verify` and `release`
+/// check for that.
 pub(crate) struct FileHold {
     key: Key,
     token: FencingToken,
@@ -34,9 +34,9 @@ impl FileHold {
         Self { key, token, file, mode, validity: Validity::until(BootInstant::NEVER) }
     }
 
-    /// Fails if the file is not `in_place`, or if an earlier check found that.
-    fn check(&self, in_place: bool) -> Result<()> {
-        if in_place && self.validity.is_valid() {
+    /// Reports the lock as lost if `is_at_path` is false, or was false in an earlier check.
+    fn check(&self, is_at_path: bool) -> Result<()> {
+        if is_at_path && self.validity.is_valid() {
             return Ok(());
         }
         self.validity.end(LossReason::FileReplaced);
@@ -48,10 +48,10 @@ impl FileHold {
         Err(Error::new(ErrorKind::Lost, message).with_key(&self.key))
     }
 
-    /// Fails if the file is not in place.
-    fn look(&self) -> Result<()> {
-        let looked = self.file.is_in_place();
-        self.check(looked.map_err(|error| failure(error, self.file.path()).with_key(&self.key))?)
+    /// Fails if the file has been deleted or replaced.
+    fn check_path(&self) -> Result<()> {
+        let is_at_path = self.file.is_at_path();
+        self.check(is_at_path.map_err(|error| io_error(error, self.file.path()).with_key(&self.key))?)
     }
 }
 
@@ -81,21 +81,21 @@ impl Hold for FileHold {
     }
 
     fn verify(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async { self.look() })
+        Box::pin(async { self.check_path() })
     }
 
     fn write_record<'a>(&'a self, text: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let path = run_history::path_beside(self.file.path());
-            let fail = |error| failure(error, &path).with_key(&self.key);
-            // A deleted directory is a loss too, and not an error of the disk.
-            let look = || self.look().map_err(Error::without_effect);
-            look()?;
+            let path = run_history::path_for(self.file.path());
+            let fail = |error| io_error(error, &path).with_key(&self.key);
+            // Check first, so that a deleted directory is reported as a lost lock instead of an I/O error.
+            let check_path = || self.check_path().map_err(Error::without_effect);
+            check_path()?;
             let record = NewRecord::write(&path, text).await.map_err(fail)?;
-            // There is no await between the look and the replacement, so a caller that gives up replaces nothing once
-            // the next holder is there.
-            look()?;
-            record.put(&path).map_err(fail)?;
+            // There is no await between the check and the commit, so a cancelled call cannot replace the record after
+            // the next holder has acquired the lock.
+            check_path()?;
+            record.commit(&path).map_err(fail)?;
             run_history::sync(&path).await;
             Ok(())
         })
@@ -103,8 +103,8 @@ impl Hold for FileHold {
 
     fn release(self: Arc<Self>) -> Release {
         // The guard has the only reference, so the file is unlocked and closed when this method returns. If the path
-        // cannot be checked any more, nothing shows that the hold was lost.
-        Release::Done(self.check(self.file.is_in_place().unwrap_or(true)))
+        // cannot be checked, there is no evidence that the lock was lost.
+        Release::Done(self.check(self.file.is_at_path().unwrap_or(true)))
     }
 
     fn abandon(self: Arc<Self>) {}
@@ -112,10 +112,10 @@ impl Hold for FileHold {
 
 impl Drop for FileHold {
     fn drop(&mut self) {
-        // The file is unlocked here, and closed after that, with the field. So a waiter that is told of the close finds
-        // the key free.
+        // Unlock the file before dropping the field closes it. Closing it notifies waiters, which must then find the
+        // key free.
         if self.mode == Mode::Exclusive {
-            self.file.sign_off();
+            self.file.record_release();
         }
         ofd_locks::clear(self.file.file());
         self.file.unlock();

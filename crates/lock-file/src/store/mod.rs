@@ -1,4 +1,6 @@
-//! The backend: tries on the caller's own thread, and a task for each key that has waiters.
+//! The backend. The first attempt runs on the caller's thread, and a background task waits for each contended key.
+//!
+//! File locks have no lease, so there is nothing to renew.
 
 pub(crate) mod gate;
 pub(crate) mod hold;
@@ -22,7 +24,7 @@ use lock_core::{
 use tokio::{runtime::Handle, sync::watch, time};
 
 use crate::{
-    error::failure,
+    error::io_error,
     protocol::{
         names::{self, file_name},
         record::{Owner, State},
@@ -32,44 +34,45 @@ use crate::{
         delegation::Principal,
         directory,
         lock_file::{LockFile, Mode},
-        notify::{Notices, Watch},
+        notify::{Watch, Watcher},
         ofd_locks,
     },
 };
 
-/// The pause before a waiter looks again after a notice. Each further pause is twice as long.
-const FIRST_LOOK: Duration = Duration::from_millis(1);
+/// The first poll interval after a notification. Each further interval is twice as long.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The longest pause between two looks if the system gives notices.
-const WITH_NOTICES: Duration = Duration::from_secs(1);
+/// The maximum poll interval while the waiter also receives notifications.
+const MAX_WATCHED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The longest pause between two looks without notices.
-const WITHOUT_NOTICES: Duration = Duration::from_millis(20);
+/// The maximum poll interval without notifications.
+const MAX_UNWATCHED_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How often a file may be replaced between opening and locking. Beyond that, some program must be deleting the files.
-const REPLACED: usize = 100;
+/// How many times a file can be replaced between opening and locking it, before we assume that another program keeps
+/// deleting it.
+const MAX_REPLACEMENTS: usize = 100;
 
 /// The backend of a [`FileLocker`](crate::FileLocker).
 pub struct FileBackend {
     files: Arc<Files>,
     writers: Arc<LocalWaiters>,
     readers: Arc<LocalWaiters>,
-    /// The runtime for the tasks of waiters. Not set yet if the locker was made outside a runtime.
+    /// The runtime for the waiters' tasks. It is set on first use if the locker was created outside a runtime.
     runtime: OnceLock<Handle>,
 }
 
-/// What callers share with the tasks that wait for them.
+/// The state that callers share with the background tasks that wait for them.
 struct Files {
     directory: PathBuf,
     owner: Owner,
     /// Whether `owner` describes this process, so that a forked child has to record its own ID instead.
     is_own_pid: bool,
     is_inspect_only: bool,
-    /// For whom the locks are, if not for this process.
+    /// The process on whose behalf locks are acquired, unless that is this process.
     principal: Option<Principal>,
     closed: watch::Sender<bool>,
-    /// Made for the first waiter; `None` if the system gives no notices.
-    notices: OnceLock<Option<Notices>>,
+    /// Created for the first waiter. Contains `None` if notifications are unavailable.
+    watcher: OnceLock<Option<Watcher>>,
 }
 
 impl FileBackend {
@@ -92,29 +95,29 @@ impl FileBackend {
             is_inspect_only,
             principal,
             closed: watch::Sender::new(false),
-            notices: OnceLock::new(),
+            watcher: OnceLock::new(),
         };
         let runtime = background_runtime().map_or_else(|_| OnceLock::new(), OnceLock::from);
         Ok(Self { files: Arc::new(files), writers: Arc::default(), readers: Arc::default(), runtime })
     }
 
     pub(crate) fn try_now(&self, key: &Key, mode: Mode) -> Result<Option<LockGuard>> {
-        Ok(self.files.attempt(key, mode, None)?.ok())
+        Ok(self.files.try_acquire(key, mode, None)?.ok())
     }
 
     async fn acquire(&self, key: Key, mode: Mode) -> Result<LockGuard> {
         let waiters: &Arc<LocalWaiters> = if mode == Mode::Shared { &self.readers } else { &self.writers };
-        let (first, mut refused) = (waiters.come_first(&key), None);
+        let (first, mut busy_file) = (waiters.come_first(&key), None);
         // Readers don't compete with each other, so they don't have to keep their order.
         if first.is_some() || mode == Mode::Shared {
-            match self.files.attempt(&key, mode, None)? {
+            match self.files.try_acquire(&key, mode, None)? {
                 Ok(guard) => return Ok(guard),
-                Err(file) => refused = first.map(|first| (first, file)),
+                Err(file) => busy_file = first.map(|first| (first, file)),
             }
         }
-        let contend = |contender, refused| contend(Arc::clone(&self.files), mode, contender, refused);
-        // Boxed: waiting is rare, and its state would enlarge the future of every acquire.
-        Box::pin(waiters.wait(&key, self.runtime()?, refused, contend)).await
+        let contend = |contender, busy_file| contend(Arc::clone(&self.files), mode, contender, busy_file);
+        // This is boxed because waiting is rare, and its state would enlarge the future of every acquire.
+        Box::pin(waiters.wait(&key, self.runtime()?, busy_file, contend)).await
     }
 
     pub(crate) fn path_of(&self, key: &Key) -> PathBuf {
@@ -139,13 +142,13 @@ impl Files {
         self.directory.join(file_name(key))
     }
 
-    /// Takes `key` if the key is free. Otherwise returns the open file, for the next attempt. The file that was
-    /// `opened` before is used again if the file is still at its path.
-    fn attempt(
+    /// Acquires `key` if it is free. Otherwise returns the open file, which the next attempt can pass as `open_file`.
+    /// That file is reused unless it has been deleted or replaced.
+    fn try_acquire(
         &self,
         key: &Key,
         mode: Mode,
-        opened: Option<LockFile>,
+        open_file: Option<LockFile>,
     ) -> Result<Result<LockGuard, LockFile>> {
         if *self.closed.borrow() {
             return Err(closed());
@@ -154,29 +157,29 @@ impl Files {
             let message = "this locker cannot acquire locks, because it was created with `with_inspect_only`";
             return Err(Error::new(ErrorKind::InvalidInput, message).without_effect());
         }
-        self.attempt_open(key, mode, opened).map_err(|error| error.with_key(key))
+        self.open_and_lock(key, mode, open_file).map_err(|error| error.with_key(key))
     }
 
-    fn attempt_open(
+    fn open_and_lock(
         &self,
         key: &Key,
         mode: Mode,
-        mut opened: Option<LockFile>,
+        mut open_file: Option<LockFile>,
     ) -> Result<Result<LockGuard, LockFile>> {
         let path = self.path_of(key);
-        for _ in 0..REPLACED {
-            let file = opened.take().map_or_else(|| LockFile::open(&path), Ok)?;
+        for _ in 0..MAX_REPLACEMENTS {
+            let file = open_file.take().map_or_else(|| LockFile::open(&path), Ok)?;
             let must_yield: bool = mode == Mode::Shared && gate::is_closed(&path)?;
             let locked: bool = !must_yield && file.lock(mode)?;
-            // Checked after the attempt to lock. Somebody may have cleaned the directory since the file was opened.
-            // Then others lock another file, and the lock of this file means nothing.
-            if !file.is_in_place().map_err(|error| failure(error, &path))? {
+            // This must be checked after locking. If the file has been deleted since it was opened, other clients lock
+            // a new file, and a lock on this one doesn't exclude them.
+            if !file.is_at_path().map_err(|error| io_error(error, &path))? {
                 continue;
             }
             if !locked {
                 return Ok(Err(file));
             }
-            let token = self.sign(&file, key, mode).inspect_err(|_| file.unlock())?;
+            let token = self.record_holder(&file, key, mode).inspect_err(|_| file.unlock())?;
             return Ok(Ok(LockGuard::new(Arc::new(FileHold::new(key.clone(), token, file, mode)))));
         }
         let message = format!(
@@ -186,15 +189,15 @@ impl Files {
         Err(Error::new(ErrorKind::UnsafeConfig, message).without_effect())
     }
 
-    fn sign(&self, file: &LockFile, key: &Key, mode: Mode) -> Result<FencingToken> {
+    fn record_holder(&self, file: &LockFile, key: &Key, mode: Mode) -> Result<FencingToken> {
         if let Some(principal) = &self.principal {
             file.share(principal)?;
         }
-        let (owner, long_key) = (self.owner(), names::lacks_key(file.path()).then_some(key));
+        let (owner, long_key) = (self.owner(), names::has_shortened_name(file.path()).then_some(key));
         if mode == Mode::Shared {
-            return readers::sign(file, &owner, long_key);
+            return readers::record_holder(file, &owner, long_key);
         }
-        let token: FencingToken = file.sign(State::Held, &owner, long_key)?;
+        let token: FencingToken = file.record_holder(State::Held, &owner, long_key)?;
         ofd_locks::publish(file.file(), ofd_locks::WRITER);
         Ok(token)
     }
@@ -208,56 +211,57 @@ impl Files {
         Cow::Owned(Owner::new(identity))
     }
 
-    /// Waits until `key` is held, beginning with the file that was found locked.
+    /// Waits until it has acquired `key`. `busy_file` is the open file from an earlier attempt.
     ///
-    /// If the holder was killed, the kernel tells of the close of the file *before* it removes the lock. So a waiter
-    /// that looks at the notice may find the key still locked, and there is no second notice. The waiter therefore
-    /// looks again after 1 ms, and then each time after twice as long. The first or the second look sees most ends of a
-    /// killed holder. On a busy machine the kernel may be held up between the two steps, and a later look sees the end.
-    /// The looks go on once per second, because no notice tells of a released lock whose descriptor a forked child
-    /// still has.
-    async fn wait(&self, key: &Key, mode: Mode, mut refused: Option<LockFile>) -> Result<LockGuard> {
-        let (mut watched, mut pause) = (None, FIRST_LOOK);
+    /// When a holder is killed, the kernel reports that the file was closed *before* it removes the lock. A notified
+    /// waiter may therefore find the key still locked, and gets no second notification. So it retries after 1 ms, and
+    /// doubles the interval each time. One of the first two attempts usually succeeds, but on a busy machine the kernel
+    /// can be delayed between the two steps.
+    ///
+    /// Polling continues once per second, because a release causes no notification while a forked child still has the
+    /// descriptor.
+    async fn wait(&self, key: &Key, mode: Mode, mut busy_file: Option<LockFile>) -> Result<LockGuard> {
+        let (mut watched, mut interval) = (None, MIN_POLL_INTERVAL);
         // If this writer gives up, closing its lock file wakes the readers. By then, the gate has been dropped.
         let mut gate: Option<Gate> = (mode == Mode::Exclusive).then(|| Gate::of(&self.path_of(key)));
         loop {
-            let file = match self.attempt(key, mode, refused.take())? {
+            let file = match self.try_acquire(key, mode, busy_file.take())? {
                 Ok(guard) => return Ok(guard),
                 Err(file) => file,
             };
-            // The file stays open between looks: its close would be a notice to all waiters, including this waiter.
-            let file = refused.insert(file);
+            // The file stays open between attempts, because closing it would notify all waiters, including this one.
+            let file = busy_file.insert(file);
             if let Some(Err(error)) = gate.as_mut().map(Gate::close) {
                 tracing::debug!(%error, "cannot stop new readers while waiting for the lock");
             }
             if watched.as_ref().is_none_or(|(identity, _)| *identity != file.identity()) {
-                // Look again, since the key may have been freed before the watch began.
+                // Retry immediately, because the key may have been released before the watch started.
                 watched = Some((file.identity(), self.watch(file.path())));
                 continue;
             }
             let watch = watched.as_ref().and_then(|(_, watch)| watch.as_ref());
-            let longest = if watch.is_some() { WITH_NOTICES } else { WITHOUT_NOTICES };
-            pause = match watch {
-                Some(watch) if time::timeout(pause, watch.closed()).await.is_ok() => FIRST_LOOK,
-                Some(_) => longest.min(2 * pause),
+            let max_interval =
+                if watch.is_some() { MAX_WATCHED_POLL_INTERVAL } else { MAX_UNWATCHED_POLL_INTERVAL };
+            interval = match watch {
+                Some(watch) if time::timeout(interval, watch.closed()).await.is_ok() => MIN_POLL_INTERVAL,
+                Some(_) => max_interval.min(2 * interval),
                 None => {
-                    time::sleep(pause).await;
-                    longest.min(2 * pause)
+                    time::sleep(interval).await;
+                    max_interval.min(2 * interval)
                 }
             };
         }
     }
 
-    /// Watches the file at `path`. Returns `None` if the system gives no notices, or no more of them; then waiters
-    /// poll.
+    /// Watches the file at `path`. Returns `None` if notifications are unsupported or a system limit has been reached,
+    /// in which case waiters poll.
     fn watch(&self, path: &Path) -> Option<Watch> {
-        let notices = self.notices.get_or_init(|| {
-            let started = Notices::start();
-            started
+        let watcher = self.watcher.get_or_init(|| {
+            Watcher::start()
                 .inspect_err(|error| tracing::debug!(%error, "no release notifications; waiters will poll"))
                 .ok()
         });
-        notices.as_ref()?.watch(path).ok()
+        watcher.as_ref()?.watch(path).ok()
     }
 }
 
@@ -273,8 +277,8 @@ impl fmt::Debug for FileBackend {
 
 impl Backend for FileBackend {
     fn capabilities(&self) -> Capabilities {
-        let is_told = cfg!(any(target_os = "linux", target_os = "android"));
-        let waiting = if is_told { Waiting::Notified } else { Waiting::Polling };
+        let has_notifications = cfg!(any(target_os = "linux", target_os = "android"));
+        let waiting = if has_notifications { Waiting::Notified } else { Waiting::Polling };
         Capabilities::new(Scope::Machine, waiting, TokenOrder::ServerData).with_runs().with_shared_locks()
     }
 
@@ -291,7 +295,7 @@ impl Backend for FileBackend {
     }
 
     async fn read_record(&self, key: &Key) -> Result<Option<String>> {
-        run_history::read(&run_history::path_beside(&self.path_of(key)))
+        run_history::read(&run_history::path_for(&self.path_of(key)))
     }
 
     fn inspect(&self) -> Option<Inspector<'_>> {
@@ -309,17 +313,17 @@ impl WaitingBackend for FileBackend {
     }
 }
 
-/// Acquires the key again and again for the waiters in line, until the line is empty.
-async fn contend(files: Arc<Files>, mode: Mode, contender: Contender, mut refused: Option<LockFile>) {
+/// Acquires the key for each waiter in the wait list, until the list is empty.
+async fn contend(files: Arc<Files>, mode: Mode, contender: Contender, mut busy_file: Option<LockFile>) {
     let mut is_closed = files.closed.subscribe();
     while !contender.finish() {
-        let locked = tokio::select! {
+        let result = tokio::select! {
             biased;
-            locked = files.wait(contender.key(), mode, refused.take()) => locked,
+            result = files.wait(contender.key(), mode, busy_file.take()) => result,
             _ = is_closed.wait_for(|closed| *closed) => Err(closed()),
             () = contender.deserted() => continue,
         };
-        match locked {
+        match result {
             Ok(guard) => contender.offer(guard).await,
             Err(error) => {
                 let error = error.with_key(contender.key());
@@ -334,22 +338,22 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn waiters_get_the_key_also_where_the_system_gives_no_notices() {
+    async fn waiters_poll_if_notifications_are_unavailable() {
         let directory = tempfile::tempdir().unwrap();
         let holder = FileBackend::new(directory.path(), &Options::default(), None).unwrap();
         let waiter = FileBackend::new(directory.path(), &Options::default(), None).unwrap();
-        assert!(waiter.files.notices.set(None).is_ok(), "nobody has waited yet");
+        assert!(waiter.files.watcher.set(None).is_ok(), "the watcher has not been started");
         let key = Key::new("orders/42").unwrap();
         for _ in 0..5 {
-            let guard = holder.try_now(&key, Mode::Exclusive).unwrap().expect("nobody holds it");
+            let guard = holder.try_now(&key, Mode::Exclusive).unwrap().expect("the key is free");
             let release = async {
-                // why: the waiter is to look in vain before
-                time::sleep(3 * WITHOUT_NOTICES).await;
+                // why: the waiter must first poll while the key is still held
+                time::sleep(3 * MAX_UNWATCHED_POLL_INTERVAL).await;
                 drop(guard);
             };
-            let waits = async { tokio::join!(waiter.lock(key.clone()), release).0 };
-            let waited = time::timeout(Duration::from_secs(20), waits).await;
-            drop(waited.expect("it looks now and then").unwrap());
+            let acquire = async { tokio::join!(waiter.lock(key.clone()), release).0 };
+            let result = time::timeout(Duration::from_secs(20), acquire).await;
+            drop(result.expect("the waiter polls").unwrap());
         }
     }
 }

@@ -12,9 +12,9 @@ use std::{
 use lock_core::{FencingToken, Key, Result};
 
 use crate::{
-    error::failure,
+    error::io_error,
     protocol::{
-        names::beside,
+        names::sibling,
         record::{self, Owner, State},
     },
     sys::{
@@ -24,27 +24,27 @@ use crate::{
 };
 
 /// How long a reader waits for another reader to store its token, which normally takes microseconds.
-const PATIENCE: Duration = Duration::from_millis(2);
+const RECORDS_LOCK_TIMEOUT: Duration = Duration::from_millis(2);
 
 /// Returns the fencing token for a reader that has just locked `file`, and records the reader.
 ///
 /// The token is stored in the lock file like a writer's, so the next writer gets a larger one whatever the clock does.
-/// Readers take turns for that by locking the file of records, or a slow reader could overwrite a larger token. A
-/// paused reader must not block the others, so a reader that gets no turn stores nothing. Only the clock then keeps the
-/// next writer's token larger, unless a later reader stores one.
-pub(crate) fn sign(file: &LockFile, owner: &Owner, long_key: Option<&Key>) -> Result<FencingToken> {
-    let records: LockFile = LockFile::open(&beside(file.path(), "readers"))?;
-    let token: FencingToken = if take_turn(&records)? {
-        let signed: Result<FencingToken> = file.sign(State::Read, owner, long_key);
+/// Readers lock the `.readers` file while they do so, or a slow reader could overwrite a larger token. A paused reader
+/// must not block the others, so a reader that times out on that lock stores no token. The next writer's token is then
+/// only larger because of the clock, unless a later reader stores one.
+pub(crate) fn record_holder(file: &LockFile, owner: &Owner, long_key: Option<&Key>) -> Result<FencingToken> {
+    let records: LockFile = LockFile::open(&sibling(file.path(), "readers"))?;
+    let token: FencingToken = if lock_records(&records)? {
+        let result: Result<FencingToken> = file.record_holder(State::Read, owner, long_key);
         records.unlock();
-        signed?
+        result?
     } else {
         unstored_token(file)?
     };
     if let Some(slot) = ofd_locks::reserve(file.file()) {
         let record: Vec<u8> = record::write(token.get(), State::Held, owner, SystemTime::now(), None);
         // If the disk is full, the reader is still counted.
-        if records.file().write_all_at(&record, position(slot)).is_ok() {
+        if records.file().write_all_at(&record, offset(slot)).is_ok() {
             ofd_locks::publish(file.file(), slot);
         }
     }
@@ -62,13 +62,13 @@ fn unstored_token(file: &LockFile) -> Result<FencingToken> {
     }
 }
 
-fn take_turn(records: &LockFile) -> Result<bool> {
+fn lock_records(records: &LockFile) -> Result<bool> {
     let start: Instant = Instant::now();
     loop {
-        let is_last_attempt: bool = start.elapsed() >= PATIENCE;
-        let has_turn: bool = records.lock(Mode::Exclusive)?;
-        if has_turn || is_last_attempt {
-            return Ok(has_turn);
+        let is_last_attempt: bool = start.elapsed() >= RECORDS_LOCK_TIMEOUT;
+        let is_locked: bool = records.lock(Mode::Exclusive)?;
+        if is_locked || is_last_attempt {
+            return Ok(is_locked);
         }
         thread::yield_now();
     }
@@ -76,18 +76,18 @@ fn take_turn(records: &LockFile) -> Result<bool> {
 
 /// Returns the token and the description of the reader that has held `lock_file` the longest.
 pub(crate) fn oldest(lock_file: &Path, readers: &[Mark]) -> Result<Option<(u64, Owner)>> {
-    let path = beside(lock_file, "readers");
+    let path = sibling(lock_file, "readers");
     let Some(records): Option<File> = open_read_only(&path)? else { return Ok(None) };
     let mut found: Vec<(u64, Owner)> = Vec::new();
     for reader in readers.iter().filter(|reader| reader.has_record) {
         let mut record: [u8; record::SIZE] = [0; record::SIZE];
-        let read: io::Result<usize> = records.read_at(&mut record, position(reader.slot));
-        let record: &[u8] = &record[..read.map_err(|error| failure(error, &path))?];
+        let read: io::Result<usize> = records.read_at(&mut record, offset(reader.slot));
+        let record: &[u8] = &record[..read.map_err(|error| io_error(error, &path))?];
         found.extend(record::token(record).ok().zip(record::owner(record)));
     }
     Ok(found.into_iter().min_by_key(|(token, owner)| (owner.identity.since, *token)))
 }
 
-fn position(slot: u32) -> u64 {
+fn offset(slot: u32) -> u64 {
     u64::from(slot - 1) * record::SIZE as u64
 }

@@ -1,4 +1,4 @@
-//! The file beside a lock file that keeps the record of the last run.
+//! The run history of a scheduled job, which is stored next to its lock file.
 
 use std::{
     fs::{File, OpenOptions},
@@ -12,102 +12,102 @@ use lock_core::Result;
 use tokio::sync::oneshot;
 
 use crate::{
-    error::failure,
-    protocol::names::beside,
-    sys::temp_file::{Draft, flags},
+    error::io_error,
+    protocol::names::sibling,
+    sys::temp_file::{TempFile, open_flags},
 };
 
-/// More than the longest record.
-const SIZE: u64 = 4096;
+/// An upper bound on the size of a record.
+const MAX_SIZE: u64 = 4096;
 
 /// Returns the path of the record for the key of `lock_file`.
 ///
-/// No other key has a file of that name: lock files have another ending, and before the ending their names differ.
-pub(crate) fn path_beside(lock_file: &Path) -> PathBuf {
-    beside(lock_file, "run")
+/// It cannot collide with a file of another key, because lock files have a different suffix and unique stems.
+pub(crate) fn path_for(lock_file: &Path) -> PathBuf {
+    sibling(lock_file, "run")
 }
 
 pub(crate) fn read(path: &Path) -> Result<Option<String>> {
-    let opened = OpenOptions::new().read(true).custom_flags(flags()).open(path);
-    let read = opened.and_then(|file| {
-        let mut found = Vec::new();
-        file.take(SIZE).read_to_end(&mut found)?;
-        Ok(found)
+    let file = OpenOptions::new().read(true).custom_flags(open_flags()).open(path);
+    let read = file.and_then(|file| {
+        let mut bytes = Vec::new();
+        file.take(MAX_SIZE).read_to_end(&mut bytes)?;
+        Ok(bytes)
     });
     match read {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         read => {
-            let found = read.map_err(|error| failure(error, path))?;
-            Ok(Some(String::from_utf8_lossy(&found).trim_end_matches('\0').to_owned()))
+            let bytes = read.map_err(|error| io_error(error, path))?;
+            Ok(Some(String::from_utf8_lossy(&bytes).trim_end_matches('\0').to_owned()))
         }
     }
 }
 
-/// A record that is on the disk, and not in place yet.
+/// A record that has been written to a temporary file, but not committed yet.
 pub(crate) struct NewRecord {
-    draft: Draft,
+    temp: TempFile,
     text: String,
 }
 
 impl NewRecord {
-    /// Writes `text` aside, for the record at `path`.
+    /// Writes `text` to a temporary file in the same directory as `path`.
     ///
     /// # Cancel safety
     ///
-    /// Cancel safe: the record stays as it is.
+    /// Cancel safe. The current record is not changed.
     pub(crate) async fn write(path: &Path, text: &str) -> io::Result<Self> {
         let directory = path.parent().expect("a record is in a directory").to_owned();
         let text = text.to_owned();
-        on_a_thread(move || {
-            let mut draft = Draft::make(&directory)?;
-            draft.file.write_all(text.as_bytes())?;
-            draft.file.sync_all()?;
-            Ok(Self { draft, text })
+        run_blocking(move || {
+            let mut temp = TempFile::create(&directory)?;
+            temp.file.write_all(text.as_bytes())?;
+            temp.file.sync_all()?;
+            Ok(Self { temp, text })
         })
         .await
     }
 
-    /// Puts the record in place, in a single step. A crash leaves either the old record or the new record.
-    pub(crate) fn put(self, path: &Path) -> io::Result<()> {
-        match self.draft.name.replace(path) {
-            // In a directory such as /tmp, users may write to the files of others but not replace them.
+    /// Atomically replaces the record at `path`. A crash leaves either the old record or the new one.
+    pub(crate) fn commit(self, path: &Path) -> io::Result<()> {
+        match self.temp.name.replace(path) {
+            // In a sticky directory such as /tmp, a user can write to another user's file, but cannot replace it.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => overwrite(path, &self.text),
-            replaced => replaced,
+            result => result,
         }
     }
 }
 
-/// Writes `text` into the file at `path`, by a single write, so that a process that is killed leaves no half record.
+/// Overwrites the file at `path` with a single write, so that a killed process doesn't leave a partial record.
 fn overwrite(path: &Path, text: &str) -> io::Result<()> {
-    let file = OpenOptions::new().write(true).custom_flags(flags()).open(path)?;
-    let longest = usize::try_from(file.metadata()?.len().min(SIZE)).expect("it is small");
+    let file = OpenOptions::new().write(true).custom_flags(open_flags()).open(path)?;
+    let old_len = usize::try_from(file.metadata()?.len().min(MAX_SIZE)).expect("at most `MAX_SIZE`");
     let mut text = text.as_bytes().to_vec();
-    // Covers the rest of a longer old record.
-    text.resize(text.len().max(longest), 0);
+    // Pad with zeros to erase the rest of a longer, older record.
+    text.resize(text.len().max(old_len), 0);
     file.write_all_at(&text, 0)
 }
 
-/// Has the record at `path` outlast a power failure from now on.
+/// Flushes the record at `path` to disk, so that it survives a power failure.
 pub(crate) async fn sync(path: &Path) {
     let path = path.to_owned();
-    let synced = on_a_thread(move || {
+    let sync = run_blocking(move || {
         File::open(&path)?.sync_all()?;
         File::open(path.parent().expect("a record is in a directory"))?.sync_all()
     });
-    // Every client finds the record already. Some file systems have nothing to wait for, and say so by an error.
-    if let Err(error) = synced.await {
+    // The record is already visible to every client, and some file systems return an error if they don't need syncing.
+    if let Err(error) = sync.await {
         tracing::debug!(%error, "cannot sync the run history to disk; it may not survive a power failure");
     }
 }
 
-/// Does what waits for a disk on a thread of its own, so that the caller's thread can do something else meanwhile. Runs
-/// are rare enough for that.
-async fn on_a_thread<T: Send + 'static>(
+/// Runs blocking disk I/O on a new thread, so that it doesn't block the caller's. Runs are rare enough to afford a
+/// thread.
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    let (tell, told) = oneshot::channel();
-    thread::Builder::new().name("lock-file-record".to_owned()).spawn(move || drop(tell.send(work())))?;
-    told.await.unwrap_or_else(|_| Err(io::Error::other("the thread that writes the record panicked")))
+    let (sender, receiver) = oneshot::channel();
+    thread::Builder::new().name("lock-file-record".to_owned()).spawn(move || drop(sender.send(work())))?;
+    receiver.await.unwrap_or_else(|_| Err(io::Error::other("the thread that writes the record panicked")))
 }
 
 #[cfg(test)]

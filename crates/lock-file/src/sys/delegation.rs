@@ -1,4 +1,4 @@
-//! Locks that a process takes for another one.
+//! Acquiring locks on behalf of another process.
 
 use std::{
     io::{self, IoSlice, IoSliceMut},
@@ -15,23 +15,23 @@ use rustix::{
     },
 };
 
-/// To a process that has ended; nobody wants to be killed for that. On systems that lack the flag, a program of Rust
-/// ignores the signal.
+/// `NOSIGNAL` prevents a fatal SIGPIPE if the receiver has exited. On systems without that flag, we rely on Rust
+/// programs ignoring the signal.
 #[cfg(any(target_os = "linux", target_os = "android"))]
-const SENDING: SendFlags = SendFlags::DONTWAIT.union(SendFlags::NOSIGNAL);
+const SEND_FLAGS: SendFlags = SendFlags::DONTWAIT.union(SendFlags::NOSIGNAL);
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
-const SENDING: SendFlags = SendFlags::DONTWAIT;
+const SEND_FLAGS: SendFlags = SendFlags::DONTWAIT;
 
-/// No program that the receiver starts may keep the lock, not even one that another thread starts right then.
+/// `CMSG_CLOEXEC` prevents the receiver's children from inheriting the lock, even if another thread is spawning one.
 #[cfg(any(target_os = "linux", target_os = "android"))]
-const RECEIVING: RecvFlags = RecvFlags::DONTWAIT.union(RecvFlags::CMSG_CLOEXEC);
+const RECV_FLAGS: RecvFlags = RecvFlags::DONTWAIT.union(RecvFlags::CMSG_CLOEXEC);
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
-const RECEIVING: RecvFlags = RecvFlags::DONTWAIT;
+const RECV_FLAGS: RecvFlags = RecvFlags::DONTWAIT;
 
-/// The process for which a [`FileLocker`](crate::FileLocker) takes its locks, if that is not its own.
+/// Another process, on whose behalf a [`FileLocker`](crate::FileLocker) acquires its locks.
 ///
-/// Lock files name it as the holder, and it gets a [`Handle`] of each lock. So a lock lasts until both processes have
-/// ended, whichever of them is killed first.
+/// Lock files record it as the holder, and it receives a [`Handle`] to each lock. A lock that isn't released therefore
+/// lasts until both processes have exited, whichever is killed first.
 #[derive(Debug)]
 pub struct Principal {
     /// The process ID, name and reason to record.
@@ -40,8 +40,8 @@ pub struct Principal {
 }
 
 impl Principal {
-    /// Describes the process that reads from the other end of `socket`, a connected Unix socket. `program` is for
-    /// messages to others who want the lock.
+    /// Describes the process that reads from the other end of `socket`, a connected Unix socket. `program` is the name
+    /// that other clients see as the holder.
     #[must_use]
     pub fn new(pid: u32, program: &str, socket: OwnedFd) -> Self {
         Self { options: Options::default().with_name(program).with_pid(pid), socket }
@@ -53,36 +53,35 @@ impl Principal {
         Self { options: self.options.with_reason(reason), ..self }
     }
 
-    /// Sends a handle of the lock on `file`, with one byte: a descriptor alone is no message. Never waits.
+    /// Sends the descriptor of `file` without blocking. It includes one byte, because a message cannot be empty.
     pub(crate) fn share(&self, file: impl AsFd) -> io::Result<()> {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut handles = SendAncillaryBuffer::new(&mut space);
         let files = [file.as_fd()];
         handles.push(SendAncillaryMessage::ScmRights(&files));
-        sendmsg(&self.socket, &[IoSlice::new(b"\n")], &mut handles, SENDING)?;
+        sendmsg(&self.socket, &[IoSlice::new(b"\n")], &mut handles, SEND_FLAGS)?;
         Ok(())
     }
 }
 
-/// A lock that another process took for this one. It lasts as long as this value, unless that process releases it.
+/// A lock that another process acquired for this one. It lasts as long as this value, unless that process releases it.
 #[derive(Debug)]
 pub struct Handle {
     _file: OwnedFd,
 }
 
 impl Handle {
-    /// Takes the handle of a lock out of the socket. It is there as soon as the other process has the lock; this never
-    /// waits.
+    /// Receives a handle from `socket` without blocking. It is available as soon as the other process holds the lock.
     ///
     /// # Errors
     ///
-    /// [`WouldBlock`](io::ErrorKind::WouldBlock): no lock was taken since the last call.
-    /// [`UnexpectedEof`](io::ErrorKind::UnexpectedEof): the other process has ended, or this one has too many open
-    /// files.
+    /// - [`WouldBlock`](io::ErrorKind::WouldBlock): no lock was acquired since the last call.
+    /// - [`UnexpectedEof`](io::ErrorKind::UnexpectedEof): the other process has exited, or this one has too many open
+    ///   files.
     pub fn receive(socket: impl AsFd) -> io::Result<Self> {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut handles = RecvAncillaryBuffer::new(&mut space);
-        recvmsg(socket, &mut [IoSliceMut::new(&mut [0])], &mut handles, RECEIVING)?;
+        recvmsg(socket, &mut [IoSliceMut::new(&mut [0])], &mut handles, RECV_FLAGS)?;
         let files = handles.drain().filter_map(|message| match message {
             RecvAncillaryMessage::ScmRights(files) => Some(files),
             _ => None,

@@ -1,4 +1,4 @@
-//! The directory of the lock files: made if it is missing, refused unless its file system is known to be local.
+//! Creates the lock directory, and rejects it unless its file system is known to be local.
 
 use std::{
     env, fs, io,
@@ -7,20 +7,20 @@ use std::{
 
 use lock_core::{Error, ErrorKind, Result};
 
-use crate::error::failure;
+use crate::error::io_error;
 
-/// The environment variable by which a person vouches for directories, separated by colons: no other machine uses them.
-const LOCAL: &str = "LOCK_FILE_LOCAL";
+/// The environment variable in which an operator lists directories that no other machine uses, separated by colons.
+const LOCAL_VARIABLE: &str = "LOCK_FILE_LOCAL";
 
-/// Makes the directory at `path`, unless it exists, and returns the absolute path.
+/// Creates the directory at `path` if it is missing, and returns its absolute path.
 ///
-/// The caller keeps the path, not a descriptor. Somebody may delete the directory and make another, as happens at boot.
-/// With descriptors, there would then be two groups of processes that do not exclude each other.
+/// The caller stores the path instead of a descriptor, because the directory can be deleted and recreated, as happens
+/// at boot. Processes with a descriptor of the old directory would then not share locks with newer processes.
 pub(crate) fn prepare(path: &Path) -> Result<PathBuf> {
     let path: PathBuf = absolute(path)?;
-    fs::create_dir_all(&path).map_err(|error| failure(error, &path))?;
-    match foreign_file_system(&path).map_err(|error| failure(error, &path))? {
-        Some(kind) if !is_vouched_for(&path) => Err(refusal(&path, &kind)),
+    fs::create_dir_all(&path).map_err(|error| io_error(error, &path))?;
+    match non_local_file_system(&path).map_err(|error| io_error(error, &path))? {
+        Some(kind) if !is_declared_local(&path) => Err(non_local_error(&path, &kind)),
         _ => Ok(path),
     }
 }
@@ -34,7 +34,7 @@ pub(crate) fn find(path: &Path) -> Result<PathBuf> {
             let message = format!("{}: the lock directory does not exist; check the path", path.display());
             Err(Error::new(ErrorKind::InvalidInput, message).without_effect())
         }
-        Err(error) => Err(failure(error, &path)),
+        Err(error) => Err(io_error(error, &path)),
     }
 }
 
@@ -45,43 +45,43 @@ fn absolute(path: &Path) -> Result<PathBuf> {
     })
 }
 
-fn is_vouched_for(path: &Path) -> bool {
-    let local = env::var_os(LOCAL).unwrap_or_default();
+fn is_declared_local(path: &Path) -> bool {
+    let local = env::var_os(LOCAL_VARIABLE).unwrap_or_default();
     env::split_paths(&local).any(|directory| directory.is_absolute() && path.starts_with(directory))
 }
 
-fn refusal(path: &Path, kind: &str) -> Error {
+fn non_local_error(path: &Path, kind: &str) -> Error {
     let message = format!(
         "{}: the file system is {kind}, and its locks may not be visible to other machines or mounts; use a \
          local directory such as /run/lock, or a server backend to lock across machines; if only this \
-         machine uses the directory, through a single mount, add it to ${LOCAL}",
+         machine uses the directory, through a single mount, add it to ${LOCAL_VARIABLE}",
         path.display()
     );
     Error::new(ErrorKind::UnsafeConfig, message).without_effect()
 }
 
-/// Returns the kind of the file system at `path`, unless it is known to belong to this machine alone.
+/// Returns the type of the file system at `path`, unless it is known to be local.
 #[cfg(any(target_os = "linux", target_os = "android"))]
-fn foreign_file_system(path: &Path) -> io::Result<Option<String>> {
+fn non_local_file_system(path: &Path) -> io::Result<Option<String>> {
     use std::os::unix::fs::MetadataExt;
 
-    // The width of the field differs between processors; the numbers have 32 bits.
+    // The width of this field depends on the architecture, but magic numbers have 32 bits.
     let magic = rustix::fs::statfs(path)?.f_type as u32;
-    if LOCAL_KINDS.contains(&magic) {
+    if LOCAL_MAGIC_NUMBERS.contains(&magic) {
         return Ok(None);
     }
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let device = fs::metadata(path)?.dev();
     let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
-    Ok(match mounted_kind(&mounts, &device) {
-        Some(kind) if LOCAL_KINDS_OF_FUSE.contains(&kind) => None,
+    Ok(match mount_type(&mounts, &device) {
+        Some(kind) if LOCAL_FUSE_TYPES.contains(&kind) => None,
         Some(kind) => Some(kind.to_owned()),
         None => Some(format!("of unknown type {magic:#x}")),
     })
 }
 
 #[cfg(any(target_os = "macos", target_os = "freebsd"))]
-fn foreign_file_system(path: &Path) -> io::Result<Option<String>> {
+fn non_local_file_system(path: &Path) -> io::Result<Option<String>> {
     /// `MNT_LOCAL` of both systems.
     const LOCAL: u64 = 0x1000;
 
@@ -89,16 +89,16 @@ fn foreign_file_system(path: &Path) -> io::Result<Option<String>> {
     Ok((!is_local).then(|| "a network file system".to_owned()))
 }
 
-/// Other systems do not tell.
+/// Other systems don't report whether a file system is local.
 #[cfg(not(any(target_os = "linux", target_os = "android", target_os = "macos", target_os = "freebsd")))]
-fn foreign_file_system(_path: &Path) -> io::Result<Option<String>> {
+fn non_local_file_system(_path: &Path) -> io::Result<Option<String>> {
     Ok(None)
 }
 
-/// The numbers that `statfs` gives for file systems on a disk of this machine, or in its memory. What is missing here
-/// is refused: new file systems for clusters and virtual machines come up all the time.
+/// The `statfs` magic numbers of file systems on a local disk or in RAM. This is an allowlist, because new file systems
+/// for clusters and virtual machines appear all the time.
 #[cfg(any(target_os = "linux", target_os = "android"))]
-const LOCAL_KINDS: [u32; 34] = [
+const LOCAL_MAGIC_NUMBERS: [u32; 34] = [
     0xef53,      // ext2, ext3, ext4
     0x5846_5342, // xfs
     0x9123_683e, // btrfs
@@ -130,23 +130,24 @@ const LOCAL_KINDS: [u32; 34] = [
     0x5dca_2df5, // sdcardfs, on Android
     0x565a_4653, // vzfs, in containers of OpenVZ
     0x5346_4846, // lxfs, in the first WSL
-    // Nobody can write to these, as another error then says.
+    // These are read-only, which is reported by a different error later.
     0x7371_7368, // squashfs
     0xe0f5_e1e2, // erofs
     0x9660,      // iso9660
 ];
 
-/// All that is behind FUSE has one number, and a name in the table of mounts: here disks, and layers in containers.
+/// The FUSE types for local disks and container layers. All FUSE file systems have the same magic number, so they are
+/// identified by their type in the mount table.
 #[cfg(any(target_os = "linux", target_os = "android"))]
-const LOCAL_KINDS_OF_FUSE: [&str; 2] = ["fuseblk", "fuse.fuse-overlayfs"];
+const LOCAL_FUSE_TYPES: [&str; 2] = ["fuseblk", "fuse.fuse-overlayfs"];
 
-/// Returns the kind of the file system with this device number, by the kernel's table of mounts.
+/// Looks up the file system type of `device` in the kernel's mount table.
 #[cfg(any(target_os = "linux", target_os = "android"))]
-fn mounted_kind<'a>(mounts: &'a str, device: &str) -> Option<&'a str> {
+fn mount_type<'a>(mounts: &'a str, device: &str) -> Option<&'a str> {
     mounts.lines().find_map(|mount| {
-        let (place, kind) = mount.split_once(" - ")?;
-        let is_it = place.split(' ').nth(2) == Some(device);
-        is_it.then(|| kind.split(' ').next()).flatten()
+        let (fields, kind) = mount.split_once(" - ")?;
+        let is_match = fields.split(' ').nth(2) == Some(device);
+        is_match.then(|| kind.split(' ').next()).flatten()
     })
 }
 
@@ -155,23 +156,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_system_that_is_not_known_to_be_local_is_refused_by_its_name() {
-        assert_eq!(foreign_file_system(Path::new("/dev/shm")).unwrap(), None);
-        let kind = foreign_file_system(Path::new("/proc")).unwrap().expect("it is no place for locks");
+    fn the_error_for_a_non_local_file_system_includes_its_type() {
+        assert_eq!(non_local_file_system(Path::new("/dev/shm")).unwrap(), None);
+        let kind =
+            non_local_file_system(Path::new("/proc")).unwrap().expect("procfs is not on the allowlist");
         assert_eq!(kind, "proc");
-        let error = refusal(Path::new("/mnt/shared"), &kind);
+        let error = non_local_error(Path::new("/mnt/shared"), &kind);
         assert_eq!(error.kind(), ErrorKind::UnsafeConfig);
         let text = error.to_string();
         assert!(text.starts_with("/mnt/shared: the file system is proc, "), "{text}");
     }
 
     #[test]
-    fn what_is_behind_fuse_is_told_by_its_mount() {
+    fn fuse_types_are_read_from_the_mount_table() {
         let mounts = "25 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw\n\
              90 25 0:51 / /mnt/far rw,nosuid - fuse.sshfs me@far:/home rw,user_id=0\n\
              91 25 0:52 / /mnt/usb rw,nosuid shared:7 - fuseblk /dev/sdb1 rw\n";
-        assert_eq!(mounted_kind(mounts, "0:51"), Some("fuse.sshfs"));
-        assert_eq!(mounted_kind(mounts, "0:52"), Some("fuseblk"));
-        assert_eq!(mounted_kind(mounts, "0:5"), None);
+        assert_eq!(mount_type(mounts, "0:51"), Some("fuse.sshfs"));
+        assert_eq!(mount_type(mounts, "0:52"), Some("fuseblk"));
+        assert_eq!(mount_type(mounts, "0:5"), None);
     }
 }

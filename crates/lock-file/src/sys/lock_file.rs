@@ -1,4 +1,4 @@
-//! A lock file: opens and locks the file, and notices when another file has taken its path.
+//! Opens and locks a lock file, and detects when it has been deleted or replaced.
 
 use std::{
     fs::{self, File, Metadata, OpenOptions, Permissions},
@@ -15,20 +15,20 @@ use rustix::{
 };
 
 use crate::{
-    error::failure,
-    protocol::record::{self, Foreign, Owner, State},
+    error::io_error,
+    protocol::record::{self, FormatError, Owner, State},
     sys::{
         delegation::Principal,
         directory,
-        temp_file::{Draft, flags},
+        temp_file::{TempFile, open_flags},
     },
 };
 
 /// An open lock file.
 ///
-/// The lock belongs to the open file, which has only this handle in the process. So the lock excludes tasks of the same
-/// process as well as other processes, and ends when the last descriptor is closed. A program that the holder starts
-/// does not get the lock: the descriptor is closed when the program begins.
+/// The lock belongs to the open file description, to which this is the process's only handle. It therefore excludes
+/// other tasks as well as other processes, and is released when the last descriptor is closed. A program that the
+/// holder spawns doesn't inherit the lock, because the descriptor is closed on exec.
 pub(crate) struct LockFile {
     file: File,
     path: PathBuf,
@@ -42,7 +42,7 @@ pub(crate) enum Mode {
     Shared,
 }
 
-/// The device and the number of a file, which distinguish the file from another at the same path.
+/// The device and inode numbers, which distinguish a file from its replacement at the same path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FileId(u64, u64);
 
@@ -54,26 +54,26 @@ impl FileId {
 
 impl LockFile {
     pub(crate) fn open(path: &Path) -> Result<Self> {
-        let opened = match existing(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => make(path)?,
-            opened => opened,
+        let result = match open_read_write(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => create(path)?,
+            result => result,
         };
-        Self::new(opened, path)
+        Self::new(result, path)
     }
 
     /// Like [`open`](Self::open), but returns `None` instead of creating the file.
     pub(crate) fn open_existing(path: &Path) -> Result<Option<Self>> {
-        match existing(path) {
+        match open_read_write(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            opened => Self::new(opened, path).map(Some),
+            result => Self::new(result, path).map(Some),
         }
     }
 
-    fn new(opened: io::Result<File>, path: &Path) -> Result<Self> {
-        let opened = opened.and_then(|file| Ok((file.metadata()?, file)));
-        let (metadata, file) = opened.map_err(|error| failure(error, path))?;
+    fn new(result: io::Result<File>, path: &Path) -> Result<Self> {
+        let result = result.and_then(|file| Ok((file.metadata()?, file)));
+        let (metadata, file) = result.map_err(|error| io_error(error, path))?;
         if !metadata.is_file() {
-            return Err(not_ours(path, Foreign::Other));
+            return Err(format_error(path, FormatError::NotALockFile));
         }
         Ok(Self { file, path: path.to_owned(), identity: FileId::of(&metadata), mode: metadata.mode() })
     }
@@ -91,7 +91,7 @@ impl LockFile {
     }
 
     /// Returns whether other clients still find this file at its path.
-    pub(crate) fn is_in_place(&self) -> io::Result<bool> {
+    pub(crate) fn is_at_path(&self) -> io::Result<bool> {
         match fs::symlink_metadata(&self.path) {
             Ok(metadata) => Ok(FileId::of(&metadata) == self.identity),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -108,32 +108,36 @@ impl LockFile {
         match flock(&self.file, operation) {
             Ok(()) => Ok(true),
             Err(Errno::WOULDBLOCK) => Ok(false),
-            Err(error) => Err(failure(error, &self.path)),
+            Err(error) => Err(io_error(error, &self.path)),
         }
     }
 
-    /// Stores the next token together with its `owner`, and returns the token. The caller must hold the lock, and must
-    /// be the only one to sign.
-    pub(crate) fn sign(&self, state: State, owner: &Owner, long_key: Option<&Key>) -> Result<FencingToken> {
+    /// Stores the next token together with its `owner`, and returns the token. The caller must hold the lock, and no
+    /// other client may write the record concurrently.
+    pub(crate) fn record_holder(
+        &self,
+        state: State,
+        owner: &Owner,
+        long_key: Option<&Key>,
+    ) -> Result<FencingToken> {
         let since: SystemTime = SystemTime::now();
         let token: FencingToken = self.next_token(state, since)?;
-        // Earlier versions left that right. Only the owner of the file can take it, at the owner's next lock.
-        let _ = shut_out_readers(&self.file, self.mode);
-        // No sync: after a power failure there are no holders, and the clock is ahead of the lost token.
-        let written = self.file.write_all_at(&record::write(token.get(), state, owner, since, long_key), 0);
-        written.map_err(|error| failure(error, &self.path))?;
+        // Earlier versions allowed read-only access. Only the file's owner can revoke it, so every acquire tries to.
+        let _ = deny_read_only_access(&self.file, self.mode);
+        // No sync is needed. After a power failure there are no holders, and the clock is ahead of the lost token.
+        let result = self.file.write_all_at(&record::write(token.get(), state, owner, since, long_key), 0);
+        result.map_err(|error| io_error(error, &self.path))?;
         Ok(token)
     }
 
     /// Returns a token that is larger than those of all earlier locks that conflict with a lock in `state`.
     pub(crate) fn next_token(&self, state: State, now: SystemTime) -> Result<FencingToken> {
-        let mut found: [u8; 512] = [0; 512];
-        let len: usize = self.file.read_at(&mut found, 0).map_err(|error| failure(error, &self.path))?;
-        let last: u64 = record::token(&found[..len]).map_err(|foreign| not_ours(&self.path, foreign))?;
-        let may_repeat: bool = state == State::Read && record::is_read(&found[..len]);
-        // The last token may be missing: the directory may have been emptied, as at boot, or a power failure may have
-        // lost what was written. The clock is still ahead of all earlier tokens, since they were counted from earlier
-        // times of the clock.
+        let mut buffer: [u8; 512] = [0; 512];
+        let len: usize = self.file.read_at(&mut buffer, 0).map_err(|error| io_error(error, &self.path))?;
+        let last: u64 = record::token(&buffer[..len]).map_err(|problem| format_error(&self.path, problem))?;
+        let may_repeat: bool = state == State::Read && record::is_read(&buffer[..len]);
+        // The last token is missing if the directory was emptied, as at boot, or if a power failure lost the write. The
+        // clock is still ahead of all earlier tokens, because they were derived from its earlier readings.
         let clock = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
         let token = clock.max(last + u64::from(!may_repeat));
         if i64::try_from(token).is_err() {
@@ -146,7 +150,7 @@ impl LockFile {
         Ok(FencingToken::new(token))
     }
 
-    /// Gives a handle of the lock to the process for which it was taken.
+    /// Sends a handle to the process on whose behalf the lock was acquired.
     pub(crate) fn share(&self, principal: &Principal) -> Result<()> {
         principal.share(&self.file).map_err(|error| {
             let message =
@@ -155,74 +159,74 @@ impl LockFile {
         })
     }
 
-    /// Writes down that nobody holds the lock any more. Only for the holder that signed.
-    pub(crate) fn sign_off(&self) {
+    /// Marks the record as free. Only the holder that wrote the record may call this.
+    pub(crate) fn record_release(&self) {
         // The record is for messages only, so a full disk is no reason to keep the lock.
-        let _ = self.file.write_all_at(record::FREE, record::STATE);
+        let _ = self.file.write_all_at(record::FREE, record::STATE_OFFSET);
     }
 
-    /// Unlocks the file, even if a forked child has the descriptor too. Waiters are told when the file is closed, so
-    /// the file must be closed after this call.
+    /// Unlocks the file, even if a forked child also has the descriptor. Close the file after this call, because that
+    /// is what notifies waiters.
     pub(crate) fn unlock(&self) {
-        let unlocked = flock(&self.file, FlockOperation::Unlock);
-        debug_assert!(unlocked.is_ok(), "an open file can be unlocked: {unlocked:?}");
+        let result = flock(&self.file, FlockOperation::Unlock);
+        debug_assert!(result.is_ok(), "an open file can be unlocked: {result:?}");
     }
 }
 
 /// Opens a file for listing its holders, if it exists. Closing a read-only file wakes no waiter.
 pub(crate) fn open_read_only(path: &Path) -> Result<Option<File>> {
-    match OpenOptions::new().read(true).custom_flags(flags()).open(path) {
+    match OpenOptions::new().read(true).custom_flags(open_flags()).open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        opened => opened.map(Some).map_err(|error| failure(error, path)),
+        result => result.map(Some).map_err(|error| io_error(error, path)),
     }
 }
 
-/// Opens a file that must exist. `O_CREAT` is left out: in a directory that everybody may write to, such as /run/lock,
-/// Linux may refuse to open the file of another user with that flag.
-fn existing(path: &Path) -> io::Result<File> {
-    OpenOptions::new().read(true).write(true).custom_flags(flags()).open(path)
+/// Opens an existing file. This omits `O_CREAT`, with which Linux may deny opening another user's file in a
+/// world-writable directory such as /run/lock.
+fn open_read_write(path: &Path) -> io::Result<File> {
+    OpenOptions::new().read(true).write(true).custom_flags(open_flags()).open(path)
 }
 
-/// Makes the file, or opens the file that another client has made meanwhile.
+/// Creates the file, or opens it if another client has created it in the meantime.
 ///
-/// The file gets its rights before it appears at `path`, since other users would be refused until then.
-fn make(path: &Path) -> Result<io::Result<File>> {
-    // If somebody deleted the file, the directory may be gone too.
+/// Its permissions are set before it appears at `path`, because other users would be denied access until then.
+fn create(path: &Path) -> Result<io::Result<File>> {
+    // If the file was deleted, its directory may be gone too.
     let directory = directory::prepare(path.parent().expect("a lock file is in a directory"))?;
-    Ok(Draft::make(&directory).and_then(|Draft { file, name }| {
-        let _ = shut_out_readers(&file, file.metadata()?.mode());
+    Ok(TempFile::create(&directory).and_then(|TempFile { file, name }| {
+        let _ = deny_read_only_access(&file, file.metadata()?.mode());
         match name.link(path) {
-            // Opened by its own name, which tools such as `lslocks` show. Somebody may have deleted the file already.
-            Ok(()) => existing(path).or(Ok(file)),
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => existing(path),
-            // A file system without links, as on a memory card, has no rights either.
+            // Reopen it under its final name, which tools such as `lslocks` show. It may already have been deleted.
+            Ok(()) => open_read_write(path).or(Ok(file)),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => open_read_write(path),
+            // A file system without hard links, as on a memory card, has no permissions either.
             Err(_) => OpenOptions::new()
                 .read(true)
                 .write(true)
                 .create(true)
                 .truncate(false)
-                .custom_flags(flags())
+                .custom_flags(open_flags())
                 .open(path),
         }
     }))
 }
 
-/// Takes the right to read from users without the right to write: whoever may open a file may lock it by `flock`.
-fn shut_out_readers(file: &File, mode: u32) -> io::Result<()> {
-    let rights = mode & 0o777;
-    let writers = rights & 0o222;
-    let closed = rights & (writers | writers << 1);
-    if closed == rights { Ok(()) } else { file.set_permissions(Permissions::from_mode(closed)) }
+/// Removes read permission from users without write permission, because any user who can open a file can `flock` it.
+fn deny_read_only_access(file: &File, mode: u32) -> io::Result<()> {
+    let permissions = mode & 0o777;
+    let writers = permissions & 0o222;
+    let restricted = permissions & (writers | writers << 1);
+    if restricted == permissions { Ok(()) } else { file.set_permissions(Permissions::from_mode(restricted)) }
 }
 
-fn not_ours(path: &Path, foreign: Foreign) -> Error {
-    let what = match foreign {
-        Foreign::Later => {
+fn format_error(path: &Path, problem: FormatError) -> Error {
+    let advice = match problem {
+        FormatError::NewerVersion => {
             "a newer version stores its locks here; upgrade this application, or use a different directory"
         }
-        Foreign::Other => {
+        FormatError::NotALockFile => {
             "this is not a lock file, so it was left unchanged; use a directory that contains only locks"
         }
     };
-    Error::new(ErrorKind::UnsafeConfig, format!("{}: {what}", path.display())).without_effect()
+    Error::new(ErrorKind::UnsafeConfig, format!("{}: {advice}", path.display())).without_effect()
 }

@@ -1,4 +1,4 @@
-//! Wrappers around the interfaces of the operating system.
+//! Wrappers around the operating system's files, locks and file notifications.
 
 pub(crate) mod delegation;
 pub(crate) mod directory;

@@ -1,9 +1,9 @@
-//! Notices that a lock file was closed, which tell waiters that the lock may be free.
+//! Notifies waiters when a lock file is closed, which means that the lock may be free.
 
 #[cfg(any(target_os = "linux", target_os = "android"))]
-pub(crate) use inotify::{Notices, Watch};
+pub(crate) use inotify::{Watch, Watcher};
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
-pub(crate) use none::{Notices, Watch};
+pub(crate) use unsupported::{Watch, Watcher};
 
 #[cfg(any(target_os = "linux", target_os = "android"))]
 mod inotify {
@@ -24,14 +24,14 @@ mod inotify {
     };
     use tokio::sync::Notify;
 
-    /// A queue of the kernel's notices for all files of a locker, and the thread that reads the queue.
+    /// An inotify instance for all files of a locker, and the thread that reads its events.
     ///
-    /// A user has few such queues, 128 by default, so the waiters of a locker share one. A thread reads the queue,
-    /// because a runtime accepts a foreign descriptor only through unsafe code. The thread sleeps until there is a
-    /// notice, or until this value is dropped.
-    pub(crate) struct Notices {
+    /// Each user is limited to 128 instances by default, so a locker's waiters share one. It needs a thread, because
+    /// registering the descriptor with a runtime requires unsafe code. The thread sleeps until an event arrives or this
+    /// value is dropped.
+    pub(crate) struct Watcher {
         queue: Arc<EventQueue>,
-        end: PipeWriter,
+        shutdown_writer: PipeWriter,
     }
 
     struct EventQueue {
@@ -39,46 +39,48 @@ mod inotify {
         watches: Mutex<HashMap<i32, Vec<Arc<Notify>>>>,
     }
 
-    /// A watched file. The watch ends when this value is dropped.
+    /// A watched file. Dropping this value removes the watch.
     pub(crate) struct Watch {
         queue: Arc<EventQueue>,
-        number: i32,
+        descriptor: i32,
         closed: Arc<Notify>,
     }
 
-    impl Notices {
+    impl Watcher {
         pub(crate) fn start() -> io::Result<Self> {
             let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
             let queue = Arc::new(EventQueue { inotify, watches: Mutex::default() });
-            let (ended, end) = io::pipe()?;
-            let read = Arc::clone(&queue);
-            thread::Builder::new().name("lock-notices".to_owned()).spawn(move || read.read_until(&ended))?;
-            Ok(Self { queue, end })
+            let (shutdown_reader, shutdown_writer) = io::pipe()?;
+            let thread_queue = Arc::clone(&queue);
+            thread::Builder::new()
+                .name("lock-notices".to_owned())
+                .spawn(move || thread_queue.read_until(&shutdown_reader))?;
+            Ok(Self { queue, shutdown_writer })
         }
 
         /// Watches the file at `path`. Once this method has returned, [`Watch::closed`] misses nothing.
         pub(crate) fn watch(&self, path: &Path) -> io::Result<Watch> {
-            // `CLOSE_WRITE`: a descriptor that may write was closed, such as that of a holder, even a killed holder.
+            // `CLOSE_WRITE`: a writable descriptor was closed, as when a holder releases the lock or is killed.
             // `ATTRIB`: the file was deleted.
             let events = WatchFlags::CLOSE_WRITE
                 | WatchFlags::ATTRIB
                 | WatchFlags::MOVE_SELF
                 | WatchFlags::DONT_FOLLOW;
-            // Locked before the watch is added, since a notice may come before the number is known.
+            // Lock the map first, because an event can arrive before `add_watch` has returned.
             let mut watches = self.queue.watches();
-            let number = inotify::add_watch(&self.queue.inotify, path, events)?;
+            let descriptor = inotify::add_watch(&self.queue.inotify, path, events)?;
             let closed = Arc::<Notify>::default();
-            // Readers and writers watch a file separately, but the kernel gives both the same number.
-            watches.entry(number).or_default().push(Arc::clone(&closed));
+            // Readers and writers watch a file separately, but the kernel gives both the same watch descriptor.
+            watches.entry(descriptor).or_default().push(Arc::clone(&closed));
             drop(watches);
-            Ok(Watch { queue: Arc::clone(&self.queue), number, closed })
+            Ok(Watch { queue: Arc::clone(&self.queue), descriptor, closed })
         }
     }
 
-    impl Drop for Notices {
+    impl Drop for Watcher {
         fn drop(&mut self) {
-            // The end is written, not only closed: a forked child may have the pipe too.
-            let _ = self.end.write_all(b"!");
+            // Closing the pipe is not enough, because a forked child may also have it open.
+            let _ = self.shutdown_writer.write_all(b"!");
         }
     }
 
@@ -87,39 +89,39 @@ mod inotify {
             self.watches.lock().unwrap_or_else(PoisonError::into_inner)
         }
 
-        fn read_until(&self, ended: &PipeReader) {
+        fn read_until(&self, shutdown_reader: &PipeReader) {
             let mut buffer = [MaybeUninit::uninit(); 4096];
             loop {
-                let mut awaited =
-                    [PollFd::new(&self.inotify, PollFlags::IN), PollFd::new(ended, PollFlags::IN)];
-                match poll(&mut awaited, None) {
-                    Ok(_) if awaited[1].revents().is_empty() => self.read(&mut buffer),
+                let mut fds =
+                    [PollFd::new(&self.inotify, PollFlags::IN), PollFd::new(shutdown_reader, PollFlags::IN)];
+                match poll(&mut fds, None) {
+                    Ok(_) if fds[1].revents().is_empty() => self.read(&mut buffer),
                     Err(Errno::INTR) => {}
-                    // Without notices, waiters still look once per second.
+                    // Without notifications, waiters still poll once per second.
                     Ok(_) | Err(_) => return,
                 }
             }
         }
 
         fn read(&self, buffer: &mut [MaybeUninit<u8>]) {
-            let mut notices = Reader::new(&self.inotify, buffer);
-            while let Ok(notice) = notices.next() {
-                if notice.events().contains(ReadFlags::QUEUE_OVERFLOW) {
-                    self.tell_all();
+            let mut events = Reader::new(&self.inotify, buffer);
+            while let Ok(event) = events.next() {
+                if event.events().contains(ReadFlags::QUEUE_OVERFLOW) {
+                    self.notify_all();
                 } else {
-                    self.tell(notice.wd());
+                    self.notify(event.wd());
                 }
             }
         }
 
-        fn tell(&self, number: i32) {
-            let closed = self.watches().get(&number).cloned();
+        fn notify(&self, descriptor: i32) {
+            let closed = self.watches().get(&descriptor).cloned();
             closed.iter().flatten().for_each(|closed| closed.notify_one());
         }
 
-        fn tell_all(&self) {
-            let all: Vec<_> = self.watches().values().flatten().cloned().collect();
-            all.iter().for_each(|closed| closed.notify_one());
+        fn notify_all(&self) {
+            let waiters: Vec<_> = self.watches().values().flatten().cloned().collect();
+            waiters.iter().for_each(|closed| closed.notify_one());
         }
     }
 
@@ -133,27 +135,27 @@ mod inotify {
     impl Drop for Watch {
         fn drop(&mut self) {
             let mut watches = self.queue.watches();
-            let Some(all) = watches.get_mut(&self.number) else { return };
-            all.retain(|closed| !Arc::ptr_eq(closed, &self.closed));
-            if all.is_empty() {
-                watches.remove(&self.number);
-                // Fails if the file is gone, and the watch with the file.
-                let _ = inotify::remove_watch(&self.queue.inotify, self.number);
+            let Some(waiters) = watches.get_mut(&self.descriptor) else { return };
+            waiters.retain(|closed| !Arc::ptr_eq(closed, &self.closed));
+            if waiters.is_empty() {
+                watches.remove(&self.descriptor);
+                // This fails if the file is gone, because the kernel has then removed the watch.
+                let _ = inotify::remove_watch(&self.queue.inotify, self.descriptor);
             }
         }
     }
 }
 
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
-mod none {
+mod unsupported {
     use std::{io, path::Path};
 
-    /// Never made: other systems do not tell when a holder ends.
-    pub(crate) enum Notices {}
+    /// This is never constructed, because other systems don't report when a holder closes its file.
+    pub(crate) enum Watcher {}
 
     pub(crate) enum Watch {}
 
-    impl Notices {
+    impl Watcher {
         pub(crate) fn start() -> io::Result<Self> {
             Err(io::ErrorKind::Unsupported.into())
         }

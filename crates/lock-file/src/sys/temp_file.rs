@@ -1,4 +1,4 @@
-//! A file that is being made: complete, and with the right mode, before other clients find the file.
+//! Temporary files, which get their contents and permissions before other clients can see them.
 
 use std::{
     fs::{self, File, OpenOptions, Permissions},
@@ -11,62 +11,68 @@ use std::{
 
 use rustix::fs::OFlags;
 
-pub(crate) struct Draft {
+pub(crate) struct TempFile {
     pub(crate) file: File,
-    pub(crate) name: DraftName,
+    pub(crate) name: TempPath,
 }
 
-pub(crate) struct DraftName(PathBuf);
+/// The path of a temporary file. Dropping it unlinks the path.
+pub(crate) struct TempPath(PathBuf);
 
-impl Draft {
-    /// Makes an empty file in `directory`.
+impl TempFile {
+    /// Creates an empty file in `directory`.
     ///
-    /// The file has the rights of the directory, whatever the umask: a user who may make files there may take locks.
-    pub(crate) fn make(directory: &Path) -> io::Result<Self> {
-        static MADE: AtomicU64 = AtomicU64::new(0);
+    /// It inherits the directory's permissions regardless of the umask, so that every user who can create files there
+    /// can also acquire locks.
+    pub(crate) fn create(directory: &Path) -> io::Result<Self> {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(0);
 
-        let rights = fs::metadata(directory)?.mode() & 0o666;
+        let permissions = fs::metadata(directory)?.mode() & 0o666;
         loop {
-            let number = MADE.fetch_add(1, Ordering::Relaxed);
+            let number = NEXT_ID.fetch_add(1, Ordering::Relaxed);
             let path = directory.join(format!("~{}.{number}", process::id()));
-            let made =
-                OpenOptions::new().read(true).write(true).create_new(true).custom_flags(flags()).open(&path);
-            match made {
-                // Left behind by a crash, or in use by a process of another container, where ids are the same.
+            let result = OpenOptions::new()
+                .read(true)
+                .write(true)
+                .create_new(true)
+                .custom_flags(open_flags())
+                .open(&path);
+            match result {
+                // A crash left this file behind, or a process with the same ID in another container is using it.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                made => {
-                    let draft = Self { file: made?, name: DraftName(path) };
-                    draft.file.set_permissions(Permissions::from_mode(rights))?;
-                    return Ok(draft);
+                result => {
+                    let temp = Self { file: result?, name: TempPath(path) };
+                    temp.file.set_permissions(Permissions::from_mode(permissions))?;
+                    return Ok(temp);
                 }
             }
         }
     }
 }
 
-impl DraftName {
-    /// Gives the file a further name, unless another file has that.
+impl TempPath {
+    /// Creates a hard link to the file at `path`. Fails if that path exists.
     pub(crate) fn link(&self, path: &Path) -> io::Result<()> {
         fs::hard_link(&self.0, path)
     }
 
-    /// Gives the file the name `path`, in place of the file that has the name.
+    /// Renames the file to `path`, replacing any existing file.
     pub(crate) fn replace(mut self, path: &Path) -> io::Result<()> {
         fs::rename(&self.0, path)?;
-        // The old name may be that of another draft by now, which the drop must leave alone.
+        // Another temporary file may have the old name by now, so `drop` must not delete it.
         self.0 = PathBuf::new();
         Ok(())
     }
 }
 
-impl Drop for DraftName {
+impl Drop for TempPath {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.0);
     }
 }
 
-/// Returns the flags for opening files. Links are not followed, since others may write in the directory. A pipe or
-/// device in place of the file does not block the caller.
-pub(crate) fn flags() -> i32 {
+/// Returns the flags for opening any file in the lock directory. Other users may be able to write there, so these don't
+/// follow symbolic links, and don't block on a pipe or a device.
+pub(crate) fn open_flags() -> i32 {
     (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits() as i32
 }

@@ -52,19 +52,20 @@ async fn earlier_versions_and_other_programs_are_shown() {
     let path: PathBuf = locks.path(KEY).unwrap();
     let writer: Flocked = flocked(path.clone(), FlockOperation::NonBlockingLockExclusive).unwrap();
     write_old_record(&path, process::id());
-    let Identity { name, reason, pid, .. } = seen(&locks, KEY).await.identity.unwrap();
+    let Identity { name, reason, pid, .. } = wait_for_holder(&locks, KEY).await.identity.unwrap();
     assert_eq!((&*name, reason.as_deref(), pid), ("old", Some("ask ann"), process::id()));
     write_old_record(&path, u32::MAX);
-    assert_eq!(seen(&locks, KEY).await.identity, None, "the record is not that of the holder");
+    assert_eq!(wait_for_holder(&locks, KEY).await.identity, None, "the record is not that of the holder");
     drop(writer);
     let _reader: Flocked = flocked(path, FlockOperation::NonBlockingLockShared).unwrap();
-    assert!(seen(&locks, KEY).await.readers.is_some());
+    assert!(wait_for_holder(&locks, KEY).await.readers.is_some());
 }
 
 /// Waits for a holder that only `/proc/locks` shows, which can skip entries while other locks change.
-async fn seen(locks: &FileLocker, key: &str) -> LockHolder {
-    let bound: Duration = test_cluster::scaled(Duration::from_secs(20));
-    lock_conformance::eventually("a holder", bound, || async { holder(locks, key).await.ok_or("free") }).await
+async fn wait_for_holder(locks: &FileLocker, key: &str) -> LockHolder {
+    let timeout: Duration = test_cluster::scaled(Duration::from_secs(20));
+    lock_conformance::eventually("a holder", timeout, || async { holder(locks, key).await.ok_or("free") })
+        .await
 }
 
 #[tokio::test]
@@ -89,12 +90,12 @@ async fn a_long_key_that_was_not_stored_is_found_by_its_file_name() {
     let path: PathBuf = locks.path(&key).unwrap();
     let stem: &str = path.file_stem().unwrap().to_str().unwrap();
     let old: Flocked = flocked(path.clone(), operation).unwrap();
-    assert_eq!(seen(&locks, stem).await.key.as_str(), stem);
+    assert_eq!(wait_for_holder(&locks, stem).await.key.as_str(), stem);
     drop(old);
     drop(locks.lock(&key).await.unwrap());
     let _old: Flocked = flocked(path.clone(), operation).unwrap();
     write_old_record(&path, process::id());
-    assert_eq!(seen(&locks, stem).await.key.as_str(), key, "an earlier holder has stored the key");
+    assert_eq!(wait_for_holder(&locks, stem).await.key.as_str(), key, "an earlier holder has stored the key");
 }
 
 #[tokio::test]
@@ -104,8 +105,8 @@ async fn every_reader_is_counted() {
         (0..40).map(|_| locks.try_lock_shared_now(KEY).unwrap().unwrap()).collect();
     assert_eq!(holder(&locks, KEY).await.unwrap().readers, Some(40));
     readers.truncate(3);
-    let seen: LockHolder = holder(&locks, KEY).await.unwrap();
-    assert_eq!((seen.readers, seen.fencing_token), (Some(3), readers[0].fencing_token()));
+    let oldest: LockHolder = holder(&locks, KEY).await.unwrap();
+    assert_eq!((oldest.readers, oldest.fencing_token), (Some(3), readers[0].fencing_token()));
 }
 
 #[tokio::test]
@@ -120,8 +121,8 @@ async fn inspecting_changes_nothing() {
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
 
     thread::scope(|scope| {
-        let inspecting = scope.spawn(|| (0..20).for_each(|_| drop(inspector.holder(KEY).unwrap())));
-        for _ in (0..2000).take_while(|_| !inspecting.is_finished()) {
+        let inspection = scope.spawn(|| (0..20).for_each(|_| drop(inspector.holder(KEY).unwrap())));
+        for _ in (0..2000).take_while(|_| !inspection.is_finished()) {
             assert!(locks.try_lock_now(KEY).unwrap().is_some(), "inspecting must not make the key busy");
         }
     });

@@ -1,4 +1,4 @@
-//! What the lock promises beside the suite: to processes that are killed or outlived, and about its directory.
+//! The guarantees that the conformance suite doesn't cover, such as those about killed processes and lock files.
 
 use std::{fs, time::Duration};
 
@@ -15,7 +15,7 @@ mod shared;
 
 const KEY: &str = "orders/42";
 
-/// A directory, and a locker for it.
+/// Creates a temporary directory and a locker that uses it.
 fn locks() -> (TempDir, FileLocker) {
     let directory = tempdir().unwrap();
     let locks = FileLocker::open(directory.path()).unwrap();

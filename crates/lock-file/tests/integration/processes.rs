@@ -1,4 +1,4 @@
-//! Locks among real processes: this test, run again, whose processes are killed and outlived.
+//! Locks across real processes. The test binary spawns copies of itself, and kills them.
 
 use std::{
     env,
@@ -14,34 +14,36 @@ use test_cluster::timing::TIMED_OUT;
 
 use super::*;
 
-/// The variable that makes this program another process, with what it does, and the directory of the locks.
+/// The environment variable that passes a role and a lock directory to a subprocess.
 const ROLE: &str = "LOCK_FILE_TEST_ROLE";
 
-/// Half of the hand-overs must take less, so that they come by a notice: without, waiters look once per second.
-const TYPICAL: Duration = Duration::from_millis(300);
+/// A median below this shows that waiters are notified. Otherwise, they would only poll once per second.
+const MAX_MEDIAN_HANDOFF: Duration = Duration::from_millis(300);
 
-/// What the other processes do. Each line that they print answers the test; each lives until its input ends.
+/// The entry point of a subprocess. It reports to the test on stderr, and runs until its stdin is closed.
 #[test]
-fn another_process_obeys() {
+fn subprocess_main() {
     let Ok(role) = env::var(ROLE) else { return };
     let (role, directory) = role.split_once(' ').expect("two words");
     if role == "open" {
         return eprintln!("{:?}", FileLocker::open(directory).map_err(|error| error.to_string()).err());
     }
     let locks = FileLocker::open(directory).expect("a local directory");
-    let (mut started, mut held) = (None, Vec::new());
+    let (mut grandchild, mut held) = (None, Vec::new());
     match role {
         "hold" | "hold-and-start" => {
-            held.push(locks.try_lock_now(KEY).expect("a try").expect("the key is free"));
+            held.push(locks.try_lock_now(KEY).expect("the attempt succeeds").expect("the key is free"));
             if role == "hold-and-start" {
-                // It inherits the input too, and so lives as long as the test wants.
-                let child = started.insert(process(directory, "idle").spawn().expect("another process"));
+                // The child inherits stdin, so it runs until the test closes that.
+                let child = grandchild.insert(process(directory, "idle").spawn().expect("another process"));
                 eprintln!("{}", child.id());
             }
             eprintln!("{}", held[0].fencing_token());
         }
         "read" => {
-            held.push(locks.try_lock_shared_now(KEY).expect("a try").expect("there is no writer"));
+            held.push(
+                locks.try_lock_shared_now(KEY).expect("the attempt succeeds").expect("there is no writer"),
+            );
             eprintln!("{}", held[0].fencing_token());
         }
         "few-files" => {
@@ -60,21 +62,21 @@ fn another_process_obeys() {
         _ => {}
     }
     let _ = io::stdin().read_to_end(&mut Vec::new());
-    if let Some(mut started) = started {
-        let _ = started.wait();
+    if let Some(mut grandchild) = grandchild {
+        let _ = grandchild.wait();
     }
 }
 
 fn process(directory: impl AsRef<Path>, role: &str) -> Command {
-    let mut command = test_subprocess("processes::another_process_obeys");
+    let mut command = test_subprocess("processes::subprocess_main");
     command.env(ROLE, format!("{role} {}", directory.as_ref().display())).stdout(Stdio::null());
     command
 }
 
-/// Another process. Dropped, it is killed.
-struct Other(Child, BufReader<ChildStderr>);
+/// A subprocess that is killed when this value is dropped.
+struct Subprocess(Child, BufReader<ChildStderr>);
 
-impl Other {
+impl Subprocess {
     fn start(directory: &TempDir, role: &str) -> Self {
         let mut command = process(directory, role);
         let mut child =
@@ -85,8 +87,8 @@ impl Other {
 
     fn line(&mut self) -> String {
         let mut line = String::new();
-        self.1.read_line(&mut line).expect("a process answers");
-        assert!(line.ends_with('\n'), "a process answers before it ends");
+        self.1.read_line(&mut line).expect("the subprocess responds");
+        assert!(line.ends_with('\n'), "the subprocess responds before it exits");
         line.trim_end().to_owned()
     }
 
@@ -95,7 +97,7 @@ impl Other {
     }
 }
 
-impl Drop for Other {
+impl Drop for Subprocess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -103,37 +105,40 @@ impl Drop for Other {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_killed_holder_is_succeeded_at_once() {
+async fn a_waiter_acquires_promptly_after_the_holder_is_killed() {
     let (directory, locks) = locks();
     let mut times = Vec::new();
     for round in 0..20 {
-        let mut holder = Other::start(&directory, "hold");
+        let mut holder = Subprocess::start(&directory, "hold");
         let (token, waiter) = (holder.number(), wait(&locks, KEY));
-        // why: the waiter's task is to sleep by then, in most rounds, and after as long as it may
+        // why: in most rounds, the waiter should be asleep by then, with a poll interval that has grown
         tokio::time::sleep(Duration::from_millis(5 * (round % 8))).await;
-        let killed = Instant::now();
+        let killed_at = Instant::now();
         holder.0.kill().unwrap();
         let guard = served(waiter).await;
-        times.push(killed.elapsed());
-        assert!(guard.fencing_token().get() > token, "tokens must grow: {token}, then {guard:?}");
+        times.push(killed_at.elapsed());
+        assert!(guard.fencing_token().get() > token, "tokens must increase: {token}, then {guard:?}");
         guard.release().await.unwrap();
     }
     times.sort();
-    assert!(times[times.len() / 2] < TYPICAL, "{TIMED_OUT} waiters must be woken; they waited {times:?}");
+    assert!(
+        times[times.len() / 2] < MAX_MEDIAN_HANDOFF,
+        "{TIMED_OUT} waiters must be woken; they waited {times:?}"
+    );
 }
 
 #[test]
-fn tokens_grow_past_a_deleted_directory() {
+fn tokens_increase_after_the_directory_is_deleted() {
     let (directory, locks) = locks();
     let mut last = 0;
     for round in 0..6 {
         let token = if round % 2 == 0 {
-            // Dropped, it is killed, and its lock is gone when that was waited for.
-            Other::start(&directory, "hold").number()
+            // Dropping the subprocess kills it and waits for it to exit, which releases its lock.
+            Subprocess::start(&directory, "hold").number()
         } else {
             locks.try_lock_now(KEY).unwrap().expect("the key is free").fencing_token().get()
         };
-        assert!(token > last, "tokens must grow: {last}, then {token}");
+        assert!(token > last, "tokens must increase: {last}, then {token}");
         last = token;
         if round > 2 {
             fs::remove_dir_all(directory.path()).unwrap();
@@ -142,19 +147,19 @@ fn tokens_grow_past_a_deleted_directory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_holder_started_keeps_no_lock() {
+async fn child_processes_do_not_inherit_the_lock() {
     let (directory, locks) = locks();
-    let mut holder = Other::start(&directory, "hold-and-start");
-    let (started, token) = (holder.number(), holder.number());
-    assert!(locks.try_lock_now(KEY).unwrap().is_none(), "the holder lives");
+    let mut holder = Subprocess::start(&directory, "hold-and-start");
+    let (grandchild, token) = (holder.number(), holder.number());
+    assert!(locks.try_lock_now(KEY).unwrap().is_none(), "the holder is still running");
     assert_eq!(locks.holder(KEY).unwrap().expect("it is held").pid, holder.0.id());
-    // The input stays open, so that what it started lives on.
+    // Keep stdin open, so that the holder's child keeps running.
     let input = holder.0.stdin.take();
     holder.0.kill().unwrap();
     let guard = served(wait(&locks, KEY)).await;
     assert!(guard.fencing_token().get() > token);
-    let pid = Pid::from_raw(started.try_into().unwrap()).unwrap();
-    test_kill_process(pid).expect("what the holder started is still there");
+    let pid = Pid::from_raw(grandchild.try_into().unwrap()).unwrap();
+    test_kill_process(pid).expect("the holder's child is still running");
     drop(input);
 }
 
@@ -162,9 +167,9 @@ async fn what_a_holder_started_keeps_no_lock() {
 #[tokio::test]
 async fn only_living_readers_are_shown() {
     let (directory, locks) = locks();
-    let mut readers: Vec<(u64, Other)> = Vec::new();
+    let mut readers: Vec<(u64, Subprocess)> = Vec::new();
     for _ in 0..2 {
-        let mut reader: Other = Other::start(&directory, "read");
+        let mut reader: Subprocess = Subprocess::start(&directory, "read");
         readers.push((reader.number(), reader));
     }
     while let Some((token, oldest)) = readers.first() {
@@ -177,21 +182,21 @@ async fn only_living_readers_are_shown() {
 }
 
 #[test]
-fn too_many_open_files_are_named() {
-    let answer = Other::start(&tempdir().unwrap(), "few-files").line();
+fn the_open_file_limit_is_reported() {
+    let response = Subprocess::start(&tempdir().unwrap(), "few-files").line();
     let expected = format!("{:?}: ", ErrorKind::Unavailable);
-    assert!(answer.starts_with(&expected) && answer.contains("ulimit -n"), "{answer}");
-    assert!(answer.ends_with("then true"), "a released lock gives its file back: {answer}");
+    assert!(response.starts_with(&expected) && response.contains("ulimit -n"), "{response}");
+    assert!(response.ends_with("then true"), "a release closes its file: {response}");
 }
 
-/// No test can count on a network file system. The table of processes is not known to be a place for locks either.
+/// Tests cannot rely on a network file system, so this uses /proc, which is not on the allowlist either.
 #[cfg(target_os = "linux")]
 #[test]
-fn somebody_vouches_for_shared_file_systems() {
-    for (local, is_taken) in [("", false), ("/mnt:/pro", false), ("/mnt:/proc", true)] {
-        let opened = process("/proc/self", "open").env("LOCK_FILE_LOCAL", local).output().unwrap();
-        let said = String::from_utf8_lossy(&opened.stderr);
-        assert_eq!(said.contains("the file system is proc"), !is_taken, "{local:?}: {said}");
-        assert_eq!(said.trim() == "None", is_taken, "{local:?}: {said}");
+fn a_directory_can_be_declared_local() {
+    for (local, is_accepted) in [("", false), ("/mnt:/pro", false), ("/mnt:/proc", true)] {
+        let output = process("/proc/self", "open").env("LOCK_FILE_LOCAL", local).output().unwrap();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(stderr.contains("the file system is proc"), !is_accepted, "{local:?}: {stderr}");
+        assert_eq!(stderr.trim() == "None", is_accepted, "{local:?}: {stderr}");
     }
 }

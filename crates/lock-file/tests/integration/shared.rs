@@ -76,8 +76,8 @@ async fn only_a_running_writer_stops_readers() {
     assert!(read(&locks).is_some(), "the writer has not touched the gate for a minute");
 
     let writer = wait(&locks, KEY);
-    let is_refused = || async { read(&locks).map_or(Ok(()), |_| Err("a reader got the lock")) };
-    eventually("a closed gate", scaled(Duration::from_secs(20)), is_refused).await;
+    let is_busy = || async { read(&locks).map_or(Ok(()), |_| Err("a reader got the lock")) };
+    eventually("a closed gate", scaled(Duration::from_secs(20)), is_busy).await;
     drop(first);
     served(writer).await.release().await.unwrap();
 }
@@ -88,7 +88,7 @@ fn a_key_of_one_dot_can_be_shared() {
     assert!(locks.try_lock_shared_now(".").unwrap().is_some());
 }
 
-/// That callers scan in this order is what makes N of them fit into N permits.
+/// Callers must scan in this order, so that N callers always fit into N permits.
 #[tokio::test]
 async fn the_first_free_permit_is_acquired() {
     let (_directory, locks) = locks();

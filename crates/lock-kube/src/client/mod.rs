@@ -25,11 +25,11 @@ use tokio::{
 use crate::{
     client::{
         pool::{Connection, Pool},
-        startup_grace::Grace,
+        startup_grace::StartupGrace,
     },
-    config::{bearer_token::Token, cluster::Config, endpoint::Endpoint, tls::Tls},
+    config::{bearer_token::BearerToken, cluster::Config, endpoint::Endpoint, tls::Tls},
     error,
-    protocol::response::Reply,
+    protocol::response::ApiResponse,
 };
 
 /// The maximum number of concurrent requests, each of which needs a connection. Watches don't count.
@@ -47,11 +47,11 @@ pub(crate) struct Client {
     namespace: String,
     /// The server and namespace, as errors show them.
     server: String,
-    token: Option<Token>,
+    token: Option<BearerToken>,
     pool: Pool,
     requests: Semaphore,
     watches: Arc<Semaphore>,
-    pub(crate) grace: Grace,
+    pub(crate) grace: StartupGrace,
     request_timeout: Duration,
     runtime: Handle,
 }
@@ -65,7 +65,7 @@ impl Client {
             pool: Pool::new(endpoint.clone(), tls, runtime.clone()),
             requests: Semaphore::new(MAX_REQUESTS),
             watches: Arc::new(Semaphore::new(MAX_WATCHES)),
-            grace: Grace::default(),
+            grace: StartupGrace::default(),
             endpoint,
             namespace,
             token,
@@ -91,10 +91,10 @@ impl Client {
         format!("/apis/coordination.k8s.io/v1/namespaces/{}/leases{suffix}", self.namespace)
     }
 
-    /// Returns the error for an unsuccessful `reply` to a request that needs the permission `verb`.
-    pub(crate) fn rejected(&self, verb: &str, reply: &Reply) -> Error {
-        let mut error: Error = error::rejected(verb, &self.namespace, reply);
-        if error.kind() == ErrorKind::Auth && self.grace.note_denied(verb, BootInstant::now()) {
+    /// Returns the error for an unsuccessful `response` to a request that needs the permission `verb`.
+    pub(crate) fn rejected(&self, verb: &str, response: &ApiResponse) -> Error {
+        let mut error: Error = error::rejected(verb, &self.namespace, response);
+        if error.kind() == ErrorKind::Auth && self.grace.record_denied(verb, BootInstant::now()) {
             let message: &str = "the API server has denied a request that it allowed earlier; try again in case it \
                                  is starting, and otherwise check the credentials and permissions";
             error = Error::new(ErrorKind::Unavailable, message).with_source(error).without_effect();
@@ -111,7 +111,7 @@ impl Client {
     }
 
     /// Sends a request and reads the response. A write is never sent twice. The caller must apply a timeout.
-    pub(crate) async fn call(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Reply> {
+    pub(crate) async fn call(&self, method: Method, path: &str, body: Option<&Value>) -> Result<ApiResponse> {
         let _permit = self.requests.acquire().await.expect("the semaphore is never closed");
         let _watchdog: Watchdog<'_> = Watchdog { client: self, started: BootInstant::now() };
         let is_read: bool = method == Method::GET;
@@ -126,31 +126,40 @@ impl Client {
             }
             self.exchange(self.pool.open().await?, request).await
         };
-        let result: Result<Reply> = exchange.await;
+        let result: Result<ApiResponse> = exchange.await;
         result.map_err(|error| if is_read { error.without_effect() } else { error }.with_server(&self.server))
     }
 
     /// Like [`call`](Self::call), but applies the request timeout.
-    pub(crate) async fn bounded(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Reply> {
+    pub(crate) async fn call_with_timeout(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<ApiResponse> {
         let result = time::timeout(self.request_timeout, self.call(method, path, body)).await;
         result.unwrap_or_else(|_| Err(Error::no_response(self.request_timeout).with_server(&self.server)))
     }
 
-    /// Sends a GET request on a connection of its own, and returns as soon as the response begins.
+    /// Sends a GET request on a dedicated connection, and returns as soon as the response headers arrive.
     pub(crate) async fn stream(&self, path: &str) -> Result<Response<Incoming>> {
         let request: Request<Full<Bytes>> = self.request(Method::GET, path, None)?;
         self.pool.open().await?.send_request(request).await.map_err(error::disconnected)
     }
 
-    async fn exchange(&self, mut connection: Connection, request: Request<Full<Bytes>>) -> Result<Reply> {
+    async fn exchange(
+        &self,
+        mut connection: Connection,
+        request: Request<Full<Bytes>>,
+    ) -> Result<ApiResponse> {
         let response: Response<Incoming> = connection.try_send_request(request).await.map_err(|error| {
             let is_unsent: bool = error.message().is_some();
             let error: Error = error::disconnected(error.into_error());
             if is_unsent { error.without_effect() } else { error }
         })?;
-        let reply: Reply = read_reply(response).await?;
+        let response: ApiResponse = read_response(response).await?;
         self.pool.put_back(connection);
-        Ok(reply)
+        Ok(response)
     }
 
     fn request(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Request<Full<Bytes>>> {
@@ -175,11 +184,11 @@ impl Client {
 }
 
 /// Reads the rest of `response`.
-pub(crate) async fn read_reply(response: Response<Incoming>) -> Result<Reply> {
+pub(crate) async fn read_response(response: Response<Incoming>) -> Result<ApiResponse> {
     let status: StatusCode = response.status();
     let body: Bytes =
         Limited::new(response.into_body(), MAX_BODY).collect().await.map_err(error::disconnected)?.to_bytes();
-    Ok(Reply { status, body: serde_json::from_slice(&body).unwrap_or_default() })
+    Ok(ApiResponse { status, body: serde_json::from_slice(&body).unwrap_or_default() })
 }
 
 /// Closes the idle connections after a request that took suspiciously long, including one that was dropped.

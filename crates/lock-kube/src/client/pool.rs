@@ -81,15 +81,15 @@ impl Pool {
         let (endpoint, tls): (Endpoint, Option<Tls>) = (self.endpoint.clone(), self.tls.clone());
         let (mut sender, receiver) = oneshot::channel::<io::Result<Connection>>();
         self.runtime.spawn(async move {
-            let connecting = async {
+            let handshake = async {
                 let stream: Box<dyn Stream> = connect(&endpoint, tls.as_ref()).await?;
                 http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)
             };
-            let connected = tokio::select! {
-                connected = connecting => connected,
+            let result = tokio::select! {
+                result = handshake => result,
                 () = sender.closed() => return,
             };
-            match connected {
+            match result {
                 Ok((connection, driver)) => {
                     _ = sender.send(Ok(connection));
                     // An error is reported to the request that it affects.

@@ -13,15 +13,15 @@ const GRACE: Duration = Duration::from_secs(60);
 
 /// The verbs that the server has allowed, each with the time of the first denial since then.
 #[derive(Default)]
-pub(crate) struct Grace(Mutex<HashMap<&'static str, Option<BootInstant>>>);
+pub(crate) struct StartupGrace(Mutex<HashMap<&'static str, Option<BootInstant>>>);
 
-impl Grace {
-    pub(crate) fn note_allowed(&self, verb: &'static str) {
+impl StartupGrace {
+    pub(crate) fn record_allowed(&self, verb: &'static str) {
         self.0.lock().insert(verb, None);
     }
 
     /// Records that `verb` was denied, and returns whether that may be temporary.
-    pub(crate) fn note_denied(&self, verb: &str, now: BootInstant) -> bool {
+    pub(crate) fn record_denied(&self, verb: &str, now: BootInstant) -> bool {
         self.0.lock().get_mut(verb).is_some_and(|first| now.since(*first.get_or_insert(now)) < GRACE)
     }
 }
@@ -32,13 +32,13 @@ mod tests {
 
     #[test]
     fn only_new_denials_of_an_allowed_verb_are_temporary() {
-        let (grace, start): (Grace, BootInstant) = (Grace::default(), BootInstant::now());
+        let (grace, start): (StartupGrace, BootInstant) = (StartupGrace::default(), BootInstant::now());
         for now in [start, start.after(10 * GRACE)] {
-            grace.note_allowed("get");
-            assert!(!grace.note_denied("update", now));
-            assert!(grace.note_denied("get", now));
-            assert!(grace.note_denied("get", now.after(GRACE / 2)));
-            assert!(!grace.note_denied("get", now.after(GRACE)));
+            grace.record_allowed("get");
+            assert!(!grace.record_denied("update", now));
+            assert!(grace.record_denied("get", now));
+            assert!(grace.record_denied("get", now.after(GRACE / 2)));
+            assert!(!grace.record_denied("get", now.after(GRACE)));
         }
     }
 }

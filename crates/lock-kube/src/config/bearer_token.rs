@@ -9,12 +9,12 @@ use parking_lot::Mutex;
 use crate::config::files::{misconfigured, read};
 
 /// The source of the `Authorization` header.
-pub(crate) struct Token {
+pub(crate) struct BearerToken {
     file: Option<PathBuf>,
     last: Mutex<HeaderValue>,
 }
 
-impl Token {
+impl BearerToken {
     pub(crate) fn fixed(token: &str) -> Result<Self> {
         let header: HeaderValue = bearer(token.as_bytes())
             .ok_or_else(|| misconfigured("the token in the kubeconfig is invalid"))?;

@@ -9,7 +9,7 @@ use lock_core::Result;
 
 use crate::config::{
     Server,
-    bearer_token::Token,
+    bearer_token::BearerToken,
     endpoint::Endpoint,
     files::{misconfigured, read},
     tls::TlsSettings,
@@ -20,11 +20,11 @@ pub(crate) struct Config {
     pub(crate) endpoint: Endpoint,
     pub(crate) namespace: String,
     pub(crate) tls: TlsSettings,
-    pub(crate) token: Option<Token>,
+    pub(crate) token: Option<BearerToken>,
 }
 
 impl Config {
-    pub(crate) fn of_server(server: &Server, namespace: String) -> Result<Self> {
+    pub(crate) fn from_server(server: &Server, namespace: String) -> Result<Self> {
         let contents =
             |what: &str, file: &Option<PathBuf>| file.as_ref().map(|file| read(what, file)).transpose();
         let tls: TlsSettings = TlsSettings {
@@ -33,11 +33,11 @@ impl Config {
             key: contents("client key", &server.key)?,
             server_name: None,
         };
-        let token: Option<Token> = server.token_file.clone().map(Token::from_file).transpose()?;
+        let token: Option<BearerToken> = server.token_file.clone().map(BearerToken::from_file).transpose()?;
         Ok(Self { endpoint: server.endpoint.clone(), namespace, tls, token })
     }
 
-    pub(crate) fn of_pod(host: &str, port: &str, directory: &Path) -> Result<Self> {
+    pub(crate) fn from_pod(host: &str, port: &str, directory: &Path) -> Result<Self> {
         let url: String = if host.contains(':') {
             format!("https://[{host}]:{port}")
         } else {
@@ -55,7 +55,7 @@ impl Config {
             misconfigured(message).with_source(error)
         })?;
         let (ca, token_file) = (Some(directory.join("ca.crt")), Some(directory.join("token")));
-        Self::of_server(
+        Self::from_server(
             &Server { endpoint, ca, token_file, cert: None, key: None },
             namespace.trim().to_owned(),
         )
@@ -72,18 +72,18 @@ mod tests {
     #[test]
     fn a_pod_uses_its_service_account() {
         let directory: TempDir = TempDir::new().unwrap();
-        let error: Error = Config::of_pod("::1", "443", directory.path()).err().unwrap();
+        let error: Error = Config::from_pod("::1", "443", directory.path()).err().unwrap();
         assert!(error.to_string().contains("automountServiceAccountToken"), "{error}");
 
         for (name, contents) in [("namespace", "jobs"), ("ca.crt", "the CA"), ("token", "first\n")] {
             fs::write(directory.path().join(name), contents).unwrap();
         }
-        let config: Config = Config::of_pod("::1", "443", directory.path()).unwrap();
+        let config: Config = Config::from_pod("::1", "443", directory.path()).unwrap();
         assert_eq!(config.endpoint.to_string(), "https://[::1]:443");
         assert_eq!((config.endpoint.host.as_str(), config.namespace.as_str()), ("::1", "jobs"));
         assert_eq!(config.tls.ca.unwrap(), b"the CA");
 
-        let token: Token = config.token.unwrap();
+        let token: BearerToken = config.token.unwrap();
         fs::write(directory.path().join("token"), "").unwrap();
         assert_eq!(token.header(), "Bearer first", "the file is being replaced");
     }

@@ -15,7 +15,8 @@ use serde_json::Value;
 
 use crate::{
     config::{
-        bearer_token::Token, cluster::Config, endpoint::Endpoint, files::misconfigured, tls::TlsSettings,
+        bearer_token::BearerToken, cluster::Config, endpoint::Endpoint, files::misconfigured,
+        tls::TlsSettings,
     },
     error::one_line,
 };
@@ -94,15 +95,15 @@ fn parse(view: &Value, namespace: Option<&str>) -> Result<Config> {
         key: data(user, "client-key-data")?,
         server_name: text(cluster, "tls-server-name").map(str::to_owned),
     };
-    let token: Option<Token> = match (text(user, "tokenFile"), text(user, "token")) {
+    let token: Option<BearerToken> = match (text(user, "tokenFile"), text(user, "token")) {
         // Like kubectl, never send a token without encryption.
         _ if !endpoint.is_tls => None,
         // kubectl resolves it against the directory of its kubeconfig, which the output doesn't reveal.
         (Some(file), _) if Path::new(file).is_relative() => {
             return Err(misconfigured("`tokenFile` in the kubeconfig is a relative path; make it absolute"));
         }
-        (Some(file), _) => Some(Token::from_file(file.into())?),
-        (None, token) => token.map(Token::fixed).transpose()?,
+        (Some(file), _) => Some(BearerToken::from_file(file.into())?),
+        (None, token) => token.map(BearerToken::fixed).transpose()?,
     };
     Ok(Config { endpoint, namespace, tls, token })
 }

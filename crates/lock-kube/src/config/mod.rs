@@ -19,7 +19,7 @@ use crate::config::endpoint::Endpoint;
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'#').add(b'%').add(b'&').add(b'\'').add(b',');
 
 /// The beginnings of the tokens of service accounts, OpenShift, EKS and GKE, of PEM, and of PEM in base64.
-const SECRET_STARTS: [&str; 6] = ["eyJ", "sha256~", "k8s-aws-v1.", "ya29.", "-----", "LS0tLS"];
+const SECRET_PREFIXES: [&str; 6] = ["eyJ", "sha256~", "k8s-aws-v1.", "ya29.", "-----", "LS0tLS"];
 
 /// The Kubernetes cluster and namespace that store the locks.
 ///
@@ -138,7 +138,7 @@ fn with_server(location: &str, query: &str) -> Result<Target> {
             "token" => return Err(invalid("it cannot contain a token, so pass `token-file` instead")),
             _ => return Err(invalid("the only parameters are `ca`, `token-file`, `cert` and `key`")),
         };
-        if value.is_empty() || SECRET_STARTS.iter().any(|start| value.starts_with(start)) {
+        if value.is_empty() || SECRET_PREFIXES.iter().any(|start| value.starts_with(start)) {
             return Err(invalid(&format!("`{name}` must be the path of a file")));
         }
         let path: String = percent_decode_str(value).decode_utf8_lossy().into_owned();

@@ -13,7 +13,7 @@ const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 pub(crate) fn resolve(target: &Target) -> Result<Config> {
     let variable = |name: &str| env::var(name).ok().filter(|value| !value.is_empty());
     let config: Config = match (&target.server, variable("KUBERNETES_SERVICE_HOST")) {
-        (Some(server), _) => Config::of_server(server, String::new())?,
+        (Some(server), _) => Config::from_server(server, String::new())?,
         (None, Some(host)) if variable("KUBECONFIG").is_none() => {
             if variable("HOME").is_some_and(|home| Path::new(&home).join(".kube/config").exists()) {
                 tracing::warn!(
@@ -22,7 +22,7 @@ pub(crate) fn resolve(target: &Target) -> Result<Config> {
                 );
             }
             let port: String = variable("KUBERNETES_SERVICE_PORT").unwrap_or_else(|| "443".to_owned());
-            Config::of_pod(&host, &port, Path::new(SERVICE_ACCOUNT))?
+            Config::from_pod(&host, &port, Path::new(SERVICE_ACCOUNT))?
         }
         (None, _) => kubeconfig::current(target.namespace.as_deref())?,
     };

@@ -22,8 +22,8 @@ const ANNOTATION: &str = "lock-kube/state";
 /// The label of the Leases that this crate has created.
 pub(crate) const LABEL: (&str, &str) = ("app.kubernetes.io/managed-by", "lock-kube");
 
-/// The start of the ID that [`LockHolder::nobody`] returns.
-const NOBODY: &str = "000000000000";
+/// The start of the ID that [`LockHolder::placeholder_owner`] returns.
+const PLACEHOLDER_OWNER_PREFIX: &str = "000000000000";
 
 /// The last second of the year 9999. RFC 3339 cannot express later times.
 const LAST_SECOND: u64 = 253_402_300_799;
@@ -140,7 +140,7 @@ pub(crate) fn encode(name: &str, state: &State, previous: Option<&Lease>, host: 
             renew_time = renew_time.max(next_second(time(&spec["renewTime"]).unwrap_or(UNIX_EPOCH)));
         }
         Some(holder) => {
-            let host: &str = if holder.starts_with(NOBODY) { "evicted" } else { host };
+            let host: &str = if holder.starts_with(PLACEHOLDER_OWNER_PREFIX) { "evicted" } else { host };
             let transitions: i64 =
                 spec["leaseTransitions"].as_i64().map_or(0, |count| count.saturating_add(1));
             spec["holderIdentity"] = format!("{host}_{holder}").into();
@@ -247,7 +247,7 @@ mod tests {
         });
         assert_eq!(renewed.object["spec"], expected);
 
-        let evicted: Lease = store(&held(NOBODY, 7_000), Some(&renewed));
+        let evicted: Lease = store(&held(PLACEHOLDER_OWNER_PREFIX, 7_000), Some(&renewed));
         assert_eq!(evicted.object["spec"]["holderIdentity"], "evicted_000000000000");
         let freed: Lease = store(&State::free(Key::new("leader").unwrap()), Some(&evicted));
         let spec: &Value = &freed.object["spec"];

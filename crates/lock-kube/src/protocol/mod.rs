@@ -1,4 +1,4 @@
-//! The format of what is stored and sent.
+//! Lease objects and the responses of the API server.
 
 pub(crate) mod lease;
 pub(crate) mod response;

@@ -4,13 +4,13 @@ use hyper::StatusCode;
 use serde_json::Value;
 
 /// A complete response.
-pub(crate) struct Reply {
+pub(crate) struct ApiResponse {
     pub(crate) status: StatusCode,
     /// `Null` if the body is not JSON.
     pub(crate) body: Value,
 }
 
-impl Reply {
+impl ApiResponse {
     /// Returns whether an object of the type `resource` doesn't exist. A 404 from a proxy doesn't show that.
     pub(crate) fn is_missing(&self, resource: &str) -> bool {
         self.status == StatusCode::NOT_FOUND && self.body["details"]["kind"] == resource

@@ -1,4 +1,7 @@
 //! Reads, writes and lists Leases.
+//!
+//! The `lock-register` crate implements the lock on top of these requests. See `store/acquire.rs`, `store/renew.rs` and
+//! `store/release.rs` in that crate.
 
 pub(crate) mod check;
 pub(crate) mod sweep;
@@ -19,7 +22,7 @@ use crate::{
     client::Client,
     protocol::{
         lease::{self, Lease},
-        response::Reply,
+        response::ApiResponse,
     },
     store::wait::{Denial, Watch},
 };
@@ -52,18 +55,19 @@ impl KubeRegister {
     }
 
     /// Returns the Leases in a page of a list, and the cursor of the next page.
-    pub(crate) fn page(&self, mut reply: Reply) -> Result<(Vec<Lease>, Option<String>)> {
-        if reply.status != StatusCode::OK || reply.body["kind"] != "LeaseList" {
-            return Err(self.client.rejected("list", &reply));
+    pub(crate) fn page(&self, mut response: ApiResponse) -> Result<(Vec<Lease>, Option<String>)> {
+        if response.status != StatusCode::OK || response.body["kind"] != "LeaseList" {
+            return Err(self.client.rejected("list", &response));
         }
-        let next: Option<&str> = reply.body["metadata"]["continue"].as_str().filter(|next| !next.is_empty());
+        let next: Option<&str> =
+            response.body["metadata"]["continue"].as_str().filter(|next| !next.is_empty());
         let next: Option<String> = next.map(str::to_owned);
-        let items = reply.body["items"].as_array_mut().into_iter().flatten();
+        let items = response.body["items"].as_array_mut().into_iter().flatten();
         let leases: Result<Vec<Lease>> = items.map(|item| Lease::new(item.take())).collect();
-        Ok((leases.map_err(|error| self.located(error))?, next))
+        Ok((leases.map_err(|error| self.with_server(error))?, next))
     }
 
-    fn located(&self, error: Error) -> Error {
+    fn with_server(&self, error: Error) -> Error {
         error.with_server(self.client.server())
     }
 }
@@ -78,21 +82,21 @@ impl Register for KubeRegister {
     async fn read(&self, key: &Key) -> Result<Option<Versioned<Lease>>> {
         // A GET without a `resourceVersion` returns the latest state, and never a cached one.
         let path: String = self.client.leases(&format!("/{}", self.name_of(key)));
-        let reply: Reply = self.client.call(Method::GET, &path, None).await?;
-        let is_missing: bool = reply.is_missing("leases");
-        if reply.status != StatusCode::OK && !is_missing {
-            return Err(self.client.rejected("get", &reply));
+        let response: ApiResponse = self.client.call(Method::GET, &path, None).await?;
+        let is_missing: bool = response.is_missing("leases");
+        if response.status != StatusCode::OK && !is_missing {
+            return Err(self.client.rejected("get", &response));
         }
-        self.client.grace.note_allowed("get");
+        self.client.grace.record_allowed("get");
         if is_missing {
             return Ok(None);
         }
-        let lease: Lease = Lease::new(reply.body).map_err(|error| self.located(error.without_effect()))?;
-        let state: State = lease.state().map_err(|error| self.located(error))?;
+        let lease: Lease =
+            Lease::new(response.body).map_err(|error| self.with_server(error.without_effect()))?;
+        let state: State = lease.state().map_err(|error| self.with_server(error))?;
         if state.key != *key {
-            return Err(
-                self.located(lease.unusable("it does not belong to this key; if it is a copy, delete it"))
-            );
+            return Err(self
+                .with_server(lease.unusable("it does not belong to this key; if it is a copy, delete it")));
         }
         Ok(Some((state, lease)))
     }
@@ -104,15 +108,15 @@ impl Register for KubeRegister {
             Some(_) => ("update", Method::PUT, self.client.leases(&format!("/{name}"))),
             None => ("create", Method::POST, self.client.leases("")),
         };
-        let reply: Reply = self.client.call(method, &path, Some(&object)).await?;
-        if !reply.status.is_success() && !reply.is_conflict() {
-            return Err(self.client.rejected(verb, &reply));
+        let response: ApiResponse = self.client.call(method, &path, Some(&object)).await?;
+        if !response.status.is_success() && !response.is_conflict() {
+            return Err(self.client.rejected(verb, &response));
         }
-        self.client.grace.note_allowed(verb);
-        if reply.is_conflict() {
+        self.client.grace.record_allowed(verb);
+        if response.is_conflict() {
             return Ok(None);
         }
-        Lease::new(reply.body).map(Some).map_err(|error| self.located(error))
+        Lease::new(response.body).map(Some).map_err(|error| self.with_server(error))
     }
 
     async fn list(&self, after: Option<&str>) -> Result<Page<Lease>> {
@@ -124,7 +128,7 @@ impl Register for KubeRegister {
                 Ok(state) if self.name_of(&state.key) == lease.name() => records.push((state, lease)),
                 Ok(_) => {}
                 Err(error) if lease.stored_key().is_some_and(|key| self.name_of(&key) == lease.name()) => {
-                    return Err(self.located(error));
+                    return Err(self.with_server(error));
                 }
                 Err(_) => tracing::warn!(
                     lease = lease.name(),

@@ -10,7 +10,7 @@ use crate::{
     client::Client,
     protocol::{
         lease::{LABEL, Lease},
-        response::Reply,
+        response::ApiResponse,
     },
     store::KubeRegister,
 };
@@ -25,15 +25,16 @@ pub(crate) async fn sweep(register: &KubeRegister) -> Result<usize> {
     loop {
         let path: String =
             format!("{}&labelSelector={}%3D{}", register.page_path(after.as_deref()), LABEL.0, LABEL.1);
-        let (leases, next) = register.page(client.bounded(Method::GET, &path, None).await?)?;
+        let (leases, next) = register.page(client.call_with_timeout(Method::GET, &path, None).await?)?;
         for lease in leases.iter().filter(|lease| is_unused(register, lease)) {
             let options: Value = json!({ "preconditions": lease.preconditions() });
             let path: String = client.leases(&format!("/{}", lease.name()));
-            let reply: Reply = client.bounded(Method::DELETE, &path, Some(&options)).await?;
-            if reply.status.is_success() {
+            let response: ApiResponse =
+                client.call_with_timeout(Method::DELETE, &path, Some(&options)).await?;
+            if response.status.is_success() {
                 deleted += 1;
-            } else if !reply.is_conflict() {
-                return Err(client.rejected("delete", &reply));
+            } else if !response.is_conflict() {
+                return Err(client.rejected("delete", &response));
             }
         }
         if next.is_none() {

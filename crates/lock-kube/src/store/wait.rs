@@ -17,17 +17,17 @@ use tokio::{
 };
 
 use crate::{
-    client::{Client, read_reply},
-    protocol::response::Reply,
+    client::{Client, read_response},
+    protocol::response::ApiResponse,
 };
 
 /// How long a watch lasts before it is replaced, which also bounds how long a dead one goes unnoticed.
 const LIFETIME: Duration = Duration::from_secs(300);
 
-/// The minimum time between two watches of one waiter, in case the server ends each of them immediately.
+/// The minimum time between two watches of one waiter, in case the server closes each of them immediately.
 const MIN_LIFETIME: Duration = Duration::from_secs(1);
 
-/// How long waiters poll after the `watch` permission was denied, before they ask again.
+/// How long waiters poll after the `watch` permission was denied, before they try to watch again.
 const DENIED_FOR: Duration = Duration::from_secs(300);
 
 /// The last time that a locker was denied the `watch` permission, and the error.
@@ -48,12 +48,12 @@ impl Watch {
     }
 
     async fn request(&self) -> Result<Incoming> {
-        if let Some((when, error)) = &*self.denial.lock()
-            && BootInstant::now().since(*when) < DENIED_FOR
+        if let Some((denied_at, error)) = &*self.denial.lock()
+            && BootInstant::now().since(*denied_at) < DENIED_FOR
         {
             return Err(error.clone());
         }
-        // Version 0 starts from the server's cache. If that is behind, the changes that it lacks follow as events.
+        // Version 0 starts from the server's cache. If that is behind, the missing changes follow as events.
         let query: String = format!(
             "?watch=true&fieldSelector=metadata.name%3D{}&resourceVersion=0&timeoutSeconds={}",
             self.name,
@@ -61,12 +61,12 @@ impl Watch {
         );
         let response: Response<Incoming> = self.client.stream(&self.client.leases(&query)).await?;
         if response.status() == StatusCode::OK {
-            self.client.grace.note_allowed("watch");
+            self.client.grace.record_allowed("watch");
             return Ok(response.into_body());
         }
-        let reply: Reply = read_reply(response).await?;
-        let error: Error = self.client.rejected("watch", &reply);
-        if reply.status == StatusCode::FORBIDDEN
+        let response: ApiResponse = read_response(response).await?;
+        let error: Error = self.client.rejected("watch", &response);
+        if response.status == StatusCode::FORBIDDEN
             && error.kind() == ErrorKind::Auth
             && self.denial.lock().replace((BootInstant::now(), error.clone())).is_none()
         {
@@ -97,9 +97,9 @@ impl ReleaseListener for Watch {
     }
 
     async fn released(&mut self) {
-        let Some((events, opened)) = &mut self.open else { return future::pending().await };
+        let Some((events, opened_at)) = &mut self.open else { return future::pending().await };
         if events.changed().await.is_err() {
-            time::sleep_until(*opened + MIN_LIFETIME).await;
+            time::sleep_until(*opened_at + MIN_LIFETIME).await;
         }
     }
 }

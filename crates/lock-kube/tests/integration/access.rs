@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use lock_conformance::{PATIENCE, assert_rejected, eventually, hand_over, run_again};
+use lock_conformance::{HANG_TIMEOUT, assert_handoff, assert_rejected, eventually, test_subprocess};
 use lock_kube::{ErrorKind, KubeLocker, LockGuard, Options};
 use serde_json::{Value, json};
 use test_cluster::{
@@ -19,32 +19,32 @@ use test_cluster::{
 };
 use tokio::time;
 
-use crate::common::{CLIENT_CERTIFICATE, Namespace, patient};
+use crate::common::{CLIENT_CERTIFICATE, Namespace, long_ttl};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn get_create_and_update_are_sufficient() -> Result<()> {
     let namespace: Namespace = Namespace::create().await?;
     let url: String = namespace.url_with(&namespace.account(&["get", "create", "update"])?)?;
     // The holder's lease outlasts the test, so the waiter only gets the lock if it polls.
-    let holder: KubeLocker = KubeLocker::connect(&url, patient()).await?;
+    let holder: KubeLocker = KubeLocker::connect(&url, long_ttl()).await?;
     let options: Options = Options::default().with_ttl(scaled(Duration::from_secs(30)));
     let waiter: KubeLocker = KubeLocker::connect(&url, options).await?;
-    hand_over(&holder, &waiter, "leader").await;
+    assert_handoff(&holder, &waiter, "leader").await;
     assert_rejected(holder.holders(None).await, ErrorKind::Auth, "allows `list` on `leases`");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_missing_permission_is_named() -> Result<()> {
+async fn a_missing_permission_is_reported() -> Result<()> {
     let namespace: Namespace = Namespace::create().await?;
-    namespace.locker(patient()).await?.lock("released").await?.release().await?;
+    namespace.locker(long_ttl()).await?.lock("released").await?.release().await?;
     for (missing, granted, key) in [
         ("get", ["create", "update"], "new"),
         ("create", ["get", "update"], "new"),
         ("update", ["get", "create"], "released"),
     ] {
         let url: String = namespace.url_with(&namespace.account(&granted)?)?;
-        let locks: KubeLocker = KubeLocker::connect(url, patient()).await?;
+        let locks: KubeLocker = KubeLocker::connect(url, long_ttl()).await?;
         assert_rejected(locks.lock(key).await, ErrorKind::Auth, &format!("allows `{missing}` on `leases`"));
     }
     Ok(())
@@ -55,7 +55,7 @@ async fn a_missing_permission_is_named() -> Result<()> {
 async fn a_standby_survives_a_temporary_denial() -> Result<()> {
     let namespace: Namespace = Namespace::create().await?;
     let token: String = namespace.account(&["get"])?;
-    let locks: KubeLocker = KubeLocker::connect(namespace.url_with(&token)?, patient()).await?;
+    let locks: KubeLocker = KubeLocker::connect(namespace.url_with(&token)?, long_ttl()).await?;
     assert!(locks.holder("leader").await?.is_none());
 
     namespace.url_with("wrong-secret")?;
@@ -65,12 +65,12 @@ async fn a_standby_survives_a_temporary_denial() -> Result<()> {
 
     let role: String = format!("/apis/rbac.authorization.k8s.io/v1/namespaces/{}/roles/get", namespace.name);
     namespace.kube.call("DELETE", &role, "")?;
-    let denied = eventually("a denial", PATIENCE.get(), || async {
+    let denied = eventually("a denial", HANG_TIMEOUT.get(), || async {
         locks.holder("leader").await.err().ok_or("the Role still applies")
     });
     assert_rejected(Err::<(), _>(denied.await), ErrorKind::Unavailable, "allows `get` on `leases`");
-    let led = time::timeout(Duration::from_millis(500), locks.lead("leader", |_| async {})).await;
-    assert!(led.is_err(), "the standby has left the election: {led:?}");
+    let result = time::timeout(Duration::from_millis(500), locks.lead("leader", |_| async {})).await;
+    assert!(result.is_err(), "the standby has left the election: {result:?}");
     Ok(())
 }
 
@@ -78,19 +78,19 @@ async fn a_standby_survives_a_temporary_denial() -> Result<()> {
 async fn a_rotated_token_is_used() -> Result<()> {
     let namespace: Namespace = Namespace::create().await?;
     let locks: KubeLocker =
-        KubeLocker::connect(namespace.url_with(&namespace.account(&["get"])?)?, patient()).await?;
+        KubeLocker::connect(namespace.url_with(&namespace.account(&["get"])?)?, long_ttl()).await?;
     assert_rejected(locks.try_lock("leader").await, ErrorKind::Auth, "allows `create`");
     namespace.url_with(&namespace.account(&["get", "create", "update"])?)?;
     Ok(locks.lock("leader").await?.release().await?)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn connecting_names_what_is_wrong() -> Result<()> {
+async fn connect_errors_explain_the_cause() -> Result<()> {
     let namespace: Namespace = Namespace::create().await?;
     let (kube, name) = (namespace.kube, &namespace.name);
     let other_ca: PathBuf = namespace.file("other.crt", &CLIENT_CERTIFICATE.0)?;
     let server: String = format!("{}/{name}", kube.address());
-    for (url, kind, words) in [
+    for (url, kind, expected) in [
         (kube.url_in("missing"), ErrorKind::InvalidInput, "the namespace \"missing\" does not exist"),
         (namespace.url_with("wrong-secret")?, ErrorKind::Auth, "missing, wrong or expired"),
         (kube.anonymous_url_in(name), ErrorKind::Auth, "no credentials were sent"),
@@ -103,8 +103,8 @@ async fn connecting_names_what_is_wrong() -> Result<()> {
         ),
     ] {
         for is_inspect_only in [false, true] {
-            let options: Options = patient().with_inspect_only(is_inspect_only);
-            assert_rejected(KubeLocker::connect(&url, options).await, kind, words);
+            let options: Options = long_ttl().with_inspect_only(is_inspect_only);
+            assert_rejected(KubeLocker::connect(&url, options).await, kind, expected);
         }
     }
     Ok(())
@@ -115,20 +115,20 @@ async fn every_way_to_connect_shares_the_same_locks() -> Result<()> {
     // A kubeconfig is tested in a child process, whose environment this test controls.
     const CHILD_URL: &str = "LOCK_KUBE_TEST_CHILD_URL";
     if let Ok(url) = env::var(CHILD_URL) {
-        let locks: KubeLocker = KubeLocker::connect(url, patient()).await?;
+        let locks: KubeLocker = KubeLocker::connect(url, long_ttl()).await?;
         eprintln!("token {}", locks.holder("leader").await?.context("the lock is free")?.fencing_token);
         return Ok(());
     }
     let namespace: Namespace = Namespace::create().await?;
     let (kube, name) = (namespace.kube, &namespace.name);
-    let guard: LockGuard = namespace.locker(patient()).await?.lock("leader").await?;
+    let guard: LockGuard = namespace.locker(long_ttl()).await?.lock("leader").await?;
     let (cert, key) =
         (namespace.file("crt", &CLIENT_CERTIFICATE.0)?, namespace.file("key", &CLIENT_CERTIFICATE.1)?);
     for url in [
         format!("{}&cert={}&key={}", kube.anonymous_url_in(name), cert.display(), key.display()),
         format!("kube:http://{}/{name}", kube.proxy_address()),
     ] {
-        assert!(KubeLocker::connect(&url, patient()).await?.try_lock("leader").await?.is_none(), "{url}");
+        assert!(KubeLocker::connect(&url, long_ttl()).await?.try_lock("leader").await?.is_none(), "{url}");
     }
 
     let with_certificate: Value = json!({
@@ -145,13 +145,13 @@ async fn every_way_to_connect_shares_the_same_locks() -> Result<()> {
         (namespace.file("kubeconfig", &with_certificate.to_string())?, "kube:".to_owned(), &found),
         (namespace.file("empty", "")?, "kube:".to_owned(), "kubectl has no current context"),
     ] {
-        let mut child: Command = run_again("access::every_way_to_connect_shares_the_same_locks");
+        let mut child: Command = test_subprocess("access::every_way_to_connect_shares_the_same_locks");
         child.env_clear().envs(env::var(SCALE_VARIABLE).map(|scale| (SCALE_VARIABLE, scale)));
         child.env("PATH", kubectl.path.parent().context("a directory")?).env("KUBECONFIG", kubeconfig);
         let output: Output =
             child.env("HOME", cert.parent().context("a directory")?).env(CHILD_URL, url).output()?;
-        let printed = String::from_utf8_lossy(&output.stderr);
-        assert!(printed.contains(expected), "expected {expected:?} in {printed:?}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(stderr.contains(expected), "expected {expected:?} in {stderr:?}");
     }
     Ok(guard.release().await?)
 }

@@ -12,7 +12,7 @@ use lock_register::{Register, State};
 use test_cluster::{Scaled, kube::Elector};
 use tokio::time;
 
-use crate::common::{Namespace, patient};
+use crate::common::{Namespace, long_ttl};
 
 const OUR_TTL: Scaled = Scaled::from_secs(8);
 const GO_TTL: Scaled = Scaled::from_secs(12);
@@ -39,11 +39,11 @@ async fn go_and_rust_leaders_succeed_each_other() -> Result<()> {
     Ok(second.release().await?)
 }
 
-/// The holder's wall clock stands still, so all of its renewals happen within the same second.
+/// The holder's wall clock is frozen, so all of its renewals happen within the same second.
 #[tokio::test(flavor = "multi_thread")]
 async fn go_sees_every_renewal_within_one_second() -> Result<()> {
     let namespace: Namespace = Namespace::create().await?;
-    let locks: KubeLocker = namespace.locker(patient()).await?;
+    let locks: KubeLocker = namespace.locker(long_ttl()).await?;
     let register: &Arc<KubeRegister> = locks.backend().store().register();
     let mut state: State = State::free(Key::new("leader")?);
     (state.holder, state.ttl, state.stamp) = (Some("rust".to_owned()), GO_TTL.get(), SystemTime::now());

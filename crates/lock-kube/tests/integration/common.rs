@@ -3,7 +3,7 @@
 use std::{fs, path::PathBuf, sync::LazyLock, time::Duration};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use lock_conformance::PATIENCE;
+use lock_conformance::HANG_TIMEOUT;
 use lock_kube::{KubeLocker, Options};
 use rcgen::{CertificateParams, DnType, KeyPair};
 use serde_json::{Value, json};
@@ -29,8 +29,8 @@ pub(crate) fn kube() -> Result<&'static Kube> {
 }
 
 /// Options with which nothing expires or times out during a test.
-pub(crate) fn patient() -> Options {
-    Options::default().with_ttl(scaled(Duration::from_secs(120))).with_request_timeout(PATIENCE.get())
+pub(crate) fn long_ttl() -> Options {
+    Options::default().with_ttl(scaled(Duration::from_secs(120))).with_request_timeout(HANG_TIMEOUT.get())
 }
 
 pub(crate) struct Namespace {
@@ -110,7 +110,7 @@ impl Namespace {
             "resourceAttributes":
                 { "namespace": self.name, "group": "coordination.k8s.io", "resource": "leases", "verb": verb },
         } });
-        eventually("the Role to take effect", PATIENCE.get(), || {
+        eventually("the Role to take effect", HANG_TIMEOUT.get(), || {
             let review: Value = self.post("/apis/authorization.k8s.io/v1/subjectaccessreviews", &review)?;
             ensure!(review["status"]["allowed"] == true, "{review}");
             Ok(())

@@ -9,12 +9,12 @@ use lock_register::{Register, State};
 use serde_json::{Value, json};
 use test_cluster::{Behaviour, Direction, Proxy};
 
-use crate::common::{Namespace, patient};
+use crate::common::{Namespace, long_ttl};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_renewal_does_not_recreate_a_deleted_lease() -> Result<()> {
     let namespace: Namespace = Namespace::create().await?;
-    let locks: KubeLocker = namespace.locker(patient()).await?;
+    let locks: KubeLocker = namespace.locker(long_ttl()).await?;
     let _guard: LockGuard = locks.lock("leader").await?;
     let register: &Arc<KubeRegister> = locks.backend().store().register();
     let (state, version) = register.read(&Key::new("leader")?).await?.context("the lock is held")?;
@@ -27,7 +27,7 @@ async fn a_renewal_does_not_recreate_a_deleted_lease() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_fields_of_other_programs_survive() -> Result<()> {
     let namespace: Namespace = Namespace::create().await?;
-    let locks: KubeLocker = namespace.locker(patient()).await?;
+    let locks: KubeLocker = namespace.locker(long_ttl()).await?;
     let metadata: Value = json!({ "name": "leader", "labels": { "team": "billing" } });
     namespace.post(&namespace.leases(""), &json!({ "metadata": metadata }))?;
     let guard: LockGuard = locks.lock("leader").await?;
@@ -43,13 +43,16 @@ async fn the_fields_of_other_programs_survive() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn overwriting_the_holder_does_not_shorten_its_lease() -> Result<()> {
     let namespace: Namespace = Namespace::create().await?;
-    let locks: KubeLocker = namespace.locker(patient()).await?;
-    let rival: KubeLocker = namespace.locker(patient()).await?;
+    let locks: KubeLocker = namespace.locker(long_ttl()).await?;
+    let contender: KubeLocker = namespace.locker(long_ttl()).await?;
     for (key, identity) in [("cleared", ""), ("replaced", "go-pod")] {
         let guard: LockGuard = locks.lock(key).await?;
         namespace
             .patch(key, &json!({ "spec": { "holderIdentity": identity, "leaseDurationSeconds": 1 } }))?;
-        assert!(rival.try_lock_for(key, Duration::from_secs(2)).await?.is_none(), "{key} has two holders");
+        assert!(
+            contender.try_lock_for(key, Duration::from_secs(2)).await?.is_none(),
+            "{key} has two holders"
+        );
         // Another program may have used the key in the meantime.
         assert_eq!(guard.release().await.unwrap_err().kind(), ErrorKind::Lost);
     }
@@ -59,7 +62,7 @@ async fn overwriting_the_holder_does_not_shorten_its_lease() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_lease_of_a_cleared_holder_expires() -> Result<()> {
     let namespace: Namespace = Namespace::create().await?;
-    let locks: KubeLocker = namespace.locker(patient()).await?;
+    let locks: KubeLocker = namespace.locker(long_ttl()).await?;
     let mut state = State::free(Key::new("leader")?);
     state.holder = Some("dead".to_owned());
     state.ttl = Duration::from_millis(100);
@@ -71,7 +74,7 @@ async fn the_lease_of_a_cleared_holder_expires() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn kubectl_shows_the_holder() -> Result<()> {
     let namespace: Namespace = Namespace::create().await?;
-    let locks: KubeLocker = namespace.locker(patient()).await?;
+    let locks: KubeLocker = namespace.locker(long_ttl()).await?;
     let guard: LockGuard = locks.lock("reports/daily").await?;
     let id: String = locks.holder("reports/daily").await?.context("the lock is held")?.id;
     let table: String = namespace.kube.kubectl(&["get", "lease", "--namespace", &namespace.name])?;
@@ -81,11 +84,11 @@ async fn kubectl_shows_the_holder() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_holder_of_another_program_is_named() -> Result<()> {
+async fn a_holder_from_another_program_is_reported() -> Result<()> {
     let namespace: Namespace = Namespace::create().await?;
     let spec: Value = json!({ "holderIdentity": "go-pod", "leaseDurationSeconds": 15 });
     namespace.post(&namespace.leases(""), &json!({ "metadata": { "name": "leader" }, "spec": spec }))?;
-    let holder = namespace.locker(patient()).await?.holder("leader").await?.context("the lock is held")?;
+    let holder = namespace.locker(long_ttl()).await?.holder("leader").await?.context("the lock is held")?;
     assert_eq!(holder.identity.context("no identity")?.host, "go-pod");
     Ok(())
 }
@@ -93,11 +96,11 @@ async fn a_holder_of_another_program_is_named() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unreadable_lease_is_never_free() -> Result<()> {
     let namespace: Namespace = Namespace::create().await?;
-    let locks: KubeLocker = namespace.locker(patient()).await?;
+    let locks: KubeLocker = namespace.locker(long_ttl()).await?;
     locks.lock("original").await?.release().await?;
     let original: Value = namespace.lease("original")?.context("a release keeps the Lease")?;
     let state: &str = original["metadata"]["annotations"]["lock-kube/state"].as_str().context("no state")?;
-    for (name, annotations, spec, words) in [
+    for (name, annotations, spec, expected) in [
         ("damaged", json!({ "lock-kube/state": "format 1\n" }), json!({}), "is missing or invalid"),
         ("newer", json!({ "lock-kube/state": "format 2\n" }), json!({}), "format \"2\""),
         ("copied", json!({ "lock-kube/state": state }), json!({}), "does not belong to this key"),
@@ -105,7 +108,7 @@ async fn an_unreadable_lease_is_never_free() -> Result<()> {
     ] {
         let lease: Value = json!({ "metadata": { "name": name, "annotations": annotations }, "spec": spec });
         namespace.post(&namespace.leases(""), &lease)?;
-        assert_rejected(locks.lock(name).await, ErrorKind::UnsafeConfig, words);
+        assert_rejected(locks.lock(name).await, ErrorKind::UnsafeConfig, expected);
         assert_rejected(locks.holder(name).await, ErrorKind::UnsafeConfig, &format!("the Lease {name:?}"));
     }
 
@@ -114,15 +117,15 @@ async fn an_unreadable_lease_is_never_free() -> Result<()> {
     let newer: Value = json!({ "lock-kube/state": "format 2\nkey original\n" });
     namespace.patch("original", &json!({ "metadata": { "annotations": newer } }))?;
     assert_rejected(locks.holders(None).await, ErrorKind::UnsafeConfig, "the Lease \"original\"");
-    namespace.locker(patient().with_prefix("other")).await?.holders(None).await?;
+    namespace.locker(long_ttl().with_prefix("other")).await?.holders(None).await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sweep_only_deletes_our_old_and_free_leases() -> Result<()> {
     let namespace: Namespace = Namespace::create().await?;
-    let locks: KubeLocker = namespace.locker(patient()).await?;
-    let other: KubeLocker = namespace.locker(patient().with_prefix("other")).await?;
+    let locks: KubeLocker = namespace.locker(long_ttl()).await?;
+    let other: KubeLocker = namespace.locker(long_ttl().with_prefix("other")).await?;
     namespace.post(&namespace.leases(""), &json!({ "metadata": { "name": "foreign" } }))?;
     for (locker, key) in [(&locks, "old"), (&locks, "recent"), (&locks, "foreign"), (&other, "old")] {
         locker.lock(key).await?.release().await?;
@@ -136,7 +139,7 @@ async fn sweep_only_deletes_our_old_and_free_leases() -> Result<()> {
 
     let url: String = namespace.url_with(&namespace.account(&["list"])?)?;
     assert_rejected(
-        KubeLocker::connect(url, patient()).await?.sweep().await,
+        KubeLocker::connect(url, long_ttl()).await?.sweep().await,
         ErrorKind::Auth,
         "allows `delete`",
     );
@@ -151,13 +154,14 @@ async fn sweep_only_deletes_our_old_and_free_leases() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn sweep_spares_a_lease_that_is_acquired_after_it_was_listed() -> Result<()> {
     let namespace: Namespace = Namespace::create().await?;
-    let locks: KubeLocker = namespace.locker(patient()).await?;
+    let locks: KubeLocker = namespace.locker(long_ttl()).await?;
     locks.lock("old").await?.release().await?;
     namespace.patch("old", &long_ago())?;
 
     let proxy: Proxy = Proxy::start(namespace.kube.proxy_address())?;
     let sweeper: KubeLocker =
-        KubeLocker::connect(format!("kube:http://{}/{}", proxy.address(), namespace.name), patient()).await?;
+        KubeLocker::connect(format!("kube:http://{}/{}", proxy.address(), namespace.name), long_ttl())
+            .await?;
     proxy.set(Direction::ToClient, Behaviour::Stall);
     let received: u64 = proxy.bytes(Direction::ToClient);
     let (deleted, guard) = tokio::join!(sweeper.sweep(), async {

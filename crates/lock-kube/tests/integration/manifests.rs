@@ -6,7 +6,7 @@ use anyhow::Result;
 use lock_conformance::register::check_all;
 use lock_kube::KubeLocker;
 
-use crate::common::{Namespace, patient};
+use crate::common::{Namespace, long_ttl};
 
 const MANIFESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/manifests");
 
@@ -14,7 +14,7 @@ const MANIFESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/manifests");
 fn the_readme_shows_the_manifests() -> Result<()> {
     for entry in fs::read_dir(MANIFESTS)? {
         let manifest: String = fs::read_to_string(entry?.path())?;
-        assert!(include_str!("../../README.md").contains(&manifest), "the README lacks:\n{manifest}");
+        assert!(include_str!("../../README.md").contains(&manifest), "the README is missing:\n{manifest}");
     }
     Ok(())
 }
@@ -31,7 +31,7 @@ async fn the_protocol_is_safe_with_the_documented_role() -> Result<()> {
         MANIFESTS,
     ])?;
     let url: String = namespace.url_with(&namespace.token_of("billing", "watch")?)?;
-    let locks: KubeLocker = KubeLocker::connect(url, patient()).await?;
+    let locks: KubeLocker = KubeLocker::connect(url, long_ttl()).await?;
     check_all(&locks).await;
     Ok(())
 }

@@ -1,17 +1,17 @@
 //! A crash of the whole control plane.
 
 use anyhow::{Context, Result};
-use lock_conformance::{PATIENCE, do_run, eventually};
+use lock_conformance::{HANG_TIMEOUT, do_run, eventually};
 use lock_kube::{FencingToken, KubeLocker, LockGuard, Options};
 use test_cluster::Kube;
 
-use crate::common::{IN_USE, kube, patient};
+use crate::common::{IN_USE, kube, long_ttl};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn locks_tokens_and_runs_survive_a_crash_of_the_api_server_and_etcd() -> Result<()> {
-    let _alone = IN_USE.write().await;
+    let _exclusive = IN_USE.write().await;
     let kube: &Kube = kube()?;
-    let options: Options = patient().with_ttl(20 * PATIENCE.get());
+    let options: Options = long_ttl().with_ttl(20 * HANG_TIMEOUT.get());
     let locks: KubeLocker = KubeLocker::connect(kube.url_in(&kube.create_namespace()?), options).await?;
     do_run(&locks, "job", "1").await;
     let guard: LockGuard = locks.lock("leader").await?;
@@ -21,7 +21,7 @@ async fn locks_tokens_and_runs_survive_a_crash_of_the_api_server_and_etcd() -> R
     kube.etcd().restart()?;
     kube.restart()?;
 
-    eventually("the lock to be verified", PATIENCE.get(), || guard.verify()).await;
+    eventually("the lock to be verified", HANG_TIMEOUT.get(), || guard.verify()).await;
     assert_eq!(locks.last_run("job").await?.context("the run history is gone")?.run, "1");
     guard.release().await?;
     let next: LockGuard = locks.lock("leader").await?;

@@ -1,4 +1,4 @@
-//! The backend: shards of queues, and the places in the queues.
+//! The backend: a sharded table with one queue per key. Locks have no lease, so there is nothing to renew.
 
 pub(crate) mod queues;
 
@@ -17,17 +17,17 @@ use lock_core::{
 };
 
 use crate::{
-    store::queues::{Left, Mode, Queues, Ticket},
+    store::queues::{LeaveOutcome, Mode, Queues, Ticket},
     sync::Mutex,
 };
 
-// Loom makes all mutexes anew for each interleaving, so a model has a single shard.
+// Loom recreates every mutex for each interleaving, so a model only has one shard.
 const SHARDS: usize = if cfg!(lock_local_loom) { 1 } else { 64 };
 
 /// The backend of a [`LocalLocker`](crate::LocalLocker).
 pub struct LocalBackend {
     hasher: DefaultHashBuilder,
-    // Each guard keeps only its shard alive. All processors would contend for the reference count of the whole.
+    // Each guard only keeps its own shard alive, because all CPUs would contend for a single reference count.
     shards: [Arc<Shard>; SHARDS],
 }
 
@@ -41,14 +41,14 @@ impl LocalBackend {
     pub(crate) fn try_now(&self, key: Key, mode: Mode) -> Result<Option<LockGuard>> {
         let (hash, shard) = self.shard(&key);
         let acquired = shard.lock().try_acquire(hash, &key, mode)?;
-        Ok(acquired.map(|ticket| LockGuard::new(Place::new(shard, key, ticket))))
+        Ok(acquired.map(|ticket| LockGuard::new(QueueEntry::new(shard, key, ticket))))
     }
 
     fn shard(&self, key: &Key) -> (u64, &Arc<Shard>) {
         let mut hasher = self.hasher.build_hasher();
         hasher.write(key.as_str().as_bytes());
         let hash = hasher.finish();
-        // The table takes the lowest bits and the highest seven.
+        // Use the middle bits, because the hash table uses the lowest bits and the highest seven.
         (hash, &self.shards[(hash >> 40) as usize & (SHARDS - 1)])
     }
 }
@@ -115,36 +115,37 @@ impl InProcessKeys for LocalBackend {
 
 impl WaitingBackend for LocalBackend {
     fn lock(&self, key: Key) -> impl Future<Output = Result<LockGuard>> {
-        Acquire { local: self, key, mode: Mode::Exclusive, waits: None }
+        Acquire { backend: self, key, mode: Mode::Exclusive, entry: None }
     }
 
     fn lock_shared(&self, key: Key) -> impl Future<Output = Result<LockGuard>> {
-        Acquire { local: self, key, mode: Mode::Shared, waits: None }
+        Acquire { backend: self, key, mode: Mode::Shared, entry: None }
     }
 }
 
+/// The future that acquires a key. It joins the key's queue if the key is held.
 struct Acquire<'a> {
-    local: &'a LocalBackend,
+    backend: &'a LocalBackend,
     key: Key,
     mode: Mode,
-    waits: Option<Arc<Place>>,
+    entry: Option<Arc<QueueEntry>>,
 }
 
 impl Future for Acquire<'_> {
     type Output = Result<LockGuard>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        if let Some(place) = &mut self.waits {
-            let token: FencingToken = ready!(place.poll_turn(context));
+        if let Some(entry) = &mut self.entry {
+            let token: FencingToken = ready!(entry.poll_granted(context));
             // A reader that has joined other readers uses their token.
-            if token != place.ticket.token {
-                Arc::get_mut(place).expect("a place has a single owner").ticket.token = token;
+            if token != entry.ticket.token {
+                Arc::get_mut(entry).expect("a queue entry has a single owner").ticket.token = token;
             }
         }
-        if let Some(place) = self.waits.take() {
-            return Poll::Ready(Ok(LockGuard::new(place)));
+        if let Some(entry) = self.entry.take() {
+            return Poll::Ready(Ok(LockGuard::new(entry)));
         }
-        let (hash, shard) = self.local.shard(&self.key);
+        let (hash, shard) = self.backend.shard(&self.key);
         let mut acquired = shard.lock().try_acquire(hash, &self.key, self.mode)?;
         if acquired.is_none() {
             // The waker is cloned while the shard is unlocked: see `Queues`. The key may have been freed meanwhile.
@@ -154,46 +155,46 @@ impl Future for Acquire<'_> {
             if acquired.is_none() {
                 let ticket = queues.enqueue(hash, &self.key, self.mode, waker);
                 drop(queues);
-                self.waits = Some(Place::new(shard, self.key.clone(), ticket));
+                self.entry = Some(QueueEntry::new(shard, self.key.clone(), ticket));
                 return Poll::Pending;
             }
         }
-        let ticket = acquired.expect("whoever has none waits");
-        Poll::Ready(Ok(LockGuard::new(Place::new(shard, self.key.clone(), ticket))))
+        let ticket = acquired.expect("a busy key returns `Pending` above");
+        Poll::Ready(Ok(LockGuard::new(QueueEntry::new(shard, self.key.clone(), ticket))))
     }
 }
 
-/// A place in the queue of a key, of a waiter that becomes the holder, or of a holder from the start. The place has a
-/// single owner at a time: first the claim, then the guard.
+/// The entry of a waiter or a holder in a key's queue. It has one owner at a time: first the acquire future, and then
+/// the guard.
 ///
-/// Dropping the place leaves the queue, as a waiter or as the holder. So a claim that is cancelled just when it got the
-/// key passes the key on.
-struct Place {
+/// Dropping it leaves the queue, and releases the key if it holds it. An acquire that is cancelled just after it was
+/// granted therefore passes the key to the next waiter.
+struct QueueEntry {
     shard: Arc<Shard>,
     key: Key,
     ticket: Ticket,
 }
 
-impl Place {
+impl QueueEntry {
     fn new(shard: &Arc<Shard>, key: Key, ticket: Ticket) -> Arc<Self> {
         Arc::new(Self { shard: Arc::clone(shard), key, ticket })
     }
 
-    fn poll_turn(&self, context: &Context<'_>) -> Poll<FencingToken> {
+    fn poll_granted(&self, context: &Context<'_>) -> Poll<FencingToken> {
         // The waker is cloned before the shard is locked, and the previous waker is dropped after that: see `Queues`.
         let mut waker = context.waker().clone();
-        self.shard.lock().poll_turn(&self.ticket, &mut waker)
+        self.shard.lock().poll_granted(&self.ticket, &mut waker)
     }
 }
 
-impl Drop for Place {
+impl Drop for QueueEntry {
     fn drop(&mut self) {
-        let left = self.shard.lock().leave(&self.ticket);
-        match left {
-            Left::Nothing => {}
-            Left::PassedTo(successor) => successor.wake(),
-            Left::PassedToReaders(readers) => readers.into_iter().for_each(Waker::wake),
-            Left::Waiter { own, readers } => {
+        let outcome = self.shard.lock().leave(&self.ticket);
+        match outcome {
+            LeaveOutcome::NoHandoff => {}
+            LeaveOutcome::GrantedToWriter(successor) => successor.wake(),
+            LeaveOutcome::GrantedToReaders(readers) => readers.into_iter().for_each(Waker::wake),
+            LeaveOutcome::Waiter { own, readers } => {
                 readers.into_iter().for_each(Waker::wake);
                 drop(own);
             }
@@ -201,7 +202,7 @@ impl Drop for Place {
     }
 }
 
-impl InProcessHold for Place {
+impl InProcessHold for QueueEntry {
     fn key(&self) -> &Key {
         &self.key
     }

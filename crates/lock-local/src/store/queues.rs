@@ -11,11 +11,11 @@ use lock_core::{Error, ErrorKind, FencingToken, Key, Result};
 
 /// The queues of the keys that are held or awaited. Other keys have no queue.
 ///
-/// No method clones, wakes or drops a waker. All three run foreign code, which may drop a guard of the same shard. So
-/// the caller clones, wakes and drops wakers while the shard is unlocked.
+/// No method clones, wakes or drops a waker, because that runs arbitrary code, which may drop a guard of the same
+/// shard. The caller does all three while the shard is unlocked.
 #[derive(Default)]
 pub(crate) struct Queues {
-    // Most shards have at most one queue. Outside the table, a queue is several times faster to make and to remove.
+    // Most shards have at most one queue, and creating and removing it is several times faster outside the table.
     single: Option<Queue>,
     others: HashTable<Queue>,
     last_token: u64,
@@ -25,7 +25,7 @@ pub(crate) struct Queues {
 
 struct Queue {
     hash: u64,
-    founder: FencingToken,
+    queue_id: FencingToken,
     /// The token of the current writer, or the token that all current readers share.
     holder: FencingToken,
     /// The number of readers that hold the key, or 0 if a writer holds it. While there are readers, the first waiter is
@@ -47,35 +47,34 @@ pub(crate) enum Mode {
     Shared,
 }
 
-/// The place of a holder or of a waiter in a queue.
+/// The queue position of a holder or a waiter.
 ///
-/// Tokens are given out on arrival, and the key is granted in the order of the tokens. So the same number serves for
-/// the place and as the fencing token of the later hold. Readers that hold a key together all use the token of the
-/// first of them.
+/// Tokens are issued on arrival, and the key is granted in token order, so the same number is both the queue position
+/// and the fencing token. Readers that hold a key together all use the first reader's token.
 pub(crate) struct Ticket {
     hash: u64,
-    /// The token of the holder that found the key free and made the queue. This token distinguishes the queue from all
-    /// others of the shard, and is quicker to compare than the key.
-    founder: FencingToken,
+    /// The token of the holder that created the queue. It identifies the queue within its shard, and is faster to
+    /// compare than the key.
+    queue_id: FencingToken,
     pub(crate) token: FencingToken,
     pub(crate) mode: Mode,
 }
 
 /// What the caller has to do after it has left a queue and unlocked the shard.
-pub(crate) enum Left {
+pub(crate) enum LeaveOutcome {
     /// The key is free, or other readers still hold it.
-    Nothing,
-    /// The key went to the writer that this waker wakes.
-    PassedTo(Waker),
-    /// The key went to these readers.
-    PassedToReaders(Vec<Waker>),
+    NoHandoff,
+    /// The key was granted to this writer.
+    GrantedToWriter(Waker),
+    /// The key was granted to these readers.
+    GrantedToReaders(Vec<Waker>),
     /// A waiter has left. If it was a writer, the readers behind it may hold the key now.
     Waiter { own: Waker, readers: Vec<Waker> },
 }
 
 impl Ticket {
     fn is_for(&self, queue: &Queue) -> bool {
-        self.founder == queue.founder
+        self.queue_id == queue.queue_id
     }
 }
 
@@ -98,8 +97,8 @@ impl Queue {
 }
 
 impl Queues {
-    /// A table up to this size is kept when it is empty.
-    const KEPT_BUCKETS: usize = 16;
+    /// A table up to this size never shrinks, even if it is empty.
+    const RETAINED_BUCKETS: usize = 16;
 
     pub(crate) fn len(&self) -> usize {
         usize::from(self.single.is_some()) + self.others.len()
@@ -108,12 +107,12 @@ impl Queues {
     /// Returns each key that is held, or `only` this one, with its token and its numbers of waiters and readers.
     pub(crate) fn held(&self, only: Option<&Key>) -> Vec<(Key, FencingToken, usize, Option<usize>)> {
         let queues = self.single.iter().chain(&self.others);
-        let wanted = queues.filter(|queue| only.is_none_or(|only| queue.key == *only));
+        let matches = queues.filter(|queue| only.is_none_or(|only| queue.key == *only));
         let readers = |queue: &Queue| (queue.readers > 0).then_some(queue.readers);
-        wanted.map(|queue| (queue.key.clone(), queue.holder, queue.waiting(), readers(queue))).collect()
+        matches.map(|queue| (queue.key.clone(), queue.holder, queue.waiting(), readers(queue))).collect()
     }
 
-    /// Refuses new claims from now on. Waiters and holders keep their places.
+    /// Rejects all further acquires. Current waiters and holders are not affected.
     pub(crate) fn close(&mut self) {
         self.closed = true;
     }
@@ -135,30 +134,30 @@ impl Queues {
                 return Ok(None);
             }
             queue.readers += 1;
-            return Ok(Some(Ticket { hash, founder: queue.founder, token: queue.holder, mode }));
+            return Ok(Some(Ticket { hash, queue_id: queue.queue_id, token: queue.holder, mode }));
         }
         let token = self.next_token();
         let readers: usize = usize::from(mode == Mode::Shared);
-        let queue = Queue { hash, founder: token, holder: token, readers, key: key.clone(), waiters: None };
+        let queue = Queue { hash, queue_id: token, holder: token, readers, key: key.clone(), waiters: None };
         if self.single.is_none() {
             self.single = Some(queue);
         } else {
             self.others.insert_unique(hash, queue, |queue| queue.hash);
         }
-        Ok(Some(Ticket { hash, founder: token, token, mode }))
+        Ok(Some(Ticket { hash, queue_id: token, token, mode }))
     }
 
-    /// Takes the last place in the queue for `key`, which another claim holds.
+    /// Adds a waiter to the back of the queue for `key`, which must be held.
     pub(crate) fn enqueue(&mut self, hash: u64, key: &Key, mode: Mode, waker: Waker) -> Ticket {
         let token = self.next_token();
         let queue = self.find(hash, |queue| queue.key == *key).expect("a key that is held has a queue");
         queue.waiters.get_or_insert_default().insert(token, Waiter { waker, mode });
-        Ticket { hash, founder: queue.founder, token, mode }
+        Ticket { hash, queue_id: queue.queue_id, token, mode }
     }
 
     /// Returns the fencing token if `ticket` holds the key by now. If not, stores `waker` to be woken when the ticket
     /// gets the key, and returns the previous waker in `waker`.
-    pub(crate) fn poll_turn(&mut self, ticket: &Ticket, waker: &mut Waker) -> Poll<FencingToken> {
+    pub(crate) fn poll_granted(&mut self, ticket: &Ticket, waker: &mut Waker) -> Poll<FencingToken> {
         let queue: &mut Queue = self.queue(ticket);
         match queue.waiters.as_mut().and_then(|waiters| waiters.get_mut(&ticket.token)) {
             None => Poll::Ready(queue.holder),
@@ -169,27 +168,27 @@ impl Queues {
         }
     }
 
-    /// Leaves the queue. When the last holder leaves, the first waiter holds the key immediately, so that no new claim
-    /// can overtake.
-    pub(crate) fn leave(&mut self, ticket: &Ticket) -> Left {
+    /// Leaves the queue. When the last holder leaves, the key is granted to the first waiter immediately, so that a new
+    /// acquire cannot overtake it.
+    pub(crate) fn leave(&mut self, ticket: &Ticket) -> LeaveOutcome {
         let queue: &mut Queue = self.queue(ticket);
         if let Some(waiter) = queue.waiters.as_mut().and_then(|waiters| waiters.remove(&ticket.token)) {
             let readers: Vec<Waker> = if queue.readers > 0 { queue.admit_readers() } else { Vec::new() };
-            return Left::Waiter { own: waiter.waker, readers };
+            return LeaveOutcome::Waiter { own: waiter.waker, readers };
         }
         queue.readers = queue.readers.saturating_sub(1);
         if queue.readers > 0 {
-            return Left::Nothing;
+            return LeaveOutcome::NoHandoff;
         }
         if let Some(next) = queue.waiters.as_mut().and_then(BTreeMap::first_entry) {
             queue.holder = *next.key();
             if next.get().mode == Mode::Exclusive {
-                return Left::PassedTo(next.remove().waker);
+                return LeaveOutcome::GrantedToWriter(next.remove().waker);
             }
-            return Left::PassedToReaders(queue.admit_readers());
+            return LeaveOutcome::GrantedToReaders(queue.admit_readers());
         }
         self.remove(ticket);
-        Left::Nothing
+        LeaveOutcome::NoHandoff
     }
 
     fn next_token(&mut self) -> FencingToken {
@@ -197,17 +196,17 @@ impl Queues {
         FencingToken::new(self.last_token)
     }
 
-    fn find(&mut self, hash: u64, mut is_it: impl FnMut(&Queue) -> bool) -> Option<&mut Queue> {
+    fn find(&mut self, hash: u64, mut is_match: impl FnMut(&Queue) -> bool) -> Option<&mut Queue> {
         match &mut self.single {
-            Some(queue) if queue.hash == hash && is_it(queue) => Some(queue),
+            Some(queue) if queue.hash == hash && is_match(queue) => Some(queue),
             _ if self.others.is_empty() => None,
-            _ => self.others.find_mut(hash, is_it),
+            _ => self.others.find_mut(hash, is_match),
         }
     }
 
     fn queue(&mut self, ticket: &Ticket) -> &mut Queue {
         self.find(ticket.hash, |queue| ticket.is_for(queue))
-            .expect("a queue is there as long as someone is in it")
+            .expect("a queue exists as long as it has entries")
     }
 
     fn remove(&mut self, ticket: &Ticket) {
@@ -215,15 +214,15 @@ impl Queues {
             self.single = None;
         } else if let Ok(entry) = self.others.find_entry(ticket.hash, |queue| ticket.is_for(queue)) {
             entry.remove();
-            self.give_memory_back();
+            self.shrink_if_sparse();
         }
     }
 
-    /// Shrinks a nearly empty table to twice the size that is needed. Waits until seven eighths are unused, so that the
-    /// earlier removals pay for the moves.
-    fn give_memory_back(&mut self) {
+    /// Shrinks a nearly empty table to twice the size that it needs. This only happens once seven eighths are unused,
+    /// which amortizes the cost of rehashing.
+    fn shrink_if_sparse(&mut self) {
         let buckets = self.others.num_buckets();
-        if buckets > Self::KEPT_BUCKETS && self.others.len() < buckets / 8 {
+        if buckets > Self::RETAINED_BUCKETS && self.others.len() < buckets / 8 {
             self.others.shrink_to(2 * self.others.len(), |queue| queue.hash);
         }
     }
@@ -239,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_given_back() {
+    fn tables_shrink_as_keys_are_released() {
         let mut queues = Queues::default();
         let tickets: Vec<_> = (0..100_000_u64)
             .map(|n| {
@@ -251,23 +250,23 @@ mod tests {
         assert!(queues.others.num_buckets() >= 99_999);
 
         for ticket in tickets {
-            assert!(matches!(queues.leave(&ticket), Left::Nothing));
+            assert!(matches!(queues.leave(&ticket), LeaveOutcome::NoHandoff));
             let buckets = queues.others.num_buckets();
-            let allowed = Queues::KEPT_BUCKETS.max(16 * queues.len());
+            let allowed = Queues::RETAINED_BUCKETS.max(16 * queues.len());
             assert!(buckets <= allowed, "{buckets} buckets for {} queues", queues.len());
         }
         assert_eq!(queues.len(), 0);
     }
 
     #[test]
-    fn the_present_hold_is_told_with_its_waiters() {
+    fn held_reports_the_current_holder_and_waiter_count() {
         let (mut queues, key) = (Queues::default(), Key::new("orders/42").unwrap());
         let first = queues.try_acquire(1, &key, Mode::Exclusive).unwrap().unwrap();
         let second = queues.enqueue(1, &key, Mode::Exclusive, Waker::noop().clone());
         assert_eq!(queues.held(Some(&key)), [(key.clone(), first.token, 1, None)]);
-        assert!(matches!(queues.leave(&first), Left::PassedTo(_)));
+        assert!(matches!(queues.leave(&first), LeaveOutcome::GrantedToWriter(_)));
         assert_eq!(queues.held(None), [(key, second.token, 0, None)]);
-        assert!(matches!(queues.leave(&second), Left::Nothing));
+        assert!(matches!(queues.leave(&second), LeaveOutcome::NoHandoff));
         assert_eq!(queues.held(None), []);
     }
 

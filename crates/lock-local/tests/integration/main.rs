@@ -1,4 +1,4 @@
-//! What a user sees beside the suite, with real tasks and threads.
+//! The guarantees that the conformance suite doesn't cover, with real tasks and threads.
 
 use std::{
     future,
@@ -21,11 +21,11 @@ mod shared;
 const KEY: &str = "orders/42";
 
 #[test]
-fn threads_may_wait() {
+fn threads_can_block_on_a_lock() {
     let locks = LocalLocker::new();
     let guard = locks.blocking_lock(KEY).unwrap();
-    for patience in [Duration::ZERO, Duration::from_millis(1)] {
-        assert!(locks.blocking_try_lock_for(KEY, patience).unwrap().is_none());
+    for timeout in [Duration::ZERO, Duration::from_millis(1)] {
+        assert!(locks.blocking_try_lock_for(KEY, timeout).unwrap().is_none());
     }
     assert!(LocalLocker::new().try_lock_now(KEY).unwrap().is_some(), "only clones share their locks");
     thread::scope(|scope| {
@@ -37,20 +37,20 @@ fn threads_may_wait() {
 }
 
 #[tokio::test]
-async fn keys_are_held_together_or_refused() {
+async fn lock_all_acquires_every_key_and_rejects_invalid_lists() {
     let locks = LocalLocker::new();
     let earlier = locks.lock("b").await.unwrap().fencing_token();
     let both = locks.lock_all(["b", "a"]).await.unwrap();
     assert!(both.fencing_token("b").unwrap() > earlier);
     assert!(both.fencing_token("a").is_some() && both.fencing_token("c").is_none());
-    for (keys, why) in [(&["a", "b", "a"][..], "twice"), (&[], "one key"), (&["a", ""], "empty")] {
-        assert_rejected(locks.lock_all(keys).await, ErrorKind::InvalidInput, why);
+    for (keys, expected) in [(&["a", "b", "a"][..], "twice"), (&[], "one key"), (&["a", ""], "empty")] {
+        assert_rejected(locks.lock_all(keys).await, ErrorKind::InvalidInput, expected);
     }
 }
 
-/// A waiter for the same keys, which wakes up by the first, then finds the others free.
+/// A waiter for the same keys is woken by the release of the first key, and should then find the others free.
 #[tokio::test]
-async fn the_last_key_is_given_back_first() {
+async fn lock_all_releases_in_reverse_order() {
     let (locks, served) = (LocalLocker::new(), Arc::new(Mutex::new(Vec::new())));
     for is_released in [false, true] {
         let all = locks.lock_all(["b", "c", "a"]).await.unwrap();
@@ -77,41 +77,41 @@ async fn the_last_key_is_given_back_first() {
 
 // Locks in one process have no deadline on the boot clock, so the time can be paused.
 #[tokio::test(start_paused = true)]
-async fn one_timeout_is_for_all_keys() {
+async fn the_timeout_covers_all_keys() {
     let (locks, start) = (LocalLocker::new(), Instant::now());
     let (first, _second) = (locks.lock("a").await.unwrap(), locks.lock("b").await.unwrap());
-    let freeing = async {
-        // why: the paused clock goes on by this much
+    let release = async {
+        // why: advances the paused clock
         time::sleep(Duration::from_secs(6)).await;
         drop(first);
     };
-    let (locked, ()) = tokio::join!(locks.try_lock_all_for(["a", "b"], Duration::from_secs(10)), freeing);
-    assert!(locked.unwrap().is_none());
+    let (result, ()) = tokio::join!(locks.try_lock_all_for(["a", "b"], Duration::from_secs(10)), release);
+    assert!(result.unwrap().is_none());
     assert_eq!(start.elapsed().as_secs(), 10);
     assert!(locks.try_lock("a").await.unwrap().is_some());
 }
 
 #[tokio::test]
-async fn leaders_hear_what_waiting_does_not_cure() {
+async fn lead_returns_permanent_errors() {
     let locks = LocalLocker::new();
-    let endless = |_| future::pending::<()>();
-    assert_rejected(locks.lead("", endless).await, ErrorKind::InvalidInput, "");
+    let run_forever = |_| future::pending::<()>();
+    assert_rejected(locks.lead("", run_forever).await, ErrorKind::InvalidInput, "");
     let cannot_wait = AnyLocker::try_only(Locker::clone(&locks));
-    assert_rejected(cannot_wait.lead(KEY, endless).await, ErrorKind::Unsupported, "");
+    assert_rejected(cannot_wait.lead(KEY, run_forever).await, ErrorKind::Unsupported, "");
     locks.close().await;
-    assert_rejected(locks.lead(KEY, endless).await, ErrorKind::Closed, "");
+    assert_rejected(locks.lead(KEY, run_forever).await, ErrorKind::Closed, "");
 }
 
 #[cfg(feature = "testing")]
 #[tokio::test]
-async fn work_that_ends_after_the_loss_is_repeated() {
+async fn lead_repeats_work_that_completes_after_the_lock_is_lost() {
     let (locks, mut terms) = (lock_local::testing::TestLocker::new(), 0);
-    let led = locks.lead(KEY, |term| {
+    let election = locks.lead(KEY, |term| {
         terms += 1;
         assert!(term.is_held());
         let is_lost = terms == 1 && locks.lose(KEY);
-        assert_eq!(term.is_held(), !is_lost, "a loss is seen at once, also by work that does not await");
+        assert_eq!(term.is_held(), !is_lost, "a loss is visible immediately, without an await");
         future::ready(term.fencing_token().get())
     });
-    assert_eq!(led.await.unwrap(), 2, "the first work ended without the lock");
+    assert_eq!(election.await.unwrap(), 2, "the first term completed without the lock");
 }

@@ -25,7 +25,7 @@ async fn a_failure_of_a_huge_semaphore_is_reported() {
 }
 
 #[test]
-fn callers_fit_into_as_many_permits() {
+fn n_callers_always_fit_into_n_permits() {
     /// Lets other threads run between the attempts of one caller.
     struct Yielding;
 

@@ -1,4 +1,4 @@
-//! The queue, one poll at a time: no runtime and no clock decides what happens next.
+//! Tests of the queue that poll futures by hand, so that they don't depend on a runtime or a clock.
 
 use std::{
     pin::pin,
@@ -15,7 +15,7 @@ use tokio_test::{
 
 use super::*;
 
-/// A request that was polled once and found the key held.
+/// Returns an acquire that has been polled once and has joined the queue.
 fn waiter(locks: &LocalLocker) -> Spawn<impl Future<Output = Result<LockGuard>> + use<>> {
     let locks = locks.clone();
     let mut waiter = task::spawn(async move { locks.lock(KEY).await });
@@ -32,7 +32,7 @@ fn is_free(locks: &LocalLocker) -> bool {
 }
 
 #[test]
-fn only_the_next_is_woken() {
+fn a_release_only_wakes_the_next_waiter() {
     let locks = LocalLocker::new();
     let mut guard = holder(&locks);
     let _never_polled = task::spawn(locks.lock(KEY));
@@ -42,8 +42,8 @@ fn only_the_next_is_woken() {
         drop(guard);
         let woken: Vec<_> = waiters.iter().map(Spawn::is_woken).collect();
         assert!(woken[0] && !woken[1..].contains(&true), "only the first is woken: {woken:?}");
-        assert!(!is_free(&locks), "a newcomer came first");
-        // One that is dropped after its grant passes the key on.
+        assert!(!is_free(&locks), "a new acquire overtook the waiters");
+        // A waiter that is dropped after it was granted the key passes it to the next waiter.
         let mut granted = waiters.remove(0);
         if waiters.len() == 5 {
             drop(granted);
@@ -87,7 +87,7 @@ fn waiters_are_served_after_a_close() {
     assert_eq!(locks.keys_in_use(), 0);
 }
 
-/// A waker that may do anything when it is cloned: this one uses the locker.
+/// Cloning a waker can run arbitrary code. This waker calls the locker.
 struct UsesTheLocker(LocalLocker);
 
 impl Clone for UsesTheLocker {
@@ -105,7 +105,7 @@ impl cooked_waker::Wake for UsesTheLocker {}
 
 #[test]
 fn a_waker_may_use_the_locker() {
-    let (sender, polled) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     thread::spawn(move || {
         let locks = LocalLocker::new();
         let guard = holder(&locks);
@@ -116,5 +116,5 @@ fn a_waker_may_use_the_locker() {
         let acquired = waiter.poll(&mut Context::from_waker(&waker));
         sender.send(matches!(acquired, Poll::Ready(Ok(_)))).unwrap();
     });
-    assert!(polled.recv_timeout(Duration::from_secs(30)).expect("no poll blocks its thread"));
+    assert!(receiver.recv_timeout(Duration::from_secs(30)).expect("no poll blocks its thread"));
 }

@@ -27,25 +27,30 @@ fn holder(locks: &LocalLocker) -> LockHolder {
 fn readers_and_writers_are_served_in_order() {
     let locks: LocalLocker = LocalLocker::new();
     let first: LockGuard = locks.blocking_lock(KEY).unwrap();
-    let [mut one, mut two, mut writer, mut last] = [true, true, false, true].map(|mode| waiter(&locks, mode));
+    let [mut reader_a, mut reader_b, mut writer, mut last] =
+        [true, true, false, true].map(|mode| waiter(&locks, mode));
     let before: FencingToken = first.fencing_token();
     drop(first);
-    assert!(one.is_woken() && two.is_woken() && !writer.is_woken() && !last.is_woken());
-    let (one, two) = (assert_ready_ok!(one.poll()), assert_ready_ok!(two.poll()));
-    let seen: LockHolder = holder(&locks);
-    assert_eq!((seen.readers, seen.waiting), (Some(2), Some(2)));
-    assert_eq!([one.fencing_token(), two.fencing_token()], [seen.fencing_token; 2]);
+    assert!(reader_a.is_woken() && reader_b.is_woken() && !writer.is_woken() && !last.is_woken());
+    let (reader_a, reader_b) = (assert_ready_ok!(reader_a.poll()), assert_ready_ok!(reader_b.poll()));
+    let info: LockHolder = holder(&locks);
+    assert_eq!((info.readers, info.waiting), (Some(2), Some(2)));
+    assert_eq!([reader_a.fencing_token(), reader_b.fencing_token()], [info.fencing_token; 2]);
     assert!(locks.blocking_try_lock_shared_for(KEY, Duration::ZERO).unwrap().is_none());
 
-    drop(one);
+    drop(reader_a);
     assert_pending!(writer.poll());
-    drop(two);
+    drop(reader_b);
     let writer: LockGuard = assert_ready_ok!(writer.poll());
     assert_eq!(holder(&locks).readers, None);
-    let written: FencingToken = writer.fencing_token();
+    let writer_token: FencingToken = writer.fencing_token();
     drop(writer);
     let last: LockGuard = assert_ready_ok!(last.poll());
-    assert!(before < seen.fencing_token && seen.fencing_token < written && written < last.fencing_token());
+    assert!(
+        before < info.fencing_token
+            && info.fencing_token < writer_token
+            && writer_token < last.fencing_token()
+    );
     drop(last);
     assert_eq!(locks.keys_in_use(), 0);
 }

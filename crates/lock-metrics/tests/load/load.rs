@@ -1,10 +1,10 @@
-//! Three minutes of locks to look at on the dashboard, with servers that fail now and then:
+//! Generates three minutes of load for the dashboard, with occasional server outages:
 //!
 //! ```sh
 //! cargo run --package lock-metrics --example load
 //! ```
 //!
-//! Prometheus finds the metrics at 127.0.0.1:9000, or where `METRICS_AT` says. The servers are in memory.
+//! The metrics are served at `METRICS_AT`, which defaults to 127.0.0.1:9000. The lock servers are simulated in memory.
 
 use std::{
     env,
@@ -26,11 +26,11 @@ const TTL: Duration = Duration::from_secs(10);
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let at = env::var("METRICS_AT").unwrap_or("127.0.0.1:9000".to_owned());
+    let address = env::var("METRICS_AT").unwrap_or("127.0.0.1:9000".to_owned());
     let exporter = PrometheusBuilder::new().install_recorder()?;
-    let listener = TcpListener::bind(&at).with_context(|| format!("cannot listen at {at}"))?;
+    let listener = TcpListener::bind(&address).with_context(|| format!("cannot listen at {address}"))?;
     thread::spawn(move || serve(&listener, &exporter));
-    println!("metrics at http://{at}/metrics");
+    println!("metrics at http://{address}/metrics");
 
     let metrics = || LockMetrics::new().by_class(|key| key.split('/').next().unwrap_or(key));
     let server = MemoryServer::default();
@@ -44,7 +44,7 @@ async fn main() -> Result<()> {
     // The first two outages are shorter than a lease, the third is not.
     for outage in [5, 8, 12].map(Duration::from_secs) {
         work_for(Duration::from_secs(45)).await;
-        println!("the servers are silent for {outage:?}");
+        println!("the servers are unresponsive for {outage:?}");
         server.pause();
         work_for(outage).await;
         server.resume();
@@ -55,10 +55,10 @@ async fn main() -> Result<()> {
 }
 
 async fn work_for(duration: Duration) {
-    time::sleep(duration).await; // why: this is the load, and no test
+    time::sleep(duration).await; // why: simulates work; this is not a test
 }
 
-/// Many short holds of few keys. Not each worker waits for as long as it takes.
+/// Holds a few keys briefly and often. Some acquires have a timeout, or don't wait at all.
 async fn orders(locks: AnyLocker, worker: u64) {
     for round in worker.. {
         let (key, work) = (format!("orders/{}", round % 5), Duration::from_millis(5 + round * 7 % 40));
@@ -75,7 +75,7 @@ async fn orders(locks: AnyLocker, worker: u64) {
     }
 }
 
-/// Holds that are renewed a few times.
+/// Holds locks for long enough that they are renewed several times.
 async fn reports(locks: AnyLocker, worker: u64) {
     loop {
         if let Ok(guard) = locks.lock(&format!("reports/{worker}")).await {
@@ -85,7 +85,7 @@ async fn reports(locks: AnyLocker, worker: u64) {
     }
 }
 
-/// A job that is done once in each 20 seconds.
+/// Runs a scheduled job every 20 seconds.
 async fn jobs(locks: AnyLocker) {
     loop {
         if let Ok(Once::Mine(run)) = locks.once("jobs/tidy", &Run::every(Duration::from_secs(20))).await {
@@ -95,7 +95,7 @@ async fn jobs(locks: AnyLocker) {
     }
 }
 
-/// Answers each request with all metrics. The exporter has a server of its own, which takes far longer to build.
+/// Responds to every request with all metrics. The exporter's own HTTP server takes much longer to compile.
 fn serve(listener: &TcpListener, exporter: &PrometheusHandle) {
     for mut client in listener.incoming().flatten() {
         exporter.run_upkeep();

@@ -19,7 +19,7 @@ use crate::error::{Failure, REFRESH_FAILED};
 /// The time limit for obtaining credentials, which can take several requests.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often the source is asked. It answers from its cache until the credentials are about to expire.
+/// How often the source is queried. It responds from its cache until the credentials are about to expire.
 const REFRESH_EVERY: Duration = Duration::from_secs(20);
 
 /// How long credentials are used after the source has last returned them, at which time they had five minutes left.
@@ -27,42 +27,42 @@ const MAX_AGE: Duration = Duration::from_secs(4 * 60);
 
 /// Provides the last credentials that `source` has returned.
 #[derive(Clone)]
-pub(crate) struct Refreshing {
+pub(crate) struct RefreshingProvider {
     source: AwsCredentialProvider,
-    last: Arc<Mutex<Last>>,
+    cached: Arc<Mutex<Cached>>,
 }
 
-struct Last {
+struct Cached {
     credential: Arc<AwsCredential>,
     refresh_at: BootInstant,
     use_until: BootInstant,
 }
 
-impl Last {
+impl Cached {
     fn new(credential: Arc<AwsCredential>) -> Self {
         let now: BootInstant = BootInstant::now();
         Self { credential, refresh_at: now.after(REFRESH_EVERY), use_until: now.after(MAX_AGE) }
     }
 }
 
-impl Refreshing {
+impl RefreshingProvider {
     /// Obtains the first credentials.
     pub(crate) async fn new(source: AwsCredentialProvider) -> Result<Self, Failure> {
-        let last: Last = Last::new(fetch(&source).await?);
-        Ok(Self { source, last: Arc::new(Mutex::new(last)) })
+        let cached: Cached = Cached::new(fetch(&source).await?);
+        Ok(Self { source, cached: Arc::new(Mutex::new(cached)) })
     }
 
     async fn refresh(&self) -> Result<Arc<AwsCredential>, Failure> {
         let credential: Arc<AwsCredential> = fetch(&self.source).await?;
-        *self.last.lock() = Last::new(Arc::clone(&credential));
+        *self.cached.lock() = Cached::new(Arc::clone(&credential));
         Ok(credential)
     }
 
     /// Returns the last credentials unless they may have expired, and starts a refresh if one is due.
     fn usable(&self) -> Option<Arc<AwsCredential>> {
-        let (mut last, now) = (self.last.lock(), BootInstant::now());
-        if last.refresh_at.since(now).is_zero() {
-            last.refresh_at = now.after(REFRESH_EVERY);
+        let (mut cached, now) = (self.cached.lock(), BootInstant::now());
+        if cached.refresh_at.since(now).is_zero() {
+            cached.refresh_at = now.after(REFRESH_EVERY);
             let this: Self = self.clone();
             tokio::spawn(async move {
                 if let Err(failure) = this.refresh().await {
@@ -70,19 +70,19 @@ impl Refreshing {
                 }
             });
         }
-        (!last.use_until.since(now).is_zero()).then(|| Arc::clone(&last.credential))
+        (!cached.use_until.since(now).is_zero()).then(|| Arc::clone(&cached.credential))
     }
 }
 
 async fn fetch(source: &AwsCredentialProvider) -> Result<Arc<AwsCredential>, Failure> {
     match time::timeout(TIMEOUT, source.get_credential()).await {
-        Ok(fetched) => fetched.map_err(|error| Failure::new(&error)),
+        Ok(result) => result.map_err(|error| Failure::new(&error)),
         Err(_) => Err(Failure::timed_out(TIMEOUT)),
     }
 }
 
 #[async_trait::async_trait]
-impl CredentialProvider for Refreshing {
+impl CredentialProvider for RefreshingProvider {
     type Credential = AwsCredential;
 
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
@@ -96,9 +96,9 @@ impl CredentialProvider for Refreshing {
     }
 }
 
-impl fmt::Debug for Refreshing {
+impl fmt::Debug for RefreshingProvider {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Refreshing").finish_non_exhaustive()
+        f.debug_struct("RefreshingProvider").finish_non_exhaustive()
     }
 }
 
@@ -129,10 +129,10 @@ mod tests {
     #[tokio::test]
     async fn requests_only_depend_on_a_refresh_once_the_credentials_may_have_expired() {
         let source: Arc<Source> = Arc::new(Source(Mutex::new(Some("first"))));
-        let provider: Refreshing = Refreshing::new(source.clone()).await.unwrap();
+        let provider: RefreshingProvider = RefreshingProvider::new(source.clone()).await.unwrap();
         for (next, expected) in [(None, "first"), (Some("second"), "second")] {
             *source.0.lock() = next;
-            provider.last.lock().refresh_at = BootInstant::now();
+            provider.cached.lock().refresh_at = BootInstant::now();
             assert_eq!(provider.get_credential().await.unwrap().key_id, "first");
             // The runtime has one thread, so this runs the refresh.
             task::yield_now().await;
@@ -140,7 +140,7 @@ mod tests {
         }
 
         *source.0.lock() = None;
-        provider.last.lock().use_until = BootInstant::now();
+        provider.cached.lock().use_until = BootInstant::now();
         let failure: Failure = Failure::new(&provider.get_credential().await.unwrap_err());
         let error: Error = failure.into_error(Action::Read, &"lock/a".into());
         assert_eq!(error.kind(), ErrorKind::Unavailable);

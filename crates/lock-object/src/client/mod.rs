@@ -39,7 +39,7 @@ pub(crate) struct Client {
     store: LimitStore<Arc<dyn ObjectStore>>,
     server: String,
     /// The same store, if this crate has configured it. Any other store may resend requests by itself, so its errors
-    /// say nothing about earlier copies.
+    /// don't show whether an earlier attempt was applied.
     s3: Option<AmazonS3>,
     /// Whether the endpoint seems to include the bucket's name.
     pub(crate) may_repeat_bucket: bool,
@@ -110,11 +110,11 @@ impl Client {
 
     /// Returns one page of the objects under `directory`, and the cursor for the next page unless this is the last.
     pub(crate) async fn list(&self, directory: &Path, cursor: Option<&str>) -> Result<Listing> {
-        let listed = match &self.s3 {
+        let result = match &self.s3 {
             Some(s3) => self.send(|| list_page(s3, directory, cursor)).await,
             None => self.send(|| list_after(&self.store, directory, cursor)).await,
         };
-        listed.map_err(|(failure, _)| self.error(failure, Action::List, directory).without_effect())
+        result.map_err(|(failure, _)| self.error(failure, Action::List, directory).without_effect())
     }
 
     /// Sends a request and retries it. On failure, also returns whether any attempt may have been applied.

@@ -14,7 +14,7 @@ use object_store::{
 use reqwest::Url;
 
 use crate::{
-    client::{Client, auth::Refreshing},
+    client::{Client, auth::RefreshingProvider},
     config::{Target, check_endpoint, check_region},
     error::Failure,
 };
@@ -53,13 +53,13 @@ pub(crate) async fn connect(target: &Target, timing: &LeaseTiming) -> Result<Cli
 
     // reqwest panics if rustls has no default provider. An error here means that there already is one.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let mut builder: AmazonS3Builder = tune(builder, credentials, timing);
+    let mut builder: AmazonS3Builder = configure_http(builder, credentials, timing);
     if credentials != Credentials::Static {
         // Only a finished client exposes the provider that `object_store` has chosen.
         let source: AwsCredentialProvider =
             Arc::clone(build(builder.clone()).map_err(with_context)?.credentials());
         let first = async move {
-            Refreshing::new(source).await.map_err(|failure| no_credentials(failure, credentials))
+            RefreshingProvider::new(source).await.map_err(|failure| no_credentials(failure, credentials))
         };
         builder = builder.with_credentials(Arc::new(run_in(&runtime, first).await.map_err(with_context)?));
     }
@@ -181,7 +181,11 @@ fn credentials(builder: &AmazonS3Builder, environment: &Environment) -> Result<C
 }
 
 /// Configures the HTTP client.
-fn tune(mut builder: AmazonS3Builder, credentials: Credentials, timing: &LeaseTiming) -> AmazonS3Builder {
+fn configure_http(
+    mut builder: AmazonS3Builder,
+    credentials: Credentials,
+    timing: &LeaseTiming,
+) -> AmazonS3Builder {
     // A connection survives from one renewal to the next, but not much longer. If the network silently drops the pool's
     // connections, they are then gone while there is still time to renew on a new one.
     let idle: Duration = timing.renew_every().mul_f64(1.2).min(MAX_IDLE_TIME);

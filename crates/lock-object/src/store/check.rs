@@ -24,7 +24,7 @@ const MAX_CONFLICTS: usize = 4;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Checks the format version and, unless `is_inspect_only`, the store's conditional writes.
-pub(crate) async fn store(
+pub(crate) async fn check_store(
     client: &Client,
     names: &Names,
     timeout: Duration,
@@ -36,7 +36,7 @@ pub(crate) async fn store(
         check_format(format.trim())?;
     }
     if client.may_repeat_bucket {
-        endpoint(client, names, timeout, found.is_some()).await?;
+        check_endpoint(client, names, timeout, found.is_some()).await?;
     }
     if is_inspect_only {
         return Ok(());
@@ -46,18 +46,18 @@ pub(crate) async fn store(
         None => within(PROBE_TIMEOUT, initialize(client, names)).await?,
     };
     // These writes repeat the marker's content, so they do no harm if the store accepts them. They are not concurrent,
-    // because a store could then reject one of them as a conflict without looking at its condition.
+    // because a store could then reject one of them as a conflict without checking its condition.
     if within(timeout, client.put(&marker, format.clone(), None)).await?.is_some() {
         return Err(unsafe_store("ignores `If-None-Match: *` and overwrote an existing object"));
     }
-    if within(timeout, client.put(&marker, format, Some(&stale()))).await?.is_some() {
+    if within(timeout, client.put(&marker, format, Some(&stale_version()))).await?.is_some() {
         return Err(unsafe_store("ignores `If-Match` and overwrote an object with another ETag"));
     }
     Ok(())
 }
 
 /// Rejects an endpoint that includes the bucket, unless clients already store their locks through it.
-async fn endpoint(client: &Client, names: &Names, timeout: Duration, is_in_use: bool) -> Result<()> {
+async fn check_endpoint(client: &Client, names: &Names, timeout: Duration, is_in_use: bool) -> Result<()> {
     const PROBLEM: &str = "the endpoint seems to include the bucket's name, so locks are not shared with \
                            clients whose endpoint doesn't";
     // Listing only works at the root of a bucket, so it shows that the name in the endpoint is a coincidence.
@@ -80,7 +80,7 @@ async fn endpoint(client: &Client, names: &Names, timeout: Duration, is_in_use: 
 async fn initialize(client: &Client, names: &Names) -> Result<String> {
     let probes: Vec<_> = PROBES.into_iter().map(|name| probe(client, names, names.probe(name))).collect();
     try_join_all(probes).await?;
-    if client.put(&names.probe("missing"), unique_text(), Some(&stale())).await?.is_some() {
+    if client.put(&names.probe("missing"), unique_text(), Some(&stale_version())).await?.is_some() {
         tracing::warn!(
             server = client.server(),
             "the store accepts `If-Match` for an object that doesn't exist; never delete the object of a key \
@@ -136,7 +136,7 @@ async fn version_of(client: &Client, object: &Path) -> Result<Option<UpdateVersi
 }
 
 /// Returns a version that no object has. Google Cloud Storage compares `version`, and other stores compare the ETag.
-fn stale() -> UpdateVersion {
+fn stale_version() -> UpdateVersion {
     UpdateVersion { e_tag: Some(format!("\"{:032}\"", 0)), version: Some("1".to_owned()) }
 }
 

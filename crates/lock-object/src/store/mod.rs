@@ -1,4 +1,7 @@
 //! Stores the record of each key as one object.
+//!
+//! The `lock-register` crate implements the lock on top of these requests. See `store/acquire.rs`, `store/renew.rs`,
+//! `store/release.rs` and `store/wait.rs` in that crate.
 
 pub(crate) mod check;
 

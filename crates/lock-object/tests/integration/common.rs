@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use anyhow::{Result, ensure};
-use lock_conformance::{PATIENCE, options_with_ttl, soon};
+use lock_conformance::{HANG_TIMEOUT, options_with_ttl, soon};
 use lock_object::{
     ObjectLocker, Options, Target,
     object_store::{
@@ -20,7 +20,7 @@ use test_cluster::{
 pub(crate) static MINIO: LazyLock<Minio> = LazyLock::new(|| Minio::start().expect("MinIO starts"));
 
 pub(crate) fn options() -> Options {
-    options_with_ttl(2 * PATIENCE.get()).with_request_timeout(PATIENCE.get() / 2)
+    options_with_ttl(2 * HANG_TIMEOUT.get()).with_request_timeout(HANG_TIMEOUT.get() / 2)
 }
 
 /// Returns the target for `location`, which is a bucket and a path.

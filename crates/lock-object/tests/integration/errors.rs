@@ -44,7 +44,7 @@ async fn wrong_credentials_are_reported_at_connect() {
 }
 
 #[tokio::test]
-async fn an_unreadable_record_is_named_and_left_alone() -> Result<()> {
+async fn an_unreadable_record_is_reported_and_not_modified() -> Result<()> {
     let locker: ObjectLocker = connect("unreadable").await?;
     locker.lock("other").await?.release().await?;
     let copied: String = s3("GET", &format!("{BUCKET}/{}", locker.object_name("other")?), "").await?;
@@ -68,7 +68,7 @@ async fn a_newer_format_is_rejected() -> Result<()> {
 #[tokio::test]
 async fn an_endpoint_with_the_bucket_is_rejected_unless_it_is_in_use() -> Result<()> {
     const PROBLEM: &str = "seems to include the bucket's name";
-    log::keep();
+    log::capture();
     let url = format!("s3://{BUCKET}/twice?endpoint={}/{BUCKET}", MINIO.endpoint());
     let target = Target::new(&url)?.with_credentials(ACCESS_KEY_ID, SECRET_ACCESS_KEY);
     assert_rejected(ObjectLocker::connect(target.clone(), options()).await, ErrorKind::UnsafeConfig, PROBLEM);

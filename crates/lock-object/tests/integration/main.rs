@@ -7,7 +7,7 @@ mod permissions;
 mod stores;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_protocol_survives_delayed_repeated_and_unanswered_writes() -> anyhow::Result<()> {
+async fn the_protocol_survives_delayed_and_duplicate_writes_and_lost_responses() -> anyhow::Result<()> {
     let locker: lock_object::ObjectLocker = common::connect("protocol").await?;
     lock_conformance::register::check_all(&locker).await;
     Ok(())

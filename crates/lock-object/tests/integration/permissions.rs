@@ -1,7 +1,7 @@
 //! The policy in the README is enough, and an error names the permission that is missing.
 
 use anyhow::{Context, Result};
-use lock_conformance::{assert_rejected, do_run, hand_over, take_away};
+use lock_conformance::{acquire_and_evict, assert_handoff, assert_rejected, do_run};
 use lock_object::{ErrorKind, LockGuard, ObjectLocker, Options, Target, lock_core::backend::Effect};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use test_cluster::minio::BUCKET;
@@ -39,20 +39,20 @@ async fn restricted(
 async fn the_documented_policy_is_enough() -> Result<()> {
     let locker: ObjectLocker = restricted("enough", "nothing", options().with_name("billing")).await??;
     let other: ObjectLocker = connect("enough").await?;
-    hand_over(&locker, &other, "a").await;
+    assert_handoff(&locker, &other, "a").await;
     do_run(&locker, "b", "1").await;
-    take_away(&locker, "c").await;
+    acquire_and_evict(&locker, "c").await;
     let _guard: LockGuard = locker.lock("d").await?;
     assert_eq!(locker.holders(None).await?.holders.len(), 1);
     Ok(())
 }
 
 #[tokio::test]
-async fn a_missing_permission_is_named() -> Result<()> {
+async fn a_missing_permission_is_reported() -> Result<()> {
     connect("missing").await?;
     for permission in ["s3:GetObject", "s3:PutObject"] {
-        let connected = restricted("missing", permission, options()).await?;
-        assert_eq!(assert_rejected(connected, ErrorKind::Auth, permission).effect(), Effect::None);
+        let result = restricted("missing", permission, options()).await?;
+        assert_eq!(assert_rejected(result, ErrorKind::Auth, permission).effect(), Effect::None);
     }
     // Unlike Amazon S3, MinIO reports a missing object even without this permission.
     let locker: ObjectLocker = restricted("missing", "s3:ListBucket", options()).await??;

@@ -12,7 +12,7 @@ use crate::{
     faulty_store::{self, Bug},
 };
 
-async fn assert_rejected(bug: Bug, objects: &[(&str, &str)], problem: &str) -> Result<()> {
+async fn assert_store_rejected(bug: Bug, objects: &[(&str, &str)], problem: &str) -> Result<()> {
     let address: SocketAddr = faulty_store::start(bug, objects).await?;
     let url: String = format!("s3://test:test@locks?endpoint=http://{address}");
     // The first client must leave nothing behind that makes the second one trust the store.
@@ -24,17 +24,17 @@ async fn assert_rejected(bug: Bug, objects: &[(&str, &str)], problem: &str) -> R
 
 #[tokio::test]
 async fn the_first_client_rejects_a_store_that_is_not_atomic() -> Result<()> {
-    assert_rejected(Bug::ChecksBeforeWriting, &[], "atomically").await?;
-    assert_rejected(Bug::IgnoresIfNoneMatch, &[], "ignores").await?;
-    assert_rejected(Bug::RejectsEveryETag, &[], "even if their condition is true").await
+    assert_store_rejected(Bug::ChecksBeforeWriting, &[], "atomically").await?;
+    assert_store_rejected(Bug::IgnoresIfNoneMatch, &[], "ignores").await?;
+    assert_store_rejected(Bug::RejectsEveryETag, &[], "even if their condition is true").await
 }
 
 /// The marker exists if the bucket was copied from another store, or if a proxy was added later.
 #[tokio::test]
 async fn every_client_rejects_a_store_that_ignores_conditions() -> Result<()> {
     let marker: [(&str, &str); 1] = [("/locks/lock/_format", "1\n")];
-    assert_rejected(Bug::IgnoresIfNoneMatch, &marker, "ignores `If-None-Match: *`").await?;
-    assert_rejected(Bug::IgnoresIfMatch, &marker, "ignores `If-Match`").await
+    assert_store_rejected(Bug::IgnoresIfNoneMatch, &marker, "ignores `If-None-Match: *`").await?;
+    assert_store_rejected(Bug::IgnoresIfMatch, &marker, "ignores `If-Match`").await
 }
 
 #[tokio::test]

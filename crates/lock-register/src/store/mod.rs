@@ -23,7 +23,7 @@ use crate::{
     protocol::record::State,
     register::Register,
     store::{
-        records::{MAX_ROUNDS, Records, Sighting, keeps_changing, possible},
+        records::{MAX_ATTEMPTS, Observation, Records, too_many_conflicts, with_possible_effect},
         wait::{Listener, Polling},
     },
 };
@@ -37,7 +37,7 @@ pub struct Registered<R: Register> {
     ttl: Duration,
     identity: Option<Identity>,
     /// For each claim whose acquiring write may still be applied, the record on which that write is conditional.
-    unsettled: ExpiringMap<OwnerId, Arc<Sighting<R>>>,
+    in_flight: ExpiringMap<OwnerId, Arc<Observation<R>>>,
 }
 
 impl<R: Register> Registered<R> {
@@ -51,7 +51,7 @@ impl<R: Register> Registered<R> {
         let ttl: Duration = options.check()?.ttl();
         let records: Records<R> = Records::new(register, background_runtime()?);
         let store: Self =
-            Self { records, ttl, identity: options.identity(), unsettled: ExpiringMap::default() };
+            Self { records, ttl, identity: options.identity(), in_flight: ExpiringMap::default() };
         Ok(Locker::new(Leased::new(store, options)?))
     }
 
@@ -62,16 +62,16 @@ impl<R: Register> Registered<R> {
     }
 
     /// Returns the state in which `claim` has replaced the holder of `previous`.
-    fn acquired(&self, claim: &Claim, previous: &State) -> State {
+    fn acquired_state(&self, claim: &Claim, previous: &State) -> State {
         let now: SystemTime = SystemTime::now();
         let micros: u128 = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros();
-        // The stored token is too small if the record was restored, or was re-created by a former holder's late write.
-        let counted: u64 = previous.token.map_or(0, FencingToken::get).max(micros as u64) + 1;
-        let is_counted: bool = self.register().capabilities().tokens != TokenOrder::Cluster;
+        // The stored token is too small if the record was restored, or recreated by a former holder's delayed write.
+        let next_token: u64 = previous.token.map_or(0, FencingToken::get).max(micros as u64) + 1;
+        let stores_token: bool = self.register().capabilities().tokens != TokenOrder::Cluster;
         State {
             holder: Some(claim.owner().to_string()),
             ttl: claim.ttl(),
-            token: is_counted.then(|| FencingToken::new(counted)),
+            token: stores_token.then(|| FencingToken::new(next_token)),
             since: Some(now),
             identity: self.identity.clone(),
             eviction: previous.recent_eviction(),
@@ -79,76 +79,77 @@ impl<R: Register> Registered<R> {
         }
     }
 
-    async fn acquire_or_refuse(&self, claim: &Claim) -> Result<AcquireReply> {
+    async fn try_acquire(&self, claim: &Claim) -> Result<AcquireReply> {
         let (key, owner): (&Key, OwnerId) = (claim.key(), claim.owner());
-        let mut seen: Arc<Sighting<R>> = self.records.read(key).await?;
-        for _ in 0..MAX_ROUNDS {
+        let mut record: Arc<Observation<R>> = self.records.read(key).await?;
+        for _ in 0..MAX_ATTEMPTS {
             // Every write so far was conditional on a version that is gone, so none of them can be applied any more.
-            if self.unsettled.get(&owner).is_some_and(|base| base.version != seen.version) {
-                self.unsettled.remove(&owner);
+            if self.in_flight.get(&owner).is_some_and(|base| base.version != record.version) {
+                self.in_flight.remove(&owner);
             }
-            if seen.is_held_by(&owner.hex()) {
-                return grant(claim, &seen);
+            if record.is_held_by(&owner.hex()) {
+                return grant(claim, &record);
             }
-            let free_in: Duration = seen.free_in();
-            if seen.state.holder.is_some() && !free_in.is_zero() {
+            let free_in: Duration = record.free_in();
+            if record.state.holder.is_some() && !free_in.is_zero() {
                 return Ok(AcquireReply::Busy { free_in, effect: self.effect(claim) });
             }
-            let earlier: Effect = self.effect(claim);
+            let earlier_effect: Effect = self.effect(claim);
             // The cleanup gives up one TTL after it starts.
-            self.unsettled.insert(owner, Arc::clone(&seen), BootInstant::now().after(10 * claim.ttl()));
-            seen = match self.records.write(&seen, self.acquired(claim, &seen.state)).await {
+            self.in_flight.insert(owner, Arc::clone(&record), BootInstant::now().after(10 * claim.ttl()));
+            record = match self.records.write(&record, self.acquired_state(claim, &record.state)).await {
                 Ok(Some(written)) => written,
                 // A rejection proves nothing, because an earlier copy of the request may have succeeded.
-                Ok(None) => self.records.read(&seen.state.key).await?,
+                Ok(None) => self.records.read(&record.state.key).await?,
                 Err(error) => {
-                    if error.effect().and(earlier) == Effect::None {
-                        self.unsettled.remove(&owner);
+                    if error.effect().and(earlier_effect) == Effect::None {
+                        self.in_flight.remove(&owner);
                     }
                     return Err(error);
                 }
             };
         }
-        Err(keeps_changing())
+        Err(too_many_conflicts())
     }
 
     /// Returns whether `claim`, which was not granted, may hold its key now or later.
     fn effect(&self, claim: &Claim) -> Effect {
-        if self.unsettled.get(&claim.owner()).is_some() { Effect::Possible } else { Effect::None }
+        if self.in_flight.get(&claim.owner()).is_some() { Effect::Possible } else { Effect::None }
     }
 
-    /// Writes `change` if `claim` holds its key. Returns the record that a read has shown if it doesn't.
+    /// Writes `change` if `claim` holds its key. Otherwise returns the record that shows that it doesn't.
     async fn write_as_holder(
         &self,
         claim: &Claim,
         change: impl Fn(State) -> State,
-    ) -> Result<Result<(), Arc<Sighting<R>>>> {
+    ) -> Result<Result<(), Arc<Observation<R>>>> {
         let key: &Key = claim.key();
         let id: &str = &claim.owner().hex();
-        let mut seen: Arc<Sighting<R>> = match self.records.last_held(key).filter(|last| last.is_held_by(id))
-        {
-            Some(last) => last,
-            None => self.records.read(key).await?,
-        };
-        for _ in 0..MAX_ROUNDS {
-            if !seen.is_held_by(id) {
-                return Ok(Err(seen));
+        let mut record: Arc<Observation<R>> =
+            match self.records.last_held(key).filter(|last| last.is_held_by(id)) {
+                Some(last) => last,
+                None => self.records.read(key).await?,
+            };
+        for _ in 0..MAX_ATTEMPTS {
+            if !record.is_held_by(id) {
+                return Ok(Err(record));
             }
-            // Not the token of `seen`: its version is newer than the token if another program has edited the record.
-            let state: State = State { token: granted_token(claim).or(seen.token()), ..seen.state.clone() };
-            if self.records.write(&seen, change(state)).await?.is_some() {
+            // Prefer the granted token, because the record's version is newer if another program has edited it.
+            let state: State =
+                State { token: granted_token(claim).or(record.token()), ..record.state.clone() };
+            if self.records.write(&record, change(state)).await?.is_some() {
                 return Ok(Ok(()));
             }
-            // A read that shows the claim is not a renewal. Rivals may have been watching that version for a while.
-            seen = self.records.read(key).await.map_err(possible)?;
+            // A read that shows the claim is not a renewal. Waiters may have been watching that version for a while.
+            record = self.records.read(key).await.map_err(with_possible_effect)?;
         }
-        Err(keeps_changing())
+        Err(too_many_conflicts())
     }
 }
 
-/// Stores the token in the claim's note, which is zero until the claim is granted.
-fn grant<R: Register>(claim: &Claim, seen: &Sighting<R>) -> Result<AcquireReply> {
-    let token: Option<FencingToken> = seen.token().filter(|token| token.get() > 0);
+/// Saves the token in [`Claim::store_state`], which is zero until the claim is granted.
+fn grant<R: Register>(claim: &Claim, record: &Observation<R>) -> Result<AcquireReply> {
+    let token: Option<FencingToken> = record.token().filter(|token| token.get() > 0);
     claim.store_state().store(token.map_or(1, FencingToken::get), Ordering::Relaxed);
     let message: &str =
         "the server's version of the lock record is not a number, so it cannot be a fencing token";
@@ -166,7 +167,7 @@ impl<R: Register> LeaseStore for Registered<R> {
     }
 
     async fn acquire(&self, claim: &Claim) -> Result<AcquireReply> {
-        self.acquire_or_refuse(claim).await.map_err(|error| {
+        self.try_acquire(claim).await.map_err(|error| {
             error.with_effect(if granted_token(claim).is_some() {
                 Effect::Possible
             } else {
@@ -181,31 +182,31 @@ impl<R: Register> LeaseStore for Registered<R> {
 
     async fn release(&self, claim: &Claim) -> Result<Released> {
         let id: Option<String> = Some(claim.owner().to_string());
-        let freed =
+        let result =
             self.write_as_holder(claim, |state| State { freed_by: id.clone(), ..state.freed() }).await?;
-        Ok(match freed {
-            Err(seen) if seen.state.freed_by != id => Released::NotOwner,
+        Ok(match result {
+            Err(record) if record.state.freed_by != id => Released::NotOwner,
             _ => Released::Freed,
         })
     }
 
     async fn undo(&self, claim: &Claim) -> Result<()> {
-        let Some(base) = self.unsettled.get(&claim.owner()) else {
+        let Some(base) = self.in_flight.get(&claim.owner()) else {
             return if granted_token(claim).is_some() { self.release(claim).await.map(drop) } else { Ok(()) };
         };
         // Replacing `base` stops every delayed copy of the acquire. That harms no holder, because `base` was free or
         // had expired.
         let is_replaced: bool = self.records.write(&base, base.state.clone().freed()).await?.is_some();
         if !is_replaced {
-            let seen: Arc<Sighting<R>> = self.records.read(claim.key()).await?;
-            if seen.version == base.version {
-                return Err(keeps_changing());
+            let record: Arc<Observation<R>> = self.records.read(claim.key()).await?;
+            if record.version == base.version {
+                return Err(too_many_conflicts());
             }
-            if seen.is_held_by(&claim.owner().hex()) {
+            if record.is_held_by(&claim.owner().hex()) {
                 self.release(claim).await?;
             }
         }
-        self.unsettled.remove(&claim.owner());
+        self.in_flight.remove(&claim.owner());
         Ok(())
     }
 
@@ -222,7 +223,7 @@ impl<R: Register> LeaseStore for Registered<R> {
     }
 
     fn takeover_in(&self, key: &Key) -> Option<Duration> {
-        let last: Arc<Sighting<R>> = self.records.last_held(key)?;
+        let last: Arc<Observation<R>> = self.records.last_held(key)?;
         last.seems_abandoned().then(|| last.free_in())
     }
 

@@ -17,34 +17,34 @@ use crate::{
     spawn::run_in,
 };
 
-/// How often one operation tries a write that is rejected, before it fails with [`keeps_changing`].
-pub(crate) const MAX_ROUNDS: usize = 10;
+/// How many times an operation attempts a rejected write before it fails with [`too_many_conflicts`].
+pub(crate) const MAX_ATTEMPTS: usize = 10;
 
-pub(crate) fn keeps_changing() -> Error {
+pub(crate) fn too_many_conflicts() -> Error {
     let message: &str = "the server keeps rejecting conditional writes to the lock record, although an earlier one may \
                          have taken effect; try again, and check whether another program is editing the record";
     Error::new(ErrorKind::Unavailable, message)
 }
 
 /// Marks the error of a read that follows a rejected write, of which an earlier copy may have succeeded.
-pub(crate) fn possible(error: Error) -> Error {
+pub(crate) fn with_possible_effect(error: Error) -> Error {
     error.with_effect(Effect::Possible)
 }
 
 /// A key's record, as one response showed it.
-pub(crate) struct Sighting<R: Register> {
+pub(crate) struct Observation<R: Register> {
     pub(crate) state: State,
     /// `None` if the key has no record. Its state is then free.
     pub(crate) version: Option<R::Version>,
     /// When this response arrived.
-    seen: BootInstant,
+    seen_at: BootInstant,
     /// When the first response with this version arrived. The write was sent before that.
-    first_seen: BootInstant,
+    first_seen_at: BootInstant,
     /// When the last response with the previous version arrived.
-    previous_seen: Option<BootInstant>,
+    previous_seen_at: Option<BootInstant>,
 }
 
-impl<R: Register> Sighting<R> {
+impl<R: Register> Observation<R> {
     pub(crate) fn is_held_by(&self, id: &str) -> bool {
         self.state.holder.as_deref() == Some(id)
     }
@@ -53,9 +53,9 @@ impl<R: Register> Sighting<R> {
         self.state.token.or_else(|| R::token(self.version.as_ref()?))
     }
 
-    /// Returns the time until the holder's lease is certain to be over, unless it has been renewed since this sighting.
+    /// Returns the time until the holder's lease has definitely expired, unless it was renewed after this observation.
     pub(crate) fn free_in(&self) -> Duration {
-        self.first_seen.after(self.state.ttl).since(BootInstant::now())
+        self.first_seen_at.after(self.state.ttl).since(BootInstant::now())
     }
 
     /// Returns whether the holder seems to have stopped renewing. A wrong wall clock on either side looks the same,
@@ -63,18 +63,18 @@ impl<R: Register> Sighting<R> {
     pub(crate) fn seems_abandoned(&self) -> bool {
         let ttl: Duration = self.state.ttl;
         let offset: Duration = self.state.stamp.elapsed().unwrap_or_else(|ahead| ahead.duration());
-        offset > ttl && self.previous_seen.is_none_or(|seen| BootInstant::now().since(seen) > ttl)
+        offset > ttl && self.previous_seen_at.is_none_or(|seen_at| BootInstant::now().since(seen_at) > ttl)
     }
 }
 
-/// A register, together with the last sighting of each held key.
+/// A register, together with the last observation of each held key.
 ///
-/// Responses can arrive out of order, so a remembered sighting may be outdated. That only costs time, because every
-/// write is conditional on the version of the sighting that it is based on.
+/// Responses can arrive out of order, so a cached observation may be outdated. That only costs time, because every
+/// write is conditional on the version of the observation that it is based on.
 pub(crate) struct Records<R: Register> {
     pub(crate) register: Arc<R>,
     runtime: Handle,
-    held: ExpiringMap<Key, Arc<Sighting<R>>>,
+    held: ExpiringMap<Key, Arc<Observation<R>>>,
 }
 
 impl<R: Register> Records<R> {
@@ -82,28 +82,32 @@ impl<R: Register> Records<R> {
         Self { register: Arc::new(register), runtime, held: ExpiringMap::default() }
     }
 
-    /// Returns the last sighting of `key`, if the key was held then.
-    pub(crate) fn last_held(&self, key: &Key) -> Option<Arc<Sighting<R>>> {
+    /// Returns the last observation of `key`, if the key was held then.
+    pub(crate) fn last_held(&self, key: &Key) -> Option<Arc<Observation<R>>> {
         self.held.get(key)
     }
 
-    pub(crate) async fn read(&self, key: &Key) -> Result<Arc<Sighting<R>>> {
-        let (register, owned): (Arc<R>, Key) = (Arc::clone(&self.register), key.clone());
-        Ok(match run_in(&self.runtime, async move { register.read(&owned).await }).await? {
-            Some((state, version)) => self.note(State { key: key.clone(), ..state }, Some(version)),
-            None => self.note(State::free(key.clone()), None),
+    pub(crate) async fn read(&self, key: &Key) -> Result<Arc<Observation<R>>> {
+        let (register, owned_key): (Arc<R>, Key) = (Arc::clone(&self.register), key.clone());
+        Ok(match run_in(&self.runtime, async move { register.read(&owned_key).await }).await? {
+            Some((state, version)) => self.observe(State { key: key.clone(), ..state }, Some(version)),
+            None => self.observe(State::free(key.clone()), None),
         })
     }
 
     /// Replaces the record that `base` showed. `None` means that the condition failed, but an earlier copy of the
     /// request may still have succeeded.
-    pub(crate) async fn write(&self, base: &Sighting<R>, state: State) -> Result<Option<Arc<Sighting<R>>>> {
+    pub(crate) async fn write(
+        &self,
+        base: &Observation<R>,
+        state: State,
+    ) -> Result<Option<Arc<Observation<R>>>> {
         let state: State = State { stamp: SystemTime::now(), nonce: rand::random::<u64>(), ..state };
         let (register, only_if): (Arc<R>, Option<R::Version>) =
             (Arc::clone(&self.register), base.version.clone());
         let request = async move { Ok((register.write(&state, only_if.as_ref()).await?, state)) };
         let (written, state): (Option<R::Version>, State) = run_in(&self.runtime, request).await?;
-        Ok(written.map(|version| self.note(state, Some(version))))
+        Ok(written.map(|version| self.observe(state, Some(version))))
     }
 
     pub(crate) async fn list(&self, after: Option<&str>) -> Result<Page<R::Version>> {
@@ -112,22 +116,22 @@ impl<R: Register> Records<R> {
         run_in(&self.runtime, async move { register.list(after.as_deref()).await }).await
     }
 
-    fn note(&self, state: State, version: Option<R::Version>) -> Arc<Sighting<R>> {
-        let seen: BootInstant = BootInstant::now();
-        let (first_seen, previous_seen): (BootInstant, Option<BootInstant>) = match self.held.get(&state.key)
-        {
-            Some(last) if last.version == version => (last.first_seen, last.previous_seen),
-            last => (seen, last.map(|last| last.seen)),
-        };
-        let sighting: Arc<Sighting<R>> =
-            Arc::new(Sighting { state, version, seen, first_seen, previous_seen });
-        let State { key, holder, ttl, .. } = &sighting.state;
+    fn observe(&self, state: State, version: Option<R::Version>) -> Arc<Observation<R>> {
+        let seen_at: BootInstant = BootInstant::now();
+        let (first_seen_at, previous_seen_at): (BootInstant, Option<BootInstant>) =
+            match self.held.get(&state.key) {
+                Some(last) if last.version == version => (last.first_seen_at, last.previous_seen_at),
+                last => (seen_at, last.map(|last| last.seen_at)),
+            };
+        let observation: Arc<Observation<R>> =
+            Arc::new(Observation { state, version, seen_at, first_seen_at, previous_seen_at });
+        let State { key, holder, ttl, .. } = &observation.state;
         match holder {
             Some(_) => {
-                self.held.insert(key.clone(), Arc::clone(&sighting), seen.after(ttl.saturating_mul(2)))
+                self.held.insert(key.clone(), Arc::clone(&observation), seen_at.after(ttl.saturating_mul(2)))
             }
             None => drop(self.held.remove(key)),
         }
-        sighting
+        observation
     }
 }

@@ -5,19 +5,19 @@ use std::time::Duration;
 use lock_core::{Result, backend::ReleaseListener};
 use tokio::time;
 
-const FIRST_PAUSE: Duration = Duration::from_millis(25);
-const MAX_PAUSE: Duration = Duration::from_secs(1);
+const MIN_INTERVAL: Duration = Duration::from_millis(25);
+const MAX_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Wakes a waiter at growing intervals, so that a short wait ends promptly and a long one costs few requests.
 pub(crate) struct Polling {
-    pause: Duration,
-    max_pause: Duration,
+    interval: Duration,
+    max_interval: Duration,
 }
 
 impl Polling {
     pub(crate) fn new(ttl: Duration) -> Self {
-        let max_pause: Duration = MAX_PAUSE.min(ttl / 10);
-        Self { pause: FIRST_PAUSE.min(max_pause), max_pause }
+        let max_interval: Duration = MAX_INTERVAL.min(ttl / 10);
+        Self { interval: MIN_INTERVAL.min(max_interval), max_interval }
     }
 }
 
@@ -27,9 +27,9 @@ impl ReleaseListener for Polling {
     }
 
     async fn released(&mut self) {
-        let pause: Duration = self.pause.mul_f64(rand::random_range(0.9..=1.1));
-        self.pause = self.max_pause.min(2 * self.pause);
-        time::sleep(pause).await;
+        let interval: Duration = self.interval.mul_f64(rand::random_range(0.9..=1.1));
+        self.interval = self.max_interval.min(2 * self.interval);
+        time::sleep(interval).await;
     }
 }
 
