@@ -52,8 +52,8 @@ impl Listing {
 
     /// Returns the holder of the file at `path`. It is reported under `key`, unless the file stores a long key.
     fn holder(&mut self, path: &Path, key: Key) -> Result<Option<LockHolder>> {
-        let Some(file): Option<File> = open_read_only(path)? else { return Ok(None) };
-        let metadata: Metadata = file.metadata().map_err(|error| io_error(error, path))?;
+        let Some(file) = open_read_only(path)? else { return Ok(None) };
+        let metadata = file.metadata().map_err(|error| io_error(error, path))?;
         let mut marks: Vec<Mark> = ofd_locks::list(&file);
         if marks.is_empty() && CAN_QUERY_KERNEL {
             if self.table.entries(metadata.ino()).is_empty() {
@@ -78,8 +78,8 @@ impl Listing {
             token = oldest.as_ref().map_or(token, |(token, _)| *token);
             (oldest.map(|(_, owner)| self.verified(owner)), marks.len())
         };
-        let key: Key = record::keys(&text).find(|key| path.ends_with(names::file_name(key))).unwrap_or(key);
-        let mut holder: LockHolder = LockHolder::new(key, FencingToken::new(token), token.to_string());
+        let key = record::keys(&text).find(|key| path.ends_with(names::file_name(key))).unwrap_or(key);
+        let mut holder = LockHolder::new(key, FencingToken::new(token), token.to_string());
         holder.since = identity.as_ref().map(|identity| identity.since);
         (holder.identity, holder.readers) = (identity, (readers > 0).then_some(readers));
         Ok(Some(holder))
@@ -121,7 +121,7 @@ fn exists(pid: u32) -> bool {
 
 /// Returns the holder of `key`, which can also be the shortened name under which a long key was listed.
 pub(crate) fn holder(backend: &FileBackend, key: &Key) -> Result<Option<LockHolder>> {
-    let mut listing: Listing = Listing::new();
+    let mut listing = Listing::new();
     match listing.holder(&backend.path_of(key), key.clone())? {
         None if names::is_shortened(key.as_str()) => {
             listing.holder(&backend.directory().join(format!("{}{SUFFIX}", key.as_str())), key.clone())
@@ -137,7 +137,8 @@ impl InspectAsync for FileBackend {
 
     async fn holders(&self, _: Option<&str>) -> Result<HolderPage> {
         let directory: &Path = self.directory();
-        let (mut listing, mut holders): (Listing, Vec<LockHolder>) = (Listing::new(), Vec::new());
+        let mut listing = Listing::new();
+        let mut holders: Vec<LockHolder> = Vec::new();
         for entry in fs::read_dir(directory).map_err(|error| io_error(error, directory))? {
             let path = entry.map_err(|error| io_error(error, directory))?.path();
             if let Some(key) = path.file_name().and_then(|name| names::key_of(name.to_str()?)) {

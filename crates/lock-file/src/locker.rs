@@ -83,7 +83,7 @@ impl FileLocker {
     // This is only for lockctl, and may change in any version.
     #[doc(hidden)]
     pub fn open_for(principal: Principal, directory: impl AsRef<Path>) -> Result<Self> {
-        let options: Options = principal.options.clone();
+        let options = principal.options.clone();
         Ok(Self(Locker::new(FileBackend::new(directory.as_ref(), &options, Some(principal))?)))
     }
 

@@ -37,7 +37,7 @@ pub(crate) fn disconnected(error: impl Into<Box<dyn StdError + Send + Sync>>) ->
 pub(crate) fn rejected(verb: &str, namespace: &str, response: &ApiResponse) -> Error {
     let status: StatusCode = response.status;
     let server_message: String = one_line(response.body["message"].as_str().unwrap_or_default());
-    let is_kubernetes: bool = response.body["kind"] == "Status";
+    let is_kubernetes = response.body["kind"] == "Status";
     let (kind, message): (ErrorKind, String) = match status.as_u16() {
         401 => (
             ErrorKind::Auth,
@@ -76,10 +76,10 @@ pub(crate) fn rejected(verb: &str, namespace: &str, response: &ApiResponse) -> E
             ),
         ),
     };
-    let is_read: bool = matches!(verb, "get" | "list" | "watch");
-    let was_rejected: bool = status.is_client_error() && status != StatusCode::REQUEST_TIMEOUT;
-    let is_quoted: bool = message.contains(&server_message);
-    let error: Error = Error::new(kind, message).with_effect(if is_read || was_rejected {
+    let is_read = matches!(verb, "get" | "list" | "watch");
+    let was_rejected = status.is_client_error() && status != StatusCode::REQUEST_TIMEOUT;
+    let is_quoted = message.contains(&server_message);
+    let error = Error::new(kind, message).with_effect(if is_read || was_rejected {
         Effect::None
     } else {
         Effect::Possible
@@ -111,9 +111,9 @@ mod tests {
             (404, Value::Null, ErrorKind::Unexpected, Effect::None, "not from a Kubernetes API server"),
             (302, Value::Null, ErrorKind::Unexpected, Effect::Possible, "not from a Kubernetes API server"),
         ] {
-            let response: ApiResponse = ApiResponse { status: StatusCode::from_u16(code).unwrap(), body };
+            let response = ApiResponse { status: StatusCode::from_u16(code).unwrap(), body };
             assert!(!response.is_missing("leases") && !response.is_conflict(), "{code}");
-            let error: Error = rejected("update", "jobs", &response);
+            let error = rejected("update", "jobs", &response);
             assert_eq!((error.kind(), error.effect()), (kind, effect), "{error:?}");
             assert!(format!("{error:?}").contains(expected), "{error:?}");
         }

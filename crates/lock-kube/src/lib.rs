@@ -72,7 +72,7 @@ impl KubeLocker {
         let runtime: Handle = background_runtime()?;
         let setup =
             runtime.clone().spawn_blocking(move || Client::new(resolve(&target)?, request_timeout, runtime));
-        let client: Client = setup.await.map_err(|error| runtime_ended().with_source(error))??;
+        let client = setup.await.map_err(|error| runtime_ended().with_source(error))??;
         store::check::check(&client, options.is_inspect_only()).await?;
         Ok(Self(Registered::locker(KubeRegister::new(client, options.prefix()), &options)?))
     }

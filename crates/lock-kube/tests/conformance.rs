@@ -78,7 +78,7 @@ impl Fixture for KubeFixture {
     }
 
     async fn connect(address: &str, options: &Options) -> lock_core::Result<AnyLocker> {
-        let (prefix, url): (&str, &str) = Front::parts(address);
+        let (prefix, url) = Front::parts(address);
         Ok(KubeLocker::connect(url, options.clone().with_prefix(prefix)).await?.into())
     }
 

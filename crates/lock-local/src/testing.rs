@@ -276,7 +276,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_run_whose_lock_was_lost_is_not_done() {
-        let (locks, run) = (TestLocker::new(), Run::named("1"));
+        let locks = TestLocker::new();
+        let run = Run::named("1");
         let Once::Mine(guard) = locks.once("report", &run).await.unwrap() else {
             panic!("the run is already done")
         };
@@ -291,7 +292,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn recording_a_run_is_retried_until_it_succeeds() {
-        let (locks, run) = (TestLocker::new(), Run::named("1"));
+        let locks = TestLocker::new();
+        let run = Run::named("1");
         let Once::Mine(guard) = locks.once("report", &run).await.unwrap() else {
             panic!("the run is already done")
         };

@@ -58,7 +58,8 @@ fn three_threads_exclude_each_other() {
     explore(|locks| {
         let resource = Resource::default();
         let take_turns = {
-            let (locks, resource) = (locks.clone(), resource.clone());
+            let locks = locks.clone();
+            let resource = resource.clone();
             move || {
                 for _ in 0..TURNS {
                     resource.use_with(&locks.blocking_lock(KEY).unwrap());
@@ -77,7 +78,8 @@ fn tasks_and_threads_exclude_each_other() {
     explore(|locks| {
         let resource = Resource::default();
         let thread = thread::spawn({
-            let (locks, resource) = (locks.clone(), resource.clone());
+            let locks = locks.clone();
+            let resource = resource.clone();
             move || resource.use_with(&locks.blocking_lock(KEY).unwrap())
         });
         block_on(async { resource.use_with(&locks.lock(KEY).await.unwrap()) });
@@ -111,9 +113,9 @@ fn a_waiter_cancelled_as_it_is_granted_wakes_the_next() {
 #[test]
 fn a_writer_that_gives_up_wakes_the_reader_behind_it() {
     explore(|locks| {
-        let guard: LockGuard = locks.blocking_lock_shared(KEY).unwrap();
+        let guard = locks.blocking_lock_shared(KEY).unwrap();
         let reader = thread::spawn({
-            let locks: LocalLocker = locks.clone();
+            let locks = locks.clone();
             move || locks.blocking_lock_shared(KEY).map(drop).unwrap()
         });
         assert!(locks.blocking_try_lock_for(KEY, Duration::ZERO).unwrap().is_none());

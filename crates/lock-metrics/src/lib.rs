@@ -70,8 +70,8 @@ impl LockMetrics {
         type Series = (&'static str, Option<String>, bool);
         static COUNTS: Mutex<BTreeMap<Series, i32>> = Mutex::new(BTreeMap::new());
 
-        let (class, series) =
-            (self.class(key).map(str::to_owned), gauge!(gauge, self.labels(key, is_shared, None)));
+        let class = self.class(key).map(str::to_owned);
+        let series = gauge!(gauge, self.labels(key, is_shared, None));
         let mut counts = COUNTS.lock().unwrap_or_else(PoisonError::into_inner);
         let count = counts.entry((gauge, class, is_shared)).or_default();
         *count += delta;

@@ -55,7 +55,7 @@ impl Target {
             Some((scheme, rest)) if scheme.eq_ignore_ascii_case("s3") => rest,
             _ => return Err(invalid("it must start with s3://")),
         };
-        let (location, query): (&str, &str) = rest.split_once('?').unwrap_or((rest, ""));
+        let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
         // A secret access key often contains slashes, and users don't percent-encode them.
         let (credentials, location): (Option<(String, String)>, &str) = match location.rsplit_once('@') {
             None => (None, location),
@@ -68,7 +68,7 @@ impl Target {
                 }
             },
         };
-        let (bucket, path): (&str, &str) = location.split_once('/').unwrap_or((location, ""));
+        let (bucket, path) = location.split_once('/').unwrap_or((location, ""));
         if bucket.contains(':') {
             return Err(invalid(
                 "the bucket comes first, and a server's address belongs in ?endpoint=http://host:port",
@@ -79,7 +79,7 @@ impl Target {
                 "the bucket must be a name of letters, digits, dots, hyphens and underscores",
             ));
         }
-        let mut target: Self = Self {
+        let mut target = Self {
             bucket: bucket.to_owned(),
             path: parse_path(&decode(path)?)?.into(),
             region: None,
@@ -147,8 +147,7 @@ impl Target {
 }
 
 fn invalid(problem: &str) -> Error {
-    let message: String =
-        format!("invalid S3 URL: {problem}; expected s3://bucket/path?region=REGION&endpoint=URL");
+    let message = format!("invalid S3 URL: {problem}; expected s3://bucket/path?region=REGION&endpoint=URL");
     Error::new(ErrorKind::InvalidInput, message).without_effect()
 }
 
@@ -173,7 +172,7 @@ pub(crate) fn check_region(region: &str) -> Result<String, &'static str> {
 
 /// Normalizes an endpoint. Errors repeat it, so it must not contain a password.
 pub(crate) fn check_endpoint(endpoint: &str) -> Result<String, &'static str> {
-    let url: Url = Url::parse(endpoint)
+    let url = Url::parse(endpoint)
         .ok()
         .filter(|url| matches!(url.scheme(), "http" | "https") && url.as_str().parse::<http::Uri>().is_ok())
         .ok_or("the endpoint must be http://host:port or https://host")?;
@@ -239,7 +238,7 @@ mod tests {
         ] {
             assert_eq!(Target::new(pasted).unwrap().to_string(), shown);
         }
-        let target: Target = Target::new("s3://id:a/b+c%3F@d@jobs/path").unwrap();
+        let target = Target::new("s3://id:a/b+c%3F@d@jobs/path").unwrap();
         assert_eq!(target.credentials, Some(("id".to_owned(), "a/b+c?@d".to_owned())));
         assert_eq!((target.bucket(), target.path()), ("jobs", "path"));
     }
@@ -258,8 +257,8 @@ mod tests {
             ("s3://jobs?endpoint=localhost:9000", "http://host:port"),
             ("s3://jobs?endpoint=http://id:secret@host", "cannot contain credentials"),
         ] {
-            let error: Error = Target::new(bad).unwrap_err();
-            let text: String = format!("{error:?}");
+            let error = Target::new(bad).unwrap_err();
+            let text = format!("{error:?}");
             assert_eq!(error.kind(), ErrorKind::InvalidInput, "{bad}");
             assert!(text.contains(problem) && !text.contains("secret"), "{bad}: {text}");
         }

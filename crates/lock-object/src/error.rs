@@ -54,7 +54,7 @@ pub(crate) struct Failure {
 
 impl Failure {
     pub(crate) fn new(error: &object_store::Error) -> Self {
-        let text: String = error.to_string();
+        let text = error.to_string();
         if text.contains(REFRESH_FAILED) {
             return Self { cause: Cause::StaleCredentials, detail: text };
         }
@@ -63,7 +63,7 @@ impl Failure {
         };
         let status: u16 = response.get(..3).and_then(|status| status.parse().ok()).unwrap_or_default();
         let code: Option<&str> = element(response, "Code");
-        let cause: Cause = match (status, code.unwrap_or_default()) {
+        let cause = match (status, code.unwrap_or_default()) {
             // The status is 404 for a missing object, a missing bucket, and a server that isn't an object store.
             (404, "NoSuchKey" | "BlobNotFound") => Cause::MissingObject,
             (_, "NoSuchBucket" | "ContainerNotFound" | "InvalidBucketName") => Cause::MissingBucket,
@@ -87,7 +87,7 @@ impl Failure {
             _ => Cause::Other,
         };
         let message: Option<&str> = element(response, "Message").and_then(|message| message.lines().next());
-        let status: String = format!("HTTP {status}");
+        let status = format!("HTTP {status}");
         let parts: Vec<&str> = [Some(status.as_str()), code, message].into_iter().flatten().collect();
         Self { cause, detail: parts.join(": ") }
     }
@@ -102,11 +102,11 @@ impl Failure {
 
         let chain = || iter::successors(Some(error as &(dyn StdError + 'static)), |&cause| cause.source());
         if let Some(http) = chain().find_map(|cause| cause.downcast_ref::<HttpError>()) {
-            let is_unsent: bool = http.kind() == HttpErrorKind::Connect;
-            let cause: Cause = if is_unsent { Cause::NoConnection } else { Cause::BrokenConnection };
+            let is_unsent = http.kind() == HttpErrorKind::Connect;
+            let cause = if is_unsent { Cause::NoConnection } else { Cause::BrokenConnection };
             return Self { cause, detail: chain().last().map_or(text, ToString::to_string) };
         }
-        let cause: Cause = match error {
+        let cause = match error {
             NotFound { .. } => Cause::MissingObject,
             AlreadyExists { .. } | Precondition { .. } => Cause::RejectedCondition,
             Unauthenticated { .. } => Cause::BadCredentials,
@@ -220,13 +220,13 @@ mod tests {
 
     /// Imitates the error for a response. The tests on MinIO fail if `object_store` changes this format.
     fn response(status: u16, code: &str) -> Failure {
-        let body: String = match code {
+        let body = match code {
             "" => "<html>secret</html>".to_owned(),
             _ => {
                 format!("<Error><Code>{code}</Code><Message>text</Message><Token-0>secret</Token-0></Error>")
             }
         };
-        let source: String = format!("Server returned non-2xx status code: {status} Reason: {body}");
+        let source = format!("Server returned non-2xx status code: {status} Reason: {body}");
         Failure::new(&object_store::Error::Generic { store: "S3", source: source.into() })
     }
 
@@ -238,7 +238,7 @@ mod tests {
         for (status, code) in
             [(404, "NoSuchBucket"), (404, "ContainerNotFound"), (404, ""), (403, "AccessDenied")]
         {
-            let failure: Failure = response(status, code);
+            let failure = response(status, code);
             assert!(!failure.is_missing_object() && !failure.is_rejected_condition(), "{failure:?}");
         }
     }
@@ -257,10 +257,10 @@ mod tests {
             (400, "InvalidRequest", ErrorKind::Unexpected, Effect::None, "rejected the request"),
             (404, "", ErrorKind::Unexpected, Effect::Possible, "endpoint"),
         ] {
-            let failure: Failure = response(status, code);
+            let failure = response(status, code);
             assert_eq!(failure.effect(), effect, "{failure:?}");
-            let error: Error = failure.into_error(Action::Write, &Path::from("lock/a"));
-            let text: String = format!("{error:?}");
+            let error = failure.into_error(Action::Write, &Path::from("lock/a"));
+            let text = format!("{error:?}");
             assert_eq!(error.kind(), kind, "{text}");
             assert!(text.contains(advice) && text.contains(code) && !text.contains("secret"), "{text}");
         }

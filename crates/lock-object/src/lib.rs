@@ -75,9 +75,9 @@ impl ObjectLocker {
         Error: From<T::Error>,
     {
         let target: Target = target.try_into()?;
-        let timing: LeaseTiming = options.check()?;
-        let names: Names = Names::new(target.path(), options.prefix())?;
-        let client: Client = client::s3::connect(&target, &timing).await?;
+        let timing = options.check()?;
+        let names = Names::new(target.path(), options.prefix())?;
+        let client = client::s3::connect(&target, &timing).await?;
         Self::open(client, names, options).await
     }
 
@@ -120,7 +120,7 @@ impl ObjectLocker {
     /// # }
     /// ```
     pub async fn with_store(store: Arc<dyn ObjectStore>, path: &str, options: Options) -> Result<Self> {
-        let names: Names = Names::new(path, options.prefix())?;
+        let names = Names::new(path, options.prefix())?;
         Self::open(Client::with_store(store), names, options).await
     }
 
@@ -138,8 +138,8 @@ impl ObjectLocker {
     }
 
     async fn open(client: Client, names: Names, options: Options) -> Result<Self> {
-        let (timeout, is_inspect_only): (Duration, bool) =
-            (options.check()?.request_timeout(), options.is_inspect_only());
+        let timeout: Duration = options.check()?.request_timeout();
+        let is_inspect_only = options.is_inspect_only();
         let setup = async move {
             // The check only writes to its own objects, so it never leaves a lock to clean up.
             match check_store(&client, &names, timeout, is_inspect_only).await {
@@ -147,7 +147,7 @@ impl ObjectLocker {
                 Err(error) => Err(error.with_server(client.server()).without_effect()),
             }
         };
-        let register: ObjectRegister = run_in(&background_runtime()?, setup).await?;
+        let register = run_in(&background_runtime()?, setup).await?;
         Ok(Self(Registered::locker(register, &options)?))
     }
 }

@@ -19,8 +19,7 @@ impl Names {
         // This percent-encodes slashes, so one prefix cannot be inside another.
         let segment: PathPart<'_> = PathPart::from(prefix);
         if !(1..=MAX_PREFIX_LEN).contains(&segment.as_ref().len()) {
-            let message: String =
-                format!("the prefix must be 1 to {MAX_PREFIX_LEN} bytes long when percent-encoded");
+            let message = format!("the prefix must be 1 to {MAX_PREFIX_LEN} bytes long when percent-encoded");
             return Err(Error::new(ErrorKind::InvalidInput, message).without_effect());
         }
         Ok(Self { prefix: prefix.to_owned(), directory: parse_path(path)?.join(segment) })
@@ -52,7 +51,7 @@ impl Names {
 /// Parses a path within a bucket. The error doesn't repeat it, because it may be part of a mistyped secret.
 pub(crate) fn parse_path(path: &str) -> Result<Path> {
     Path::parse(path).map_err(|_| {
-        let message: &str =
+        let message =
             "the path within the bucket cannot contain control characters, or empty, `.` or `..` segments";
         Error::new(ErrorKind::InvalidInput, message).without_effect()
     })
@@ -64,7 +63,7 @@ mod tests {
 
     #[test]
     fn the_names_never_change() {
-        let names: Names = Names::new("/apps/billing/", "lock").unwrap();
+        let names = Names::new("/apps/billing/", "lock").unwrap();
         assert_eq!(names.record(&Key::new("leader").unwrap()).as_ref(), "apps/billing/lock/leader");
         assert_eq!(names.marker().as_ref(), "apps/billing/lock/_format");
         assert_eq!(Names::new("", "a/b").unwrap().marker().as_ref(), "a%2Fb/_format");
@@ -72,7 +71,7 @@ mod tests {
 
     #[test]
     fn no_key_collides_with_another_object() {
-        let names: Names = Names::new("", "lock").unwrap();
+        let names = Names::new("", "lock").unwrap();
         for key in ["_format", "_probe/0", "..", "a/b"] {
             assert!(names.is_record(&names.record(&Key::new(key).unwrap())), "{key}");
         }

@@ -33,16 +33,17 @@ impl Fixture for ObjectFixture {
     const MANY_KEYS: usize = 40;
 
     async fn start() -> Result<Self> {
-        let minio: Minio = Minio::start()?;
-        let front: Front = Front::of([minio.url()])?;
-        let options: Options = options_with_ttl(HANG_TIMEOUT.get()).with_prefix(front.prefix());
-        let locker: ObjectLocker = ObjectLocker::connect(minio.url(), options).await?;
-        let operator: Arc<ObjectRegister> = Arc::clone(locker.backend().store().register());
+        let minio = Minio::start()?;
+        let front = Front::of([minio.url()])?;
+        let options = options_with_ttl(HANG_TIMEOUT.get()).with_prefix(front.prefix());
+        let locker = ObjectLocker::connect(minio.url(), options).await?;
+        let operator = Arc::clone(locker.backend().store().register());
         Ok(Self { minio, front, operator, runtime: background_runtime()? })
     }
 
     async fn traces(&self, key: &Key) -> Result<usize> {
-        let (operator, key): (Arc<ObjectRegister>, Key) = (Arc::clone(&self.operator), key.clone());
+        let operator = Arc::clone(&self.operator);
+        let key = key.clone();
         let record = run_in(&self.runtime, async move { operator.read(&key).await }).await?;
         Ok(usize::from(record.is_some_and(|(state, _)| state.holder.is_some())))
     }
@@ -52,13 +53,14 @@ impl Fixture for ObjectFixture {
     }
 
     async fn connect(address: &str, options: &Options) -> lock_core::Result<AnyLocker> {
-        let (prefix, url): (&str, &str) = Front::parts(address);
+        let (prefix, url) = Front::parts(address);
         ObjectLocker::connect(url, options.clone().with_prefix(prefix)).await.map(AnyLocker::from)
     }
 
     /// Frees the record instead of deleting it, because this MinIO lets a renewal re-create a deleted object.
     async fn lose(&self, key: &Key) -> Result<()> {
-        let (operator, key): (Arc<ObjectRegister>, Key) = (Arc::clone(&self.operator), key.clone());
+        let operator = Arc::clone(&self.operator);
+        let key = key.clone();
         let free = async move {
             while let Some((mut state, version)) = operator.read(&key).await? {
                 state.holder = None;

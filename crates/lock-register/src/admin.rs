@@ -16,8 +16,7 @@ use crate::{
 fn holder_of(state: &State, token: Option<FencingToken>) -> Option<LockHolder> {
     // The ID of another program is arbitrary text, and is shown on terminals.
     let id: String = state.holder.as_ref()?.replace(char::is_control, " ");
-    let mut holder: LockHolder =
-        LockHolder::new(state.key.clone(), token.unwrap_or(FencingToken::new(0)), id);
+    let mut holder = LockHolder::new(state.key.clone(), token.unwrap_or(FencingToken::new(0)), id);
     let age: Duration = SystemTime::now().duration_since(state.stamp).unwrap_or_default();
     holder.free_in = Some(state.ttl.saturating_sub(age));
     holder.since = state.since;
@@ -45,9 +44,9 @@ impl<R: Register> InspectAsync for Records<R> {
             if holder_of(&record.state, None).is_none_or(|current| current.id != holder.id) {
                 return Ok(false);
             }
-            let state: State =
+            let state =
                 State { token: record.token(), eviction: Some(eviction.clone()), ..record.state.clone() };
-            let state: State = match how {
+            let state = match how {
                 Evict::ToldFirst => {
                     State { holder: Some(holder.placeholder_owner()), identity: None, ..state }
                 }

@@ -77,13 +77,13 @@ in_memory! {
 
 /// Returns a new locker, behind the usual wrappers, on which a holder with `ttl` has died on each of `keys`.
 fn after_crash(keys: &[&str], ttl: Duration) -> Result<AnyLocker> {
-    let memory: MemoryRegister = MemoryRegister::default();
+    let memory = MemoryRegister::default();
     for key in keys {
-        let mut state: State = State::free(Key::new(key)?);
+        let mut state = State::free(Key::new(key)?);
         (state.holder, state.ttl, state.stamp) = (Some("dead".to_owned()), ttl, SystemTime::UNIX_EPOCH);
         memory.0.lock().insert(state.key.clone(), state.to_text());
     }
-    let options: Options = Options::default().with_ttl(HOUR);
+    let options = Options::default().with_ttl(HOUR);
     Ok(Registered::locker(memory, &options.with_request_timeout(HOUR / 6))?.observed(Traced).into())
 }
 
@@ -91,7 +91,7 @@ const HOUR: Duration = Duration::from_secs(60 * 60);
 
 #[tokio::test]
 async fn every_call_without_a_timeout_takes_over() -> Result<()> {
-    let locks: AnyLocker = after_crash(&["a", "b", "job", "gpu#permit0"], Duration::from_millis(100))?;
+    let locks = after_crash(&["a", "b", "job", "gpu#permit0"], Duration::from_millis(100))?;
     assert!(locks.try_lock_all(["a", "b"]).await?.is_some());
     assert!(matches!(locks.try_once("job", &Run::named("1")).await?, Some(Once::Mine(_))));
     assert!(locks.permits("gpu", 1).try_acquire().await?.is_some());
@@ -109,8 +109,8 @@ async fn an_at_most_once_run_does_not_start_without_its_record() -> Result<()> {
 #[tokio::test]
 async fn a_semaphore_prefers_free_permits_and_keeps_its_timeout() -> Result<()> {
     log::capture();
-    let locks: AnyLocker = after_crash(&["cpu#permit0", "cpu#permit1", "cpu#permit3"], HOUR)?;
-    let permits: Permits = locks.permits("cpu", 4);
+    let locks = after_crash(&["cpu#permit0", "cpu#permit1", "cpu#permit3"], HOUR)?;
+    let permits = locks.permits("cpu", 4);
     let free: Option<Permit> = soon("the free permit", permits.try_acquire()).await?;
     assert!(free.is_some());
     assert!(soon("a timeout", permits.try_acquire_for(Duration::from_millis(50))).await?.is_none());
@@ -120,7 +120,7 @@ async fn a_semaphore_prefers_free_permits_and_keeps_its_timeout() -> Result<()> 
 
 #[tokio::test]
 async fn the_wait_for_a_dead_holder_ends_when_the_locker_is_closed() -> Result<()> {
-    let locks: AnyLocker = after_crash(&["closed"], HOUR)?;
+    let locks = after_crash(&["closed"], HOUR)?;
     let (result, ()): (Result<Option<LockGuard>>, ()) =
         soon("a closed locker", async { tokio::join!(locks.try_lock("closed"), locks.close()) }).await;
     assert_eq!(result.unwrap_err().kind(), ErrorKind::Closed);

@@ -148,7 +148,8 @@ mod tests {
 
     #[test]
     fn held_reports_every_held_key() {
-        let (locks, key) = (TryBackend::default(), Key::new("orders/42").unwrap());
+        let locks = TryBackend::default();
+        let key = Key::new("orders/42").unwrap();
         let _other = locks.try_now(Key::new("orders/43").unwrap()).unwrap();
         let guard = locks.try_now(key.clone()).unwrap().unwrap();
         assert_eq!(locks.held(Some(&key)), [(key.clone(), guard.fencing_token(), 0)]);

@@ -41,7 +41,7 @@ pub(crate) fn find_by_locker(locker: u32, pid: u32) -> Option<u32> {
 
 fn sees_itself_as(candidate: u32, pid: u32) -> bool {
     // The IDs in /proc are those of the namespace that mounted it, which is not always ours.
-    let is_ours: bool =
+    let is_ours =
         fs::read_link("/proc/self").is_ok_and(|own| own.to_str() == Some(process::id().to_string().as_str()));
     is_ours && status(candidate, "NSpid:") == Some(pid)
 }
@@ -51,14 +51,14 @@ fn namespace(entry: &str) -> Option<u64> {
 }
 
 fn started(entry: &str) -> Option<u64> {
-    let stat: String = read(&format!("/proc/{entry}/stat"))?;
+    let stat = read(&format!("/proc/{entry}/stat"))?;
     // The start time is field 22. Field 2 is the name in parentheses, which can contain any character.
     stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
 }
 
 /// Returns the last number in a line of the process's status.
 fn status(pid: u32, field: &str) -> Option<u32> {
-    let status: String = read(&format!("/proc/{pid}/status"))?;
+    let status = read(&format!("/proc/{pid}/status"))?;
     status.lines().find_map(|line| line.strip_prefix(field))?.split_whitespace().last()?.parse().ok()
 }
 

@@ -97,10 +97,10 @@ pub(crate) fn write(
 ) -> Vec<u8> {
     let since = since.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
     let Identity { name, host, pid, reason, .. } = &owner.identity;
-    let program: String = reason.as_ref().map_or_else(|| name.clone(), |reason| format!("{name} ({reason})"));
+    let program = reason.as_ref().map_or_else(|| name.clone(), |reason| format!("{name} ({reason})"));
     let mut record = HEADER.to_vec();
     let mut add = |text: fmt::Arguments<'_>| record.write_fmt(text).expect("writing to memory cannot fail");
-    let state: &str = if state == State::Held { "held" } else { "read" };
+    let state = if state == State::Held { "held" } else { "read" };
     add(format_args!("{token:0DIGITS$}\n{state}\npid {pid}\nprogram {program:.MAX_PROGRAM_LEN$}\n"));
     add(format_args!("since {since}\nname {name}\nhost {host}\n"));
     if let Some(reason) = reason {
@@ -151,7 +151,7 @@ pub(crate) fn owner(record: &[u8]) -> Option<Owner> {
     let program: &str = field("program ")?;
     let (name, reason) =
         program.strip_suffix(')').and_then(|text| text.split_once(" (")).unwrap_or((program, ""));
-    let mut identity: Identity = Identity::here(name).with_reason(reason);
+    let mut identity = Identity::here(name).with_reason(reason);
     identity.pid = field("pid ")?.parse().ok()?;
     identity.since =
         SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(field("since ")?.parse().ok()?))?;
@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     fn test_owner(name: &str) -> Owner {
-        let mut identity: Identity = Identity::here(name);
+        let mut identity = Identity::here(name);
         (identity.pid, identity.host) = (812, "web-2".to_owned());
         identity.since = SystemTime::UNIX_EPOCH + Duration::from_millis(1_766_239_200_123);
         Owner { identity, process: Some(Process { namespace: 4_026_531_836, started: 5170 }) }
@@ -213,7 +213,8 @@ mod tests {
     #[test]
     fn a_torn_write_never_decreases_the_token() {
         for (old, new) in [(101, 203), (199, 200), (999_999, 1_000_000), (1, i64::MAX as u64)] {
-            let (before, after) = (write(old, &test_owner("a long name")), write(new, &test_owner("b")));
+            let before = write(old, &test_owner("a long name"));
+            let after = write(new, &test_owner("b"));
             for cut in 0..=after.len() {
                 let torn = [&after[..cut], before.get(cut..).unwrap_or_default()].concat();
                 let found = token(&torn).unwrap();

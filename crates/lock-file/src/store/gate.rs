@@ -24,7 +24,7 @@ const EXPIRY: Duration = Duration::from_secs(5);
 
 /// Returns whether a writer is waiting for `lock_file`. Creates the gate if it is missing.
 pub(crate) fn is_closed(lock_file: &Path) -> Result<bool> {
-    let gate: LockFile = LockFile::open(&sibling(lock_file, "gate"))?;
+    let gate = LockFile::open(&sibling(lock_file, "gate"))?;
     if gate.lock(Mode::Shared)? {
         gate.unlock();
         return Ok(false);
@@ -54,8 +54,8 @@ impl Gate {
         let Some(gate) = &self.file else { return Ok(()) };
         // This also keeps the gate closed if a paused writer has locked it. Only the owner of a file is allowed to set
         // a time other than "now".
-        let now: Timespec = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
-        let times: Timestamps = Timestamps { last_access: now, last_modification: now };
+        let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
+        let times = Timestamps { last_access: now, last_modification: now };
         futimens(gate.file(), &times).map_err(|error| io_error(error, &self.path))?;
         gate.lock(Mode::Exclusive).map(drop)
     }

@@ -77,13 +77,13 @@ struct Files {
 
 impl FileBackend {
     pub(crate) fn new(directory: &Path, options: &Options, principal: Option<Principal>) -> Result<Self> {
-        let identity: Identity = options.identity().unwrap_or_else(|| {
+        let identity = options.identity().unwrap_or_else(|| {
             let program = env::args_os().next().unwrap_or_default();
             let program =
                 Path::new(&program).file_name().map_or("unknown".into(), |name| name.to_string_lossy());
             options.clone().with_name(program).identity().expect("the name was just set")
         });
-        let is_inspect_only: bool = options.is_inspect_only();
+        let is_inspect_only = options.is_inspect_only();
         let files = Files {
             directory: if is_inspect_only {
                 directory::find(directory)?
@@ -107,7 +107,8 @@ impl FileBackend {
 
     async fn acquire(&self, key: Key, mode: Mode) -> Result<LockGuard> {
         let waiters: &Arc<LocalWaiters> = if mode == Mode::Shared { &self.readers } else { &self.writers };
-        let (first, mut busy_file) = (waiters.come_first(&key), None);
+        let first = waiters.come_first(&key);
+        let mut busy_file = None;
         // Readers don't compete with each other, so they don't have to keep their order.
         if first.is_some() || mode == Mode::Shared {
             match self.files.try_acquire(&key, mode, None)? {
@@ -169,8 +170,8 @@ impl Files {
         let path = self.path_of(key);
         for _ in 0..MAX_REPLACEMENTS {
             let file = open_file.take().map_or_else(|| LockFile::open(&path), Ok)?;
-            let must_yield: bool = mode == Mode::Shared && gate::is_closed(&path)?;
-            let locked: bool = !must_yield && file.lock(mode)?;
+            let must_yield = mode == Mode::Shared && gate::is_closed(&path)?;
+            let locked = !must_yield && file.lock(mode)?;
             // This must be checked after locking. If the file has been deleted since it was opened, other clients lock
             // a new file, and a lock on this one doesn't exclude them.
             if !file.is_at_path().map_err(|error| io_error(error, &path))? {
@@ -193,11 +194,12 @@ impl Files {
         if let Some(principal) = &self.principal {
             file.share(principal)?;
         }
-        let (owner, long_key) = (self.owner(), names::has_shortened_name(file.path()).then_some(key));
+        let owner = self.owner();
+        let long_key = names::has_shortened_name(file.path()).then_some(key);
         if mode == Mode::Shared {
             return readers::record_holder(file, &owner, long_key);
         }
-        let token: FencingToken = file.record_holder(State::Held, &owner, long_key)?;
+        let token = file.record_holder(State::Held, &owner, long_key)?;
         ofd_locks::publish(file.file(), ofd_locks::WRITER);
         Ok(token)
     }
@@ -206,7 +208,7 @@ impl Files {
         if !self.is_own_pid || self.owner.identity.pid == process::id() {
             return Cow::Borrowed(&self.owner);
         }
-        let mut identity: Identity = self.owner.identity.clone();
+        let mut identity = self.owner.identity.clone();
         identity.pid = process::id();
         Cow::Owned(Owner::new(identity))
     }
@@ -221,7 +223,8 @@ impl Files {
     /// Polling continues once per second, because a release causes no notification while a forked child still has the
     /// descriptor.
     async fn wait(&self, key: &Key, mode: Mode, mut busy_file: Option<LockFile>) -> Result<LockGuard> {
-        let (mut watched, mut interval) = (None, MIN_POLL_INTERVAL);
+        let mut watched = None;
+        let mut interval = MIN_POLL_INTERVAL;
         // If this writer gives up, closing its lock file wakes the readers. By then, the gate has been dropped.
         let mut gate: Option<Gate> = (mode == Mode::Exclusive).then(|| Gate::of(&self.path_of(key)));
         loop {

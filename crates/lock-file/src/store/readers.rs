@@ -33,8 +33,8 @@ const RECORDS_LOCK_TIMEOUT: Duration = Duration::from_millis(2);
 /// must not block the others, so a reader that times out on that lock stores no token. The next writer's token is then
 /// only larger because of the clock, unless a later reader stores one.
 pub(crate) fn record_holder(file: &LockFile, owner: &Owner, long_key: Option<&Key>) -> Result<FencingToken> {
-    let records: LockFile = LockFile::open(&sibling(file.path(), "readers"))?;
-    let token: FencingToken = if lock_records(&records)? {
+    let records = LockFile::open(&sibling(file.path(), "readers"))?;
+    let token = if lock_records(&records)? {
         let result: Result<FencingToken> = file.record_holder(State::Read, owner, long_key);
         records.unlock();
         result?
@@ -53,9 +53,9 @@ pub(crate) fn record_holder(file: &LockFile, owner: &Owner, long_key: Option<&Ke
 
 /// Reads the last token until two reads agree, because another reader may be overwriting it.
 fn unstored_token(file: &LockFile) -> Result<FencingToken> {
-    let now: SystemTime = SystemTime::now();
+    let now = SystemTime::now();
     loop {
-        let token: FencingToken = file.next_token(State::Read, now)?;
+        let token = file.next_token(State::Read, now)?;
         if token == file.next_token(State::Read, now)? {
             return Ok(token);
         }
@@ -63,10 +63,10 @@ fn unstored_token(file: &LockFile) -> Result<FencingToken> {
 }
 
 fn lock_records(records: &LockFile) -> Result<bool> {
-    let start: Instant = Instant::now();
+    let start = Instant::now();
     loop {
-        let is_last_attempt: bool = start.elapsed() >= RECORDS_LOCK_TIMEOUT;
-        let is_locked: bool = records.lock(Mode::Exclusive)?;
+        let is_last_attempt = start.elapsed() >= RECORDS_LOCK_TIMEOUT;
+        let is_locked = records.lock(Mode::Exclusive)?;
         if is_locked || is_last_attempt {
             return Ok(is_locked);
         }
@@ -77,7 +77,7 @@ fn lock_records(records: &LockFile) -> Result<bool> {
 /// Returns the token and the description of the reader that has held `lock_file` the longest.
 pub(crate) fn oldest(lock_file: &Path, readers: &[Mark]) -> Result<Option<(u64, Owner)>> {
     let path = sibling(lock_file, "readers");
-    let Some(records): Option<File> = open_read_only(&path)? else { return Ok(None) };
+    let Some(records) = open_read_only(&path)? else { return Ok(None) };
     let mut found: Vec<(u64, Owner)> = Vec::new();
     for reader in readers.iter().filter(|reader| reader.has_record) {
         let mut record: [u8; record::SIZE] = [0; record::SIZE];

@@ -101,7 +101,7 @@ impl LockFile {
 
     /// Locks the file unless that conflicts with another lock. Never waits.
     pub(crate) fn lock(&self, mode: Mode) -> Result<bool> {
-        let operation: FlockOperation = match mode {
+        let operation = match mode {
             Mode::Exclusive => FlockOperation::NonBlockingLockExclusive,
             Mode::Shared => FlockOperation::NonBlockingLockShared,
         };
@@ -120,8 +120,8 @@ impl LockFile {
         owner: &Owner,
         long_key: Option<&Key>,
     ) -> Result<FencingToken> {
-        let since: SystemTime = SystemTime::now();
-        let token: FencingToken = self.next_token(state, since)?;
+        let since = SystemTime::now();
+        let token = self.next_token(state, since)?;
         // Earlier versions allowed read-only access. Only the file's owner can revoke it, so every acquire tries to.
         let _ = deny_read_only_access(&self.file, self.mode);
         // No sync is needed. After a power failure there are no holders, and the clock is ahead of the lost token.
@@ -135,7 +135,7 @@ impl LockFile {
         let mut buffer: [u8; 512] = [0; 512];
         let len: usize = self.file.read_at(&mut buffer, 0).map_err(|error| io_error(error, &self.path))?;
         let last: u64 = record::token(&buffer[..len]).map_err(|problem| format_error(&self.path, problem))?;
-        let may_repeat: bool = state == State::Read && record::is_read(&buffer[..len]);
+        let may_repeat = state == State::Read && record::is_read(&buffer[..len]);
         // The last token is missing if the directory was emptied, as at boot, or if a power failure lost the write. The
         // clock is still ahead of all earlier tokens, because they were derived from its earlier readings.
         let clock = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros() as u64;

@@ -28,7 +28,7 @@ pub(crate) struct Mark {
 
 /// Reserves a slot for a reader. The search starts with the first few slots, so that the file of records stays small.
 pub(crate) fn reserve(file: &File) -> Option<u32> {
-    let random: RandomState = RandomState::new();
+    let random = RandomState::new();
     for attempt in 0..2 * SLOT_BITS {
         let slot: u32 = 1 + random.hash_one(attempt) as u32 % (1 << (attempt / 2));
         let first: Range<u32> = 2 * slot..2 * slot + 1;
@@ -54,7 +54,8 @@ pub(crate) fn clear(file: &File) {
 
 /// Returns the marks of all holders of `file`.
 pub(crate) fn list(file: &File) -> Vec<Mark> {
-    let (mut marks, mut unsearched): (Vec<Mark>, Vec<Range<u32>>) = (Vec::new(), Vec::new());
+    let mut marks: Vec<Mark> = Vec::new();
+    let mut unsearched: Vec<Range<u32>> = Vec::new();
     unsearched.push(0..1 << SLOT_BITS);
     // The kernel returns any one lock in the range, so the slots on both sides of it remain to be searched.
     while let Some(slots) = unsearched.pop() {

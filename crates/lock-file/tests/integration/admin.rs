@@ -27,7 +27,8 @@ fn write_old_record(path: &Path, pid: u32) {
 #[tokio::test]
 async fn a_record_without_a_lock_is_free() {
     let (_directory, locks) = locks();
-    let (guard, path) = (locks.lock(KEY).await.unwrap(), locks.path(KEY).unwrap());
+    let guard = locks.lock(KEY).await.unwrap();
+    let path = locks.path(KEY).unwrap();
     let record: Vec<u8> = fs::read(&path).unwrap();
     drop(guard);
     fs::write(&path, record).unwrap();
@@ -39,9 +40,10 @@ async fn a_record_without_a_lock_is_free() {
 #[tokio::test]
 async fn a_pid_from_another_namespace_is_unknown() {
     let (_directory, locks) = locks();
-    let (_guard, path) = (locks.lock(KEY).await.unwrap(), locks.path(KEY).unwrap());
+    let _guard = locks.lock(KEY).await.unwrap();
+    let path = locks.path(KEY).unwrap();
     fs::write(&path, fs::read_to_string(&path).unwrap().replace("\nprocess ", "\nprocess 1")).unwrap();
-    let identity: Identity = holder(&locks, KEY).await.unwrap().identity.unwrap();
+    let identity = holder(&locks, KEY).await.unwrap().identity.unwrap();
     assert_eq!(identity.pid, 0);
     assert!(identity.to_string().ends_with("pid unknown"), "{identity}");
 }
@@ -70,9 +72,11 @@ async fn wait_for_holder(locks: &FileLocker, key: &str) -> LockHolder {
 
 #[tokio::test]
 async fn long_keys_names_and_reasons_are_stored_whole() {
-    let (directory, name, reason) = (tempdir().unwrap(), "名".repeat(200), "(why) ".repeat(30) + "now");
-    let options: Options = Options::default().with_name(&name).with_reason(&reason);
-    let locks: FileLocker = FileLocker::open_with(directory.path(), &options).unwrap();
+    let directory = tempdir().unwrap();
+    let name = "名".repeat(200);
+    let reason = "(why) ".repeat(30) + "now";
+    let options = Options::default().with_name(&name).with_reason(&reason);
+    let locks = FileLocker::open_with(directory.path(), &options).unwrap();
     let keys: [String; 2] = ["锁\n".repeat(1024), "A/".repeat(35)];
     let _held = (locks.lock(&keys[0]).await.unwrap(), locks.lock_shared(&keys[1]).await.unwrap());
     let mut listed: Vec<LockHolder> = locks.holders(None).await.unwrap().holders;
@@ -86,7 +90,8 @@ async fn long_keys_names_and_reasons_are_stored_whole() {
 #[tokio::test]
 async fn a_long_key_that_was_not_stored_is_found_by_its_file_name() {
     let (_directory, locks) = locks();
-    let (key, operation) = ("锁".repeat(15), FlockOperation::NonBlockingLockExclusive);
+    let key = "锁".repeat(15);
+    let operation = FlockOperation::NonBlockingLockExclusive;
     let path: PathBuf = locks.path(&key).unwrap();
     let stem: &str = path.file_stem().unwrap().to_str().unwrap();
     let old: Flocked = flocked(path.clone(), operation).unwrap();
@@ -112,10 +117,10 @@ async fn every_reader_is_counted() {
 #[tokio::test]
 async fn inspecting_changes_nothing() {
     let (directory, locks) = locks();
-    let options: Options = Options::default().with_inspect_only(true);
+    let options = Options::default().with_inspect_only(true);
     let missing = FileLocker::open_with(directory.path().join("missing"), &options);
     assert_rejected(missing, ErrorKind::InvalidInput, "does not exist");
-    let inspector: FileLocker = FileLocker::open_with(directory.path(), &options).unwrap();
+    let inspector = FileLocker::open_with(directory.path(), &options).unwrap();
     assert_rejected(inspector.lock(KEY).await, ErrorKind::InvalidInput, "with_inspect_only");
     assert_eq!(holder(&inspector, KEY).await, None);
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);

@@ -24,7 +24,8 @@ async fn start_run(locks: &FileLocker, run: &Run) -> RunGuard {
 async fn a_deleted_file_is_recreated() {
     let directory = tempdir().unwrap();
     let locks = FileLocker::open(directory.path().join("made/when/needed")).unwrap();
-    let (old, verified) = (locks.lock(KEY).await.unwrap(), locks.lock("other").await.unwrap());
+    let old = locks.lock(KEY).await.unwrap();
+    let verified = locks.lock("other").await.unwrap();
     verified.verify().await.unwrap();
     let waiter = wait(&locks, KEY);
     // why: lets the waiter start waiting; if it is late, it finds the new file immediately, which is also correct
@@ -50,7 +51,8 @@ async fn a_deleted_file_is_recreated() {
 #[tokio::test]
 async fn other_files_are_not_modified() {
     let (directory, locks) = locks();
-    let (path, unrelated) = (locks.path(KEY).unwrap(), directory.path().join("precious"));
+    let path = locks.path(KEY).unwrap();
+    let unrelated = directory.path().join("precious");
     fs::write(&unrelated, "all we have").unwrap();
     fs::copy(&unrelated, &path).unwrap();
     let expected = "orders%2F42.lock: this is not a lock file";
@@ -100,7 +102,8 @@ fn a_held_file_is_open_by_name() {
 async fn waiters_are_served_in_order_until_the_locker_is_closed() {
     let (directory, holder) = locks();
     let locks = FileLocker::open(directory.path()).unwrap();
-    let (guard, served) = (holder.lock(KEY).await.unwrap(), std::sync::Mutex::new(Vec::new()));
+    let guard = holder.lock(KEY).await.unwrap();
+    let served = std::sync::Mutex::new(Vec::new());
     let wait = async |position: usize| {
         let guard = locks.lock(KEY).await.unwrap();
         served.lock().unwrap().push(position);

@@ -29,7 +29,8 @@ fn subprocess_main() {
         return eprintln!("{:?}", FileLocker::open(directory).map_err(|error| error.to_string()).err());
     }
     let locks = FileLocker::open(directory).expect("a local directory");
-    let (mut grandchild, mut held) = (None, Vec::new());
+    let mut grandchild = None;
+    let mut held = Vec::new();
     match role {
         "hold" | "hold-and-start" => {
             held.push(locks.try_lock_now(KEY).expect("the attempt succeeds").expect("the key is free"));
@@ -110,7 +111,8 @@ async fn a_waiter_acquires_promptly_after_the_holder_is_killed() {
     let mut times = Vec::new();
     for round in 0..20 {
         let mut holder = Subprocess::start(&directory, "hold");
-        let (token, waiter) = (holder.number(), wait(&locks, KEY));
+        let token = holder.number();
+        let waiter = wait(&locks, KEY);
         // why: in most rounds, the waiter should be asleep by then, with a poll interval that has grown
         tokio::time::sleep(Duration::from_millis(5 * (round % 8))).await;
         let killed_at = Instant::now();
@@ -150,7 +152,8 @@ fn tokens_increase_after_the_directory_is_deleted() {
 async fn child_processes_do_not_inherit_the_lock() {
     let (directory, locks) = locks();
     let mut holder = Subprocess::start(&directory, "hold-and-start");
-    let (grandchild, token) = (holder.number(), holder.number());
+    let grandchild = holder.number();
+    let token = holder.number();
     assert!(locks.try_lock_now(KEY).unwrap().is_none(), "the holder is still running");
     assert_eq!(locks.holder(KEY).unwrap().expect("it is held").pid, holder.0.id());
     // Keep stdin open, so that the holder's child keeps running.
@@ -169,7 +172,7 @@ async fn only_living_readers_are_shown() {
     let (directory, locks) = locks();
     let mut readers: Vec<(u64, Subprocess)> = Vec::new();
     for _ in 0..2 {
-        let mut reader: Subprocess = Subprocess::start(&directory, "read");
+        let mut reader = Subprocess::start(&directory, "read");
         readers.push((reader.number(), reader));
     }
     while let Some((token, oldest)) = readers.first() {

@@ -11,7 +11,7 @@ use super::*;
 
 /// Locks a file like `flock(1)` does.
 pub(crate) fn flocked(path: PathBuf, operation: FlockOperation) -> Option<Flocked> {
-    let file: File = File::options().append(true).create(true).open(path).unwrap();
+    let file = File::options().append(true).create(true).open(path).unwrap();
     flock(&file, operation).ok().map(|()| Flocked(file))
 }
 
@@ -49,7 +49,7 @@ fn tokens_increase_while_the_clock_is_behind() {
 fn readers_exclude_only_exclusive_flocks() {
     let (_directory, locks) = locks();
     let path = || locks.path(KEY).unwrap();
-    let reader: LockGuard = read(&locks).unwrap();
+    let reader = read(&locks).unwrap();
     assert!(flocked(path(), FlockOperation::NonBlockingLockExclusive).is_none());
     assert!(flocked(path(), FlockOperation::NonBlockingLockShared).is_some());
     drop(reader);
@@ -69,7 +69,7 @@ fn a_paused_reader_does_not_block_other_readers() {
 #[tokio::test]
 async fn only_a_running_writer_stops_readers() {
     let (_directory, locks) = locks();
-    let first: LockGuard = read(&locks).unwrap();
+    let first = read(&locks).unwrap();
     let gate: PathBuf = locks.path(KEY).unwrap().with_extension("gate");
     let paused: Flocked = flocked(gate, FlockOperation::NonBlockingLockExclusive).unwrap();
     paused.0.set_modified(SystemTime::now() - Duration::from_secs(60)).unwrap();
@@ -92,7 +92,7 @@ fn a_key_of_one_dot_can_be_shared() {
 #[tokio::test]
 async fn the_first_free_permit_is_acquired() {
     let (_directory, locks) = locks();
-    let permits: Permits = lock_file::AnyLocker::from(locks).permits("gpu", 8);
+    let permits = lock_file::AnyLocker::from(locks).permits("gpu", 8);
     let mut held: Vec<Permit> = Vec::new();
     for index in 0..8 {
         held.push(permits.try_acquire().await.unwrap().unwrap());

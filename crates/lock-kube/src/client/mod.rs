@@ -93,9 +93,9 @@ impl Client {
 
     /// Returns the error for an unsuccessful `response` to a request that needs the permission `verb`.
     pub(crate) fn rejected(&self, verb: &str, response: &ApiResponse) -> Error {
-        let mut error: Error = error::rejected(verb, &self.namespace, response);
+        let mut error = error::rejected(verb, &self.namespace, response);
         if error.kind() == ErrorKind::Auth && self.grace.record_denied(verb, BootInstant::now()) {
-            let message: &str = "the API server has denied a request that it allowed earlier; try again in case it \
+            let message = "the API server has denied a request that it allowed earlier; try again in case it \
                                  is starting, and otherwise check the credentials and permissions";
             error = Error::new(ErrorKind::Unavailable, message).with_source(error).without_effect();
         }
@@ -105,7 +105,7 @@ impl Client {
     /// Reserves one of the client's watches until the permit is dropped.
     pub(crate) fn reserve_watch(&self) -> Result<OwnedSemaphorePermit> {
         Arc::clone(&self.watches).try_acquire_owned().map_err(|_| {
-            let message: String = format!("this locker already watches {MAX_WATCHES} Leases");
+            let message = format!("this locker already watches {MAX_WATCHES} Leases");
             Error::new(ErrorKind::Unavailable, message).without_effect()
         })
     }
@@ -114,7 +114,7 @@ impl Client {
     pub(crate) async fn call(&self, method: Method, path: &str, body: Option<&Value>) -> Result<ApiResponse> {
         let _permit = self.requests.acquire().await.expect("the semaphore is never closed");
         let _watchdog: Watchdog<'_> = Watchdog { client: self, started: BootInstant::now() };
-        let is_read: bool = method == Method::GET;
+        let is_read = method == Method::GET;
         let exchange = async {
             let request: Request<Full<Bytes>> = self.request(method, path, body)?;
             if let Some(connection) = self.pool.reuse().await {
@@ -153,11 +153,11 @@ impl Client {
         request: Request<Full<Bytes>>,
     ) -> Result<ApiResponse> {
         let response: Response<Incoming> = connection.try_send_request(request).await.map_err(|error| {
-            let is_unsent: bool = error.message().is_some();
-            let error: Error = error::disconnected(error.into_error());
+            let is_unsent = error.message().is_some();
+            let error = error::disconnected(error.into_error());
             if is_unsent { error.without_effect() } else { error }
         })?;
-        let response: ApiResponse = read_response(response).await?;
+        let response = read_response(response).await?;
         self.pool.put_back(connection);
         Ok(response)
     }

@@ -56,7 +56,7 @@ impl Pool {
 
     /// Returns an idle connection that is still open, if there is one.
     pub(crate) async fn reuse(&self) -> Option<Connection> {
-        let now: BootInstant = BootInstant::now();
+        let now = BootInstant::now();
         self.idle.lock().retain(|(_, used)| now.since(*used) < MAX_IDLE);
         loop {
             let (mut connection, _): (Connection, BootInstant) = self.idle.lock().pop()?;
@@ -78,7 +78,8 @@ impl Pool {
 
     /// Opens a new connection. Dropping the future stops the attempt.
     pub(crate) async fn open(&self) -> Result<Connection> {
-        let (endpoint, tls): (Endpoint, Option<Tls>) = (self.endpoint.clone(), self.tls.clone());
+        let endpoint = self.endpoint.clone();
+        let tls: Option<Tls> = self.tls.clone();
         let (mut sender, receiver) = oneshot::channel::<io::Result<Connection>>();
         self.runtime.spawn(async move {
             let handshake = async {
@@ -103,7 +104,7 @@ impl Pool {
 }
 
 async fn connect(endpoint: &Endpoint, tls: Option<&Tls>) -> io::Result<Box<dyn Stream>> {
-    let stream: TcpStream = TcpStream::connect((endpoint.host.as_str(), endpoint.port)).await?;
+    let stream = TcpStream::connect((endpoint.host.as_str(), endpoint.port)).await?;
     stream.set_nodelay(true)?;
     SockRef::from(&stream)
         .set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE))?;

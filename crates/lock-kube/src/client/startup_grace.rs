@@ -32,7 +32,8 @@ mod tests {
 
     #[test]
     fn only_new_denials_of_an_allowed_verb_are_temporary() {
-        let (grace, start): (StartupGrace, BootInstant) = (StartupGrace::default(), BootInstant::now());
+        let grace = StartupGrace::default();
+        let start = BootInstant::now();
         for now in [start, start.after(10 * GRACE)] {
             grace.record_allowed("get");
             assert!(!grace.record_denied("update", now));

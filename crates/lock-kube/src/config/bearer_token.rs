@@ -43,7 +43,7 @@ impl BearerToken {
 
 fn bearer(token: &[u8]) -> Option<HeaderValue> {
     let token: &[u8] = Some(token.trim_ascii()).filter(|token| !token.is_empty())?;
-    let mut header: HeaderValue = HeaderValue::from_bytes(&[b"Bearer ", token].concat()).ok()?;
+    let mut header = HeaderValue::from_bytes(&[b"Bearer ", token].concat()).ok()?;
     header.set_sensitive(true);
     Some(header)
 }

@@ -31,7 +31,7 @@ impl Endpoint {
         if rest.contains(',') {
             return Err("it can only specify one server");
         }
-        let (authority, path): (&str, &str) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         let (host, port): (&str, u16) = match authority.rsplit_once(':') {
             Some((host, port)) if !authority.ends_with(']') => {
                 (host, port.parse().map_err(|_| "the port must be a number from 1 to 65535")?)

@@ -32,19 +32,19 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// `namespace` overrides the namespace of the context.
 pub(crate) fn current(namespace: Option<&str>) -> Result<Config> {
-    let mut kubectl: Command = Command::new("kubectl");
+    let mut kubectl = Command::new("kubectl");
     kubectl.args(["config", "view", "--minify", "--flatten", "--raw", "--output=json"]);
     let output: Option<Output> = output_within(&mut kubectl, TIMEOUT)
         .map_err(|error| no_cluster("`kubectl` cannot be run").with_source(error))?;
-    let output: Output = output.ok_or_else(|| {
-        let message: String =
+    let output = output.ok_or_else(|| {
+        let message =
             format!("`kubectl config view` timed out after {TIMEOUT:?}; run it yourself to see why it hangs");
         Error::new(ErrorKind::Unavailable, message).without_effect()
     })?;
     if !output.status.success() {
         // An error about the syntax of a kubeconfig can quote the file, and with it a secret.
         let stderr: String = one_line(&String::from_utf8_lossy(&output.stderr));
-        let has_no_context: bool = stderr.contains("current-context must exist");
+        let has_no_context = stderr.contains("current-context must exist");
         return Err(no_cluster(if has_no_context {
             "kubectl has no current context"
         } else {
@@ -56,8 +56,7 @@ pub(crate) fn current(namespace: Option<&str>) -> Result<Config> {
 
 /// Runs `command`. If its output hasn't ended after `timeout`, kills it and returns `None`.
 fn output_within(command: &mut Command, timeout: Duration) -> io::Result<Option<Output>> {
-    let mut child: Child =
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let (stdout, stderr) = child.stdout.take().zip(child.stderr.take()).expect("both are piped");
     let (sender, receiver) = mpsc::channel();
     thread::spawn(move || _ = sender.send((read_all(stdout), read_all(stderr))));
@@ -75,13 +74,14 @@ fn read_all(mut pipe: impl Read) -> io::Result<Vec<u8>> {
 }
 
 fn parse(view: &Value, namespace: Option<&str>) -> Result<Config> {
-    let (cluster, user): (&Value, &Value) = (&view["clusters"][0]["cluster"], &view["users"][0]["user"]);
+    let cluster: &Value = &view["clusters"][0]["cluster"];
+    let user: &Value = &view["users"][0]["user"];
     let server: &str =
         text(cluster, "server").ok_or_else(|| no_cluster("kubectl's context has no server"))?;
-    let endpoint: Endpoint = Endpoint::parse(server).map_err(|problem| {
+    let endpoint = Endpoint::parse(server).map_err(|problem| {
         misconfigured(format!("the server URL in the kubeconfig is invalid: {problem}"))
     })?;
-    let namespace: String =
+    let namespace =
         namespace.or(text(&view["contexts"][0]["context"], "namespace")).unwrap_or("default").to_owned();
     if let Some(setting) = UNSUPPORTED.iter().find(|name| cluster.get(name).or(user.get(name)).is_some()) {
         return Err(misconfigured(format!(
@@ -89,7 +89,7 @@ fn parse(view: &Value, namespace: Option<&str>) -> Result<Config> {
              to kube:http://127.0.0.1:8001/{namespace}"
         )));
     }
-    let tls: TlsSettings = TlsSettings {
+    let tls = TlsSettings {
         ca: data(cluster, "certificate-authority-data")?,
         cert: data(user, "client-certificate-data")?,
         key: data(user, "client-key-data")?,
@@ -137,7 +137,7 @@ mod tests {
     #[test]
     fn a_token_is_only_sent_over_tls() {
         for (server, is_sent) in [("https://127.0.0.1:1", true), ("http://127.0.0.1:1", false)] {
-            let config: Config = parse(&view(server, json!({ "token": "secret" })), None).unwrap();
+            let config = parse(&view(server, json!({ "token": "secret" })), None).unwrap();
             assert_eq!((config.token.is_some(), config.namespace.as_str()), (is_sent, "default"));
         }
     }
@@ -147,7 +147,7 @@ mod tests {
         let mut view: Value = view("https://127.0.0.1:1", json!({ "exec": {} }));
         view["contexts"] = json!([{ "context": { "namespace": "ci" } }]);
         for (namespace, end) in [(Some("jobs"), ":8001/jobs"), (None, ":8001/ci")] {
-            let message: String = parse(&view, namespace).err().unwrap().to_string();
+            let message = parse(&view, namespace).err().unwrap().to_string();
             assert!(message.ends_with(end), "{message}");
         }
     }
@@ -166,7 +166,7 @@ mod tests {
             (view("https://127.0.0.1:1", json!({ "tokenFile": "Cargo.toml" })), "make it absolute"),
             (view("https://me:secret@127.0.0.1:1", Value::Null), "username or password"),
         ] {
-            let message: String = format!("{:?}", parse(&view, None).err().unwrap());
+            let message = format!("{:?}", parse(&view, None).err().unwrap());
             assert!(message.contains(advice) && !message.contains("secret"), "{message}");
         }
     }

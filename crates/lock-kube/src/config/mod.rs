@@ -102,7 +102,7 @@ impl FromStr for Target {
             _ if url.contains("://") => url,
             _ => return Err(invalid("it must start with `kube:`")),
         };
-        let (location, query): (&str, &str) = rest.split_once('?').unwrap_or((rest, ""));
+        let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
         let location: &str = location.trim_end_matches('/');
         if location.contains("://") {
             return with_server(location, query);
@@ -113,7 +113,7 @@ impl FromStr for Target {
         if !query.is_empty() {
             return Err(invalid("parameters are only allowed together with a server"));
         }
-        let target: Self = Self::from_environment();
+        let target = Self::from_environment();
         if location.is_empty() { Ok(target) } else { target.with_namespace(location) }
     }
 }
@@ -122,14 +122,14 @@ lock_core::target_from_text!(Target, Target::new);
 
 /// Parses a URL that specifies a server. The last segment of its path is the namespace.
 fn with_server(location: &str, query: &str) -> Result<Target> {
-    let mut endpoint: Endpoint = Endpoint::parse(location).map_err(invalid)?;
+    let mut endpoint = Endpoint::parse(location).map_err(invalid)?;
     let path: String = endpoint.path.clone();
-    let (base, namespace): (&str, &str) =
+    let (base, namespace) =
         path.rsplit_once('/').ok_or_else(|| invalid("the namespace is missing after the server"))?;
     endpoint.path = base.to_owned();
-    let mut server: Server = Server { endpoint, ca: None, token_file: None, cert: None, key: None };
+    let mut server = Server { endpoint, ca: None, token_file: None, cert: None, key: None };
     for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
-        let (name, value): (&str, &str) = parameter.split_once('=').unwrap_or((parameter, ""));
+        let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
         let file: &mut Option<PathBuf> = match name {
             "ca" => &mut server.ca,
             "token-file" => &mut server.token_file,
@@ -141,7 +141,7 @@ fn with_server(location: &str, query: &str) -> Result<Target> {
         if value.is_empty() || SECRET_PREFIXES.iter().any(|start| value.starts_with(start)) {
             return Err(invalid(&format!("`{name}` must be the path of a file")));
         }
-        let path: String = percent_decode_str(value).decode_utf8_lossy().into_owned();
+        let path = percent_decode_str(value).decode_utf8_lossy().into_owned();
         if file.replace(path.into()).is_some() {
             return Err(invalid(&format!("`{name}` appears twice")));
         }
@@ -161,14 +161,14 @@ pub(crate) fn check_namespace(name: &str) -> Result<String> {
     if (1..=63).contains(&name.len()) && name.bytes().all(is_allowed) && name.trim_matches('-') == name {
         return Ok(name.to_owned());
     }
-    let message: &str = "invalid Kubernetes namespace: it must consist of 1 to 63 lowercase letters, digits and \
+    let message = "invalid Kubernetes namespace: it must consist of 1 to 63 lowercase letters, digits and \
                          hyphens, and cannot start or end with a hyphen";
     Err(Error::new(ErrorKind::InvalidInput, message).without_effect())
 }
 
 /// The message never repeats the URL, in case a secret was pasted into it.
 fn invalid(problem: &str) -> Error {
-    let message: String = format!(
+    let message = format!(
         "invalid Kubernetes URL: {problem}; expected kube:, kube:NAMESPACE or \
          kube:https://HOST:PORT/NAMESPACE?ca=FILE&token-file=FILE"
     );
@@ -247,9 +247,9 @@ mod tests {
             ("kube:https://host/a?cert=a", "used together"),
             ("kube:http://host/a?token-file=a", "requires https://"),
         ] {
-            let error: Error = url.parse::<Target>().unwrap_err();
+            let error = url.parse::<Target>().unwrap_err();
             assert_eq!(error.kind(), ErrorKind::InvalidInput, "{url}");
-            let message: String = format!("{error:?}");
+            let message = format!("{error:?}");
             assert!(message.contains(reason) && !message.contains("secret"), "{url}: {message}");
         }
     }

@@ -12,7 +12,7 @@ const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// Reads the files of `target`. This blocks, and may run `kubectl`.
 pub(crate) fn resolve(target: &Target) -> Result<Config> {
     let variable = |name: &str| env::var(name).ok().filter(|value| !value.is_empty());
-    let config: Config = match (&target.server, variable("KUBERNETES_SERVICE_HOST")) {
+    let config = match (&target.server, variable("KUBERNETES_SERVICE_HOST")) {
         (Some(server), _) => Config::from_server(server, String::new())?,
         (None, Some(host)) if variable("KUBECONFIG").is_none() => {
             if variable("HOME").is_some_and(|home| Path::new(&home).join(".kube/config").exists()) {

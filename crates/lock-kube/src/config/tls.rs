@@ -33,7 +33,7 @@ pub(crate) struct Tls {
 
 impl Tls {
     pub(crate) fn new(settings: &TlsSettings, host: &str) -> Result<Self> {
-        let mut roots: RootCertStore = RootCertStore::empty();
+        let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(match &settings.ca {
             Some(pem) => certificates("CA certificate", pem)?,
             None => rustls_native_certs::load_native_certs().certs,
@@ -43,10 +43,10 @@ impl Tls {
             .with_safe_default_protocol_versions()
             .expect("ring supports TLS 1.2 and 1.3")
             .with_root_certificates(roots);
-        let config: ClientConfig = match &settings.cert {
+        let config = match &settings.cert {
             None => builder.with_no_client_auth(),
             Some(cert) => {
-                let key: CertifiedKey = certified_key(cert, settings.key.as_deref().unwrap_or_default())?;
+                let key = certified_key(cert, settings.key.as_deref().unwrap_or_default())?;
                 builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key)))
             }
         };
@@ -72,7 +72,7 @@ fn certified_key(cert: &[u8], key: &[u8]) -> Result<CertifiedKey> {
              (not P-521), or connect through `kubectl proxy`",
         )
     })?;
-    let certified: CertifiedKey = CertifiedKey::new(certificates("client certificate", cert)?, key);
+    let certified = CertifiedKey::new(certificates("client certificate", cert)?, key);
     match certified.keys_match() {
         Err(rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch)) => {
             Err(misconfigured("the client key does not belong to the client certificate"))
@@ -106,7 +106,7 @@ mod tests {
         let mut der: Vec<u8> = cert.der().to_vec();
         let version: usize = der.windows(5).position(|field| field == [0xa0, 3, 2, 1, 2]).unwrap();
         der[version + 4] = 0;
-        let pem: String = format!(
+        let pem = format!(
             "-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n",
             BASE64_STANDARD.encode(der)
         );

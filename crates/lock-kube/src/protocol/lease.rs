@@ -86,7 +86,7 @@ impl Lease {
 
     /// Returns the state of the lock. The key of a Lease that only other programs have used is its name.
     pub(crate) fn state(&self) -> Result<State> {
-        let mut state: State = match self.annotation() {
+        let mut state = match self.annotation() {
             Some(text) => State::parse(text).map_err(|error| self.unusable(&error.to_string()))?,
             None => State::free(Key::new(self.name())?),
         };
@@ -119,7 +119,7 @@ impl Lease {
 
     /// Returns the error for a Lease that is neither free nor held.
     pub(crate) fn unusable(&self, problem: &str) -> Error {
-        let message: String = format!("cannot use the Lease {:?}: {problem}", self.name());
+        let message = format!("cannot use the Lease {:?}: {problem}", self.name());
         Error::new(ErrorKind::UnsafeConfig, message).without_effect()
     }
 }
@@ -140,7 +140,7 @@ pub(crate) fn encode(name: &str, state: &State, previous: Option<&Lease>, host: 
             renew_time = renew_time.max(next_second(time(&spec["renewTime"]).unwrap_or(UNIX_EPOCH)));
         }
         Some(holder) => {
-            let host: &str = if holder.starts_with(PLACEHOLDER_OWNER_PREFIX) { "evicted" } else { host };
+            let host = if holder.starts_with(PLACEHOLDER_OWNER_PREFIX) { "evicted" } else { host };
             let transitions: i64 =
                 spec["leaseTransitions"].as_i64().map_or(0, |count| count.saturating_add(1));
             spec["holderIdentity"] = format!("{host}_{holder}").into();
@@ -165,7 +165,7 @@ pub(crate) fn blank(name: &str) -> Value {
 
 /// Describes a holder that is not this crate. By convention, its `holderIdentity` starts with the name of its pod.
 fn foreign(holder_identity: &str, since: SystemTime) -> Identity {
-    let mut identity: Identity = Identity::here("another program");
+    let mut identity = Identity::here("another program");
     (identity.host, identity.pid, identity.since) = (one_line(holder_identity), 0, since);
     identity
 }
@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     fn held(holder: &str, millis: u64) -> State {
-        let mut state: State = State::free(Key::new("leader").unwrap());
+        let mut state = State::free(Key::new("leader").unwrap());
         (state.holder, state.ttl) = (Some(holder.to_owned()), Duration::from_millis(2_100));
         state.stamp = UNIX_EPOCH + Duration::from_millis(millis);
         state
@@ -229,7 +229,7 @@ mod tests {
     fn store(state: &State, previous: Option<&Lease>) -> Lease {
         let mut object: Value = encode("leader", state, previous, "web-2");
         (object["metadata"]["uid"], object["metadata"]["resourceVersion"]) = ("a".into(), "7".into());
-        let lease: Lease = Lease::new(object).unwrap();
+        let lease = Lease::new(object).unwrap();
         assert_eq!(&lease.state().unwrap(), state);
         lease
     }
@@ -238,7 +238,7 @@ mod tests {
     fn the_standard_fields_mirror_the_state() {
         let acquired: Lease = store(&held("ab", 5_100), None);
         let renewed: Lease = store(&held("ab", 5_900), Some(&acquired));
-        let expected: Value = json!({
+        let expected = json!({
             "holderIdentity": "web-2_ab",
             "leaseDurationSeconds": 3,
             "acquireTime": "1970-01-01T00:00:05.100000Z",

@@ -37,13 +37,13 @@ pub(crate) async fn check(client: &Client, is_inspect_only: bool) -> Result<()> 
                 client.call_with_timeout(Method::POST, &path, Some(&lease::blank("lock-kube-dry-run"))).await,
             )
         };
-        let response: ApiResponse = response.map_err(Error::without_effect)?;
+        let response = response.map_err(Error::without_effect)?;
         if response.status == StatusCode::CONFLICT
             || response.status.is_success() && response.body["metadata"].is_object()
         {
             return Ok(());
         }
-        let is_denied: bool =
+        let is_denied =
             matches!(response.status.as_u16(), 400 | 403 | 422) && response.body["kind"] == "Status";
         if !is_denied || response.is_anonymous() {
             return Err(client.rejected(verb, &response).without_effect());

@@ -81,9 +81,9 @@ impl Register for KubeRegister {
 
     async fn read(&self, key: &Key) -> Result<Option<Versioned<Lease>>> {
         // A GET without a `resourceVersion` returns the latest state, and never a cached one.
-        let path: String = self.client.leases(&format!("/{}", self.name_of(key)));
-        let response: ApiResponse = self.client.call(Method::GET, &path, None).await?;
-        let is_missing: bool = response.is_missing("leases");
+        let path = self.client.leases(&format!("/{}", self.name_of(key)));
+        let response = self.client.call(Method::GET, &path, None).await?;
+        let is_missing = response.is_missing("leases");
         if response.status != StatusCode::OK && !is_missing {
             return Err(self.client.rejected("get", &response));
         }
@@ -91,9 +91,8 @@ impl Register for KubeRegister {
         if is_missing {
             return Ok(None);
         }
-        let lease: Lease =
-            Lease::new(response.body).map_err(|error| self.with_server(error.without_effect()))?;
-        let state: State = lease.state().map_err(|error| self.with_server(error))?;
+        let lease = Lease::new(response.body).map_err(|error| self.with_server(error.without_effect()))?;
+        let state = lease.state().map_err(|error| self.with_server(error))?;
         if state.key != *key {
             return Err(self
                 .with_server(lease.unusable("it does not belong to this key; if it is a copy, delete it")));
@@ -108,7 +107,7 @@ impl Register for KubeRegister {
             Some(_) => ("update", Method::PUT, self.client.leases(&format!("/{name}"))),
             None => ("create", Method::POST, self.client.leases("")),
         };
-        let response: ApiResponse = self.client.call(method, &path, Some(&object)).await?;
+        let response = self.client.call(method, &path, Some(&object)).await?;
         if !response.status.is_success() && !response.is_conflict() {
             return Err(self.client.rejected(verb, &response));
         }

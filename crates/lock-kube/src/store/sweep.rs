@@ -21,16 +21,16 @@ const MIN_AGE: Duration = Duration::from_secs(3600);
 /// Deletes the unused Leases that this crate has created, and returns their number.
 pub(crate) async fn sweep(register: &KubeRegister) -> Result<usize> {
     let client: &Client = &register.client;
-    let (mut deleted, mut after): (usize, Option<String>) = (0, None);
+    let mut deleted: usize = 0;
+    let mut after: Option<String> = None;
     loop {
-        let path: String =
+        let path =
             format!("{}&labelSelector={}%3D{}", register.page_path(after.as_deref()), LABEL.0, LABEL.1);
         let (leases, next) = register.page(client.call_with_timeout(Method::GET, &path, None).await?)?;
         for lease in leases.iter().filter(|lease| is_unused(register, lease)) {
-            let options: Value = json!({ "preconditions": lease.preconditions() });
-            let path: String = client.leases(&format!("/{}", lease.name()));
-            let response: ApiResponse =
-                client.call_with_timeout(Method::DELETE, &path, Some(&options)).await?;
+            let options = json!({ "preconditions": lease.preconditions() });
+            let path = client.leases(&format!("/{}", lease.name()));
+            let response = client.call_with_timeout(Method::DELETE, &path, Some(&options)).await?;
             if response.status.is_success() {
                 deleted += 1;
             } else if !response.is_conflict() {
@@ -45,7 +45,7 @@ pub(crate) async fn sweep(register: &KubeRegister) -> Result<usize> {
 }
 
 fn is_unused(register: &KubeRegister, lease: &Lease) -> bool {
-    let is_old: bool = lease.renew_time().is_some_and(|time| time.elapsed().is_ok_and(|age| age >= MIN_AGE));
+    let is_old = lease.renew_time().is_some_and(|time| time.elapsed().is_ok_and(|age| age >= MIN_AGE));
     is_old
         && lease.state().is_ok_and(|state| {
             state.holder.is_none() && state.runs.is_empty() && register.name_of(&state.key) == lease.name()

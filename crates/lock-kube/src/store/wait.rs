@@ -54,7 +54,7 @@ impl Watch {
             return Err(error.clone());
         }
         // Version 0 starts from the server's cache. If that is behind, the missing changes follow as events.
-        let query: String = format!(
+        let query = format!(
             "?watch=true&fieldSelector=metadata.name%3D{}&resourceVersion=0&timeoutSeconds={}",
             self.name,
             LIFETIME.as_secs()
@@ -64,8 +64,8 @@ impl Watch {
             self.client.grace.record_allowed("watch");
             return Ok(response.into_body());
         }
-        let response: ApiResponse = read_response(response).await?;
-        let error: Error = self.client.rejected("watch", &response);
+        let response = read_response(response).await?;
+        let error = self.client.rejected("watch", &response);
         if response.status == StatusCode::FORBIDDEN
             && error.kind() == ErrorKind::Auth
             && self.denial.lock().replace((BootInstant::now(), error.clone())).is_none()
@@ -85,7 +85,7 @@ impl ReleaseListener for Watch {
             return Ok(());
         }
         self.open = None;
-        let permit: OwnedSemaphorePermit = self.client.reserve_watch()?;
+        let permit = self.client.reserve_watch()?;
         let body: Incoming = self.request().await?;
         let (sender, events) = watch::channel(());
         self.client.runtime().spawn(async move {

@@ -23,12 +23,12 @@ use crate::common::{CLIENT_CERTIFICATE, Namespace, long_ttl};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn get_create_and_update_are_sufficient() -> Result<()> {
-    let namespace: Namespace = Namespace::create().await?;
+    let namespace = Namespace::create().await?;
     let url: String = namespace.url_with(&namespace.account(&["get", "create", "update"])?)?;
     // The holder's lease outlasts the test, so the waiter only gets the lock if it polls.
-    let holder: KubeLocker = KubeLocker::connect(&url, long_ttl()).await?;
-    let options: Options = Options::default().with_ttl(scaled(Duration::from_secs(30)));
-    let waiter: KubeLocker = KubeLocker::connect(&url, options).await?;
+    let holder = KubeLocker::connect(&url, long_ttl()).await?;
+    let options = Options::default().with_ttl(scaled(Duration::from_secs(30)));
+    let waiter = KubeLocker::connect(&url, options).await?;
     assert_handoff(&holder, &waiter, "leader").await;
     assert_rejected(holder.holders(None).await, ErrorKind::Auth, "allows `list` on `leases`");
     Ok(())
@@ -36,7 +36,7 @@ async fn get_create_and_update_are_sufficient() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_missing_permission_is_reported() -> Result<()> {
-    let namespace: Namespace = Namespace::create().await?;
+    let namespace = Namespace::create().await?;
     namespace.locker(long_ttl()).await?.lock("released").await?.release().await?;
     for (missing, granted, key) in [
         ("get", ["create", "update"], "new"),
@@ -44,7 +44,7 @@ async fn a_missing_permission_is_reported() -> Result<()> {
         ("update", ["get", "create"], "released"),
     ] {
         let url: String = namespace.url_with(&namespace.account(&granted)?)?;
-        let locks: KubeLocker = KubeLocker::connect(url, long_ttl()).await?;
+        let locks = KubeLocker::connect(url, long_ttl()).await?;
         assert_rejected(locks.lock(key).await, ErrorKind::Auth, &format!("allows `{missing}` on `leases`"));
     }
     Ok(())
@@ -53,9 +53,9 @@ async fn a_missing_permission_is_reported() -> Result<()> {
 /// An API server that hasn't loaded its Roles yet responds as if they had been deleted.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_standby_survives_a_temporary_denial() -> Result<()> {
-    let namespace: Namespace = Namespace::create().await?;
+    let namespace = Namespace::create().await?;
     let token: String = namespace.account(&["get"])?;
-    let locks: KubeLocker = KubeLocker::connect(namespace.url_with(&token)?, long_ttl()).await?;
+    let locks = KubeLocker::connect(namespace.url_with(&token)?, long_ttl()).await?;
     assert!(locks.holder("leader").await?.is_none());
 
     namespace.url_with("wrong-secret")?;
@@ -63,7 +63,7 @@ async fn a_standby_survives_a_temporary_denial() -> Result<()> {
     namespace.url_with(&token)?;
     assert!(locks.holder("leader").await?.is_none());
 
-    let role: String = format!("/apis/rbac.authorization.k8s.io/v1/namespaces/{}/roles/get", namespace.name);
+    let role = format!("/apis/rbac.authorization.k8s.io/v1/namespaces/{}/roles/get", namespace.name);
     namespace.kube.call("DELETE", &role, "")?;
     let denied = eventually("a denial", HANG_TIMEOUT.get(), || async {
         locks.holder("leader").await.err().ok_or("the Role still applies")
@@ -76,9 +76,8 @@ async fn a_standby_survives_a_temporary_denial() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rotated_token_is_used() -> Result<()> {
-    let namespace: Namespace = Namespace::create().await?;
-    let locks: KubeLocker =
-        KubeLocker::connect(namespace.url_with(&namespace.account(&["get"])?)?, long_ttl()).await?;
+    let namespace = Namespace::create().await?;
+    let locks = KubeLocker::connect(namespace.url_with(&namespace.account(&["get"])?)?, long_ttl()).await?;
     assert_rejected(locks.try_lock("leader").await, ErrorKind::Auth, "allows `create`");
     namespace.url_with(&namespace.account(&["get", "create", "update"])?)?;
     Ok(locks.lock("leader").await?.release().await?)
@@ -86,10 +85,11 @@ async fn a_rotated_token_is_used() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn connect_errors_explain_the_cause() -> Result<()> {
-    let namespace: Namespace = Namespace::create().await?;
-    let (kube, name) = (namespace.kube, &namespace.name);
+    let namespace = Namespace::create().await?;
+    let kube = namespace.kube;
+    let name = &namespace.name;
     let other_ca: PathBuf = namespace.file("other.crt", &CLIENT_CERTIFICATE.0)?;
-    let server: String = format!("{}/{name}", kube.address());
+    let server = format!("{}/{name}", kube.address());
     for (url, kind, expected) in [
         (kube.url_in("missing"), ErrorKind::InvalidInput, "the namespace \"missing\" does not exist"),
         (namespace.url_with("wrong-secret")?, ErrorKind::Auth, "missing, wrong or expired"),
@@ -103,7 +103,7 @@ async fn connect_errors_explain_the_cause() -> Result<()> {
         ),
     ] {
         for is_inspect_only in [false, true] {
-            let options: Options = long_ttl().with_inspect_only(is_inspect_only);
+            let options = long_ttl().with_inspect_only(is_inspect_only);
             assert_rejected(KubeLocker::connect(&url, options).await, kind, expected);
         }
     }
@@ -115,15 +115,16 @@ async fn every_way_to_connect_shares_the_same_locks() -> Result<()> {
     // A kubeconfig is tested in a child process, whose environment this test controls.
     const CHILD_URL: &str = "LOCK_KUBE_TEST_CHILD_URL";
     if let Ok(url) = env::var(CHILD_URL) {
-        let locks: KubeLocker = KubeLocker::connect(url, long_ttl()).await?;
+        let locks = KubeLocker::connect(url, long_ttl()).await?;
         eprintln!("token {}", locks.holder("leader").await?.context("the lock is free")?.fencing_token);
         return Ok(());
     }
-    let namespace: Namespace = Namespace::create().await?;
-    let (kube, name) = (namespace.kube, &namespace.name);
-    let guard: LockGuard = namespace.locker(long_ttl()).await?.lock("leader").await?;
-    let (cert, key) =
-        (namespace.file("crt", &CLIENT_CERTIFICATE.0)?, namespace.file("key", &CLIENT_CERTIFICATE.1)?);
+    let namespace = Namespace::create().await?;
+    let kube = namespace.kube;
+    let name = &namespace.name;
+    let guard = namespace.locker(long_ttl()).await?.lock("leader").await?;
+    let cert = namespace.file("crt", &CLIENT_CERTIFICATE.0)?;
+    let key = namespace.file("key", &CLIENT_CERTIFICATE.1)?;
     for url in [
         format!("{}&cert={}&key={}", kube.anonymous_url_in(name), cert.display(), key.display()),
         format!("kube:http://{}/{name}", kube.proxy_address()),
@@ -131,7 +132,7 @@ async fn every_way_to_connect_shares_the_same_locks() -> Result<()> {
         assert!(KubeLocker::connect(&url, long_ttl()).await?.try_lock("leader").await?.is_none(), "{url}");
     }
 
-    let with_certificate: Value = json!({
+    let with_certificate = json!({
         "current-context": "test",
         "contexts": [{ "name": "test", "context": { "cluster": "test", "user": "test", "namespace": name } }],
         "clusters": [{ "name": "test", "cluster":
@@ -139,7 +140,7 @@ async fn every_way_to_connect_shares_the_same_locks() -> Result<()> {
         "users": [{ "name": "test", "user": { "client-certificate": cert, "client-key": key } }],
     });
     let kubectl: Executable = tools::find(&KUBECTL)?;
-    let found: String = format!("token {}", guard.fencing_token());
+    let found = format!("token {}", guard.fencing_token());
     for (kubeconfig, url, expected) in [
         (kube.kubeconfig(), format!("kube:{name}"), found.as_str()),
         (namespace.file("kubeconfig", &with_certificate.to_string())?, "kube:".to_owned(), &found),
@@ -148,8 +149,7 @@ async fn every_way_to_connect_shares_the_same_locks() -> Result<()> {
         let mut child: Command = test_subprocess("access::every_way_to_connect_shares_the_same_locks");
         child.env_clear().envs(env::var(SCALE_VARIABLE).map(|scale| (SCALE_VARIABLE, scale)));
         child.env("PATH", kubectl.path.parent().context("a directory")?).env("KUBECONFIG", kubeconfig);
-        let output: Output =
-            child.env("HOME", cert.parent().context("a directory")?).env(CHILD_URL, url).output()?;
+        let output = child.env("HOME", cert.parent().context("a directory")?).env(CHILD_URL, url).output()?;
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert!(stderr.contains(expected), "expected {expected:?} in {stderr:?}");
     }

@@ -13,7 +13,8 @@ use tokio::sync::{RwLock, RwLockReadGuard};
 
 /// A self-signed client certificate of an administrator, and its key.
 pub(crate) static CLIENT_CERTIFICATE: LazyLock<(String, String)> = LazyLock::new(|| {
-    let (mut parameters, key) = (CertificateParams::default(), KeyPair::generate().expect("a key"));
+    let mut parameters = CertificateParams::default();
+    let key = KeyPair::generate().expect("a key");
     parameters.distinguished_name.push(DnType::OrganizationName, "system:masters");
     (parameters.self_signed(&key).expect("a certificate").pem(), key.serialize_pem())
 });
@@ -42,7 +43,8 @@ pub(crate) struct Namespace {
 
 impl Namespace {
     pub(crate) async fn create() -> Result<Self> {
-        let (_in_use, kube) = (IN_USE.read().await, kube()?);
+        let _in_use = IN_USE.read().await;
+        let kube = kube()?;
         Ok(Self { kube, name: kube.create_namespace()?, files: TempDir::new()?, _in_use })
     }
 
@@ -85,11 +87,10 @@ impl Namespace {
     /// Creates a service account that may use `verbs` on this namespace's Leases, and returns its token.
     pub(crate) fn account(&self, verbs: &[&str]) -> Result<String> {
         let name: String = verbs.join("-");
-        let metadata: Value = json!({ "name": name });
-        let rbac: String = format!("/apis/rbac.authorization.k8s.io/v1/namespaces/{}", self.name);
-        let rule: Value =
-            json!({ "apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": verbs });
-        let binding: Value = json!({
+        let metadata = json!({ "name": name });
+        let rbac = format!("/apis/rbac.authorization.k8s.io/v1/namespaces/{}", self.name);
+        let rule = json!({ "apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "verbs": verbs });
+        let binding = json!({
             "metadata": metadata,
             "roleRef": { "kind": "Role", "name": name },
             "subjects": [{ "kind": "ServiceAccount", "name": name }],
@@ -105,7 +106,7 @@ impl Namespace {
 
     /// Waits until the service account `name` may use `verb` on Leases, and returns a token like that of a pod.
     pub(crate) fn token_of(&self, name: &str, verb: &str) -> Result<String> {
-        let review: Value = json!({ "spec": {
+        let review = json!({ "spec": {
             "user": format!("system:serviceaccount:{}:{name}", self.name),
             "resourceAttributes":
                 { "namespace": self.name, "group": "coordination.k8s.io", "resource": "leases", "verb": verb },
@@ -115,7 +116,7 @@ impl Namespace {
             ensure!(review["status"]["allowed"] == true, "{review}");
             Ok(())
         })?;
-        let path: String = format!("/api/v1/namespaces/{}/serviceaccounts/{name}/token", self.name);
+        let path = format!("/api/v1/namespaces/{}/serviceaccounts/{name}/token", self.name);
         Ok(self.post(&path, &json!({}))?["status"]["token"].as_str().context("no token")?.to_owned())
     }
 }

@@ -13,9 +13,9 @@ use crate::common::{Namespace, long_ttl};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_renewal_does_not_recreate_a_deleted_lease() -> Result<()> {
-    let namespace: Namespace = Namespace::create().await?;
-    let locks: KubeLocker = namespace.locker(long_ttl()).await?;
-    let _guard: LockGuard = locks.lock("leader").await?;
+    let namespace = Namespace::create().await?;
+    let locks = namespace.locker(long_ttl()).await?;
+    let _guard = locks.lock("leader").await?;
     let register: &Arc<KubeRegister> = locks.backend().store().register();
     let (state, version) = register.read(&Key::new("leader")?).await?.context("the lock is held")?;
     namespace.kube.call("DELETE", &namespace.leases("/leader"), "")?;
@@ -26,11 +26,11 @@ async fn a_renewal_does_not_recreate_a_deleted_lease() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_fields_of_other_programs_survive() -> Result<()> {
-    let namespace: Namespace = Namespace::create().await?;
-    let locks: KubeLocker = namespace.locker(long_ttl()).await?;
-    let metadata: Value = json!({ "name": "leader", "labels": { "team": "billing" } });
+    let namespace = Namespace::create().await?;
+    let locks = namespace.locker(long_ttl()).await?;
+    let metadata = json!({ "name": "leader", "labels": { "team": "billing" } });
     namespace.post(&namespace.leases(""), &json!({ "metadata": metadata }))?;
-    let guard: LockGuard = locks.lock("leader").await?;
+    let guard = locks.lock("leader").await?;
     namespace.patch("leader", &json!({ "metadata": { "annotations": { "note": "ask ann" } } }))?;
     guard.release().await?;
     let lease: Value = namespace.lease("leader")?.context("a release keeps the Lease")?;
@@ -42,11 +42,11 @@ async fn the_fields_of_other_programs_survive() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn overwriting_the_holder_does_not_shorten_its_lease() -> Result<()> {
-    let namespace: Namespace = Namespace::create().await?;
-    let locks: KubeLocker = namespace.locker(long_ttl()).await?;
-    let contender: KubeLocker = namespace.locker(long_ttl()).await?;
+    let namespace = Namespace::create().await?;
+    let locks = namespace.locker(long_ttl()).await?;
+    let contender = namespace.locker(long_ttl()).await?;
     for (key, identity) in [("cleared", ""), ("replaced", "go-pod")] {
-        let guard: LockGuard = locks.lock(key).await?;
+        let guard = locks.lock(key).await?;
         namespace
             .patch(key, &json!({ "spec": { "holderIdentity": identity, "leaseDurationSeconds": 1 } }))?;
         assert!(
@@ -61,8 +61,8 @@ async fn overwriting_the_holder_does_not_shorten_its_lease() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_lease_of_a_cleared_holder_expires() -> Result<()> {
-    let namespace: Namespace = Namespace::create().await?;
-    let locks: KubeLocker = namespace.locker(long_ttl()).await?;
+    let namespace = Namespace::create().await?;
+    let locks = namespace.locker(long_ttl()).await?;
     let mut state = State::free(Key::new("leader")?);
     state.holder = Some("dead".to_owned());
     state.ttl = Duration::from_millis(100);
@@ -73,9 +73,9 @@ async fn the_lease_of_a_cleared_holder_expires() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kubectl_shows_the_holder() -> Result<()> {
-    let namespace: Namespace = Namespace::create().await?;
-    let locks: KubeLocker = namespace.locker(long_ttl()).await?;
-    let guard: LockGuard = locks.lock("reports/daily").await?;
+    let namespace = Namespace::create().await?;
+    let locks = namespace.locker(long_ttl()).await?;
+    let guard = locks.lock("reports/daily").await?;
     let id: String = locks.holder("reports/daily").await?.context("the lock is held")?.id;
     let table: String = namespace.kube.kubectl(&["get", "lease", "--namespace", &namespace.name])?;
     let row: Vec<&str> = table.lines().nth(1).context("no Lease")?.split_whitespace().take(2).collect();
@@ -85,8 +85,8 @@ async fn kubectl_shows_the_holder() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_holder_from_another_program_is_reported() -> Result<()> {
-    let namespace: Namespace = Namespace::create().await?;
-    let spec: Value = json!({ "holderIdentity": "go-pod", "leaseDurationSeconds": 15 });
+    let namespace = Namespace::create().await?;
+    let spec = json!({ "holderIdentity": "go-pod", "leaseDurationSeconds": 15 });
     namespace.post(&namespace.leases(""), &json!({ "metadata": { "name": "leader" }, "spec": spec }))?;
     let holder = namespace.locker(long_ttl()).await?.holder("leader").await?.context("the lock is held")?;
     assert_eq!(holder.identity.context("no identity")?.host, "go-pod");
@@ -95,8 +95,8 @@ async fn a_holder_from_another_program_is_reported() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unreadable_lease_is_never_free() -> Result<()> {
-    let namespace: Namespace = Namespace::create().await?;
-    let locks: KubeLocker = namespace.locker(long_ttl()).await?;
+    let namespace = Namespace::create().await?;
+    let locks = namespace.locker(long_ttl()).await?;
     locks.lock("original").await?.release().await?;
     let original: Value = namespace.lease("original")?.context("a release keeps the Lease")?;
     let state: &str = original["metadata"]["annotations"]["lock-kube/state"].as_str().context("no state")?;
@@ -106,7 +106,7 @@ async fn an_unreadable_lease_is_never_free() -> Result<()> {
         ("copied", json!({ "lock-kube/state": state }), json!({}), "does not belong to this key"),
         ("endless", json!({}), json!({ "holderIdentity": "ann" }), "no leaseDurationSeconds"),
     ] {
-        let lease: Value = json!({ "metadata": { "name": name, "annotations": annotations }, "spec": spec });
+        let lease = json!({ "metadata": { "name": name, "annotations": annotations }, "spec": spec });
         namespace.post(&namespace.leases(""), &lease)?;
         assert_rejected(locks.lock(name).await, ErrorKind::UnsafeConfig, expected);
         assert_rejected(locks.holder(name).await, ErrorKind::UnsafeConfig, &format!("the Lease {name:?}"));
@@ -114,7 +114,7 @@ async fn an_unreadable_lease_is_never_free() -> Result<()> {
 
     // Listing only fails for a Lease that is known to be under the locker's prefix.
     locks.holders(None).await?;
-    let newer: Value = json!({ "lock-kube/state": "format 2\nkey original\n" });
+    let newer = json!({ "lock-kube/state": "format 2\nkey original\n" });
     namespace.patch("original", &json!({ "metadata": { "annotations": newer } }))?;
     assert_rejected(locks.holders(None).await, ErrorKind::UnsafeConfig, "the Lease \"original\"");
     namespace.locker(long_ttl().with_prefix("other")).await?.holders(None).await?;
@@ -123,15 +123,15 @@ async fn an_unreadable_lease_is_never_free() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sweep_only_deletes_our_old_and_free_leases() -> Result<()> {
-    let namespace: Namespace = Namespace::create().await?;
-    let locks: KubeLocker = namespace.locker(long_ttl()).await?;
-    let other: KubeLocker = namespace.locker(long_ttl().with_prefix("other")).await?;
+    let namespace = Namespace::create().await?;
+    let locks = namespace.locker(long_ttl()).await?;
+    let other = namespace.locker(long_ttl().with_prefix("other")).await?;
     namespace.post(&namespace.leases(""), &json!({ "metadata": { "name": "foreign" } }))?;
     for (locker, key) in [(&locks, "old"), (&locks, "recent"), (&locks, "foreign"), (&other, "old")] {
         locker.lock(key).await?.release().await?;
     }
     do_run(&locks, "job", "1").await;
-    let guard: LockGuard = locks.lock("held").await?;
+    let guard = locks.lock("held").await?;
     let kept: [&str; 4] = ["held", "job", "foreign", &other.lease_name("old")?];
     for name in kept.into_iter().chain(["old"]) {
         namespace.patch(name, &long_ago())?;
@@ -153,13 +153,13 @@ async fn sweep_only_deletes_our_old_and_free_leases() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sweep_spares_a_lease_that_is_acquired_after_it_was_listed() -> Result<()> {
-    let namespace: Namespace = Namespace::create().await?;
-    let locks: KubeLocker = namespace.locker(long_ttl()).await?;
+    let namespace = Namespace::create().await?;
+    let locks = namespace.locker(long_ttl()).await?;
     locks.lock("old").await?.release().await?;
     namespace.patch("old", &long_ago())?;
 
-    let proxy: Proxy = Proxy::start(namespace.kube.proxy_address())?;
-    let sweeper: KubeLocker =
+    let proxy = Proxy::start(namespace.kube.proxy_address())?;
+    let sweeper =
         KubeLocker::connect(format!("kube:http://{}/{}", proxy.address(), namespace.name), long_ttl())
             .await?;
     proxy.set(Direction::ToClient, Behaviour::Stall);

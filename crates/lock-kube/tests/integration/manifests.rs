@@ -21,7 +21,7 @@ fn the_readme_shows_the_manifests() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_protocol_is_safe_with_the_documented_role() -> Result<()> {
-    let namespace: Namespace = Namespace::create().await?;
+    let namespace = Namespace::create().await?;
     namespace.kube.kubectl(&[
         "apply",
         "--validate=strict",
@@ -31,7 +31,7 @@ async fn the_protocol_is_safe_with_the_documented_role() -> Result<()> {
         MANIFESTS,
     ])?;
     let url: String = namespace.url_with(&namespace.token_of("billing", "watch")?)?;
-    let locks: KubeLocker = KubeLocker::connect(url, long_ttl()).await?;
+    let locks = KubeLocker::connect(url, long_ttl()).await?;
     check_all(&locks).await;
     Ok(())
 }

@@ -136,7 +136,7 @@ impl Future for Acquire<'_> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         if let Some(entry) = &mut self.entry {
-            let token: FencingToken = ready!(entry.poll_granted(context));
+            let token = ready!(entry.poll_granted(context));
             // A reader that has joined other readers uses their token.
             if token != entry.ticket.token {
                 Arc::get_mut(entry).expect("a queue entry has a single owner").ticket.token = token;

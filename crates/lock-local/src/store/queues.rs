@@ -137,7 +137,7 @@ impl Queues {
             return Ok(Some(Ticket { hash, queue_id: queue.queue_id, token: queue.holder, mode }));
         }
         let token = self.next_token();
-        let readers: usize = usize::from(mode == Mode::Shared);
+        let readers = usize::from(mode == Mode::Shared);
         let queue = Queue { hash, queue_id: token, holder: token, readers, key: key.clone(), waiters: None };
         if self.single.is_none() {
             self.single = Some(queue);
@@ -260,7 +260,8 @@ mod tests {
 
     #[test]
     fn held_reports_the_current_holder_and_waiter_count() {
-        let (mut queues, key) = (Queues::default(), Key::new("orders/42").unwrap());
+        let mut queues = Queues::default();
+        let key = Key::new("orders/42").unwrap();
         let first = queues.try_acquire(1, &key, Mode::Exclusive).unwrap().unwrap();
         let second = queues.enqueue(1, &key, Mode::Exclusive, Waker::noop().clone());
         assert_eq!(queues.held(Some(&key)), [(key.clone(), first.token, 1, None)]);

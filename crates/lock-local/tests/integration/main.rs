@@ -51,12 +51,14 @@ async fn lock_all_acquires_every_key_and_rejects_invalid_lists() {
 /// A waiter for the same keys is woken by the release of the first key, and should then find the others free.
 #[tokio::test]
 async fn lock_all_releases_in_reverse_order() {
-    let (locks, served) = (LocalLocker::new(), Arc::new(Mutex::new(Vec::new())));
+    let locks = LocalLocker::new();
+    let served = Arc::new(Mutex::new(Vec::new()));
     for is_released in [false, true] {
         let all = locks.lock_all(["b", "c", "a"]).await.unwrap();
         let waiters: JoinSet<_> = ["a", "b", "c"]
             .map(|key| {
-                let (locks, served) = (locks.clone(), Arc::clone(&served));
+                let locks = locks.clone();
+                let served = Arc::clone(&served);
                 async move {
                     let _guard = locks.lock(key).await.unwrap();
                     served.lock().unwrap().push(key);
@@ -78,8 +80,10 @@ async fn lock_all_releases_in_reverse_order() {
 // Locks in one process have no deadline on the boot clock, so the time can be paused.
 #[tokio::test(start_paused = true)]
 async fn the_timeout_covers_all_keys() {
-    let (locks, start) = (LocalLocker::new(), Instant::now());
-    let (first, _second) = (locks.lock("a").await.unwrap(), locks.lock("b").await.unwrap());
+    let locks = LocalLocker::new();
+    let start = Instant::now();
+    let first = locks.lock("a").await.unwrap();
+    let _second = locks.lock("b").await.unwrap();
     let release = async {
         // why: advances the paused clock
         time::sleep(Duration::from_secs(6)).await;
@@ -105,7 +109,8 @@ async fn lead_returns_permanent_errors() {
 #[cfg(feature = "testing")]
 #[tokio::test]
 async fn lead_repeats_work_that_completes_after_the_lock_is_lost() {
-    let (locks, mut terms) = (lock_local::testing::TestLocker::new(), 0);
+    let locks = lock_local::testing::TestLocker::new();
+    let mut terms = 0;
     let election = locks.lead(KEY, |term| {
         terms += 1;
         assert!(term.is_held());

@@ -6,7 +6,7 @@ use super::*;
 
 #[tokio::test]
 async fn there_is_no_limit_on_permits() {
-    let permits: Permits = AnyLocker::from(LocalLocker::new()).permits("gpu", usize::MAX);
+    let permits = AnyLocker::from(LocalLocker::new()).permits("gpu", usize::MAX);
     let held: [Permit; 2] = [permits.acquire().await.unwrap(), permits.try_acquire().await.unwrap().unwrap()];
     assert_eq!(permits.holders().await.unwrap().len(), held.len());
 }
@@ -18,7 +18,7 @@ async fn a_failure_of_a_huge_semaphore_is_reported() {
     let locks = lock_local::testing::TestLocker::new();
     locks.delay(Duration::from_millis(1));
     locks.fail_with(Some(ErrorKind::Unavailable));
-    let permits: Permits = AnyLocker::from(locks).permits("gpu", usize::MAX);
+    let permits = AnyLocker::from(locks).permits("gpu", usize::MAX);
     let (first, second) = tokio::join!(permits.acquire(), permits.acquire());
     assert_rejected(first, ErrorKind::Unavailable, "simulated");
     assert_rejected(second, ErrorKind::Unavailable, "simulated");
@@ -36,10 +36,10 @@ fn n_callers_always_fit_into_n_permits() {
     }
 
     const CALLERS: usize = 3;
-    let permits: Permits = AnyLocker::new(LocalLocker::new().observed(Yielding)).permits("gpu", CALLERS);
+    let permits = AnyLocker::new(LocalLocker::new().observed(Yielding)).permits("gpu", CALLERS);
     let call = async || {
         for _ in 0..100 {
-            let _permit: Permit = permits.try_acquire().await.unwrap().expect("each caller has a permit");
+            let _permit = permits.try_acquire().await.unwrap().expect("each caller has a permit");
             thread::yield_now();
         }
     };

@@ -10,7 +10,7 @@ use super::*;
 
 /// Returns a reader or writer that has joined the queue.
 fn waiter(locks: &LocalLocker, is_shared: bool) -> Spawn<impl Future<Output = Result<LockGuard>> + use<>> {
-    let locks: LocalLocker = locks.clone();
+    let locks = locks.clone();
     let mut waiter =
         task::spawn(
             async move { if is_shared { locks.lock_shared(KEY).await } else { locks.lock(KEY).await } },
@@ -25,14 +25,15 @@ fn holder(locks: &LocalLocker) -> LockHolder {
 
 #[test]
 fn readers_and_writers_are_served_in_order() {
-    let locks: LocalLocker = LocalLocker::new();
-    let first: LockGuard = locks.blocking_lock(KEY).unwrap();
+    let locks = LocalLocker::new();
+    let first = locks.blocking_lock(KEY).unwrap();
     let [mut reader_a, mut reader_b, mut writer, mut last] =
         [true, true, false, true].map(|mode| waiter(&locks, mode));
-    let before: FencingToken = first.fencing_token();
+    let before = first.fencing_token();
     drop(first);
     assert!(reader_a.is_woken() && reader_b.is_woken() && !writer.is_woken() && !last.is_woken());
-    let (reader_a, reader_b) = (assert_ready_ok!(reader_a.poll()), assert_ready_ok!(reader_b.poll()));
+    let reader_a = assert_ready_ok!(reader_a.poll());
+    let reader_b = assert_ready_ok!(reader_b.poll());
     let info: LockHolder = holder(&locks);
     assert_eq!((info.readers, info.waiting), (Some(2), Some(2)));
     assert_eq!([reader_a.fencing_token(), reader_b.fencing_token()], [info.fencing_token; 2]);
@@ -43,7 +44,7 @@ fn readers_and_writers_are_served_in_order() {
     drop(reader_b);
     let writer: LockGuard = assert_ready_ok!(writer.poll());
     assert_eq!(holder(&locks).readers, None);
-    let writer_token: FencingToken = writer.fencing_token();
+    let writer_token = writer.fencing_token();
     drop(writer);
     let last: LockGuard = assert_ready_ok!(last.poll());
     assert!(
@@ -57,8 +58,8 @@ fn readers_and_writers_are_served_in_order() {
 
 #[test]
 fn a_cancelled_writer_admits_the_readers_behind_it() {
-    let locks: LocalLocker = LocalLocker::new();
-    let first: LockGuard = locks.blocking_lock_shared(KEY).unwrap();
+    let locks = LocalLocker::new();
+    let first = locks.blocking_lock_shared(KEY).unwrap();
     let [cancelled, unpolled, mut writer] = [false, true, false].map(|mode| waiter(&locks, mode));
     drop(cancelled);
     assert!(unpolled.is_woken());

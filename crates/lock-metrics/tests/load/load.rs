@@ -35,7 +35,8 @@ async fn main() -> Result<()> {
     let metrics = || LockMetrics::new().by_class(|key| key.split('/').next().unwrap_or(key));
     let server = MemoryServer::default();
     let leased = Locker::new(Leased::new(MemoryStore::new(&server), &Options::default().with_ttl(TTL))?);
-    let (locks, local) = (AnyLocker::new(leased.observed(metrics())), LocalLocker::new().observed(metrics()));
+    let locks = AnyLocker::new(leased.observed(metrics()));
+    let local = LocalLocker::new().observed(metrics());
 
     let mut work = JoinSet::new();
     (0..12).for_each(|worker| drop(work.spawn(orders(locks.clone(), worker))));
@@ -61,7 +62,8 @@ async fn work_for(duration: Duration) {
 /// Holds a few keys briefly and often. Some acquires have a timeout, or don't wait at all.
 async fn orders(locks: AnyLocker, worker: u64) {
     for round in worker.. {
-        let (key, work) = (format!("orders/{}", round % 5), Duration::from_millis(5 + round * 7 % 40));
+        let key = format!("orders/{}", round % 5);
+        let work = Duration::from_millis(5 + round * 7 % 40);
         let guard = match round % 4 {
             0 => locks.try_lock(&key).await,
             1 => locks.try_lock_for(&key, work).await,

@@ -40,7 +40,7 @@ struct Cached {
 
 impl Cached {
     fn new(credential: Arc<AwsCredential>) -> Self {
-        let now: BootInstant = BootInstant::now();
+        let now = BootInstant::now();
         Self { credential, refresh_at: now.after(REFRESH_EVERY), use_until: now.after(MAX_AGE) }
     }
 }
@@ -48,7 +48,7 @@ impl Cached {
 impl RefreshingProvider {
     /// Obtains the first credentials.
     pub(crate) async fn new(source: AwsCredentialProvider) -> Result<Self, Failure> {
-        let cached: Cached = Cached::new(fetch(&source).await?);
+        let cached = Cached::new(fetch(&source).await?);
         Ok(Self { source, cached: Arc::new(Mutex::new(cached)) })
     }
 
@@ -60,10 +60,11 @@ impl RefreshingProvider {
 
     /// Returns the last credentials unless they may have expired, and starts a refresh if one is due.
     fn usable(&self) -> Option<Arc<AwsCredential>> {
-        let (mut cached, now) = (self.cached.lock(), BootInstant::now());
+        let mut cached = self.cached.lock();
+        let now = BootInstant::now();
         if cached.refresh_at.since(now).is_zero() {
             cached.refresh_at = now.after(REFRESH_EVERY);
-            let this: Self = self.clone();
+            let this = self.clone();
             tokio::spawn(async move {
                 if let Err(failure) = this.refresh().await {
                     tracing::warn!(cause = failure.into_detail(), "{REFRESH_FAILED}; retrying");
@@ -128,8 +129,8 @@ mod tests {
 
     #[tokio::test]
     async fn requests_only_depend_on_a_refresh_once_the_credentials_may_have_expired() {
-        let source: Arc<Source> = Arc::new(Source(Mutex::new(Some("first"))));
-        let provider: RefreshingProvider = RefreshingProvider::new(source.clone()).await.unwrap();
+        let source = Arc::new(Source(Mutex::new(Some("first"))));
+        let provider = RefreshingProvider::new(source.clone()).await.unwrap();
         for (next, expected) in [(None, "first"), (Some("second"), "second")] {
             *source.0.lock() = next;
             provider.cached.lock().refresh_at = BootInstant::now();
@@ -141,7 +142,7 @@ mod tests {
 
         *source.0.lock() = None;
         provider.cached.lock().use_until = BootInstant::now();
-        let failure: Failure = Failure::new(&provider.get_credential().await.unwrap_err());
+        let failure = Failure::new(&provider.get_credential().await.unwrap_err());
         let error: Error = failure.into_error(Action::Read, &"lock/a".into());
         assert_eq!(error.kind(), ErrorKind::Unavailable);
         assert!(error.to_string().contains("IAM role"), "{error}");

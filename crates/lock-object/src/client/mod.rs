@@ -69,7 +69,7 @@ impl Client {
     pub(crate) async fn get(&self, object: &Path) -> Result<Option<(String, UpdateVersion)>> {
         let request = || async {
             let found: GetResult = self.store.get(object).await?;
-            let version: UpdateVersion =
+            let version =
                 UpdateVersion { e_tag: found.meta.e_tag.clone(), version: found.meta.version.clone() };
             if found.meta.size > MAX_OBJECT_SIZE {
                 return Ok(None);
@@ -79,7 +79,7 @@ impl Client {
         match self.send(request).await {
             Ok(Some(found)) => Ok(Some(found)),
             Ok(None) => {
-                let message: String = format!(
+                let message = format!(
                     "object {object} is too large or not text, so another program has stored it; use a path that \
                      contains nothing but locks"
                 );
@@ -99,8 +99,8 @@ impl Client {
         text: String,
         only_if: Option<&UpdateVersion>,
     ) -> Result<Option<UpdateVersion>> {
-        let payload: PutPayload = PutPayload::from(text);
-        let mode: PutMode = only_if.cloned().map_or(PutMode::Create, PutMode::Update);
+        let payload = PutPayload::from(text);
+        let mode = only_if.cloned().map_or(PutMode::Create, PutMode::Update);
         match self.send(|| self.store.put_opts(object, payload.clone(), mode.clone().into())).await {
             Ok(written) => Ok(Some(written.into())),
             Err((failure, _)) if failure.is_rejected_condition() => Ok(None),
@@ -122,10 +122,10 @@ impl Client {
     where
         F: Future<Output = object_store::Result<T>>,
     {
-        let mut effect: Effect = Effect::None;
+        let mut effect = Effect::None;
         let mut retries: usize = 0;
         loop {
-            let failure: Failure = match request().await {
+            let failure = match request().await {
                 Ok(response) => return Ok(response),
                 Err(error) => Failure::new(&error),
             };
@@ -147,7 +147,7 @@ impl Client {
 }
 
 async fn list_page(s3: &AmazonS3, directory: &Path, cursor: Option<&str>) -> object_store::Result<Listing> {
-    let options: PaginatedListOptions = PaginatedListOptions {
+    let options = PaginatedListOptions {
         delimiter: Some("/".into()),
         max_keys: Some(PAGE_SIZE),
         page_token: cursor.map(str::to_owned),
@@ -197,7 +197,7 @@ mod tests {
     async fn send(client: &Client, statuses: &[u16]) -> (Effect, usize) {
         let statuses = RefCell::new(statuses.iter());
         let request = || {
-            let source: String = format!("status code: {}", statuses.borrow_mut().next().unwrap());
+            let source = format!("status code: {}", statuses.borrow_mut().next().unwrap());
             future::ready(Err::<(), _>(object_store::Error::Generic { store: "S3", source: source.into() }))
         };
         (client.send(request).await.unwrap_err().1, statuses.borrow().len())
@@ -207,13 +207,13 @@ mod tests {
     async fn a_write_has_no_effect_only_if_every_attempt_was_rejected() {
         // Nothing is sent through this client.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let s3: AmazonS3Builder = AmazonS3Builder::new()
+        let s3 = AmazonS3Builder::new()
             .with_client_options(ClientOptions::new().with_no_system_certificates(true))
             .with_endpoint("http://127.0.0.1:1")
             .with_bucket_name("locks")
             .with_access_key_id("test")
             .with_secret_access_key("test");
-        let client: Client = Client::new(s3.build().unwrap(), String::new(), false);
+        let client = Client::new(s3.build().unwrap(), String::new(), false);
         assert_eq!(send(&client, &[403, 403]).await, (Effect::None, 1));
         assert_eq!(send(&client, &[500, 403]).await, (Effect::Possible, 0));
         assert_eq!(send(&client, &[503; 7]).await, (Effect::Possible, 1));
@@ -222,7 +222,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_store_without_pages_is_listed_completely() {
-        let client: Client = Client::with_store(Arc::new(InMemory::new()));
+        let client = Client::with_store(Arc::new(InMemory::new()));
         let objects: Vec<Path> = (0..=PAGE_SIZE).map(|number| format!("lock/{number:03}").into()).collect();
         for object in &objects {
             client.put(object, String::new(), None).await.unwrap().unwrap();

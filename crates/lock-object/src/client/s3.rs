@@ -41,19 +41,19 @@ enum Credentials {
 /// Creates a client and obtains its credentials. This sends no request to the store.
 pub(crate) async fn connect(target: &Target, timing: &LeaseTiming) -> Result<Client> {
     let runtime = background_runtime()?;
-    let environment: Environment = read_environment();
-    let builder: AmazonS3Builder = settings(target, &environment)?;
-    let server: String = match builder.get_config_value(&Setting::S3Endpoint) {
+    let environment = read_environment();
+    let builder = settings(target, &environment)?;
+    let server = match builder.get_config_value(&Setting::S3Endpoint) {
         Some(endpoint) => format!("s3://{} at {endpoint}", target.bucket()),
         None => format!("s3://{}", target.bucket()),
     };
     let may_repeat_bucket = repeats_bucket(&builder, target.bucket());
     let with_context = |error: Error| error.with_server(&server).without_effect();
-    let credentials: Credentials = credentials(&builder, &environment).map_err(with_context)?;
+    let credentials = credentials(&builder, &environment).map_err(with_context)?;
 
     // reqwest panics if rustls has no default provider. An error here means that there already is one.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let mut builder: AmazonS3Builder = configure_http(builder, credentials, timing);
+    let mut builder = configure_http(builder, credentials, timing);
     if credentials != Credentials::Static {
         // Only a finished client exposes the provider that `object_store` has chosen.
         let source: AwsCredentialProvider =
@@ -81,7 +81,7 @@ impl Target {
     ///
     /// [`InvalidInput`](ErrorKind::InvalidInput) if an `AWS_*` environment variable is invalid.
     pub fn location(&self) -> Result<String> {
-        let builder: AmazonS3Builder = settings(self, &read_environment())?;
+        let builder = settings(self, &read_environment())?;
         let mut target = self.clone();
         target.region = builder.get_config_value(&Setting::Region).or_else(|| Some("us-east-1".to_owned()));
         target.endpoint = builder.get_config_value(&Setting::S3Endpoint);
@@ -93,18 +93,18 @@ impl Target {
 fn repeats_bucket(builder: &AmazonS3Builder, bucket: &str) -> bool {
     let endpoint: String = builder.get_config_value(&Setting::S3Endpoint).unwrap_or_default();
     let Ok(url) = Url::parse(&endpoint) else { return false };
-    let is_virtual_hosted: bool = builder
+    let is_virtual_hosted = builder
         .get_config_value(&Setting::VirtualHostedStyleRequest)
         .is_some_and(|value| matches!(&*value.to_ascii_lowercase(), "1" | "true" | "on" | "yes" | "y"));
     // In a shorter name than `jobs.s3.example.com`, the first label is probably the server's own.
     let parent: Option<&str> = url.domain().and_then(|host| host.strip_prefix(bucket)?.strip_prefix('.'));
-    let is_in_host: bool = parent.is_some_and(|parent| parent.split('.').count() >= 3);
+    let is_in_host = parent.is_some_and(|parent| parent.split('.').count() >= 3);
     !is_virtual_hosted && (is_in_host || url.path().split('/').any(|segment| segment == bucket))
 }
 
 fn build(builder: AmazonS3Builder) -> Result<AmazonS3> {
     builder.build().map_err(|error| {
-        let message: &str = "cannot create the S3 client; check the AWS_* environment variables, and that the \
+        let message = "cannot create the S3 client; check the AWS_* environment variables, and that the \
                              system's root certificates are installed";
         Error::new(ErrorKind::InvalidInput, message).with_source(error)
     })
@@ -114,11 +114,10 @@ fn build(builder: AmazonS3Builder) -> Result<AmazonS3> {
 /// `object_store` panics on a request that is malformed.
 fn settings(target: &Target, environment: &Environment) -> Result<AmazonS3Builder> {
     let invalid = |problem: &str| {
-        let message: String =
-            format!("invalid S3 settings: {problem}; check the AWS_* environment variables");
+        let message = format!("invalid S3 settings: {problem}; check the AWS_* environment variables");
         Error::new(ErrorKind::InvalidInput, message).without_effect()
     };
-    let mut builder: AmazonS3Builder = AmazonS3Builder::new();
+    let mut builder = AmazonS3Builder::new();
     for (name, value) in environment {
         match name.to_ascii_lowercase().parse::<Setting>() {
             // A session token is only valid with the access key that it came with.
@@ -160,8 +159,7 @@ fn settings(target: &Target, environment: &Environment) -> Result<AmazonS3Builde
 fn credentials(builder: &AmazonS3Builder, environment: &Environment) -> Result<Credentials> {
     let has = |setting: Setting| builder.get_config_value(&setting).is_some();
     if has(Setting::AccessKeyId) != has(Setting::SecretAccessKey) {
-        let message: &str =
-            "only one of AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY is set; set both or neither";
+        let message = "only one of AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY is set; set both or neither";
         Err(Error::new(ErrorKind::Auth, message))
     } else if has(Setting::AccessKeyId) {
         Ok(Credentials::Static)
@@ -189,7 +187,7 @@ fn configure_http(
     // A connection survives from one renewal to the next, but not much longer. If the network silently drops the pool's
     // connections, they are then gone while there is still time to renew on a new one.
     let idle: Duration = timing.renew_every().mul_f64(1.2).min(MAX_IDLE_TIME);
-    let idle: String = format!("{}ms", idle.as_millis());
+    let idle = format!("{}ms", idle.as_millis());
     let mut options: Vec<(ClientConfigKey, &str)> = vec![(ClientConfigKey::PoolIdleTimeout, &idle)];
 
     let endpoint: String = builder.get_config_value(&Setting::S3Endpoint).unwrap_or_default();
@@ -221,11 +219,11 @@ fn is_loopback(endpoint: &str) -> bool {
 
 fn no_credentials(failure: Failure, source: Credentials) -> Error {
     if source == Credentials::Instance {
-        let detail: String = format!("the EC2 metadata service provided none: {}", failure.into_detail());
+        let detail = format!("the EC2 metadata service provided none: {}", failure.into_detail());
         return Error::new(ErrorKind::Auth, NO_CREDENTIALS).with_source(detail);
     }
-    let kind: ErrorKind = if failure.is_transient() { ErrorKind::Unavailable } else { ErrorKind::Auth };
-    let message: &str = "cannot obtain temporary S3 credentials; check the IAM role of this pod or task";
+    let kind = if failure.is_transient() { ErrorKind::Unavailable } else { ErrorKind::Auth };
+    let message = "cannot obtain temporary S3 credentials; check the IAM role of this pod or task";
     Error::new(kind, message).with_source(failure.into_detail())
 }
 
@@ -238,13 +236,13 @@ mod tests {
     }
 
     fn source(variables: &[(&str, &str)]) -> Result<Credentials> {
-        let environment: Environment = environment(variables);
+        let environment = environment(variables);
         credentials(&settings(&Target::new("s3://jobs")?, &environment)?, &environment)
     }
 
     #[test]
     fn the_target_overrides_the_environment() {
-        let environment: Environment = environment(&[
+        let environment = environment(&[
             ("ACCESS_KEY_ID", "other"),
             ("SECRET_ACCESS_KEY", "other"),
             ("SESSION_TOKEN", "other"),
@@ -252,9 +250,8 @@ mod tests {
             ("BUCKET", "other"),
             ("ENDPOINT_URL_S3", "http://127.0.0.1:2"),
         ]);
-        let target: Target =
-            Target::new("s3://id:secret@jobs?region=here&endpoint=http://127.0.0.1:1").unwrap();
-        let builder: AmazonS3Builder = settings(&target, &environment).unwrap();
+        let target = Target::new("s3://id:secret@jobs?region=here&endpoint=http://127.0.0.1:1").unwrap();
+        let builder = settings(&target, &environment).unwrap();
         for (setting, expected) in [
             (Setting::AccessKeyId, Some("id")),
             (Setting::SecretAccessKey, Some("secret")),

@@ -87,7 +87,7 @@ async fn initialize(client: &Client, names: &Names) -> Result<String> {
              that is in use, and see the README of lock-object if the store has several nodes or drives"
         );
     }
-    let format: String = format!("{FORMAT}\n");
+    let format = format!("{FORMAT}\n");
     if client.put(&names.marker(), format.clone(), None).await?.is_some() {
         return Ok(format);
     }
@@ -112,7 +112,7 @@ async fn probe(client: &Client, names: &Names, object: Path) -> Result<()> {
             0 => {
                 // Another client's writer may have won, or the store may have rejected all writes as conflicting.
                 time::sleep(Duration::from_millis(rand::random_range(0..200))).await;
-                let is_rejected: bool = client.put(&object, unique_text(), version.as_ref()).await?.is_none();
+                let is_rejected = client.put(&object, unique_text(), version.as_ref()).await?.is_none();
                 conflicts += usize::from(is_rejected && version_of(client, &object).await? == version);
                 if conflicts > MAX_CONFLICTS {
                     return Err(unsafe_store("rejects conditional writes even if their condition is true"));
@@ -146,7 +146,7 @@ fn unique_text() -> String {
 }
 
 fn unsafe_store(problem: &str) -> Error {
-    let message: String =
+    let message =
         format!("the store {problem}, so it cannot be used for locks; upgrade it, or use another backend");
     Error::new(ErrorKind::UnsafeConfig, message)
 }

@@ -28,7 +28,7 @@ impl ObjectRegister {
                 .with_server(self.client.server())
                 .without_effect()
         };
-        let state: State = State::parse(&text).map_err(|error| unreadable(error.to_string()))?;
+        let state = State::parse(&text).map_err(|error| unreadable(error.to_string()))?;
         if self.names.record(&state.key) != *object {
             return Err(unreadable(format!(
                 "the lock record was copied here from another key or prefix (key {:?}); delete it",

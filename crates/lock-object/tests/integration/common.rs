@@ -25,7 +25,7 @@ pub(crate) fn options() -> Options {
 
 /// Returns the target for `location`, which is a bucket and a path.
 pub(crate) fn target(location: &str) -> Target {
-    let url: String = format!("s3://{location}?endpoint={}", MINIO.endpoint());
+    let url = format!("s3://{location}?endpoint={}", MINIO.endpoint());
     Target::new(&url).expect("the URL is valid").with_credentials(ACCESS_KEY_ID, SECRET_ACCESS_KEY)
 }
 
@@ -47,14 +47,13 @@ pub(crate) async fn send(
 ) -> Result<String> {
     let mut request: HttpRequest =
         request.uri(format!("{}/{path}", MINIO.endpoint())).body(body.to_owned().into())?;
-    let credential: AwsCredential =
+    let credential =
         AwsCredential { key_id: ACCESS_KEY_ID.into(), secret_key: SECRET_ACCESS_KEY.into(), token: None };
     AwsAuthorizer::new(&credential, service, "us-east-1").try_authorize(&mut request, None)?;
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let client: HttpClient =
-        HttpClient::new(reqwest::Client::builder().no_proxy().tls_certs_only([]).build()?);
-    let response: HttpResponse = soon("a response from MinIO", client.execute(request)).await?;
-    let is_success: bool = response.status().is_success();
+    let client = HttpClient::new(reqwest::Client::builder().no_proxy().tls_certs_only([]).build()?);
+    let response = soon("a response from MinIO", client.execute(request)).await?;
+    let is_success = response.status().is_success();
     let body: String = String::from_utf8(response.into_body().bytes().await?.into())?;
     ensure!(is_success, "the request for {path:?} failed: {body}");
     Ok(body)

@@ -12,7 +12,7 @@ const NO_BUCKET: &str = "the bucket does not exist";
 #[tokio::test]
 async fn a_missing_bucket_is_not_a_missing_object() -> Result<()> {
     for is_inspect_only in [false, true] {
-        let options: Options = options().with_inspect_only(is_inspect_only);
+        let options = options().with_inspect_only(is_inspect_only);
         assert_rejected(
             ObjectLocker::connect(target("doomed"), options).await,
             ErrorKind::InvalidInput,
@@ -21,8 +21,8 @@ async fn a_missing_bucket_is_not_a_missing_object() -> Result<()> {
     }
 
     s3("PUT", "doomed", "").await?;
-    let locker: ObjectLocker = ObjectLocker::connect(target("doomed"), options()).await?;
-    let guard: LockGuard = locker.lock("a").await?;
+    let locker = ObjectLocker::connect(target("doomed"), options()).await?;
+    let guard = locker.lock("a").await?;
     send("s3", http::Request::delete("/").header("x-minio-force-delete", "true"), "doomed", "").await?;
     assert_rejected(locker.try_lock("b").await, ErrorKind::InvalidInput, NO_BUCKET);
     assert_rejected(locker.holder("a").await, ErrorKind::InvalidInput, NO_BUCKET);
@@ -34,7 +34,7 @@ async fn a_missing_bucket_is_not_a_missing_object() -> Result<()> {
 #[tokio::test]
 async fn wrong_credentials_are_reported_at_connect() {
     for id in [ACCESS_KEY_ID, "stranger"] {
-        let target: Target = target(BUCKET).with_credentials(id, "wrong-secret");
+        let target = target(BUCKET).with_credentials(id, "wrong-secret");
         assert_rejected(
             ObjectLocker::connect(target, options()).await,
             ErrorKind::Auth,
@@ -45,9 +45,9 @@ async fn wrong_credentials_are_reported_at_connect() {
 
 #[tokio::test]
 async fn an_unreadable_record_is_reported_and_not_modified() -> Result<()> {
-    let locker: ObjectLocker = connect("unreadable").await?;
+    let locker = connect("unreadable").await?;
     locker.lock("other").await?.release().await?;
-    let copied: String = s3("GET", &format!("{BUCKET}/{}", locker.object_name("other")?), "").await?;
+    let copied = s3("GET", &format!("{BUCKET}/{}", locker.object_name("other")?), "").await?;
     let object: String = locker.object_name("a")?;
     for content in ["", "{\"holder\": null}", &copied, &"x".repeat((1 << 20) + 1)] {
         s3("PUT", &format!("{BUCKET}/{object}"), content).await?;

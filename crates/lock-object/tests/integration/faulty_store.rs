@@ -33,9 +33,9 @@ struct Object {
 
 /// Serves one request at a time, until the caller's runtime shuts down.
 pub(crate) async fn start(bug: Bug, objects: &[(&str, &str)]) -> io::Result<SocketAddr> {
-    let listener: TcpListener = TcpListener::bind("127.0.0.1:0").await?;
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address: SocketAddr = listener.local_addr()?;
-    let mut store: Store = Store { bug, objects: HashMap::new(), writes: 0 };
+    let mut store = Store { bug, objects: HashMap::new(), writes: 0 };
     for (path, content) in objects {
         store.put(path, (*content).to_owned(), &HashMap::new());
     }
@@ -50,11 +50,11 @@ pub(crate) async fn start(bug: Bug, objects: &[(&str, &str)]) -> io::Result<Sock
 
 impl Store {
     async fn serve(&mut self, mut stream: BufReader<TcpStream>) -> io::Result<()> {
-        let mut head: String = String::new();
+        let mut head = String::new();
         while stream.read_line(&mut head).await? > "\r\n".len() {}
         let headers: HashMap<&str, &str> = head.lines().filter_map(|line| line.split_once(": ")).collect();
         let length: u64 = headers.get("content-length").map_or(0, |length| length.parse().unwrap());
-        let mut content: String = String::new();
+        let mut content = String::new();
         (&mut stream).take(length).read_to_string(&mut content).await?;
 
         let path: &str = head.split(' ').nth(1).unwrap_or_default();
@@ -64,7 +64,7 @@ impl Store {
             self.get(path)
         };
         let etag: &str = self.objects.get(path).map_or("", |object| &object.etag);
-        let response: String = format!(
+        let response = format!(
             "HTTP/1.1 {status} -\r\netag: {etag}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}",
             body.len()
         );
@@ -81,7 +81,7 @@ impl Store {
 
     fn put(&mut self, path: &str, content: String, headers: &HashMap<&str, &str>) -> u16 {
         let found: Option<&Object> = self.objects.get(path);
-        let is_accepted: bool = match (headers.get("if-match"), self.bug) {
+        let is_accepted = match (headers.get("if-match"), self.bug) {
             (None, Bug::IgnoresIfNoneMatch) | (Some(_), Bug::IgnoresIfMatch) => true,
             (None, _) => found.is_none(),
             (Some(_), Bug::RejectsEveryETag) => false,

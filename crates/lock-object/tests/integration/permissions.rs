@@ -15,11 +15,11 @@ async fn restricted(
     options: Options,
 ) -> Result<lock_object::Result<ObjectLocker>> {
     let (_, policy) = include_str!("../../README.md").split_once("```json").context("a policy")?;
-    let policy: String = (policy.split("```").next().unwrap_or_default())
+    let policy = (policy.split("```").next().unwrap_or_default())
         .replace("my-bucket/locks", &format!("my-bucket/{path}"))
         .replace("my-bucket", BUCKET)
         .replace(&format!("\"{without}\""), "\"s3:ListBucketMultipartUploads\"");
-    let form: String = format!(
+    let form = format!(
         "Action=AssumeRole&Version=2011-06-15&Policy={}",
         utf8_percent_encode(&policy, NON_ALPHANUMERIC)
     );
@@ -29,7 +29,7 @@ async fn restricted(
         let (_, rest) = response.split_once(&format!("<{name}>")).context("a field of the credentials")?;
         rest.split('<').next().context("its value")
     };
-    let target: Target = target(&format!("{BUCKET}/{path}"))
+    let target = target(&format!("{BUCKET}/{path}"))
         .with_credentials(field("AccessKeyId")?, field("SecretAccessKey")?)
         .with_session_token(field("SessionToken")?);
     Ok(ObjectLocker::connect(target, options).await)
@@ -37,12 +37,12 @@ async fn restricted(
 
 #[tokio::test]
 async fn the_documented_policy_is_enough() -> Result<()> {
-    let locker: ObjectLocker = restricted("enough", "nothing", options().with_name("billing")).await??;
-    let other: ObjectLocker = connect("enough").await?;
+    let locker = restricted("enough", "nothing", options().with_name("billing")).await??;
+    let other = connect("enough").await?;
     assert_handoff(&locker, &other, "a").await;
     do_run(&locker, "b", "1").await;
     acquire_and_evict(&locker, "c").await;
-    let _guard: LockGuard = locker.lock("d").await?;
+    let _guard = locker.lock("d").await?;
     assert_eq!(locker.holders(None).await?.holders.len(), 1);
     Ok(())
 }
@@ -55,7 +55,7 @@ async fn a_missing_permission_is_reported() -> Result<()> {
         assert_eq!(assert_rejected(result, ErrorKind::Auth, permission).effect(), Effect::None);
     }
     // Unlike Amazon S3, MinIO reports a missing object even without this permission.
-    let locker: ObjectLocker = restricted("missing", "s3:ListBucket", options()).await??;
+    let locker = restricted("missing", "s3:ListBucket", options()).await??;
     assert_rejected(locker.holders(None).await, ErrorKind::Auth, "s3:ListBucket");
     Ok(())
 }
@@ -63,14 +63,14 @@ async fn a_missing_permission_is_reported() -> Result<()> {
 #[tokio::test]
 async fn an_inspect_only_locker_writes_nothing() -> Result<()> {
     let inspect_only: Options = options().with_inspect_only(true);
-    let privileged: ObjectLocker =
+    let privileged =
         ObjectLocker::connect(target(&format!("{BUCKET}/inspected")), inspect_only.clone()).await?;
     assert!(privileged.holders(None).await?.holders.is_empty());
-    let listing: String = s3("GET", &format!("{BUCKET}?list-type=2&prefix=inspected"), "").await?;
+    let listing = s3("GET", &format!("{BUCKET}?list-type=2&prefix=inspected"), "").await?;
     assert!(listing.contains("<KeyCount>0</KeyCount>"), "{listing}");
 
-    let _guard: LockGuard = connect("inspected").await?.lock("a").await?;
-    let read_only: ObjectLocker = restricted("inspected", "s3:PutObject", inspect_only).await??;
+    let _guard = connect("inspected").await?.lock("a").await?;
+    let read_only = restricted("inspected", "s3:PutObject", inspect_only).await??;
     assert_eq!(read_only.holders(None).await?.holders.len(), 1);
     Ok(())
 }

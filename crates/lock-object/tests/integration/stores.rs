@@ -14,7 +14,7 @@ use crate::{
 
 async fn assert_store_rejected(bug: Bug, objects: &[(&str, &str)], problem: &str) -> Result<()> {
     let address: SocketAddr = faulty_store::start(bug, objects).await?;
-    let url: String = format!("s3://test:test@locks?endpoint=http://{address}");
+    let url = format!("s3://test:test@locks?endpoint=http://{address}");
     // The first client must leave nothing behind that makes the second one trust the store.
     for _ in 0..2 {
         assert_rejected(ObjectLocker::connect(&url, options()).await, ErrorKind::UnsafeConfig, problem);

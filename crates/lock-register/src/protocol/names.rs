@@ -24,7 +24,7 @@ const HASH_DIGITS: usize = 32;
 /// ```
 #[must_use]
 pub fn name_of(prefix: &str, key: &Key) -> String {
-    let key: &str = key.as_str();
+    let key = key.as_str();
     if prefix == DEFAULT_PREFIX && is_subdomain(key) && !ends_with_hash(key) {
         return key.to_owned();
     }

@@ -122,7 +122,7 @@ impl State {
             Some(SystemTime::UNIX_EPOCH + Duration::from_millis(millis))
         };
         let holder: Option<String> = optional(text, "holder", Some)?;
-        let expected: &str = if holder.is_some() { "held" } else { "free" };
+        let expected = if holder.is_some() { "held" } else { "free" };
         required(text, "state", |state| (state == expected).then_some(()))?;
         Ok(Self {
             key: required(text, "key", |key| Key::new(&key).ok())?,
@@ -152,7 +152,7 @@ fn required<T>(text: &str, name: &str, parse: impl FnOnce(String) -> Option<T>) 
 }
 
 fn unreadable(field: &str) -> Error {
-    let message: String = format!(
+    let message = format!(
         "cannot read the lock record, because its field `{field}` is missing or invalid; if another program \
          owns the record, use a different key or prefix, and otherwise stop the key's holder and delete the record"
     );
@@ -161,7 +161,7 @@ fn unreadable(field: &str) -> Error {
 
 /// Percent-encodes `%` and the ASCII control characters, so that `value` fits on one line.
 fn escape(value: &str) -> String {
-    let mut escaped: String = String::with_capacity(value.len());
+    let mut escaped = String::with_capacity(value.len());
     for char in value.chars() {
         if char == '%' || char.is_ascii_control() {
             write!(escaped, "%{:02X}", u32::from(char)).expect("writing to a string cannot fail");
@@ -174,7 +174,7 @@ fn escape(value: &str) -> String {
 
 fn unescape(escaped: &str) -> Option<String> {
     let mut parts = escaped.split('%');
-    let mut value: String = parts.next()?.to_owned();
+    let mut value = parts.next()?.to_owned();
     for part in parts {
         let (digits, rest) = part.split_at_checked(2)?;
         value.push(char::from(u8::from_str_radix(digits, 16).ok().filter(u8::is_ascii)?));
@@ -194,7 +194,7 @@ mod tests {
 
     #[test]
     fn the_format_never_changes() {
-        let state: State = State::parse(&format!("{HELD}added later\n")).unwrap();
+        let state = State::parse(&format!("{HELD}added later\n")).unwrap();
         assert_eq!((state.holder.as_deref(), state.ttl.as_secs()), (Some("0123"), 10));
         assert_eq!(state.runs, "a\n100%");
         assert_eq!(state.to_text(), HELD);
@@ -212,7 +212,7 @@ mod tests {
             (HELD.replace("%25", "%2"), "`runs`"),
             (HELD[..HELD.find("runs").unwrap()].to_owned(), "`nonce`"),
         ] {
-            let error: Error = State::parse(&text).unwrap_err();
+            let error = State::parse(&text).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::UnsafeConfig);
             assert!(error.to_string().contains(cause), "{text:?}: {error}");
         }
@@ -228,13 +228,13 @@ mod tests {
             (key, holder, name, runs) in (TEXT, option::of(TEXT), option::of(TEXT), option::of(TEXT)),
             (millis, token, nonce) in (0..1_u64 << 47, option::of(0..1_u64 << 62), any::<u64>()),
         ) {
-            let ttl: Duration = Duration::from_millis(millis);
+            let ttl = Duration::from_millis(millis);
             let token: Option<FencingToken> = token.map(FencingToken::new);
             let identity: Option<Identity> = name.map(|name| Identity::here(&name).with_reason(&name));
             let eviction: Option<Eviction> =
                 identity.as_ref().and_then(|by| Eviction::parse(&format!("evicted 7\n{}", by.to_text())));
-            let stamp: SystemTime = SystemTime::UNIX_EPOCH + ttl;
-            let state: State = State {
+            let stamp = SystemTime::UNIX_EPOCH + ttl;
+            let state = State {
                 key: Key::new(&key).unwrap(),
                 since: holder.as_ref().map(|_| stamp),
                 freed_by: runs.clone(),

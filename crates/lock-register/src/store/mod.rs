@@ -50,8 +50,7 @@ impl<R: Register> Registered<R> {
     pub fn locker(register: R, options: &Options) -> Result<RegisterLocker<R>> {
         let ttl: Duration = options.check()?.ttl();
         let records: Records<R> = Records::new(register, background_runtime()?);
-        let store: Self =
-            Self { records, ttl, identity: options.identity(), in_flight: ExpiringMap::default() };
+        let store = Self { records, ttl, identity: options.identity(), in_flight: ExpiringMap::default() };
         Ok(Locker::new(Leased::new(store, options)?))
     }
 
@@ -63,11 +62,11 @@ impl<R: Register> Registered<R> {
 
     /// Returns the state in which `claim` has replaced the holder of `previous`.
     fn acquired_state(&self, claim: &Claim, previous: &State) -> State {
-        let now: SystemTime = SystemTime::now();
+        let now = SystemTime::now();
         let micros: u128 = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros();
         // The stored token is too small if the record was restored, or recreated by a former holder's delayed write.
         let next_token: u64 = previous.token.map_or(0, FencingToken::get).max(micros as u64) + 1;
-        let stores_token: bool = self.register().capabilities().tokens != TokenOrder::Cluster;
+        let stores_token = self.register().capabilities().tokens != TokenOrder::Cluster;
         State {
             holder: Some(claim.owner().to_string()),
             ttl: claim.ttl(),
@@ -80,7 +79,8 @@ impl<R: Register> Registered<R> {
     }
 
     async fn try_acquire(&self, claim: &Claim) -> Result<AcquireReply> {
-        let (key, owner): (&Key, OwnerId) = (claim.key(), claim.owner());
+        let key: &Key = claim.key();
+        let owner: OwnerId = claim.owner();
         let mut record: Arc<Observation<R>> = self.records.read(key).await?;
         for _ in 0..MAX_ATTEMPTS {
             // Every write so far was conditional on a version that is gone, so none of them can be applied any more.
@@ -135,8 +135,7 @@ impl<R: Register> Registered<R> {
                 return Ok(Err(record));
             }
             // Prefer the granted token, because the record's version is newer if another program has edited it.
-            let state: State =
-                State { token: granted_token(claim).or(record.token()), ..record.state.clone() };
+            let state = State { token: granted_token(claim).or(record.token()), ..record.state.clone() };
             if self.records.write(&record, change(state)).await?.is_some() {
                 return Ok(Ok(()));
             }
@@ -151,9 +150,8 @@ impl<R: Register> Registered<R> {
 fn grant<R: Register>(claim: &Claim, record: &Observation<R>) -> Result<AcquireReply> {
     let token: Option<FencingToken> = record.token().filter(|token| token.get() > 0);
     claim.store_state().store(token.map_or(1, FencingToken::get), Ordering::Relaxed);
-    let message: &str =
-        "the server's version of the lock record is not a number, so it cannot be a fencing token";
-    let token: FencingToken = token.ok_or_else(|| Error::new(ErrorKind::Unexpected, message))?;
+    let message = "the server's version of the lock record is not a number, so it cannot be a fencing token";
+    let token = token.ok_or_else(|| Error::new(ErrorKind::Unexpected, message))?;
     Ok(AcquireReply::Granted { token, ttl: claim.ttl() })
 }
 
@@ -196,7 +194,7 @@ impl<R: Register> LeaseStore for Registered<R> {
         };
         // Replacing `base` stops every delayed copy of the acquire. That harms no holder, because `base` was free or
         // had expired.
-        let is_replaced: bool = self.records.write(&base, base.state.clone().freed()).await?.is_some();
+        let is_replaced = self.records.write(&base, base.state.clone().freed()).await?.is_some();
         if !is_replaced {
             let record: Arc<Observation<R>> = self.records.read(claim.key()).await?;
             if record.version == base.version {

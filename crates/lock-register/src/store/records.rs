@@ -21,7 +21,7 @@ use crate::{
 pub(crate) const MAX_ATTEMPTS: usize = 10;
 
 pub(crate) fn too_many_conflicts() -> Error {
-    let message: &str = "the server keeps rejecting conditional writes to the lock record, although an earlier one may \
+    let message = "the server keeps rejecting conditional writes to the lock record, although an earlier one may \
                          have taken effect; try again, and check whether another program is editing the record";
     Error::new(ErrorKind::Unavailable, message)
 }
@@ -88,7 +88,8 @@ impl<R: Register> Records<R> {
     }
 
     pub(crate) async fn read(&self, key: &Key) -> Result<Arc<Observation<R>>> {
-        let (register, owned_key): (Arc<R>, Key) = (Arc::clone(&self.register), key.clone());
+        let register = Arc::clone(&self.register);
+        let owned_key = key.clone();
         Ok(match run_in(&self.runtime, async move { register.read(&owned_key).await }).await? {
             Some((state, version)) => self.observe(State { key: key.clone(), ..state }, Some(version)),
             None => self.observe(State::free(key.clone()), None),
@@ -102,29 +103,28 @@ impl<R: Register> Records<R> {
         base: &Observation<R>,
         state: State,
     ) -> Result<Option<Arc<Observation<R>>>> {
-        let state: State = State { stamp: SystemTime::now(), nonce: rand::random::<u64>(), ..state };
-        let (register, only_if): (Arc<R>, Option<R::Version>) =
-            (Arc::clone(&self.register), base.version.clone());
+        let state = State { stamp: SystemTime::now(), nonce: rand::random::<u64>(), ..state };
+        let register = Arc::clone(&self.register);
+        let only_if: Option<R::Version> = base.version.clone();
         let request = async move { Ok((register.write(&state, only_if.as_ref()).await?, state)) };
         let (written, state): (Option<R::Version>, State) = run_in(&self.runtime, request).await?;
         Ok(written.map(|version| self.observe(state, Some(version))))
     }
 
     pub(crate) async fn list(&self, after: Option<&str>) -> Result<Page<R::Version>> {
-        let (register, after): (Arc<R>, Option<String>) =
-            (Arc::clone(&self.register), after.map(String::from));
+        let register = Arc::clone(&self.register);
+        let after: Option<String> = after.map(String::from);
         run_in(&self.runtime, async move { register.list(after.as_deref()).await }).await
     }
 
     fn observe(&self, state: State, version: Option<R::Version>) -> Arc<Observation<R>> {
-        let seen_at: BootInstant = BootInstant::now();
+        let seen_at = BootInstant::now();
         let (first_seen_at, previous_seen_at): (BootInstant, Option<BootInstant>) =
             match self.held.get(&state.key) {
                 Some(last) if last.version == version => (last.first_seen_at, last.previous_seen_at),
                 last => (seen_at, last.map(|last| last.seen_at)),
             };
-        let observation: Arc<Observation<R>> =
-            Arc::new(Observation { state, version, seen_at, first_seen_at, previous_seen_at });
+        let observation = Arc::new(Observation { state, version, seen_at, first_seen_at, previous_seen_at });
         let State { key, holder, ttl, .. } = &observation.state;
         match holder {
             Some(_) => {
