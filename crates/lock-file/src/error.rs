@@ -13,6 +13,10 @@ pub(crate) fn io_error(error: impl Into<io::Error>, path: &Path) -> Error {
     Error::new(kind, format!("{}: {advice}", path.display())).with_source(error).without_effect()
 }
 
+pub(crate) fn closed() -> Error {
+    Error::new(ErrorKind::Closed, "the locker was closed").without_effect()
+}
+
 fn classify(errno: Option<Errno>) -> (ErrorKind, &'static str) {
     match errno {
         Some(Errno::ACCESS | Errno::PERM) => (

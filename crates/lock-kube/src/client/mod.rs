@@ -1,7 +1,7 @@
 //! Sends requests to the API server.
 
-pub(crate) mod pool;
-pub(crate) mod startup_grace;
+mod pool;
+mod startup_grace;
 
 use std::{sync::Arc, time::Duration};
 

@@ -3,8 +3,8 @@
 pub(crate) mod bearer_token;
 pub(crate) mod cluster;
 pub(crate) mod endpoint;
-pub(crate) mod files;
-pub(crate) mod kubeconfig;
+mod files;
+mod kubeconfig;
 pub(crate) mod resolve;
 pub(crate) mod tls;
 

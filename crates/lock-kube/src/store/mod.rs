@@ -5,7 +5,7 @@
 
 pub(crate) mod check;
 pub(crate) mod sweep;
-pub(crate) mod wait;
+mod wait;
 
 use std::{fmt, sync::Arc};
 

@@ -1,23 +1,23 @@
 //! The backend: a sharded table with one queue per key. Locks have no lease, so there is nothing to renew.
 
+mod acquire;
 pub(crate) mod queues;
+mod release;
 
 use std::{
     array, fmt,
     hash::{BuildHasher, Hasher},
-    pin::Pin,
     sync::Arc,
-    task::{Context, Poll, Waker, ready},
 };
 
 use hashbrown::DefaultHashBuilder;
 use lock_core::{
     Capabilities, FencingToken, Key, LockGuard, Result, Scope, TokenOrder, Waiting,
-    backend::{Backend, InProcessHold, InProcessKeys, Inspector, WaitingBackend},
+    backend::{Backend, InProcessKeys, Inspector},
 };
 
 use crate::{
-    store::queues::{LeaveOutcome, Mode, Queues, Ticket},
+    store::queues::{Mode, Queues},
     sync::Mutex,
 };
 
@@ -36,12 +36,6 @@ type Shard = Mutex<Queues>;
 impl LocalBackend {
     pub(crate) fn keys_in_use(&self) -> usize {
         self.shards.iter().map(|shard| shard.lock().len()).sum()
-    }
-
-    pub(crate) fn try_now(&self, key: Key, mode: Mode) -> Result<Option<LockGuard>> {
-        let (hash, shard) = self.shard(&key);
-        let acquired = shard.lock().try_acquire(hash, &key, mode)?;
-        Ok(acquired.map(|ticket| LockGuard::new(QueueEntry::new(shard, key, ticket))))
     }
 
     fn shard(&self, key: &Key) -> (u64, &Arc<Shard>) {
@@ -110,113 +104,5 @@ impl InProcessKeys for LocalBackend {
             Some(key) => self.shard(key).1.lock().held(only),
             None => self.shards.iter().flat_map(|shard| shard.lock().held(None)).collect(),
         }
-    }
-}
-
-impl WaitingBackend for LocalBackend {
-    fn lock(&self, key: Key) -> impl Future<Output = Result<LockGuard>> {
-        Acquire { backend: self, key, mode: Mode::Exclusive, entry: None }
-    }
-
-    fn lock_shared(&self, key: Key) -> impl Future<Output = Result<LockGuard>> {
-        Acquire { backend: self, key, mode: Mode::Shared, entry: None }
-    }
-}
-
-/// The future that acquires a key. It joins the key's queue if the key is held.
-struct Acquire<'a> {
-    backend: &'a LocalBackend,
-    key: Key,
-    mode: Mode,
-    entry: Option<Arc<QueueEntry>>,
-}
-
-impl Future for Acquire<'_> {
-    type Output = Result<LockGuard>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        if let Some(entry) = &mut self.entry {
-            let token = ready!(entry.poll_granted(context));
-            // A reader that has joined other readers uses their token.
-            if token != entry.ticket.token {
-                Arc::get_mut(entry).expect("a queue entry has a single owner").ticket.token = token;
-            }
-        }
-        if let Some(entry) = self.entry.take() {
-            return Poll::Ready(Ok(LockGuard::new(entry)));
-        }
-        let (hash, shard) = self.backend.shard(&self.key);
-        let mut acquired = shard.lock().try_acquire(hash, &self.key, self.mode)?;
-        if acquired.is_none() {
-            // The waker is cloned while the shard is unlocked: see `Queues`. The key may have been freed meanwhile.
-            let waker = context.waker().clone();
-            let mut queues = shard.lock();
-            acquired = queues.try_acquire(hash, &self.key, self.mode)?;
-            if acquired.is_none() {
-                let ticket = queues.enqueue(hash, &self.key, self.mode, waker);
-                drop(queues);
-                self.entry = Some(QueueEntry::new(shard, self.key.clone(), ticket));
-                return Poll::Pending;
-            }
-        }
-        let ticket = acquired.expect("a busy key returns `Pending` above");
-        Poll::Ready(Ok(LockGuard::new(QueueEntry::new(shard, self.key.clone(), ticket))))
-    }
-}
-
-/// The entry of a waiter or a holder in a key's queue. It has one owner at a time: first the acquire future, and then
-/// the guard.
-///
-/// Dropping it leaves the queue, and releases the key if it holds it. An acquire that is cancelled just after it was
-/// granted therefore passes the key to the next waiter.
-struct QueueEntry {
-    shard: Arc<Shard>,
-    key: Key,
-    ticket: Ticket,
-}
-
-impl QueueEntry {
-    fn new(shard: &Arc<Shard>, key: Key, ticket: Ticket) -> Arc<Self> {
-        Arc::new(Self { shard: Arc::clone(shard), key, ticket })
-    }
-
-    fn poll_granted(&self, context: &Context<'_>) -> Poll<FencingToken> {
-        // The waker is cloned before the shard is locked, and the previous waker is dropped after that: see `Queues`.
-        let mut waker = context.waker().clone();
-        self.shard.lock().poll_granted(&self.ticket, &mut waker)
-    }
-}
-
-impl Drop for QueueEntry {
-    fn drop(&mut self) {
-        let outcome = self.shard.lock().leave(&self.ticket);
-        match outcome {
-            LeaveOutcome::NoHandoff => {}
-            LeaveOutcome::GrantedToWriter(successor) => successor.wake(),
-            LeaveOutcome::GrantedToReaders(readers) => readers.into_iter().for_each(Waker::wake),
-            LeaveOutcome::Waiter { own, readers } => {
-                readers.into_iter().for_each(Waker::wake);
-                drop(own);
-            }
-        }
-    }
-}
-
-impl InProcessHold for QueueEntry {
-    fn key(&self) -> &Key {
-        &self.key
-    }
-
-    fn fencing_token(&self) -> FencingToken {
-        self.ticket.token
-    }
-
-    fn is_shared(&self) -> bool {
-        self.ticket.mode == Mode::Shared
-    }
-
-    fn write_record(&self, text: &str) -> Result<()> {
-        self.shard.lock().write_record(&self.key, text);
-        Ok(())
     }
 }

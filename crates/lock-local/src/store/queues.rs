@@ -233,7 +233,8 @@ fn closed() -> Error {
     Error::new(ErrorKind::Closed, "the locker was closed").without_effect()
 }
 
-#[cfg(all(test, not(lock_local_loom)))]
+#[cfg(test)]
+#[cfg(not(lock_local_loom))]
 mod tests {
     use super::*;
 

@@ -1,6 +1,6 @@
 //! The three requests that a locker sends to an object store, and their retries.
 
-pub(crate) mod auth;
+mod auth;
 pub(crate) mod s3;
 
 use std::{sync::Arc, time::Duration};

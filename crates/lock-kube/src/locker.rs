@@ -1,0 +1,144 @@
+//! The locker that users call.
+
+use std::time::Duration;
+
+use lock_core::{
+    Error, Key, Options, Result,
+    backend::{Leased, background_runtime, runtime_ended},
+};
+#[cfg(doc)]
+use lock_core::{ErrorKind, Locker};
+use lock_register::{RegisterLocker, Registered};
+use tokio::runtime::Handle;
+
+use crate::{
+    client::Client,
+    config::{Target, resolve::resolve},
+    store::{KubeRegister, check::check, sweep::sweep},
+};
+
+/// Distributed locks on Kubernetes Leases. Cloning is cheap, and clones share their connections.
+///
+/// Dereferences to [`Locker`], which provides `with_lock`, `lock`, `try_lock`, `lead`, `once` and the other locking
+/// methods.
+///
+/// # Examples
+///
+/// See [`connect`](Self::connect).
+#[derive(Clone, Debug)]
+pub struct KubeLocker(RegisterLocker<KubeRegister>);
+
+impl KubeLocker {
+    /// Connects to `target`, which is a URL such as `kube:` or `kube:jobs`, or a [`Target`].
+    ///
+    /// This checks the server, the credentials and the namespace, and stores nothing. It doesn't check permissions,
+    /// because a Role can grant them for individual Leases. A missing permission is reported by the first call that
+    /// needs it.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorKind::InvalidInput`]: the URL or the options are invalid, a file cannot be read, the environment
+    ///   specifies no cluster, or the namespace doesn't exist.
+    /// - [`ErrorKind::Unavailable`]: the server didn't respond within the request timeout, or `kubectl` didn't
+    ///   print the kubeconfig within 30 seconds.
+    /// - [`ErrorKind::Auth`]: the credentials are missing or wrong, or the server's certificate is not trusted.
+    /// - [`ErrorKind::Closed`]: not called within a tokio runtime.
+    /// - [`ErrorKind::Unexpected`]: the server is not a Kubernetes API server.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe. If `kubectl` was started to read the kubeconfig, it runs until it exits or times out.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use lock_kube::{KubeLocker, Options};
+    ///
+    /// # async fn example() -> lock_kube::Result<()> {
+    /// let locks = KubeLocker::connect("kube:", Options::default()).await?;
+    /// let guard = locks.lock("schema-migration").await?;
+    /// println!("acquired with fencing token {}", guard.fencing_token());
+    /// guard.release().await
+    /// # }
+    /// ```
+    pub async fn connect<T>(target: T, options: Options) -> Result<Self>
+    where
+        T: TryInto<Target>,
+        Error: From<T::Error>,
+    {
+        let target: Target = target.try_into()?;
+        let request_timeout: Duration = options.check()?.request_timeout();
+        let runtime: Handle = background_runtime()?;
+        let setup =
+            runtime.clone().spawn_blocking(move || Client::new(resolve(&target)?, request_timeout, runtime));
+        let client = setup.await.map_err(|error| runtime_ended().with_source(error))??;
+        check(&client, options.is_inspect_only()).await?;
+        Ok(Self(Registered::locker(KubeRegister::new(client, options.prefix()), &options)?))
+    }
+
+    /// Returns the API server and the namespace that this locker uses, such as `kube:https://10.96.0.1:443/jobs`, even
+    /// if they came from the environment. It contains no credentials.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(locks: &lock_kube::KubeLocker) {
+    /// println!("locking on {}", locks.location());
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn location(&self) -> &str {
+        self.register().client.server()
+    }
+
+    /// Returns the name of the Lease that stores `key`, for use with `kubectl` or another leader election library.
+    ///
+    /// Under the default prefix, a key that is a valid Kubernetes name, such as `billing-leader`, is its own name.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::InvalidInput`] if `key` is empty or too long.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(locks: &lock_kube::KubeLocker) -> lock_kube::Result<()> {
+    /// println!("kubectl describe lease {}", locks.lease_name("reports/daily")?);
+    /// # Ok(()) }
+    /// ```
+    pub fn lease_name(&self, key: &str) -> Result<String> {
+        Ok(self.register().name_of(&Key::new(key)?))
+    }
+
+    /// Deletes the Leases under this locker's prefix that have been free for an hour, and returns their number.
+    ///
+    /// Releasing a lock never deletes its Lease, so call this occasionally if your keys change over time. It is safe
+    /// while other clients use the locks. It keeps Leases that store a run history, that this crate didn't create, or
+    /// that it cannot parse. It requires the `list` and `delete` permissions.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorKind::Auth`]: a permission is missing.
+    /// - [`ErrorKind::Unavailable`]: a request failed or timed out. Some Leases may have been deleted.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe. The next call deletes the remaining Leases.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn example(locks: &lock_kube::KubeLocker) -> lock_kube::Result<()> {
+    /// println!("deleted {} unused Leases", locks.sweep().await?);
+    /// # Ok(()) }
+    /// ```
+    pub async fn sweep(&self) -> Result<usize> {
+        sweep(self.register()).await
+    }
+
+    fn register(&self) -> &KubeRegister {
+        self.0.backend().store().register()
+    }
+}
+
+lock_core::deref_to_locker!(KubeLocker, Leased<Registered<KubeRegister>>, new);

@@ -1,0 +1,154 @@
+//! The locker that users call.
+
+use std::{sync::Arc, time::Duration};
+
+use lock_core::{
+    Error, Key, Options, Result,
+    backend::{Leased, background_runtime},
+};
+#[cfg(doc)]
+use lock_core::{ErrorKind, Locker};
+use lock_register::{RegisterLocker, Registered, run_in};
+use object_store::ObjectStore;
+
+use crate::{
+    client::{Client, s3},
+    config::Target,
+    protocol::Names,
+    store::{ObjectRegister, check::check_store},
+};
+
+/// Distributed locks in an object store, such as an Amazon S3 bucket. Cloning is cheap, and clones share their
+/// connections.
+///
+/// Dereferences to [`Locker`], which provides `with_lock`, `lock`, `try_lock` and the other locking methods.
+///
+/// # Examples
+///
+/// See [`connect`](Self::connect).
+#[derive(Clone, Debug)]
+pub struct ObjectLocker(RegisterLocker<ObjectRegister>);
+
+impl ObjectLocker {
+    /// Connects to `target`, which is a URL such as `s3://my-bucket/locks?region=eu-west-1`, or a [`Target`]. The
+    /// bucket must exist.
+    ///
+    /// This checks that the store enforces conditional writes. The first client of a prefix also checks that it applies
+    /// them atomically, which can take a few seconds. An [inspect-only](Options::with_inspect_only) locker sends one
+    /// read instead, and writes nothing.
+    ///
+    /// A background thread that all lockers of the process share renews locks and releases dropped guards, even while
+    /// the application's own threads are busy. If the process has no default cryptography provider for rustls yet, this
+    /// installs `ring`.
+    ///
+    /// # Errors
+    ///
+    /// - [`ErrorKind::InvalidInput`]: the URL, the options or an `AWS_*` environment variable is invalid, the bucket
+    ///   doesn't exist, or it is in another region.
+    /// - [`ErrorKind::Unavailable`]: the store did not respond in time, or is overloaded.
+    /// - [`ErrorKind::Auth`]: the credentials are missing, wrong or expired, or a permission is missing.
+    /// - [`ErrorKind::UnsafeConfig`]: the store failed the check, or a newer version with another data format uses the
+    ///   prefix.
+    /// - [`ErrorKind::Closed`]: not called within a tokio runtime.
+    /// - [`ErrorKind::Unexpected`]: the endpoint is not an S3 API.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe. If the check is interrupted, the next client repeats it.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use lock_object::{ObjectLocker, Options};
+    ///
+    /// # async fn example() -> lock_object::Result<()> {
+    /// let locks = ObjectLocker::connect("s3://my-bucket/locks?region=eu-west-1", Options::default()).await?;
+    /// let guard = locks.lock("migrations").await?;
+    /// println!("acquired with fencing token {}", guard.fencing_token());
+    /// guard.release().await
+    /// # }
+    /// ```
+    pub async fn connect<T>(target: T, options: Options) -> Result<Self>
+    where
+        T: TryInto<Target>,
+        Error: From<T::Error>,
+    {
+        let target: Target = target.try_into()?;
+        let timing = options.check()?;
+        let names = Names::new(target.path(), options.prefix())?;
+        let client = s3::connect(&target, &timing).await?;
+        Self::open(client, names, options).await
+    }
+
+    /// Stores locks under `path` in any [`ObjectStore`] that supports conditional writes. Use this for Google Cloud
+    /// Storage and Azure Blob Storage, **which we have not tested**, or to configure an S3 client yourself.
+    ///
+    /// The store has to pass the same check as in [`connect`](Self::connect). Listing locks also requires that it lists
+    /// objects in the order of their names.
+    ///
+    /// **Create a separate store for the locker.** A pooled connection only makes progress while the runtime that
+    /// opened it is running. If your application shares the store, a busy application thread can therefore delay
+    /// renewals until a lock is lost.
+    ///
+    /// The locker doesn't change the store's retry settings. A few retries are enough, because the locker applies its
+    /// own [request timeout](Options::with_request_timeout).
+    ///
+    /// # Errors
+    ///
+    /// As [`connect`](Self::connect). A store without conditional writes, such as `LocalFileSystem`, is rejected with
+    /// [`ErrorKind::UnsafeConfig`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use std::sync::Arc;
+    ///
+    /// use lock_object::{ObjectLocker, Options, object_store::memory::InMemory};
+    ///
+    /// # #[tokio::main]
+    /// # async fn main() -> lock_object::Result<()> {
+    /// let locks = ObjectLocker::with_store(Arc::new(InMemory::new()), "locks", Options::default()).await?;
+    /// let guard = locks.lock("migrations").await?;
+    /// assert!(locks.try_lock("migrations").await?.is_none());
+    /// assert_eq!(locks.object_name("migrations")?, "locks/lock/migrations");
+    /// guard.release().await
+    /// # }
+    /// ```
+    pub async fn with_store(store: Arc<dyn ObjectStore>, path: &str, options: Options) -> Result<Self> {
+        let names = Names::new(path, options.prefix())?;
+        Self::open(Client::with_store(store), names, options).await
+    }
+
+    /// Returns the name of the object that stores the lock on `key`, relative to the bucket.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::InvalidInput`]: the key is not valid.
+    ///
+    /// # Examples
+    ///
+    /// See [`with_store`](Self::with_store).
+    pub fn object_name(&self, key: &str) -> Result<String> {
+        Ok(self.0.backend().store().register().names.record(&Key::new(key)?).into())
+    }
+
+    async fn open(client: Client, names: Names, options: Options) -> Result<Self> {
+        let timeout: Duration = options.check()?.request_timeout();
+        let is_inspect_only = options.is_inspect_only();
+        let setup = async move {
+            // The check only writes to its own objects, so it never leaves a lock to clean up.
+            match check_store(&client, &names, timeout, is_inspect_only).await {
+                Ok(()) => Ok(ObjectRegister { client, names }),
+                Err(error) => Err(error.with_server(client.server()).without_effect()),
+            }
+        };
+        let register = run_in(&background_runtime()?, setup).await?;
+        Ok(Self(Registered::locker(register, &options)?))
+    }
+}
+
+lock_core::deref_to_locker!(ObjectLocker, Leased<Registered<ObjectRegister>>, new);
