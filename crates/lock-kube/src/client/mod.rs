@@ -13,13 +13,12 @@ use hyper::{
 };
 use lock_core::{
     Error, ErrorKind, Result,
-    backend::{BootInstant, Effect},
+    backend::{BootInstant, Effect, with_timeout},
 };
 use serde_json::Value;
 use tokio::{
     runtime::Handle,
     sync::{OwnedSemaphorePermit, Semaphore},
-    time,
 };
 
 use crate::{
@@ -137,8 +136,8 @@ impl Client {
         path: &str,
         body: Option<&Value>,
     ) -> Result<ApiResponse> {
-        let result = time::timeout(self.request_timeout, self.call(method, path, body)).await;
-        result.unwrap_or_else(|_| Err(Error::no_response(self.request_timeout).with_server(&self.server)))
+        let result = with_timeout(self.request_timeout, self.call(method, path, body)).await;
+        result.map_err(|error| error.with_server(&self.server))
     }
 
     /// Sends a GET request on a dedicated connection, and returns as soon as the response headers arrive.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use lock_core::{
     Error, ErrorKind, Result,
-    backend::{FORMAT, check_format},
+    backend::{FORMAT, check_format, with_timeout},
 };
 use object_store::{UpdateVersion, path::Path};
 use tokio::time;
@@ -31,7 +31,7 @@ pub(crate) async fn check_store(
     is_inspect_only: bool,
 ) -> Result<()> {
     let marker: Path = names.marker();
-    let found: Option<(String, UpdateVersion)> = within(timeout, client.get(&marker)).await?;
+    let found: Option<(String, UpdateVersion)> = with_timeout(timeout, client.get(&marker)).await?;
     if let Some((format, _)) = &found {
         check_format(format.trim())?;
     }
@@ -43,14 +43,14 @@ pub(crate) async fn check_store(
     }
     let format: String = match found {
         Some((format, _)) => format,
-        None => within(PROBE_TIMEOUT, initialize(client, names)).await?,
+        None => with_timeout(PROBE_TIMEOUT, initialize(client, names)).await?,
     };
     // These writes repeat the marker's content, so they do no harm if the store accepts them. They are not concurrent,
     // because a store could then reject one of them as a conflict without checking its condition.
-    if within(timeout, client.put(&marker, format.clone(), None)).await?.is_some() {
+    if with_timeout(timeout, client.put(&marker, format.clone(), None)).await?.is_some() {
         return Err(unsafe_store("ignores `If-None-Match: *` and overwrote an existing object"));
     }
-    if within(timeout, client.put(&marker, format, Some(&stale_version()))).await?.is_some() {
+    if with_timeout(timeout, client.put(&marker, format, Some(&stale_version()))).await?.is_some() {
         return Err(unsafe_store("ignores `If-Match` and overwrote an object with another ETag"));
     }
     Ok(())
@@ -61,7 +61,7 @@ async fn check_endpoint(client: &Client, names: &Names, timeout: Duration, is_in
     const PROBLEM: &str = "the endpoint seems to include the bucket's name, so locks are not shared with \
                            clients whose endpoint doesn't";
     // Listing only works at the root of a bucket, so it shows that the name in the endpoint is a coincidence.
-    let Err(error) = within(timeout, client.list(names.directory(), None)).await else { return Ok(()) };
+    let Err(error) = with_timeout(timeout, client.list(names.directory(), None)).await else { return Ok(()) };
     if is_in_use {
         tracing::warn!(
             server = client.server(),
@@ -149,8 +149,4 @@ fn unsafe_store(problem: &str) -> Error {
     let message =
         format!("the store {problem}, so it cannot be used for locks; upgrade it, or use another backend");
     Error::new(ErrorKind::UnsafeConfig, message)
-}
-
-async fn within<T>(limit: Duration, request: impl Future<Output = Result<T>>) -> Result<T> {
-    time::timeout(limit, request).await.unwrap_or_else(|_| Err(Error::no_response(limit)))
 }

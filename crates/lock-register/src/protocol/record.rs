@@ -7,7 +7,7 @@ use std::{
 
 use lock_core::{
     Error, ErrorKind, Eviction, FencingToken, Identity, Key, Result,
-    backend::{FORMAT, check_format},
+    backend::{EVICTION_RETENTION, FORMAT, check_format},
 };
 
 /// The content of a key's record.
@@ -77,10 +77,11 @@ impl State {
         Self { holder: None, since: None, identity: None, ..self }
     }
 
-    /// Returns the eviction, unless it is older than a month.
+    /// Returns the eviction, unless it is older than [`EVICTION_RETENTION`].
     pub(crate) fn recent_eviction(&self) -> Option<Eviction> {
-        const MONTH: Duration = Duration::from_secs(30 * 24 * 60 * 60);
-        self.eviction.clone().filter(|eviction| eviction.by.since.elapsed().unwrap_or_default() <= MONTH)
+        self.eviction
+            .clone()
+            .filter(|eviction| eviction.by.since.elapsed().unwrap_or_default() <= EVICTION_RETENTION)
     }
 
     /// Serializes the state, with one line per field. Times are rounded down to whole milliseconds.
