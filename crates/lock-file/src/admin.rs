@@ -5,7 +5,7 @@
 use std::{
     cell::LazyCell,
     collections::HashMap,
-    fs::{self, File, Metadata},
+    fs::{self, Metadata},
     io::Read,
     os::unix::fs::MetadataExt,
     path::Path,

@@ -55,7 +55,7 @@ impl Fixture for KubeFixture {
     const NAME: &'static str = "kube";
     const CAPABILITIES: Capabilities =
         Capabilities::new(Scope::Servers, Waiting::Notified, TokenOrder::Cluster).with_runs();
-    // A request costs the shared server several milliseconds of CPU time, so more concurrent tests would cause timeouts.
+    // A request costs the shared server several milliseconds of CPU time, so more tests would cause timeouts.
     const CONCURRENCY: usize = 4;
     const LISTS_HOLDERS: bool = true;
     const IS_REGISTER: bool = true;

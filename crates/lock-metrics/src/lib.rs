@@ -104,8 +104,8 @@ impl Observer for LockMetrics {
     fn hold_ended(&self, hold: &HoldEnd<'_>) {
         let HoldEnd { key, is_shared, duration, outcome, least_remaining, .. } = hold;
         self.count(names::HELD, key, *is_shared, -1);
-        let hold_outcome = ("end", names::hold_outcome(*outcome));
-        histogram!(names::HOLD_DURATION, self.labels(key, *is_shared, Some(hold_outcome))).record(*duration);
+        let outcome_label = ("end", names::hold_outcome(*outcome));
+        histogram!(names::HOLD_DURATION, self.labels(key, *is_shared, Some(outcome_label))).record(*duration);
         if let Some(remaining) = least_remaining {
             histogram!(names::LEAST_REMAINING, self.labels(key, *is_shared, None)).record(*remaining);
         }

@@ -8,8 +8,8 @@ use std::{
 
 use lock_conformance::{assert_rejected, log, register, soon};
 use lock_core::{
-    AnyLocker, Capabilities, Error, ErrorKind, FencingToken, Key, LockGuard, Once, Options, Permit, Permits,
-    Result, Run, Scope, TokenOrder, Traced, Waiting,
+    AnyLocker, Capabilities, Error, ErrorKind, FencingToken, Key, LockGuard, Once, Options, Permit, Result,
+    Run, Scope, TokenOrder, Traced, Waiting,
 };
 use lock_register::{Page, Register, Registered, State, Versioned};
 use parking_lot::Mutex;

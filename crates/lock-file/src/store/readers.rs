@@ -1,7 +1,6 @@
 //! The fencing tokens of readers, and the file that stores their records.
 
 use std::{
-    fs::File,
     io,
     os::unix::fs::FileExt,
     path::Path,

@@ -3,7 +3,7 @@
 use std::{fs::File, path::PathBuf, time::SystemTime};
 
 use lock_conformance::eventually;
-use lock_file::{LockGuard, Permit, Permits};
+use lock_file::{LockGuard, Permit};
 use rustix::fs::{FlockOperation, flock};
 use test_cluster::scaled;
 

@@ -65,7 +65,6 @@ impl Config {
 
 #[cfg(test)]
 mod tests {
-    use lock_core::Error;
     use tempfile::TempDir;
 
     use super::*;

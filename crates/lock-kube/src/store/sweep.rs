@@ -4,14 +4,11 @@ use std::time::Duration;
 
 use hyper::Method;
 use lock_core::Result;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::{
     client::Client,
-    protocol::{
-        lease::{LABEL, Lease},
-        response::ApiResponse,
-    },
+    protocol::lease::{LABEL, Lease},
     store::KubeRegister,
 };
 

@@ -12,14 +12,11 @@ use lock_core::{
 };
 use parking_lot::Mutex;
 use tokio::{
-    sync::{OwnedSemaphorePermit, watch},
+    sync::watch,
     time::{self, Instant},
 };
 
-use crate::{
-    client::{Client, read_response},
-    protocol::response::ApiResponse,
-};
+use crate::client::{Client, read_response};
 
 /// How long a watch lasts before it is replaced, which also bounds how long a dead one goes unnoticed.
 const LIFETIME: Duration = Duration::from_secs(300);

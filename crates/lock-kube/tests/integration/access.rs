@@ -1,16 +1,11 @@
 //! Credentials, permissions and the ways to find a cluster.
 
-use std::{
-    env,
-    path::PathBuf,
-    process::{Command, Output},
-    time::Duration,
-};
+use std::{env, path::PathBuf, process::Command, time::Duration};
 
 use anyhow::{Context, Result};
 use lock_conformance::{HANG_TIMEOUT, assert_handoff, assert_rejected, eventually, test_subprocess};
-use lock_kube::{ErrorKind, KubeLocker, LockGuard, Options};
-use serde_json::{Value, json};
+use lock_kube::{ErrorKind, KubeLocker, Options};
+use serde_json::json;
 use test_cluster::{
     kube::KUBECTL,
     scaled,

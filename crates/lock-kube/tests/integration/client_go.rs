@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use lock_conformance::{assert_held_for, becomes, options_with_ttl, soon};
-use lock_kube::{FencingToken, Key, KubeLocker, KubeRegister, Lease, LockGuard};
+use lock_kube::{Key, KubeRegister, Lease, LockGuard};
 use lock_register::{Register, State};
 use test_cluster::{Scaled, kube::Elector};
 use tokio::time;

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 use lock_conformance::{assert_rejected, becomes, do_run};
-use lock_kube::{ErrorKind, Identity, Key, KubeLocker, KubeRegister, LockGuard};
+use lock_kube::{ErrorKind, Identity, Key, KubeLocker, KubeRegister};
 use lock_register::{Register, State};
 use serde_json::{Value, json};
 use test_cluster::{Behaviour, Direction, Proxy};

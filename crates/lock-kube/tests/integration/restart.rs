@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use lock_conformance::{HANG_TIMEOUT, do_run, eventually};
-use lock_kube::{FencingToken, KubeLocker, LockGuard, Options};
+use lock_kube::KubeLocker;
 use test_cluster::Kube;
 
 use crate::common::{IN_USE, kube, long_ttl};

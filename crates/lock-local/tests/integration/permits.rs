@@ -1,6 +1,6 @@
 //! Semaphores within one process.
 
-use lock_local::{Key, Permit, Permits, lock_core::Observer};
+use lock_local::{Key, Permit, lock_core::Observer};
 
 use super::*;
 

@@ -1,6 +1,6 @@
 //! Shared locks, one poll at a time.
 
-use lock_local::{FencingToken, LockGuard, LockHolder, Result};
+use lock_local::{LockGuard, LockHolder, Result};
 use tokio_test::{
     assert_pending, assert_ready_ok,
     task::{self, Spawn},

@@ -8,7 +8,7 @@ use lock_object::{
     ObjectLocker, Options, Target,
     object_store::{
         aws::{AwsAuthorizer, AwsCredential},
-        client::{HttpClient, HttpRequest, HttpResponse},
+        client::{HttpClient, HttpRequest},
     },
 };
 use test_cluster::{

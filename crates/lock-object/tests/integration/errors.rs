@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use lock_conformance::{assert_rejected, log};
-use lock_object::{ErrorKind, LockGuard, ObjectLocker, Options, Target};
+use lock_object::{ErrorKind, ObjectLocker, Target};
 use test_cluster::minio::{ACCESS_KEY_ID, BUCKET, SECRET_ACCESS_KEY};
 
 use crate::common::{MINIO, connect, options, s3, send, target};

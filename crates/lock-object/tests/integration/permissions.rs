@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use lock_conformance::{acquire_and_evict, assert_handoff, assert_rejected, do_run};
-use lock_object::{ErrorKind, LockGuard, ObjectLocker, Options, Target, lock_core::backend::Effect};
+use lock_object::{ErrorKind, ObjectLocker, Options, lock_core::backend::Effect};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use test_cluster::minio::BUCKET;
 
