@@ -46,7 +46,7 @@ impl AnyLocker {
     /// also works on each backend's own locker type.
     #[must_use]
     pub fn new<B: WaitingBackend>(locker: Locker<B>) -> Self {
-        Self::of(locker, |backend, key, mode, timeout| match (mode, timeout) {
+        Self::erase(locker, |backend, key, mode, timeout| match (mode, timeout) {
             (Mode::Exclusive, Some(timeout)) => Box::pin(backend.try_lock_for(key, timeout)),
             (Mode::Exclusive, None) => Box::pin(async { backend.lock(key).await.map(Some) }),
             (Mode::Shared, Some(timeout)) => Box::pin(backend.try_lock_shared_for(key, timeout)),
@@ -60,7 +60,7 @@ impl AnyLocker {
     /// [`ErrorKind::Unsupported`].
     #[must_use]
     pub fn try_only<B: Backend>(locker: Locker<B>) -> Self {
-        Self::of(locker, |backend, key, mode, _| {
+        Self::erase(locker, |backend, key, mode, _| {
             if mode == Mode::Shared && !backend.capabilities().shared {
                 return Box::pin(async move { Err(no_shared_locks().with_key(&key)) });
             }
@@ -69,8 +69,8 @@ impl AnyLocker {
         })
     }
 
-    fn of<B: Backend>(locker: Locker<B>, lock: LockOf<B>) -> Self {
-        Self(locker.clone().wrapped_in(AnyBackend(Arc::new(Forgotten { locker, lock }))))
+    fn erase<B: Backend>(locker: Locker<B>, lock: LockFn<B>) -> Self {
+        Self(locker.clone().wrapped_in(AnyBackend(Arc::new(ErasedLocker { locker, lock }))))
     }
 }
 
@@ -91,9 +91,10 @@ impl Deref for AnyLocker {
 }
 
 /// The backend of an [`AnyLocker`].
-pub struct AnyBackend(Arc<dyn Erased>);
+pub struct AnyBackend(Arc<dyn DynBackend>);
 
-trait Erased: Send + Sync {
+/// A dyn-compatible version of [`Backend`] and [`WaitingBackend`].
+trait DynBackend: Send + Sync {
     fn capabilities(&self) -> Capabilities;
     fn try_lock(&self, key: Key) -> BoxFuture<'_, Result<Option<LockGuard>>>;
     fn try_lock_shared(&self, key: Key) -> BoxFuture<'_, Result<Option<LockGuard>>>;
@@ -110,15 +111,15 @@ trait Erased: Send + Sync {
     fn takeover_in(&self, key: &Key) -> Option<Duration>;
 }
 
-struct Forgotten<B> {
+struct ErasedLocker<B> {
     locker: Locker<B>,
-    lock: LockOf<B>,
+    lock: LockFn<B>,
 }
 
 /// Calls the backend's waiting method for this mode and timeout, or fails if the backend cannot wait.
-type LockOf<B> = for<'a> fn(&'a B, Key, Mode, Option<Duration>) -> BoxFuture<'a, Result<Option<LockGuard>>>;
+type LockFn<B> = for<'a> fn(&'a B, Key, Mode, Option<Duration>) -> BoxFuture<'a, Result<Option<LockGuard>>>;
 
-impl<B: Backend> Erased for Forgotten<B> {
+impl<B: Backend> DynBackend for ErasedLocker<B> {
     fn capabilities(&self) -> Capabilities {
         self.locker.capabilities()
     }
@@ -199,8 +200,8 @@ impl Backend for AnyBackend {
 #[deny(clippy::missing_trait_methods)]
 impl WaitingBackend for AnyBackend {
     async fn lock(&self, key: Key) -> Result<LockGuard> {
-        let locked = self.0.lock(key, Mode::Exclusive, None).await?;
-        Ok(locked.expect("a wait without a timeout ends with the key or an error"))
+        let guard = self.0.lock(key, Mode::Exclusive, None).await?;
+        Ok(guard.expect("a wait without a timeout ends with the key or an error"))
     }
 
     async fn try_lock_for(&self, key: Key, timeout: Duration) -> Result<Option<LockGuard>> {
@@ -208,8 +209,8 @@ impl WaitingBackend for AnyBackend {
     }
 
     async fn lock_shared(&self, key: Key) -> Result<LockGuard> {
-        let locked: Option<LockGuard> = self.0.lock(key, Mode::Shared, None).await?;
-        Ok(locked.expect("a wait without a timeout ends with the key or an error"))
+        let guard = self.0.lock(key, Mode::Shared, None).await?;
+        Ok(guard.expect("a wait without a timeout ends with the key or an error"))
     }
 
     async fn try_lock_shared_for(&self, key: Key, timeout: Duration) -> Result<Option<LockGuard>> {

@@ -165,8 +165,8 @@ impl Error {
         self
     }
 
-    /// States that the same call will not succeed as long as nothing else changes.
-    pub(crate) fn lasting(mut self) -> Self {
+    /// Marks the error as non-transient: retrying the same call won't succeed unless something else changes.
+    pub(crate) fn non_transient(mut self) -> Self {
         self.inner().transient = false;
         self
     }
@@ -221,18 +221,18 @@ impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Inner { kind, transient, effect, source, .. } = &*self.0;
         if f.alternate() {
-            let mut shown = f.debug_struct("Error");
-            shown.field("kind", kind).field("message", &format_args!("{self}"));
-            return shown
+            let mut debug = f.debug_struct("Error");
+            debug.field("kind", kind).field("message", &format_args!("{self}"));
+            return debug
                 .field("transient", transient)
                 .field("effect", effect)
                 .field("source", source)
                 .finish();
         }
         // This is what `main` and `unwrap` print.
-        let mut line: String = self.to_string();
+        let mut line = self.to_string();
         for cause in iter::successors(self.source(), |&cause| cause.source()) {
-            let cause: String = cause.to_string();
+            let cause = cause.to_string();
             // Many client libraries include the cause in their own message.
             if !line.contains(&cause) {
                 line = format!("{line}: {cause}");
@@ -280,12 +280,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn display_is_one_line_and_leaves_the_source_to_source() {
-        let error = Error::new(ErrorKind::Unavailable, "no answer")
+    fn display_is_one_line_and_omits_the_source() {
+        let error = Error::new(ErrorKind::Unavailable, "no response")
             .with_key(&Key::new("a\nb").unwrap())
             .with_server("redis://127.0.0.1:1")
             .with_source("broken pipe");
-        assert_eq!(error.to_string(), r#"no answer (key "a\nb", server redis://127.0.0.1:1)"#);
+        assert_eq!(error.to_string(), r#"no response (key "a\nb", server redis://127.0.0.1:1)"#);
         assert_eq!(error.source().unwrap().to_string(), "broken pipe");
         assert_eq!((error.is_transient(), error.effect()), (true, Effect::Possible));
         assert_eq!(

@@ -1,4 +1,4 @@
-//! The guard that a holder has, and the hold behind the guard.
+//! [`LockGuard`], and the [`Hold`] trait through which a backend implements it.
 
 use std::{
     fmt,
@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::runtime::{EnterGuard, Handle};
+use tokio::runtime::Handle;
 
 use crate::{
     backend::claim::OwnerId,
@@ -37,7 +37,7 @@ pub trait Hold: Send + Sync + 'static {
         false
     }
 
-    /// Returns the owner id that the server stores for this lock, or `None` if there is no server.
+    /// Returns the owner ID that the server stores for this lock, or `None` if there is no server.
     fn owner(&self) -> Option<OwnerId> {
         None
     }
@@ -58,7 +58,7 @@ pub trait Hold: Send + Sync + 'static {
     /// Completes when the lock is lost. Never completes if the lock cannot be lost.
     fn lost(&self) -> BoxFuture<'_, ()>;
 
-    /// Asks the server whether the lock is still held, and fails if it was lost.
+    /// Checks with the server that the lock is still held, and fails if it was lost.
     fn verify(&self) -> BoxFuture<'_, Result<()>>;
 
     /// Stores `text` under the key, replacing any earlier text, and checks in the same atomic step that the lock is
@@ -174,7 +174,7 @@ impl fmt::Debug for Release {
 ///
 /// # Examples
 ///
-/// This function releases the lock before it looks at the result of the work, so an error doesn't skip the release:
+/// This function releases the lock before it checks the result of the work, so an error doesn't skip the release:
 ///
 /// ```
 /// use lock_core::{AnyLocker, FencingToken};
@@ -204,16 +204,16 @@ impl LockGuard {
     }
 
     fn hold(&self) -> &dyn Hold {
-        self.hold.as_deref().expect("only release takes the hold, and it takes the guard too")
+        self.hold.as_deref().expect("the hold is only taken when the guard is consumed")
     }
 
     pub(crate) fn into_hold(mut self) -> Arc<dyn Hold> {
-        self.hold.take().expect("only release takes the hold, and it takes the guard too")
+        self.hold.take().expect("the hold is only taken when the guard is consumed")
     }
 
-    /// Returns a reference to the hold that does not keep it.
+    /// Returns a weak reference to the hold.
     pub(crate) fn downgrade(&self) -> Weak<dyn Hold> {
-        Arc::downgrade(self.hold.as_ref().expect("only release takes the hold, and it takes the guard too"))
+        Arc::downgrade(self.hold.as_ref().expect("the hold is only taken when the guard is consumed"))
     }
 
     /// Returns the locked key.
@@ -285,10 +285,10 @@ impl LockGuard {
     pub async fn lost(&self) {
         let mut lost: BoxFuture<'_, ()> = self.hold().lost();
         // The future of an in-process lock has no state, and so no timer. It must not start the background thread.
-        let may_use_timers: bool = size_of_val(&*lost) > 0;
+        let may_use_timers = size_of_val(&*lost) > 0;
         future::poll_fn(|context| {
             let timers: Option<Handle> = if may_use_timers { fallback_runtime() } else { None };
-            let _entered: Option<EnterGuard<'_>> = timers.as_ref().map(Handle::enter);
+            let _entered = timers.as_ref().map(Handle::enter);
             lost.as_mut().poll(context)
         })
         .await;
@@ -313,7 +313,7 @@ impl LockGuard {
     ///
     /// Dropping the future cancels `work`. The lock stays held.
     pub async fn run<F: Future>(&self, work: F) -> Result<F::Output> {
-        // The work may have held the thread past the deadline and then finished in the same poll.
+        // The work may have blocked the thread past the deadline and then finished in the same poll.
         match self.until_lost(pin!(work)).await {
             Some(output) if self.is_held() => Ok(output),
             _ => Err(self.lost_error()),
@@ -330,7 +330,7 @@ impl LockGuard {
         }
     }
 
-    /// Asks the server whether the lock is still held. This takes one round trip.
+    /// Checks with the server that the lock is still held. This takes one round trip.
     ///
     /// Success means that the lock was held at some moment during the call, not that it is held now. Only the [fencing
     /// token](Self::fencing_token) protects what you do afterward.
@@ -371,7 +371,7 @@ impl LockGuard {
         }
     }
 
-    /// Keeps `text` under the key, beyond the end of the lock.
+    /// Stores `text` under the key, where it outlives the lock.
     pub(crate) async fn write_record(&self, text: &str) -> Result<()> {
         self.hold().write_record(text).await.map_err(|error| error.with_key(self.key()))
     }

@@ -1,4 +1,4 @@
-//! The names that are locked.
+//! Lock keys and their percent-encoding.
 
 use std::fmt;
 
@@ -43,7 +43,7 @@ impl Key {
     pub fn new(name: &str) -> Result<Self> {
         match name.len() {
             1..=Self::MAX_LEN => Ok(Self(CompactString::new(name))),
-            len => Err(wrong_length(len)),
+            len => Err(invalid_length_error(len)),
         }
     }
 
@@ -59,9 +59,10 @@ impl Key {
     #[must_use]
     pub fn permit(&self) -> Option<(&str, usize)> {
         // Backends call this for every key, and most keys don't contain the mark.
-        let stem: &str = self.as_str().trim_end_matches(|char: char| char.is_ascii_digit());
-        let (name, digits) = (stem.strip_suffix(PERMIT_MARK)?, &self.as_str()[stem.len()..]);
-        let is_canonical: bool = !name.is_empty() && (digits == "0" || !digits.starts_with('0'));
+        let stem = self.as_str().trim_end_matches(|c: char| c.is_ascii_digit());
+        let name = stem.strip_suffix(PERMIT_MARK)?;
+        let digits = &self.as_str()[stem.len()..];
+        let is_canonical = !name.is_empty() && (digits == "0" || !digits.starts_with('0'));
         digits.parse().ok().filter(|_| is_canonical).map(|index| (name, index))
     }
 
@@ -98,20 +99,21 @@ impl Key {
     /// doesn't contain a valid key.
     #[must_use]
     pub fn from_percent_encoded(encoded: &str) -> Option<Self> {
-        let (mut name, mut rest) = (Vec::with_capacity(encoded.len()), encoded.as_bytes());
-        while let [first, others @ ..] = rest {
-            rest = others;
+        let mut name = Vec::with_capacity(encoded.len());
+        let mut rest = encoded.as_bytes();
+        while let [first, tail @ ..] = rest {
+            rest = tail;
             if *first != b'%' {
                 name.push(*first);
                 continue;
             }
-            let (digits, others) = others.split_at_checked(2)?;
+            let (digits, tail) = tail.split_at_checked(2)?;
             name.push(
                 u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16)
                     .ok()
                     .filter(|_| digits[0] != b'+')?,
             );
-            rest = others;
+            rest = tail;
         }
         Self::new(std::str::from_utf8(&name).ok()?).ok()
     }
@@ -127,14 +129,14 @@ impl TryFrom<CompactString> for Key {
 }
 
 #[cold]
-fn wrong_length(len: usize) -> Error {
-    let problem = if len == 0 {
+fn invalid_length_error(len: usize) -> Error {
+    let message = if len == 0 {
         "the key is empty; pass the name of the resource to lock".to_owned()
     } else {
-        let most = Key::MAX_LEN;
-        format!("the key is {len} bytes long, but the limit is {most}; lock a hash of it instead")
+        let max_len = Key::MAX_LEN;
+        format!("the key is {len} bytes long, but the limit is {max_len}; lock a hash of it instead")
     };
-    Error::new(ErrorKind::InvalidInput, problem).without_effect()
+    Error::new(ErrorKind::InvalidInput, message).without_effect()
 }
 
 impl AsRef<str> for Key {
@@ -153,8 +155,8 @@ impl fmt::Display for Key {
 /// Writes the key quoted, escaped and truncated to a length that suits a log line.
 impl fmt::Debug for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const SHOWN: usize = 80;
-        match self.0.char_indices().nth(SHOWN) {
+        const MAX_DEBUG_CHARS: usize = 80;
+        match self.0.char_indices().nth(MAX_DEBUG_CHARS) {
             None => write!(f, "{:?}", self.0.as_str()),
             Some((end, _)) => write!(f, "{:?}… ({} bytes)", &self.0[..end], self.0.len()),
         }
@@ -172,7 +174,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn encoding_can_be_undone_and_so_is_injective(name in "\\PC{1,40}|[%/.{}a\\x00\\r\\n]{1,10}") {
+        fn percent_encoding_round_trips(name in "\\PC{1,40}|[%/.{}a\\x00\\r\\n]{1,10}") {
             let encoded = Key::new(&name).unwrap().percent_encoded(|byte| byte.is_ascii_alphanumeric());
             prop_assert_eq!(Key::from_percent_encoded(&encoded).unwrap(), Key::new(&name).unwrap());
         }
@@ -180,8 +182,8 @@ mod tests {
 
     #[test]
     fn debug_is_one_short_line() {
-        let shown = format!("{:?}", Key::new(&"line\r\n".repeat(100)).unwrap());
-        assert!(shown.starts_with("\"line\\r\\nline") && shown.ends_with("… (600 bytes)"), "{shown}");
-        assert!(!shown.contains('\n'));
+        let debug = format!("{:?}", Key::new(&"line\r\n".repeat(100)).unwrap());
+        assert!(debug.starts_with("\"line\\r\\nline") && debug.ends_with("… (600 bytes)"), "{debug}");
+        assert!(!debug.contains('\n'));
     }
 }

@@ -44,8 +44,8 @@ pub use recipes::permits::{Permit, Permits};
 pub use recipes::retry::{Backoff, Retrying};
 pub use token::FencingToken;
 
-// A trait has no second name that could be deprecated.
+// These are the old paths of the traits. They are only hidden, because a trait can't have a deprecated alias.
 #[doc(hidden)]
 pub use backend::traits::{Backend, WaitingBackend};
-#[expect(deprecated, reason = "they are there for programs that use them")]
+#[expect(deprecated, reason = "re-exported for backward compatibility")]
 pub use deprecated::{LeaseOptions, Leased, Terms};

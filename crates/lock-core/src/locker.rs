@@ -61,7 +61,7 @@ pub struct Locker<B> {
 
 struct Shared<B> {
     backend: B,
-    /// The callers that wait for permits. Callers that wait for a lock are the business of the backend.
+    /// The callers that wait for permits. The backend manages the callers that wait for a lock.
     permit_waiters: Arc<LocalWaiters>,
     /// Whether `close` was called on this locker, on one that it wraps, or on one that wraps it. Each receiver is a
     /// background task that acquires locks through the backend, which can't tell them from the application's.
@@ -241,7 +241,7 @@ impl<B: WaitingBackend> Locker<B> {
     /// The same as [`lock`](Self::lock).
     #[doc(alias("lock_for", "lock_with_timeout", "acquire_timeout"))]
     pub async fn lock_timeout(&self, key: impl AsRef<str>, timeout: Duration) -> Result<LockGuard> {
-        let key: Key = Key::new(key.as_ref())?;
+        let key = Key::new(key.as_ref())?;
         self.backend().try_lock_for(key.clone(), timeout).await?.ok_or_else(|| timed_out(&key, timeout))
     }
 

@@ -1,4 +1,4 @@
-//! The timing of leases: options that are checked together, and all deadline arithmetic.
+//! A locker's options, their validation, and all deadline arithmetic.
 
 use std::time::Duration;
 
@@ -134,8 +134,8 @@ impl Options {
     ///
     /// If the response arrives so late that less is left, the lock is released and the call fails with `Unavailable`.
     #[must_use]
-    pub fn with_min_validity(mut self, least: Duration) -> Self {
-        self.min_validity = Some(least);
+    pub fn with_min_validity(mut self, min_validity: Duration) -> Self {
+        self.min_validity = Some(min_validity);
         self
     }
 
@@ -229,8 +229,8 @@ impl Options {
     /// Returns the description of this process that is stored on the server, or `None` if no name is set.
     #[must_use]
     pub fn identity(&self) -> Option<Identity> {
-        let here = Identity::here(self.name.as_deref()?);
-        let identity = Identity { pid: self.pid.unwrap_or(here.pid), ..here };
+        let current = Identity::here(self.name.as_deref()?);
+        let identity = Identity { pid: self.pid.unwrap_or(current.pid), ..current };
         Some(identity.with_reason(self.reason.as_deref().unwrap_or_default()))
     }
 
@@ -240,44 +240,44 @@ impl Options {
     ///
     /// [`ErrorKind::InvalidInput`]. The message includes the values and the rule that they break.
     pub fn check(&self) -> Result<LeaseTiming> {
-        let refuse = |reason: String| Err(Error::new(ErrorKind::InvalidInput, reason).without_effect());
-        let asked = self.ttl;
-        if !(Self::MIN_TTL..=Self::MAX_TTL).contains(&asked) {
-            return refuse(format!("the TTL is {asked:?}; it must be from 50 ms to 24 h"));
+        let invalid = |reason: String| Err(Error::new(ErrorKind::InvalidInput, reason).without_effect());
+        let requested = self.ttl;
+        if !(Self::MIN_TTL..=Self::MAX_TTL).contains(&requested) {
+            return invalid(format!("the TTL is {requested:?}; it must be from 50 ms to 24 h"));
         }
         if !(0.0..=Self::MAX_DRIFT).contains(&self.drift) {
-            return refuse(format!(
+            return invalid(format!(
                 "the clock drift is {}; it must be from 0 to {}",
                 self.drift,
                 Self::MAX_DRIFT
             ));
         }
-        let ttl = Duration::from_millis(u64::try_from(asked.as_millis()).expect("at most 24 h"));
+        let ttl = Duration::from_millis(u64::try_from(requested.as_millis()).expect("at most 24 h"));
         let timing = LeaseTiming {
             ttl,
             renew_every: self.renew_every.unwrap_or(ttl / 3),
             request_timeout: self.request_timeout.unwrap_or((ttl / 6).min(Self::MAX_DEFAULT_REQUEST_TIMEOUT)),
             min_validity: self.min_validity.unwrap_or(ttl / 2),
-            sure: 1.0 - 2.0 * self.drift,
+            drift_factor: 1.0 - 2.0 * self.drift,
             margin: self.margin,
         };
         let LeaseTiming { renew_every, request_timeout, min_validity, .. } = timing;
-        let sure = timing.believable(ttl);
-        if min_validity > sure {
-            return refuse(format!(
-                "a TTL of {ttl:?} leaves {sure:?} after clock drift and margin, which is less than the minimum \
+        let valid_for = timing.validity_of(ttl);
+        if min_validity > valid_for {
+            return invalid(format!(
+                "a TTL of {ttl:?} leaves {valid_for:?} after clock drift and margin, which is less than the minimum \
                  validity of {min_validity:?}; use a longer TTL or smaller margins"
             ));
         }
         if renew_every.is_zero() || request_timeout.is_zero() {
-            return refuse(
+            return invalid(
                 "the renewal interval and the request timeout must be greater than zero".to_owned(),
             );
         }
-        if renew_every.saturating_add(request_timeout.saturating_mul(2)) > sure {
-            return refuse(format!(
+        if renew_every.saturating_add(request_timeout.saturating_mul(2)) > valid_for {
+            return invalid(format!(
                 "renewing every {renew_every:?} with a request timeout of {request_timeout:?} leaves no time for a \
-                 retry, because a TTL of {ttl:?} is valid for only {sure:?}; renew earlier or use a longer TTL"
+                 retry, because a TTL of {ttl:?} is valid for only {valid_for:?}; renew earlier or use a longer TTL"
             ));
         }
         Ok(timing)
@@ -291,7 +291,8 @@ pub struct LeaseTiming {
     renew_every: Duration,
     request_timeout: Duration,
     min_validity: Duration,
-    sure: f64,
+    /// The fraction of a TTL that remains after allowing for clock drift.
+    drift_factor: f64,
     margin: Duration,
 }
 
@@ -326,7 +327,7 @@ impl LeaseTiming {
     /// The drift counts twice because the holder's clock may be slow while the server's is fast.
     #[must_use]
     pub fn deadline(&self, sent: BootInstant, granted: Duration) -> BootInstant {
-        sent.after(self.believable(granted))
+        sent.after(self.validity_of(granted))
     }
 
     /// Returns how long a ZooKeeper session is valid after a request that a quorum has confirmed: two thirds of the
@@ -342,8 +343,8 @@ impl LeaseTiming {
     /// Scales this timing down for a server that granted a shorter TTL than was requested.
     #[must_use]
     pub fn shortened_to(&self, granted: Duration) -> Self {
-        let part = (granted.as_secs_f64() / self.ttl.as_secs_f64()).min(1.0);
-        let scaled = |time: Duration| time.mul_f64(part);
+        let ratio = (granted.as_secs_f64() / self.ttl.as_secs_f64()).min(1.0);
+        let scaled = |time: Duration| time.mul_f64(ratio);
         Self {
             ttl: scaled(self.ttl),
             renew_every: scaled(self.renew_every),
@@ -359,21 +360,23 @@ impl LeaseTiming {
     ///
     /// [`ErrorKind::InvalidInput`]: too little of the lease is left after subtracting the drift and the margin.
     pub fn check_granted(&self, granted: Duration) -> Result<()> {
-        let (timing, sure) = (self.shortened_to(granted), self.believable(granted));
+        let timing = self.shortened_to(granted);
+        let valid_for = self.validity_of(granted);
         // The first renewal may fail, so there must be time for a second.
-        if timing.renew_every * 2 < sure {
+        if timing.renew_every * 2 < valid_for {
             return Ok(());
         }
         let message = format!(
-            "the server granted a TTL of {granted:?}, which leaves {sure:?} after clock drift and margin: too \
+            "the server granted a TTL of {granted:?}, which leaves {valid_for:?} after clock drift and margin: too \
              short to renew every {:?}; use a longer TTL or smaller margins",
             timing.renew_every
         );
         Err(Error::new(ErrorKind::InvalidInput, message).without_effect())
     }
 
-    fn believable(&self, granted: Duration) -> Duration {
-        granted.mul_f64(self.sure).saturating_sub(self.margin)
+    /// Returns how long the holder may rely on a lease with the TTL `granted`.
+    fn validity_of(&self, granted: Duration) -> Duration {
+        granted.mul_f64(self.drift_factor).saturating_sub(self.margin)
     }
 }
 
@@ -384,44 +387,44 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     #[test]
-    fn the_deadline_counts_from_the_sending_less_drift_and_margin() {
+    fn deadline_is_send_time_plus_ttl_minus_drift_and_margin() {
         let timing = Options::default().check().unwrap();
         let sent = BootInstant::now();
         assert_eq!(timing.deadline(sent, 10_000 * MS).since(sent), 9_798 * MS);
         assert_eq!(
             timing.deadline(sent, MS).since(sent),
             Duration::ZERO,
-            "less than the margin: over at once"
+            "a TTL below the margin should expire immediately"
         );
     }
 
     #[test]
-    fn what_cannot_work_is_refused_with_the_reason() {
-        let ok = Options::default;
+    fn invalid_options_are_rejected_with_a_reason() {
+        let defaults = Options::default;
         for (options, reason) in [
-            (ok().with_ttl(Duration::ZERO), "from 50 ms to 24 h"),
-            (ok().with_ttl(Duration::from_nanos(999_999)), "from 50 ms to 24 h"),
-            (ok().with_ttl(Duration::MAX), "from 50 ms to 24 h"),
-            (ok().with_drift(f64::NAN), "from 0 to 0.1"),
-            (ok().with_drift(-0.1), "from 0 to 0.1"),
-            (ok().with_margin(Duration::MAX), "smaller margins"),
-            (ok().with_min_validity(Duration::MAX), "smaller margins"),
-            (ok().with_renew_every(Duration::ZERO), "greater than zero"),
-            (ok().with_request_timeout(Duration::ZERO), "greater than zero"),
-            (ok().with_renew_every(8_000 * MS), "renew earlier"),
-            (ok().with_request_timeout(Duration::MAX), "renew earlier"),
+            (defaults().with_ttl(Duration::ZERO), "from 50 ms to 24 h"),
+            (defaults().with_ttl(Duration::from_nanos(999_999)), "from 50 ms to 24 h"),
+            (defaults().with_ttl(Duration::MAX), "from 50 ms to 24 h"),
+            (defaults().with_drift(f64::NAN), "from 0 to 0.1"),
+            (defaults().with_drift(-0.1), "from 0 to 0.1"),
+            (defaults().with_margin(Duration::MAX), "smaller margins"),
+            (defaults().with_min_validity(Duration::MAX), "smaller margins"),
+            (defaults().with_renew_every(Duration::ZERO), "greater than zero"),
+            (defaults().with_request_timeout(Duration::ZERO), "greater than zero"),
+            (defaults().with_renew_every(8_000 * MS), "renew earlier"),
+            (defaults().with_request_timeout(Duration::MAX), "renew earlier"),
         ] {
             let error = options.check().expect_err(reason);
             assert_eq!(error.kind(), ErrorKind::InvalidInput);
             assert!(error.to_string().contains(reason), "{error}");
         }
-        let shortest = ok().with_ttl(Options::MIN_TTL).check().unwrap();
+        let shortest = defaults().with_ttl(Options::MIN_TTL).check().unwrap();
         assert_eq!(shortest.ttl(), Options::MIN_TTL);
-        ok().with_ttl(Options::MAX_TTL).check().unwrap();
+        defaults().with_ttl(Options::MAX_TTL).check().unwrap();
     }
 
     #[test]
-    fn a_long_lease_makes_no_long_requests_unless_that_is_asked_for() {
+    fn only_the_default_request_timeout_is_capped() {
         let day = Options::default().with_ttl(Options::MAX_TTL);
         assert_eq!(day.check().unwrap().request_timeout(), Options::MAX_DEFAULT_REQUEST_TIMEOUT);
         let minute = Duration::from_secs(60);

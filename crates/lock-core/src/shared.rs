@@ -95,7 +95,7 @@ impl<B: WaitingBackend> Locker<B> {
         key: impl AsRef<str>,
         work: impl AsyncFnOnce(&LockGuard) -> Result<T, E>,
     ) -> Result<T, E> {
-        let guard: LockGuard = self.lock_shared(key.as_ref()).await?;
+        let guard = self.lock_shared(key.as_ref()).await?;
         guard.run_and_release(work).await
     }
 
@@ -110,8 +110,8 @@ impl<B: WaitingBackend> Locker<B> {
     ///
     /// The same as [`lock`](Self::lock).
     pub async fn lock_shared_timeout(&self, key: impl AsRef<str>, timeout: Duration) -> Result<LockGuard> {
-        let key: Key = Key::new(key.as_ref())?;
-        let guard: Option<LockGuard> = self.backend().try_lock_shared_for(key.clone(), timeout).await?;
+        let key = Key::new(key.as_ref())?;
+        let guard = self.backend().try_lock_shared_for(key.clone(), timeout).await?;
         guard.ok_or_else(|| timed_out(&key, timeout))
     }
 

@@ -144,7 +144,7 @@ async fn with_lock_releases_and_reports_the_most_important_result() {
 #[tokio::test]
 async fn a_panic_continues_after_the_release() {
     let stub = Stub::new(LONG, None);
-    let locks: Locker<Stub> = stub.locker();
+    let locks = stub.locker();
     let work = locks.with_lock::<(), Error>("a", async |_| panic!("async"));
     let payload = AssertUnwindSafe(work).catch_unwind().await.unwrap_err();
     assert_eq!(payload.downcast_ref(), Some(&"async"));
@@ -184,8 +184,9 @@ async fn with_lock_can_be_spawned_while_it_borrows() -> anyhow::Result<()> {
             })
             .await
     }
-    let locks: Locker<Stub> = Stub::new(LONG, None).locker();
-    let (any, order) = (AnyLocker::from(locks.clone()), String::from("42"));
+    let locks = Stub::new(LONG, None).locker();
+    let any = AnyLocker::from(locks.clone());
+    let order = String::from("42");
     let task = tokio::spawn(async move {
         handler(&locks, &order, &mut Vec::new()).await?;
         handler(&any, &order, &mut Vec::new()).await?;
@@ -196,7 +197,7 @@ async fn with_lock_can_be_spawned_while_it_borrows() -> anyhow::Result<()> {
 }
 
 #[test]
-fn run_notices_an_expired_lease_outside_tokio() -> Result<()> {
+fn run_detects_an_expired_lease_outside_tokio() -> Result<()> {
     struct Unpark(Thread);
     impl Wake for Unpark {
         fn wake(self: Arc<Self>) {
@@ -204,10 +205,10 @@ fn run_notices_an_expired_lease_outside_tokio() -> Result<()> {
         }
     }
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
-    let guard: LockGuard = Stub::new(Duration::from_millis(200), None).guard(Key::new("a")?);
-    let mut running = pin!(guard.run(future::pending::<()>()));
+    let guard = Stub::new(Duration::from_millis(200), None).guard(Key::new("a")?);
+    let mut run = pin!(guard.run(future::pending::<()>()));
     loop {
-        if let Poll::Ready(result) = running.as_mut().poll(&mut Context::from_waker(&waker)) {
+        if let Poll::Ready(result) = run.as_mut().poll(&mut Context::from_waker(&waker)) {
             assert_eq!(result.unwrap_err().kind(), ErrorKind::Lost);
             return Ok(());
         }
@@ -229,7 +230,7 @@ fn only_the_last_clone_of_a_connected_locker_closes_it() -> Result<()> {
 }
 
 #[test]
-fn wait_lost_tells_a_timeout_from_a_loss() -> Result<()> {
+fn wait_lost_distinguishes_a_timeout_from_a_loss() -> Result<()> {
     let stub = Stub::new(LONG, None);
     let guard = stub.locker().blocking().lock("a")?;
     assert!(!guard.wait_lost(Duration::ZERO));
@@ -244,7 +245,7 @@ async fn the_background_thread_never_waits_for_itself() -> Result<()> {
     let locks = BlockingLocker::connect(async { Ok(stub.locker()) })?;
     let guard = locks.lock("a")?;
     let (sender, receiver) = mpsc::channel();
-    let shared: Stub = stub.clone();
+    let shared = stub.clone();
     background_runtime()?.spawn(async move {
         let connected = BlockingLocker::connect(async { Ok(shared.locker()) });
         let errors = [locks.lock("b").err(), guard.verify().err(), connected.err()];

@@ -1,4 +1,4 @@
-//! What the feature `serde` reads and writes is what people have in configuration files.
+//! Tests of the `serde` formats, which users rely on in their configuration files.
 
 use std::time::Duration;
 
@@ -6,8 +6,8 @@ use lock_core::{FencingToken, Key, Options, RunRecord};
 use serde_json::{Value, from_value, json, to_value};
 
 #[test]
-fn options_are_read_as_people_write_them() {
-    let read = |written: Value| from_value::<Options>(written);
+fn options_use_human_readable_durations() {
+    let read = |value: Value| from_value::<Options>(value);
     let options = read(json!({"prefix": "billing", "ttl": "30s"})).unwrap();
     assert_eq!(options.prefix(), "billing");
     assert_eq!(options.check().unwrap().ttl(), Duration::from_secs(30));

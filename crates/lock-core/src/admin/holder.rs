@@ -48,15 +48,14 @@ impl LockHolder {
     /// Creates a holder with all optional fields unset. Only backends need this.
     #[must_use]
     pub fn new(key: Key, fencing_token: FencingToken, id: impl Into<String>) -> Self {
-        let (since, free_in, waiting, identity) = Default::default();
         Self {
             key,
             fencing_token,
             id: id.into(),
-            since,
-            free_in,
-            waiting,
-            identity,
+            since: None,
+            free_in: None,
+            waiting: None,
+            identity: None,
             is_evicted: false,
             readers: None,
             is_fenced: false,
@@ -70,7 +69,7 @@ impl LockHolder {
     /// same ID again. Otherwise, a second eviction could give the lock back to the original holder.
     #[must_use]
     pub fn placeholder_owner(&self) -> String {
-        // No process has these digits.
+        // No process has an owner ID prefix that is all zeros.
         format!("{:0PROCESS_DIGITS$}{}", 0, self.id.get(PROCESS_DIGITS..).unwrap_or_default())
     }
 }

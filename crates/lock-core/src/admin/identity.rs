@@ -5,8 +5,8 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-/// The longest name, the longest reason, and the longest outcome of a run, in characters.
-const LONGEST: usize = 200;
+/// The maximum length of a name, a reason or the outcome of a run, in characters.
+const MAX_CHARS: usize = 200;
 
 /// The name, host and PID of a process, so that operators can see who holds a lock.
 ///
@@ -17,8 +17,8 @@ const LONGEST: usize = 200;
 /// ```
 /// use lock_core::Identity;
 ///
-/// let me = Identity::here("billing").with_reason("db upgrade, ask ann");
-/// assert!(me.to_string().starts_with("billing on "));
+/// let identity = Identity::here("billing").with_reason("db upgrade, ask ann");
+/// assert!(identity.to_string().starts_with("billing on "));
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -41,8 +41,9 @@ impl Identity {
     /// Returns the identity of this process. `name` is stored as a single line of at most 200 characters.
     #[must_use]
     pub fn here(name: &str) -> Self {
-        let since = time(&millis(SystemTime::now()).to_string()).unwrap_or(SystemTime::UNIX_EPOCH);
-        Self { name: one_line(name), host: one_line(&machine()), pid: process::id(), since, reason: None }
+        let since =
+            parse_unix_millis(&unix_millis(SystemTime::now()).to_string()).unwrap_or(SystemTime::UNIX_EPOCH);
+        Self { name: one_line(name), host: one_line(&host_name()), pid: process::id(), since, reason: None }
     }
 
     /// Adds a reason, which is stored as a single line of at most 200 characters.
@@ -55,7 +56,7 @@ impl Identity {
     #[must_use]
     pub fn to_text(&self) -> String {
         let Self { name, host, pid, since, reason } = self;
-        let since = millis(*since);
+        let since = unix_millis(*since);
         let reason = reason.as_ref().map_or_else(String::new, |reason| format!("reason {reason}\n"));
         format!("name {name}\nhost {host}\npid {pid}\nsince {since}\n{reason}")
     }
@@ -65,11 +66,11 @@ impl Identity {
     pub fn parse(text: &str) -> Option<Self> {
         let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         Some(Self {
-            // Another program may have written the text, which is shown on terminals.
+            // Sanitize the fields, because another application may have written them and they are shown on terminals.
             name: one_line(field("name")?),
             host: one_line(field("host")?),
             pid: field("pid")?.parse().ok()?,
-            since: time(field("since")?)?,
+            since: parse_unix_millis(field("since")?)?,
             reason: field("reason").map(one_line).filter(|reason| !reason.is_empty()),
         })
     }
@@ -85,31 +86,31 @@ impl fmt::Display for Identity {
     }
 }
 
-pub(crate) fn millis(time: SystemTime) -> u128 {
+pub(crate) fn unix_millis(time: SystemTime) -> u128 {
     time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis()
 }
 
-/// Reads a time in milliseconds. Times beyond the year 9999 have no text.
-pub(crate) fn time(millis: &str) -> Option<SystemTime> {
+/// Parses a Unix timestamp in milliseconds. Times after the year 9999 are rejected, because they can't be formatted.
+pub(crate) fn parse_unix_millis(millis: &str) -> Option<SystemTime> {
     let millis = millis.parse().ok().filter(|millis| *millis < 253_402_300_800_000)?;
     Some(SystemTime::UNIX_EPOCH + Duration::from_millis(millis))
 }
 
-/// Returns the text as it is kept and shown. Given the result, returns the same again.
+/// Converts `text` to the single, length-limited line that is stored and displayed. This is idempotent.
 pub(crate) fn one_line(text: &str) -> String {
     let text: String = text.chars().map(|char| if char.is_control() { ' ' } else { char }).collect();
-    let kept: String = text.trim().chars().take(LONGEST).collect();
-    kept.trim_end().to_owned()
+    let truncated: String = text.trim().chars().take(MAX_CHARS).collect();
+    truncated.trim_end().to_owned()
 }
 
 #[cfg(unix)]
-pub(crate) fn machine() -> String {
+pub(crate) fn host_name() -> String {
     let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
     if name.is_empty() { "a machine without a name".to_owned() } else { name }
 }
 
 #[cfg(not(unix))]
-pub(crate) fn machine() -> String {
+pub(crate) fn host_name() -> String {
     std::env::var("COMPUTERNAME").unwrap_or_else(|_| "a machine without a name".to_owned())
 }
 
@@ -120,23 +121,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_stays_as_it_is() {
-        // docs/formats.md says the same. Other versions read it.
+    fn stored_format_is_stable() {
+        // This format is documented in docs/formats.md, and other versions read it.
         let since = SystemTime::UNIX_EPOCH + Duration::from_millis(1_766_239_200_123);
-        let me = Identity { host: "web-2".to_owned(), pid: 812, since, ..Identity::here("billing") };
-        assert_eq!(me.to_text(), "name billing\nhost web-2\npid 812\nsince 1766239200123\n");
-        assert_eq!(me.with_reason("ask ann").to_string(), "billing on web-2, pid 812 (ask ann)");
+        let identity = Identity { host: "web-2".to_owned(), pid: 812, since, ..Identity::here("billing") };
+        assert_eq!(identity.to_text(), "name billing\nhost web-2\npid 812\nsince 1766239200123\n");
+        assert_eq!(identity.with_reason("ask ann").to_string(), "billing on web-2, pid 812 (ask ann)");
     }
 
     proptest! {
         #[test]
-        fn it_reads_what_it_writes(name in "\\PC{0,300}|(.|\\n){0,20}", reason in "(.|\\n){0,20}") {
-            let me = Identity::here(&name).with_reason(&reason);
-            prop_assert_eq!(Identity::parse(&me.to_text()), Some(me));
+        fn text_round_trips(name in "\\PC{0,300}|(.|\\n){0,20}", reason in "(.|\\n){0,20}") {
+            let identity = Identity::here(&name).with_reason(&reason);
+            prop_assert_eq!(Identity::parse(&identity.to_text()), Some(identity));
         }
 
         #[test]
-        fn any_text_is_read_or_refused(text in "(name |host |pid |since |[0-9]{1,20}|\\n|.){0,20}") {
+        fn parse_never_panics(text in "(name |host |pid |since |[0-9]{1,20}|\\n|.){0,20}") {
             let _ = Identity::parse(&text);
         }
     }

@@ -11,7 +11,7 @@ use crate::{
     guard::BoxFuture,
     key::Key,
     token::FencingToken,
-    util::runtime::bounded,
+    util::runtime::with_checked_timeout,
 };
 
 /// The requests for listing and breaking locks. A backend exposes them through
@@ -123,22 +123,23 @@ pub trait InProcessKeys: Send + Sync {
     }
 }
 
-fn held_here((key, token, waiting, readers): (Key, FencingToken, usize, Option<usize>)) -> LockHolder {
+fn local_holder((key, token, waiting, readers): (Key, FencingToken, usize, Option<usize>)) -> LockHolder {
     let program = env::args_os().next().unwrap_or_default();
     let program = Path::new(&program).file_name().unwrap_or_default().to_string_lossy();
     let mut holder = LockHolder::new(key, token, token.to_string());
-    (holder.waiting, holder.identity) = (Some(waiting), Some(Identity::here(&program)));
+    holder.waiting = Some(waiting);
+    holder.identity = Some(Identity::here(&program));
     holder.readers = readers;
     holder
 }
 
 impl<K: InProcessKeys> InspectAsync for K {
     async fn holder(&self, key: &Key) -> Result<Option<LockHolder>> {
-        Ok(self.held_with_readers(Some(key)).pop().map(held_here))
+        Ok(self.held_with_readers(Some(key)).pop().map(local_holder))
     }
 
     async fn holders(&self, _: Option<&str>) -> Result<HolderPage> {
-        Ok(HolderPage::new(self.held_with_readers(None).into_iter().map(held_here).collect(), None))
+        Ok(HolderPage::new(self.held_with_readers(None).into_iter().map(local_holder).collect(), None))
     }
 
     async fn evict(&self, _: &LockHolder, _: Evict, _: &Eviction) -> Result<bool> {
@@ -155,36 +156,36 @@ impl<K: InProcessKeys> InspectAsync for K {
 #[derive(Clone, Copy)]
 pub struct Inspector<'a> {
     servers: &'a dyn Inspect,
-    limit: Option<Duration>,
+    timeout: Option<Duration>,
 }
 
 impl<'a> Inspector<'a> {
     /// Creates an inspector without a timeout, for `servers` that respond immediately or apply their own timeouts.
     #[must_use]
     pub fn new(servers: &'a dyn Inspect) -> Self {
-        Self { servers, limit: None }
+        Self { servers, timeout: None }
     }
 
     /// Sets the timeout for each request.
     #[must_use]
-    pub fn with_limit(self, limit: Duration) -> Self {
-        Self { limit: Some(limit), ..self }
+    pub fn with_limit(self, timeout: Duration) -> Self {
+        Self { timeout: Some(timeout), ..self }
     }
 
-    pub(crate) async fn ask<T>(
+    pub(crate) async fn send<T>(
         self,
-        ask: impl FnOnce(&'a dyn Inspect) -> BoxFuture<'a, Result<T>>,
+        request: impl FnOnce(&'a dyn Inspect) -> BoxFuture<'a, Result<T>>,
     ) -> Result<T> {
-        let answer = ask(self.servers);
-        match self.limit {
-            Some(limit) => bounded(limit, answer).await,
-            None => answer.await,
+        let response = request(self.servers);
+        match self.timeout {
+            Some(timeout) => with_checked_timeout(timeout, response).await,
+            None => response.await,
         }
     }
 }
 
 impl fmt::Debug for Inspector<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Inspector").field("limit", &self.limit).finish_non_exhaustive()
+        f.debug_struct("Inspector").field("limit", &self.timeout).finish_non_exhaustive()
     }
 }

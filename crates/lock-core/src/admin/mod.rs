@@ -42,7 +42,7 @@ impl<B: Backend> Locker<B> {
     ///         if let Some(holder) = locks.holder("deploy").await?
     ///             && let Some(identity) = holder.identity
     ///         {
-    ///             println!("{identity} deploys already");
+    ///             println!("{identity} is already deploying");
     ///         }
     ///         return Ok(());
     ///     };
@@ -52,7 +52,7 @@ impl<B: Backend> Locker<B> {
     #[doc(alias("owner", "is_locked"))]
     pub async fn holder(&self, key: &str) -> Result<Option<LockHolder>> {
         let key = Key::new(key)?;
-        let holder = self.inspector()?.ask(|servers| servers.holder(&key)).await;
+        let holder = self.inspector()?.send(|servers| servers.holder(&key)).await;
         holder.map_err(|error| error.with_key(&key))
     }
 
@@ -72,7 +72,7 @@ impl<B: Backend> Locker<B> {
     /// Cancel safe.
     #[doc(alias("list", "list_locks"))]
     pub async fn holders(&self, after: Option<&str>) -> Result<HolderPage> {
-        self.inspector()?.ask(|servers| servers.holders(after)).await
+        self.inspector()?.send(|servers| servers.holders(after)).await
     }
 
     /// Like [`holders`](Self::holders), but lists only the keys that start with `prefix`. Pass the same prefix for
@@ -86,8 +86,7 @@ impl<B: Backend> Locker<B> {
     ///
     /// Cancel safe.
     pub async fn holders_with_prefix(&self, prefix: &str, after: Option<&str>) -> Result<HolderPage> {
-        let mut page: HolderPage =
-            self.inspector()?.ask(|servers| servers.holders_with_prefix(prefix, after)).await?;
+        let mut page = self.inspector()?.send(|servers| servers.holders_with_prefix(prefix, after)).await?;
         page.holders.retain(|holder| holder.key.as_str().starts_with(prefix));
         Ok(page)
     }
@@ -110,7 +109,7 @@ impl<B: Backend> Locker<B> {
     #[doc(alias("break", "break_lock", "force_unlock", "force_release"))]
     pub async fn evict(&self, holder: &LockHolder, how: Evict, by: Identity) -> Result<bool> {
         let eviction = Eviction { fencing_token: holder.fencing_token, by };
-        let evicted = self.inspector()?.ask(|servers| servers.evict(holder, how, &eviction)).await;
+        let evicted = self.inspector()?.send(|servers| servers.evict(holder, how, &eviction)).await;
         evicted.map_err(|error| error.with_key(&holder.key))
     }
 
@@ -126,7 +125,7 @@ impl<B: Backend> Locker<B> {
     /// Cancel safe.
     pub async fn last_eviction(&self, key: &str) -> Result<Option<Eviction>> {
         let key = Key::new(key)?;
-        let eviction = self.inspector()?.ask(|servers| servers.eviction(&key)).await;
+        let eviction = self.inspector()?.send(|servers| servers.eviction(&key)).await;
         eviction.map_err(|error| error.with_key(&key))
     }
 

@@ -2,20 +2,20 @@
 //!
 //! # How it works
 //!
-//! A request that finds little under way goes out at once, on its caller's task, if the store lets any go alone. Any
-//! other request is collected. Up to [`MOST_UNDER_WAY`] tasks in the background each let all callers that are ready add
-//! their requests, send what is collected as a batch, wait for the answer, and send the next batch, until nothing is
-//! left. So the more there is to send, the larger the batches become.
+//! If few requests are in flight and the store allows unbatched requests, a request is sent immediately on its caller's
+//! task. Otherwise it is queued. By default, up to [`DEFAULT_MAX_IN_FLIGHT`] background tasks drain the queue. Each one
+//! yields so that ready callers can add their requests, sends a batch, waits for the response, and repeats until the
+//! queue is empty. Batches therefore grow with the load.
 //!
-//! An answer wakes its callers together, and they would all meet in one batch, so that the program and the server take
-//! turns at being idle. So a batch that has half of the callers goes at once, however many are under way.
+//! A response wakes all of its callers together. If their next requests all ended up in one batch, the client and the
+//! server would take turns being idle. A batch that contains half of the callers is therefore sent eagerly, no matter
+//! how many batches are in flight.
 //!
-//! Only these tasks send and end batches. A caller that goes away, or whose future is not polled, holds up none of the
-//! others.
+//! Only the background tasks send and complete batches, so a caller that is cancelled or not polled delays no others.
 //!
-//! etcd and ZooKeeper check the conditions of a whole batch before they change anything: two claims on a free key in
-//! the same batch would both hold the key. So a batch has at most one request for each key. A further request for a key
-//! that is collected goes out alone. Redis runs the requests of a batch one by one, and needs no such rule.
+//! etcd and ZooKeeper check the conditions of a whole batch before they change anything, so two claims on a free key in
+//! the same batch would both get it. A batch therefore has at most one request for each key, and a second request for a
+//! queued key is sent unbatched. Redis runs the requests of a batch one by one, and doesn't need this rule.
 
 use std::{
     collections::{HashSet, VecDeque},
@@ -31,101 +31,116 @@ use tokio::{runtime::Handle, sync::oneshot, task::yield_now};
 
 use crate::{guard::BoxFuture, util::mutex::Mutex};
 
-/// How many batches are under way at most by default, unless they are full. A single batch would leave a distant server
-/// idle in between. With many, each would be small.
-const MOST_UNDER_WAY: usize = 4;
+/// The default limit for batches in flight, which doesn't apply to full batches. With only one, a distant server would
+/// be idle between batches. With many, each batch would be small.
+const DEFAULT_MAX_IN_FLIGHT: usize = 4;
 
-/// How many requests a batch has at most.
-const MOST_IN_A_BATCH: usize = 64;
+/// The maximum number of requests in a batch.
+const MAX_BATCH_SIZE: usize = 64;
 
-/// How many requests a batch has at least that goes at once.
-const LEAST_AT_ONCE: usize = 16;
+/// The minimum number of requests in a batch that is sent eagerly.
+const MIN_EAGER_BATCH_SIZE: usize = 16;
 
-/// The longest key of a request in a batch, in bytes. Servers refuse requests of more than about one MiB, and a request
-/// names its key several times.
-const LONGEST_KEY: usize = 256;
+/// The maximum key length of a batched request, in bytes. Servers reject requests of more than about one MiB, and a
+/// request contains its key several times.
+const MAX_KEY_LEN: usize = 256;
 
 /// Collects requests of type `R` and sends them in batches. Each request gets a response of type `A`.
 pub struct Batches<R, A> {
     runtime: Handle,
-    send: SendAll<R, A>,
+    send: SendBatch<R, A>,
     hasher: RandomState,
-    /// How many requests go out alone before others are collected.
-    most_alone: usize,
-    most_under_way: usize,
-    /// With this many requests collected, a batch goes out although others are under way.
-    full: usize,
+    /// The number of unbatched requests that can be in flight before further requests are batched.
+    max_unbatched: usize,
+    max_in_flight: usize,
+    /// The queue length at which a batch is sent regardless of `max_in_flight`.
+    full_size: usize,
     state: Mutex<BatchState<R, A>>,
 }
 
-type SendAll<R, A> = Box<dyn Fn(Vec<R>) -> Responses<A> + Send + Sync>;
+type SendBatch<R, A> = Box<dyn Fn(Vec<R>) -> Responses<A> + Send + Sync>;
 
 /// The responses to a batch, in the order of its requests. `None` means that the servers rejected the whole batch
 /// because of one request, and executed nothing.
 pub type Responses<A> = BoxFuture<'static, Option<Vec<A>>>;
 
-/// Polls `sending` once, so that the batch is sent immediately. This prevents a later request, such as a cleanup, from
+/// Polls `batch` once, so that it is sent immediately. This prevents a later request, such as a cleanup, from
 /// overtaking it.
 pub fn send_eagerly<A: Send + 'static>(
-    sending: impl Future<Output = Option<Vec<A>>> + Send + 'static,
+    batch: impl Future<Output = Option<Vec<A>>> + Send + 'static,
 ) -> Responses<A> {
-    let mut sending = Box::pin(sending) as Responses<A>;
-    match sending.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(answers) => Box::pin(ready(answers)),
-        Poll::Pending => sending,
+    let mut batch = Box::pin(batch) as Responses<A>;
+    match batch.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(responses) => Box::pin(ready(responses)),
+        Poll::Pending => batch,
     }
 }
 
-/// Takes the answer for a caller, or `None` if its request must go out alone.
-type Caller<A> = oneshot::Sender<Option<A>>;
+/// Delivers the response to a caller, or `None` if the caller must send its request unbatched.
+type Responder<A> = oneshot::Sender<Option<A>>;
 
 struct BatchState<R, A> {
-    alone: usize,
-    under_way: usize,
-    /// How many callers have a request in a batch, or have not taken its answer yet.
+    /// The number of unbatched requests in flight.
+    unbatched: usize,
+    /// The number of tasks that are sending batches.
+    in_flight: usize,
+    /// The number of callers that have queued a request and not yet received its response.
     callers: usize,
-    /// Whether a task is about to send what is collected at once.
-    is_hurried: bool,
-    collected: VecDeque<Collected<R, A>>,
-    /// The hashes of the keys of all that is collected. If two keys share a hash, a request more goes out alone.
+    /// Whether a task has been spawned to send the queue eagerly, and hasn't done so yet.
+    is_eager_send_scheduled: bool,
+    queue: VecDeque<QueuedRequest<R, A>>,
+    /// The hashes of all keys in the queue. A collision only causes one more request to be sent unbatched.
     keys: HashSet<u64>,
 }
 
-struct Collected<R, A> {
+struct QueuedRequest<R, A> {
     key: Option<u64>,
     request: R,
-    answer: Caller<A>,
+    responder: Responder<A>,
 }
 
 impl<R: Send + 'static, A: Send + 'static> Batches<R, A> {
-    /// Creates a batcher that calls `send` in `runtime`. Requests are sent individually while fewer than `most_alone`
-    /// are in flight.
+    /// Creates a batcher that calls `send` in `runtime`. Requests are sent individually while fewer than
+    /// `max_unbatched` are in flight.
     ///
     /// If a caller drops its future, `send` is either never called with that request, or has returned before the drop
     /// finishes. Anything that `send` does before it returns its future therefore happens before the caller's next
     /// request.
     pub fn new(
         runtime: Handle,
-        most_alone: usize,
+        max_unbatched: usize,
         send: impl Fn(Vec<R>) -> Responses<A> + Send + Sync + 'static,
     ) -> Arc<Self> {
-        Self::with_max_in_flight(MOST_UNDER_WAY, runtime, most_alone, send)
+        Self::with_max_in_flight(DEFAULT_MAX_IN_FLIGHT, runtime, max_unbatched, send)
     }
 
     /// Like [`new`](Self::new), but sets the maximum number of batches in flight. Full batches are sent regardless of
     /// this limit. Use a low limit if a batch costs the server much more than each request in it.
     pub fn with_max_in_flight(
-        most_under_way: usize,
+        max_in_flight: usize,
         runtime: Handle,
-        most_alone: usize,
+        max_unbatched: usize,
         send: impl Fn(Vec<R>) -> Responses<A> + Send + Sync + 'static,
     ) -> Arc<Self> {
-        let (collected, keys) = (VecDeque::new(), HashSet::new());
-        let state = BatchState { alone: 0, under_way: 0, callers: 0, is_hurried: false, collected, keys };
-        let (send, hasher, state) = (Box::new(send), RandomState::new(), Mutex::new(state));
-        // Behind a single batch, all callers would go on at once and leave the server idle.
-        let full = if most_under_way > 1 { MOST_IN_A_BATCH } else { MOST_IN_A_BATCH / 4 };
-        Arc::new(Self { runtime, send, hasher, most_alone, most_under_way, full, state })
+        let state = BatchState {
+            unbatched: 0,
+            in_flight: 0,
+            callers: 0,
+            is_eager_send_scheduled: false,
+            queue: VecDeque::new(),
+            keys: HashSet::new(),
+        };
+        // If all callers shared a single batch, they would all resume at the same time and leave the server idle.
+        let full_size = if max_in_flight > 1 { MAX_BATCH_SIZE } else { MAX_BATCH_SIZE / 4 };
+        Arc::new(Self {
+            runtime,
+            send: Box::new(send),
+            hasher: RandomState::new(),
+            max_unbatched,
+            max_in_flight,
+            full_size,
+            state: Mutex::new(state),
+        })
     }
 
     /// Sends `request` in a batch, and returns its response. If `key` is set, no other request in the batch has the
@@ -133,8 +148,8 @@ impl<R: Send + 'static, A: Send + 'static> Batches<R, A> {
     ///
     /// # Errors
     ///
-    /// Returns [`Unbatched`] if you must send the request yourself, for example because few requests are in flight or the
-    /// servers rejected the batch. Keep that value until you have the response.
+    /// Returns [`Unbatched`] if you must send the request yourself, for example because few requests are in flight or
+    /// the servers rejected the batch. Keep that value until you have the response.
     ///
     /// # Cancel safety
     ///
@@ -146,90 +161,92 @@ impl<R: Send + 'static, A: Send + 'static> Batches<R, A> {
         key: Option<&str>,
         request: impl FnOnce() -> R,
     ) -> Result<A, Unbatched<'_, R, A>> {
-        let answer = self.collect(key, request)?;
-        let answered = WaitingCaller { batches: self, answer }.answer().await;
-        answered.ok_or_else(|| {
-            self.state.lock().alone += 1;
+        let receiver = self.enqueue(key, request)?;
+        let response = WaitingCaller { batches: self, receiver }.response().await;
+        response.ok_or_else(|| {
+            self.state.lock().unbatched += 1;
             Unbatched(self)
         })
     }
 
-    /// Collects a request, unless it is to go out alone. Returns where its answer will come.
-    fn collect(
+    /// Queues a request and returns the receiver for its response, unless the request must be sent unbatched.
+    fn enqueue(
         self: &Arc<Self>,
         key: Option<&str>,
         request: impl FnOnce() -> R,
     ) -> Result<oneshot::Receiver<Option<A>>, Unbatched<'_, R, A>> {
         let mut state = self.state.lock();
-        let is_quiet = state.under_way == 0 && state.alone < self.most_alone;
-        let is_long = key.is_some_and(|key| key.len() > LONGEST_KEY);
-        let key = key.filter(|_| !is_quiet).map(|key| self.hasher.hash_one(key));
-        if is_quiet || is_long || key.is_some_and(|key| !state.keys.insert(key)) {
-            state.alone += 1;
+        let is_idle = state.in_flight == 0 && state.unbatched < self.max_unbatched;
+        let is_key_too_long = key.is_some_and(|key| key.len() > MAX_KEY_LEN);
+        let key = key.filter(|_| !is_idle).map(|key| self.hasher.hash_one(key));
+        if is_idle || is_key_too_long || key.is_some_and(|key| !state.keys.insert(key)) {
+            state.unbatched += 1;
             return Err(Unbatched(self));
         }
-        let (answer, answered) = oneshot::channel();
-        state.collected.push_back(Collected { key, request: request(), answer });
+        let (responder, receiver) = oneshot::channel();
+        state.queue.push_back(QueuedRequest { key, request: request(), responder });
         state.callers += 1;
-        let count = state.collected.len();
-        let has_half = self.most_under_way > 1 && count >= LEAST_AT_ONCE.max(state.callers / 2);
-        let hurries = has_half && !mem::replace(&mut state.is_hurried, true);
-        // A task begins with the first request of a batch. A full batch waits for no other: it would not get larger,
-        // and a distant server would serve fewer requests than if each went out alone.
-        let is_first = count % self.full == 1;
-        if hurries || is_first && (state.under_way < self.most_under_way || count > 1) {
-            state.under_way += 1;
-            self.runtime.spawn(Arc::clone(self).send_collected(hurries));
+        let count = state.queue.len();
+        let has_half_of_callers =
+            self.max_in_flight > 1 && count >= MIN_EAGER_BATCH_SIZE.max(state.callers / 2);
+        let is_eager = has_half_of_callers && !mem::replace(&mut state.is_eager_send_scheduled, true);
+        // The first request of a batch spawns a task. A full batch doesn't wait for other batches: it can't grow any
+        // further, and a distant server would have a lower throughput than without batching.
+        let is_first = count % self.full_size == 1;
+        if is_eager || is_first && (state.in_flight < self.max_in_flight || count > 1) {
+            state.in_flight += 1;
+            self.runtime.spawn(Arc::clone(self).send_queued(is_eager));
         }
-        Ok(answered)
+        Ok(receiver)
     }
 
-    async fn send_collected(self: Arc<Self>, mut hurries: bool) {
-        let under_way = SendingTask(&self);
+    async fn send_queued(self: Arc<Self>, mut is_eager: bool) {
+        let task = SendingTask(&self);
         loop {
-            // An answer wakes many tasks at once. Their next requests come within two rounds of the scheduler, and
-            // would otherwise wait for the answer to this batch.
-            if !hurries {
+            // A response wakes many tasks together. Their next requests arrive within two rounds of the scheduler, and
+            // would otherwise have to wait for the response to this batch.
+            if !is_eager {
                 yield_now().await;
                 yield_now().await;
             }
-            let Some((sent, answers)) = self.send_batch(mem::take(&mut hurries)) else { break };
-            let mut answered = sent.await.map(Vec::into_iter);
-            for answer in answers {
-                let _ = answer.send(answered.as_mut().and_then(Iterator::next));
+            let Some((batch, responders)) = self.send_batch(mem::take(&mut is_eager)) else { break };
+            let mut responses = batch.await.map(Vec::into_iter);
+            for responder in responders {
+                let _ = responder.send(responses.as_mut().and_then(Iterator::next));
             }
         }
-        // It was counted as gone when nothing was left.
-        mem::forget(under_way);
+        // `send_batch` has already decremented `in_flight` for this task.
+        mem::forget(task);
     }
 
-    /// Sends the next batch. Returns `None`, and counts this task as gone, if there is nothing to send. Both
-    /// happen under the lock, so a request that comes now finds either this task or room for another.
-    fn send_batch(&self, hurries: bool) -> Option<(Responses<A>, Vec<Caller<A>>)> {
+    /// Sends the next batch. If there is nothing to send, decrements `in_flight` and returns `None`. The check and the
+    /// decrement happen under one lock, so a concurrent request is either seen by this task or can spawn another one.
+    fn send_batch(&self, is_eager: bool) -> Option<(Responses<A>, Vec<Responder<A>>)> {
         let mut state = self.state.lock();
-        state.is_hurried &= !hurries;
-        let BatchState { collected, keys, under_way, .. } = &mut *state;
-        let (mut requests, mut answers) = (Vec::new(), Vec::new());
-        // The other tasks send what is left.
-        if !hurries && *under_way > self.most_under_way && collected.len() < self.full {
-            *under_way -= 1;
+        state.is_eager_send_scheduled &= !is_eager;
+        let BatchState { queue, keys, in_flight, .. } = &mut *state;
+        let mut requests = Vec::new();
+        let mut responders = Vec::new();
+        // Too many batches are in flight, so leave the rest of the queue to the other tasks.
+        if !is_eager && *in_flight > self.max_in_flight && queue.len() < self.full_size {
+            *in_flight -= 1;
             return None;
         }
-        while let Some(Collected { key, request, answer }) = collected.pop_front() {
+        while let Some(QueuedRequest { key, request, responder }) = queue.pop_front() {
             key.map(|key| keys.remove(&key));
-            if !answer.is_closed() {
+            if !responder.is_closed() {
                 requests.push(request);
-                answers.push(answer);
+                responders.push(responder);
             }
-            if requests.len() == MOST_IN_A_BATCH {
+            if requests.len() == MAX_BATCH_SIZE {
                 break;
             }
         }
         if requests.is_empty() {
-            *under_way -= 1;
+            *in_flight -= 1;
             return None;
         }
-        Some(((self.send)(requests), answers))
+        Some(((self.send)(requests), responders))
     }
 }
 
@@ -238,51 +255,51 @@ pub struct Unbatched<'a, R, A>(&'a Batches<R, A>);
 
 impl<R, A> Drop for Unbatched<'_, R, A> {
     fn drop(&mut self) {
-        self.0.state.lock().alone -= 1;
+        self.0.state.lock().unbatched -= 1;
     }
 }
 
-/// A task that sends batches. Dropped when the task panics, or its runtime ends.
+/// Cleans up after a task that sends batches. It is only dropped if the task panics or its runtime shuts down.
 struct SendingTask<'a, R, A>(&'a Batches<R, A>);
 
 impl<R, A> Drop for SendingTask<'_, R, A> {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
-        state.under_way -= 1;
-        // Perhaps no other task would send these, and no later request would begin one.
-        state.collected.clear();
+        state.in_flight -= 1;
+        // There may be no other task to send these requests, and later requests wouldn't spawn one.
+        state.queue.clear();
         state.keys.clear();
     }
 }
 
 struct WaitingCaller<'a, R, A> {
     batches: &'a Batches<R, A>,
-    answer: oneshot::Receiver<Option<A>>,
+    receiver: oneshot::Receiver<Option<A>>,
 }
 
 impl<R, A> WaitingCaller<'_, R, A> {
-    async fn answer(mut self) -> Option<A> {
-        match (&mut self.answer).await {
-            Ok(answer) => answer,
-            // The task that sent the batch has ended, and the servers may still execute the batch. To send the request
-            // again would be wrong, so the caller waits until its time is over.
+    async fn response(mut self) -> Option<A> {
+        match (&mut self.receiver).await {
+            Ok(response) => response,
+            // The task that sent the batch is gone, but the servers may still execute the batch. Sending the request
+            // again would be unsafe, so wait for the caller's timeout.
             Err(_) => pending().await,
         }
     }
 }
 
-/// Has the request of a caller that goes away not sent any more. If a task is sending it at this moment, waits until it
-/// is sent, since the caller's next request may have to come after.
+/// Prevents the request of a cancelled caller from being sent. If a task is sending it right now, locking the state
+/// blocks until it has been sent, because the caller's next request may have to be ordered after it.
 impl<R, A> Drop for WaitingCaller<'_, R, A> {
     fn drop(&mut self) {
-        self.answer.close();
+        self.receiver.close();
         self.batches.state.lock().callers -= 1;
     }
 }
 
 impl<R, A> fmt::Debug for Unbatched<'_, R, A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Alone")
+        f.write_str("Unbatched")
     }
 }
 

@@ -20,11 +20,11 @@ use crate::{
     util::{clock::BootInstant, mutex::Mutex},
 };
 
-/// How many hex digits of an owner id tell the process. Of 10⁹ claims of a process, which differ in 80 bits, two have
-/// the same id with a probability of 4·10⁻⁷.
+/// The number of leading hex digits of an owner ID that identify the process. The other 80 bits are random, so the
+/// probability of a collision among 10⁹ claims of one process is 4·10⁻⁷.
 pub(crate) const PROCESS_DIGITS: usize = 12;
 
-/// An attempt to hold a key: the key, and an owner id that no other attempt has or will have.
+/// One attempt to hold a key, identified by an owner ID that is never reused.
 #[derive(Clone, Debug)]
 pub struct Claim {
     key: Key,
@@ -34,12 +34,12 @@ pub struct Claim {
     mode: Mode,
     /// Boxed because few claims have one.
     ticket: Option<Box<OwnerId>>,
-    /// What is expected of the slot, if the claim has one: that changes with what servers tell.
+    /// The shard slot and its expected epoch, if the locker is sharded. It is updated from the servers' responses.
     slot: Mutex<Option<ExpectedSlot>>,
-    begun: BootInstant,
-    started: BootInstant,
+    first_attempt_at: BootInstant,
+    last_attempt_at: BootInstant,
     token: OnceLock<FencingToken>,
-    note: Note,
+    store_state: StoreState,
 }
 
 /// Whether a lock excludes all other holders, or only writers.
@@ -49,24 +49,24 @@ pub(crate) enum Mode {
     Shared,
 }
 
-/// The flag in the note that [`Claim::may_be_delayed`] reads.
-const MAY_COME_LATE: u64 = 1;
+/// The flag in the store state that [`Claim::may_be_delayed`] reads.
+const MAY_BE_DELAYED: u64 = 1;
 
-/// The flag in the note that [`Claim::mark_ending`] sets.
+/// The flag in the store state that [`Claim::mark_ending`] sets.
 const IS_ENDING: u64 = 2;
 
-/// A copy of a claim has a copy of the note.
+/// The value behind [`Claim::store_state`]. A cloned claim gets an independent copy.
 #[derive(Debug, Default)]
-struct Note(AtomicU64);
+struct StoreState(AtomicU64);
 
-impl Clone for Note {
+impl Clone for StoreState {
     fn clone(&self) -> Self {
         Self(self.0.load(Ordering::Relaxed).into())
     }
 }
 
 impl Claim {
-    // Only this crate makes claims, so that none goes without its undo.
+    // Only this crate can create claims, which guarantees that each one is cleaned up.
     pub(crate) fn new(
         key: Key,
         owner: OwnerId,
@@ -74,7 +74,7 @@ impl Claim {
         waits: bool,
         slot: Option<ExpectedSlot>,
     ) -> Self {
-        let (begun, slot) = (BootInstant::now(), Mutex::new(slot));
+        let now = BootInstant::now();
         Self {
             key,
             owner,
@@ -82,11 +82,11 @@ impl Claim {
             waits,
             mode: Mode::Exclusive,
             ticket: None,
-            slot,
-            begun,
-            started: begun,
+            slot: Mutex::new(slot),
+            first_attempt_at: now,
+            last_attempt_at: now,
             token: OnceLock::new(),
-            note: Note::default(),
+            store_state: StoreState::default(),
         }
     }
 
@@ -98,17 +98,17 @@ impl Claim {
         Self { ticket: ticket.map(Box::new), ..self }
     }
 
-    /// Returns the claim with a new start, to be sent again from its place in a queue.
+    /// Returns a copy with a new start time, for another attempt by a claim that is already queued.
     pub(crate) fn restarted(&self) -> Self {
-        Self { started: BootInstant::now(), ..self.clone() }
+        Self { last_attempt_at: BootInstant::now(), ..self.clone() }
     }
 
-    /// Expects something else of the slot from now on.
+    /// Replaces the expected slot and epoch for all later requests.
     pub(crate) fn expect_slot(&self, slot: ExpectedSlot) {
         *self.slot.lock() = Some(slot);
     }
 
-    /// Returns the claim with the id `owner`, for a lock that `owner` already holds, here or on another cluster.
+    /// Returns the claim with the ID `owner`, for a lock that `owner` already holds, here or on another cluster.
     pub(crate) fn adopting(self, owner: OwnerId) -> Self {
         Self { owner, ..self }
     }
@@ -119,7 +119,7 @@ impl Claim {
         &self.key
     }
 
-    /// Returns the owner id, by which servers know the claim.
+    /// Returns the owner ID, which identifies the claim on the servers.
     #[must_use]
     pub fn owner(&self) -> OwnerId {
         self.owner
@@ -138,7 +138,7 @@ impl Claim {
         self.token.get_or_init(|| token);
     }
 
-    /// Returns the TTL to ask for, in whole milliseconds.
+    /// Returns the TTL to request, in whole milliseconds.
     #[must_use]
     pub fn ttl(&self) -> Duration {
         self.ttl
@@ -147,24 +147,24 @@ impl Claim {
     /// Returns an instant before the first byte of the last attempt was sent. The lease counts from this instant.
     #[must_use]
     pub fn started(&self) -> BootInstant {
-        self.started
+        self.last_attempt_at
     }
 
-    /// Returns an instant before the first byte of the first attempt was sent. Differs from [`started`](Self::started)
-    /// if the claim was sent again from a place in a queue.
+    /// Returns an instant before the first byte of the first attempt was sent. This differs from
+    /// [`started`](Self::started) if the claim was queued and then sent again.
     #[must_use]
     pub fn begun(&self) -> BootInstant {
-        self.begun
+        self.first_attempt_at
     }
 
-    /// Returns the slot of the key, and the epoch in which the slot must be open for the claim to be granted; `None` if
-    /// the locker has no slots.
+    /// Returns the key's shard slot, and the epoch in which it must be open for the claim to be granted. Returns `None`
+    /// if the locker is not sharded.
     #[must_use]
     pub fn slot(&self) -> Option<ExpectedSlot> {
         *self.slot.lock()
     }
 
-    /// Returns whether the claimant, if refused, waits to be told of its turn.
+    /// Returns whether the caller will wait for a notification if the key is held.
     #[must_use]
     pub fn waits(&self) -> bool {
         self.waits
@@ -184,25 +184,27 @@ impl Claim {
         self.ticket.as_deref().copied()
     }
 
-    /// Returns what a [`LeaseStore`](crate::backend::LeaseStore) notes on the claim from one request to the next: 0 at
-    /// first. The next request finds the note, whatever else of the claim has changed meanwhile. A hold that is taken
-    /// over from another cluster begins without a note.
+    /// Returns a value in which a [`LeaseStore`](crate::backend::LeaseStore) can keep state between the requests of
+    /// this claim.
+    ///
+    /// It starts at 0, and is preserved when other parts of the claim change. A lock that is adopted from another
+    /// cluster starts at 0 again.
     #[must_use]
     pub fn store_state(&self) -> &AtomicU64 {
-        &self.note.0
+        &self.store_state.0
     }
 }
 
-// For the stores of this workspace that use the note for nothing else. These methods may change with any version.
+// For the stores of this workspace that use `store_state` for nothing else. These methods may change with any version.
 #[doc(hidden)]
 impl Claim {
-    /// Records that an acquire is about to be sent. The claim [may come late](Self::may_be_delayed) from now on, unless
-    /// the returned function is called with [`Effect::None`]. So the flag stays set if the request is cancelled.
+    /// Records that an acquire is about to be sent. It [may be delayed](Self::may_be_delayed) from now on, unless the
+    /// returned function is called with [`Effect::None`]. The flag therefore stays set if the request is cancelled.
     pub fn begin_acquire(&self) -> impl FnOnce(Effect) {
-        let before: u64 = self.store_state().swap(MAY_COME_LATE, Ordering::Relaxed);
-        move |effect: Effect| {
+        let previous = self.store_state().swap(MAY_BE_DELAYED, Ordering::Relaxed);
+        move |effect| {
             if effect == Effect::None {
-                self.store_state().store(before, Ordering::Relaxed);
+                self.store_state().store(previous, Ordering::Relaxed);
             }
         }
     }
@@ -211,10 +213,10 @@ impl Claim {
     /// than once or got no clear response.
     #[must_use]
     pub fn may_be_delayed(&self) -> bool {
-        self.store_state().load(Ordering::Relaxed) & MAY_COME_LATE != 0
+        self.store_state().load(Ordering::Relaxed) & MAY_BE_DELAYED != 0
     }
 
-    /// Records that a request to end the claim is about to be sent. Returns whether an earlier one was recorded.
+    /// Records that a release or a cleanup is about to be sent. Returns whether an earlier one was recorded.
     pub fn mark_ending(&self) -> bool {
         self.store_state().fetch_or(IS_ENDING, Ordering::Relaxed) & IS_ENDING != 0
     }
@@ -225,26 +227,26 @@ impl Claim {
     }
 }
 
-/// A random 128-bit number, new for each claim; shown as 32 hex digits. The first 12 are the same for all claims of a
-/// locker with [a name](crate::Options::with_name).
+/// A random 128-bit ID that is unique to one claim. It is displayed as 32 hex digits, of which the first 12 are the
+/// same for all claims of a locker that has [a name](crate::Options::with_name).
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct OwnerId(u128);
 
 impl OwnerId {
-    /// Makes an id that no other claim has.
+    /// Creates a unique ID.
     ///
-    /// Each id comes from the system's own generator: a generator inside the process would repeat ids in a forked
-    /// child, which has a copy of its state.
+    /// This uses the operating system's random number generator. An in-process generator would repeat IDs in a forked
+    /// child, which inherits its state.
     pub(crate) fn random() -> Self {
         let mut bytes = [0; 16];
         SysRng.try_fill_bytes(&mut bytes).expect("the system has a source of randomness");
         Self(u128::from_ne_bytes(bytes))
     }
 
-    /// Makes an id that no other claim has, and that begins as `process` does.
-    pub(crate) fn random_of(process: Self) -> Self {
-        const OWN: u32 = u128::BITS - 4 * PROCESS_DIGITS as u32;
-        Self(process.0 >> OWN << OWN | Self::random().0 & ((1 << OWN) - 1))
+    /// Creates a unique ID that shares its first [`PROCESS_DIGITS`] hex digits with `process`.
+    pub(crate) fn random_with_prefix(process: Self) -> Self {
+        const RANDOM_BITS: u32 = u128::BITS - 4 * PROCESS_DIGITS as u32;
+        Self(process.0 >> RANDOM_BITS << RANDOM_BITS | Self::random().0 & ((1 << RANDOM_BITS) - 1))
     }
 
     /// Parses the text that [`Display`](fmt::Display) writes, which servers store.

@@ -1,5 +1,5 @@
-//! The format of the locks on the servers. Its number is kept beside the locks, and grows when earlier versions would
-//! misread them.
+//! The storage format version. It is stored next to the locks, and is incremented whenever older clients would misread
+//! them.
 
 use crate::error::{Error, ErrorKind, Result};
 
@@ -28,15 +28,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_later_formats_are_refused() {
+    fn only_unknown_formats_are_rejected() {
         for known in ["0", "1", " 1\n"] {
             assert!(check_format(known).is_ok(), "{known:?}");
         }
-        for later in ["2", "10", "99999999999", "1b", ""] {
-            let error = check_format(later).unwrap_err();
+        for unknown in ["2", "10", "99999999999", "1b", ""] {
+            let error = check_format(unknown).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::UnsafeConfig);
-            let told = error.to_string();
-            assert!(told.contains(&format!("{later:?}")) && told.contains("up to 1"), "{told}");
+            let message = error.to_string();
+            assert!(message.contains(&format!("{unknown:?}")) && message.contains("up to 1"), "{message}");
         }
     }
 }

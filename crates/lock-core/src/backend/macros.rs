@@ -1,6 +1,6 @@
 //! Macros that implement the traits shared by every backend's locker and target types.
 
-/// Lets a struct around a [`Locker`] dereference to the locker, and convert into an [`AnyLocker`](crate::AnyLocker).
+/// Implements `Deref` and the conversion into [`AnyLocker`](crate::AnyLocker) for a newtype around a [`Locker`].
 #[doc(hidden)]
 #[macro_export]
 macro_rules! deref_to_locker {
@@ -21,7 +21,7 @@ macro_rules! deref_to_locker {
     };
 }
 
-/// Converts the texts by which people name a target into the target of a backend. `$parse` gets a `&str`.
+/// Implements `TryFrom` for a backend's target type from the common string types. `$parse` is called with a `&str`.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! target_from_text {

@@ -1,8 +1,8 @@
-//! The traits that authors of a backend implement, and what lock-core makes of them.
+//! The traits and helpers for writing a backend.
 //!
-//! [`Backend`] is all that a locker needs: acquire a key, return a guard. Few authors implement `Backend` themselves.
-//! Servers that keep a lease for each lock become a backend through [`LeaseStore`] and [`Leased`]; servers that keep
-//! sessions, with queues in them, through [`QueueStore`] and [`Queued`].
+//! A locker only needs a [`Backend`], which acquires a key and returns a guard. You rarely have to implement that trait
+//! yourself. If your servers store one lease per lock, implement [`LeaseStore`] and wrap it in [`Leased`]. If they have
+//! sessions and queues, implement [`QueueStore`] and wrap it in [`Queued`].
 
 pub(crate) mod batch;
 pub(crate) mod claim;
@@ -49,7 +49,7 @@ pub use crate::{
     },
 };
 
-// For the locks of this workspace that use neither `Leased` nor `Queued`. These names may change with any version.
+// For the backends of this workspace that use neither `Leased` nor `Queued`. These names may change with any version.
 #[doc(hidden)]
 pub use crate::util::wait_list::{Contender, First, LocalWaiters};
 
@@ -63,7 +63,7 @@ pub use crate::{
     },
 };
 
-#[allow(deprecated, reason = "programs written against earlier versions use it")]
+#[allow(deprecated, reason = "re-exported for backward compatibility")]
 pub use crate::{
     deprecated::{Alone, Answers, sent_at_once},
     util::runtime::present_runtime,

@@ -125,14 +125,14 @@ where
     if let Some(guard) = try_lock(backend, key.clone()).await? {
         return Ok(Some(guard));
     }
-    let left = timeout.saturating_sub(start.elapsed());
+    let remaining = timeout.saturating_sub(start.elapsed());
     // With no time left to wait, joining the queue would only have to be undone.
-    if !left.is_zero() {
+    if !remaining.is_zero() {
         check_runtime()?;
         tokio::select! {
             biased;
             acquired = lock(backend, key.clone()) => return acquired.map(Some),
-            () = time::sleep(left) => {}
+            () = time::sleep(remaining) => {}
         }
     }
     warn_of_missed_takeover(backend, &key);

@@ -102,18 +102,18 @@ impl BlockingGuard {
     /// Use it instead of `thread::sleep` in a loop that must stop when the lock is lost.
     #[must_use = "`true` means that the lock was lost"]
     pub fn wait_lost(&self, timeout: Duration) -> bool {
-        let guard: Arc<LockGuard> = Arc::clone(self.guard());
+        let guard = Arc::clone(self.guard());
         let lost = block_on(async move { Ok(time::timeout(timeout, guard.lost()).await.is_ok()) });
         lost.unwrap_or(false) || !self.is_held()
     }
 
-    /// Asks the server whether the lock is still held.
+    /// Checks with the server that the lock is still held.
     ///
     /// # Errors
     ///
     /// The same as [`LockGuard::verify`].
     pub fn verify(&self) -> Result<()> {
-        let guard: Arc<LockGuard> = Arc::clone(self.guard());
+        let guard = Arc::clone(self.guard());
         block_on(async move { guard.verify().await })
     }
 
@@ -129,7 +129,7 @@ impl BlockingGuard {
         self,
         work: impl FnOnce(&Self) -> Result<T, E>,
     ) -> Result<T, E> {
-        let outcome: Result<T, E> = self.guard().check_output(Some(work(&self)));
+        let outcome = self.guard().check_output(Some(work(&self)));
         after_release(outcome, self.release())
     }
 
@@ -140,7 +140,7 @@ impl BlockingGuard {
     /// The same as [`LockGuard::release`].
     #[doc(alias = "unlock")]
     pub fn release(mut self) -> Result<()> {
-        let guard: LockGuard = self.take().expect("tasks drop their reference before the caller continues");
+        let guard = self.take().expect("tasks drop their reference before the caller continues");
         block_on(guard.release())
     }
 }

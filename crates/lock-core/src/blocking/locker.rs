@@ -2,8 +2,6 @@
 
 use std::{fmt, panic, sync::Arc, thread, time::Duration};
 
-use tokio::runtime::Handle;
-
 use crate::{
     any::AnyLocker,
     backend::traits::WaitingBackend,
@@ -107,10 +105,10 @@ impl BlockingLocker {
     /// The error that `connecting` returns, or [`Unavailable`](ErrorKind::Unavailable) if the operating system cannot
     /// start a thread.
     pub fn connect<L: Into<AnyLocker>>(connecting: impl Future<Output = Result<L>> + Send) -> Result<Self> {
-        let runtime: Handle = runtime_to_wait_for()?;
+        let runtime = runtime_to_wait_for()?;
         // Unlike a task, a scoped thread lets the future borrow its URL. `block_on` cannot panic on a new thread.
         let connect = || runtime.block_on(connecting).map(L::into);
-        let locker: AnyLocker = thread::scope(|scope| {
+        let locker = thread::scope(|scope| {
             let builder = thread::Builder::new().name("lock-connect".to_owned());
             let thread = builder.spawn_scoped(scope, connect).map_err(|error| {
                 let message = "cannot start a thread to connect the locker";
@@ -231,7 +229,7 @@ impl BlockingLocker {
 impl Drop for Shared {
     fn drop(&mut self) {
         if self.close_on_drop {
-            let locker: AnyLocker = self.locker.clone();
+            let locker = self.locker.clone();
             block_in_drop(async move { locker.close().await });
         }
     }

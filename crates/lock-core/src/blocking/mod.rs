@@ -38,7 +38,7 @@ fn runtime_to_wait_for() -> Result<Handle> {
 fn spawn<T: Send + 'static>(runtime: &Handle, work: impl Future<Output = T> + Send + 'static) -> Receiver<T> {
     let (sender, receiver) = mpsc::sync_channel::<T>(1);
     let task = async move {
-        let output: T = work.await;
+        let output = work.await;
         // Only a `Drop` implementation stops waiting, and it has no use for the output.
         let _ = sender.send(output);
     };

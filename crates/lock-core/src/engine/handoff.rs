@@ -42,20 +42,20 @@ pub(crate) struct Handoff<H> {
     holder: H,
     cleanup: Box<dyn Cleanup>,
     /// `None` if the guard was dropped, so that no caller waits for the result.
-    reply: Option<oneshot::Sender<Passed>>,
+    reply: Option<oneshot::Sender<HandoffOutcome>>,
 }
 
-/// What became of a release that was offered to a successor.
-pub(crate) enum Passed {
+/// The outcome of passing a release to a successor.
+pub(crate) enum HandoffOutcome {
     /// The successor has sent it.
     Sent(Result<Released>),
     /// The holder has to send it.
     Returned(Box<dyn Cleanup>),
 }
 
-/// A waiting task's readiness to send the release of its key.
+/// The registration of a waiting task that is ready to send the release of its key.
 pub(crate) struct Successor<'a, H> {
-    all: &'a Successors<H>,
+    successors: &'a Successors<H>,
     key: &'a Key,
     inbox: Option<oneshot::Receiver<Handoff<H>>>,
 }
@@ -66,11 +66,11 @@ impl<H> Successors<H> {
     }
 
     pub(crate) fn register<'a>(&'a self, key: &'a Key) -> Successor<'a, H> {
-        let (sender, inbox): (oneshot::Sender<Handoff<H>>, _) = oneshot::channel();
+        let (sender, inbox) = oneshot::channel();
         let mut ready = self.ready.lock();
         ready.insert(key.clone(), sender);
         self.count.store(ready.len(), Ordering::Relaxed);
-        Successor { all: self, key, inbox: Some(inbox) }
+        Successor { successors: self, key, inbox: Some(inbox) }
     }
 
     /// Removes the successor for `key`, so that only one holder can use it.
@@ -79,7 +79,7 @@ impl<H> Successors<H> {
             return None;
         }
         let mut ready = self.ready.lock();
-        let sender: Option<oneshot::Sender<Handoff<H>>> = ready.remove(key);
+        let sender = ready.remove(key);
         self.count.store(ready.len(), Ordering::Relaxed);
         sender.map(ReadySuccessor)
     }
@@ -90,12 +90,14 @@ pub(crate) struct ReadySuccessor<H>(oneshot::Sender<Handoff<H>>);
 
 impl<H> ReadySuccessor<H> {
     /// Passes the release of `holder` on, and waits for the result. The release goes ahead if this is cancelled.
-    pub(crate) async fn pass(self, holder: H, cleanup: Box<dyn Cleanup>) -> Passed {
-        let (reply, passed): (oneshot::Sender<Passed>, _) = oneshot::channel();
+    pub(crate) async fn pass(self, holder: H, cleanup: Box<dyn Cleanup>) -> HandoffOutcome {
+        let (reply, outcome) = oneshot::channel();
         if let Err(handoff) = self.0.send(Handoff { holder, cleanup, reply: Some(reply) }) {
-            return Passed::Returned(handoff.cleanup);
+            return HandoffOutcome::Returned(handoff.cleanup);
         }
-        passed.await.unwrap_or_else(|_| Passed::Sent(Err(runtime_ended().with_effect(Effect::Possible))))
+        outcome
+            .await
+            .unwrap_or_else(|_| HandoffOutcome::Sent(Err(runtime_ended().with_effect(Effect::Possible))))
     }
 
     /// Passes the release of a dropped guard on. If the successor doesn't send it, the claim is cleaned up as usual.
@@ -121,7 +123,7 @@ impl<H> Successor<'_, H> {
 impl<H> Drop for Successor<'_, H> {
     fn drop(&mut self) {
         let Some(mut inbox) = self.inbox.take() else { return };
-        drop(self.all.take(self.key));
+        drop(self.successors.take(self.key));
         inbox.close();
         if let Ok(handoff) = inbox.try_recv() {
             handoff.decline();
@@ -137,7 +139,7 @@ impl<H> Handoff<H> {
     /// Returns the release to the holder without having sent it.
     pub(crate) fn decline(self) {
         if let Some(reply) = self.reply {
-            let _ = reply.send(Passed::Returned(self.cleanup));
+            let _ = reply.send(HandoffOutcome::Returned(self.cleanup));
         }
     }
 
@@ -148,7 +150,7 @@ impl<H> Handoff<H> {
             Err(_) => drop(self.cleanup),
         }
         if let Some(reply) = self.reply {
-            let _ = reply.send(Passed::Sent(released));
+            let _ = reply.send(HandoffOutcome::Sent(released));
         }
     }
 }

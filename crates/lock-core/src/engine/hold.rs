@@ -4,16 +4,16 @@
 //!
 //! Two types own a claim in turn:
 //!
-//! - [`PendingClaim`] owns a claim whose outcome is open. Dropped, it hands the claim to the background task to be
-//!   undone, so a caller may drop its future at any await. Only `settled` prevents the undo: nothing of the claim is
-//!   left at the servers, or a hold takes over.
-//! - [`ClaimHold`] is a granted claim, behind a guard. A dropped guard has the claim undone. A release first stops the
-//!   renewals, and then makes the claim pending again before the request is sent. A release that fails, or whose future
-//!   is dropped, thus ends in an undo too.
+//! - [`PendingClaim`] owns a claim whose outcome is not known yet. Dropping it schedules an undo on the background
+//!   task, so a caller may drop its future at any `.await`. Only `disarm` prevents the undo. It is called when the
+//!   claim has left nothing on the servers, or when a hold takes over.
+//! - [`ClaimHold`] is a granted claim behind a guard. Dropping the guard schedules an undo. A release first stops the
+//!   renewals, and then makes the claim pending again before it sends the request. A release that fails or is cancelled
+//!   therefore also results in an undo.
 //!
-//! The background task ends when locker and guards are gone and nothing is left to undo. Therefore an undo is always
-//! noted before the guard is counted as gone. A claim with a place in the servers' queue counts as an undo to come, so
-//! that `close` waits until the place is given up.
+//! The background task exits when the locker and all guards are gone and nothing is left to undo. An undo must
+//! therefore be scheduled before the guard count is decremented. A claim in the servers' queue counts as an expected
+//! undo, so that `close` waits until it has left the queue.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,8 +22,8 @@ use futures_util::FutureExt;
 use crate::{
     backend::claim::OwnerId,
     engine::{
-        Abandoned, Engine, HoldStore, Undoing,
-        handoff::{Cleanup, Passed, ReadySuccessor},
+        Abandoned, Engine, ExpectedUndo, HoldStore,
+        handoff::{Cleanup, HandoffOutcome, ReadySuccessor},
         validity::LossReason,
     },
     error::{Error, Result},
@@ -33,45 +33,45 @@ use crate::{
     token::FencingToken,
 };
 
-/// A claim that servers may know of. Unless the claim is settled before, dropping this value undoes the claim in the
-/// background.
+/// A claim that may exist on the servers. Dropping this value undoes the claim in the background, unless it was
+/// [disarmed](Self::disarm).
 pub(crate) struct PendingClaim<S: HoldStore> {
     engine: Arc<Engine<S>>,
     held: Option<S::Held>,
-    /// Kept from the first place in the servers' queue on, and dropped after the undo was noted.
-    queued: Option<Undoing<S>>,
+    /// Set when the claim is first queued on the servers, and dropped after the undo has been scheduled.
+    expected_undo: Option<ExpectedUndo<S>>,
 }
 
 impl<S: HoldStore> PendingClaim<S> {
     pub(crate) fn new(engine: &Arc<Engine<S>>, held: S::Held) -> Self {
-        Self { engine: Arc::clone(engine), held: Some(held), queued: None }
+        Self { engine: Arc::clone(engine), held: Some(held), expected_undo: None }
     }
 
-    /// Notes that the claim has a place in the servers' queue; `close` waits until the place is given up.
+    /// Records that the claim is in the servers' queue, so that `close` waits until it has left the queue.
     pub(crate) fn queued(mut self) -> Self {
-        self.queued.get_or_insert_with(|| self.engine.expect_undo());
+        self.expected_undo.get_or_insert_with(|| self.engine.expect_undo());
         self
     }
 
-    /// Replaces the lease by `held`, for the same claim, which is about to be sent again from its place in a queue.
+    /// Replaces the lease with `held`, a new one for the same queued claim, which is about to be sent again.
     pub(crate) fn restarted(mut self, held: S::Held) -> Self {
         self.held = Some(held);
         self
     }
 
     pub(crate) fn held(&self) -> &S::Held {
-        self.held.as_ref().expect("only settled takes it, and it takes the rest too")
+        self.held.as_ref().expect("only `disarm` takes the claim, and it consumes `self`")
     }
 
-    /// Returns the claim, and leaves nothing to undo.
-    pub(crate) fn settled(mut self) -> S::Held {
-        self.held.take().expect("only settled takes it, and it takes the rest too")
+    /// Returns the claim without scheduling an undo.
+    pub(crate) fn disarm(mut self) -> S::Held {
+        self.held.take().expect("only `disarm` takes the claim, and it consumes `self`")
     }
 
     pub(crate) fn into_guard(self, token: FencingToken) -> LockGuard {
         let engine = Arc::clone(&self.engine);
         engine.add_guard();
-        LockGuard::new(Arc::new(ClaimHold { engine, held: self.settled(), token }))
+        LockGuard::new(Arc::new(ClaimHold { engine, held: self.disarm(), token }))
     }
 }
 
@@ -85,7 +85,7 @@ impl<S: HoldStore> Drop for PendingClaim<S> {
 
 impl<S: HoldStore> Cleanup for PendingClaim<S> {
     fn cancel(self: Box<Self>) {
-        self.settled();
+        self.disarm();
     }
 }
 
@@ -96,7 +96,7 @@ struct ClaimHold<S: HoldStore> {
 }
 
 impl<S: HoldStore> ClaimHold<S> {
-    fn lost_by(&self, reason: LossReason) -> Error {
+    fn lost_error(&self, reason: LossReason) -> Error {
         Error::lost(reason).with_key(self.key())
     }
 
@@ -105,10 +105,10 @@ impl<S: HoldStore> ClaimHold<S> {
         if self.is_shared() { None } else { self.engine.successors.take(self.key()) }
     }
 
-    fn result_of(&self, released: Result<Released>) -> Result<()> {
+    fn release_result(&self, released: Result<Released>) -> Result<()> {
         match released.map_err(|error| error.with_key(self.key()))? {
             Released::Freed => Ok(()),
-            Released::NotOwner => Err(self.lost_by(LossReason::NotOwner)),
+            Released::NotOwner => Err(self.lost_error(LossReason::NotOwner)),
         }
     }
 }
@@ -148,58 +148,58 @@ impl<S: HoldStore> Hold for ClaimHold<S> {
 
     fn verify(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async {
-            let verified = self.engine.bounded(self.engine.store.verify(&self.held)).await;
-            if !verified.map_err(|error| error.with_key(self.key()))? {
+            let is_owner = self.engine.with_timeout(self.engine.store.verify(&self.held)).await;
+            if !is_owner.map_err(|error| error.with_key(self.key()))? {
                 S::validity(&self.held).end(LossReason::NotOwner);
             }
-            self.loss().map_or(Ok(()), |reason| Err(self.lost_by(reason)))
+            self.loss().map_or(Ok(()), |reason| Err(self.lost_error(reason)))
         })
     }
 
     fn write_record<'a>(&'a self, text: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             if self.loss().is_none() {
-                if self.engine.bounded(self.engine.store.write_record(&self.held, text)).await? {
+                if self.engine.with_timeout(self.engine.store.write_record(&self.held, text)).await? {
                     return Ok(());
                 }
                 S::validity(&self.held).end(LossReason::NotOwner);
             }
-            Err(self.lost_by(self.loss().expect("it was noted")).without_effect())
+            Err(self.lost_error(self.loss().expect("the loss was recorded")).without_effect())
         })
     }
 
     fn release(self: Arc<Self>) -> Release {
         Release::Pending(Box::pin(async move {
-            // From here on the claim is not renewed, and whatever ends this future early ends in an undo.
-            self.engine.withdraw(&self.held);
+            // From here on the claim is not renewed, and an early return or a cancellation results in an undo.
+            self.engine.stop_renewing(&self.held);
             let mut pending = PendingClaim::new(&self.engine, self.held.clone());
             if let Some(reason) = self.loss() {
-                return Err(self.lost_by(reason));
+                return Err(self.lost_error(reason));
             }
             if let Some(successor) = self.successor() {
-                let passing = successor.pass(self.held.clone(), Box::new(pending.queued())).map(Ok);
-                match Box::pin(self.engine.bounded(passing)).await {
-                    Ok(Passed::Returned(cleanup)) => {
+                let handoff = successor.pass(self.held.clone(), Box::new(pending.queued())).map(Ok);
+                match Box::pin(self.engine.with_timeout(handoff)).await {
+                    Ok(HandoffOutcome::Returned(cleanup)) => {
                         pending = PendingClaim::new(&self.engine, self.held.clone());
                         cleanup.cancel();
                     }
-                    Ok(Passed::Sent(released)) => return self.result_of(released),
-                    Err(error) => return self.result_of(Err(error)),
+                    Ok(HandoffOutcome::Sent(released)) => return self.release_result(released),
+                    Err(error) => return self.release_result(Err(error)),
                 }
             }
-            let released = self.engine.bounded(self.engine.store.release(&self.held)).await;
+            let released = self.engine.with_timeout(self.engine.store.release(&self.held)).await;
             if released.is_ok() {
-                pending.settled();
+                pending.disarm();
             }
-            self.result_of(released)
+            self.release_result(released)
         }))
     }
 
     fn abandon(self: Arc<Self>) {
-        self.engine.withdraw(&self.held);
+        self.engine.stop_renewing(&self.held);
         match self.successor().filter(|_| self.loss().is_none()) {
             Some(successor) => {
-                let pending: PendingClaim<S> = PendingClaim::new(&self.engine, self.held.clone());
+                let pending = PendingClaim::new(&self.engine, self.held.clone());
                 successor.pass_and_forget(self.held.clone(), Box::new(pending.queued()));
             }
             None => self.engine.undo(self.held.clone(), Abandoned::Guard),

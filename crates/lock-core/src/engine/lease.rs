@@ -10,46 +10,53 @@ use crate::{
     util::{clock::BootInstant, mutex::Mutex},
 };
 
+/// Something that the background task renews.
 pub(crate) struct Lease<T> {
+    /// The claim or the session that the lease keeps alive.
     subject: T,
     validity: Arc<Validity>,
-    // The stage is written only while the background's state is locked too.
+    // The stage is only written while the `EngineState` is locked too.
     pub(crate) renewal: Mutex<RenewalState>,
 }
 
 pub(crate) struct RenewalState {
     pub(crate) stage: RenewalStage,
-    /// Whether the lease is renewed in a request of its own: after an error that does not pass by itself, which another
-    /// lease of the same request may have caused.
-    pub(crate) alone: bool,
-    /// The smallest TTL that the servers have told. Servers may differ, and a server with a smaller TTL may take over.
-    pub(crate) least_ttl: Duration,
-    /// The token of the hold, for the log; 0 before the grant, and for a session.
+    /// Whether the lease is renewed in its own request. This is set after a non-transient error, because another lease
+    /// in the same batch may have caused it.
+    pub(crate) is_unbatched: bool,
+    /// The smallest TTL that any server has granted. Servers can differ, and one with a smaller TTL may take over.
+    pub(crate) min_ttl: Duration,
+    /// The fencing token, for log messages. It is 0 before the grant, and for a session.
     pub(crate) token: u64,
-    /// The least time that was left when a renewal was answered, in milliseconds; [`NO_RENEWAL`] before the first. As a
-    /// `Duration` it would cost each held lock 16 bytes more.
-    least_left: u32,
+    /// The minimum time that remained when a renewal was confirmed, in milliseconds, or [`NO_RENEWAL`] before the first
+    /// renewal. A `Duration` would add 16 bytes to each held lock.
+    min_remaining: u32,
 }
 
 const NO_RENEWAL: u32 = u32::MAX;
 
 #[derive(Clone, Copy)]
 pub(crate) enum RenewalStage {
-    // Not a `Due`, which would cost each held lock eight bytes more.
+    /// A renewal is scheduled. The fields are those of a [`Due`], which itself would add 8 bytes to each held lock.
     Due(BootInstant, u32),
-    /// The renewal is under way, or there is none.
+    /// A renewal is in flight, or none has been scheduled.
     Idle,
     /// The hold was released, or the lease was lost.
-    Withdrawn,
+    Stopped,
 }
 
-/// When a renewal is due, and a number that tells apart renewals that are due at the same instant.
+/// The time when a renewal is due, and a sequence number that distinguishes renewals that are due at the same time.
 pub(crate) type Due = (BootInstant, u32);
 
 impl<T> Lease<T> {
     pub(crate) fn new(subject: T, ttl: Duration, validity: Arc<Validity>) -> Arc<Self> {
-        let (stage, least_left) = (RenewalStage::Idle, NO_RENEWAL);
-        let renewal = RenewalState { stage, alone: false, least_ttl: ttl, token: 0, least_left };
+        let renewal = RenewalState {
+            stage: RenewalStage::Idle,
+            is_unbatched: false,
+            min_ttl: ttl,
+            token: 0,
+            min_remaining: NO_RENEWAL,
+        };
         Arc::new(Self { subject, validity, renewal: Mutex::new(renewal) })
     }
 
@@ -61,33 +68,38 @@ impl<T> Lease<T> {
         &self.validity
     }
 
-    /// Returns the least time that was left when a renewal was answered; `None` before the first renewal.
+    /// Returns the minimum time that remained when a renewal was confirmed, or `None` before the first renewal.
     pub(crate) fn least_remaining(&self) -> Option<Duration> {
-        let least = self.renewal.lock().least_left;
-        (least != NO_RENEWAL).then(|| Duration::from_millis(least.into()))
+        let millis = self.renewal.lock().min_remaining;
+        (millis != NO_RENEWAL).then(|| Duration::from_millis(millis.into()))
     }
 
-    /// Notes what was granted, before the lease is renewed or handed to a guard.
+    /// Records what the servers granted. Call this before the lease is renewed or passed to a guard.
     pub(crate) fn grant(&self, token: FencingToken, ttl: Duration, deadline: BootInstant) {
         let mut renewal = self.renewal.lock();
-        (renewal.least_ttl, renewal.token) = (ttl, token.get());
+        renewal.min_ttl = ttl;
+        renewal.token = token.get();
         drop(renewal);
         self.validity.extend(deadline);
         self.validity.cap(deadline);
     }
 
-    /// Notes the answer to a renewal, which came when `left` was left. Returns the smallest TTL so far, and whether the
-    /// answer made it smaller; `None` if the lease was withdrawn.
-    pub(crate) fn hear(&self, answer: &Result<Renewal>, left: Duration) -> Option<(Duration, bool)> {
+    /// Records the response to a renewal, which arrived `remaining` before the deadline. Returns the smallest TTL so
+    /// far and whether this response lowered it, or `None` if renewals have been stopped.
+    pub(crate) fn record_renewal(
+        &self,
+        response: &Result<Renewal>,
+        remaining: Duration,
+    ) -> Option<(Duration, bool)> {
         let mut renewal = self.renewal.lock();
-        let before = renewal.least_ttl;
-        if let Ok(Renewal::Extended(told)) = answer {
-            renewal.least_ttl = before.min(*told);
-            let left = u32::try_from(left.as_millis()).unwrap_or(NO_RENEWAL - 1);
-            renewal.least_left = renewal.least_left.min(left);
+        let previous_ttl = renewal.min_ttl;
+        if let Ok(Renewal::Extended(granted)) = response {
+            renewal.min_ttl = previous_ttl.min(*granted);
+            let remaining = u32::try_from(remaining.as_millis()).unwrap_or(NO_RENEWAL - 1);
+            renewal.min_remaining = renewal.min_remaining.min(remaining);
         }
-        renewal.alone |= answer.as_ref().is_err_and(|error| !error.is_transient());
-        let is_withdrawn = matches!(renewal.stage, RenewalStage::Withdrawn);
-        (!is_withdrawn).then_some((renewal.least_ttl, renewal.least_ttl < before))
+        renewal.is_unbatched |= response.as_ref().is_err_and(|error| !error.is_transient());
+        let is_stopped = matches!(renewal.stage, RenewalStage::Stopped);
+        (!is_stopped).then_some((renewal.min_ttl, renewal.min_ttl < previous_ttl))
     }
 }

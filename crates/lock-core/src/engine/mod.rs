@@ -4,23 +4,23 @@
 //! # How it works
 //!
 //! Guards and dropped futures never wait for the task. They change the [`EngineState`] under its mutex, and wake the
-//! task if it must act before its alarm. In each round the task starts a job for every abandoned claim, and jobs for
-//! the renewals that are due (`renewals.rs`). Then it sleeps until the alarm, the end of a job, or the next change.
+//! task if it must act before its timer fires. In each iteration, the task spawns a job for every abandoned claim, and
+//! jobs for the renewals that are due (`renewals.rs`). It then sleeps until the timer fires, a job finishes or the
+//! state changes.
 //!
-//! An abandoned claim moves from `abandoned` to the count `undoing` in one step, under the mutex. So there is no moment
-//! at which `close` or the task could believe that nothing is left to undo. `close` first waits for acquires that may
-//! still get a place in a queue, and then for the undos.
+//! An abandoned claim moves from `abandoned` to the `pending_undos` count in one step, under the mutex. Neither `close`
+//! nor the task can therefore wrongly conclude that nothing is left to undo. `close` first waits for acquires that may
+//! still join a queue, and then for the undos.
 //!
-//! The task ends once locker and guards are gone and nothing is left to undo. [`EndOfTask`] notes the end even if the
-//! runtime was shut down; requests then fail with [`ErrorKind::Closed`].
+//! The task exits once the locker and all guards are gone and nothing is left to undo. [`TaskExitGuard`] records the
+//! exit even if the runtime was shut down. Requests then fail with [`ErrorKind::Closed`].
 
 pub(crate) mod handoff;
 pub(crate) mod hold;
 pub(crate) mod lease;
 pub(crate) mod permit_waiter;
-pub(crate) mod validity;
-
 mod renewals;
+pub(crate) mod validity;
 
 use std::{
     collections::BTreeMap,
@@ -38,7 +38,7 @@ use futures_util::FutureExt;
 use rand::RngExt;
 use tokio::{
     runtime,
-    sync::{Notify, Semaphore, SemaphorePermit},
+    sync::{Notify, Semaphore},
     task::JoinSet,
     time,
 };
@@ -57,46 +57,49 @@ use crate::{
     options::{LeaseTiming, Options},
     util::{
         admission::{Admission, Admitted},
-        clock::{BootInstant, LONGEST_SLEEP},
-        log_throttle::Failures,
+        clock::{BootInstant, MAX_SLEEP},
+        log_throttle::LogThrottle,
         mutex::Mutex,
         priority::low_priority,
-        runtime::{RUNTIME_ENDED, background_runtime, bounded, check_runtime, runtime_ended},
+        runtime::{RUNTIME_ENDED, background_runtime, check_runtime, runtime_ended, with_checked_timeout},
     },
 };
 
-/// The requests that guards and the background task send, for stores with a lease for each claim and for stores with
-/// sessions that carry many claims.
+/// The requests that guards and the background task send. This abstracts over stores that have one lease per claim and
+/// stores whose sessions carry many claims.
 pub(crate) trait HoldStore: Send + Sync + 'static {
+    /// What a renewal extends: a claim or a session.
     type Renewed: Send + Sync + 'static;
 
     /// What a guard holds: the lease of a claim, or the entry of a claim in a queue.
     type Held: Clone + Send + Sync + 'static;
 
-    /// The reason of a loss if the servers no longer know the claim or the session.
-    const LOSS: LossReason;
+    /// The reason to report if the claim or the session no longer exists on the servers.
+    const LOSS_REASON: LossReason;
 
     /// The number of acquires that waiters can have in flight, and separately the number of their undos. It should be
     /// large enough to keep a distant server busy, and small enough for a server to process well within a request
     /// timeout.
     const MAX_IN_FLIGHT: usize;
 
+    /// Describes a claim or a session for log messages.
     fn name(renewed: &Self::Renewed) -> impl fmt::Display;
 
     fn claim(held: &Self::Held) -> &Claim;
 
     fn validity(held: &Self::Held) -> &Validity;
 
-    /// Notes that the hold is being released. Returns the lease to stop renewing, unless the hold shares a session.
-    fn give_back(held: &Self::Held) -> Option<&Lease<Self::Renewed>>;
+    /// Records that the hold is being released. Returns the lease to stop renewing, unless the hold shares a session.
+    fn begin_release(held: &Self::Held) -> Option<&Lease<Self::Renewed>>;
 
-    fn note_left(renewed: &Self::Renewed, left: Duration);
+    /// Records how much time remained when a renewal was confirmed.
+    fn record_remaining(renewed: &Self::Renewed, remaining: Duration);
 
-    /// Returns the least time that was left at a renewal since the claim was sent; `None` if there was no renewal.
+    /// Returns the minimum time that remained at any renewal since the claim was sent, or `None` if there was none.
     fn least_remaining(held: &Self::Held) -> Option<Duration>;
 
-    /// Returns how many claims or sessions one request can renew at most.
-    fn renews_at_once(&self) -> usize;
+    /// Returns the maximum number of claims or sessions that one request can renew.
+    fn max_renewals_per_request(&self) -> usize;
 
     fn renew(&self, renewed: &[&Self::Renewed]) -> impl Future<Output = Vec<Result<Renewal>>> + Send;
 
@@ -104,8 +107,8 @@ pub(crate) trait HoldStore: Send + Sync + 'static {
 
     fn undo(&self, held: &Self::Held) -> impl Future<Output = Result<()>> + Send;
 
-    /// Returns how long an undo is repeated while the servers do not confirm it.
-    fn undo_limit(held: &Self::Held) -> Duration;
+    /// Returns how long an undo is retried if the servers don't confirm it.
+    fn undo_timeout(held: &Self::Held) -> Duration;
 
     fn verify(&self, held: &Self::Held) -> impl Future<Output = Result<bool>> + Send;
 
@@ -115,11 +118,11 @@ pub(crate) trait HoldStore: Send + Sync + 'static {
 pub(crate) struct Engine<S: HoldStore> {
     pub(crate) store: S,
     pub(crate) timing: LeaseTiming,
-    /// An id that begins as all owner ids do, if the locker has a name.
-    pub(crate) process: Option<OwnerId>,
-    /// The epochs in which slots are open on this cluster, if the locker has slots.
+    /// An ID with the prefix that all owner IDs of this locker share, if the locker has a name.
+    pub(crate) owner_prefix: Option<OwnerId>,
+    /// The epochs in which shard slots are open on this cluster, if the locker is sharded.
     pub(crate) epochs: Option<Arc<OpenEpochs>>,
-    /// The runtime of all work that no caller's future drives.
+    /// The runtime for all work that is not driven by a caller's future.
     pub(crate) runtime: runtime::Handle,
     pub(crate) is_inspect_only: bool,
     pub(crate) has_direct_handoff: bool,
@@ -128,30 +131,32 @@ pub(crate) struct Engine<S: HoldStore> {
     /// Limits the undo requests in flight for abandoned attempts, because many waiters can give up at the same time.
     undo_permits: Semaphore,
     state: Mutex<EngineState<S>>,
-    /// Notified when the state changed in a way that the task must see before its next alarm.
+    /// Notified when the state has changed in a way that the task must see before its timer fires.
     changed: Notify,
-    /// The number of waiting acquires under way, which may get or have a place in the servers' queues.
-    asking: AtomicUsize,
-    /// Notified when nothing is left to undo, and when no waiting acquire is under way.
-    quiet: Notify,
-    /// Notified when the locker is closed, and when the task has ended.
+    /// The number of waiting acquires in progress, which are in the servers' queues or may still join them.
+    active_acquires: AtomicUsize,
+    /// Notified when an undo finishes, and when `active_acquires` drops to zero.
+    idle: Notify,
+    /// Notified when the locker is closed, and when the task has exited.
     closed: Notify,
-    failed_renewals: Failures,
-    failed_undos: Failures,
+    renewal_warnings: LogThrottle,
+    undo_warnings: LogThrottle,
 }
 
 struct EngineState<S: HoldStore> {
     schedule: BTreeMap<Due, Arc<Lease<S::Renewed>>>,
-    /// When the task wakes by itself. A renewal that is due later need not wake the task.
-    alarm: BootInstant,
-    next_number: u32,
+    /// When the task's timer fires. Scheduling a renewal for a later time doesn't have to wake the task.
+    wake_at: BootInstant,
+    next_sequence: u32,
+    /// The claims whose undo has not been started yet.
     abandoned: Vec<(S::Held, Abandoned)>,
-    undoing: usize,
+    /// The number of undos that are running or [expected](Engine::expect_undo).
+    pending_undos: usize,
     guards: usize,
     has_locker: bool,
-    closed: bool,
-    /// The task has ended, so nothing will be renewed or undone any more.
-    ended: bool,
+    is_closed: bool,
+    /// Whether the task has exited, after which nothing is renewed or undone.
+    has_exited: bool,
 }
 
 /// What left a claim behind.
@@ -163,30 +168,29 @@ pub(crate) enum Abandoned {
     Guard,
 }
 
-/// The longest pause before an undo is repeated.
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+/// The maximum delay before an undo is retried.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl<S: HoldStore> Engine<S> {
     pub(crate) fn start(store: S, options: &Options, epochs: Option<Arc<OpenEpochs>>) -> Result<Arc<Self>> {
         let timing = options.check()?;
-        let process = options.identity().map(|_| OwnerId::random());
+        let owner_prefix = options.identity().map(|_| OwnerId::random());
         let runtime = background_runtime()?;
         let state = EngineState {
             schedule: BTreeMap::new(),
-            alarm: BootInstant::NEVER,
-            next_number: 0,
+            wake_at: BootInstant::NEVER,
+            next_sequence: 0,
             abandoned: Vec::new(),
-            undoing: 0,
+            pending_undos: 0,
             guards: 0,
             has_locker: true,
-            closed: false,
-            ended: false,
+            is_closed: false,
+            has_exited: false,
         };
-        let (changed, quiet, closed) = Default::default();
         let engine = Arc::new(Self {
             store,
             timing,
-            process,
+            owner_prefix,
             epochs,
             runtime,
             is_inspect_only: options.is_inspect_only(),
@@ -195,29 +199,30 @@ impl<S: HoldStore> Engine<S> {
             admission: Admission::new(S::MAX_IN_FLIGHT, timing.request_timeout()),
             undo_permits: Semaphore::new(S::MAX_IN_FLIGHT),
             state: Mutex::new(state),
-            changed,
-            asking: AtomicUsize::new(0),
-            quiet,
-            closed,
-            failed_renewals: Failures::default(),
-            failed_undos: Failures::default(),
+            changed: Notify::new(),
+            active_acquires: AtomicUsize::new(0),
+            idle: Notify::new(),
+            closed: Notify::new(),
+            renewal_warnings: LogThrottle::default(),
+            undo_warnings: LogThrottle::default(),
         });
-        engine.runtime.spawn(Arc::clone(&engine).work());
+        engine.runtime.spawn(Arc::clone(&engine).run());
         Ok(engine)
     }
 
-    pub(crate) fn bounded<T>(
+    /// Applies the request timeout to `request`.
+    pub(crate) fn with_timeout<T>(
         &self,
         request: impl Future<Output = Result<T>>,
     ) -> impl Future<Output = Result<T>> {
-        let bounded = bounded(self.timing.request_timeout(), request);
-        bounded.map(|answer| answer.map_err(|error| self.explained(error)))
+        with_checked_timeout(self.timing.request_timeout(), request)
+            .map(|response| response.map_err(|error| self.explain_shutdown(error)))
     }
 
-    /// Replaces `error` if the locker's runtime has ended: nothing drives the connections any more, so every request
-    /// fails for that reason.
-    fn explained(&self, error: Error) -> Error {
-        if !self.state.lock().ended || error.kind() == ErrorKind::Closed {
+    /// Replaces `error` if the locker's runtime has shut down. Nothing drives the connections then, so that is the real
+    /// cause of every failure.
+    fn explain_shutdown(&self, error: Error) -> Error {
+        if !self.state.lock().has_exited || error.kind() == ErrorKind::Closed {
             return error;
         }
         let effect = error.effect();
@@ -226,10 +231,10 @@ impl<S: HoldStore> Engine<S> {
 
     /// Waits until a waiter may send an acquire for `key`. Keep the result until the response arrives.
     pub(crate) async fn admit(&self, key: &Key) -> Result<Admitted> {
-        self.admission.admit().await.map_err(|error| self.explained(error).with_key(key))
+        self.admission.admit().await.map_err(|error| self.explain_shutdown(error).with_key(key))
     }
 
-    /// Makes a claim for `key` with a new owner id, unless the locker was closed.
+    /// Creates a claim for `key` with a new owner ID, unless the locker was closed.
     pub(crate) fn claim(&self, key: &Key, waits: bool) -> Result<Claim> {
         self.check_can_acquire().map_err(|error| error.with_key(key))?;
         Ok(self.new_claim(key, waits))
@@ -237,7 +242,7 @@ impl<S: HoldStore> Engine<S> {
 
     pub(crate) fn new_claim(&self, key: &Key, waits: bool) -> Claim {
         let slot = self.epochs.as_ref().map(|epochs| epochs.expected(Slot::of(key)));
-        let owner = self.process.map_or_else(OwnerId::random, OwnerId::random_of);
+        let owner = self.owner_prefix.map_or_else(OwnerId::random, OwnerId::random_with_prefix);
         Claim::new(key.clone(), owner, self.timing.ttl(), waits, slot)
     }
 
@@ -251,14 +256,14 @@ impl<S: HoldStore> Engine<S> {
 
     pub(crate) fn check_open(&self) -> Result<()> {
         let state = self.state.lock();
-        match (state.closed, state.ended) {
+        match (state.is_closed, state.has_exited) {
             (false, false) => Ok(()),
             (true, _) => Err(locker_closed()),
             (false, true) => Err(runtime_ended()),
         }
     }
 
-    /// Resolves once the locker was closed or its runtime has ended, with the error for acquires that still wait.
+    /// Waits until the locker is closed or its runtime shuts down, and returns the error for waiting acquires.
     pub(crate) async fn closed(&self) -> Error {
         loop {
             let closed = self.closed.notified();
@@ -274,95 +279,95 @@ impl<S: HoldStore> Engine<S> {
     }
 
     pub(crate) fn remove_guard(&self) {
-        self.leave(|state| state.guards -= 1);
+        self.update_state(|state| state.guards -= 1);
     }
 
     pub(crate) fn remove_locker(&self) {
-        self.leave(|state| state.has_locker = false);
+        self.update_state(|state| state.has_locker = false);
     }
 
-    /// Notes that something is gone which kept the task, and wakes the task if it can end.
-    fn leave(&self, leave: impl FnOnce(&mut EngineState<S>)) {
+    /// Applies `update` to the state, and wakes the task if it can now exit.
+    fn update_state(&self, update: impl FnOnce(&mut EngineState<S>)) {
         let mut state = self.state.lock();
-        leave(&mut state);
-        if state.is_deserted() {
+        update(&mut state);
+        if state.can_exit() {
             self.changed.notify_one();
         }
     }
 
-    /// Has the task undo a claim that may hold its key or have a place in a queue.
-    pub(crate) fn undo(&self, held: S::Held, by: Abandoned) {
+    /// Schedules the undo of a claim that may hold its key or be in a queue.
+    pub(crate) fn undo(&self, held: S::Held, origin: Abandoned) {
         let mut state = self.state.lock();
-        if !state.ended {
-            state.abandoned.push((held, by));
+        if !state.has_exited {
+            state.abandoned.push((held, origin));
             self.changed.notify_one();
         }
     }
 
-    /// Counts an undo that may follow, for which `close` waits until the returned value is dropped.
-    pub(crate) fn expect_undo(self: &Arc<Self>) -> Undoing<S> {
-        self.state.lock().undoing += 1;
-        Undoing(Arc::clone(self))
+    /// Registers that an undo may follow. `close` waits until the returned value is dropped.
+    pub(crate) fn expect_undo(self: &Arc<Self>) -> ExpectedUndo<S> {
+        self.state.lock().pending_undos += 1;
+        ExpectedUndo(Arc::clone(self))
     }
 
-    /// Counts a waiting acquire as under way until the returned value is dropped. Drop the value only after the claim
-    /// of the acquire was noted for an undo.
-    pub(crate) fn asks(&self) -> Asking<'_, S> {
-        self.asking.fetch_add(1, Ordering::Relaxed);
-        Asking(self)
+    /// Counts a waiting acquire as active until the returned value is dropped. If its claim needs an undo, schedule
+    /// that before you drop the value.
+    pub(crate) fn track_acquire(&self) -> ActiveAcquire<'_, S> {
+        self.active_acquires.fetch_add(1, Ordering::Relaxed);
+        ActiveAcquire(self)
     }
 
-    /// Refuses new claims, ends the acquires that wait, and waits until nothing is left to undo.
+    /// Rejects new claims, fails the waiting acquires, and waits until nothing is left to undo.
     pub(crate) async fn close(self: &Arc<Self>) {
-        self.state.lock().closed = true;
+        self.state.lock().is_closed = true;
         self.closed.notify_waiters();
         if check_runtime().is_ok() {
-            return self.until_quiet().await;
+            return self.wait_until_idle().await;
         }
-        // The limits of the wait need timers, which the caller's thread does not have.
+        // The timeouts need tokio's timers, which are not available on the caller's thread.
         let engine = Arc::clone(self);
-        let _ = self.runtime.spawn(async move { engine.until_quiet().await }).await;
+        let _ = self.runtime.spawn(async move { engine.wait_until_idle().await }).await;
     }
 
-    async fn until_quiet(&self) {
-        // An acquire under way may still get a place in a queue. A future that is no longer polled never hears of the
-        // closing, so the wait has a limit.
-        let nobody_asks = self.until(|| self.asking.load(Ordering::Acquire) == 0);
-        let limit = self.timing.request_timeout();
-        let _ = time::timeout(limit, nobody_asks).await;
-        // Servers may keep a session and refuse its undos all the while, as etcd with a full database. The undo of a
-        // lease ends before this limit: after one TTL, a last pause and a last request.
-        let quiet = self.until(|| self.state.lock().is_quiet());
-        let _ = time::timeout(self.timing.ttl() + LONGEST_PAUSE + 2 * limit, quiet).await;
+    async fn wait_until_idle(&self) {
+        // An active acquire may still join a queue. This wait needs a timeout, because a future that is no longer
+        // polled never sees that the locker was closed.
+        let no_active_acquires = self.wait_until(|| self.active_acquires.load(Ordering::Acquire) == 0);
+        let request_timeout = self.timing.request_timeout();
+        let _ = time::timeout(request_timeout, no_active_acquires).await;
+        // Servers can keep a session alive while they reject all of its undos, as etcd does when its database is full.
+        // The undo of a lease gives up before this timeout: after one TTL, a final delay and a final request.
+        let idle = self.wait_until(|| self.state.lock().is_idle());
+        let _ = time::timeout(self.timing.ttl() + MAX_RETRY_DELAY + 2 * request_timeout, idle).await;
     }
 
-    async fn until(&self, is_so: impl Fn() -> bool) {
+    async fn wait_until(&self, condition: impl Fn() -> bool) {
         loop {
-            let quiet = self.quiet.notified();
-            if is_so() {
+            let idle = self.idle.notified();
+            if condition() {
                 return;
             }
-            quiet.await;
+            idle.await;
         }
     }
 
-    async fn work(self: Arc<Self>) {
-        let _end = EndOfTask(&self);
+    async fn run(self: Arc<Self>) {
+        let _exit_guard = TaskExitGuard(&self);
         let mut jobs = JoinSet::new();
         loop {
-            let alarm = self.begin_due_jobs(&mut jobs);
+            let wake_at = self.spawn_due_jobs(&mut jobs);
             // This check comes first, because an acquire schedules the cleanup of its claim before it finishes.
-            let nobody_asks = self.asking.load(Ordering::Acquire) == 0;
-            if nobody_asks && jobs.is_empty() && self.state.lock().is_deserted() {
+            let no_active_acquires = self.active_acquires.load(Ordering::Acquire) == 0;
+            if no_active_acquires && jobs.is_empty() && self.state.lock().can_exit() {
                 return;
             }
-            let until_alarm: Duration = alarm.since(BootInstant::now());
-            let sleep: Duration =
-                if alarm == BootInstant::NEVER { until_alarm } else { until_alarm.min(LONGEST_SLEEP) };
+            let until_wakeup = wake_at.since(BootInstant::now());
+            let sleep =
+                if wake_at == BootInstant::NEVER { until_wakeup } else { until_wakeup.min(MAX_SLEEP) };
             tokio::select! {
                 () = self.changed.notified() => {}
-                Some(done) = jobs.join_next() => {
-                    if let Err(error) = done {
+                Some(result) = jobs.join_next() => {
+                    if let Err(error) = result {
                         tracing::error!(%error, "a background task of the locker panicked");
                     }
                 }
@@ -371,33 +376,33 @@ impl<S: HoldStore> Engine<S> {
         }
     }
 
-    /// Starts the undos and the renewals that are due, and returns the next alarm.
-    fn begin_due_jobs(self: &Arc<Self>, jobs: &mut JoinSet<()>) -> BootInstant {
-        let at_once = self.store.renews_at_once();
+    /// Spawns the undos and the renewals that are due, and returns when the task has to wake up next.
+    fn spawn_due_jobs(self: &Arc<Self>, jobs: &mut JoinSet<()>) -> BootInstant {
+        let max_batch_size = self.store.max_renewals_per_request();
         let mut state = self.state.lock();
         let abandoned = mem::take(&mut state.abandoned);
-        state.undoing += abandoned.len();
-        for (held, by) in abandoned {
-            jobs.spawn(low_priority(Arc::clone(self).undo_until_done(held, by)));
+        state.pending_undos += abandoned.len();
+        for (held, origin) in abandoned {
+            jobs.spawn(low_priority(Arc::clone(self).undo_until_done(held, origin)));
         }
         let now = BootInstant::now();
-        self.begin_due_renewals(&mut state, now, at_once, jobs);
+        self.spawn_due_renewals(&mut state, now, max_batch_size, jobs);
         let first = state.schedule.first_key_value().map_or(BootInstant::NEVER, |(first, _)| first.0);
-        // An alarm stays even if its lease was withdrawn. Otherwise a program that acquires and releases again and
-        // again would wake this task each time, whenever its new lease is the first that is due.
-        state.alarm = if state.alarm > now { first.min(state.alarm) } else { first };
-        state.alarm
+        // Keep the timer even if its lease was released. Otherwise an application that acquires and releases in a loop
+        // would wake this task every time that its new lease is the first one due.
+        state.wake_at = if state.wake_at > now { first.min(state.wake_at) } else { first };
+        state.wake_at
     }
 
-    /// Repeats an undo until the servers confirm it, or until they would have ended the lease by themselves.
-    async fn undo_until_done(self: Arc<Self>, held: S::Held, by: Abandoned) {
-        let _count = Undoing(Arc::clone(&self));
-        let give_up = BootInstant::now().after(S::undo_limit(&held));
-        let mut pause = Duration::from_millis(10);
-        while let Err(error) = self.undo_once(&held, by).await {
+    /// Retries an undo until the servers confirm it, or until the lease would have expired anyway.
+    async fn undo_until_done(self: Arc<Self>, held: S::Held, origin: Abandoned) {
+        let _expected_undo = ExpectedUndo(Arc::clone(&self));
+        let deadline = BootInstant::now().after(S::undo_timeout(&held));
+        let mut delay = Duration::from_millis(10);
+        while let Err(error) = self.undo_once(&held, origin).await {
             let key = S::claim(&held).key();
-            if BootInstant::now() >= give_up {
-                if self.failed_undos.are_news() {
+            if BootInstant::now() >= deadline {
+                if self.undo_warnings.should_warn() {
                     tracing::warn!(
                         ?key, %error,
                         "cannot confirm a release; the key may stay locked until its lease expires (other \
@@ -410,66 +415,66 @@ impl<S: HoldStore> Engine<S> {
             }
             tracing::debug!(?key, %error, "cannot confirm a release; retrying");
             let jitter = rand::rng().random_range(0.5..=1.0);
-            time::sleep(pause.mul_f64(jitter)).await;
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            time::sleep(delay.mul_f64(jitter)).await;
+            delay = (delay * 2).min(MAX_RETRY_DELAY);
         }
     }
 
-    async fn undo_once(&self, held: &S::Held, by: Abandoned) -> Result<()> {
-        let _permit: Option<SemaphorePermit<'_>> = match by {
+    async fn undo_once(&self, held: &S::Held, origin: Abandoned) -> Result<()> {
+        let _permit = match origin {
             Abandoned::Attempt => {
                 Some(self.undo_permits.acquire().await.expect("the semaphore is never closed"))
             }
             Abandoned::Guard => None,
         };
-        self.bounded(self.store.undo(held)).await
+        self.with_timeout(self.store.undo(held)).await
     }
 }
 
 impl<S: HoldStore> EngineState<S> {
-    fn is_quiet(&self) -> bool {
-        self.ended || (self.abandoned.is_empty() && self.undoing == 0)
+    fn is_idle(&self) -> bool {
+        self.has_exited || (self.abandoned.is_empty() && self.pending_undos == 0)
     }
 
-    fn is_deserted(&self) -> bool {
-        !self.has_locker && self.guards == 0 && self.is_quiet()
+    fn can_exit(&self) -> bool {
+        !self.has_locker && self.guards == 0 && self.is_idle()
     }
 }
 
-/// A waiting acquire; see [`Engine::asks`].
-pub(crate) struct Asking<'a, S: HoldStore>(&'a Engine<S>);
+/// Counts a waiting acquire as active until it is dropped. See [`Engine::track_acquire`].
+pub(crate) struct ActiveAcquire<'a, S: HoldStore>(&'a Engine<S>);
 
-impl<S: HoldStore> Drop for Asking<'_, S> {
+impl<S: HoldStore> Drop for ActiveAcquire<'_, S> {
     fn drop(&mut self) {
-        if self.0.asking.fetch_sub(1, Ordering::Release) == 1 {
-            self.0.quiet.notify_waiters();
-            self.0.leave(|_| {});
+        if self.0.active_acquires.fetch_sub(1, Ordering::Release) == 1 {
+            self.0.idle.notify_waiters();
+            self.0.update_state(|_| {});
         }
     }
 }
 
-/// Counts an undo as done when dropped, even if the undo panics.
-pub(crate) struct Undoing<S: HoldStore>(Arc<Engine<S>>);
+/// Decrements `pending_undos` when it is dropped, even if the undo panics.
+pub(crate) struct ExpectedUndo<S: HoldStore>(Arc<Engine<S>>);
 
-impl<S: HoldStore> Drop for Undoing<S> {
+impl<S: HoldStore> Drop for ExpectedUndo<S> {
     fn drop(&mut self) {
-        self.0.leave(|state| state.undoing -= 1);
-        self.0.quiet.notify_waiters();
+        self.0.update_state(|state| state.pending_undos -= 1);
+        self.0.idle.notify_waiters();
     }
 }
 
-/// Notes the end of the task when dropped, whether the task returned or its runtime was shut down.
-struct EndOfTask<'a, S: HoldStore>(&'a Engine<S>);
+/// Records the exit of the task when it is dropped, whether the task returned or its runtime was shut down.
+struct TaskExitGuard<'a, S: HoldStore>(&'a Engine<S>);
 
-impl<S: HoldStore> Drop for EndOfTask<'_, S> {
+impl<S: HoldStore> Drop for TaskExitGuard<'_, S> {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
-        state.ended = true;
-        let forgotten = (mem::take(&mut state.schedule), mem::take(&mut state.abandoned));
+        state.has_exited = true;
+        let discarded = (mem::take(&mut state.schedule), mem::take(&mut state.abandoned));
         drop(state);
-        // Dropped outside the lock, because a session may do anything when it is dropped.
-        drop(forgotten);
-        self.0.quiet.notify_waiters();
+        // Drop these outside the lock, because dropping a session can run arbitrary code.
+        drop(discarded);
+        self.0.idle.notify_waiters();
         self.0.closed.notify_waiters();
     }
 }

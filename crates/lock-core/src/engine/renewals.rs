@@ -1,19 +1,19 @@
-//! Leases, and when each lease is renewed.
+//! Scheduling and sending lease renewals.
 //!
 //! # How it works
 //!
-//! The `schedule` in the background's [`EngineState`] sorts leases by the time of their next renewal. The task takes
-//! out the leases that are due, and renews several with one request if the store can. A success moves the lease's
-//! deadline, counted from before the request was sent. The lease then returns to the schedule, after a failure too,
-//! unless the lease is lost.
+//! The `schedule` in the [`EngineState`] sorts leases by the time of their next renewal. The background task removes
+//! the leases that are due, and renews them in batches if the store supports that. A success extends the lease's
+//! deadline, counted from before the request was sent. The lease is then scheduled again, even after a failure, unless
+//! it is lost.
 //!
-//! The `EngineState` has a mutex, and each lease has another for its state (`lease.rs`). Code that needs both locks the
-//! `EngineState` first. The [`RenewalStage`] of a lease is written only under both, together with the schedule, so the
-//! two agree.
+//! The `EngineState` has a mutex, and each lease has another one for its own state (`lease.rs`). Code that needs both
+//! must lock the `EngineState` first. A lease's [`RenewalStage`] is only written under both mutexes, together with the
+//! schedule, so the two are always consistent.
 //!
-//! A guard may be released while a renewal is under way. The release marks the lease as withdrawn, and `schedule` looks
-//! for that mark under the mutex of the `EngineState`: a withdrawn lease never comes back. The same mark makes sure
-//! that a loss is logged once, by the release or by the renewal.
+//! A guard can be released while a renewal is in flight. The release marks the lease as stopped, and `schedule` checks
+//! for that under the `EngineState` mutex, so a stopped lease is never scheduled again. The same mark ensures that a
+//! loss is logged only once, by either the release or the renewal.
 
 use std::{mem, sync::Arc, time::Duration};
 
@@ -29,96 +29,97 @@ use crate::{
 };
 
 impl<S: HoldStore> Engine<S> {
-    pub(crate) fn renew_from_now_on(&self, lease: &Arc<Lease<S::Renewed>>) {
-        let pause = self.timing.shortened_to(lease.renewal.lock().least_ttl).renew_every();
-        self.schedule(Arc::clone(lease), pause);
+    pub(crate) fn start_renewing(&self, lease: &Arc<Lease<S::Renewed>>) {
+        let delay = self.timing.shortened_to(lease.renewal.lock().min_ttl).renew_every();
+        self.schedule(Arc::clone(lease), delay);
     }
 
-    /// Like [`renew_from_now_on`](Self::renew_from_now_on), for a lease that started at `start`.
-    pub(crate) fn renew_counting_from(&self, lease: &Arc<Lease<S::Renewed>>, start: BootInstant) {
-        let pause: Duration = self.timing.renew_every().saturating_sub(BootInstant::now().since(start));
-        self.schedule(Arc::clone(lease), pause);
+    /// Like [`start_renewing`](Self::start_renewing), for a lease that started at `start`.
+    pub(crate) fn start_renewing_from(&self, lease: &Arc<Lease<S::Renewed>>, start: BootInstant) {
+        let delay = self.timing.renew_every().saturating_sub(BootInstant::now().since(start));
+        self.schedule(Arc::clone(lease), delay);
     }
 
-    pub(crate) fn renews(&self, is_it: impl Fn(&S::Renewed) -> bool) -> bool {
-        self.state.lock().schedule.values().any(|lease| is_it(lease.subject()))
+    pub(crate) fn is_renewing(&self, predicate: impl Fn(&S::Renewed) -> bool) -> bool {
+        self.state.lock().schedule.values().any(|lease| predicate(lease.subject()))
     }
 
-    /// Renews the lease after `pause`, unless the lease was withdrawn.
-    fn schedule(&self, lease: Arc<Lease<S::Renewed>>, pause: Duration) {
-        // Leases taken at one instant should not be renewed at one instant for ever.
-        let pause = pause.mul_f64(rand::rng().random_range(0.9..=1.0));
+    /// Schedules a renewal after `delay`, unless the lease was stopped.
+    fn schedule(&self, lease: Arc<Lease<S::Renewed>>, delay: Duration) {
+        // Add jitter, so that leases that were acquired together aren't renewed at the same instant forever.
+        let delay = delay.mul_f64(rand::rng().random_range(0.9..=1.0));
         let mut state = self.state.lock();
         let now = BootInstant::now();
-        let due = (now.after(pause), state.next_number);
-        state.next_number = state.next_number.wrapping_add(1);
+        let due = (now.after(delay), state.next_sequence);
+        state.next_sequence = state.next_sequence.wrapping_add(1);
         match &mut lease.renewal.lock().stage {
-            RenewalStage::Withdrawn => return,
+            RenewalStage::Stopped => return,
             stage => *stage = RenewalStage::Due(due.0, due.1),
         }
         state.schedule.insert(due, lease);
-        // An alarm that has passed may be heard late, on a machine that slept, so the task is woken at once.
-        if due.0 < state.alarm || state.alarm <= now {
-            state.alarm = due.0;
+        // After the machine was suspended, an overdue timer can fire late, so wake the task in that case too.
+        if due.0 < state.wake_at || state.wake_at <= now {
+            state.wake_at = due.0;
             self.changed.notify_one();
         }
     }
 
-    /// Stops renewing the lease of a hold, if the hold has its own. A renewal that was sent before can only prolong
-    /// what the release then ends.
-    pub(crate) fn withdraw(&self, held: &S::Held) {
-        if let Some(lease) = S::give_back(held) {
-            self.end(lease);
+    /// Stops renewing the lease of a hold, if it has its own. A renewal that is already in flight is harmless, because
+    /// it can only extend a lease that the release then removes.
+    pub(crate) fn stop_renewing(&self, held: &S::Held) {
+        if let Some(lease) = S::begin_release(held) {
+            self.stop_lease(lease);
         }
     }
 
-    /// Stops renewing a lease, and logs the loss if the lease is lost: once, whether the holder or the renewal is first
-    /// to see the loss.
-    fn end(&self, lease: &Lease<S::Renewed>) {
+    /// Stops renewing a lease. If the lease is lost, this is logged once, whether the holder or the renewal detects it
+    /// first.
+    fn stop_lease(&self, lease: &Lease<S::Renewed>) {
         let mut state = self.state.lock();
         let (stage, token) = {
             let mut renewal = lease.renewal.lock();
-            (mem::replace(&mut renewal.stage, RenewalStage::Withdrawn), renewal.token)
+            (mem::replace(&mut renewal.stage, RenewalStage::Stopped), renewal.token)
         };
-        if let RenewalStage::Due(at, number) = stage {
-            state.schedule.remove(&(at, number));
+        if let RenewalStage::Due(at, sequence) = stage {
+            state.schedule.remove(&(at, sequence));
         }
         let held = state.guards;
         drop(state);
-        let is_told = matches!(stage, RenewalStage::Withdrawn);
-        if let Some(reason) = lease.validity().reason().filter(|_| !is_told) {
+        let was_stopped = matches!(stage, RenewalStage::Stopped);
+        if let Some(reason) = lease.validity().reason().filter(|_| !was_stopped) {
             let token = (token > 0).then_some(token);
             tracing::warn!(%reason, held, token, "{} was lost", S::name(lease.subject()));
         }
     }
 
-    /// Starts the renewals that are due by `now`, several with one request where that is possible.
-    pub(super) fn begin_due_renewals(
+    /// Spawns the renewals that are due by `now`, in batches where possible.
+    pub(super) fn spawn_due_renewals(
         self: &Arc<Self>,
         state: &mut EngineState<S>,
         now: BootInstant,
-        at_once: usize,
+        max_batch_size: usize,
         jobs: &mut JoinSet<()>,
     ) {
         let soon = now.after(self.timing.renew_every() / 50);
-        let (mut due_by, mut leases) = (now, Vec::new());
+        let mut due_by = now;
+        let mut leases = Vec::new();
         while let Some(first) = state.schedule.first_entry().filter(|first| first.key().0 <= due_by) {
             let lease = first.remove();
-            let alone = {
+            let is_unbatched = {
                 let mut renewal = lease.renewal.lock();
                 renewal.stage = RenewalStage::Idle;
-                renewal.alone
+                renewal.is_unbatched
             };
-            if alone {
+            if is_unbatched {
                 jobs.spawn(Arc::clone(self).renew(vec![lease]));
                 continue;
             }
             leases.push(lease);
-            if leases.len() >= at_once {
+            if leases.len() >= max_batch_size {
                 jobs.spawn(Arc::clone(self).renew(mem::take(&mut leases)));
                 due_by = now;
             } else {
-                // Leases that are due in a moment join this request, if there is room.
+                // The batch has room, so also include leases that are almost due.
                 due_by = soon;
             }
         }
@@ -128,77 +129,78 @@ impl<S: HoldStore> Engine<S> {
     }
 
     async fn renew(self: Arc<Self>, leases: Vec<Arc<Lease<S::Renewed>>>) {
-        let sent = BootInstant::now();
-        let limit = leases.iter().map(|lease| self.limit_of_renewal(lease)).min().unwrap_or_default();
+        let sent_at = BootInstant::now();
+        let timeout = leases.iter().map(|lease| self.renewal_timeout(lease)).min().unwrap_or_default();
         let subjects: Vec<_> = leases.iter().map(|lease| lease.subject()).collect();
-        let answers = time::timeout(limit, self.store.renew(&subjects)).await.unwrap_or_default();
-        let mut answers = answers.into_iter();
+        let responses = time::timeout(timeout, self.store.renew(&subjects)).await.unwrap_or_default();
+        let mut responses = responses.into_iter();
         for lease in leases {
-            let answer = answers.next().unwrap_or_else(|| Err(Error::no_response(limit)));
-            self.renewed(lease, sent, limit, answer);
+            let response = responses.next().unwrap_or_else(|| Err(Error::no_response(timeout)));
+            self.on_renewal_response(lease, sent_at, timeout, response);
         }
     }
 
-    /// Returns the time limit of a renewal. A slow answer is better than none, as long as there is time for another
-    /// try.
-    fn limit_of_renewal(&self, lease: &Lease<S::Renewed>) -> Duration {
-        let least = self.timing.shortened_to(lease.renewal.lock().least_ttl).request_timeout();
-        self.timing.request_timeout().min(lease.validity().remaining() / 2).max(least)
+    /// Returns the timeout for a renewal. It is worth waiting for a slow response, as long as there is still time for a
+    /// retry.
+    fn renewal_timeout(&self, lease: &Lease<S::Renewed>) -> Duration {
+        let min_timeout = self.timing.shortened_to(lease.renewal.lock().min_ttl).request_timeout();
+        self.timing.request_timeout().min(lease.validity().remaining() / 2).max(min_timeout)
     }
 
-    fn renewed(
+    fn on_renewal_response(
         &self,
         lease: Arc<Lease<S::Renewed>>,
-        sent: BootInstant,
-        limit: Duration,
-        answer: Result<Renewal>,
+        sent_at: BootInstant,
+        timeout: Duration,
+        response: Result<Renewal>,
     ) {
-        // A lease that was withdrawn meanwhile ignores the answer. No mutex is locked while `validity` changes: that
-        // wakes tasks that await the loss, and they may use the locker.
-        let left = lease.validity().remaining();
-        let Some((least_ttl, shrank)) = lease.hear(&answer, left) else { return };
-        let next = match answer {
+        // The response is ignored if the lease was stopped in the meantime. No mutex may be held while `validity`
+        // changes, because that wakes the tasks that wait for a loss, and they may use the locker.
+        let remaining = lease.validity().remaining();
+        let Some((min_ttl, ttl_shrank)) = lease.record_renewal(&response, remaining) else { return };
+        let next_delay = match response {
             Ok(Renewal::Extended(_)) => {
-                S::note_left(lease.subject(), left);
-                let deadline = self.timing.deadline(sent, least_ttl);
+                S::record_remaining(lease.subject(), remaining);
+                let deadline = self.timing.deadline(sent_at, min_ttl);
                 lease.validity().extend(deadline);
-                if shrank {
-                    // An earlier answer promised more time than the servers keep a lease.
+                if ttl_shrank {
+                    // An earlier response granted a longer TTL than the servers now honor.
                     lease.validity().cap(deadline);
                 }
-                let every = self.timing.shortened_to(least_ttl).renew_every();
-                every.saturating_sub(BootInstant::now().since(sent))
+                let interval = self.timing.shortened_to(min_ttl).renew_every();
+                interval.saturating_sub(BootInstant::now().since(sent_at))
             }
             Ok(Renewal::NotOwner) => {
-                lease.validity().end(S::LOSS);
+                lease.validity().end(S::LOSS_REASON);
                 Duration::ZERO
             }
             Err(error) => {
-                self.note_failure(&lease, &error);
-                // A request that used up its time is repeated at once, a request that failed early only after a pause.
-                (limit / 4).saturating_sub(BootInstant::now().since(sent))
+                self.log_failure(&lease, &error);
+                // Retry immediately after a timeout, but add a delay if the request failed quickly.
+                (timeout / 4).saturating_sub(BootInstant::now().since(sent_at))
             }
         };
         if lease.validity().is_valid() {
-            self.schedule(lease, next);
+            self.schedule(lease, next_delay);
         } else {
-            // The key of a lost lease is not freed before the holder lets go, because the work may still go on. Nor is
-            // the lease renewed any longer.
-            self.end(&lease);
+            // Stop renewing a lost lease, but don't free its key until the holder releases it, because the work may
+            // still be running.
+            self.stop_lease(&lease);
         }
     }
 
-    /// Warns once when renewals begin to fail: a server that is away for long fails each renewal several times.
-    fn note_failure(&self, lease: &Lease<S::Renewed>, error: &Error) {
-        let (what, remaining) = (S::name(lease.subject()), lease.validity().remaining());
-        if !self.failed_renewals.are_news() {
-            tracing::debug!(%error, ?remaining, "renewal of {what} failed");
+    /// Logs a failed renewal. Only the first failure is a warning, because a long outage fails each renewal repeatedly.
+    fn log_failure(&self, lease: &Lease<S::Renewed>, error: &Error) {
+        let name = S::name(lease.subject());
+        let remaining = lease.validity().remaining();
+        if !self.renewal_warnings.should_warn() {
+            tracing::debug!(%error, ?remaining, "renewal of {name} failed");
             return;
         }
         let held = self.state.lock().guards;
         tracing::warn!(
             %error, ?remaining, held,
-            "renewal of {what} failed; it expires in {remaining:?} unless a retry succeeds (other locks may \
+            "renewal of {name} failed; it expires in {remaining:?} unless a retry succeeds (other locks may \
              be affected too)"
         );
     }

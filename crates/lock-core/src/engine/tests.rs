@@ -12,10 +12,7 @@ use std::{
 
 use tokio::{
     runtime::Handle,
-    sync::{
-        Notify,
-        oneshot::{self, Receiver, Sender},
-    },
+    sync::{Notify, oneshot},
     task::JoinSet,
     time,
 };
@@ -45,7 +42,7 @@ struct Server {
     resumed: AtomicUsize,
     /// The value of `resumed` when the renewal that sent the notification got its response.
     resumed_before_renewal: OnceLock<usize>,
-    unanswered_acquires: AtomicUsize,
+    stalled_acquires: AtomicUsize,
     undos_in_flight: AtomicUsize,
     max_undos_in_flight: AtomicUsize,
     finished_undos: AtomicUsize,
@@ -61,7 +58,7 @@ impl LeaseStore for Arc<Server> {
             return Ok(AcquireReply::Granted { token: FencingToken::new(1), ttl: claim.ttl() });
         }
         if self.resumed.load(SeqCst) > 0 {
-            self.unanswered_acquires.fetch_add(1, SeqCst);
+            self.stalled_acquires.fetch_add(1, SeqCst);
             return future::pending().await;
         }
         Ok(AcquireReply::Queued { free_in: HOUR })
@@ -70,8 +67,8 @@ impl LeaseStore for Arc<Server> {
     async fn renew(&self, claim: &Claim) -> Result<Renewal> {
         self.renewals.fetch_add(1, SeqCst);
         if self.notify_at_renewal.swap(false, SeqCst) {
-            let (respond, response): (Sender<()>, Receiver<()>) = oneshot::channel();
-            let server: Self = Arc::clone(self);
+            let (respond, response) = oneshot::channel();
+            let server = Arc::clone(self);
             // Another thread wakes the waiters and then the renewal, while the background thread is blocked.
             let wake = move || {
                 server.notification.notify_waiters();
@@ -120,40 +117,41 @@ impl ReleaseListener for Arc<Server> {
 }
 
 fn locker(server: &Arc<Server>, renew_every: Duration) -> Result<Locker<Leased<Arc<Server>>>> {
-    let options: Options =
+    let options =
         Options::default().with_ttl(HOUR).with_request_timeout(HOUR / 10).with_renew_every(renew_every);
     Ok(Locker::new(Leased::new(Arc::clone(server), &options)?))
 }
 
-async fn until(condition: impl Fn() -> bool) {
-    let polling = async {
+async fn wait_until(condition: impl Fn() -> bool) {
+    let poll = async {
         while !condition() {
             time::sleep(Duration::from_millis(5)).await; // why: a bounded poll of a condition
         }
     };
-    time::timeout(Duration::from_secs(60), polling).await.expect("the condition never became true");
+    time::timeout(Duration::from_secs(60), poll).await.expect("the condition never became true");
 }
 
 /// Wakes [`WAITERS`] waiters during a renewal on the same locker, and returns once all of them have run.
 async fn wake_all_waiters() -> Result<(Arc<Server>, JoinSet<Result<LockGuard>>)> {
     let server: Arc<Server> = Arc::default();
-    let locks: Locker<Leased<Arc<Server>>> = locker(&server, Duration::from_millis(20))?;
-    let _guard: LockGuard = locks.lock(HELD).await?;
-    let mut waiters: JoinSet<Result<LockGuard>> = JoinSet::new();
+    let locks = locker(&server, Duration::from_millis(20))?;
+    let _guard = locks.lock(HELD).await?;
+    let mut waiters = JoinSet::new();
     for number in 0..WAITERS {
-        let locks: Locker<Leased<Arc<Server>>> = locks.clone();
+        let locks = locks.clone();
         waiters.spawn(async move { locks.lock(&number.to_string()).await });
     }
-    until(|| server.parked.load(SeqCst) == WAITERS).await;
+    wait_until(|| server.parked.load(SeqCst) == WAITERS).await;
     server.notify_at_renewal.store(true, SeqCst);
-    until(|| server.resumed.load(SeqCst) == WAITERS && server.resumed_before_renewal.get().is_some()).await;
+    wait_until(|| server.resumed.load(SeqCst) == WAITERS && server.resumed_before_renewal.get().is_some())
+        .await;
     Ok((server, waiters))
 }
 
 #[tokio::test]
 async fn a_renewal_overtakes_waiters_on_the_background_thread() -> Result<()> {
     let (server, _waiters) = wake_all_waiters().await?;
-    let ahead: usize = *server.resumed_before_renewal.wait();
+    let ahead = *server.resumed_before_renewal.wait();
     assert!(ahead < WAITERS / 4, "{ahead} of {WAITERS} waiters ran before the renewal");
     Ok(())
 }
@@ -161,11 +159,11 @@ async fn a_renewal_overtakes_waiters_on_the_background_thread() -> Result<()> {
 #[tokio::test]
 async fn waiters_cannot_fill_the_connection_ahead_of_a_renewal() -> Result<()> {
     let (server, waiters) = wake_all_waiters().await?;
-    let in_flight: usize = server.unanswered_acquires.load(SeqCst);
+    let in_flight = server.stalled_acquires.load(SeqCst);
     assert!(in_flight < WAITERS / 4, "{in_flight} of {WAITERS} waiters have a request in flight");
     drop(waiters);
-    until(|| server.finished_undos.load(SeqCst) >= WAITERS).await;
-    let in_flight: usize = server.max_undos_in_flight.load(SeqCst);
+    wait_until(|| server.finished_undos.load(SeqCst) >= WAITERS).await;
+    let in_flight = server.max_undos_in_flight.load(SeqCst);
     assert!(in_flight < WAITERS / 4, "{in_flight} of {WAITERS} cancelled waiters had an undo in flight");
     Ok(())
 }
@@ -174,9 +172,8 @@ async fn waiters_cannot_fill_the_connection_ahead_of_a_renewal() -> Result<()> {
 #[tokio::test(start_paused = true)]
 async fn a_renewal_that_became_due_during_a_suspend_is_sent_on_waking() -> Result<()> {
     let (server, renew_every): (Arc<Server>, Duration) = (Arc::default(), Duration::from_secs(3));
-    let locks: Locker<Leased<Arc<Server>>> =
-        with_background(Handle::current(), async { locker(&server, renew_every) }).await?;
-    let _guard: LockGuard = locks.lock(HELD).await?;
+    let locks = with_background(Handle::current(), async { locker(&server, renew_every) }).await?;
+    let _guard = locks.lock(HELD).await?;
     time::sleep(Duration::from_millis(1)).await; // why: in paused time, this runs the engine until it is idle
     thread::sleep(renew_every); // why: this is the suspend
     time::sleep(renew_every / 2).await; // why: paused time, which ends before the original timer would fire

@@ -1,16 +1,16 @@
 //! How long a lock is valid: until a deadline that renewals extend. A lost lock never becomes valid again.
 //!
 //! The state of a [`Validity`] is a single atomic number: the deadline, or `ENDED`. A renewal moves the deadline
-//! forward (`extend`), a server that keeps the lease for less time than granted moves the deadline back (`cap`), and a
-//! loss that servers report replaces the deadline by `ENDED` (`end`).
+//! forward (`extend`). It moves backward if a server keeps the lease for less time than was granted (`cap`). A loss
+//! that the servers report replaces it with `ENDED` (`end`).
 //!
-//! - `ENDED` is final. `extend` refuses to replace `ENDED`, and `cap` cannot, since `ENDED` is the smallest number.
-//! - No task has to be awake at the deadline. Each question compares the deadline with the clock. A question that finds
-//!   the deadline passed replaces the deadline by `ENDED` before the answer is given. If a renewal comes first, the
-//!   replacement fails, and the question looks again. So a hold that was reported as over is never valid again.
-//! - A hold in a session has a `Validity` of its own, which refers to that of the session. The earlier end of the two
-//!   counts, so the end of a session ends all its holds in a single step.
-//! - `ended` registers for notices before looking at the clock, so no change after the look is missed.
+//! - `ENDED` is final. `extend` never replaces it, and `cap` can't, because `ENDED` is the smallest number.
+//! - No task has to run at the deadline, because every query compares the deadline with the clock. If it has passed,
+//!   the query replaces it with `ENDED` before returning. If a renewal wins that race, the replacement fails and the
+//!   query starts over. A lock that was reported as lost is therefore never valid again.
+//! - A lock in a session has its own `Validity`, which refers to the session's. Both must be valid, so losing a session
+//!   invalidates all of its locks in a single step.
+//! - `ended` registers for notifications before it reads the clock, so it can't miss a later change.
 
 use std::{
     fmt,
@@ -23,7 +23,7 @@ use std::{
 
 use tokio::{sync::Notify, time};
 
-use crate::util::clock::{BootInstant, LONGEST_SLEEP};
+use crate::util::clock::{BootInstant, MAX_SLEEP};
 
 /// Tracks how long a lock is guaranteed to be held. Once it is invalid, it never becomes valid again.
 ///
@@ -102,23 +102,23 @@ impl Validity {
         if BootInstant::from_nanos(until) == BootInstant::NEVER {
             return Duration::MAX;
         }
-        let left = BootInstant::from_nanos(until).since(BootInstant::now());
-        if left.is_zero() && !self.expire(until) {
-            // Another thread has moved or ended the deadline since the load.
+        let remaining = BootInstant::from_nanos(until).since(BootInstant::now());
+        if remaining.is_zero() && !self.expire(until) {
+            // Another thread has changed the deadline since the load.
             return self.own_remaining();
         }
-        left
+        remaining
     }
 
-    /// Replaces the passed deadline `until` by [`ENDED`], so that no late extension can revive the hold. Returns
-    /// `false` if the deadline is not `until` any more.
+    /// Replaces the expired deadline `until` with [`ENDED`], so that a late extension can't revive the lock. Returns
+    /// `false` if the deadline is no longer `until`.
     fn expire(&self, until: u64) -> bool {
         until == ENDED
             || (self.until.compare_exchange(until, ENDED, Ordering::AcqRel, Ordering::Acquire).is_ok()
-                && self.announce(LossReason::Deadline))
+                && self.notify_loss(LossReason::Deadline))
     }
 
-    fn announce(&self, reason: LossReason) -> bool {
+    fn notify_loss(&self, reason: LossReason) -> bool {
         let _ = self.reason.set(reason);
         self.ended.notify_waiters();
         true
@@ -145,7 +145,7 @@ impl Validity {
     /// Use this if a server turns out to keep a lease for less time than it granted.
     pub fn cap(&self, deadline: BootInstant) {
         self.until.fetch_min(deadline.as_nanos().max(1), Ordering::AcqRel);
-        // Tasks that sleep until the later deadline must look again.
+        // Wake the tasks that are sleeping until the old deadline, so that they read the new one.
         self.ended.notify_waiters();
     }
 
@@ -153,14 +153,14 @@ impl Validity {
     /// [`Deadline`](LossReason::Deadline) instead of `reason`.
     pub fn end(&self, reason: LossReason) {
         if !self.own_remaining().is_zero() && self.until.swap(ENDED, Ordering::AcqRel) != ENDED {
-            self.announce(reason);
+            self.notify_loss(reason);
         }
     }
 
     /// Returns why the lock was lost, or `None` if it is still valid.
     #[must_use]
     pub fn reason(&self) -> Option<LossReason> {
-        // The reason is written just after the end. A question in between gets the usual reason, a passed deadline.
+        // The reason is written just after `ENDED`. A query in between gets the most common reason, `Deadline`.
         if !self.own_remaining().is_zero() {
             return self.session.as_ref()?.reason();
         }
@@ -180,14 +180,14 @@ impl Validity {
             let ended = self.ended.notified();
             let session_ended =
                 self.session.as_ref().map_or(&self.ended, |session| &session.ended).notified();
-            let left = self.remaining();
-            if left.is_zero() {
+            let remaining = self.remaining();
+            if remaining.is_zero() {
                 return;
             }
             tokio::select! {
                 () = ended => {}
                 () = session_ended => {}
-                () = time::sleep(left.min(LONGEST_SLEEP)) => {}
+                () = time::sleep(remaining.min(MAX_SLEEP)) => {}
             }
         }
     }
@@ -208,15 +208,15 @@ mod tests {
     #[test]
     fn a_passed_deadline_is_never_revived() {
         let validity = Validity::until(BootInstant::now());
-        assert!(!validity.extend(BootInstant::now().after(LONG)), "a reply that came before any look");
+        assert!(!validity.extend(BootInstant::now().after(LONG)), "a response before the first query");
         assert!(!validity.is_valid());
-        assert!(!validity.extend(BootInstant::now().after(LONG)), "a later reply");
+        assert!(!validity.extend(BootInstant::now().after(LONG)), "a response after a query");
         assert_eq!(validity.reason(), Some(LossReason::Deadline));
     }
 
     #[test]
     fn a_deadline_that_passed_unnoticed_is_the_reason() {
-        let validity: Validity = Validity::until(BootInstant::now());
+        let validity = Validity::until(BootInstant::now());
         validity.end(LossReason::SessionEnded);
         assert_eq!(validity.reason(), Some(LossReason::Deadline));
     }
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_cap_shortens_and_wakes_and_revives_nothing() {
+    async fn cap_shortens_the_deadline_and_wakes_waiters_but_never_revives() {
         let validity = Validity::until(BootInstant::now().after(LONG));
         tokio::join!(validity.ended(), async { validity.cap(BootInstant::now()) });
         assert_eq!(validity.reason(), Some(LossReason::Deadline));
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_is_final_and_keeps_its_reason() {
+    fn loss_is_final_and_keeps_its_first_reason() {
         let validity = Validity::until(BootInstant::now().after(LONG));
         validity.end(LossReason::NotOwner);
         validity.end(LossReason::Deadline);
@@ -248,15 +248,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_lives_in_a_session_ends_with_it_or_before() {
+    async fn lock_is_lost_no_later_than_its_session() {
         let session = Arc::new(Validity::until(BootInstant::now().after(LONG)));
-        let (one, other) = (Validity::within(Arc::clone(&session)), Validity::within(Arc::clone(&session)));
-        assert!(one.remaining() <= LONG);
-        one.end(LossReason::NotOwner);
-        assert!(!one.is_valid() && other.is_valid() && session.is_valid());
+        let first = Validity::within(Arc::clone(&session));
+        let second = Validity::within(Arc::clone(&session));
+        assert!(first.remaining() <= LONG);
+        first.end(LossReason::NotOwner);
+        assert!(!first.is_valid() && second.is_valid() && session.is_valid());
 
-        tokio::join!(other.ended(), async { session.end(LossReason::SessionEnded) });
-        assert_eq!(other.reason(), Some(LossReason::SessionEnded));
-        assert_eq!(one.reason(), Some(LossReason::NotOwner));
+        tokio::join!(second.ended(), async { session.end(LossReason::SessionEnded) });
+        assert_eq!(second.reason(), Some(LossReason::SessionEnded));
+        assert_eq!(first.reason(), Some(LossReason::NotOwner));
     }
 }

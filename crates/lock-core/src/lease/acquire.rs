@@ -2,14 +2,14 @@
 //!
 //! # How it works
 //!
-//! The claim is a `PendingClaim` while its acquire is under way, so that a dropped future undoes the claim (see
-//! `engine/hold.rs`). The reply decides what happens next:
+//! While its request is in flight, the claim is a `PendingClaim`, so that dropping the future undoes it (see
+//! `engine/hold.rs`). The response decides what happens next:
 //!
-//! - *Granted*: renewals begin, and the claim becomes a guard. If too little of the lease remains, the claim is undone.
-//! - *Queued*: the refusal carries the claim, which [`attempt_again`] sends again from its place in the queue.
-//! - *Busy* or an error: the claim is undone, unless the servers certainly kept nothing of it. A reply can say so only
-//!   of its own request. A claim that was sent before, and so had a place in a queue, is therefore always undone;
-//!   `begun` and `started` of such a claim differ.
+//! - *Granted*: renewals start, and the claim becomes a guard. If too little of the lease remains, the claim is undone.
+//! - *Queued*: the claim is returned in [`Blocked`]. [`attempt_again`] resends it, and it keeps its queue position.
+//! - *Busy* or an error: the claim is undone, unless it is known to have left nothing on the servers. A response can
+//!   only guarantee that for its own request, so a claim that an earlier request has queued is always undone. Such a
+//!   claim is recognized by its different `begun` and `started` times.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -45,14 +45,15 @@ pub enum Outcome {
     },
 }
 
-pub(crate) struct Refusal<S: LeaseStore> {
+/// The state of a waiter whose last attempt found the key held.
+pub(crate) struct Blocked<S: LeaseStore> {
     pub(crate) free_in: Duration,
-    /// The refused claim, if the claim has a place in the servers' queue.
+    /// The claim, if it is in the servers' queue.
     pub(crate) queued: Option<PendingClaim<S>>,
     pub(crate) trust: Trust,
 }
 
-impl<S: LeaseStore> Refusal<S> {
+impl<S: LeaseStore> Blocked<S> {
     fn busy(free_in: Duration) -> Self {
         Self { free_in, queued: None, trust: Trust::Never }
     }
@@ -61,18 +62,18 @@ impl<S: LeaseStore> Refusal<S> {
 /// The release of a lease that its holder has passed to the next waiter of the same locker.
 pub(crate) type LeaseHandoff = Handoff<Arc<Lease<Claim>>>;
 
-/// A waiter's readiness to send a [`LeaseHandoff`].
+/// The registration of a waiter that is ready to send a [`LeaseHandoff`].
 pub(crate) type LeaseSuccessor<'a> = Successor<'a, Arc<Lease<Claim>>>;
 
-pub(crate) type Attempted<S> = Result<LockGuard, Refusal<S>>;
+pub(crate) type AttemptResult<S> = Result<LockGuard, Blocked<S>>;
 
 pub(crate) async fn attempt_once<S: LeaseStore>(
     engine: &Arc<Engine<S>>,
     key: &Key,
     waits: bool,
     mode: Mode,
-) -> Result<Attempted<S>> {
-    let lease = lease_of(engine, engine.claim(key, waits)?.with_mode(mode));
+) -> Result<AttemptResult<S>> {
+    let lease = new_lease(engine, engine.claim(key, waits)?.with_mode(mode));
     attempt(engine, PendingClaim::new(engine, lease)).await
 }
 
@@ -82,26 +83,26 @@ pub(crate) async fn attempt_first<S: LeaseStore>(
     engine: &Arc<Engine<S>>,
     key: &Key,
     first: &First<'_>,
-) -> Result<Attempted<S>> {
+) -> Result<AttemptResult<S>> {
     let claim = engine.claim(key, true)?;
     first.replace_revocable(Some(claim.owner()));
-    let attempted = attempt(engine, PendingClaim::new(engine, lease_of(engine, claim))).await?;
+    let result = attempt(engine, PendingClaim::new(engine, new_lease(engine, claim))).await?;
     let is_revoked = first.replace_revocable(None).is_none();
-    Ok(if is_revoked { Err(Refusal::busy(Duration::ZERO)) } else { attempted })
+    Ok(if is_revoked { Err(Blocked::busy(Duration::ZERO)) } else { result })
 }
 
-/// Makes an attempt with the claim that has a place in the servers' queue.
+/// Makes another attempt with a claim that is already in the servers' queue.
 pub(crate) async fn attempt_again<S: LeaseStore>(
     engine: &Arc<Engine<S>>,
     queued: PendingClaim<S>,
-) -> Result<Attempted<S>> {
+) -> Result<AttemptResult<S>> {
     engine.check_open()?;
     attempt(engine, restart(engine, queued)).await
 }
 
 /// Gives a `queued` claim a new lease for its next attempt.
 fn restart<S: LeaseStore>(engine: &Arc<Engine<S>>, queued: PendingClaim<S>) -> PendingClaim<S> {
-    let lease: Arc<Lease<Claim>> = lease_of(engine, queued.held().subject().restarted());
+    let lease = new_lease(engine, queued.held().subject().restarted());
     queued.restarted(lease)
 }
 
@@ -110,36 +111,36 @@ pub(crate) async fn attempt_after<S: LeaseStore>(
     engine: &Arc<Engine<S>>,
     handoff: LeaseHandoff,
     queued: Option<PendingClaim<S>>,
-) -> Result<Attempted<S>> {
+) -> Result<AttemptResult<S>> {
     if let Err(error) = engine.check_open() {
         handoff.decline();
         return Err(error);
     }
-    let holder: Arc<Lease<Claim>> = Arc::clone(handoff.holder());
-    let pending: PendingClaim<S> = match queued {
+    let holder = Arc::clone(handoff.holder());
+    let pending = match queued {
         Some(queued) => restart(engine, queued),
-        None => PendingClaim::new(engine, lease_of(engine, engine.new_claim(holder.subject().key(), true))),
+        None => PendingClaim::new(engine, new_lease(engine, engine.new_claim(holder.subject().key(), true))),
     };
-    let mut unreported: Option<LeaseHandoff> = Some(handoff);
+    let mut unreported = Some(handoff);
     let report = |released: Result<Released>| {
         if let Some(handoff) = unreported.take() {
             handoff.finish(released);
         }
     };
-    let reply: Result<AcquireReply> =
-        engine.bounded(engine.store.hand_over(holder.subject(), pending.held().subject(), report)).await;
-    if let (Some(handoff), Err(error)) = (unreported, &reply) {
+    let response =
+        engine.with_timeout(engine.store.hand_over(holder.subject(), pending.held().subject(), report)).await;
+    if let (Some(handoff), Err(error)) = (unreported, &response) {
         handoff.finish(Err(error.clone()));
     }
-    conclude(engine, pending, reply)
+    handle_response(engine, pending, response)
 }
 
 /// Cleans up the claim `owner`, which a release has granted `key` and which will never become a guard.
 pub(crate) fn discard_grant<S: LeaseStore>(engine: &Arc<Engine<S>>, key: &Key, owner: OwnerId) {
-    engine.undo(lease_of(engine, engine.new_claim(key, true).adopting(owner)), Abandoned::Attempt);
+    engine.undo(new_lease(engine, engine.new_claim(key, true).adopting(owner)), Abandoned::Attempt);
 }
 
-fn lease_of<S: LeaseStore>(engine: &Arc<Engine<S>>, claim: Claim) -> Arc<Lease<Claim>> {
+fn new_lease<S: LeaseStore>(engine: &Arc<Engine<S>>, claim: Claim) -> Arc<Lease<Claim>> {
     let timing = engine.timing;
     let validity = Validity::until(timing.deadline(claim.started(), timing.ttl()));
     Lease::new(claim, timing.ttl(), Arc::new(validity))
@@ -148,60 +149,65 @@ fn lease_of<S: LeaseStore>(engine: &Arc<Engine<S>>, claim: Claim) -> Arc<Lease<C
 async fn acquire<S: LeaseStore>(engine: &Engine<S>, claim: &Claim) -> Result<AcquireReply> {
     match &engine.epochs {
         None => engine.store.acquire(claim).await,
-        // Boxed, since few lockers have slots, and it would enlarge the future of every acquire.
+        // Boxed because few lockers are sharded, and this would otherwise enlarge the future of every acquire.
         Some(epochs) => Box::pin(epochs.acquire(&engine.store, claim)).await,
     }
 }
 
-async fn attempt<S: LeaseStore>(engine: &Arc<Engine<S>>, pending: PendingClaim<S>) -> Result<Attempted<S>> {
-    let reply = engine.bounded(acquire(engine, pending.held().subject())).await;
-    conclude(engine, pending, reply)
-}
-
-/// Returns a guard if `reply` grants the key. Otherwise the claim is undone in the background, unless the claim has a
-/// place in a queue or the servers certainly kept nothing of it.
-fn conclude<S: LeaseStore>(
+async fn attempt<S: LeaseStore>(
     engine: &Arc<Engine<S>>,
     pending: PendingClaim<S>,
-    reply: Result<AcquireReply>,
-) -> Result<Attempted<S>> {
-    let (timing, claim) = (engine.timing, pending.held().subject());
-    let (effect, outcome) = match reply {
+) -> Result<AttemptResult<S>> {
+    let response = engine.with_timeout(acquire(engine, pending.held().subject())).await;
+    handle_response(engine, pending, response)
+}
+
+/// Returns a guard if `response` grants the key. Otherwise the claim is undone in the background, unless it was queued
+/// or is known to have left nothing on the servers.
+fn handle_response<S: LeaseStore>(
+    engine: &Arc<Engine<S>>,
+    pending: PendingClaim<S>,
+    response: Result<AcquireReply>,
+) -> Result<AttemptResult<S>> {
+    let timing = engine.timing;
+    let claim = pending.held().subject();
+    let (effect, outcome) = match response {
         Ok(AcquireReply::Granted { token, ttl }) => {
             let lease = pending.held();
             claim.set_token(token);
             lease.grant(token, ttl, timing.deadline(claim.started(), ttl));
-            let left = lease.validity().remaining();
-            if left < timing.min_validity() {
+            let remaining = lease.validity().remaining();
+            if remaining < timing.min_validity() {
                 let message = format!(
-                    "the server responded so late that only {left:?} of the lease was left, so the lock \
+                    "the server responded so late that only {remaining:?} of the lease was left, so the lock \
                      is being released; try again, or increase the TTL"
                 );
                 return Err(Error::new(ErrorKind::Unavailable, message).with_key(claim.key()));
             }
-            engine.renew_from_now_on(lease);
+            engine.start_renewing(lease);
             return Ok(Ok(pending.into_guard(token)));
         }
         Ok(AcquireReply::Queued { free_in }) => {
-            return Ok(Err(Refusal { free_in, queued: Some(pending.queued()), trust: Trust::Never }));
+            return Ok(Err(Blocked { free_in, queued: Some(pending.queued()), trust: Trust::Never }));
         }
         Ok(AcquireReply::AwaitingGrant { free_in, newest_token }) => {
             let trust = Trust::TokensAbove(newest_token);
-            return Ok(Err(Refusal { free_in, queued: Some(pending.queued()), trust }));
+            return Ok(Err(Blocked { free_in, queued: Some(pending.queued()), trust }));
         }
-        Ok(AcquireReply::Busy { free_in, effect }) => (effect, Ok(Err(Refusal::busy(free_in)))),
-        Ok(AcquireReply::NotOpen { effect, .. }) => (effect, Err(no_slots().with_key(claim.key()))),
+        Ok(AcquireReply::Busy { free_in, effect }) => (effect, Ok(Err(Blocked::busy(free_in)))),
+        Ok(AcquireReply::NotOpen { effect, .. }) => (effect, Err(not_sharded_error().with_key(claim.key()))),
         Err(error) => (error.effect(), Err(error.with_key(claim.key()))),
     };
-    // A claim that had a place in a queue before has left something there, whatever this attempt did.
+    // A claim that was queued earlier still needs an undo, even if this attempt had no effect.
     if effect == Effect::None && claim.begun() == claim.started() {
-        pending.settled();
+        pending.disarm();
     }
     outcome
 }
 
-/// Says why a claim without a slot cannot be refused for its slot. With a slot it is sent again, or has failed.
-pub(crate) fn no_slots() -> Error {
+/// Returns the error for a `NotOpen` response to a claim that has no shard slot. A claim that has one never gets here,
+/// because `OpenEpochs` either resends it or returns its own error.
+pub(crate) fn not_sharded_error() -> Error {
     Error::new(
         ErrorKind::Unexpected,
         "the backend reported a closed shard slot, but this locker is not sharded",
@@ -212,7 +218,7 @@ impl<S: LeaseStore> HoldStore for S {
     type Renewed = Claim;
     type Held = Arc<Lease<Claim>>;
 
-    const LOSS: LossReason = LossReason::NotOwner;
+    const LOSS_REASON: LossReason = LossReason::NotOwner;
     const MAX_IN_FLIGHT: usize = 1024;
 
     fn name(claim: &Claim) -> impl fmt::Display {
@@ -227,18 +233,18 @@ impl<S: LeaseStore> HoldStore for S {
         held.validity()
     }
 
-    fn give_back(held: &Self::Held) -> Option<&Lease<Claim>> {
+    fn begin_release(held: &Self::Held) -> Option<&Lease<Claim>> {
         Some(held)
     }
 
-    /// Notes nothing: the lease of a claim keeps the least by itself.
-    fn note_left(_: &Claim, _: Duration) {}
+    /// Does nothing, because the claim's `Lease` already tracks the minimum.
+    fn record_remaining(_: &Claim, _: Duration) {}
 
     fn least_remaining(held: &Self::Held) -> Option<Duration> {
         held.least_remaining()
     }
 
-    fn renews_at_once(&self) -> usize {
+    fn max_renewals_per_request(&self) -> usize {
         LeaseStore::renews_at_once(self)
     }
 
@@ -254,7 +260,7 @@ impl<S: LeaseStore> HoldStore for S {
         LeaseStore::undo(self, held.subject()).await
     }
 
-    fn undo_limit(held: &Self::Held) -> Duration {
+    fn undo_timeout(held: &Self::Held) -> Duration {
         held.subject().ttl()
     }
 
@@ -273,7 +279,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        lease::store::Scripted,
+        lease::store::MockStore,
         movable::{Epoch, Marker},
         options::Options,
         token::FencingToken,
@@ -283,23 +289,23 @@ mod tests {
     async fn a_queued_claim_keeps_the_epoch_it_learned() -> Result<()> {
         let expected = Arc::<Mutex<Vec<u16>>>::default();
         let log = Arc::clone(&expected);
-        // The slot is open in epoch 3. The first claim that expects so is queued, and the second is granted.
-        let reopened = Scripted(move |claim: &Claim| {
+        // The slot is open in epoch 3. The first request with that epoch is queued, and the second is granted.
+        let store = MockStore(move |claim: &Claim| {
             let mut expected = log.lock().unwrap();
-            expected.push(claim.slot().expect("the locker has slots").epoch().number());
+            expected.push(claim.slot().expect("the locker is sharded").epoch().number());
             match expected.len() {
                 1 => AcquireReply::NotOpen { marker: "open 3".parse::<Marker>().ok(), effect: Effect::None },
                 2 => AcquireReply::Queued { free_in: Duration::ZERO },
                 _ => AcquireReply::Granted { token: FencingToken::new(7), ttl: claim.ttl() },
             }
         });
-        let engine = Engine::start(reopened, &Options::default(), Some(Arc::default()))?;
-        let Err(refusal) = attempt_once(&engine, &Key::new("orders/42")?, true, Mode::Exclusive).await?
+        let engine = Engine::start(store, &Options::default(), Some(Arc::default()))?;
+        let Err(blocked) = attempt_once(&engine, &Key::new("orders/42")?, true, Mode::Exclusive).await?
         else {
-            panic!("the first claim is queued");
+            panic!("the first attempt should be queued");
         };
-        let queued = refusal.queued.expect("it has a place");
-        let guard = attempt_again(&engine, queued).await?.ok().expect("it is its turn");
+        let queued = blocked.queued.expect("the claim should be queued");
+        let guard = attempt_again(&engine, queued).await?.ok().expect("the key should be granted");
         assert_eq!(*expected.lock().unwrap(), [0, 3, 3]);
         assert_eq!(Epoch::of(guard.fencing_token()).number(), 3);
         guard.release().await

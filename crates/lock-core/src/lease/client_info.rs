@@ -1,4 +1,4 @@
-//! Client info: stores the name, host and PID behind an owner id on the servers.
+//! Client info: stores the name, host and PID behind an owner ID on the servers.
 
 use std::{
     sync::{Arc, Weak},
@@ -14,32 +14,33 @@ use crate::{
     options::Options,
 };
 
-/// How long servers keep a card that is not written again.
-const LIFETIME: Duration = Duration::from_secs(300);
+/// How long the servers store client info that is not refreshed.
+const CLIENT_INFO_TTL: Duration = Duration::from_secs(300);
 
-/// Keeps the card of a locker with a name on the servers, for as long as the locker or a guard lives.
+/// If the locker has a name, spawns a task that refreshes its client info for as long as the locker or a guard exists.
 ///
-/// No acquire pays for that: the card is found by the digits that all owner ids of the locker begin with.
-pub(crate) fn keep<S: LeaseStore>(engine: &Arc<Engine<S>>, options: &Options) {
-    if let (Some(identity), Some(process)) = (options.identity(), engine.process)
+/// This adds no cost to an acquire, because the info is stored under the common prefix of the locker's owner IDs.
+pub(crate) fn spawn_refresh<S: LeaseStore>(engine: &Arc<Engine<S>>, options: &Options) {
+    if let (Some(identity), Some(owner_prefix)) = (options.identity(), engine.owner_prefix)
         && !engine.is_inspect_only
     {
-        engine.runtime.spawn(keep_writing(Arc::downgrade(engine), identity.to_text(), process));
+        engine.runtime.spawn(refresh(Arc::downgrade(engine), identity.to_text(), owner_prefix));
     }
 }
 
-async fn keep_writing<S: LeaseStore>(engine: Weak<Engine<S>>, card: String, process: OwnerId) {
-    let (process, mut is_news) = (process.hex(), true);
+async fn refresh<S: LeaseStore>(engine: Weak<Engine<S>>, client_info: String, owner_prefix: OwnerId) {
+    let owner_prefix = owner_prefix.hex();
+    let mut should_warn = true;
     while let Some(engine) = engine.upgrade() {
-        let write = engine.store.write_card(&process[..PROCESS_DIGITS], &card, LIFETIME);
-        let written = engine.bounded(write).await;
-        if let Err(error) = &written
-            && is_news
+        let write = engine.store.write_card(&owner_prefix[..PROCESS_DIGITS], &client_info, CLIENT_INFO_TTL);
+        let result = engine.with_timeout(write).await;
+        if let Err(error) = &result
+            && should_warn
         {
             tracing::warn!(%error, "cannot store the name of this process on the server; `holder` will not show it");
         }
-        is_news = written.is_ok();
+        should_warn = result.is_ok();
         drop(engine);
-        time::sleep(LIFETIME / 3).await;
+        time::sleep(CLIENT_INFO_TTL / 3).await;
     }
 }

@@ -10,7 +10,7 @@ use crate::{
     error::Result,
     guard::LockGuard,
     lease::{
-        acquire::{LeaseHandoff, LeaseSuccessor, Outcome, Refusal},
+        acquire::{Blocked, LeaseHandoff, Outcome},
         split::split,
         wait::{Acquirer, WaitingStore},
     },
@@ -21,28 +21,28 @@ use crate::{
 /// queue. If locks are held for less than this, each handoff is a single request.
 const BRIEF_HOLD: Duration = Duration::from_millis(1);
 
-/// Acquires the key again and again for the waiters in line, until the line is empty.
+/// Acquires the key for one waiter after another, until the wait list is empty.
 pub(super) async fn contend<S: WaitingStore>(
     engine: Arc<Engine<S>>,
     contender: Contender,
     mode: Mode,
-    mut refused: Option<Refusal<S>>,
+    mut blocked: Option<Blocked<S>>,
 ) {
     // `close` waits for this task, which can have a claim or a guard that no waiter has taken yet.
-    let _undoing = engine.expect_undo();
-    // A first try fails at once, as that of a caller that comes alone does, also after others have overtaken that
-    // caller; `lock` waits out failures that may pass.
-    let mut has_answer = refused.is_some();
+    let _expected_undo = engine.expect_undo();
+    // An error in the first attempt is returned immediately, as it is for an uncontended caller, even if others have
+    // overtaken that caller. Once the servers have responded, `lock` retries transient errors.
+    let mut has_response = blocked.is_some();
     let mut handoff: Option<LeaseHandoff> = None;
     while !contender.finish() {
-        let acquirer = Acquirer::new(&engine, &contender, mode, refused.take());
-        let locking = async {
+        let acquirer = Acquirer::new(&engine, &contender, mode, blocked.take());
+        let acquire = async {
             if let Some(handoff) = handoff.take() {
                 // After a failure, the wait below starts with a new attempt.
                 if let Ok(Outcome::Acquired(guard)) = acquirer.once_after(handoff).await {
                     return Ok(guard);
                 }
-            } else if !has_answer && let Outcome::Acquired(guard) = acquirer.once().await? {
+            } else if !has_response && let Outcome::Acquired(guard) = acquirer.once().await? {
                 return Ok(guard);
             }
             match mode {
@@ -59,36 +59,36 @@ pub(super) async fn contend<S: WaitingStore>(
             acquirer.cancellable().await;
             error
         };
-        let locked: Result<LockGuard> = tokio::select! {
+        let acquired: Result<LockGuard> = tokio::select! {
             biased;
-            locked = locking => locked,
+            acquired = acquire => acquired,
             error = interrupted => match error {
                 Some(error) => Err(error),
                 None => continue,
             },
         };
-        let offering = async {
+        let deliver = async {
             match mode {
-                Mode::Exclusive => handoff = offer(&contender, &acquirer, locked?).await,
+                Mode::Exclusive => handoff = offer(&contender, &acquirer, acquired?).await,
                 Mode::Shared => {
-                    for guard in split(locked?, contender.waiting()) {
+                    for guard in split(acquired?, contender.waiting()) {
                         contender.offer(guard).await;
                     }
                 }
             }
             Ok(())
         };
-        let offered: Result<()> = tokio::select! {
+        let delivered: Result<()> = tokio::select! {
             biased;
             error = engine.closed() => Err(error),
-            offered = offering => offered,
+            delivered = deliver => delivered,
         };
-        if let Err(error) = offered {
+        if let Err(error) = delivered {
             let error = error.with_key(contender.key());
             // This also drops a guard that is still on offer.
             return contender.fail(&error);
         }
-        has_answer = true;
+        has_response = true;
     }
     if let Some(handoff) = handoff {
         handoff.decline();
@@ -101,8 +101,7 @@ async fn offer<S: WaitingStore>(
     acquirer: &Acquirer<'_, S>,
     guard: LockGuard,
 ) -> Option<LeaseHandoff> {
-    let successor: Option<LeaseSuccessor<'_>> =
-        (contender.waiting() > 1).then(|| acquirer.successor()).flatten();
+    let successor = (contender.waiting() > 1).then(|| acquirer.successor()).flatten();
     contender.offer(guard).await;
     time::timeout(BRIEF_HOLD, successor?.released()).await.ok()
 }

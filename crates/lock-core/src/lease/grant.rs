@@ -8,7 +8,7 @@
 //!   was evicted and the claim has joined the queue again.
 //!
 //! A store vouches for the first two by responding with `AcquireReply::AwaitingGrant`, whose token establishes the
-//! third. In every other case, the waiter asks the server, and uses nothing from the notification.
+//! third. In every other case, the waiter queries the server, and uses nothing from the notification.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use crate::{
     util::clock::BootInstant,
 };
 
-/// What a claim's last response says about the notifications that follow it.
+/// Which notifications a waiter can accept without confirming them, according to its claim's last response.
 #[derive(Clone, Copy)]
 pub(crate) enum Trust {
     Never,
@@ -51,22 +51,22 @@ pub(crate) async fn accept<S: LeaseStore>(
         },
     };
     // The servers only know the claim from its requests, so the grant came after the first of them was sent.
-    let begun = claim.begun();
+    let first_sent_at = claim.begun();
     let now = BootInstant::now();
     let timing = engine.timing;
-    let deadline = timing.deadline(begun, timing.ttl());
-    if now.since(begun) > timing.renew_every() || deadline.since(now) < timing.min_validity() {
+    let deadline = timing.deadline(first_sent_at, timing.ttl());
+    if now.since(first_sent_at) > timing.renew_every() || deadline.since(now) < timing.min_validity() {
         return Err(queued);
     }
     claim.set_token(token);
     lease.grant(token, timing.ttl(), deadline);
-    engine.renew_counting_from(lease, begun);
+    engine.start_renewing_from(lease, first_sent_at);
     Ok(queued.into_guard(token))
 }
 
 async fn confirm<S: LeaseStore>(engine: &Engine<S>, claim: &Claim) -> Result<Option<FencingToken>> {
     let admitted = engine.admit(claim.key()).await?;
-    let token = engine.bounded(engine.store.confirm_grant(claim)).await?;
-    admitted.note_response();
+    let token = engine.with_timeout(engine.store.confirm_grant(claim)).await?;
+    admitted.record_response();
     Ok(token)
 }

@@ -1,7 +1,7 @@
 //! Backends that keep one lease per lock, such as Redis and PostgreSQL.
 
 pub(crate) mod acquire;
-pub(crate) mod client_info;
+mod client_info;
 mod contend;
 mod grant;
 mod permits;
@@ -31,7 +31,7 @@ use crate::{
     },
     movable::{MovableLease, OpenEpochs},
     options::Options,
-    util::{admission::Admitted, wait_list::LocalWaiters},
+    util::wait_list::LocalWaiters,
 };
 
 /// Implements [`Backend`] for a [`LeaseStore`].
@@ -70,7 +70,7 @@ impl<S: LeaseStore> Leased<S> {
 
     fn start(store: S, options: &Options, epochs: Option<Arc<OpenEpochs>>) -> Result<Self> {
         let engine = Engine::start(store, options, epochs)?;
-        client_info::keep(&engine, options);
+        client_info::spawn_refresh(&engine, options);
         Ok(Self { engine, waiters: Arc::default(), waiting_readers: Arc::default() })
     }
 
@@ -90,7 +90,7 @@ impl<S: LeaseStore> Leased<S> {
     ///
     /// Cancel safe if `request` is.
     pub async fn bounded<T: Send>(&self, request: impl Future<Output = Result<T>> + Send) -> Result<T> {
-        self.engine.bounded(request).await
+        self.engine.with_timeout(request).await
     }
 }
 
@@ -108,7 +108,7 @@ impl<S: LeaseStore> fmt::Debug for Leased<S> {
 
 impl<S: LeaseStore> Backend for Leased<S> {
     fn capabilities(&self) -> Capabilities {
-        let capabilities: Capabilities = self.engine.store.capabilities();
+        let capabilities = self.engine.store.capabilities();
         if self.engine.epochs.is_some() { capabilities.for_shard() } else { capabilities }
     }
 
@@ -129,7 +129,7 @@ impl<S: LeaseStore> Backend for Leased<S> {
 
     async fn read_record(&self, key: &Key) -> Result<Option<String>> {
         self.engine.check_open()?;
-        self.engine.bounded(self.engine.store.read_record(key)).await
+        self.engine.with_timeout(self.engine.store.read_record(key)).await
     }
 
     fn takeover_in(&self, key: &Key) -> Option<std::time::Duration> {
@@ -147,33 +147,33 @@ impl<S: LeaseStore> Backend for Leased<S> {
 
 impl<S: WaitingStore> WaitingBackend for Leased<S> {
     async fn lock(&self, key: Key) -> Result<LockGuard> {
-        let mut refused = None;
+        let mut blocked = None;
         if let Some(first) = self.waiters.come_first(&key) {
-            let _asking = self.engine.asks();
-            let admitted: Admitted = self.engine.admit(&key).await?;
-            match attempt_first(&self.engine, &key, &first).await.inspect(|_| admitted.note_response())? {
+            let _active_acquire = self.engine.track_acquire();
+            let admitted = self.engine.admit(&key).await?;
+            match attempt_first(&self.engine, &key, &first).await.inspect(|_| admitted.record_response())? {
                 Ok(guard) => return Ok(guard),
-                Err(refusal) => refused = Some((first, refusal)),
+                Err(state) => blocked = Some((first, state)),
             }
         }
         let contend =
-            |contender, refused| contend(Arc::clone(&self.engine), contender, Mode::Exclusive, refused);
+            |contender, blocked| contend(Arc::clone(&self.engine), contender, Mode::Exclusive, blocked);
         // Boxed because waiting is rare, and would otherwise enlarge the future of every acquire.
-        Box::pin(self.waiters.wait(&key, &self.engine.runtime, refused, contend)).await
+        Box::pin(self.waiters.wait(&key, &self.engine.runtime, blocked, contend)).await
     }
 
     async fn lock_shared(&self, key: Key) -> Result<LockGuard> {
         // Readers don't exclude each other, so each sends its own request until one of them has to wait.
-        if !self.waiting_readers.has_line(&key) {
-            let admitted: Admitted = self.engine.admit(&key).await?;
-            let guard: Option<LockGuard> = self.try_lock_shared(key.clone()).await?;
-            admitted.note_response();
+        if !self.waiting_readers.has_waiters(&key) {
+            let admitted = self.engine.admit(&key).await?;
+            let guard = self.try_lock_shared(key.clone()).await?;
+            admitted.record_response();
             if let Some(guard) = guard {
                 return Ok(guard);
             }
         }
         let contend =
-            |contender, refused| contend(Arc::clone(&self.engine), contender, Mode::Shared, refused);
+            |contender, blocked| contend(Arc::clone(&self.engine), contender, Mode::Shared, blocked);
         Box::pin(self.waiting_readers.wait(&key, &self.engine.runtime, None, contend)).await
     }
 }
@@ -197,75 +197,76 @@ mod tests {
     use crate::{
         backend::claim::Claim,
         error::Effect,
-        lease::store::{AcquireReply, Scripted},
+        lease::store::{AcquireReply, MockStore},
     };
 
-    impl<F: Fn(&Claim) -> AcquireReply + Send + Sync + 'static> WaitingStore for Scripted<F> {}
+    impl<F: Fn(&Claim) -> AcquireReply + Send + Sync + 'static> WaitingStore for MockStore<F> {}
 
-    /// Makes a locker for servers on which another client holds each key.
-    fn refused(asked: impl Fn() + Send + Sync + 'static) -> Leased<impl WaitingStore> {
-        let busy = Scripted(move |_: &Claim| {
-            asked();
+    /// Creates a locker whose servers report every key as held by another client.
+    fn busy_locker(on_acquire: impl Fn() + Send + Sync + 'static) -> Leased<impl WaitingStore> {
+        let busy = MockStore(move |_: &Claim| {
+            on_acquire();
             AcquireReply::Busy { free_in: Duration::from_secs(60), effect: Effect::None }
         });
         Leased::new(busy, &Options::default()).unwrap()
     }
 
     #[tokio::test]
-    async fn nobody_comes_first_while_another_waits() {
+    async fn later_caller_cannot_overtake_a_waiter() {
         let key = Key::new("orders/42").unwrap();
         for _ in 0..200 {
-            let (answer, was_asked) = (Arc::new(Barrier::new(2)), AtomicBool::new(false));
-            let first_answer = Arc::clone(&answer);
-            let locks = refused(move || {
-                if !was_asked.swap(true, Ordering::Relaxed) {
-                    first_answer.wait();
+            let barrier = Arc::new(Barrier::new(2));
+            let has_received_request = AtomicBool::new(false);
+            let server_barrier = Arc::clone(&barrier);
+            let locks = busy_locker(move || {
+                if !has_received_request.swap(true, Ordering::Relaxed) {
+                    server_barrier.wait();
                 }
             });
-            let mut waiting = pin!(locks.lock(key.clone()));
-            let waits = AtomicBool::new(false);
-            let later = || {
-                answer.wait();
-                while !waits.load(Ordering::Relaxed) {
-                    assert!(locks.waiters.come_first(&key).is_none(), "this caller would be served before");
+            let mut acquire = pin!(locks.lock(key.clone()));
+            let is_waiting = AtomicBool::new(false);
+            let later_caller = || {
+                barrier.wait();
+                while !is_waiting.load(Ordering::Relaxed) {
+                    assert!(locks.waiters.come_first(&key).is_none(), "a later caller overtook the waiter");
                 }
             };
             thread::scope(|scope| {
-                scope.spawn(later);
-                assert!(waiting.as_mut().now_or_never().is_none(), "the key is held");
-                waits.store(true, Ordering::Relaxed);
+                scope.spawn(later_caller);
+                assert!(acquire.as_mut().now_or_never().is_none(), "the key is held");
+                is_waiting.store(true, Ordering::Relaxed);
             });
         }
     }
 
     #[test]
-    fn a_locker_is_closed_outside_of_a_runtime() {
-        let locks = Runtime::new().unwrap().block_on(async { refused(|| {}) });
-        let mut closing = pin!(locks.close());
+    fn locker_can_be_closed_outside_a_runtime() {
+        let locks = Runtime::new().unwrap().block_on(async { busy_locker(|| {}) });
+        let mut close = pin!(locks.close());
         let is_closed = (0..1000).any(|_| {
             thread::sleep(Duration::from_millis(10)); // why: a bounded poll of a condition
-            closing.as_mut().now_or_never().is_some()
+            close.as_mut().now_or_never().is_some()
         });
-        assert!(is_closed, "nothing is left to undo");
+        assert!(is_closed, "`close` should finish, because nothing is left to undo");
     }
 
-    /// The thread that gives up a place in a queue may be held up until the place is undone.
+    /// The thread that drops a queued claim can stall until after the claim's undo has finished.
     #[tokio::test]
-    async fn the_background_ends_however_late_a_place_is_given_up() {
-        let locks = refused(|| {});
+    async fn background_task_exits_if_an_expected_undo_is_dropped_last() {
+        let locks = busy_locker(|| {});
         let engine = Arc::clone(&locks.engine);
-        let place = engine.expect_undo();
+        let expected_undo = engine.expect_undo();
         drop(locks);
-        // why: the task must have gone to sleep, of which it tells nobody
+        // why: the task must have gone to sleep, which can't be observed
         time::sleep(Duration::from_millis(100)).await;
-        drop(place);
-        let left = Arc::downgrade(&engine);
+        drop(expected_undo);
+        let weak_engine = Arc::downgrade(&engine);
         drop(engine);
-        let ended = async {
-            while left.strong_count() > 0 {
+        let task_exit = async {
+            while weak_engine.strong_count() > 0 {
                 time::sleep(Duration::from_millis(5)).await; // why: a bounded poll of a condition
             }
         };
-        time::timeout(Duration::from_secs(5), ended).await.expect("nothing is left to do");
+        time::timeout(Duration::from_secs(5), task_exit).await.expect("the background task should exit");
     }
 }

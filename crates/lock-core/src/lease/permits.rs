@@ -14,7 +14,7 @@ impl<S: LeaseStore> PermitQueue for Arc<Engine<S>> {
     fn find<'a>(&'a self, semaphore: &'a Semaphore, ticket: Ticket) -> BoxFuture<'a, Result<Option<usize>>> {
         Box::pin(async move {
             self.check_can_acquire()?;
-            self.bounded(queue_of(&self.store).find(semaphore, ticket)).await
+            self.with_timeout(queue_of(&self.store).find(semaphore, ticket)).await
         })
     }
 

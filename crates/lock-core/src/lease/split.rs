@@ -34,7 +34,7 @@ struct SplitHold {
 
 impl SplitHold {
     /// Counts one guard as gone, and returns whether it was the last.
-    fn leave(&self) -> bool {
+    fn remove_guard(&self) -> bool {
         self.guards.fetch_sub(1, Ordering::AcqRel) == 1
     }
 }
@@ -78,19 +78,19 @@ impl Hold for SplitHold {
 
     fn release(self: Arc<Self>) -> Release {
         // This guard is dropped if the future is cancelled or the check fails.
-        let own: LockGuard = LockGuard::new(Arc::clone(&self) as Arc<dyn Hold>);
+        let guard = LockGuard::new(Arc::clone(&self) as Arc<dyn Hold>);
         Release::Pending(Box::pin(async move {
             // A successful release means that the lock was held until now, which only the server can confirm.
             if self.guards.load(Ordering::Acquire) > 1 {
-                own.verify().await?;
+                guard.verify().await?;
             }
-            drop(own.into_hold());
-            if self.leave() { LockGuard::new(Arc::clone(&self.hold)).release().await } else { Ok(()) }
+            drop(guard.into_hold());
+            if self.remove_guard() { LockGuard::new(Arc::clone(&self.hold)).release().await } else { Ok(()) }
         }))
     }
 
     fn abandon(self: Arc<Self>) {
-        if self.leave() {
+        if self.remove_guard() {
             Arc::clone(&self.hold).abandon();
         }
     }

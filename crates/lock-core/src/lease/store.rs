@@ -34,9 +34,9 @@ use crate::{
 /// };
 ///
 /// /// A store that grants every request. It shows the methods, but is not a working lock.
-/// struct Generous;
+/// struct AlwaysGrant;
 ///
-/// impl LeaseStore for Generous {
+/// impl LeaseStore for AlwaysGrant {
 ///     fn capabilities(&self) -> Capabilities {
 ///         Capabilities::new(Scope::Servers, Waiting::Never, TokenOrder::Locker)
 ///     }
@@ -156,17 +156,17 @@ pub trait LeaseStore: Send + Sync + 'static {
         async { Err(no_records()) }
     }
 
-    /// Stores `card`, a serialized [`Identity`](crate::Identity), for `lifetime`. `process` is the 12 hex digits that
-    /// all of this locker's owner IDs start with. This is only called for lockers that have a name.
+    /// Stores `client_info`, a serialized [`Identity`](crate::Identity), for `lifetime`. `process` is the 12 hex digits
+    /// that all of this locker's owner IDs start with. This is only called for lockers that have a name.
     ///
     /// The default stores nothing.
     fn write_card(
         &self,
         process: &str,
-        card: &str,
+        client_info: &str,
         lifetime: Duration,
     ) -> impl Future<Output = Result<()>> + Send {
-        let _ = (process, card, lifetime);
+        let _ = (process, client_info, lifetime);
         async { Ok(()) }
     }
 
@@ -263,12 +263,12 @@ pub enum Released {
     NotOwner,
 }
 
-/// Servers that answer each acquire as a test says.
+/// A store for tests that responds to each acquire by calling a closure.
 #[cfg(test)]
-pub(crate) struct Scripted<F>(pub(crate) F);
+pub(crate) struct MockStore<F>(pub(crate) F);
 
 #[cfg(test)]
-impl<F: Fn(&Claim) -> AcquireReply + Send + Sync + 'static> LeaseStore for Scripted<F> {
+impl<F: Fn(&Claim) -> AcquireReply + Send + Sync + 'static> LeaseStore for MockStore<F> {
     fn capabilities(&self) -> Capabilities {
         Capabilities::new(crate::Scope::Servers, crate::Waiting::Fifo, crate::TokenOrder::Cluster)
     }

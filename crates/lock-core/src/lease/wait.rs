@@ -22,14 +22,14 @@ use crate::{
     key::Key,
     lease::{
         acquire::{
-            Attempted, LeaseHandoff, LeaseSuccessor, Outcome, Refusal, attempt_after, attempt_again,
+            AttemptResult, Blocked, LeaseHandoff, LeaseSuccessor, Outcome, attempt_after, attempt_again,
             attempt_once, discard_grant,
         },
         grant,
         store::LeaseStore,
     },
     token::FencingToken,
-    util::{admission::Admitted, clock::BootInstant, mutex::Mutex, wait_list::Contender},
+    util::{clock::BootInstant, mutex::Mutex, wait_list::Contender},
 };
 
 /// A [`LeaseStore`] that supports waiting for a key.
@@ -38,14 +38,14 @@ pub trait WaitingStore: LeaseStore {
     /// waiter checks again when the holder's lease expires.
     fn listener(&self, key: &Key) -> impl ReleaseListener {
         let _ = key;
-        NoNotices
+        NoNotifications
     }
 
     /// Like [`listener`](Self::listener), but for a reader that waits for a shared lock. A locker has at most one
     /// listener of each kind per key.
     fn shared_listener(&self, key: &Key) -> impl ReleaseListener {
         let _ = key;
-        NoNotices
+        NoNotifications
     }
 
     /// Acquires the key of `acquirer`, waiting while another claim holds it. Implement [`listener`](Self::listener)
@@ -58,9 +58,9 @@ pub trait WaitingStore: LeaseStore {
     }
 }
 
-struct NoNotices;
+struct NoNotifications;
 
-impl ReleaseListener for NoNotices {
+impl ReleaseListener for NoNotifications {
     async fn listen(&mut self) -> Result<()> {
         Ok(())
     }
@@ -112,25 +112,25 @@ pub struct Acquirer<'a, S: LeaseStore> {
     engine: &'a Arc<Engine<S>>,
     contender: &'a Contender,
     mode: Mode,
-    refused: Mutex<Option<Refusal<S>>>,
+    blocked: Mutex<Option<Blocked<S>>>,
     /// Whether a request is in flight that also releases another caller's lock.
-    is_handing_over: AtomicBool,
+    is_handoff_in_flight: AtomicBool,
 }
 
 impl<'a, S: LeaseStore> Acquirer<'a, S> {
-    /// Makes an acquirer, which goes on from `refused` if a try was refused before.
+    /// Creates an acquirer. If an earlier attempt found the key held, it continues from that `blocked` state.
     pub(crate) fn new(
         engine: &'a Arc<Engine<S>>,
         contender: &'a Contender,
         mode: Mode,
-        refused: Option<Refusal<S>>,
+        blocked: Option<Blocked<S>>,
     ) -> Self {
         Self {
             engine,
             contender,
             mode,
-            refused: Mutex::new(refused),
-            is_handing_over: AtomicBool::new(false),
+            blocked: Mutex::new(blocked),
+            is_handoff_in_flight: AtomicBool::new(false),
         }
     }
 
@@ -140,7 +140,7 @@ impl<'a, S: LeaseStore> Acquirer<'a, S> {
         self.contender.key()
     }
 
-    /// Makes one attempt to acquire the key, and asks the store to queue the claim if the key is held. This reuses the
+    /// Makes one attempt to acquire the key, and lets the store queue the claim if the key is held. This reuses the
     /// claim that is already queued, if there is one.
     ///
     /// # Errors
@@ -151,78 +151,82 @@ impl<'a, S: LeaseStore> Acquirer<'a, S> {
     ///
     /// Cancel safe. If the future is dropped, its claim is cleaned up in the background.
     pub async fn once(&self) -> Result<Outcome> {
-        // Before the claim is taken, so that a waiter that is not admitted keeps its place in the queue.
-        let admitted: Admitted = self.engine.admit(self.key()).await?;
-        let attempted = match self.take_queued() {
+        // Wait for admission before taking the claim, so that a waiter that is not admitted keeps its queue position.
+        let admitted = self.engine.admit(self.key()).await?;
+        let result = match self.take_queued() {
             Some(queued) => attempt_again(self.engine, queued).await?,
             None => attempt_once(self.engine, self.key(), true, self.mode).await?,
         };
-        admitted.note_response();
-        Ok(self.outcome_of(attempted))
+        admitted.record_response();
+        Ok(self.record_attempt(result))
     }
 
     /// Like [`once`](Self::once), but sends the release in `handoff` in the same request.
     pub(crate) async fn once_after(&self, handoff: LeaseHandoff) -> Result<Outcome> {
-        self.is_handing_over.store(true, Ordering::Relaxed);
-        let attempted: Result<Attempted<S>> = attempt_after(self.engine, handoff, self.take_queued()).await;
-        self.is_handing_over.store(false, Ordering::Relaxed);
-        Ok(self.outcome_of(attempted?))
+        self.is_handoff_in_flight.store(true, Ordering::Relaxed);
+        let result = attempt_after(self.engine, handoff, self.take_queued()).await;
+        self.is_handoff_in_flight.store(false, Ordering::Relaxed);
+        Ok(self.record_attempt(result?))
     }
 
     /// Completes once the acquirer can be cancelled without failing another caller's release. This registers no waker,
     /// so the same task must poll the acquirer first.
     pub(crate) async fn cancellable(&self) {
-        let is_busy = || self.is_handing_over.load(Ordering::Relaxed);
+        let is_busy = || self.is_handoff_in_flight.load(Ordering::Relaxed);
         future::poll_fn(|_| if is_busy() { Poll::Pending } else { Poll::Ready(()) }).await;
     }
 
     /// Offers to send the release of this locker's holder of the key, if the store gains anything from that.
     pub(crate) fn successor(&self) -> Option<LeaseSuccessor<'_>> {
-        let is_plain: bool = self.mode == Mode::Exclusive && self.engine.epochs.is_none();
-        (is_plain && self.engine.store.can_hand_over(self.key()))
+        let is_eligible = self.mode == Mode::Exclusive && self.engine.epochs.is_none();
+        (is_eligible && self.engine.store.can_hand_over(self.key()))
             .then(|| self.engine.successors.register(self.key()))
     }
 
     fn take_queued(&self) -> Option<PendingClaim<S>> {
-        self.refused.lock().take().and_then(|refusal| refusal.queued)
+        self.blocked.lock().take().and_then(|blocked| blocked.queued)
     }
 
-    fn outcome_of(&self, attempted: Attempted<S>) -> Outcome {
-        match attempted {
+    fn record_attempt(&self, result: AttemptResult<S>) -> Outcome {
+        match result {
             Ok(guard) => Outcome::Acquired(guard),
-            Err(refusal) => {
-                let free_in = refusal.free_in;
-                *self.refused.lock() = Some(refusal);
+            Err(blocked) => {
+                let free_in = blocked.free_in;
+                *self.blocked.lock() = Some(blocked);
                 Outcome::Busy { free_in }
             }
         }
     }
 
     /// Returns the lock if a release has granted it to the queued claim, and it can be used without another acquire.
-    async fn granted(&self, listener: &mut impl ReleaseListener) -> Option<LockGuard> {
+    async fn accept_grant(&self, listener: &mut impl ReleaseListener) -> Option<LockGuard> {
         // The first caller discards its claim once it sees this contender, but it may never be polled again.
         if let Some(owner) = self.contender.revoke_first_if(|owner| listener.take_grant(owner).is_some()) {
             discard_grant(self.engine, self.key(), owner);
         }
-        let owner = self.refused.lock().as_ref()?.queued.as_ref()?.held().subject().owner();
+        let owner = self.blocked.lock().as_ref()?.queued.as_ref()?.held().subject().owner();
         let token = listener.take_grant(owner)?;
-        let Refusal { free_in, queued, trust } = self.refused.lock().take()?;
+        let Blocked { free_in, queued, trust } = self.blocked.lock().take()?;
         match grant::accept(self.engine, queued?, trust, token).await {
             Ok(guard) => Some(guard),
             Err(queued) => {
-                *self.refused.lock() = Some(Refusal { free_in, queued: Some(queued), trust });
+                *self.blocked.lock() = Some(Blocked { free_in, queued: Some(queued), trust });
                 None
             }
         }
     }
 
-    /// Waits for a notification, for at most `limit`. Returns a release if this locker's holder passes one on first.
-    async fn pause(&self, limit: Duration, listener: &mut impl ReleaseListener) -> Option<LeaseHandoff> {
-        let mut successor: Option<LeaseSuccessor<'_>> = self.successor();
+    /// Waits up to `timeout` for a notification. Returns a release if this locker's holder passes one on first.
+    async fn wait_for_release(
+        &self,
+        timeout: Duration,
+        listener: &mut impl ReleaseListener,
+    ) -> Option<LeaseHandoff> {
+        let mut successor = self.successor();
         tokio::select! {
             biased;
             Some(handoff) = async { Some(successor.as_mut()?.released().await) } => Some(handoff),
-            _ = time::timeout(limit, listener.released()) => None,
+            _ = time::timeout(timeout, listener.released()) => None,
         }
     }
 
@@ -243,41 +247,43 @@ impl<'a, S: LeaseStore> Acquirer<'a, S> {
     /// Cancel safe.
     pub async fn wait(&self, listener: &mut impl ReleaseListener) -> Result<LockGuard> {
         let ttl = self.engine.timing.ttl();
-        let sent = |refusal: &Refusal<S>| Some(refusal.queued.as_ref()?.held().subject().started());
-        let told = self.refused.lock().as_ref().map(|refusal| (refusal.free_in, sent(refusal)));
-        let (mut next_look, queued) = told.unwrap_or((ttl, None));
-        let mut looks = !queued.is_some_and(|sent| listener.has_listened_since(sent));
-        // When the present series of failed looks began. The last answer may be much older: a waiter looks once per
-        // TTL.
-        let mut failing = None;
-        let (began, mut is_warned) = (BootInstant::now(), false);
-        let (mut handoff, mut listens): (Option<LeaseHandoff>, bool) = (None, false);
+        let sent_at = |blocked: &Blocked<S>| Some(blocked.queued.as_ref()?.held().subject().started());
+        let last_attempt = self.blocked.lock().as_ref().map(|blocked| (blocked.free_in, sent_at(blocked)));
+        let (mut poll_delay, queued_at) = last_attempt.unwrap_or((ttl, None));
+        let mut should_attempt = !queued_at.is_some_and(|sent_at| listener.has_listened_since(sent_at));
+        // When the current series of failed attempts started. The last response can be much older, because a waiter
+        // only polls once per TTL.
+        let mut failing_since = None;
+        let started_at = BootInstant::now();
+        let mut has_warned = false;
+        let mut handoff: Option<LeaseHandoff> = None;
+        let mut is_listening = false;
         loop {
             // A holder's release must not wait for a subscription.
             if handoff.is_none() {
-                let listened: Result<()> = self.engine.bounded(listener.listen()).await;
-                if let Err(error) = &listened {
+                let subscription = self.engine.with_timeout(listener.listen()).await;
+                if let Err(error) = &subscription {
                     tracing::debug!(key = ?self.key(), %error, "cannot subscribe to release notifications; retrying");
                 }
-                listens = listened.is_ok();
+                is_listening = subscription.is_ok();
             }
-            if looks {
-                let outcome: Result<Outcome> = match handoff.take() {
+            if should_attempt {
+                let outcome = match handoff.take() {
                     Some(handoff) => Box::pin(self.once_after(handoff)).await,
                     None => self.once().await,
                 };
                 match outcome {
                     Ok(Outcome::Acquired(guard)) => return Ok(guard),
                     Ok(Outcome::Busy { free_in }) => {
-                        next_look = free_in;
-                        failing = None;
-                        let is_long = !is_warned && BootInstant::now().since(began) > 2 * ttl;
-                        // The waiters for permits stand in the queues of all slots, their own process's too.
-                        if is_long
+                        poll_delay = free_in;
+                        failing_since = None;
+                        let is_long_wait = !has_warned && BootInstant::now().since(started_at) > 2 * ttl;
+                        // A semaphore's waiters queue for every permit, including those that their own process holds.
+                        if is_long_wait
                             && self.key().permit().is_none()
-                            && self.engine.renews(|claim| claim.key() == self.key())
+                            && self.engine.is_renewing(|claim| claim.key() == self.key())
                         {
-                            is_warned = true;
+                            has_warned = true;
                             tracing::warn!(
                                 key = ?self.key(),
                                 "possible deadlock: this locker is waiting for a key that it already holds; \
@@ -288,19 +294,19 @@ impl<'a, S: LeaseStore> Acquirer<'a, S> {
                     }
                     Err(error) => {
                         let now = BootInstant::now();
-                        if !error.is_transient() || now.since(*failing.get_or_insert(now)) > ttl {
+                        if !error.is_transient() || now.since(*failing_since.get_or_insert(now)) > ttl {
                             return Err(error);
                         }
-                        next_look = next_look.min(ttl / 10);
+                        poll_delay = poll_delay.min(ttl / 10);
                     }
                 }
             }
-            looks = true;
-            // Nobody can tell a waiter of its turn that does not listen.
-            let longest = if listens { ttl } else { ttl / 10 };
-            handoff = self.pause(just_after(next_look.min(longest)), listener).await;
+            should_attempt = true;
+            // A waiter that isn't listening can't be notified, so it polls more often.
+            let max_delay = if is_listening { ttl } else { ttl / 10 };
+            handoff = self.wait_for_release(with_jitter(poll_delay.min(max_delay)), listener).await;
             if handoff.is_none()
-                && let Some(guard) = self.granted(listener).await
+                && let Some(guard) = self.accept_grant(listener).await
             {
                 return Ok(guard);
             }
@@ -314,8 +320,8 @@ impl<S: LeaseStore> fmt::Debug for Acquirer<'_, S> {
     }
 }
 
-/// Adds a random moment to `time`: the lease has then ended at the server too, and waiters do not all look at once.
-fn just_after(time: Duration) -> Duration {
-    let moment = Duration::from_millis(2) + time.mul_f64(0.05).min(Duration::from_millis(100));
-    time.saturating_add(moment.mul_f64(rand::rng().random_range(0.5..=1.0)))
+/// Adds a little jitter to `delay`, so that the lease has also expired on the server and waiters don't poll together.
+fn with_jitter(delay: Duration) -> Duration {
+    let max_jitter = Duration::from_millis(2) + delay.mul_f64(0.05).min(Duration::from_millis(100));
+    delay.saturating_add(max_jitter.mul_f64(rand::rng().random_range(0.5..=1.0)))
 }

@@ -1,4 +1,4 @@
-//! Lets a holder take over its hold on the cluster to which the slot has moved.
+//! Lets a holder adopt the copy of its lock on the cluster that its shard slot was migrated to.
 
 use std::sync::Arc;
 
@@ -51,14 +51,14 @@ pub trait Adoption: Send {
     /// Tries to adopt the lock, and returns a guard with `token`. Returns `None` if this cluster has no copy of the
     /// lock, or if the session that was meant to hold it was just lost.
     ///
-    /// `belief` is [capped](Validity::cap) before anything is sent, because from then on the lock may have a lease on
-    /// this cluster that is not being renewed. The caller may extend `belief` again after a success, or if every error
-    /// so far had no effect.
+    /// `holder_validity` is [capped](Validity::cap) before anything is sent, because from then on the lock may have a
+    /// lease on this cluster that is not being renewed. The caller may extend it again after a success, or if every
+    /// error so far had no effect.
     fn attempt<'a>(
         &'a mut self,
         epoch: Epoch,
         token: FencingToken,
-        belief: &'a Validity,
+        holder_validity: &'a Validity,
     ) -> BoxFuture<'a, Result<Option<LockGuard>>>;
 }
 
@@ -69,17 +69,17 @@ pub fn hold_of(guard: LockGuard) -> Arc<dyn Hold> {
     guard.into_hold()
 }
 
-/// A hold that is being taken over, by an entry in a session or by a lease of its own.
+/// A lock that is being adopted, either as an entry in a session or with its own lease.
 ///
-/// An attempt leaves its claim in `uncertain`, to be undone when the adoption is dropped, unless the attempt made a
-/// guard or failed without an effect. If no claim was left, nothing may be undone, since an undo would delete the copy.
-struct Takeover<B, S: HoldStore> {
+/// Unless an attempt returns a guard or fails without effect, it leaves its claim in `uncertain`, so that dropping the
+/// adoption undoes it. If there is no such claim, nothing must be undone, because an undo would delete the copy.
+struct PendingAdoption<B, S: HoldStore> {
     locker: Locker<B>,
     claim: Claim,
     uncertain: Option<PendingClaim<S>>,
 }
 
-/// Makes a [`MovableBackend`] whose guards hold by `$held`, and which has a `Takeover::try_once`.
+/// Implements [`MovableBackend`] for a backend whose [`HoldStore`] is `$held`, using its `PendingAdoption::try_once`.
 macro_rules! movable_backend {
     ($backend:ident<$store:ident: $($bound:path),+>, $held:ty) => {
         impl<$store: $($bound +)+> MovableBackend for $backend<$store> {
@@ -99,18 +99,18 @@ macro_rules! movable_backend {
 
             fn adoption(locker: &Locker<Self>, key: Key, owner: OwnerId) -> Box<dyn Adoption> {
                 let claim = locker.backend().engine.new_claim(&key, false).adopting(owner);
-                Box::new(Takeover { locker: locker.clone(), claim, uncertain: None })
+                Box::new(PendingAdoption { locker: locker.clone(), claim, uncertain: None })
             }
         }
 
-        impl<$store: $($bound +)+> Adoption for Takeover<$backend<$store>, $held> {
+        impl<$store: $($bound +)+> Adoption for PendingAdoption<$backend<$store>, $held> {
             fn attempt<'a>(
                 &'a mut self,
                 epoch: Epoch,
                 token: FencingToken,
-                belief: &'a Validity,
+                holder_validity: &'a Validity,
             ) -> BoxFuture<'a, Result<Option<LockGuard>>> {
-                Box::pin(self.try_once(epoch, token, belief))
+                Box::pin(self.try_once(epoch, token, holder_validity))
             }
         }
     };
@@ -119,50 +119,50 @@ macro_rules! movable_backend {
 movable_backend!(Queued<Q: MovableQueue>, StoreHandle<Q>);
 movable_backend!(Leased<S: MovableLease, WaitingStore>, S);
 
-impl<Q: MovableQueue> Takeover<Queued<Q>, StoreHandle<Q>> {
+impl<Q: MovableQueue> PendingAdoption<Queued<Q>, StoreHandle<Q>> {
     async fn try_once(
         &mut self,
         epoch: Epoch,
         token: FencingToken,
-        belief: &Validity,
+        holder_validity: &Validity,
     ) -> Result<Option<LockGuard>> {
         let queued = self.locker.backend();
-        let earlier = self.uncertain.as_ref().map(|pending| Arc::clone(pending.held()));
-        let was_uncertain = earlier.is_some();
-        // Uses the session of an earlier attempt as long as that session lasts: otherwise a late request of the earlier
-        // attempt could take the hold back to the old session.
-        let entry = match earlier.filter(|entry| entry.validity.is_valid()) {
+        let previous = self.uncertain.as_ref().map(|pending| Arc::clone(pending.held()));
+        let was_uncertain = previous.is_some();
+        // Reuse the session of the previous attempt while it is valid. Otherwise a delayed request of that attempt
+        // could move the lock back to the old session.
+        let entry = match previous.filter(|entry| entry.validity.is_valid()) {
             Some(entry) => entry,
             None => queued.entry(&self.claim).await?,
         };
-        let left = entry.session.validity().remaining();
-        // `belief` also covers the hold on the other cluster, and must not get so short that a single slow answer ends
-        // it.
-        if left < 2 * queued.engine.timing.request_timeout() {
+        let remaining = entry.session.validity().remaining();
+        // `holder_validity` also covers the lock on the old cluster, so it must not become short enough to expire
+        // during a single slow response.
+        if remaining < 2 * queued.engine.timing.request_timeout() {
             let message = format!(
-                "cannot migrate the lock yet: the session on the new cluster is only valid for {left:?}"
+                "cannot migrate the lock yet: the session on the new cluster is only valid for {remaining:?}"
             );
             return Err(Error::new(ErrorKind::Unavailable, message).without_effect());
         }
-        belief.cap(BootInstant::now().after(left));
-        // This entry never waits. Marked as held, it is not withdrawn as the entry of a waiter that is not polled.
+        holder_validity.cap(BootInstant::now().after(remaining));
+        // This entry never waits. Mark it as held, so that it isn't withdrawn like a waiter that is no longer polled.
         entry.set_held(token);
         let pending = PendingClaim::new(&queued.engine, Arc::clone(&entry));
-        let earlier = self.uncertain.replace(pending).map(PendingClaim::settled);
-        if let Some(earlier) = earlier.filter(|earlier| !Arc::ptr_eq(earlier, &entry)) {
-            earlier.set_left();
+        let previous = self.uncertain.replace(pending).map(PendingClaim::disarm);
+        if let Some(previous) = previous.filter(|previous| !Arc::ptr_eq(previous, &entry)) {
+            previous.mark_removed();
         }
-        let adopting = queued.store().adopt(&entry.session.subject().inner, &self.claim, epoch, token);
-        match queued.engine.bounded(adopting).await {
-            Ok(Some(made)) => {
-                entry.set_made(made);
+        let request = queued.store().adopt(&entry.session.subject().inner, &self.claim, epoch, token);
+        match queued.engine.with_timeout(request).await {
+            Ok(Some(server_entry)) => {
+                entry.set_server_entry(server_entry);
                 let pending = self.uncertain.take().filter(|_| entry.validity.is_valid());
                 Ok(pending.map(|pending| pending.into_guard(token)))
             }
             Ok(None) => Ok(None),
             Err(error) => {
                 if error.effect() == Effect::None && !was_uncertain {
-                    self.uncertain.take().into_iter().for_each(|pending| pending.settled().set_left());
+                    self.uncertain.take().into_iter().for_each(|pending| pending.disarm().mark_removed());
                 }
                 Err(error)
             }
@@ -170,25 +170,26 @@ impl<Q: MovableQueue> Takeover<Queued<Q>, StoreHandle<Q>> {
     }
 }
 
-impl<S: MovableLease> Takeover<Leased<S>, S> {
+impl<S: MovableLease> PendingAdoption<Leased<S>, S> {
     async fn try_once(
         &mut self,
         epoch: Epoch,
         token: FencingToken,
-        belief: &Validity,
+        holder_validity: &Validity,
     ) -> Result<Option<LockGuard>> {
         let engine = &self.locker.backend().engine;
-        let (timing, sent) = (engine.timing, BootInstant::now());
-        let deadline = timing.deadline(sent, timing.ttl());
-        belief.cap(deadline);
+        let timing = engine.timing;
+        let sent_at = BootInstant::now();
+        let deadline = timing.deadline(sent_at, timing.ttl());
+        holder_validity.cap(deadline);
         let lease = Lease::new(self.claim.clone(), timing.ttl(), Arc::new(Validity::until(deadline)));
         let pending = PendingClaim::new(engine, Arc::clone(&lease));
-        let earlier = self.uncertain.replace(pending).map(PendingClaim::settled);
-        match engine.bounded(engine.store.adopt(&self.claim, epoch)).await {
+        let previous = self.uncertain.replace(pending).map(PendingClaim::disarm);
+        match engine.with_timeout(engine.store.adopt(&self.claim, epoch)).await {
             Ok(true) if lease.validity().remaining() >= timing.min_validity() => {
                 lease.subject().set_token(token);
                 lease.grant(token, timing.ttl(), deadline);
-                engine.renew_from_now_on(&lease);
+                engine.start_renewing(&lease);
                 Ok(self.uncertain.take().map(|pending| pending.into_guard(token)))
             }
             Ok(true) => {
@@ -197,8 +198,8 @@ impl<S: MovableLease> Takeover<Leased<S>, S> {
             }
             Ok(false) => Ok(None),
             Err(error) => {
-                if error.effect() == Effect::None && earlier.is_none() {
-                    self.uncertain.take().map(PendingClaim::settled);
+                if error.effect() == Effect::None && previous.is_none() {
+                    self.uncertain.take().map(PendingClaim::disarm);
                 }
                 Err(error)
             }

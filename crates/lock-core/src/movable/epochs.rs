@@ -1,4 +1,4 @@
-//! The epochs in which a client believes slots to be open, and what a claim expects of the slot of its key.
+//! A client's cache of the epoch in which each shard slot is open, and the epoch that a claim expects.
 
 use std::{
     array, fmt,
@@ -46,11 +46,11 @@ impl ExpectedSlot {
 /// Every request includes the cached epoch and the servers check it, so a stale value only costs an extra round trip.
 pub struct OpenEpochs([AtomicU16; Slot::COUNT]);
 
-/// Stands in place of the epoch of a slot that was not seen open.
+/// The sentinel for a slot that has not been seen open.
 const NOT_SEEN: u16 = u16::MAX;
 
 impl OpenEpochs {
-    /// Returns what a claim for a key of `slot` must expect: the first epoch, if the slot was not seen open.
+    /// Returns the epoch that a claim in `slot` should expect. This is epoch 0 if the slot has not been seen open.
     pub(crate) fn expected(&self, slot: Slot) -> ExpectedSlot {
         let seen = self.seen(slot);
         ExpectedSlot { slot, epoch: seen.unwrap_or_default(), was_seen: seen.is_some() }

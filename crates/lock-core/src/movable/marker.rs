@@ -1,5 +1,4 @@
-//! The markers by which a cluster tells the state of its slots, and the error of a request for a key whose slot is not
-//! open.
+//! The markers in which a cluster stores the state of its shard slots, and the error for a slot that is not open.
 
 use std::{error::Error as StdError, fmt, str::FromStr, sync::Arc};
 
@@ -102,15 +101,15 @@ impl FromStr for Marker {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let not_one = || {
+        let invalid = || {
             let message = format!(
                 "expected a slot marker but found {text:?}; check that no other application uses the same prefix"
             );
             Error::new(ErrorKind::UnsafeConfig, message)
         };
-        let epoch = |word: &str| word.parse().ok().and_then(Epoch::new).ok_or_else(not_one);
-        let words: Vec<_> = text.split(' ').collect();
-        Ok(match *words.as_slice() {
+        let epoch = |field: &str| field.parse().ok().and_then(Epoch::new).ok_or_else(invalid);
+        let fields: Vec<_> = text.split(' ').collect();
+        Ok(match *fields.as_slice() {
             ["open", number] => Self::Open { epoch: epoch(number)? },
             ["sealed", number, to, next, id] => {
                 Self::Sealed { epoch: epoch(number)?, to: to.parse()?, next: epoch(next)?, id: id.parse()? }
@@ -120,7 +119,7 @@ impl FromStr for Marker {
             }
             ["cancelled", number, id] => Self::Cancelled { epoch: epoch(number)?, id: id.parse()? },
             ["moved", number, to] => Self::Moved { epoch: epoch(number)?, to: to.parse()? },
-            _ => return Err(not_one()),
+            _ => return Err(invalid()),
         })
     }
 }
@@ -142,8 +141,8 @@ impl FromStr for ClusterName {
     type Err = Error;
 
     fn from_str(name: &str) -> Result<Self> {
-        let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
-        if (1..=64).contains(&name.len()) && name.bytes().all(plain) {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
+        if (1..=64).contains(&name.len()) && name.bytes().all(is_allowed) {
             return Ok(Self(name.into()));
         }
         let message = format!(
@@ -189,7 +188,7 @@ impl FromStr for MoveId {
     }
 }
 
-/// The source of an error that means that the key's shard slot is not open on the cluster that was asked.
+/// The source of an error that means that the key's shard slot is not open on the cluster that got the request.
 ///
 /// Applications do not need to handle this, because `lock-sharded` retries on the right cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -206,7 +205,7 @@ impl NotOpen {
     #[must_use]
     pub fn error(self, effect: Effect) -> Error {
         let message = "the key's shard slot is not open on this cluster";
-        Error::new(ErrorKind::Unavailable, message).with_source(self).lasting().with_effect(effect)
+        Error::new(ErrorKind::Unavailable, message).with_source(self).non_transient().with_effect(effect)
     }
 
     /// Returns the `NotOpen` in the source chain of `error`, if there is one.
@@ -241,8 +240,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_marker_is_read_as_it_was_written() {
-        let (epoch, next, id) = (Epoch::new(3).unwrap(), Epoch::new(4).unwrap(), MoveId(7));
+    fn marker_round_trips() {
+        let epoch = Epoch::new(3).unwrap();
+        let next = Epoch::new(4).unwrap();
+        let id = MoveId(7);
         let name = |name: &str| name.parse::<ClusterName>().unwrap();
         for marker in [
             Marker::Open { epoch },
@@ -259,11 +260,11 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_found_below_other_errors() {
-        let refusal = NotOpen { slot: Slot::new(7).unwrap(), marker: None };
-        let error = refusal.clone().error(Effect::None);
+    fn not_open_is_found_in_the_source_chain() {
+        let not_open = NotOpen { slot: Slot::new(7).unwrap(), marker: None };
+        let error = not_open.clone().error(Effect::None);
         let error = Error::new(ErrorKind::Unavailable, "outer").with_source(error);
-        assert_eq!(NotOpen::of(&error), Some(&refusal));
+        assert_eq!(NotOpen::of(&error), Some(&not_open));
         assert_eq!(NotOpen::of(&Error::new(ErrorKind::Unavailable, "other")), None);
     }
 }

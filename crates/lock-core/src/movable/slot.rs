@@ -1,4 +1,4 @@
-//! The parts of a lock space that move, and how often each part has moved.
+//! Shard slots, which are the unit of migration, and their epochs.
 
 use std::fmt;
 
@@ -64,7 +64,7 @@ fn tag(key: &str) -> Option<&str> {
     (!tag.is_empty()).then_some(tag)
 }
 
-/// Returns the 64-bit FNV-1a hash: small, and the same in every version and language that shares the locks.
+/// Returns the 64-bit FNV-1a hash, which is simple and identical in every version and language that shares the locks.
 fn fnv1a(bytes: &[u8]) -> u64 {
     let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, step)
@@ -159,8 +159,8 @@ mod tests {
     }
 
     #[test]
-    fn slots_stay_as_they_are() {
-        // Changing these would let two versions of a program hold one lock at once.
+    fn slot_assignment_is_stable() {
+        // Changing these would let two versions of an application hold the same lock at the same time.
         assert_eq!((slot("orders/42"), slot("{}a"), slot("a{b}{c}")), (0xdf, slot("{}a"), slot("b")));
         assert_eq!(slot("{a}b\r\n%"), slot("a"));
         assert_eq!(slot("a"), 0x8c, "the last byte of a published test vector of FNV-1a");
@@ -169,7 +169,8 @@ mod tests {
     #[test]
     fn a_token_of_a_later_epoch_is_larger_and_fits_a_signed_column() {
         let largest = FencingToken::new((1 << 53) - 1);
-        let (old, new) = (Epoch(1).token(largest).unwrap(), Epoch(2).token(FencingToken::new(1)).unwrap());
+        let old = Epoch(1).token(largest).unwrap();
+        let new = Epoch(2).token(FencingToken::new(1)).unwrap();
         assert!(old < new && Epoch::of(old) == Epoch(1) && Epoch::of(new) == Epoch(2));
         assert_eq!((Epoch::number_in(old), Epoch::number_in(new)), (largest.get(), 1));
         assert_eq!(Epoch(0).token(FencingToken::new(7)).unwrap().get(), 7);

@@ -1,4 +1,4 @@
-//! What a backend must supply so that its slots can move.
+//! The requests that a backend implements so that its shard slots can be migrated.
 
 use std::{fmt, future::Future, sync::Arc};
 

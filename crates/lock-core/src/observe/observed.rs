@@ -55,16 +55,17 @@ impl<B: Backend> Locker<B> {
 }
 
 impl<B: Backend> Observed<B> {
-    /// Tells the observer how `acquire` goes, and observes the hold.
-    async fn watch(
+    /// Reports the start and the outcome of `acquire` to the observer, and wraps the guard so that it is observed too.
+    async fn observe(
         &self,
         key: &Key,
         is_shared: bool,
         acquire: impl Future<Output = Result<Option<LockGuard>>> + Send,
     ) -> Result<Option<LockGuard>> {
         self.observer.acquire_began(key);
-        let (began, outcome) = (BootInstant::now(), AcquireOutcome::GivenUp);
-        let mut observed = ObservedAcquire { observer: &*self.observer, key, is_shared, began, outcome };
+        let started_at = BootInstant::now();
+        let outcome = AcquireOutcome::GivenUp;
+        let mut observed = ObservedAcquire { observer: &*self.observer, key, is_shared, started_at, outcome };
         let acquired = acquire.await;
         observed.outcome = match &acquired {
             Ok(Some(guard)) => AcquireOutcome::Acquired(guard.fencing_token()),
@@ -89,11 +90,11 @@ impl<B: Backend> Backend for Observed<B> {
     }
 
     async fn try_lock(&self, key: Key) -> Result<Option<LockGuard>> {
-        self.watch(&key, false, self.locks.backend().try_lock(key.clone())).await
+        self.observe(&key, false, self.locks.backend().try_lock(key.clone())).await
     }
 
     async fn try_lock_shared(&self, key: Key) -> Result<Option<LockGuard>> {
-        self.watch(&key, true, self.locks.backend().try_lock_shared(key.clone())).await
+        self.observe(&key, true, self.locks.backend().try_lock_shared(key.clone())).await
     }
 
     async fn close(&self) {
@@ -120,39 +121,39 @@ impl<B: Backend> Backend for Observed<B> {
 #[deny(clippy::missing_trait_methods)]
 impl<B: WaitingBackend> WaitingBackend for Observed<B> {
     async fn lock(&self, key: Key) -> Result<LockGuard> {
-        let locking = async { self.locks.backend().lock(key.clone()).await.map(Some) };
-        let locked = self.watch(&key, false, locking).await?;
-        Ok(locked.expect("a wait without a timeout ends with the key or an error"))
+        let acquire = async { self.locks.backend().lock(key.clone()).await.map(Some) };
+        let guard = self.observe(&key, false, acquire).await?;
+        Ok(guard.expect("a wait without a timeout ends with the key or an error"))
     }
 
     async fn try_lock_for(&self, key: Key, timeout: Duration) -> Result<Option<LockGuard>> {
-        self.watch(&key, false, self.locks.backend().try_lock_for(key.clone(), timeout)).await
+        self.observe(&key, false, self.locks.backend().try_lock_for(key.clone(), timeout)).await
     }
 
     async fn lock_shared(&self, key: Key) -> Result<LockGuard> {
-        let locking = async { self.locks.backend().lock_shared(key.clone()).await.map(Some) };
-        let locked: Option<LockGuard> = self.watch(&key, true, locking).await?;
-        Ok(locked.expect("a wait without a timeout ends with the key or an error"))
+        let acquire = async { self.locks.backend().lock_shared(key.clone()).await.map(Some) };
+        let guard = self.observe(&key, true, acquire).await?;
+        Ok(guard.expect("a wait without a timeout ends with the key or an error"))
     }
 
     async fn try_lock_shared_for(&self, key: Key, timeout: Duration) -> Result<Option<LockGuard>> {
-        self.watch(&key, true, self.locks.backend().try_lock_shared_for(key.clone(), timeout)).await
+        self.observe(&key, true, self.locks.backend().try_lock_shared_for(key.clone(), timeout)).await
     }
 }
 
-/// An acquire under way. Its end is told when it is dropped, so that a dropped future is not forgotten.
+/// An acquire in progress. It reports its outcome when it is dropped, so that a cancelled acquire is reported too.
 struct ObservedAcquire<'a> {
     observer: &'a dyn Observer,
     key: &'a Key,
     is_shared: bool,
-    began: BootInstant,
+    started_at: BootInstant,
     outcome: AcquireOutcome,
 }
 
 impl Drop for ObservedAcquire<'_> {
     fn drop(&mut self) {
         let Self { key, is_shared, outcome, .. } = *self;
-        let duration = BootInstant::now().since(self.began);
+        let duration = BootInstant::now().since(self.started_at);
         self.observer.acquire_ended(&AcquireEnd { key, is_shared, duration, outcome });
     }
 }
@@ -160,8 +161,8 @@ impl Drop for ObservedAcquire<'_> {
 struct ObservedHold {
     hold: Arc<dyn Hold>,
     observer: Arc<dyn Observer>,
-    began: BootInstant,
-    has_ended: AtomicBool,
+    started_at: BootInstant,
+    is_reported: AtomicBool,
 }
 
 impl ObservedHold {
@@ -169,26 +170,26 @@ impl ObservedHold {
         LockGuard::new(Arc::new(Self {
             hold: guard.into_hold(),
             observer: Arc::clone(observer),
-            began: BootInstant::now(),
-            has_ended: AtomicBool::new(false),
+            started_at: BootInstant::now(),
+            is_reported: AtomicBool::new(false),
         }))
     }
 
-    fn end(&self, outcome: HoldOutcome) {
-        if !self.has_ended.swap(true, Ordering::Relaxed) {
+    fn report(&self, outcome: HoldOutcome) {
+        if !self.is_reported.swap(true, Ordering::Relaxed) {
             self.observer.hold_ended(&HoldEnd {
                 key: self.hold.key(),
                 is_shared: self.hold.is_shared(),
                 fencing_token: self.hold.fencing_token(),
-                duration: BootInstant::now().since(self.began),
+                duration: BootInstant::now().since(self.started_at),
                 outcome,
                 least_remaining: self.hold.least_remaining(),
             });
         }
     }
 
-    fn end_by_release(&self, released: &Result<()>) {
-        self.end(match released {
+    fn report_release(&self, released: &Result<()>) {
+        self.report(match released {
             Ok(()) => HoldOutcome::Released,
             Err(error) if error.kind() == ErrorKind::Lost => {
                 HoldOutcome::Lost(self.hold.loss().unwrap_or(LossReason::NotOwner))
@@ -198,7 +199,7 @@ impl ObservedHold {
     }
 }
 
-// Nothing wakes the observer at the moment of a loss, which would take a task for each hold. So each question looks.
+// Reporting a loss as soon as it happens would require a task for each lock, so every query checks for one instead.
 #[deny(clippy::missing_trait_methods)]
 impl Hold for ObservedHold {
     fn key(&self) -> &Key {
@@ -232,7 +233,7 @@ impl Hold for ObservedHold {
     fn loss(&self) -> Option<LossReason> {
         let loss = self.hold.loss();
         if let Some(reason) = loss {
-            self.end(HoldOutcome::Lost(reason));
+            self.report(HoldOutcome::Lost(reason));
         }
         loss
     }
@@ -246,17 +247,17 @@ impl Hold for ObservedHold {
 
     fn verify(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async {
-            let verified = self.hold.verify().await;
+            let result = self.hold.verify().await;
             self.loss();
-            verified
+            result
         })
     }
 
     fn write_record<'a>(&'a self, text: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let written = self.hold.write_record(text).await;
+            let result = self.hold.write_record(text).await;
             self.loss();
-            written
+            result
         })
     }
 
@@ -268,12 +269,12 @@ impl Hold for ObservedHold {
     fn release(self: Arc<Self>) -> Release {
         match Arc::clone(&self.hold).release() {
             Release::Done(released) => {
-                self.end_by_release(&released);
+                self.report_release(&released);
                 Release::Done(released)
             }
-            Release::Pending(releasing) => Release::Pending(Box::pin(async move {
-                let released = releasing.await;
-                self.end_by_release(&released);
+            Release::Pending(release) => Release::Pending(Box::pin(async move {
+                let released = release.await;
+                self.report_release(&released);
                 released
             })),
         }
@@ -281,15 +282,15 @@ impl Hold for ObservedHold {
 
     fn abandon(self: Arc<Self>) {
         self.loss();
-        // Told before the key is free, so that the next hold begins after this end.
-        self.end(HoldOutcome::Dropped);
+        // Report before the key is freed, so that the observer sees this event before the next holder's acquire.
+        self.report(HoldOutcome::Dropped);
         Arc::clone(&self.hold).abandon();
     }
 }
 
-/// Tells the end of a hold whose release was dropped halfway.
+/// Reports a lock whose release was cancelled before it finished.
 impl Drop for ObservedHold {
     fn drop(&mut self) {
-        self.end(HoldOutcome::Dropped);
+        self.report(HoldOutcome::Dropped);
     }
 }

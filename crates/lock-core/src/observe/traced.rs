@@ -31,7 +31,7 @@ impl Observer for Traced {
         let AcquireEnd { key, is_shared, duration, outcome } = acquire;
         match outcome {
             AcquireOutcome::Acquired(token) => {
-                let token: u64 = token.get();
+                let token = token.get();
                 debug!(target: TARGET, key = key.as_str(), is_shared, token, waited = ?duration, "acquired");
             }
             outcome => {

@@ -4,26 +4,26 @@ use std::time::Duration;
 
 use crate::util::{clock::BootInstant, mutex::Mutex};
 
-/// The least time that was left at a renewal, since any instant that is asked for.
+/// Tracks the minimum time that remained at a session's renewals, since any given instant.
 ///
-/// A session outlives its holds. The least of its whole life would blame each hold for what happened long before, so a
-/// hold asks for the renewals since its own start. A renewal is forgotten once a later renewal left as little. What
-/// remains is a handful, since what is left varies by chance.
+/// A session outlives its locks. The minimum over its whole life would include renewals from long before a lock was
+/// acquired, so each lock queries the renewals since its own start. A sample is discarded once a later one is at least
+/// as small. Because the samples vary randomly, only a few are ever stored.
 #[derive(Default)]
-pub(crate) struct LeastLeft(Mutex<Vec<(BootInstant, Duration)>>);
+pub(crate) struct MinRemaining(Mutex<Vec<(BootInstant, Duration)>>);
 
-impl LeastLeft {
-    pub(crate) fn note(&self, left: Duration) {
-        let mut least = self.0.lock();
-        while least.last().is_some_and(|(_, earlier)| *earlier >= left) {
-            least.pop();
+impl MinRemaining {
+    pub(crate) fn record(&self, remaining: Duration) {
+        let mut minima = self.0.lock();
+        while minima.last().is_some_and(|(_, earlier)| *earlier >= remaining) {
+            minima.pop();
         }
-        least.push((BootInstant::now(), left));
+        minima.push((BootInstant::now(), remaining));
     }
 
-    /// Returns the least that was left at a renewal since `start`; `None` if there was none.
+    /// Returns the minimum time that remained at any renewal since `start`, or `None` if there was none.
     pub(crate) fn since(&self, start: BootInstant) -> Option<Duration> {
-        self.0.lock().iter().find(|(at, _)| *at >= start).map(|(_, left)| *left)
+        self.0.lock().iter().find(|(at, _)| *at >= start).map(|(_, remaining)| *remaining)
     }
 }
 
@@ -32,19 +32,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_hold_hears_of_the_renewals_since_its_own_start() {
-        let least_left = LeastLeft::default();
-        assert_eq!(least_left.since(BootInstant::now()), None);
-        let lefts = [7, 2, 5, 6, 4, 8, 9, 9].map(Duration::from_secs);
-        let starts = lefts.map(|left| {
+    fn minimum_only_covers_renewals_since_the_given_start() {
+        let min_remaining = MinRemaining::default();
+        assert_eq!(min_remaining.since(BootInstant::now()), None);
+        let samples = [7, 2, 5, 6, 4, 8, 9, 9].map(Duration::from_secs);
+        let starts = samples.map(|remaining| {
             let start = BootInstant::now();
-            least_left.note(left);
+            min_remaining.record(remaining);
             start
         });
         for (index, start) in starts.into_iter().enumerate() {
-            assert_eq!(least_left.since(start), lefts[index..].iter().min().copied(), "since {index}");
+            assert_eq!(min_remaining.since(start), samples[index..].iter().min().copied(), "since {index}");
         }
-        assert_eq!(least_left.since(BootInstant::now()), None);
-        assert_eq!(least_left.0.lock().len(), 4, "2, 4, 8 and 9");
+        assert_eq!(min_remaining.since(BootInstant::now()), None);
+        assert_eq!(min_remaining.0.lock().len(), 4, "2, 4, 8 and 9");
     }
 }

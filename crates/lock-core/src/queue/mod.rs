@@ -2,19 +2,19 @@
 //!
 //! How a key is acquired:
 //!
-//! 1. `Queued::entry` picks a valid session with room, or opens a session, and makes the local `Entry` of the claim.
-//!    Nothing is sent yet. From then on a `PendingClaim` owns the entry: if the caller's future is dropped at any
-//!    await, the background task undoes the claim.
-//! 2. `Queued::send` asks the store to put the claim into the queue, and learns the position.
-//! 3. `Queued::wait_for_turn` waits until the predecessor is gone, and looks again, until the entry is the first or is
-//!    lost.
-//! 4. `Queued::held` makes the guard. The entry must be the first, its validity must not be over, and the waiter must
-//!    not have been withdrawn. The last condition is decided against the task that watches entries, under the lock of
-//!    `Entry::progress`; see `session.rs`.
+//! 1. `Queued::entry` picks a valid session with spare capacity, or opens one, and creates the claim's local `Entry`.
+//!    Nothing is sent yet. From then on a `PendingClaim` owns the entry, so the background task undoes the claim if the
+//!    caller's future is dropped at any `.await`.
+//! 2. `Queued::send` adds the claim to the queue on the servers, and returns its position.
+//! 3. `Queued::wait_until_first` waits until the predecessor is gone and reads the position again. It repeats this
+//!    until the entry is first or is lost.
+//! 4. `Queued::create_guard` requires that the entry is first, is still valid, and has not been withdrawn. The last
+//!    check races with the task that watches entries, so it happens under the `Entry::progress` mutex (see
+//!    `session.rs`).
 //!
-//! A waiter whose entry is lost on the way starts again at step 1 with a new claim, at the end of the queue.
+//! A waiter that loses its entry starts again at step 1 with a new claim, at the back of the queue.
 
-pub(crate) mod headroom;
+mod headroom;
 pub(crate) mod permits;
 pub(crate) mod session;
 pub(crate) mod store;
@@ -46,7 +46,7 @@ use crate::{
     guard::LockGuard,
     key::Key,
     lease::{
-        acquire::no_slots,
+        acquire::not_sharded_error,
         store::{Released, Renewal},
     },
     movable::{MovableQueue, OpenEpochs},
@@ -75,22 +75,23 @@ use crate::{
 /// errors for up to one TTL after it last had an entry.
 pub struct Queued<Q: QueueStore> {
     pub(crate) engine: Arc<Engine<StoreHandle<Q>>>,
-    sessions: Arc<PresentSessions<Q>>,
-    opening: SharedAttempt<Weak<Lease<Session<Q>>>>,
+    sessions: Arc<Sessions<Q>>,
+    open_attempt: SharedAttempt<Weak<Lease<Session<Q>>>>,
     offered: OfferedKeys,
 }
 
-/// How many sessions may turn out to be over before an acquire fails.
-const MOST_SESSIONS: usize = 3;
+/// The number of sessions that an acquire tries if each turns out to have expired.
+const MAX_SESSION_ATTEMPTS: usize = 3;
 
-/// The sessions of a locker. A new entry goes to the first session with room. The references are weak: the schedule of
-/// renewals and the entries keep a session alive.
-type PresentSessions<Q> = Mutex<Vec<Weak<Lease<Session<Q>>>>>;
+/// The sessions of a locker. A new entry goes to the first one with spare capacity. The references are weak, because
+/// the renewal schedule and the entries keep a session alive.
+type Sessions<Q> = Mutex<Vec<Weak<Lease<Session<Q>>>>>;
 
 /// The store, as guards and the background task use it.
 pub(crate) struct StoreHandle<Q>(Arc<Q>);
 
-struct Standing<Q: QueueStore> {
+/// A claim whose queue entry the servers have confirmed.
+struct QueuedClaim<Q: QueueStore> {
     pending: PendingClaim<StoreHandle<Q>>,
     token: FencingToken,
     position: Position,
@@ -133,8 +134,8 @@ impl<Q: QueueStore> Queued<Q> {
 
     async fn start(store: Q, options: &Options, epochs: Option<Arc<OpenEpochs>>) -> Result<Self> {
         let engine = Engine::start(StoreHandle(Arc::new(store)), options, epochs)?;
-        let opening = SharedAttempt::new(engine.runtime.clone());
-        let queued = Self { engine, sessions: Arc::default(), opening, offered: OfferedKeys::default() };
+        let open_attempt = SharedAttempt::new(engine.runtime.clone());
+        let queued = Self { engine, sessions: Arc::default(), open_attempt, offered: OfferedKeys::default() };
         if !options.is_inspect_only() {
             queued.session(0).await?;
         }
@@ -147,17 +148,17 @@ impl<Q: QueueStore> Queued<Q> {
         &self.engine.store.0
     }
 
-    /// Makes the entry of a claim that is about to be sent, in a session that is still valid.
+    /// Creates the local entry for a claim that is about to be sent, in a session that is still valid.
     pub(crate) async fn entry(&self, claim: &Claim) -> Result<Arc<Entry<Q>>> {
         let weight = self.store().weight(claim.key());
         loop {
             let session = self.session(weight).await?;
-            // Most claims pay for no timer.
-            if session.subject().has_many_undos() {
-                let few_undos = session.subject().has_few_undos().map(Ok);
-                self.engine.bounded(few_undos).await.map_err(Error::without_effect)?;
+            // Check first, so that most claims avoid the cost of a timer.
+            if session.subject().has_undo_backlog() {
+                let backlog_cleared = session.subject().wait_for_undo_backlog().map(Ok);
+                self.engine.with_timeout(backlog_cleared).await.map_err(Error::without_effect)?;
             }
-            // Another acquire may have taken the room that was found.
+            // Another acquire may have used up the session's capacity in the meantime.
             if let Some(entry) = Entry::new(session, claim, weight) {
                 return Ok(entry);
             }
@@ -166,29 +167,31 @@ impl<Q: QueueStore> Queued<Q> {
 
     /// Returns a valid session with room for an entry of this weight. Opens a session if there is none.
     async fn session(&self, weight: usize) -> Result<Arc<Lease<Session<Q>>>> {
-        let present = || {
+        let find_usable = || {
             let sessions = self.sessions.lock();
             let mut sessions = sessions.iter().filter_map(Weak::upgrade);
             sessions.find(|session| session.subject().has_room(weight) && session.validity().is_valid())
         };
-        if let Some(session) = present() {
+        if let Some(session) = find_usable() {
             return Ok(session);
         }
         // The shared attempt keeps its last outcome, which must not keep the session alive.
-        let opened = self.opening.run(
-            || present().as_ref().map(Arc::downgrade),
+        let opened = self.open_attempt.run(
+            || find_usable().as_ref().map(Arc::downgrade),
             || {
-                let (engine, present) = (Arc::clone(&self.engine), Arc::clone(&self.sessions));
+                let engine = Arc::clone(&self.engine);
+                let sessions = Arc::clone(&self.sessions);
                 async move {
-                    let (store, runtime) = (Arc::clone(&engine.store.0), engine.runtime.clone());
+                    let store = Arc::clone(&engine.store.0);
+                    let runtime = engine.runtime.clone();
                     let session = Session::open(store, engine.timing, runtime).await?;
-                    engine.renew_from_now_on(&session);
+                    engine.start_renewing(&session);
                     let opened = Arc::downgrade(&session);
-                    let mut present = present.lock();
-                    present.retain(|session| {
+                    let mut sessions = sessions.lock();
+                    sessions.retain(|session| {
                         session.upgrade().is_some_and(|session| session.validity().is_valid())
                     });
-                    present.push(Weak::clone(&opened));
+                    sessions.push(Weak::clone(&opened));
                     Ok(opened)
                 }
             },
@@ -201,47 +204,48 @@ impl<Q: QueueStore> Queued<Q> {
         })
     }
 
-    /// Sends a claim that enters the queue of its key.
+    /// Sends the request that adds `claim` to the queue of its key.
     async fn send(&self, entry: &Entry<Q>, claim: &Claim) -> Result<Entered<Q::Entry>> {
-        let (store, session) = (entry.store(), &entry.session.subject().inner);
+        let store = entry.store();
+        let session = &entry.session.subject().inner;
         match &self.engine.epochs {
             None => store.enter(session, claim).await,
             Some(epochs) => Box::pin(epochs.enter(store, session, claim)).await,
         }
     }
 
-    /// Enters a new claim into the queue of `key`. Returns `None` if the claim does not wait and the key is busy.
-    async fn enter(&self, key: &Key, waits: bool, mode: Mode) -> Result<Option<Standing<Q>>> {
+    /// Adds a new claim to the queue of `key`. Returns `None` if the claim does not wait and the key is held.
+    async fn enter(&self, key: &Key, waits: bool, mode: Mode) -> Result<Option<QueuedClaim<Q>>> {
         if mode == Mode::Shared && !self.capabilities().shared {
             return Err(no_shared_locks());
         }
-        let admitted: Option<Admitted> = if waits { Some(self.engine.admit(key).await?) } else { None };
+        let admitted = if waits { Some(self.engine.admit(key).await?) } else { None };
         let ticket: Option<OwnerId> =
             if waits || mode == Mode::Shared { None } else { self.offered.take(key) };
         let claim = self.engine.claim(key, waits)?.with_mode(mode).with_ticket(ticket);
-        for _ in 0..MOST_SESSIONS {
+        for _ in 0..MAX_SESSION_ATTEMPTS {
             let entry = self.entry(&claim).await?;
             // From here on, a dropped future may leave an entry behind, which must be undone.
             let pending = PendingClaim::new(&self.engine, Arc::clone(&entry));
-            let (effect, busy) = match self.engine.bounded(self.send(&entry, &claim)).await {
-                Ok(Entered::Queued { entry: made, token, position }) => {
-                    admitted.inspect(Admitted::note_response);
-                    entry.set_made(made);
-                    return Ok(Some(Standing { pending, token, position }));
+            let (effect, result) = match self.engine.with_timeout(self.send(&entry, &claim)).await {
+                Ok(Entered::Queued { entry: server_entry, token, position }) => {
+                    admitted.inspect(Admitted::record_response);
+                    entry.set_server_entry(server_entry);
+                    return Ok(Some(QueuedClaim { pending, token, position }));
                 }
                 Ok(Entered::SessionOver) => {
                     entry.session.validity().end(LossReason::SessionEnded);
-                    pending.settled().set_left();
+                    pending.disarm().mark_removed();
                     continue;
                 }
                 Ok(Entered::Busy(effect)) => (effect, Ok(None)),
-                Ok(Entered::NotOpen { effect, .. }) => (effect, Err(no_slots())),
+                Ok(Entered::NotOpen { effect, .. }) => (effect, Err(not_sharded_error())),
                 Err(error) => (error.effect(), Err(error)),
             };
             if effect == Effect::None {
-                pending.settled().set_left();
+                pending.disarm().mark_removed();
             }
-            return busy;
+            return result;
         }
         let message = "every new session expired immediately; check that all servers belong to the same healthy \
              cluster";
@@ -249,22 +253,25 @@ impl<Q: QueueStore> Queued<Q> {
     }
 
     /// Waits until the entry is the first in its queue, or is lost.
-    async fn wait_for_turn(&self, standing: &mut Standing<Q>) -> Result<()> {
-        let (entry, position) = (standing.pending.held(), &mut standing.position);
-        let made = entry.made().expect("who stands in a queue has an entry");
+    async fn wait_until_first(&self, queued: &mut QueuedClaim<Q>) -> Result<()> {
+        let entry = queued.pending.held();
+        let position = &mut queued.position;
+        let server_entry = entry.server_entry().expect("a queued claim has an entry");
         let session = &entry.session.subject().inner;
         while let Position::Behind(predecessor) = &*position {
-            // After one TTL without news the waiter looks again, since a notice may have been lost.
+            // Poll again after one TTL, in case a notification was lost.
             entry.set_waiting();
-            let advanced =
-                time::timeout(self.engine.timing.ttl(), entry.store().advance(session, made, predecessor));
-            let advanced = tokio::select! {
+            let advance = time::timeout(
+                self.engine.timing.ttl(),
+                entry.store().advance(session, server_entry, predecessor),
+            );
+            let result = tokio::select! {
                 biased;
                 () = entry.validity.ended() => break,
-                advanced = advanced => advanced,
+                result = advance => result,
             };
-            match advanced {
-                Ok(Ok(now)) => *position = now,
+            match result {
+                Ok(Ok(new_position)) => *position = new_position,
                 Ok(Err(error)) if error.is_transient() => {
                     tracing::debug!(%error, "cannot read the wait queue; retrying");
                     time::sleep(self.retry_delay()).await;
@@ -276,12 +283,9 @@ impl<Q: QueueStore> Queued<Q> {
         Ok(())
     }
 
-    fn held(&self, standing: Standing<Q>) -> Result<LockGuard> {
-        let entry = standing.pending.held();
-        if standing.position != Position::First
-            || !entry.validity.is_valid()
-            || !entry.set_held(standing.token)
-        {
+    fn create_guard(&self, queued: QueuedClaim<Q>) -> Result<LockGuard> {
+        let entry = queued.pending.held();
+        if queued.position != Position::First || !entry.validity.is_valid() || !entry.set_held(queued.token) {
             let reason = entry.session.validity().reason().map_or_else(
                 || "its queue entry was deleted, or its future was not polled for two TTLs".to_owned(),
                 |reason| format!("the session was lost ({reason})"),
@@ -290,17 +294,17 @@ impl<Q: QueueStore> Queued<Q> {
                 format!("the waiter lost its position in the queue before it acquired the lock: {reason}");
             return Err(Error::new(ErrorKind::Unavailable, message));
         }
-        Ok(standing.pending.into_guard(standing.token))
+        Ok(queued.pending.into_guard(queued.token))
     }
 
-    async fn queue_up(&self, key: &Key, mode: Mode) -> Result<LockGuard> {
-        let mut had_entry = None;
+    async fn enqueue_and_wait(&self, key: &Key, mode: Mode) -> Result<LockGuard> {
+        let mut last_queued_at = None;
         loop {
             let error = match self.enter(key, true, mode).await {
-                Ok(Some(mut standing)) => {
-                    let waited = self.wait_for_turn(&mut standing).await;
-                    had_entry = Some(BootInstant::now());
-                    match waited.and_then(|()| self.held(standing)) {
+                Ok(Some(mut queued)) => {
+                    let result = self.wait_until_first(&mut queued).await;
+                    last_queued_at = Some(BootInstant::now());
+                    match result.and_then(|()| self.create_guard(queued)) {
                         Ok(guard) => return Ok(guard),
                         Err(error) => error,
                     }
@@ -311,8 +315,8 @@ impl<Q: QueueStore> Queued<Q> {
                 }
                 Err(error) => error,
             };
-            let in_vain = had_entry.map(|last| BootInstant::now().since(last));
-            if !error.is_transient() || in_vain.is_none_or(|time| time > self.engine.timing.ttl()) {
+            let time_unqueued = last_queued_at.map(|last| BootInstant::now().since(last));
+            if !error.is_transient() || time_unqueued.is_none_or(|time| time > self.engine.timing.ttl()) {
                 return Err(error);
             }
             tracing::debug!(?key, %error, "a waiter lost its queue entry; joining the queue again");
@@ -322,22 +326,22 @@ impl<Q: QueueStore> Queued<Q> {
 
     async fn try_acquire(&self, key: &Key, mode: Mode) -> Result<Option<LockGuard>> {
         let entered = self.enter(key, false, mode).await;
-        let held = entered.and_then(|standing| standing.map(|standing| self.held(standing)).transpose());
-        held.map_err(|error| error.with_key(key))
+        let guard = entered.and_then(|queued| queued.map(|queued| self.create_guard(queued)).transpose());
+        guard.map_err(|error| error.with_key(key))
     }
 
     async fn acquire(&self, key: &Key, mode: Mode) -> Result<LockGuard> {
-        // Dropped last, so that `close` waits until the waiter's entry was handed over to be undone.
-        let _asking = self.engine.asks();
-        let locked = tokio::select! {
+        // This is dropped last, so that `close` waits until the undo of the waiter's entry has been scheduled.
+        let _active_acquire = self.engine.track_acquire();
+        let result = tokio::select! {
             biased;
-            locked = self.queue_up(key, mode) => locked,
+            result = self.enqueue_and_wait(key, mode) => result,
             error = self.engine.closed() => Err(error),
         };
-        locked.map_err(|error| error.with_key(key))
+        result.map_err(|error| error.with_key(key))
     }
 
-    /// Returns the pause before another attempt after a failure.
+    /// Returns the delay before a failed attempt is retried.
     fn retry_delay(&self) -> Duration {
         (self.engine.timing.request_timeout() / 8).min(Duration::from_millis(100))
     }
@@ -348,7 +352,7 @@ impl<Q: QueueStore> Backend for Queued<Q> {
         let capabilities = Capabilities::new(Scope::Servers, Waiting::Fifo, TokenOrder::Cluster);
         let capabilities =
             Capabilities { runs: Q::KEEPS_RECORDS, shared: Q::SUPPORTS_SHARED, ..capabilities };
-        let capabilities: Capabilities = match self.store().ticket_store() {
+        let capabilities = match self.store().ticket_store() {
             Some(tickets) => capabilities.with_max_permits(tickets.max_permits()),
             None => capabilities,
         };
@@ -370,12 +374,12 @@ impl<Q: QueueStore> Backend for Queued<Q> {
     async fn read_record(&self, key: &Key) -> Result<Option<String>> {
         self.engine.check_open()?;
         if self.engine.is_inspect_only
-            && let Some(reading) = self.store().read_record_without_session(key)
+            && let Some(request) = self.store().read_record_without_session(key)
         {
-            return self.engine.bounded(reading).await;
+            return self.engine.with_timeout(request).await;
         }
         let session = self.session(0).await?;
-        self.engine.bounded(self.store().read_record(&session.subject().inner, key)).await
+        self.engine.with_timeout(self.store().read_record(&session.subject().inner, key)).await
     }
 
     fn inspect(&self) -> Option<Inspector<'_>> {
@@ -413,8 +417,8 @@ impl<Q: QueueStore> fmt::Debug for Queued<Q> {
 impl<Q: QueueStore> StoreHandle<Q> {
     async fn leave(&self, entry: &Entry<Q>) -> Result<Released> {
         let session = &entry.session.subject().inner;
-        let released = self.0.leave(session, &entry.claim, entry.made()).await?;
-        entry.set_left();
+        let released = self.0.leave(session, &entry.claim, entry.server_entry()).await?;
+        entry.mark_removed();
         Ok(released)
     }
 }
@@ -423,7 +427,7 @@ impl<Q: QueueStore> HoldStore for StoreHandle<Q> {
     type Renewed = Session<Q>;
     type Held = Arc<Entry<Q>>;
 
-    const LOSS: LossReason = LossReason::SessionEnded;
+    const LOSS_REASON: LossReason = LossReason::SessionEnded;
     // Lower than for leases, because every request is a write that the servers must agree on.
     const MAX_IN_FLIGHT: usize = 256;
 
@@ -439,20 +443,20 @@ impl<Q: QueueStore> HoldStore for StoreHandle<Q> {
         &entry.validity
     }
 
-    fn give_back(entry: &Arc<Entry<Q>>) -> Option<&Lease<Session<Q>>> {
-        entry.set_given_back();
+    fn begin_release(entry: &Arc<Entry<Q>>) -> Option<&Lease<Session<Q>>> {
+        entry.mark_releasing();
         None
     }
 
-    fn note_left(session: &Session<Q>, left: Duration) {
-        session.least_left.note(left);
+    fn record_remaining(session: &Session<Q>, remaining: Duration) {
+        session.min_remaining.record(remaining);
     }
 
     fn least_remaining(entry: &Arc<Entry<Q>>) -> Option<Duration> {
-        entry.session.subject().least_left.since(entry.claim.started())
+        entry.session.subject().min_remaining.since(entry.claim.started())
     }
 
-    fn renews_at_once(&self) -> usize {
+    fn max_renewals_per_request(&self) -> usize {
         1
     }
 
@@ -469,26 +473,25 @@ impl<Q: QueueStore> HoldStore for StoreHandle<Q> {
         if entry.session.validity().is_valid() {
             return self.leave(entry).await.map(drop);
         }
-        // The servers end the session by themselves, and the entry with it. A single try to delete the entry earlier is
-        // enough.
-        let limit = entry.session.subject().request_timeout / 2;
-        let _ = time::timeout(limit, self.leave(entry)).await;
-        entry.set_left();
+        // The session will expire on the servers, and the entry with it, so one attempt to delete it sooner is enough.
+        let timeout = entry.session.subject().request_timeout / 2;
+        let _ = time::timeout(timeout, self.leave(entry)).await;
+        entry.mark_removed();
         Ok(())
     }
 
-    /// Sets no limit: an undo is repeated for as long as the session lives.
-    fn undo_limit(_: &Arc<Entry<Q>>) -> Duration {
+    /// There is no timeout: an undo is retried for as long as the session is valid.
+    fn undo_timeout(_: &Arc<Entry<Q>>) -> Duration {
         Duration::MAX
     }
 
     async fn verify(&self, entry: &Arc<Entry<Q>>) -> Result<bool> {
-        let made = entry.made().expect("a hold has an entry");
-        self.0.verify(&entry.session.subject().inner, made).await
+        let server_entry = entry.server_entry().expect("a hold has an entry");
+        self.0.verify(&entry.session.subject().inner, server_entry).await
     }
 
     async fn write_record(&self, entry: &Arc<Entry<Q>>, text: &str) -> Result<bool> {
-        let made = entry.made().expect("a hold has an entry");
-        self.0.write_record(&entry.session.subject().inner, &entry.claim, made, text).await
+        let server_entry = entry.server_entry().expect("a hold has an entry");
+        self.0.write_record(&entry.session.subject().inner, &entry.claim, server_entry, text).await
     }
 }

@@ -1,17 +1,17 @@
 //! A server session, its queue entries, and the task that watches them.
 //!
-//! An `Entry` accompanies a claim from before the claim is sent. Three parties change the entry:
+//! A claim has an `Entry` from before it is sent. The entry is changed from three places:
 //!
-//! - The caller's future notes what the servers made (`made`) and, before each wait, that the caller still waits
-//!   (`Progress::Waiting`). When the turn comes, `set_held` makes the entry a hold.
-//! - A release or an undo deletes the entry at the servers, and then ends the watch (`left`).
-//! - The task `watch_entries` of the session watches each entry that still exists after `SHORT_HOLD`. The task ends the
-//!   validity of an entry that is gone from the servers, and withdraws a waiter whose future is not polled any more.
+//! - The caller's future stores the entry that the servers created (`server_entry`). Before each wait, it records that
+//!   it is still being polled (`Progress::Waiting`). When the entry is first, `set_held` turns it into a held lock.
+//! - A release or an undo deletes the entry on the servers, and then stops its watch (`removed`).
+//! - The session's `watch_entries` task watches each entry that still exists after `WATCH_DELAY`. It invalidates an
+//!   entry that was deleted on the servers, and withdraws a waiter whose future is no longer polled.
 //!
-//! A waiter becomes a holder or is withdrawn, never both: each is a change away from `Progress::Waiting`, under the
-//! lock of `progress`, and the watch deletes the entry only after its own change. A release notes `Progress::Withdrawn`
-//! before the entry is deleted, so the watch does not report that deletion as a loss. The end of a session needs no
-//! visit to its entries, since the validity of each entry lies [within](Validity::within) that of the session.
+//! A waiter either becomes a holder or is withdrawn, but never both. Each is a transition from `Progress::Waiting`
+//! under the `progress` mutex, and the watch only deletes the entry after its own transition. A release sets
+//! `Progress::Withdrawn` before it deletes the entry, so the watch doesn't report that deletion as a loss. Losing a
+//! session doesn't require updating its entries, because their validity lies [within](Validity::within) the session's.
 
 use std::{
     collections::VecDeque,
@@ -40,34 +40,35 @@ use crate::{
     error::Result,
     guard::BoxFuture,
     options::LeaseTiming,
-    queue::{headroom::LeastLeft, store::QueueStore},
+    queue::{headroom::MinRemaining, store::QueueStore},
     token::FencingToken,
-    util::{clock::BootInstant, mutex::Mutex, runtime::bounded},
+    util::{clock::BootInstant, mutex::Mutex, runtime::with_checked_timeout},
 };
 
-/// A hold that ends within this time is not watched: a watch would cost as much as the lock itself.
-const SHORT_HOLD: Duration = Duration::from_millis(100);
+/// A lock that is released within this time is never watched, because the watch would cost as much as the lock itself.
+const WATCH_DELAY: Duration = Duration::from_millis(100);
 
-/// While so many claims without an answer are being undone, no other claim is sent. Callers who give up early would
-/// otherwise fill the session with requests that are of no use, and all others would wait behind them.
-const MOST_UNDOS: usize = 8;
+/// No new claim is sent while this many claims that never got a response are being undone. Otherwise, callers that give
+/// up early would fill the session with useless requests, and all other callers would have to wait behind them.
+const MAX_UNCONFIRMED_UNDOS: usize = 8;
 
-/// A session with the list of its young entries. Dropping the last reference closes the session at the servers.
+/// A server session and its entries that are not watched yet. Dropping it closes the session on the servers.
 pub(crate) struct Session<Q: QueueStore> {
     store: Arc<Q>,
     pub(crate) inner: Arc<Q::Session>,
     runtime: Handle,
     pub(crate) request_timeout: Duration,
     unwatched: Arc<Unwatched<Q>>,
+    /// The total [weight](QueueStore::weight) of the entries.
     load: AtomicUsize,
-    /// How many claims without an answer are being undone.
+    /// The number of claims that never got a response and are being undone.
     undos: watch::Sender<usize>,
     /// How close the renewals of the session came to its deadline.
-    pub(crate) least_left: LeastLeft,
+    pub(crate) min_remaining: MinRemaining,
 }
 
-/// The undo of a claim without an answer, until this value is dropped.
-pub(crate) struct Undo<'a>(&'a watch::Sender<usize>);
+/// Counts the undo of a claim that never got a response, until this value is dropped.
+pub(crate) struct UndoGuard<'a>(&'a watch::Sender<usize>);
 
 /// The entry of a claim, from before the claim is sent until the entry is known to be gone.
 pub(crate) struct Entry<Q: QueueStore> {
@@ -75,22 +76,24 @@ pub(crate) struct Entry<Q: QueueStore> {
     pub(crate) claim: Claim,
     pub(crate) validity: Validity,
     weight: usize,
-    made: SetOnce<Q::Entry>,
-    left: Notify,
+    /// The store's own entry, once the servers have confirmed it.
+    server_entry: SetOnce<Q::Entry>,
+    /// Notified when the entry no longer needs to be watched.
+    removed: Notify,
     progress: Mutex<Progress>,
 }
 
-/// How far an acquire has come, as its caller last noted.
+/// The state of an acquire.
 #[derive(Clone, Copy)]
 enum Progress {
-    /// The caller waits, and its future was last known to be polled at this instant.
+    /// The caller is waiting, and its future was last known to be polled at this instant.
     Waiting(BootInstant),
     Held(FencingToken),
-    /// The caller gives the hold back, or its future was not polled for too long.
+    /// The caller is releasing the lock, or its future was not polled for too long.
     Withdrawn,
 }
 
-/// An entry under watch. Dropped at the end of the watch, it logs the loss of a hold, if there was a loss.
+/// An entry that is being watched. If its lock was lost, dropping this value logs the loss.
 struct EntryWatch<Q: QueueStore>(Arc<Entry<Q>>);
 
 impl<Q: QueueStore> Session<Q> {
@@ -100,10 +103,11 @@ impl<Q: QueueStore> Session<Q> {
         timing: LeaseTiming,
         runtime: Handle,
     ) -> Result<Arc<Lease<Self>>> {
-        let sent = BootInstant::now();
+        let sent_at = BootInstant::now();
         let (inner, ttl) = store.open().await?;
         let unwatched = Unwatched { entries: Mutex::new(Some(VecDeque::new())), changed: Notify::new() };
-        let (unwatched, over) = (Arc::new(unwatched), store.over(&inner));
+        let unwatched = Arc::new(unwatched);
+        let closed = store.over(&inner);
         let session = Self {
             store,
             inner: Arc::new(inner),
@@ -112,11 +116,11 @@ impl<Q: QueueStore> Session<Q> {
             unwatched: Arc::clone(&unwatched),
             load: AtomicUsize::new(0),
             undos: watch::Sender::new(0),
-            least_left: LeastLeft::default(),
+            min_remaining: MinRemaining::default(),
         };
         timing.check_granted(ttl)?;
-        let validity = Arc::new(Validity::until(timing.deadline(sent, ttl)));
-        runtime.spawn(watch_entries(unwatched, Arc::clone(&validity), over));
+        let validity = Arc::new(Validity::until(timing.deadline(sent_at, ttl)));
+        runtime.spawn(watch_entries(unwatched, Arc::clone(&validity), closed));
         Ok(Lease::new(session, ttl, validity))
     }
 
@@ -124,23 +128,22 @@ impl<Q: QueueStore> Session<Q> {
         &self.store
     }
 
-    /// Returns whether too many undos are under way for another claim.
-    pub(crate) fn has_many_undos(&self) -> bool {
-        *self.undos.borrow() >= MOST_UNDOS
+    /// Returns whether too many undos are in flight to send another claim.
+    pub(crate) fn has_undo_backlog(&self) -> bool {
+        *self.undos.borrow() >= MAX_UNCONFIRMED_UNDOS
     }
 
     /// Waits until another claim may be sent.
-    pub(crate) async fn has_few_undos(&self) {
-        let _ = self.undos.subscribe().wait_for(|undos| *undos < MOST_UNDOS).await;
+    pub(crate) async fn wait_for_undo_backlog(&self) {
+        let _ = self.undos.subscribe().wait_for(|undos| *undos < MAX_UNCONFIRMED_UNDOS).await;
     }
 
-    /// Returns whether the session has room for an entry of this weight. An empty session takes any entry, however
-    /// heavy.
+    /// Returns whether the session has room for an entry of this weight. An empty session accepts any weight.
     pub(crate) fn has_room(&self, weight: usize) -> bool {
         fits::<Q>(self.load.load(Ordering::Relaxed), weight)
     }
 
-    fn take_room(&self, weight: usize) -> bool {
+    fn try_reserve(&self, weight: usize) -> bool {
         let add = |load| fits::<Q>(load, weight).then_some(load + weight);
         weight == 0 || self.load.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok()
     }
@@ -154,22 +157,24 @@ impl<Q: QueueStore> Drop for Session<Q> {
     fn drop(&mut self) {
         *self.unwatched.entries.lock() = None;
         self.unwatched.changed.notify_one();
-        let (store, inner, limit) = (Arc::clone(&self.store), Arc::clone(&self.inner), self.request_timeout);
-        self.runtime.spawn(async move { time::timeout(limit, store.close(&inner)).await });
+        let store = Arc::clone(&self.store);
+        let inner = Arc::clone(&self.inner);
+        let timeout = self.request_timeout;
+        self.runtime.spawn(async move { time::timeout(timeout, store.close(&inner)).await });
     }
 }
 
-impl Drop for Undo<'_> {
+impl Drop for UndoGuard<'_> {
     fn drop(&mut self) {
         self.0.send_modify(|undos| *undos -= 1);
     }
 }
 
 impl<Q: QueueStore> Entry<Q> {
-    /// Makes the entry of a claim that is about to be sent. If the entry still exists after [`SHORT_HOLD`], it will be
-    /// watched. Returns `None` if the session has no room for the entry.
+    /// Creates the entry of a claim that is about to be sent. It will be watched if it still exists after
+    /// [`WATCH_DELAY`]. Returns `None` if the session has no room for it.
     pub(crate) fn new(session: Arc<Lease<Session<Q>>>, claim: &Claim, weight: usize) -> Option<Arc<Self>> {
-        if !session.subject().take_room(weight) {
+        if !session.subject().try_reserve(weight) {
             return None;
         }
         let validity = Validity::within(Arc::clone(session.validity()));
@@ -178,8 +183,8 @@ impl<Q: QueueStore> Entry<Q> {
             validity,
             claim: claim.clone(),
             weight,
-            made: SetOnce::new(),
-            left: Notify::new(),
+            server_entry: SetOnce::new(),
+            removed: Notify::new(),
             progress: Mutex::new(Progress::Waiting(BootInstant::now())),
         });
         entry.session.subject().unwatched.push(&entry);
@@ -190,67 +195,67 @@ impl<Q: QueueStore> Entry<Q> {
         &self.session.subject().store
     }
 
-    /// Counts an undo if the claim had no answer.
-    pub(crate) fn begin_undo(&self) -> Option<Undo<'_>> {
+    /// Counts an undo toward [`MAX_UNCONFIRMED_UNDOS`] if the claim never got a response.
+    pub(crate) fn begin_undo(&self) -> Option<UndoGuard<'_>> {
         let undos = &self.session.subject().undos;
-        self.made().is_none().then(|| {
+        self.server_entry().is_none().then(|| {
             undos.send_modify(|undos| *undos += 1);
-            Undo(undos)
+            UndoGuard(undos)
         })
     }
 
-    pub(crate) fn made(&self) -> Option<&Q::Entry> {
-        self.made.get()
+    pub(crate) fn server_entry(&self) -> Option<&Q::Entry> {
+        self.server_entry.get()
     }
 
-    pub(crate) fn set_made(&self, made: Q::Entry) {
-        let _ = self.made.set(made);
+    pub(crate) fn set_server_entry(&self, server_entry: Q::Entry) {
+        let _ = self.server_entry.set(server_entry);
     }
 
-    /// Ends the watch of an entry that is gone, or was never made.
-    pub(crate) fn set_left(&self) {
-        self.left.notify_one();
+    /// Stops watching an entry that was deleted or never created.
+    pub(crate) fn mark_removed(&self) {
+        self.removed.notify_one();
     }
 
     pub(crate) fn set_waiting(&self) {
         let mut progress = self.progress.lock();
-        if let Progress::Waiting(last) = &mut *progress {
-            *last = BootInstant::now();
+        if let Progress::Waiting(last_polled) = &mut *progress {
+            *last_polled = BootInstant::now();
         }
     }
 
-    /// Makes the entry a hold. Returns `false` if the waiter was withdrawn.
+    /// Marks the entry as holding the lock. Returns `false` if the waiter was withdrawn.
     pub(crate) fn set_held(&self, token: FencingToken) -> bool {
         let mut progress = self.progress.lock();
-        let waits = matches!(*progress, Progress::Waiting(_));
-        if waits {
+        let is_waiting = matches!(*progress, Progress::Waiting(_));
+        if is_waiting {
             *progress = Progress::Held(token);
         }
-        waits
+        is_waiting
     }
 
-    /// Notes that the caller gives the hold back. A hold that is lost already stays `Held`, so that the loss is logged.
-    pub(crate) fn set_given_back(&self) {
+    /// Records that the lock is being released. A lock that is already lost stays `Held`, so that the loss is logged.
+    pub(crate) fn mark_releasing(&self) {
         if self.validity.reason().is_none() {
             *self.progress.lock() = Progress::Withdrawn;
         }
     }
 
-    /// Withdraws a waiter whose future was not polled for two TTLs, and resolves then. A waiter that is polled looks at
-    /// its queue at least once in each TTL.
-    async fn forgotten(&self) {
+    /// Waits until the waiter's future has not been polled for two TTLs, and marks it as withdrawn. A waiter that is
+    /// being polled reads its queue at least once per TTL.
+    async fn wait_until_stalled(&self) {
         loop {
-            let left = {
+            let remaining = {
                 let mut progress = self.progress.lock();
-                let Progress::Waiting(last) = *progress else { break };
-                let left = (2 * self.claim.ttl()).saturating_sub(BootInstant::now().since(last));
-                if left.is_zero() {
+                let Progress::Waiting(last_polled) = *progress else { break };
+                let remaining = (2 * self.claim.ttl()).saturating_sub(BootInstant::now().since(last_polled));
+                if remaining.is_zero() {
                     *progress = Progress::Withdrawn;
                     return;
                 }
-                left
+                remaining
             };
-            time::sleep(left).await;
+            time::sleep(remaining).await;
         }
         future::pending().await
     }
@@ -265,10 +270,14 @@ impl<Q: QueueStore> Entry<Q> {
             "removing a waiter from the queue because its future was not polled for two TTLs"
         );
         self.validity.end(LossReason::NotOwner);
-        let (store, session) = (self.store(), self.session.subject());
-        let limit = session.request_timeout;
-        while bounded(limit, store.leave(&session.inner, &self.claim, self.made())).await.is_err() {
-            time::sleep(limit / 4).await;
+        let store = self.store();
+        let session = self.session.subject();
+        let timeout = session.request_timeout;
+        while with_checked_timeout(timeout, store.leave(&session.inner, &self.claim, self.server_entry()))
+            .await
+            .is_err()
+        {
+            time::sleep(timeout / 4).await;
         }
     }
 }
@@ -277,23 +286,23 @@ impl<Q: QueueStore> EntryWatch<Q> {
     async fn watch(self) {
         let Self(entry) = &self;
         let gone = async {
-            let was_made = entry.made().is_some();
-            let made = entry.made.wait().await;
-            if !was_made {
-                // The servers took long to make the entry, and the hold may be as short as others.
-                time::sleep(SHORT_HOLD).await;
+            let was_confirmed = entry.server_entry().is_some();
+            let server_entry = entry.server_entry.wait().await;
+            if !was_confirmed {
+                // The servers were slow to create the entry. Restart the delay, because the hold may still be brief.
+                time::sleep(WATCH_DELAY).await;
             }
             if matches!(*entry.progress.lock(), Progress::Withdrawn) {
-                // The watch would end with a deletion that is on its way.
+                // The entry is already being deleted, so a watch would only report that deletion.
                 return future::pending().await;
             }
-            entry.store().gone(&entry.session.subject().inner, made).await;
+            entry.store().gone(&entry.session.subject().inner, server_entry).await;
         };
         tokio::select! {
             () = gone => entry.validity.end(LossReason::NotOwner),
-            () = entry.left.notified() => {}
-            // Boxed, since it is large and seldom needed.
-            () = entry.forgotten() => Box::pin(entry.withdraw()).await,
+            () = entry.removed.notified() => {}
+            // Boxed because this future is large and rarely needed.
+            () = entry.wait_until_stalled() => Box::pin(entry.withdraw()).await,
         }
     }
 }
@@ -308,8 +317,8 @@ impl<Q: QueueStore> Drop for EntryWatch<Q> {
     }
 }
 
-/// Gives the room in the session back. An entry is kept until it is known to be gone from the servers, or its session
-/// to be over.
+/// Frees the entry's share of the session's capacity. An entry is only dropped once it is known to be gone from the
+/// servers, or its session has expired.
 impl<Q: QueueStore> Drop for Entry<Q> {
     fn drop(&mut self) {
         if self.weight > 0 {
@@ -318,14 +327,14 @@ impl<Q: QueueStore> Drop for Entry<Q> {
     }
 }
 
-/// Young entries in the order in which their watch is due. An entry that no longer exists by then is not watched. There
-/// is no list any more once the session is over or dropped.
+/// The entries that are not watched yet, in the order in which their watches are due. An entry that no longer exists by
+/// then is skipped. The list is `None` once the session is lost or dropped.
 struct Unwatched<Q: QueueStore> {
     entries: Mutex<Option<WatchTimes<Q>>>,
     changed: Notify,
 }
 
-/// The instant at which the watch of each entry is due. The references are weak, so the list keeps no entry alive.
+/// The instant at which each entry's watch is due. The references are weak, so they don't keep the entries alive.
 type WatchTimes<Q> = VecDeque<(Instant, Weak<Entry<Q>>)>;
 
 impl<Q: QueueStore> Unwatched<Q> {
@@ -335,19 +344,18 @@ impl<Q: QueueStore> Unwatched<Q> {
         if entries.is_empty() {
             self.changed.notify_one();
         }
-        entries.push_back((Instant::now() + SHORT_HOLD, Arc::downgrade(entry)));
+        entries.push_back((Instant::now() + WATCH_DELAY, Arc::downgrade(entry)));
     }
 
-    /// Waits until the watch of some entries is due, and takes them from the list. Returns `None` once the list is
-    /// gone.
+    /// Waits until some watches are due, and removes and returns their entries. Returns `None` once the list is gone.
     async fn next(&self) -> Option<Vec<Arc<Entry<Q>>>> {
         loop {
             let now = Instant::now();
             let next = {
                 let mut entries = self.entries.lock();
                 let entries = entries.as_mut()?;
-                // Entries that are due soon come along, so that the task does not wake for each of them.
-                let due = entries.iter().take_while(|(due, _)| *due <= now + SHORT_HOLD / 2).count();
+                // Include entries that are due soon, so that the task doesn't wake up for each of them.
+                let due = entries.iter().take_while(|(due, _)| *due <= now + WATCH_DELAY / 2).count();
                 if due > 0 {
                     return Some(entries.drain(..due).filter_map(|(_, entry)| entry.upgrade()).collect());
                 }
@@ -361,18 +369,18 @@ impl<Q: QueueStore> Unwatched<Q> {
     }
 }
 
-/// Ends the validity of entries that are gone, until the session is over or goes.
+/// Invalidates entries when they are deleted on the servers, until the session is lost or dropped.
 async fn watch_entries<Q: QueueStore>(
     unwatched: Arc<Unwatched<Q>>,
     validity: Arc<Validity>,
-    mut over: BoxFuture<'static, ()>,
+    mut closed: BoxFuture<'static, ()>,
 ) {
     let mut ended = pin!(validity.ended());
     let mut watched = FuturesUnordered::new();
     loop {
         tokio::select! {
             () = &mut ended => break,
-            () = &mut over => {
+            () = &mut closed => {
                 validity.end(LossReason::SessionEnded);
                 break;
             }
@@ -383,7 +391,7 @@ async fn watch_entries<Q: QueueStore>(
             Some(()) = watched.next() => {}
         }
     }
-    // Holds that were too young to be watched are lost as well, and dropping them as `EntryWatch` logs that.
-    let young = unwatched.entries.lock().take().unwrap_or_default();
-    young.into_iter().filter_map(|(_, entry)| entry.upgrade()).map(EntryWatch).for_each(drop);
+    // Locks that were too new to be watched are lost too. Dropping them as an `EntryWatch` logs that.
+    let recent = unwatched.entries.lock().take().unwrap_or_default();
+    recent.into_iter().filter_map(|(_, entry)| entry.upgrade()).map(EntryWatch).for_each(drop);
 }

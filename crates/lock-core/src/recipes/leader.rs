@@ -17,7 +17,7 @@ use crate::{
     locker::Locker,
     recipes::retry::Backoff,
     token::FencingToken,
-    util::log_throttle::Failures,
+    util::log_throttle::LogThrottle,
 };
 
 impl<B: WaitingBackend> Locker<B> {
@@ -58,16 +58,16 @@ impl<B: WaitingBackend> Locker<B> {
     ///
     /// use lock_core::{AnyLocker, Result};
     ///
-    /// async fn schedule(locks: &AnyLocker, stopped: impl Future<Output = ()>) -> Result<()> {
-    ///     let leading = locks.lead("scheduler", |term| async move {
+    /// async fn schedule(locks: &AnyLocker, shutdown: impl Future<Output = ()>) -> Result<()> {
+    ///     let election = locks.lead("scheduler", |term| async move {
     ///         while term.is_held() {
-    ///             println!("start what is due, with token {}", term.fencing_token());
+    ///             println!("starting due jobs with token {}", term.fencing_token());
     ///             tokio::time::sleep(Duration::from_secs(1)).await;
     ///         }
     ///     });
     ///     tokio::select! {
-    ///         ended = leading => ended?,
-    ///         () = stopped => {} // SIGTERM, for instance: another process leads from now on.
+    ///         result = election => result?,
+    ///         () = shutdown => {} // For example on SIGTERM. Another process then becomes the leader.
     ///     }
     ///     locks.close().await;
     ///     Ok(())
@@ -75,30 +75,31 @@ impl<B: WaitingBackend> Locker<B> {
     /// ```
     #[doc(alias("leader", "leader election", "leader_election", "elect", "campaign", "singleton"))]
     pub async fn lead<F: Future>(&self, key: &str, mut work: impl FnMut(Term) -> F) -> Result<F::Output> {
-        let pauses = Backoff::new(Duration::from_millis(100), Duration::from_secs(5))?;
-        let (failures, mut tries) = (Failures::default(), 0);
+        let backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5))?;
+        let warnings = LogThrottle::default();
+        let mut attempts = 0;
         loop {
             let guard = match self.lock(key).await {
                 Err(error) if error.is_transient() => {
-                    if failures.are_news() {
+                    if warnings.should_warn() {
                         tracing::warn!(
                             key, %error,
                             "cannot join the leader election; retrying until the server responds"
                         );
                     }
-                    time::sleep(pauses.pause(tries)).await;
-                    tries += 1;
+                    time::sleep(backoff.pause(attempts)).await;
+                    attempts += 1;
                     continue;
                 }
-                locked => locked?,
+                result => result?,
             };
-            tries = 0;
-            // Whatever ends this future ends the work first, then the term, and gives the key back last.
-            let working = Arc::new(());
-            let ended = guard.run(work(Term::new(&guard, &working))).await;
-            drop(working);
-            if let Ok(output) = ended {
-                // The work is done. If the release fails, the key is free when the lease ends.
+            attempts = 0;
+            // Cancelling this future drops the work first, then invalidates the term, and releases the lock last.
+            let work_alive = Arc::new(());
+            let result = guard.run(work(Term::new(&guard, &work_alive))).await;
+            drop(work_alive);
+            if let Ok(output) = result {
+                // The work is done. If the release fails, the key becomes free when the lease expires.
                 let _ = guard.release().await;
                 return Ok(output);
             }
@@ -132,17 +133,17 @@ pub struct Term {
     key: Key,
     fencing_token: FencingToken,
     hold: Weak<dyn Hold>,
-    /// Gone once the work has ended or was dropped, which is before the release.
-    working: Weak<()>,
+    /// Its target is dropped when the work completes or is cancelled, which happens before the release.
+    work_alive: Weak<()>,
 }
 
 impl Term {
-    fn new(guard: &LockGuard, working: &Arc<()>) -> Self {
+    fn new(guard: &LockGuard, work_alive: &Arc<()>) -> Self {
         Self {
             key: guard.key().clone(),
             fencing_token: guard.fencing_token(),
             hold: guard.downgrade(),
-            working: Arc::downgrade(working),
+            work_alive: Arc::downgrade(work_alive),
         }
     }
 
@@ -164,9 +165,9 @@ impl Term {
     /// Call this before each step in threads and tasks that the work has spawned, because they are not cancelled.
     #[must_use]
     pub fn is_held(&self) -> bool {
-        // In this order: a lock in one process is free when the last reference to its hold is gone. So none is made
-        // after the end of the work.
-        self.working.strong_count() > 0
+        // The order matters. An in-process lock is only released when the last reference to its hold is dropped, so
+        // the weak reference must not be upgraded after the work has stopped.
+        self.work_alive.strong_count() > 0
             && self.hold.upgrade().is_some_and(|hold| hold.remaining() > Duration::ZERO)
     }
 }

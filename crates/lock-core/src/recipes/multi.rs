@@ -56,8 +56,8 @@ impl<B: WaitingBackend> Locker<B> {
     /// ```
     #[doc(alias("lock_many", "multi_lock", "multilock"))]
     pub async fn lock_all<K: AsRef<str>>(&self, keys: impl IntoIterator<Item = K>) -> Result<MultiGuard> {
-        let locked = lock_each(sorted(keys)?, |key| async { self.backend().lock(key).await.map(Some) });
-        Ok(locked.await?.expect("a wait ends with a lock or with an error"))
+        let acquire = lock_each(sorted(keys)?, |key| async { self.backend().lock(key).await.map(Some) });
+        Ok(acquire.await?.expect("a wait ends with a lock or with an error"))
     }
 
     /// Like [`lock_all`](Self::lock_all), but waits for at most `timeout` in total. Returns `Ok(None)` if a key is
@@ -80,8 +80,8 @@ impl<B: WaitingBackend> Locker<B> {
         timeout: Duration,
     ) -> Result<Option<MultiGuard>> {
         let start = Instant::now();
-        let left = || timeout.saturating_sub(start.elapsed());
-        lock_each(sorted(keys)?, |key| self.backend().try_lock_for(key, left())).await
+        let remaining = || timeout.saturating_sub(start.elapsed());
+        lock_each(sorted(keys)?, |key| self.backend().try_lock_for(key, remaining())).await
     }
 }
 
@@ -109,15 +109,15 @@ impl<B: Backend> Locker<B> {
     }
 }
 
-/// Returns the keys in the order in which all callers take them.
+/// Validates the keys, and sorts them into the order in which every caller acquires them.
 fn sorted<K: AsRef<str>>(keys: impl IntoIterator<Item = K>) -> Result<Vec<Key>> {
     let mut keys = keys.into_iter().map(|key| Key::new(key.as_ref())).collect::<Result<Vec<_>>>()?;
     keys.sort_unstable();
-    let refuse = |why: &str| Error::new(ErrorKind::InvalidInput, why).without_effect();
+    let invalid = |message: &str| Error::new(ErrorKind::InvalidInput, message).without_effect();
     if let Some(pair) = keys.windows(2).find(|pair| pair[0] == pair[1]) {
-        return Err(refuse("the same key is listed twice; remove the duplicate").with_key(&pair[0]));
+        return Err(invalid("the same key is listed twice; remove the duplicate").with_key(&pair[0]));
     }
-    if keys.is_empty() { Err(refuse("the list of keys is empty; pass at least one key")) } else { Ok(keys) }
+    if keys.is_empty() { Err(invalid("the list of keys is empty; pass at least one key")) } else { Ok(keys) }
 }
 
 async fn lock_each<F: Future<Output = Result<Option<LockGuard>>>>(
@@ -126,9 +126,9 @@ async fn lock_each<F: Future<Output = Result<Option<LockGuard>>>>(
 ) -> Result<Option<MultiGuard>> {
     let mut held = MultiGuard { guards: Vec::with_capacity(keys.len()) };
     for key in keys {
-        // The wait for a key may be long, and the locks before it be lost meanwhile.
+        // Waiting for a key can take a long time, during which the earlier locks can be lost.
         let Some(guard) = held.run(lock(key)).await?? else {
-            // In the foreground: a caller that now tries for a single key must not find its own lock there.
+            // Wait for the releases, so that a caller that tries a single key next isn't blocked by its own lock.
             let mut failures = held.release_each().await.into_iter().filter_map(Result::err);
             let failure = failures.find(|error| error.kind() != ErrorKind::Lost);
             return failure.map_or(Ok(None), Err);
@@ -161,7 +161,7 @@ async fn lock_each<F: Future<Output = Result<Option<LockGuard>>>>(
 #[derive(Debug)]
 #[must_use = "dropping the guard releases the locks immediately"]
 pub struct MultiGuard {
-    /// In the order of their keys.
+    /// Sorted by key.
     guards: Vec<LockGuard>,
 }
 
@@ -218,7 +218,7 @@ impl MultiGuard {
             lost = self.first_lost() => return Err(lost.lost_error()),
             output = work => output,
         };
-        // The work may have held the thread past a deadline and then finished in the same poll.
+        // The work may have blocked the thread past a deadline and then finished in the same poll.
         match self.guards.iter().find(|guard| !guard.is_held()) {
             Some(lost) => Err(lost.lost_error()),
             None => Ok(output),
@@ -261,7 +261,7 @@ impl MultiGuard {
 
 impl Drop for MultiGuard {
     fn drop(&mut self) {
-        // The last key first: a waiter for the same keys, which wakes up by the first, then finds the others free.
+        // Release in reverse order. A waiter for the same keys is woken by the first, and then finds the others free.
         self.guards.drain(..).rev().for_each(drop);
     }
 }

@@ -39,14 +39,14 @@ use crate::{
 /// use lock_core::{Backoff, Locker, Result, backend::Backend};
 ///
 /// /// Waits for a lock on a backend that cannot wait, such as `lock-trylock`.
-/// async fn wait<B: Backend>(tries: &Locker<B>) -> Result<()> {
+/// async fn wait<B: Backend>(locks: &Locker<B>) -> Result<()> {
 ///     let backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(50))?;
-///     tries.retrying(backoff).lock("orders/42").await?.release().await
+///     locks.retrying(backoff).lock("orders/42").await?.release().await
 /// }
 /// ```
 #[derive(Debug)]
 pub struct Retrying<B: Backend> {
-    tries: Locker<B>,
+    inner: Locker<B>,
     backoff: Backoff,
 }
 
@@ -90,11 +90,12 @@ impl Backoff {
         Ok(Self { first, longest })
     }
 
-    /// Returns the delay after attempt number `tries`, counting from zero.
+    /// Returns the delay after the given `attempt`, counting from zero.
     #[must_use]
-    pub fn pause(&self, tries: u32) -> Duration {
-        let full = self.first.saturating_mul(1_u32.checked_shl(tries).unwrap_or(u32::MAX)).min(self.longest);
-        full.mul_f64(rand::rng().random_range(0.5..=1.0))
+    pub fn pause(&self, attempt: u32) -> Duration {
+        let delay =
+            self.first.saturating_mul(1_u32.checked_shl(attempt).unwrap_or(u32::MAX)).min(self.longest);
+        delay.mul_f64(rand::rng().random_range(0.5..=1.0))
     }
 }
 
@@ -105,42 +106,42 @@ impl<B: Backend> Locker<B> {
     #[doc(alias("retry", "spin"))]
     #[must_use]
     pub fn retrying(&self, backoff: Backoff) -> Locker<Retrying<B>> {
-        self.wrapped_in(Retrying { tries: self.clone(), backoff })
+        self.wrapped_in(Retrying { inner: self.clone(), backoff })
     }
 }
 
 #[deny(clippy::missing_trait_methods)]
 impl<B: Backend> Backend for Retrying<B> {
     fn capabilities(&self) -> Capabilities {
-        Capabilities { waiting: Waiting::Polling, ..self.tries.capabilities() }
+        Capabilities { waiting: Waiting::Polling, ..self.inner.capabilities() }
     }
 
     async fn try_lock(&self, key: Key) -> Result<Option<LockGuard>> {
-        self.tries.backend().try_lock(key).await
+        self.inner.backend().try_lock(key).await
     }
 
     async fn try_lock_shared(&self, key: Key) -> Result<Option<LockGuard>> {
-        self.tries.backend().try_lock_shared(key).await
+        self.inner.backend().try_lock_shared(key).await
     }
 
     async fn close(&self) {
-        self.tries.close().await;
+        self.inner.close().await;
     }
 
     async fn read_record(&self, key: &Key) -> Result<Option<String>> {
-        self.tries.backend().read_record(key).await
+        self.inner.backend().read_record(key).await
     }
 
     fn inspect(&self) -> Option<Inspector<'_>> {
-        self.tries.backend().inspect()
+        self.inner.backend().inspect()
     }
 
     fn permit_queue(&self) -> Option<&dyn PermitQueue> {
-        self.tries.backend().permit_queue()
+        self.inner.backend().permit_queue()
     }
 
     fn takeover_in(&self, key: &Key) -> Option<Duration> {
-        self.tries.backend().takeover_in(key)
+        self.inner.backend().takeover_in(key)
     }
 }
 
@@ -159,12 +160,12 @@ impl<B: Backend> Retrying<B> {
     where
         F: Future<Output = Result<Option<LockGuard>>>,
     {
-        for tries in 0_u32.. {
+        for retries in 0_u32.. {
             if let Some(guard) = attempt().await? {
                 return Ok(guard);
             }
             check_runtime()?;
-            time::sleep(self.backoff.pause(tries)).await;
+            time::sleep(self.backoff.pause(retries)).await;
         }
         unreachable!("2^32 pauses outlast the process")
     }
@@ -175,16 +176,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_double_up_to_the_limit() {
+    fn delays_double_up_to_the_limit() {
         let backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(60)).unwrap();
-        for (tries, full) in [(0, 10), (1, 20), (2, 40), (3, 60), (31, 60), (32, 60), (u32::MAX, 60)] {
-            let full = Duration::from_millis(full);
-            assert!((full / 2..=full).contains(&backoff.pause(tries)), "try {tries}");
+        for (attempt, delay) in [(0, 10), (1, 20), (2, 40), (3, 60), (31, 60), (32, 60), (u32::MAX, 60)] {
+            let delay = Duration::from_millis(delay);
+            assert!((delay / 2..=delay).contains(&backoff.pause(attempt)), "try {attempt}");
         }
     }
 
     #[test]
-    fn a_busy_loop_is_refused() {
+    fn invalid_delays_are_rejected() {
         assert!(Backoff::new(Duration::ZERO, Duration::MAX).is_err());
         assert!(Backoff::new(Duration::from_secs(2), Duration::from_secs(1)).is_err());
     }

@@ -98,7 +98,7 @@ impl<B: WaitingBackend> Locker<B> {
         key: impl AsRef<str>,
         work: impl AsyncFnOnce(&LockGuard) -> Result<T, E>,
     ) -> Result<T, E> {
-        let guard: LockGuard = self.lock(key.as_ref()).await?;
+        let guard = self.lock(key.as_ref()).await?;
         guard.run_and_release(work).await
     }
 }
@@ -143,7 +143,7 @@ impl LockGuard {
             AssertUnwindSafe(self.until_lost(work)).catch_unwind().await
         };
         let outcome = caught.map(|output| self.check_output(output));
-        let released: Result<()> = self.release().await;
+        let released = self.release().await;
         after_release(outcome.unwrap_or_else(|payload| panic::resume_unwind(payload)), released)
     }
 

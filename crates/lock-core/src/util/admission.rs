@@ -21,8 +21,8 @@ use futures_util::FutureExt;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::{
-    error::{Error, Result},
-    util::{mutex::Mutex, runtime::bounded},
+    error::Result,
+    util::{mutex::Mutex, runtime::with_checked_timeout},
 };
 
 pub(crate) struct Admission {
@@ -56,18 +56,18 @@ impl Admission {
 
     /// Takes a permit, or else returns the set to wait on.
     fn try_admit(&self) -> Result<Admitted, Arc<PermitSet>> {
-        let set: Arc<PermitSet> = Arc::clone(&self.current.lock());
+        let set = Arc::clone(&self.current.lock());
         if set.free.try_acquire().map(SemaphorePermit::forget).is_ok() { Ok(Admitted(set)) } else { Err(set) }
     }
 
     async fn wait(&self, set: Arc<PermitSet>) -> Result<Admitted> {
-        let mut acquiring = pin!(set.free.acquire().map(|permit| {
+        let mut acquire = pin!(set.free.acquire().map(|permit| {
             permit.expect("the semaphore is never closed").forget();
             Ok(Admitted(Arc::clone(&set)))
         }));
-        let error: Error = loop {
-            let responses: usize = set.responses.load(Ordering::Relaxed);
-            match bounded(self.request_timeout, acquiring.as_mut()).await {
+        let error = loop {
+            let responses = set.responses.load(Ordering::Relaxed);
+            match with_checked_timeout(self.request_timeout, acquire.as_mut()).await {
                 Ok(admitted) => return Ok(admitted),
                 Err(error) if set.responses.load(Ordering::Relaxed) == responses => break error,
                 Err(_) => {}
@@ -94,7 +94,7 @@ impl PermitSet {
 
 impl Admitted {
     /// Records that the server responded to the request.
-    pub(crate) fn note_response(&self) {
+    pub(crate) fn record_response(&self) {
         self.0.responses.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -116,21 +116,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn callers_keep_waiting_while_the_server_responds() {
-        let admission: Admission = Admission::new(1, TIMEOUT);
+        let admission = Admission::new(1, TIMEOUT);
         let request = async |_| {
-            let admitted: Admitted = admission.admit().await.expect("the server responds");
-            time::sleep(TIMEOUT / 3).await; // why: paused time, which stands for a round trip
-            admitted.note_response();
+            let admitted = admission.admit().await.expect("the server responds");
+            time::sleep(TIMEOUT / 3).await; // why: paused time, which models a round trip
+            admitted.record_response();
         };
         join_all((0..20).map(request)).await;
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_permit_that_is_never_returned_is_replaced() -> Result<()> {
-        let admission: Admission = Admission::new(1, TIMEOUT);
-        let _stalled: Admitted = admission.admit().await?;
-        let (first, second): (Result<Admitted>, Result<Admitted>) =
-            tokio::join!(admission.admit(), admission.admit());
+        let admission = Admission::new(1, TIMEOUT);
+        let _stalled = admission.admit().await?;
+        let (first, second) = tokio::join!(admission.admit(), admission.admit());
         assert_ne!(first.is_ok(), second.is_ok(), "one caller gets the new permit, and the other times out");
         Ok(())
     }

@@ -9,7 +9,7 @@ pub struct WithoutRepeats<E>(pub E);
 
 impl<E: Error> Error for WithoutRepeats<E> {
     fn source(&self) -> Option<&(dyn Error + 'static)> {
-        let message: String = self.0.to_string();
+        let message = self.0.to_string();
         iter::successors(self.0.source(), |&cause| cause.source())
             .find(|cause| !message.contains(&cause.to_string()))
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 ///
 /// Tokio's timers do not advance while the machine is suspended. Waking up to read the boot clock limits how late the
 /// task can be after a resume.
-pub(crate) const LONGEST_SLEEP: Duration = Duration::from_secs(1);
+pub(crate) const MAX_SLEEP: Duration = Duration::from_secs(1);
 
 /// An instant on the boot clock, in nanoseconds.
 ///
@@ -56,7 +56,7 @@ mod imp {
 
     #[cfg(any(target_os = "linux", target_os = "android"))]
     const CLOCK: ClockId = ClockId::Boottime;
-    // On Apple systems the monotonic clock goes on while the machine sleeps.
+    // On Apple systems, the monotonic clock keeps running while the machine is suspended.
     #[cfg(not(any(target_os = "linux", target_os = "android")))]
     const CLOCK: ClockId = ClockId::Monotonic;
 

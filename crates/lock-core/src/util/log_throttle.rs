@@ -7,22 +7,23 @@ use std::{
 
 use crate::util::clock::BootInstant;
 
-/// After this time without a failure, the next failure is news. Successes in between say little: one of several servers
-/// may be away.
-const QUIET: Duration = Duration::from_secs(60);
+/// After this long without a failure, the next one is logged as a warning again. Successes don't reset the throttle,
+/// because only one of several servers may be down.
+const QUIET_PERIOD: Duration = Duration::from_secs(60);
 
-/// The time of the last failure of a kind, in nanoseconds of a [`BootInstant`]; zero before the first failure.
+/// The time of the last failure of one kind, in nanoseconds of a [`BootInstant`], or zero before the first failure.
 #[derive(Debug, Default)]
-pub(crate) struct Failures(AtomicU64);
+pub(crate) struct LogThrottle(AtomicU64);
 
-impl Failures {
-    pub(crate) fn are_news(&self) -> bool {
-        self.are_news_at(BootInstant::now().as_nanos())
+impl LogThrottle {
+    /// Records a failure, and returns whether it is the first of a series.
+    pub(crate) fn should_warn(&self) -> bool {
+        self.should_warn_at(BootInstant::now().as_nanos())
     }
 
-    fn are_news_at(&self, now: u64) -> bool {
+    fn should_warn_at(&self, now: u64) -> bool {
         let last = self.0.swap(now, Ordering::Relaxed);
-        last == 0 || u128::from(now.saturating_sub(last)) > QUIET.as_nanos()
+        last == 0 || u128::from(now.saturating_sub(last)) > QUIET_PERIOD.as_nanos()
     }
 }
 
@@ -31,10 +32,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_of_a_crowd_is_news() {
-        let (failures, second) = (Failures::default(), 1_000_000_000);
-        assert!(failures.are_news_at(second));
-        assert!((1..=600).all(|tenth| !failures.are_news_at(second + tenth * second / 10)));
-        assert!(failures.are_news_at(122 * second), "a minute has passed since the last one");
+    fn only_the_first_failure_of_a_series_warns() {
+        let throttle = LogThrottle::default();
+        let second = 1_000_000_000;
+        assert!(throttle.should_warn_at(second));
+        assert!((1..=600).all(|tenth| !throttle.should_warn_at(second + tenth * second / 10)));
+        assert!(throttle.should_warn_at(122 * second), "a minute has passed since the last one");
     }
 }

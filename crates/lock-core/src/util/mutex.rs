@@ -5,7 +5,7 @@ use std::sync::{MutexGuard, PoisonError};
 #[derive(Debug, Default)]
 pub(crate) struct Mutex<T>(std::sync::Mutex<T>);
 
-/// A copy has a mutex of its own.
+/// Clones the value into a new, independent mutex.
 impl<T: Clone> Clone for Mutex<T> {
     fn clone(&self) -> Self {
         Self::new(self.lock().clone())

@@ -26,7 +26,7 @@ impl PerRuntime<Handle> {
 impl<T> PerRuntime<T> {
     /// Creates another value for each of the same runtimes.
     pub fn map<U>(&self, create: impl Fn(&T) -> U) -> PerRuntime<U> {
-        let caller: Option<(runtime::Id, U)> = self.caller.as_ref().map(|(id, value)| (*id, create(value)));
+        let caller = self.caller.as_ref().map(|(id, value)| (*id, create(value)));
         PerRuntime { background: create(&self.background), caller }
     }
 

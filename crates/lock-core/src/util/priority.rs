@@ -7,9 +7,9 @@
 //! A second thread would also protect renewals, but waiters share their connections with renewals, so every handoff
 //! would have to cross threads several times.
 
-use std::{cell::OnceCell, future::poll_fn, mem, pin::Pin, sync::Arc, task::Poll};
+use std::{cell::OnceCell, future::poll_fn, mem, sync::Arc, task::Poll};
 
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::Semaphore;
 
 /// The number of low-priority polls that can be ahead of another task. This is enough to fill a batch of requests.
 const MAX_SCHEDULED: usize = 64;
@@ -29,11 +29,11 @@ pub(crate) fn enable_on_this_thread() {
 /// It has no effect in a runtime chosen with [`with_background`](crate::backend::with_background).
 pub fn low_priority<F: Future>(work: F) -> impl Future<Output = F::Output> {
     // An async block would reserve space for the future twice, once as a capture and once pinned.
-    let mut work: Pin<Box<F>> = Box::pin(work);
+    let mut work = Box::pin(work);
     async move {
         let Some(permits) = PERMITS.with(|permits| permits.get().cloned()) else { return work.await };
         loop {
-            let permit: SemaphorePermit<'_> = permits.acquire().await.expect("the semaphore is never closed");
+            let permit = permits.acquire().await.expect("the semaphore is never closed");
             // Go through the run queue with the permit. Otherwise it would be free again before any other task ran.
             // Tokio's `yield_now` would also wait for the I/O driver, which would slow down every handoff.
             poll_fn(|context| {
@@ -53,6 +53,6 @@ pub fn low_priority<F: Future>(work: F) -> impl Future<Output = F::Output> {
 
 /// Suspends the task until it is woken through a waker that was registered earlier.
 fn until_woken() -> impl Future<Output = ()> {
-    let mut was_polled: bool = false;
+    let mut was_polled = false;
     poll_fn(move |_| if mem::replace(&mut was_polled, true) { Poll::Ready(()) } else { Poll::Pending })
 }

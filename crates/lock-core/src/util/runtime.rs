@@ -1,9 +1,9 @@
 //! The background runtime, for work that must not depend on the application's threads.
 //!
-//! A program that holds a lock may compute for as long as it likes, on all threads of its runtime. Renewals, releases
-//! of dropped guards and undos therefore run in a runtime of this crate, on a thread of their own. That thread serves
-//! all lockers of the process, and sleeps while there is nothing to do. It also runs the tasks that wait for keys, at a
-//! lower priority than renewals (see `priority.rs`).
+//! An application that holds a lock may keep all threads of its runtime busy for any length of time. Renewals, undos
+//! and the releases of dropped guards therefore run in this crate's own runtime, on a dedicated thread. That thread
+//! serves all lockers of the process, and sleeps while there is nothing to do. It also runs the tasks that wait for
+//! keys, at a lower priority than renewals (see `priority.rs`).
 
 use std::{cell::Cell, future, io, process, sync::mpsc, thread, time::Duration};
 
@@ -18,15 +18,15 @@ use crate::{
     util::{mutex::Mutex, priority},
 };
 
-/// The process that started the thread, and the runtime of the thread. A forked child has no such thread yet.
-static OURS: Mutex<Option<(u32, Handle)>> = Mutex::new(None);
+/// The background runtime, and the ID of the process that started its thread. A forked child has to start its own.
+static SHARED_RUNTIME: Mutex<Option<(u32, Handle)>> = Mutex::new(None);
 
 thread_local! {
     static IS_BACKGROUND: Cell<bool> = const { Cell::new(false) };
 }
 
 task_local! {
-    static CHOSEN: Handle;
+    static BACKGROUND_OVERRIDE: Handle;
     static CALLER: Handle;
 }
 
@@ -39,27 +39,27 @@ pub(crate) fn check_runtime() -> Result<()> {
     })
 }
 
-/// Fails with [`Error::no_response`] if `request` takes longer than `limit`. The request may still take effect.
+/// Fails with [`Error::no_response`] if `request` takes longer than `timeout`. The request may still take effect.
 ///
 /// # Panics
 ///
 /// Panics outside of a tokio runtime.
 // An async function would store the request's future twice, and these futures are large.
 pub fn with_timeout<T>(
-    limit: Duration,
+    timeout: Duration,
     request: impl Future<Output = Result<T>>,
 ) -> impl Future<Output = Result<T>> {
-    time::timeout(limit, request)
-        .map(move |response| response.unwrap_or_else(|_| Err(Error::no_response(limit))))
+    time::timeout(timeout, request)
+        .map(move |response| response.unwrap_or_else(|_| Err(Error::no_response(timeout))))
 }
 
 /// Like [`with_timeout`], but returns an error outside of a tokio runtime.
-pub(crate) fn bounded<T>(
-    limit: Duration,
+pub(crate) fn with_checked_timeout<T>(
+    timeout: Duration,
     request: impl Future<Output = Result<T>>,
 ) -> impl Future<Output = Result<T>> {
     match check_runtime() {
-        Ok(()) => Either::Left(with_timeout(limit, request)),
+        Ok(()) => Either::Left(with_timeout(timeout, request)),
         Err(error) => Either::Right(future::ready(Err(error))),
     }
 }
@@ -84,8 +84,8 @@ pub fn runtime_ended() -> Error {
 /// - [`ErrorKind::Unavailable`]: the operating system cannot start another thread.
 pub fn background_runtime() -> Result<Handle> {
     check_runtime()?;
-    if let Ok(chosen) = CHOSEN.try_with(Handle::clone) {
-        return Ok(chosen);
+    if let Ok(runtime) = BACKGROUND_OVERRIDE.try_with(Handle::clone) {
+        return Ok(runtime);
     }
     shared_runtime()
 }
@@ -103,27 +103,28 @@ pub(crate) fn fallback_runtime() -> Option<Handle> {
 /// Returns the runtime that all lockers of the process share, and starts its thread if necessary. The caller doesn't
 /// have to be in a runtime.
 pub(crate) fn shared_runtime() -> Result<Handle> {
-    let mut ours = OURS.lock();
-    match &*ours {
-        Some((owner, handle)) if *owner == process::id() => Ok(handle.clone()),
+    let mut shared = SHARED_RUNTIME.lock();
+    match &*shared {
+        Some((pid, handle)) if *pid == process::id() => Ok(handle.clone()),
         _ => {
             let handle = start(thread::Builder::new()).map_err(|error| {
                 let message = "cannot start the background thread that renews locks";
                 Error::new(ErrorKind::Unavailable, message).with_source(error).without_effect()
             })?;
-            *ours = Some((process::id(), handle.clone()));
+            *shared = Some((process::id(), handle.clone()));
             Ok(handle)
         }
     }
 }
 
 fn start(thread: thread::Builder) -> io::Result<Handle> {
-    // The thread comes first: a caller within a runtime cannot drop another one, which a failure would leave to it.
-    let (give, given) = mpsc::channel::<Runtime>();
+    // Spawn the thread before building the runtime. Otherwise a failed spawn would make the caller drop the new
+    // runtime, which is not allowed inside another runtime.
+    let (sender, receiver) = mpsc::channel::<Runtime>();
     let drive = move || {
         IS_BACKGROUND.set(true);
         priority::enable_on_this_thread();
-        given.recv().map(|runtime| runtime.block_on(future::pending::<()>()))
+        receiver.recv().map(|runtime| runtime.block_on(future::pending::<()>()))
     };
     thread.name("lock-background".to_owned()).spawn(drive)?;
     // Tasks that other threads spawn or wake go through the global queue, which by default gets one poll in 31. A
@@ -131,7 +132,7 @@ fn start(thread: thread::Builder) -> io::Result<Handle> {
     // waiter only moves it to the queue for low-priority tasks.
     let runtime = runtime::Builder::new_current_thread().global_queue_interval(1).enable_all().build()?;
     let handle = runtime.handle().clone();
-    give.send(runtime).expect("the thread waits for it");
+    sender.send(runtime).expect("the thread is waiting for the runtime");
     Ok(handle)
 }
 
@@ -147,7 +148,7 @@ fn start(thread: thread::Builder) -> io::Result<Handle> {
 ///
 /// The same as `work`.
 pub async fn with_background<T>(runtime: Handle, work: impl Future<Output = T>) -> T {
-    CHOSEN.scope(runtime, work).await
+    BACKGROUND_OVERRIDE.scope(runtime, work).await
 }
 
 /// Runs `work` in the current runtime. Lockers created inside `work` expect to be called from the runtime `caller`.
@@ -159,14 +160,14 @@ pub async fn for_callers_in<T>(caller: Handle, work: impl Future<Output = T>) ->
     CALLER.scope(caller, work).await
 }
 
-/// Returns the runtime from which a new locker will be called. Returns `None` if that is `engine`, or if the caller is
-/// not in a runtime.
+/// Returns the runtime from which a new locker will be called. Returns `None` if that is `background`, or if the caller
+/// is not in a runtime.
 ///
 /// A connection in that runtime saves each request a detour through another thread.
 #[must_use]
-pub fn caller_runtime(engine: &Handle) -> Option<Handle> {
+pub fn caller_runtime(background: &Handle) -> Option<Handle> {
     let caller = CALLER.try_with(Handle::clone).ok().or_else(|| Handle::try_current().ok());
-    caller.filter(|caller| caller.id() != engine.id())
+    caller.filter(|caller| caller.id() != background.id())
 }
 
 /// The former name of [`background_runtime`].
@@ -185,7 +186,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_thread_that_the_system_refuses_is_an_error() {
+    async fn failure_to_spawn_the_thread_is_an_error() {
         // No address space has room for such a stack.
         let too_large = thread::Builder::new().stack_size(1 << (usize::BITS - 2));
         start(too_large).unwrap_err();

@@ -16,7 +16,7 @@ use crate::{
 /// over. A failure is reported to all callers at the same time.
 pub struct SharedAttempt<T> {
     runtime: Handle,
-    under_way: Mutex<Option<SharedOutcome<T>>>,
+    in_flight: Mutex<Option<SharedOutcome<T>>>,
 }
 
 type SharedOutcome<T> = watch::Receiver<Option<Result<T>>>;
@@ -25,13 +25,13 @@ impl<T: Clone + Send + Sync + 'static> SharedAttempt<T> {
     /// Creates a `SharedAttempt` whose attempts will run in `runtime`. This does not start one.
     #[must_use]
     pub fn new(runtime: Handle) -> Self {
-        Self { runtime, under_way: Mutex::default() }
+        Self { runtime, in_flight: Mutex::default() }
     }
 
-    /// Returns the value of `present` if there is one. Otherwise, joins the running attempt or starts a new one with
-    /// `begin`, and returns its result.
+    /// Returns the value of `cached` if there is one. Otherwise, joins the running attempt or starts a new one with
+    /// `start`, and returns its result.
     ///
-    /// An attempt must make its value available to `present` before it finishes. Otherwise, a caller could repeat work
+    /// An attempt must make its value available to `cached` before it finishes. Otherwise, a caller could repeat work
     /// that is already done.
     ///
     /// # Errors
@@ -42,36 +42,36 @@ impl<T: Clone + Send + Sync + 'static> SharedAttempt<T> {
     /// # Cancel safety
     ///
     /// Cancel safe. The attempt keeps running without the caller, so it needs its own timeout.
-    pub async fn run<F>(&self, present: impl Fn() -> Option<T>, begin: impl FnOnce() -> F) -> Result<T>
+    pub async fn run<F>(&self, cached: impl Fn() -> Option<T>, start: impl FnOnce() -> F) -> Result<T>
     where
         F: Future<Output = Result<T>> + Send + 'static,
     {
-        if let Some(present) = present() {
-            return Ok(present);
+        if let Some(value) = cached() {
+            return Ok(value);
         }
         let mut outcome = {
-            let mut under_way = self.under_way.lock();
-            match under_way.as_ref().filter(|outcome| is_open(outcome)) {
+            let mut in_flight = self.in_flight.lock();
+            match in_flight.as_ref().filter(|outcome| is_running(outcome)) {
                 Some(outcome) => outcome.clone(),
                 None => {
-                    // The attempt that was under way at the first look may have ended since.
-                    if let Some(present) = present() {
-                        return Ok(present);
+                    // An attempt that was in flight during the first check may have finished since then.
+                    if let Some(value) = cached() {
+                        return Ok(value);
                     }
                     let (sender, outcome) = watch::channel(None);
-                    let attempt = begin();
+                    let attempt = start();
                     self.runtime.spawn(async move { sender.send(Some(attempt.await)) });
-                    under_way.insert(outcome).clone()
+                    in_flight.insert(outcome).clone()
                 }
             }
         };
-        // The sender is dropped without an outcome only if the runtime ends, or the attempt panics.
-        let ended = outcome.wait_for(Option::is_some).await.map_err(|_| runtime_ended())?;
-        ended.clone().expect("an outcome was waited for")
+        // The sender is only dropped without an outcome if the runtime shuts down or the attempt panics.
+        let result = outcome.wait_for(Option::is_some).await.map_err(|_| runtime_ended())?;
+        result.clone().expect("an outcome was waited for")
     }
 }
 
-fn is_open<T>(outcome: &SharedOutcome<T>) -> bool {
+fn is_running<T>(outcome: &SharedOutcome<T>) -> bool {
     outcome.borrow().is_none() && outcome.has_changed().is_ok()
 }
 
@@ -90,53 +90,54 @@ mod tests {
     use super::*;
     use crate::error::{Error, ErrorKind};
 
-    fn nothing<T>() -> Option<T> {
+    fn no_cache<T>() -> Option<T> {
         None
     }
 
     #[tokio::test]
-    async fn nobody_begins_what_an_attempt_has_made_present_between_the_look_and_the_lock() {
+    async fn cache_is_checked_again_before_starting_an_attempt() {
         let shared = SharedAttempt::new(Handle::current());
-        let looks = AtomicUsize::new(0);
-        let present = || (looks.fetch_add(1, Ordering::Relaxed) > 0).then_some("made by another");
-        let made = shared.run(present, || async { Ok("made again") }).await.unwrap();
-        assert_eq!(made, "made by another");
+        let checks = AtomicUsize::new(0);
+        let cached = || (checks.fetch_add(1, Ordering::Relaxed) > 0).then_some("cached");
+        let value = shared.run(cached, || async { Ok("created again") }).await.unwrap();
+        assert_eq!(value, "cached");
     }
 
     #[tokio::test]
-    async fn all_who_ask_meanwhile_share_one_attempt_and_its_failure() {
+    async fn concurrent_callers_share_one_attempt_and_its_failure() {
         let shared = SharedAttempt::<()>::new(Handle::current());
-        let (begun, go) = (AtomicUsize::new(0), std::sync::Arc::new(Notify::new()));
-        let ask = || {
-            shared.run(nothing, || {
-                begun.fetch_add(1, Ordering::Relaxed);
-                let go = std::sync::Arc::clone(&go);
+        let attempts = AtomicUsize::new(0);
+        let finish = std::sync::Arc::new(Notify::new());
+        let call = || {
+            shared.run(no_cache, || {
+                attempts.fetch_add(1, Ordering::Relaxed);
+                let finish = std::sync::Arc::clone(&finish);
                 async move {
-                    go.notified().await;
-                    Err(Error::new(ErrorKind::Unavailable, "nobody there"))
+                    finish.notified().await;
+                    Err(Error::new(ErrorKind::Unavailable, "cannot connect"))
                 }
             })
         };
-        let (one, other, ()) = tokio::join!(ask(), ask(), async {
+        let (first, second, ()) = tokio::join!(call(), call(), async {
             task::yield_now().await;
-            go.notify_one();
+            finish.notify_one();
         });
-        assert_eq!(begun.load(Ordering::Relaxed), 1);
-        for outcome in [one, other] {
+        assert_eq!(attempts.load(Ordering::Relaxed), 1);
+        for outcome in [first, second] {
             assert_eq!(outcome.unwrap_err().kind(), ErrorKind::Unavailable);
         }
-        go.notify_one();
-        ask().await.unwrap_err();
-        assert_eq!(begun.load(Ordering::Relaxed), 2, "what is over is not shared");
+        finish.notify_one();
+        call().await.unwrap_err();
+        assert_eq!(attempts.load(Ordering::Relaxed), 2, "a finished attempt should not be shared");
     }
 
     #[test]
-    fn after_the_end_of_the_runtime_it_says_so() {
+    fn fails_with_closed_after_the_runtime_shuts_down() {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let shared = SharedAttempt::<()>::new(runtime.handle().clone());
         drop(runtime);
         let other = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let error = other.block_on(shared.run(nothing, || async { Ok(()) })).unwrap_err();
+        let error = other.block_on(shared.run(no_cache, || async { Ok(()) })).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Closed);
     }
 }

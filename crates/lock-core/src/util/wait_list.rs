@@ -1,22 +1,23 @@
-//! The waiters of one process for one key: they stand in line behind one contender, a task that acquires the key for
-//! them.
+//! Local wait lists. The waiters of one locker for one key queue behind a contender, which is a task that acquires the
+//! key on their behalf.
 //!
 //! # How it works
 //!
-//! A caller that finds neither a line for its key nor another caller asks the servers itself, as [`First`]. Every other
-//! caller stands in line at once, and a first caller that was refused joins at the head. The waiter that begins a line
-//! also starts its [`Contender`]. This task acquires the key again and again, and offers each guard to the waiter at
-//! the head, then to all, until the line is empty.
+//! If a key has no wait list and no other caller, the caller sends its own request, as the [`First`]. Every other
+//! caller joins the wait list immediately. If the first caller finds the key held, it joins at the front. The waiter
+//! that creates a list also spawns its [`Contender`], which acquires the key repeatedly until the list is empty. It
+//! offers each guard to the waiter at the front, and then to all waiters.
 //!
-//! All races about a line are decided under the mutex of `lines`:
+//! All races on a wait list are resolved under the `lists` mutex:
 //!
-//! - A waiter joins a line or begins a new line. A contender ends its line only while the line is empty, or else fails
-//!   all waiters in it. So no waiter stands in a line that nobody serves.
-//! - A waiter takes an offered guard and leaves the line in one step, so each guard has one taker.
-//! - `changed` identifies a line. A contender whose line has ended thus never touches the next line of the same key.
+//! - A waiter either joins a list or creates one. A contender only removes its list if it is empty, or else fails all
+//!   of its waiters. A waiter is therefore never left in a list that has no contender.
+//! - A waiter takes an offered guard and leaves the list in one step, so only one waiter gets each guard.
+//! - The `changed` pointer identifies a list, so a contender whose list was removed never touches a later list for the
+//!   same key.
 //!
-//! Notices only say "look again". [`Notify`] keeps a notice for a task that does not wait yet, so no notice is lost
-//! between a look and the wait that follows.
+//! A notification only means that the state should be checked again. [`Notify`] stores one for a task that isn't
+//! waiting yet, so it can't be lost between a check and the following wait.
 
 use std::{
     collections::{HashMap, VecDeque, hash_map::Entry},
@@ -37,29 +38,29 @@ use crate::{
 
 /// How long a guard is offered to the first waiter, and then to all waiters, before the guard is released.
 ///
-/// A future that is polled takes the guard at once; a future that is stored or leaked never does.
-const OFFER: Duration = Duration::from_millis(500);
+/// A future that is being polled takes the guard immediately, but one that was stored or leaked never does.
+const OFFER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The lines of waiters: each key that is waited for has a line.
+/// One wait list for each key that has waiters.
 ///
-/// A thousand waiters thus cost the servers no more than a single waiter. No waiter depends on another waiter's future
-/// being polled: the contender is a task, and a guard that is not taken goes to another waiter.
+/// A thousand waiters put no more load on the servers than one. A waiter never depends on another waiter's future being
+/// polled, because the contender is a task, and a guard that is not taken goes to another waiter.
 #[derive(Debug, Default)]
 pub struct LocalWaiters {
-    lines: Mutex<HashMap<Key, Line>>,
+    lists: Mutex<HashMap<Key, WaitList>>,
     /// The keys for which a first caller sends its own request.
-    asked_for: Mutex<HashMap<Key, FirstState>>,
+    first_callers: Mutex<HashMap<Key, FirstState>>,
 }
 
 #[derive(Debug, Default)]
 struct FirstState {
-    /// Whether a line was created after the first caller arrived.
+    /// Whether a wait list was created after the first caller arrived.
     is_overtaken: bool,
     /// The caller's claim, until the caller has read its response or the contender has revoked it.
     revocable: Option<OwnerId>,
 }
 
-/// The right of a first caller to ask the servers itself, until this value is dropped.
+/// Allows the first caller for a key to send its own request, until this value is dropped.
 #[derive(Debug)]
 pub struct First<'a> {
     waiters: &'a LocalWaiters,
@@ -67,10 +68,10 @@ pub struct First<'a> {
 }
 
 #[derive(Debug)]
-struct Line {
+struct WaitList {
     waiters: VecDeque<Arc<Waiter>>,
     offer: Option<Offer>,
-    /// Tells the contender that a waiter came during an offer, left the line, or took the guard.
+    /// Notifies the contender when a waiter arrives during an offer, leaves the list, or takes the guard.
     changed: Arc<Notify>,
     /// Whether the contender wants to be notified of every new waiter.
     reports_arrivals: bool,
@@ -79,73 +80,72 @@ struct Line {
 #[derive(Debug)]
 struct Offer {
     guard: LockGuard,
-    to_anyone: bool,
+    is_open_to_all: bool,
 }
 
-/// A waiting caller. A caller that is woken without a place in the line and without a failure has missed an offer, and
-/// queues again.
+/// A waiting caller. If it is woken without a failure and is no longer in the list, it has missed an offer and rejoins.
 #[derive(Debug, Default)]
 struct Waiter {
-    woken: Notify,
+    wakeup: Notify,
     failure: OnceLock<Error>,
 }
 
 impl LocalWaiters {
-    /// Returns the right to ask the servers if the caller is the first to want `key`. Any other caller has to stand in
-    /// line: otherwise all callers that come at once would ask the servers, and would have places in their queue to
-    /// give up.
+    /// Returns permission to send a request if this is the first caller for `key`. All other callers must
+    /// [`wait`](Self::wait). Otherwise concurrent callers would all join the servers' queue, only to leave it again.
     ///
-    /// A caller that is refused hands the right on to [`wait`](Self::wait). A later caller that came first before the
-    /// refused one stands in line would be served before it.
+    /// If the key is held, pass the [`First`] to `wait` instead of dropping it. Otherwise a later caller could become
+    /// first before this one has joined the wait list, and would overtake it.
     pub fn come_first<'a>(&'a self, key: &'a Key) -> Option<First<'a>> {
-        let lines = self.lines.lock();
-        match self.asked_for.lock().entry(key.clone()) {
-            Entry::Vacant(free) if !lines.contains_key(key) => free.insert(FirstState::default()),
+        let lists = self.lists.lock();
+        match self.first_callers.lock().entry(key.clone()) {
+            Entry::Vacant(entry) if !lists.contains_key(key) => entry.insert(FirstState::default()),
             _ => return None,
         };
         Some(First { waiters: self, key })
     }
 
     /// Returns whether any caller is waiting for `key`.
-    pub(crate) fn has_line(&self, key: &Key) -> bool {
-        self.lines.lock().contains_key(key)
+    pub(crate) fn has_waiters(&self, key: &Key) -> bool {
+        self.lists.lock().contains_key(key)
     }
 
-    /// Stands in line for `key`, and waits for a guard. If the line is new, `runtime` drives the contender's work,
-    /// which `contend` begins. A caller that came first gives its right, and the refusal of its own try, which
-    /// `contend` gets.
+    /// Joins the wait list for `key`, and waits for a guard.
+    ///
+    /// If the list is new, the future that `contend` returns is spawned in `runtime`. In `first_attempt`, the first
+    /// caller passes its [`First`] and the result of its own request, which is forwarded to `contend`.
     ///
     /// # Cancel safety
     ///
-    /// Cancel safe: a dropped future leaves the line.
+    /// Cancel safe. Dropping the future removes the waiter from the list.
     pub async fn wait<T, F>(
         self: &Arc<Self>,
         key: &Key,
         runtime: &Handle,
-        refused: Option<(First<'_>, T)>,
+        first_attempt: Option<(First<'_>, T)>,
         contend: impl Fn(Contender, Option<T>) -> F,
     ) -> Result<LockGuard>
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let (first, mut refused) = refused.unzip();
-        let place = Place { lines: self, key, waiter: Arc::default() };
+        let (first, mut first_attempt) = first_attempt.unzip();
+        let registration = Registration { waiters: self, key, waiter: Arc::default() };
         loop {
-            let refused = refused.take();
-            let contender = place.stand(refused.is_some());
-            // The contender of a line that was made since may have heard of this caller's turn.
-            let refused = refused.filter(|_| !first.as_ref().is_some_and(First::was_overtaken));
+            let first_attempt = first_attempt.take();
+            let contender = registration.enqueue(first_attempt.is_some());
+            // If a list was created in the meantime, its contender may have consumed this caller's notification.
+            let first_attempt = first_attempt.filter(|_| !first.as_ref().is_some_and(First::was_overtaken));
             match contender {
-                Some(contender) => drop(runtime.spawn(low_priority(contend(contender, refused)))),
-                // The contender of this line has its own place in the servers' queue, and would wait in vain behind a
-                // place that this caller keeps.
-                None => drop(refused),
+                Some(contender) => drop(runtime.spawn(low_priority(contend(contender, first_attempt)))),
+                // The list's contender has its own position in the servers' queue, and would be stuck behind this
+                // caller's position if that were kept.
+                None => drop(first_attempt),
             }
-            place.waiter.woken.notified().await;
-            if let Some(error) = place.waiter.failure.get() {
+            registration.waiter.wakeup.notified().await;
+            if let Some(error) = registration.waiter.failure.get() {
                 return Err(error.clone());
             }
-            if let Some(guard) = place.take_offer().filter(LockGuard::is_held) {
+            if let Some(guard) = registration.take_offer().filter(LockGuard::is_held) {
                 return Ok(guard);
             }
         }
@@ -153,84 +153,85 @@ impl LocalWaiters {
 }
 
 impl First<'_> {
-    /// Returns whether others have stood in line while this caller asked, and was perhaps not polled.
+    /// Returns whether other callers created a wait list during this caller's request, perhaps while it wasn't polled.
     fn was_overtaken(&self) -> bool {
-        self.waiters.asked_for.lock().get(self.key).is_some_and(|first| first.is_overtaken)
+        self.waiters.first_callers.lock().get(self.key).is_some_and(|first| first.is_overtaken)
     }
 
     /// Sets the claim that [`Contender::revoke_first_if`] can revoke, and returns the previous one.
     pub(crate) fn replace_revocable(&self, owner: Option<OwnerId>) -> Option<OwnerId> {
-        mem::replace(&mut self.waiters.asked_for.lock().get_mut(self.key)?.revocable, owner)
+        mem::replace(&mut self.waiters.first_callers.lock().get_mut(self.key)?.revocable, owner)
     }
 }
 
 impl Drop for First<'_> {
     fn drop(&mut self) {
-        self.waiters.asked_for.lock().remove(self.key);
+        self.waiters.first_callers.lock().remove(self.key);
     }
 }
 
-/// A waiter's place in the line, until this value is dropped.
-struct Place<'a> {
-    lines: &'a Arc<LocalWaiters>,
+/// A waiter's membership in a wait list. Dropping it removes the waiter.
+struct Registration<'a> {
+    waiters: &'a Arc<LocalWaiters>,
     key: &'a Key,
     waiter: Arc<Waiter>,
 }
 
-impl Place<'_> {
-    /// Puts the waiter at the end of the line, or at the head if the waiter `came_first`, unless the waiter stands in
-    /// the line already. Returns the contender if the line is new.
-    fn stand(&self, came_first: bool) -> Option<Contender> {
-        let mut lines = self.lines.lines.lock();
-        if let Some(line) = lines.get_mut(self.key) {
-            match line.position(&self.waiter) {
+impl Registration<'_> {
+    /// Adds the waiter to the back of the list, or to the front if it `is_first`, unless it is already in the list.
+    /// Returns the contender if the list is new.
+    fn enqueue(&self, is_first: bool) -> Option<Contender> {
+        let mut lists = self.waiters.lists.lock();
+        if let Some(list) = lists.get_mut(self.key) {
+            match list.position(&self.waiter) {
                 Some(_) => {}
-                None if came_first => line.waiters.push_front(Arc::clone(&self.waiter)),
-                None => line.waiters.push_back(Arc::clone(&self.waiter)),
+                None if is_first => list.waiters.push_front(Arc::clone(&self.waiter)),
+                None => list.waiters.push_back(Arc::clone(&self.waiter)),
             }
-            if line.offer.is_some() || line.reports_arrivals {
-                // The contender may have to call this waiter too: the waiters called before are perhaps no longer
-                // polled.
-                line.changed.notify_one();
+            if list.offer.is_some() || list.reports_arrivals {
+                // The contender may have to wake this waiter too, because the earlier ones may no longer be polled.
+                list.changed.notify_one();
             }
             return None;
         }
-        let (waiters, changed) = (VecDeque::from([Arc::clone(&self.waiter)]), Arc::<Notify>::default());
-        if !came_first && let Some(first) = self.lines.asked_for.lock().get_mut(self.key) {
+        let waiters = VecDeque::from([Arc::clone(&self.waiter)]);
+        let changed = Arc::<Notify>::default();
+        if !is_first && let Some(first) = self.waiters.first_callers.lock().get_mut(self.key) {
             first.is_overtaken = true;
         }
-        lines.insert(
+        lists.insert(
             self.key.clone(),
-            Line { waiters, offer: None, changed: Arc::clone(&changed), reports_arrivals: false },
+            WaitList { waiters, offer: None, changed: Arc::clone(&changed), reports_arrivals: false },
         );
-        Some(Contender { lines: Arc::clone(self.lines), key: self.key.clone(), changed })
+        Some(Contender { waiters: Arc::clone(self.waiters), key: self.key.clone(), changed })
     }
 
     fn take_offer(&self) -> Option<LockGuard> {
-        let mut lines = self.lines.lines.lock();
-        let line = lines.get_mut(self.key)?;
-        let position = line.position(&self.waiter)?;
-        let offer = line.offer.take_if(|offer| offer.to_anyone || position == 0)?;
-        line.waiters.remove(position);
-        line.changed.notify_one();
+        let mut lists = self.waiters.lists.lock();
+        let list = lists.get_mut(self.key)?;
+        let position = list.position(&self.waiter)?;
+        let offer = list.offer.take_if(|offer| offer.is_open_to_all || position == 0)?;
+        list.waiters.remove(position);
+        list.changed.notify_one();
         Some(offer.guard)
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        if let Some(line) = self.lines.lines.lock().get_mut(self.key)
-            && let Some(position) = line.position(&self.waiter)
+        if let Some(list) = self.waiters.lists.lock().get_mut(self.key)
+            && let Some(position) = list.position(&self.waiter)
         {
-            line.waiters.remove(position);
-            line.changed.notify_one();
+            list.waiters.remove(position);
+            list.changed.notify_one();
         }
     }
 }
 
-impl Line {
-    fn called(&self, to_anyone: bool) -> usize {
-        if to_anyone { self.waiters.len() } else { self.waiters.len().min(1) }
+impl WaitList {
+    /// Returns how many waiters at the front of the list may take an offer.
+    fn eligible(&self, is_open_to_all: bool) -> usize {
+        if is_open_to_all { self.waiters.len() } else { self.waiters.len().min(1) }
     }
 
     fn position(&self, waiter: &Arc<Waiter>) -> Option<usize> {
@@ -238,11 +239,11 @@ impl Line {
     }
 }
 
-/// Acquires the key for the waiters of one line. Waiters that still stand in the line when the contender is dropped
-/// fail, since nobody acquires the key for them any more.
+/// Acquires the key for the waiters in one wait list. Dropping it fails all remaining waiters, because nothing would
+/// acquire the key for them.
 #[derive(Debug)]
 pub struct Contender {
-    lines: Arc<LocalWaiters>,
+    waiters: Arc<LocalWaiters>,
     key: Key,
     changed: Arc<Notify>,
 }
@@ -254,28 +255,28 @@ impl Contender {
         &self.key
     }
 
-    /// Calls `at` with the contender's own line, unless that line has ended.
-    fn look<T>(&self, at: impl FnOnce(&mut Line) -> T) -> Option<T> {
-        let mut lines = self.lines.lines.lock();
-        lines.get_mut(&self.key).filter(|line| Arc::ptr_eq(&line.changed, &self.changed)).map(at)
+    /// Calls `f` with this contender's wait list, unless that list has been removed.
+    fn with_list<T>(&self, f: impl FnOnce(&mut WaitList) -> T) -> Option<T> {
+        let mut lists = self.waiters.lists.lock();
+        lists.get_mut(&self.key).filter(|list| Arc::ptr_eq(&list.changed, &self.changed)).map(f)
     }
 
     pub(crate) fn waiting(&self) -> usize {
-        self.look(|line| line.waiters.len()).unwrap_or_default()
+        self.with_list(|list| list.waiters.len()).unwrap_or_default()
     }
 
     /// Revokes and returns the first caller's claim, if that caller hasn't read its response and `condition` holds.
     pub(crate) fn revoke_first_if(&self, condition: impl FnOnce(OwnerId) -> bool) -> Option<OwnerId> {
-        let owner = self.lines.asked_for.lock().get(&self.key)?.revocable?;
+        let owner = self.waiters.first_callers.lock().get(&self.key)?.revocable?;
         if !condition(owner) {
             return None;
         }
-        self.lines.asked_for.lock().get_mut(&self.key)?.revocable.take_if(|current| *current == owner)
+        self.waiters.first_callers.lock().get_mut(&self.key)?.revocable.take_if(|current| *current == owner)
     }
 
     /// Makes [`changed`](Self::changed) also complete when a waiter arrives.
     pub(crate) fn report_arrivals(&self) {
-        self.look(|line| line.reports_arrivals = true);
+        self.with_list(|list| list.reports_arrivals = true);
     }
 
     /// Completes when the number of waiters may have changed.
@@ -283,73 +284,71 @@ impl Contender {
         self.changed.notified().await;
     }
 
-    /// Resolves once the line is empty.
+    /// Waits until the wait list is empty.
     pub async fn deserted(&self) {
-        while self.look(|line| line.waiters.is_empty()) == Some(false) {
+        while self.with_list(|list| list.waiters.is_empty()) == Some(false) {
             self.changed.notified().await;
         }
     }
 
-    /// Ends the line if the line is empty, and returns whether the line has ended. The next waiter then begins a new
-    /// line.
+    /// Removes the wait list if it is empty, and returns whether it is gone. The next waiter then creates a new list.
     pub fn finish(&self) -> bool {
-        let mut lines = self.lines.lines.lock();
-        match lines.get(&self.key).filter(|line| Arc::ptr_eq(&line.changed, &self.changed)) {
-            Some(line) if !line.waiters.is_empty() => false,
-            Some(_) => lines.remove(&self.key).is_some(),
+        let mut lists = self.waiters.lists.lock();
+        match lists.get(&self.key).filter(|list| Arc::ptr_eq(&list.changed, &self.changed)) {
+            Some(list) if !list.waiters.is_empty() => false,
+            Some(_) => lists.remove(&self.key).is_some(),
             None => true,
         }
     }
 
     /// Offers `guard` to the waiters, and releases the guard if no waiter takes it.
     pub async fn offer(&self, guard: LockGuard) {
-        self.look(|line| line.offer = Some(Offer { guard, to_anyone: false }));
-        for to_anyone in [false, true] {
-            if time::timeout(OFFER, self.answered(to_anyone)).await.is_ok() {
+        self.with_list(|list| list.offer = Some(Offer { guard, is_open_to_all: false }));
+        for is_open_to_all in [false, true] {
+            if time::timeout(OFFER_TIMEOUT, self.notify_until_taken(is_open_to_all)).await.is_ok() {
                 break;
             }
-            // A waiter that was called and did not come counts as no longer polled, and leaves the line. If the waiter
-            // is polled after all, it queues again.
-            let passed_by = self.look(|line| {
-                line.offer.iter_mut().for_each(|offer| offer.to_anyone = true);
-                let called = line.called(to_anyone);
-                line.waiters.drain(..called).collect::<Vec<_>>()
+            // Assume that a waiter that didn't take the offer is no longer polled, and remove it. It rejoins the list
+            // if it is polled again.
+            let skipped = self.with_list(|list| {
+                list.offer.iter_mut().for_each(|offer| offer.is_open_to_all = true);
+                let eligible = list.eligible(is_open_to_all);
+                list.waiters.drain(..eligible).collect::<Vec<_>>()
             });
-            // A waiter may have moved up since the last call and not know of the offer yet, so all that were removed
-            // are woken.
-            passed_by.iter().flatten().for_each(|waiter| waiter.woken.notify_one());
+            // Wake all removed waiters, because one may have moved up since the last wakeup and not seen the offer.
+            skipped.iter().flatten().for_each(|waiter| waiter.wakeup.notify_one());
         }
-        // A guard that nobody took is dropped outside the lock.
-        drop(self.look(|line| line.offer.take()));
+        // If no waiter took the guard, drop it outside the mutex.
+        drop(self.with_list(|list| list.offer.take()));
     }
 
-    /// Wakes the waiters that the offer is made to, again after each change, until a waiter has taken the guard or the
-    /// line is empty.
-    async fn answered(&self, to_anyone: bool) {
-        let called = |line: &mut Line| -> Vec<_> {
-            let called = line.offer.as_ref().map_or(0, |_| line.called(to_anyone));
-            line.waiters.iter().take(called).cloned().collect()
+    /// Wakes the waiters that may take the offer, and does so again after each change, until the guard is taken or the
+    /// list is empty.
+    async fn notify_until_taken(&self, is_open_to_all: bool) {
+        let eligible = |list: &mut WaitList| -> Vec<_> {
+            let eligible = list.offer.as_ref().map_or(0, |_| list.eligible(is_open_to_all));
+            list.waiters.iter().take(eligible).cloned().collect()
         };
-        while let Some(called) = self.look(called).filter(|called| !called.is_empty()) {
-            // Woken outside the lock, because a waker may use the locker.
-            called.iter().for_each(|waiter| waiter.woken.notify_one());
+        while let Some(eligible) = self.with_list(eligible).filter(|eligible| !eligible.is_empty()) {
+            // Wake them outside the mutex, because a waker may use the locker.
+            eligible.iter().for_each(|waiter| waiter.wakeup.notify_one());
             self.changed.notified().await;
         }
     }
 
-    /// Ends the line: all its waiters fail with `error`.
+    /// Removes the wait list, and fails all of its waiters with `error`.
     pub fn fail(self, error: &Error) {
-        self.end(error);
+        self.fail_all(error);
     }
 
-    fn end(&self, error: &Error) {
-        let mut lines = self.lines.lines.lock();
-        if lines.get(&self.key).is_some_and(|line| Arc::ptr_eq(&line.changed, &self.changed)) {
-            let line = lines.remove(&self.key);
-            drop(lines);
-            for waiter in line.into_iter().flat_map(|line| line.waiters) {
+    fn fail_all(&self, error: &Error) {
+        let mut lists = self.waiters.lists.lock();
+        if lists.get(&self.key).is_some_and(|list| Arc::ptr_eq(&list.changed, &self.changed)) {
+            let list = lists.remove(&self.key);
+            drop(lists);
+            for waiter in list.into_iter().flat_map(|list| list.waiters) {
                 let _ = waiter.failure.set(error.clone());
-                waiter.woken.notify_one();
+                waiter.wakeup.notify_one();
             }
         }
     }
@@ -357,7 +356,7 @@ impl Contender {
 
 impl Drop for Contender {
     fn drop(&mut self) {
-        // Waiters are left only if the contender's runtime has ended or its task has panicked.
-        self.end(&runtime_ended());
+        // There are only waiters left if the contender's runtime has shut down or its task has panicked.
+        self.fail_all(&runtime_ended());
     }
 }

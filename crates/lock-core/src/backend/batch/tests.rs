@@ -1,4 +1,4 @@
-//! Which requests go together, and when.
+//! Tests of which requests are batched, and when a batch is sent.
 
 use futures_util::{
     FutureExt,
@@ -12,61 +12,62 @@ use tokio::{
 
 use super::*;
 
-/// Batches of numbers, answered by ten times each number, and what was sent.
-type Numbers = (Arc<Batches<u32, u32>>, Arc<Mutex<Vec<Vec<u32>>>>);
+/// A batcher that responds to each number with ten times that number, and a log of the batches that it sent.
+type Fixture = (Arc<Batches<u32, u32>>, Arc<Mutex<Vec<Vec<u32>>>>);
 
-/// Refuses batches that have a zero.
-fn numbers() -> Numbers {
+/// Creates a batcher whose server rejects every batch that contains a zero.
+fn fixture() -> Fixture {
     let sent = Arc::<Mutex<Vec<_>>>::default();
     let log = Arc::clone(&sent);
     let batches = Batches::new(Handle::current(), 4, move |numbers: Vec<u32>| {
-        let answers = (!numbers.contains(&0)).then(|| numbers.iter().map(|number| number * 10).collect());
+        let responses = (!numbers.contains(&0)).then(|| numbers.iter().map(|number| number * 10).collect());
         log.lock().push(numbers);
-        Box::pin(ready(answers))
+        Box::pin(ready(responses))
     });
     (batches, sent)
 }
 
-/// Takes all room for requests that go out alone.
-async fn busy(batches: &Arc<Batches<u32, u32>>) -> Vec<Unbatched<'_, u32, u32>> {
+/// Starts the maximum number of unbatched requests, so that further requests are batched.
+async fn fill_unbatched_limit(batches: &Arc<Batches<u32, u32>>) -> Vec<Unbatched<'_, u32, u32>> {
     join_all((0..4).map(|_| async { batches.submit(Some("9"), || 9).await.unwrap_err() })).await
 }
 
 #[tokio::test]
-async fn requests_that_come_while_others_are_under_way_go_together() {
-    let (batches, sent) = &numbers();
-    let _alone = busy(batches).await;
-    let asked = (1..=200).map(|number| async move { batches.submit(None, || number).await.ok() });
-    let answers: Vec<_> = join_all(asked).await;
-    assert!(answers.into_iter().zip(1..).all(|(answer, number)| answer == Some(number * 10)));
+async fn requests_are_batched_while_others_are_in_flight() {
+    let (batches, sent) = &fixture();
+    let _unbatched = fill_unbatched_limit(batches).await;
+    let requests = (1..=200).map(|number| async move { batches.submit(None, || number).await.ok() });
+    let responses = join_all(requests).await;
+    assert!(responses.into_iter().zip(1..).all(|(response, number)| response == Some(number * 10)));
     let sizes: Vec<_> = sent.lock().iter().map(Vec::len).collect();
     assert_eq!(sizes, [64, 64, 64, 8]);
 }
 
 #[tokio::test]
 async fn a_batch_has_one_request_for_each_key() {
-    let (batches, sent) = &numbers();
-    let _alone = busy(batches).await;
-    let asked = (1..=6).map(|number| async move {
+    let (batches, sent) = &fixture();
+    let _unbatched = fill_unbatched_limit(batches).await;
+    let requests = (1..=6).map(|number| async move {
         batches.submit(Some(&(number % 3).to_string()), || number).await.is_ok()
     });
-    assert_eq!(join_all(asked).await, [true, true, true, false, false, false]);
+    assert_eq!(join_all(requests).await, [true, true, true, false, false, false]);
     assert_eq!(*sent.lock(), [[1, 2, 3]]);
 }
 
 #[tokio::test]
-async fn a_request_is_not_sent_after_its_caller_went_away() {
-    let (batches, sent) = &numbers();
-    let _alone = busy(batches).await;
-    let gone = batches.submit(Some("1"), || 1).now_or_never();
-    assert!(gone.is_none(), "it waits for its batch");
+async fn cancelled_request_is_not_sent() {
+    let (batches, sent) = &fixture();
+    let _unbatched = fill_unbatched_limit(batches).await;
+    let cancelled = batches.submit(Some("1"), || 1).now_or_never();
+    assert!(cancelled.is_none(), "the request should wait for its batch");
     assert_eq!(batches.submit(Some("2"), || 2).await.ok(), Some(20));
     assert_eq!(*sent.lock(), [[2]]);
 }
 
 #[test]
-fn a_request_whose_answer_never_comes_is_not_sent_again() {
-    let (background, caller) = (Runtime::new().unwrap(), Runtime::new().unwrap());
+fn request_without_a_response_is_not_resent() {
+    let background = Runtime::new().unwrap();
+    let caller = Runtime::new().unwrap();
     let sent = Arc::new(Notify::new());
     let batches = Batches::<u32, u32>::new(background.handle().clone(), 4, {
         let sent = Arc::clone(&sent);
@@ -76,22 +77,22 @@ fn a_request_whose_answer_never_comes_is_not_sent_again() {
         }
     });
     caller.block_on(async {
-        let _alone = busy(&batches).await;
-        let mut asked = Box::pin(batches.submit(Some("1"), || 1));
+        let _unbatched = fill_unbatched_limit(&batches).await;
+        let mut request = Box::pin(batches.submit(Some("1"), || 1));
         tokio::select! {
-            _ = &mut asked => panic!("there is no answer"),
+            _ = &mut request => panic!("the server never responds"),
             () = sent.notified() => {}
         }
         background.shutdown_background();
-        // why: only time shows that nothing comes
-        let answered = time::timeout(Duration::from_millis(200), asked).await;
-        assert!(answered.is_err(), "the servers may still execute it: {answered:?}");
+        // why: only waiting can show that no response arrives
+        let response = time::timeout(Duration::from_millis(200), request).await;
+        assert!(response.is_err(), "the servers may still execute it: {response:?}");
     });
 }
 
-/// Of a thousand requests, all that fill a batch are under way at once.
+/// With a thousand requests, all full batches are in flight at the same time.
 #[tokio::test]
-async fn a_full_batch_waits_for_no_other() {
+async fn full_batch_ignores_the_in_flight_limit() {
     let arrived = watch::Sender::new(0);
     let batches = &Batches::new(Handle::current(), 4, move |numbers: Vec<u32>| {
         arrived.send_modify(|arrived| *arrived += numbers.len());
@@ -101,15 +102,15 @@ async fn a_full_batch_waits_for_no_other() {
             Some(numbers)
         })
     });
-    let _alone = busy(batches).await;
-    let asked = (0..1000).map(|number| async move { batches.submit(None, || number).await.ok() });
-    let answers = time::timeout(Duration::from_secs(30), join_all(asked)).await;
-    assert!(answers.expect("no batch waits for another").iter().all(Option::is_some));
+    let _unbatched = fill_unbatched_limit(batches).await;
+    let requests = (0..1000).map(|number| async move { batches.submit(None, || number).await.ok() });
+    let responses = time::timeout(Duration::from_secs(30), join_all(requests)).await;
+    assert!(responses.expect("a full batch should not wait").iter().all(Option::is_some));
 }
 
-/// The server is so far that nothing is answered.
+/// The server never responds, which models a very long round trip.
 #[tokio::test]
-async fn half_of_the_callers_go_at_once() {
+async fn batch_with_half_of_the_callers_is_sent_eagerly() {
     let sizes = watch::Sender::new(Vec::new());
     let mut sent = sizes.subscribe();
     let batches = &Batches::<u32, u32>::new(Handle::current(), 0, move |numbers| {
@@ -117,24 +118,24 @@ async fn half_of_the_callers_go_at_once() {
         Box::pin(pending())
     });
     let mut callers = Vec::new();
-    for (before, size) in [10, 10, 10, 10, 40].into_iter().enumerate() {
-        let mut asked = Box::pin(join_all((0..size).map(|_| batches.submit(None, || 1))).map(drop));
+    for (earlier_batches, size) in [10, 10, 10, 10, 40].into_iter().enumerate() {
+        let mut requests = Box::pin(join_all((0..size).map(|_| batches.submit(None, || 1))).map(drop));
         tokio::select! {
-            () = &mut asked => panic!("there is no answer"),
-            sizes = time::timeout(Duration::from_secs(30), sent.wait_for(|sizes| sizes.len() > before)) => {
-                assert_eq!(sizes.expect("the batch goes").unwrap().last(), Some(&size));
+            () = &mut requests => panic!("the server never responds"),
+            sizes = time::timeout(Duration::from_secs(30), sent.wait_for(|sizes| sizes.len() > earlier_batches)) => {
+                assert_eq!(sizes.expect("the batch should be sent").unwrap().last(), Some(&size));
             }
         }
-        callers.push(asked);
+        callers.push(requests);
     }
 }
 
 #[tokio::test]
-async fn the_requests_of_a_refused_batch_go_out_alone() {
-    let (batches, sent) = &numbers();
-    let _alone = busy(batches).await;
-    let asked = (0..3).map(|number| async move { batches.submit(None, || number).await.is_ok() });
-    assert_eq!(join_all(asked).await, [false; 3]);
+async fn rejected_batch_falls_back_to_unbatched_requests() {
+    let (batches, sent) = &fixture();
+    let _unbatched = fill_unbatched_limit(batches).await;
+    let requests = (0..3).map(|number| async move { batches.submit(None, || number).await.is_ok() });
+    assert_eq!(join_all(requests).await, [false; 3]);
     assert_eq!(*sent.lock(), [[0, 1, 2]]);
-    assert_eq!(batches.state.lock().alone, 4, "what is answered is under way no longer");
+    assert_eq!(batches.state.lock().unbatched, 4, "finished requests should not count as in flight");
 }

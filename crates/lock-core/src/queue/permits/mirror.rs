@@ -19,14 +19,14 @@ use crate::{
 /// [`TicketStore::watch`]: crate::backend::TicketStore::watch
 pub struct PermitMirror {
     pub(super) records: Mutex<Records>,
-    /// The error that ended the watch for good.
+    /// The error that permanently stopped the watch.
     pub(super) failure: Mutex<Option<Error>>,
     pub(super) changed: Notify,
 }
 
 impl PermitMirror {
     pub(super) fn new(max_permits: usize) -> Self {
-        let records: Mutex<Records> = Mutex::new(Records::new(max_permits));
+        let records = Mutex::new(Records::new(max_permits));
         Self { records, failure: Mutex::default(), changed: Notify::new() }
     }
 
@@ -80,7 +80,7 @@ struct PermitState {
 
 impl Records {
     pub(super) fn new(max_permits: usize) -> Self {
-        let permits: Vec<PermitState> = vec![PermitState::default(); max_permits];
+        let permits = vec![PermitState::default(); max_permits];
         Self { tickets: Vec::new(), held: HashMap::new(), permits, releases: 0 }
     }
 
@@ -155,15 +155,15 @@ impl Records {
         skip_ticket: impl Fn(OwnerId) -> bool,
         skip_permit: impl Fn(usize) -> bool,
     ) -> (Vec<PermitOffer>, Vec<usize>) {
-        let limit: usize = self.tickets.iter().map(|ticket| ticket.count).fold(count, usize::max);
+        let limit = self.tickets.iter().map(|ticket| ticket.count).fold(count, usize::max);
         let mut free: Vec<usize> = (0..limit.min(self.permits.len()))
             .filter(|index| self.permits[*index].records == 0 && !skip_permit(*index))
             .collect();
         free.sort_by_key(|index| self.version(*index));
         let mut free: VecDeque<usize> = free.into();
-        let mut offers: Vec<PermitOffer> = Vec::new();
+        let mut offers = Vec::new();
         for ticket in self.tickets.iter().filter(|ticket| !skip_ticket(ticket.id)) {
-            let first: Option<usize> = free.iter().position(|index| *index < ticket.count);
+            let first = free.iter().position(|index| *index < ticket.count);
             if let Some(index) = first.and_then(|first| free.remove(first)) {
                 offers.push(PermitOffer { ticket: ticket.id, index });
             }
@@ -189,13 +189,13 @@ mod tests {
 
     /// Returns the permits of the tickets that get one, and the permits that are left over.
     fn assigned(records: &Records, count: usize) -> (Vec<usize>, Vec<usize>) {
-        let (offers, left) = records.assign(count, |_| false, |_| false);
-        (offers.iter().map(|offer| offer.index).collect(), left)
+        let (offers, unassigned) = records.assign(count, |_| false, |_| false);
+        (offers.iter().map(|offer| offer.index).collect(), unassigned)
     }
 
     #[test]
-    fn a_release_or_a_grant_changes_no_other_offer() {
-        let mut records: Records = Records::new(8);
+    fn release_or_grant_does_not_change_other_offers() {
+        let mut records = Records::new(8);
         records.replace(vec![held(0), held(1), held(2), ticket("a", 3), ticket("b", 3)]);
         assert_eq!(assigned(&records, 3), (vec![], vec![]));
         records.remove("held2");
@@ -209,8 +209,8 @@ mod tests {
     }
 
     #[test]
-    fn a_ticket_with_a_small_count_blocks_no_permit_above_it() {
-        let mut records: Records = Records::new(8);
+    fn ticket_does_not_block_permits_above_its_count() {
+        let mut records = Records::new(8);
         records.replace(vec![held(0), held(1), held(8), ticket("a", 2), ticket("b", 100)]);
         assert_eq!(assigned(&records, 4), (vec![2], vec![3]));
         assert_eq!(assigned(&records, 2), (vec![2], vec![]));

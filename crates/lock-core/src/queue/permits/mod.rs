@@ -31,9 +31,10 @@ impl<Q: QueueStore> PermitQueue for Queued<Q> {
     fn find<'a>(&'a self, semaphore: &'a Semaphore, ticket: Ticket) -> BoxFuture<'a, Result<Option<usize>>> {
         Box::pin(async move {
             self.engine.check_can_acquire()?;
-            let (store, session) = (tickets_of(self.store()), self.session(0).await?);
-            let read = self.engine.bounded(store.read(&session.subject().inner, semaphore)).await;
-            let mut records: Records = Records::new(store.max_permits());
+            let store = tickets_of(self.store());
+            let session = self.session(0).await?;
+            let read = self.engine.with_timeout(store.read(&session.subject().inner, semaphore)).await;
+            let mut records = Records::new(store.max_permits());
             records.replace(read.map_err(Error::without_effect)?);
             let (_, mut free) = records.assign(semaphore.count(), |_| false, |_| false);
             if free.len() > 1 {

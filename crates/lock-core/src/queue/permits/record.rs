@@ -7,7 +7,7 @@ use crate::backend::claim::OwnerId;
 pub struct PermitRecord {
     /// The name on the servers, which is unique among the records of the semaphore.
     pub name: String,
-    /// What the record stands for.
+    /// What the record represents.
     pub kind: PermitRecordKind,
 }
 

@@ -41,7 +41,7 @@ pub trait TicketStore<S>: Send + Sync {
         mirror: &'a PermitMirror,
     ) -> BoxFuture<'a, Result<Infallible>>;
 
-    /// Appends up to 64 tickets to the queue. Each records its ID and [`Semaphore::count`], and ends with `session`.
+    /// Appends up to 64 tickets to the queue. Each records its ID and [`Semaphore::count`], and expires with `session`.
     ///
     /// The call may be repeated with the same IDs. A ticket that already exists in `session` must keep its position.
     fn add<'a>(

@@ -28,15 +28,15 @@ use crate::{
         session::Session,
         store::QueueStore,
     },
-    util::{mutex::Mutex, runtime::bounded},
+    util::{mutex::Mutex, runtime::with_checked_timeout},
 };
 
-/// The most tickets in one request.
+/// The maximum number of tickets in one request.
 const MAX_PER_REQUEST: usize = 64;
 
 /// How long a permit counts as held if it could not be locked although the mirror shows it as free. The mirror may be
 /// lagging, or the holder may be an older client that leaves no record.
-const REFUSED_FOR: Duration = Duration::from_secs(1);
+const BUSY_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The longest delay before a failed watch or cleanup is retried.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -57,14 +57,14 @@ struct State<Q: QueueStore> {
     watch: JoinSet<()>,
     tickets: HashMap<OwnerId, OwnTicket>,
     /// The permits that could not be locked, and until when they count as held.
-    refused: Vec<(Attempt, Instant)>,
+    busy: Vec<(Attempt, Instant)>,
 }
 
 #[derive(Default)]
 struct OwnTicket {
-    /// If the mirror lacks the ticket after this instant, it was deleted. `None` if the ticket needs to be added.
+    /// A ticket that is missing from the mirror after this instant was deleted. `None` if the ticket needs to be added.
     visible_by: Option<Instant>,
-    /// How many calls of `TicketStore::add` may still have a request on its way.
+    /// The number of `TicketStore::add` calls whose request may still reach the servers.
     delayed_adds: usize,
     /// The offer whose outcome is not known yet. A ticket gets one offer at a time.
     attempt: Option<Attempt>,
@@ -79,9 +79,9 @@ struct Attempt {
 
 impl<'a, Q: QueueStore> SessionWaiter<'a, Q> {
     pub(super) fn new(queued: &'a Queued<Q>, semaphore: &'a Semaphore) -> Self {
-        let mirror: Arc<PermitMirror> = Arc::new(PermitMirror::new(tickets_of(queued.store()).max_permits()));
+        let mirror = Arc::new(PermitMirror::new(tickets_of(queued.store()).max_permits()));
         let state: State<Q> =
-            State { session: None, watch: JoinSet::new(), tickets: HashMap::new(), refused: Vec::new() };
+            State { session: None, watch: JoinSet::new(), tickets: HashMap::new(), busy: Vec::new() };
         Self { queued, semaphore, mirror, state: Mutex::new(state) }
     }
 
@@ -108,18 +108,18 @@ impl<'a, Q: QueueStore> SessionWaiter<'a, Q> {
 
     /// Adds the active tickets that are not in the queue, and starts the watch.
     async fn add_missing(&self, tickets: &[Ticket]) -> Result<()> {
-        let session: SharedSession<Q> = match self.valid_session() {
+        let session = match self.valid_session() {
             Some(session) => session,
             None => {
-                let session: SharedSession<Q> = self.queued.session(0).await?;
+                let session = self.queued.session(0).await?;
                 self.state.lock().set_session(Some(Arc::clone(&session)));
                 session
             }
         };
-        let ids: Vec<OwnerId> = self.state.lock().begin_add(tickets);
+        let ids = self.state.lock().begin_add(tickets);
         if !ids.is_empty() {
             let store = tickets_of(self.queued.store());
-            let added: Result<TicketsAdded> = store.add(&session.subject().inner, self.semaphore, &ids).await;
+            let added = store.add(&session.subject().inner, self.semaphore, &ids).await;
             let visible_by: Option<Instant> = Instant::now().checked_add(self.queued.engine.timing.ttl());
             match added {
                 Ok(TicketsAdded::Queued(delayed)) => self.state.lock().finish_add(&ids, visible_by, delayed),
@@ -136,24 +136,26 @@ impl<'a, Q: QueueStore> SessionWaiter<'a, Q> {
         }
         let mut state = self.state.lock();
         if state.watch.is_empty() && state.session.is_some() {
-            let (semaphore, mirror) = (self.semaphore.clone(), Arc::clone(&self.mirror));
-            let watching = watch(session, semaphore, mirror, self.queued.engine.timing.ttl());
-            state.watch.spawn_on(watching, &self.queued.engine.runtime);
+            let semaphore = self.semaphore.clone();
+            let mirror = Arc::clone(&self.mirror);
+            let watch_loop = watch(session, semaphore, mirror, self.queued.engine.timing.ttl());
+            state.watch.spawn_on(watch_loop, &self.queued.engine.runtime);
         }
         Ok(())
     }
 
     /// Returns new offers, an empty list if the tickets need an update, or `None` if there is nothing to do.
     fn next_offers(&self) -> Option<Vec<PermitOffer>> {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         if state.session.as_ref().is_some_and(|session| !session.validity().is_valid()) {
             state.set_session(None);
             return Some(Vec::new());
         }
-        let State { tickets, refused, .. } = &mut *state;
+        let State { tickets, busy, .. } = &mut *state;
         let records = self.mirror.records.lock();
         let visible: HashSet<OwnerId> = records.tickets().filter(|id| tickets.contains_key(id)).collect();
-        let mut is_deleted: bool = false;
+        let mut is_deleted = false;
         for (id, ticket) in tickets.iter_mut().filter(|(_, ticket)| ticket.attempt.is_none()) {
             if visible.contains(id) {
                 ticket.visible_by = ticket.visible_by.and(Some(now));
@@ -164,15 +166,13 @@ impl<'a, Q: QueueStore> SessionWaiter<'a, Q> {
         if is_deleted {
             return Some(Vec::new());
         }
-        refused.retain(|(attempt, until)| now < *until && records.version(attempt.index) == attempt.version);
+        busy.retain(|(attempt, until)| now < *until && records.version(attempt.index) == attempt.version);
         let attempts = tickets.values().filter_map(|ticket| ticket.attempt);
-        let taken: HashSet<usize> = attempts
-            .chain(refused.iter().map(|(attempt, _)| *attempt))
-            .map(|attempt| attempt.index)
-            .collect();
+        let unavailable: HashSet<usize> =
+            attempts.chain(busy.iter().map(|(attempt, _)| *attempt)).map(|attempt| attempt.index).collect();
         let is_trying = |id: OwnerId| tickets.get(&id).is_some_and(|ticket| ticket.attempt.is_some());
         let (mut offers, _) =
-            records.assign(self.semaphore.count(), is_trying, |index| taken.contains(&index));
+            records.assign(self.semaphore.count(), is_trying, |index| unavailable.contains(&index));
         offers.retain(|&PermitOffer { ticket: id, index }| match tickets.get_mut(&id) {
             Some(ticket) if ticket.attempt.is_none() && index < self.semaphore.count() => {
                 ticket.attempt = Some(Attempt { index, version: records.version(index) });
@@ -192,8 +192,8 @@ impl<Q: QueueStore> PermitWaiter for SessionWaiter<'_, Q> {
             if tickets.iter().any(Ticket::is_active) {
                 self.add_missing(tickets).await?;
             }
-            // This comes last because a failed update is repeated, and must not end a newer attempt then.
-            self.state.lock().note_refusals(tickets);
+            // This comes last because a failed update is retried, and the retry must not clear a newer attempt.
+            self.state.lock().record_failed_attempts(tickets);
             self.mirror.changed.notify_one();
             Ok(Vec::new())
         })
@@ -208,7 +208,7 @@ impl<Q: QueueStore> PermitWaiter for SessionWaiter<'_, Q> {
                 if let Some(offers) = self.next_offers() {
                     return Ok(offers);
                 }
-                let retry: Option<Instant> = self.state.lock().refused.first().map(|(_, until)| *until);
+                let retry: Option<Instant> = self.state.lock().busy.first().map(|(_, until)| *until);
                 tokio::select! {
                     () = self.mirror.changed.notified() => {}
                     () = time::sleep_until(retry.unwrap_or_else(Instant::now)), if retry.is_some() => {}
@@ -234,9 +234,11 @@ impl<Q: QueueStore> Drop for SessionWaiter<'_, Q> {
 
 impl<Q: QueueStore> State<Q> {
     fn set_session(&mut self, session: Option<SharedSession<Q>>) {
-        (self.session, self.watch) = (session, JoinSet::new());
+        self.session = session;
+        self.watch = JoinSet::new();
         for ticket in self.tickets.values_mut() {
-            (ticket.visible_by, ticket.delayed_adds) = (None, 0);
+            ticket.visible_by = None;
+            ticket.delayed_adds = 0;
         }
     }
 
@@ -248,9 +250,9 @@ impl<Q: QueueStore> State<Q> {
 
     /// Returns the tickets to add. Their request counts as delayed until `finish_add`, because it may be cancelled.
     fn begin_add(&mut self, tickets: &[Ticket]) -> Vec<OwnerId> {
-        let mut ids: Vec<OwnerId> = Vec::new();
+        let mut ids = Vec::new();
         for ticket in tickets.iter().filter(|ticket| ticket.is_active()) {
-            let own: &mut OwnTicket = self.tickets.entry(ticket.id).or_default();
+            let own = self.tickets.entry(ticket.id).or_default();
             if own.visible_by.is_none() {
                 own.delayed_adds += 1;
                 ids.push(ticket.id);
@@ -270,10 +272,10 @@ impl<Q: QueueStore> State<Q> {
         }
     }
 
-    fn note_refusals(&mut self, tickets: &[Ticket]) {
+    fn record_failed_attempts(&mut self, tickets: &[Ticket]) {
         for ticket in tickets.iter().filter(|ticket| matches!(ticket.state, TicketState::Refused(_))) {
             if let Some(attempt) = self.tickets.get_mut(&ticket.id).and_then(|own| own.attempt.take()) {
-                self.refused.push((attempt, Instant::now() + REFUSED_FOR));
+                self.busy.push((attempt, Instant::now() + BUSY_BACKOFF));
             }
         }
     }
@@ -286,15 +288,16 @@ async fn watch<Q: QueueStore>(
     mirror: Arc<PermitMirror>,
     ttl: Duration,
 ) {
-    let (store, inner) = (tickets_of(session.subject().store()), &session.subject().inner);
-    let watching = async {
-        let mut delay: Duration = Duration::ZERO;
+    let store = tickets_of(session.subject().store());
+    let inner = &session.subject().inner;
+    let watch_loop = async {
+        let mut delay = Duration::ZERO;
         loop {
             match time::timeout(ttl, store.watch(inner, &semaphore, &mirror)).await {
                 Err(_) => delay = Duration::ZERO,
                 Ok(Err(error)) if error.is_transient() => {
                     tracing::debug!(%error, "cannot watch the queue of a semaphore; retrying");
-                    delay = longer(delay).min(ttl / 10);
+                    delay = next_delay(delay).min(ttl / 10);
                     time::sleep(delay).await;
                 }
                 Ok(Err(error)) => return error,
@@ -304,7 +307,7 @@ async fn watch<Q: QueueStore>(
     tokio::select! {
         biased;
         () = session.validity().ended() => {}
-        error = watching => *mirror.failure.lock() = Some(error),
+        error = watch_loop => *mirror.failure.lock() = Some(error),
     }
     mirror.changed.notify_one();
 }
@@ -316,22 +319,26 @@ async fn clean_up<Q: QueueStore>(
     delayed: Effect,
     tickets: Vec<OwnerId>,
 ) {
-    let (store, inner) = (tickets_of(session.subject().store()), &session.subject().inner);
-    let (limit, mut delay) = (session.subject().request_timeout, Duration::ZERO);
+    let store = tickets_of(session.subject().store());
+    let inner = &session.subject().inner;
+    let timeout = session.subject().request_timeout;
+    let mut delay = Duration::ZERO;
     for ids in tickets.chunks(MAX_PER_REQUEST) {
-        while let Err(error) = bounded(limit, store.remove(inner, &semaphore, ids, delayed)).await {
+        while let Err(error) =
+            with_checked_timeout(timeout, store.remove(inner, &semaphore, ids, delayed)).await
+        {
             // Servers that don't allow tickets cannot have stored any.
             if !session.validity().is_valid() || error.kind() == ErrorKind::Unsupported {
                 return;
             }
             tracing::debug!(%error, "cannot leave the queue of a semaphore; retrying");
-            delay = longer(delay);
+            delay = next_delay(delay);
             time::sleep(delay).await;
         }
     }
 }
 
-fn longer(delay: Duration) -> Duration {
+fn next_delay(delay: Duration) -> Duration {
     (delay * 2).clamp(Duration::from_millis(10), MAX_RETRY_DELAY)
 }
 

@@ -1,4 +1,4 @@
-//! A run that somebody does, until it is recorded.
+//! The guard for a run that is in progress, and the writing of its record.
 
 use std::{
     mem,
@@ -46,17 +46,17 @@ impl RunGuard {
     pub(super) async fn start(guard: LockGuard, due: DueRun, history: RunHistory) -> Result<Self> {
         let run = Self { guard, due, history, marked_done: Mutex::default(), started: SystemTime::now() };
         if run.due.protection == Protection::RecordBeforeStart {
-            run.store_done(RunRecord::STARTED).await.map_err(|cause| run.not_started(cause))?;
+            run.store_done(RunRecord::STARTED).await.map_err(|cause| run.start_error(cause))?;
             // The write can take as long as the lease.
             if !run.is_held() {
-                return Err(run.not_started(run.lost_error().with_effect(Effect::Possible)));
+                return Err(run.start_error(run.lost_error().with_effect(Effect::Possible)));
             }
         }
         Ok(run)
     }
 
-    fn not_started(&self, cause: Error) -> Error {
-        let consequence: &str = if cause.effect() == Effect::None {
+    fn start_error(&self, cause: Error) -> Error {
+        let consequence = if cause.effect() == Effect::None {
             "it was not recorded, so it is still pending"
         } else {
             "it may have been recorded, and is then skipped unless you clear the history with `forget_runs`"
@@ -66,7 +66,7 @@ impl RunGuard {
         if let Some(server) = cause.server() {
             error = error.with_server(server);
         }
-        error.lasting().with_source(cause)
+        error.non_transient().with_source(cause)
     }
 
     /// Returns the name of the run, such as `2026-12-18T00:00:00Z` for a daily job.
@@ -109,7 +109,7 @@ impl RunGuard {
     /// Same as [`done`](Self::done).
     pub async fn done_with(self, outcome: &str) -> Result<()> {
         self.mark_done(outcome).await?;
-        // The record stands. If the release fails, the key is free when the lease ends.
+        // The record is stored. If the release fails, the key becomes free when the lease expires.
         let _ = self.guard.release().await;
         Ok(())
     }
@@ -134,7 +134,7 @@ impl RunGuard {
 
     async fn store_done(&self, outcome: &str) -> Result<()> {
         let history = self.history.with_done(&self.due, self.record(outcome));
-        write(&self.guard, &history.to_text()).await?;
+        write_history(&self.guard, &history.to_text()).await?;
         *self.marked_done.lock() = Some(history);
         Ok(())
     }
@@ -154,7 +154,7 @@ impl RunGuard {
     /// If the future is dropped, the failure may or may not be recorded.
     pub async fn mark_failed(&self, outcome: &str) -> Result<()> {
         let failed = {
-            // Without the mark, the next machine would do work again that must not happen twice.
+            // Preserve an earlier `mark_done`. Otherwise the next machine would repeat work that must not run twice.
             let marked_done = self.marked_done.lock();
             let history = marked_done.as_ref().unwrap_or(&self.history);
             history.with_failed(&self.due, self.record(outcome))
@@ -163,7 +163,7 @@ impl RunGuard {
     }
 
     fn record(&self, outcome: &str) -> RunRecord {
-        RunRecord::of(&self.due.name, self.started, outcome)
+        RunRecord::new(&self.due.name, self.started, outcome)
     }
 
     /// Converts this guard into a plain [`LockGuard`]. Unless you have called [`mark_done`](Self::mark_done), the run
@@ -185,26 +185,29 @@ impl Deref for RunGuard {
     }
 }
 
-/// The pause before the record is read or written again after a failure that may pass.
-pub(super) const RETRY: Duration = Duration::from_millis(100);
+/// The delay before reading or writing the history is retried after a transient error.
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Keeps `text` under the key. What may pass, such as a full disk, is waited out until the lock is lost: work that is
-/// done must not be done again, and the same text, written twice by the holder, is the same record.
-pub(super) async fn write(guard: &LockGuard, text: &str) -> Result<()> {
-    let (mut effect, mut is_told) = (Effect::None, false);
+/// Stores `text` as the key's run history.
+///
+/// Transient errors, such as a full disk, are retried until the lock is lost, because completed work must not run
+/// again. Retrying is safe, since writing the same text twice under the lock is idempotent.
+pub(super) async fn write_history(guard: &LockGuard, text: &str) -> Result<()> {
+    let mut effect = Effect::None;
+    let mut has_warned = false;
     loop {
         let Err(error) = guard.write_record(text).await else { return Ok(()) };
         effect = effect.and(error.effect());
         if !error.is_transient() {
             return Err(error.with_effect(effect));
         }
-        // Full servers may renew the lock and take no record for days.
-        if !mem::replace(&mut is_told, true) {
+        // A server that is out of space can keep renewing the lock for days while it rejects this write.
+        if !mem::replace(&mut has_warned, true) {
             tracing::warn!(
                 key = ?guard.key(), %error,
                 "cannot write the run history; retrying until it succeeds or the lock is lost"
             );
         }
-        time::sleep(RETRY).await;
+        time::sleep(RETRY_DELAY).await;
     }
 }

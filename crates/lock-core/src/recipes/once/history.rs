@@ -1,27 +1,27 @@
-//! What is kept under the key of a job: the last run of each schedule, and the last failure.
+//! The run history that is stored under a job's key: the last completed run and the last failure of each schedule.
 
 use std::time::{Duration, SystemTime};
 
 use crate::error::{Error, ErrorKind, Result};
 
 use super::{
-    record::{RunRecord, compare, parse_time, unreadable},
+    record::{RunRecord, compare_names, parse_error, parse_time},
     run::{DueRun, Protection},
 };
 
-/// How many runs are kept: the last of each schedule, and the last that were named.
-const MOST_KEPT: usize = 12;
+/// The maximum number of completed runs to store. They are the last run of each schedule, and the latest named runs.
+const MAX_RUNS: usize = 12;
 
-/// How many bytes are kept. Files have room for 4,096.
-const LONGEST: usize = 4000;
+/// The maximum size of the stored history. A lock file has room for 4,096 bytes.
+const MAX_BYTES: usize = 4000;
 
-/// What each line of a further run begins with. Versions that know of a single run pass over such lines.
-const OTHER: &str = "other ";
-const FAILED: &str = "failed ";
+/// The line prefix for every completed run but the first. Older versions, which store a single run, ignore these lines.
+const OTHER_PREFIX: &str = "other ";
+const FAILED_PREFIX: &str = "failed ";
 
 /// The run history of a scheduled job, returned by [`Locker::run_history`](crate::Locker::run_history).
 ///
-/// Jobs can share a key so that they never run concurrently. The history tells their schedules apart by period, and
+/// Jobs can share a key so that they never run concurrently. The history distinguishes their schedules by period, and
 /// stores the last completed run and the last failure of each.
 ///
 /// # Examples
@@ -31,7 +31,7 @@ const FAILED: &str = "failed ";
 ///
 /// use lock_core::{AnyLocker, Result};
 ///
-/// async fn tell(locks: &AnyLocker) -> Result<()> {
+/// async fn print_status(locks: &AnyLocker) -> Result<()> {
 ///     let runs = locks.run_history("backup").await?;
 ///     let daily = Some(Duration::from_secs(24 * 60 * 60));
 ///     if let Some(failed) = runs.failed(daily) {
@@ -43,7 +43,7 @@ const FAILED: &str = "failed ";
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RunHistory {
-    /// The latest run comes first: earlier versions read no other, and take what is earlier for done.
+    /// The latest run comes first, because older versions only read that one, and treat earlier runs as done.
     done: Vec<RunRecord>,
     failed: Vec<RunRecord>,
 }
@@ -68,79 +68,80 @@ impl RunHistory {
         last(&self.failed, period)
     }
 
-    /// Returns the records that count for a run: of the same schedule, and of no schedule, as earlier versions leave
-    /// records. A run that was named is compared with all.
-    fn known_to(&self, due: &DueRun) -> impl Iterator<Item = &RunRecord> {
+    /// Returns the records that apply to `due`: those of the same schedule, and those without a schedule, which older
+    /// versions write. All records apply to a named run.
+    fn relevant_to(&self, due: &DueRun) -> impl Iterator<Item = &RunRecord> {
         let period = due.period();
         self.done
             .iter()
             .filter(move |last| period.is_none() || last.period.is_none() || last.period == period)
     }
 
-    /// Returns the record by which the run is done: of this run, or of a later run.
+    /// Returns the record that shows that `due` is done, which belongs to either that run or a later one.
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::UnsafeConfig`]: a record is none that a schedule could have left by now, and to believe it would
-    /// mean to run nothing for a long time. Or it may be that of a run which must not happen twice.
-    pub(super) fn look(&self, due: &DueRun) -> Result<Option<&RunRecord>> {
-        let refuse = |RunRecord { run: last, by, .. }: &RunRecord, why: &str| {
+    /// [`ErrorKind::UnsafeConfig`]: the schedule cannot have written one of the records by now, and relying on it would
+    /// block the job for a long time. This is also returned if a record with another period may belong to the same
+    /// at-most-once job.
+    pub(super) fn find_completed(&self, due: &DueRun) -> Result<Option<&RunRecord>> {
+        let reject = |RunRecord { run: last, by, .. }: &RunRecord, reason: &str| {
             let message = format!(
-                "the run history contains run {last} by {by}, but {why}; use a different key, or clear the \
+                "the run history contains run {last} by {by}, but {reason}; use a different key, or clear the \
                  history with `forget_runs` or `lockctl runs --forget`"
             );
             Err(Error::new(ErrorKind::UnsafeConfig, message).without_effect())
         };
-        // The run may have been due long ago: its machine waited, or was suspended, while others did later runs.
+        // The run may have been due long ago, if this machine was waiting or suspended while others did later runs.
         let now = due.start().map(|start| SystemTime::now().max(start));
-        for last in self.known_to(due) {
+        for last in self.relevant_to(due) {
             if parse_time(&last.run).is_some() != parse_time(&due.name).is_some() {
                 let name = &due.name;
-                return refuse(
+                return reject(
                     last,
                     &format!("it cannot be compared with {name}, because only one of them is a timestamp"),
                 );
             }
             if now.is_some_and(|now| last.is_from_future(now)) {
-                return refuse(last, "that time is in the future, so a machine's clock is or was wrong");
+                return reject(last, "that time is in the future, so a machine's clock is or was wrong");
             }
         }
-        let own = self.known_to(due).find(|last| last.is_of(&due.name));
-        let done = own.into_iter().chain(self.known_to(due)).find(|last| due.is_done_by(last));
-        let is_new = || self.done.iter().all(|last| last.period != due.period());
+        let exact = self.relevant_to(due).find(|last| last.is_of(&due.name));
+        let done = exact.into_iter().chain(self.relevant_to(due)).find(|last| due.is_done_by(last));
+        let is_new_schedule = || self.done.iter().all(|last| last.period != due.period());
         if done.is_none()
             && due.protection >= Protection::RejectPeriodChange
-            && is_new()
+            && is_new_schedule()
             && let Some(other) = self.done.iter().find(|last| due.is_done_by(last))
         {
-            return refuse(other, "that run has a different period and may be the same at-most-once job");
+            return reject(other, "that run has a different period and may be the same at-most-once job");
         }
         Ok(done)
     }
 
     pub(super) fn with_done(&self, due: &DueRun, record: RunRecord) -> Self {
         let period = due.period();
-        let later = self.known_to(due).find(|last| due.start() < parse_time(&last.run));
+        let later = self.relevant_to(due).find(|last| due.start() < parse_time(&last.run));
         let record = match later.filter(|_| period.is_some()) {
             Some(later) => {
                 let skipped = later.skipped.iter().filter(|run| **run != due.name).cloned().collect();
                 RunRecord { skipped, period, ..later.clone() }
             }
-            None if self.known_to(due).next().is_none() => RunRecord { period, ..record },
+            None if self.relevant_to(due).next().is_none() => RunRecord { period, ..record },
             None => {
-                let is_skipped = |run: &DueRun| !self.known_to(due).any(|last| run.is_done_by(last));
+                let is_skipped = |run: &DueRun| !self.relevant_to(due).any(|last| run.is_done_by(last));
                 let skipped = due.earlier().filter(is_skipped).map(|run| run.name).collect();
                 RunRecord { skipped, period, ..record }
             }
         };
         let others = self.done.iter().filter(|last| period.is_none() || last.period != period);
         let mut done: Vec<_> = [record].into_iter().chain(others.cloned()).collect();
-        done.sort_by(|one, other| compare(&other.run, &one.run));
-        done.truncate(MOST_KEPT);
+        done.sort_by(|a, b| compare_names(&b.run, &a.run));
+        done.truncate(MAX_RUNS);
         Self { done, failed: self.without_failure(period) }
     }
 
-    /// Returns what is to be kept after a failure, which leaves the run to be done.
+    /// Returns the history to store after a failure. The run stays pending.
     pub(super) fn with_failed(&self, due: &DueRun, record: RunRecord) -> Self {
         let period = due.period();
         let mut failed = self.without_failure(period);
@@ -153,31 +154,31 @@ impl RunHistory {
     }
 
     pub(super) fn to_text(&self) -> String {
-        let before_all;
+        let placeholder;
         let (first, others) = match (self.done.split_first(), self.failed.first()) {
             (Some((first, others)), _) => (first, others),
             (None, Some(failed)) => {
-                before_all = failed.before_all();
-                (&before_all, &[][..])
+                placeholder = failed.placeholder();
+                (&placeholder, &[][..])
             }
             (None, None) => return String::new(),
         };
         let mut text = first.to_text("");
-        let others = others.iter().map(|run| run.to_text(OTHER));
-        for further in others.chain(self.failed.iter().map(|run| run.to_text(FAILED))) {
-            if text.len() + further.len() <= LONGEST {
-                text += &further;
+        let others = others.iter().map(|run| run.to_text(OTHER_PREFIX));
+        for entry in others.chain(self.failed.iter().map(|run| run.to_text(FAILED_PREFIX))) {
+            if text.len() + entry.len() <= MAX_BYTES {
+                text += &entry;
             }
         }
         text
     }
 
-    /// Reads the text that [`to_text`](Self::to_text) makes, or an earlier version. Later versions may add lines.
+    /// Parses the output of [`to_text`](Self::to_text) in this or an older version. Later versions may add lines.
     pub(super) fn parse(text: &str) -> Result<Self> {
         if text.is_empty() {
             return Ok(Self::default());
         }
-        let read = |prefix: &str| -> Result<Vec<RunRecord>> {
+        let parse_runs = |prefix: &str| -> Result<Vec<RunRecord>> {
             let mut runs = Vec::new();
             for line in text.lines().filter_map(|line| line.strip_prefix(prefix)) {
                 if line.starts_with("run ") {
@@ -190,20 +191,20 @@ impl RunHistory {
             }
             runs.iter().map(|run| RunRecord::parse(run)).collect()
         };
-        let mut done = read("")?;
+        let mut done = parse_runs("")?;
         if done.is_empty() {
-            return Err(unreadable());
+            return Err(parse_error());
         }
-        done.extend(read(OTHER)?);
-        done.retain(|run| !run.is_before_all());
-        Ok(Self { done, failed: read(FAILED)? })
+        done.extend(parse_runs(OTHER_PREFIX)?);
+        done.retain(|run| !run.is_placeholder());
+        Ok(Self { done, failed: parse_runs(FAILED_PREFIX)? })
     }
 }
 
 fn last(runs: &[RunRecord], period: Option<Duration>) -> Option<&RunRecord> {
     let period = period.map(|period| period.as_millis());
-    let own = runs.iter().find(|run| period.is_some() && run.period == period);
-    own.or_else(|| runs.first())
+    let exact = runs.iter().find(|run| period.is_some() && run.period == period);
+    exact.or_else(|| runs.first())
 }
 
 #[cfg(test)]
@@ -220,20 +221,20 @@ mod tests {
         parse_time(time).unwrap()
     }
 
-    /// The record of a run that was begun at `started`.
+    /// Returns the record of a run that started at `started`.
     fn record(run: &str, started: SystemTime) -> RunRecord {
-        RunRecord { by: "web-2".to_owned(), ..RunRecord::of(run, started, "") }
+        RunRecord { by: "web-2".to_owned(), ..RunRecord::new(run, started, "") }
     }
 
-    /// What an earlier version leaves behind after a run.
-    fn earlier(run: &str) -> RunHistory {
+    /// Returns the history that an older version stores after `run`.
+    fn legacy_history(run: &str) -> RunHistory {
         RunHistory::parse(&record(run, SystemTime::now()).to_text("")).unwrap()
     }
 
-    /// Asks at `now`, does the run if that is to be done, and tells whether it was.
-    fn ask(history: &mut RunHistory, run: &Run, now: &str) -> bool {
+    /// Completes the run that is due at `now` unless it is already done, and returns whether it ran.
+    fn run_if_due(history: &mut RunHistory, run: &Run, now: &str) -> bool {
         let due = run.clone().at(at(now)).due().unwrap();
-        if history.look(&due).unwrap().is_some() {
+        if history.find_completed(&due).unwrap().is_some() {
             return false;
         }
         *history = history.with_done(&due, record(&due.name, at(now)));
@@ -247,123 +248,138 @@ mod tests {
         for (last, is_done) in
             [("2026-12-18T02:00:00Z", false), ("2026-12-18T03:00:00Z", true), ("2026-12-18T04:00:00Z", true)]
         {
-            assert_eq!(earlier(last).look(&due).unwrap().is_some(), is_done, "{last}");
+            assert_eq!(legacy_history(last).find_completed(&due).unwrap().is_some(), is_done, "{last}");
         }
-        for unbelievable in ["2999-12-18T04:00:00Z", "release-7"] {
-            let error = earlier(unbelievable).look(&due).unwrap_err();
+        for implausible in ["2999-12-18T04:00:00Z", "release-7"] {
+            let error = legacy_history(implausible).find_completed(&due).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::UnsafeConfig);
             assert!(error.to_string().contains("web-2"), "{error}");
         }
-        for late in ["2026-12", "0042"] {
-            let error = earlier("2026-12-18T03:00:00Z").look(&Run::named(late).due().unwrap()).unwrap_err();
+        for name in ["2026-12", "0042"] {
+            let error = legacy_history("2026-12-18T03:00:00Z")
+                .find_completed(&Run::named(name).due().unwrap())
+                .unwrap_err();
             assert!(error.to_string().contains("cannot be compared"), "{error}");
         }
-        let only = Run::every(Duration::MAX);
-        assert!(earlier("1970-01-01T00:00:00Z").look(&only.due().unwrap()).unwrap().is_some());
-        assert!(only.until_next().unwrap() > DAY);
+        let single_run = Run::every(Duration::MAX);
+        assert!(
+            legacy_history("1970-01-01T00:00:00Z")
+                .find_completed(&single_run.due().unwrap())
+                .unwrap()
+                .is_some()
+        );
+        assert!(single_run.until_next().unwrap() > DAY);
     }
 
     #[test]
     fn a_period_may_begin_between_two_seconds() {
         let due = Run::every(Duration::from_millis(1500)).at(at("2026-12-18T03:00:02Z")).due().unwrap();
         assert_eq!(due.name, "2026-12-18T03:00:01Z");
-        assert!(earlier(&due.name).look(&due).unwrap().is_some());
+        assert!(legacy_history(&due.name).find_completed(&due).unwrap().is_some());
     }
 
     #[test]
-    fn a_machine_that_waited_for_days_hears_that_its_run_is_done() {
-        // It waited for a long work, or was suspended. Meanwhile others did later runs, and all clocks are right.
+    fn run_that_was_due_days_ago_counts_as_done() {
+        // This machine waited for a long job or was suspended, while others did later runs. All clocks are correct.
         let now = SystemTime::now();
         let due = Run::every(HOUR).at(now - 3 * DAY).due().unwrap();
-        assert!(earlier(&Run::every(HOUR).at(now).due().unwrap().name).look(&due).unwrap().is_some());
+        assert!(
+            legacy_history(&Run::every(HOUR).at(now).due().unwrap().name)
+                .find_completed(&due)
+                .unwrap()
+                .is_some()
+        );
     }
 
     #[test]
-    fn runs_that_a_later_one_left_behind_are_not_done() {
+    fn skipped_runs_stay_pending() {
         let hourly = |hour: u32| Run::every(HOUR).at(at("2026-12-18T00:00:00Z") + HOUR * hour).due().unwrap();
         let after = |last: &RunHistory, hour| {
             let due = hourly(hour);
             last.with_done(&due, record(&due.name, SystemTime::now()))
         };
         let done = |last: &RunHistory, hours: &[u32]| -> Vec<bool> {
-            hours.iter().map(|hour| last.look(&hourly(*hour)).unwrap().is_some()).collect()
+            hours.iter().map(|hour| last.find_completed(&hourly(*hour)).unwrap().is_some()).collect()
         };
         let fifth = after(&after(&RunHistory::default(), 1), 5);
         assert_eq!(done(&fifth, &[0, 1, 2, 3, 4, 5]), [true, true, false, false, false, true]);
         let third = after(&fifth, 3);
-        assert_eq!(third.done[0].run, fifth.done[0].run, "the latest run stays the last");
+        assert_eq!(third.done[0].run, fifth.done[0].run, "the latest run should not change");
         assert_eq!(done(&third, &[2, 3, 4, 5]), [false, true, false, true]);
         let seventh = after(&third, 7);
         assert_eq!(done(&seventh, &[2, 3, 4, 5, 6, 7]), [false, true, false, true, false, true]);
-        assert_eq!(after(&seventh, 1000).done[0].skipped.len(), 30, "a long outage makes no long record");
+        assert_eq!(after(&seventh, 1000).done[0].skipped.len(), 30, "the skipped runs should be capped");
         assert_eq!(
             after(&after(&seventh, 1000), 1030).done[0].skipped.len(),
             29,
-            "what is older is forgotten"
+            "older skipped runs should be dropped"
         );
     }
 
     #[test]
     fn each_schedule_under_a_key_has_its_own_runs() {
-        let mut kept = RunHistory::default();
-        let (often, daily, weekly) = (Run::every(MINUTE), Run::every(DAY), Run::every(7 * DAY));
-        assert!(ask(&mut kept, &often, "2026-12-18T03:00:01Z"));
-        assert!(ask(&mut kept, &daily, "2026-12-18T03:00:02Z"));
-        assert!(ask(&mut kept, &weekly, "2026-12-18T03:00:03Z"));
-        for run in [&often, &daily, &weekly] {
-            assert!(!ask(&mut kept, run, "2026-12-18T03:00:04Z"));
+        let mut history = RunHistory::default();
+        let minutely = Run::every(MINUTE);
+        let daily = Run::every(DAY);
+        let weekly = Run::every(7 * DAY);
+        assert!(run_if_due(&mut history, &minutely, "2026-12-18T03:00:01Z"));
+        assert!(run_if_due(&mut history, &daily, "2026-12-18T03:00:02Z"));
+        assert!(run_if_due(&mut history, &weekly, "2026-12-18T03:00:03Z"));
+        for run in [&minutely, &daily, &weekly] {
+            assert!(!run_if_due(&mut history, run, "2026-12-18T03:00:04Z"));
         }
-        assert!(ask(&mut kept, &often, "2026-12-19T00:00:00Z"));
-        assert!(ask(&mut kept, &daily, "2026-12-19T00:00:00Z"), "the two began a period at the same time");
-        assert!(!ask(&mut kept, &weekly, "2026-12-19T00:00:00Z"));
-        assert_eq!(kept.done(Some(7 * DAY)).unwrap().run, "2026-12-17T00:00:00Z");
+        assert!(run_if_due(&mut history, &minutely, "2026-12-19T00:00:00Z"));
+        assert!(run_if_due(&mut history, &daily, "2026-12-19T00:00:00Z"), "both periods start together");
+        assert!(!run_if_due(&mut history, &weekly, "2026-12-19T00:00:00Z"));
+        assert_eq!(history.done(Some(7 * DAY)).unwrap().run, "2026-12-17T00:00:00Z");
         for protect in [Run::reject_period_change, Run::start_at_most_once] {
-            let careful = |period| protect(Run::every(period)).at(at("2026-12-19T00:00:00Z")).due().unwrap();
-            let error = kept.look(&careful(2 * DAY)).unwrap_err();
+            let protected =
+                |period| protect(Run::every(period)).at(at("2026-12-19T00:00:00Z")).due().unwrap();
+            let error = history.find_completed(&protected(2 * DAY)).unwrap_err();
             assert!(error.to_string().contains("has a different period"), "{error}");
-            assert!(kept.look(&careful(DAY)).unwrap().is_some());
+            assert!(history.find_completed(&protected(DAY)).unwrap().is_some());
         }
-        assert_eq!(kept.done(Some(HOUR)), kept.done(None), "there is no such schedule");
+        assert_eq!(history.done(Some(HOUR)), history.done(None), "there is no such schedule");
     }
 
     #[test]
-    fn a_run_belongs_to_the_period_in_which_it_was_begun_if_the_offset_changes() {
+    fn run_counts_for_the_period_it_started_in_after_an_offset_change() {
         for (offset, last, next) in [
             (12 * HOUR, "2026-12-18T11:59:59Z", "2026-12-19T03:00:00Z"),
             (HOUR, "2026-12-19T00:59:59Z", "2026-12-19T03:00:00Z"),
             (4 * HOUR, "2026-12-18T03:20:00Z", "2026-12-18T04:00:00Z"),
         ] {
             let daily = Run::every_at(DAY, offset);
-            let mut kept = RunHistory::default();
-            assert!(ask(&mut kept, &Run::every(DAY), "2026-12-18T03:00:00Z"));
-            assert!(!ask(&mut kept, &daily, "2026-12-18T03:00:01Z"), "{offset:?}");
-            assert!(!ask(&mut kept, &daily, last), "{offset:?}");
-            assert!(ask(&mut kept, &daily, next), "{offset:?}");
-            assert!(!ask(&mut kept, &Run::every(DAY), next), "one machine still has the old line");
+            let mut history = RunHistory::default();
+            assert!(run_if_due(&mut history, &Run::every(DAY), "2026-12-18T03:00:00Z"));
+            assert!(!run_if_due(&mut history, &daily, "2026-12-18T03:00:01Z"), "{offset:?}");
+            assert!(!run_if_due(&mut history, &daily, last), "{offset:?}");
+            assert!(run_if_due(&mut history, &daily, next), "{offset:?}");
+            assert!(!run_if_due(&mut history, &Run::every(DAY), next), "one machine has the old schedule");
         }
     }
 
     #[test]
-    fn the_last_runs_that_were_named_are_known() {
-        let mut kept = RunHistory::default();
+    fn recent_named_runs_are_retained() {
+        let mut history = RunHistory::default();
         for name in ["2026-10", "2026-12", "2027-01"] {
-            assert!(ask(&mut kept, &Run::named(name), "2026-12-18T03:00:00Z"));
+            assert!(run_if_due(&mut history, &Run::named(name), "2026-12-18T03:00:00Z"));
         }
         for (name, last) in [("2026-12", "2026-12"), ("2026-11", "2027-01"), ("2027-1", "2027-01")] {
-            let last_run = kept.look(&Run::named(name).due().unwrap()).unwrap().unwrap();
+            let last_run = history.find_completed(&Run::named(name).due().unwrap()).unwrap().unwrap();
             assert_eq!((&*last_run.run, last_run.is_of(name)), (last, name != "2026-11"), "{name}");
         }
     }
 
     #[test]
-    fn a_failure_leaves_the_run_to_be_done_for_every_version() {
+    fn failed_run_stays_pending_for_old_and_new_clients() {
         for (run, earlier_run) in [(Run::every(DAY), Run::every(DAY)), (Run::named("!"), Run::named("0"))] {
             let due = run.due().unwrap();
             let failed = RunHistory::default()
-                .with_failed(&due, RunRecord::of(&due.name, SystemTime::now(), "exit code 3"));
+                .with_failed(&due, RunRecord::new(&due.name, SystemTime::now(), "exit code 3"));
             let text = failed.to_text();
             let failed = RunHistory::parse(&text).unwrap();
-            assert_eq!((failed.look(&due).unwrap(), failed.done(None)), (None, None));
+            assert_eq!((failed.find_completed(&due).unwrap(), failed.done(None)), (None, None));
             assert_eq!(failed.failed(Some(DAY)).unwrap().outcome, "exit code 3");
             let first = RunRecord::parse(&text).unwrap();
             assert!(
@@ -375,14 +391,15 @@ mod tests {
         }
     }
 
-    /// What a version that knows of a single run makes of the text, and leaves behind when it does the run.
-    fn earlier_version_does(text: &str, due: &DueRun) -> Option<String> {
+    /// Models an older version that stores a single run. Returns the text that it writes, or `None` if it skips `due`.
+    fn run_on_old_client(text: &str, due: &DueRun) -> Option<String> {
         let new = record(&due.name, due.start()?);
         if text.is_empty() {
             return Some(new.to_text(""));
         }
         let last = RunRecord { period: None, ..RunRecord::parse(text).unwrap() };
-        let (start, latest) = (due.start()?, parse_time(&last.run)?);
+        let start = due.start()?;
+        let latest = parse_time(&last.run)?;
         if latest >= start && !last.skipped.contains(&due.name) {
             return None;
         }
@@ -396,18 +413,19 @@ mod tests {
     }
 
     proptest! {
-        /// Machines of both versions ask for runs that are up to three periods old, in any order.
+        /// Old and new clients request runs that are up to three periods old, in any order.
         #[test]
-        fn versions_beside_each_other_do_each_run_once(
-            asked in prop::collection::vec((any::<bool>(), any::<bool>(), 0..4_u32), 1..60),
+        fn mixed_versions_execute_each_run_once(
+            requests in prop::collection::vec((any::<bool>(), any::<bool>(), 0..4_u32), 1..60),
         ) {
-            let (mut text, mut done) = (String::new(), Vec::new());
-            for (number, (is_earlier, fails, back)) in (10..).zip(asked) {
-                let due = Run::every(HOUR).at(at("2026-12-01T00:00:00Z") + HOUR * (number / 2 - back)).due().unwrap();
+            let mut text = String::new();
+            let mut done = Vec::new();
+            for (number, (is_old_client, fails, periods_ago)) in (10..).zip(requests) {
+                let due = Run::every(HOUR).at(at("2026-12-01T00:00:00Z") + HOUR * (number / 2 - periods_ago)).due().unwrap();
                 let history = RunHistory::parse(&text).unwrap();
-                let after = if is_earlier {
-                    earlier_version_does(&text, &due)
-                } else if history.look(&due).unwrap().is_some() {
+                let after = if is_old_client {
+                    run_on_old_client(&text, &due)
+                } else if history.find_completed(&due).unwrap().is_some() {
                     None
                 } else if fails {
                     text = history.with_failed(&due, record(&due.name, SystemTime::now())).to_text();
@@ -416,7 +434,7 @@ mod tests {
                     Some(history.with_done(&due, record(&due.name, SystemTime::now())).to_text())
                 };
                 let is_known = done.contains(&due.name);
-                // Runs from before the first of all may be done, and need not.
+                // A run from before the first recorded one may be either executed or skipped.
                 let is_old = done.iter().min().is_some_and(|first| due.name < *first);
                 prop_assert!(after.is_some() != is_known || is_old && !is_known, "{} after {done:?}", due.name);
                 if let Some(after) = after {
@@ -427,23 +445,23 @@ mod tests {
         }
 
         #[test]
-        fn it_reads_what_it_writes_and_files_have_room_for_it(
+        fn history_round_trips_and_fits_in_a_lock_file(
             runs in prop::collection::vec((1..40_u32, 0..2000_u32, "\\PC{0,200}", any::<bool>()), 0..20),
         ) {
             let mut history = RunHistory::default();
             for (period, now, outcome, fails) in runs {
                 let due = Run::every(MINUTE * period).at(at("2026-12-01T00:00:00Z") + HOUR * now).due().unwrap();
-                let run = RunRecord::of(&due.name, SystemTime::now(), &outcome);
+                let run = RunRecord::new(&due.name, SystemTime::now(), &outcome);
                 history = if fails { history.with_failed(&due, run) } else { history.with_done(&due, run) };
                 let text = history.to_text();
-                prop_assert!(text.len() <= LONGEST);
+                prop_assert!(text.len() <= MAX_BYTES);
                 history = RunHistory::parse(&text).unwrap();
                 prop_assert_eq!(history.to_text(), text);
             }
         }
 
         #[test]
-        fn any_text_is_read_or_refused(
+        fn parse_never_panics(
             text in "((other |failed )?(run |by |started |done |every )([0-9]{1,20}|.)\\n|.){0,20}",
         ) {
             let _ = RunHistory::parse(&text);

@@ -1,11 +1,11 @@
-//! Runs that happen once: a lock, and a record of the last run that is done.
+//! Scheduled jobs that run once across all machines, using a lock and a run history.
 //!
-//! A lock alone keeps two machines from doing a job at the same time, but not one after the other: a short run is over
-//! before the next machine tries. So the holder of the key writes down which run is done, in the same step in which the
-//! servers see that the key is still held. The next holder reads the record before it begins.
+//! A lock prevents two machines from running a job at the same time, but not one after the other, because a short run
+//! can finish before the next machine tries the lock. The holder therefore records the completed run, and the servers
+//! check in the same atomic step that it still holds the lock. The next holder reads the history before it starts.
 //!
-//! The record is read twice: without the lock, so that a run that is done long ago does not wait for the holder of a
-//! later run; and again under the lock, which decides.
+//! The history is read twice. The first read doesn't take the lock, so that a caller whose run is already done doesn't
+//! wait for the holder of a later run. The second read happens under the lock, and is authoritative.
 
 mod guard;
 mod history;
@@ -29,7 +29,7 @@ pub use history::RunHistory;
 pub use record::RunRecord;
 pub use run::Run;
 
-use guard::{RETRY, write};
+use guard::{RETRY_DELAY, write_history};
 use run::DueRun;
 
 /// The result of [`Locker::once`]: either this process should run the job, or the run is already done.
@@ -79,36 +79,37 @@ impl<B: Backend> Locker<B> {
         read.await.map_err(|error| error.with_key(key))
     }
 
-    async fn look(&self, key: &Key, due: &DueRun) -> Result<(RunHistory, Option<RunRecord>)> {
+    async fn find_completed(&self, key: &Key, due: &DueRun) -> Result<(RunHistory, Option<RunRecord>)> {
         let history = self.history(key).await?;
-        let done = history.look(due).map_err(|error| error.with_key(key))?.cloned();
+        let done = history.find_completed(due).map_err(|error| error.with_key(key))?.cloned();
         Ok((history, done))
     }
 
-    /// Returns the record if it says that the run is done, without waiting for servers that do not answer: this look is
-    /// only to spare the wait for the lock.
-    async fn done_long_ago(&self, key: &Key, due: &DueRun) -> Result<Option<RunRecord>> {
-        match self.look(key, due).await {
+    /// Returns the record if the run is already done. Transient errors are ignored, because this check is only an
+    /// optimization that avoids waiting for the lock.
+    async fn check_without_lock(&self, key: &Key, due: &DueRun) -> Result<Option<RunRecord>> {
+        match self.find_completed(key, due).await {
             Ok((_, done)) => Ok(done),
             Err(error) if error.is_transient() => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Reads the record under the lock, which must last until the answer is there: only then is the record the last.
-    async fn begin(&self, guard: LockGuard, due: DueRun) -> Result<Once> {
+    /// Reads the history under the lock, and starts the run if it is pending. The lock must be held until the response
+    /// arrives, or the history could be out of date.
+    async fn check_and_start(&self, guard: LockGuard, due: DueRun) -> Result<Once> {
         let read = async {
             loop {
-                match self.look(guard.key(), &due).await {
-                    // The next machine to take the run over may be the last, so it must not give up in a short outage.
-                    Err(error) if error.is_transient() => time::sleep(RETRY).await,
+                match self.find_completed(guard.key(), &due).await {
+                    // This may be the last machine that can take over the run, so don't give up during a brief outage.
+                    Err(error) if error.is_transient() => time::sleep(RETRY_DELAY).await,
                     read => return read,
                 }
             }
         };
         match guard.run(read).await?? {
             (_, Some(done)) => {
-                // The next waiter gets the key at once, and reads the same. Nothing of this depends on the release.
+                // Let the next waiter read the same record right away. The result doesn't depend on the release.
                 let _ = guard.release().await;
                 Ok(Once::Done(done))
             }
@@ -134,7 +135,7 @@ impl<B: WaitingBackend> Locker<B> {
     ///
     /// - After [`done`](RunGuard::done) has succeeded, no process gets that run again.
     /// - No other process gets the run while the lock is held.
-    /// - An unfinished run goes to the next process that asks for it, or to one that is already waiting.
+    /// - An unfinished run goes to the next process that requests it, or to one that is already waiting.
     ///
     /// The last guarantee is limited once a later run has completed. An earlier [named](Run::named) run then counts as
     /// done. An earlier [periodic](Run::every) run stays pending, unless it is more than 30 periods older or no run
@@ -184,12 +185,13 @@ impl<B: WaitingBackend> Locker<B> {
     /// ```
     #[doc(alias("cron", "schedule", "scheduled job", "scheduled_job", "run_once", "shedlock"))]
     pub async fn once(&self, key: &str, run: &Run) -> Result<Once> {
-        let (due, key) = (run.due()?, Key::new(key)?);
-        if let Some(done) = self.done_long_ago(&key, &due).await? {
+        let due = run.due()?;
+        let key = Key::new(key)?;
+        if let Some(done) = self.check_without_lock(&key, &due).await? {
             return Ok(Once::Done(done));
         }
         let guard = self.backend().lock(key).await?;
-        self.begin(guard, due).await
+        self.check_and_start(guard, due).await
     }
 
     /// Like [`once`](Self::once), but returns `Ok(None)` instead of waiting if another process holds the job's lock.
@@ -205,12 +207,13 @@ impl<B: WaitingBackend> Locker<B> {
     ///
     /// Same as [`try_lock`](Self::try_lock), but an [at-most-once](Run::start_at_most_once) run may be skipped.
     pub async fn try_once(&self, key: &str, run: &Run) -> Result<Option<Once>> {
-        let (due, key) = (run.due()?, Key::new(key)?);
-        if let Some(done) = self.done_long_ago(&key, &due).await? {
+        let due = run.due()?;
+        let key = Key::new(key)?;
+        if let Some(done) = self.check_without_lock(&key, &due).await? {
             return Ok(Some(Once::Done(done)));
         }
         match self.try_lock(key.as_str()).await? {
-            Some(guard) => self.begin(guard, due).await.map(Some),
+            Some(guard) => self.check_and_start(guard, due).await.map(Some),
             None => Ok(None),
         }
     }
@@ -226,12 +229,13 @@ impl<B: WaitingBackend> Locker<B> {
     ///
     /// Same as [`lock`](Self::lock), but an [at-most-once](Run::start_at_most_once) run may be skipped.
     pub async fn try_once_for(&self, key: &str, run: &Run, timeout: Duration) -> Result<Option<Once>> {
-        let (due, key) = (run.due()?, Key::new(key)?);
-        if let Some(done) = self.done_long_ago(&key, &due).await? {
+        let due = run.due()?;
+        let key = Key::new(key)?;
+        if let Some(done) = self.check_without_lock(&key, &due).await? {
             return Ok(Some(Once::Done(done)));
         }
         match self.backend().try_lock_for(key, timeout).await? {
-            Some(guard) => self.begin(guard, due).await.map(Some),
+            Some(guard) => self.check_and_start(guard, due).await.map(Some),
             None => Ok(None),
         }
     }
@@ -249,7 +253,7 @@ impl<B: WaitingBackend> Locker<B> {
     /// Cancel safe. If the future is dropped, the history may or may not be cleared.
     pub async fn forget_runs(&self, key: &str) -> Result<()> {
         let guard = self.lock(key).await?;
-        write(&guard, "").await?;
+        write_history(&guard, "").await?;
         let _ = guard.release().await;
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! What is kept of the last run of a job.
+//! The record of one run of a job, and its storage format.
 
 use std::{
     cmp::Ordering,
@@ -9,7 +9,7 @@ use std::{
 use humantime::{format_rfc3339_seconds, parse_rfc3339};
 
 use crate::{
-    admin::identity::{machine, millis, one_line, time},
+    admin::identity::{host_name, one_line, parse_unix_millis, unix_millis},
     error::{Error, ErrorKind, Result},
 };
 
@@ -44,16 +44,16 @@ pub struct RunRecord {
     pub done: SystemTime,
     /// The outcome that the application stored, or an empty string if it stored none.
     pub outcome: String,
-    /// Runs of the schedule before this one that nobody has done, and that may still be done.
+    /// The earlier runs of this schedule that were skipped and are still pending.
     #[cfg_attr(feature = "serde", serde(skip))]
     pub(super) skipped: Vec<String>,
-    /// The milliseconds of a period of the schedule. `None` if the user named the run, and from earlier versions.
+    /// The schedule's period in milliseconds. It is `None` for a named run, and in records from older versions.
     #[cfg_attr(feature = "serde", serde(skip))]
     pub(super) period: Option<u128>,
 }
 
-/// How far the clocks of two machines may differ before a record from the future is taken for a mistake.
-const CLOCKS_DIFFER: Duration = Duration::from_secs(30 * 60);
+/// How far in the future a record can be before it is attributed to a wrong clock.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30 * 60);
 
 impl RunRecord {
     /// The [`outcome`](Self::outcome) of an [at-most-once](super::Run::start_at_most_once) run that has not completed.
@@ -61,11 +61,11 @@ impl RunRecord {
     // This text is stored and compared by other versions, so it cannot be reworded.
     pub const STARTED: &str = "began; its end is not known";
 
-    /// Makes the record of a run that is done now, on this machine.
-    pub(super) fn of(run: &str, started: SystemTime, outcome: &str) -> Self {
+    /// Creates the record of a run that has just finished on this machine.
+    pub(super) fn new(run: &str, started: SystemTime, outcome: &str) -> Self {
         Self {
             run: run.to_owned(),
-            by: machine(),
+            by: host_name(),
             started,
             done: SystemTime::now(),
             outcome: one_line(outcome),
@@ -77,7 +77,7 @@ impl RunRecord {
     /// Returns whether this is the record of the run named `run`. Leading zeros in numbers are ignored.
     #[must_use]
     pub fn is_of(&self, run: &str) -> bool {
-        compare(&self.run, run.trim()).is_eq()
+        compare_names(&self.run, run.trim()).is_eq()
     }
 
     /// Returns when the run was due. For a periodic run, or any run whose name is a timestamp, that is the time in its
@@ -93,24 +93,25 @@ impl RunRecord {
     /// [`forget_runs`](crate::Locker::forget_runs).
     #[must_use]
     pub fn is_from_future(&self, now: SystemTime) -> bool {
-        self.due().duration_since(now).is_ok_and(|ahead| ahead > CLOCKS_DIFFER)
+        self.due().duration_since(now).is_ok_and(|ahead| ahead > MAX_CLOCK_SKEW)
     }
 
-    /// Returns a record that leaves every run to be done, for versions that know of no failures.
-    pub(super) fn before_all(&self) -> Self {
+    /// Returns a record that precedes every run, so that all runs stay pending for versions that can't read failures.
+    pub(super) fn placeholder(&self) -> Self {
         let run = if parse_time(&self.run).is_some() { "1970-01-01T00:00:00Z" } else { " " };
-        let never = SystemTime::UNIX_EPOCH;
-        Self { run: run.to_owned(), started: never, done: never, skipped: Vec::new(), ..self.clone() }
+        let epoch = SystemTime::UNIX_EPOCH;
+        Self { run: run.to_owned(), started: epoch, done: epoch, skipped: Vec::new(), ..self.clone() }
     }
 
-    pub(super) fn is_before_all(&self) -> bool {
+    pub(super) fn is_placeholder(&self) -> bool {
         self.done == SystemTime::UNIX_EPOCH
     }
 
-    /// Returns the text that servers keep, with `prefix` before each line.
+    /// Serializes the record for storage on the servers, with `prefix` before each line.
     pub(super) fn to_text(&self, prefix: &str) -> String {
         let Self { run, by, started, done, outcome, skipped, period } = self;
-        let (started, done) = (millis(*started), millis(*done));
+        let started = unix_millis(*started);
+        let done = unix_millis(*done);
         let mut text =
             format!("{prefix}run {run}\n{prefix}by {by}\n{prefix}started {started}\n{prefix}done {done}\n");
         let outcome = Some(outcome.clone()).filter(|outcome| !outcome.is_empty());
@@ -118,18 +119,18 @@ impl RunRecord {
         let period = period.map(|period| period.to_string());
         for (name, value) in [("outcome", outcome), ("skipped", skipped), ("every", period)] {
             if let Some(value) = value {
-                writeln!(text, "{prefix}{name} {value}").expect("a string takes all");
+                writeln!(text, "{prefix}{name} {value}").expect("writing to a `String` cannot fail");
             }
         }
         text
     }
 
-    /// Reads the text that [`to_text`](Self::to_text) makes without a prefix. Later versions may add lines.
+    /// Parses the output of [`to_text`](Self::to_text) with an empty prefix. Later versions may add lines.
     pub(super) fn parse(text: &str) -> Result<Self> {
         let field = |name: &str| {
             text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')).map(str::to_owned)
         };
-        let time = |name| time(&field(name)?);
+        let time = |name| parse_unix_millis(&field(name)?);
         let read = || {
             Some(Self {
                 run: field("run").filter(|run| !run.is_empty())?,
@@ -145,11 +146,11 @@ impl RunRecord {
                 period: field("every").and_then(|period| period.parse().ok()),
             })
         };
-        read().ok_or_else(unreadable)
+        read().ok_or_else(parse_error)
     }
 }
 
-pub(super) fn unreadable() -> Error {
+pub(super) fn parse_error() -> Error {
     let message = "cannot parse the run history; check that no other application uses the same prefix";
     Error::new(ErrorKind::Unexpected, message).without_effect()
 }
@@ -167,18 +168,19 @@ pub(super) fn parse_time(name: &str) -> Option<SystemTime> {
     parse_rfc3339(name).ok()
 }
 
-/// Compares names as people number things: `1.10` is later than `1.9`.
-pub(super) fn compare(one: &str, other: &str) -> Ordering {
-    let is_alike = |one: &u8, other: &u8| one.is_ascii_digit() == other.is_ascii_digit();
-    let (mut one, mut other) = (one.as_bytes().chunk_by(is_alike), other.as_bytes().chunk_by(is_alike));
+/// Compares run names in natural order, so that `1.10` comes after `1.9`.
+pub(super) fn compare_names(a: &str, b: &str) -> Ordering {
+    let is_same_class = |a: &u8, b: &u8| a.is_ascii_digit() == b.is_ascii_digit();
+    let mut a = a.as_bytes().chunk_by(is_same_class);
+    let mut b = b.as_bytes().chunk_by(is_same_class);
     loop {
-        let (one, other) = match (one.next(), other.next()) {
-            (Some(one), Some(other)) => (one, other),
-            (one, other) => return one.is_some().cmp(&other.is_some()),
+        let (a, b) = match (a.next(), b.next()) {
+            (Some(a), Some(b)) => (a, b),
+            (a, b) => return a.is_some().cmp(&b.is_some()),
         };
-        let order = match (number(one), number(other)) {
-            (Some(one), Some(other)) => one.len().cmp(&other.len()).then_with(|| one.cmp(other)),
-            _ => one.cmp(other),
+        let order = match (significant_digits(a), significant_digits(b)) {
+            (Some(a), Some(b)) => a.len().cmp(&b.len()).then_with(|| a.cmp(b)),
+            _ => a.cmp(b),
         };
         if order.is_ne() {
             return order;
@@ -186,8 +188,8 @@ pub(super) fn compare(one: &str, other: &str) -> Ordering {
     }
 }
 
-/// Returns the digits of a number without leading zeros.
-fn number(part: &[u8]) -> Option<&[u8]> {
+/// Returns the digits of `part` without leading zeros, or `None` if it is not a number.
+fn significant_digits(part: &[u8]) -> Option<&[u8]> {
     let zeros = part.iter().take_while(|byte| **byte == b'0').count();
     part[0].is_ascii_digit().then(|| &part[zeros..])
 }
@@ -199,8 +201,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_stays_as_it_is() {
-        // docs/formats.md says the same. Other versions read it.
+    fn stored_format_is_stable() {
+        // This format is documented in docs/formats.md, and other versions read it.
         let time = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         let record = RunRecord {
             run: "2026-12-18T00:00:00Z".to_owned(),
@@ -222,9 +224,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_record_is_refused() {
-        const LATE: &str = "run a\nby b\nstarted 1\ndone 253402300800000\n";
-        for text in ["7", "run \nby a\nstarted 1\ndone 2\n", "run a\nby b\nstarted x\ndone 2\n", "\0\0", LATE]
+    fn malformed_record_is_rejected() {
+        const YEAR_10000: &str = "run a\nby b\nstarted 1\ndone 253402300800000\n";
+        for text in
+            ["7", "run \nby a\nstarted 1\ndone 2\n", "run a\nby b\nstarted x\ndone 2\n", "\0\0", YEAR_10000]
         {
             assert_eq!(RunRecord::parse(text).unwrap_err().kind(), ErrorKind::Unexpected, "{text:?}");
         }
@@ -232,8 +235,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_reads_what_it_writes(run in "[^\\pC]{1,50}", outcome in "\\PC{0,300}|(.|\\n){0,20}", ago in 0..10_u64) {
-            let record = RunRecord::of(&run, SystemTime::now() - Duration::from_secs(ago), &outcome);
+        fn record_round_trips(run in "[^\\pC]{1,50}", outcome in "\\PC{0,300}|(.|\\n){0,20}", ago in 0..10_u64) {
+            let record = RunRecord::new(&run, SystemTime::now() - Duration::from_secs(ago), &outcome);
             let text = record.to_text("");
             prop_assert!(text.len() < 2000);
             prop_assert_eq!(RunRecord::parse(&text).unwrap().to_text(""), text);

@@ -1,4 +1,4 @@
-//! The name of one run of a job, by which machines agree on what is done.
+//! Schedules, and the run names through which machines agree on which runs are done.
 
 use std::{
     fmt::Write,
@@ -10,13 +10,13 @@ use humantime::format_rfc3339_seconds;
 
 use crate::error::{Error, ErrorKind, Result};
 
-use super::record::{RunRecord, compare, parse_time};
+use super::record::{RunRecord, compare_names, parse_time};
 
-/// How many runs back a run may still be done after a later one: with a run each minute, as long as clocks may differ.
-const MOST_SKIPPED: usize = 30;
+/// How many periods a skipped run stays pending. For a job that runs every minute, this equals the maximum clock skew.
+const MAX_SKIPPED: usize = 30;
 
-/// A name has no fractions of a second, and the beginning of a period may have.
-const SECOND: Duration = Duration::from_secs(1);
+/// Run names are truncated to whole seconds, although a period can start between two seconds.
+const NAME_RESOLUTION: Duration = Duration::from_secs(1);
 
 /// Identifies one run of a scheduled job, for [`Locker::once`](crate::Locker::once).
 ///
@@ -47,7 +47,7 @@ const SECOND: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 pub struct Run {
     kind: RunKind,
-    /// What the clock says, if not that of the machine counts.
+    /// The time to use instead of the system clock.
     now: Option<SystemTime>,
     protection: Protection,
 }
@@ -69,7 +69,7 @@ enum RunKind {
 #[derive(Clone, Debug)]
 pub(super) struct DueRun {
     pub(super) name: String,
-    /// When the period of the run began, and how long it is. `None` if the user named the run.
+    /// The start and the length of the run's period, or `None` for a named run.
     period: Option<(SystemTime, Duration)>,
     pub(super) protection: Protection,
 }
@@ -95,7 +95,7 @@ impl Run {
     /// a new run is due at 03:00 UTC.
     #[must_use]
     pub fn every_at(period: Duration, offset: Duration) -> Self {
-        Self::of(RunKind::Every { period, offset })
+        Self::new(RunKind::Every { period, offset })
     }
 
     /// Returns a run with a name that you choose, such as `2026-12` or a release number.
@@ -105,10 +105,10 @@ impl Run {
     /// contain line breaks or other control characters.
     #[must_use]
     pub fn named(name: impl Into<String>) -> Self {
-        Self::of(RunKind::Named(name.into()))
+        Self::new(RunKind::Named(name.into()))
     }
 
-    fn of(kind: RunKind) -> Self {
+    fn new(kind: RunKind) -> Self {
         Self { kind, now: None, protection: Protection::RecordWhenDone }
     }
 
@@ -176,8 +176,8 @@ impl Run {
     #[must_use]
     pub fn until_next(&self) -> Option<Duration> {
         let (start, period) = self.due().ok()?.period?;
-        let into = self.now().duration_since(start).unwrap_or_default();
-        Some(period.saturating_sub(into))
+        let elapsed = self.now().duration_since(start).unwrap_or_default();
+        Some(period.saturating_sub(elapsed))
     }
 
     fn now(&self) -> SystemTime {
@@ -185,13 +185,13 @@ impl Run {
     }
 
     pub(super) fn due(&self) -> Result<DueRun> {
-        let refuse = |why: String| Err(Error::new(ErrorKind::InvalidInput, why).without_effect());
+        let reject = |reason: String| Err(Error::new(ErrorKind::InvalidInput, reason).without_effect());
         let protection = self.protection;
         match &self.kind {
             RunKind::Named(name) => {
                 let name = name.trim();
                 if name.is_empty() || name.len() > Self::MAX_LEN || name.contains(char::is_control) {
-                    return refuse(format!(
+                    return reject(format!(
                         "a run name must be 1 to {} bytes long and must not contain control characters",
                         Self::MAX_LEN
                     ));
@@ -199,17 +199,17 @@ impl Run {
                 Ok(DueRun { name: name.to_owned(), period: None, protection })
             }
             RunKind::Every { period, .. } if *period < Duration::from_secs(1) => {
-                refuse(format!("the period of a scheduled job must be at least 1s, but it is {period:?}"))
+                reject(format!("the period of a scheduled job must be at least 1s, but it is {period:?}"))
             }
             RunKind::Every { period, offset } => {
-                let (period, now) =
-                    (*period, self.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
+                let period = *period;
+                let now = self.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
                 let offset = remainder(*offset, period);
-                let into = remainder(now.saturating_sub(offset), period);
-                let start = SystemTime::UNIX_EPOCH + now.saturating_sub(into);
+                let elapsed = remainder(now.saturating_sub(offset), period);
+                let start = SystemTime::UNIX_EPOCH + now.saturating_sub(elapsed);
                 let mut name = String::new();
                 if write!(name, "{}", format_rfc3339_seconds(start)).is_err() {
-                    return refuse(
+                    return reject(
                         "the current time is after the year 9999; check the system clock".to_owned(),
                     );
                 }
@@ -224,15 +224,15 @@ impl DueRun {
         self.period.map(|(start, _)| start)
     }
 
-    /// Returns the milliseconds of the period, by which the records of a schedule are known.
+    /// Returns the period in milliseconds, which identifies the schedule in the history.
     pub(super) fn period(&self) -> Option<u128> {
         self.period.map(|(_, period)| period.as_millis())
     }
 
-    /// Returns the runs of the schedule before this one, the latest first.
+    /// Returns the earlier runs of the same schedule, newest first.
     pub(super) fn earlier(&self) -> impl Iterator<Item = Self> {
         let earlier = |(start, period): (SystemTime, Duration)| Some((start.checked_sub(period)?, period));
-        let starts = iter::successors(self.period, move |run| earlier(*run)).skip(1).take(MOST_SKIPPED);
+        let starts = iter::successors(self.period, move |run| earlier(*run)).skip(1).take(MAX_SKIPPED);
         starts.take_while(|(start, _)| *start >= SystemTime::UNIX_EPOCH).map(|(start, period)| Self {
             name: format_rfc3339_seconds(start).to_string(),
             period: Some((start, period)),
@@ -242,14 +242,14 @@ impl DueRun {
 
     pub(super) fn is_done_by(&self, last: &RunRecord) -> bool {
         let (Some(run), Some((start, period))) = (parse_time(&last.run), self.period) else {
-            return compare(&last.run, &self.name).is_ge();
+            return compare_names(&last.run, &self.name).is_ge();
         };
-        let apart = run.duration_since(start).unwrap_or_else(|error| error.duration());
-        let shift = remainder(apart, period);
-        if shift < SECOND || shift > period - SECOND {
-            return run + SECOND > start && !last.skipped.contains(&self.name);
+        let distance = run.duration_since(start).unwrap_or_else(|error| error.duration());
+        let shift = remainder(distance, period);
+        if shift < NAME_RESOLUTION || shift > period - NAME_RESOLUTION {
+            return run + NAME_RESOLUTION > start && !last.skipped.contains(&self.name);
         }
-        // The periods began at another time of the day. So the run belongs to the period in which it was begun.
+        // The record was written with a different offset, so it counts for the period in which its run started.
         let end = run.checked_add(period).unwrap_or(last.started);
         last.started.min(end).max(run) >= start
     }
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_named_by_the_beginning_of_its_period() {
+    fn run_is_named_after_the_start_of_its_period() {
         for (run, now, expected) in [
             (Run::every(DAY), "2026-12-18T03:00:07Z", "2026-12-18T00:00:00Z"),
             (Run::every(DAY), "2026-12-18T00:00:00Z", "2026-12-18T00:00:00Z"),
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_name_a_run_is_refused() {
+    fn invalid_names_and_periods_are_rejected() {
         for bad in [
             Run::every(Duration::ZERO),
             Run::every(Duration::from_millis(999)),
@@ -305,12 +305,12 @@ mod tests {
     }
 
     #[test]
-    fn names_are_ordered_as_people_number_things() {
+    fn names_are_compared_in_natural_order() {
         let ordered =
             ["", "-1", "0", "1", "1.9", "1.9.0", "1.10.0-rc1", "1.10.1", "2-a", "10", "a", "a7", "a010", "b"];
-        for (index, one) in ordered.iter().enumerate() {
+        for (index, name) in ordered.iter().enumerate() {
             for (other_index, other) in ordered.iter().enumerate() {
-                assert_eq!(compare(one, other), index.cmp(&other_index), "{one:?} and {other:?}");
+                assert_eq!(compare_names(name, other), index.cmp(&other_index), "{name:?} and {other:?}");
             }
         }
     }

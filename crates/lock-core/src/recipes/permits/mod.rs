@@ -1,11 +1,11 @@
 //! Semaphores: up to N concurrent holders, each of which holds the lock on its own key.
 //!
 //! A permit is an ordinary key, such as `llm/gpt#permit3`. It is renewed, fenced and cleaned up like any lock, so N
-//! keys never have more than N holders, whatever fails. The code here only has to find a free key. `queued.rs` asks
+//! keys never have more than N holders, whatever fails. The code here only has to find a free key. `queued.rs` uses
 //! the backend's permit queue, and `per_key.rs` is for backends that have none.
 
 mod per_key;
-pub(crate) mod permit;
+mod permit;
 mod queued;
 mod waiting;
 
@@ -15,7 +15,7 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use crate::{
-    admin::holder::{HolderPage, LockHolder},
+    admin::holder::LockHolder,
     any::AnyBackend,
     backend::{permit_queue::Semaphore, takeover::take_over, traits::Backend},
     capabilities::Scope,
@@ -25,7 +25,7 @@ use crate::{
     locker::Locker,
 };
 
-use per_key::Failing;
+use per_key::FindError;
 pub use permit::Permit;
 
 impl<B: Backend> Locker<B> {
@@ -48,10 +48,10 @@ impl<B: Backend> Locker<B> {
     /// ```
     /// use lock_core::{AnyLocker, Result};
     ///
-    /// async fn ask(locks: &AnyLocker, question: &str) -> Result<()> {
+    /// async fn query_model(locks: &AnyLocker, prompt: &str) -> Result<()> {
     ///     let permit = locks.permits("llm/gpt", 8).acquire().await?; // waits while all 8 permits are held
     ///     // `run` cancels the call if the permit is lost.
-    ///     permit.run(async { println!("{question}, by connection {}", permit.slot()) }).await?;
+    ///     permit.run(async { println!("sending {prompt} on connection {}", permit.slot()) }).await?;
     ///     permit.release().await
     /// }
     /// ```
@@ -102,20 +102,19 @@ impl<B: Backend> Permits<B> {
     ///
     /// Cancel safe, like [`Locker::try_lock`].
     pub async fn try_acquire(&self) -> Result<Option<Permit>> {
-        let semaphore: Semaphore = self.semaphore()?;
-        let guard: Option<LockGuard> = match self.find(&semaphore, None).await {
+        let semaphore = self.semaphore()?;
+        let guard = match self.find(&semaphore, None).await {
             Ok(Some(guard)) => Some(guard),
-            Ok(None) => take_over(self.locks.backend(), self.refused_keys(&semaphore)).await?,
-            Err(failing) => return Err(failing.error),
+            Ok(None) => take_over(self.locks.backend(), self.attempted_keys(&semaphore)).await?,
+            Err(failure) => return Err(failure.error),
         };
         Ok(guard.map(Permit::new))
     }
 
     /// Returns the keys that a failed [`find`](Self::find) has tried on servers, one by one.
-    fn refused_keys(&self, semaphore: &Semaphore) -> Vec<Key> {
-        let backend: &B = self.locks.backend();
-        let were_tried: bool =
-            backend.capabilities().scope == Scope::Servers && backend.permit_queue().is_none();
+    fn attempted_keys(&self, semaphore: &Semaphore) -> Vec<Key> {
+        let backend = self.locks.backend();
+        let were_tried = backend.capabilities().scope == Scope::Servers && backend.permit_queue().is_none();
         (0..if were_tried { self.count } else { 0 }).map(|index| semaphore.key(index)).collect()
     }
 
@@ -130,16 +129,17 @@ impl<B: Backend> Permits<B> {
     ///
     /// Cancel safe.
     pub async fn holders(&self) -> Result<Vec<LockHolder>> {
-        let semaphore: Semaphore = self.semaphore()?;
+        let semaphore = self.semaphore()?;
         if self.count <= Permit::MAX_SLOTS {
             let keys: Vec<Key> = (0..self.count).map(|index| semaphore.key(index)).collect();
             let holders = join_all(keys.iter().map(|key| self.locks.holder(key.as_str()))).await;
             return holders.into_iter().filter_map(Result::transpose).collect();
         }
-        let (prefix, mut after) = (semaphore.key_prefix(), None);
+        let prefix = semaphore.key_prefix();
+        let mut after = None;
         let mut holders: BTreeMap<usize, LockHolder> = BTreeMap::new();
         loop {
-            let page: HolderPage = self.locks.holders_with_prefix(&prefix, after.as_deref()).await?;
+            let page = self.locks.holders_with_prefix(&prefix, after.as_deref()).await?;
             for holder in page.holders {
                 if let Some((name, index)) = holder.key.permit()
                     && name == self.name
@@ -159,8 +159,8 @@ impl<B: Backend> Permits<B> {
         &self,
         semaphore: &Semaphore,
         deadline: Option<Instant>,
-    ) -> Result<Option<LockGuard>, Failing> {
-        let backend: &B = self.locks.backend();
+    ) -> Result<Option<LockGuard>, FindError> {
+        let backend = self.locks.backend();
         if let Some(queue) = backend.permit_queue() {
             match queued::find(backend, queue, semaphore, deadline).await {
                 Err(error) if can_skip_queue(semaphore, &error) => {}
@@ -172,9 +172,10 @@ impl<B: Backend> Permits<B> {
 
     /// Validates the name and the count.
     fn semaphore(&self) -> Result<Semaphore> {
-        let (name, count) = (Key::new(&self.name)?, self.count);
-        let limit: usize = self.locks.capabilities().max_permits;
-        let message: String = match count {
+        let name = Key::new(&self.name)?;
+        let count = self.count;
+        let limit = self.locks.capabilities().max_permits;
+        let message = match count {
             0 => "the number of permits must be at least 1".to_owned(),
             _ if count > limit => {
                 format!(

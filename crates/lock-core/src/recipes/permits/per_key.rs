@@ -31,16 +31,16 @@ use crate::{
 };
 
 /// The delay before queueing again for a key whose servers have failed.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Why no permit was found, although some may be free.
-pub(super) struct Failing {
+pub(super) struct FindError {
     pub(super) error: Error,
     /// Whether the servers of other permits have responded.
     pub(super) is_partial: bool,
 }
 
-impl From<Error> for Failing {
+impl From<Error> for FindError {
     fn from(error: Error) -> Self {
         Self { error, is_partial: false }
     }
@@ -51,8 +51,8 @@ impl From<Error> for Failing {
 /// The processes of one machine all start at 0 instead. A caller only passes an index that another caller holds, so of
 /// N callers at most N − i are ever at index i or beyond, and none runs out of keys.
 fn keys(backend: &impl Backend, semaphore: &Semaphore) -> impl Iterator<Item = Key> + Send {
-    let is_ordered: bool = backend.capabilities().scope == Scope::Machine;
-    let start: usize = if is_ordered { 0 } else { rand::rng().random_range(0..semaphore.count()) };
+    let is_ordered = backend.capabilities().scope == Scope::Machine;
+    let start = if is_ordered { 0 } else { rand::rng().random_range(0..semaphore.count()) };
     (start..semaphore.count()).chain(0..start).map(|index| semaphore.key(index))
 }
 
@@ -64,24 +64,25 @@ fn keys(backend: &impl Backend, semaphore: &Semaphore) -> impl Iterator<Item = K
 pub(super) async fn find(
     backend: &impl Backend,
     semaphore: &Semaphore,
-) -> Result<Option<LockGuard>, Failing> {
-    static TURNS: [Mutex<()>; 64] = [const { Mutex::new(()) }; 64];
+) -> Result<Option<LockGuard>, FindError> {
+    static SCAN_LOCKS: [Mutex<()>; 64] = [const { Mutex::new(()) }; 64];
 
-    let turn: Option<&Mutex<()>> = (backend.capabilities().scope == Scope::Process).then(|| {
-        let hash: u64 = BuildHasherDefault::<DefaultHasher>::default().hash_one(semaphore.name());
-        &TURNS[hash as usize % TURNS.len()]
+    let scan_lock = (backend.capabilities().scope == Scope::Process).then(|| {
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(semaphore.name());
+        &SCAN_LOCKS[hash as usize % SCAN_LOCKS.len()]
     });
-    let mut scanning = pin!(scan(backend, semaphore));
+    let mut scan_future = pin!(scan(backend, semaphore));
     future::poll_fn(|context| {
-        let _turn = turn.map(Mutex::lock);
-        scanning.as_mut().poll(context)
+        let _scan_guard = scan_lock.map(Mutex::lock);
+        scan_future.as_mut().poll(context)
     })
     .await
 }
 
 /// Tries one key after another. Locking several and releasing the rest would make other callers find them held.
-async fn scan(backend: &impl Backend, semaphore: &Semaphore) -> Result<Option<LockGuard>, Failing> {
-    let (mut keys, mut is_partial) = (keys(backend, semaphore), false);
+async fn scan(backend: &impl Backend, semaphore: &Semaphore) -> Result<Option<LockGuard>, FindError> {
+    let mut keys = keys(backend, semaphore);
+    let mut is_partial = false;
     let error = loop {
         let Some(key) = keys.next() else { return Ok(None) };
         match backend.try_lock(key).await {
@@ -93,8 +94,8 @@ async fn scan(backend: &impl Backend, semaphore: &Semaphore) -> Result<Option<Lo
     };
     // The other keys may be on other servers. If not, each would take the whole request timeout.
     let mut found = Vec::new();
-    for answer in join_all(keys.take(super::Permit::MAX_SLOTS).map(|key| backend.try_lock(key))).await {
-        match answer {
+    for result in join_all(keys.take(super::Permit::MAX_SLOTS).map(|key| backend.try_lock(key))).await {
+        match result {
             Ok(Some(guard)) => found.push(guard),
             Ok(None) => is_partial = true,
             Err(_) => {}
@@ -105,7 +106,7 @@ async fn scan(backend: &impl Backend, semaphore: &Semaphore) -> Result<Option<Lo
         join_all(found.into_iter().map(LockGuard::release)).await;
         return Ok(Some(guard));
     }
-    Err(Failing { error, is_partial })
+    Err(FindError { error, is_partial })
 }
 
 /// Acquires permits for the callers of `contender` until none is left.
@@ -120,24 +121,25 @@ pub(super) async fn serve(
             match find(backend, semaphore).await {
                 Ok(Some(guard)) => contender.offer(guard).await,
                 // Waiting takes memory for every key, which is only bounded if they are all held.
-                Err(failing) if semaphore.count() > super::Permit::MAX_SLOTS => return Err(failing.error),
+                Err(failure) if semaphore.count() > super::Permit::MAX_SLOTS => return Err(failure.error),
                 Ok(None) | Err(_) => break,
             }
         }
     } else if !are_held {
-        hand_out(backend, semaphore, contender).await;
+        offer_free_permits(backend, semaphore, contender).await;
     }
-    if contender.finish() { Ok(()) } else { queue(backend, semaphore, contender).await }
+    if contender.finish() { Ok(()) } else { wait_for_all_keys(backend, semaphore, contender).await }
 }
 
-/// Hands out the permits that are free. There are never more attempts in flight than callers, so no key is locked only
-/// to be released again.
-async fn hand_out(backend: &impl Backend, semaphore: &Semaphore, contender: &Contender) {
-    let (mut keys, mut has_failed) = (keys(backend, semaphore).peekable(), false);
+/// Offers the free permits to the callers. There are never more attempts in flight than callers, so no key is locked
+/// only to be released again.
+async fn offer_free_permits(backend: &impl Backend, semaphore: &Semaphore, contender: &Contender) {
+    let mut keys = keys(backend, semaphore).peekable();
+    let mut has_failed = false;
     while !has_failed && keys.peek().is_some() && !contender.finish() {
-        let tried: Vec<Key> = keys.by_ref().take(contender.waiting()).collect();
-        for answer in join_all(tried.into_iter().map(|key| backend.try_lock(key))).await {
-            match answer {
+        let batch: Vec<Key> = keys.by_ref().take(contender.waiting()).collect();
+        for result in join_all(batch.into_iter().map(|key| backend.try_lock(key))).await {
+            match result {
                 Ok(Some(guard)) => contender.offer(guard).await,
                 Ok(None) => {}
                 // Waiting in the queues will show whether the failure persists.
@@ -147,41 +149,45 @@ async fn hand_out(backend: &impl Backend, semaphore: &Semaphore, contender: &Con
     }
 }
 
-/// Waits for all keys at once, and hands out those that are granted.
-async fn queue(backend: &impl WaitingBackend, semaphore: &Semaphore, contender: &Contender) -> Result<()> {
-    let lock = |key: Key, pause: Duration| async move {
-        if !pause.is_zero() {
-            time::sleep(pause).await;
+/// Waits for all keys concurrently, and offers those that are granted to the callers.
+async fn wait_for_all_keys(
+    backend: &impl WaitingBackend,
+    semaphore: &Semaphore,
+    contender: &Contender,
+) -> Result<()> {
+    let lock = |key: Key, delay: Duration| async move {
+        if !delay.is_zero() {
+            time::sleep(delay).await;
         }
         (backend.lock(key.clone()).await, key)
     };
     let mut waits: FuturesUnordered<_> =
         keys(backend, semaphore).map(|key| lock(key, Duration::ZERO)).collect();
     // The keys that have failed since the last response. They may be on different servers.
-    let mut failing = HashSet::new();
+    let mut failed_keys = HashSet::new();
     while !contender.finish() {
-        let (locked, key) = tokio::select! {
+        let (result, key) = tokio::select! {
             biased;
             Some(next) = waits.next() => next,
             () = contender.deserted() => continue,
         };
-        match locked {
+        match result {
             Ok(guard) => {
-                failing.clear();
+                failed_keys.clear();
                 contender.offer(guard).await;
                 waits.push(lock(key, Duration::ZERO));
             }
             Err(error) if error.is_transient() => {
-                failing.insert(key.clone());
-                waits.push(lock(key, PAUSE));
-                if failing.len() == semaphore.count() {
-                    failing.clear();
+                failed_keys.insert(key.clone());
+                waits.push(lock(key, RETRY_DELAY));
+                if failed_keys.len() == semaphore.count() {
+                    failed_keys.clear();
                     // Waiting for a held key returns nothing, so only a new request can distinguish an outage of all
                     // servers from brief failures at different times.
                     match find(backend, semaphore).await {
                         Ok(Some(guard)) => contender.offer(guard).await,
-                        Ok(None) | Err(Failing { is_partial: true, .. }) => {}
-                        Err(Failing { error, .. }) => return Err(error),
+                        Ok(None) | Err(FindError { is_partial: true, .. }) => {}
+                        Err(FindError { error, .. }) => return Err(error),
                     }
                 }
             }

@@ -1,4 +1,4 @@
-//! A permit that is held.
+//! The guard for one permit of a semaphore.
 
 use std::ops::Deref;
 
@@ -43,7 +43,7 @@ impl Permit {
     pub const MAX_SLOTS: usize = DEFAULT_MAX_PERMITS;
 
     pub(super) fn new(guard: LockGuard) -> Self {
-        let (_, slot) = guard.key().permit().expect("the key was made with the number of the slot");
+        let (_, slot) = guard.key().permit().expect("the key of a permit ends with its index");
         Self { guard, slot }
     }
 

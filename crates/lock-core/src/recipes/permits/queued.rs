@@ -11,12 +11,12 @@ use crate::{
         permit_queue::{PermitOffer, PermitQueue, PermitWaiter, Semaphore, Ticket, TicketState},
         traits::Backend,
     },
-    error::{Error, Result},
+    error::Result,
     guard::{BoxFuture, LockGuard},
     util::wait_list::Contender,
 };
 
-/// The most tickets that one locker has in a queue. This limits the size of its requests.
+/// The maximum number of tickets that one locker has in a queue. This limits the size of its requests.
 const MAX_TICKETS: usize = 64;
 
 /// The delay before a ticket tries a permit again that it has just failed to lock.
@@ -25,8 +25,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How often locking may fail with a transient error for one ticket before the waiting callers get the error.
 const MAX_FAILURES: u32 = 8;
 
-/// The most keys that a caller tries without waiting. A key can look free and still be refused, for example while it
-/// is reserved. Callers that merely race for the same keys need far fewer attempts.
+/// The maximum number of keys that a caller tries without waiting. A key can appear free and still be busy, for example
+/// while it is reserved. Callers that merely race for the same keys need far fewer attempts.
 const MAX_ATTEMPTS: usize = 128;
 
 /// An update in flight. It returns the offers, and the tickets that were sent.
@@ -39,7 +39,7 @@ pub(super) async fn find(
     semaphore: &Semaphore,
     deadline: Option<Instant>,
 ) -> Result<Option<LockGuard>> {
-    let mut ticket: Ticket = Ticket::new();
+    let mut ticket = Ticket::new();
     for _ in 0..MAX_ATTEMPTS {
         let found = queue.find(semaphore, ticket).await;
         let Some(index) = found.map_err(|error| error.with_key(semaphore.name()))? else { break };
@@ -69,7 +69,7 @@ pub(super) async fn serve(
         (offer, backend.try_lock(semaphore.key(offer.index)).await)
     };
     let mut attempts = FuturesUnordered::new();
-    let mut notified: BoxFuture<'_, Result<Vec<PermitOffer>>> = waiter.offers();
+    let mut next_offers: BoxFuture<'_, Result<Vec<PermitOffer>>> = waiter.offers();
     let mut update: Option<Update<'_>> = None;
     contender.report_arrivals();
     loop {
@@ -83,21 +83,21 @@ pub(super) async fn serve(
         }
         let offers: Vec<PermitOffer> = tokio::select! {
             biased;
-            Some((offer, locked)) = attempts.next() => {
-                if let Some(guard) = tickets.finish_attempt(offer, locked)? {
+            Some((offer, result)) = attempts.next() => {
+                if let Some(guard) = tickets.finish_attempt(offer, result)? {
                     contender.offer(guard).await;
                 }
                 continue;
             }
             Some((offers, sent)) = OptionFuture::from(update.as_mut()) => {
                 update = None;
-                let offers: Vec<PermitOffer> = offers?;
+                let offers = offers?;
                 tickets.finish_update(&sent);
                 offers
             }
-            offers = &mut notified => {
-                let offers: Vec<PermitOffer> = offers?;
-                notified = waiter.offers();
+            offers = &mut next_offers => {
+                let offers = offers?;
+                next_offers = waiter.offers();
                 tickets.needs_update |= offers.is_empty();
                 offers
             }
@@ -122,7 +122,7 @@ pub(super) struct Tickets {
 
 struct Entry {
     ticket: Ticket,
-    last_refused: Option<usize>,
+    last_failed_index: Option<usize>,
     failures: u32,
 }
 
@@ -141,7 +141,7 @@ impl Tickets {
     }
 
     fn push(&mut self, ticket: Ticket) {
-        self.entries.push(Entry { ticket, last_refused: None, failures: 0 });
+        self.entries.push(Entry { ticket, last_failed_index: None, failures: 0 });
         self.needs_update = true;
     }
 
@@ -151,7 +151,7 @@ impl Tickets {
 
     /// Adds tickets, or cancels the newest, so that `wanted` are active. An attempt in flight is left to finish.
     fn resize(&mut self, wanted: usize) {
-        let active: usize = self.entries.iter().filter(|entry| entry.ticket.is_active()).count();
+        let active = self.entries.iter().filter(|entry| entry.ticket.is_active()).count();
         (active..wanted).for_each(|_| self.push(Ticket::new()));
         let idle = self.entries.iter_mut().rev().filter(|entry| entry.needs_offer());
         for entry in idle.take(active.saturating_sub(wanted)) {
@@ -162,13 +162,13 @@ impl Tickets {
 
     /// Returns the tickets to send, if the queue needs an update.
     fn start_update(&mut self) -> Option<Vec<Ticket>> {
-        let is_due: bool = std::mem::take(&mut self.needs_update) && !self.entries.is_empty();
+        let is_due = std::mem::take(&mut self.needs_update) && !self.entries.is_empty();
         is_due.then(|| self.entries.iter().map(|entry| entry.ticket).collect())
     }
 
     fn finish_update(&mut self, sent: &[Ticket]) {
         self.entries.retain_mut(|entry| {
-            let was_sent: bool = sent.contains(&entry.ticket);
+            let was_sent = sent.contains(&entry.ticket);
             if was_sent && entry.needs_offer() {
                 entry.ticket.state = TicketState::Waiting;
             }
@@ -185,22 +185,22 @@ impl Tickets {
         };
         entry.needs_offer().then(|| {
             entry.ticket.state = TicketState::Trying(offer.index);
-            entry.last_refused == Some(offer.index)
+            entry.last_failed_index == Some(offer.index)
         })
     }
 
     fn finish_attempt(
         &mut self,
         offer: PermitOffer,
-        locked: Result<Option<LockGuard>>,
+        result: Result<Option<LockGuard>>,
     ) -> Result<Option<LockGuard>> {
         self.needs_update = true;
-        let entry: &mut Entry = self.get(offer.ticket).expect("a ticket stays during its attempt");
-        (entry.ticket.state, entry.last_refused) = match locked {
+        let entry = self.get(offer.ticket).expect("a ticket stays during its attempt");
+        (entry.ticket.state, entry.last_failed_index) = match result {
             Ok(Some(_)) => (TicketState::Served(offer.index), None),
             Ok(None) | Err(_) => (TicketState::Refused(offer.index), Some(offer.index)),
         };
-        locked.or_else(|error: Error| {
+        result.or_else(|error| {
             entry.failures += 1;
             if error.is_transient() && entry.failures < MAX_FAILURES { Ok(None) } else { Err(error) }
         })

@@ -6,7 +6,7 @@ use tokio::time::{self, Instant};
 
 use crate::{
     backend::{
-        permit_queue::{PermitWaiter, Semaphore},
+        permit_queue::Semaphore,
         traits::{WaitingBackend, warn_of_missed_takeover},
     },
     capabilities::Waiting,
@@ -17,7 +17,7 @@ use crate::{
 
 use super::{
     Permit, Permits, can_skip_queue,
-    per_key::{self, Failing},
+    per_key::{self, FindError},
     queued::{self, Tickets},
 };
 
@@ -65,11 +65,12 @@ impl<B: WaitingBackend> Permits<B> {
                  `retrying`";
             return Err(Error::new(ErrorKind::Unsupported, message).without_effect());
         }
-        let semaphore: Semaphore = self.semaphore()?;
-        let (start, waiters) = (Instant::now(), self.locks.permit_waiters());
+        let semaphore = self.semaphore()?;
+        let start = Instant::now();
+        let waiters = self.locks.permit_waiters();
         // Callers that specify another count wait for other permits.
-        let line = Key::new(&format!("{}#{}", self.name, self.count))?;
-        let first = waiters.come_first(&line);
+        let list_key = Key::new(&format!("{}#{}", self.name, self.count))?;
+        let first = waiters.come_first(&list_key);
         let mut failure = None;
         if first.is_some() || timeout.is_some() {
             // A timeout of zero is the same as `try_acquire`, which retries if another caller takes its permit.
@@ -79,27 +80,28 @@ impl<B: WaitingBackend> Permits<B> {
                 Ok(Some(guard)) => return Ok(Some(Permit::new(guard))),
                 Ok(None) => {}
                 // Another permit may come from the servers that respond.
-                Err(Failing { error, is_partial: true }) => failure = Some(error),
-                Err(Failing { error, .. }) => return Err(error),
+                Err(FindError { error, is_partial: true }) => failure = Some(error),
+                Err(FindError { error, .. }) => return Err(error),
             }
         }
-        let (refused, runtime) = (first.map(|first| (first, ())), background_runtime()?);
-        let contend = |contender: Contender, refused: Option<()>| {
-            contend(self.clone(), semaphore.clone(), contender, refused.is_some())
+        let first_attempt = first.map(|first| (first, ()));
+        let runtime = background_runtime()?;
+        let contend = |contender: Contender, first_attempt: Option<()>| {
+            contend(self.clone(), semaphore.clone(), contender, first_attempt.is_some())
         };
         // Boxed because waiting is rare, and would otherwise enlarge the future of every acquire.
-        let waiting = Box::pin(waiters.wait(&line, &runtime, refused, contend));
-        let left = timeout.map(|timeout| timeout.saturating_sub(start.elapsed()));
-        let waited = match left {
-            None => Some(waiting.await),
+        let wait = Box::pin(waiters.wait(&list_key, &runtime, first_attempt, contend));
+        let remaining = timeout.map(|timeout| timeout.saturating_sub(start.elapsed()));
+        let result = match remaining {
+            None => Some(wait.await),
             // With no time left to wait, joining the queue would only have to be undone.
             Some(Duration::ZERO) => None,
-            Some(left) => time::timeout(left, waiting).await.ok(),
+            Some(remaining) => time::timeout(remaining, wait).await.ok(),
         };
-        match waited {
-            Some(waited) => Ok(Some(Permit::new(waited?))),
+        match result {
+            Some(result) => Ok(Some(Permit::new(result?))),
             None => {
-                for key in self.refused_keys(&semaphore) {
+                for key in self.attempted_keys(&semaphore) {
                     warn_of_missed_takeover(self.locks.backend(), &key);
                 }
                 failure.map_or(Ok(None), Err)
@@ -116,10 +118,10 @@ async fn contend<B: WaitingBackend>(
     contender: Contender,
     are_held: bool,
 ) {
-    let backend: &B = permits.locks.backend();
+    let backend = permits.locks.backend();
     if let Some(queue) = backend.permit_queue() {
-        let waiter: Box<dyn PermitWaiter + '_> = queue.waiter(&semaphore);
-        let mut tickets: Tickets = Tickets::default();
+        let waiter = queue.waiter(&semaphore);
+        let mut tickets = Tickets::default();
         match queued::serve(backend, &*waiter, &semaphore, &contender, &mut tickets).await {
             Ok(()) => return,
             Err(error) if can_skip_queue(&semaphore, &error) => {}
@@ -130,12 +132,12 @@ async fn contend<B: WaitingBackend>(
         }
     }
     let mut is_closed = permits.locks.watch_close();
-    let served = tokio::select! {
+    let result = tokio::select! {
         biased;
         _ = is_closed.wait_for(|is_closed| *is_closed) => Err(locker_closed().with_key(semaphore.name())),
-        served = per_key::serve(backend, &semaphore, &contender, are_held) => served,
+        result = per_key::serve(backend, &semaphore, &contender, are_held) => result,
     };
-    if let Err(error) = served {
+    if let Err(error) = result {
         contender.fail(&error);
     }
 }
