@@ -58,8 +58,8 @@ pub use crate::util::wait_list::{Contender, First, LocalWaiters};
 pub use crate::{
     admin::{holder::EVICTION_RETENTION, tickets::add_ticket_counts},
     util::{
-        cause::WithoutRepeats, expiring_map::ExpiringMap, pasted::is_wrapping, per_runtime::PerRuntime,
-        runtime::with_timeout,
+        cause::WithoutRepeats, expiring_map::ExpiringMap, per_runtime::PerRuntime, runtime::with_timeout,
+        url_trim::is_wrapping,
     },
 };
 

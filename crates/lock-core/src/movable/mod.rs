@@ -7,9 +7,9 @@
 //! or [`MovableLease`], which let a holder adopt its lock on the new cluster.
 
 mod adoption;
+mod epoch_retry;
 mod epochs;
 mod marker;
-mod sending;
 mod slot;
 mod store;
 

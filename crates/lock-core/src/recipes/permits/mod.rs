@@ -7,7 +7,7 @@
 mod per_key;
 mod permit;
 mod queued;
-mod waiting;
+mod wait;
 
 use std::{collections::BTreeMap, fmt};
 
