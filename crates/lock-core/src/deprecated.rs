@@ -14,9 +14,11 @@ use crate::{
         batch::{Batches, Responses, Unbatched, send_eagerly},
         claim::Claim,
     },
-    error::{Effect, Error},
-    movable::{Marker, OpenEpochs, Slot},
+    error::{Effect, Error, Result},
+    movable::{Epoch, Marker, OpenEpochs, Slot},
     options::Options,
+    recipes::once::Run,
+    util::runtime::background_runtime,
 };
 
 /// The former name of [`Options`], from when each backend crate had its own options type.
@@ -33,6 +35,33 @@ pub type Terms = backend::LeaseTiming;
 #[doc(hidden)]
 #[deprecated(note = "use `lock_core::backend::Leased`")]
 pub type Leased<S> = backend::Leased<S>;
+
+#[doc(hidden)]
+#[deprecated(note = "use `Responses`")]
+pub type Answers<A> = Responses<A>;
+
+#[doc(hidden)]
+#[deprecated(note = "use `Unbatched`")]
+pub type Alone<'a, R, A> = Unbatched<'a, R, A>;
+
+#[doc(hidden)]
+#[deprecated(note = "use `send_eagerly`")]
+pub fn sent_at_once<A: Send + 'static>(
+    batch: impl Future<Output = Option<Vec<A>>> + Send + 'static,
+) -> Responses<A> {
+    send_eagerly(batch)
+}
+
+/// The former name of [`background_runtime`].
+///
+/// # Errors
+///
+/// The same as [`background_runtime`].
+#[doc(hidden)]
+#[deprecated(note = "use `background_runtime`")]
+pub fn present_runtime() -> Result<Handle> {
+    background_runtime()
+}
 
 impl Options {
     /// Copies every setting except the prefix from `lease`.
@@ -52,25 +81,7 @@ impl Error {
     pub fn has_no_effect(&self) -> bool {
         self.effect() == Effect::None
     }
-}
 
-#[doc(hidden)]
-#[deprecated(note = "use `Responses`")]
-pub type Answers<A> = Responses<A>;
-
-#[doc(hidden)]
-#[deprecated(note = "use `Unbatched`")]
-pub type Alone<'a, R, A> = Unbatched<'a, R, A>;
-
-#[doc(hidden)]
-#[deprecated(note = "use `send_eagerly`")]
-pub fn sent_at_once<A: Send + 'static>(
-    sending: impl Future<Output = Option<Vec<A>>> + Send + 'static,
-) -> Responses<A> {
-    send_eagerly(sending)
-}
-
-impl Error {
     #[doc(hidden)]
     #[deprecated(note = "use `no_response`")]
     #[must_use]
@@ -132,5 +143,33 @@ impl OpenEpochs {
     #[deprecated(note = "use `record`")]
     pub fn note(&self, slot: Slot, marker: Option<&Marker>) {
         self.record(slot, marker)
+    }
+
+    /// Forgets the epoch in which the slot was seen open.
+    #[doc(hidden)]
+    #[deprecated = "use `record(slot, None)`"]
+    pub fn forget(&self, slot: Slot) {
+        self.record(slot, None);
+    }
+
+    /// Updates the cache with a marker, and returns whether the slot is open in a different epoch than `sent`.
+    #[doc(hidden)]
+    #[deprecated = "use `record`: lock-core retries the acquire when the epoch changes"]
+    pub fn learn(&self, slot: Slot, sent: Epoch, marker: Option<&Marker>) -> bool {
+        self.record(slot, marker);
+        marker.and_then(Marker::open).is_some_and(|epoch| epoch != sent)
+    }
+}
+
+impl Run {
+    /// The former name of [`reject_period_change`](Self::reject_period_change).
+    #[doc(hidden)]
+    #[deprecated(
+        note = "this doesn't stop a failed job from running again; use `start_at_most_once` for that, or \
+                         `reject_period_change` to keep the current behavior"
+    )]
+    #[must_use]
+    pub fn at_most_once(self) -> Self {
+        self.reject_period_change()
     }
 }

@@ -64,7 +64,4 @@ pub use crate::{
 };
 
 #[allow(deprecated, reason = "re-exported for backward compatibility")]
-pub use crate::{
-    deprecated::{Alone, Answers, sent_at_once},
-    util::runtime::present_runtime,
-};
+pub use crate::deprecated::{Alone, Answers, present_runtime, sent_at_once};

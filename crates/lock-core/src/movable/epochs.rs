@@ -73,21 +73,6 @@ impl OpenEpochs {
         let epoch = marker.and_then(Marker::open).map_or(NOT_SEEN, Epoch::number);
         self.0[slot.index()].store(epoch, Ordering::Relaxed);
     }
-
-    /// Forgets the epoch in which the slot was seen open.
-    #[doc(hidden)]
-    #[deprecated = "use `record(slot, None)`"]
-    pub fn forget(&self, slot: Slot) {
-        self.record(slot, None);
-    }
-
-    /// Updates the cache with a marker, and returns whether the slot is open in a different epoch than `sent`.
-    #[doc(hidden)]
-    #[deprecated = "use `record`: lock-core retries the acquire when the epoch changes"]
-    pub fn learn(&self, slot: Slot, sent: Epoch, marker: Option<&Marker>) -> bool {
-        self.record(slot, marker);
-        marker.and_then(Marker::open).is_some_and(|epoch| epoch != sent)
-    }
 }
 
 impl Default for OpenEpochs {

@@ -170,17 +170,6 @@ pub fn caller_runtime(background: &Handle) -> Option<Handle> {
     caller.filter(|caller| caller.id() != background.id())
 }
 
-/// The former name of [`background_runtime`].
-///
-/// # Errors
-///
-/// The same as [`background_runtime`].
-#[doc(hidden)]
-#[deprecated(note = "use `background_runtime`")]
-pub fn present_runtime() -> Result<Handle> {
-    background_runtime()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

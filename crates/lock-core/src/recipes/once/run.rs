@@ -154,17 +154,6 @@ impl Run {
         Self { protection: self.protection.max(Protection::RejectPeriodChange), ..self }
     }
 
-    /// The former name of [`reject_period_change`](Self::reject_period_change).
-    #[doc(hidden)]
-    #[deprecated(
-        note = "this doesn't stop a failed job from running again; use `start_at_most_once` for that, or \
-                         `reject_period_change` to keep the current behavior"
-    )]
-    #[must_use]
-    pub fn at_most_once(self) -> Self {
-        self.reject_period_change()
-    }
-
     /// Selects the run that is due at `time` instead of reading this machine's clock. Use this in tests, or if your
     /// scheduler passes the scheduled time to the job.
     #[must_use]
