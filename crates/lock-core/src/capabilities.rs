@@ -35,18 +35,21 @@ pub struct Capabilities {
 
 impl Capabilities {
     /// Describes a backend that has no run history and no shared locks, and supports 64 permits per semaphore.
+    #[doc(hidden)]
     #[must_use]
     pub const fn new(scope: Scope, waiting: Waiting, tokens: TokenOrder) -> Self {
         Self { scope, waiting, tokens, runs: false, shared: false, max_permits: DEFAULT_MAX_PERMITS }
     }
 
     /// Declares that the backend stores a run history.
+    #[doc(hidden)]
     #[must_use]
     pub const fn with_runs(self) -> Self {
         Self { runs: true, ..self }
     }
 
     /// Declares that the backend supports shared locks.
+    #[doc(hidden)]
     #[must_use]
     pub const fn with_shared_locks(self) -> Self {
         Self { shared: true, ..self }
@@ -54,6 +57,7 @@ impl Capabilities {
 
     /// Sets the maximum number of permits in one semaphore. A backend on a server needs a
     /// [`PermitQueue`](crate::backend::PermitQueue) to handle more than 64 efficiently.
+    #[doc(hidden)]
     #[must_use]
     pub const fn with_max_permits(self, max_permits: usize) -> Self {
         Self { max_permits, ..self }

@@ -111,6 +111,7 @@ impl Error {
     }
 
     /// Creates the error for a request that got no response `within` its timeout.
+    #[doc(hidden)]
     #[must_use]
     pub fn no_response(within: Duration) -> Self {
         let advice = if within < Duration::from_millis(50) {
@@ -126,6 +127,7 @@ impl Error {
     }
 
     /// Creates the error for a lock that was lost for `reason`.
+    #[doc(hidden)]
     #[must_use]
     pub fn lost(reason: impl fmt::Display) -> Self {
         Self::new(ErrorKind::Lost, format!("the lock was lost: {reason}"))
@@ -153,12 +155,14 @@ impl Error {
     }
 
     /// Marks the operation as having had no effect, so nothing needs to be cleaned up.
+    #[doc(hidden)]
     #[must_use]
     pub fn without_effect(self) -> Self {
         self.with_effect(Effect::None)
     }
 
     /// Sets whether the operation may have taken effect.
+    #[doc(hidden)]
     #[must_use]
     pub fn with_effect(mut self, effect: Effect) -> Self {
         self.inner().effect = effect;

@@ -198,6 +198,7 @@ pub struct LockGuard {
 
 impl LockGuard {
     /// Creates a guard from a backend's [`Hold`]. You only need this if you are writing a backend.
+    #[doc(hidden)]
     #[inline]
     pub fn new(hold: Arc<dyn Hold>) -> Self {
         Self { hold: Some(hold) }

@@ -80,6 +80,7 @@ impl Key {
     /// assert_eq!(key.percent_encoded(|byte| byte.is_ascii_alphanumeric() || byte == b'/'), "a/%7Bb%7D%25");
     /// # Ok::<(), lock_core::Error>(())
     /// ```
+    #[doc(hidden)]
     #[must_use]
     pub fn percent_encoded(&self, keep: impl Fn(u8) -> bool) -> String {
         const HEX: &[u8; 16] = b"0123456789ABCDEF";
@@ -97,6 +98,7 @@ impl Key {
 
     /// Decodes the output of [`percent_encoded`](Self::percent_encoded). Returns `None` if `encoded` is malformed or
     /// doesn't contain a valid key.
+    #[doc(hidden)]
     #[must_use]
     pub fn from_percent_encoded(encoded: &str) -> Option<Self> {
         let mut name = Vec::with_capacity(encoded.len());

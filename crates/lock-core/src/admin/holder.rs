@@ -46,6 +46,7 @@ pub struct LockHolder {
 
 impl LockHolder {
     /// Creates a holder with all optional fields unset. Only backends need this.
+    #[doc(hidden)]
     #[must_use]
     pub fn new(key: Key, fencing_token: FencingToken, id: impl Into<String>) -> Self {
         Self {
@@ -67,6 +68,7 @@ impl LockHolder {
     ///
     /// No process uses the placeholder. It is the same on every attempt, and the placeholder of a placeholder is the
     /// same ID again. Otherwise, a second eviction could give the lock back to the original holder.
+    #[doc(hidden)]
     #[must_use]
     pub fn placeholder_owner(&self) -> String {
         // No process has an owner ID prefix that is all zeros.
@@ -86,6 +88,7 @@ pub struct HolderPage {
 
 impl HolderPage {
     /// Creates a page. Only backends need this.
+    #[doc(hidden)]
     #[must_use]
     pub fn new(holders: Vec<LockHolder>, next: Option<String>) -> Self {
         Self { holders, next }
@@ -119,12 +122,14 @@ pub struct Eviction {
 
 impl Eviction {
     /// Serializes the record for storage on the servers. Only backends need this.
+    #[doc(hidden)]
     #[must_use]
     pub fn to_text(&self) -> String {
         format!("evicted {}\n{}", self.fencing_token, self.by.to_text())
     }
 
     /// Parses the output of [`to_text`](Self::to_text). Only backends need this.
+    #[doc(hidden)]
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (token, by) = text.strip_prefix("evicted ")?.split_once('\n')?;

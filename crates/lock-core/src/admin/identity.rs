@@ -53,6 +53,7 @@ impl Identity {
     }
 
     /// Serializes the identity for storage on the servers, with one line per field. Only backends need this.
+    #[doc(hidden)]
     #[must_use]
     pub fn to_text(&self) -> String {
         let Self { name, host, pid, since, reason } = self;
@@ -62,6 +63,7 @@ impl Identity {
     }
 
     /// Parses the output of [`to_text`](Self::to_text). Unknown lines are ignored, because later versions may add some.
+    #[doc(hidden)]
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));

@@ -3,6 +3,63 @@
 //! A locker only needs a [`Backend`], which acquires a key and returns a guard. You rarely have to implement that trait
 //! yourself. If your servers store one lease per lock, implement [`LeaseStore`] and wrap it in [`Leased`]. If they have
 //! sessions and queues, implement [`QueueStore`] and wrap it in [`Queued`].
+//!
+//! # Methods for backend authors
+//!
+//! The types that applications use have some methods that only a backend needs. They are hidden from the pages of
+//! those types, but they are public, and you can rely on the ones that are described here.
+//!
+//! ## Guards and capabilities
+//!
+//! - `LockGuard::new(hold: Arc<dyn Hold>)` creates the [`LockGuard`](crate::LockGuard) for your [`Hold`]. You only need
+//!   it if you implement [`Backend`] directly.
+//! - `Capabilities::new(scope, waiting, tokens)` creates the [`Capabilities`](crate::Capabilities) of a backend that
+//!   has no run history and no shared locks, and supports 64 permits per semaphore. Declare more with `.with_runs()`,
+//!   `.with_shared_locks()` and `.with_max_permits(count)`.
+//!
+//! ## Errors
+//!
+//! Create an error with [`Error::new`](crate::Error::new). Its [`Effect`] is [`Possible`](Effect::Possible) by default,
+//! so a failed acquire is cleaned up in the background.
+//!
+//! - `error.without_effect()` declares that the request changed nothing and never will, which skips that cleanup. Only
+//!   use it if the request was never sent, or if the server rejected it. A request that timed out may still arrive.
+//! - `error.with_effect(effect)` sets the effect, for example to that of several requests [combined](Effect::and).
+//! - `Error::no_response(timeout)` creates the [`Unavailable`](crate::ErrorKind::Unavailable) error for a request that
+//!   timed out.
+//! - `Error::lost(reason)` creates the [`Lost`](crate::ErrorKind::Lost) error. The reason is usually a
+//!   [`LossReason`](crate::LossReason).
+//!
+//! ```
+//! use std::time::Duration;
+//!
+//! use lock_core::{Error, ErrorKind, backend::Effect};
+//!
+//! let not_sent = Error::new(ErrorKind::Unavailable, "cannot connect").without_effect();
+//! assert_eq!(not_sent.effect(), Effect::None);
+//!
+//! let timed_out = Error::no_response(Duration::from_secs(1));
+//! assert_eq!(timed_out.effect(), Effect::Possible);
+//! ```
+//!
+//! ## Encoding keys
+//!
+//! A [`Key`](crate::Key) can contain any character, including those that have a special meaning on your server.
+//!
+//! - `key.percent_encoded(keep: impl Fn(u8) -> bool)` returns a string in which every byte that `keep` rejects is
+//!   percent-encoded. `%` and non-ASCII bytes are always encoded, so different keys have different encodings.
+//! - `Key::from_percent_encoded(text)` decodes that string, and returns `None` if it is not a valid key.
+//!
+//! ## Listing and breaking locks
+//!
+//! These methods help you implement [`Inspect`]:
+//!
+//! - `LockHolder::new(key, fencing_token, id)` creates a [`LockHolder`](crate::LockHolder) whose optional fields are
+//!   unset, and `HolderPage::new(holders, next)` creates a [`HolderPage`](crate::HolderPage).
+//! - `holder.placeholder_owner()` returns an owner ID that no process uses, under which the key can stay locked after
+//!   the holder is evicted. It requires that the holder's ID is an [`OwnerId`].
+//! - `to_text()` serializes an [`Identity`](crate::Identity) or an [`Eviction`](crate::Eviction) for storage.
+//!   `Identity::parse(text)` and `Eviction::parse(text)` read it back, and return `None` if it is malformed.
 
 pub(crate) mod batch;
 pub(crate) mod claim;
