@@ -171,7 +171,8 @@ async fn waiters_cannot_fill_the_connection_ahead_of_a_renewal() -> Result<()> {
 /// Paused time models a suspend: the boot clock advances while tokio's clock does not.
 #[tokio::test(start_paused = true)]
 async fn a_renewal_that_became_due_during_a_suspend_is_sent_on_waking() -> Result<()> {
-    let (server, renew_every): (Arc<Server>, Duration) = (Arc::default(), Duration::from_secs(3));
+    let server = Arc::new(Server::default());
+    let renew_every = Duration::from_secs(3);
     let locks = with_background(Handle::current(), async { locker(&server, renew_every) }).await?;
     let _guard = locks.lock(HELD).await?;
     time::sleep(Duration::from_millis(1)).await; // why: in paused time, this runs the engine until it is idle

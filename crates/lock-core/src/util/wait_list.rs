@@ -230,7 +230,7 @@ impl Drop for Registration<'_> {
 
 impl WaitList {
     /// Returns how many waiters at the front of the list may take an offer.
-    fn eligible(&self, is_open_to_all: bool) -> usize {
+    fn eligible_count(&self, is_open_to_all: bool) -> usize {
         if is_open_to_all { self.waiters.len() } else { self.waiters.len().min(1) }
     }
 
@@ -312,8 +312,8 @@ impl Contender {
             // if it is polled again.
             let skipped = self.with_list(|list| {
                 list.offer.iter_mut().for_each(|offer| offer.is_open_to_all = true);
-                let eligible = list.eligible(is_open_to_all);
-                list.waiters.drain(..eligible).collect::<Vec<_>>()
+                let count = list.eligible_count(is_open_to_all);
+                list.waiters.drain(..count).collect::<Vec<_>>()
             });
             // Wake all removed waiters, because one may have moved up since the last wakeup and not seen the offer.
             skipped.iter().flatten().for_each(|waiter| waiter.wakeup.notify_one());
@@ -326,12 +326,12 @@ impl Contender {
     /// list is empty.
     async fn notify_until_taken(&self, is_open_to_all: bool) {
         let eligible = |list: &mut WaitList| -> Vec<_> {
-            let eligible = list.offer.as_ref().map_or(0, |_| list.eligible(is_open_to_all));
-            list.waiters.iter().take(eligible).cloned().collect()
+            let count = list.offer.as_ref().map_or(0, |_| list.eligible_count(is_open_to_all));
+            list.waiters.iter().take(count).cloned().collect()
         };
-        while let Some(eligible) = self.with_list(eligible).filter(|eligible| !eligible.is_empty()) {
+        while let Some(waiters) = self.with_list(eligible).filter(|waiters| !waiters.is_empty()) {
             // Wake them outside the mutex, because a waker may use the locker.
-            eligible.iter().for_each(|waiter| waiter.wakeup.notify_one());
+            waiters.iter().for_each(|waiter| waiter.wakeup.notify_one());
             self.changed.notified().await;
         }
     }

@@ -421,7 +421,8 @@ mod tests {
             let mut text = String::new();
             let mut done = Vec::new();
             for (number, (is_old_client, fails, periods_ago)) in (10..).zip(requests) {
-                let due = Run::every(HOUR).at(at("2026-12-01T00:00:00Z") + HOUR * (number / 2 - periods_ago)).due().unwrap();
+                let now = at("2026-12-01T00:00:00Z") + HOUR * (number / 2 - periods_ago);
+                let due = Run::every(HOUR).at(now).due().unwrap();
                 let history = RunHistory::parse(&text).unwrap();
                 let after = if is_old_client {
                     run_on_old_client(&text, &due)
