@@ -1,11 +1,11 @@
 -- script: lock-redis/catch_errors
--- Makes a function of a script, which runs the script as if it had come alone: an error is the answer to one call.
-local function alone(script)
+-- Wraps a script so that it returns its errors instead of raising them. An error then fails only one call of a batch.
+local function catch_errors(script)
   return function(keys, arguments)
-    local done, answer = pcall(script, keys, arguments)
-    if not done and type(answer) ~= 'table' then
-      answer = {err = answer}
+    local ok, result = pcall(script, keys, arguments)
+    if not ok and type(result) ~= 'table' then
+      result = {err = result}
     end
-    return answer or false
+    return result or false
   end
 end

@@ -1,24 +1,24 @@
 -- script: lock-redis/holders
--- Tells of locks that are held: of those that are named, or of some of all with each call.
+-- Lists held locks: either the ones in KEYS, or one page of a scan.
 --
--- KEYS the locks; or a name whose server is asked
--- ARGV[1] for all locks, a pattern of names
--- ARGV[2] the cursor, "0" at first: "<cursor of SCAN>@<run id>", since a restarted server has another order. The list
---         then begins anew
+-- KEYS the locks. For a scan, a key that only selects the cluster node
+-- ARGV[1] for a scan, the pattern to match
+-- ARGV[2] the cursor: "0" at first, then "<SCAN cursor>@<run ID>". A restarted server scans in a different order, so
+--         the scan starts over if the run ID has changed
 --
--- Returns the next cursor, "0" at the end, and the run id; then the name, the value, the ms until the lease ends and
--- the number of waiters of each lock. Both numbers are below 0 if there is none to tell. For a shared lock, the
--- number of waiters is followed by " <number of readers> <owner id of one reader>".
+-- Returns the next cursor ("0" at the end) and the run ID, and then each lock's name, value, TTL in ms and number of
+-- waiters. Both numbers are negative if they are unavailable. For a shared lock, the number of waiters is followed by
+-- " <number of readers> <owner ID of one reader>".
 local pattern, cursor, names, run, next = ARGV[1], ARGV[2], KEYS, '', '0'
 if pattern then
   run = string.match(redis.call('INFO', 'server'), 'run_id:(%x+)')
-  local place, of = string.match(cursor, '^(%d+)@(.*)')
-  local found = redis.call('SCAN', of == run and place or '0', 'MATCH', pattern, 'COUNT', 1000)
+  local position, cursor_run = string.match(cursor, '^(%d+)@(.*)')
+  local found = redis.call('SCAN', cursor_run == run and position or '0', 'MATCH', pattern, 'COUNT', 1000)
   next, names = found[1] == '0' and '0' or found[1] .. '@' .. run, found[2]
 end
 
--- Describes the readers of a lock that expires in `left` ms, if it has any; see readers.lua of lock-setnx.
-local function readers_of(name, held, left)
+-- Describes the readers of a lock that expires in `ttl` ms, if it has any; see readers.lua of lock-setnx.
+local function readers_of(name, held, ttl)
   local is_group = string.find(held, '^FFFFFFFFFFFF')
   if not is_group and not string.find(held, '^000000000000') then
     return ''
@@ -30,7 +30,7 @@ local function readers_of(name, held, left)
     return is_group and ' 1' or ''
   end
   -- The lock expires with the last lease, which gives the current time without the permission to run TIME.
-  local now, count = readers[#readers] - left, 1
+  local now, count = readers[#readers] - ttl, 1
   for i = 2, #readers - 2, 2 do
     count = count + (tonumber(readers[i]) > now and 1 or 0)
   end
@@ -53,17 +53,17 @@ local function tickets_of(name)
   return ticket_counts[tickets]
 end
 
-local told = {next, run}
+local result = {next, run}
 for _, name in ipairs(names) do
   local held = redis.pcall('GET', name)
   if type(held) == 'string' and string.sub(held, 33, 33) == ':' then
-    -- A user may lack the right to count.
+    -- The user may not be allowed to run ZCARD.
     local waiting = redis.pcall('ZCARD', (string.gsub(name, '}:', '}#queue:', 1)))
-    local left = redis.call('PTTL', name)
-    local counts = (type(waiting) == 'number' and waiting + tickets_of(name) or -1) .. readers_of(name, held, left)
-    for _, part in ipairs({name, held, left, counts}) do
-      told[#told + 1] = tostring(part)
+    local ttl = redis.call('PTTL', name)
+    local counts = (type(waiting) == 'number' and waiting + tickets_of(name) or -1) .. readers_of(name, held, ttl)
+    for _, part in ipairs({name, held, ttl, counts}) do
+      result[#result + 1] = tostring(part)
     end
   end
 end
-return told
+return result

@@ -1,14 +1,14 @@
 -- script: lock-redis/inspect
--- Looks up the holder of a key.
+-- Returns the holder of a key.
 --
 -- KEYS[1] the lock
 --
--- Returns {owner id, token, ms until the lease ends}; {} if the key is free, or reserved for a waiter; {"", 0, 0} if
--- another program keeps something there.
+-- Returns {owner ID, token, TTL in ms}, or {} if the key is free or reserved for a waiter, or {"", 0, 0} if another
+-- application stores its data there.
 local lock = KEYS[1]
 local held = redis.call('GET', lock)
 if held then
-  -- This changes nothing, but a replica refuses. The primary may have given the key to another claim long ago.
+  -- Changes nothing, but fails on a replica, whose primary may have granted the key to another claim long ago.
   local written = redis.pcall('SET', lock, '', 'NX')
   if type(written) == 'table' and string.find(written.err or '', 'READONLY', 1, true) then
     return written

@@ -1,7 +1,7 @@
 -- script: lock-redis/put_info
--- Keeps a text for people.
+-- Stores information for operators, such as client info or the record of an eviction.
 --
--- KEYS[1] the name   ARGV[1] the text   ARGV[2] for how many ms
+-- KEYS[1] the key   ARGV[1] the text   ARGV[2] TTL in ms
 -- ARGV[3] optional: any value, to store the text even if the memory is full
 if ARGV[3] then
   -- This write needs no memory, and after it Redis does not reject the next one.

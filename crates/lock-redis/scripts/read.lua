@@ -1,7 +1,7 @@
 -- script: lock-redis/read
--- Reads what is kept under several names of one slot.
+-- Reads several keys of one hash slot.
 --
--- KEYS the names
+-- KEYS the keys to read
 --
--- Returns the value of each name, or nil if the name has none.
+-- Returns the value of each key, or nil if it doesn't exist.
 return redis.call('MGET', unpack(KEYS))

@@ -1,5 +1,5 @@
 -- script: lock-redis/renew
--- Sets the leases of claims back to their full TTL, where the claim still holds the key. Never creates anything.
+-- Resets the lease of each claim to the full TTL, if the claim still holds its key. Never creates anything.
 --
 -- KEYS the locks   ARGV[1] TTL in ms   ARGV[2..] the owner ID of each, optionally followed by ":<token>"
 --
@@ -7,7 +7,7 @@
 local ttl, renewed = ARGV[1], {}
 for index, lock in ipairs(KEYS) do
   local held = redis.pcall('GET', lock)
-  -- Another program may have put something there that is no text. The other claims are renewed all the same.
+  -- Another application may have stored a different type there. That must not fail the other renewals.
   if type(held) == 'table' and not string.find(held.err, '^WRONGTYPE') then
     return held
   end

@@ -1,9 +1,6 @@
-//! Who holds locks, as servers tell it; the same for all locks on Redis.
+//! Parses the list of holders, which has the same format in all Redis backends.
 
-use std::{
-    str::Split,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::time::{Duration, UNIX_EPOCH};
 
 use lock_core::{Identity, Key, LockHolder, movable::Epoch};
 
@@ -27,10 +24,10 @@ impl Walk {
     /// Parses the result of [`to_text`](Self::to_text). Any other input restarts the scan.
     #[must_use]
     pub fn read(text: Option<&str>) -> Self {
-        let mut words = text.unwrap_or_default().split(' ');
-        let server = words.next().and_then(|server| server.parse().ok()).unwrap_or_default();
-        let cursor = words.next().unwrap_or("0").to_owned();
-        Self { server, cursor, done: words.map(str::to_owned).collect() }
+        let mut fields = text.unwrap_or_default().split(' ');
+        let server = fields.next().and_then(|server| server.parse().ok()).unwrap_or_default();
+        let cursor = fields.next().unwrap_or("0").to_owned();
+        Self { server, cursor, done: fields.map(str::to_owned).collect() }
     }
 
     /// Returns the position as a string, which the caller passes back to get the next page.
@@ -43,24 +40,24 @@ impl Walk {
 
 /// Parses the holders in a response of `holders.lua`, and skips values that are not locks.
 #[must_use]
-pub fn read_holders(told: &[String]) -> Vec<LockHolder> {
-    listed(told).map(|(holder, _)| holder).collect()
+pub fn read_holders(response: &[String]) -> Vec<LockHolder> {
+    parse_holders(response).map(|(holder, _)| holder).collect()
 }
 
 /// Returns each holder with the owner ID that identifies its process. For a shared lock, that is one of the readers.
-fn listed(told: &[String]) -> impl Iterator<Item = (LockHolder, &str)> {
-    told.get(2..).unwrap_or_default().chunks_exact(4).filter_map(read_holder)
+fn parse_holders(response: &[String]) -> impl Iterator<Item = (LockHolder, &str)> {
+    response.get(2..).unwrap_or_default().chunks_exact(4).filter_map(parse_holder)
 }
 
-fn read_holder(told: &[String]) -> Option<(LockHolder, &str)> {
-    let [name, value, left, counts] = told else { return None };
+fn parse_holder(response: &[String]) -> Option<(LockHolder, &str)> {
+    let [name, value, ttl, counts] = response else { return None };
     let (_, key) = name.split_once("}:")?;
-    let (owner, token, _) = value::read(value)?;
+    let (owner, token, _) = value::parse(value)?;
     let mut holder = LockHolder::new(Key::from_percent_encoded(key)?, token, owner);
-    // A token begins as the time at which it was given, in microseconds.
+    // A token is based on the time at which it was issued, in microseconds.
     holder.since = UNIX_EPOCH.checked_add(Duration::from_micros(Epoch::number_in(token)));
-    holder.free_in = left.parse().ok().map(Duration::from_millis);
-    let mut counts: Split<'_, char> = counts.split(' ');
+    holder.free_in = ttl.parse().ok().map(Duration::from_millis);
+    let mut counts = counts.split(' ');
     holder.waiting = counts.next().and_then(|waiting| waiting.parse().ok());
     holder.readers = counts.next().and_then(|readers| readers.parse().ok());
     holder.is_evicted = holder.id == holder.placeholder_owner();
@@ -69,8 +66,10 @@ fn read_holder(told: &[String]) -> Option<(LockHolder, &str)> {
 
 /// Returns the keys that describe the processes of the holders that [`read_holders`] finds in the same response.
 #[must_use]
-pub fn client_info_keys_in(prefix: &Prefix, told: &[String]) -> Vec<String> {
-    listed(told).map(|(_, owner)| prefix.client_info(owner.get(..12).unwrap_or_default())).collect()
+pub fn client_info_keys_in(prefix: &Prefix, response: &[String]) -> Vec<String> {
+    parse_holders(response)
+        .map(|(_, owner)| prefix.client_info(owner.get(..12).unwrap_or_default()))
+        .collect()
 }
 
 /// Returns the keys that describe the processes of these holders.
@@ -80,9 +79,9 @@ pub fn client_info_keys_of(prefix: &Prefix, holders: &[LockHolder]) -> Vec<Strin
 }
 
 /// Adds the description of its process to each holder that has one.
-pub fn identify(holders: &mut [LockHolder], cards: Vec<Option<String>>) {
-    for (holder, card) in holders.iter_mut().zip(cards) {
-        holder.identity = card.as_deref().and_then(Identity::parse);
+pub fn identify(holders: &mut [LockHolder], client_infos: Vec<Option<String>>) {
+    for (holder, client_info) in holders.iter_mut().zip(client_infos) {
+        holder.identity = client_info.as_deref().and_then(Identity::parse);
     }
 }
 
@@ -91,23 +90,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_holder_is_read_from_its_lock() {
+    fn holder_is_parsed_from_the_lock_value() {
         let owner = "0123456789abcdef0123456789abcdef";
-        let told = |value: &str| ["0", "ab", "lock:{df}:a%2Fb", value, "-1", "2"].map(str::to_owned);
+        let response = |value: &str| ["0", "ab", "lock:{df}:a%2Fb", value, "-1", "2"].map(str::to_owned);
         for (value, token) in
             [("1766239200123456", 1_766_239_200_123_456), ("7@1+", (1 << 53) + 7), ("7+", 7)]
         {
-            let [holder] = read_holders(&told(&format!("{owner}:{value}"))).try_into().unwrap();
+            let [holder] = read_holders(&response(&format!("{owner}:{value}"))).try_into().unwrap();
             assert_eq!((holder.key.as_str(), holder.fencing_token.get()), ("a/b", token));
             assert_eq!((holder.free_in, holder.waiting), (None, Some(2)));
         }
         for other in ["", "x", &format!("{owner}~"), &format!("{owner}:")] {
-            assert_eq!(read_holders(&told(other)), [], "{other:?}");
+            assert_eq!(read_holders(&response(other)), [], "{other:?}");
         }
     }
 
     #[test]
-    fn a_walk_goes_on_where_it_ended() {
+    fn scan_position_round_trips() {
         for text in ["0 0", "3 17@ab", "255 0 ab cd"] {
             assert_eq!(Walk::read(Some(text)).to_text(), text);
         }

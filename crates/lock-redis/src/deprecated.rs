@@ -1,4 +1,4 @@
-//! What earlier versions called otherwise, for programs that were written against them.
+//! Deprecated names, which keep applications that were written for earlier versions compiling.
 
 use std::{sync::LazyLock, time::Duration};
 

@@ -1,4 +1,4 @@
-//! What an error of the client library means for a lock, in one place.
+//! Classifies the client library's errors.
 
 use std::{error::Error as StdError, io, sync::Arc};
 
@@ -14,19 +14,19 @@ use crate::{config::parse, protocol::info};
 #[must_use]
 pub fn connect_error(error: RedisError, server: &str) -> Error {
     let error = match error.kind() {
-        // The handshake is the first request that a server of another kind does not understand.
+        // If the server is not Redis, the handshake is the first request that it doesn't understand.
         Redis::Parse | Redis::UnexpectedReturnType => {
             let message =
                 "cannot connect to Redis: the server does not speak the Redis protocol; check the port";
             Error::new(ErrorKind::Unexpected, message).with_source(WithoutRepeats(error))
         }
-        Redis::Io if is_about_tls(&error) => {
+        Redis::Io if is_tls_error(&error) => {
             let message = "cannot connect to Redis: TLS handshake failed; check that this port uses TLS and \
                            that the certificate's issuer is trusted";
             Error::new(ErrorKind::Unavailable, message).with_source(WithoutRepeats(error))
         }
-        Redis::InvalidClientConfig => parse::unreadable(&error).with_source(WithoutRepeats(error)),
-        _ => classified(error, "cannot connect to Redis: ").0,
+        Redis::InvalidClientConfig => parse::invalid_config(&error).with_source(WithoutRepeats(error)),
+        _ => classify(error, "cannot connect to Redis: ").0,
     };
     error.with_server(server).without_effect()
 }
@@ -43,137 +43,137 @@ pub fn no_ttl_error(claim: &Claim, name: &str) -> Option<Error> {
     has_waited.then(|| Error::new(ErrorKind::UnsafeConfig, message))
 }
 
-/// Returns the error that ended the script with this `text`. Servers up to 6.2 wrap that error into their own: `ERR
-/// Error running script (call to f_…): @user_script:8: @user_script: 8: -READONLY You can't write …`.
-pub(crate) fn of_script(error: RedisError, text: &str) -> RedisError {
-    let told = [error.code(), error.detail()].map(Option::unwrap_or_default).join(" ");
-    let unwrapped = if told.contains("The user executing the script can't") {
-        refused_in_script(&told, text)
+/// Returns the error that aborted the script whose source is `text`. Redis 6.2 and older wrap it in another error:
+/// `ERR Error running script (call to f_…): @user_script:8: @user_script: 8: -READONLY You can't write …`.
+pub(crate) fn unwrap_script_error(error: RedisError, text: &str) -> RedisError {
+    let message = [error.code(), error.detail()].map(Option::unwrap_or_default).join(" ");
+    let unwrapped = if message.contains("The user executing the script can't") {
+        script_permission_error(&message, text)
     } else {
-        unwrapped(&told)
+        inner_error(&message)
     };
     unwrapped.unwrap_or(error)
 }
 
-fn unwrapped(told: &str) -> Option<RedisError> {
-    let (_, place) = told.rsplit_once("@user_script:")?;
-    let (_, cause) = place.split_once(": ")?;
-    read(cause.strip_prefix('-').unwrap_or(cause))
+fn inner_error(message: &str) -> Option<RedisError> {
+    let (_, location) = message.rsplit_once("@user_script:")?;
+    let (_, cause) = location.split_once(": ")?;
+    parse_error(cause.strip_prefix('-').unwrap_or(cause))
 }
 
-/// Returns the error of a user who may not run a command of a script, in the words of newer servers. Servers up to 7.0
-/// tell only the line of the script.
-fn refused_in_script(told: &str, text: &str) -> Option<RedisError> {
-    let line = told.split("@user_script:").skip(1).find_map(|rest| {
+/// Rewrites a permission error from a script as newer servers report it. Redis 7.0 and older only report the line
+/// number, so this finds the command in the script's source.
+fn script_permission_error(message: &str, text: &str) -> Option<RedisError> {
+    let line = message.split("@user_script:").skip(1).find_map(|rest| {
         let digits = rest.trim_start().split(|character: char| !character.is_ascii_digit()).next()?;
         text.lines().nth(digits.parse::<usize>().ok()?.checked_sub(1)?)
     });
     let command = line.and_then(|line| line.split_once("call('")?.1.split('\'').next());
-    read(&match command {
+    parse_error(&match command {
         Some(command) => format!("NOPERM the user has no permissions to run the '{command}' command"),
         None => "NOPERM the user has no permissions to run a command of the script".to_owned(),
     })
 }
 
-fn read(told: &str) -> Option<RedisError> {
-    redis::parse_redis_value(format!("-{told}\r\n").as_bytes()).ok()?.extract_error().err()
+fn parse_error(message: &str) -> Option<RedisError> {
+    redis::parse_redis_value(format!("-{message}\r\n").as_bytes()).ok()?.extract_error().err()
 }
 
-pub(crate) fn of_request(error: RedisError, server: &str) -> Error {
-    let (classified, effect) = classified(error, "");
-    classified.with_server(server).with_effect(effect)
+pub(crate) fn request_error(error: RedisError, server: &str) -> Error {
+    let (error, effect) = classify(error, "");
+    error.with_server(server).with_effect(effect)
 }
 
-/// Makes the error of a request that failed, and whose earlier copy may have been executed.
-pub(crate) fn of_repeated_request(error: RedisError, server: &str) -> Error {
-    classified(error, "").0.with_server(server)
+/// Converts the error of a request for which an earlier attempt may have been executed.
+pub(crate) fn retried_request_error(error: RedisError, server: &str) -> Error {
+    classify(error, "").0.with_server(server)
 }
 
-const NO_RIGHT: &str = "the user isn't allowed to run a required command; grant the permissions that \
+const PERMISSION_DENIED: &str = "the user isn't allowed to run a required command; grant the permissions that \
                         docs/operations.md lists, including EVALSHA and INFO";
 
-/// Returns what an error of the client library means, and whether this copy of the request may have changed anything.
+/// Converts an error of the client library, and returns whether this attempt may have changed anything.
 /// The message starts with `context`.
-fn classified(error: RedisError, context: &str) -> (Error, Effect) {
-    use Effect::{None as Nothing, Possible};
+fn classify(error: RedisError, context: &str) -> (Error, Effect) {
+    use Effect::{None as NoEffect, Possible};
     use ErrorKind::{Auth, InvalidInput, Unavailable, Unexpected, UnsafeConfig};
     let (kind, effect, message) = match (error.kind(), error.code()) {
         (_, Some("DENIED")) => (
             Auth,
-            Nothing,
+            NoEffect,
             "the server is in protected mode and only accepts local clients; set a password on the server \
              (requirepass) and add it to the URL",
         ),
-        _ if lacks_password(&error) => {
-            (Auth, Nothing, "the server requires a password; add it to the URL, as in redis://:password@host")
-        }
+        _ if is_password_missing(&error) => (
+            Auth,
+            NoEffect,
+            "the server requires a password; add it to the URL, as in redis://:password@host",
+        ),
         (Redis::AuthenticationFailed, _) | (_, Some("WRONGPASS")) => {
-            (Auth, Nothing, "authentication failed: wrong username or password")
+            (Auth, NoEffect, "authentication failed: wrong username or password")
         }
-        (Redis::Server(Server::NoPerm), _) => (Auth, Nothing, NO_RIGHT),
-        // The client library tells the refusal of `SELECT` without its code.
-        (Redis::Server(Server::ResponseError), _) if refused_command(&error).is_some() => {
-            (Auth, Nothing, NO_RIGHT)
+        (Redis::Server(Server::NoPerm), _) => (Auth, NoEffect, PERMISSION_DENIED),
+        // The client library reports a denied `SELECT` without its error code.
+        (Redis::Server(Server::ResponseError), _) if denied_command(&error).is_some() => {
+            (Auth, NoEffect, PERMISSION_DENIED)
         }
-        (Redis::Server(Server::ResponseError), _) if is_about_databases(&error) => (
+        (Redis::Server(Server::ResponseError), _) if is_invalid_database(&error) => (
             InvalidInput,
-            Nothing,
+            NoEffect,
             "the server has no database with this number; most servers have 0 to 15, and a Redis Cluster has \
              only 0",
         ),
         (Redis::Server(Server::ReadOnly), _) => (
             Unavailable,
-            Nothing,
+            NoEffect,
             "the server is a replica, which cannot grant locks; connect to the primary",
         ),
-        (Redis::Server(Server::BusyLoading), _) => (Unavailable, Nothing, info::STILL_LOADING),
+        (Redis::Server(Server::BusyLoading), _) => (Unavailable, NoEffect, info::STILL_LOADING),
         (Redis::Server(Server::ClusterDown | Server::TryAgain | Server::MasterDown), _) => {
-            (Unavailable, Nothing, "the cluster is not ready; try again later")
+            (Unavailable, NoEffect, "the cluster is not ready; try again later")
         }
         (Redis::Server(Server::Moved | Server::Ask), _) => (
             UnsafeConfig,
-            Nothing,
+            NoEffect,
             "the server is part of a Redis Cluster, and another node has this key; use Target::cluster_urls \
              with the `cluster` feature of lock-setnx, or connect to a standalone server",
         ),
         (Redis::Server(Server::CrossSlot), _) => (
             Unexpected,
-            Nothing,
+            NoEffect,
             "the cluster reports that a lock and its token counter are in different hash slots",
         ),
-        (kind, _) if is_about_connections(&error) && kind != Redis::Io => (
+        (kind, _) if is_connection_limit(&error) && kind != Redis::Io => (
             Unavailable,
-            Nothing,
+            NoEffect,
             "the server has no free connection; raise maxclients, or close unused connections",
         ),
         (_, Some("OOM")) => (
             Unavailable,
-            Nothing,
+            NoEffect,
             "the server is out of memory and cannot grant new locks; free some memory, or raise maxmemory",
         ),
         (_, Some("BUSY")) => {
-            (Unavailable, Nothing, "the server is busy running another client's script; try again later")
+            (Unavailable, NoEffect, "the server is busy running another client's script; try again later")
         }
         (_, Some("MISCONF" | "NOREPLICAS")) => (
             Unavailable,
-            Nothing,
+            NoEffect,
             "the server is rejecting writes, because it cannot save to disk or has too few replicas; check \
              its log",
         ),
         (_, Some("WRONGTYPE")) => (
             UnsafeConfig,
-            Nothing,
+            NoEffect,
             "another application stores its own data under this lock's Redis key; choose a different prefix",
         ),
         (Redis::Io, _) if error.is_connection_refusal() => (
             Unavailable,
-            Nothing,
+            NoEffect,
             "connection refused; check the host, the port, and that the server is running",
         ),
-        (Redis::Io, _) if is_about_names(&error) => {
-            (Unavailable, Nothing, "the host name cannot be resolved")
-        }
-        (Redis::Io, _) if is_about_routes(&error) => {
+        (Redis::Io, _) if is_dns_error(&error) => (Unavailable, NoEffect, "the host name cannot be resolved"),
+        (Redis::Io, _) if is_unreachable(&error) => {
             (Unavailable, Possible, "the server is unreachable; check this machine's network connection")
         }
         (Redis::Io, _) if error.is_timeout() => (
@@ -192,58 +192,58 @@ fn classified(error: RedisError, context: &str) -> (Error, Effect) {
             _,
         ) => (
             Unavailable,
-            Nothing,
+            NoEffect,
             "no primary or cluster node was found for the request; check the Sentinel or cluster \
              configuration",
         ),
         _ => (Unexpected, Possible, "the server returned an unexpected error"),
     };
-    let message = match refused_command(&error) {
+    let message = match denied_command(&error) {
         Some(command) => format!(
             "{context}the user isn't allowed to run {command}; grant the permissions that docs/operations.md \
              lists"
         ),
         None => format!("{context}{message}"),
     };
-    let classified: Error = Error::new(kind, message);
+    let classified = Error::new(kind, message);
     // From version 1.8.5 on, the client library includes the reply to AUTH, which can quote the password.
-    let may_quote_password: bool = error.kind() == Redis::AuthenticationFailed;
+    let may_quote_password = error.kind() == Redis::AuthenticationFailed;
     (if may_quote_password { classified } else { classified.with_source(WithoutRepeats(error)) }, effect)
 }
 
-/// Returns the command that the user may not run, if the error names it.
-fn refused_command(error: &RedisError) -> Option<String> {
-    let (_, told) = error.detail()?.split_once("no permissions to run the '")?;
-    Some(told.split('\'').next()?.to_uppercase())
+/// Returns the command that the user isn't allowed to run, if the error includes it.
+fn denied_command(error: &RedisError) -> Option<String> {
+    let (_, message) = error.detail()?.split_once("no permissions to run the '")?;
+    Some(message.split('\'').next()?.to_uppercase())
 }
 
-fn lacks_password(error: &RedisError) -> bool {
+fn is_password_missing(error: &RedisError) -> bool {
     // The client library reports the response to `SELECT` without its code.
     error.code() == Some("NOAUTH")
         || error.detail().is_some_and(|detail| detail.starts_with("Authentication required"))
 }
 
-fn is_about_tls(error: &RedisError) -> bool {
+fn is_tls_error(error: &RedisError) -> bool {
     // rustls puts its errors into I/O errors of this kind, and the client library wraps them for sharing.
     let shared = error.source().and_then(|source| source.downcast_ref::<Arc<dyn StdError + Send + Sync>>());
     let cause = shared.and_then(|shared| shared.downcast_ref::<io::Error>());
     cause.is_some_and(|cause| cause.kind() == io::ErrorKind::InvalidData)
 }
 
-fn is_about_connections(error: &RedisError) -> bool {
+fn is_connection_limit(error: &RedisError) -> bool {
     error.to_string().contains("max number of clients")
 }
 
-fn is_about_databases(error: &RedisError) -> bool {
+fn is_invalid_database(error: &RedisError) -> bool {
     let text = error.to_string();
     text.contains("DB index") || text.contains("SELECT is not allowed")
 }
 
-fn is_about_names(error: &RedisError) -> bool {
+fn is_dns_error(error: &RedisError) -> bool {
     error.to_string().contains("lookup address")
 }
 
-fn is_about_routes(error: &RedisError) -> bool {
+fn is_unreachable(error: &RedisError) -> bool {
     let text = error.to_string();
     ["unreachable", "Network is down", "No route to host"].iter().any(|cause| text.contains(cause))
 }
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn each_error_has_its_meaning() {
+    fn errors_are_classified_by_kind_and_effect() {
         for (error, kind, no_effect) in [
             (io(io::ErrorKind::BrokenPipe), ErrorKind::Unavailable, false),
             (io(io::ErrorKind::TimedOut), ErrorKind::Unavailable, false),
@@ -273,38 +273,43 @@ mod tests {
             ((Redis::Parse, "…").into(), ErrorKind::Unexpected, false),
         ] {
             let shown = format!("{error}");
-            let meaning = of_request(error.clone(), "here");
-            assert_eq!((meaning.kind(), meaning.effect() == Effect::None), (kind, no_effect), "{shown}");
-            assert_eq!(of_repeated_request(error, "here").effect(), Effect::Possible, "{shown}");
+            let classified = request_error(error.clone(), "here");
+            assert_eq!(
+                (classified.kind(), classified.effect() == Effect::None),
+                (kind, no_effect),
+                "{shown}"
+            );
+            assert_eq!(retried_request_error(error, "here").effect(), Effect::Possible, "{shown}");
         }
     }
 
     #[test]
-    fn a_machine_without_a_network_is_told_so() {
-        let error = of_request(io(io::ErrorKind::NetworkUnreachable), "here");
+    fn unreachable_network_is_reported() {
+        let error = request_error(io(io::ErrorKind::NetworkUnreachable), "here");
         assert!(error.to_string().contains("this machine's network"), "{error}");
     }
 
     #[test]
     fn a_timeout_is_not_reported_as_an_interrupted_connection() {
-        let error: Error = of_request(io(io::ErrorKind::TimedOut), "here");
+        let error = request_error(io(io::ErrorKind::TimedOut), "here");
         assert!(error.to_string().contains("no response within"), "{error}");
     }
 
     #[test]
     fn a_cause_appears_once_in_the_chain() {
-        for error in [io(io::ErrorKind::ConnectionRefused), read("NOAUTH Authentication required.").unwrap()]
+        for error in
+            [io(io::ErrorKind::ConnectionRefused), parse_error("NOAUTH Authentication required.").unwrap()]
         {
-            let expected: String = error.to_string();
-            let meaning: Error = connect_error(error, "here");
-            let causes = std::iter::successors(meaning.source(), |&cause| cause.source());
+            let expected = error.to_string();
+            let classified = connect_error(error, "here");
+            let causes = std::iter::successors(classified.source(), |&cause| cause.source());
             assert_eq!(causes.map(ToString::to_string).collect::<Vec<String>>(), [expected]);
         }
     }
 
-    /// As 6.2.5 says it; 7.0 puts the place behind the cause.
+    /// The wrapped messages are from Redis 6.2.5. Redis 7.0 puts the location after the cause.
     #[test]
-    fn an_error_within_a_script_means_the_same_from_old_and_new_servers() {
+    fn script_errors_are_classified_alike_on_old_and_new_servers() {
         let call = "ERR Error running script (call to f_b652620c7b713fe37100e275ef452e9b375fe26d): ";
         for (cause, kind) in [
             (
@@ -329,33 +334,37 @@ mod tests {
                 ErrorKind::Unexpected,
             ),
         ] {
-            // Raised by the script, and returned by it.
-            for told in [format!("-{call}@user_script:1: {cause}\r\n"), format!("-{cause}\r\n")] {
-                let error = redis::parse_redis_value(told.as_bytes()).unwrap().extract_error().unwrap_err();
-                let meaning = of_request(of_script(error, ""), "here");
-                assert_eq!(meaning.kind(), kind, "{told}: {meaning}");
+            // A script can either raise the error or return it.
+            for message in [format!("-{call}@user_script:1: {cause}\r\n"), format!("-{cause}\r\n")] {
+                let error =
+                    redis::parse_redis_value(message.as_bytes()).unwrap().extract_error().unwrap_err();
+                let classified = request_error(unwrap_script_error(error, ""), "here");
+                assert_eq!(classified.kind(), kind, "{message}: {classified}");
             }
         }
         let new =
             "-READONLY You can't write against a read only replica. script: 2d1e, on @user_script:1.\r\n";
         let error = redis::parse_redis_value(new.as_bytes()).unwrap().extract_error().unwrap_err();
-        assert_eq!(of_script(error, "").kind(), Redis::Server(Server::ReadOnly));
+        assert_eq!(unwrap_script_error(error, "").kind(), Redis::Server(Server::ReadOnly));
     }
 
-    /// By their words: 6.2 and 7.0 tell the line of the script, and later versions the command.
+    /// Redis 6.2 and 7.0 report the line number in the script, and later versions report the command.
     #[test]
-    fn a_missing_right_is_named() {
+    fn permission_error_includes_the_command() {
         let denied = "The user executing the script can't run this command or subcommand";
-        for told in [
+        for message in [
             format!("ERR Error running script (call to f_1): @user_script:2: @user_script: 2: {denied}"),
             format!("ERR {denied} script: 2d1e, on @user_script:2."),
             "NOPERM ACL failure in script: User ann has no permissions to run the 'zadd' command".to_owned(),
             "ERR this user has no permissions to run the 'zadd' command".to_owned(),
         ] {
-            let error = of_script(read(&told).unwrap(), "local place\nplace = redis.call('ZADD', KEYS[1])");
-            let meaning = of_request(error, "here");
-            assert_eq!(meaning.kind(), ErrorKind::Auth, "{told}: {meaning}");
-            assert!(meaning.to_string().contains("to run ZADD"), "{told}: {meaning}");
+            let error = unwrap_script_error(
+                parse_error(&message).unwrap(),
+                "local place\nplace = redis.call('ZADD', KEYS[1])",
+            );
+            let classified = request_error(error, "here");
+            assert_eq!(classified.kind(), ErrorKind::Auth, "{message}: {classified}");
+            assert!(classified.to_string().contains("to run ZADD"), "{message}: {classified}");
         }
     }
 }

@@ -2,16 +2,15 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod admin;
+mod client;
 mod config;
+mod deprecated;
 mod error;
 mod protocol;
 
-mod client;
-mod deprecated;
-
 pub use redis;
 
-#[expect(deprecated, reason = "it is there for programs that use it")]
+#[expect(deprecated, reason = "re-exported for backward compatibility")]
 pub use crate::deprecated::{
     Answer, EVICTION_KEPT, KEEP, Notices, Run, Together, Unanswered, all_below, cards_in, cards_of, endless,
     held, of_connecting, read_held,

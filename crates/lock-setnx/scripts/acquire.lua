@@ -1,41 +1,41 @@
 -- script: lock-setnx/acquire
--- Grants a key to a claim, or refuses the claim and gives it a place in the queue.
+-- Grants a key to a claim. If the key is busy, adds a waiting claim to the queue.
 --
--- Redis runs one script at a time, so every race for a key is decided here, by what the script finds:
---   1. The key is free, and the fence counter is a plain number: the claim gets the key at once. This is the fast path.
---      It may skip the queue and the list of undone claims, because a script that adds to either also makes sure that a
---      mark follows the counter.
---   2. The claim holds the key: an earlier reply was lost, and the claim gets the same token again, with a whole lease.
---   3. Another claim holds the key, or has it reserved: the claim is refused. A waiter also gets a place in the queue,
---      unless its claim was undone.
---   4. The key is free or reserved for the claim, but the fast path is closed: a late copy of an undone claim is
---      refused. If the key is free and another waiter is first in the queue, the key is reserved for that waiter.
---      Otherwise the claim gets the key.
+-- Redis runs one script at a time, so every race for a key is decided here. There are four cases:
+--   1. The key is free, and the fence counter is a plain number, so the claim gets the key. This is the fast path. It
+--      can skip the queue and the set of undone claims, because a script that adds to either also marks the counter.
+--   2. The claim already holds the key, because an earlier response was lost. It gets the same token and a full lease.
+--   3. The key is held by another claim, or reserved for one. A waiter is added to the queue, unless it was undone.
+--   4. The key is free or reserved for this claim, but the fast path doesn't apply. A delayed request of an undone
+--      claim is rejected. If the key is free and another waiter is first in the queue, the key is reserved for that
+--      waiter. Otherwise the claim gets the key.
 --
--- KEYS[1] the lock: "<owner id>:<token>" of the holder, with "+" at the end if there are waiters; or "<owner id>~"
---         while the key is reserved for a waiter. With slots, "@<epoch>" follows the token, and the label of a copy
---         follows the epoch; see put_copies.lua
--- KEYS[2] the fence counter, which all keys of a bucket share. Marks follow the number: ";q@<end in ms>" while the keys
---         may have waiters, and ";u@<end in ms>" while late copies may come that must be refused; see undo.lua. Older
---         versions write the owner id of each undone claim in place of "u"
+-- KEYS[1] the lock: "<owner ID>:<token>" of the holder, with "+" at the end if there are waiters; or "<owner ID>~"
+--         while the key is reserved for a waiter. With shard slots, "@<epoch>" follows the token, and the label of a
+--         copy follows the epoch; see put_copies.lua
+-- KEYS[2] the fence counter, which all keys of a bucket share. Marks follow the number: ";q@<expiry in ms>" while the
+--         keys may have waiters, and ";u@<expiry in ms>" while delayed requests must be rejected; see undo.lua. Older
+--         versions write the owner ID of each undone claim instead of "u"
 -- KEYS[3] the queue; see queue.lua
--- KEYS[4] with slots, the marker of the lock's slot
--- ARGV[1] owner id   ARGV[2] TTL in ms
--- ARGV[3] what follows the owner id in the queue: "?" for a waiter that hears no notices, "" if the claim wants no
---         place
--- ARGV[4] what follows the owner id of a waiter that hears notices
--- ARGV[5] with slots, what the marker must be: "open <epoch>"
+-- KEYS[4] with shard slots, the marker of the lock's slot
+-- ARGV[1] owner ID   ARGV[2] TTL in ms
+-- ARGV[3] the claim's queue suffix: ARGV[4] if it is subscribed, "?" if it polls, or "" if it must not be queued
+-- ARGV[4] the queue suffix that the claim has while it is subscribed
+-- ARGV[5] with shard slots, the expected marker: "open <epoch>"
 --
--- Returns the token if the claim holds the key; {0, ms until the holder's lease ends, or -1 if the lock has no TTL} if
--- the claim is refused; {3, ms until it should check again} if the refused claim has a place in the queue, followed by
--- an upper bound on all tokens so far if it can trust the notification of a grant; {2, 0} if there is no larger token;
--- {4, marker or ""} if the marker differs; {5, 0} if another program uses the name of the lock.
+-- Returns the token if the claim holds the key, and otherwise one of these:
+--   {BUSY, ms until the holder's lease expires, or -1 if the lock has no TTL}
+--   {QUEUED, ms until the waiter should check again}, followed by an upper bound on all tokens so far if the waiter can
+--       trust the notification of a grant
+--   {TOKENS_EXHAUSTED, 0} if there is no larger token
+--   {NOT_OPEN, marker or ""} if the marker is not the expected one
+--   {FOREIGN, 0} if another application uses the lock's Redis key
 local lock, counter, queue, slot = KEYS[1], KEYS[2], KEYS[3], KEYS[4]
-local claim, ttl, place, told_place, open = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
+local claim, ttl, suffix, subscriber_suffix, open = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
 local fence, time = redis.call('GET', counter), redis.call('TIME')
--- The text of the time is a token already. To write a large number takes Lua longer than a call of Redis.
+-- The token is built by concatenation, because Lua takes longer to format a large number than to call Redis.
 local clock = time[1] .. string.sub('00000' .. time[2], -6)
--- Marks behind the number make it longer. Numbers of the same length compare as text.
+-- Case 1. A counter with marks is longer than the clock. Numbers of the same length can be compared as strings.
 if not slot and (not fence or #fence == #clock and fence < clock) then
   local set = redis.pcall('SET', lock, claim .. ':' .. clock, 'NX', 'PX', ttl)
   if set and set.ok then
@@ -46,8 +46,8 @@ end
 local held = redis.call('GET', lock)
 local own = held and string.sub(held, 1, 32) == claim
 if own and string.find(held, ':', 33, true) then
-  -- The claim was granted before, and the reply was lost. The client counts the lease from this request.
-  -- Only the copy of a hold has no lease yet; see put_copies.lua.
+  -- Case 2. The client counts the lease from this request, so restart it. A migrated copy has no lease until it is
+  -- adopted; see put_copies.lua.
   if not string.find(held, '=', 34, true) then
     redis.call('PEXPIRE', lock, ttl)
   end
@@ -70,48 +70,48 @@ if held and not own then
   local written = redis.pcall('ZREM', queue, '')
   if type(written) == 'table' and string.find(written.err, 'READONLY', 1, true) then
     return written
-  elseif place == '' then
+  elseif suffix == '' then
     return {0, redis.call('PTTL', lock)}
   end
 end
 -- `now` is in microseconds. `last` is nil if marks follow the counter.
-local now, last, rest, waited_for = time[1] * 1000000 + time[2], tonumber(fence or 0), '', ''
--- A free key without marks needs none of this, with slots or a counter ahead of the clock either.
+local now, last, marks, waiters_flag = time[1] * 1000000 + time[2], tonumber(fence or 0), '', ''
+-- A free key without marks skips this block, even with shard slots or a counter that is ahead of the clock.
 if held or not last then
   -- include queue.lua
-  last, rest = tonumber(string.match(fence or '0', '^%d+')), entries(fence or '', now)
-  -- The sender of a late copy has given up, and reads no reply.
-  if string.find(rest, ';u@', 1, true) and redis.call('ZSCORE', undone(counter), claim) then
+  last, marks = tonumber(string.match(fence or '0', '^%d+')), active_marks(fence or '', now)
+  -- The sender of a delayed request has given up, and doesn't read the response.
+  if string.find(marks, ';u@', 1, true) and redis.call('ZSCORE', undone_key(counter), claim) then
     return {0, 0}
   end
-  local called, before = claim .. place, claim .. (place == '?' and told_place or '?')
+  local member, other_member = claim .. suffix, claim .. (suffix == '?' and subscriber_suffix or '?')
 
   -- Returns whether the waiter has a place in which it is told of its turn, and may listen. A request without notices
   -- may then be a late copy, after which the waiter would sleep through its turn. An empty notice means nothing.
-  local function listens()
-    local is_elsewhere, channel = string.sub(told_place, 1, 1) == '?', string.sub(told_place, 2)
-    return redis.call('ZSCORE', queue, before)
+  local function is_queued_as_subscriber()
+    local is_elsewhere, channel = string.sub(subscriber_suffix, 1, 1) == '?', string.sub(subscriber_suffix, 2)
+    return redis.call('ZSCORE', queue, other_member)
       and (is_elsewhere or (tonumber(redis.pcall('PUBLISH', channel, '')) or 0) > 0)
   end
 
-  local function stand()
+  local function enqueue()
     if not string.find(held, '[+~]', -1) and is_denied(redis.pcall('APPEND', lock, '+')) then
       redis.call('APPEND', lock, '+')
     end
-    local patience = math.max(3 * tonumber(ttl), 4 * RESERVATION)
-    if not redis.call('ZSCORE', queue, called) and not (place == '?' and listens()) then
-      local behind = redis.call('ZREVRANGE', queue, 0, 0, 'WITHSCORES')[2] or 0
-      local joined = now > tonumber(behind) and clock or string.format('%.0f', behind + 1)
+    local min_ttl = math.max(3 * tonumber(ttl), 4 * RESERVATION)
+    if not redis.call('ZSCORE', queue, member) and not (suffix == '?' and is_queued_as_subscriber()) then
+      local last_score = redis.call('ZREVRANGE', queue, 0, 0, 'WITHSCORES')[2] or 0
+      local joined = now > tonumber(last_score) and clock or string.format('%.0f', last_score + 1)
       -- A waiter that hears notices from now on, or no longer, keeps its place.
-      redis.call('ZADD', queue, redis.call('ZSCORE', queue, before) or joined, called)
-      redis.call('ZREM', queue, before)
+      redis.call('ZADD', queue, redis.call('ZSCORE', queue, other_member) or joined, member)
+      redis.call('ZREM', queue, other_member)
     end
-    if redis.call('PTTL', queue) < patience then
-      redis.call('PEXPIRE', queue, 2 * patience)
+    if redis.call('PTTL', queue) < min_ttl then
+      redis.call('PEXPIRE', queue, 2 * min_ttl)
     end
-    if till(rest, 'q') < now / 1000 + patience then
-      rest = mark(rest, 'q', now / 1000 + 2 * patience)
-      redis.call('SET', counter, string.format('%.0f', last) .. rest)
+    if mark_expiry(marks, 'q') < now / 1000 + min_ttl then
+      marks = with_mark(marks, 'q', now / 1000 + 2 * min_ttl)
+      redis.call('SET', counter, string.format('%.0f', last) .. marks)
     end
   end
 
@@ -121,31 +121,31 @@ if held or not last then
   -- Returns whether the key can expire before the current lease does, without this waiter being notified. A waiter
   -- ahead of it may have a shorter TTL, and so may the readers that remain when one leaves; see readers.lua.
   local function may_expire_sooner()
-    return string.sub(held, 1, 12) == 'FFFFFFFFFFFF' or redis.pcall('ZRANGE', queue, 0, 0)[1] ~= called
+    return string.sub(held, 1, 12) == 'FFFFFFFFFFFF' or redis.pcall('ZRANGE', queue, 0, 0)[1] ~= member
   end
 
   -- Redis syncs its append-only file before it sends a response, but a subscriber that has a backlog can receive a
   -- message earlier. Without that file, a response is no more durable than a message. The setting can change at any
   -- time, so it is read here and not when the client connects.
   local function can_trust_grant()
-    local info = string.find(place, '^!.*t%d+$') and redis.pcall('INFO', 'persistence')
+    local info = string.find(suffix, '^!.*t%d+$') and redis.pcall('INFO', 'persistence')
     return type(info) == 'string' and string.find(info, 'aof_enabled:0', 1, true)
   end
 
-  local function refuse()
-    local stands, why = place ~= '', nil
-    if stands then
+  local function busy_reply()
+    local is_queued, err = suffix ~= '', nil
+    if is_queued then
       -- This fails if the memory is full. The waiter then looks again later.
-      stands, why = pcall(stand)
+      is_queued, err = pcall(enqueue)
     end
-    if not stands and is_denied(why) then
+    if not is_queued and is_denied(err) then
       -- Nobody would tell this waiter of a release. The error, which is not caught now, names the command.
-      stand()
+      enqueue()
     end
     -- The copy of a hold has no TTL until it is taken over, so the claim's own TTL says when to look again.
     local is_copy = string.find(held, '=', 34, true)
     local free_in = is_copy and tonumber(ttl) or redis.call('PTTL', lock)
-    if not stands then
+    if not is_queued then
       return {0, free_in}
     elseif free_in > POLL_INTERVAL and may_expire_sooner() then
       free_in = POLL_INTERVAL
@@ -154,35 +154,35 @@ if held or not last then
   end
 
   if held and not own then
-    return refuse()
+    return busy_reply()
   end
-  if till(rest, 'q') > 0 then
+  if mark_expiry(marks, 'q') > 0 then
     local first = not own and redis.pcall('ZRANGE', queue, 0, 0)[1]
-    if first and first ~= called and first ~= before then
-      -- A lease or a reservation has run out, and the first waiter in the queue is next.
-      if hand_on(lock, queue) then
+    if first and first ~= member and first ~= other_member then
+      -- A lease or a reservation has expired, and the first waiter in the queue is next.
+      if reserve_next(lock, queue) then
         -- If all waiters ahead were gone, the reservation is this claim's own, and it must not be queued again.
         held = redis.call('GET', lock)
         if held ~= claim .. '~' then
-          return refuse()
+          return busy_reply()
         end
-      elseif place == '' and redis.call('EXISTS', queue) == 1 then
+      elseif suffix == '' and redis.call('EXISTS', queue) == 1 then
         return {0, RESERVATION}
       end
     end
-    if place ~= '' and (own or first) then
-      redis.pcall('ZREM', queue, called, before)
+    if suffix ~= '' and (own or first) then
+      redis.pcall('ZREM', queue, member, other_member)
     end
-    waited_for = redis.pcall('EXISTS', queue) == 1 and '+' or ''
+    waiters_flag = redis.pcall('EXISTS', queue) == 1 and '+' or ''
   end
 end
--- No token is smaller than the clock, so tokens keep growing even if the counter was lost or set back: by a
--- restart, or because another server was the primary for a while, which a connection does not reveal. From 2^53 on,
--- numbers in Lua are not exact, and tokens would repeat.
+-- A token is never smaller than the clock, so tokens keep increasing even if the counter was lost or rolled back. That
+-- can happen in a restart, or if another server was the primary for a while, which a client can't detect. From 2^53 on,
+-- Lua's numbers are not exact, and tokens would repeat.
 if math.max(last, now) >= 9007199254740991 then
   return {2, 0}
 end
 local token = now > last and clock or string.format('%.0f', last + 1)
-redis.call('SET', counter, token .. rest)
-redis.call('SET', lock, claim .. ':' .. token .. epoch .. waited_for, 'PX', ttl)
+redis.call('SET', counter, token .. marks)
+redis.call('SET', lock, claim .. ':' .. token .. epoch .. waiters_flag, 'PX', ttl)
 return token

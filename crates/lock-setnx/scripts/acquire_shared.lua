@@ -1,5 +1,5 @@
 -- script: lock-setnx/acquire_shared
--- Grants a shared lock, or refuses the claim and adds it to the queue. See readers.lua.
+-- Grants a shared lock. If the key is busy, adds a waiting claim to the queue. See readers.lua.
 --
 -- The first reader acquires the key like a writer, and renames the owner to a group. Other readers join the group and
 -- get its token, unless a writer is ahead of them in the queue.
@@ -9,18 +9,18 @@
 --
 -- Returns what acquire.lua returns.
 local lock, counter, queue, readers, probe = unpack(KEYS)
-local claim, ttl, told_place = ARGV[1], ARGV[2], ARGV[4]
+local claim, ttl, subscriber_suffix = ARGV[1], ARGV[2], ARGV[4]
 -- include readers.lua
 
 -- How long a writer has to respond to a probe, in ms.
-local PROBE = 1000
+local PROBE_TIMEOUT = 1000
 
 local function acquire(KEYS, ARGV)
   -- include acquire.lua
 end
 
 -- Returns the first writer ahead of the claim in the queue, and the readers ahead of both. A reader without a channel
--- looks like a writer, which only delays the readers behind it until it polls.
+-- is treated as a writer, which only delays the readers behind it until it polls.
 local function ahead()
   local others = {}
   repeat
@@ -49,7 +49,7 @@ if kind ~= GROUP then
     extend(lock, readers, claim .. ':' .. token, ttl)
   end
   if not pcall(start_group) then
-    -- The user lacks a permission. Free the key, and repeat the call so that its error names the command.
+    -- A permission is missing. Free the key, and repeat the call so that its error includes the command.
     redis.call('DEL', lock)
     start_group()
   end
@@ -72,8 +72,8 @@ elseif redis.call('ZSCORE', counter .. ':undone', claim) then
 end
 
 -- Readers may stay for hours, so a writer that is gone must not keep new readers out until they have left. A probe
--- removes the "+" from the lock and tells the writer to check the lock. A live writer of any version then puts the "+"
--- back. One that doesn't loses its position.
+-- removes the "+" from the lock and notifies the writer. A live writer of any version then checks the lock and puts the
+-- "+" back. One that doesn't loses its position.
 local writer, has_responded = ahead(), string.sub(held, -1) == '+'
 local deadline, probed = string.match(redis.call('GET', probe) or '0 ', '^(%d+) (.*)')
 if writer then
@@ -81,30 +81,30 @@ if writer then
   redis.call('ZREM', queue, '')
 end
 while writer and (writer ~= probed or now >= tonumber(deadline)) do
-  local is_silent = writer == probed and not has_responded
-  local listeners = not is_silent and notify(lock, writer)
-  if is_silent or listeners == 0 and string.sub(writer, 33, 33) == '!' then
+  local is_unresponsive = writer == probed and not has_responded
+  local subscribers = not is_unresponsive and notify(lock, writer)
+  if is_unresponsive or subscribers == 0 and string.sub(writer, 33, 33) == '!' then
     redis.call('ZREM', queue, writer)
     writer = ahead()
   else
-    deadline, probed = now + PROBE, writer
+    deadline, probed = now + PROBE_TIMEOUT, writer
     -- A writer that could not be notified keeps its position.
-    if listeners then
+    if subscribers then
       has_responded = false
-      local lifetime = math.max(redis.call('PTTL', queue), 2 * PROBE)
+      local lifetime = math.max(redis.call('PTTL', queue), 2 * PROBE_TIMEOUT)
       redis.call('SET', probe, string.format('%.0f ', deadline) .. writer, 'PX', lifetime)
     end
   end
 end
 if not writer then
   extend(lock, readers, member, ttl)
-  redis.call('ZREM', queue, claim .. told_place, claim .. '?')
+  redis.call('ZREM', queue, claim .. subscriber_suffix, claim .. '?')
   return token
 end
-local refusal = acquire({lock, counter, queue}, ARGV)
+local busy = acquire({lock, counter, queue}, ARGV)
 if not has_responded then
   -- A reader that joins the queue adds the "+" too, but that is not the writer's response.
   redis.call('SET', lock, string.match(held, '^[^+]*'), 'PX', math.max(redis.call('PTTL', lock), 1))
   follow_last_lease(lock, readers)
 end
-return {refusal[1], deadline - now}
+return {busy[1], deadline - now}

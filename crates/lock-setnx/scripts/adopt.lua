@@ -1,16 +1,16 @@
 -- script: lock-setnx/adopt
--- Takes over the copy of a hold: gives the copy a lease, and removes its label.
+-- Adopts the copy of a migrated lock: gives it a lease, and removes its label.
 --
 -- KEYS[1] the lock   KEYS[2] the marker of its slot
--- ARGV[1] owner id   ARGV[2] TTL in ms   ARGV[3] what the marker must be
+-- ARGV[1] owner ID   ARGV[2] TTL in ms   ARGV[3] the expected marker
 --
--- Returns {1, ""} if the claim holds the key now, {0, ""} if the server has no hold of the claim, or {4, marker or ""}
+-- Returns {1, ""} if the claim now holds the key, {0, ""} if the server has no lock for the claim, or {4, marker or ""}
 -- if the marker differs.
 local lock, slot, claim, ttl, open = KEYS[1], KEYS[2], ARGV[1], ARGV[2], ARGV[3]
 local held = redis.call('GET', lock)
 local own = held and string.sub(held, 1, 32) == claim and string.sub(held, 33, 33) == ':'
 if own and not string.find(held, '=', 34, true) then
-  -- The copy was taken over before, and the reply was lost.
+  -- The copy was already adopted, but the response was lost.
   redis.call('PEXPIRE', lock, ttl)
   return {1, ''}
 end

@@ -1,5 +1,5 @@
 -- script: lock-setnx/drop_copy
--- Deletes a copy that was not taken over, and reserves the key for the first waiter.
+-- Deletes a migrated copy that was not adopted, and reserves the key for the first waiter.
 --
 -- KEYS[1] the lock   KEYS[2] the queue   ARGV[1] the copy; see put_copies.lua
 --
@@ -9,7 +9,7 @@ local lock, queue, copy = KEYS[1], KEYS[2], ARGV[1]
 local held = redis.call('GET', lock)
 if held == copy .. '+' then
   -- include queue.lua
-  if hand_on(lock, queue) then
+  if reserve_next(lock, queue) then
     return 2
   end
 elseif held ~= copy then

@@ -3,7 +3,7 @@
 
 -- For how many ms after joining the queue a waiter can be granted the key directly. This limits the damage from waiters
 -- that have become unresponsive: after one has held the key for a TTL, all others are too old.
-local DIRECT = 2000
+local MAX_WAITER_AGE = 2000
 
 -- Makes `claim` the holder with a new token, and removes `member` from the queue. `time` is the result of TIME. Returns
 -- the token, or nothing if acquire.lua has to decide. Works even if the memory is full.
@@ -33,7 +33,7 @@ local function grant_to_first(lock, queue)
   local waited = math.abs(time[1] * 1000000 + time[2] - joined) / 1000
   -- The empty message counts the subscribers. The grant itself can't be used for that, because it must never be taken
   -- back once it is published: it also reaches subscribers that aren't counted, such as those of a replica.
-  local token = waited < math.min(DIRECT, ttl / 3) and redis.call('PUBLISH', channel, '') > 0
+  local token = waited < math.min(MAX_WAITER_AGE, ttl / 3) and redis.call('PUBLISH', channel, '') > 0
     and grant(lock, queue, claim, first, ttl, second, time)
   if token then
     redis.pcall('PUBLISH', channel, claim .. ':' .. token .. ' ' .. lock)

@@ -1,5 +1,5 @@
 -- script: lock-setnx/local_handoff
--- Hands a key over within one locker. Runs release.lua for the holder, and then acquire.lua for the next waiter.
+-- Performs a handoff within one locker. Runs release.lua for the holder, and then acquire.lua for the next waiter.
 --
 -- KEYS[1...3] and ARGV[1...4] are those of acquire.lua without shard slots   ARGV[5] the holder's owner ID
 --
@@ -13,8 +13,8 @@ if string.sub(held, 1, 33) == holder .. ':' then
     local is_next = not waiters[1] or string.sub(waiters[1], 1, 32) == claim
     return is_next and grant(lock, queue, claim, waiters[1] or '', ttl, waiters[2], redis.call('TIME'))
   end
-  local is_done, token = pcall(grant_if_next)
-  if is_done and token then
+  local ok, token = pcall(grant_if_next)
+  if ok and token then
     return {1, token}
   end
 end
@@ -25,6 +25,6 @@ local function acquire(KEYS, ARGV)
   -- include acquire.lua
 end
 local released = release({lock, queue}, {holder})
--- A failed acquire must not fail the release. The waiter is told to try again immediately, and then gets the error.
-local is_done, reply = pcall(acquire, KEYS, ARGV)
-return {released, is_done and not (type(reply) == 'table' and reply.err) and reply or {3, 0}}
+-- A failed acquire must not fail the release. {3, 0} makes the waiter retry immediately, and it then gets the error.
+local ok, reply = pcall(acquire, KEYS, ARGV)
+return {released, ok and not (type(reply) == 'table' and reply.err) and reply or {3, 0}}

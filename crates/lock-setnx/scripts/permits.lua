@@ -1,5 +1,5 @@
 -- script: lock-setnx/permits
--- The queue of a semaphore. It tells each ticket which permit to try, and never writes the lock of a permit. Its keys
+-- The queue of a semaphore. It offers each ticket a permit to try, and never writes the lock of a permit. Its keys
 -- are not passed in KEYS, so it doesn't work on Redis Cluster. All of them expire, and losing them only costs time.
 --
 -- tickets     a sorted set in order of arrival. A member is "<ticket ID> <number of permits>", followed by
@@ -15,7 +15,7 @@ local base = prefix .. ':{permits}#'
 local tickets, free, scanned = base .. 'tickets:' .. stem, base .. 'free:' .. stem, base .. 'scanned:' .. stem
 
 -- How long an offer lasts, and how long the sorted sets outlive the last request, in ms.
-local OFFER, LIFETIME = 1000, 10000
+local OFFER_TTL, QUEUE_TTL = 1000, 10000
 
 local function offer_of(index)
   return base .. 'offer:' .. stem .. index
@@ -37,7 +37,7 @@ end
 local function mark_free(index)
   redis.call('DEL', offer_of(index))
   redis.call('ZADD', free, index, index)
-  redis.call('PEXPIRE', free, LIFETIME)
+  redis.call('PEXPIRE', free, QUEUE_TTL)
 end
 
 -- Returns the lowest index in `free` whose permit is neither held nor offered.
@@ -69,8 +69,8 @@ local function make_offers(own)
       -- Without a listener the waiter is probably gone. If it isn't, its next poll restores its position.
       if own[id] or channel == '' or redis.pcall('PUBLISH', channel, mailbox .. ' ' .. id .. ' ' .. index) ~= 0 then
         redis.call('ZREM', free, index)
-        redis.call('SET', offer_of(index), id, 'PX', OFFER)
-        redis.call('SET', offer_to(id), index, 'PX', OFFER)
+        redis.call('SET', offer_of(index), id, 'PX', OFFER_TTL)
+        redis.call('SET', offer_to(id), index, 'PX', OFFER_TTL)
       end
     end
   end

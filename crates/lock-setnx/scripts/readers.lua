@@ -41,8 +41,8 @@ local function extend(lock, readers, member, ttl)
   follow_last_lease(lock, readers)
 end
 
--- Tells a member of the queue to check the lock. Returns the number of listeners, or nothing if this user isn't allowed
--- to publish. A waiter without a channel polls, so it counts as a listener.
+-- Notifies a member of the queue, so that it checks the lock. Returns the number of subscribers, or nothing if this
+-- user isn't allowed to publish. A waiter without a channel polls, so it counts as a subscriber.
 local function notify(lock, waiter)
   return #waiter == 33 and 1 or tonumber(redis.pcall('PUBLISH', string.sub(waiter, 34), lock))
 end

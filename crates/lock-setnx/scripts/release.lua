@@ -2,16 +2,16 @@
 -- Frees the key if the claim holds the key or has it reserved, and grants it to the first waiter or reserves it for
 -- that waiter. Otherwise removes the claim from the queue.
 --
--- KEYS[1] the lock   KEYS[2] the queue   ARGV[1] owner id
--- ARGV[2] what follows the owner id in the queue, if the claim may have a place there
+-- KEYS[1] the lock   KEYS[2] the queue   ARGV[1] owner ID
+-- ARGV[2] the claim's queue suffix, if it may be queued; see queue.lua
 --
 -- Returns 2 if the key was reserved for a waiter, 1 if it was freed or granted, 0 if it was not the claim's. Adds 8
 -- if the claim had been evicted. Works even if the memory is full.
-local lock, queue, claim, place = KEYS[1], KEYS[2], ARGV[1], ARGV[2]
+local lock, queue, claim, suffix = KEYS[1], KEYS[2], ARGV[1], ARGV[2]
 local held, evicted = redis.call('GET', lock), 0
 if not held or string.sub(held, 1, 32) ~= claim then
-  if place then
-    redis.pcall('ZREM', queue, claim .. place, claim .. '?')
+  if suffix then
+    redis.pcall('ZREM', queue, claim .. suffix, claim .. '?')
   end
   -- After an eviction, the key only stays locked until the claim has stopped using it; see evict.lua.
   if not held or string.sub(held, 1, 33) ~= '000000000000' .. string.sub(claim, 13) .. ':' then
@@ -22,13 +22,13 @@ end
 local last = string.sub(held, -1)
 if last == '+' or last == '~' then
   -- include grant.lua
-  -- If the user lacks a permission, the release still succeeds.
-  local is_done, is_granted = pcall(grant_to_first, lock, queue)
-  if is_done and is_granted then
+  -- The release must succeed even if the user isn't allowed to run a command that the grant needs.
+  local ok, is_granted = pcall(grant_to_first, lock, queue)
+  if ok and is_granted then
     return evicted + 1
   end
   -- include queue.lua
-  if hand_on(lock, queue) then
+  if reserve_next(lock, queue) then
     return evicted + 2
   end
 end

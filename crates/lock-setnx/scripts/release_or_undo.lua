@@ -2,9 +2,9 @@
 -- Runs release.lua, or undo.lua if delayed requests of the claim must be rejected, and returns its result.
 --
 -- KEYS[1] the lock   KEYS[2] the queue   KEYS[3] the fence counter
--- ARGV[1] owner ID   ARGV[2] what follows the owner ID in the queue, or "" if the claim is not queued
+-- ARGV[1] owner ID   ARGV[2] the claim's queue suffix, or "" if it is not queued; see queue.lua
 -- ARGV[3] for how many ms delayed requests are rejected, or ""
-local function end_claim()
+local function release_or_undo()
   local function release(KEYS, ARGV)
     -- include release.lua
   end

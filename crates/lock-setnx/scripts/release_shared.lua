@@ -1,5 +1,5 @@
 -- script: lock-setnx/release_shared
--- Ends a reader's lease, reservation or position in the queue. The last reader frees the key, even after an eviction.
+-- Removes a reader's lease, reservation or queue position. The last reader frees the key, even after an eviction.
 -- See readers.lua.
 --
 -- KEYS[1...3] and ARGV are those of release_or_undo.lua   KEYS[4] the readers   KEYS[5] the last probe
@@ -8,22 +8,22 @@
 local lock, queue, readers, probe, claim = KEYS[1], KEYS[2], KEYS[4], KEYS[5], ARGV[1]
 -- include release_or_undo.lua
 -- include readers.lua
-local ended = end_claim()
+local result = release_or_undo()
 local kind, token = parse(redis.call('GET', lock))
 local member = (kind == GROUP or kind == EVICTED) and claim .. ':' .. token
-local own = member and expiry(readers, member) or 0
-if own <= now then
-  return ended
+local own_expiry = member and expiry(readers, member) or 0
+if own_expiry <= now then
+  return result
 end
 redis.call('ZREM', readers, member)
 local last, evicted = follow_last_lease(lock, readers), kind == EVICTED and 8 or 0
 if not last then
   redis.call('DEL', readers, probe)
   -- include queue.lua
-  return evicted + (hand_on(lock, queue) and 2 or redis.call('DEL', lock))
+  return evicted + (reserve_next(lock, queue) and 2 or redis.call('DEL', lock))
 end
 -- The lock now expires earlier than the first waiter expects, and the remaining readers may be dead.
-local first = last < own and redis.call('ZRANGE', queue, 0, 0)[1]
+local first = last < own_expiry and redis.call('ZRANGE', queue, 0, 0)[1]
 if first then
   notify(lock, first)
 end

@@ -5,27 +5,27 @@
 -- unused offers, and releases by older versions. All callers share the scan, and a request checks one page at most.
 --
 -- ARGV[1] "try" if the tickets must not stay in the queue, else "wait"   ARGV[2] the number of permits
--- ARGV[3] " <channel> <mailbox>"   ARGV[4] "1" if the caller listens there
+-- ARGV[3] " <channel> <mailbox>"   ARGV[4] "1" if the caller is subscribed to that channel
 -- ARGV[5] the index at which to continue the scan, "0" at first
 -- Then four for each ticket: its ID, "1" if it needs a permit, the index that it has tried or "", its position or ""
 -- The last three are those of permits.lua
 --
 -- Returns the index at which the caller must continue the scan, or "0". Then three for each ticket that needs a permit:
 -- its ID, its position or "", and the index that is offered to it or "".
-local is_try, count, recipient, listens = ARGV[1] == 'try', tonumber(ARGV[2]), ARGV[3], ARGV[4] == '1'
+local is_try, count, recipient, is_subscribed = ARGV[1] == 'try', tonumber(ARGV[2]), ARGV[3], ARGV[4] == '1'
 -- include permits.lua
 
 -- How many permits one request checks, which takes a few milliseconds.
-local PAGE = 1024
+local PAGE_SIZE = 1024
 -- How long a scan is trusted, in ms. This is a little less than the time between a waiter's polls.
-local SCAN = 900
+local SCAN_TTL = 900
 
 local time, has_waiters = redis.call('TIME'), redis.call('EXISTS', tickets) == 1
 local now, own, waiting = time[1] * 1000000 + time[2], {}, {}
 for i = 6, #ARGV - 3, 4 do
   local id, is_active, tried, position = ARGV[i], ARGV[i + 1] == '1', ARGV[i + 2], ARGV[i + 3]
   local member, other = id .. ' ' .. ARGV[2], id .. ' ' .. ARGV[2] .. recipient
-  if listens then
+  if is_subscribed then
     member, other = other, member
   end
   local offered = redis.call('GET', offer_to(id))
@@ -44,7 +44,7 @@ for i = 6, #ARGV - 3, 4 do
         position = redis.call('ZSCORE', tickets, member) or string.format('%.0f', now + #waiting)
       end
       redis.call('ZADD', tickets, position, member)
-      redis.call('PEXPIRE', tickets, LIFETIME)
+      redis.call('PEXPIRE', tickets, QUEUE_TTL)
       redis.call('ZREM', tickets, other)
     end
     own[id], waiting[#waiting + 1] = true, {id = id, member = member, position = position}
@@ -63,22 +63,22 @@ end
 make_offers(own)
 local resume = 0
 if needs_permit() then
-  -- A try is only refused after a scan of its own, unless that would take several requests, or any permit that it finds
+  -- A "try" only fails after a scan of its own, unless that would take several requests, or any permit that it finds
   -- would go to a waiter anyway.
-  local is_exact = is_try and count <= PAGE and not has_waiters
+  local is_exact = is_try and count <= PAGE_SIZE and not has_waiters
   local from = is_exact and 0 or math.max(tonumber(ARGV[5]), tonumber(redis.call('GET', scanned) or 0))
   if from < count then
-    local to, found = math.min(from + PAGE, count), {}
+    local to, found = math.min(from + PAGE_SIZE, count), {}
     for number = from, to - 1 do
       local index = string.format('%d', number)
       if redis.call('EXISTS', lock_of(index)) == 0 then
         found[#found + 1], found[#found + 2] = index, index
       end
     end
-    redis.call('SET', scanned, to, 'PX', SCAN)
+    redis.call('SET', scanned, to, 'PX', SCAN_TTL)
     if found[1] then
       redis.call('ZADD', free, unpack(found))
-      redis.call('PEXPIRE', free, LIFETIME)
+      redis.call('PEXPIRE', free, QUEUE_TTL)
       make_offers(own)
     end
     resume = to < count and needs_permit() and to or 0

@@ -1,4 +1,4 @@
-//! Who holds a lock on this server, and how a hold is ended from outside.
+//! Lists holders and breaks locks.
 
 use lock_core::{
     Error, ErrorKind, Evict, Eviction, HolderPage, Key, LockHolder, Result, backend::InspectAsync,
@@ -10,18 +10,18 @@ use lock_redis::{
 
 use crate::store::SetnxStore;
 
-/// The names in each of which a cluster keeps a part of the locks.
+/// The number of buckets over which the locks are spread. On Redis Cluster, each bucket is stored on one node.
 const BUCKETS: usize = 256;
 
 impl SetnxStore {
-    async fn holders_in(&self, told: &[String]) -> Result<Vec<LockHolder>> {
-        let mut holders = read_holders(told);
+    async fn holders_in(&self, response: &[String]) -> Result<Vec<LockHolder>> {
+        let mut holders = read_holders(response);
         if !holders.is_empty() {
-            let cards = client_info_keys_in(&self.prefix, told);
-            let names: Vec<_> = cards.iter().map(String::as_str).collect();
-            // A user without the right to read many names at once sees holders without names.
-            if let Ok(cards) = self.node.run(&READ, &names, &[]).await {
-                identify(&mut holders, cards.value);
+            let keys = client_info_keys_in(&self.prefix, response);
+            let names: Vec<_> = keys.iter().map(String::as_str).collect();
+            // If the user isn't allowed to run `MGET`, the holders are listed without their client info.
+            if let Ok(client_info) = self.node.run(&READ, &names, &[]).await {
+                identify(&mut holders, client_info.value);
             }
         }
         Ok(holders)
@@ -30,8 +30,8 @@ impl SetnxStore {
 
 impl InspectAsync for SetnxStore {
     async fn holder(&self, key: &Key) -> Result<Option<LockHolder>> {
-        let told: Vec<String> = self.node.run(&HOLDERS, &[self.names(key).lock()], &[]).await?.value;
-        Ok(self.holders_in(&told).await?.pop())
+        let response: Vec<String> = self.node.run(&HOLDERS, &[self.names(key).lock()], &[]).await?.value;
+        Ok(self.holders_in(&response).await?.pop())
     }
 
     async fn holders(&self, after: Option<&str>) -> Result<HolderPage> {
@@ -40,56 +40,61 @@ impl InspectAsync for SetnxStore {
 
     async fn holders_with_prefix(&self, prefix: &str, after: Option<&str>) -> Result<HolderPage> {
         let mut walk = Walk::read(after);
-        // The nodes of a cluster are found by the locks that they keep.
+        // Redis Cluster routes a request by its keys, so visiting every bucket reaches every node that has locks.
         let bucket = self.prefix.bucket_name(walk.server);
         let arguments = [&*self.prefix.locks_starting_with(prefix), &walk.cursor];
-        let told: Vec<String> = self.node.run(&HOLDERS, &[&bucket], &arguments).await?.value;
-        let [next, run, ..] = told.as_slice() else { return Err(self.not_ours("the response is empty")) };
-        let is_known = walk.done.contains(run);
-        let holders = if is_known { Vec::new() } else { self.holders_in(&told).await? };
-        if is_known || next == "0" {
-            walk.done.extend((!is_known).then(|| run.clone()));
+        let response: Vec<String> = self.node.run(&HOLDERS, &[&bucket], &arguments).await?.value;
+        let [next, run, ..] = response.as_slice() else {
+            return Err(self.unexpected_response("the response is empty"));
+        };
+        let is_scanned = walk.done.contains(run);
+        let holders = if is_scanned { Vec::new() } else { self.holders_in(&response).await? };
+        if is_scanned || next == "0" {
+            walk.done.extend((!is_scanned).then(|| run.clone()));
             (walk.server, walk.cursor) = (walk.server + 1, "0".to_owned());
         } else {
             walk.cursor.clone_from(next);
         }
-        let is_over = walk.server == if self.node.is_one_server() { 1 } else { BUCKETS };
-        Ok(HolderPage::new(holders, (!is_over).then(|| walk.to_text())))
+        let is_complete = walk.server == if self.node.is_one_server() { 1 } else { BUCKETS };
+        Ok(HolderPage::new(holders, (!is_complete).then(|| walk.to_text())))
     }
 
     async fn evict(&self, holder: &LockHolder, how: Evict, eviction: &Eviction) -> Result<bool> {
         let names = self.names(&holder.key);
-        let (record, text) = (names.eviction(), eviction.to_text());
-        let kept: String = EVICTION_RETENTION.as_millis().to_string();
-        let ended: Response<u8> = match how {
-            // One step, so that the holder finds the record as soon as it notices the eviction.
+        let record = names.eviction();
+        let text = eviction.to_text();
+        let retention = EVICTION_RETENTION.as_millis().to_string();
+        let response: Response<u8> = match how {
+            // A single script, so that the holder finds the record as soon as it detects the eviction.
             Evict::ToldFirst => {
-                let nobody: String = holder.placeholder_owner();
-                self.node.run(&EVICT, &[names.lock(), &record], &[&holder.id, &nobody, &text, &kept]).await?
+                let placeholder = holder.placeholder_owner();
+                self.node
+                    .run(&EVICT, &[names.lock(), &record], &[&holder.id, &placeholder, &text, &retention])
+                    .await?
             }
             // To everything but its readers, a shared lock is an ordinary lock.
             Evict::AtOnce => {
                 self.reservations.watch_after(&names, self.release_as(&holder.key, &holder.id, false)).await?
             }
         };
-        if ended.value == 0 && ended.repeated {
+        if response.value == 0 && response.repeated {
             let message = "the connection was interrupted during the eviction; the holder no longer has the \
                            lock, but may have released it first";
             return Err(Error::new(ErrorKind::Unavailable, message).with_server(self.node.server()));
         }
-        if ended.value > 0
+        if response.value > 0
             && how == Evict::AtOnce
             && let Err(error) =
-                self.node.run::<u8>(&PUT_INFO, &[&record], &[&text, &kept, "even if full"]).await
+                self.node.run::<u8>(&PUT_INFO, &[&record], &[&text, &retention, "even if full"]).await
         {
             tracing::warn!(key = ?holder.key, %error, "the lock was broken, but the eviction was not recorded");
         }
-        Ok(ended.value > 0)
+        Ok(response.value > 0)
     }
 
     async fn eviction(&self, key: &Key) -> Result<Option<Eviction>> {
-        let told: Vec<Option<String>> =
+        let response: Vec<Option<String>> =
             self.node.run(&READ, &[&self.names(key).eviction()], &[]).await?.value;
-        Ok(told.into_iter().flatten().next().and_then(|text| Eviction::parse(&text)))
+        Ok(response.into_iter().flatten().next().and_then(|text| Eviction::parse(&text)))
     }
 }

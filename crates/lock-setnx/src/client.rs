@@ -1,4 +1,6 @@
 //! Warns about a server that can lose locks when it restarts.
+//!
+//! The rest of the client, including reconnection, batching and pub/sub, is in `lock-redis`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -6,7 +8,7 @@ use lock_core::{Result, backend::BoxFuture};
 use lock_redis::{Connection, Handshake, Node, ServerRun};
 
 /// Makes `node` check the server's persistence settings on its first connection.
-pub(crate) fn with_check(node: Node) -> Node {
+pub(crate) fn with_persistence_check(node: Node) -> Node {
     let check = PersistenceCheck { server: node.server().to_owned(), is_done: AtomicBool::new(false) };
     node.with_handshake(check)
 }

@@ -1,6 +1,6 @@
-//! The names of earlier versions, for programs that were written against those versions.
+//! Deprecated names, which keep applications that were written for earlier versions compiling.
 
-#[expect(deprecated, reason = "it is there for programs that use it")]
+#[expect(deprecated, reason = "re-exported for backward compatibility")]
 pub use lock_core::LeaseOptions;
 
 /// The earlier name of [`SetnxStore`](crate::SetnxStore).

@@ -12,7 +12,7 @@ mod store;
 pub use lock_core::{self, prelude::*};
 pub use lock_redis::{Target, redis};
 
-#[expect(deprecated, reason = "they are there for programs that use them")]
+#[expect(deprecated, reason = "re-exported for backward compatibility")]
 pub use crate::deprecated::{LeaseOptions, Setnx};
 pub use crate::store::{Holder, SetnxStore};
 
@@ -71,8 +71,9 @@ impl SetnxLocker {
         T: TryInto<Target>,
         Error: From<T::Error>,
     {
-        let (target, prefix) = (target.try_into()?, Prefix::new(options.prefix())?);
-        let prepare = |node: Node| client::with_check(node).with_script(&ACQUIRE);
+        let target = target.try_into()?;
+        let prefix = Prefix::new(options.prefix())?;
+        let prepare = |node: Node| client::with_persistence_check(node).with_script(&ACQUIRE);
         let mut store = SetnxStore::connect(target, &options, prefix, ACQUIRE.clone(), prepare).await?;
         store.has_permit_queue = store.node.has_all_keys();
         Ok(Self(Locker::new(Leased::new(store, &options)?)))

@@ -16,12 +16,12 @@ use tokio::time::{self, Instant};
 use crate::{protocol::scripts::UPDATE_TICKETS, store::SetnxStore};
 
 /// How often a waiter checks for permits that became free without a notification.
-const POLL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often a waiter checks if it cannot be notified. It has to see an offer well within the offer's one second.
-const FAST_POLL: Duration = Duration::from_millis(250);
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The position of each ticket in the queue. The server forgets it when it makes an offer, which may be refused.
+/// The queue position of each ticket. The server discards it with an offer, but the offered permit may be busy.
 type Positions = Mutex<HashMap<OwnerId, String>>;
 
 /// How the server treats tickets for which no permit is free.
@@ -31,7 +31,7 @@ enum Mode<'a> {
     /// The tickets stay in the queue. `recipient` is ` <channel> <mailbox>`.
     Wait {
         recipient: &'a str,
-        listens: bool,
+        is_subscribed: bool,
     },
 }
 
@@ -45,15 +45,15 @@ impl PermitQueue for SetnxStore {
     }
 
     fn waiter<'a>(&'a self, semaphore: &'a Semaphore) -> Box<dyn PermitWaiter + 'a> {
-        let mailbox: Mailbox<'a> = self.writers.notices.mailbox();
+        let mailbox = self.writers.subscriber.mailbox();
         Box::new(Waiter {
             store: self,
             semaphore,
             recipient: format!(" {} {}", self.writers.channel(), mailbox.address()),
             mailbox,
             positions: Positions::default(),
-            next_poll: Mutex::new(Instant::now() + POLL),
-            listening_since: Mutex::new(None),
+            next_poll: Mutex::new(Instant::now() + POLL_INTERVAL),
+            subscribed_since: Mutex::new(None),
         })
     }
 }
@@ -67,21 +67,22 @@ impl SetnxStore {
         tickets: &[Ticket],
         positions: &Positions,
     ) -> Result<Vec<PermitOffer>> {
-        let (verb, recipient, listens): (&str, &str, bool) = match mode {
+        let (verb, recipient, is_subscribed): (&str, &str, bool) = match mode {
             Mode::Try => ("try", " ", false),
-            Mode::Wait { recipient, listens } => ("wait", recipient, listens),
+            Mode::Wait { recipient, is_subscribed } => ("wait", recipient, is_subscribed),
         };
-        let (count, mut from): (String, String) = (semaphore.count().to_string(), "0".to_owned());
+        let count = semaphore.count().to_string();
+        let mut from = "0".to_owned();
         let names: [String; 3] = self.prefix.semaphore(semaphore.name().as_str());
         loop {
-            let described: Vec<[String; 4]> =
-                tickets.iter().filter_map(|ticket| describe(ticket, positions)).collect();
-            let mut arguments: Vec<&str> = vec![verb, &count, recipient, flag(listens), &from];
-            arguments.extend(described.iter().flatten().chain(&names).map(String::as_str));
+            let per_ticket: Vec<[String; 4]> =
+                tickets.iter().filter_map(|ticket| ticket_arguments(ticket, positions)).collect();
+            let mut arguments: Vec<&str> = vec![verb, &count, recipient, flag(is_subscribed), &from];
+            arguments.extend(per_ticket.iter().flatten().chain(&names).map(String::as_str));
             let reply: Vec<String> =
                 self.node.run(&UPDATE_TICKETS, &[], &arguments).await.map_err(unsupported_if_rejected)?.value;
             let (resume, results) =
-                reply.split_first().ok_or_else(|| self.not_ours("the response is empty"))?;
+                reply.split_first().ok_or_else(|| self.unexpected_response("the response is empty"))?;
             let mut offers: Vec<PermitOffer> = Vec::new();
             for result in results.chunks_exact(3) {
                 if let Some(id) = OwnerId::parse(&result[0]) {
@@ -104,38 +105,39 @@ struct Waiter<'a> {
     recipient: String,
     positions: Positions,
     next_poll: Mutex<Instant>,
-    /// When the last update was sent, if it told the server to publish offers.
-    listening_since: Mutex<Option<BootInstant>>,
+    /// When the last update was sent, if it requested notifications.
+    subscribed_since: Mutex<Option<BootInstant>>,
 }
 
 impl Waiter<'_> {
     /// Returns whether offers reach the mailbox. Leaves half of the request timeout for the update itself.
-    async fn listen(&self) -> bool {
+    async fn subscribe(&self) -> bool {
         let SetnxStore { node, writers, request_timeout, .. } = self.store;
         node.may_publish()
-            && matches!(time::timeout(*request_timeout / 2, writers.notices.connect()).await, Ok(Ok(())))
+            && matches!(time::timeout(*request_timeout / 2, writers.subscriber.connect()).await, Ok(Ok(())))
     }
 
     /// Returns whether the subscription has been interrupted since the last update. Reports that only once.
     fn may_have_missed_offer(&self) -> bool {
         let was_interrupted =
-            |since: &mut BootInstant| !self.store.writers.notices.is_connected_since(*since);
-        self.listening_since.lock().take_if(was_interrupted).is_some()
+            |since: &mut BootInstant| !self.store.writers.subscriber.is_connected_since(*since);
+        self.subscribed_since.lock().take_if(was_interrupted).is_some()
     }
 }
 
 impl PermitWaiter for Waiter<'_> {
     fn update<'a>(&'a self, tickets: &'a [Ticket]) -> BoxFuture<'a, Result<Vec<PermitOffer>>> {
         Box::pin(async move {
-            let listens: bool = tickets.iter().any(Ticket::is_active) && self.listen().await;
-            *self.listening_since.lock() = listens.then(BootInstant::now);
-            let mode: Mode<'_> = Mode::Wait { recipient: &self.recipient, listens };
+            let is_subscribed = tickets.iter().any(Ticket::is_active) && self.subscribe().await;
+            *self.subscribed_since.lock() = is_subscribed.then(BootInstant::now);
+            let mode = Mode::Wait { recipient: &self.recipient, is_subscribed };
             let offers: Vec<PermitOffer> =
                 self.store.update_tickets(self.semaphore, mode, tickets, &self.positions).await?;
             for ticket in tickets.iter().filter(|ticket| !ticket.is_active()) {
                 self.positions.lock().remove(&ticket.id);
             }
-            *self.next_poll.lock() = Instant::now() + if listens { POLL } else { FAST_POLL };
+            *self.next_poll.lock() =
+                Instant::now() + if is_subscribed { POLL_INTERVAL } else { FAST_POLL_INTERVAL };
             Ok(offers)
         })
     }
@@ -143,13 +145,15 @@ impl PermitWaiter for Waiter<'_> {
     fn offers(&self) -> BoxFuture<'_, Result<Vec<PermitOffer>>> {
         Box::pin(async {
             loop {
-                let (now, due): (Instant, Instant) = (Instant::now(), *self.next_poll.lock());
+                let now = Instant::now();
+                let due = *self.next_poll.lock();
                 if now >= due || self.may_have_missed_offer() {
-                    *self.next_poll.lock() = now + POLL;
+                    *self.next_poll.lock() = now + POLL_INTERVAL;
                     return Ok(Vec::new());
                 }
                 // An update may move the next poll forward or back in the meantime.
-                if let Ok(messages) = time::timeout_at(due.min(now + FAST_POLL), self.mailbox.receive()).await
+                if let Ok(messages) =
+                    time::timeout_at(due.min(now + FAST_POLL_INTERVAL), self.mailbox.receive()).await
                 {
                     let parts = messages.iter().filter_map(|message| message.split_once(' '));
                     return Ok(parts.filter_map(|(ticket, index)| parse_offer(ticket, index)).collect());
@@ -160,13 +164,13 @@ impl PermitWaiter for Waiter<'_> {
 }
 
 /// Returns a ticket's arguments for `update_tickets.lua`, or `None` if the server has nothing to do for it.
-fn describe(ticket: &Ticket, positions: &Positions) -> Option<[String; 4]> {
-    let tried: String = match ticket.state {
+fn ticket_arguments(ticket: &Ticket, positions: &Positions) -> Option<[String; 4]> {
+    let tried = match ticket.state {
         TicketState::Trying(_) => return None,
         TicketState::Refused(index) | TicketState::Served(index) => index.to_string(),
         TicketState::Waiting | TicketState::Cancelled => String::new(),
     };
-    let position: String = positions.lock().get(&ticket.id).cloned().unwrap_or_default();
+    let position = positions.lock().get(&ticket.id).cloned().unwrap_or_default();
     Some([ticket.id.to_string(), flag(ticket.is_active()).to_owned(), tried, position])
 }
 
@@ -183,7 +187,7 @@ fn unsupported_if_rejected(error: Error) -> Error {
     if !matches!(error.kind(), ErrorKind::Auth | ErrorKind::Unexpected) {
         return error;
     }
-    let message: &str = "the server rejected the queue that a semaphore with more than 64 permits needs; grant the \
+    let message = "the server rejected the queue that a semaphore with more than 64 permits needs; grant the \
                          permissions that docs/operations.md lists, and allow scripts to use undeclared keys";
     Error::new(ErrorKind::Unsupported, message).with_source(error).without_effect()
 }

@@ -1,4 +1,4 @@
-//! The suite that every backend passes, on a real Redis: its own, or that at `LOCK_TEST_REDIS`.
+//! Runs the conformance suite on a real Redis server, which it starts unless `LOCK_TEST_REDIS` is set.
 
 use std::{process::ExitCode, time::Duration};
 
@@ -14,26 +14,26 @@ use test_cluster::{
 };
 
 struct SetnxFixture {
-    /// None, if it was given.
-    own: Option<Redis>,
+    /// `None` if the tests use an external server.
+    server: Option<Redis>,
     url: String,
-    /// Through which the suite's clients reach it, so that they can be counted.
+    /// The proxy through which the suite's clients connect, so that they can be counted.
     front: Front,
-    /// Knows the names; it is never used to lock.
+    /// Only used to compute Redis key names, never to lock.
     operator: SetnxLocker,
 }
 
-async fn connect(url: &str, prefix: &str, lease: &Options) -> lock_core::Result<SetnxLocker> {
-    SetnxLocker::connect(url, lease.clone().with_prefix(prefix)).await
+async fn connect(url: &str, prefix: &str, options: &Options) -> lock_core::Result<SetnxLocker> {
+    SetnxLocker::connect(url, options.clone().with_prefix(prefix)).await
 }
 
 impl SetnxFixture {
-    fn command(&self, words: &[&str]) -> Result<Value> {
-        given::redis(&self.url, words)
+    fn command(&self, arguments: &[&str]) -> Result<Value> {
+        given::redis(&self.url, arguments)
     }
 
-    fn own(&self) -> Result<&Redis> {
-        self.own.as_ref().context("the server was given")
+    fn server(&self) -> Result<&Redis> {
+        self.server.as_ref().context("an external server cannot be controlled")
     }
 }
 
@@ -51,7 +51,7 @@ impl Fixture for SetnxFixture {
     const FORMAT: Option<&'static str> = Some("A single Redis server");
 
     async fn start() -> Result<Self> {
-        let (own, url) = match given::urls("LOCK_TEST_REDIS") {
+        let (server, url) = match given::urls("LOCK_TEST_REDIS") {
             Some(urls) => (None, urls[0].clone()),
             None => {
                 let redis = Redis::builder().persistence(Persistence::AofAlways);
@@ -62,7 +62,7 @@ impl Fixture for SetnxFixture {
         };
         let front = Front::of([logins::in_url(&url)])?;
         let operator = connect(&url, front.prefix(), &Options::default()).await?;
-        Ok(Self { own, url, front, operator })
+        Ok(Self { server, url, front, operator })
     }
 
     async fn traces(&self, key: &Key) -> Result<usize> {
@@ -89,7 +89,7 @@ impl Fixture for SetnxFixture {
     }
 
     async fn dump(&self) -> Result<Vec<(String, String)>> {
-        self.own()?.dump()
+        self.server()?.dump()
     }
 
     async fn set_format(&self, number: u32) -> Result<()> {
@@ -103,24 +103,24 @@ impl Fixture for SetnxFixture {
     }
 
     fn may_stop(&self) -> bool {
-        self.own.is_some()
+        self.server.is_some()
     }
 
     async fn pause(&self) -> Result<()> {
-        self.own()?.pause()
+        self.server()?.pause()
     }
 
     async fn resume(&self) -> Result<()> {
-        self.own()?.resume()
+        self.server()?.resume()
     }
 
     async fn maintain(&self) -> Result<()> {
         self.command(&["ACL", "SETUSER", "newcomer"])?;
-        self.own()?.restart()
+        self.server()?.restart()
     }
 
     async fn restart(&self, data: Data) -> Result<()> {
-        let redis = self.own()?;
+        let redis = self.server()?;
         redis.kill()?;
         match data {
             Data::Kept => redis.restart(),

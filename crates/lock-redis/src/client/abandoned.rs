@@ -1,15 +1,15 @@
-//! What may still arrive at a server after its sender has given up.
+//! Tracks whether a server may still receive a request that its sender has abandoned.
 //!
-//! A request without an answer may be executed late, and the end of its claim has to come after it. Nobody lists such
-//! requests. Instead, whoever may have left one notes the time in an [`LastAbandoned`], and the end of a claim asks
-//! whether that was since the claim began:
+//! A request without a response may be executed late, and the cleanup of its claim must run after it. There is no list
+//! of such requests. Instead, a [`LastAbandoned`] records when the last one was abandoned, and a cleanup checks whether
+//! that happened after its claim started:
 //!
-//! | who notes the time | what the end of a claim does if that was since |
-//! |---|---|
-//! | a connection, when a caller gave up on a request | goes over that connection, which keeps the order |
-//! | a node, when it gave up a connection | has the server refuse late copies, as they may come another way |
-//! | a server of Redlock, when a claim was sent to it | asks that server too; others know nothing of the claim |
-//! | a server of Redlock, when a claim was left without an answer | goes after it over all connections |
+//! | Recorded for | When | What the cleanup then does |
+//! |---|---|---|
+//! | a connection | a caller abandons a request | It uses that connection, which preserves the order. |
+//! | a node | a connection is discarded | It makes the server reject delayed requests, since it may overtake them. |
+//! | a Redlock server | a claim is sent to it | It is sent to that server too. The others don't know the claim. |
+//! | a Redlock server | a claim gets no response | It follows the claim over all connections. |
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

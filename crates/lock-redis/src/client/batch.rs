@@ -1,10 +1,10 @@
-//! Acquires and releases of many callers in a single request.
+//! Batches the acquires and releases of many callers into one request.
 //!
-//! Requests that come while others are under way are collected and sent together; see [`Batches`]. The server then runs
-//! a script for all of them, which contains the text of both scripts for the calls that need these.
+//! Requests that arrive while others are in flight are collected and sent together; see [`Batches`]. The server runs
+//! one batch script, which embeds the acquire and release scripts for the calls that need them.
 //!
-//! A batch is sent once. Only the caller of an acquire sends the acquire again, and therefore knows when to undo it. An
-//! undo that has to follow a request over the same connection is not collected, since the connection may be silent.
+//! A batch is never retried. Only the caller retries an acquire, so that it knows when a cleanup is needed. A cleanup
+//! that must follow a request over the same connection is not batched, because that connection may be unresponsive.
 
 use std::{
     borrow::Cow,
@@ -20,10 +20,10 @@ use lock_core::backend::{Batches, Unbatched, send_eagerly};
 use redis::{Cmd, RedisError, RedisResult, ServerErrorKind, Value, aio::MultiplexedConnection};
 use tokio::{runtime::Handle, task::unconstrained, time};
 
-use crate::protocol::scripts::{Script, evaluation, is_unknown_script};
+use crate::protocol::scripts::{Script, eval_command, is_unknown_script};
 
-/// How many requests go out alone before others are collected. Fewer tasks than that gain nothing from batches.
-const MOST_ALONE: usize = 8;
+/// The number of requests that can be in flight before batching starts. Fewer tasks than that gain nothing from it.
+const MAX_UNBATCHED: usize = 8;
 
 /// Describes how a backend batches the acquires and releases of many callers into one request.
 ///
@@ -46,7 +46,7 @@ pub struct BatchScripts {
 /// Turns acquires and releases into the keys and the arguments of a script.
 pub type Arrange = for<'a> fn(&[&'a Call], &[&'a Call]) -> (Vec<&'a str>, Vec<Cow<'a, str>>);
 
-/// The scripts that may run in a single request, and the script that runs them.
+/// The scripts that can be batched, and the batch script that runs them.
 pub(crate) struct ScriptBatch {
     pub(crate) script: Script,
     acquire: Script,
@@ -54,11 +54,12 @@ pub(crate) struct ScriptBatch {
     arrange: Arrange,
 }
 
+/// Collects the requests of one connection into batches.
 pub(crate) struct Collector {
     pub(crate) batch: Arc<ScriptBatch>,
-    batches: Arc<Batches<Call, Answer>>,
-    /// Whether what is there refuses keys of many locks in one request, as a proxy may that spreads them over servers.
-    refuses_many: Arc<AtomicBool>,
+    batches: Arc<Batches<Call, CallResult>>,
+    /// Whether the server rejects requests with the keys of several locks, as a sharding proxy may.
+    rejects_batches: Arc<AtomicBool>,
 }
 
 /// One call of a script. Its keys and arguments share a single string, because freeing many allocations on another
@@ -66,32 +67,33 @@ pub(crate) struct Collector {
 #[derive(Debug)]
 pub struct Call {
     is_acquire: bool,
-    texts: String,
-    ends: [usize; MOST_TEXTS],
+    values: String,
+    ends: [usize; MAX_VALUES],
     keys: usize,
     count: usize,
 }
 
-/// How many keys and arguments a script has at most that goes with others.
-const MOST_TEXTS: usize = 12;
+/// The maximum number of keys and arguments in a batched call.
+const MAX_VALUES: usize = 12;
 
-type Answer = RedisResult<Value>;
+type CallResult = RedisResult<Value>;
 
 impl ScriptBatch {
     pub(crate) fn new(BatchScripts { acquire, release, text, arrange }: BatchScripts) -> Self {
-        let function = |script: &Script| format!("alone(function(KEYS, ARGV)\n{}\nend)", script.parts().1);
+        let function =
+            |script: &Script| format!("catch_errors(function(KEYS, ARGV)\n{}\nend)", script.parts().1);
         let functions = format!("local acquire, release = {}, {}\n", function(&acquire), function(&release));
         let functions = include_str!("../../scripts/catch_errors.lua").to_owned() + &functions;
         let text = text.replace("-- include the scripts\n", &functions);
-        // A condition of one script holds for the whole batch, and costs the server as much as a short script.
-        let condition = [&acquire, &release].map(|script| script.parts().0).concat();
-        let script = Script::new(condition + &text);
-        let is_left_before = acquire.is_left_before || release.is_left_before;
-        let script = if is_left_before { script.preloaded() } else { script };
+        // A precondition costs the server as much as a short script, so it is checked once for the whole batch.
+        let precondition = [&acquire, &release].map(|script| script.parts().0).concat();
+        let script = Script::new(precondition + &text);
+        let is_preloaded = acquire.is_preloaded || release.is_preloaded;
+        let script = if is_preloaded { script.preloaded() } else { script };
         Self { script, acquire, release, arrange }
     }
 
-    /// Returns the script that runs the calls: for a single call its own.
+    /// Returns the script that runs `calls`. A single call doesn't need the batch script.
     fn script_of(&self, calls: &[Call]) -> &Script {
         match calls {
             [Call { is_acquire: true, .. }] => &self.acquire,
@@ -103,16 +105,16 @@ impl ScriptBatch {
     fn command(&self, calls: &[Call]) -> Cmd {
         let digest = self.script_of(calls).digest();
         if let [call] = calls {
-            let texts: Vec<_> = (0..call.count).filter_map(|number| call.text(number)).collect();
-            let (keys, arguments) = texts.split_at(call.keys);
-            return evaluation("EVALSHA", digest, keys, arguments);
+            let values: Vec<_> = (0..call.count).filter_map(|index| call.value(index)).collect();
+            let (keys, arguments) = values.split_at(call.keys);
+            return eval_command("EVALSHA", digest, keys, arguments);
         }
         let (acquires, releases): (Vec<_>, Vec<_>) = calls.iter().partition(|call| call.is_acquire);
         let (keys, arguments) = (self.arrange)(&acquires, &releases);
-        evaluation("EVALSHA", digest, &keys, &arguments)
+        eval_command("EVALSHA", digest, &keys, &arguments)
     }
 
-    /// Returns whether a script is the acquire, or the release; `None` if it is neither.
+    /// Returns `true` for the acquire script, `false` for the release script, and `None` for any other.
     fn is_acquire(&self, script: &Script) -> Option<bool> {
         let is_acquire = *script == self.acquire;
         (is_acquire || *script == self.release).then_some(is_acquire)
@@ -124,32 +126,41 @@ impl ScriptBatch {
 }
 
 impl Collector {
-    /// Collects requests for `connection` in the present runtime. Callers wait for an answer no longer than `limit`.
+    /// Creates a collector in the current runtime. `limit` is the callers' request timeout.
     pub(crate) fn new(batch: Arc<ScriptBatch>, connection: MultiplexedConnection, limit: Duration) -> Self {
-        let refuses_many = Arc::<AtomicBool>::default();
-        let (sent, refuses) = (Arc::clone(&batch), Arc::clone(&refuses_many));
-        let batches = Batches::new(Handle::current(), MOST_ALONE, move |calls: Vec<Call>| {
-            // The callers have given up by then, and judged the connection.
-            let late = 2 * limit;
-            let sending = send(Arc::clone(&sent), connection.clone(), calls, late, Arc::clone(&refuses));
-            send_eagerly(unconstrained(sending))
+        let rejects_batches = Arc::<AtomicBool>::default();
+        let batches = Batches::new(Handle::current(), MAX_UNBATCHED, {
+            let batch = Arc::clone(&batch);
+            let rejects_batches = Arc::clone(&rejects_batches);
+            move |calls: Vec<Call>| {
+                // By then, the callers have timed out and decided whether to retire the connection.
+                let timeout = 2 * limit;
+                let request = send(
+                    Arc::clone(&batch),
+                    connection.clone(),
+                    calls,
+                    timeout,
+                    Arc::clone(&rejects_batches),
+                );
+                send_eagerly(unconstrained(request))
+            }
         });
-        Self { batch, batches, refuses_many }
+        Self { batch, batches, rejects_batches }
     }
 
-    /// Runs a script together with others.
+    /// Runs a script as part of a batch.
     ///
     /// # Errors
     ///
-    /// The script must be sent alone. Keep the value until there is an answer.
+    /// Fails if the caller must send the script unbatched. It must keep the error value until it has a response.
     pub(crate) async fn run(
         &self,
         script: &Script,
         keys: &[&str],
         arguments: &[&str],
-    ) -> Result<Answer, Option<Unbatched<'_, Call, Answer>>> {
+    ) -> Result<CallResult, Option<Unbatched<'_, Call, CallResult>>> {
         match self.batch.is_acquire(script) {
-            Some(is_acquire) if !self.refuses_many.load(Ordering::Relaxed) => {
+            Some(is_acquire) if !self.rejects_batches.load(Ordering::Relaxed) => {
                 self.batches.submit(None, || Call::new(is_acquire, keys, arguments)).await.map_err(Some)
             }
             _ => Err(None),
@@ -160,73 +171,75 @@ impl Collector {
 impl Call {
     fn new(is_acquire: bool, keys: &[&str], arguments: &[&str]) -> Self {
         let all = keys.iter().chain(arguments);
-        let mut texts = String::with_capacity(all.clone().map(|text| text.len()).sum());
-        let mut ends = [0; MOST_TEXTS];
+        let mut values = String::with_capacity(all.clone().map(|text| text.len()).sum());
+        let mut ends = [0; MAX_VALUES];
         for (end, text) in ends.iter_mut().zip(all) {
-            texts.push_str(text);
-            *end = texts.len();
+            values.push_str(text);
+            *end = values.len();
         }
-        Self { is_acquire, texts, ends, keys: keys.len(), count: keys.len() + arguments.len() }
+        Self { is_acquire, values, ends, keys: keys.len(), count: keys.len() + arguments.len() }
     }
 
-    fn text(&self, number: usize) -> Option<&str> {
-        let begin = number.checked_sub(1).map_or(0, |before| self.ends[before]);
-        (number < self.count).then(|| &self.texts[begin..self.ends[number]])
+    fn value(&self, index: usize) -> Option<&str> {
+        let start = index.checked_sub(1).map_or(0, |before| self.ends[before]);
+        (index < self.count).then(|| &self.values[start..self.ends[index]])
     }
 
     /// Returns the key with this index, starting at 0.
     #[must_use]
-    pub fn key(&self, number: usize) -> Option<&str> {
-        self.text(number).filter(|_| number < self.keys)
+    pub fn key(&self, index: usize) -> Option<&str> {
+        self.value(index).filter(|_| index < self.keys)
     }
 
     /// Returns the argument with this index, starting at 0.
     #[must_use]
-    pub fn argument(&self, number: usize) -> Option<&str> {
-        self.text(self.keys + number)
+    pub fn argument(&self, index: usize) -> Option<&str> {
+        self.value(self.keys + index)
     }
 }
 
-/// Sends the calls once. Returns `None` if the server has run none of them, and each is to go out alone.
+/// Sends the calls once. Returns `None` if the server has run none of them, and each must be sent unbatched.
 async fn send(
     batch: Arc<ScriptBatch>,
     mut connection: MultiplexedConnection,
     calls: Vec<Call>,
     limit: Duration,
-    refuses_many: Arc<AtomicBool>,
-) -> Option<Vec<Answer>> {
-    let answer = time::timeout(limit, connection.send_packed_command(&batch.command(&calls))).await;
-    let failure: RedisError = match answer {
+    rejects_batches: Arc<AtomicBool>,
+) -> Option<Vec<CallResult>> {
+    let response = time::timeout(limit, connection.send_packed_command(&batch.command(&calls))).await;
+    let failure: RedisError = match response {
         Ok(Ok(Value::ServerError(error))) => {
-            let (error, script) = (RedisError::from(error), batch.script_of(&calls));
+            let error = RedisError::from(error);
+            let script = batch.script_of(&calls);
             let is_unknown = is_unknown_script(&error);
-            if is_unknown && calls.len() > 1 && !script.is_left_before {
-                // Without calls, since a caller may have gone meanwhile and undone its acquire.
-                for leaving in script.leaving() {
-                    let left = time::timeout(limit, connection.send_packed_command(&leaving)).await;
-                    if !matches!(left, Ok(Ok(Value::ServerError(_)))) {
+            if is_unknown && calls.len() > 1 && !script.is_preloaded {
+                // Only load the script. A caller may have been cancelled and cleaned up its acquire in the meantime.
+                for command in script.load_commands() {
+                    let loaded = time::timeout(limit, connection.send_packed_command(&command)).await;
+                    if !matches!(loaded, Ok(Ok(Value::ServerError(_)))) {
                         break;
                     }
                 }
             }
-            let is_an_answer = if is_unknown { script.is_left_before } else { calls.len() == 1 };
-            if !is_an_answer {
-                // An error within a batch is the answer to one call, so the server has run none of them.
-                let is_lasting = matches!(
+            let is_final = if is_unknown { script.is_preloaded } else { calls.len() == 1 };
+            if !is_final {
+                // The error of a single call would be an element of the response, so the server has run none of them.
+                let is_permanent = matches!(
                     error.kind(),
                     redis::ErrorKind::Server(ServerErrorKind::CrossSlot | ServerErrorKind::ResponseError)
                 );
-                refuses_many.fetch_or(is_lasting, Ordering::Relaxed);
+                rejects_batches.fetch_or(is_permanent, Ordering::Relaxed);
                 return None;
             }
             error
         }
-        Ok(Ok(answer)) if calls.len() == 1 => return Some(vec![answer.extract_error()]),
+        Ok(Ok(response)) if calls.len() == 1 => return Some(vec![response.extract_error()]),
         Ok(Ok(Value::Array(mut acquires))) if acquires.len() == calls.len() => {
             let releases = acquires.split_off(calls.iter().filter(|call| call.is_acquire).count());
-            let (mut acquires, mut releases) = (acquires.into_iter(), releases.into_iter());
-            let answer = |call: &Call| if call.is_acquire { acquires.next() } else { releases.next() };
-            return Some(calls.iter().filter_map(answer).map(Value::extract_error).collect());
+            let mut acquires = acquires.into_iter();
+            let mut releases = releases.into_iter();
+            let response = |call: &Call| if call.is_acquire { acquires.next() } else { releases.next() };
+            return Some(calls.iter().filter_map(response).map(Value::extract_error).collect());
         }
         Ok(Ok(_)) => (
             redis::ErrorKind::UnexpectedReturnType,

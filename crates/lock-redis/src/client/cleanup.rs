@@ -1,18 +1,18 @@
-//! How an undo gets behind every request of its claim that may still arrive.
+//! Ensures that a cleanup runs after every request of its claim that may still arrive.
 //!
-//! A connection can go silent with an acquire on the way, and deliver the acquire when the network recovers. If the
-//! undo went over a new connection only, it could be executed first, and the late acquire would then hold the key for
-//! nobody until its lease ends. So a copy of the undo goes over every connection that may carry the acquire, and Redis
-//! executes the requests of each connection in order:
+//! A connection can become unresponsive with an acquire in flight, and deliver it when the network recovers. If the
+//! cleanup only used a new connection, it could run first, and the delayed acquire would then block the key until its
+//! lease expires. Redis executes the requests of each connection in order, so the cleanup is sent over every connection
+//! that may carry the acquire:
 //!
-//! - Usually only a single live connection may carry the acquire. The undo goes there, and the answer is enough.
-//! - If other connections may carry the acquire too, or that answer is late, copies also go over these connections, and
-//!   over the live connection for requests from here.
-//! - The answer of that live connection is needed. The other connections are given a short while, but need not answer:
-//!   if one of them ever delivers the acquire, the undo comes right behind.
+//! - Usually, that is a single live connection. The cleanup is sent there, and its response is enough.
+//! - If other connections may carry the acquire too, or if that response is late, copies are also sent over those
+//!   connections, and over the live connection of the current runtime.
+//! - That live connection must respond. The others get a short time, but don't have to respond: if one of them ever
+//!   delivers the acquire, it delivers the cleanup right after it.
 //!
-//! Only one copy finds something to undo, and it may be any of them. So the result combines all answers, and says
-//! whether a copy went unheard.
+//! Only one copy finds something to clean up, and it may be any of them. The result therefore combines all responses,
+//! and reports whether one is missing.
 
 use std::pin::pin;
 
@@ -28,28 +28,29 @@ use crate::{
 pub type ScriptCall<'a> = (&'a Script, &'a [&'a str], &'a [&'a str]);
 
 #[derive(Default)]
-struct FoundFlags {
+struct CombinedFlags {
     flags: u8,
-    /// Whether a copy has no answer, and may have found something all the same.
-    is_open: bool,
+    /// Whether a copy got no response. It may still have cleaned something up.
+    is_incomplete: bool,
 }
 
-impl FoundFlags {
-    fn hear(&mut self, flags: Option<u8>) {
+impl CombinedFlags {
+    fn add(&mut self, flags: Option<u8>) {
         self.flags |= flags.unwrap_or_default();
-        self.is_open |= flags.is_none();
+        self.is_incomplete |= flags.is_none();
     }
 }
 
-/// Returns the flags in the answer to a copy. `None` if there is no answer, or if an earlier copy may have found
-/// something and was not heard.
-fn flags(answer: Result<Response<u8>>) -> Option<u8> {
-    answer.ok().and_then(|answer| (answer.value != 0 || !answer.repeated).then_some(answer.value))
+/// Returns the flags in a response. Returns `None` if there is no response, or if an earlier attempt, whose response
+/// was lost, may have done the cleanup.
+fn flags(response: Result<Response<u8>>) -> Option<u8> {
+    response.ok().and_then(|response| (response.value != 0 || !response.repeated).then_some(response.value))
 }
 
 impl Node {
-    /// Cleans up a claim that started at `since`, after all of its requests that may still arrive. Runs `ending` if
-    /// they all used one connection. Otherwise runs `refusing`, which also makes the server reject delayed requests.
+    /// Cleans up a claim that started at `since`, after all of its requests that may still arrive. Runs `cleanup` if
+    /// they all used one connection. Otherwise runs `rejecting_cleanup`, which also makes the server reject delayed
+    /// requests.
     ///
     /// # Errors
     ///
@@ -61,24 +62,24 @@ impl Node {
     pub async fn clean_up(
         &self,
         since: BootInstant,
-        ending: ScriptCall<'_>,
-        refusing: ScriptCall<'_>,
+        cleanup: ScriptCall<'_>,
+        rejecting_cleanup: ScriptCall<'_>,
     ) -> Result<Response<u8>> {
-        let mut ended = Response { value: 0, repeated: false };
+        let mut combined = Response { value: 0, repeated: false };
         loop {
             let is_ordered = self.keeps_order_since(since);
-            let (script, keys, arguments) = if is_ordered { ending } else { refusing };
-            let answer = self.run_everywhere(since, script, keys, arguments).await?;
-            ended.value |= answer.value;
-            ended.repeated |= answer.repeated;
-            // If the connection was lost meanwhile, the end may have gone over another, ahead of a late copy.
+            let (script, keys, arguments) = if is_ordered { cleanup } else { rejecting_cleanup };
+            let response = self.run_everywhere(since, script, keys, arguments).await?;
+            combined.value |= response.value;
+            combined.repeated |= response.repeated;
+            // If the connection was lost in the meantime, the cleanup may have overtaken a delayed request.
             if !is_ordered || self.keeps_order_since(since) {
-                return Ok(ended);
+                return Ok(combined);
             }
         }
     }
 
-    /// Runs a script over the live connection, and over every other one that may have an unanswered request from after
+    /// Runs a script over the live connection, and over every other one that may have an abandoned request from after
     /// `since`. Succeeds once the live connection has responded and the others have responded, failed or timed out. On
     /// each connection, the script is executed after that request, whenever the connection recovers.
     ///
@@ -99,45 +100,46 @@ impl Node {
         keys: &[&str],
         arguments: &[&str],
     ) -> Result<Response<u8>> {
-        let (limit, here) = (self.shared.dialer.request_timeout, self.lane());
-        let (behind, others) = {
+        let limit = self.shared.connector.request_timeout;
+        let current = self.runtime_kind();
+        let (ordered, others) = {
             let mut connections = self.shared.connections.lock();
-            let behind = connections.lane_behind(since, here);
-            (behind, connections.others_open_since(since, behind, self.shared.ttl))
+            let ordered = connections.cleanup_runtime(since, current);
+            (ordered, connections.others_with_abandoned(since, ordered, self.shared.ttl))
         };
-        // Collected, a copy would wait for answers over a connection that may be silent.
-        let request = Request { script, keys, arguments, goes_alone: true };
-        let mut found = FoundFlags::default();
+        // In a batch, the cleanup would wait for earlier responses on a connection that may be unresponsive.
+        let request = Request { script, keys, arguments, is_unbatched: true };
+        let mut combined = CombinedFlags::default();
         let mut over_others = FuturesUnordered::<BoxFuture<'_, Option<u8>>>::new();
-        if behind != here {
-            let mut over_it = Box::pin(self.run_over(behind, request));
-            match self.timeout(limit / 2, &mut over_it).await {
-                Ok(answer) if others.is_empty() => return answer,
-                Ok(answer) => found.hear(flags(answer)),
-                // While the program computes, nothing drives that connection.
-                Err(_) => over_others.push(over_it.map(flags).boxed()),
+        if ordered != current {
+            let mut over_ordered = Box::pin(self.run_over(ordered, request));
+            match self.timeout(limit / 2, &mut over_ordered).await {
+                Ok(response) if others.is_empty() => return response,
+                Ok(response) => combined.add(flags(response)),
+                // That connection makes no progress while the application blocks its runtime.
+                Err(_) => over_others.push(over_ordered.map(flags).boxed()),
             }
         }
         for mut connection in others {
             over_others.push(async move { connection.run(script, keys, arguments).await.ok() }.boxed());
         }
-        let mut over_live = pin!(self.run_over::<u8>(here, request));
+        let mut over_live = pin!(self.run_over::<u8>(current, request));
         let live = loop {
             tokio::select! {
                 biased;
-                Some(flags) = over_others.next() => found.hear(flags),
+                Some(flags) = over_others.next() => combined.add(flags),
                 live = &mut over_live => break live?,
             }
         };
         let rest = async {
             while let Some(flags) = over_others.next().await {
-                found.hear(flags);
+                combined.add(flags);
             }
         };
-        let is_rest_late = self.timeout(limit / 4, rest).await.is_err();
+        let timed_out = self.timeout(limit / 4, rest).await.is_err();
         Ok(Response {
-            value: live.value | found.flags,
-            repeated: live.repeated || found.is_open || is_rest_late,
+            value: live.value | combined.flags,
+            repeated: live.repeated || combined.is_incomplete || timed_out,
         })
     }
 }

@@ -1,4 +1,4 @@
-//! The way from an address to a connection to a server that keeps locks.
+//! Opens a connection, checks that the server is safe for locks, and loads the scripts.
 
 use std::{
     sync::{
@@ -24,41 +24,41 @@ use crate::{
     },
 };
 
-/// The pause between questions to a server that still loads its data.
-const PAUSE: Duration = Duration::from_millis(20);
+/// How often to check whether a server has finished loading its data.
+const LOADING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-pub(crate) struct Dialer {
+/// The settings for a node's connections, and what the last connection found out about the server.
+pub(crate) struct Connector {
     pub(crate) target: Arc<Target>,
     pub(crate) server: String,
     pub(crate) request_timeout: Duration,
-    pub(crate) time: Duration,
+    pub(crate) connect_timeout: Duration,
     pub(crate) scripts: Vec<&'static LazyLock<Script>>,
     pub(crate) batch: Option<Arc<ScriptBatch>>,
     pub(crate) handshake: Option<Box<dyn Handshake>>,
-    /// An example of the channels on which waiters hear of their turn.
+    /// One of the channels on which waiters are notified. It is used to check the user's permissions.
     pub(crate) channel: Option<String>,
-    /// Whether the user may tell waiters of their turn.
+    /// Whether the user is allowed to notify waiters.
     pub(crate) may_publish: AtomicBool,
-    /// The name of the key that contains the number of the format.
+    /// The key that stores the format version.
     pub(crate) format: Option<String>,
-    /// Whether a request may have keys of many locks: not in a cluster, nor on a server that could be part of a
-    /// cluster.
-    pub(crate) takes_many: AtomicBool,
+    /// Whether one request can use the keys of several locks. It can't on a cluster, or on a server in cluster mode.
+    pub(crate) has_all_keys: AtomicBool,
     pub(crate) is_inspect_only: bool,
 }
 
 /// A check that runs first on each new connection. If it fails, the connection is not used.
 pub trait Handshake: Send + Sync {
-    /// Runs the handshake. `told` is the server's `INFO` response, or `None` if the user isn't allowed to run `INFO`.
-    fn run<'a>(&'a self, connection: &'a Connection, told: Option<&'a str>) -> BoxFuture<'a, Result<()>>;
+    /// Runs the handshake. `info` is the server's `INFO` response, or `None` if the user isn't allowed to run `INFO`.
+    fn run<'a>(&'a self, connection: &'a Connection, info: Option<&'a str>) -> BoxFuture<'a, Result<()>>;
 }
 
-impl Dialer {
-    pub(crate) async fn dial_in_time(&self) -> Result<Connection> {
-        let limit = self.time;
-        time::timeout(limit, self.dial()).await.unwrap_or_else(|_| {
+impl Connector {
+    pub(crate) async fn connect_with_timeout(&self) -> Result<Connection> {
+        let limit = self.connect_timeout;
+        time::timeout(limit, self.connect()).await.unwrap_or_else(|_| {
             let error = if limit < Options::MIN_TTL {
-                // With so short a limit, no server need be at fault.
+                // Such a short timeout can expire even if the server is healthy.
                 Error::no_response(limit)
             } else {
                 let protocol = self.target.protocol();
@@ -74,18 +74,18 @@ impl Dialer {
 
     /// Returns the stored format version, which may be missing, or `None` if it could not be read.
     async fn read_format(&self, connection: &Connection) -> Option<Option<String>> {
-        // In a cluster, the node that has the number may be silent while others serve.
+        // In a cluster, the node that stores the version may be unresponsive while the others work.
         time::timeout(self.request_timeout / 4, format_version::read(connection, self.format.as_ref()?))
             .await
             .ok()?
             .ok()
     }
 
-    async fn dial(&self) -> Result<Connection> {
-        let failed = |error| error::connect_error(error, &self.server);
+    async fn connect(&self) -> Result<Connection> {
+        let to_error = |error| error::connect_error(error, &self.server);
         let limit = self.request_timeout;
         let (connection, seeds) = tokio::join!(self.target.connect(limit), self.target.check_seeds(limit));
-        let connection: Connection = match connection {
+        let connection = match connection {
             Ok(connection) => connection,
             // The client library does not report why a password was rejected, at least up to version 1.8.1.
             Err(error)
@@ -96,58 +96,59 @@ impl Dialer {
                                      use one; remove the password";
                 return Err(Error::new(ErrorKind::Auth, message).with_server(&self.server).without_effect());
             }
-            Err(error) => return Err(failed(error)),
+            Err(error) => return Err(to_error(error)),
         };
         seeds?;
         let started = time::Instant::now();
-        let told = loop {
-            // Sent alone, and short: a server that turns clients away says here why, and hangs up on everything that
-            // follows.
-            let told = match connection.info().await {
+        let info = loop {
+            // This request is short and not pipelined. A server that rejects the client responds to it with the reason,
+            // and closes the connection on anything that follows.
+            let info = match connection.info().await {
                 Err(error) if error.kind() == redis::ErrorKind::Server(redis::ServerErrorKind::NoPerm) => {
                     None
                 }
-                told => Some(told.map_err(failed)?),
+                info => Some(info.map_err(to_error)?),
             };
-            if !is_loading(told.as_deref()) || started.elapsed() > self.time / 2 {
-                break told;
+            if !is_loading(info.as_deref()) || started.elapsed() > self.connect_timeout / 2 {
+                break info;
             }
             // why: a server that was just started may be ready in a moment.
-            time::sleep(PAUSE).await;
+            time::sleep(LOADING_POLL_INTERVAL).await;
         };
-        let in_cluster = fields(told.as_deref(), "cluster_enabled").any(|enabled| enabled == "1");
-        let takes_many = connection.to_one_server().is_some() && !in_cluster;
-        self.takes_many.store(takes_many, Ordering::Relaxed);
-        let named = |error: Error| error.with_server(&self.server);
+        let in_cluster = fields(info.as_deref(), "cluster_enabled").any(|enabled| enabled == "1");
+        let has_all_keys = connection.to_one_server().is_some() && !in_cluster;
+        self.has_all_keys.store(has_all_keys, Ordering::Relaxed);
+        let with_server = |error: Error| error.with_server(&self.server);
         if self.is_inspect_only {
-            check(told.as_deref(), true).map_err(named).map_err(Error::without_effect)?;
+            check(info.as_deref(), true).map_err(with_server).map_err(Error::without_effect)?;
             if let Some(found) = self.read_format(&connection).await.flatten() {
-                check_format(&found).map_err(named)?;
+                check_format(&found).map_err(with_server)?;
             }
             return Ok(connection);
         }
-        let batch = self.batch.as_ref().filter(|_| takes_many);
+        let batch = self.batch.as_ref().filter(|_| has_all_keys);
         let connection = match batch {
             Some(batch) => connection.with_batch(batch, limit),
             None => connection,
         };
-        let together = batch.map(|batch| &batch.script).filter(|script| !script.is_left_before);
-        let scripts: Vec<&Script> = self.scripts.iter().map(|script| &***script).chain(together).collect();
-        // Sent together, since each round trip counts where leases are short and servers far.
+        let batch_script = batch.map(|batch| &batch.script).filter(|script| !script.is_preloaded);
+        let scripts: Vec<&Script> =
+            self.scripts.iter().map(|script| &***script).chain(batch_script).collect();
+        // These requests are pipelined, because every round trip matters with short leases and distant servers.
         let may_publish = async {
             match &self.channel {
                 Some(channel) => connection.may_publish(channel).await,
                 None => Ok(true),
             }
         };
-        let kept = self.read_format(&connection);
-        let (loaded, may_publish, kept) = if self.target.is_one_server() {
-            tokio::join!(connection.load(&scripts), may_publish, kept)
+        let stored_format = self.read_format(&connection);
+        let (loaded, may_publish, stored_format) = if self.target.is_one_server() {
+            tokio::join!(connection.load(&scripts), may_publish, stored_format)
         } else {
             // The library's connection to a cluster may hang if several of these requests are sent together.
-            (connection.load(&scripts).await, may_publish.await, kept.await)
+            (connection.load(&scripts).await, may_publish.await, stored_format.await)
         };
-        loaded.map_err(failed)?;
+        loaded.map_err(to_error)?;
         let may_publish = may_publish.unwrap_or(true);
         self.may_publish.store(may_publish, Ordering::Relaxed);
         if !may_publish {
@@ -159,12 +160,14 @@ impl Dialer {
                  SUBSCRIBE and the channels under the prefix (ACL SETUSER … &<prefix>:*)"
             );
         }
-        check(told.as_deref(), self.target.accepts_eviction).map_err(named).map_err(Error::without_effect)?;
-        if let (Some(name), Some(kept)) = (&self.format, kept) {
-            format_version::settle(&connection, name, kept).await.map_err(named)?;
+        check(info.as_deref(), self.target.accepts_eviction)
+            .map_err(with_server)
+            .map_err(Error::without_effect)?;
+        if let (Some(name), Some(stored_format)) = (&self.format, stored_format) {
+            format_version::check_or_store(&connection, name, stored_format).await.map_err(with_server)?;
         }
         if let Some(handshake) = &self.handshake {
-            handshake.run(&connection, told.as_deref()).await.map_err(named)?;
+            handshake.run(&connection, info.as_deref()).await.map_err(with_server)?;
         }
         Ok(connection)
     }

@@ -8,14 +8,14 @@ use redis::{Cmd, FromRedisValue, RedisResult, ServerErrorKind, Value, aio::Multi
 use crate::{
     client::batch::{Collector, ScriptBatch},
     error,
-    protocol::scripts::{Script, evaluation, is_unknown_script},
+    protocol::scripts::{Script, eval_command, is_unknown_script},
 };
 
 /// A connection that many tasks share. A single server executes its requests in the order in which they were sent.
 #[derive(Clone)]
 pub struct Connection {
     kind: Kind,
-    /// Collects the requests that may go together.
+    /// Batches acquires and releases, if that is enabled.
     collector: Option<Arc<Collector>>,
 }
 
@@ -36,8 +36,7 @@ impl Connection {
         Self { kind: Kind::Cluster(connection), collector: None }
     }
 
-    /// Lets the scripts of `batch` go together. Their callers wait for an answer no longer than `limit`. Changes
-    /// nothing for a cluster.
+    /// Enables batching for the scripts of `batch`, except on a cluster. `limit` is the callers' request timeout.
     pub(crate) fn with_batch(self, batch: &Arc<ScriptBatch>, limit: Duration) -> Self {
         let collector =
             self.to_one_server().map(|connection| Collector::new(Arc::clone(batch), connection, limit));
@@ -58,27 +57,27 @@ impl Connection {
         self.kind.clone().send(command).await
     }
 
-    /// Does what [`run`](Self::run) does. If the script `may_wait`, it goes in one request with the scripts of other
-    /// callers unless little else is under way, and may never be sent if the future is dropped.
-    pub(crate) async fn run_collected<T: FromRedisValue>(
+    /// Like [`run`](Self::run), but if `may_batch` is set and many requests are in flight, the script is batched with
+    /// those of other callers. It may then never be sent if the future is dropped.
+    pub(crate) async fn run_batched<T: FromRedisValue>(
         &self,
         script: &Script,
         keys: &[&str],
         arguments: &[&str],
-        may_wait: bool,
+        may_batch: bool,
     ) -> RedisResult<T> {
-        let _alone = match self.collector.as_ref().filter(|_| may_wait) {
+        let _unbatched = match self.collector.as_ref().filter(|_| may_batch) {
             Some(collector) => match collector.run(script, keys, arguments).await {
-                Ok(answer) => {
+                Ok(response) => {
                     return Ok(redis::from_redis_value(
-                        answer.map_err(|error| error::of_script(error, &script.text))?,
+                        response.map_err(|error| error::unwrap_script_error(error, &script.text))?,
                     )?);
                 }
-                Err(alone) => alone,
+                Err(unbatched) => unbatched,
             },
             None => None,
         };
-        // Boxed, since the library's future would take most of the room of each collected request.
+        // The client library's future is boxed, or it would make up most of the size of every batched request.
         Box::pin(self.kind.clone().run(script, keys, arguments)).await
     }
 
@@ -101,8 +100,8 @@ impl Connection {
     }
 
     /// Loads a script into the current run of this server. From Redis 7.0 on, the script is neither replicated nor
-    /// persisted across a restart. On older servers, a script from [`require_handshake`](Script::require_handshake) checks the run
-    /// itself.
+    /// persisted across a restart. On older servers, a script from [`require_handshake`](Script::require_handshake)
+    /// checks the run ID itself.
     ///
     /// The script must do nothing when it is called without keys. Batch scripts that contain it are loaded too.
     ///
@@ -114,19 +113,19 @@ impl Connection {
     ///
     /// Cancel safe.
     pub async fn preload(&self, script: &Script) -> RedisResult<()> {
-        let leave = async |script: &Script| {
-            let [load, evaluate] = script.leaving();
-            let left = match self.query::<Value>(&load).await {
-                Err(refused) if !refused.is_io_error() => self.query(&evaluate).await,
+        let preload = async |script: &Script| {
+            let [load, evaluate] = script.load_commands();
+            let result = match self.query::<Value>(&load).await {
+                Err(error) if !error.is_io_error() => self.query(&evaluate).await,
                 loaded => loaded,
             };
-            left.map(|_| ())
+            result.map(|_| ())
         };
         match &self.collector {
             Some(collector) if collector.batch.contains(script) => {
-                tokio::try_join!(leave(script), leave(&collector.batch.script)).map(|_| ())
+                tokio::try_join!(preload(script), preload(&collector.batch.script)).map(|_| ())
             }
-            _ => leave(script).await,
+            _ => preload(script).await,
         }
     }
 
@@ -159,21 +158,21 @@ impl Connection {
     /// Cancel safe.
     pub async fn load(&self, scripts: &[&Script]) -> RedisResult<()> {
         let load = |script: &&Script| {
-            let [load, _] = script.leaving();
+            let [load, _] = script.load_commands();
             async move { self.query::<Value>(&load).await }
         };
         // The library's connection to a cluster may hang if several of these requests are sent together.
-        let at_once = if self.to_one_server().is_some() { scripts.len().max(1) } else { 1 };
-        let loaded: Vec<_> = stream::iter(scripts).map(load).buffered(at_once).collect().await;
+        let concurrency = if self.to_one_server().is_some() { scripts.len().max(1) } else { 1 };
+        let loaded: Vec<_> = stream::iter(scripts).map(load).buffered(concurrency).collect().await;
         match loaded.into_iter().filter_map(Result::err).find(redis::RedisError::is_io_error) {
             Some(error) => Err(error),
             None => Ok(()),
         }
     }
 
-    /// Returns whether the client library repeats requests by itself, so that the last answer says nothing of the first
-    /// copy.
-    pub(crate) fn repeats_requests(&self) -> bool {
+    /// Returns whether the client library retries requests by itself. If it does, a response doesn't show whether an
+    /// earlier attempt was executed.
+    pub(crate) fn retries_requests(&self) -> bool {
         match self.kind {
             Kind::Node(_) => false,
             #[cfg(feature = "cluster")]
@@ -181,7 +180,7 @@ impl Connection {
         }
     }
 
-    /// Returns what the server says of itself. For a cluster, the texts of all nodes follow one another.
+    /// Returns the server's `INFO` response. For a cluster, the responses of all nodes are concatenated.
     pub(crate) async fn info(&self) -> RedisResult<String> {
         fn collect(value: Value, text: &mut String) {
             match value {
@@ -205,14 +204,14 @@ impl Kind {
         keys: &[&str],
         arguments: &[&str],
     ) -> RedisResult<T> {
-        let result = match self.send(&evaluation("EVALSHA", script.digest(), keys, arguments)).await {
-            Err(error) if is_unknown_script(&error) && !script.is_left_before => {
-                let command = evaluation("EVAL", &script.text, keys, arguments);
+        let result = match self.send(&eval_command("EVALSHA", script.digest(), keys, arguments)).await {
+            Err(error) if is_unknown_script(&error) && !script.is_preloaded => {
+                let command = eval_command("EVAL", &script.text, keys, arguments);
                 Box::pin(async move { self.send(&command).await }).await
             }
             result => result,
         };
-        result.map_err(|error| error::of_script(error, &script.text))
+        result.map_err(|error| error::unwrap_script_error(error, &script.text))
     }
 
     async fn send<T: FromRedisValue>(&mut self, command: &Cmd) -> RedisResult<T> {

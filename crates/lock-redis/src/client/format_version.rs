@@ -1,4 +1,4 @@
-//! The number of the format in which a server keeps the locks of a prefix.
+//! The version of the format in which a server stores the locks of a prefix.
 
 use lock_core::{
     Result,
@@ -12,11 +12,10 @@ pub(crate) async fn read(connection: &Connection, name: &str) -> RedisResult<Opt
     connection.query(cmd("GET").arg(name)).await
 }
 
-/// Refuses the format `found` if this version does not know it. If there is none yet, writes down this version's
-/// format.
-pub(crate) async fn settle(connection: &Connection, name: &str, found: Option<String>) -> Result<()> {
+/// Rejects the stored format version `found` if it isn't supported. If there is none, stores the current one.
+pub(crate) async fn check_or_store(connection: &Connection, name: &str, found: Option<String>) -> Result<()> {
     let found = match found {
-        // A server that takes no number, for want of memory or of rights, takes no locks in any format either.
+        // If the server is out of memory or denies this write, it can't store locks in any format either.
         None => match connection.query(cmd("SET").arg(name).arg(FORMAT).arg("NX")).await {
             Ok(None::<String>) => read(connection, name).await.ok().flatten(),
             _ => None,

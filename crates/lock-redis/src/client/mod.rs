@@ -1,18 +1,18 @@
-//! A Redis behind connections that are replaced when they fail, without an undo that overtakes its acquire.
+//! A Redis client that reconnects after failures, and ensures that a cleanup runs after the acquire that it cancels.
 //!
-//! Redis executes the requests of one connection in the order of their sending. An acquire without an answer may still
-//! be executed late, so its undo has to follow over the same connection. What happens to a connection decides how:
+//! Redis executes the requests of one connection in the order in which they were sent. An acquire without a response
+//! may still be executed later, so its cleanup must follow it over the same connection. A connection has three states:
 //!
 //! - A *live* connection serves new requests. There is one in the background runtime, and often another in the caller's
-//!   runtime (`Lane`). Each notes when a caller last gave up on a request without an answer.
-//! - A *broken* connection is dropped, and the request is sent once more over a new one. `Answer::repeated` says so,
-//!   since the first copy may have been executed too. A connection that gives no answer after a rest counts as broken.
-//! - A *silent* connection is retired: new requests go over a new connection, and the silent connection is kept for a
-//!   TTL. The network may recover and deliver what was sent, so `run_everywhere` sends the undo over retired
-//!   connections too.
+//!   runtime (`RuntimeKind`). Each records when a caller last abandoned a request.
+//! - A *broken* connection is dropped, and the request is retried once over a new one. `Response::repeated` reports
+//!   that, because the first attempt may have been executed too. An idle connection that doesn't respond to its next
+//!   request counts as broken.
+//! - An unresponsive connection is *retired*: new requests use a new connection, but the old one stays open for a TTL.
+//!   The network may recover and deliver its requests, so `run_everywhere` sends the cleanup over it too.
 //!
-//! Order alone is not enough if a connection broke since the acquire, or if the library of a cluster repeats requests.
-//! `keeps_order_since` tells that, and the lock then has to refuse late copies by itself.
+//! Ordering is not enough if a connection broke after the acquire, or if the cluster client retries requests.
+//! `keeps_order_since` detects that, and the backend must then make the server reject delayed requests.
 
 pub(crate) mod abandoned;
 pub(crate) mod batch;
@@ -47,23 +47,23 @@ use tokio::{runtime::Handle, time};
 use crate::{
     client::{
         batch::{BatchScripts, ScriptBatch},
-        connect::{Dialer, Handshake},
-        pool::{Connections, Lane, Live},
+        connect::{Connector, Handshake},
+        pool::{Connections, LiveConnection, RuntimeKind},
     },
     config::Target,
     error,
     protocol::scripts::{INSPECT, RENEW, Script, is_unknown_script},
 };
 
-/// A connection over which nothing was heard for so long, or for as long as a lease lasts, is at rest: the network may
-/// have forgotten the connection.
-const REST: Duration = Duration::from_secs(60);
+/// A connection is idle after this long without a response, or after one TTL if that is shorter. The network may have
+/// dropped an idle connection without closing it.
+const IDLE_AFTER: Duration = Duration::from_secs(60);
 
 /// A Redis server or cluster, reached over one connection at a time. If the node was created outside the background
 /// runtime, a second connection serves the requests from that runtime.
 pub struct Node {
     pub(crate) shared: Arc<SharedNode>,
-    dialing: PerRuntime<SharedAttempt<Arc<Live>>>,
+    connecting: PerRuntime<SharedAttempt<Arc<LiveConnection>>>,
     background: Handle,
 }
 
@@ -72,14 +72,14 @@ pub(crate) struct Request<'a> {
     pub(crate) script: &'a Script,
     pub(crate) keys: &'a [&'a str],
     pub(crate) arguments: &'a [&'a str],
-    /// Whether the request is sent at once. Otherwise it may be collected; see `batches.rs`.
-    pub(crate) goes_alone: bool,
+    /// Whether the request must be sent immediately. Otherwise it may be batched; see `batch.rs`.
+    pub(crate) is_unbatched: bool,
 }
 
-/// The part of a node that the dialing task needs too.
+/// The part of a node that is shared with the task that connects.
 pub(crate) struct SharedNode {
-    pub(crate) dialer: Dialer,
-    /// How long a silent connection is kept, because it may still carry an acquire.
+    pub(crate) connector: Connector,
+    /// How long a retired connection stays open, because it may still carry an acquire.
     pub(crate) ttl: Duration,
     pub(crate) connections: Mutex<Connections>,
 }
@@ -89,9 +89,9 @@ impl Node {
     /// callers. Requests from the caller's runtime use a connection in that runtime.
     #[must_use]
     pub fn new(target: Arc<Target>, request_timeout: Duration, ttl: Duration, runtime: &Handle) -> Self {
-        let dialer = Dialer {
+        let connector = Connector {
             server: target.server(),
-            time: target.dialing_time(request_timeout),
+            connect_timeout: target.connect_timeout(request_timeout),
             target,
             request_timeout,
             scripts: vec![&RENEW, &INSPECT],
@@ -100,18 +100,20 @@ impl Node {
             may_publish: AtomicBool::new(true),
             format: None,
             batch: None,
-            takes_many: AtomicBool::new(true),
+            has_all_keys: AtomicBool::new(true),
             is_inspect_only: false,
         };
-        let shared = SharedNode { dialer, ttl, connections: Mutex::default() };
-        let dialing: PerRuntime<SharedAttempt<Arc<Live>>> =
+        let shared = SharedNode { connector, ttl, connections: Mutex::default() };
+        let connecting: PerRuntime<SharedAttempt<Arc<LiveConnection>>> =
             PerRuntime::new(runtime).map(|runtime| SharedAttempt::new(runtime.clone()));
-        Self { shared: Arc::new(shared), dialing, background: runtime.clone() }
+        Self { shared: Arc::new(shared), connecting, background: runtime.clone() }
     }
 
-    fn change(mut self, change: impl FnOnce(&mut Dialer)) -> Self {
-        change(
-            &mut Arc::get_mut(&mut self.shared).expect("it is shared with nobody before it is used").dialer,
+    fn configure(mut self, configure: impl FnOnce(&mut Connector)) -> Self {
+        configure(
+            &mut Arc::get_mut(&mut self.shared)
+                .expect("it is shared with nobody before it is used")
+                .connector,
         );
         self
     }
@@ -119,52 +121,52 @@ impl Node {
     /// Loads this script into the server too, over each new connection.
     #[must_use]
     pub fn with_script(self, script: &'static LazyLock<Script>) -> Self {
-        self.change(|dialer| dialer.scripts.push(script))
+        self.configure(|connector| connector.scripts.push(script))
     }
 
     /// Batches the acquires and releases of concurrent callers.
     #[must_use]
-    pub fn with_batches(self, together: BatchScripts) -> Self {
-        self.change(|dialer| dialer.batch = Some(Arc::new(ScriptBatch::new(together))))
+    pub fn with_batches(self, scripts: BatchScripts) -> Self {
+        self.configure(|connector| connector.batch = Some(Arc::new(ScriptBatch::new(scripts))))
     }
 
     /// Runs this handshake on each new connection.
     #[must_use]
     pub fn with_handshake(self, handshake: impl Handshake + 'static) -> Self {
-        self.change(|dialer| dialer.handshake = Some(Box::new(handshake)))
+        self.configure(|connector| connector.handshake = Some(Box::new(handshake)))
     }
 
     /// Logs a warning for each new connection if the user isn't allowed to publish on `channel`.
     #[must_use]
     pub fn with_channel(self, channel: String) -> Self {
-        self.change(|dialer| dialer.channel = Some(channel))
+        self.configure(|connector| connector.channel = Some(channel))
     }
 
     /// Checks on each new connection that the server doesn't store its locks in a newer format. The key `name` holds
     /// the format version.
     #[must_use]
     pub fn with_format(self, name: String) -> Self {
-        self.change(|dialer| dialer.format = Some(name))
+        self.configure(|connector| connector.format = Some(name))
     }
 
     /// Sets whether the node is only used to list and break locks. Connecting then writes nothing, accepts any
     /// `maxmemory-policy`, and skips the [handshake](Self::with_handshake).
     #[must_use]
     pub fn with_inspect_only(self, is_inspect_only: bool) -> Self {
-        self.change(|dialer| dialer.is_inspect_only = is_inspect_only)
+        self.configure(|connector| connector.is_inspect_only = is_inspect_only)
     }
 
     /// Sets the timeout for connecting, which needs several round trips. The default is the request timeout, or longer
     /// if unresponsive servers may have to be skipped.
     #[must_use]
-    pub fn with_connect_timeout(self, time: Duration) -> Self {
-        self.change(|dialer| dialer.time = time)
+    pub fn with_connect_timeout(self, connect_timeout: Duration) -> Self {
+        self.configure(|connector| connector.connect_timeout = connect_timeout)
     }
 
     /// Returns the server's host and port, without credentials.
     #[must_use]
     pub fn server(&self) -> &str {
-        &self.shared.dialer.server
+        &self.shared.connector.server
     }
 
     /// Returns how many leases a single request renews.
@@ -179,40 +181,48 @@ impl Node {
     /// once the node has connected.
     #[must_use]
     pub fn has_all_keys(&self) -> bool {
-        self.shared.dialer.takes_many.load(Ordering::Relaxed)
+        self.shared.connector.has_all_keys.load(Ordering::Relaxed)
     }
 
     /// Returns whether the user is allowed to notify waiters. If not, other clients with the same credentials can't
     /// notify this process either.
     #[must_use]
     pub fn may_publish(&self) -> bool {
-        self.shared.dialer.may_publish.load(Ordering::Relaxed)
+        self.shared.connector.may_publish.load(Ordering::Relaxed)
     }
 
-    /// Returns whether every connection that [`connect`](Self::connect) would open is there.
+    /// Returns whether every connection that [`connect`](Self::connect) would open is already open.
     #[must_use]
     pub fn is_connected(&self) -> bool {
         let connections = self.shared.connections.lock();
-        connections.wanted(self.lane()).all(|lane| connections.live(lane).is_some())
+        connections
+            .runtimes_in_use(self.runtime_kind())
+            .all(|runtime_kind| connections.live(runtime_kind).is_some())
     }
 
-    /// Returns whether all unanswered requests since `since` used the same connection, and
+    /// Returns whether all abandoned requests since `since` used the same connection, and
     /// [`run_everywhere`](Self::run_everywhere) uses it too. The server then executes each of them once, in order.
     #[must_use]
     pub fn keeps_order_since(&self, since: BootInstant) -> bool {
         let connections = self.shared.connections.lock();
-        connections.keep_order_since(since, connections.lane_behind(since, self.lane()))
+        connections.keeps_order_since(since, connections.cleanup_runtime(since, self.runtime_kind()))
     }
 
-    /// Returns whether an ordinary request from this runtime is executed after all unanswered requests since `since`.
+    /// Returns whether an ordinary request from this runtime is executed after all abandoned requests since `since`.
     #[must_use]
     pub fn comes_after(&self, since: BootInstant) -> bool {
-        let (connections, here) = (self.shared.connections.lock(), self.lane());
-        connections.lane_behind(since, here) == here && connections.keep_order_since(since, here)
+        let connections = self.shared.connections.lock();
+        let current = self.runtime_kind();
+        connections.cleanup_runtime(since, current) == current
+            && connections.keeps_order_since(since, current)
     }
 
-    pub(crate) fn lane(&self) -> Lane {
-        if self.dialing.caller_if_current().is_some() { Lane::Near } else { Lane::Background }
+    pub(crate) fn runtime_kind(&self) -> RuntimeKind {
+        if self.connecting.caller_if_current().is_some() {
+            RuntimeKind::Caller
+        } else {
+            RuntimeKind::Background
+        }
     }
 
     /// Applies a timeout that uses the background runtime's clock. That clock keeps running after the caller's runtime
@@ -222,41 +232,44 @@ impl Node {
         time::timeout(limit, request)
     }
 
-    /// Returns the live connection, or a new one that a task dials. Each lane dials one connection at a time.
-    async fn live(&self, lane: Lane) -> Result<Arc<Live>> {
-        let present = self.shared.connections.lock().live(lane).cloned();
-        match present {
+    /// Returns the live connection, or opens one in a separate task. Each runtime makes one attempt at a time.
+    async fn live(&self, runtime_kind: RuntimeKind) -> Result<Arc<LiveConnection>> {
+        let current = self.shared.connections.lock().live(runtime_kind).cloned();
+        match current {
             Some(live) => Ok(live),
-            // Boxed like everything rare, which would otherwise be part of every request's future.
-            None => Box::pin(self.dial(lane)).await,
+            // Rare paths are boxed, so that they don't enlarge the future of every request.
+            None => Box::pin(self.reconnect(runtime_kind)).await,
         }
     }
 
-    async fn dial(&self, lane: Lane) -> Result<Arc<Live>> {
-        let present = |lane| self.shared.connections.lock().live(lane).cloned();
-        let dialing: &SharedAttempt<Arc<Live>> =
-            self.dialing.caller().filter(|_| lane == Lane::Near).unwrap_or(self.dialing.background());
-        let dial = || {
+    async fn reconnect(&self, runtime_kind: RuntimeKind) -> Result<Arc<LiveConnection>> {
+        let current = |runtime_kind| self.shared.connections.lock().live(runtime_kind).cloned();
+        let connecting: &SharedAttempt<Arc<LiveConnection>> = self
+            .connecting
+            .caller()
+            .filter(|_| runtime_kind == RuntimeKind::Caller)
+            .unwrap_or(self.connecting.background());
+        let reconnect = || {
             let shared = Arc::clone(&self.shared);
-            dialing.run(|| present(lane), || async move { shared.dial(lane).await })
+            connecting.run(|| current(runtime_kind), || async move { shared.reconnect(runtime_kind).await })
         };
-        // If the server takes no further client, or a new connection gets no answer, the caller's serves, so that
-        // no held lock is lost.
-        let patience = self.shared.dialer.request_timeout / 3;
-        let dialed = match self.timeout(patience, dial()).await {
-            Ok(dialed) => dialed,
-            Err(_) => match present(Lane::Near) {
-                Some(near) => return Ok(near),
-                None => dial().await,
+        // If the server accepts no more clients, or the new connection is unresponsive, fall back to the connection in
+        // the caller's runtime, so that held locks aren't lost.
+        let timeout = self.shared.connector.request_timeout / 3;
+        let result = match self.timeout(timeout, reconnect()).await {
+            Ok(result) => result,
+            Err(_) => match current(RuntimeKind::Caller) {
+                Some(live) => return Ok(live),
+                None => reconnect().await,
             },
         };
-        dialed.or_else(|error| present(Lane::Near).ok_or(error))
+        result.or_else(|error| current(RuntimeKind::Caller).ok_or(error))
     }
 
     /// Returns whether the node is one server, and not a cluster of several.
     #[must_use]
     pub fn is_one_server(&self) -> bool {
-        self.shared.dialer.target.is_one_server()
+        self.shared.connector.target.is_one_server()
     }
 
     /// Connects, and checks that the server is safe for locks. This opens the connection for the current runtime, and
@@ -270,8 +283,9 @@ impl Node {
     ///
     /// Cancel safe.
     pub async fn connect(&self) -> Result<()> {
-        let wanted: Vec<_> = self.shared.connections.lock().wanted(self.lane()).collect();
-        try_join_all(wanted.into_iter().map(|lane| self.live(lane))).await.map(drop)
+        let runtimes_in_use: Vec<_> =
+            self.shared.connections.lock().runtimes_in_use(self.runtime_kind()).collect();
+        try_join_all(runtimes_in_use.into_iter().map(|runtime_kind| self.live(runtime_kind))).await.map(drop)
     }
 
     /// Runs a script, and retries it once over a new connection if the connection was lost. The result reports a retry,
@@ -290,64 +304,65 @@ impl Node {
         keys: &[&str],
         arguments: &[&str],
     ) -> Result<Response<T>> {
-        self.run_over(self.lane(), Request { script, keys, arguments, goes_alone: false }).await
+        self.run_over(self.runtime_kind(), Request { script, keys, arguments, is_unbatched: false }).await
     }
 
     pub(crate) async fn run_over<T: FromRedisValue>(
         &self,
-        lane: Lane,
+        runtime_kind: RuntimeKind,
         request: Request<'_>,
     ) -> Result<Response<T>> {
-        let live = self.live(lane).await?;
+        let live = self.live(runtime_kind).await?;
         let sent = BootInstant::now();
-        if sent.as_nanos() - live.heard.load(Ordering::Relaxed).min(sent.as_nanos()) >= self.shared.rest() {
-            return Box::pin(self.run_after_rest(lane, &live, sent, request)).await;
+        if sent.as_nanos() - live.last_response.load(Ordering::Relaxed).min(sent.as_nanos())
+            >= self.shared.idle_after_nanos()
+        {
+            return Box::pin(self.run_after_idle(runtime_kind, &live, sent, request)).await;
         }
-        match self.watched(&live, sent, request).await {
+        match self.send(&live, sent, request).await {
             Ok(value) => Ok(Response { value, repeated: false }),
-            Err(error) => Box::pin(self.run_again(lane, &live, error, request)).await,
+            Err(error) => Box::pin(self.retry_if_broken(runtime_kind, &live, error, request)).await,
         }
     }
 
-    /// Runs a script over a connection that was at rest. Without an answer in a third of the request timeout, runs the
-    /// script once more over a new connection.
-    async fn run_after_rest<T: FromRedisValue>(
+    /// Runs a script over an idle connection. If there is no response within a third of the request timeout, retries it
+    /// over a new connection.
+    async fn run_after_idle<T: FromRedisValue>(
         &self,
-        lane: Lane,
-        live: &Live,
+        runtime_kind: RuntimeKind,
+        live: &LiveConnection,
         sent: BootInstant,
         request: Request<'_>,
     ) -> Result<Response<T>> {
-        let patience = self.shared.dialer.request_timeout / 3;
-        let answer = self.timeout(patience, self.watched(live, sent, request)).await;
-        let error = match answer {
+        let timeout = self.shared.connector.request_timeout / 3;
+        let response = self.timeout(timeout, self.send(live, sent, request)).await;
+        let error = match response {
             Ok(Ok(value)) => return Ok(Response { value, repeated: false }),
             Ok(Err(error)) => error,
             Err(_) => {
-                // The connection counts as broken: no answer is expected over it any more, and the request may be
-                // executed late.
-                self.shared.connections.lock().give_up(live.number);
+                // Treat the connection as broken. No response is expected, but the request may still be executed.
+                self.shared.connections.lock().discard(live.id);
                 io::Error::from(io::ErrorKind::ConnectionAborted).into()
             }
         };
-        self.run_again(lane, live, error, request).await
+        self.retry_if_broken(runtime_kind, live, error, request).await
     }
 
-    /// Runs a script once more if the failure shows that the first connection was broken.
-    async fn run_again<T: FromRedisValue>(
+    /// Retries a script once if `error` shows that the first connection was broken.
+    async fn retry_if_broken<T: FromRedisValue>(
         &self,
-        lane: Lane,
-        first: &Live,
+        runtime_kind: RuntimeKind,
+        first: &LiveConnection,
         error: RedisError,
         request: Request<'_>,
     ) -> Result<Response<T>> {
         if !(error.is_io_error() || is_unknown_script(&error)) || error.is_timeout() {
-            let repeated = first.connection.repeats_requests();
-            let meaning = if repeated { error::of_repeated_request } else { error::of_request };
-            return Err(meaning(error, self.server()));
+            let repeated = first.connection.retries_requests();
+            let classify = if repeated { error::retried_request_error } else { error::request_error };
+            return Err(classify(error, self.server()));
         }
         tracing::debug!(%error, server = self.server(), "the connection was interrupted; retrying");
-        let may_have_run = !is_unknown_script(&error) || first.connection.repeats_requests();
+        let may_have_run = !is_unknown_script(&error) || first.connection.retries_requests();
         // The first request may have been executed, so a failure from here on must not claim to be without effect.
         let broken = |cause: Error| {
             Error::new(
@@ -358,30 +373,30 @@ impl Node {
             .with_server(self.server())
             .with_source(cause)
         };
-        let second = self.live(lane).await.map_err(broken)?;
-        let value = self.watched(&second, BootInstant::now(), request).await;
-        let value = value.map_err(|error| broken(error::of_request(error, self.server())))?;
+        let second = self.live(runtime_kind).await.map_err(broken)?;
+        let value = self.send(&second, BootInstant::now(), request).await;
+        let value = value.map_err(|error| broken(error::request_error(error, self.server())))?;
         Ok(Response { value, repeated: may_have_run })
     }
 
-    /// Sends a request, and judges the connection by the outcome. A broken connection is dropped. A connection that is
-    /// silent until the caller gives up is retired.
-    async fn watched<T: FromRedisValue>(
+    /// Sends a request, and updates the state of the connection. It is discarded if it is broken, and retired if it
+    /// stays unresponsive until the caller gives up.
+    async fn send<T: FromRedisValue>(
         &self,
-        live: &Live,
+        live: &LiveConnection,
         sent: BootInstant,
         request: Request<'_>,
     ) -> RedisResult<T> {
-        let Request { script, keys, arguments, goes_alone } = request;
-        let mut in_flight = InFlightGuard { shared: &self.shared, live, sent, answered: false };
-        let result = live.connection.run_collected(script, keys, arguments, !goes_alone).await;
-        in_flight.answered = true;
-        live.heard.fetch_max(BootInstant::now().as_nanos(), Ordering::Relaxed);
+        let Request { script, keys, arguments, is_unbatched } = request;
+        let mut in_flight = InFlightGuard { shared: &self.shared, live, sent, has_response: false };
+        let result = live.connection.run_batched(script, keys, arguments, !is_unbatched).await;
+        in_flight.has_response = true;
+        live.last_response.fetch_max(BootInstant::now().as_nanos(), Ordering::Relaxed);
         if let Err(error) = &result {
             if error.is_timeout() {
-                self.shared.connections.lock().retire(live.number, self.shared.ttl);
+                self.shared.connections.lock().retire(live.id, self.shared.ttl);
             } else if must_reconnect(error) {
-                self.shared.connections.lock().give_up(live.number);
+                self.shared.connections.lock().discard(live.id);
             }
         }
         result
@@ -389,16 +404,16 @@ impl Node {
 }
 
 impl SharedNode {
-    /// Returns after how many nanoseconds without a word a connection is at rest.
-    fn rest(&self) -> u64 {
-        u64::try_from(self.ttl.min(REST).as_nanos()).expect("it is at most a minute")
+    /// Returns the time without a response after which a connection is idle.
+    fn idle_after_nanos(&self) -> u64 {
+        u64::try_from(self.ttl.min(IDLE_AFTER).as_nanos()).expect("it is at most a minute")
     }
 
-    async fn dial(&self, lane: Lane) -> Result<Arc<Live>> {
-        let connection = self.dialer.dial_in_time().await?;
-        let (live, left) = self.connections.lock().add(lane, connection);
-        if let Some(left) = left {
-            self.dialer.target.was_left(left);
+    async fn reconnect(&self, runtime_kind: RuntimeKind) -> Result<Arc<LiveConnection>> {
+        let connection = self.connector.connect_with_timeout().await?;
+        let (live, discarded_at) = self.connections.lock().add(runtime_kind, connection);
+        if let Some(discarded_at) = discarded_at {
+            self.connector.target.record_switch(discarded_at);
         }
         Ok(live)
     }
@@ -409,7 +424,7 @@ impl SharedNode {
 pub struct Response<T> {
     /// What the script returned.
     pub value: T,
-    /// Whether the script was sent more than once, so that an unanswered attempt may have been executed too.
+    /// Whether the script was sent more than once, so that an earlier attempt may have been executed too.
     pub repeated: bool,
 }
 
@@ -419,39 +434,41 @@ impl fmt::Debug for Node {
     }
 }
 
-/// A request under way. If the caller gives up late, and nothing was heard over the connection for long, the connection
-/// is suspected to be dead and retired, because a half-open connection never breaks by itself. A connection that is
-/// only slow stays live: dialing, and undoing over both connections, would slow the server down further.
+/// Records that a request was abandoned if it is dropped before the response arrives.
+///
+/// If the connection has not responded to anything for a long time, it is also retired, because a half-open connection
+/// never fails by itself. A connection that is only slow stays live, because reconnecting and sending cleanups over
+/// both connections would slow the server down further.
 struct InFlightGuard<'a> {
     shared: &'a SharedNode,
-    live: &'a Live,
+    live: &'a LiveConnection,
     sent: BootInstant,
-    answered: bool,
+    has_response: bool,
 }
 
 impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
-        if self.answered {
+        if self.has_response {
             return;
         }
         let Self { shared, live, sent, .. } = *self;
-        live.unanswered.record();
-        // The nodes of a cluster fall silent one by one, and a new connection finds the node that took over. But no
-        // connection is made for each request that a silent node leaves without an answer.
-        let speaks_as_one = !live.connection.repeats_requests() || sent.since(live.dialed_at) < shared.ttl;
-        let heard = if speaks_as_one { live.heard.load(Ordering::Relaxed) } else { 0 };
-        let last = sent.as_nanos().max(heard);
-        let silent = Duration::from_nanos(BootInstant::now().as_nanos().saturating_sub(last));
-        // Half of the request timeout is enough for a suspicion, since dialing may have taken part of the caller's
-        // time.
-        if silent >= shared.dialer.request_timeout / 2 {
-            shared.connections.lock().retire(live.number, shared.ttl);
+        live.last_abandoned.record();
+        // Cluster nodes fail independently, so responses from other nodes don't count, and reconnecting finds the node
+        // that took over. They do count on a recent connection, to avoid reconnecting for every request to that node.
+        let any_response_counts =
+            !live.connection.retries_requests() || sent.since(live.connected_at) < shared.ttl;
+        let last_response = if any_response_counts { live.last_response.load(Ordering::Relaxed) } else { 0 };
+        let last = sent.as_nanos().max(last_response);
+        let unresponsive_for = Duration::from_nanos(BootInstant::now().as_nanos().saturating_sub(last));
+        // Half of the request timeout is enough, because the caller may have spent part of its time connecting.
+        if unresponsive_for >= shared.connector.request_timeout / 2 {
+            shared.connections.lock().retire(live.id, shared.ttl);
         }
     }
 }
 
-/// Returns whether the connection is of no use any more. A server that has become a replica is left too, so that the
-/// client asks for the primary again.
+/// Returns whether the connection must be replaced. This includes a server that has become a replica, so that the
+/// client finds the new primary.
 fn must_reconnect(error: &RedisError) -> bool {
     error.is_unrecoverable_error()
         || is_unknown_script(error)

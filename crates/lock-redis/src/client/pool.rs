@@ -1,4 +1,4 @@
-//! The open connections of a node, and what each of them may still carry.
+//! The live and retired connections of a node, and which of them may still deliver an abandoned request.
 
 use std::{
     sync::{Arc, atomic::AtomicU64},
@@ -10,115 +10,141 @@ use tokio::time::Instant;
 
 use crate::client::{abandoned::LastAbandoned, connection::Connection};
 
+/// The runtime that drives a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Lane {
-    /// The thread of the background runtime, whatever the program's threads do.
+pub(crate) enum RuntimeKind {
+    /// The background runtime, which keeps running even if the application's threads are busy.
     Background,
-    /// The threads of the runtime in which the node was made. This lane serves requests from there, since waking
-    /// another thread twice takes about as long as the server does.
-    Near,
+    /// The runtime in which the node was created. Its requests use their own connection, because waking another thread
+    /// twice takes about as long as the server needs to respond.
+    Caller,
 }
 
 #[derive(Default)]
 pub(crate) struct Connections {
-    live: [Option<Arc<Live>>; 2],
+    live: [Option<Arc<LiveConnection>>; 2],
     used: [bool; 2],
-    /// Silent connections. A request that was sent over such a connection may still be executed, so its undo has to
-    /// follow over the same connection.
-    retired: Vec<Retired>,
-    dialed: u64,
-    /// When a connection was last given up, with all that it may still carry.
-    given_up: LastAbandoned,
-    /// When a live connection was given up; `None` again after the next connection.
-    left: Option<Instant>,
+    /// Unresponsive connections. Their requests may still be executed, so cleanups must be sent over them too.
+    retired: Vec<RetiredConnection>,
+    last_id: u64,
+    /// When a connection was last discarded, which abandons all of its requests.
+    last_discarded: LastAbandoned,
+    /// When a live connection was discarded, or `None` if a new one has been opened since.
+    discarded_at: Option<Instant>,
 }
 
-pub(crate) struct Live {
-    pub(crate) number: u64,
+pub(crate) struct LiveConnection {
+    pub(crate) id: u64,
     pub(crate) connection: Connection,
-    pub(crate) dialed_at: BootInstant,
-    /// When an answer was last heard, in nanoseconds of a [`BootInstant`].
-    pub(crate) heard: AtomicU64,
-    /// When a caller last gave up on a request without an answer.
-    pub(crate) unanswered: LastAbandoned,
+    pub(crate) connected_at: BootInstant,
+    /// When the last response arrived, in nanoseconds of a [`BootInstant`].
+    pub(crate) last_response: AtomicU64,
+    /// When a caller last abandoned a request before its response.
+    pub(crate) last_abandoned: LastAbandoned,
 }
 
-struct Retired {
+struct RetiredConnection {
     at: BootInstant,
     connection: Connection,
 }
 
 impl Connections {
-    pub(crate) fn live(&self, lane: Lane) -> Option<&Arc<Live>> {
-        self.live[lane as usize].as_ref()
+    pub(crate) fn live(&self, runtime_kind: RuntimeKind) -> Option<&Arc<LiveConnection>> {
+        self.live[runtime_kind as usize].as_ref()
     }
 
-    pub(crate) fn wanted(&self, lane: Lane) -> impl Iterator<Item = Lane> + use<> {
+    pub(crate) fn runtimes_in_use(
+        &self,
+        runtime_kind: RuntimeKind,
+    ) -> impl Iterator<Item = RuntimeKind> + use<> {
         let used = self.used;
-        [Lane::Near, Lane::Background].into_iter().filter(move |one| *one == lane || used[*one as usize])
+        [RuntimeKind::Caller, RuntimeKind::Background]
+            .into_iter()
+            .filter(move |kind| *kind == runtime_kind || used[*kind as usize])
     }
 
-    /// Adds a new connection. Returns when the last connection was given up, unless another was made since.
-    pub(crate) fn add(&mut self, lane: Lane, connection: Connection) -> (Arc<Live>, Option<Instant>) {
-        self.dialed += 1;
+    /// Adds a new connection. If it is the first since one was discarded, also returns when that happened.
+    pub(crate) fn add(
+        &mut self,
+        runtime_kind: RuntimeKind,
+        connection: Connection,
+    ) -> (Arc<LiveConnection>, Option<Instant>) {
+        self.last_id += 1;
         let now = BootInstant::now();
-        let (heard, unanswered) = (AtomicU64::new(now.as_nanos()), LastAbandoned::default());
-        let live = Arc::new(Live { number: self.dialed, connection, dialed_at: now, heard, unanswered });
-        self.live[lane as usize] = Some(Arc::clone(&live));
-        self.used[lane as usize] = true;
-        (live, self.left.take())
+        let last_response = AtomicU64::new(now.as_nanos());
+        let last_abandoned = LastAbandoned::default();
+        let live = Arc::new(LiveConnection {
+            id: self.last_id,
+            connection,
+            connected_at: now,
+            last_response,
+            last_abandoned,
+        });
+        self.live[runtime_kind as usize] = Some(Arc::clone(&live));
+        self.used[runtime_kind as usize] = true;
+        (live, self.discarded_at.take())
     }
 
-    pub(crate) fn give_up(&mut self, number: u64) -> Option<Arc<Live>> {
-        let live = self.live.iter_mut().find_map(|live| live.take_if(|live| live.number == number))?;
-        self.left = Some(Instant::now());
-        self.given_up.record();
+    pub(crate) fn discard(&mut self, id: u64) -> Option<Arc<LiveConnection>> {
+        let live = self.live.iter_mut().find_map(|live| live.take_if(|live| live.id == id))?;
+        self.discarded_at = Some(Instant::now());
+        self.last_discarded.record();
         Some(live)
     }
 
-    /// Gives up a connection that may still carry requests, but keeps it for `ttl`.
-    pub(crate) fn retire(&mut self, number: u64, ttl: Duration) {
-        if let Some(live) = self.give_up(number) {
+    /// Stops using a connection for new requests. It stays open for `ttl`, because it may still deliver earlier ones.
+    pub(crate) fn retire(&mut self, id: u64, ttl: Duration) {
+        if let Some(live) = self.discard(id) {
             let now = BootInstant::now();
-            self.forget_retired(now, ttl);
-            self.retired.push(Retired { at: now, connection: live.connection.clone() });
+            self.remove_expired(now, ttl);
+            self.retired.push(RetiredConnection { at: now, connection: live.connection.clone() });
         }
     }
 
-    fn forget_retired(&mut self, now: BootInstant, ttl: Duration) {
+    fn remove_expired(&mut self, now: BootInstant, ttl: Duration) {
         self.retired.retain(|retired| now.since(retired.at) < ttl);
     }
 
-    /// Returns the lane for the undo of a request that was sent since `since`. This is the lane of a connection that
-    /// may carry the request without an answer, and otherwise `lane`.
-    pub(crate) fn lane_behind(&self, since: BootInstant, lane: Lane) -> Lane {
-        let is_open = |lane: &Lane| self.live(*lane).is_some_and(|live| live.unanswered.is_since(since));
-        [Lane::Near, Lane::Background].into_iter().find(is_open).unwrap_or(lane)
+    /// Returns the runtime whose connection has a request that was abandoned since `since`, so that a cleanup can
+    /// follow that request. Returns `runtime_kind` if there is none.
+    pub(crate) fn cleanup_runtime(&self, since: BootInstant, runtime_kind: RuntimeKind) -> RuntimeKind {
+        let has_abandoned = |runtime_kind: &RuntimeKind| {
+            self.live(*runtime_kind).is_some_and(|live| live.last_abandoned.is_since(since))
+        };
+        [RuntimeKind::Caller, RuntimeKind::Background].into_iter().find(has_abandoned).unwrap_or(runtime_kind)
     }
 
-    /// Returns all connections, except the live connection of `lane`, that may carry a request from after `since`.
-    pub(crate) fn others_open_since(
+    /// Returns all connections that may carry a request from after `since`, except the live one of `runtime_kind`.
+    pub(crate) fn others_with_abandoned(
         &mut self,
         since: BootInstant,
-        lane: Lane,
+        runtime_kind: RuntimeKind,
         ttl: Duration,
     ) -> Vec<Connection> {
-        self.forget_retired(BootInstant::now(), ttl);
+        self.remove_expired(BootInstant::now(), ttl);
         let retired = self.retired.iter().filter(|retired| retired.at >= since);
         let retired = retired.map(|retired| retired.connection.clone());
-        retired.chain(self.other_open_since(since, lane).map(|live| live.connection.clone())).collect()
+        retired
+            .chain(self.other_live_with_abandoned(since, runtime_kind).map(|live| live.connection.clone()))
+            .collect()
     }
 
-    fn other_open_since(&self, since: BootInstant, lane: Lane) -> Option<&Arc<Live>> {
-        let other = if lane == Lane::Near { Lane::Background } else { Lane::Near };
-        self.live(other).filter(|live| live.unanswered.is_since(since))
+    fn other_live_with_abandoned(
+        &self,
+        since: BootInstant,
+        runtime_kind: RuntimeKind,
+    ) -> Option<&Arc<LiveConnection>> {
+        let other =
+            if runtime_kind == RuntimeKind::Caller { RuntimeKind::Background } else { RuntimeKind::Caller };
+        self.live(other).filter(|live| live.last_abandoned.is_since(since))
     }
 
-    /// Returns whether the live connection of `lane` has carried every request without an answer since `since`.
-    pub(crate) fn keep_order_since(&self, since: BootInstant, lane: Lane) -> bool {
-        let keeps = |live: &Arc<Live>| !live.connection.repeats_requests() && live.dialed_at <= since;
-        self.live(lane).is_some_and(keeps)
-            && !self.given_up.is_since(since)
-            && self.other_open_since(since, lane).is_none()
+    /// Returns whether all requests that were abandoned since `since` used the live connection of `runtime_kind`.
+    pub(crate) fn keeps_order_since(&self, since: BootInstant, runtime_kind: RuntimeKind) -> bool {
+        let is_ordered =
+            |live: &Arc<LiveConnection>| !live.connection.retries_requests() && live.connected_at <= since;
+        self.live(runtime_kind).is_some_and(is_ordered)
+            && !self.last_discarded.is_since(since)
+            && self.other_live_with_abandoned(since, runtime_kind).is_none()
     }
 }

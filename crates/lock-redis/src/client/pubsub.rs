@@ -1,4 +1,4 @@
-//! Notices to a locker that a key is reserved for one of its waiters. All waiters share a connection for notices.
+//! Notifies a locker's waiters when a key is reserved for them. All waiters share one pub/sub connection.
 
 use std::{
     borrow::Cow,
@@ -31,32 +31,33 @@ use crate::{
 /// Delivers release notifications to listeners. The connection is opened for the first waiter and closed with the
 /// locker.
 pub struct Subscriber {
-    shared: Arc<SharedNotices>,
+    shared: Arc<Shared>,
     connecting: SharedAttempt<Subscription>,
 }
 
-struct SharedNotices {
+struct Shared {
     target: Arc<Target>,
     request_timeout: Duration,
-    /// The channel of this locker. A notice on it is `<lock>` if the waiter should try again, `<owner ID>:<token>
-    /// <lock>` if a release has granted it the lock, or a message for a mailbox.
-    inbox: String,
+    /// The channel of this locker. A notification is `<lock>` if the waiter should try again,
+    /// `<owner ID>:<token> <lock>` if a release has granted it the lock, or a message for a mailbox.
+    channel: String,
     subscription: Mutex<Option<Subscription>>,
-    /// When the last connection was opened. Notices from before are lost.
+    /// When the last connection was opened. Earlier notifications are lost.
     opened: Mutex<Option<BootInstant>>,
     /// When and why the last attempt to connect failed, if it did.
-    failed: Mutex<Option<(Instant, Error)>>,
-    heard: Mutex<HeardNotices>,
+    last_failure: Mutex<Option<(Instant, Error)>>,
+    registry: Mutex<Registry>,
     mailboxes: Mutex<Mailboxes>,
 }
 
+/// The listener for each lock, and the notifications that arrived without one.
 #[derive(Default)]
-struct HeardNotices {
+struct Registry {
     listeners: HashMap<String, Arc<Signal>>,
-    /// Locks whose notice came before the waiter listened, because it was the waiter's turn at once. If the waiter is
-    /// gone, the notice stays, until many newer ones have come.
+    /// Notifications that arrived before their waiter started listening, because it was next in the queue right away.
+    /// If the waiter is gone, its notification stays until many newer ones have displaced it.
     early: HashMap<String, Option<Grant>>,
-    earlier: HashMap<String, Option<Grant>>,
+    older_early: HashMap<String, Option<Grant>>,
 }
 
 /// The claim to which a release has granted a lock, and its token.
@@ -66,7 +67,7 @@ type Grant = (OwnerId, FencingToken);
 #[derive(Default)]
 struct Signal {
     notified: Notify,
-    /// The grant in the last notice. If it is overwritten, the waiter finds it by sending its acquire again.
+    /// The grant in the last notification. If it is overwritten, the waiter finds it by sending its acquire again.
     grant: Mutex<Option<Grant>>,
 }
 
@@ -79,56 +80,64 @@ impl Signal {
 
 /// Parses `<owner ID>:<token>`.
 fn parse_grant(text: &str) -> Option<Grant> {
-    let (owner, token): (&str, &str) = text.split_once(':')?;
+    let (owner, token) = text.split_once(':')?;
     Some((OwnerId::parse(owner)?, FencingToken::new(token.parse().ok()?)))
 }
 
-/// For so long, the error of a failed attempt to connect also answers the next callers.
-const MOMENT: Duration = Duration::from_secs(1);
+/// After a failed attempt to connect, callers get the same error for this long.
+const ERROR_CACHE_TIME: Duration = Duration::from_secs(1);
 
-/// How many early notices are certainly kept. At most twice as many are.
-const MOST_EARLY: usize = 512;
+/// The number of early notifications that are always retained. At most twice as many are stored.
+const EARLY_CAPACITY: usize = 512;
 
-/// The waiters' side of the task that has the connection. This channel closes when the connection ends, and the task
-/// ends when nobody has the channel any more.
+/// A handle to the task that owns the connection. The channel closes when the connection does, and the task exits when
+/// all handles are dropped.
 type Subscription = mpsc::UnboundedSender<Infallible>;
 
 /// Is notified when a lock is reserved for a waiter. Each lock has one listener at a time.
 pub struct LockListener<'a> {
-    notices: &'a Subscriber,
+    subscriber: &'a Subscriber,
     lock: String,
-    listening: Option<Listening>,
+    registration: Option<Registration>,
 }
 
-struct Listening {
-    shared: Arc<SharedNotices>,
+struct Registration {
+    shared: Arc<Shared>,
     subscription: Subscription,
     lock: String,
-    told: Arc<Signal>,
+    signal: Arc<Signal>,
 }
 
-impl HeardNotices {
-    fn keep_early(&mut self, lock: &str, grant: Option<Grant>) {
-        if self.early.len() == MOST_EARLY {
-            self.earlier = mem::take(&mut self.early);
+impl Registry {
+    fn store_early(&mut self, lock: &str, grant: Option<Grant>) {
+        if self.early.len() == EARLY_CAPACITY {
+            self.older_early = mem::take(&mut self.early);
         }
         self.early.insert(lock.to_owned(), grant);
     }
 
-    /// Returns the last notice of this lock, which is then forgotten.
+    /// Removes and returns the last early notification for `lock`.
     fn take_early(&mut self, lock: &str) -> Option<Option<Grant>> {
-        self.early.remove(lock).or(self.earlier.remove(lock))
+        self.early.remove(lock).or(self.older_early.remove(lock))
     }
 }
 
 impl Subscriber {
-    /// Prepares to receive notifications from `target` on the channel `inbox`. The connection is opened later, in
+    /// Prepares to receive notifications from `target` on `channel`. The connection is opened later, in
     /// `runtime`.
     #[must_use]
-    pub fn new(target: Arc<Target>, inbox: String, request_timeout: Duration, runtime: &Handle) -> Self {
-        let (subscription, opened, failed, heard, mailboxes) = Default::default();
-        let shared =
-            SharedNotices { target, request_timeout, inbox, subscription, opened, failed, heard, mailboxes };
+    pub fn new(target: Arc<Target>, channel: String, request_timeout: Duration, runtime: &Handle) -> Self {
+        let (subscription, opened, last_failure, registry, mailboxes) = Default::default();
+        let shared = Shared {
+            target,
+            request_timeout,
+            channel,
+            subscription,
+            opened,
+            last_failure,
+            registry,
+            mailboxes,
+        };
         Self { shared: Arc::new(shared), connecting: SharedAttempt::new(runtime.clone()) }
     }
 
@@ -136,20 +145,20 @@ impl Subscriber {
     /// attempt to reopen it has failed.
     #[must_use]
     pub fn is_connected(&self) -> Option<bool> {
-        let connected = self.shared.present().is_some();
-        (connected || self.shared.failed.lock().is_some()).then_some(connected)
+        let connected = self.shared.current().is_some();
+        (connected || self.shared.last_failure.lock().is_some()).then_some(connected)
     }
 
     /// Returns whether the connection has been open all the time since `then`.
     #[must_use]
     pub fn is_connected_since(&self, then: BootInstant) -> bool {
-        self.shared.present().is_some() && self.shared.opened.lock().is_some_and(|opened| opened < then)
+        self.shared.current().is_some() && self.shared.opened.lock().is_some_and(|opened| opened < then)
     }
 
     /// Creates a listener that is not listening yet.
     #[must_use]
     pub fn listener(&self, lock: String) -> LockListener<'_> {
-        LockListener { notices: self, lock, listening: None }
+        LockListener { subscriber: self, lock, registration: None }
     }
 
     /// Creates a mailbox with a new address, without connecting.
@@ -172,120 +181,127 @@ impl Subscriber {
     }
 
     async fn connected(&self) -> Result<Subscription> {
-        if let Some(present) = self.shared.present() {
-            return Ok(present);
+        if let Some(current) = self.shared.current() {
+            return Ok(current);
         }
         let shared = Arc::clone(&self.shared);
-        // Waiters without notices look often, and need not dial each time.
-        if let Some((at, error)) = &*shared.failed.lock()
-            && at.elapsed() < shared.request_timeout.min(MOMENT)
+        // Waiters without a subscription poll often, and shouldn't try to connect every time.
+        if let Some((at, error)) = &*shared.last_failure.lock()
+            && at.elapsed() < shared.request_timeout.min(ERROR_CACHE_TIME)
         {
             return Err(error.clone());
         }
         let connect = async move {
             let connected = Arc::clone(&shared).connect().await;
-            *shared.failed.lock() = connected.as_ref().err().map(|error| (Instant::now(), error.clone()));
+            *shared.last_failure.lock() =
+                connected.as_ref().err().map(|error| (Instant::now(), error.clone()));
             connected
         };
-        self.connecting.run(|| self.shared.present(), || connect).await
+        self.connecting.run(|| self.shared.current(), || connect).await
     }
 }
 
-impl SharedNotices {
-    fn present(&self) -> Option<Subscription> {
+impl Shared {
+    fn current(&self) -> Option<Subscription> {
         self.subscription.lock().clone().filter(|subscription| !subscription.is_closed())
     }
 
     async fn connect(self: Arc<Self>) -> Result<Subscription> {
         let server = self.target.server();
-        let (since, mut left) = (Instant::now(), self.target.watch_leaving());
-        let limit = self.target.dialing_time(self.request_timeout);
-        let connection = time::timeout(limit, self.target.listen(&self.inbox))
+        let since = Instant::now();
+        let mut switched = self.target.watch_switches();
+        let limit = self.target.connect_timeout(self.request_timeout);
+        let connection = time::timeout(limit, self.target.subscribe(&self.channel))
             .await
             .map_err(|_| Error::no_response(limit).with_server(&server))?
             .map_err(|error| error::connect_error(error, &server))?;
-        let (subscription, wanted) = mpsc::unbounded_channel();
-        // This code runs in the locker's runtime, and so does the task that is spawned here. The task has only a weak
-        // reference to `SharedNotices`: the task ends when the subscription in there is dropped, and must not keep
-        // itself alive.
-        let listening =
-            listen(connection, wanted, Arc::downgrade(&self), self.request_timeout, self.inbox.clone());
+        let (subscription, receiver) = mpsc::unbounded_channel();
+        // This code runs in the locker's runtime, and so does the spawned task. The task exits when the subscription in
+        // `Shared` is dropped, so it only gets a weak reference, or it would keep itself alive.
+        let dispatch = dispatch_messages(
+            connection,
+            receiver,
+            Arc::downgrade(&self),
+            self.request_timeout,
+            self.channel.clone(),
+        );
         tokio::spawn(async move {
             tokio::select! {
-                () = listening => {}
-                // The locks have moved on to another connection, perhaps to another server.
-                Ok(_) = left.wait_for(|left| left.is_some_and(|left| left >= since)) => {}
+                () = dispatch => {}
+                // Requests have switched to another connection, which may lead to another server.
+                Ok(_) = switched.wait_for(|switched| switched.is_some_and(|switched| switched >= since)) => {}
             }
         });
-        // The time first: whoever finds the new connection must not take it for as old as the one before.
+        // Set the time first, so that no task sees the new connection with the age of the previous one.
         *self.opened.lock() = Some(BootInstant::now());
         *self.subscription.lock() = Some(subscription.clone());
         Ok(subscription)
     }
 
-    fn tell(&self, lock: &str, grant: Option<Grant>) {
-        let mut heard = self.heard.lock();
-        let listener = heard.listeners.get(lock).cloned();
+    fn notify(&self, lock: &str, grant: Option<Grant>) {
+        let mut registry = self.registry.lock();
+        let listener = registry.listeners.get(lock).cloned();
         if listener.is_none() && !lock.is_empty() {
-            heard.keep_early(lock, grant);
+            registry.store_early(lock, grant);
         }
-        drop(heard);
-        listener.iter().for_each(|told| told.send(grant));
+        drop(registry);
+        listener.iter().for_each(|signal| signal.send(grant));
     }
 }
 
 impl ReleaseListener for LockListener<'_> {
     async fn listen(&mut self) -> Result<()> {
-        if self.listening.as_ref().is_some_and(|old| !old.subscription.is_closed()) {
+        if self.registration.as_ref().is_some_and(|old| !old.subscription.is_closed()) {
             return Ok(());
         }
-        // A listener whose connection has ended would seem to hear notices for ever.
-        self.listening = None;
-        let (shared, subscription) = (Arc::clone(&self.notices.shared), self.notices.connected().await?);
-        let told = {
-            let mut heard = shared.heard.lock();
-            let told = Arc::<Signal>::default();
-            if let Some(grant) = heard.take_early(&self.lock) {
-                told.send(grant);
+        // With a closed connection, `released` would always return immediately.
+        self.registration = None;
+        let shared = Arc::clone(&self.subscriber.shared);
+        let subscription = self.subscriber.connected().await?;
+        let signal = {
+            let mut registry = shared.registry.lock();
+            let signal = Arc::<Signal>::default();
+            if let Some(grant) = registry.take_early(&self.lock) {
+                signal.send(grant);
             }
-            heard.listeners.insert(self.lock.clone(), Arc::clone(&told));
-            told
+            registry.listeners.insert(self.lock.clone(), Arc::clone(&signal));
+            signal
         };
-        self.listening = Some(Listening { shared, subscription, lock: self.lock.clone(), told });
+        self.registration = Some(Registration { shared, subscription, lock: self.lock.clone(), signal });
         Ok(())
     }
 
     fn has_listened_since(&self, sent: BootInstant) -> bool {
-        self.notices.is_connected_since(sent)
+        self.subscriber.is_connected_since(sent)
     }
 
     async fn released(&mut self) {
-        // A waiter on Redlock goes on once it listens at a majority. Later it may depend on one of the other servers.
-        if self.listening.is_none() {
+        // A Redlock waiter continues once it has subscribed on a majority, but may later depend on another server.
+        if self.registration.is_none() {
             let _ = self.listen().await;
         }
-        match &mut self.listening {
+        match &mut self.registration {
             None => std::future::pending().await,
-            Some(listening) => {
+            Some(registration) => {
                 tokio::select! {
-                    () = listening.told.notified.notified() => {}
-                    () = listening.subscription.closed() => {}
+                    () = registration.signal.notified.notified() => {}
+                    () = registration.subscription.closed() => {}
                 }
             }
         }
     }
 
     fn take_grant(&mut self, owner: OwnerId) -> Option<FencingToken> {
-        let mut grant = self.listening.as_ref()?.told.grant.lock();
+        let mut grant = self.registration.as_ref()?.signal.grant.lock();
         grant.take_if(|&mut (granted, _)| granted == owner).map(|(_, token)| token)
     }
 }
 
-impl Drop for Listening {
+impl Drop for Registration {
     fn drop(&mut self) {
-        let mut heard = self.shared.heard.lock();
-        if heard.listeners.get(&self.lock).is_some_and(|present| Arc::ptr_eq(present, &self.told)) {
-            heard.listeners.remove(&self.lock);
+        let mut registry = self.shared.registry.lock();
+        if registry.listeners.get(&self.lock).is_some_and(|current| Arc::ptr_eq(current, &self.signal)) {
+            registry.listeners.remove(&self.lock);
         }
     }
 }
@@ -302,48 +318,48 @@ impl fmt::Debug for LockListener<'_> {
     }
 }
 
-/// Passes on what the server publishes to the listeners. Ends when the locker and all waiters are gone, or when the
-/// connection breaks or falls silent; the end wakes all waiters.
-async fn listen(
+/// Delivers published messages to the listeners. Returns when the locker and all waiters are gone, or when the
+/// connection breaks or becomes unresponsive. Returning wakes all waiters.
+async fn dispatch_messages(
     connection: PubSub,
-    mut wanted: mpsc::UnboundedReceiver<Infallible>,
-    shared: Weak<SharedNotices>,
-    patience: Duration,
-    inbox: String,
+    mut receiver: mpsc::UnboundedReceiver<Infallible>,
+    shared: Weak<Shared>,
+    timeout: Duration,
+    channel: String,
 ) {
     let (mut sink, mut messages) = connection.split();
-    let mut heard = Instant::now();
+    let mut last_activity = Instant::now();
     loop {
         tokio::select! {
-            _ = wanted.recv() => return,
+            _ = receiver.recv() => return,
             message = messages.next() => {
                 let (Some(message), Some(shared)) = (message, shared.upgrade()) else { return };
                 let payload: Cow<'_, str> = String::from_utf8_lossy(message.get_payload_bytes());
                 // The name of a lock never contains a space.
                 match payload.split_once(' ') {
-                    Some((grant, lock)) if grant.contains(':') => shared.tell(lock, parse_grant(grant)),
+                    Some((grant, lock)) if grant.contains(':') => shared.notify(lock, parse_grant(grant)),
                     Some((address, text)) => shared.mailboxes.lock().deliver(address, text),
-                    None => shared.tell(&payload, None),
+                    None => shared.notify(&payload, None),
                 }
-                heard = Instant::now();
+                last_activity = Instant::now();
             }
-            // If the connection died silently, all waiters would be left without a word. The same happens if the
-            // connection leads to another server by now, which knows of no subscription.
-            () = time::sleep_until(heard + 2 * patience) => {
-                if is_awaited(&shared)
-                    && !matches!(time::timeout(patience, sink.subscribe(&inbox)).await, Ok(Ok(_)))
+            // Waiters would never be notified if the connection were half-open, or if it now led to another server that
+            // doesn't have the subscription. Subscribing again handles both cases.
+            () = time::sleep_until(last_activity + 2 * timeout) => {
+                if has_listeners(&shared)
+                    && !matches!(time::timeout(timeout, sink.subscribe(&channel)).await, Ok(Ok(_)))
                 {
                     return;
                 }
-                heard = Instant::now();
+                last_activity = Instant::now();
             }
         }
     }
 }
 
-fn is_awaited(shared: &Weak<SharedNotices>) -> bool {
+fn has_listeners(shared: &Weak<Shared>) -> bool {
     shared.upgrade().is_some_and(|shared| {
-        !shared.heard.lock().listeners.is_empty() || !shared.mailboxes.lock().is_empty()
+        !shared.registry.lock().listeners.is_empty() || !shared.mailboxes.lock().is_empty()
     })
 }
 
@@ -352,14 +368,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_early_notice_is_kept_however_many_waiters_have_gone() {
-        let mut heard = HeardNotices::default();
-        for order in 0..10 * MOST_EARLY {
-            heard.keep_early(&order.to_string(), None);
-            assert!(heard.early.len() + heard.earlier.len() <= 2 * MOST_EARLY);
+    fn early_notifications_are_bounded_and_keep_the_newest() {
+        let mut registry = Registry::default();
+        for index in 0..10 * EARLY_CAPACITY {
+            registry.store_early(&index.to_string(), None);
+            assert!(registry.early.len() + registry.older_early.len() <= 2 * EARLY_CAPACITY);
         }
-        let newest = (10 * MOST_EARLY - 1).to_string();
-        assert!(heard.take_early(&newest).is_some());
-        assert!(heard.take_early(&newest).is_none() && heard.take_early("0").is_none());
+        let newest = (10 * EARLY_CAPACITY - 1).to_string();
+        assert!(registry.take_early(&newest).is_some());
+        assert!(registry.take_early(&newest).is_none() && registry.take_early("0").is_none());
     }
 }

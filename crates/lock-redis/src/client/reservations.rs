@@ -1,4 +1,4 @@
-//! What happens when a waiter does not come at its turn: the reservation runs out, and the key is handed on.
+//! Reserves a key for the next waiter when a reservation expires unused.
 
 use std::{collections::HashMap, fmt, sync::Arc, time::Duration};
 
@@ -15,31 +15,31 @@ use crate::{client::Response, protocol::names::Names};
 /// How long a key is reserved for the next waiter. The queue scripts use the same value.
 pub const RESERVATION: Duration = Duration::from_millis(500);
 
-/// A little more than a reservation, since the server begins to count a little later.
-const OVER: Duration = RESERVATION.saturating_add(Duration::from_millis(25));
+/// When to check a reserved key. It is slightly longer than a reservation, whose timer starts later on the server.
+const CHECK_DELAY: Duration = RESERVATION.saturating_add(Duration::from_millis(25));
 
-/// How long an answer is waited for. While it is, nobody else looks after the key from here.
-const LONGEST: Duration = RESERVATION.saturating_mul(4);
+/// The timeout for [`HandOn::hand_on`]. While that request is in flight, no other task of this client checks the key.
+const REQUEST_TIMEOUT: Duration = RESERVATION.saturating_mul(4);
 
 /// The number of [`HandOn::hand_on`] requests that can be in flight. Renewals are queued behind them on the connection.
 const MAX_IN_FLIGHT: usize = 256;
 
 /// The flag that a script returns if it has reserved a key for a waiter.
-const HANDED_ON: u8 = 2;
+const RESERVED: u8 = 2;
 
 impl Response<u8> {
-    /// Returns whether this request, or an unanswered attempt before it, may have reserved the key for a waiter.
+    /// Returns whether this request, or an earlier attempt without a response, may have reserved the key for a waiter.
     #[must_use]
     pub fn may_have_reserved(&self) -> bool {
-        self.value & HANDED_ON != 0 || self.repeated
+        self.value & RESERVED != 0 || self.repeated
     }
 }
 
 /// Offers a free key to the next waiter.
 pub trait HandOn: Send + Sync + 'static {
     /// Reserves the key for the next waiter, if the key is free and not reserved. Returns whether there was a next
-    /// waiter. Without an answer, the key is left to the waiters: each looks once per TTL. The future is dropped after
-    /// two seconds.
+    /// waiter. If there is no response, the waiters find the free key themselves, because each polls once per TTL. The
+    /// future is dropped after two seconds.
     fn hand_on(&self, names: &Names) -> impl Future<Output = bool> + Send;
 }
 
@@ -47,7 +47,7 @@ pub trait HandOn: Send + Sync + 'static {
 /// have expired, so frequent handoffs cost nothing extra.
 pub struct Reservations<H> {
     servers: Arc<H>,
-    handed_on: Arc<Mutex<HashMap<String, Instant>>>,
+    reserved_at: Arc<Mutex<HashMap<String, Instant>>>,
     in_flight: Arc<Semaphore>,
     runtime: Handle,
 }
@@ -58,7 +58,7 @@ impl<H: HandOn> Reservations<H> {
     pub fn new(servers: Arc<H>, runtime: Handle) -> Self {
         Self {
             servers,
-            handed_on: Arc::default(),
+            reserved_at: Arc::default(),
             in_flight: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
             runtime,
         }
@@ -66,15 +66,15 @@ impl<H: HandOn> Reservations<H> {
 
     /// Offers the key to the next waiter if the current one doesn't take it, until one does or none is left.
     pub fn watch(&self, names: &Names) {
-        let mut handed_on = self.handed_on.lock();
-        if let Some(last) = handed_on.get_mut(names.lock()) {
+        let mut reserved_at = self.reserved_at.lock();
+        if let Some(last) = reserved_at.get_mut(names.lock()) {
             *last = Instant::now();
             return;
         }
-        handed_on.insert(names.lock().to_owned(), Instant::now());
-        self.runtime.spawn(low_priority(look_after(
+        reserved_at.insert(names.lock().to_owned(), Instant::now());
+        self.runtime.spawn(low_priority(monitor(
             Arc::clone(&self.servers),
-            Arc::clone(&self.handed_on),
+            Arc::clone(&self.reserved_at),
             Arc::clone(&self.in_flight),
             names.clone(),
         )));
@@ -97,25 +97,25 @@ impl<H: HandOn> Drop for WatchOnDrop<'_, H> {
     }
 }
 
-async fn look_after<H: HandOn>(
+async fn monitor<H: HandOn>(
     servers: Arc<H>,
-    handed_on: Arc<Mutex<HashMap<String, Instant>>>,
+    reserved_at: Arc<Mutex<HashMap<String, Instant>>>,
     in_flight: Arc<Semaphore>,
     names: Names,
 ) {
-    let last = || handed_on.lock().get(names.lock()).copied();
+    let last = || reserved_at.lock().get(names.lock()).copied();
     while let Some(seen) = last() {
-        time::sleep_until(seen + OVER).await;
+        time::sleep_until(seen + CHECK_DELAY).await;
         let _permit: SemaphorePermit<'_> = in_flight.acquire().await.expect("the semaphore is never closed");
         if last() != Some(seen) {
             continue;
         }
-        let again = time::timeout(LONGEST, servers.hand_on(&names)).await.unwrap_or(false);
-        let mut handed_on = handed_on.lock();
-        if again {
-            handed_on.insert(names.lock().to_owned(), Instant::now());
-        } else if handed_on.get(names.lock()) == Some(&seen) {
-            handed_on.remove(names.lock());
+        let is_reserved = time::timeout(REQUEST_TIMEOUT, servers.hand_on(&names)).await.unwrap_or(false);
+        let mut reserved_at = reserved_at.lock();
+        if is_reserved {
+            reserved_at.insert(names.lock().to_owned(), Instant::now());
+        } else if reserved_at.get(names.lock()) == Some(&seen) {
+            reserved_at.remove(names.lock());
         }
     }
 }

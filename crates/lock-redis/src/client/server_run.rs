@@ -1,4 +1,4 @@
-//! Which run of a server answers, and whether the data may be older than what the server told before.
+//! A server's run ID and replication ID, which show whether it may have reverted to older data.
 
 use std::collections::HashMap;
 
@@ -13,19 +13,19 @@ pub struct ServerRun<'a> {
     pub id: &'a str,
     /// Whether the append-only file is enabled.
     pub logs: bool,
-    /// A number that changes whenever the server has been a replica of another, or 0 if it never was.
+    /// The start of the replication ID. It changes whenever the server has been a replica, and is 0 if it never was.
     pub line: u32,
 }
 
 impl<'a> ServerRun<'a> {
-    /// Parses an `INFO` response. `told` is `None` if the user isn't allowed to run `INFO`.
+    /// Parses an `INFO` response. `info` is `None` if the user isn't allowed to run `INFO`.
     ///
     /// # Errors
     ///
     /// [`ErrorKind::UnsafeConfig`] if the server doesn't report its run ID.
-    pub fn read(told: Option<&'a str>) -> Result<Self> {
-        let Some(id) = fields(told, "run_id").next() else {
-            let reason = if told.is_none() {
+    pub fn read(info: Option<&'a str>) -> Result<Self> {
+        let Some(id) = fields(info, "run_id").next() else {
+            let reason = if info.is_none() {
                 "allow INFO for this user"
             } else {
                 "use a server whose INFO response includes run_id"
@@ -36,7 +36,7 @@ impl<'a> ServerRun<'a> {
             );
             return Err(Error::new(ErrorKind::UnsafeConfig, message).without_effect());
         };
-        Ok(Self { id, logs: fields(told, "aof_enabled").next() == Some("1"), line: line(told) })
+        Ok(Self { id, logs: fields(info, "aof_enabled").next() == Some("1"), line: replication_id(info) })
     }
 
     /// Logs a warning if the server has an append-only file but responds before writes reach the disk. Does nothing if
@@ -47,13 +47,15 @@ impl<'a> ServerRun<'a> {
     /// Cancel safe.
     pub async fn warn_unless_synced(&self, connection: &Connection, server: &str) {
         let Some(mut connection) = connection.to_one_server().filter(|_| self.logs) else { return };
-        let mut asked = redis::cmd("CONFIG");
+        let mut command = redis::cmd("CONFIG");
         // Before Redis 7 the command takes only a single pattern.
-        asked.arg("GET").arg("*appendfsync*");
-        let told = asked.query_async::<HashMap<String, String>>(&mut connection).await.unwrap_or_default();
-        let wanted = [("appendfsync", "always"), ("no-appendfsync-on-rewrite", "no")];
-        let is_other = |(name, value): &(&str, &str)| told.get(*name).is_some_and(|told| told != value);
-        if let Some((setting, _)) = wanted.into_iter().find(is_other) {
+        command.arg("GET").arg("*appendfsync*");
+        let settings =
+            command.query_async::<HashMap<String, String>>(&mut connection).await.unwrap_or_default();
+        let required = [("appendfsync", "always"), ("no-appendfsync-on-rewrite", "no")];
+        let differs =
+            |(name, value): &(&str, &str)| settings.get(*name).is_some_and(|actual| actual != value);
+        if let Some((setting, _)) = required.into_iter().find(differs) {
             tracing::warn!(
                 server,
                 setting,
@@ -64,12 +66,12 @@ impl<'a> ServerRun<'a> {
     }
 }
 
-fn line(told: Option<&str>) -> u32 {
-    if fields(told, "second_repl_offset").next().is_none_or(|offset| offset == "-1") {
+fn replication_id(info: Option<&str>) -> u32 {
+    if fields(info, "second_repl_offset").next().is_none_or(|offset| offset == "-1") {
         return 0;
     }
-    let id = fields(told, "master_replid").next().and_then(|id| id.get(..8));
-    id.and_then(|id| u32::from_str_radix(id, 16).ok()).map_or(1, |line| line.max(1))
+    let id = fields(info, "master_replid").next().and_then(|id| id.get(..8));
+    id.and_then(|id| u32::from_str_radix(id, 16).ok()).map_or(1, |id| id.max(1))
 }
 
 #[cfg(test)]
@@ -77,10 +79,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_run_id_is_blamed_on_who_keeps_it_back() {
-        let told = |told| ServerRun::read(told).unwrap_err().to_string();
-        assert!(told(None).contains("allow INFO"));
-        assert!(!told(Some("role:master\r\n")).contains("allow INFO"));
+    fn parses_info_and_explains_a_missing_run_id() {
+        let message = |info| ServerRun::read(info).unwrap_err().to_string();
+        assert!(message(None).contains("allow INFO"));
+        assert!(!message(Some("role:master\r\n")).contains("allow INFO"));
         let info = "run_id:ab\r\naof_enabled:1\r\nmaster_replid:0000000fa\r\nsecond_repl_offset:";
         for (offset, line) in [("-1\r\n", 0), ("7\r\n", 15)] {
             let info = format!("{info}{offset}");

@@ -1,4 +1,4 @@
-//! Where the locks live: a single Redis, the primary that Sentinel names, or a cluster.
+//! The servers to connect to: a single Redis server, the primary that Sentinel reports, or a cluster.
 
 #[cfg(feature = "cluster")]
 pub(crate) mod cluster;
@@ -21,13 +21,12 @@ use tokio::{
 #[cfg(feature = "cluster")]
 use crate::client::connection::Connection;
 
-/// After so long without a word the network is asked whether the server is still there. Firewalls forget connections
-/// after some minutes.
+/// The idle time before the first TCP keepalive probe. Firewalls drop idle connections after a few minutes.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
-/// The client library waits a second for each Sentinel, and half a second for the answer, before the next Sentinel's
-/// turn.
-const SENTINELS: Duration = Duration::from_secs(4);
+/// The minimum connect timeout for a target with several servers. Before the client library tries the next Sentinel, it
+/// waits one second for a connection, and half a second for a response.
+const MIN_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The Redis server or cluster that stores the locks.
 ///
@@ -49,24 +48,24 @@ const SENTINELS: Duration = Duration::from_secs(4);
 pub struct Target {
     kind: Arc<TargetKind>,
     pub(crate) accepts_eviction: bool,
-    left: LastSwitch,
+    last_switch: LastSwitch,
 }
 
-/// What a connection to a server can run over.
+/// A transport for a connection to a server.
 #[doc(hidden)]
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-type Open = dyn Fn() -> BoxFuture<'static, io::Result<Box<dyn Stream>>> + RefUnwindSafe + Send + Sync;
+type OpenStream = dyn Fn() -> BoxFuture<'static, io::Result<Box<dyn Stream>>> + RefUnwindSafe + Send + Sync;
 
 #[derive(Clone)]
 enum TargetKind {
     Single(Box<Client>),
-    /// A single server, whose streams do not come from the client library.
-    Over {
+    /// A single server with a custom transport.
+    Custom {
         name: String,
-        open: Arc<Open>,
+        open: Arc<OpenStream>,
     },
     #[cfg(feature = "sentinel")]
     Sentinel(std::sync::Arc<tokio::sync::Mutex<redis::sentinel::SentinelClient>>),
@@ -77,8 +76,8 @@ enum TargetKind {
     },
 }
 
-/// When the locks' connection was last given up for a newer connection. An older connection to the same target may lead
-/// to a server that is no primary any more. Each locker has its own value.
+/// When the connection for requests was last replaced. An older connection to the same target may lead to a server that
+/// is no longer the primary. Clones start empty, so each locker has its own value.
 #[derive(Default)]
 struct LastSwitch(watch::Sender<Option<Instant>>);
 
@@ -96,7 +95,7 @@ impl Target {
     /// [`InvalidInput`](lock_core::ErrorKind::InvalidInput) if the URL is malformed, or if it requires the `tls`
     /// feature and that is not enabled. The message never contains the password.
     pub fn url(url: &str) -> Result<Self> {
-        parse::read(url).map(Self::from)
+        parse::parse_url(url).map(Self::from)
     }
 
     /// Uses the current primary, as reported by Sentinel. Every reconnection queries Sentinel again.
@@ -106,7 +105,7 @@ impl Target {
     #[cfg(feature = "sentinel")]
     #[must_use]
     pub fn sentinel(client: redis::sentinel::SentinelClient) -> Self {
-        Self::of(TargetKind::Sentinel(std::sync::Arc::new(tokio::sync::Mutex::new(client))))
+        Self::from_kind(TargetKind::Sentinel(std::sync::Arc::new(tokio::sync::Mutex::new(client))))
     }
 
     /// Uses a Redis Cluster. Each lock is stored on one primary, which is chosen by hashing the key.
@@ -116,7 +115,7 @@ impl Target {
     #[cfg(feature = "cluster")]
     #[must_use]
     pub fn cluster(client: redis::cluster::ClusterClient, seeds: Vec<Client>) -> Self {
-        Self::of(TargetKind::Cluster { client: Box::new(client), seeds })
+        Self::from_kind(TargetKind::Cluster { client: Box::new(client), seeds })
     }
 
     /// Uses a Redis Cluster, given the URLs of some of its nodes.
@@ -126,29 +125,29 @@ impl Target {
     /// [`InvalidInput`](lock_core::ErrorKind::InvalidInput) if a URL is malformed.
     #[cfg(feature = "cluster")]
     pub fn cluster_urls(urls: &[&str]) -> Result<Self> {
-        let seeds = urls.iter().map(|url| parse::read(url)).collect::<Result<Vec<_>>>()?;
+        let seeds = urls.iter().map(|url| parse::parse_url(url)).collect::<Result<Vec<_>>>()?;
         let nodes = seeds.iter().map(|seed| seed.get_connection_info().clone());
-        // A slot that is being moved may be whole again in a moment.
+        // Retry quickly, because the migration of a hash slot may finish in a moment.
         let client = redis::cluster::ClusterClient::builder(nodes)
             .tcp_settings(tcp_settings(&TcpSettings::default()))
             .min_retry_wait(100)
             .max_retry_wait(400)
             .build();
-        Ok(Self::cluster(client.map_err(|error| parse::unreadable(&error))?, seeds))
+        Ok(Self::cluster(client.map_err(|error| parse::invalid_config(&error))?, seeds))
     }
 
-    /// Names a single server, to which `open` opens streams. The simulation has such servers.
+    /// Uses a single server whose streams are opened by `open`. This is for simulated servers.
     #[doc(hidden)]
     #[must_use]
     pub fn over(
         name: String,
         open: impl Fn() -> BoxFuture<'static, io::Result<Box<dyn Stream>>> + RefUnwindSafe + Send + Sync + 'static,
     ) -> Self {
-        Self::of(TargetKind::Over { name, open: Arc::new(open) })
+        Self::from_kind(TargetKind::Custom { name, open: Arc::new(open) })
     }
 
-    fn of(kind: TargetKind) -> Self {
-        Self { kind: Arc::new(kind), accepts_eviction: false, left: LastSwitch::default() }
+    fn from_kind(kind: TargetKind) -> Self {
+        Self { kind: Arc::new(kind), accepts_eviction: false, last_switch: LastSwitch::default() }
     }
 
     /// Accepts a server whose `maxmemory-policy` may delete locks, or that doesn't report its policy.
@@ -164,7 +163,7 @@ impl Target {
     #[must_use]
     pub fn is_one_server(&self) -> bool {
         match &*self.kind {
-            TargetKind::Single(_) | TargetKind::Over { .. } => true,
+            TargetKind::Single(_) | TargetKind::Custom { .. } => true,
             #[cfg(any(feature = "sentinel", feature = "cluster"))]
             _ => false,
         }
@@ -176,7 +175,7 @@ impl Target {
         let address = |client: &Client| client.get_connection_info().addr().to_string();
         match &*self.kind {
             TargetKind::Single(client) => address(client),
-            TargetKind::Over { name, .. } => name.clone(),
+            TargetKind::Custom { name, .. } => name.clone(),
             #[cfg(feature = "sentinel")]
             TargetKind::Sentinel(_) => "primary found through Sentinel".to_owned(),
             #[cfg(feature = "cluster")]
@@ -191,7 +190,7 @@ impl Target {
     #[must_use]
     pub fn address(&self) -> String {
         match &*self.kind {
-            TargetKind::Single(client) => parse::written(client),
+            TargetKind::Single(client) => parse::format_url(client),
             _ => self.server(),
         }
     }
@@ -201,7 +200,7 @@ impl Target {
     pub fn protocol(&self) -> &'static str {
         let client = match &*self.kind {
             TargetKind::Single(client) => Some(&**client),
-            TargetKind::Over { .. } => None,
+            TargetKind::Custom { .. } => None,
             #[cfg(feature = "sentinel")]
             TargetKind::Sentinel(_) => None,
             #[cfg(feature = "cluster")]
@@ -213,36 +212,34 @@ impl Target {
         }
     }
 
-    /// Returns how long connecting may take if a request may take `request_timeout`. The time is longer where silent
-    /// servers may have to be skipped.
-    pub(crate) fn dialing_time(&self, request_timeout: Duration) -> Duration {
-        if self.is_one_server() { request_timeout } else { request_timeout.max(SENTINELS) }
+    /// Returns the default timeout for connecting. It is longer if unresponsive servers may have to be skipped.
+    pub(crate) fn connect_timeout(&self, request_timeout: Duration) -> Duration {
+        if self.is_one_server() { request_timeout } else { request_timeout.max(MIN_DISCOVERY_TIMEOUT) }
     }
 
-    /// Notes that the connection which the locks had until `since` was replaced.
-    pub(crate) fn was_left(&self, since: Instant) {
-        self.left.0.send_replace(Some(since));
+    /// Records that the connection for requests, which was in use until `since`, has been replaced.
+    pub(crate) fn record_switch(&self, since: Instant) {
+        self.last_switch.0.send_replace(Some(since));
     }
 
-    /// Returns a receiver that tells when a connection of the locks was replaced.
-    pub(crate) fn watch_leaving(&self) -> watch::Receiver<Option<Instant>> {
-        self.left.0.subscribe()
+    /// Returns a receiver that is notified when a connection for requests is replaced.
+    pub(crate) fn watch_switches(&self) -> watch::Receiver<Option<Instant>> {
+        self.last_switch.0.subscribe()
     }
 
     /// Opens a connection whose requests may take `request_timeout`. A failure here has had no effect on any lock.
     #[cfg_attr(not(feature = "cluster"), expect(unused_variables))]
     pub(crate) async fn connect(&self, request_timeout: Duration) -> redis::RedisResult<Connection> {
-        choose_cryptography();
-        // The library would otherwise cut requests off at 500 ms, though every caller has a deadline of its own. The
-        // library would also make tasks wait for each other where more than 50 ask at once, and who waits there may be
-        // overtaken.
+        install_crypto_provider();
+        // By default, the client library times out after 500 ms, but every caller has its own deadline. It also makes
+        // tasks wait once more than 50 send concurrently, and a waiting request can be overtaken.
         let config = redis::AsyncConnectionConfig::new()
             .set_response_timeout(None)
             .set_connection_timeout(None)
             .set_pipeline_buffer_size(1 << 20);
         let client = match &*self.kind {
             TargetKind::Single(client) => Client::clone(client),
-            TargetKind::Over { open, .. } => {
+            TargetKind::Custom { open, .. } => {
                 let (connection, driver) = MultiplexedConnection::new_with_config(
                     &RedisConnectionInfo::default(),
                     open().await?,
@@ -259,7 +256,7 @@ impl Target {
                 return Ok(Connection::to_cluster(cluster::connect(client, request_timeout).await?));
             }
         };
-        let client = prepared(&client)?;
+        let client = with_lock_settings(&client)?;
         Ok(Connection::to_node(client.get_multiplexed_async_connection_with_config(&config).await?))
     }
 
@@ -272,7 +269,7 @@ impl Target {
             return false;
         }
         let ping = async {
-            let anonymous: Client = Client::open(info.set_redis_settings(RedisConnectionInfo::default()))?;
+            let anonymous = Client::open(info.set_redis_settings(RedisConnectionInfo::default()))?;
             redis::cmd("PING").exec_async(&mut anonymous.get_multiplexed_async_connection().await?).await
         };
         matches!(time::timeout(limit, ping).await, Ok(Ok(())))
@@ -285,18 +282,18 @@ impl Target {
         if let TargetKind::Cluster { seeds, .. } = &*self.kind
             && seeds.len() > 1
         {
-            let seeds = seeds.iter().filter_map(|seed| prepared(seed).ok()).collect();
+            let seeds = seeds.iter().filter_map(|seed| with_lock_settings(seed).ok()).collect();
             return cluster::check_seeds(seeds, request_timeout).await;
         }
         Ok(())
     }
 
-    /// Opens a connection that hears the messages on `channel`.
-    pub(crate) async fn listen(&self, channel: &str) -> redis::RedisResult<PubSub> {
-        choose_cryptography();
+    /// Opens a connection that is subscribed to `channel`.
+    pub(crate) async fn subscribe(&self, channel: &str) -> redis::RedisResult<PubSub> {
+        install_crypto_provider();
         match &*self.kind {
             TargetKind::Single(client) => subscribe(client, channel).await,
-            TargetKind::Over { open, .. } => {
+            TargetKind::Custom { open, .. } => {
                 let mut connection = PubSub::new(&RedisConnectionInfo::default(), open().await?).await?;
                 connection.subscribe(channel).await?;
                 Ok(connection)
@@ -313,7 +310,7 @@ impl Target {
                         (redis::ErrorKind::InvalidClientConfig, "no cluster node was specified").into()
                     );
                 }
-                // All seeds are tried at once, since a silent seed would hold up the waiters.
+                // Try all seeds concurrently, so that an unresponsive one doesn't delay the waiters.
                 let subscribed = seeds.iter().map(|seed| Box::pin(subscribe(seed, channel)));
                 futures_util::future::select_ok(subscribed).await.map(|(first, _)| first)
             }
@@ -321,11 +318,11 @@ impl Target {
     }
 }
 
-/// Chooses a provider of cryptography, unless the program has chosen already.
+/// Installs a default crypto provider for rustls, unless the application has already installed one.
 ///
-/// rustls panics if several providers are built in and none was chosen. Which providers are built in depends on all
-/// crates of the program together.
-fn choose_cryptography() {
+/// rustls panics if several providers are compiled in and none is installed. Any dependency of the application can
+/// enable another provider.
+fn install_crypto_provider() {
     #[cfg(feature = "tls")]
     if rustls::crypto::CryptoProvider::get_default().is_none() {
         // An error means that another thread was first.
@@ -334,26 +331,27 @@ fn choose_cryptography() {
 }
 
 async fn subscribe(client: &Client, channel: &str) -> redis::RedisResult<PubSub> {
-    let mut connection = prepared(client)?.get_async_pubsub().await?;
+    let mut connection = with_lock_settings(client)?.get_async_pubsub().await?;
     connection.subscribe(channel).await?;
     Ok(connection)
 }
 
-fn prepared(client: &Client) -> redis::RedisResult<Client> {
+fn with_lock_settings(client: &Client) -> redis::RedisResult<Client> {
     let info = client.get_connection_info().clone();
-    let (tcp, mut redis) = (tcp_settings(info.tcp_settings()), info.redis_settings().clone());
+    let tcp = tcp_settings(info.tcp_settings());
+    let mut redis = info.redis_settings().clone();
     if redis.lib_name().is_none() {
-        // The answer to this command would be the server's reason to refuse the connection, and the library never reads
-        // it.
+        // A server that rejects the connection would send its reason in response to `CLIENT SETINFO`, and the client
+        // library ignores that response.
         redis = redis.set_skip_set_lib_name();
     }
     Client::open(info.set_tcp_settings(tcp).set_redis_settings(redis).into_connection_info()?)
 }
 
-/// Lets small requests go without waiting for the acknowledgement of the request before, and keeps idle connections
-/// known.
-fn tcp_settings(chosen: &TcpSettings) -> TcpSettings {
-    let settings = chosen.clone().set_nodelay(true);
+/// Enables `TCP_NODELAY`, so that small requests don't wait for the previous one to be acknowledged, and keepalive, so
+/// that the network doesn't drop idle connections.
+fn tcp_settings(configured: &TcpSettings) -> TcpSettings {
+    let settings = configured.clone().set_nodelay(true);
     if settings.keepalive().is_some() {
         return settings;
     }
@@ -362,7 +360,7 @@ fn tcp_settings(chosen: &TcpSettings) -> TcpSettings {
 
 impl From<Client> for Target {
     fn from(client: Client) -> Self {
-        Self::of(TargetKind::Single(Box::new(client)))
+        Self::from_kind(TargetKind::Single(Box::new(client)))
     }
 }
 

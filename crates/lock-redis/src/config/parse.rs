@@ -1,4 +1,4 @@
-//! Addresses as people paste them.
+//! Parses and formats Redis URLs.
 
 use std::borrow::Cow;
 
@@ -7,34 +7,34 @@ use redis::{Client, ConnectionAddr, RedisError};
 
 const SCHEMES: [&str; 7] = ["redis", "rediss", "valkey", "valkeys", "unix", "redis+unix", "valkey+unix"];
 
-/// Reads an address. Quotes and blanks around the address do not count, and a password may have any characters.
-pub(crate) fn read(pasted: &str) -> Result<Client> {
-    let address: &str = pasted.trim_matches(is_wrapping);
-    if address.is_empty() {
-        return Err(invalid("the URL is empty"));
+/// Parses a URL. Surrounding quotes and whitespace are ignored, and the password can contain any character.
+pub(crate) fn parse_url(input: &str) -> Result<Client> {
+    let url = input.trim_matches(is_wrapping);
+    if url.is_empty() {
+        return Err(invalid_url("the URL is empty"));
     }
-    let servers = address.rsplit_once('@').map_or(address, |(_, servers)| servers);
+    let servers = url.rsplit_once('@').map_or(url, |(_, servers)| servers);
     let separators = |separator: char| separator.is_whitespace() || matches!(separator, ',' | ';');
-    if servers.contains(separators) || address.split(separators).skip(1).any(|next| next.contains("://")) {
+    if servers.contains(separators) || url.split(separators).skip(1).any(|next| next.contains("://")) {
         let message = "expected one Redis URL, but got a list of URLs; use Target::cluster_urls for a Redis \
                        Cluster, or lock-redlock for independent servers";
-        return Err(refused(message));
+        return Err(invalid_input(message));
     }
-    Client::open(&*with_readable_login(address))
-        .map_err(|error| syntax_problem(address).map_or_else(|| unreadable(&error), invalid))
+    Client::open(&*escape_credentials(url))
+        .map_err(|error| syntax_problem(url).map_or_else(|| invalid_config(&error), invalid_url))
 }
 
-/// Writes the address of a client without user and password, so that it can be read again.
-pub(crate) fn written(client: &Client) -> String {
+/// Returns the client's URL without credentials, in a form that [`parse_url`] accepts.
+pub(crate) fn format_url(client: &Client) -> String {
     let info = client.get_connection_info();
     let database = info.redis_settings().db();
-    let (scheme, host, port, end) = match info.addr() {
+    let (scheme, host, port, fragment) = match info.addr() {
         ConnectionAddr::Tcp(host, port) => ("redis", host, port, ""),
         ConnectionAddr::TcpTls { host, port, insecure, .. } => {
             ("rediss", host, port, if *insecure { "#insecure" } else { "" })
         }
         socket => {
-            // What would end a path, or look like a list.
+            // These characters would terminate the path, or be taken for a list separator.
             let encoded = |character| match character {
                 '%' | '?' | '#' | ',' | ';' | ' ' => format!("%{:02X}", u32::from(character)),
                 _ => String::from(character),
@@ -44,26 +44,26 @@ pub(crate) fn written(client: &Client) -> String {
             return format!("unix://{path}{database}");
         }
     };
-    // The colons of an IPv6 address would be taken for that before the port.
+    // Without brackets, a colon in an IPv6 address would be taken for the port separator.
     let host = if host.contains(':') { format!("[{host}]") } else { host.clone() };
     let database = if database == 0 { String::new() } else { format!("/{database}") };
-    format!("{scheme}://{host}:{port}{database}{end}")
+    format!("{scheme}://{host}:{port}{database}{fragment}")
 }
 
-/// Finds a mistake in the scheme, host or port, which the client library doesn't tell apart. The result never quotes
+/// Finds an error in the scheme, host or port, which the client library doesn't distinguish. The result never quotes
 /// the URL, because any part of a malformed URL can be the password.
 fn syntax_problem(url: &str) -> Option<&'static str> {
-    let (scheme, rest): (&str, &str) = url.split_once(':').unwrap_or_default();
-    let scheme: String = scheme.to_ascii_lowercase();
-    let rest: &str = match (SCHEMES.contains(&&*scheme), rest.strip_prefix("//")) {
+    let (scheme, rest) = url.split_once(':').unwrap_or_default();
+    let scheme = scheme.to_ascii_lowercase();
+    let rest = match (SCHEMES.contains(&&*scheme), rest.strip_prefix("//")) {
         (true, _) if scheme.ends_with("unix") => return None,
         (true, Some(rest)) => rest,
         (true, None) => return Some("the scheme must be followed by `://`"),
         (false, Some(_)) => return Some("the scheme must be redis, rediss (for TLS) or unix"),
         (false, None) => return Some("the scheme is missing"),
     };
-    let server: &str = rest.rsplit('@').next()?.split(['/', '?', '#']).next()?;
-    let (host, port): (&str, &str) = match server.rsplit_once(':') {
+    let server = rest.rsplit('@').next()?.split(['/', '?', '#']).next()?;
+    let (host, port) = match server.rsplit_once(':') {
         Some(parts) if !server.ends_with(']') => parts,
         _ => (server, ""),
     };
@@ -79,11 +79,11 @@ fn syntax_problem(url: &str) -> Option<&'static str> {
 }
 
 /// Creates the error for a URL or a configuration that the client library rejects.
-pub(crate) fn unreadable(error: &RedisError) -> Error {
+pub(crate) fn invalid_config(error: &RedisError) -> Error {
     // The library's own text is left out, because it may quote a part of the URL.
-    let text: String = error.to_string();
+    let text = error.to_string();
     if text.contains("feature") {
-        return refused(
+        return invalid_input(
             "the connection requires TLS, but this program was built without it; enable the `tls` feature of \
              lock-setnx, lock-redlock, lock-any or lockctl",
         );
@@ -97,30 +97,31 @@ pub(crate) fn unreadable(error: &RedisError) -> Error {
         ("Missing path", "the socket path must be absolute, as in unix:///run/redis.sock"),
         ("did not parse", "the host is not a valid name or IP address"),
     ];
-    let found: Option<(&str, &str)> = problems.into_iter().find(|(words, _)| text.contains(words));
-    invalid(found.map_or("the client library rejects it", |(_, problem)| problem))
+    let found: Option<(&str, &str)> = problems.into_iter().find(|(needle, _)| text.contains(needle));
+    invalid_url(found.map_or("the client library rejects it", |(_, problem)| problem))
 }
 
-fn invalid(problem: &str) -> Error {
-    refused(&format!("invalid Redis URL: {problem}; expected redis://[user:password@]host[:port][/database]"))
+fn invalid_url(problem: &str) -> Error {
+    invalid_input(&format!(
+        "invalid Redis URL: {problem}; expected redis://[user:password@]host[:port][/database]"
+    ))
 }
 
-fn refused(message: &str) -> Error {
+fn invalid_input(message: &str) -> Error {
     Error::new(ErrorKind::InvalidInput, message).without_effect()
 }
 
-/// Encodes characters in the login that would end the login. No such character stands before an `@` for another reason.
-fn with_readable_login(address: &str) -> Cow<'_, str> {
-    let Some((scheme, rest)) = address.split_once("://").filter(|(scheme, _)| !scheme.contains("unix"))
-    else {
-        return Cow::Borrowed(address);
+/// Percent-encodes the characters that would cut the credentials short. They have no other meaning before an `@`.
+fn escape_credentials(url: &str) -> Cow<'_, str> {
+    let Some((scheme, rest)) = url.split_once("://").filter(|(scheme, _)| !scheme.contains("unix")) else {
+        return Cow::Borrowed(url);
     };
     match rest.rsplit_once('@') {
-        Some((login, server)) if login.contains(['/', '?', '#']) => {
-            let login = login.replace('/', "%2F").replace('?', "%3F").replace('#', "%23");
-            Cow::Owned(format!("{scheme}://{login}@{server}"))
+        Some((credentials, server)) if credentials.contains(['/', '?', '#']) => {
+            let credentials = credentials.replace('/', "%2F").replace('?', "%3F").replace('#', "%23");
+            Cow::Owned(format!("{scheme}://{credentials}@{server}"))
         }
-        _ => Cow::Borrowed(address),
+        _ => Cow::Borrowed(url),
     }
 }
 
@@ -131,13 +132,13 @@ mod tests {
     #[test]
     #[cfg(not(feature = "tls"))]
     fn a_missing_tls_feature_names_the_crate() {
-        let error: Error = read("rediss://a").unwrap_err();
+        let error = parse_url("rediss://a").unwrap_err();
         assert!(error.to_string().contains("`tls` feature of lock-setnx"), "{error}");
     }
 
     #[test]
-    fn a_socket_may_have_any_path() {
-        let client = read("unix:///run/a@b/redis.sock").unwrap();
+    fn socket_path_can_contain_an_at_sign() {
+        let client = parse_url("unix:///run/a@b/redis.sock").unwrap();
         assert_eq!(client.get_connection_info().addr().to_string(), "/run/a@b/redis.sock");
     }
 }

@@ -1,31 +1,31 @@
-//! What a server says of itself, and whether the server is fit for locks.
+//! Parses `INFO`, and checks that the server is safe for locks.
 
 use lock_core::{Error, ErrorKind, Result};
 
 pub(crate) const STILL_LOADING: &str = "the server is still loading its data; try again later";
 
-/// Checks that a server keeps locks, by what the server said of itself.
-pub(crate) fn check(told: Option<&str>, accept_eviction: bool) -> Result<()> {
-    if let Some(role) = fields(told, "role").next()
-        && !fields(told, "role").any(|role| role == "master")
+/// Checks that the server is a primary that has loaded its data and doesn't evict locks.
+pub(crate) fn check(info: Option<&str>, accept_eviction: bool) -> Result<()> {
+    if let Some(role) = fields(info, "role").next()
+        && !fields(info, "role").any(|role| role == "master")
     {
         return Err(not_a_primary(role));
     }
-    if fields(told, "redis_mode").any(|mode| mode == "sentinel") {
+    if fields(info, "redis_mode").any(|mode| mode == "sentinel") {
         let message = "the server is a Sentinel, which doesn't store locks; use Target::sentinel to connect \
                        to its primary";
         return Err(Error::new(ErrorKind::InvalidInput, message));
     }
-    // A server that loads its data says things of its log that are not true yet. By the next question the data may be
-    // there, and the server would be judged by the untrue answer.
-    if is_loading(told) {
+    // While a server is loading, it misreports its append-only file. It may be ready by the next request, and would
+    // then be validated with the wrong information.
+    if is_loading(info) {
         return Err(Error::new(ErrorKind::Unavailable, STILL_LOADING));
     }
     if accept_eviction {
         return Ok(());
     }
-    let mut policies = fields(told, "maxmemory_policy").peekable();
-    let reason = if told.is_none() {
+    let mut policies = fields(info, "maxmemory_policy").peekable();
+    let reason = if info.is_none() {
         "cannot check the server's maxmemory-policy; allow INFO for this user".to_owned()
     } else if policies.peek().is_none() {
         "the server's INFO response doesn't include maxmemory-policy; make sure that it is noeviction"
@@ -41,9 +41,9 @@ pub(crate) fn check(told: Option<&str>, accept_eviction: bool) -> Result<()> {
     Err(Error::new(ErrorKind::UnsafeConfig, message))
 }
 
-/// Returns whether all servers that said this of themselves are still loading their data.
-pub(crate) fn is_loading(told: Option<&str>) -> bool {
-    let mut loading = fields(told, "loading").peekable();
+/// Returns whether all servers in an `INFO` response are still loading their data.
+pub(crate) fn is_loading(info: Option<&str>) -> bool {
+    let mut loading = fields(info, "loading").peekable();
     loading.peek().is_some() && loading.all(|loading| loading == "1")
 }
 
@@ -59,8 +59,8 @@ fn not_a_primary(role: &str) -> Error {
 }
 
 /// Returns all values of the field `name` in an `INFO` response.
-pub fn fields<'a>(told: Option<&'a str>, name: &'a str) -> impl Iterator<Item = &'a str> {
-    let lines = told.unwrap_or_default().lines().filter_map(|line| line.split_once(':'));
+pub fn fields<'a>(info: Option<&'a str>, name: &'a str) -> impl Iterator<Item = &'a str> {
+    let lines = info.unwrap_or_default().lines().filter_map(|line| line.split_once(':'));
     lines.filter(move |(field, _)| *field == name).map(|(_, value)| value.trim())
 }
 
@@ -73,7 +73,7 @@ mod tests {
         let info =
             |role: &str, policy: &str| format!("# Server\r\nrole:{role}\r\nmaxmemory_policy:{policy}\r\n");
         assert!(check(Some(&info("master", "noeviction")), false).is_ok());
-        for (told, kind) in [
+        for (response, kind) in [
             (Some(info("master", "allkeys-lru")), ErrorKind::UnsafeConfig),
             (Some(info("master", "noeviction") + &info("master", "volatile-ttl")), ErrorKind::UnsafeConfig),
             (Some("nothing".to_owned()), ErrorKind::UnsafeConfig),
@@ -82,18 +82,18 @@ mod tests {
             (Some(info("active-replica", "noeviction")), ErrorKind::UnsafeConfig),
             (Some("redis_mode:sentinel\r\n".to_owned()), ErrorKind::InvalidInput),
         ] {
-            assert_eq!(check(told.as_deref(), false).unwrap_err().kind(), kind, "{told:?}");
+            assert_eq!(check(response.as_deref(), false).unwrap_err().kind(), kind, "{response:?}");
         }
         assert!(check(None, true).is_ok());
-        let loads = |loading: &str| info("master", "noeviction") + "loading:" + loading + "\r\n";
-        let loading = check(Some(&loads("1")), true).unwrap_err();
+        let with_loading = |loading: &str| info("master", "noeviction") + "loading:" + loading + "\r\n";
+        let loading = check(Some(&with_loading("1")), true).unwrap_err();
         assert_eq!((loading.kind(), loading.to_string().as_str()), (ErrorKind::Unavailable, STILL_LOADING));
-        // Of a cluster, one node may.
-        assert!(check(Some(&(loads("1") + &loads("0"))), false).is_ok());
-        let of_a_cluster = info("slave", "noeviction") + &info("master", "noeviction");
-        assert!(check(Some(&of_a_cluster), false).is_ok());
-        let unable = check(Some("role:master\r\n"), false).unwrap_err().to_string();
-        assert!(!unable.contains("allow INFO"), "{unable}");
+        // A cluster is accepted while one of its nodes is loading.
+        assert!(check(Some(&(with_loading("1") + &with_loading("0"))), false).is_ok());
+        let cluster_info = info("slave", "noeviction") + &info("master", "noeviction");
+        assert!(check(Some(&cluster_info), false).is_ok());
+        let message = check(Some("role:master\r\n"), false).unwrap_err().to_string();
+        assert!(!message.contains("allow INFO"), "{message}");
         assert!(check(Some(&info("master", "allkeys-lru")), true).is_ok());
     }
 }

@@ -1,4 +1,4 @@
-//! The format of what is stored and sent.
+//! The key names, lock values and Lua scripts that all Redis backends share, and the parser for `INFO`.
 
 pub(crate) mod info;
 pub(crate) mod names;

@@ -5,14 +5,14 @@ use std::borrow::Cow;
 use lock_core::{Error, ErrorKind, Key, Result, movable::Slot};
 use rand::RngExt;
 
-use crate::protocol::value::literal;
+use crate::protocol::value::escape_pattern;
 
 /// The validated prefix of all Redis keys.
 #[derive(Clone, Debug)]
 pub struct Prefix {
     prefix: String,
     mark: &'static str,
-    /// Whether the bucket of a key is the key's slot.
+    /// Whether a key's bucket is its shard slot, instead of a hash of its encoded name.
     by_slot: bool,
 }
 
@@ -130,14 +130,19 @@ impl Prefix {
     /// Returns a pattern that matches the names of all locks whose keys start with `start`.
     #[must_use]
     pub fn locks_starting_with(&self, start: &str) -> String {
-        format!("{}:{{{}??}}:{}*", literal(&self.prefix), self.mark, literal(&encode_start(start)))
+        format!(
+            "{}:{{{}??}}:{}*",
+            escape_pattern(&self.prefix),
+            self.mark,
+            escape_pattern(&encode_start(start))
+        )
     }
 
     /// Returns what a script needs to compute the locks of the semaphore `name`: the prefix, the encoded start of the
     /// permits' keys, and the low byte of its hash. This is only valid for a prefix without a mark.
     #[must_use]
     pub fn semaphore(&self, name: &str) -> [String; 3] {
-        let stem: String = encode_start(name) + "#permit";
+        let stem = encode_start(name) + "#permit";
         let seed: u64 = fnv1a(stem.as_bytes()) % BUCKETS;
         [self.prefix.clone(), stem, seed.to_string()]
     }
@@ -155,10 +160,10 @@ impl Prefix {
         self.slot_key(slot, "marker")
     }
 
-    /// Returns the key for other data of a shard slot: `<prefix>:{<slot>}#<what>`.
+    /// Returns the key for other data of a shard slot: `<prefix>:{<slot>}#<kind>`.
     #[must_use]
-    pub fn slot_key(&self, slot: Slot, what: &str) -> String {
-        format!("{}:{{{}{:02x}}}#{what}", self.prefix, self.mark, slot.index())
+    pub fn slot_key(&self, slot: Slot, kind: &str) -> String {
+        format!("{}:{{{}{:02x}}}#{kind}", self.prefix, self.mark, slot.index())
     }
 }
 
@@ -185,39 +190,39 @@ impl Names {
     /// have one.
     #[must_use]
     pub fn record(&self) -> String {
-        self.note("run")
+        self.related_key("run")
     }
 
     /// Returns the name of the last eviction: `<prefix>:{<bucket>}#evicted:<key>`.
     #[must_use]
     pub fn eviction(&self) -> String {
-        self.note("evicted")
+        self.related_key("evicted")
     }
 
     /// Returns the key that stores the readers of a shared lock: `<prefix>:{<bucket>}#readers:<key>`.
     #[must_use]
     pub fn readers(&self) -> String {
-        self.note("readers")
+        self.related_key("readers")
     }
 
     /// Returns the key with which readers check that a waiting writer is alive: `<prefix>:{<bucket>}#probe:<key>`.
     #[must_use]
     pub fn probe(&self) -> String {
-        self.note("probe")
+        self.related_key("probe")
     }
 
-    fn note(&self, what: &str) -> String {
+    fn related_key(&self, kind: &str) -> String {
         let (stem, key) = self.lock().split_at(self.fence().len() - "#fence".len());
-        format!("{stem}#{what}{key}")
+        format!("{stem}#{kind}{key}")
     }
 }
 
 /// Returns a key as it appears in Redis keys.
 fn encode(key: &Key) -> Cow<'_, str> {
-    let keep = |byte: u8| byte.is_ascii_graphic() && !matches!(byte, b'{' | b'}' | b'%');
+    let is_allowed = |byte: u8| byte.is_ascii_graphic() && !matches!(byte, b'{' | b'}' | b'%');
     match key.as_str() {
-        plain if plain.bytes().all(keep) => Cow::Borrowed(plain),
-        _ => Cow::Owned(key.percent_encoded(keep)),
+        plain if plain.bytes().all(is_allowed) => Cow::Borrowed(plain),
+        _ => Cow::Owned(key.percent_encoded(is_allowed)),
     }
 }
 
@@ -226,7 +231,7 @@ fn encode_start(text: &str) -> String {
     Key::new(text).map(|key| encode(&key).into_owned()).unwrap_or_default()
 }
 
-/// Returns the 64-bit FNV-1a hash: small, and the same in every version and language that shares the locks.
+/// Returns the 64-bit FNV-1a hash. It is simple, and the same in every version and language that shares the locks.
 fn fnv1a(bytes: &[u8]) -> u64 {
     bytes
         .iter()
@@ -242,8 +247,8 @@ mod tests {
     }
 
     #[test]
-    fn names_are_readable_and_stay_as_they_are() {
-        // Changing these would let two versions of a program hold one lock at once.
+    fn key_names_are_readable_and_stable() {
+        // Changing these would let two versions of an application hold the same lock concurrently.
         assert_eq!(fnv1a(b"a"), 0xaf63_dc4c_8601_ec8c, "a published test vector of FNV-1a");
         assert_eq!(lock_name("orders/42"), "lock:{df}:orders/42");
         assert_eq!(lock_name("{a}b\r\n%"), "lock:{67}:%7Ba%7Db%0D%0A%25");
@@ -262,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_prefixes_are_refused() {
+    fn invalid_prefixes_are_rejected() {
         for bad in ["", "a{b", "a}", "a b", "a\n", "é", &"x".repeat(257)] {
             assert_eq!(Prefix::new(bad).unwrap_err().kind(), ErrorKind::InvalidInput, "{bad:?}");
         }

@@ -1,4 +1,4 @@
-//! The scripts that the locks run on the servers.
+//! The `Script` type, and the Lua scripts that all Redis backends use.
 
 use std::{fmt, sync::LazyLock};
 
@@ -9,9 +9,9 @@ use redis::{Cmd, RedisError, ServerErrorKind};
 pub struct Script {
     pub(crate) text: String,
     digest: redis::Script,
-    pub(crate) is_left_before: bool,
-    /// The length of `require_handshake.lua` at the beginning of the text, if that stands there.
-    condition: usize,
+    pub(crate) is_preloaded: bool,
+    /// The length of `require_handshake.lua` at the start of `text`, or 0 if the script doesn't require a handshake.
+    precondition_len: usize,
 }
 
 /// Sets leases back to their full TTL.
@@ -35,42 +35,45 @@ impl Script {
     ///
     /// # Panics
     ///
-    /// A line `-- include …` was not replaced by the file.
+    /// Panics if the source still contains an `-- include` line.
     #[must_use]
     pub fn new(text: impl Into<String>) -> Self {
         let text = text.into();
         assert!(!text.contains("-- include "), "a script includes what is not there: {text}");
-        Self { digest: redis::Script::new(&text), text, is_left_before: false, condition: 0 }
+        Self { digest: redis::Script::new(&text), text, is_preloaded: false, precondition_len: 0 }
     }
 
-    /// Allows the script to run only on a server where a handshake has [loaded](crate::Connection::preload) it. A server
-    /// that doesn't know the script has replaced the one that did the handshake, and needs its own.
+    /// Allows the script to run only on a server where a handshake has [loaded](crate::Connection::preload) it. A
+    /// server that doesn't know the script has replaced the one that did the handshake, and needs its own.
     #[must_use]
     pub fn preloaded(self) -> Self {
-        Self { is_left_before: true, ..self }
+        Self { is_preloaded: true, ..self }
     }
 
-    /// Returns a version of this script for clients that trust the server's data. A handshake validates the data,
-    /// records the server [run](crate::ServerRun) for which it is valid, and [loads](Self::preloaded) the script. The
-    /// command `judged` reads the recorded run ID and [`line`](crate::ServerRun::line), as two values or as the first
-    /// two words of a string.
+    /// Returns a version of this script that only runs on validated data.
+    ///
+    /// A handshake validates the data, records the server [run](crate::ServerRun) for which it is valid, and
+    /// [loads](Self::preloaded) the script. The command `read_validated` must return the recorded run ID and
+    /// [replication ID](crate::ServerRun::line), as two values or as the first two words of a string.
     #[must_use]
-    pub fn require_handshake(&self, judged: &[&str]) -> Self {
-        let judged: Vec<_> = judged.iter().map(|word| quoted(word)).collect();
-        let condition =
-            include_str!("../../scripts/require_handshake.lua").replace("JUDGED", &judged.join(", "));
-        let length = condition.len();
-        Self { condition: length, ..Self::new(condition + &self.text).preloaded() }
+    pub fn require_handshake(&self, read_validated: &[&str]) -> Self {
+        let command: Vec<_> = read_validated.iter().map(|part| lua_string(part)).collect();
+        let precondition =
+            include_str!("../../scripts/require_handshake.lua").replace("JUDGED", &command.join(", "));
+        let precondition_len = precondition.len();
+        Self { precondition_len, ..Self::new(precondition + &self.text).preloaded() }
     }
 
+    /// Splits the source into the precondition, which may be empty, and the script itself.
     pub(crate) fn parts(&self) -> (&str, &str) {
-        self.text.split_at(self.condition)
+        self.text.split_at(self.precondition_len)
     }
 
-    /// Makes the commands that leave the script with the server, and do nothing else. Some servers forget a script that
-    /// came by the second, once enough others have come that way; some users may not send the first.
-    pub(crate) fn leaving(&self) -> [Cmd; 2] {
-        let (mut load, mut evaluate) = (redis::cmd("SCRIPT"), redis::cmd("EVAL"));
+    /// Returns two alternative commands that only load the script. `SCRIPT LOAD` is preferred, because some servers
+    /// evict old scripts that were loaded by `EVAL`. But some users aren't allowed to run it.
+    pub(crate) fn load_commands(&self) -> [Cmd; 2] {
+        let mut load = redis::cmd("SCRIPT");
+        let mut evaluate = redis::cmd("EVAL");
         load.arg("LOAD").arg(&self.text);
         evaluate.arg(&self.text).arg(0);
         [load, evaluate]
@@ -87,8 +90,8 @@ impl PartialEq for Script {
     }
 }
 
-/// Quotes a text for Lua, whatever characters are in the text.
-fn quoted(text: &str) -> String {
+/// Returns `text`, which can contain any character, as a Lua string literal.
+fn lua_string(text: &str) -> String {
     let byte = |byte: &u8| match byte {
         b'a'..=b'z' | b'A'..=b'Z' => char::from(*byte).to_string(),
         _ => format!("\\{byte:03}"),
@@ -96,13 +99,13 @@ fn quoted(text: &str) -> String {
     format!("'{}'", text.as_bytes().iter().map(byte).collect::<String>())
 }
 
-/// Makes the command `name`, `EVAL` or `EVALSHA`, for the script that is `named`.
-pub(crate) fn evaluation(name: &str, named: &str, keys: &[&str], arguments: &[impl AsRef<str>]) -> Cmd {
-    let texts = || keys.iter().copied().chain(arguments.iter().map(AsRef::as_ref));
-    let size = name.len() + named.len() + 17 + texts().map(str::len).sum::<usize>();
+/// Builds the command `name`. `script` is the source for `EVAL`, and the digest for `EVALSHA`.
+pub(crate) fn eval_command(name: &str, script: &str, keys: &[&str], arguments: &[impl AsRef<str>]) -> Cmd {
+    let values = || keys.iter().copied().chain(arguments.iter().map(AsRef::as_ref));
+    let size = name.len() + script.len() + 17 + values().map(str::len).sum::<usize>();
     let mut command = Cmd::with_capacity(4 + keys.len() + arguments.len(), size);
-    command.arg(name).arg(named).arg(keys.len());
-    texts().for_each(|text| {
+    command.arg(name).arg(script).arg(keys.len());
+    values().for_each(|text| {
         command.arg(text);
     });
     command

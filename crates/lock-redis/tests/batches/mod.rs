@@ -1,4 +1,4 @@
-//! What a batch does, compared with what its scripts do that run alone. The locks on Redis include this in their tests.
+//! Checks that a batch behaves like its unbatched scripts. Both Redis backends include this file in their tests.
 
 use std::{fmt::Debug, pin::pin, sync::Arc, time::Duration};
 
@@ -9,17 +9,17 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use test_cluster::Redis;
 use tokio::{runtime, task::unconstrained};
 
-/// The answer to a script, whatever the script returns.
+/// The result of any script.
 pub(crate) type Told = lock_core::Result<Value>;
 
-/// A claim that is made at random.
+/// A randomly generated claim.
 pub(crate) trait RandomClaim: Clone + Debug {
-    /// Makes the claim with this number. Of five digits at most, since longer numbers are taken for times.
+    /// Creates a claim. `number` must have at most five digits, because longer numbers are masked as timestamps.
     fn new(rng: &mut StdRng, number: u64) -> Self;
 
     fn owner(&self) -> &str;
 
-    /// Whether the acquire may come once more, after those of later claims.
+    /// Returns whether the acquire may be sent again, after the acquires of later claims.
     fn may_be_delayed(&self) -> bool {
         true
     }
@@ -30,37 +30,39 @@ pub(crate) trait RandomClaim: Clone + Debug {
 
 /// Replaces tokens and times, which differ from server to server.
 fn without_numbers(text: &str) -> String {
-    let chunks = text.as_bytes().chunk_by(|one, next| one.is_ascii_digit() == next.is_ascii_digit());
+    let chunks = text.as_bytes().chunk_by(|byte, next| byte.is_ascii_digit() == next.is_ascii_digit());
     let masked = chunks.map(|chunk| if chunk.len() > 5 && chunk[0].is_ascii_digit() { b"#" } else { chunk });
     String::from_utf8_lossy(&masked.collect::<Vec<_>>().concat()).into_owned()
 }
 
 fn state(redis: &Redis) -> Result<Vec<(String, String)>> {
-    let mut kept = redis.dump()?;
-    kept.iter_mut().for_each(|(_, value)| *value = without_numbers(value));
-    kept.sort_unstable();
-    Ok(kept)
+    let mut entries = redis.dump()?;
+    entries.iter_mut().for_each(|(_, value)| *value = without_numbers(value));
+    entries.sort_unstable();
+    Ok(entries)
 }
 
-/// Sends the same calls to two servers, to one of them in batches, and compares answers and data. Before each of 20
-/// rounds both execute the command that `disturb` returns. `hear` checks the answers of a round further.
+/// Sends the same calls to two servers, batched and unbatched, and compares their responses and data. Before each of 20
+/// rounds, both execute the command that `disturb` returns. `check` can make further assertions about each round.
 pub(crate) async fn compare<C: RandomClaim>(
-    together: BatchScripts,
+    batch: BatchScripts,
     disturb: impl Fn(u64) -> String,
-    mut hear: impl FnMut(u64, Vec<(C, Told)>) -> Result<()>,
+    mut check: impl FnMut(u64, Vec<(C, Told)>) -> Result<()>,
 ) -> Result<()> {
     let background = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let servers = [Redis::start()?, Redis::start()?];
-    let scripts = [together.acquire.clone(), together.release.clone()];
+    let scripts = [batch.acquire.clone(), batch.release.clone()];
     let node = |redis: &Redis| {
         let limit = Duration::from_secs(30);
         anyhow::Ok(Node::new(Arc::new(Target::url(&redis.url())?), limit, 2 * limit, background.handle()))
     };
-    let (alone, together) = (node(&servers[0])?, node(&servers[1])?.with_batches(together));
-    together.connect().await?;
-    let (mut rng, mut claims) = (StdRng::seed_from_u64(36), Vec::new());
-    // What a server does not know yet is sent again, and comes later than the rest.
-    for (node, is_acquire) in [(&alone, true), (&alone, false), (&together, true), (&together, false)] {
+    let unbatched = node(&servers[0])?;
+    let batched = node(&servers[1])?.with_batches(batch);
+    batched.connect().await?;
+    let mut rng = StdRng::seed_from_u64(36);
+    let mut claims = Vec::new();
+    // Load the scripts first. A call to an unknown script is retried, which would change the order.
+    for (node, is_acquire) in [(&unbatched, true), (&unbatched, false), (&batched, true), (&batched, false)] {
         let _ = C::new(&mut StdRng::seed_from_u64(0), 10_000).run(is_acquire, node, &scripts).await?;
     }
     for round in 0..20 {
@@ -68,8 +70,8 @@ pub(crate) async fn compare<C: RandomClaim>(
         for server in &servers {
             server.command(&command.split(' ').collect::<Vec<_>>())?;
         }
-        // Releases, and acquires that are sent once more, are those of earlier claims. No claim is twice in a batch,
-        // whose releases come first.
+        // Releases and repeated acquires reuse earlier claims. A claim appears at most once per batch, because a batch
+        // runs its releases first.
         let releases = if claims.is_empty() { 0 } else { rng.random_range(0..30) };
         let mut calls: Vec<(bool, C)> = Vec::new();
         for number in 0..50 {
@@ -85,22 +87,23 @@ pub(crate) async fn compare<C: RandomClaim>(
         claims.extend(calls.iter().map(|(_, claim)| claim.clone()));
         let mut expected = Vec::new();
         for (is_acquire, claim) in &calls {
-            expected.push(claim.run(*is_acquire, &alone, &scripts).await);
+            expected.push(claim.run(*is_acquire, &unbatched, &scripts).await);
         }
-        let running = calls.iter().map(|(is_acquire, claim)| claim.run(*is_acquire, &together, &scripts));
-        let mut running = pin!(unconstrained(join_all(running)));
+        let requests = calls.iter().map(|(is_acquire, claim)| claim.run(*is_acquire, &batched, &scripts));
+        let mut requests = pin!(unconstrained(join_all(requests)));
         servers[1].pause()?;
-        assert!(running.as_mut().now_or_never().is_none(), "the server is paused");
+        assert!(requests.as_mut().now_or_never().is_none(), "the server is paused");
         servers[1].resume()?;
-        let answers = running.await;
-        for ((call, expected), answer) in calls.iter().zip(expected).zip(&answers) {
-            let (told, wanted) = (format!("{answer:?}"), format!("{expected:?}"));
-            assert_eq!(without_numbers(&told), without_numbers(&wanted), "round {round}, {call:?}");
+        let responses = requests.await;
+        for ((call, expected), response) in calls.iter().zip(expected).zip(&responses) {
+            let actual = format!("{response:?}");
+            let expected = format!("{expected:?}");
+            assert_eq!(without_numbers(&actual), without_numbers(&expected), "round {round}, {call:?}");
         }
         assert_eq!(state(&servers[0])?, state(&servers[1])?, "round {round}: {calls:?}");
-        hear(round, calls.iter().map(|(_, claim)| claim.clone()).zip(answers).collect())?;
+        check(round, calls.iter().map(|(_, claim)| claim.clone()).zip(responses).collect())?;
     }
-    assert!(2 * servers[1].calls("evalsha")? < servers[0].calls("evalsha")?, "they went alone");
+    assert!(2 * servers[1].calls("evalsha")? < servers[0].calls("evalsha")?, "the calls were not batched");
     background.shutdown_background();
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Slots on one Redis: each marker is a key, and each copy of a hold is a key without a time to live.
+//! Shard migration. Each marker is a Redis key, and each copy of a held lock is a key without a TTL.
 
 mod scripts;
 
@@ -12,11 +12,11 @@ use lock_redis::{
 };
 use rand::RngExt;
 
-use self::scripts::{ADOPT, CHANGE_MARKER, DROP_COPY, IDENTIFY, PUT_COPIES, prepare, trusting};
-use crate::{SetnxLocker, SetnxStore, protocol::scripts::ACQUIRE, store::read_marker};
+use self::scripts::{ADOPT, CHANGE_MARKER, CLUSTER_ID, DROP_COPY, PUT_COPIES, guarded, prepare};
+use crate::{SetnxLocker, SetnxStore, protocol::scripts::ACQUIRE, store::parse_marker};
 
-/// How many copies one script writes at most, since the server answers no other request meanwhile.
-const MOST_COPIES: usize = 500;
+/// The maximum number of copies that one script writes, because a script blocks all other requests.
+const MAX_COPIES: usize = 500;
 
 impl SetnxLocker {
     /// Connects like [`connect`](Self::connect), but to one shard of a sharded lock space. A key is granted only while
@@ -43,18 +43,18 @@ impl SetnxLocker {
         }
         // These names contain the slot, and differ from the names of all locks without slots.
         let prefix = Prefix::new(options.prefix())?.marked("slot:").by_slot();
-        let acquire = trusting(&ACQUIRE, &prefix);
+        let acquire = guarded(&ACQUIRE, &prefix);
         let prepare = |node| prepare(node, &prefix);
         // A release doesn't check whether the key's slot is open, so it must not grant the key.
-        let options: Options = options.with_direct_handoff(false);
+        let options = options.with_direct_handoff(false);
         let store = SetnxStore::connect(target, &options, prefix.clone(), acquire, prepare).await?;
         Ok(Self(Locker::new(Leased::movable(store, &options)?)))
     }
 }
 
-/// Reads the value of a lock: `<owner id>:<number>@<epoch>`, then `=` and the label if the hold is a copy, then `+` if
+/// Parses the value of a lock: `<owner ID>:<number>@<epoch>`, then `=` and the label if it is a copy, and then `+` if
 /// there are waiters.
-fn read_hold(key: Key, value: &str) -> Option<SlotHold> {
+fn parse_hold(key: Key, value: &str) -> Option<SlotHold> {
     let value = value.trim_end_matches('+');
     let (hold, label) = value.split_once('=').map_or((value, None), |(hold, label)| (hold, Some(label)));
     let (owner, token) = parse_lock_value(hold)?;
@@ -65,25 +65,25 @@ fn read_hold(key: Key, value: &str) -> Option<SlotHold> {
     Some(SlotHold { key, owner, token, copy })
 }
 
-/// Returns the value that [`read_hold`] reads, without a `+`.
+/// Returns the value that [`parse_hold`] reads, without a `+`.
 fn hold_value(hold: &SlotHold) -> String {
     let label = hold.copy.as_ref().map_or_else(String::new, |label| format!("={label}"));
     format!("{}{label}", lock_value(hold.owner, hold.token))
 }
 
 impl SetnxStore {
-    /// Runs a script, and only on a server whose data are not older than its earlier answers.
-    async fn ask<T: lock_redis::redis::FromRedisValue>(
+    /// Runs a script, but only after a handshake has checked that the server hasn't reverted to older data.
+    async fn run_guarded<T: lock_redis::redis::FromRedisValue>(
         &self,
         script: &Script,
         keys: &[&str],
         arguments: &[&str],
     ) -> Result<T> {
-        Ok(self.node.run::<T>(&trusting(script, &self.prefix), keys, arguments).await?.value)
+        Ok(self.node.run::<T>(&guarded(script, &self.prefix), keys, arguments).await?.value)
     }
 
-    fn hold(&self, name: &str, key: Option<Key>, value: &str) -> Result<SlotHold> {
-        key.and_then(|key| read_hold(key, value)).ok_or_else(|| {
+    fn hold_or_error(&self, name: &str, key: Option<Key>, value: &str) -> Result<SlotHold> {
+        key.and_then(|key| parse_hold(key, value)).ok_or_else(|| {
             let message = format!(
                 "the value of {name:?} is not a lock; check whether another application uses the same prefix"
             );
@@ -96,65 +96,67 @@ impl SlotStore for SetnxStore {
     async fn identity(&self) -> Result<String> {
         let name = self.prefix.slot_key(Slot::default(), "identity");
         let fresh = format!("{:032x}", rand::rng().random::<u128>());
-        let identity = self.node.run::<String>(&IDENTIFY, &[&name], &[&fresh]).await?.value;
+        let identity = self.node.run::<String>(&CLUSTER_ID, &[&name], &[&fresh]).await?.value;
         Ok(format!("Redis {identity}, {name}"))
     }
 
     async fn markers(&self) -> Result<Vec<(Slot, Marker)>> {
         let names: Vec<_> = Slot::all().map(|slot| self.prefix.marker(slot)).collect();
         let names: Vec<_> = names.iter().map(String::as_str).collect();
-        let found: Vec<Option<String>> = self.ask(&READ, &names, &[]).await?;
+        let found: Vec<Option<String>> = self.run_guarded(&READ, &names, &[]).await?;
         let read = |(slot, text): (_, Option<String>)| text.map(|text| Ok((slot, text.parse()?)));
         Slot::all().zip(found).filter_map(read).collect()
     }
 
     async fn marker(&self, slot: Slot) -> Result<Option<Marker>> {
-        let found: Vec<Option<String>> = self.ask(&READ, &[&self.prefix.marker(slot)], &[]).await?;
+        let found: Vec<Option<String>> = self.run_guarded(&READ, &[&self.prefix.marker(slot)], &[]).await?;
         found.into_iter().flatten().next().map(|text| text.parse()).transpose()
     }
 
     async fn change_marker(&self, slot: Slot, from: Option<&Marker>, to: &Marker) -> Result<bool> {
         let from = from.map_or_else(String::new, Marker::to_string);
-        self.ask(&CHANGE_MARKER, &[&self.prefix.marker(slot)], &[&from, &to.to_string()]).await
+        self.run_guarded(&CHANGE_MARKER, &[&self.prefix.marker(slot)], &[&from, &to.to_string()]).await
     }
 
     async fn holds(&self, slot: Slot, key: Option<&Key>) -> Result<Vec<SlotHold>> {
         if let Some(key) = key {
             let names = self.names(key);
-            let found: Vec<Option<String>> = self.ask(&READ, &[names.lock()], &[]).await?;
+            let found: Vec<Option<String>> = self.run_guarded(&READ, &[names.lock()], &[]).await?;
             let held = found.into_iter().flatten().filter(|value| value.as_bytes().get(32) == Some(&b':'));
-            return held.map(|value| self.hold(names.lock(), Some(key.clone()), &value)).collect();
+            return held.map(|value| self.hold_or_error(names.lock(), Some(key.clone()), &value)).collect();
         }
         let stem = self.prefix.slot(slot);
         let pattern = prefix_pattern(&stem);
-        let (mut at, mut holds) = ("0".to_owned(), std::collections::HashMap::new());
+        let mut cursor = "0".to_owned();
+        let mut holds = std::collections::HashMap::new();
         loop {
-            let told: Vec<String> =
-                self.ask(&HOLDERS, &[&self.prefix.marker(slot)], &[&pattern, &at]).await?;
-            let [next, _, found @ ..] = told.as_slice() else {
-                return Err(self.not_ours("the response is empty"));
+            let response: Vec<String> =
+                self.run_guarded(&HOLDERS, &[&self.prefix.marker(slot)], &[&pattern, &cursor]).await?;
+            let [next, _, found @ ..] = response.as_slice() else {
+                return Err(self.unexpected_response("the response is empty"));
             };
             for lock in found.chunks_exact(4) {
                 let key = lock[0].strip_prefix(&stem).and_then(Key::from_percent_encoded);
                 // `SCAN` may return a lock twice, and then the last value counts.
-                holds.insert(lock[0].clone(), self.hold(&lock[0], key, &lock[1])?);
+                holds.insert(lock[0].clone(), self.hold_or_error(&lock[0], key, &lock[1])?);
             }
             if next == "0" {
                 return Ok(holds.into_values().collect());
             }
-            at.clone_from(next);
+            cursor.clone_from(next);
         }
     }
 
     async fn put_copies(&self, slot: Slot, preparing: &Marker, copies: &[SlotHold]) -> Result<bool> {
-        let (marker, preparing) = (self.prefix.marker(slot), preparing.to_string());
-        for some in copies.chunks(MOST_COPIES) {
-            let names: Vec<_> = some.iter().map(|copy| self.names(&copy.key)).collect();
-            let values: Vec<_> = some.iter().map(hold_value).collect();
+        let marker = self.prefix.marker(slot);
+        let preparing = preparing.to_string();
+        for chunk in copies.chunks(MAX_COPIES) {
+            let names: Vec<_> = chunk.iter().map(|copy| self.names(&copy.key)).collect();
+            let values: Vec<_> = chunk.iter().map(hold_value).collect();
             let keys: Vec<_> = [&*marker].into_iter().chain(names.iter().map(|names| names.lock())).collect();
             let arguments: Vec<_> =
                 [&*preparing].into_iter().chain(values.iter().map(String::as_str)).collect();
-            if !self.ask::<bool>(&PUT_COPIES, &keys, &arguments).await? {
+            if !self.run_guarded::<bool>(&PUT_COPIES, &keys, &arguments).await? {
                 return Ok(false);
             }
         }
@@ -173,16 +175,19 @@ impl SlotStore for SetnxStore {
 
 impl MovableLease for SetnxStore {
     async fn adopt(&self, claim: &Claim, epoch: Epoch) -> Result<bool> {
-        let (names, slot) = (self.names(claim.key()), Slot::of(claim.key()));
-        let (marker, open) = (self.prefix.marker(slot), Marker::Open { epoch }.to_string());
+        let names = self.names(claim.key());
+        let slot = Slot::of(claim.key());
+        let marker = self.prefix.marker(slot);
+        let open = Marker::Open { epoch }.to_string();
         let arguments = [&*claim.owner().hex(), &self.ttl, &open];
-        let (script, keys) = (trusting(&ADOPT, &self.prefix), [names.lock(), &marker]);
+        let script = guarded(&ADOPT, &self.prefix);
+        let keys = [names.lock(), &marker];
         let Response { value: (outcome, found), repeated } =
             self.node.run::<(u8, String)>(&script, &keys, &arguments).await?;
         if outcome < 2 {
             return Ok(outcome == 1);
         }
-        let marker = read_marker(&found)?;
+        let marker = parse_marker(&found)?;
         let effect = if repeated { Effect::Possible } else { Effect::None };
         Err(NotOpen { slot, marker }.error(effect))
     }

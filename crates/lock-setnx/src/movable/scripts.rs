@@ -17,55 +17,59 @@ macro_rules! scripts {
 
 scripts! {
     CHANGE_MARKER = "change_marker.lua";
-    RECOGNISE = "validate_markers.lua";
-    IDENTIFY = "cluster_id.lua";
+    VALIDATE_MARKERS = "validate_markers.lua";
+    CLUSTER_ID = "cluster_id.lua";
     PUT_COPIES = "put_copies.lua";
     ADOPT = "adopt.lua";
     DROP_COPY = "drop_copy.lua";
 }
 
-/// The scripts that rely on the server's data. The caller must know that the data are not older than the server's
-/// earlier answers.
-static TRUSTING: [&LazyLock<Script>; 6] = [&ACQUIRE, &READ, &CHANGE_MARKER, &HOLDERS, &PUT_COPIES, &ADOPT];
+/// The scripts that must not run if the server may have reverted to older data.
+static GUARDED: [&LazyLock<Script>; 6] = [&ACQUIRE, &READ, &CHANGE_MARKER, &HOLDERS, &PUT_COPIES, &ADOPT];
 
-/// Returns the script to run in place of `script`, which is in [`TRUSTING`]. A server knows the returned script only if
-/// the markers were judged in this run of the server. So the handshake is repeated if another server has taken over
-/// behind an open connection.
-pub(super) fn trusting(script: &Script, prefix: &Prefix) -> Script {
-    script.require_handshake(&["GET", &run(prefix)])
+/// Returns the version of a [`GUARDED`] script that requires a handshake. A server only knows that version if its
+/// markers were validated in its current run. The handshake is therefore repeated if another server takes over behind
+/// an open connection.
+pub(super) fn guarded(script: &Script, prefix: &Prefix) -> Script {
+    script.require_handshake(&["GET", &validated_run_key(prefix)])
 }
 
-/// Returns the name under which the server keeps the run for which its markers are true.
-fn run(prefix: &Prefix) -> String {
+/// Returns the key that stores the server run for which the markers are valid.
+fn validated_run_key(prefix: &Prefix) -> String {
     prefix.slot_key(Slot::default(), "run")
 }
 
-/// Adds a handshake to `node` that judges each server before its markers are trusted.
+/// Adds a handshake to `node` that validates each server's markers before they are used.
 pub(super) fn prepare(node: Node, prefix: &Prefix) -> Node {
-    let keys = [run(prefix)].into_iter().chain(Slot::all().map(|slot| prefix.marker(slot))).collect();
-    let scripts = TRUSTING.iter().map(|script| trusting(script, prefix)).collect();
-    let recognition = Recognition { keys, scripts, server: node.server().to_owned() };
-    node.with_script(&DROP_COPY).with_handshake(recognition)
+    let keys =
+        [validated_run_key(prefix)].into_iter().chain(Slot::all().map(|slot| prefix.marker(slot))).collect();
+    let scripts = GUARDED.iter().map(|script| guarded(script, prefix)).collect();
+    let validation = MarkerValidation { keys, scripts, server: node.server().to_owned() };
+    node.with_script(&DROP_COPY).with_handshake(validation)
 }
 
-struct Recognition {
+struct MarkerValidation {
     keys: Vec<String>,
     scripts: Vec<Script>,
     server: String,
 }
 
-impl Handshake for Recognition {
-    fn run<'a>(&'a self, connection: &'a Connection, told: Option<&'a str>) -> BoxFuture<'a, Result<()>> {
+impl Handshake for MarkerValidation {
+    fn run<'a>(&'a self, connection: &'a Connection, response: Option<&'a str>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let run = ServerRun::read(told)?;
+            let run = ServerRun::read(response)?;
             let keys: Vec<_> = self.keys.iter().map(String::as_str).collect();
-            let (logs, line) = (if run.logs { "1" } else { "0" }, run.line.to_string());
-            let settled = async {
-                let lost = connection.clone().run::<bool>(&RECOGNISE, &keys, &[run.id, logs, &line]).await?;
+            let has_aof = if run.logs { "1" } else { "0" };
+            let replication_id = run.line.to_string();
+            let validate = async {
+                let lost = connection
+                    .clone()
+                    .run::<bool>(&VALIDATE_MARKERS, &keys, &[run.id, has_aof, &replication_id])
+                    .await?;
                 try_join_all(self.scripts.iter().map(|script| connection.preload(script))).await?;
                 Ok(lost)
             };
-            let (lost, ()) = join(settled, run.warn_unless_synced(connection, &self.server)).await;
+            let (lost, ()) = join(validate, run.warn_unless_synced(connection, &self.server)).await;
             if lost.map_err(|error| connect_error(error, &self.server))? {
                 tracing::warn!(
                     server = self.server,

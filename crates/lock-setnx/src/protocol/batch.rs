@@ -1,4 +1,4 @@
-//! Acquires and releases of many callers as one request; see `batch.lua`.
+//! Lays out the keys and arguments of `batch.lua`, which runs many acquires and releases in one request.
 
 use std::borrow::Cow;
 
@@ -6,8 +6,8 @@ use lock_redis::{BatchScripts, Call, Script};
 
 use crate::protocol::scripts::RELEASE;
 
-/// Has the acquires and releases of many callers go together. `acquire` is the script that grants a key.
-pub(crate) fn together(acquire: &Script) -> BatchScripts {
+/// Returns the scripts for batching. `acquire` is the script that grants a key.
+pub(crate) fn batch_scripts(acquire: &Script) -> BatchScripts {
     let text = include_str!("../../scripts/batch.lua");
     BatchScripts { acquire: acquire.clone(), release: RELEASE.clone(), text, arrange }
 }
@@ -23,8 +23,8 @@ fn arrange<'a>(acquires: &[&'a Call], releases: &[&'a Call]) -> (Vec<&'a str>, V
     let mut arguments = Vec::with_capacity(4 + calls().count());
     arguments.extend([acquires.len(), releases.len()].map(|count| Cow::Owned(count.to_string())));
     // All acquires of a locker have the same TTL and the same channel.
-    let shared = |number| acquires.first().and_then(|call| call.argument(number)).unwrap_or_default();
-    arguments.extend([1, 3].map(|number| Cow::Borrowed(shared(number))));
+    let shared = |index| acquires.first().and_then(|call| call.argument(index)).unwrap_or_default();
+    arguments.extend([1, 3].map(|index| Cow::Borrowed(shared(index))));
     arguments.extend(calls().filter_map(|call| {
         let owner = Cow::Borrowed(call.argument(0)?);
         Some(owner + call.argument(2).unwrap_or_default())

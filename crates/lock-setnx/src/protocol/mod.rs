@@ -1,4 +1,4 @@
-//! The format of what is stored and sent.
+//! The backend's Lua scripts, with their arguments and responses. Key names are defined in `lock-redis`.
 
 pub(crate) mod batch;
 pub(crate) mod release;

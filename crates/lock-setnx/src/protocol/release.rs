@@ -1,4 +1,4 @@
-//! The request that ends a claim. Shared locks and permits each have a script of their own for that.
+//! Builds the request that releases or cleans up a claim. Shared locks and permits each have their own script.
 //!
 //! Those two scripts are not loaded when a client connects, so a copy that goes over an unresponsive connection may
 //! find its script unknown. That is safe: in that case the copy on the live connection has not run yet, so it runs
@@ -12,8 +12,8 @@ use crate::protocol::scripts::{RELEASE, RELEASE_PERMIT, RELEASE_SHARED, UNDO};
 /// The flag in the result of these scripts if the claim had been evicted. The key was freed all the same.
 pub(crate) const EVICTED: u8 = 8;
 
-/// Selects the script that ends a claim, and owns the keys and arguments that only this script needs.
-pub(crate) enum Ending {
+/// Selects the script that releases a claim, and owns the keys and arguments that only this script needs.
+pub(crate) enum ReleaseKind {
     Exclusive,
     Shared { readers: String, probe: String },
     Permit { index: String, semaphore: [String; 3] },
@@ -26,7 +26,7 @@ pub(crate) struct Call<'a> {
     pub(crate) arguments: Vec<&'a str>,
 }
 
-impl Ending {
+impl ReleaseKind {
     /// `permits` is the prefix of the semaphores' queues, or `None` if the store doesn't use them.
     pub(crate) fn new(key: &Key, names: &Names, is_shared: bool, permits: Option<&Prefix>) -> Self {
         if is_shared {
@@ -40,21 +40,21 @@ impl Ending {
         }
     }
 
-    /// Returns the request for the claim `owner`. `place` is what follows the owner ID in the queue, and `reject_for`
-    /// the time in milliseconds for which delayed requests are rejected. Each is empty if it isn't needed.
+    /// Returns the request for the claim `owner`. `queue_suffix` follows the owner ID in the queue, and delayed
+    /// requests are rejected for `reject_for` milliseconds. Each is empty if it isn't needed.
     pub(crate) fn call<'a>(
         &'a self,
         names: &'a Names,
         owner: &'a str,
-        place: &'a str,
+        queue_suffix: &'a str,
         reject_for: &'a str,
     ) -> Call<'a> {
         let mut keys: Vec<&str> = vec![names.lock(), names.queue(), names.fence()];
-        let mut arguments: Vec<&str> = vec![owner, place, reject_for];
+        let mut arguments: Vec<&str> = vec![owner, queue_suffix, reject_for];
         let script: &Script = match self {
             Self::Exclusive if reject_for.is_empty() => {
                 keys.truncate(2);
-                arguments.truncate(if place.is_empty() { 1 } else { 2 });
+                arguments.truncate(if queue_suffix.is_empty() { 1 } else { 2 });
                 &RELEASE
             }
             Self::Exclusive => {

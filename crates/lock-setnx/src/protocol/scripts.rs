@@ -9,9 +9,9 @@ pub(crate) static ACQUIRE: LazyLock<Script> =
 pub(crate) static RELEASE: LazyLock<Script> =
     LazyLock::new(|| script(include_str!("../../scripts/release.lua")));
 pub(crate) static UNDO: LazyLock<Script> = LazyLock::new(|| script(include_str!("../../scripts/undo.lua")));
-pub(crate) static HAND_ON: LazyLock<Script> =
+pub(crate) static RESERVE_NEXT: LazyLock<Script> =
     LazyLock::new(|| script(include_str!("../../scripts/reserve_next.lua")));
-pub(crate) static HAND_OVER: LazyLock<Script> =
+pub(crate) static LOCAL_HANDOFF: LazyLock<Script> =
     LazyLock::new(|| script(include_str!("../../scripts/local_handoff.lua")));
 
 pub(crate) static WRITE_RECORD: LazyLock<Script> =

@@ -1,4 +1,4 @@
-//! The requests of the lock, one script each.
+//! The lock algorithm for a single Redis server. Each operation runs one Lua script.
 
 pub(crate) mod acquire;
 pub(crate) mod renew;
@@ -20,9 +20,9 @@ use lock_redis::{
 
 use crate::{
     protocol::{
-        batch::together,
-        release::{Call, EVICTED, Ending},
-        scripts::{HAND_ON, READ_RECORD, RELEASE, UNDO, WRITE_RECORD},
+        batch::batch_scripts,
+        release::{Call, EVICTED, ReleaseKind},
+        scripts::{READ_RECORD, RELEASE, RESERVE_NEXT, UNDO, WRITE_RECORD},
     },
     store::wait::Waiters,
 };
@@ -43,10 +43,10 @@ pub struct SetnxStore {
     pub(crate) has_permit_queue: bool,
 }
 
-/// How long the server refuses late copies of an undone claim, at the least.
-const LATEST: Duration = Duration::from_secs(600);
+/// The minimum time for which the server rejects the delayed requests of a claim after its cleanup.
+const MIN_REJECTION_TIME: Duration = Duration::from_secs(600);
 
-/// The most permits in one semaphore. Scanning all of them takes ten requests of a few milliseconds each.
+/// The maximum number of permits in a semaphore. Scanning all of them takes ten requests of a few milliseconds each.
 const MAX_PERMITS: usize = 10_000;
 
 /// The holder of a lock, as reported by the server.
@@ -76,7 +76,7 @@ pub struct Holder {
 }
 
 impl SetnxStore {
-    /// Connects to `target`. `prepare` adds to the node what the script `acquire` needs on each new connection.
+    /// Connects to `target`. `prepare` configures the node with the handshake and scripts that `acquire` depends on.
     pub(crate) async fn connect(
         target: Target,
         options: &Options,
@@ -85,20 +85,22 @@ impl SetnxStore {
         prepare: impl FnOnce(Node) -> Node,
     ) -> Result<Self> {
         let timing = options.check()?;
-        let (target, runtime) = (Arc::new(target), background_runtime()?);
-        let limit = timing.request_timeout();
-        let (channel, ttl): (String, String) = (prefix.channel(), timing.ttl().as_millis().to_string());
+        let target = Arc::new(target);
+        let runtime = background_runtime()?;
+        let request_timeout = timing.request_timeout();
+        let channel = prefix.channel();
+        let ttl = timing.ttl().as_millis().to_string();
         // Scripts recognize a reader in the queue by the last letter of its channel, and a writer that accepts a direct
         // handoff by the TTL at the end of it.
-        let readers: String = format!("{channel}r");
-        let writers: String = if options.has_direct_handoff() { format!("{channel}t{ttl}") } else { channel };
-        let node = Node::new(Arc::clone(&target), limit, timing.ttl(), &runtime)
+        let readers = format!("{channel}r");
+        let writers = if options.has_direct_handoff() { format!("{channel}t{ttl}") } else { channel };
+        let node = Node::new(Arc::clone(&target), request_timeout, timing.ttl(), &runtime)
             .with_inspect_only(options.is_inspect_only());
         let mut node = node.with_channel(writers.clone()).with_format(prefix.format());
-        for script in [&RELEASE, &UNDO, &HAND_ON] {
+        for script in [&RELEASE, &UNDO, &RESERVE_NEXT] {
             node = node.with_script(script);
         }
-        let node = prepare(node).with_batches(together(&acquire));
+        let node = prepare(node).with_batches(batch_scripts(&acquire));
         node.connect().await?;
         let node = Arc::new(node);
         Ok(Self {
@@ -106,10 +108,10 @@ impl SetnxStore {
             node,
             prefix,
             acquire,
-            readers: Waiters::new(&target, readers, limit, &runtime),
-            writers: Waiters::new(&target, writers, limit, &runtime),
+            readers: Waiters::new(&target, readers, request_timeout, &runtime),
+            writers: Waiters::new(&target, writers, request_timeout, &runtime),
             ttl,
-            request_timeout: limit,
+            request_timeout,
             has_permit_queue: false,
         })
     }
@@ -118,8 +120,8 @@ impl SetnxStore {
         self.prefix.names(key)
     }
 
-    fn ending(&self, key: &Key, names: &Names, is_shared: bool) -> Ending {
-        Ending::new(key, names, is_shared, self.has_permit_queue.then_some(&self.prefix))
+    fn release_kind(&self, key: &Key, names: &Names, is_shared: bool) -> ReleaseKind {
+        ReleaseKind::new(key, names, is_shared, self.has_permit_queue.then_some(&self.prefix))
     }
 
     pub(crate) fn waiters(&self, claim: &Claim) -> &Waiters {
@@ -127,71 +129,75 @@ impl SetnxStore {
     }
 
     pub(crate) async fn inspect(&self, key: &Key) -> Result<Option<Holder>> {
-        let told = self.look(key).await?;
-        let [owner, token, free_in] = told.as_slice() else { return Ok(None) };
+        let response = self.read_lock(key).await?;
+        let [owner, token, free_in] = response.as_slice() else { return Ok(None) };
         if is_text(owner, "") {
-            return Err(self.foreign(&self.names(key)));
+            return Err(self.foreign_key_error(&self.names(key)));
         }
-        let read = || -> redis::RedisResult<Holder> {
+        let parse = || -> redis::RedisResult<Holder> {
             Ok(Holder {
                 owner: redis::from_redis_value_ref(owner)?,
                 fencing_token: FencingToken::new(redis::from_redis_value_ref(token)?),
-                free_in: milliseconds(redis::from_redis_value_ref(free_in)?).unwrap_or(Duration::MAX),
+                free_in: parse_ttl(redis::from_redis_value_ref(free_in)?).unwrap_or(Duration::MAX),
             })
         };
-        read().map(Some).map_err(|error| self.not_ours(error))
+        parse().map(Some).map_err(|error| self.unexpected_response(error))
     }
 
-    async fn look(&self, key: &Key) -> Result<Vec<redis::Value>> {
+    async fn read_lock(&self, key: &Key) -> Result<Vec<redis::Value>> {
         Ok(self.node.run(&INSPECT, &[self.names(key).lock()], &[]).await?.value)
     }
 
-    /// Frees the key, and keeps late copies of the claim's acquire from taking effect. Over connections that went
-    /// silent the server runs the undo after the acquire, in the order of sending. A late copy that may come another
-    /// way is refused; see `undo.lua`.
-    async fn undo_everywhere(&self, claim: &Claim) -> Result<Response<u8>> {
+    /// Frees the key, and prevents the claim's delayed acquires from taking effect. On an unresponsive connection, the
+    /// cleanup is sent after the acquire, and the server runs them in that order. A delayed request that it can't
+    /// follow is rejected; see `undo.lua`.
+    async fn clean_up(&self, claim: &Claim) -> Result<Response<u8>> {
         let names = self.names(claim.key());
-        let (owner, keep) = (claim.owner().hex(), claim.ttl().max(LATEST).as_millis().to_string());
-        let (since, place) = (claim.begun(), &*self.waiters(claim).told_by);
-        let ending: Ending = self.ending(claim.key(), &names, claim.is_shared());
-        let Call { script, keys, arguments } = ending.call(&names, &owner, place, "");
-        let was_ending: bool = claim.mark_ending();
-        let undone = if claim.may_be_delayed() {
-            let undo: Call<'_> = ending.call(&names, &owner, place, &keep);
-            let (release, undo) =
-                ((script, &*keys, &*arguments), (undo.script, &*undo.keys, &*undo.arguments));
+        let owner = claim.owner().hex();
+        let reject_for = claim.ttl().max(MIN_REJECTION_TIME).as_millis().to_string();
+        let since = claim.begun();
+        let queue_suffix = &*self.waiters(claim).subscriber_suffix;
+        let release_kind = self.release_kind(claim.key(), &names, claim.is_shared());
+        let Call { script, keys, arguments } = release_kind.call(&names, &owner, queue_suffix, "");
+        let is_retry = claim.mark_ending();
+        let response = if claim.may_be_delayed() {
+            let undo = release_kind.call(&names, &owner, queue_suffix, &reject_for);
+            let release = (script, &*keys, &*arguments);
+            let undo = (undo.script, &*undo.keys, &*undo.arguments);
             self.node.clean_up(since, release, undo).await?
         } else {
             self.node.run_everywhere(since, script, &keys, &arguments).await?
         };
-        // A request whose answer nobody heard may have handed the key on too.
-        if undone.may_have_reserved() || was_ending {
+        // An earlier attempt whose response was lost may also have reserved the key for a waiter.
+        if response.may_have_reserved() || is_retry {
             self.reservations.watch(&names);
         }
         claim.mark_ended();
-        Ok(undone)
+        Ok(response)
     }
 
     /// Releases the key if `owner` holds it.
     pub(crate) async fn release_as(&self, key: &Key, owner: &str, is_shared: bool) -> Result<Response<u8>> {
-        let names: Names = self.names(key);
-        let answer: Response<u8> = match self.ending(key, &names, is_shared) {
+        let names = self.names(key);
+        let response: Response<u8> = match self.release_kind(key, &names, is_shared) {
             // The common case doesn't allocate.
-            Ending::Exclusive => self.node.run(&RELEASE, &[names.lock(), names.queue()], &[owner]).await?,
-            ending => {
-                let Call { script, keys, arguments } = ending.call(&names, owner, "", "");
+            ReleaseKind::Exclusive => {
+                self.node.run(&RELEASE, &[names.lock(), names.queue()], &[owner]).await?
+            }
+            release_kind => {
+                let Call { script, keys, arguments } = release_kind.call(&names, owner, "", "");
                 Box::pin(self.node.run(script, &keys, &arguments)).await?
             }
         };
-        if answer.may_have_reserved() {
+        if response.may_have_reserved() {
             self.reservations.watch(&names);
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    /// Interprets the result of a script that ends a claim.
-    pub(crate) fn released(&self, answer: &Response<u8>) -> Result<Released> {
-        match *answer {
+    /// Interprets the result of a release or cleanup script.
+    pub(crate) fn parse_release(&self, response: &Response<u8>) -> Result<Released> {
+        match *response {
             Response { value, .. } if value & EVICTED != 0 => Ok(Released::NotOwner),
             Response { value: 1.., .. } => Ok(Released::Freed),
             Response { repeated: false, .. } => Ok(Released::NotOwner),
@@ -203,7 +209,7 @@ impl SetnxStore {
         }
     }
 
-    pub(crate) fn foreign(&self, names: &Names) -> Error {
+    pub(crate) fn foreign_key_error(&self, names: &Names) -> Error {
         let message = format!(
             "another application stores its own data under this lock's Redis key, {}; choose a different \
              prefix",
@@ -212,11 +218,14 @@ impl SetnxStore {
         Error::new(ErrorKind::UnsafeConfig, message).with_server(self.node.server()).without_effect()
     }
 
-    pub(crate) fn read<T: redis::FromRedisValue>(&self, value: &redis::Value) -> Result<T> {
-        redis::from_redis_value_ref(value).map_err(|error| self.not_ours(error))
+    pub(crate) fn parse<T: redis::FromRedisValue>(&self, value: &redis::Value) -> Result<T> {
+        redis::from_redis_value_ref(value).map_err(|error| self.unexpected_response(error))
     }
 
-    pub(crate) fn not_ours(&self, error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
+    pub(crate) fn unexpected_response(
+        &self,
+        error: impl Into<Box<dyn std::error::Error + Send + Sync>>,
+    ) -> Error {
         let message = "the server returned an unexpected response; check whether another application uses \
                        the same prefix";
         Error::new(ErrorKind::Unexpected, message).with_server(self.node.server()).with_source(error)
@@ -224,7 +233,7 @@ impl SetnxStore {
 }
 
 /// Returns what the value of a lock starts with while the guard of `claim` holds it.
-pub(crate) fn held_as(claim: &Claim) -> String {
+pub(crate) fn value_prefix(claim: &Claim) -> String {
     format!("{}:{}", claim.owner(), stored_token(claim))
 }
 
@@ -235,15 +244,14 @@ fn stored_token(claim: &Claim) -> u64 {
 
 impl LeaseStore for SetnxStore {
     fn capabilities(&self) -> Capabilities {
-        let capabilities: Capabilities =
-            Capabilities::new(Scope::Servers, Waiting::Fifo, TokenOrder::ServerData)
-                .with_runs()
-                .with_shared_locks();
+        let capabilities = Capabilities::new(Scope::Servers, Waiting::Fifo, TokenOrder::ServerData)
+            .with_runs()
+            .with_shared_locks();
         if self.has_permit_queue { capabilities.with_max_permits(MAX_PERMITS) } else { capabilities }
     }
 
     async fn acquire(&self, claim: &Claim) -> Result<AcquireReply> {
-        self.acquire_alone(claim).await
+        self.acquire_claim(claim).await
     }
 
     /// Redis sends a response only after it has synced all earlier writes, including those of other clients.
@@ -265,13 +273,13 @@ impl LeaseStore for SetnxStore {
     }
 
     async fn release(&self, claim: &Claim) -> Result<Released> {
-        let answer = if claim.may_be_delayed() {
-            self.undo_everywhere(claim).await?
+        let response = if claim.may_be_delayed() {
+            self.clean_up(claim).await?
         } else {
             claim.mark_ending();
             self.release_as(claim.key(), &claim.owner().hex(), claim.is_shared()).await?
         };
-        self.released(&answer)
+        self.parse_release(&response)
     }
 
     fn can_hand_over(&self, key: &Key) -> bool {
@@ -288,25 +296,26 @@ impl LeaseStore for SetnxStore {
             report(self.release(holder).await);
             return self.acquire(next).await;
         }
-        self.acquire_after(holder, next, report).await
+        self.release_and_acquire(holder, next, report).await
     }
 
     async fn undo(&self, claim: &Claim) -> Result<()> {
-        self.undo_everywhere(claim).await.map(drop)
+        self.clean_up(claim).await.map(drop)
     }
 
     async fn verify(&self, claim: &Claim) -> Result<bool> {
         if claim.is_shared() {
             return self.verify_shared(claim).await;
         }
-        let told = self.look(claim.key()).await?;
-        let [owner, token, _] = told.as_slice() else { return Ok(false) };
-        Ok(is_text(owner, &claim.owner().hex()) && self.read::<u64>(token)? == stored_token(claim))
+        let response = self.read_lock(claim.key()).await?;
+        let [owner, token, _] = response.as_slice() else { return Ok(false) };
+        Ok(is_text(owner, &claim.owner().hex()) && self.parse::<u64>(token)? == stored_token(claim))
     }
 
     async fn write_record(&self, claim: &Claim, text: &str) -> Result<bool> {
         let names = self.names(claim.key());
-        let (record, owner) = (names.record(), held_as(claim));
+        let record = names.record();
+        let owner = value_prefix(claim);
         let keys = [names.lock(), &record, names.queue()];
         match self.node.run(&WRITE_RECORD, &keys, &[&*owner, text]).await? {
             Response { value: false, repeated: true } => {
@@ -322,10 +331,10 @@ impl LeaseStore for SetnxStore {
         Ok(self.node.run(&READ_RECORD, &[&self.names(key).record()], &[]).await?.value)
     }
 
-    async fn write_card(&self, process: &str, card: &str, lifetime: Duration) -> Result<()> {
+    async fn write_card(&self, process: &str, client_info: &str, lifetime: Duration) -> Result<()> {
         let lifetime = lifetime.as_millis().to_string();
         self.node
-            .run::<u8>(&PUT_INFO, &[&self.prefix.client_info(process)], &[card, &lifetime])
+            .run::<u8>(&PUT_INFO, &[&self.prefix.client_info(process)], &[client_info, &lifetime])
             .await
             .map(drop)
     }
@@ -341,20 +350,21 @@ impl LeaseStore for SetnxStore {
 
 impl WaitingStore for SetnxStore {
     fn listener(&self, key: &Key) -> impl ReleaseListener {
-        self.writers.notices.listener(self.names(key).lock().to_owned())
+        self.writers.subscriber.listener(self.names(key).lock().to_owned())
     }
 
     fn shared_listener(&self, key: &Key) -> impl ReleaseListener {
-        self.readers.notices.listener(self.names(key).lock().to_owned())
+        self.readers.subscriber.listener(self.names(key).lock().to_owned())
     }
 }
 
+/// Reserves keys for waiters on behalf of [`Reservations`](lock_redis::Reservations).
 pub(crate) struct Queues(Arc<Node>);
 
 impl HandOn for Queues {
     async fn hand_on(&self, names: &Names) -> bool {
-        let handed_on = self.0.run::<bool>(&HAND_ON, &[names.lock(), names.queue()], &[]).await;
-        handed_on.is_ok_and(|handed_on| handed_on.value)
+        let response = self.0.run::<bool>(&RESERVE_NEXT, &[names.lock(), names.queue()], &[]).await;
+        response.is_ok_and(|response| response.value)
     }
 }
 
@@ -362,14 +372,14 @@ fn is_text(value: &redis::Value, text: &str) -> bool {
     matches!(value, redis::Value::BulkString(bytes) if bytes == text.as_bytes())
 }
 
-/// Reads the marker of a slot from the answer of a script, which is empty if there is no marker.
-pub(crate) fn read_marker(found: &str) -> Result<Option<Marker>> {
+/// Parses the slot marker in a script's response. An empty string means that there is no marker.
+pub(crate) fn parse_marker(found: &str) -> Result<Option<Marker>> {
     Some(found).filter(|found| !found.is_empty()).map(str::parse).transpose()
 }
 
-/// Returns a time to live from the answer of Redis; `None` if the key has no time to live, because somebody removed it.
-pub(crate) fn milliseconds(told: i64) -> Option<Duration> {
-    u64::try_from(told).ok().map(Duration::from_millis)
+/// Converts the result of `PTTL`. Returns `None` if the key's TTL has been removed.
+pub(crate) fn parse_ttl(millis: i64) -> Option<Duration> {
+    u64::try_from(millis).ok().map(Duration::from_millis)
 }
 
 impl fmt::Debug for SetnxStore {

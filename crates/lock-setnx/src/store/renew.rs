@@ -11,7 +11,7 @@ use lock_redis::{Names, RENEW, Script};
 
 use crate::{
     protocol::scripts::RENEW_SHARED,
-    store::{SetnxStore, held_as},
+    store::{SetnxStore, value_prefix},
 };
 
 impl SetnxStore {
@@ -21,11 +21,12 @@ impl SetnxStore {
             claims.iter().copied().partition(|claim| claim.is_shared());
         let (shared, exclusive) =
             join(self.extend(&shared, &self.ttl), self.extend(&exclusive, &self.ttl)).await;
-        let (mut shared, mut exclusive) = (shared.map(Vec::into_iter), exclusive.map(Vec::into_iter));
+        let mut shared = shared.map(Vec::into_iter);
+        let mut exclusive = exclusive.map(Vec::into_iter);
         let result = |claim: &&Claim| {
             let results = if claim.is_shared() { &mut shared } else { &mut exclusive };
             let renewed: Option<bool> = results.as_mut().map_err(|error| error.clone())?.next();
-            let renewed: bool = renewed.ok_or_else(|| self.not_ours("the response is incomplete"))?;
+            let renewed = renewed.ok_or_else(|| self.unexpected_response("the response is incomplete"))?;
             Ok(Renewal::of(renewed, claim.ttl()))
         };
         claims.iter().map(result).collect()
@@ -40,11 +41,11 @@ impl SetnxStore {
     async fn extend(&self, claims: &[&Claim], ttl: &str) -> Result<Vec<bool>> {
         let Some(is_shared) = claims.first().map(|claim| claim.is_shared()) else { return Ok(Vec::new()) };
         let names = |claim: &&Claim| {
-            let names: Names = self.names(claim.key());
+            let names = self.names(claim.key());
             (is_shared.then(|| names.readers()), names)
         };
         let names: Vec<(Option<String>, Names)> = claims.iter().map(names).collect();
-        let owners: Vec<String> = claims.iter().map(|claim| held_as(claim)).collect();
+        let owners: Vec<String> = claims.iter().map(|claim| value_prefix(claim)).collect();
         let keys: Vec<&str> = names
             .iter()
             .flat_map(|(readers, names)| iter::once(names.lock()).chain(readers.as_deref()))

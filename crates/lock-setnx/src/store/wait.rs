@@ -6,14 +6,14 @@ use lock_redis::{Subscriber, Target};
 use tokio::runtime::Handle;
 
 /// What follows the owner ID of a waiter that receives no notifications.
-pub(crate) const UNTOLD: &str = "?";
+pub(crate) const POLLING_SUFFIX: &str = "?";
 
 /// The channel for either the writers or the readers of a locker. They can't share one, because a notification only
 /// names the key, and a reader and a writer may both be waiting for it.
 pub(crate) struct Waiters {
-    pub(crate) notices: Subscriber,
+    pub(crate) subscriber: Subscriber,
     /// What follows a waiter's owner ID in the queue, so that the server can notify it; see `queue.lua`.
-    pub(crate) told_by: String,
+    pub(crate) subscriber_suffix: String,
 }
 
 impl Waiters {
@@ -25,11 +25,15 @@ impl Waiters {
         runtime: &Handle,
     ) -> Self {
         // Servers of a cluster count only their own listeners, and a waiter may listen at another server.
-        let told_by: String = format!("{}{channel}", if target.is_one_server() { "!" } else { UNTOLD });
-        Self { notices: Subscriber::new(Arc::clone(target), channel, request_timeout, runtime), told_by }
+        let subscriber_suffix =
+            format!("{}{channel}", if target.is_one_server() { "!" } else { POLLING_SUFFIX });
+        Self {
+            subscriber: Subscriber::new(Arc::clone(target), channel, request_timeout, runtime),
+            subscriber_suffix,
+        }
     }
 
     pub(crate) fn channel(&self) -> &str {
-        &self.told_by[1..]
+        &self.subscriber_suffix[1..]
     }
 }

@@ -1,4 +1,4 @@
-//! Listing and breaking locks on a server that is in trouble.
+//! Listing and breaking locks with a full server, unsafe settings or limited permissions.
 
 use lock_core::HolderPage;
 use lock_setnx::{Evict, Identity, LockHolder};
@@ -7,14 +7,14 @@ use crate::common::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_can_be_broken_on_a_full_server() -> Result<()> {
-    let redis: Redis = Redis::start()?;
-    let locks: SetnxLocker = connect(redis.address(), long()).await?;
-    let guard: LockGuard = locks.lock(KEY).await?;
+    let redis = Redis::start()?;
+    let locks = connect(redis.address(), long_ttl()).await?;
+    let guard = locks.lock(KEY).await?;
     redis.command(&["CONFIG", "SET", "maxmemory", "1"])?;
-    let operator: SetnxLocker = connect(redis.address(), long().with_inspect_only(true)).await?;
+    let operator = connect(redis.address(), long_ttl().with_inspect_only(true)).await?;
     let seen: LockHolder = operator.holder(KEY).await?.context("the key is free")?;
     for (how, name, expected) in [(Evict::ToldFirst, "ann", Some(true)), (Evict::AtOnce, "bob", None)] {
-        let by: Identity = Identity::here(name);
+        let by = Identity::here(name);
         ensure!(operator.evict(&seen, how, by.clone()).await?, "{how:?}");
         assert_eq!(operator.holder(KEY).await?.map(|holder| holder.is_evicted), expected);
         assert_eq!(operator.last_eviction(KEY).await?.map(|eviction| eviction.by), Some(by));
@@ -25,14 +25,14 @@ async fn a_lock_can_be_broken_on_a_full_server() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn listing_only_reads() -> Result<()> {
-    let redis: Redis = Redis::start()?;
-    let locks: SetnxLocker = connect(redis.address(), long()).await?;
+    let redis = Redis::start()?;
+    let locks = connect(redis.address(), long_ttl()).await?;
     let _guards: [LockGuard; 2] = [locks.lock_shared("é [a]*/1").await?, locks.lock("é a/1").await?];
     redis.command(&["DEL", "lock:#format"])?;
     redis.command(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"])?;
-    let viewer: String = with_user(&redis, &["-@all", "+@read", "+info", "+eval", "+evalsha"])?;
-    for login in [redis.address().to_string(), viewer] {
-        let operator: SetnxLocker = connect(login, long().with_name("ls").with_inspect_only(true)).await?;
+    let viewer = with_user(&redis, &["-@all", "+@read", "+info", "+eval", "+evalsha"])?;
+    for credentials in [redis.address().to_string(), viewer] {
+        let operator = connect(credentials, long_ttl().with_name("ls").with_inspect_only(true)).await?;
         let page: HolderPage = operator.holders_with_prefix("é [a]*", None).await?;
         let listed: Vec<(&str, Option<usize>)> =
             page.holders.iter().map(|holder| (holder.key.as_str(), holder.readers)).collect();
@@ -40,6 +40,9 @@ async fn listing_only_reads() -> Result<()> {
     }
     assert_eq!(redis.command(&["EXISTS", "lock:#format"])?.as_int(), Some(0));
     redis.command(&["SET", "lock:#format", "2"])?;
-    ensure!(connect(redis.address(), long().with_inspect_only(true)).await.is_err(), "the format is newer");
+    ensure!(
+        connect(redis.address(), long_ttl().with_inspect_only(true)).await.is_err(),
+        "the format is newer"
+    );
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Many claims, releases and renewals go in few requests, and fail or succeed each by itself.
+//! Acquires, releases and renewals are batched, but succeed or fail independently.
 
 use std::{ops::Range, thread};
 
@@ -15,8 +15,8 @@ use crate::common::*;
 
 const CLAIMS: usize = 200;
 
-/// As many requests as may serve that many claims.
-const FEW: u64 = CLAIMS as u64 / 4;
+/// The limit on the number of requests for [`CLAIMS`] batched claims.
+const MAX_REQUESTS: u64 = CLAIMS as u64 / 4;
 
 const TTL: Scaled = Scaled::from_secs(3);
 
@@ -24,21 +24,21 @@ fn keys() -> impl Iterator<Item = String> {
     (0..CLAIMS).map(|number| format!("orders/{number}"))
 }
 
-/// Acquires all keys at once.
+/// Acquires all keys concurrently.
 async fn lock_all(redis: &Redis, locks: &SetnxLocker) -> Result<Vec<lock_setnx::Result<LockGuard>>> {
-    let locking = join_all(keys().map(async |key| locks.lock(&key).await));
-    run_concurrently(|| redis.pause(), || redis.resume(), locking).await
+    let acquire = join_all(keys().map(async |key| locks.lock(&key).await));
+    run_concurrently(|| redis.pause(), || redis.resume(), acquire).await
 }
 
 async fn hold_all(redis: &Redis, locks: &SetnxLocker) -> Result<Vec<LockGuard>> {
     Ok(lock_all(redis, locks).await?.into_iter().collect::<Result<_, _>>()?)
 }
 
-/// Releases all at once, and returns how many requests that took.
+/// Releases all guards concurrently, and returns how many requests that took.
 async fn release_all(redis: &Redis, guards: Vec<LockGuard>) -> Result<u64> {
     let before = redis.calls("evalsha")?;
-    let releasing = join_all(guards.into_iter().map(LockGuard::release));
-    run_concurrently(|| redis.pause(), || redis.resume(), releasing)
+    let releases = join_all(guards.into_iter().map(LockGuard::release));
+    run_concurrently(|| redis.pause(), || redis.resume(), releases)
         .await?
         .into_iter()
         .collect::<Result<(), _>>()?;
@@ -52,10 +52,10 @@ fn locks_left(redis: &Redis) -> Result<usize> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_locks_cost_few_requests() -> Result<()> {
     let redis = Redis::start()?;
-    let locks = connect(redis.address(), long()).await?;
+    let locks = connect(redis.address(), long_ttl()).await?;
     for is_flushed in [false, true] {
         if is_flushed {
-            // An operator may have the server forget all scripts. The first requests then go out alone.
+            // An operator can flush the script cache. The first requests after that are unbatched.
             redis.command(&["SCRIPT", "FLUSH"])?;
             release_all(&redis, hold_all(&redis, &locks).await?).await?;
         }
@@ -63,50 +63,53 @@ async fn many_locks_cost_few_requests() -> Result<()> {
         let guards = hold_all(&redis, &locks).await?;
         let acquires = redis.calls("evalsha")? - before;
         let releases = release_all(&redis, guards).await?;
-        ensure!(acquires < FEW && releases < FEW, "{acquires} requests to acquire, {releases} to release");
+        ensure!(
+            acquires < MAX_REQUESTS && releases < MAX_REQUESTS,
+            "{acquires} requests to acquire, {releases} to release"
+        );
         assert_eq!(locks_left(&redis)?, 0);
     }
     Ok(())
 }
 
-/// As some proxies do that spread keys over servers, and a node of a cluster that does not tell what it is.
+/// Some sharding proxies reject batches. So does a cluster node, which can't be recognized without `INFO`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_refused_together_goes_alone() -> Result<()> {
+async fn rejected_batches_fall_back_to_unbatched_requests() -> Result<()> {
     let node = Redis::builder().cluster_mode().start()?;
     let target = Target::url(&format!("redis://{}", with_user(&node, &["-info"])?))?.accepting_eviction();
-    let locks = SetnxLocker::connect(target.clone(), long()).await?;
+    let locks = SetnxLocker::connect(target.clone(), long_ttl()).await?;
     for _ in 0..5 {
         release_all(&node, hold_all(&node, &locks).await?).await?;
     }
     let errors = node.command(&["INFO", "errorstats"])?.text();
-    let refused = errors.lines().find_map(|line| line.strip_prefix("errorstat_CROSSSLOT:count="));
-    let refused: u32 = refused.unwrap_or("0").parse()?;
-    // As many as are under way at once, over each of two connections.
-    ensure!((1..=8).contains(&refused), "{refused} were refused");
+    let rejected = errors.lines().find_map(|line| line.strip_prefix("errorstat_CROSSSLOT:count="));
+    let rejected: u32 = rejected.unwrap_or("0").parse()?;
+    // Only the batches that were already in flight, on either of the two connections, can be rejected.
+    ensure!((1..=8).contains(&rejected), "{rejected} batches were rejected");
     for target in [target, Target::url(&node.url())?] {
-        let locks = SetnxLocker::connect(target, brief()).await?;
+        let locks = SetnxLocker::connect(target, short_ttl()).await?;
         assert_held_for(&hold_many(&locks, 50).await?, 2 * TTL.get()).await;
     }
     Ok(())
 }
 
-/// As those of a user whose rights are older than the program.
+/// The user's permissions may have been set up for an earlier version.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn missing_rights_cost_no_locks() -> Result<()> {
+async fn batches_work_without_mget_or_mset() -> Result<()> {
     let redis = Redis::start()?;
     for missing in ["-mget", "-mset"] {
-        let locks = connect(with_user(&redis, &[missing])?, long()).await?;
+        let locks = connect(with_user(&redis, &[missing])?, long_ttl()).await?;
         let requests = release_all(&redis, hold_all(&redis, &locks).await?).await?;
-        ensure!(requests < FEW, "{missing}: {requests} requests to release");
+        ensure!(requests < MAX_REQUESTS, "{missing}: {requests} requests to release");
         assert_eq!(locks_left(&redis)?, 0);
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_claim_that_fails_fails_alone() -> Result<()> {
+async fn failed_claim_does_not_fail_its_batch() -> Result<()> {
     let redis = Redis::start()?;
-    let locks = connect(redis.address(), long()).await?;
+    let locks = connect(redis.address(), long_ttl()).await?;
     redis.command(&["LPUSH", &locks.name_in_redis("orders/50")?, "a list"])?;
     redis.command(&["SET", &locks.name_in_redis("orders/150")?, "no lock"])?;
     let mut guards = Vec::new();
@@ -118,56 +121,57 @@ async fn a_claim_that_fails_fails_alone() -> Result<()> {
         }
     }
     release_all(&redis, guards).await?;
-    assert_eq!(locks_left(&redis)?, 2, "what others keep there stays");
+    assert_eq!(locks_left(&redis)?, 2, "another application's data must not be deleted");
     Ok(())
 }
 
-type Locking = BoxFuture<'static, lock_setnx::Result<LockGuard>>;
+type Acquire = BoxFuture<'static, lock_setnx::Result<LockGuard>>;
 
-/// Begins to acquire the keys with these numbers, without an answer.
-fn begin(locks: &SetnxLocker, keys: Range<usize>) -> Vec<Locking> {
-    let begun = keys.map(|number| {
+/// Starts to acquire the keys with these numbers, without waiting for the responses.
+fn start_acquires(locks: &SetnxLocker, keys: Range<usize>) -> Vec<Acquire> {
+    let acquires = keys.map(|number| {
         let locks = locks.clone();
-        let mut locking: Locking = Box::pin(async move { locks.lock(&format!("orders/{number}")).await });
-        assert!((&mut locking).now_or_never().is_none(), "there is no answer yet");
-        locking
+        let mut acquire: Acquire = Box::pin(async move { locks.lock(&format!("orders/{number}")).await });
+        assert!((&mut acquire).now_or_never().is_none(), "the server cannot have responded yet");
+        acquire
     });
-    begun.collect()
+    acquires.collect()
 }
 
-/// While the program computes on its only thread, the connection there neither sends nor hears.
+/// While the application blocks its only thread, the connection in that runtime can't send or receive.
 #[tokio::test]
-async fn claims_dropped_before_computing_leave_nothing() -> Result<()> {
+async fn dropped_claims_are_cleaned_up_if_the_runtime_blocks() -> Result<()> {
     let redis = Redis::start()?;
-    let locks = connect(redis.address(), long().with_request_timeout(scaled(Duration::from_secs(1)))).await?;
+    let locks =
+        connect(redis.address(), long_ttl().with_request_timeout(scaled(Duration::from_secs(1)))).await?;
     redis.pause()?;
-    let alone = begin(&locks, 0..8);
-    // Some batches of one claim are under way, and the last claims wait for an answer to one of them.
+    let unbatched = start_acquires(&locks, 0..8);
+    // Put a few single-claim batches in flight, so that the last claims have to wait for one of them to complete.
     let mut first = Vec::new();
     for number in 8..12 {
-        first.extend(begin(&locks, number..number + 1));
+        first.extend(start_acquires(&locks, number..number + 1));
         for _ in 0..10 {
             task::yield_now().await;
         }
     }
-    let last = begin(&locks, 12..50);
+    let last = start_acquires(&locks, 12..50);
     redis.resume()?;
-    let computing = task::spawn(async move {
+    let blocker = task::spawn(async move {
         let (granted, ..) = select_all(first).await;
         drop(last);
-        // why: the program computes for longer than a request may take
+        // why: the application blocks its runtime for longer than the request timeout
         thread::sleep(scaled(Duration::from_secs(2)));
         granted.map(drop)
     });
-    computing.await??;
-    drop(alone);
+    blocker.await??;
+    drop(unbatched);
     becomes("the claims that are left", 0, || locks_left(&redis)).await;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_leases_are_renewed_together() -> Result<()> {
-    let (_redis, proxy, locks) = proxied(brief()).await?;
+    let (_redis, proxy, locks) = proxied(short_ttl()).await?;
     let guards = hold_many(&locks, CLAIMS).await?;
     let before = proxy.requests();
     // Each is renewed about four times.
@@ -178,11 +182,11 @@ async fn many_leases_are_renewed_together() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_lease_costs_no_other() -> Result<()> {
+async fn lost_lease_does_not_affect_other_renewals() -> Result<()> {
     let redis = Redis::start()?;
-    let locks = connect(redis.address(), brief()).await?;
+    let locks = connect(redis.address(), short_ttl()).await?;
     let guards = hold_many(&locks, 50).await?;
-    let (overwritten, others) = guards.split_first().expect("it holds some");
+    let (overwritten, others) = guards.split_first().expect("there are guards");
     let name = locks.name_in_redis(overwritten.key().as_str())?;
     redis.command(&["DEL", &name])?;
     redis.command(&["LPUSH", &name, "no lock"])?;
@@ -192,12 +196,13 @@ async fn a_lost_lease_costs_no_other() -> Result<()> {
     Ok(())
 }
 
-/// A firewall whose table of connections is full lets go on what stands, and swallows what is new.
+/// A firewall with a full connection table keeps existing connections working, but drops new ones.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hold_needs_no_new_connection() -> Result<()> {
-    let (_redis, proxy, locks) = proxied(brief()).await?;
-    let (silent, guard) = (TcpListener::bind("127.0.0.1:0")?, locks.lock(KEY).await?);
-    proxy.retarget(silent.local_addr()?);
+async fn lock_stays_held_if_new_connections_hang() -> Result<()> {
+    let (_redis, proxy, locks) = proxied(short_ttl()).await?;
+    let unresponsive = TcpListener::bind("127.0.0.1:0")?;
+    let guard = locks.lock(KEY).await?;
+    proxy.retarget(unresponsive.local_addr()?);
     assert_held_for(std::slice::from_ref(&guard), 2 * TTL.get()).await;
     Ok(guard.release().await?)
 }

@@ -1,4 +1,4 @@
-//! Requests that arrive late, or more than once: what undoes them, and what that costs those who come later.
+//! How delayed and duplicate requests are cleaned up, and what that costs later acquires.
 
 use lock_setnx::{Once, Run, RunGuard};
 use tokio_test::task;
@@ -6,70 +6,70 @@ use tokio_test::task;
 use crate::common::*;
 
 const UNDONE: &str = "lock:{df}#fence:undone";
-/// More than were ever noted beside the counter.
+/// More undone claims than any version has stored in the fence counter's value.
 const MANY: u64 = 150;
 
-/// A Redis behind a network that can hold what was sent over the first connections, and is quick for later ones.
-struct Slow {
+/// A Redis server behind a network that can stall the existing connections while new ones work.
+struct SlowNetwork {
     redis: Redis,
     slow: Proxy,
     proxy: Proxy,
 }
 
-impl Slow {
+impl SlowNetwork {
     fn start() -> Result<Self> {
         let redis = Redis::start()?;
         let slow = Proxy::start(redis.address())?;
         Ok(Self { proxy: Proxy::start(slow.address())?, slow, redis })
     }
 
-    fn hold(&self) {
+    fn stall(&self) {
         self.slow.set(ToServer, Stall);
     }
 
-    /// Leads later connections past what is held.
-    fn pass_by(&self) {
+    /// Routes new connections around the stalled proxy.
+    fn bypass(&self) {
         self.proxy.retarget(self.redis.address());
     }
 
-    /// Delivers what was held, and waits until so many scripts more were executed.
+    /// Delivers the stalled requests, and waits until the server has run `scripts` more scripts.
     async fn deliver(&self, scripts: u64) -> Result<()> {
         let before = self.redis.calls("evalsha")?;
         self.slow.set(ToServer, Pass);
-        becomes("late requests", true, || Ok(self.redis.calls("evalsha")? >= before + scripts)).await;
+        becomes("the delayed requests", true, || Ok(self.redis.calls("evalsha")? >= before + scripts)).await;
         Ok(())
     }
 }
 
 /// An undo over another connection could overtake the acquire.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_late_acquire_is_undone_after_it() -> Result<()> {
-    let net = Slow::start()?;
-    let locks = connect(net.proxy.address(), long()).await?;
-    net.hold();
-    net.pass_by();
+async fn cleanup_runs_after_a_delayed_acquire() -> Result<()> {
+    let net = SlowNetwork::start()?;
+    let locks = connect(net.proxy.address(), long_ttl()).await?;
+    net.stall();
+    net.bypass();
     assert_rejected(locks.try_lock(KEY).await, ErrorKind::Unavailable, "");
-    // The silent connection was given up: other locks go over a new one at once.
+    // The unresponsive connection was retired, so other locks immediately use a new one.
     locks.lock("another").await?.release().await?;
     ensure!(net.proxy.connections() >= 2);
-    becomes("scripts, with the undo", 3, || net.redis.calls("evalsha")).await;
+    becomes("the number of scripts, including the cleanup", 3, || net.redis.calls("evalsha")).await;
     net.deliver(1).await?;
-    gone(&net.redis, &[NAME]).await;
+    wait_until_deleted(&net.redis, &[NAME]).await;
     Ok(())
 }
 
 /// The first connection breaks while it still carries the request, so the cleanup cannot follow it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_delayed_reader_cannot_join() -> Result<()> {
-    let net: Slow = Slow::start()?;
-    let others: SetnxLocker = connect(net.redis.address(), long()).await?;
-    let first: LockGuard = others.lock_shared(KEY).await?;
-    let locks: SetnxLocker = connect(net.proxy.address(), long()).await?;
-    net.hold();
+    let net = SlowNetwork::start()?;
+    let others = connect(net.redis.address(), long_ttl()).await?;
+    let first = others.lock_shared(KEY).await?;
+    let locks = connect(net.proxy.address(), long_ttl()).await?;
+    net.stall();
     let before: u64 = net.slow.requests();
     let reader = tokio::spawn(async move { locks.lock_shared(KEY).await?.release().await });
     becomes("the request", true, || Ok(net.slow.requests() > before)).await;
-    net.pass_by();
+    net.bypass();
     net.proxy.reset_all();
     soon("the retry and its release", reader).await??;
     net.deliver(1).await?;
@@ -79,9 +79,9 @@ async fn a_delayed_reader_cannot_join() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dropped_acquires_leave_nothing_to_read() -> Result<()> {
-    let (redis, proxy, locks) = proxied(long().with_request_timeout(HANG_TIMEOUT.get())).await?;
-    // No answer comes before all were dropped.
+async fn dropped_acquires_leave_no_marks_on_the_counter() -> Result<()> {
+    let (redis, proxy, locks) = proxied(long_ttl().with_request_timeout(HANG_TIMEOUT.get())).await?;
+    // Hold back the responses until all acquires have been dropped.
     proxy.set(ToClient, Stall);
     let before = redis.calls("evalsha")?;
     for number in 0..MANY {
@@ -95,43 +95,47 @@ async fn dropped_acquires_leave_nothing_to_read() -> Result<()> {
     }
     proxy.set(ToClient, Pass);
     locks.close().await;
-    gone(&redis, &[NAME, UNDONE]).await;
+    wait_until_deleted(&redis, &[NAME, UNDONE]).await;
     let fence = redis.command(&["GET", FENCE])?.text();
-    ensure!(fence.parse::<u64>().is_ok(), "beside the counter stands what each acquire reads: {fence}");
+    ensure!(fence.parse::<u64>().is_ok(), "the counter has marks, which every acquire has to read: {fence}");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ten_thousand_undone_acquires_are_remembered() -> Result<()> {
-    let (redis, proxy, locks) = proxied(long()).await?;
+async fn undone_claims_are_capped_at_ten_thousand() -> Result<()> {
+    let (redis, proxy, locks) = proxied(long_ttl()).await?;
     let fill = "for i = 1, 10000 do redis.call('ZADD', KEYS[1], 9e15 + i, i) end";
     redis.command(&["EVAL", fill, "1", UNDONE])?;
     for _ in 0..2 {
-        // The acquire is sent twice, so that a copy might come.
+        // The acquire is retried, so the release has to expect a delayed request.
         proxy.drop_next_reply();
-        locks.try_lock(KEY).await?.expect("it is free").release().await?;
-        ensure!(redis.command(&["ZCARD", UNDONE])?.as_int() == Some(10_000), "none or too many have gone");
+        locks.try_lock(KEY).await?.expect("the key is free").release().await?;
+        ensure!(
+            redis.command(&["ZCARD", UNDONE])?.as_int() == Some(10_000),
+            "exactly one old claim must be removed"
+        );
     }
     Ok(())
 }
 
-/// Beside the counter, where an older version looks for the owner ids of its own late copies.
+/// An older version stores the owner IDs of its undone claims as marks on the fence counter.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn notes_of_an_older_version_stay() -> Result<()> {
+async fn marks_of_an_older_version_are_preserved() -> Result<()> {
     let redis = Redis::start()?;
-    let locks = connect(redis.address(), long()).await?;
-    let [noted, over] = [(7, "9000000000000"), (8, "1")].map(|(owner, till)| format!(";{owner:032x}@{till}"));
-    redis.command(&["SET", FENCE, &format!("7{noted}{over}")])?;
+    let locks = connect(redis.address(), long_ttl()).await?;
+    let [active, expired] =
+        [(7, "9000000000000"), (8, "1")].map(|(owner, expiry)| format!(";{owner:032x}@{expiry}"));
+    redis.command(&["SET", FENCE, &format!("7{active}{expired}")])?;
     for _ in 0..2 {
         let guard = locks.lock(KEY).await?;
         let fence = redis.command(&["GET", FENCE])?.text();
-        ensure!(fence == format!("{}{noted}", guard.fencing_token()), "{fence}");
+        ensure!(fence == format!("{}{active}", guard.fencing_token()), "{fence}");
         guard.release().await?;
     }
     Ok(())
 }
 
-async fn begin(locks: &SetnxLocker, run: &str) -> Result<RunGuard> {
+async fn start_run(locks: &SetnxLocker, run: &str) -> Result<RunGuard> {
     match locks.once(KEY, &Run::named(run)).await? {
         Once::Mine(run) => Ok(run),
         Once::Done(record) => anyhow::bail!("{record}"),
@@ -143,26 +147,26 @@ async fn last_run(locks: &SetnxLocker) -> Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_late_record_changes_nothing() -> Result<()> {
-    let net = Slow::start()?;
-    let locks = connect(net.proxy.address(), long()).await?;
-    let run = begin(&locks, "1").await?;
-    net.hold();
-    net.pass_by();
+async fn delayed_run_history_write_has_no_effect() -> Result<()> {
+    let net = SlowNetwork::start()?;
+    let locks = connect(net.proxy.address(), long_ttl()).await?;
+    let run = start_run(&locks, "1").await?;
+    net.stall();
+    net.bypass();
     run.done().await?;
-    begin(&locks, "2").await?.done().await?;
+    start_run(&locks, "2").await?.done().await?;
     net.deliver(1).await?;
     assert_eq!(last_run(&locks).await?, "2");
     Ok(())
 }
 
 #[tokio::test]
-async fn a_record_is_kept_for_400_days() -> Result<()> {
+async fn run_history_is_stored_for_400_days() -> Result<()> {
     const RECORD: &str = "lock:{df}#run:orders/42";
     let redis = Redis::start()?;
-    let locks = connect(redis.address(), long()).await?;
-    let run = begin(&locks, "1").await?;
-    // The work is done, and would be done again if the memory were too full for its record.
+    let locks = connect(redis.address(), long_ttl()).await?;
+    let run = start_run(&locks, "1").await?;
+    // The job would run again if a full server rejected its record.
     redis.command(&["CONFIG", "SET", "maxmemory", "1"])?;
     run.done().await?;
     redis.command(&["CONFIG", "SET", "maxmemory", "0"])?;

@@ -1,4 +1,4 @@
-//! What these tests have in common.
+//! Helpers for the integration tests.
 
 use std::fmt::Display;
 pub(crate) use std::{net::TcpListener, time::Duration};
@@ -23,24 +23,25 @@ pub(crate) const NAME: &str = "lock:{df}:orders/42";
 pub(crate) const QUEUE: &str = "lock:{df}#queue:orders/42";
 pub(crate) const FENCE: &str = "lock:{df}#fence";
 
-/// A lease so long that nothing but a notice or an undo ends a wait in time, and no renewal falls into a test.
-pub(crate) fn long() -> Options {
+/// Returns options with a TTL so long that no lease expires or is renewed during a test. Only a notification or a
+/// cleanup can unblock a waiter in time.
+pub(crate) fn long_ttl() -> Options {
     Options::default()
         .with_ttl(Duration::from_secs(3600))
         .with_request_timeout(scaled(Duration::from_secs(2)))
 }
 
-/// A lease that ends in a test.
-pub(crate) fn brief() -> Options {
+/// Returns options with a TTL that can expire during a test.
+pub(crate) fn short_ttl() -> Options {
     options_with_ttl(scaled(Duration::from_secs(3)))
 }
 
-/// Connects to what is at this address, such as a proxy, or with a login before it.
-pub(crate) async fn connect(to: impl Display, options: Options) -> Result<SetnxLocker> {
-    Ok(SetnxLocker::connect(format!("redis://{to}"), options).await?)
+/// Connects to `address`, which can include credentials.
+pub(crate) async fn connect(address: impl Display, options: Options) -> Result<SetnxLocker> {
+    Ok(SetnxLocker::connect(format!("redis://{address}"), options).await?)
 }
 
-/// A Redis, a proxy before it, and a locker behind the proxy.
+/// Starts a Redis server, and connects a locker to it through a proxy.
 pub(crate) async fn proxied(options: Options) -> Result<(Redis, Proxy, SetnxLocker)> {
     let redis = Redis::start()?;
     let proxy = Proxy::start(redis.address())?;
@@ -48,36 +49,44 @@ pub(crate) async fn proxied(options: Options) -> Result<(Redis, Proxy, SetnxLock
     Ok((redis, proxy, locks))
 }
 
-/// Gives a server the user `clerk`, who has all rights but these, and returns the address with the login.
-pub(crate) fn with_user(redis: &Redis, rights: &[&str]) -> Result<String> {
+/// Creates the user `clerk`, with full access modified by these ACL rules. Returns the address with its credentials.
+pub(crate) fn with_user(redis: &Redis, permissions: &[&str]) -> Result<String> {
     let all = ["ACL", "SETUSER", "clerk", "reset", "on", ">secret", "~lock:*", "&*", "+@all"];
-    redis.command(&[&all, rights].concat())?;
+    redis.command(&[&all, permissions].concat())?;
     Ok(format!("clerk:secret@{}", redis.address()))
 }
 
-/// Creates the user `clerk` with the permissions in docs/operations.md, and returns the address with its credentials.
+/// Creates the user `user` with the permissions in docs/operations.md, and returns the address with its credentials.
 pub(crate) fn with_documented_user(redis: &Redis) -> Result<String> {
-    let page: &str = include_str!("../../../../docs/operations.md");
-    let rights = page.split("# Redis permissions").nth(1).and_then(|rest| rest.split("```").nth(1));
-    for command in
-        rights.context("the page has rights")?.lines().filter(|line| line.starts_with("ACL SETUSER "))
+    let page = include_str!("../../../../docs/operations.md");
+    let permissions = page.split("# Redis permissions").nth(1).and_then(|rest| rest.split("```").nth(1));
+    for command in permissions
+        .context("the page lists the permissions")?
+        .lines()
+        .filter(|line| line.starts_with("ACL SETUSER "))
     {
         redis.command(&command.split_whitespace().collect::<Vec<&str>>())?;
     }
     Ok(format!("{}:{}@{}", logins::USER, logins::PASSWORD, redis.address()))
 }
 
-/// Waits until so many stand in the queue.
-pub(crate) async fn stand(redis: &Redis, waiters: i64) {
+/// Waits until the queue of [`KEY`] has this many waiters.
+pub(crate) async fn wait_for_queue_len(redis: &Redis, waiters: i64) {
     becomes("the queue", Some(waiters), || Ok(redis.command(&["ZCARD", QUEUE])?.as_int())).await;
 }
 
-/// Waits until so many clients listen to notices.
-pub(crate) async fn listen(redis: &Redis, clients: usize) {
-    becomes("ears", clients, || Ok(redis.command(&["PUBSUB", "CHANNELS", "lock:*"])?.texts().len())).await;
+/// Waits until this many clients are subscribed.
+pub(crate) async fn wait_for_subscribers(redis: &Redis, clients: usize) {
+    becomes("the number of subscribers", clients, || {
+        Ok(redis.command(&["PUBSUB", "CHANNELS", "lock:*"])?.texts().len())
+    })
+    .await;
 }
 
-/// Waits until none of the names is there.
-pub(crate) async fn gone(redis: &Redis, names: &[&str]) {
-    becomes("nothing", Some(0), || Ok(redis.command(&[&["EXISTS"], names].concat())?.as_int())).await;
+/// Waits until none of these Redis keys exists.
+pub(crate) async fn wait_until_deleted(redis: &Redis, names: &[&str]) {
+    becomes("the number of remaining keys", Some(0), || {
+        Ok(redis.command(&[&["EXISTS"], names].concat())?.as_int())
+    })
+    .await;
 }

@@ -1,4 +1,4 @@
-//! Servers, addresses, logins and settings that cannot work are refused in words; what others keep is left alone.
+//! The errors for unusable servers, URLs, credentials and options, and for keys that another application uses.
 
 use std::{
     io::{Read, Write},
@@ -10,24 +10,28 @@ use lock_core::backend::Effect;
 
 use crate::common::*;
 
-/// Connects, and expects an error with these words.
-async fn refused(target: impl TryInto<Target, Error: Into<lock_setnx::Error>>, kind: ErrorKind, words: &str) {
+/// Asserts that connecting fails with an error that contains `message`.
+async fn assert_connect_fails(
+    target: impl TryInto<Target, Error: Into<lock_setnx::Error>>,
+    kind: ErrorKind,
+    message: &str,
+) {
     let connected = match target.try_into() {
-        Ok(target) => soon("a refusal", SetnxLocker::connect(target, Options::default())).await,
+        Ok(target) => soon("an error", SetnxLocker::connect(target, Options::default())).await,
         Err(error) => Err(error.into()),
     };
-    let error = assert_rejected(connected, kind, words);
+    let error = assert_rejected(connected, kind, message);
     assert_eq!(error.effect(), Effect::None, "nothing can have been locked: {error:?}");
 }
 
-/// Starts what says the same to everybody.
-fn parrot(words: &'static str) -> Result<SocketAddr> {
+/// Starts a server that sends `message` to every client.
+fn fake_server(message: &'static str) -> Result<SocketAddr> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;
     thread::spawn(move || {
         for mut client in listener.incoming().flatten() {
-            // Whatever fails here is a client that is gone.
-            let _ = client.write_all(words.as_bytes()).and_then(|()| client.shutdown(Shutdown::Write));
+            // An error only means that the client has disconnected.
+            let _ = client.write_all(message.as_bytes()).and_then(|()| client.shutdown(Shutdown::Write));
             let _ = client.read_to_end(&mut Vec::new());
         }
     });
@@ -35,10 +39,10 @@ fn parrot(words: &'static str) -> Result<SocketAddr> {
 }
 
 #[tokio::test]
-async fn addresses_work_as_they_are_pasted() -> Result<()> {
+async fn urls_tolerate_quotes_whitespace_and_special_passwords() -> Result<()> {
     let redis = Redis::start()?;
     let url = redis.url();
-    for pasted in [
+    for input in [
         format!(" {url}\r\n"),
         format!("\"{url}\""),
         format!("'{url}'\n"),
@@ -46,8 +50,8 @@ async fn addresses_work_as_they_are_pasted() -> Result<()> {
         url.replace("redis://", "REDIS://"),
         url.trim_end_matches('/').to_owned(),
     ] {
-        let locks = SetnxLocker::connect(&pasted, Options::default()).await;
-        locks.with_context(|| format!("{pasted:?}"))?.lock(KEY).await?.release().await?;
+        let locks = SetnxLocker::connect(&input, Options::default()).await;
+        locks.with_context(|| format!("{input:?}"))?.lock(KEY).await?.release().await?;
     }
     SetnxLocker::connect(&lock_setnx::redis::Client::open(&*url)?, Options::default()).await?;
     for password in ["a/b#c?d", "123#4", "1/2", "a@b:c", "50%", "x?y=z&", "p%q r+s"] {
@@ -69,10 +73,11 @@ async fn addresses_work_as_they_are_pasted() -> Result<()> {
 }
 
 #[tokio::test]
-async fn what_cannot_work_is_named() -> Result<()> {
+async fn invalid_urls_and_options_are_explained() -> Result<()> {
     let redis = Redis::start()?;
-    let (address, url) = (redis.address(), redis.url());
-    for (pasted, words) in [
+    let address = redis.address();
+    let url = redis.url();
+    for (input, message) in [
         (" ".to_owned(), "the URL is empty"),
         ("\"\"\n".to_owned(), "the URL is empty"),
         (format!("redis://{address},{address}"), "a list of URLs"),
@@ -94,65 +99,73 @@ async fn what_cannot_work_is_named() -> Result<()> {
         ("unix://run/redis.sock".to_owned(), "the socket path"),
         (format!("{url}99"), "no database with this number"),
     ] {
-        refused(&*pasted, ErrorKind::InvalidInput, words).await;
+        assert_connect_fails(&*input, ErrorKind::InvalidInput, message).await;
     }
-    for (options, words) in [
+    for (options, message) in [
         (Options::default().with_prefix("{x}"), "prefix"),
         (Options::default().with_renew_every(Duration::from_secs(9)), "renew earlier"),
     ] {
-        assert_rejected(SetnxLocker::connect(&*url, options).await, ErrorKind::InvalidInput, words);
+        assert_rejected(SetnxLocker::connect(&*url, options).await, ErrorKind::InvalidInput, message);
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn what_is_no_server_is_named() -> Result<()> {
-    // The port of a client, which nobody can listen at.
-    let (silent, server) = (TcpListener::bind("127.0.0.1:0")?, TcpListener::bind("127.0.0.1:0")?);
+async fn unusable_servers_are_explained() -> Result<()> {
+    // No process can listen on the port of `client`, so connecting to it fails.
+    let unresponsive = TcpListener::bind("127.0.0.1:0")?;
+    let server = TcpListener::bind("127.0.0.1:0")?;
     let client = std::net::TcpStream::connect(server.local_addr()?)?;
     let denied = "-DENIED Redis is running in protected mode because protected mode is enabled and no password is set \
                   for the default user. In this mode connections are only accepted from the loopback interface.\r\n";
     let web = "HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n";
     let replica = Redis::builder().replica_of(Redis::start()?.port()).start()?;
-    for (address, kind, words) in [
+    for (address, kind, message) in [
         (client.local_addr()?, ErrorKind::Unavailable, "cannot connect to Redis: connection refused"),
-        (silent.local_addr()?, ErrorKind::Unavailable, "cannot connect to Redis: timed out"),
-        (parrot(web)?, ErrorKind::Unexpected, "does not speak"),
-        // A Redis in this mode takes clients of its own machine, as all are here. So this one says what it would.
-        (parrot(denied)?, ErrorKind::Auth, "protected mode"),
+        (unresponsive.local_addr()?, ErrorKind::Unavailable, "cannot connect to Redis: timed out"),
+        (fake_server(web)?, ErrorKind::Unexpected, "does not speak"),
+        // A real server in protected mode would accept this local client, so its response is faked.
+        (fake_server(denied)?, ErrorKind::Auth, "protected mode"),
         (replica.address(), ErrorKind::Unavailable, "replica"),
     ] {
-        refused(&*format!("redis://{address}"), kind, words).await;
+        assert_connect_fails(&*format!("redis://{address}"), kind, message).await;
     }
-    // So long a name is never asked for.
-    let nowhere = format!("redis://{}.invalid", "x".repeat(64));
-    refused(&*nowhere, ErrorKind::Unavailable, "cannot be resolved").await;
+    // The label is too long for DNS, so no query is sent.
+    let unresolvable = format!("redis://{}.invalid", "x".repeat(64));
+    assert_connect_fails(&*unresolvable, ErrorKind::Unavailable, "cannot be resolved").await;
     Ok(())
 }
 
 #[tokio::test]
-async fn logins_without_rights_are_told_which() -> Result<()> {
+async fn wrong_credentials_and_missing_permissions_are_explained() -> Result<()> {
     let redis = Redis::builder().password("correct").start()?;
-    for (login, database, words) in [
+    for (credentials, database, message) in [
         (":secret@", 0, "wrong username or password"),
         ("nobody:secret@", 0, "wrong username or password"),
         ("", 0, "requires a password"),
         ("", 1, "requires a password"),
     ] {
-        refused(&*format!("redis://{login}{}/{database}", redis.address()), ErrorKind::Auth, words).await;
+        assert_connect_fails(
+            &*format!("redis://{credentials}{}/{database}", redis.address()),
+            ErrorKind::Auth,
+            message,
+        )
+        .await;
     }
     let redis = Redis::start()?;
-    for (login, words) in [(":secret@", "doesn't use one"), ("nobody:secret@", "wrong username or password")]
+    for (credentials, message) in
+        [(":secret@", "doesn't use one"), ("nobody:secret@", "wrong username or password")]
     {
-        refused(&*format!("redis://{login}{}", redis.address()), ErrorKind::Auth, words).await;
+        assert_connect_fails(&*format!("redis://{credentials}{}", redis.address()), ErrorKind::Auth, message)
+            .await;
     }
-    let clerk = with_user(&redis, &["-select"])?;
-    refused(&*format!("redis://{clerk}/1"), ErrorKind::Auth, "SELECT").await;
-    let locks = connect(with_user(&redis, &["-@all", "+@connection", "+info"])?, long()).await?;
+    let user = with_user(&redis, &["-select"])?;
+    assert_connect_fails(&*format!("redis://{user}/1"), ErrorKind::Auth, "SELECT").await;
+    let locks = connect(with_user(&redis, &["-@all", "+@connection", "+info"])?, long_ttl()).await?;
     assert_rejected(locks.try_lock(KEY).await, ErrorKind::Auth, "EVALSHA");
-    // Nobody could tell a waiter without these of a release, and it can still try.
+    // Without these commands, a waiter could never be notified, so `lock` fails. `try_lock` still works.
     for missing in ["append", "zadd", "zscore"] {
-        let locks = connect(with_user(&redis, &["-script", &format!("-{missing}")])?, long()).await?;
+        let locks = connect(with_user(&redis, &["-script", &format!("-{missing}")])?, long_ttl()).await?;
         let guard = locks.lock(KEY).await?;
         ensure!(locks.try_lock(KEY).await?.is_none());
         assert_rejected(locks.lock(KEY).await, ErrorKind::Auth, &missing.to_uppercase());
@@ -160,42 +173,44 @@ async fn logins_without_rights_are_told_which() -> Result<()> {
         locks.lock(KEY).await?.release().await?;
     }
     log::capture();
-    for (rights, is_warned_of) in [(&["resetchannels"][..], true), (&["resetchannels", "&lock:*"], false)] {
+    for (permissions, expects_warning) in
+        [(&["resetchannels"][..], true), (&["resetchannels", "&lock:*"], false)]
+    {
         let redis = Redis::start()?;
-        connect(with_user(&redis, rights)?, long()).await?;
+        connect(with_user(&redis, permissions)?, long_ttl()).await?;
         let warned = log::warnings_containing(&redis.address().to_string()).concat();
-        assert_eq!(warned.contains("allowed to use Pub/Sub channels"), is_warned_of, "{warned}");
+        assert_eq!(warned.contains("allowed to use Pub/Sub channels"), expects_warning, "{warned}");
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn a_server_that_evicts_is_refused() -> Result<()> {
+async fn server_that_evicts_keys_is_rejected() -> Result<()> {
     let redis = Redis::builder().config("maxmemory-policy", "allkeys-lru").start()?;
-    refused(&*redis.url(), ErrorKind::UnsafeConfig, "allkeys-lru").await;
-    let told_otherwise = Target::url(&redis.url())?.accepting_eviction();
-    SetnxLocker::connect(told_otherwise, long()).await?.lock(KEY).await?.release().await?;
+    assert_connect_fails(&*redis.url(), ErrorKind::UnsafeConfig, "allkeys-lru").await;
+    let target = Target::url(&redis.url())?.accepting_eviction();
+    SetnxLocker::connect(target, long_ttl()).await?.lock(KEY).await?.release().await?;
     Ok(())
 }
 
 #[tokio::test]
-async fn what_others_keep_is_left_alone() -> Result<()> {
+async fn data_of_other_applications_is_not_overwritten() -> Result<()> {
     let redis = Redis::start()?;
-    let locks = connect(redis.address(), long()).await?;
+    let locks = connect(redis.address(), long_ttl()).await?;
     redis.command(&["HSET", NAME, "field", "value"])?;
     assert_rejected(locks.try_lock(KEY).await, ErrorKind::UnsafeConfig, "another application");
     assert_eq!(redis.command(&["HGET", NAME, "field"])?.text(), "value");
     redis.command(&["DEL", NAME])?;
-    // The last but one is as long as an owner id, and the last has a colon where a lock has it.
+    // The fourth value is as long as an owner ID, and the fifth has a colon where a lock has one.
     let owner = "0123456789abcdef".repeat(2);
     for foreign in ["", "paid", "7", &owner, "{\"order\": 42, \"paid\": \"yes\"}: so"] {
         redis.command(&["SET", NAME, foreign])?;
-        for met in [
+        for result in [
             locks.try_lock(KEY).await.map(drop),
             locks.lock(KEY).await.map(drop),
             locks.inspect(KEY).await.map(drop),
         ] {
-            assert_rejected(met, ErrorKind::UnsafeConfig, "another application");
+            assert_rejected(result, ErrorKind::UnsafeConfig, "another application");
         }
         assert_eq!(redis.command(&["GET", NAME])?.text(), foreign);
     }
@@ -213,7 +228,7 @@ async fn a_server_that_can_lose_writes_causes_one_warning() -> Result<()> {
         [(Persistence::None, 1), (Persistence::Aof, 1), (Persistence::AofAlways, 0)]
     {
         let redis = Redis::builder().persistence(persistence).start()?;
-        connect(redis.address(), long()).await?.lock(KEY).await?.release().await?;
+        connect(redis.address(), long_ttl()).await?.lock(KEY).await?.release().await?;
         let warned = log::warnings_containing(&redis.address().to_string()).concat();
         assert_eq!(warned.matches("appendfsync to always").count(), warnings, "{warned}");
     }

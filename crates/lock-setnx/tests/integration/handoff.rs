@@ -7,23 +7,23 @@ fn is_granted(redis: &Redis) -> Result<bool> {
     Ok(redis.command(&["GET", NAME])?.text().contains(':'))
 }
 
-/// Waits until there is one waiter, and makes it look as if it had joined the queue `ago`.
-async fn joined(redis: &Redis, ago: Duration) -> Result<()> {
-    stand(redis, 1).await;
+/// Waits until there is one waiter, and moves its time of arrival to `ago` before now.
+async fn backdate_waiter(redis: &Redis, ago: Duration) -> Result<()> {
+    wait_for_queue_len(redis, 1).await;
     let seconds: u64 = redis.command(&["TIME"])?.texts()[0].parse()?;
-    let score: String = (Duration::from_secs(seconds + 1) - ago).as_micros().to_string();
-    let waiter: String = redis.command(&["ZRANGE", QUEUE, "0", "0"])?.texts().concat();
+    let score = (Duration::from_secs(seconds + 1) - ago).as_micros().to_string();
+    let waiter = redis.command(&["ZRANGE", QUEUE, "0", "0"])?.texts().concat();
     redis.command(&["ZADD", QUEUE, &score, &waiter]).map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unresponsive_waiter_gets_no_lease_once_it_is_old_or_has_opted_out() -> Result<()> {
     for (is_direct, waited) in [(true, Duration::from_secs(4)), (false, Duration::ZERO)] {
-        let (redis, proxy, locks) = proxied(long().with_direct_handoff(is_direct)).await?;
-        let others: SetnxLocker = connect(redis.address(), long()).await?;
-        let guard: LockGuard = others.lock(KEY).await?;
+        let (redis, proxy, locks) = proxied(long_ttl().with_direct_handoff(is_direct)).await?;
+        let others = connect(redis.address(), long_ttl()).await?;
+        let guard = others.lock(KEY).await?;
         let _unresponsive = wait(&locks, KEY);
-        joined(&redis, waited).await?;
+        backdate_waiter(&redis, waited).await?;
         proxy.set(ToClient, Stall);
         guard.release().await?;
         ensure!(!is_granted(&redis)?, "direct: {is_direct}");
@@ -34,32 +34,32 @@ async fn an_unresponsive_waiter_gets_no_lease_once_it_is_old_or_has_opted_out() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_late_notification_does_not_lengthen_the_lease() -> Result<()> {
-    let (redis, proxy, locks) = proxied(long().with_drift(0.0)).await?;
-    let guard: LockGuard = connect(redis.address(), long()).await?.lock(KEY).await?;
+    let (redis, proxy, locks) = proxied(long_ttl().with_drift(0.0)).await?;
+    let guard = connect(redis.address(), long_ttl()).await?.lock(KEY).await?;
     let waiter = wait(&locks, KEY);
-    joined(&redis, Duration::ZERO).await?;
+    backdate_waiter(&redis, Duration::ZERO).await?;
     proxy.set(ToClient, Stall);
     guard.release().await?;
     // why: the delay is what a lease that was counted from the notification would gain
     time::sleep(Duration::from_millis(300)).await;
     proxy.set(ToClient, Pass);
-    let next: LockGuard = served(waiter).await;
-    let stored: Duration = locks.inspect(KEY).await?.context("it is held")?.free_in;
-    let valid: Duration = next.remaining();
+    let next = served(waiter).await;
+    let stored = locks.inspect(KEY).await?.context("the key is held")?.free_in;
+    let valid = next.remaining();
     ensure!(valid <= stored, "valid for {valid:?}, but stored for {stored:?}");
     Ok(next.release().await?)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiter_that_gives_up_frees_a_key_that_it_was_granted() -> Result<()> {
-    let (redis, proxy, locks) = proxied(long()).await?;
-    let guard: LockGuard = connect(redis.address(), long()).await?.lock(KEY).await?;
+    let (redis, proxy, locks) = proxied(long_ttl()).await?;
+    let guard = connect(redis.address(), long_ttl()).await?.lock(KEY).await?;
     let waiter = wait(&locks, KEY);
-    joined(&redis, Duration::ZERO).await?;
+    backdate_waiter(&redis, Duration::ZERO).await?;
     proxy.set(ToClient, Stall);
     guard.release().await?;
     waiter.abort();
-    gone(&redis, &[NAME, QUEUE]).await;
+    wait_until_deleted(&redis, &[NAME, QUEUE]).await;
     Ok(())
 }
 
@@ -75,11 +75,11 @@ async fn a_grant_that_may_be_unsynced_outdated_or_unwanted_is_only_a_hint() -> R
         ("trusted", "no", true, AN_HOUR_LATER),
     ] {
         let redis = Redis::start()?;
-        let locks = connect(redis.address(), long().with_direct_handoff(is_direct)).await?;
-        let guard = connect(redis.address(), long()).await?.lock(KEY).await?;
+        let locks = connect(redis.address(), long_ttl().with_direct_handoff(is_direct)).await?;
+        let guard = connect(redis.address(), long_ttl()).await?.lock(KEY).await?;
         redis.command(&["CONFIG", "SET", "appendonly", appendonly])?;
         let waiter = wait(&locks, KEY);
-        stand(&redis, 1).await;
+        wait_for_queue_len(&redis, 1).await;
         let entry = redis.command(&["ZRANGE", QUEUE, "0", "0"])?.texts().concat();
         let (owner, channel) = entry.split_once('!').context("the waiter is subscribed")?;
         let token = guard.fencing_token().get() + token_offset;
@@ -98,10 +98,10 @@ async fn a_grant_that_may_be_unsynced_outdated_or_unwanted_is_only_a_hint() -> R
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiter_confirms_a_grant_without_writing() -> Result<()> {
     let redis = Redis::builder().persistence(Persistence::AofAlways).start()?;
-    let guard = connect(redis.address(), long()).await?.lock(KEY).await?;
-    let locks = connect(redis.address(), long()).await?;
+    let guard = connect(redis.address(), long_ttl()).await?.lock(KEY).await?;
+    let locks = connect(redis.address(), long_ttl()).await?;
     let waiter = wait(&locks, KEY);
-    joined(&redis, Duration::ZERO).await?;
+    backdate_waiter(&redis, Duration::ZERO).await?;
     let renewals = redis.calls("pexpire")?;
     guard.release().await?;
     let next = served(waiter).await;

@@ -1,4 +1,4 @@
-//! What the lock promises beside the suite, on real servers that die, freeze, refuse, forget and fall silent.
+//! Tests beyond the conformance suite, on real servers that crash, freeze, reject requests and lose data.
 
 mod admin;
 mod batches;

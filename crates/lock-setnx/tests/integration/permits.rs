@@ -12,7 +12,7 @@ fn acquire(locks: &SetnxLocker, count: usize) -> JoinHandle<lock_setnx::Result<P
     tokio::spawn(async move { permits.acquire().await })
 }
 
-async fn tickets(redis: &Redis, expected: i64) {
+async fn wait_for_tickets(redis: &Redis, expected: i64) {
     becomes("the tickets", Some(expected), || Ok(redis.command(&["ZCARD", TICKETS])?.as_int())).await;
 }
 
@@ -28,11 +28,12 @@ fn occupy(redis: &Redis, locks: &SetnxLocker, name: &str, count: usize) -> Resul
 /// The script computes the names of the locks itself, so this name needs encoding.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_last_free_permit_is_found_page_by_page() -> Result<()> {
-    let (redis, name): (Redis, &str) = (Redis::start()?, "é {gpu}%");
-    let locks: SetnxLocker = connect(redis.address(), long()).await?;
+    let redis = Redis::start()?;
+    let name = "é {gpu}%";
+    let locks = connect(redis.address(), long_ttl()).await?;
     assert_eq!(locks.capabilities().max_permits, 10_000);
     occupy(&redis, &locks, name, 9_999)?;
-    let permit: Permit = locks.permits(name, 10_000).try_acquire().await?.context("one permit is free")?;
+    let permit = locks.permits(name, 10_000).try_acquire().await?.context("one permit is free")?;
     assert_eq!(permit.slot(), 9_999);
     assert_eq!(redis.calls("evalsha")?, 11, "ten pages and one lock");
     permit.release().await?;
@@ -43,21 +44,22 @@ async fn the_last_free_permit_is_found_page_by_page() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_release_skips_dead_tickets_and_smaller_semaphores() -> Result<()> {
-    let redis: Redis = Redis::start()?;
-    let user: String = with_documented_user(&redis)?;
-    let (locks, others) = (connect(&user, long()).await?, connect(&user, long()).await?);
+    let redis = Redis::start()?;
+    let user = with_documented_user(&redis)?;
+    let locks = connect(&user, long_ttl()).await?;
+    let others = connect(&user, long_ttl()).await?;
     occupy(&redis, &locks, "gpu", 1)?;
-    let held: Permit = locks.permits("gpu", 2).acquire().await?;
-    let small: JoinHandle<_> = acquire(&others, 1);
-    tickets(&redis, 1).await;
+    let held = locks.permits("gpu", 2).acquire().await?;
+    let small = acquire(&others, 1);
+    wait_for_tickets(&redis, 1).await;
     redis.command(&["ZADD", TICKETS, "1", &format!("{} 2 lock:#killed 0", "a".repeat(32))])?;
-    let large: JoinHandle<_> = acquire(&others, 2);
-    tickets(&redis, 3).await;
+    let large = acquire(&others, 2);
+    wait_for_tickets(&redis, 3).await;
     drop(held);
-    let permit: Permit = soon("the dropped permit", large).await??;
+    let permit = soon("the dropped permit", large).await??;
     assert_eq!(permit.slot(), 1);
-    tickets(&redis, 1).await;
-    // An older client releases without telling the queue.
+    wait_for_tickets(&redis, 1).await;
+    // An older client releases without updating the queue.
     redis.command(&["DEL", &locks.name_in_redis("gpu#permit0")?])?;
     assert_eq!(soon("a poll", small).await??.slot(), 0);
     Ok(())
@@ -65,20 +67,20 @@ async fn a_release_skips_dead_tickets_and_smaller_semaphores() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiter_without_channels_polls() -> Result<()> {
-    let redis: Redis = Redis::start()?;
-    let locks: SetnxLocker = connect(with_user(&redis, &["resetchannels"])?, long()).await?;
-    let held: Permit = locks.permits("gpu", 1).acquire().await?;
-    let waiter: JoinHandle<_> = acquire(&locks, 1);
-    tickets(&redis, 1).await;
+    let redis = Redis::start()?;
+    let locks = connect(with_user(&redis, &["resetchannels"])?, long_ttl()).await?;
+    let held = locks.permits("gpu", 1).acquire().await?;
+    let waiter = acquire(&locks, 1);
+    wait_for_tickets(&redis, 1).await;
     held.release().await?;
     Ok(soon("the released permit", waiter).await??.release().await?)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_semaphores_work_if_the_queue_is_rejected() -> Result<()> {
-    let redis: Redis = Redis::start()?;
-    let user: String = with_user(&redis, &["resetkeys", "~lock:{??}*", "~lock:#*"])?;
-    let locks: SetnxLocker = connect(user, long()).await?;
+    let redis = Redis::start()?;
+    let user = with_user(&redis, &["resetkeys", "~lock:{??}*", "~lock:#*"])?;
+    let locks = connect(user, long_ttl()).await?;
     locks.permits("gpu", 64).acquire().await?.release().await?;
     assert_rejected(locks.permits("gpu", 65).acquire().await, ErrorKind::Unsupported, "more than 64 permits");
     Ok(())

@@ -1,4 +1,4 @@
-//! The queue at the server: its order, who is told, waiters who are gone, and what is left of it.
+//! The queue on the server: ordering, notifications, dead waiters and expiry.
 
 use std::{collections::HashSet, iter};
 
@@ -12,74 +12,77 @@ use tokio_test::task;
 
 use crate::common::*;
 
-/// A waiter with all that it needs in a runtime of its own, which can be shut down as a process can be killed.
-fn wait_apart(redis: &Redis, options: Options) -> Result<Runtime> {
-    let apart = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+/// Runs a waiter and its background tasks in their own runtime. Shutting that down simulates a killed process.
+fn spawn_killable_waiter(redis: &Redis, options: Options) -> Result<Runtime> {
+    let runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let url = redis.url();
     let wait = async move { SetnxLocker::connect(url, options).await?.lock(KEY).await.map(std::mem::forget) };
-    apart.spawn(with_background(apart.handle().clone(), wait));
-    Ok(apart)
+    runtime.spawn(with_background(runtime.handle().clone(), wait));
+    Ok(runtime)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_client_has_one_turn() -> Result<()> {
+async fn clients_take_turns_however_many_waiters_they_have() -> Result<()> {
     let redis = Redis::start()?;
-    let guard = connect(redis.address(), long()).await?.lock(KEY).await?;
+    let guard = connect(redis.address(), long_ttl()).await?.lock(KEY).await?;
     let (sender, mut order) = mpsc::unbounded_channel();
-    let waits = |name: &'static str, locks: &SetnxLocker| {
-        let (locks, sender) = (locks.clone(), sender.clone());
+    let spawn_waiter = |name: &'static str, locks: &SetnxLocker| {
+        let locks = locks.clone();
+        let sender = sender.clone();
         tokio::spawn(async move { sender.send((name, locks.lock(KEY).await)) })
     };
-    // Behind the owner id stands the channel of the client, whichever of its waiters came first.
+    // The queue suffix identifies the client, whichever of its waiters came first.
     let clients = || -> Result<usize> {
         let waiters = redis.command(&["ZRANGE", QUEUE, "0", "-1"])?.texts();
         Ok(waiters.iter().map(|waiter| waiter[32..].to_owned()).collect::<HashSet<_>>().len())
     };
-    let (many, one) = (connect(redis.address(), long()).await?, connect(redis.address(), long()).await?);
+    let many = connect(redis.address(), long_ttl()).await?;
+    let one = connect(redis.address(), long_ttl()).await?;
     for _ in 0..3 {
-        waits("many", &many);
+        spawn_waiter("many", &many);
     }
-    becomes("clients with a place", 1, clients).await;
-    waits("one", &one);
-    becomes("clients with a place", 2, clients).await;
+    becomes("the number of queued clients", 1, clients).await;
+    spawn_waiter("one", &one);
+    becomes("the number of queued clients", 2, clients).await;
     guard.release().await?;
     for expected in ["many", "one", "many", "many"] {
-        let (name, guard) = soon("a turn", order.recv()).await.context("some are left")?;
-        ensure!(name == expected, "{name} in place of {expected}");
+        let (name, guard) = soon("the next acquire", order.recv()).await.context("there are more waiters")?;
+        ensure!(name == expected, "expected {expected}, got {name}");
         guard?.release().await?;
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waiters_that_are_gone_cost_nothing() -> Result<()> {
-    const GONE: i64 = 80;
+async fn dead_waiters_are_skipped_without_delay() -> Result<()> {
+    const DEAD: i64 = 80;
     let redis = Redis::start()?;
-    let guard = connect(redis.address(), long()).await?.lock(KEY).await?;
-    let gone: Vec<_> = iter::repeat_with(|| wait_apart(&redis, long())).take(20).collect::<Result<_>>()?;
-    stand(&redis, 20).await;
-    gone.into_iter().for_each(Runtime::shutdown_background);
-    listen(&redis, 0).await;
-    // So many reservations would take longer than anybody waits here.
+    let guard = connect(redis.address(), long_ttl()).await?.lock(KEY).await?;
+    let runtimes: Vec<_> =
+        iter::repeat_with(|| spawn_killable_waiter(&redis, long_ttl())).take(20).collect::<Result<_>>()?;
+    wait_for_queue_len(&redis, 20).await;
+    runtimes.into_iter().for_each(Runtime::shutdown_background);
+    wait_for_subscribers(&redis, 0).await;
+    // Reserving the key for each of these waiters would take longer than the test's timeout.
     let last = redis.command(&["ZRANGE", QUEUE, "-1", "-1", "WITHSCORES"])?.texts();
-    for place in 20..GONE {
-        let waiter = format!("{place:032x}{}", &last[0][32..]);
+    for position in 20..DEAD {
+        let waiter = format!("{position:032x}{}", &last[0][32..]);
         redis.command(&["ZADD", QUEUE, &last[1], &waiter])?;
     }
-    let waiter = wait(&*connect(redis.address(), long()).await?, KEY);
-    stand(&redis, GONE + 1).await;
+    let waiter = wait(&*connect(redis.address(), long_ttl()).await?, KEY);
+    wait_for_queue_len(&redis, DEAD + 1).await;
     guard.release().await?;
     served(waiter).await.release().await?;
     Ok(())
 }
 
-/// The release reserves the key for a waiter that never comes, and the answer that says so is lost.
+/// The release reserves the key for a dead waiter, and the response that reports the reservation is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unheard_release_stalls_no_queue() -> Result<()> {
-    let (redis, proxy, locks) = proxied(long()).await?;
+async fn lost_release_response_does_not_stall_the_queue() -> Result<()> {
+    let (redis, proxy, locks) = proxied(long_ttl()).await?;
     let guard = locks.lock(KEY).await?;
-    let waiter = wait(&*connect(redis.address(), long()).await?, KEY);
-    stand(&redis, 1).await;
+    let waiter = wait(&*connect(redis.address(), long_ttl()).await?, KEY);
+    wait_for_queue_len(&redis, 1).await;
     redis.command(&["ZADD", QUEUE, "0", &format!("{:032x}?", 1)])?;
     proxy.drop_next_reply();
     assert_rejected(guard.release().await, ErrorKind::Unavailable, "");
@@ -90,7 +93,7 @@ async fn an_unheard_release_stalls_no_queue() -> Result<()> {
 /// nothing to clean up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_retried_cleanup_skips_a_dead_waiter() -> Result<()> {
-    let (redis, proxy, locks) = proxied(long()).await?;
+    let (redis, proxy, locks) = proxied(long_ttl()).await?;
     // Opens the connection, so that a single poll sends the next acquire.
     locks.lock(KEY).await?.release().await?;
     let mut cancelled = task::spawn(unconstrained(locks.try_lock(KEY)));
@@ -98,8 +101,8 @@ async fn a_retried_cleanup_skips_a_dead_waiter() -> Result<()> {
     assert!(cancelled.poll().is_pending());
     proxy.set(ToClient, Pass);
     becomes("the response to the acquire", true, || Ok(cancelled.is_woken())).await;
-    let waiter = wait(&*connect(redis.address(), long()).await?, KEY);
-    stand(&redis, 1).await;
+    let waiter = wait(&*connect(redis.address(), long_ttl()).await?, KEY);
+    wait_for_queue_len(&redis, 1).await;
     redis.command(&["ZADD", QUEUE, "0", &format!("{:032x}?", 1)])?;
     proxy.drop_next_reply();
     drop(cancelled);
@@ -108,18 +111,18 @@ async fn a_retried_cleanup_skips_a_dead_waiter() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cancelled_eviction_skips_a_dead_waiter() -> Result<()> {
-    let (redis, proxy, locks) = proxied(long()).await?;
+    let (redis, proxy, locks) = proxied(long_ttl()).await?;
     // Loads the script that the eviction runs.
     locks.lock(KEY).await?.release().await?;
     let _guard = locks.lock(KEY).await?;
     let holder = locks.holder(KEY).await?.context("the key is locked")?;
-    let waiter = wait(&*connect(redis.address(), long()).await?, KEY);
-    stand(&redis, 1).await;
+    let waiter = wait(&*connect(redis.address(), long_ttl()).await?, KEY);
+    wait_for_queue_len(&redis, 1).await;
     redis.command(&["ZADD", QUEUE, "0", &format!("{:032x}?", 1)])?;
     proxy.set(ToClient, Stall);
     tokio::select! {
         evicted = locks.evict(&holder, Evict::AtOnce, Identity::here("operator")) => panic!("{evicted:?}"),
-        () = stand(&redis, 1) => {}
+        () = wait_for_queue_len(&redis, 1) => {}
     }
     proxy.set(ToClient, Pass);
     Ok(served(waiter).await.release().await?)
@@ -129,9 +132,9 @@ async fn a_cancelled_eviction_skips_a_dead_waiter() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiter_that_skips_dead_waiters_gets_the_key() -> Result<()> {
     let redis = Redis::start()?;
-    let _guard = connect(redis.address(), long()).await?.lock(KEY).await?;
-    let waiter = wait(&*connect(redis.address(), long()).await?, KEY);
-    stand(&redis, 1).await;
+    let _guard = connect(redis.address(), long_ttl()).await?.lock(KEY).await?;
+    let waiter = wait(&*connect(redis.address(), long_ttl()).await?, KEY);
+    wait_for_queue_len(&redis, 1).await;
     let entry = redis.command(&["ZRANGE", QUEUE, "0", "0"])?.texts().concat();
     let (_, channel) = entry.split_once('!').context("the waiter is subscribed")?;
     redis.command(&["ZADD", QUEUE, "0", &format!("{:032x}!lock:#killed", 1)])?;
@@ -145,163 +148,165 @@ async fn a_waiter_that_skips_dead_waiters_gets_the_key() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_try_takes_nothing_from_waiters() -> Result<()> {
+async fn try_lock_does_not_overtake_waiters() -> Result<()> {
     let redis = Redis::start()?;
-    let (locks, others) = (connect(redis.address(), long()).await?, connect(redis.address(), long()).await?);
+    let locks = connect(redis.address(), long_ttl()).await?;
+    let others = connect(redis.address(), long_ttl()).await?;
     let _guard = locks.lock(KEY).await?;
-    let waiter = wait(&*connect(redis.address(), long()).await?, KEY);
-    stand(&redis, 1).await;
-    // As if the holder's lease had ended: the waiter does not know.
+    let waiter = wait(&*connect(redis.address(), long_ttl()).await?, KEY);
+    wait_for_queue_len(&redis, 1).await;
+    // Simulate an expired lease, of which the waiter isn't notified.
     redis.command(&["DEL", NAME])?;
     ensure!(others.try_lock(KEY).await?.is_none(), "a waiter is next");
-    // And the try has told it.
+    // The failed attempt has notified the waiter.
     served(waiter).await.release().await?;
-    ensure!(others.try_lock(KEY).await?.is_some(), "nobody waits any more");
+    ensure!(others.try_lock(KEY).await?.is_some(), "there are no more waiters");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waiters_outlast_a_loss_of_data() -> Result<()> {
+async fn waiters_survive_data_loss() -> Result<()> {
     let redis = Redis::start()?;
-    let _guard = connect(redis.address(), long()).await?.lock(KEY).await?;
-    let clients = try_join_all([(); 3].map(|()| connect(redis.address(), brief()))).await?;
+    let _guard = connect(redis.address(), long_ttl()).await?.lock(KEY).await?;
+    let clients = try_join_all([(); 3].map(|()| connect(redis.address(), short_ttl()))).await?;
     let waiters: Vec<_> = clients.iter().map(|locks| wait(locks, KEY)).collect();
-    stand(&redis, 3).await;
+    wait_for_queue_len(&redis, 3).await;
     redis.command(&["FLUSHALL"])?;
     join_all(waiters.into_iter().map(async |waiter| drop(served(waiter).await))).await;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_abandoned_queue_ends_by_itself() -> Result<()> {
+async fn abandoned_queue_expires() -> Result<()> {
     let redis = Redis::start()?;
-    let locks = connect(redis.address(), long()).await?;
+    let locks = connect(redis.address(), long_ttl()).await?;
     let _guard = locks.lock(KEY).await?;
-    let apart = wait_apart(&redis, brief())?;
-    stand(&redis, 1).await;
-    apart.shutdown_background();
-    gone(&redis, &[QUEUE]).await;
-    // So does the mark that made others look for it.
+    let runtime = spawn_killable_waiter(&redis, short_ttl())?;
+    wait_for_queue_len(&redis, 1).await;
+    runtime.shutdown_background();
+    wait_until_deleted(&redis, &[QUEUE]).await;
+    // The mark on the fence counter, which makes acquires check the queue, expires too.
     let marked = redis.command(&["GET", FENCE])?.text();
-    let till: u64 = marked.split(";q@").nth(1).with_context(|| marked.clone())?.parse()?;
+    let expiry: u64 = marked.split(";q@").nth(1).with_context(|| marked.clone())?.parse()?;
     redis.command(&["DEL", NAME])?;
-    becomes("the mark to be over", true, || {
-        Ok(redis.command(&["TIME"])?.texts()[0].parse::<u64>()? > till / 1000)
+    becomes("the mark to expire", true, || {
+        Ok(redis.command(&["TIME"])?.texts()[0].parse::<u64>()? > expiry / 1000)
     })
     .await;
-    locks.try_lock(KEY).await?.expect("it is free").release().await?;
+    locks.try_lock(KEY).await?.expect("the key is free").release().await?;
     let fence = redis.command(&["GET", FENCE])?.text();
     ensure!(fence.parse::<u64>().is_ok(), "{fence}");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_cannot_be_told_has_a_turn() -> Result<()> {
+async fn polling_waiter_is_served_in_order() -> Result<()> {
     let redis = Redis::start()?;
-    let guard = connect(redis.address(), long()).await?.lock(KEY).await?;
-    let deaf = wait(&*connect(with_user(&redis, &["resetchannels"])?, long()).await?, KEY);
-    stand(&redis, 1).await;
-    let behind = wait(&*connect(redis.address(), long()).await?, KEY);
-    stand(&redis, 2).await;
+    let guard = connect(redis.address(), long_ttl()).await?.lock(KEY).await?;
+    let poller = wait(&*connect(with_user(&redis, &["resetchannels"])?, long_ttl()).await?, KEY);
+    wait_for_queue_len(&redis, 1).await;
+    let behind = wait(&*connect(redis.address(), long_ttl()).await?, KEY);
+    wait_for_queue_len(&redis, 2).await;
     guard.release().await?;
-    let next = served(deaf).await;
-    ensure!(!behind.is_finished(), "it came later");
-    // It may not tell the other either, who looks by itself only when the lease would have ended.
+    let next = served(poller).await;
+    ensure!(!behind.is_finished(), "the later waiter must not be served first");
+    // This user can't notify the second waiter either, which only checks the key when the lease would have expired.
     drop(next);
-    stand(&redis, 1).await;
+    wait_for_queue_len(&redis, 1).await;
     behind.abort();
-    stand(&redis, 0).await;
+    wait_for_queue_len(&redis, 0).await;
     Ok(())
 }
 
-/// The connection for notices gets no answer for longer than a request may take.
+/// The pub/sub connection is unresponsive for longer than the request timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiter_has_a_place_without_notices() -> Result<()> {
-    let (redis, proxy, locks) = proxied(long()).await?;
-    let guard = connect(redis.address(), long()).await?.lock(KEY).await?;
-    let silent = Proxy::start(redis.address())?;
-    silent.set(ToServer, Stall);
-    proxy.retarget(silent.address());
+async fn waiter_is_queued_if_subscribing_times_out() -> Result<()> {
+    let (redis, proxy, locks) = proxied(long_ttl()).await?;
+    let guard = connect(redis.address(), long_ttl()).await?.lock(KEY).await?;
+    let unresponsive = Proxy::start(redis.address())?;
+    unresponsive.set(ToServer, Stall);
+    proxy.retarget(unresponsive.address());
     let waiter = wait(&locks, KEY);
-    stand(&redis, 1).await;
+    wait_for_queue_len(&redis, 1).await;
     guard.release().await?;
     Ok(served(waiter).await.release().await?)
 }
 
-/// The connection for notices is lost after the waiter got its place, and is back before the waiter begins to listen.
+/// The pub/sub connection is lost after the waiter has been queued, and is restored before it starts listening.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_turn_that_nobody_heard_of_is_not_missed() -> Result<()> {
-    let (redis, proxy, locks) = proxied(long()).await?;
-    let holder = connect(redis.address(), long()).await?;
-    let (guard, _other) = (holder.lock(KEY).await?, holder.lock("another").await?);
-    // Another waiter of the same client has the connection opened, and its place shows whether that is open.
-    let listening = wait(&locks, "another");
+async fn waiter_recovers_from_a_lost_notification() -> Result<()> {
+    let (redis, proxy, locks) = proxied(long_ttl()).await?;
+    let holder = connect(redis.address(), long_ttl()).await?;
+    let guard = holder.lock(KEY).await?;
+    let _other = holder.lock("another").await?;
+    // Another waiter of the same client opens the connection, and its queue suffix shows whether it is open.
+    let other_waiter = wait(&locks, "another");
     let queue = locks.name_in_redis("another")?.replace("}:", "}#queue:");
-    let is_told = || Ok(redis.command(&["ZRANGE", &queue, "0", "0"])?.texts().concat().contains('!'));
-    becomes("a waiter that is told", true, is_told).await;
+    let is_subscribed = || Ok(redis.command(&["ZRANGE", &queue, "0", "0"])?.texts().concat().contains('!'));
+    becomes("a subscribed waiter", true, is_subscribed).await;
     let mut waiter = task::spawn(unconstrained(locks.lock(KEY)));
-    assert!(waiter.poll().is_pending(), "the answer is not heard yet");
-    stand(&redis, 1).await;
+    assert!(waiter.poll().is_pending(), "the response has not arrived yet");
+    wait_for_queue_len(&redis, 1).await;
     proxy.reject_connections(true);
     redis.command(&["CLIENT", "KILL", "TYPE", "pubsub"])?;
-    becomes("a waiter that is told", false, is_told).await;
+    becomes("a subscribed waiter", false, is_subscribed).await;
     guard.release().await?;
     proxy.reject_connections(false);
-    becomes("a waiter that is told", true, is_told).await;
+    becomes("a subscribed waiter", true, is_subscribed).await;
     soon("a free key", waiter).await?.release().await?;
-    listening.abort();
+    other_waiter.abort();
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn users_without_publish_serve_each_other() -> Result<()> {
+async fn handoff_works_without_the_publish_permission() -> Result<()> {
     let redis = Redis::start()?;
-    let clerk = with_user(&redis, &["-publish"])?;
-    let guard = connect(&clerk, long()).await?.lock(KEY).await?;
-    let waiting = wait(&*connect(&clerk, long()).await?, KEY);
-    stand(&redis, 1).await;
+    let user = with_user(&redis, &["-publish"])?;
+    let guard = connect(&user, long_ttl()).await?.lock(KEY).await?;
+    let waiter = wait(&*connect(&user, long_ttl()).await?, KEY);
+    wait_for_queue_len(&redis, 1).await;
     guard.release().await?;
-    served(waiting).await.release().await?;
-    stand(&redis, 0).await;
+    served(waiter).await.release().await?;
+    wait_for_queue_len(&redis, 0).await;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waiters_in_line_fail_together() -> Result<()> {
+async fn local_waiters_fail_together() -> Result<()> {
     let redis = Redis::start()?;
-    let locks = connect(redis.address(), brief()).await?;
+    let locks = connect(redis.address(), short_ttl()).await?;
     let _guard = locks.lock(KEY).await?;
     let waiters: Vec<_> = (0..120).map(|_| wait(&locks, KEY)).collect();
-    stand(&redis, 1).await;
+    wait_for_queue_len(&redis, 1).await;
     redis.pause()?;
-    for waited in soon("the end of all waits", join_all(waiters)).await {
-        let error = assert_rejected(waited?, ErrorKind::Unavailable, "");
+    for result in soon("all waiters to fail", join_all(waiters)).await {
+        let error = assert_rejected(result?, ErrorKind::Unavailable, "");
         ensure!(error.key().is_some_and(|key| key.as_str() == KEY), "{error:?}");
     }
     redis.kill()?;
     let callers = join_all((0..10).map(|_| wait(&locks, KEY)));
-    for failed in soon("answers without a server", callers).await {
-        assert_rejected(failed?, ErrorKind::Unavailable, "");
+    for result in soon("the errors while the server is down", callers).await {
+        assert_rejected(result?, ErrorKind::Unavailable, "");
     }
     Ok(())
 }
 
-/// For each further place the key would be reserved, and the claim that has it is not sent again.
+/// Each extra queue position would get a reservation, which would go unused because its claim is never sent again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn callers_of_one_client_have_one_place() -> Result<()> {
+async fn callers_of_one_client_share_a_queue_position() -> Result<()> {
     const CALLERS: usize = 100;
-    let (redis, proxy, locks) = proxied(long()).await?;
-    let guard = connect(redis.address(), long()).await?.lock(KEY).await?;
-    // Only the second time is there a connection that hears of releases, without which no claim has a place.
+    let (redis, proxy, locks) = proxied(long_ttl()).await?;
+    let guard = connect(redis.address(), long_ttl()).await?.lock(KEY).await?;
+    // A claim is only queued once there is a pub/sub connection, which is only open from the start in the second round.
     for _ in 0..2 {
         let before = proxy.requests();
         let mut callers: Vec<_> = (0..CALLERS).map(|_| task::spawn(unconstrained(locks.lock(KEY)))).collect();
         let mut poll = || callers.iter_mut().for_each(|caller| assert!(caller.poll().is_pending()));
-        // No answer comes before all have asked.
+        // Hold back the responses until all callers have started.
         proxy.set(ToClient, Stall);
         poll();
         proxy.set(ToClient, Pass);
-        becomes("places in the queue", Some(1), || {
+        becomes("the queue length", Some(1), || {
             poll();
             Ok(redis.command(&["ZCARD", QUEUE])?.as_int())
         })

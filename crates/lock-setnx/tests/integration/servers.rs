@@ -1,4 +1,4 @@
-//! One Redis that forgets, fails over, loads its log, has no room or takes rights away.
+//! A server that loses data, fails over, is still loading, runs out of memory or revokes permissions.
 
 use std::time::Instant;
 
@@ -7,77 +7,79 @@ use tokio::{runtime::Handle, task::block_in_place};
 
 use crate::common::*;
 
-/// A primary and its replica.
-fn pair() -> Result<(Redis, Redis)> {
+fn primary_and_replica() -> Result<(Redis, Redis)> {
     let primary = Redis::start()?;
     let replica = Redis::builder().replica_of(primary.port()).start()?;
     Ok((primary, replica))
 }
 
 /// Waits until the replica has the same values.
-async fn replicated(primary: &Redis, replica: &Redis, names: &[&str]) {
+async fn wait_until_replicated(primary: &Redis, replica: &Redis, names: &[&str]) {
     for name in names {
         becomes(name, true, || {
-            let [there, here] = [primary, replica].map(|redis| redis.command(&["DUMP", name]));
-            Ok(there?.text() == here?.text())
+            let [expected, actual] = [primary, replica].map(|redis| redis.command(&["DUMP", name]));
+            Ok(expected?.text() == actual?.text())
         })
         .await;
     }
 }
 
-/// As one does that was started together with the program.
+/// This happens when the server and the application are started together.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_loads_is_waited_for() -> Result<()> {
-    // It takes a second to read, whatever the machine: 200 µs for each command.
+async fn connect_waits_for_a_loading_server() -> Result<()> {
+    // Loading takes a second even on a fast machine, because each command is delayed by 200 µs.
     let redis = Redis::builder().persistence(Persistence::Aof).config("key-load-delay", "200").start()?;
     redis.command(&["EVAL", "for _ = 1, 5000 do redis.call('INCR', 'much') end", "0"])?;
     redis.kill()?;
     std::thread::scope(|scope| {
         let restarted = scope.spawn(|| redis.restart());
-        eventually("the server to read its log", HANG_TIMEOUT.get(), || {
-            let told = redis.command(&["INFO", "persistence"])?.text();
-            ensure!(told.contains("\nloading:1"), "{told}");
+        eventually("the server to start loading", HANG_TIMEOUT.get(), || {
+            let info = redis.command(&["INFO", "persistence"])?.text();
+            ensure!(info.contains("\nloading:1"), "{info}");
             Ok(())
         })?;
-        // It waits for half of that, in which a busy machine reads the log too.
-        let connecting = connect(redis.address(), long().with_request_timeout(HANG_TIMEOUT.get()));
-        let connected = block_in_place(|| Handle::current().block_on(connecting));
+        // The client waits for half of this timeout, which is enough to load the data even on a busy machine.
+        let connect = connect(redis.address(), long_ttl().with_request_timeout(HANG_TIMEOUT.get()));
+        let connected = block_in_place(|| Handle::current().block_on(connect));
         restarted.join().expect("no panic")?;
-        connected.map(drop).context("it is ready soon")
+        connected.map(drop).context("the client must wait for the server to load")
     })
 }
 
 #[tokio::test]
-async fn a_former_primary_says_nothing() -> Result<()> {
-    let (old, new) = pair()?;
-    let (locks, others) = (connect(old.address(), long()).await?, connect(old.address(), long()).await?);
+async fn demoted_primary_fails_all_requests() -> Result<()> {
+    let (old, new) = primary_and_replica()?;
+    let locks = connect(old.address(), long_ttl()).await?;
+    let others = connect(old.address(), long_ttl()).await?;
     let guard = locks.lock(KEY).await?;
-    replicated(&old, &new, &[NAME]).await;
+    wait_until_replicated(&old, &new, &[NAME]).await;
     new.command(&["REPLICAOF", "NO", "ONE"])?;
     old.command(&["REPLICAOF", "127.0.0.1", &new.port().to_string()])?;
-    for answer in [
+    for result in [
         guard.verify().await,
         others.lock(KEY).await.map(drop),
         locks.try_lock(KEY).await.map(drop),
         others.last_run(KEY).await.map(drop),
     ] {
-        assert_rejected(answer, ErrorKind::Unavailable, "replica");
+        assert_rejected(result, ErrorKind::Unavailable, "replica");
     }
     Ok(())
 }
 
-/// By a new address, or behind connections that stand, as managed services do it.
+/// The failover either only affects new connections, or happens behind open ones, as it does on managed services.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn notices_follow_a_failover() -> Result<()> {
+async fn notifications_follow_a_failover() -> Result<()> {
     for keeps_connections in [false, true] {
-        let (old, new) = pair()?;
-        let (front, proxy) = (Front::start(old.address())?, Proxy::start(old.address())?);
-        let at = if keeps_connections { front.address() } else { proxy.address() };
-        let (holder, others) = (connect(at, long()).await?, connect(at, long()).await?);
+        let (old, new) = primary_and_replica()?;
+        let front = Front::start(old.address())?;
+        let proxy = Proxy::start(old.address())?;
+        let address = if keeps_connections { front.address() } else { proxy.address() };
+        let holder = connect(address, long_ttl()).await?;
+        let others = connect(address, long_ttl()).await?;
         let guard = holder.lock(KEY).await?;
-        let waiting = wait(&others, KEY);
-        stand(&old, 1).await;
-        replicated(&old, &new, &[NAME, QUEUE]).await;
+        let waiter = wait(&others, KEY);
+        wait_for_queue_len(&old, 1).await;
+        wait_until_replicated(&old, &new, &[NAME, QUEUE]).await;
         new.command(&["REPLICAOF", "NO", "ONE"])?;
         if keeps_connections {
             front.switch(new.address());
@@ -88,40 +90,41 @@ async fn notices_follow_a_failover() -> Result<()> {
             // The connections to the old server stay open.
             old.command(&["REPLICAOF", "127.0.0.1", &new.port().to_string()])?;
             assert_rejected(others.try_lock("another").await, ErrorKind::Unavailable, "replica");
-            others.try_lock("another").await?.context("it is free")?.release().await?;
+            others.try_lock("another").await?.context("the key is free")?.release().await?;
         }
-        becomes("ears at the new primary", true, || {
+        becomes("a subscriber on the new primary", true, || {
             Ok(!new.command(&["PUBSUB", "CHANNELS", "lock:#*"])?.texts().is_empty())
         })
         .await;
-        // The first request may find a replica, and the key is given back behind its answer.
+        // The first request may reach a replica and fail. The key is then released in the background.
         let _ = guard.release().await;
-        served(waiting).await.release().await?;
+        served(waiter).await.release().await?;
     }
     Ok(())
 }
 
-/// A snapshot, or a log of which the last second is missing; and then nothing at all.
+/// The counter is first rolled back, as by a snapshot or an unsynced append-only file, and then lost completely.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tokens_grow_past_an_older_counter() -> Result<()> {
+async fn tokens_increase_after_the_counter_is_rolled_back() -> Result<()> {
     let redis = Redis::start()?;
-    let locks = connect(redis.address(), brief()).await?;
+    let locks = connect(redis.address(), short_ttl()).await?;
     let token = async || {
         let guard = locks.lock(KEY).await?;
         let token = guard.fencing_token().get();
         guard.release().await?;
         anyhow::Ok(token)
     };
-    let (older, newest) = (token().await?, token().await?);
+    let older = token().await?;
+    let newest = token().await?;
     redis.kill()?;
     redis.restart_without_data()?;
     redis.command(&["SET", FENCE, &older.to_string()])?;
     let next = token().await?;
-    // Without a word: the counter alone is gone.
+    // This time, the counter disappears without a restart that the client could detect.
     redis.command(&["FLUSHALL"])?;
     let last = token().await?;
     ensure!(newest < next && next < last, "{newest}, {next}, {last}");
-    // A counter ahead of the clock goes on by one, up to its end.
+    // A counter that is ahead of the clock is incremented by one, up to its limit.
     for ahead in [1 << 52, (1 << 53) - 2] {
         redis.command(&["SET", FENCE, &ahead.to_string()])?;
         ensure!(token().await? == ahead + 1);
@@ -130,11 +133,11 @@ async fn tokens_grow_past_an_older_counter() -> Result<()> {
     Ok(())
 }
 
-/// The server tells the time as two numbers, and the second has fewer digits early in a second.
+/// `TIME` returns seconds and microseconds, and doesn't pad the microseconds with zeros.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tokens_are_the_time_in_microseconds() -> Result<()> {
     let redis = Redis::start()?;
-    let locks = connect(redis.address(), brief()).await?;
+    let locks = connect(redis.address(), short_ttl()).await?;
     let clock = || -> Result<(u64, u64)> {
         let time = redis.command(&["TIME"])?.texts();
         Ok((time[0].parse()?, time[1].parse()?))
@@ -154,39 +157,40 @@ async fn tokens_are_the_time_in_microseconds() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiter_without_a_server_is_restrained() -> Result<()> {
+async fn waiter_does_not_spin_while_the_server_is_down() -> Result<()> {
     let redis = Redis::start()?;
-    let locks = connect(redis.address(), brief()).await?;
+    let locks = connect(redis.address(), short_ttl()).await?;
     let _guard = locks.lock(KEY).await?;
-    let waiter = wait(&*connect(redis.address(), brief()).await?, KEY);
-    stand(&redis, 1).await;
+    let waiter = wait(&*connect(redis.address(), short_ttl()).await?, KEY);
+    wait_for_queue_len(&redis, 1).await;
     redis.kill()?;
-    // What is in its place hangs up on everybody, and counts.
-    let stand_in = TcpListener::bind(redis.address())?;
-    stand_in.set_nonblocking(true)?;
-    let (mut callers, begun) = (0, Instant::now());
-    while begun.elapsed() < scaled(Duration::from_secs(1)) {
-        match stand_in.accept() {
-            Ok(_) => callers += 1,
-            // why: the waiter's restraint can only be shown by letting time pass
+    // Replace the server with a listener that counts connections and closes them.
+    let listener = TcpListener::bind(redis.address())?;
+    listener.set_nonblocking(true)?;
+    let mut connections = 0;
+    let started = Instant::now();
+    while started.elapsed() < scaled(Duration::from_secs(1)) {
+        match listener.accept() {
+            Ok(_) => connections += 1,
+            // why: the rate of connections can only be measured by letting time pass
             Err(_) => time::sleep(Duration::from_millis(1)).await,
         }
     }
-    // A look each tenth of a lease, each with a few connections; a spin would make thousands.
-    ensure!((1..100).contains(&callers), "{callers} connections in a second");
+    // The waiter polls ten times per TTL, with a few connections each time. A busy loop would open thousands.
+    ensure!((1..100).contains(&connections), "{connections} connections in a second");
     waiter.abort();
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn holders_outlast_full_servers_and_lost_rights() -> Result<()> {
+async fn lock_survives_maxclients_but_not_revoked_permissions() -> Result<()> {
     let redis = Redis::start()?;
     let mut admin = redis.connect(HANG_TIMEOUT.get())?;
-    let locks = connect(with_user(&redis, &[])?, brief()).await?;
+    let locks = connect(with_user(&redis, &[])?, short_ttl()).await?;
     let guard = locks.lock(KEY).await?;
     admin.call(&["CONFIG", "SET", "maxclients", "2"])?;
-    let refused = SetnxLocker::connect(redis.url(), brief()).await;
-    assert_rejected(refused, ErrorKind::Unavailable, "maxclients");
+    let result = SetnxLocker::connect(redis.url(), short_ttl()).await;
+    assert_rejected(result, ErrorKind::Unavailable, "maxclients");
     for _ in 0..2 {
         admin.call(&["SCRIPT", "FLUSH"])?;
         guard.verify().await?;
@@ -198,21 +202,22 @@ async fn holders_outlast_full_servers_and_lost_rights() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_memory_still_releases() -> Result<()> {
+async fn release_works_when_the_server_is_out_of_memory() -> Result<()> {
     let redis = Redis::start()?;
-    let (locks, others) = (connect(redis.address(), long()).await?, connect(redis.address(), long()).await?);
+    let locks = connect(redis.address(), long_ttl()).await?;
+    let others = connect(redis.address(), long_ttl()).await?;
     let guard = locks.lock(KEY).await?;
     let waiter = wait(&others, KEY);
-    stand(&redis, 1).await;
+    wait_for_queue_len(&redis, 1).await;
     redis.command(&["CONFIG", "SET", "maxmemory", "1"])?;
     assert_rejected(locks.try_lock("orders/43").await, ErrorKind::Unavailable, "out of memory");
     guard.verify().await?;
     guard.release().await?;
-    // To hold what was reserved takes no more memory. A further waiter cannot leave its mark, and gives up in its time.
+    // Acquiring a reserved key needs no more memory. Another waiter can't be queued, and times out normally.
     let guard = served(waiter).await;
     ensure!(locks.try_lock_for(KEY, Duration::from_millis(50)).await?.is_none());
     guard.release().await?;
-    gone(&redis, &[NAME, QUEUE]).await;
+    wait_until_deleted(&redis, &[NAME, QUEUE]).await;
     redis.command(&["CONFIG", "SET", "maxmemory", "0"])?;
     Ok(locks.lock(KEY).await?.release().await?)
 }
@@ -222,11 +227,12 @@ async fn a_full_memory_still_releases() -> Result<()> {
 fn breaking_a_lock_in_its_last_millisecond_does_not_extend_the_lease() -> Result<()> {
     const LAST_MILLISECOND: &str = "local server = redis
         local redis = {call = function(name, ...) return name == 'PTTL' and 0 or server.call(name, ...) end}";
-    let script: String =
-        format!("{LAST_MILLISECOND}\n{}", include_str!("../../../lock-redis/scripts/evict.lua"));
-    let (redis, holder, nobody): (Redis, String, String) = (Redis::start()?, "a".repeat(32), "0".repeat(32));
+    let script = format!("{LAST_MILLISECOND}\n{}", include_str!("../../../lock-redis/scripts/evict.lua"));
+    let redis = Redis::start()?;
+    let holder = "a".repeat(32);
+    let placeholder = "0".repeat(32);
     redis.command(&["SET", NAME, &format!("{holder}:1"), "PX", "3600000"])?;
-    assert_eq!(redis.command(&["EVAL", &script, "1", NAME, &holder, &nobody])?.as_int(), Some(1));
+    assert_eq!(redis.command(&["EVAL", &script, "1", NAME, &holder, &placeholder])?.as_int(), Some(1));
     eventually("the lease to expire", HANG_TIMEOUT.get(), || {
         ensure!(redis.command(&["EXISTS", NAME])?.as_int() == Some(0), "the key is still locked");
         Ok(())
@@ -239,7 +245,7 @@ async fn a_second_grant_to_the_same_owner_does_not_keep_its_guard_alive() -> Res
     const READERS: &str = "lock:{df}#readers:orders/42";
     for (is_shared, verifies) in [(false, false), (false, true), (true, false), (true, true)] {
         let redis = Redis::start()?;
-        let locks = connect(redis.address(), if verifies { long() } else { brief() }).await?;
+        let locks = connect(redis.address(), if verifies { long_ttl() } else { short_ttl() }).await?;
         let guard = if is_shared { locks.lock_shared(KEY).await? } else { locks.lock(KEY).await? };
         let token = (guard.fencing_token().get() + 1).to_string();
         if let [reader, expiry] = &redis.command(&["ZRANGE", READERS, "0", "0", "WITHSCORES"])?.texts()[..] {

@@ -1,4 +1,4 @@
-//! Shared locks: what depends on how Redis stores a group of readers.
+//! The behavior of shared locks that depends on how Redis stores a group of readers.
 
 use lock_core::backend::with_background;
 use lock_setnx::{Evict, Identity, LockHolder};
@@ -12,17 +12,18 @@ async fn holder(locks: &SetnxLocker) -> Result<LockHolder> {
     locks.holder(KEY).await?.context("the key is free")
 }
 
-/// Puts a writer into the queue that never responds. `place` is what follows its owner ID.
-fn queue_silent_writer(redis: &Redis, place: &str) -> Result<()> {
-    redis.command(&["ZADD", QUEUE, "1", &format!("{}{place}", "a".repeat(32))])?;
+/// Puts a writer into the queue that never responds. `suffix` is what follows its owner ID.
+fn queue_unresponsive_writer(redis: &Redis, suffix: &str) -> Result<()> {
+    redis.command(&["ZADD", QUEUE, "1", &format!("{}{suffix}", "a".repeat(32))])?;
     redis.command(&["APPEND", NAME, "+"]).map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_step_of_a_reader_costs_one_request() -> Result<()> {
-    let redis: Redis = Redis::start()?;
-    let locks: SetnxLocker = with_background(Handle::current(), connect(redis.address(), long())).await?;
-    let (first, second) = (locks.lock_shared(KEY).await?, locks.lock_shared(KEY).await?);
+    let redis = Redis::start()?;
+    let locks = with_background(Handle::current(), connect(redis.address(), long_ttl())).await?;
+    let first = locks.lock_shared(KEY).await?;
+    let second = locks.lock_shared(KEY).await?;
     assert_eq!(first.fencing_token(), second.fencing_token());
     first.release().await?;
     second.release().await?;
@@ -33,26 +34,26 @@ async fn each_step_of_a_reader_costs_one_request() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_writer_that_is_gone_does_not_block_readers() -> Result<()> {
-    let redis: Redis = Redis::start()?;
-    let locks: SetnxLocker = connect(with_documented_user(&redis)?, long()).await?;
-    let _first: LockGuard = locks.lock_shared(KEY).await?;
-    queue_silent_writer(&redis, "!lock:#killed")?;
+    let redis = Redis::start()?;
+    let locks = connect(with_documented_user(&redis)?, long_ttl()).await?;
+    let _first = locks.lock_shared(KEY).await?;
+    queue_unresponsive_writer(&redis, "!lock:#killed")?;
     ensure!(
         locks.try_lock_shared(KEY).await?.is_some(),
         "a writer without a subscription is dropped immediately"
     );
-    queue_silent_writer(&redis, "?lock:#frozen")?;
+    queue_unresponsive_writer(&redis, "?lock:#frozen")?;
     ensure!(locks.try_lock_shared(KEY).await?.is_none(), "the writer may still respond");
     soon("the probe to expire", locks.lock_shared(KEY)).await?.release().await?;
-    gone(&redis, &[QUEUE]).await;
+    wait_until_deleted(&redis, &[QUEUE]).await;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readers_renew_and_release_on_a_full_server() -> Result<()> {
-    let redis: Redis = Redis::start()?;
-    let options: Options = long().with_renew_every(scaled(Duration::from_millis(20)));
-    let locks: SetnxLocker = connect(redis.address(), options).await?;
+    let redis = Redis::start()?;
+    let options = long_ttl().with_renew_every(scaled(Duration::from_millis(20)));
+    let locks = connect(redis.address(), options).await?;
     // The exclusive lock puts both modes into the same batches.
     let guards: [LockGuard; 3] =
         [locks.lock_shared(KEY).await?, locks.lock("orders/43").await?, locks.lock_shared(KEY).await?];
@@ -66,15 +67,16 @@ async fn readers_renew_and_release_on_a_full_server() -> Result<()> {
         guard.verify().await?;
         guard.release().await?;
     }
-    gone(&redis, &[NAME, READERS]).await;
+    wait_until_deleted(&redis, &[NAME, READERS]).await;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_evicted_group_is_freed_by_its_last_reader() -> Result<()> {
-    let redis: Redis = Redis::start()?;
-    let locks: SetnxLocker = connect(redis.address(), long().with_name("reports")).await?;
-    let (first, second) = (locks.lock_shared(KEY).await?, locks.lock_shared(KEY).await?);
+    let redis = Redis::start()?;
+    let locks = connect(redis.address(), long_ttl().with_name("reports")).await?;
+    let first = locks.lock_shared(KEY).await?;
+    let second = locks.lock_shared(KEY).await?;
     becomes("the client's name", 1, || Ok(redis.command(&["KEYS", "lock:{process}:*"])?.texts().len())).await;
     let seen: LockHolder = holder(&locks).await?;
     ensure!(seen.readers == Some(2) && seen.identity.is_some(), "{seen:?}");
@@ -91,11 +93,11 @@ async fn an_evicted_group_is_freed_by_its_last_reader() -> Result<()> {
 /// An immediate eviction leaves the set of readers behind.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_former_reader_cannot_free_an_evicted_writer() -> Result<()> {
-    let redis: Redis = Redis::start()?;
-    let locks: SetnxLocker = connect(redis.address(), long()).await?;
-    let reader: LockGuard = locks.lock_shared(KEY).await?;
+    let redis = Redis::start()?;
+    let locks = connect(redis.address(), long_ttl()).await?;
+    let reader = locks.lock_shared(KEY).await?;
     ensure!(locks.evict(&holder(&locks).await?, Evict::AtOnce, Identity::here("ann")).await?);
-    let _writer: LockGuard = soon("the freed key", locks.lock(KEY)).await?;
+    let _writer = soon("the freed key", locks.lock(KEY)).await?;
     ensure!(locks.evict(&holder(&locks).await?, Evict::ToldFirst, Identity::here("ann")).await?);
     assert_rejected(reader.release().await, ErrorKind::Lost, "");
     let seen: LockHolder = holder(&locks).await?;
@@ -105,8 +107,8 @@ async fn a_former_reader_cannot_free_an_evicted_writer() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missing_permission_leaves_the_key_free() -> Result<()> {
-    let redis: Redis = Redis::start()?;
-    let locks: SetnxLocker = connect(with_user(&redis, &["-zadd"])?, long()).await?;
+    let redis = Redis::start()?;
+    let locks = connect(with_user(&redis, &["-zadd"])?, long_ttl()).await?;
     assert_rejected(locks.try_lock_shared(KEY).await, ErrorKind::Auth, "ZADD");
     assert_eq!(redis.command(&["EXISTS", NAME])?.as_int(), Some(0));
     Ok(())

@@ -1,4 +1,4 @@
-//! Slots: what one Redis grants while they move, and after it was restarted.
+//! Which shard slots a server serves during a migration, and after a restart.
 
 use std::collections::HashSet;
 
@@ -24,70 +24,74 @@ fn slot() -> Slot {
     Slot::of(&Key::new(KEY).expect("a key"))
 }
 
-/// Changes the marker of the slot from one text to another; returns whether it was the first.
-async fn change(locks: &SetnxLocker, from: &str, to: &str) -> Result<bool> {
+/// Sets the slot's marker to `to` if it is `from`. Returns whether it was changed.
+async fn change_marker(locks: &SetnxLocker, from: &str, to: &str) -> Result<bool> {
     let from: Option<Marker> = if from.is_empty() { None } else { Some(from.parse()?) };
     Ok(store(locks).change_marker(slot(), from.as_ref(), &to.parse()?).await?)
 }
 
-/// Returns the marker for which the key is refused.
-async fn refusal(locks: &SetnxLocker) -> Result<Option<Marker>> {
+/// Asserts that an acquire fails because the slot is not open, and returns the marker in the error.
+async fn rejecting_marker(locks: &SetnxLocker) -> Result<Option<Marker>> {
     let error = locks.try_lock(KEY).await.expect_err("the slot is not open");
     ensure!(error.kind() == ErrorKind::Unavailable, "{error}");
-    Ok(NotOpen::of(&error).expect("that is why").marker.clone())
+    Ok(NotOpen::of(&error).expect("the cause is `NotOpen`").marker.clone())
 }
 
-/// A snapshot may be older than the seal, and would grant what was moved away; a log is not.
+/// Unlike an append-only file, a snapshot may predate the seal, so the server would grant keys that have migrated.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_has_no_slot_open() -> Result<()> {
+async fn restart_from_a_snapshot_closes_all_slots() -> Result<()> {
     let redis = Redis::start()?;
     let locks = movable(&redis).await?;
-    change(&locks, "", "open 0").await?;
+    change_marker(&locks, "", "open 0").await?;
     redis.command(&["SAVE"])?;
-    change(&locks, "open 0", SEALED).await?;
+    change_marker(&locks, "open 0", SEALED).await?;
     redis.restart()?;
     ensure!(redis.command(&["GET", MARKER])?.text() == "open 0", "the snapshot has the old marker");
-    ensure!(refusal(&locks).await?.is_none());
+    ensure!(rejecting_marker(&locks).await?.is_none());
     ensure!(redis.command(&["EXISTS", MARKER])?.as_int() == Some(0));
 
     let redis = Redis::builder().persistence(Persistence::AofAlways).start()?;
     let locks = movable(&redis).await?;
-    change(&locks, "", "open 0").await?;
+    change_marker(&locks, "", "open 0").await?;
     redis.restart()?;
     Ok(locks.lock(KEY).await?.release().await?)
 }
 
-/// The server keeps its run, its scripts and its connections meanwhile.
+/// Replication doesn't change the server's run ID, scripts or connections.
 #[tokio::test(flavor = "multi_thread")]
-async fn data_of_an_older_copy_open_no_slot() -> Result<()> {
+async fn replicating_older_data_does_not_reopen_a_slot() -> Result<()> {
     for claims in [1, 50] {
         let redis = Redis::start()?;
-        let (idle, reader, mover) = (movable(&redis).await?, movable(&redis).await?, movable(&redis).await?);
-        change(&mover, "", "open 0").await?;
+        let idle = movable(&redis).await?;
+        let reader = movable(&redis).await?;
+        let mover = movable(&redis).await?;
+        change_marker(&mover, "", "open 0").await?;
         idle.lock(KEY).await?.release().await?;
         let copy = Redis::builder().replica_of(redis.port()).start()?;
         copy.command(&["REPLICAOF", "NO", "ONE"])?;
-        change(&mover, "open 0", SEALED).await?;
+        change_marker(&mover, "open 0", SEALED).await?;
         redis.copy_data_from(&copy)?;
-        ensure!(redis.command(&["GET", MARKER])?.text() == "open 0", "it is the old marker");
-        // Many go in one request.
-        for tried in join_all((0..claims).map(|_| idle.try_lock(KEY))).await {
-            let error = tried.expect_err("the slot was sealed");
-            ensure!(NotOpen::of(&error).is_some_and(|refusal| refusal.marker.is_none()), "{error}");
+        ensure!(redis.command(&["GET", MARKER])?.text() == "open 0", "the old marker was replicated");
+        // With many claims, these acquires are batched.
+        for result in join_all((0..claims).map(|_| idle.try_lock(KEY))).await {
+            let error = result.expect_err("the slot was sealed");
+            ensure!(NotOpen::of(&error).is_some_and(|not_open| not_open.marker.is_none()), "{error}");
         }
         ensure!(store(&reader).marker(slot()).await?.is_none());
     }
     Ok(())
 }
 
-/// A restarted server has another order, in which the place that was reached says nothing.
+/// A restarted server scans in a different order, so the old cursor is meaningless.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_list_outlives_a_restart() -> Result<()> {
+async fn scan_is_complete_across_a_restart() -> Result<()> {
     const HOLDS: usize = 5000;
     let redis = Redis::builder().persistence(Persistence::Aof).config("appendfsync", "no").start()?;
     let fill = "for n = 1, ARGV[1] do redis.call('SET', 'k' .. n, string.rep('a', 32) .. ':7@0') end";
     redis.command(&["EVAL", fill, "0", &HOLDS.to_string()])?;
-    let (mut cursor, mut found, mut rounds) = ("0".to_owned(), HashSet::new(), 0);
+    let mut cursor = "0".to_owned();
+    let mut found = HashSet::new();
+    let mut rounds = 0;
     while rounds == 0 || cursor != "0" {
         let script = include_str!("../../../lock-redis/scripts/holders.lua");
         let mut texts = redis.command(&["EVAL", script, "1", "k", "k*", &cursor])?.texts().into_iter();
@@ -102,15 +106,15 @@ async fn a_list_outlives_a_restart() -> Result<()> {
     Ok(())
 }
 
-/// Without the last second of its log, a server would grant what was moved away.
+/// A server that loses the last second of writes could lose a seal, and grant keys that have migrated.
 #[tokio::test]
-async fn a_log_that_may_lose_a_seal_is_warned_of() -> Result<()> {
+async fn unsynced_append_only_file_causes_a_warning() -> Result<()> {
     log::capture();
-    for (persistence, is_warned_of) in [(Persistence::Aof, true), (Persistence::AofAlways, false)] {
+    for (persistence, expects_warning) in [(Persistence::Aof, true), (Persistence::AofAlways, false)] {
         let redis = Redis::builder().persistence(persistence).start()?;
         movable(&redis).await?;
         let warned = log::warnings_containing(&redis.address().to_string()).concat();
-        ensure!(warned.contains("appendfsync") == is_warned_of, "{persistence:?}: {warned}");
+        ensure!(warned.contains("appendfsync") == expects_warning, "{persistence:?}: {warned}");
     }
     Ok(())
 }

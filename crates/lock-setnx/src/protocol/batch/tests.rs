@@ -1,4 +1,4 @@
-//! What a batch does, compared with what its scripts do that run alone.
+//! Checks that a batch behaves like its unbatched scripts.
 
 use std::collections::HashMap;
 
@@ -9,20 +9,20 @@ use lock_redis::{
 };
 use rand::{RngExt, rngs::StdRng};
 
-use super::together;
+use super::batch_scripts;
 use batches::{RandomClaim, Told, compare};
 
 #[path = "../../../../lock-redis/tests/batches/mod.rs"]
 mod batches;
 
 /// A lease and a reservation that outlast the test.
-const LONG: &str = "3600000";
+const LONG_TTL: &str = "3600000";
 
-/// Makes a script whose reservations do not end during the test.
+/// Creates a script whose reservations don't expire during the test.
 fn script(text: &str) -> Script {
     let queue = include_str!("../../../scripts/queue.lua");
-    let queue = queue.replace("RESERVATION = 500\n", &format!("RESERVATION = {LONG}\n"));
-    assert!(queue.contains(LONG), "the reservation is somewhere else");
+    let queue = queue.replace("RESERVATION = 500\n", &format!("RESERVATION = {LONG_TTL}\n"));
+    assert!(queue.contains(LONG_TTL), "the reservation is somewhere else");
     crate::protocol::scripts::script(&text.replace("-- include queue.lua\n", &queue))
 }
 
@@ -30,8 +30,8 @@ fn script(text: &str) -> Script {
 struct Claim {
     key: u64,
     owner: String,
-    /// What follows the owner id in the queue.
-    place: &'static str,
+    /// What follows the owner ID in the queue.
+    queue_suffix: &'static str,
 }
 
 impl Claim {
@@ -41,12 +41,12 @@ impl Claim {
 }
 
 impl RandomClaim for Claim {
-    /// Half of the claims want one of twelve keys, which are held and waited for. The others have keys of their own,
-    /// most with a fence counter that nobody has marked.
+    /// Half of the claims contend for twelve keys. The others each have their own key, usually with a fence counter
+    /// that has no marks.
     fn new(rng: &mut StdRng, number: u64) -> Self {
         let key = rng.random_range(0..24);
-        let place = ["", "?", "!lock:#somewhere"][rng.random_range(0..3)];
-        Self { key: if key < 12 { key } else { number }, owner: format!("{number:f>32x}"), place }
+        let queue_suffix = ["", "?", "!lock:#somewhere"][rng.random_range(0..3)];
+        Self { key: if key < 12 { key } else { number }, owner: format!("{number:f>32x}"), queue_suffix }
     }
 
     fn owner(&self) -> &str {
@@ -55,34 +55,36 @@ impl RandomClaim for Claim {
 
     async fn run(&self, is_acquire: bool, node: &Node, [acquire, release]: &[Script; 2]) -> Told {
         let name = |kind: &str| format!("lock:{{0{}}}{kind}", self.bucket());
-        let (lock, queue) = (name(&format!(":{}", self.key)), name(&format!("#queue:{}", self.key)));
-        let answer = if is_acquire {
-            let arguments = [&*self.owner, LONG, self.place, "!lock:#somewhere"];
+        let lock = name(&format!(":{}", self.key));
+        let queue = name(&format!("#queue:{}", self.key));
+        let response = if is_acquire {
+            let arguments = [&*self.owner, LONG_TTL, self.queue_suffix, "!lock:#somewhere"];
             node.run::<Value>(acquire, &[&lock, &name("#fence"), &queue], &arguments).await
         } else {
             node.run::<Value>(release, &[&lock, &queue], &[&self.owner]).await
         };
-        Ok(answer?.value)
+        Ok(response?.value)
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_batch_does_what_its_scripts_do_alone() -> Result<()> {
+async fn batch_behaves_like_unbatched_scripts() -> Result<()> {
     let release = script(include_str!("../../../scripts/release.lua"));
-    let together =
-        BatchScripts { release, ..together(&script(include_str!("../../../scripts/acquire.lua"))) };
-    // What other programs may do.
+    let batch_scripts =
+        BatchScripts { release, ..batch_scripts(&script(include_str!("../../../scripts/acquire.lua"))) };
+    // Simulates interference from other applications.
     let disturb = |round| match round {
         9 => "SET lock:{00}:6 another's".to_owned(),
         14 => "DEL lock:{00}:6".to_owned(),
         17 => "DEL lock:{03}#fence".to_owned(),
         _ => "PING".to_owned(),
     };
-    let (mut granted, mut newest) = (HashMap::new(), 0);
-    compare(together, disturb, |round, answers: Vec<(Claim, Told)>| {
+    let mut granted = HashMap::new();
+    let mut newest = 0;
+    compare(batch_scripts, disturb, |round, responses: Vec<(Claim, Told)>| {
         let before = newest;
-        for (claim, answer) in answers {
-            let Ok(token @ Value::BulkString(_)) = answer else { continue };
+        for (claim, response) in responses {
+            let Ok(token @ Value::BulkString(_)) = response else { continue };
             let token: u64 = from_redis_value(token)?;
             let owner = granted.entry((claim.key, token)).or_insert_with(|| {
                 assert!(token > before, "round {round}: a token is not newer than those before");
