@@ -17,14 +17,17 @@
 pub(crate) mod abandoned;
 pub(crate) mod batch;
 pub(crate) mod cleanup;
+#[cfg(feature = "cluster")]
+mod cluster;
 pub(crate) mod connect;
 pub(crate) mod connection;
-pub(crate) mod format_version;
+mod format_version;
 pub(crate) mod mailbox;
-pub(crate) mod pool;
+mod pool;
 pub(crate) mod pubsub;
 pub(crate) mod reservations;
 pub(crate) mod server_run;
+mod transport;
 
 use std::{
     fmt, io,
