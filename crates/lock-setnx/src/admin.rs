@@ -8,7 +8,7 @@ use lock_redis::{
     read_holders,
 };
 
-use crate::store::SetnxStore;
+use crate::{error, store::SetnxStore};
 
 /// The number of buckets over which the locks are spread. On Redis Cluster, each bucket is stored on one node.
 const BUCKETS: usize = 256;
@@ -45,7 +45,7 @@ impl InspectAsync for SetnxStore {
         let arguments = [&*self.prefix.locks_starting_with(prefix), &walk.cursor];
         let response: Vec<String> = self.node.run(&HOLDERS, &[&bucket], &arguments).await?.value;
         let [next, run, ..] = response.as_slice() else {
-            return Err(self.unexpected_response("the response is empty"));
+            return Err(error::unexpected_response(self.node.server(), "the response is empty"));
         };
         let is_scanned = walk.done.contains(run);
         let holders = if is_scanned { Vec::new() } else { self.holders_in(&response).await? };

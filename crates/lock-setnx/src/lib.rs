@@ -4,6 +4,8 @@
 mod admin;
 mod client;
 mod deprecated;
+mod error;
+mod locker;
 mod movable;
 mod permits;
 mod protocol;
@@ -14,94 +16,7 @@ pub use lock_redis::{Target, redis};
 
 #[expect(deprecated, reason = "re-exported for backward compatibility")]
 pub use crate::deprecated::{LeaseOptions, Setnx};
-pub use crate::store::{Holder, SetnxStore};
-
-use lock_core::backend::Leased;
-use lock_redis::{Node, Prefix};
-
-use crate::protocol::scripts::ACQUIRE;
-
-/// Distributed locks on a single Redis server. Cloning is cheap, and clones share their connections.
-///
-/// Dereferences to [`Locker`], which provides `with_lock`, `lock`, `try_lock` and the other locking methods.
-///
-/// # Examples
-///
-/// See [`connect`](Self::connect).
-#[derive(Clone, Debug)]
-pub struct SetnxLocker(Locker<Leased<SetnxStore>>);
-
-impl SetnxLocker {
-    /// Connects to `target`, which is a URL such as `redis://127.0.0.1:6379`, a [`redis::Client`] or a reference to
-    /// one, or a [`Target`].
-    ///
-    /// The server must be a primary that never evicts keys. This is checked now and on every reconnection.
-    ///
-    /// A background thread that all lockers of the process share renews locks and releases dropped guards, even while
-    /// the application's own threads are busy.
-    ///
-    /// # Errors
-    ///
-    /// - [`ErrorKind::InvalidInput`]: the URL or the options are invalid. No lock was affected.
-    /// - [`ErrorKind::Unavailable`]: the server did not respond within the request timeout, or it is a replica.
-    /// - [`ErrorKind::Auth`]: the credentials are missing or wrong, or the server doesn't use a password.
-    /// - [`ErrorKind::UnsafeConfig`]: the server may evict locks.
-    /// - [`ErrorKind::Unexpected`]: the server is not Redis.
-    /// - [`ErrorKind::Closed`]: not called within a tokio runtime.
-    ///
-    /// # Cancel safety
-    ///
-    /// Cancel safe.
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// use lock_setnx::{Options, SetnxLocker};
-    ///
-    /// # async fn example() -> lock_setnx::Result<()> {
-    /// let locks = SetnxLocker::connect("redis://127.0.0.1:6379", Options::default()).await?;
-    /// if let Some(guard) = locks.try_lock("orders/42").await? {
-    ///     println!("acquired with fencing token {}", guard.fencing_token());
-    ///     guard.release().await?;
-    /// }
-    /// # Ok(()) }
-    /// ```
-    pub async fn connect<T>(target: T, options: Options) -> Result<Self>
-    where
-        T: TryInto<Target>,
-        Error: From<T::Error>,
-    {
-        let target = target.try_into()?;
-        let prefix = Prefix::new(options.prefix())?;
-        let prepare = |node: Node| client::with_persistence_check(node).with_script(&ACQUIRE);
-        let mut store = SetnxStore::connect(target, &options, prefix, ACQUIRE.clone(), prepare).await?;
-        store.has_permit_queue = store.node.has_all_keys();
-        Ok(Self(Locker::new(Leased::new(store, &options)?)))
-    }
-
-    /// Returns the Redis key that stores the lock on `key`, so that you can inspect it with `redis-cli`.
-    ///
-    /// # Errors
-    ///
-    /// [`ErrorKind::InvalidInput`]: `key` is not a valid [`Key`].
-    pub fn name_in_redis(&self, key: &str) -> Result<String> {
-        Ok(self.0.backend().store().names(&Key::new(key)?).lock().to_owned())
-    }
-
-    /// Returns the current holder of `key`, if there is one. The result may be out of date by the time you use it.
-    ///
-    /// # Errors
-    ///
-    /// The same as for [`Locker::try_lock`].
-    ///
-    /// # Cancel safety
-    ///
-    /// Cancel safe.
-    pub async fn inspect(&self, key: &str) -> Result<Option<Holder>> {
-        let key = Key::new(key)?;
-        let leased = self.0.backend();
-        leased.bounded(leased.store().inspect(&key)).await.map_err(|error| error.with_key(&key))
-    }
-}
-
-lock_core::deref_to_locker!(SetnxLocker, Leased<SetnxStore>, new);
+pub use crate::{
+    locker::SetnxLocker,
+    store::{Holder, SetnxStore},
+};

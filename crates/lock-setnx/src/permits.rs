@@ -3,7 +3,7 @@
 use std::{collections::HashMap, time::Duration};
 
 use lock_core::{
-    Error, ErrorKind, Result,
+    Result,
     backend::{
         BootInstant, BoxFuture, OwnerId, PermitOffer, PermitQueue, PermitWaiter, Semaphore, Ticket,
         TicketState,
@@ -13,7 +13,7 @@ use lock_redis::Mailbox;
 use parking_lot::Mutex;
 use tokio::time::{self, Instant};
 
-use crate::{protocol::scripts::UPDATE_TICKETS, store::SetnxStore};
+use crate::{error, protocol::scripts::UPDATE_TICKETS, store::SetnxStore};
 
 /// How often a waiter checks for permits that became free without a notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -79,10 +79,15 @@ impl SetnxStore {
                 tickets.iter().filter_map(|ticket| ticket_arguments(ticket, positions)).collect();
             let mut arguments: Vec<&str> = vec![verb, &count, recipient, flag(is_subscribed), &from];
             arguments.extend(per_ticket.iter().flatten().chain(&names).map(String::as_str));
-            let reply: Vec<String> =
-                self.node.run(&UPDATE_TICKETS, &[], &arguments).await.map_err(unsupported_if_rejected)?.value;
-            let (resume, results) =
-                reply.split_first().ok_or_else(|| self.unexpected_response("the response is empty"))?;
+            let reply: Vec<String> = self
+                .node
+                .run(&UPDATE_TICKETS, &[], &arguments)
+                .await
+                .map_err(error::unsupported_if_rejected)?
+                .value;
+            let (resume, results) = reply
+                .split_first()
+                .ok_or_else(|| error::unexpected_response(self.node.server(), "the response is empty"))?;
             let mut offers: Vec<PermitOffer> = Vec::new();
             for result in results.chunks_exact(3) {
                 if let Some(id) = OwnerId::parse(&result[0]) {
@@ -180,14 +185,4 @@ fn flag(is_set: bool) -> &'static str {
 
 fn parse_offer(ticket: &str, index: &str) -> Option<PermitOffer> {
     Some(PermitOffer { ticket: OwnerId::parse(ticket)?, index: index.parse().ok()? })
-}
-
-/// Lets a small semaphore work without the queue if the server rejects its script.
-fn unsupported_if_rejected(error: Error) -> Error {
-    if !matches!(error.kind(), ErrorKind::Auth | ErrorKind::Unexpected) {
-        return error;
-    }
-    let message = "the server rejected the queue that a semaphore with more than 64 permits needs; grant the \
-                         permissions that docs/operations.md lists, and allow scripts to use undeclared keys";
-    Error::new(ErrorKind::Unsupported, message).with_source(error).without_effect()
 }

@@ -13,7 +13,12 @@ use lock_redis::{
 use rand::RngExt;
 
 use self::scripts::{ADOPT, CHANGE_MARKER, CLUSTER_ID, DROP_COPY, PUT_COPIES, guarded, prepare};
-use crate::{SetnxLocker, SetnxStore, protocol::scripts::ACQUIRE, store::parse_marker};
+use crate::{
+    error,
+    locker::SetnxLocker,
+    protocol::{response::parse_marker, scripts::ACQUIRE},
+    store::SetnxStore,
+};
 
 /// The maximum number of copies that one script writes, because a script blocks all other requests.
 const MAX_COPIES: usize = 500;
@@ -133,7 +138,7 @@ impl SlotStore for SetnxStore {
             let response: Vec<String> =
                 self.run_guarded(&HOLDERS, &[&self.prefix.marker(slot)], &[&pattern, &cursor]).await?;
             let [next, _, found @ ..] = response.as_slice() else {
-                return Err(self.unexpected_response("the response is empty"));
+                return Err(error::unexpected_response(self.node.server(), "the response is empty"));
             };
             for lock in found.chunks_exact(4) {
                 let key = lock[0].strip_prefix(&stem).and_then(Key::from_percent_encoded);

@@ -2,4 +2,5 @@
 
 pub(crate) mod batch;
 pub(crate) mod release;
+pub(crate) mod response;
 pub(crate) mod scripts;

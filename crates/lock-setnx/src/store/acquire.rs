@@ -3,24 +3,22 @@
 use std::time::Duration;
 
 use lock_core::{
-    Error, ErrorKind, FencingToken, Result,
+    FencingToken, Result,
     backend::{AcquireReply, Claim, Effect, Released},
 };
 use lock_redis::{Names, RESERVATION, Response, Script, no_ttl_error, redis::Value};
 
 use crate::{
-    protocol::scripts::{ACQUIRE_SHARED, LOCAL_HANDOFF},
+    error,
+    protocol::{
+        response::{FOREIGN, NOT_OPEN, parse_marker, parse_ttl},
+        scripts::{ACQUIRE_SHARED, LOCAL_HANDOFF},
+    },
     store::{
-        SetnxStore, parse_marker, parse_ttl,
+        SetnxStore,
         wait::{POLLING_SUFFIX, Waiters},
     },
 };
-
-/// The outcome of `acquire.lua` if the slot of the key is not open as the claim expects.
-const NOT_OPEN: u8 = 4;
-
-/// The outcome of `acquire.lua` if another application uses the lock's Redis key.
-const FOREIGN: u8 = 5;
 
 /// How often a waiting reader checks its key, because it isn't notified when a writer ahead of it gives up.
 const READER_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -132,17 +130,9 @@ impl SetnxStore {
                 Some(newest_token) => AcquireReply::AwaitingGrant { free_in, newest_token },
                 None => AcquireReply::Queued { free_in },
             }),
-            FOREIGN => Err(self.foreign_key_error(names).with_effect(effect)),
-            _ => Err(self.tokens_exhausted_error(names.fence()).with_effect(effect)),
+            FOREIGN => Err(error::foreign_key(self.node.server(), names).with_effect(effect)),
+            _ => Err(error::tokens_exhausted(self.node.server(), names.fence()).with_effect(effect)),
         }
-    }
-
-    fn tokens_exhausted_error(&self, fence: &str) -> Error {
-        let message = format!(
-            "cannot issue a fencing token: the counter {fence} has reached 2^53, or the server's clock is \
-             past the year 2255"
-        );
-        Error::new(ErrorKind::UnsafeConfig, message).with_server(self.node.server()).without_effect()
     }
 }
 

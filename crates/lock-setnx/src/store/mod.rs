@@ -1,8 +1,9 @@
 //! The lock algorithm for a single Redis server. Each operation runs one Lua script.
 
-pub(crate) mod acquire;
-pub(crate) mod renew;
-pub(crate) mod wait;
+mod acquire;
+mod release;
+mod renew;
+mod wait;
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -12,19 +13,18 @@ use lock_core::{
         AcquireReply, Claim, Inspect, LeaseStore, PermitQueue, ReleaseListener, Released, Renewal,
         WaitingStore, background_runtime,
     },
-    movable::{Epoch, Marker},
+    movable::Epoch,
 };
-use lock_redis::{
-    HandOn, INSPECT, Names, Node, PUT_INFO, Prefix, Reservations, Response, Script, Target, redis,
-};
+use lock_redis::{INSPECT, Names, Node, PUT_INFO, Prefix, Reservations, Response, Script, Target, redis};
 
 use crate::{
+    error,
     protocol::{
         batch::batch_scripts,
-        release::{Call, EVICTED, ReleaseKind},
+        response::{is_text, parse_ttl},
         scripts::{READ_RECORD, RELEASE, RESERVE_NEXT, UNDO, WRITE_RECORD},
     },
-    store::wait::Waiters,
+    store::wait::{Queues, Waiters},
 };
 
 /// Stores locks as keys on a single Redis server. Applications use it through [`SetnxLocker`](crate::SetnxLocker).
@@ -42,9 +42,6 @@ pub struct SetnxStore {
     /// Whether semaphores use `permits.lua`, which works neither on Redis Cluster nor with shard slots.
     pub(crate) has_permit_queue: bool,
 }
-
-/// The minimum time for which the server rejects the delayed requests of a claim after its cleanup.
-const MIN_REJECTION_TIME: Duration = Duration::from_secs(600);
 
 /// The maximum number of permits in a semaphore. Scanning all of them takes ten requests of a few milliseconds each.
 const MAX_PERMITS: usize = 10_000;
@@ -120,10 +117,6 @@ impl SetnxStore {
         self.prefix.names(key)
     }
 
-    fn release_kind(&self, key: &Key, names: &Names, is_shared: bool) -> ReleaseKind {
-        ReleaseKind::new(key, names, is_shared, self.has_permit_queue.then_some(&self.prefix))
-    }
-
     pub(crate) fn waiters(&self, claim: &Claim) -> &Waiters {
         if claim.is_shared() { &self.readers } else { &self.writers }
     }
@@ -132,7 +125,7 @@ impl SetnxStore {
         let response = self.read_lock(key).await?;
         let [owner, token, free_in] = response.as_slice() else { return Ok(None) };
         if is_text(owner, "") {
-            return Err(self.foreign_key_error(&self.names(key)));
+            return Err(error::foreign_key(self.node.server(), &self.names(key)));
         }
         let parse = || -> redis::RedisResult<Holder> {
             Ok(Holder {
@@ -141,94 +134,16 @@ impl SetnxStore {
                 free_in: parse_ttl(redis::from_redis_value_ref(free_in)?).unwrap_or(Duration::MAX),
             })
         };
-        parse().map(Some).map_err(|error| self.unexpected_response(error))
+        parse().map(Some).map_err(|error| error::unexpected_response(self.node.server(), error))
     }
 
     async fn read_lock(&self, key: &Key) -> Result<Vec<redis::Value>> {
         Ok(self.node.run(&INSPECT, &[self.names(key).lock()], &[]).await?.value)
     }
 
-    /// Frees the key, and prevents the claim's delayed acquires from taking effect. On an unresponsive connection, the
-    /// cleanup is sent after the acquire, and the server runs them in that order. A delayed request that it can't
-    /// follow is rejected; see `undo.lua`.
-    async fn clean_up(&self, claim: &Claim) -> Result<Response<u8>> {
-        let names = self.names(claim.key());
-        let owner = claim.owner().hex();
-        let reject_for = claim.ttl().max(MIN_REJECTION_TIME).as_millis().to_string();
-        let since = claim.begun();
-        let queue_suffix = &*self.waiters(claim).subscriber_suffix;
-        let release_kind = self.release_kind(claim.key(), &names, claim.is_shared());
-        let Call { script, keys, arguments } = release_kind.call(&names, &owner, queue_suffix, "");
-        let is_retry = claim.mark_ending();
-        let response = if claim.may_be_delayed() {
-            let undo = release_kind.call(&names, &owner, queue_suffix, &reject_for);
-            let release = (script, &*keys, &*arguments);
-            let undo = (undo.script, &*undo.keys, &*undo.arguments);
-            self.node.clean_up(since, release, undo).await?
-        } else {
-            self.node.run_everywhere(since, script, &keys, &arguments).await?
-        };
-        // An earlier attempt whose response was lost may also have reserved the key for a waiter.
-        if response.may_have_reserved() || is_retry {
-            self.reservations.watch(&names);
-        }
-        claim.mark_ended();
-        Ok(response)
-    }
-
-    /// Releases the key if `owner` holds it.
-    pub(crate) async fn release_as(&self, key: &Key, owner: &str, is_shared: bool) -> Result<Response<u8>> {
-        let names = self.names(key);
-        let response: Response<u8> = match self.release_kind(key, &names, is_shared) {
-            // The common case doesn't allocate.
-            ReleaseKind::Exclusive => {
-                self.node.run(&RELEASE, &[names.lock(), names.queue()], &[owner]).await?
-            }
-            release_kind => {
-                let Call { script, keys, arguments } = release_kind.call(&names, owner, "", "");
-                Box::pin(self.node.run(script, &keys, &arguments)).await?
-            }
-        };
-        if response.may_have_reserved() {
-            self.reservations.watch(&names);
-        }
-        Ok(response)
-    }
-
-    /// Interprets the result of a release or cleanup script.
-    pub(crate) fn parse_release(&self, response: &Response<u8>) -> Result<Released> {
-        match *response {
-            Response { value, .. } if value & EVICTED != 0 => Ok(Released::NotOwner),
-            Response { value: 1.., .. } => Ok(Released::Freed),
-            Response { repeated: false, .. } => Ok(Released::NotOwner),
-            Response { repeated: true, .. } => {
-                let message = "the connection was interrupted during the release; the lock is released, but \
-                               it may have been lost before that";
-                Err(Error::new(ErrorKind::Unavailable, message).with_server(self.node.server()))
-            }
-        }
-    }
-
-    pub(crate) fn foreign_key_error(&self, names: &Names) -> Error {
-        let message = format!(
-            "another application stores its own data under this lock's Redis key, {}; choose a different \
-             prefix",
-            names.lock()
-        );
-        Error::new(ErrorKind::UnsafeConfig, message).with_server(self.node.server()).without_effect()
-    }
-
     pub(crate) fn parse<T: redis::FromRedisValue>(&self, value: &redis::Value) -> Result<T> {
-        redis::from_redis_value_ref(value).map_err(|error| self.unexpected_response(error))
-    }
-
-    pub(crate) fn unexpected_response(
-        &self,
-        error: impl Into<Box<dyn std::error::Error + Send + Sync>>,
-    ) -> Error {
-        let message = "the server returned an unexpected response; check whether another application uses \
-                       the same prefix";
-        Error::new(ErrorKind::Unexpected, message).with_server(self.node.server()).with_source(error)
+        redis::from_redis_value_ref(value)
+            .map_err(|error| error::unexpected_response(self.node.server(), error))
     }
 }
 
@@ -273,13 +188,7 @@ impl LeaseStore for SetnxStore {
     }
 
     async fn release(&self, claim: &Claim) -> Result<Released> {
-        let response = if claim.may_be_delayed() {
-            self.clean_up(claim).await?
-        } else {
-            claim.mark_ending();
-            self.release_as(claim.key(), &claim.owner().hex(), claim.is_shared()).await?
-        };
-        self.parse_release(&response)
+        self.release_claim(claim).await
     }
 
     fn can_hand_over(&self, key: &Key) -> bool {
@@ -356,30 +265,6 @@ impl WaitingStore for SetnxStore {
     fn shared_listener(&self, key: &Key) -> impl ReleaseListener {
         self.readers.subscriber.listener(self.names(key).lock().to_owned())
     }
-}
-
-/// Reserves keys for waiters on behalf of [`Reservations`](lock_redis::Reservations).
-pub(crate) struct Queues(Arc<Node>);
-
-impl HandOn for Queues {
-    async fn hand_on(&self, names: &Names) -> bool {
-        let response = self.0.run::<bool>(&RESERVE_NEXT, &[names.lock(), names.queue()], &[]).await;
-        response.is_ok_and(|response| response.value)
-    }
-}
-
-fn is_text(value: &redis::Value, text: &str) -> bool {
-    matches!(value, redis::Value::BulkString(bytes) if bytes == text.as_bytes())
-}
-
-/// Parses the slot marker in a script's response. An empty string means that there is no marker.
-pub(crate) fn parse_marker(found: &str) -> Result<Option<Marker>> {
-    Some(found).filter(|found| !found.is_empty()).map(str::parse).transpose()
-}
-
-/// Converts the result of `PTTL`. Returns `None` if the key's TTL has been removed.
-pub(crate) fn parse_ttl(millis: i64) -> Option<Duration> {
-    u64::try_from(millis).ok().map(Duration::from_millis)
 }
 
 impl fmt::Debug for SetnxStore {

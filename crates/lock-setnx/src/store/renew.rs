@@ -10,6 +10,7 @@ use lock_core::{
 use lock_redis::{Names, RENEW, Script};
 
 use crate::{
+    error,
     protocol::scripts::RENEW_SHARED,
     store::{SetnxStore, value_prefix},
 };
@@ -26,7 +27,9 @@ impl SetnxStore {
         let result = |claim: &&Claim| {
             let results = if claim.is_shared() { &mut shared } else { &mut exclusive };
             let renewed: Option<bool> = results.as_mut().map_err(|error| error.clone())?.next();
-            let renewed = renewed.ok_or_else(|| self.unexpected_response("the response is incomplete"))?;
+            let renewed = renewed.ok_or_else(|| {
+                error::unexpected_response(self.node.server(), "the response is incomplete")
+            })?;
             Ok(Renewal::of(renewed, claim.ttl()))
         };
         claims.iter().map(result).collect()

@@ -2,8 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use lock_redis::{Subscriber, Target};
+use lock_redis::{HandOn, Names, Node, Subscriber, Target};
 use tokio::runtime::Handle;
+
+use crate::protocol::scripts::RESERVE_NEXT;
 
 /// What follows the owner ID of a waiter that receives no notifications.
 pub(crate) const POLLING_SUFFIX: &str = "?";
@@ -35,5 +37,15 @@ impl Waiters {
 
     pub(crate) fn channel(&self) -> &str {
         &self.subscriber_suffix[1..]
+    }
+}
+
+/// Reserves keys for waiters on behalf of [`Reservations`](lock_redis::Reservations).
+pub(crate) struct Queues(pub(crate) Arc<Node>);
+
+impl HandOn for Queues {
+    async fn hand_on(&self, names: &Names) -> bool {
+        let response = self.0.run::<bool>(&RESERVE_NEXT, &[names.lock(), names.queue()], &[]).await;
+        response.is_ok_and(|response| response.value)
     }
 }
