@@ -32,9 +32,10 @@ pub use crate::{
     config::{Stream, Target},
     error::{connect_error, no_ttl_error},
     protocol::{
+        include::expand_includes,
         info::fields,
         names::{Names, Prefix},
-        scripts::{EVICT, HOLDERS, INSPECT, PUT_INFO, READ, RENEW, Script},
+        scripts::{EVICT, EVICTED, HOLDERS, INSPECT, PUT_INFO, READ, RENEW, Script},
         value::{lock_value, parse_lock_value, prefix_pattern},
     },
 };

@@ -57,8 +57,4 @@ local function undone_key(counter)
   return counter .. ':undone'
 end
 
--- Returns whether `err` means that the user isn't allowed to run a command. The text depends on the Redis version.
-local function is_denied(err)
-  err = tostring(type(err) == 'table' and err.err or err)
-  return string.find(err, 'no permissions', 1, true) or string.find(err, 'user executing the script', 1, true)
-end
+-- include is_denied.lua

@@ -18,5 +18,6 @@ pub use lock_redis::{Target, redis};
 pub use crate::deprecated::{LeaseOptions, Setnx};
 pub use crate::{
     locker::SetnxLocker,
+    protocol::scripts::script_sources,
     store::{Holder, SetnxStore},
 };

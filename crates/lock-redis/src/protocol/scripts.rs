@@ -30,6 +30,10 @@ pub static EVICT: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("
 pub static INSPECT: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("../../scripts/inspect.lua")));
 
+/// The flag that a release script returns if the claim had been evicted. The key is still freed.
+#[doc(hidden)]
+pub const EVICTED: u8 = 8;
+
 impl Script {
     /// Creates a script from its source.
     ///
@@ -62,6 +66,13 @@ impl Script {
             include_str!("../../scripts/require_handshake.lua").replace("JUDGED", &command.join(", "));
         let precondition_len = precondition.len();
         Self { precondition_len, ..Self::new(precondition + &self.text).preloaded() }
+    }
+
+    /// Returns the source, exactly as it is sent to the server.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn source(&self) -> &str {
+        &self.text
     }
 
     /// Splits the source into the precondition, which may be empty, and the script itself.

@@ -4,24 +4,20 @@ use std::sync::LazyLock;
 
 use futures_util::future::{join, try_join_all};
 use lock_core::{Result, backend::BoxFuture, movable::Slot};
-use lock_redis::{Connection, HOLDERS, Handshake, Node, Prefix, READ, Script, ServerRun, connect_error};
+use lock_redis::{
+    Connection, HOLDERS, Handshake, Node, Prefix, READ, Script, ServerRun, connect_error, scripts,
+};
 
-use crate::protocol::scripts::{ACQUIRE, script};
-
-macro_rules! scripts {
-    ($($name:ident = $file:literal;)*) => {
-        $(pub(super) static $name: LazyLock<Script> =
-            LazyLock::new(|| script(include_str!(concat!("../../scripts/", $file))));)*
-    };
-}
+use crate::protocol::scripts::{ACQUIRE, INCLUDES};
 
 scripts! {
-    CHANGE_MARKER = "change_marker.lua";
-    VALIDATE_MARKERS = "validate_markers.lua";
-    CLUSTER_ID = "cluster_id.lua";
-    PUT_COPIES = "put_copies.lua";
-    ADOPT = "adopt.lua";
-    DROP_COPY = "drop_copy.lua";
+    includes: INCLUDES;
+    pub(super) static CHANGE_MARKER = "change_marker.lua";
+    pub(super) static VALIDATE_MARKERS = "validate_markers.lua";
+    pub(super) static CLUSTER_ID = "cluster_id.lua";
+    pub(super) static PUT_COPIES = "put_copies.lua";
+    pub(super) static ADOPT = "adopt.lua";
+    pub(super) static DROP_COPY = "drop_copy.lua";
 }
 
 /// The scripts that must not run if the server may have reverted to older data.

@@ -9,9 +9,6 @@ use lock_redis::{Names, Prefix, Script};
 
 use crate::protocol::scripts::{RELEASE, RELEASE_PERMIT, RELEASE_SHARED, UNDO};
 
-/// The flag in the result of these scripts if the claim had been evicted. The key was freed all the same.
-pub(crate) const EVICTED: u8 = 8;
-
 /// Selects the script that releases a claim, and owns the keys and arguments that only this script needs.
 pub(crate) enum ReleaseKind {
     Exclusive,

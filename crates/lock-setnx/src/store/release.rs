@@ -6,11 +6,11 @@ use lock_core::{
     Error, ErrorKind, Key, Result,
     backend::{Claim, Released},
 };
-use lock_redis::{Names, Response};
+use lock_redis::{EVICTED, Names, Response};
 
 use crate::{
     protocol::{
-        release::{Call, EVICTED, ReleaseKind},
+        release::{Call, ReleaseKind},
         scripts::RELEASE,
     },
     store::SetnxStore,

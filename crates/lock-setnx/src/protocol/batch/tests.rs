@@ -10,6 +10,7 @@ use lock_redis::{
 use rand::{RngExt, rngs::StdRng};
 
 use super::batch_scripts;
+use crate::protocol::scripts::{ACQUIRE, RELEASE};
 use batches::{RandomClaim, Told, compare};
 
 #[path = "../../../../lock-redis/tests/batches/mod.rs"]
@@ -18,12 +19,11 @@ mod batches;
 /// A lease and a reservation that outlast the test.
 const LONG_TTL: &str = "3600000";
 
-/// Creates a script whose reservations don't expire during the test.
-fn script(text: &str) -> Script {
-    let queue = include_str!("../../../scripts/queue.lua");
-    let queue = queue.replace("RESERVATION = 500\n", &format!("RESERVATION = {LONG_TTL}\n"));
-    assert!(queue.contains(LONG_TTL), "the reservation is somewhere else");
-    crate::protocol::scripts::script(&text.replace("-- include queue.lua\n", &queue))
+/// Returns a copy of `script` whose reservations don't expire during the test.
+fn with_long_reservations(script: &Script) -> Script {
+    let source = script.source().replace("RESERVATION = 500\n", &format!("RESERVATION = {LONG_TTL}\n"));
+    assert!(source.contains(LONG_TTL), "the script no longer defines RESERVATION as expected");
+    Script::new(source)
 }
 
 #[derive(Clone, Debug)]
@@ -69,9 +69,8 @@ impl RandomClaim for Claim {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn batch_behaves_like_unbatched_scripts() -> Result<()> {
-    let release = script(include_str!("../../../scripts/release.lua"));
-    let batch_scripts =
-        BatchScripts { release, ..batch_scripts(&script(include_str!("../../../scripts/acquire.lua"))) };
+    let release = with_long_reservations(&RELEASE);
+    let batch_scripts = BatchScripts { release, ..batch_scripts(&with_long_reservations(&ACQUIRE)) };
     // Simulates interference from other applications.
     let disturb = |round| match round {
         9 => "SET lock:{00}:6 another's".to_owned(),
