@@ -7,7 +7,7 @@ use lock_core::{Identity, Key, LockHolder, movable::Epoch};
 use crate::protocol::{names::Prefix, value};
 
 /// How long a server stores the record of an eviction: 30 days.
-pub const EVICTION_RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+pub const EVICTION_RETENTION: Duration = lock_core::backend::EVICTION_RETENTION;
 
 /// The position in a scan of all locks on several servers.
 #[derive(Debug, Default)]

@@ -1,11 +1,11 @@
 //! Lists holders and breaks locks.
 
 use lock_core::{
-    Error, ErrorKind, Evict, Eviction, HolderPage, Key, LockHolder, Result, backend::InspectAsync,
+    Error, ErrorKind, Evict, Eviction, HolderPage, Key, LockHolder, Result,
+    backend::{EVICTION_RETENTION, InspectAsync},
 };
 use lock_redis::{
-    EVICT, EVICTION_RETENTION, HOLDERS, PUT_INFO, READ, Response, Walk, client_info_keys_in, identify,
-    read_holders,
+    EVICT, HOLDERS, PUT_INFO, READ, Response, Walk, client_info_keys_in, identify, read_holders,
 };
 
 use crate::{error, store::SetnxStore};

@@ -9,10 +9,10 @@ use std::{
     time::Duration,
 };
 
-use futures_util::StreamExt;
+use futures_util::{StreamExt, TryFutureExt};
 use lock_core::{
     Error, FencingToken, Result,
-    backend::{BootInstant, OwnerId, ReleaseListener, SharedAttempt},
+    backend::{BootInstant, OwnerId, ReleaseListener, SharedAttempt, with_timeout},
 };
 use parking_lot::Mutex;
 use redis::aio::PubSub;
@@ -211,10 +211,9 @@ impl Shared {
         let since = Instant::now();
         let mut switched = self.target.watch_switches();
         let limit = self.target.connect_timeout(self.request_timeout);
-        let connection = time::timeout(limit, self.target.subscribe(&self.channel))
-            .await
-            .map_err(|_| Error::no_response(limit).with_server(&server))?
-            .map_err(|error| error::connect_error(error, &server))?;
+        let subscribe =
+            self.target.subscribe(&self.channel).map_err(|error| error::connect_error(error, &server));
+        let connection = with_timeout(limit, subscribe).await.map_err(|error| error.with_server(&server))?;
         let (subscription, receiver) = mpsc::unbounded_channel();
         // This code runs in the locker's runtime, and so does the spawned task. The task exits when the subscription in
         // `Shared` is dropped, so it only gets a weak reference, or it would keep itself alive.
