@@ -43,119 +43,70 @@ if not slot and (not fence or #fence == #clock and fence < clock) then
     return clock
   end
 end
+
+local BUSY, TOKENS_EXHAUSTED, QUEUED, NOT_OPEN, FOREIGN = 0, 2, 3, 4, 5
+-- The value of a lock starts with the owner ID and a separator.
+local ID_LENGTH = 32
+local SEPARATOR_AT, TOKEN_START = ID_LENGTH + 1, ID_LENGTH + 2
+
 local held = redis.call('GET', lock)
-local own = held and string.sub(held, 1, 32) == claim
-if own and string.find(held, ':', 33, true) then
+local own = held and string.sub(held, 1, ID_LENGTH) == claim
+if own and string.find(held, ':', SEPARATOR_AT, true) then
   -- Case 2. The client counts the lease from this request, so restart it. A migrated copy has no lease until it is
   -- adopted; see put_copies.lua.
-  if not string.find(held, '=', 34, true) then
+  if not string.find(held, '=', TOKEN_START, true) then
     redis.call('PEXPIRE', lock, ttl)
   end
-  return string.match(held, '%d+', 34)
+  return string.match(held, '%d+', TOKEN_START)
 end
+
 local epoch = ''
 if slot then
   local marker = redis.call('GET', slot)
   if marker ~= open then
-    return {4, marker or ''}
+    return {NOT_OPEN, marker or ''}
   end
   epoch = '@' .. string.sub(marker, 6)
 end
 if held and not own then
   local _, length = string.find(held, '^%x+[:~]')
-  if length ~= 33 then
-    return {5, 0}
+  if length ~= SEPARATOR_AT then
+    return {FOREIGN, 0}
   end
   -- Removes nothing, but fails on a replica, whose primary may have freed the key long ago.
   local written = redis.pcall('ZREM', queue, '')
   if type(written) == 'table' and string.find(written.err, 'READONLY', 1, true) then
     return written
   elseif suffix == '' then
-    return {0, redis.call('PTTL', lock)}
+    -- Case 3, for a claim that doesn't wait.
+    return {BUSY, redis.call('PTTL', lock)}
   end
 end
+
 -- `now` is in microseconds. `last` is nil if marks follow the counter.
-local now, last, marks, waiters_flag = time[1] * 1000000 + time[2], tonumber(fence or 0), '', ''
+local now = time[1] * 1000000 + time[2]
+local last, marks = tonumber(fence or 0), ''
+local waiters_flag = ''
 -- A free key without marks skips this block, even with shard slots or a counter that is ahead of the clock.
 if held or not last then
   -- include queue.lua
   last, marks = tonumber(string.match(fence or '0', '^%d+')), active_marks(fence or '', now)
   -- The sender of a delayed request has given up, and doesn't read the response.
   if string.find(marks, ';u@', 1, true) and redis.call('ZSCORE', undone_key(counter), claim) then
-    return {0, 0}
+    return {BUSY, 0}
   end
   local member, other_member = claim .. suffix, claim .. (suffix == '?' and subscriber_suffix or '?')
-
-  -- Returns whether the waiter has a place in which it is told of its turn, and may listen. A request without notices
-  -- may then be a late copy, after which the waiter would sleep through its turn. An empty notice means nothing.
-  local function is_queued_as_subscriber()
-    local is_elsewhere, channel = string.sub(subscriber_suffix, 1, 1) == '?', string.sub(subscriber_suffix, 2)
-    return redis.call('ZSCORE', queue, other_member)
-      and (is_elsewhere or (tonumber(redis.pcall('PUBLISH', channel, '')) or 0) > 0)
-  end
-
-  local function enqueue()
-    if not string.find(held, '[+~]', -1) and is_denied(redis.pcall('APPEND', lock, '+')) then
-      redis.call('APPEND', lock, '+')
-    end
-    local min_ttl = math.max(3 * tonumber(ttl), 4 * RESERVATION)
-    if not redis.call('ZSCORE', queue, member) and not (suffix == '?' and is_queued_as_subscriber()) then
-      local last_score = redis.call('ZREVRANGE', queue, 0, 0, 'WITHSCORES')[2] or 0
-      local joined = now > tonumber(last_score) and clock or string.format('%.0f', last_score + 1)
-      -- A waiter that hears notices from now on, or no longer, keeps its place.
-      redis.call('ZADD', queue, redis.call('ZSCORE', queue, other_member) or joined, member)
-      redis.call('ZREM', queue, other_member)
-    end
-    if redis.call('PTTL', queue) < min_ttl then
-      redis.call('PEXPIRE', queue, 2 * min_ttl)
-    end
-    if mark_expiry(marks, 'q') < now / 1000 + min_ttl then
-      marks = with_mark(marks, 'q', now / 1000 + 2 * min_ttl)
-      redis.call('SET', counter, string.format('%.0f', last) .. marks)
-    end
-  end
-
-  -- How often a waiter checks a key that `may_expire_sooner`, in ms.
-  local POLL_INTERVAL = 5000
-
-  -- Returns whether the key can expire before the current lease does, without this waiter being notified. A waiter
-  -- ahead of it may have a shorter TTL, and so may the readers that remain when one leaves; see readers.lua.
-  local function may_expire_sooner()
-    return string.sub(held, 1, 12) == 'FFFFFFFFFFFF' or redis.pcall('ZRANGE', queue, 0, 0)[1] ~= member
-  end
-
-  -- Redis syncs its append-only file before it sends a response, but a subscriber that has a backlog can receive a
-  -- message earlier. Without that file, a response is no more durable than a message. The setting can change at any
-  -- time, so it is read here and not when the client connects.
-  local function can_trust_grant()
-    local info = string.find(suffix, '^!.*t%d+$') and redis.pcall('INFO', 'persistence')
-    return type(info) == 'string' and string.find(info, 'aof_enabled:0', 1, true)
-  end
-
-  local function busy_reply()
-    local is_queued, err = suffix ~= '', nil
-    if is_queued then
-      -- This fails if the memory is full. The waiter then looks again later.
-      is_queued, err = pcall(enqueue)
-    end
-    if not is_queued and is_denied(err) then
-      -- Nobody would tell this waiter of a release. The error, which is not caught now, names the command.
-      enqueue()
-    end
-    -- The copy of a hold has no TTL until it is taken over, so the claim's own TTL says when to look again.
-    local is_copy = string.find(held, '=', 34, true)
-    local free_in = is_copy and tonumber(ttl) or redis.call('PTTL', lock)
-    if not is_queued then
-      return {0, free_in}
-    elseif free_in > POLL_INTERVAL and may_expire_sooner() then
-      free_in = POLL_INTERVAL
-    end
-    return {3, free_in, can_trust_grant() and string.format('%.0f', math.max(last, now)) or nil}
-  end
-
+  -- include enqueue.lua
+  local counter_state = {key = counter, last = last, marks = marks}
+  local waiter = {
+    ttl = ttl, suffix = suffix, subscriber_suffix = subscriber_suffix,
+    member = member, other_member = other_member, now = now, clock = clock,
+  }
   if held and not own then
-    return busy_reply()
+    -- Case 3, for a claim that waits.
+    return busy_reply(lock, held, queue, counter_state, waiter)
   end
+  -- Case 4. Waiters that are ahead in the queue go first.
   if mark_expiry(marks, 'q') > 0 then
     local first = not own and redis.pcall('ZRANGE', queue, 0, 0)[1]
     if first and first ~= member and first ~= other_member then
@@ -164,10 +115,10 @@ if held or not last then
         -- If all waiters ahead were gone, the reservation is this claim's own, and it must not be queued again.
         held = redis.call('GET', lock)
         if held ~= claim .. '~' then
-          return busy_reply()
+          return busy_reply(lock, held, queue, counter_state, waiter)
         end
       elseif suffix == '' and redis.call('EXISTS', queue) == 1 then
-        return {0, RESERVATION}
+        return {BUSY, RESERVATION}
       end
     end
     if suffix ~= '' and (own or first) then
@@ -176,11 +127,14 @@ if held or not last then
     waiters_flag = redis.pcall('EXISTS', queue) == 1 and '+' or ''
   end
 end
+
+-- The rest of case 4: the claim gets the key.
+--
 -- A token is never smaller than the clock, so tokens keep increasing even if the counter was lost or rolled back. That
 -- can happen in a restart, or if another server was the primary for a while, which a client can't detect. From 2^53 on,
 -- Lua's numbers are not exact, and tokens would repeat.
 if math.max(last, now) >= 9007199254740991 then
-  return {2, 0}
+  return {TOKENS_EXHAUSTED, 0}
 end
 local token = now > last and clock or string.format('%.0f', last + 1)
 redis.call('SET', counter, token .. marks)

@@ -5,6 +5,12 @@ use std::time::Duration;
 use lock_core::{Result, movable::Marker};
 use lock_redis::redis;
 
+/// The outcome of `acquire.lua` if the key is busy, and the claim is not in its queue.
+pub(crate) const BUSY: u8 = 0;
+
+/// The outcome of `acquire.lua` if the key is busy, and the claim is in its queue.
+pub(crate) const QUEUED: u8 = 3;
+
 /// The outcome of `acquire.lua` if the slot of the key is not open as the claim expects.
 pub(crate) const NOT_OPEN: u8 = 4;
 

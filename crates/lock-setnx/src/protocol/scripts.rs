@@ -6,6 +6,7 @@ use lock_redis::scripts;
 /// that returns earlier doesn't pay for defining its functions.
 pub(crate) const INCLUDES: &[(&str, &str)] = scripts![
     "acquire.lua",
+    "enqueue.lua",
     "grant.lua",
     "permits.lua",
     "queue.lua",

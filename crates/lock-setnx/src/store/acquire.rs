@@ -11,7 +11,7 @@ use lock_redis::{Names, RESERVATION, Response, Script, no_ttl_error, redis::Valu
 use crate::{
     error,
     protocol::{
-        response::{FOREIGN, NOT_OPEN, parse_marker, parse_ttl},
+        response::{BUSY, FOREIGN, NOT_OPEN, QUEUED, parse_marker, parse_ttl},
         scripts::{ACQUIRE_SHARED, LOCAL_HANDOFF},
     },
     store::{
@@ -119,14 +119,16 @@ impl SetnxStore {
         let free_in = parse_ttl(ttl_ms).unwrap_or(claim.ttl());
         match outcome {
             // A waiter that isn't queued gets no notification, so it retries soon, and may be queued then.
-            0 if claim.waits() => Ok(AcquireReply::Busy { free_in: free_in.min(RESERVATION), effect }),
-            0 => Ok(AcquireReply::Busy { free_in, effect }),
+            BUSY if claim.waits() => Ok(AcquireReply::Busy { free_in: free_in.min(RESERVATION), effect }),
+            BUSY => Ok(AcquireReply::Busy { free_in, effect }),
             // A polling waiter has to check the key before its reservation would expire.
-            3 if queue_suffix == POLLING_SUFFIX => {
+            QUEUED if queue_suffix == POLLING_SUFFIX => {
                 Ok(AcquireReply::Queued { free_in: free_in.min(RESERVATION / 3) })
             }
-            3 if claim.is_shared() => Ok(AcquireReply::Queued { free_in: free_in.min(READER_POLL_INTERVAL) }),
-            3 => Ok(match newest_token.map(FencingToken::new) {
+            QUEUED if claim.is_shared() => {
+                Ok(AcquireReply::Queued { free_in: free_in.min(READER_POLL_INTERVAL) })
+            }
+            QUEUED => Ok(match newest_token.map(FencingToken::new) {
                 Some(newest_token) => AcquireReply::AwaitingGrant { free_in, newest_token },
                 None => AcquireReply::Queued { free_in },
             }),
