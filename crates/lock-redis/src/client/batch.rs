@@ -73,7 +73,7 @@ pub struct Call {
     count: usize,
 }
 
-/// The maximum number of keys and arguments in a batched call.
+/// The maximum number of keys and arguments in a batched call. A call with more is sent unbatched.
 const MAX_VALUES: usize = 12;
 
 type CallResult = RedisResult<Value>;
@@ -159,6 +159,9 @@ impl Collector {
         keys: &[&str],
         arguments: &[&str],
     ) -> Result<CallResult, Option<Unbatched<'_, Call, CallResult>>> {
+        if keys.len() + arguments.len() > MAX_VALUES {
+            return Err(None);
+        }
         match self.batch.is_acquire(script) {
             Some(is_acquire) if !self.rejects_batches.load(Ordering::Relaxed) => {
                 self.batches.submit(None, || Call::new(is_acquire, keys, arguments)).await.map_err(Some)

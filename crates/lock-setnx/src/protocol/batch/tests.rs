@@ -1,13 +1,17 @@
 //! Checks that a batch behaves like its unbatched scripts.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use anyhow::Result;
+use futures_util::future::try_join_all;
+use lock_conformance::run_concurrently;
 use lock_redis::{
-    BatchScripts, Node, Script,
+    BatchScripts, Node, Script, Target,
     redis::{Value, from_redis_value},
 };
 use rand::{RngExt, rngs::StdRng};
+use test_cluster::Redis;
+use tokio::runtime::Handle;
 
 use super::batch_scripts;
 use crate::protocol::scripts::{ACQUIRE, RELEASE};
@@ -95,4 +99,19 @@ async fn batch_behaves_like_unbatched_scripts() -> Result<()> {
         Ok(())
     })
     .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_with_too_many_arguments_are_sent_unbatched() -> Result<()> {
+    let redis = Redis::start()?;
+    let script = Script::new("return #ARGV");
+    let timeout = Duration::from_secs(30);
+    let node = Node::new(Arc::new(Target::url(&redis.url())?), timeout, timeout, &Handle::current())
+        .with_batches(batch_scripts(&script));
+    node.connect().await?;
+    let requests = try_join_all((0..20).map(|_| node.run::<usize>(&script, &["a", "b", "c"], &["x"; 10])));
+    for response in run_concurrently(|| redis.pause(), || redis.resume(), requests).await?? {
+        assert_eq!(response.value, 10);
+    }
+    Ok(())
 }
