@@ -39,6 +39,7 @@ impl Walk {
 }
 
 /// Parses the holders in a response of `holders.lua`, and skips values that are not locks.
+#[doc(hidden)]
 #[must_use]
 pub fn read_holders(response: &[String]) -> Vec<LockHolder> {
     parse_holders(response).map(|(holder, _)| holder).collect()
@@ -65,6 +66,7 @@ fn parse_holder(response: &[String]) -> Option<(LockHolder, &str)> {
 }
 
 /// Returns the keys that describe the processes of the holders that [`read_holders`] finds in the same response.
+#[doc(hidden)]
 #[must_use]
 pub fn client_info_keys_in(prefix: &Prefix, response: &[String]) -> Vec<String> {
     parse_holders(response)
@@ -73,12 +75,14 @@ pub fn client_info_keys_in(prefix: &Prefix, response: &[String]) -> Vec<String> 
 }
 
 /// Returns the keys that describe the processes of these holders.
+#[doc(hidden)]
 #[must_use]
 pub fn client_info_keys_of(prefix: &Prefix, holders: &[LockHolder]) -> Vec<String> {
     holders.iter().map(|holder| prefix.client_info(holder.id.get(..12).unwrap_or_default())).collect()
 }
 
 /// Adds the description of its process to each holder that has one.
+#[doc(hidden)]
 pub fn identify(holders: &mut [LockHolder], client_infos: Vec<Option<String>>) {
     for (holder, client_info) in holders.iter_mut().zip(client_infos) {
         holder.identity = client_info.as_deref().and_then(Identity::parse);

@@ -157,6 +157,13 @@ impl Response<u8> {
 
 impl Prefix {
     #[doc(hidden)]
+    #[deprecated(note = "use `locks_starting_with` with an empty string")]
+    #[must_use]
+    pub fn all_locks(&self) -> String {
+        self.locks_starting_with("")
+    }
+
+    #[doc(hidden)]
     #[deprecated(note = "use `client_info`")]
     #[must_use]
     pub fn card(&self, process: &str) -> String {

@@ -11,6 +11,7 @@ use redis::{ErrorKind as Redis, RedisError, ServerErrorKind as Server};
 use crate::{config::parse, protocol::info};
 
 /// Converts an error that occurred while connecting, and therefore affected no lock.
+#[doc(hidden)]
 #[must_use]
 pub fn connect_error(error: RedisError, server: &str) -> Error {
     let error = match error.kind() {
@@ -33,6 +34,7 @@ pub fn connect_error(error: RedisError, server: &str) -> Error {
 
 /// Returns an error if a claim has waited for a whole TTL and the lock `name` still has no expiry. It waits that long
 /// because the next renewal restores the expiry of a lock that still has a holder.
+#[doc(hidden)]
 #[must_use]
 pub fn no_ttl_error(claim: &Claim, name: &str) -> Option<Error> {
     let message = format!(

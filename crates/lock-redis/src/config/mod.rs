@@ -190,6 +190,7 @@ impl Target {
     }
 
     /// Describes the protocol that the server must use, for error messages.
+    #[doc(hidden)]
     #[must_use]
     pub fn protocol(&self) -> &'static str {
         let client = match &*self.kind {

@@ -59,6 +59,7 @@ fn not_a_primary(role: &str) -> Error {
 }
 
 /// Returns all values of the field `name` in an `INFO` response.
+#[doc(hidden)]
 pub fn fields<'a>(info: Option<&'a str>, name: &'a str) -> impl Iterator<Item = &'a str> {
     let lines = info.unwrap_or_default().lines().filter_map(|line| line.split_once(':'));
     lines.filter(move |(field, _)| *field == name).map(|(_, value)| value.trim())

@@ -121,12 +121,6 @@ impl Prefix {
         format!("{}:{{{}{bucket:02x}}}", self.prefix, self.mark)
     }
 
-    /// Returns the pattern of the names of all locks.
-    #[must_use]
-    pub fn all_locks(&self) -> String {
-        self.locks_starting_with("")
-    }
-
     /// Returns a pattern that matches the names of all locks whose keys start with `start`.
     #[must_use]
     pub fn locks_starting_with(&self, start: &str) -> String {

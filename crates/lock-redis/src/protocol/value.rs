@@ -3,12 +3,14 @@
 use lock_core::{FencingToken, backend::OwnerId, movable::Epoch};
 
 /// Returns the stored value of a held lock: `<owner ID>:<digit_count>@<epoch>`, with the token's number and epoch.
+#[doc(hidden)]
 #[must_use]
 pub fn lock_value(owner: OwnerId, token: FencingToken) -> String {
     format!("{owner}:{}@{}", Epoch::number_in(token), Epoch::of(token))
 }
 
 /// Parses a value from [`lock_value`]. Returns `None` for anything else.
+#[doc(hidden)]
 #[must_use]
 pub fn parse_lock_value(text: &str) -> Option<(OwnerId, FencingToken)> {
     let (owner, token, rest) = parse(text).filter(|_| text.contains('@'))?;
@@ -28,6 +30,7 @@ pub(crate) fn parse(value: &str) -> Option<(&str, FencingToken, &str)> {
 }
 
 /// Returns a pattern that matches all keys that start with `prefix`. Special characters are escaped.
+#[doc(hidden)]
 #[must_use]
 pub fn prefix_pattern(prefix: &str) -> String {
     escape_pattern(prefix) + "*"
