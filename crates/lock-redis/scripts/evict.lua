@@ -12,13 +12,13 @@ local owner = held and string.sub(held, 1, 33)
 if owner ~= holder .. ':' and owner ~= placeholder .. ':' then
   return 0
 end
-local ttl = redis.call('PTTL', lock)
+local remaining = redis.call('PTTL', lock)
 -- PTTL is -1 if the key's expiry was removed. The holder's lease is then unknown, but no lease exceeds a day.
 -- PTTL is 0 in the last millisecond of a lease, and SET does not accept an expiry of 0.
-ttl = ttl == -1 and 86400000 or math.max(ttl, 1)
+remaining = remaining == -1 and 86400000 or math.max(remaining, 1)
 -- This write needs no memory, and after it Redis does not reject the others if its memory is full.
-redis.call('PEXPIRE', lock, ttl)
-redis.call('SET', lock, placeholder .. string.sub(held, 33), 'PX', ttl)
+redis.call('PEXPIRE', lock, remaining)
+redis.call('SET', lock, placeholder .. string.sub(held, 33), 'PX', remaining)
 if record then
   redis.call('SET', record, ARGV[3], 'PX', ARGV[4])
 end
