@@ -22,7 +22,9 @@ end
 if expected[1] then
   -- `Script::require_handshake` replaces the placeholder with the command that reads the validated IDs.
   local validated = redis.call(JUDGED)
-  validated = type(validated) == 'table' and string.format('%s %s ', tostring(validated[1]), tostring(validated[2])) or validated
+  if type(validated) == 'table' then
+    validated = string.format('%s %s ', tostring(validated[1]), tostring(validated[2]))
+  end
   for _, id in ipairs(expected) do
     if not string.find(validated or '', id, 1, true) then
       return redis.error_reply('NOSCRIPT the server has other data than those that were judged')

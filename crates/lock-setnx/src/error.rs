@@ -4,7 +4,7 @@ use lock_core::{Error, ErrorKind};
 use lock_redis::Names;
 
 /// Creates the error for a Redis key that contains something other than a lock.
-pub(crate) fn foreign_key(server: &str, names: &Names) -> Error {
+pub(crate) fn foreign_data(server: &str, names: &Names) -> Error {
     let message = format!(
         "another application stores its own data under this lock's Redis key, {}; choose a different \
          prefix",

@@ -92,8 +92,8 @@ impl Connector {
                 if error.kind() == redis::ErrorKind::AuthenticationFailed
                     && self.target.has_needless_password(limit / 4).await =>
             {
-                let message: &str = "cannot connect to Redis: a password was given, but the server doesn't \
-                                     use one; remove the password";
+                let message = "cannot connect to Redis: a password was given, but the server doesn't \
+                               use one; remove the password";
                 return Err(Error::new(ErrorKind::Auth, message).with_server(&self.server).without_effect());
             }
             Err(error) => return Err(to_error(error)),

@@ -45,7 +45,7 @@ impl<'a> Mailbox<'a> {
     pub(crate) fn new(all: &'a Mutex<Mailboxes>) -> Self {
         let inbox: Arc<Inbox> = Arc::default();
         let mailboxes: &mut Mailboxes = &mut all.lock();
-        let address: u64 = mailboxes.next_address;
+        let address = mailboxes.next_address;
         mailboxes.next_address += 1;
         mailboxes.inboxes.insert(address, Arc::clone(&inbox));
         Self { all, address, inbox }

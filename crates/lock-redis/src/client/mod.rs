@@ -107,8 +107,7 @@ impl Node {
             is_inspect_only: false,
         };
         let shared = SharedNode { connector, ttl, connections: Mutex::default() };
-        let connecting: PerRuntime<SharedAttempt<Arc<LiveConnection>>> =
-            PerRuntime::new(runtime).map(|runtime| SharedAttempt::new(runtime.clone()));
+        let connecting = PerRuntime::new(runtime).map(|runtime| SharedAttempt::new(runtime.clone()));
         Self { shared: Arc::new(shared), connecting, background: runtime.clone() }
     }
 
@@ -247,7 +246,7 @@ impl Node {
 
     async fn reconnect(&self, runtime_kind: RuntimeKind) -> Result<Arc<LiveConnection>> {
         let current = |runtime_kind| self.shared.connections.lock().live(runtime_kind).cloned();
-        let connecting: &SharedAttempt<Arc<LiveConnection>> = self
+        let connecting = self
             .connecting
             .caller()
             .filter(|_| runtime_kind == RuntimeKind::Caller)

@@ -1,7 +1,6 @@
 //! Notifies a locker's waiters when a key is reserved for them. All waiters share one pub/sub connection.
 
 use std::{
-    borrow::Cow,
     collections::HashMap,
     convert::Infallible,
     fmt, mem,
@@ -333,7 +332,7 @@ async fn dispatch_messages(
             _ = receiver.recv() => return,
             message = messages.next() => {
                 let (Some(message), Some(shared)) = (message, shared.upgrade()) else { return };
-                let payload: Cow<'_, str> = String::from_utf8_lossy(message.get_payload_bytes());
+                let payload = String::from_utf8_lossy(message.get_payload_bytes());
                 // The name of a lock never contains a space.
                 match payload.split_once(' ') {
                     Some((grant, lock)) if grant.contains(':') => shared.notify(lock, parse_grant(grant)),

@@ -6,7 +6,7 @@ use lock_core::backend::low_priority;
 use parking_lot::Mutex;
 use tokio::{
     runtime::Handle,
-    sync::{Semaphore, SemaphorePermit},
+    sync::Semaphore,
     time::{self, Instant},
 };
 
@@ -106,7 +106,7 @@ async fn monitor<H: HandOn>(
     let last = || reserved_at.lock().get(names.lock()).copied();
     while let Some(seen) = last() {
         time::sleep_until(seen + CHECK_DELAY).await;
-        let _permit: SemaphorePermit<'_> = in_flight.acquire().await.expect("the semaphore is never closed");
+        let _permit = in_flight.acquire().await.expect("the semaphore is never closed");
         if last() != Some(seen) {
             continue;
         }

@@ -88,7 +88,7 @@ pub(crate) fn invalid_config(error: &RedisError) -> Error {
              lock-setnx, lock-redlock, lock-any or lockctl",
         );
     }
-    let problems: [(&str, &str); 7] = [
+    let problems = [
         ("database number", "the database must be a number"),
         ("wildcard", "the host cannot be a wildcard address such as 0.0.0.0"),
         ("fragment", "the only supported fragment is #insecure"),
@@ -97,7 +97,7 @@ pub(crate) fn invalid_config(error: &RedisError) -> Error {
         ("Missing path", "the socket path must be absolute, as in unix:///run/redis.sock"),
         ("did not parse", "the host is not a valid name or IP address"),
     ];
-    let found: Option<(&str, &str)> = problems.into_iter().find(|(needle, _)| text.contains(needle));
+    let found = problems.into_iter().find(|(needle, _)| text.contains(needle));
     invalid_url(found.map_or("the client library rejects it", |(_, problem)| problem))
 }
 

@@ -137,7 +137,7 @@ impl Prefix {
     #[must_use]
     pub fn semaphore(&self, name: &str) -> [String; 3] {
         let stem = encode_start(name) + "#permit";
-        let seed: u64 = fnv1a(stem.as_bytes()) % BUCKETS;
+        let seed = fnv1a(stem.as_bytes()) % BUCKETS;
         [self.prefix.clone(), stem, seed.to_string()]
     }
 

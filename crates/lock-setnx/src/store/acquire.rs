@@ -31,7 +31,7 @@ impl SetnxStore {
         let condition = claim.slot().map(|slot| (self.prefix.marker(slot.slot()), slot.marker().to_string()));
         let (marker, open) = condition.as_ref().map_or(("", ""), |(marker, open)| (marker, open));
         let with_slot = usize::from(condition.is_some());
-        let group: Option<[String; 2]> = claim.is_shared().then(|| [names.readers(), names.probe()]);
+        let group = claim.is_shared().then(|| [names.readers(), names.probe()]);
         let (script, [fourth, fifth], count): (&Script, [&str; 2], usize) = match &group {
             Some([readers, probe]) => (&ACQUIRE_SHARED, [readers, probe], 5),
             None => (&self.acquire, [marker, ""], 3 + with_slot),
@@ -56,7 +56,7 @@ impl SetnxStore {
         let queue_suffix = self.queue_suffix(next);
         let owner = next.owner().hex();
         let previous = holder.owner().hex();
-        let keys: [&str; 3] = [names.lock(), names.fence(), names.queue()];
+        let keys = [names.lock(), names.fence(), names.queue()];
         let arguments: [&str; 5] =
             [&owner, &self.ttl, queue_suffix, &self.writers.subscriber_suffix, &previous];
         holder.mark_ending();
@@ -132,7 +132,7 @@ impl SetnxStore {
                 Some(newest_token) => AcquireReply::AwaitingGrant { free_in, newest_token },
                 None => AcquireReply::Queued { free_in },
             }),
-            FOREIGN => Err(error::foreign_key(self.node.server(), names).with_effect(effect)),
+            FOREIGN => Err(error::foreign_data(self.node.server(), names).with_effect(effect)),
             _ => Err(error::tokens_exhausted(self.node.server(), names.fence()).with_effect(effect)),
         }
     }

@@ -125,7 +125,7 @@ impl SetnxStore {
         let response = self.read_lock(key).await?;
         let [owner, token, free_in] = response.as_slice() else { return Ok(None) };
         if is_text(owner, "") {
-            return Err(error::foreign_key(self.node.server(), &self.names(key)));
+            return Err(error::foreign_data(self.node.server(), &self.names(key)));
         }
         let parse = || -> redis::RedisResult<Holder> {
             Ok(Holder {
