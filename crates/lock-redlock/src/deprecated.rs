@@ -1,9 +1,9 @@
-//! Earlier names, for programs that were written against earlier versions.
+//! Deprecated names, kept so that existing applications still compile.
 
-#[expect(deprecated, reason = "it is there for programs that use it")]
+#[expect(deprecated, reason = "re-exported for backward compatibility")]
 pub use lock_core::LeaseOptions;
 
-/// The earlier name of [`RedlockStore`](crate::RedlockStore).
+/// The former name of [`RedlockStore`](crate::RedlockStore).
 #[doc(hidden)]
 #[deprecated(note = "use `RedlockStore`")]
 pub type Redlock = crate::RedlockStore;

@@ -12,7 +12,7 @@ pub use lock_core::{self, prelude::*};
 pub use lock_redis::Target;
 pub use redis;
 
-#[expect(deprecated, reason = "they are there for programs that use them")]
+#[expect(deprecated, reason = "re-exported for backward compatibility")]
 pub use crate::deprecated::{LeaseOptions, Redlock};
 pub use crate::{
     admin::status::{ServerState, ServerStatus},

@@ -9,7 +9,7 @@ use lock_redis::ServerRun;
 use crate::{
     RedlockLocker,
     client::{Servers, loss_timers::LossTimers, recovery::wait_after_loss, voter::Voter},
-    protocol::scripts::{INFO, Memory, Request},
+    protocol::scripts::{INFO, Metadata, Request},
 };
 
 /// Whether one server can vote. Returned by [`RedlockLocker::server_status`].
@@ -71,14 +71,19 @@ impl RedlockLocker {
     /// }
     /// ```
     pub async fn server_status(&self) -> Vec<ServerStatus> {
-        let servers: &Servers = &self.0.backend().store().servers;
+        let servers = &self.0.backend().store().servers;
         let read_all = |is_sharded: bool| {
-            join_all(servers.voters.iter().map(|voter| read(voter, servers.names.memory_of(is_sharded))))
+            join_all(
+                servers
+                    .voters
+                    .iter()
+                    .map(|voter| read_metadata(voter, servers.names.metadata_for(is_sharded))),
+            )
         };
         let (unsharded, sharded) = join(read_all(false), read_all(true)).await;
         let mut all: Vec<ServerStatus> = Vec::new();
         // If a majority fails, the others can't show that these locks are unused.
-        let may_be_used = |responses: &[Result<Memory>]| {
+        let may_be_used = |responses: &[Result<Metadata>]| {
             responses.iter().flatten().count() < servers.majority()
                 || responses.iter().flatten().any(|(state, ..)| state != "new")
         };
@@ -93,18 +98,18 @@ impl RedlockLocker {
 }
 
 /// Returns what a handshake would find. The stored metadata doesn't show a restart that no client has seen yet.
-async fn read(voter: &Arc<Voter>, memory: String) -> Result<Memory> {
-    let request = Request { script: &INFO, keys: vec![memory.clone()], arguments: Vec::new() };
-    let info: String = Arc::clone(voter).ask(Arc::new(request)).await?.value;
+async fn read_metadata(voter: &Arc<Voter>, metadata: String) -> Result<Metadata> {
+    let request = Request { script: &INFO, keys: vec![metadata.clone()], arguments: Vec::new() };
+    let info: String = Arc::clone(voter).send(Arc::new(request)).await?.value;
     if !info.contains("role:master") {
         let message = "the server is a replica; Redlock requires independent servers";
         return Err(Error::new(ErrorKind::Unavailable, message).with_server(voter.server()).without_effect());
     }
-    let request = Request::read_only_survey(&memory, &ServerRun::read(Some(&info))?);
-    Ok(Arc::clone(voter).ask(Arc::new(request)).await?.value)
+    let request = Request::read_metadata(&metadata, &ServerRun::read(Some(&info))?);
+    Ok(Arc::clone(voter).send(Arc::new(request)).await?.value)
 }
 
-fn statuses(servers: &Servers, responses: Vec<Result<Memory>>, is_sharded: bool) -> Vec<ServerStatus> {
+fn statuses(servers: &Servers, responses: Vec<Result<Metadata>>, is_sharded: bool) -> Vec<ServerStatus> {
     let mut timers = LossTimers::default();
     let mut wait = Duration::ZERO;
     for (index, response) in responses.iter().enumerate() {
@@ -114,11 +119,11 @@ fn statuses(servers: &Servers, responses: Vec<Result<Memory>>, is_sharded: bool)
             timers.add(index, ages.clone());
         }
     }
-    let status = |(voter, response): (&Arc<Voter>, Result<Memory>)| {
+    let status = |(voter, response): (&Arc<Voter>, Result<Metadata>)| {
         let state = match response {
             Ok((state, ..)) if state == "votes" => ServerState::Voting,
-            Ok((.., mark, _)) => ServerState::NotVoting {
-                remaining_wait: timers.age(&mark, servers.majority()).map(|age| wait.saturating_sub(age)),
+            Ok((.., loss_id, _)) => ServerState::NotVoting {
+                remaining_wait: timers.age(&loss_id, servers.majority()).map(|age| wait.saturating_sub(age)),
             },
             Err(error) => ServerState::Unavailable(error),
         };

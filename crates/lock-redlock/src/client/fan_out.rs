@@ -1,8 +1,8 @@
-//! Requests under way to several servers, whose caller is woken once for a majority and not for each answer.
+//! Concurrent requests to several servers, which wake their caller once per quorum instead of once per response.
 //!
-//! All requests share one waker, the [`Bell`], which counts down the answers that the caller needs. It cannot tell an
-//! answer from another step of a request, such as a connection that is open now, and counts both. So the caller may be
-//! woken early, but never late: each answer that it needs rings at least once after the last poll.
+//! All requests share a [`QuorumWaker`], which counts down the responses that the caller needs. It can't distinguish a
+//! response from other progress, such as a completed connection, so it counts both. The caller may therefore be woken
+//! early, but never late: each response that it needs calls the waker at least once after the last poll.
 
 use std::{
     pin::Pin,
@@ -21,36 +21,36 @@ use crate::protocol::scripts::Reply;
 
 type Indexed<T> = BoxFuture<'static, (usize, Reply<T>)>;
 
-/// A stream of the replies, in no order, each with the index of its server.
-pub(crate) struct Asked<T> {
+/// An unordered stream of replies, each with the index of its server.
+pub(crate) struct FanOut<T> {
     pending: Vec<Indexed<T>>,
     /// How many more replies the caller needs before it can do anything.
     needed: usize,
-    bell: Arc<Bell>,
+    waker: Arc<QuorumWaker>,
 }
 
 #[derive(Default)]
-struct Bell {
+struct QuorumWaker {
     caller: AtomicWaker,
-    /// How many rings are left until the caller is woken.
-    left: AtomicUsize,
+    /// How many more wakeups it takes to wake the caller.
+    remaining: AtomicUsize,
 }
 
 pub(crate) fn indexed<T: Send + 'static>(
     index: usize,
     reply: impl Future<Output = Reply<T>> + Send + 'static,
 ) -> Indexed<T> {
-    // An async block would have room for the request twice.
+    // An async block would store the request's future twice.
     Box::pin(reply.map(move |reply| (index, reply)))
 }
 
-impl<T> Asked<T> {
+impl<T> FanOut<T> {
     pub(crate) fn new() -> Self {
         Self::from_iter([])
     }
 
-    /// Lets the caller sleep until so many replies may be there, or all.
-    pub(crate) fn need(&mut self, replies: usize) {
+    /// Lets the caller sleep until this many replies may have arrived, or all of them if fewer are pending.
+    pub(crate) fn wake_after(&mut self, replies: usize) {
         self.needed = replies;
     }
 
@@ -70,38 +70,38 @@ impl<T> Asked<T> {
         self.pending.into_iter()
     }
 
-    /// Drops the replies that have come. Ready when none is left.
+    /// Discards the replies that have arrived. Returns `Ready` when no request is left.
     pub(crate) fn drain(&mut self, context: &mut Context<'_>) -> Poll<()> {
         while std::task::ready!(Pin::new(&mut *self).poll_next(context)).is_some() {}
         Poll::Ready(())
     }
 }
 
-impl<T> FromIterator<Indexed<T>> for Asked<T> {
+impl<T> FromIterator<Indexed<T>> for FanOut<T> {
     fn from_iter<I: IntoIterator<Item = Indexed<T>>>(requests: I) -> Self {
-        Self { pending: requests.into_iter().collect(), needed: 0, bell: Arc::default() }
+        Self { pending: requests.into_iter().collect(), needed: 0, waker: Arc::default() }
     }
 }
 
-impl<T> Stream for Asked<T> {
+impl<T> Stream for FanOut<T> {
     type Item = (usize, Reply<T>);
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         if self.is_empty() {
             return Poll::Ready(None);
         }
-        // Before the requests are polled, which find all that rang until now.
-        self.bell.caller.register(context.waker());
-        self.bell.left.swap(self.needed.clamp(1, self.len()), Ordering::AcqRel);
-        let bell = Waker::from(Arc::clone(&self.bell));
-        for place in 0..self.len() {
-            if let Poll::Ready(reply) = self.pending[place].poll_unpin(&mut Context::from_waker(&bell)) {
-                drop(self.pending.remove(place));
+        // Reset the count first. Polling the requests then finds the progress behind any earlier wakeup.
+        self.waker.caller.register(context.waker());
+        self.waker.remaining.swap(self.needed.clamp(1, self.len()), Ordering::AcqRel);
+        let waker = Waker::from(Arc::clone(&self.waker));
+        for index in 0..self.len() {
+            if let Poll::Ready(reply) = self.pending[index].poll_unpin(&mut Context::from_waker(&waker)) {
+                drop(self.pending.remove(index));
                 self.needed = self.needed.saturating_sub(1);
                 return Poll::Ready(Some(reply));
             }
         }
-        // A task that has used up its budget is shown no replies, and tokio rings once for all of them.
+        // A task that has exhausted its tokio budget sees no replies, and gets just one wakeup for all of them.
         if !has_budget_remaining() {
             context.waker().wake_by_ref();
         }
@@ -109,10 +109,10 @@ impl<T> Stream for Asked<T> {
     }
 }
 
-impl Wake for Bell {
+impl Wake for QuorumWaker {
     fn wake(self: Arc<Self>) {
-        // Further rings wrap around, and the next poll sets the count anew.
-        if self.left.fetch_sub(1, Ordering::AcqRel) == 1 {
+        // Further wakeups wrap around, and the next poll resets the count.
+        if self.remaining.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.caller.wake();
         }
     }
@@ -135,18 +135,19 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_wakes_its_caller_once() {
+    fn caller_is_woken_once_per_majority() {
         let (servers, replies): (Vec<_>, Vec<_>) = (0..5).map(|_| oneshot::channel::<()>()).unzip();
-        let answer = |_| Ok(Response { value: (), repeated: false });
-        let mut asked: Asked<()> = replies.into_iter().map(|reply| indexed(0, reply.map(answer))).collect();
-        asked.need(3);
+        let response = |_| Ok(Response { value: (), repeated: false });
+        let mut pending: FanOut<()> =
+            replies.into_iter().map(|reply| indexed(0, reply.map(response))).collect();
+        pending.wake_after(3);
         let wakes = Arc::<Wakes>::default();
         let caller = Waker::from(Arc::clone(&wakes));
         let mut polled = usize::MAX;
         for (server, expected) in servers.into_iter().zip([0, 0, 1, 2, 3]) {
             if polled != wakes.0.load(Ordering::Relaxed) {
                 polled = wakes.0.load(Ordering::Relaxed);
-                assert!(asked.drain(&mut Context::from_waker(&caller)).is_pending());
+                assert!(pending.drain(&mut Context::from_waker(&caller)).is_pending());
             }
             drop(server);
             assert_eq!(wakes.0.load(Ordering::Relaxed), expected);

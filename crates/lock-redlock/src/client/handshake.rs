@@ -1,5 +1,4 @@
-//! The handshake with a server over each new connection, which finds out which server answers and whether that server
-//! was restarted.
+//! The handshake on each new connection, which identifies the server and detects whether it has restarted.
 
 use std::{
     sync::{
@@ -16,20 +15,20 @@ use parking_lot::Mutex;
 
 use crate::protocol::{
     format_v0,
-    scripts::{Memory, Request, Trusting},
+    scripts::{GuardedScripts, Metadata, Request},
 };
 
-/// The run ids of the servers, as far as known: each start of a server has a random id of its own.
+/// The known run IDs of the servers. Redis generates a random run ID each time it starts.
 #[derive(Default)]
 pub(crate) struct RunIds(Mutex<Vec<Option<String>>>);
 
 impl RunIds {
-    /// Returns the run id of the server at `index`; empty before the first connection.
+    /// Returns the run ID of the server at `index`, which is empty before the first connection.
     pub(crate) fn of(&self, index: usize) -> String {
         self.0.lock().get(index).cloned().flatten().unwrap_or_default()
     }
 
-    fn enter(&self, index: usize, run: &str) -> Result<()> {
+    fn register(&self, index: usize, run: &str) -> Result<()> {
         let mut runs = self.0.lock();
         if runs.iter().enumerate().any(|(other, known)| other != index && known.as_deref() == Some(run)) {
             let message = "two of the URLs lead to the same server; Redlock requires independent servers";
@@ -43,24 +42,24 @@ impl RunIds {
     }
 }
 
-/// The handshake with a server. No client asks the server for its vote before.
+/// Validates a server's metadata. A client never requests a vote before this has succeeded.
 pub(crate) struct VoterHandshake {
     pub(crate) index: usize,
     pub(crate) server: String,
     pub(crate) run_ids: Arc<RunIds>,
-    pub(crate) memory: String,
-    pub(crate) earlier: Vec<String>,
-    pub(crate) trusting: Arc<Trusting>,
+    pub(crate) metadata: String,
+    pub(crate) v0_prefixes: Vec<String>,
+    pub(crate) guarded_scripts: Arc<GuardedScripts>,
     pub(crate) ttl: Duration,
     pub(crate) has_checked_persistence: AtomicBool,
     pub(crate) found_no_vote: Arc<AtomicBool>,
 }
 
 impl Handshake for VoterHandshake {
-    fn run<'a>(&'a self, connection: &'a Connection, told: Option<&'a str>) -> BoxFuture<'a, Result<()>> {
+    fn run<'a>(&'a self, connection: &'a Connection, info: Option<&'a str>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let run = ServerRun::read(told)?;
-            self.run_ids.enter(self.index, run.id)?;
+            let run = ServerRun::read(info)?;
+            self.run_ids.register(self.index, run.id)?;
             let is_first = !self.has_checked_persistence.swap(true, Ordering::Relaxed);
             if is_first && !run.logs {
                 tracing::warn!(
@@ -69,19 +68,21 @@ impl Handshake for VoterHandshake {
                      appendonly to yes"
                 );
             }
-            let survey = Request::survey(&self.memory, self.ttl, run.id, Some((run.logs, run.line)));
-            let (keys, arguments) = survey.borrowed();
-            let settled = async {
-                let (state, ..) = connection.clone().run::<Memory>(survey.script, &keys, &arguments).await?;
+            let request =
+                Request::check_metadata(&self.metadata, self.ttl, run.id, Some((run.logs, run.line)));
+            let (keys, arguments) = request.borrowed();
+            let validate = async {
+                let (state, ..) =
+                    connection.clone().run::<Metadata>(request.script, &keys, &arguments).await?;
                 self.found_no_vote.store(state != "votes", Ordering::Relaxed);
-                try_join_all(self.trusting.all().map(|script| connection.preload(script))).await?;
+                try_join_all(self.guarded_scripts.all().map(|script| connection.preload(script))).await?;
                 Ok(state == "new")
             };
-            let check =
+            let check_persistence =
                 OptionFuture::from(is_first.then(|| run.warn_unless_synced(connection, &self.server)));
-            let (settled, _) = join(settled, check).await;
-            if settled.map_err(|error| connect_error(error, &self.server))? {
-                format_v0::take_over(connection, &self.memory, &self.earlier, &self.server).await?;
+            let (is_new, _) = join(validate, check_persistence).await;
+            if is_new.map_err(|error| connect_error(error, &self.server))? {
+                format_v0::upgrade(connection, &self.metadata, &self.v0_prefixes, &self.server).await?;
             }
             Ok(())
         })

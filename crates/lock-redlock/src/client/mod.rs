@@ -1,4 +1,4 @@
-//! All the servers, and what the requests to all of them have in common.
+//! Connects to the servers, sends requests to all of them, and waits for a quorum.
 
 pub(crate) mod fan_out;
 pub(crate) mod handshake;
@@ -16,27 +16,27 @@ use tokio::{runtime::Handle, time};
 
 use crate::{
     client::{
-        fan_out::{Asked, indexed},
+        fan_out::{FanOut, indexed},
         handshake::{RunIds, VoterHandshake},
         voter::Voter,
     },
     protocol::{
         names::RedlockNames,
-        scripts::{Reply, Request, Trusting},
+        scripts::{GuardedScripts, Reply, Request},
     },
 };
 
-/// How long servers that are slower than a majority are waited for at least, unless the request timeout is very short.
-const MOMENT: Duration = Duration::from_millis(10);
+/// The minimum time to wait for servers that are slower than the majority, unless the request timeout is very short.
+const MIN_GRACE_PERIOD: Duration = Duration::from_millis(10);
 
 pub(crate) struct Servers {
     pub(crate) voters: Vec<Arc<Voter>>,
     pub(crate) run_ids: Arc<RunIds>,
     pub(crate) names: RedlockNames,
-    /// The channel on which the waiters of this locker are told of their turn.
+    /// The pub/sub channel on which this locker's waiters are notified.
     pub(crate) channel: String,
     pub(crate) ttl: Duration,
-    pub(crate) limit: Duration,
+    pub(crate) request_timeout: Duration,
     pub(crate) runtime: Handle,
 }
 
@@ -48,67 +48,73 @@ impl Servers {
     ) -> Result<Self> {
         let runtime = background_runtime()?;
         let timing = options.check()?;
-        let (ttl, limit) = (timing.ttl(), timing.request_timeout());
+        let ttl = timing.ttl();
+        let request_timeout = timing.request_timeout();
         let channel = names.channel();
-        let trusting = Arc::new(Trusting::new(&names.trusting, &names.memory));
+        let guarded_scripts = Arc::new(GuardedScripts::new(&names.guarded_scripts, &names.metadata));
         let run_ids = Arc::<RunIds>::default();
         let voter = |(index, target): (usize, Arc<Target>)| {
-            let (server, memory, earlier) = (target.server(), names.memory.clone(), names.earlier.clone());
-            let (run_ids, trusting) = (Arc::clone(&run_ids), Arc::clone(&trusting));
             let handshake = VoterHandshake {
                 index,
-                server,
-                run_ids,
-                memory,
-                earlier,
-                trusting,
+                server: target.server(),
+                run_ids: Arc::clone(&run_ids),
+                metadata: names.metadata.clone(),
+                v0_prefixes: names.v0_prefixes.clone(),
+                guarded_scripts: Arc::clone(&guarded_scripts),
                 ttl,
                 has_checked_persistence: false.into(),
                 found_no_vote: Arc::default(),
             };
-            let (channel, format) = (channel.clone(), names.format());
-            let node: Node =
-                Node::new(target, limit, ttl, &runtime).with_inspect_only(options.is_inspect_only());
-            Arc::new(Voter::new(node, limit, handshake, channel, format, runtime.clone()))
+            let node = Node::new(target, request_timeout, ttl, &runtime)
+                .with_inspect_only(options.is_inspect_only());
+            Arc::new(Voter::new(
+                node,
+                request_timeout,
+                handshake,
+                channel.clone(),
+                names.format(),
+                runtime.clone(),
+            ))
         };
         let voters: Vec<_> = targets.into_iter().enumerate().map(voter).collect();
-        check_set(&voters)?;
-        let servers = Self { voters, run_ids, names, channel, ttl, limit, runtime };
-        servers.reach_majority().await?;
+        validate_servers(&voters)?;
+        let servers = Self { voters, run_ids, names, channel, ttl, request_timeout, runtime };
+        servers.connect_majority().await?;
         Ok(servers)
     }
 
-    async fn reach_majority(&self) -> Result<()> {
+    async fn connect_majority(&self) -> Result<()> {
         let mut attempts: FuturesUnordered<_> = self.voters.iter().map(Voter::connect).collect();
         let started = time::Instant::now();
-        let mut enough = pin!(time::sleep(self.limit));
-        let mut reached = 0;
+        let mut timeout = pin!(time::sleep(self.request_timeout));
+        let mut connected = 0;
         let mut failures = Vec::new();
         loop {
             let attempt = tokio::select! {
                 biased;
                 attempt = attempts.next() => attempt,
-                // Slow servers are connected to in the background.
-                () = &mut enough, if reached >= self.majority() => None,
+                // Slow servers finish connecting in the background.
+                () = &mut timeout, if connected >= self.majority() => None,
             };
             match attempt {
                 Some(Ok(())) => {
-                    reached += 1;
-                    if reached == self.majority() {
-                        // The other servers answer about as fast, unless they are silent, and may report an error that
-                        // somebody has to repair.
-                        let a_while = (8 * started.elapsed()).max(self.limit / 16);
-                        enough.as_mut().reset((started + self.limit).min(time::Instant::now() + a_while));
+                    connected += 1;
+                    if connected == self.majority() {
+                        // Wait briefly for the other servers. They should be about as fast unless they are down, and
+                        // may report an error that an operator has to fix.
+                        let grace_period = (8 * started.elapsed()).max(self.request_timeout / 16);
+                        timeout
+                            .as_mut()
+                            .reset((started + self.request_timeout).min(time::Instant::now() + grace_period));
                     }
                 }
-                // An error that does not pass by itself is returned at once, even if only one server reports it:
-                // somebody has to act.
+                // A permanent error needs an operator, so return it immediately, even if only one server reports it.
                 Some(Err(error)) if !error.is_transient() => return Err(error),
                 Some(Err(error)) => {
                     tracing::warn!(%error, "a server is unreachable and is skipped until it responds");
                     failures.push(error);
                 }
-                None if reached >= self.majority() => return Ok(()),
+                None if connected >= self.majority() => return Ok(()),
                 None => return Err(self.unavailable(0, failures).without_effect()),
             }
         }
@@ -118,76 +124,78 @@ impl Servers {
         self.voters.iter().enumerate()
     }
 
-    /// Sends a request about a hold to the servers that are worth asking.
-    pub(crate) fn ask<T>(&self, request: Request) -> Asked<T>
+    /// Sends a request to the [selected](Self::select_servers) servers.
+    pub(crate) fn send<T>(&self, request: Request) -> FanOut<T>
     where
         T: FromRedisValue + Send + 'static,
     {
         let request = Arc::new(request);
-        let asked = self.enumerated().zip(self.worth_asking()).filter(|(_, worth)| *worth);
-        asked.map(|((index, voter), _)| indexed(index, Arc::clone(voter).ask(Arc::clone(&request)))).collect()
+        let recipients = self.enumerated().zip(self.select_servers()).filter(|(_, selected)| *selected);
+        recipients
+            .map(|((index, voter), _)| indexed(index, Arc::clone(voter).send(Arc::clone(&request))))
+            .collect()
     }
 
     pub(crate) fn majority(&self) -> usize {
         self.voters.len() / 2 + 1
     }
 
-    /// Returns for each server whether to ask it. Servers that have been silent lately are left out if the others are a
-    /// majority.
-    pub(crate) fn worth_asking(&self) -> Vec<bool> {
-        let worth: Vec<_> = self.voters.iter().map(|voter| voter.is_worth_asking()).collect();
-        let enough = worth.iter().filter(|worth| **worth).count() >= self.majority();
-        if enough { worth } else { vec![true; self.voters.len()] }
+    /// Returns, for each server, whether to send it a request. Servers that were recently unresponsive are skipped if
+    /// the others form a majority.
+    pub(crate) fn select_servers(&self) -> Vec<bool> {
+        let selected: Vec<_> = self.voters.iter().map(|voter| voter.should_contact()).collect();
+        let enough = selected.iter().filter(|selected| **selected).count() >= self.majority();
+        if enough { selected } else { vec![true; self.voters.len()] }
     }
 
-    pub(crate) fn patience(&self) -> Duration {
-        self.voters[0].patience
+    pub(crate) fn server_timeout(&self) -> Duration {
+        self.voters[0].server_timeout
     }
 
-    /// Returns how long the other servers are waited for after a majority `took` so long: a few times that, and at most
-    /// a quarter of the request timeout.
-    pub(crate) fn a_while(&self, took: Duration) -> Duration {
-        (8 * took + MOMENT).min(self.limit / 4)
+    /// Returns how long to wait for the remaining servers after a majority has responded within `elapsed`. This is a
+    /// multiple of that time, capped at a quarter of the request timeout.
+    pub(crate) fn grace_period(&self, elapsed: Duration) -> Duration {
+        (8 * elapsed + MIN_GRACE_PERIOD).min(self.request_timeout / 4)
     }
 
-    /// Counts answers until a majority has said yes or no, and leaves the remaining requests to `rest`. `read` turns an
-    /// answer into a yes, a no, or neither.
+    /// Waits until a majority agrees on yes or no, and passes the remaining requests to `finish_rest`. `read` maps a
+    /// response to yes, no, or neither.
     pub(crate) async fn majority_of<T: Send + 'static>(
         &self,
-        pending: Asked<T>,
+        pending: FanOut<T>,
         read: impl Fn(&Response<T>) -> Option<bool>,
-        rest: impl FnOnce(Asked<T>),
+        finish_rest: impl FnOnce(FanOut<T>),
     ) -> Result<bool> {
-        self.majority_of_each(1, pending, |answer, _| read(answer), rest).await.remove(0)
+        self.majority_of_each(1, pending, |response, _| read(response), finish_rest).await.remove(0)
     }
 
-    /// Counts as [`majority_of`](Self::majority_of) does, for answers that each tell of `count` holds.
+    /// Like [`majority_of`](Self::majority_of), for responses that each cover `count` locks.
     pub(crate) async fn majority_of_each<T: Send + 'static>(
         &self,
         count: usize,
-        mut pending: Asked<T>,
+        mut pending: FanOut<T>,
         read: impl Fn(&Response<T>, usize) -> Option<bool>,
-        rest: impl FnOnce(Asked<T>),
+        finish_rest: impl FnOnce(FanOut<T>),
     ) -> Vec<Result<bool>> {
         let decided = |(yes, no): &(usize, usize)| (*yes.max(no) >= self.majority()).then_some(yes > no);
         let mut votes = vec![(0, 0); count];
         let mut failures = Vec::new();
-        let mut limit = pin!(time::sleep(self.patience()));
-        pending.need(self.majority());
+        let mut timeout = pin!(time::sleep(self.server_timeout()));
+        pending.wake_after(self.majority());
         loop {
             let reply = tokio::select! {
                 biased;
                 reply = pending.next() => reply,
-                () = &mut limit => {
-                    failures.extend((0..pending.len()).map(|_| Error::no_response(self.patience())));
+                () = &mut timeout => {
+                    failures.extend((0..pending.len()).map(|_| Error::no_response(self.server_timeout())));
                     None
                 }
             };
             let Some((_, reply)) = reply else { break };
             match reply {
-                Ok(answer) => {
+                Ok(response) => {
                     for (index, (yes, no)) in votes.iter_mut().enumerate() {
-                        match read(&answer, index) {
+                        match read(&response, index) {
                             Some(true) => *yes += 1,
                             Some(false) => *no += 1,
                             None => {}
@@ -197,7 +205,7 @@ impl Servers {
                 Err(error) => failures.push(error),
             }
             if votes.iter().all(|votes| decided(votes).is_some()) {
-                rest(pending);
+                finish_rest(pending);
                 return votes.iter().filter_map(decided).map(Ok).collect();
             }
         }
@@ -205,60 +213,63 @@ impl Servers {
         votes.iter().map(|votes| decided(votes).ok_or_else(|| undecided.clone())).collect()
     }
 
-    /// Returns all answers, except from servers that are much slower than a majority of the answers that count.
+    /// Collects all replies. Once a majority has sent a response that `counts`, the others only get a grace period.
     pub(crate) async fn collect<T: Send + 'static>(
         &self,
-        mut pending: Asked<T>,
+        mut pending: FanOut<T>,
         counts: impl Fn(&T) -> bool,
     ) -> Vec<(usize, Reply<T>)> {
         let started = time::Instant::now();
-        let (mut replies, mut counted) = (Vec::new(), 0);
-        let mut limit = pin!(time::sleep_until(started + 8 * self.limit));
+        let mut replies = Vec::new();
+        let mut counted = 0;
+        let mut timeout = pin!(time::sleep_until(started + 8 * self.request_timeout));
         loop {
             tokio::select! {
                 biased;
                 reply = pending.next() => {
                     let Some((index, reply)) = reply else { return replies };
-                    counted += usize::from(reply.as_ref().is_ok_and(|answer| counts(&answer.value)));
+                    counted += usize::from(reply.as_ref().is_ok_and(|response| counts(&response.value)));
                     replies.push((index, reply));
                     if counted == self.majority() {
-                        limit.as_mut().reset(time::Instant::now() + self.a_while(started.elapsed()));
+                        timeout.as_mut().reset(time::Instant::now() + self.grace_period(started.elapsed()));
                     }
                 }
-                () = &mut limit => return replies,
+                () = &mut timeout => return replies,
             }
         }
     }
 
-    /// Returns the error that says why there is no majority, with the last failure as the cause. Earlier failures are
-    /// often from a minority that has been down for a while. Servers that lost their data have no vote. A rejection is
-    /// quoted in the message, because the server responded and an operator has to act.
-    pub(crate) fn unavailable(&self, forgot: usize, failures: Vec<Error>) -> Error {
-        let (all, answered) = (self.voters.len(), |failure: &Error| failure.kind() != ErrorKind::Unavailable);
-        let (refused, silent): (Vec<_>, Vec<_>) = failures.into_iter().partition(answered);
+    /// Returns an error that explains why there is no quorum. `data_lost` servers can't vote after a data loss.
+    ///
+    /// The source is the last failure, because earlier ones are often from a minority that has been down for a while. A
+    /// rejection is quoted in the message, because the server responded and an operator has to act.
+    pub(crate) fn unavailable(&self, data_lost: usize, failures: Vec<Error>) -> Error {
+        let total = self.voters.len();
+        let is_rejection = |failure: &Error| failure.kind() != ErrorKind::Unavailable;
+        let (rejections, outages): (Vec<_>, Vec<_>) = failures.into_iter().partition(is_rejection);
         let mut parts = Vec::new();
-        if !silent.is_empty() {
-            parts.push(format!("{} did not vote", silent.len()));
+        if !outages.is_empty() {
+            parts.push(format!("{} did not vote", outages.len()));
         }
-        if forgot > 0 {
-            parts.push(format!("{forgot} lost their data and cannot vote yet"));
+        if data_lost > 0 {
+            parts.push(format!("{data_lost} lost their data and cannot vote yet"));
         }
-        if let Some(refusal) = refused.first() {
-            parts.push(format!("{} rejected the request: {refusal}", refused.len()));
+        if let Some(rejection) = rejections.first() {
+            parts.push(format!("{} rejected the request: {rejection}", rejections.len()));
         }
-        let kind = match refused.first() {
-            Some(refusal) if refused.len() >= self.majority() => refusal.kind(),
+        let kind = match rejections.first() {
+            Some(rejection) if rejections.len() >= self.majority() => rejection.kind(),
             _ => ErrorKind::Unavailable,
         };
         if parts.is_empty() {
             parts.push("the votes are split".to_owned());
         }
         let message = format!(
-            "no quorum among the {all} Redis servers: {}; a majority must be able to vote",
+            "no quorum among the {total} Redis servers: {}; a majority must be able to vote",
             parts.join(", ")
         );
         let error = Error::new(kind, message);
-        match silent.into_iter().next_back() {
+        match outages.into_iter().next_back() {
             Some(failure) => error.with_source(failure),
             None => error,
         }
@@ -266,16 +277,16 @@ impl Servers {
 }
 
 /// Checks that the number of servers is odd and at least three, and that no two servers are the same.
-fn check_set(voters: &[Arc<Voter>]) -> Result<()> {
-    let refuse = |reason: String| Err(Error::new(ErrorKind::InvalidInput, reason).without_effect());
+fn validate_servers(voters: &[Arc<Voter>]) -> Result<()> {
+    let invalid = |reason: String| Err(Error::new(ErrorKind::InvalidInput, reason).without_effect());
     let count = voters.len();
     if count < 3 {
-        return refuse(format!(
+        return invalid(format!(
             "Redlock requires at least 3 servers, but got {count}; for a single Redis server, use lock-setnx"
         ));
     }
     if count.is_multiple_of(2) {
-        return refuse(format!(
+        return invalid(format!(
             "Redlock requires an odd number of servers: {count} tolerate no more failures than {}, and their \
              votes can tie",
             count - 1
@@ -283,7 +294,7 @@ fn check_set(voters: &[Arc<Voter>]) -> Result<()> {
     }
     for (index, voter) in voters.iter().enumerate() {
         if voters[..index].iter().any(|other| other.server() == voter.server()) {
-            return refuse(format!(
+            return invalid(format!(
                 "{} is listed twice; Redlock requires independent servers",
                 voter.server()
             ));

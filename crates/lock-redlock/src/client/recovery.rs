@@ -1,26 +1,25 @@
-//! Gives servers that forgot their votes a vote again, once that is safe.
+//! Lets a server that has lost its data vote again, once that is safe.
 //!
-//! A server that lost its data would give its vote away a second time, and to an older token. So each server keeps a
-//! hash of its counters, and has no vote without that hash. A restarted server has no vote either, unless the server
-//! logged all its writes before and does so now. Otherwise the server comes back with a snapshot, and everything in a
-//! snapshot (counters, votes, the mark of an earlier loss) may be older than the last votes. So the hash names the run
-//! of the server for which the hash is true, and the first request over each new connection compares that run with the
-//! server's run id.
+//! Such a server could vote for a second holder, or for an old token. Each server therefore stores its token counters
+//! in a metadata hash, and can't vote without it. A restarted server can't vote either, unless it used an append-only
+//! file before the restart and still does. Otherwise it has loaded a snapshot, whose counters, votes and loss ID may
+//! all be older than its last votes. To detect this, the metadata records the run ID for which it is valid, and the
+//! handshake on each new connection compares that with the server's current run ID.
 //!
-//! Each loss has a mark of its own. The server gets its vote back once two things are certain:
+//! Each loss gets a unique ID. The server's vote is restored once two things are certain:
 //!
-//! - No claim still counts an old vote of the server. For that the longest lease that any client asks for must have
-//!   passed since a client saw the mark, either on that client's monotonic clock or on the servers' [`LossTimers`].
-//!   Each client tells its TTL to a majority before its first claim, so the longest TTL is known. It never decreases,
-//!   because a client that is still connected can use its TTL at any time without announcing it again.
-//! - The server refuses all tokens that are not newer than every token ever granted. For that the server is told the
-//!   newest token known to a majority that still remembers. These servers are asked after the wait, since a claim that
-//!   counts the old vote may collect other votes until then, and no longer.
+//! - No claim still counts one of its lost votes. The longest TTL of any client must have passed since a client saw the
+//!   loss ID, either on that client's monotonic clock or on the servers' [`LossTimers`]. Each client announces its TTL
+//!   to a majority before its first claim, so the longest TTL is known. It never decreases, because a client that is
+//!   still connected can use its TTL at any time without announcing it again.
+//! - The server only accepts tokens that are newer than every token ever granted. It is given the largest token of a
+//!   majority that still has its data. That token is read after the wait, because a claim that counts a lost vote can
+//!   collect more votes until then, but no later.
 //!
-//! With slots, the server is also told what the others know of the slots; see [`Remembered`].
+//! For sharded locks, the server also gets the other servers' slot state; see [`ReadSlotState`].
 //!
-//! If all servers answer and none ever had a vote, the set is new, and nothing has to be waited for. A single server
-//! that has or had a vote, even if unused, shows that the others may have voted too.
+//! If all servers respond and none was ever able to vote, the cluster is new and no wait is needed. If even one server
+//! is or was able to vote, the others may have voted, whether or not that server did.
 
 use std::{
     mem,
@@ -41,84 +40,84 @@ use tokio::time;
 
 use crate::{
     client::{Servers, fan_out::indexed, loss_timers::LossTimers},
-    protocol::scripts::{Memory, RESTORE_VOTE, Request},
+    protocol::scripts::{DATA_LOST, Metadata, RESTORE_VOTE, Request},
 };
 
-/// Finds what a server must be told of slots before the server gets its vote back.
-pub(crate) type Remembered = fn(&Servers) -> BoxFuture<'_, Result<Vec<String>>>;
+/// Reads the slot state that must be written to a server before it can vote again.
+pub(crate) type ReadSlotState = fn(&Servers) -> BoxFuture<'_, Result<Vec<String>>>;
 
-/// Notices which servers forgot their votes, and gives the votes back.
-pub(crate) struct AmnesiaRecovery {
+/// Tracks which servers have lost their data, and restores their votes.
+pub(crate) struct DataLossRecovery {
     servers: Arc<Servers>,
-    /// `None` if locks have no slots.
-    remembered: Option<Remembered>,
+    /// `None` if the locks are not sharded.
+    read_slot_state: Option<ReadSlotState>,
     losses: Mutex<Vec<Option<Loss>>>,
     longest_ttl_ms: AtomicU64,
-    /// When the next run can achieve anything, in nanoseconds of a [`BootInstant`].
-    due: AtomicU64,
-    /// When [`suspect`](Self::suspect) can start the next run, in the same unit.
+    /// The earliest time at which another run can make progress, in nanoseconds of a [`BootInstant`].
+    next_run: AtomicU64,
+    /// When [`check_for_loss`](Self::check_for_loss) can start the next run, in the same unit.
     next_check: AtomicU64,
     /// Whether a background task is running the recovery.
-    under_way: AtomicBool,
-    /// Whether a warning said that servers stay without their votes.
+    is_running: AtomicBool,
+    /// Whether a warning about a failed recovery has been logged.
     has_warned: AtomicBool,
 }
 
 #[derive(Clone)]
 struct Loss {
-    mark: String,
-    noticed: BootInstant,
+    loss_id: String,
+    detected_at: BootInstant,
     has_warned: bool,
 }
 
-/// Returns how long votes from before a loss may count: the longest lease, with the largest drift of clocks that
-/// options allow.
+/// Returns how long a lost vote may still be counted: the longest TTL, plus the maximum clock drift that the options
+/// allow.
 pub(crate) fn wait_after_loss(longest_ttl_ms: u64) -> Duration {
     Duration::from_millis(longest_ttl_ms).mul_f64(1.0 + 2.0 * Options::MAX_DRIFT)
 }
 
-impl AmnesiaRecovery {
-    pub(crate) fn new(servers: Arc<Servers>, remembered: Option<Remembered>) -> Self {
+impl DataLossRecovery {
+    pub(crate) fn new(servers: Arc<Servers>, read_slot_state: Option<ReadSlotState>) -> Self {
         let ttl = servers.ttl.as_millis();
         Self {
             losses: Mutex::new(vec![None; servers.voters.len()]),
             longest_ttl_ms: AtomicU64::new(u64::try_from(ttl).unwrap_or(u64::MAX)),
             servers,
-            remembered,
-            due: AtomicU64::new(0),
+            read_slot_state,
+            next_run: AtomicU64::new(0),
             next_check: AtomicU64::new(0),
-            under_way: AtomicBool::new(false),
+            is_running: AtomicBool::new(false),
             has_warned: AtomicBool::new(false),
         }
     }
 
-    /// Notes that a server forgot its votes, and starts what can be done by now.
-    pub(crate) fn notice(self: &Arc<Self>, index: usize, mark: &str) {
-        if !mark.is_empty() {
-            self.noticed(index, mark);
+    /// Records that a server has lost its data, and starts a recovery run if one is due.
+    pub(crate) fn report_loss(self: &Arc<Self>, index: usize, loss_id: &str) {
+        if !loss_id.is_empty() {
+            self.record_loss(index, loss_id);
         }
-        self.start_if_due(&self.due);
+        self.start_if_due(&self.next_run);
     }
 
     /// Checks whether a server that didn't vote for a lock has lost its data.
     ///
-    /// If a claim ends or is refused before the slowest server responds, that response is discarded and never reaches
-    /// [`notice`](Self::notice). Contention causes missing votes too, so this checks only once per TTL unless it finds
-    /// a loss.
-    pub(crate) fn suspect(self: &Arc<Self>) {
+    /// If a claim ends or is rejected before the slowest server responds, that response is discarded and never reaches
+    /// [`report_loss`](Self::report_loss). Contention causes missing votes too, so this checks only once per TTL unless
+    /// it finds a loss.
+    pub(crate) fn check_for_loss(self: &Arc<Self>) {
         self.start_if_due(&self.next_check);
     }
 
     fn start_if_due(self: &Arc<Self>, due: &AtomicU64) {
         if BootInstant::now().as_nanos() >= due.load(Ordering::Relaxed)
-            && !self.under_way.swap(true, Ordering::Relaxed)
+            && !self.is_running.swap(true, Ordering::Relaxed)
         {
             let recovery = Arc::clone(self);
             self.servers.runtime.spawn(async move {
-                let _under_way = RecoveryUnderWay(&recovery.under_way);
+                let _running = RunningGuard(&recovery.is_running);
                 match recovery.run(true).await {
                     Ok(()) => recovery.has_warned.store(false, Ordering::Relaxed),
-                    // The attempts go on, but a single warning is enough.
+                    // Recovery is retried, but one warning is enough.
                     Err(error) if recovery.has_warned.swap(true, Ordering::Relaxed) => {
                         tracing::debug!(%error, "servers that lost their data still cannot vote");
                     }
@@ -130,23 +129,27 @@ impl AmnesiaRecovery {
         }
     }
 
-    /// Returns when this loss was first seen. A server that forgets once more has another mark.
-    fn noticed(&self, index: usize, mark: &str) -> BootInstant {
+    /// Records a loss, and returns when it was first detected. Another loss on the same server has a different ID.
+    fn record_loss(&self, index: usize, loss_id: &str) -> BootInstant {
         let loss = &mut self.losses.lock()[index];
-        if loss.as_ref().is_none_or(|known| known.mark != mark) {
-            *loss = Some(Loss { mark: mark.to_owned(), noticed: BootInstant::now(), has_warned: false });
-            self.due.store(0, Ordering::Relaxed);
+        if loss.as_ref().is_none_or(|known| known.loss_id != loss_id) {
+            *loss = Some(Loss {
+                loss_id: loss_id.to_owned(),
+                detected_at: BootInstant::now(),
+                has_warned: false,
+            });
+            self.next_run.store(0, Ordering::Relaxed);
         }
-        loss.as_ref().expect("it was just noted").noticed
+        loss.as_ref().expect("the loss was just recorded").detected_at
     }
 
-    fn wait(&self) -> Duration {
+    fn required_wait(&self) -> Duration {
         wait_after_loss(self.longest_ttl_ms.load(Ordering::Relaxed))
     }
 
     /// Warns that a server has no vote, once for each loss.
     fn warn(&self, index: usize, remaining_wait: Duration) {
-        let is_first: bool =
+        let is_first =
             self.losses.lock()[index].as_mut().is_some_and(|loss| !mem::replace(&mut loss.has_warned, true));
         if is_first {
             tracing::warn!(
@@ -158,130 +161,136 @@ impl AmnesiaRecovery {
         }
     }
 
-    /// Asks all servers what they remember, and restores the votes that may be restored by now. Unless the run
-    /// `waits_for_all`, servers that are much slower than a majority with votes are left for later.
+    /// Reads the metadata of all servers, and restores the votes that are due. Unless `waits_for_all` is set, servers
+    /// that are much slower than a voting majority are left for a later run.
     ///
     /// # Errors
     ///
-    /// Fewer than a majority of the servers have their votes; the error says why.
+    /// Fails if no majority of the servers can vote.
     pub(crate) async fn run(&self, waits_for_all: bool) -> Result<()> {
         let servers = &self.servers;
-        let (all, majority) = (servers.voters.len(), servers.majority());
-        let (patience, mut pause) = (BootInstant::now().after(servers.limit), servers.limit / 32);
-        let Survey { started, newest, remember, used, forgot, timers, failure, .. } = loop {
+        let total = servers.voters.len();
+        let majority = servers.majority();
+        let deadline = BootInstant::now().after(servers.request_timeout);
+        let mut pause = servers.request_timeout / 32;
+        let Survey { started, max_token, voting, has_been_used, data_lost, timers, failure, .. } = loop {
             let survey = self.survey(waits_for_all).await;
-            let begun = (1..majority).contains(&survey.remember) && !survey.lost;
-            if !begun || survey.failure.is_some() || survey.started.after(pause) >= patience {
+            let is_initializing = (1..majority).contains(&survey.voting) && !survey.has_lost_votes;
+            if !is_initializing || survey.failure.is_some() || survey.started.after(pause) >= deadline {
                 break survey;
             }
-            // why: another client may be setting up a new set right now, one server after the other.
+            // why: another client may be initializing a new cluster right now, one server at a time.
             time::sleep(pause).await;
             pause *= 2;
         };
-        let took: Duration = BootInstant::now().since(started);
-        let is_complete: bool = remember + forgot.len() == all;
-        // If no server has a vote, none can have given a vote since the last loss was noticed. All servers then get
-        // their votes back together: a server that had its vote before the others would be a minority that knows too
-        // little to tell them.
-        let none = forgot.len() == all;
-        let last = forgot.iter().map(|(_, noticed, _)| *noticed).max();
-        let mut next = servers.limit / 4;
+        let elapsed = BootInstant::now().since(started);
+        let is_complete = voting + data_lost.len() == total;
+        // If no server can vote, none has voted since the last loss was detected. All votes are then restored together,
+        // because a server that recovered first would be a minority, whose data isn't enough to restore the others.
+        let all_lost = data_lost.len() == total;
+        let last_detected = data_lost.iter().map(|(_, detected_at, _)| *detected_at).max();
+        let mut retry_in = servers.request_timeout / 4;
         let mut restored: usize = 0;
-        if none || remember >= majority {
+        if all_lost || voting >= majority {
             let mut due = Vec::new();
-            for (index, noticed, mark) in &forgot {
-                let noticed = if none { last.unwrap_or(*noticed) } else { *noticed };
-                let back = if none && !used { started } else { noticed.after(self.wait()) };
-                let age: Duration = timers.age(mark, majority).unwrap_or_default().saturating_sub(took);
-                let remaining: Duration = back.since(started).min(self.wait().saturating_sub(age));
+            for (index, detected_at, loss_id) in &data_lost {
+                let detected_at = if all_lost { last_detected.unwrap_or(*detected_at) } else { *detected_at };
+                let restore_at = if all_lost && !has_been_used {
+                    started
+                } else {
+                    detected_at.after(self.required_wait())
+                };
+                let age = timers.age(loss_id, majority).unwrap_or_default().saturating_sub(elapsed);
+                let remaining = restore_at.since(started).min(self.required_wait().saturating_sub(age));
                 if !remaining.is_zero() {
-                    next = next.min(remaining);
+                    retry_in = retry_in.min(remaining);
                     self.warn(*index, remaining);
                 } else {
-                    due.push((*index, mark));
+                    due.push((*index, loss_id));
                 }
             }
-            let marks: Vec<&str> = forgot.iter().map(|(.., mark)| mark.as_str()).collect();
-            (restored, ()) =
-                join(self.restore_votes(&due, newest, none), timers.update(servers, &marks, is_complete))
-                    .await;
+            let loss_ids: Vec<&str> = data_lost.iter().map(|(.., loss_id)| loss_id.as_str()).collect();
+            (restored, ()) = join(
+                self.restore_votes(&due, max_token, all_lost),
+                timers.update(servers, &loss_ids, is_complete),
+            )
+            .await;
         }
-        self.due.store(BootInstant::now().after(next).as_nanos(), Ordering::Relaxed);
-        let has_skipped: bool = !waits_for_all && !is_complete;
-        let next_check: Duration = if has_skipped {
+        self.next_run.store(BootInstant::now().after(retry_in).as_nanos(), Ordering::Relaxed);
+        let has_skipped = !waits_for_all && !is_complete;
+        let next_check = if has_skipped {
             Duration::ZERO
-        } else if restored < forgot.len() {
-            next
+        } else if restored < data_lost.len() {
+            retry_in
         } else {
             servers.ttl
         };
         self.next_check.store(BootInstant::now().after(next_check).as_nanos(), Ordering::Relaxed);
-        if remember + restored >= majority {
+        if voting + restored >= majority {
             return Ok(());
         }
-        Err(self.too_few(forgot.len(), failure))
+        Err(self.no_quorum_error(data_lost.len(), failure))
     }
 
     async fn survey(&self, waits_for_all: bool) -> Survey {
         let started = BootInstant::now();
         let mut survey = Survey {
             started,
-            newest: 0,
-            remember: 0,
-            used: false,
-            lost: false,
-            forgot: Vec::new(),
+            max_token: 0,
+            voting: 0,
+            has_been_used: false,
+            has_lost_votes: false,
+            data_lost: Vec::new(),
             timers: LossTimers::default(),
             failure: None,
         };
         let servers = &self.servers;
-        let ask = |index: usize| {
-            let run = servers.run_ids.of(index);
-            let survey = Request::survey(&servers.names.memory, servers.ttl, &run, None);
-            indexed(index, Arc::clone(&servers.voters[index]).ask::<Memory>(Arc::new(survey)))
+        let send = |index: usize| {
+            let run_id = servers.run_ids.of(index);
+            let request = Request::check_metadata(&servers.names.metadata, servers.ttl, &run_id, None);
+            indexed(index, Arc::clone(&servers.voters[index]).send::<Metadata>(Arc::new(request)))
         };
         // A short-lived client only surveys once, so it must not skip a slow server that is known to need recovery.
         let (needed, others): (Vec<usize>, Vec<usize>) =
             (0..servers.voters.len()).partition(|index| servers.voters[*index].connected_without_vote());
-        let counts = |(state, ..): &Memory| state == "votes" && !waits_for_all;
-        let others = servers.collect(others.into_iter().map(ask).collect(), counts);
-        let (needed, others) = join(join_all(needed.into_iter().map(ask)), others).await;
-        for (index, answer) in needed.into_iter().chain(others) {
-            let (state, newest, ttl, mark, ages) = match answer {
-                Ok(answer) => answer.value,
+        let counts = |(state, ..): &Metadata| state == "votes" && !waits_for_all;
+        let others = servers.collect(others.into_iter().map(send).collect(), counts);
+        let (needed, others) = join(join_all(needed.into_iter().map(send)), others).await;
+        for (index, response) in needed.into_iter().chain(others) {
+            let (state, max_token, ttl, loss_id, ages) = match response {
+                Ok(response) => response.value,
                 Err(error) => {
                     survey.failure = survey.failure.or(Some(error));
                     continue;
                 }
             };
-            survey.newest = survey.newest.max(newest);
+            survey.max_token = survey.max_token.max(max_token);
             self.longest_ttl_ms.fetch_max(ttl, Ordering::Relaxed);
-            survey.used |= state != "new";
-            survey.lost |= state == "forgot";
+            survey.has_been_used |= state != "new";
+            survey.has_lost_votes |= state == DATA_LOST;
             if state == "votes" {
-                survey.remember += 1;
+                survey.voting += 1;
                 survey.timers.add(index, ages);
             } else {
-                survey.forgot.push((index, self.noticed(index, &mark), mark));
+                survey.data_lost.push((index, self.record_loss(index, &loss_id), loss_id));
             }
         }
         survey
     }
 
-    /// Gives the votes back to the servers that are `due`, each known by the mark of its loss. Returns how many servers
-    /// got their votes.
-    async fn restore_votes(&self, due: &[(usize, &String)], newest: u64, none: bool) -> usize {
+    /// Restores the votes of the servers that are `due`, given by index and loss ID. Returns how many succeeded.
+    async fn restore_votes(&self, due: &[(usize, &String)], max_token: u64, all_lost: bool) -> usize {
         if due.is_empty() {
             return 0;
         }
-        // The other servers are asked after the wait, as they were for the newest token. If all servers lost their
-        // data, there are no markers to restore, and the slots stay closed.
-        let told = match self.remembered.filter(|_| !none).map(|remembered| remembered(&self.servers)) {
-            Some(told) => told.await,
+        // Like the largest token, the slot state is read after the wait. If all servers lost their data, there are no
+        // markers to restore, and the slots stay closed.
+        let slot_fields = match self.read_slot_state.filter(|_| !all_lost).map(|read| read(&self.servers)) {
+            Some(read) => read.await,
             None => Ok(Vec::new()),
         };
-        let told = match told {
-            Ok(told) => told,
+        let slot_fields = match slot_fields {
+            Ok(slot_fields) => slot_fields,
             Err(error) => {
                 tracing::debug!(%error, "servers that lost their data cannot vote yet");
                 due.iter().for_each(|(index, _)| self.warn(*index, Duration::ZERO));
@@ -289,11 +298,11 @@ impl AmnesiaRecovery {
             }
         };
         let mut restored = 0;
-        for (index, mark) in due {
-            if self.restore_vote(*index, mark, newest, &told).await {
+        for (index, loss_id) in due {
+            if self.restore_vote(*index, loss_id, max_token, &slot_fields).await {
                 restored += 1;
                 let server = self.servers.voters[*index].server();
-                tracing::info!(server, newest, "the server can vote again");
+                tracing::info!(server, newest = max_token, "the server can vote again");
             } else {
                 self.warn(*index, Duration::ZERO);
             }
@@ -301,31 +310,37 @@ impl AmnesiaRecovery {
         restored
     }
 
-    async fn restore_vote(&self, index: usize, mark: &str, newest: u64, told: &[String]) -> bool {
-        let longest = self.longest_ttl_ms.load(Ordering::Relaxed);
-        let mut arguments = vec![mark.to_owned(), newest.to_string(), longest.to_string()];
-        arguments.extend_from_slice(told);
-        let keys = vec![self.servers.names.memory.clone()];
+    async fn restore_vote(
+        &self,
+        index: usize,
+        loss_id: &str,
+        max_token: u64,
+        slot_fields: &[String],
+    ) -> bool {
+        let longest_ttl = self.longest_ttl_ms.load(Ordering::Relaxed);
+        let mut arguments = vec![loss_id.to_owned(), max_token.to_string(), longest_ttl.to_string()];
+        arguments.extend_from_slice(slot_fields);
+        let keys = vec![self.servers.names.metadata.clone()];
         let request = Arc::new(Request { script: &RESTORE_VOTE, keys, arguments });
-        let restored = Arc::clone(&self.servers.voters[index]).ask::<bool>(request).await;
-        restored.is_ok_and(|answer| answer.value)
+        let restored = Arc::clone(&self.servers.voters[index]).send::<bool>(request).await;
+        restored.is_ok_and(|response| response.value)
     }
 
-    fn too_few(&self, forgot: usize, failure: Option<Error>) -> Error {
-        let all = self.servers.voters.len();
+    fn no_quorum_error(&self, data_lost: usize, failure: Option<Error>) -> Error {
+        let total = self.servers.voters.len();
         let Some(failure) = failure else {
             let message = format!(
-                "{forgot} of {all} servers have lost their data, which is too many to recover from; when no \
+                "{data_lost} of {total} servers have lost their data, which is too many to recover from; when no \
                  lock is held any more, delete {} on all servers to start over",
-                self.servers.names.memory
+                self.servers.names.metadata
             );
             return Error::new(ErrorKind::UnsafeConfig, message).without_effect();
         };
-        let message = if forgot == 0 {
-            format!("cannot connect to a majority of the {all} Redis servers")
+        let message = if data_lost == 0 {
+            format!("cannot connect to a majority of the {total} Redis servers")
         } else {
             format!(
-                "{forgot} of {all} servers are new or have lost their data, and the unreachable servers are \
+                "{data_lost} of {total} servers are new or have lost their data, and the unreachable servers are \
                  needed to determine which; start all servers"
             )
         };
@@ -333,25 +348,26 @@ impl AmnesiaRecovery {
     }
 }
 
+/// A summary of the metadata of all servers.
 struct Survey {
-    /// The time before the first server was asked.
+    /// The time before the first request was sent.
     started: BootInstant,
-    newest: u64,
-    remember: usize,
-    /// Whether any server has or had its vote, so that the set is not new.
-    used: bool,
+    max_token: u64,
+    voting: usize,
+    /// Whether any server is or was able to vote, which means that the cluster is not new.
+    has_been_used: bool,
     /// Whether any server had its vote and lost it.
-    lost: bool,
-    /// The servers that forgot their votes, since when, and their marks.
-    forgot: Vec<(usize, BootInstant, String)>,
+    has_lost_votes: bool,
+    /// The servers that can't vote: each one's index, when its loss was detected, and the loss ID.
+    data_lost: Vec<(usize, BootInstant, String)>,
     timers: LossTimers,
-    /// Why the first server without an answer did not answer.
+    /// The error of the first server that failed.
     failure: Option<Error>,
 }
 
-struct RecoveryUnderWay<'a>(&'a AtomicBool);
+struct RunningGuard<'a>(&'a AtomicBool);
 
-impl Drop for RecoveryUnderWay<'_> {
+impl Drop for RunningGuard<'_> {
     fn drop(&mut self) {
         self.0.store(false, Ordering::Relaxed);
     }

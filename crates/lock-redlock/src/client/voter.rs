@@ -1,12 +1,12 @@
-//! A server with its vote: how the server is asked, and for how long it is believed to be silent.
+//! Sends requests to one server, reconnects to it, and tracks whether it is responsive.
 //!
-//! `InFlight` learns from the result of each request whether the server is silent. A silent server is
-//! left out for a pause. After that a single caller probes the server for all others: `is_worth_asking` moves the end
-//! of the pause on in one atomic step, and only the caller that succeeds gets `true`. Any answer ends the silence.
+//! `InFlight` updates the server's health from the result of each request. An unresponsive server is skipped for a
+//! while. After that, one caller probes it on behalf of all others: `should_contact` atomically extends the skip
+//! period, and only returns `true` to the caller that succeeds. Any response marks the server as responsive again.
 //!
-//! A request for a vote can be dropped, or fail, and still arrive later: `unanswered.rs` of lock-redis says how the end
-//! of a claim comes after it, and `reject_delayed.lua` how the server refuses late copies. The requests for a claim's votes are
-//! dropped before the claim is ended, so `OpenClaim` has noted them in time.
+//! A vote request that was dropped or has failed can still arrive later. `client/abandoned.rs` in `lock-redis` explains
+//! how the cleanup is ordered after it, and `reject_delayed.lua` how the server rejects it. A claim's vote requests are
+//! dropped before its cleanup starts, so `AbandonGuard` records them in time.
 
 use std::{
     sync::{
@@ -25,58 +25,59 @@ use tokio::{runtime::Handle, time};
 use crate::{
     client::handshake::VoterHandshake,
     protocol::{
-        batch::together,
+        batch::batch_scripts,
         names::fence_of,
         scripts::{
-            ACQUIRE, HAND_ON, RELEASE, RESTORE_VOTE, Reply, Request, SURVEY, Trusting, UNDO, VoteReply, YIELD,
+            ACQUIRE, CHECK_METADATA, GuardedScripts, RELEASE, RESERVE_NEXT, RESTORE_VOTE, Reply, Request,
+            UNDO, VoteReply, YIELD,
         },
     },
 };
 
 pub(crate) struct Voter {
     node: Node,
-    trusting: Arc<Trusting>,
-    memory: String,
+    guarded_scripts: Arc<GuardedScripts>,
+    metadata: String,
     found_no_vote: Arc<AtomicBool>,
-    /// How long an answer is waited for: a little less than the caller waits, since the caller would not know which
-    /// server was late.
-    pub(crate) patience: Duration,
-    /// Until when the server need not be asked, in nanoseconds of a [`BootInstant`]; 0 if the server is not silent.
-    silent_until: AtomicU64,
-    claimed: LastAbandoned,
-    /// When a claim was last left without an answer.
-    unanswered: LastAbandoned,
-    dialing: AtomicBool,
+    /// The timeout for one request. It is slightly shorter than the caller's, so that the error can name the server.
+    pub(crate) server_timeout: Duration,
+    /// Until when the server is skipped, in nanoseconds of a [`BootInstant`]. This is 0 if the server is responsive.
+    skip_until: AtomicU64,
+    last_vote_request: LastAbandoned,
+    /// When a vote request or a yield was last abandoned without a response.
+    last_abandoned: LastAbandoned,
+    is_connecting: AtomicBool,
     runtime: Handle,
 }
 
 impl Voter {
     pub(crate) fn new(
         node: Node,
-        limit: Duration,
+        request_timeout: Duration,
         handshake: VoterHandshake,
         channel: String,
         format: String,
         runtime: Handle,
     ) -> Self {
-        let patience = limit - limit / 8;
-        let (trusting, memory) = (Arc::clone(&handshake.trusting), handshake.memory.clone());
+        let server_timeout = request_timeout - request_timeout / 8;
+        let guarded_scripts = Arc::clone(&handshake.guarded_scripts);
+        let metadata = handshake.metadata.clone();
         let found_no_vote = Arc::clone(&handshake.found_no_vote);
         let node = node.with_handshake(handshake).with_channel(channel).with_format(format);
-        let scripts = [&RELEASE, &YIELD, &UNDO, &HAND_ON, &SURVEY, &RESTORE_VOTE];
+        let scripts = [&RELEASE, &YIELD, &UNDO, &RESERVE_NEXT, &CHECK_METADATA, &RESTORE_VOTE];
         let node = scripts.into_iter().fold(node, Node::with_script);
-        let node = node.with_batches(together(trusting.of(&ACQUIRE)));
+        let node = node.with_batches(batch_scripts(guarded_scripts.of(&ACQUIRE)));
         Self {
-            trusting,
-            memory,
+            guarded_scripts,
+            metadata,
             found_no_vote,
             // Connecting takes several round trips, where a request takes one.
-            node: node.with_connect_timeout(4 * patience),
-            patience,
-            silent_until: AtomicU64::new(0),
-            claimed: LastAbandoned::default(),
-            unanswered: LastAbandoned::default(),
-            dialing: AtomicBool::new(false),
+            node: node.with_connect_timeout(4 * server_timeout),
+            server_timeout,
+            skip_until: AtomicU64::new(0),
+            last_vote_request: LastAbandoned::default(),
+            last_abandoned: LastAbandoned::default(),
+            is_connecting: AtomicBool::new(false),
             runtime,
         }
     }
@@ -90,7 +91,7 @@ impl Voter {
         self.found_no_vote.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn renews_at_once(&self) -> usize {
+    pub(crate) fn max_renewals_per_request(&self) -> usize {
         self.node.max_renewals_per_request()
     }
 
@@ -99,260 +100,265 @@ impl Voter {
     }
 
     pub(crate) async fn connect(self: &Arc<Self>) -> Result<()> {
-        self.within(self.dialing_time(), self.watched(self.node.connect())).await
+        self.timeout_after(self.connect_timeout(), self.track_health(self.node.connect())).await
     }
 
-    /// Returns whether to ask this server for a vote. A silent server is left out, but now and then one caller gets
-    /// `true` and probes the server for all others.
-    pub(crate) fn is_worth_asking(&self) -> bool {
-        let silent_until = self.silent_until.load(Ordering::Relaxed);
+    /// Returns whether to send this server a request. An unresponsive server is skipped, but one caller periodically
+    /// gets `true` and probes it.
+    pub(crate) fn should_contact(&self) -> bool {
+        let skip_until = self.skip_until.load(Ordering::Relaxed);
         let now = BootInstant::now();
-        let next_try = now.after(self.pause()).as_nanos();
-        silent_until == 0
-            || (now.as_nanos() >= silent_until
+        let next_probe = now.after(self.skip_duration()).as_nanos();
+        skip_until == 0
+            || (now.as_nanos() >= skip_until
                 && self
-                    .silent_until
-                    .compare_exchange(silent_until, next_try, Ordering::Relaxed, Ordering::Relaxed)
+                    .skip_until
+                    .compare_exchange(skip_until, next_probe, Ordering::Relaxed, Ordering::Relaxed)
                     .is_ok())
     }
 
-    /// Returns the error that says why the server was not asked.
-    pub(crate) fn left_out(&self) -> Error {
+    /// Returns the error that explains why the server was skipped.
+    pub(crate) fn skipped_error(&self) -> Error {
         let message = "the server was skipped because it has not responded recently";
         Error::new(ErrorKind::Unavailable, message).with_server(self.server()).without_effect()
     }
 
-    /// Returns whether a claim that was made at `started` may have been sent to this server.
-    pub(crate) fn may_know(&self, started: BootInstant) -> bool {
-        self.claimed.is_since(started)
+    /// Returns whether a claim that was created at `started` may have been sent to this server.
+    pub(crate) fn may_have_received(&self, started: BootInstant) -> bool {
+        self.last_vote_request.is_since(started)
     }
 
-    /// Asks for a vote. The caller bounds the time.
-    pub(crate) fn claim<T>(
+    /// Requests this server's vote. The caller must apply a timeout.
+    pub(crate) fn request_vote<T>(
         self: &Arc<Self>,
         request: &Arc<Request>,
     ) -> impl Future<Output = Reply<T>> + Send + use<T>
     where
         T: FromRedisValue + Send + 'static,
     {
-        self.claimed.record();
-        let mut open = OpenClaim(Some(Arc::clone(self)));
+        self.last_vote_request.record();
+        let mut guard = AbandonGuard(Some(Arc::clone(self)));
         self.request(request).inspect(move |reply| {
-            if let Ok(answer) = reply {
-                open.hear(answer);
+            if let Ok(response) = reply {
+                guard.on_response(response);
             }
         })
     }
 
-    /// Asks once more for a vote that was refused, after a `pause`.
-    pub(crate) fn claim_again(
+    /// Retries a vote request after a `pause`.
+    pub(crate) fn retry_vote(
         self: Arc<Self>,
         request: Request,
         pause: Duration,
     ) -> impl Future<Output = Reply<VoteReply>> + Send {
         let pause = {
-            // The timer belongs to the locker's runtime: the caller's runtime may be busy computing from now on, or
-            // end.
+            // Create the timer on the background runtime, because the caller's may be blocked or shut down later.
             let _entered = self.runtime.enter();
             time::sleep(pause)
         };
         async move {
             pause.await;
-            self.in_time(self.claim(&Arc::new(request))).await
+            self.with_timeout(self.request_vote(&Arc::new(request))).await
         }
     }
 
-    /// Asks to end a claim that was made at `started`, and has proposed no token above `newest`. The caller bounds the
-    /// time.
-    pub(crate) async fn end(
+    /// Cleans up a claim that was created at `started`, and has proposed no token above `max_token`. The caller must
+    /// apply a timeout.
+    pub(crate) async fn clean_up(
         self: Arc<Self>,
         started: BootInstant,
         request: Arc<Request>,
-        newest: u64,
+        max_token: u64,
     ) -> Reply<u8> {
-        if !self.unanswered.is_since(started) {
+        if !self.last_abandoned.is_since(started) {
             return self.request(&request).await;
         }
-        Box::pin(self.end_late_copies(started, &request, newest)).await
+        Box::pin(self.clean_up_delayed(started, &request, max_token)).await
     }
 
-    /// Asks to end a hold. As this may go with the requests of others, it may never be sent if the server falls silent,
-    /// unlike what [`end`](Self::end) sends.
+    /// Releases a held lock. Unlike [`clean_up`](Self::clean_up), this may be batched, so it may never be sent if the
+    /// server becomes unresponsive.
     pub(crate) async fn release(
         self: Arc<Self>,
         started: BootInstant,
         request: Arc<Request>,
-        newest: u64,
+        max_token: u64,
     ) -> Reply<u8> {
         if !self.node.comes_after(started) {
-            return Box::pin(self.end(started, request, newest)).await;
+            return Box::pin(self.clean_up(started, request, max_token)).await;
         }
         let released = self.request(&request).await?;
         if !released.repeated {
             return Ok(released);
         }
-        // It was sent again over another connection, so an earlier request for the vote may have come after it.
-        let ended = Box::pin(self.end(started, request, newest)).await?;
-        Ok(Response { value: released.value | ended.value, repeated: true })
+        // The release was resent over another connection, so it may have overtaken an earlier vote request.
+        let cleanup = Box::pin(self.clean_up(started, request, max_token)).await?;
+        Ok(Response { value: released.value | cleanup.value, repeated: true })
     }
 
-    async fn end_late_copies(
+    async fn clean_up_delayed(
         self: &Arc<Self>,
         started: BootInstant,
         request: &Request,
-        newest: u64,
+        max_token: u64,
     ) -> Reply<u8> {
-        let undoing = self.undoing(request, newest);
-        let ((keys, arguments), (all_keys, all_arguments)) = (request.borrowed(), undoing.borrowed());
-        let ending = (&**request.script, &*keys, &*arguments);
-        let refusing = (&**undoing.script, &*all_keys, &*all_arguments);
-        self.watched(self.node.clean_up(started, ending, refusing)).await
+        let undo = self.undo_request(request, max_token);
+        let (keys, arguments) = request.borrowed();
+        let (undo_keys, undo_arguments) = undo.borrowed();
+        let release_call = (&**request.script, &*keys, &*arguments);
+        let undo_call = (&**undo.script, &*undo_keys, &*undo_arguments);
+        self.track_health(self.node.clean_up(started, release_call, undo_call)).await
     }
 
     /// Makes a request that does what `request` does, and has late copies refused; see `reject_delayed.lua`.
-    fn undoing(&self, request: &Request, newest: u64) -> Request {
+    fn undo_request(&self, request: &Request, max_token: u64) -> Request {
         let (mut keys, mut arguments) = (request.keys.clone(), request.arguments.clone());
-        keys.push(self.memory.clone());
+        keys.push(self.metadata.clone());
         arguments.resize(2, String::new());
-        arguments.extend([fence_of(&keys[0]), newest.to_string()]);
+        arguments.extend([fence_of(&keys[0]), max_token.to_string()]);
         Request { script: &UNDO, keys, arguments }
     }
 
-    /// Takes back the vote of a claim that goes on waiting. This request can put the claim into the queue, so the end
-    /// of the claim must later go after this request too, wherever it may still arrive.
-    pub(crate) async fn end_for_now(
+    /// Releases the vote of a claim that keeps waiting. This can enqueue the claim, so its cleanup must follow this
+    /// request too, on every connection where it may still arrive.
+    pub(crate) async fn yield_vote(
         self: Arc<Self>,
         started: BootInstant,
         request: Arc<Request>,
     ) -> Reply<u8> {
-        let mut open = OpenClaim(Some(Arc::clone(&self)));
-        let ended = if self.unanswered.is_since(started) {
+        let mut guard = AbandonGuard(Some(Arc::clone(&self)));
+        let reply = if self.last_abandoned.is_since(started) {
             let (keys, arguments) = request.borrowed();
             let everywhere = self.node.run_everywhere(started, request.script, &keys, &arguments);
-            Box::pin(self.watched(everywhere)).await
+            Box::pin(self.track_health(everywhere)).await
         } else {
             self.request(&request).await
         };
-        ended.inspect(|answer| open.hear(answer))
+        reply.inspect(|response| guard.on_response(response))
     }
 
-    /// Sends a request, and waits for the answer no longer than `patience`.
-    pub(crate) async fn ask<T>(self: Arc<Self>, request: Arc<Request>) -> Reply<T>
+    /// Sends a request, and waits at most `server_timeout` for the response.
+    pub(crate) async fn send<T>(self: Arc<Self>, request: Arc<Request>) -> Reply<T>
     where
         T: FromRedisValue + Send + 'static,
     {
-        self.in_time(self.request(&request)).await
+        self.with_timeout(self.request(&request)).await
     }
 
-    pub(crate) async fn in_time<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
-        self.within(self.patience, request).await
+    pub(crate) async fn with_timeout<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
+        self.timeout_after(self.server_timeout, request).await
     }
 
-    async fn within<T>(&self, time: Duration, request: impl Future<Output = Result<T>>) -> Result<T> {
+    async fn timeout_after<T>(
+        &self,
+        timeout: Duration,
+        request: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
         self.node
-            .timeout(time, request)
+            .timeout(timeout, request)
             .await
-            .unwrap_or_else(|_| Err(Error::no_response(time).with_server(self.server())))
+            .unwrap_or_else(|_| Err(Error::no_response(timeout).with_server(self.server())))
     }
 
     fn request<T>(self: &Arc<Self>, request: &Arc<Request>) -> impl Future<Output = Reply<T>> + Send + use<T>
     where
         T: FromRedisValue + Send + 'static,
     {
-        let (voter, request) = (Arc::clone(self), Arc::clone(request));
+        let voter = Arc::clone(self);
+        let request = Arc::clone(request);
         async move {
             let (keys, arguments) = request.borrowed();
-            let script = voter.trusting.of(request.script);
-            let mut in_flight = InFlight::of(&voter);
+            let script = voter.guarded_scripts.of(request.script);
+            let mut in_flight = InFlight::new(&voter);
             let result = voter.node.run(script, &keys, &arguments).await;
-            in_flight.hear(&result);
+            in_flight.on_result(&result);
             result
         }
     }
 
-    async fn watched<T>(self: &Arc<Self>, request: impl Future<Output = Result<T>>) -> Result<T> {
-        let mut in_flight = InFlight::of(self);
+    async fn track_health<T>(self: &Arc<Self>, request: impl Future<Output = Result<T>>) -> Result<T> {
+        let mut in_flight = InFlight::new(self);
         let result = request.await;
-        in_flight.hear(&result);
+        in_flight.on_result(&result);
         result
     }
 
-    /// Connects in a task of the locker, since the caller that dropped its request does not wait for the connection.
-    fn dial_in_background(self: &Arc<Self>) {
-        if !self.node.is_connected() && !self.dialing.swap(true, Ordering::Relaxed) {
+    /// Connects in a background task, because a caller that has dropped its request no longer drives the connection.
+    fn connect_in_background(self: &Arc<Self>) {
+        if !self.node.is_connected() && !self.is_connecting.swap(true, Ordering::Relaxed) {
             let voter = Arc::clone(self);
             self.runtime.spawn(async move {
-                let _ = time::timeout(voter.dialing_time(), voter.node.connect()).await;
-                voter.dialing.store(false, Ordering::Relaxed);
+                let _ = time::timeout(voter.connect_timeout(), voter.node.connect()).await;
+                voter.is_connecting.store(false, Ordering::Relaxed);
             });
         }
     }
 
     /// Connecting takes several round trips, where a request takes one.
-    fn dialing_time(&self) -> Duration {
-        4 * self.patience
+    fn connect_timeout(&self) -> Duration {
+        4 * self.server_timeout
     }
 
-    fn fell_silent(&self) {
-        let until = BootInstant::now().after(self.pause()).as_nanos();
-        self.silent_until.store(until, Ordering::Relaxed);
+    fn mark_unresponsive(&self) {
+        let until = BootInstant::now().after(self.skip_duration()).as_nanos();
+        self.skip_until.store(until, Ordering::Relaxed);
     }
 
-    fn pause(&self) -> Duration {
-        self.patience / 4
+    fn skip_duration(&self) -> Duration {
+        self.server_timeout / 4
     }
 }
 
-/// A request for a vote or a place. If this is dropped without an answer, the end of the claim has to go after the
-/// request, wherever the request may still arrive.
-struct OpenClaim(Option<Arc<Voter>>);
+/// Records a vote request or a yield as abandoned if it is dropped without a response. The claim's cleanup must then
+/// follow the request on every connection where it may still arrive.
+struct AbandonGuard(Option<Arc<Voter>>);
 
-impl OpenClaim {
-    fn hear<T>(&mut self, answer: &Response<T>) {
-        // An earlier copy of a request that was sent twice may still arrive.
-        if !answer.repeated {
+impl AbandonGuard {
+    fn on_response<T>(&mut self, response: &Response<T>) {
+        // If the request was sent twice, the first attempt may still arrive.
+        if !response.repeated {
             self.0 = None;
         }
     }
 }
 
-impl Drop for OpenClaim {
+impl Drop for AbandonGuard {
     fn drop(&mut self) {
         if let Some(voter) = &self.0 {
-            voter.unanswered.record();
+            voter.last_abandoned.record();
         }
     }
 }
 
-/// A request under way, which may be dropped as soon as the other servers have decided.
+/// Updates the server's health when a request completes, or is dropped because the other servers have decided.
 struct InFlight<'a> {
     voter: &'a Arc<Voter>,
     sent: BootInstant,
-    answered: bool,
+    is_complete: bool,
 }
 
 impl<'a> InFlight<'a> {
-    fn of(voter: &'a Arc<Voter>) -> Self {
-        Self { voter, sent: BootInstant::now(), answered: false }
+    fn new(voter: &'a Arc<Voter>) -> Self {
+        Self { voter, sent: BootInstant::now(), is_complete: false }
     }
 
-    fn hear<T>(&mut self, result: &Result<T>) {
-        self.answered = true;
+    fn on_result<T>(&mut self, result: &Result<T>) {
+        self.is_complete = true;
         match result {
-            Err(error) if error.kind() == ErrorKind::Unavailable => self.voter.fell_silent(),
-            _ => self.voter.silent_until.store(0, Ordering::Relaxed),
+            Err(error) if error.kind() == ErrorKind::Unavailable => self.voter.mark_unresponsive(),
+            _ => self.voter.skip_until.store(0, Ordering::Relaxed),
         }
     }
 }
 
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
-        if self.answered {
+        if self.is_complete {
             return;
         }
-        if BootInstant::now().since(self.sent) >= self.voter.patience / 2 {
-            self.voter.fell_silent();
+        if BootInstant::now().since(self.sent) >= self.voter.server_timeout / 2 {
+            self.voter.mark_unresponsive();
         }
-        self.voter.dial_in_background();
+        self.voter.connect_in_background();
     }
 }

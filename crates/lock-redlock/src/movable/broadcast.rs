@@ -1,4 +1,4 @@
-//! Requests about slots, which go to all servers: each server may lag behind, so none is left out.
+//! Sends requests about slots to all servers. None is skipped, because any of them may need to catch up.
 
 use std::{
     future,
@@ -13,11 +13,11 @@ use redis::{FromRedisValue, ParsingError, Value};
 use crate::{
     client::{
         Servers,
-        fan_out::{Asked, indexed},
-        recovery::AmnesiaRecovery,
+        fan_out::{FanOut, indexed},
+        recovery::DataLossRecovery,
         voter::Voter,
     },
-    protocol::scripts::{Reply, Request, scripts},
+    protocol::scripts::{DATA_LOST, Reply, Request, scripts},
 };
 
 scripts! {
@@ -25,107 +25,113 @@ scripts! {
     ACCEPT = "accept.lua",
     LEARN = "learn.lua",
     REGISTERS = "registers.lua",
-    CENSUS = "scan.lua",
+    SCAN = "scan.lua",
     PUT_COPIES = "put_copies.lua",
     ADOPT = "adopt.lua",
     DROP_COPY = "drop_copy.lua",
 }
 
-/// What a server says: a word such as "yes", a text, and for some scripts a list. The word "forgot", with the mark of
-/// the loss, means that the server has no vote.
-pub(super) struct Said {
-    pub(super) word: String,
+/// The response of a slot script: a status such as "yes", a text, and for some scripts a list. If the status is
+/// [`DATA_LOST`], the server can't vote and the text is its loss ID.
+pub(super) struct SlotReply {
+    pub(super) status: String,
     pub(super) text: String,
     pub(super) list: Vec<String>,
 }
 
-impl Said {
+impl SlotReply {
     pub(super) fn is_yes(&self) -> bool {
-        self.word == "yes"
+        self.status == "yes"
     }
 }
 
-impl FromRedisValue for Said {
+impl FromRedisValue for SlotReply {
     fn from_redis_value(value: Value) -> Result<Self, ParsingError> {
         let mut parts = Vec::<Value>::from_redis_value(value)?.into_iter();
         let mut next = || parts.next().ok_or("the response has no status and value");
-        let (word, text) = (String::from_redis_value(next()?)?, String::from_redis_value(next()?)?);
+        let status = String::from_redis_value(next()?)?;
+        let text = String::from_redis_value(next()?)?;
         let list = parts.next().map_or(Ok(Vec::new()), Vec::from_redis_value)?;
-        Ok(Self { word, text, list })
+        Ok(Self { status, text, list })
     }
 }
 
-/// The answers to one request.
+/// The servers' responses to one request.
 #[derive(Default)]
-pub(super) struct Answers {
-    /// Told which servers have lost their data.
-    pub(super) recovery: Option<Arc<AmnesiaRecovery>>,
-    pub(super) said: Vec<Said>,
+pub(super) struct SlotResponses {
+    /// Where to report the servers that have lost their data.
+    pub(super) recovery: Option<Arc<DataLossRecovery>>,
+    pub(super) replies: Vec<SlotReply>,
     pub(super) failures: Vec<Error>,
 }
 
-impl Answers {
-    pub(super) fn hear(&mut self, index: usize, reply: Reply<Said>) {
-        match reply.map(|answer| answer.value) {
-            Ok(said) => {
-                if let Some(recovery) = self.recovery.as_ref().filter(|_| said.word == "forgot") {
-                    recovery.notice(index, &said.text);
+impl SlotResponses {
+    pub(super) fn record(&mut self, index: usize, reply: Reply<SlotReply>) {
+        match reply.map(|response| response.value) {
+            Ok(reply) => {
+                if let Some(recovery) = self.recovery.as_ref().filter(|_| reply.status == DATA_LOST) {
+                    recovery.report_loss(index, &reply.text);
                 }
-                self.said.push(said);
+                self.replies.push(reply);
             }
             Err(error) => self.failures.push(error),
         }
     }
 
-    pub(super) fn count(&self, word: &str) -> usize {
-        self.said.iter().filter(|said| said.word == word).count()
+    pub(super) fn count(&self, status: &str) -> usize {
+        self.replies.iter().filter(|reply| reply.status == status).count()
     }
 
-    /// Returns the error that says why there is no majority.
+    /// Returns an error that explains why there is no quorum.
     pub(super) fn unavailable(self, servers: &Servers) -> Error {
-        servers.unavailable(self.count("forgot"), self.failures)
+        servers.unavailable(self.count(DATA_LOST), self.failures)
     }
 
-    /// Returns the answers of the servers that have a vote, which must be a majority.
-    pub(super) fn of_majority(self, servers: &Servers) -> Result<Vec<Said>> {
+    /// Returns the "yes" replies, or an error if they are not a majority.
+    pub(super) fn require_majority(self, servers: &Servers) -> Result<Vec<SlotReply>> {
         if self.count("yes") < servers.majority() {
             return Err(self.unavailable(servers));
         }
-        Ok(self.said.into_iter().filter(Said::is_yes).collect())
+        Ok(self.replies.into_iter().filter(SlotReply::is_yes).collect())
     }
 }
 
 impl Servers {
-    /// Makes a request about what the servers remember; see `check_metadata.lua`.
-    pub(super) fn to_memory(&self, script: &'static LazyLock<Script>, arguments: Vec<String>) -> Request {
-        Request { script, keys: vec![self.names.memory.clone()], arguments }
+    /// Creates a request whose only key is the metadata hash; see `check_metadata.lua`.
+    pub(super) fn metadata_request(
+        &self,
+        script: &'static LazyLock<Script>,
+        arguments: Vec<String>,
+    ) -> Request {
+        Request { script, keys: vec![self.names.metadata.clone()], arguments }
     }
 
-    pub(super) fn ask_all<T>(&self, request: Request) -> Asked<T>
+    pub(super) fn broadcast<T>(&self, request: Request) -> FanOut<T>
     where
         T: FromRedisValue + Send + 'static,
     {
         let request = Arc::new(request);
-        let ask = |(index, voter): (usize, &Arc<Voter>)| {
-            indexed(index, Arc::clone(voter).ask(Arc::clone(&request)))
+        let send = |(index, voter): (usize, &Arc<Voter>)| {
+            indexed(index, Arc::clone(voter).send(Arc::clone(&request)))
         };
-        self.enumerated().map(ask).collect()
+        self.enumerated().map(send).collect()
     }
 
-    /// Sends `request` to all servers, and calls `hear` with each answer until that is enough or all have answered. The
-    /// requests to the other servers go on in the background: a server that does not know the script yet needs a second
+    /// Sends `request` to all servers, and passes each reply to `on_response` until it returns `true` or none is left.
+    ///
+    /// The remaining requests continue in the background, because a server that hasn't loaded the script needs a second
     /// request, and a server that misses the change may block other clients.
-    pub(super) async fn until<T>(
+    pub(super) async fn broadcast_until<T>(
         &self,
         request: Request,
-        mut hear: impl FnMut(usize, Reply<T>) -> bool,
+        mut on_response: impl FnMut(usize, Reply<T>) -> bool,
     ) -> bool
     where
         T: FromRedisValue + Send + 'static,
     {
-        let mut pending = self.ask_all(request);
+        let mut pending = self.broadcast(request);
         while let Some((index, reply)) = pending.next().await {
-            if hear(index, reply) {
+            if on_response(index, reply) {
                 self.runtime.spawn(pending.for_each(|_| future::ready(())));
                 return true;
             }

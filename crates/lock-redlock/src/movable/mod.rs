@@ -1,5 +1,5 @@
-//! Slots on several independent servers: each marker is a register on which a majority agrees, and the copy of a hold
-//! is a vote without a time to live.
+//! Shard migration on Redlock. Each slot's marker is a register whose value a majority agrees on, and a copied lock is
+//! a vote without a TTL.
 
 mod broadcast;
 mod paxos;
@@ -18,27 +18,27 @@ use lock_core::{
 use lock_redis::{Prefix, Response, Target, lock_value, prefix_pattern};
 
 use self::broadcast::{
-    ACCEPT, ADOPT, Answers, CENSUS, DROP_COPY, LEARN, PREPARE, PUT_COPIES, REGISTERS, Said,
+    ACCEPT, ADOPT, DROP_COPY, LEARN, PREPARE, PUT_COPIES, REGISTERS, SCAN, SlotReply, SlotResponses,
 };
 pub(crate) use self::proposer::Markers;
 use crate::{
     RedlockLocker, RedlockStore,
     client::{
         Servers,
-        fan_out::{Asked, indexed},
+        fan_out::{FanOut, indexed},
         voter::Voter,
     },
     protocol::{
-        names::{RedlockNames, of_queue, register_of},
+        names::{RedlockNames, SHARDED_METADATA, lock_and_queue, register_of},
         scripts::{ACQUIRE, Request},
     },
 };
 
-/// How many copies one request writes at most.
-const MOST_COPIES: usize = 200;
+/// The maximum number of copied locks that one request writes.
+const MAX_COPIES_PER_REQUEST: usize = 200;
 
-/// How often a request is sent at most, if servers lag behind.
-const MOST_AGAIN: usize = 3;
+/// The maximum number of attempts for a request that fails because servers lag behind.
+const MAX_ATTEMPTS: usize = 3;
 
 impl RedlockLocker {
     /// Connects like [`connect`](Self::connect), but to one shard of a sharded lock space. A key is granted only while
@@ -58,78 +58,88 @@ impl RedlockLocker {
     {
         let targets = targets.into_iter().map(TryInto::try_into).collect::<Result<Vec<Target>, _>>()?;
         let names = RedlockNames::by_slot(&options)?;
-        let store = RedlockStore::connect(targets, names, &options, Some(to_restore)).await?;
+        let store = RedlockStore::connect(targets, names, &options, Some(fields_to_restore)).await?;
         Ok(Self(Locker::new(Leased::movable(store, &options)?)))
     }
 }
 
 impl RedlockNames {
-    /// Makes the names of locks whose slots can move: `<prefix>:{redslot:<slot>}:<key>`. These locks share no data with
-    /// locks without slots, so a server may have a vote for the former and none for the latter, or the reverse.
+    /// Creates the names for sharded locks: `<prefix>:{redslot:<slot>}:<key>`. These share no data with unsharded
+    /// locks, so a server may be able to vote for one kind but not for the other.
     fn by_slot(options: &Options) -> Result<Self> {
         Ok(Self {
             prefix: Prefix::new(options.prefix())?.marked("redslot:").by_slot(),
-            memory: format!("{}:{{redlock}}#slots", options.prefix()),
-            trusting: vec![&ACQUIRE, &PREPARE, &ACCEPT, &LEARN, &REGISTERS, &CENSUS, &PUT_COPIES, &ADOPT],
-            earlier: Vec::new(),
+            metadata: format!("{}:{{redlock}}#{SHARDED_METADATA}", options.prefix()),
+            guarded_scripts: vec![
+                &ACQUIRE,
+                &PREPARE,
+                &ACCEPT,
+                &LEARN,
+                &REGISTERS,
+                &SCAN,
+                &PUT_COPIES,
+                &ADOPT,
+            ],
+            v0_prefixes: Vec::new(),
         })
     }
 
-    /// Returns what the names of all locks of all slots begin with.
-    fn slots(&self) -> String {
+    /// Returns the prefix that the lock names of all slots have in common.
+    fn slots_prefix(&self) -> String {
         let first = self.prefix.slot(Slot::default());
         first[..first.len() - "00}:".len()].to_owned()
     }
 }
 
-fn to_restore(servers: &Servers) -> BoxFuture<'_, Result<Vec<String>>> {
-    Box::pin(recovery::to_restore(servers))
+fn fields_to_restore(servers: &Servers) -> BoxFuture<'_, Result<Vec<String>>> {
+    Box::pin(recovery::fields_to_restore(servers))
 }
 
 impl RedlockStore {
     /// Writes some copies to a majority of the servers. Returns `false` if the slot is not being prepared.
-    async fn put_some(&self, slot: Slot, preparing: &Marker, copies: &[SlotHold]) -> Result<bool> {
+    async fn put_chunk(&self, slot: Slot, preparing: &Marker, copies: &[SlotHold]) -> Result<bool> {
         let epoch = preparing.epoch();
-        let mut keys = vec![self.servers.names.memory.clone()];
+        let mut keys = vec![self.servers.names.metadata.clone()];
         let mut arguments = vec![register_of(slot), preparing.to_string()];
         for copy in copies {
-            if let Some(value) = crate::protocol::value::copied(copy, epoch) {
+            if let Some(value) = crate::protocol::value::encode_copy(copy, epoch) {
                 keys.push(self.names(&copy.key).lock().to_owned());
                 arguments.push(value);
             }
         }
         let majority = self.servers.majority();
-        for again in 1.. {
-            let (mut answers, sent) = (self.markers.answers(), BootInstant::now());
+        for attempt in 1.. {
+            let mut responses = self.markers.responses();
+            let sent = BootInstant::now();
             let request = Request { script: &PUT_COPIES, keys: keys.clone(), arguments: arguments.clone() };
-            let hear = |index, reply| {
-                answers.hear(index, reply);
-                answers.count("yes") >= majority
+            let on_response = |index, reply| {
+                responses.record(index, reply);
+                responses.count("yes") >= majority
             };
-            let is_put = self.servers.until(request, hear).await;
-            // A server that wrote the copies long ago may have lost them since, and have its vote back.
-            if BootInstant::now().since(sent) > self.servers.limit {
-                return Err(Error::no_response(self.servers.limit));
+            let is_stored = self.servers.broadcast_until(request, on_response).await;
+            // A server that stored the copies too long ago may since have lost them and regained its vote.
+            if BootInstant::now().since(sent) > self.servers.request_timeout {
+                return Err(Error::no_response(self.servers.request_timeout));
             }
-            if is_put {
+            if is_stored {
                 return Ok(true);
             }
-            // Reading the marker also teaches the servers that lag behind.
+            // Reading the marker also updates the servers that lag behind.
             if self.markers.read(slot).await?.as_ref() != Some(preparing) {
                 return Ok(false);
             }
-            if answers.count("closed") == 0 || again == MOST_AGAIN {
-                return Err(answers.unavailable(&self.servers));
+            if responses.count("closed") == 0 || attempt == MAX_ATTEMPTS {
+                return Err(responses.unavailable(&self.servers));
             }
         }
-        unreachable!("the last one returns")
+        unreachable!("the last attempt always returns")
     }
 }
 
 impl SlotStore for RedlockStore {
     async fn identity(&self) -> Result<String> {
         let id = self.markers.identity().await?;
-        Ok(format!("Redis servers {id}, prefix {}", self.servers.names.slots()))
+        Ok(format!("Redis servers {id}, prefix {}", self.servers.names.slots_prefix()))
     }
 
     async fn markers(&self) -> Result<Vec<(Slot, Marker)>> {
@@ -148,30 +158,32 @@ impl SlotStore for RedlockStore {
         let prefix = self.servers.names.prefix.slot(slot);
         let agreed = self.markers.agreed(slot).await?.map(|agreed| (register_of(slot), agreed));
         let marker = agreed.as_ref().map(|(_, agreed)| agreed.value.parse::<Marker>()).transpose()?;
-        let wanted = match key {
+        let filter = match key {
             Some(key) => [self.names(key).lock(), "name"].map(str::to_owned),
             None => [prefix_pattern(&prefix), "all".to_owned()],
         };
-        for look in 1.. {
-            // A repeated census waits for all servers, since the slowest may decide which of two claims has the hold.
-            let (wanted, answers) = (wanted.clone(), self.markers.answers());
-            let heard = scan::take(&self.servers, wanted, agreed.as_ref(), look > 1, answers).await?;
-            match scan::holds(self.servers.voters.len(), &prefix, &heard, marker.as_ref()) {
-                Err(error) if error.is_transient() && look < MOST_AGAIN => {
+        for attempt in 1.. {
+            // A retry waits for all servers, because the slowest may decide which of two claims holds a lock.
+            let responses = self.markers.responses();
+            let listings =
+                scan::list_locks(&self.servers, filter.clone(), agreed.as_ref(), attempt > 1, responses)
+                    .await?;
+            match scan::holds(self.servers.voters.len(), &prefix, &listings, marker.as_ref()) {
+                Err(error) if error.is_transient() && attempt < MAX_ATTEMPTS => {
                     tracing::debug!(%slot, %error, "listing the locks of a slot again");
                 }
-                told => return told,
+                result => return result,
             }
         }
-        unreachable!("the last one returns")
+        unreachable!("the last attempt always returns")
     }
 
     async fn put_copies(&self, slot: Slot, preparing: &Marker, copies: &[SlotHold]) -> Result<bool> {
         if self.marker(slot).await?.as_ref() != Some(preparing) {
             return Ok(false);
         }
-        for some in copies.chunks(MOST_COPIES) {
-            if !self.put_some(slot, preparing, some).await? {
+        for chunk in copies.chunks(MAX_COPIES_PER_REQUEST) {
+            if !self.put_chunk(slot, preparing, chunk).await? {
                 return Ok(false);
             }
         }
@@ -183,22 +195,25 @@ impl SlotStore for RedlockStore {
         let names = self.names(&copy.key);
         let request = Request {
             script: &DROP_COPY,
-            keys: of_queue(&names),
+            keys: lock_and_queue(&names),
             arguments: vec![lock_value(copy.owner, copy.token), label.to_string()],
         };
-        let asked = self.servers.ask_all(request);
-        let dropped =
-            self.servers.majority_of(asked, |_: &Response<u8>| Some(true), |rest| self.unfinished.hear(rest));
+        let pending = self.servers.broadcast(request);
+        let dropped = self.servers.majority_of(
+            pending,
+            |_: &Response<u8>| Some(true),
+            |rest| self.stragglers.finish(rest),
+        );
         self.reservations.watch_after(&names, dropped).await.map(drop)
     }
 }
 
 impl RedlockStore {
-    /// Asks all servers to give the copy of a hold a lease, and counts their answers.
-    async fn adopt_once(&self, claim: &Claim, epoch: Epoch) -> Answers {
+    /// Requests a lease for a copied lock from all servers, and collects their responses.
+    async fn adopt_once(&self, claim: &Claim, epoch: Epoch) -> SlotResponses {
         let request = Arc::new(Request {
             script: &ADOPT,
-            keys: vec![self.names(claim.key()).lock().to_owned(), self.servers.names.memory.clone()],
+            keys: vec![self.names(claim.key()).lock().to_owned(), self.servers.names.metadata.clone()],
             arguments: vec![
                 claim.owner().to_string(),
                 claim.ttl().as_millis().to_string(),
@@ -206,50 +221,56 @@ impl RedlockStore {
                 register_of(Slot::of(claim.key())),
             ],
         });
-        // Sent like a claim, so that a later release or undo goes to each server where this request may still arrive.
-        let ask = |(index, voter): (usize, &Arc<Voter>)| {
-            let (voter, request) = (Arc::clone(voter), Arc::clone(&request));
-            indexed(index, async move { voter.in_time(voter.claim(&request)).await })
+        // Send this as a vote request, so that a later release or cleanup follows it wherever it may still arrive.
+        let send = |(index, voter): (usize, &Arc<Voter>)| {
+            let voter = Arc::clone(voter);
+            let request = Arc::clone(&request);
+            indexed(index, async move { voter.with_timeout(voter.request_vote(&request)).await })
         };
-        let mut pending: Asked<Said> = self.servers.enumerated().map(ask).collect();
-        let (mut answers, majority) = (self.markers.answers(), self.servers.majority());
+        let mut pending: FanOut<SlotReply> = self.servers.enumerated().map(send).collect();
+        let mut responses = self.markers.responses();
+        let majority = self.servers.majority();
         while let Some((index, reply)) = pending.next().await {
-            answers.hear(index, reply);
-            if answers.count("yes").max(answers.count("none")) >= majority {
+            responses.record(index, reply);
+            if responses.count("yes").max(responses.count("none")) >= majority {
                 break;
             }
         }
-        answers
+        responses
     }
 }
 
 impl MovableLease for RedlockStore {
     async fn adopt(&self, claim: &Claim, epoch: Epoch) -> Result<bool> {
-        let (slot, majority) = (Slot::of(claim.key()), self.servers.majority());
+        let slot = Slot::of(claim.key());
+        let majority = self.servers.majority();
         let mut effect = Effect::None;
-        for again in 1.. {
-            let answers = self.adopt_once(claim, epoch).await;
-            if answers.count("yes") >= majority {
+        for attempt in 1.. {
+            let responses = self.adopt_once(claim, epoch).await;
+            if responses.count("yes") >= majority {
                 return Ok(true);
             }
-            if answers.count("none") >= majority {
+            if responses.count("none") >= majority {
                 return Ok(false);
             }
-            let done = if answers.count("yes") > 0 { Effect::Possible } else { Effect::None };
-            effect = answers.failures.iter().fold(effect.and(done), |effect, one| effect.and(one.effect()));
-            let is_closed = answers.count("closed") > 0;
+            let attempt_effect = if responses.count("yes") > 0 { Effect::Possible } else { Effect::None };
+            effect = responses
+                .failures
+                .iter()
+                .fold(effect.and(attempt_effect), |effect, failure| effect.and(failure.effect()));
+            let is_closed = responses.count("closed") > 0;
             if is_closed {
-                // Reading the marker also teaches the servers that lag behind.
+                // Reading the marker also updates the servers that lag behind.
                 let marker = self.marker(slot).await.map_err(|error| error.with_effect(effect))?;
                 if marker.as_ref().and_then(Marker::open) != Some(epoch) {
                     return Err(NotOpen { slot, marker }.error(effect));
                 }
             }
-            if !is_closed || again == MOST_AGAIN {
-                return Err(answers.unavailable(&self.servers).with_effect(effect));
+            if !is_closed || attempt == MAX_ATTEMPTS {
+                return Err(responses.unavailable(&self.servers).with_effect(effect));
             }
         }
-        unreachable!("the last one returns")
+        unreachable!("the last attempt always returns")
     }
 }
 
@@ -258,9 +279,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_slots_stay_as_they_are() {
+    fn sharded_key_names_are_stable() {
         let names = RedlockNames::by_slot(&Options::default()).unwrap();
         assert_eq!(names.of(&Key::new("orders/42").unwrap()).lock(), "lock:{redslot:df}:orders/42");
-        assert_eq!([names.slots(), names.memory], ["lock:{redslot:", "lock:{redlock}#slots"]);
+        assert_eq!([names.slots_prefix(), names.metadata], ["lock:{redslot:", "lock:{redlock}#slots"]);
     }
 }

@@ -1,21 +1,21 @@
-//! The rules by which a majority of servers agrees on the value of a register. This file only computes; `registers.rs`
+//! The rules by which a majority of servers agrees on the value of a register. This file does no I/O; `proposer.rs`
 //! sends the requests.
 //!
-//! Servers that know nothing of each other cannot compare and set: two changes from the same value could each reach a
-//! minority, and neither could be undone with certainty. So the servers agree by CASPaxos, in rounds:
+//! Independent servers can't provide compare-and-swap directly: two changes from the same value could each reach a
+//! minority, and neither could be rolled back safely. The client therefore runs rounds of CASPaxos:
 //!
-//! 1. The client picks a ballot and asks all servers to promise that they accept no proposal with a smaller ballot.
-//!    Each server also returns the proposal that it accepted last.
-//! 2. After the promises of a majority, only the returned proposal with the largest ballot can have been agreed on.
-//!    Without any proposal the register has no value. If the client wants to change exactly what was found, it proposes
-//!    the new value. Otherwise it proposes the found value again.
-//! 3. A proposal that a majority accepts is agreed on. The client then tells all servers.
+//! 1. It picks a ballot, and requests a promise from each server not to accept any proposal with a smaller ballot. Each
+//!    server also returns the last proposal that it accepted.
+//! 2. Once a majority has promised, only the returned proposal with the largest ballot can have been agreed on. If
+//!    there is none, the register has no value. If the client finds the value that it expects, it proposes the new one.
+//!    Otherwise it proposes the current value again.
+//! 3. A proposal that a majority accepts is agreed on. The client then announces it to all servers.
 //!
-//! A server that has promised a larger ballot refuses, and the client begins another round with a ballot above that.
+//! A server that has promised a larger ballot rejects the request, and the client retries with an even larger one.
 
 use std::fmt;
 
-/// The number of a proposal. No two proposals have the same ballot, and the larger ballot counts.
+/// The unique number of a proposal. A larger ballot takes precedence.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Ballot {
     round: u32,
@@ -33,7 +33,7 @@ impl Ballot {
         Self { round: self.round.max(other.round).saturating_add(1), ..self }
     }
 
-    /// Reads what [`Display`](fmt::Display) writes.
+    /// Parses the output of [`Display`](fmt::Display).
     pub(super) fn parse(text: &str) -> Option<Self> {
         let (round, proposer) = text.split_once('.')?;
         Some(Self { round: round.parse().ok()?, proposer: proposer.parse().ok()? })
@@ -55,7 +55,7 @@ pub(super) struct Proposal {
 }
 
 impl Proposal {
-    /// Reads what [`Display`](fmt::Display) writes.
+    /// Parses the output of [`Display`](fmt::Display).
     pub(super) fn parse(text: &str) -> Option<Self> {
         let (ballot, value) = text.split_once(' ')?;
         Some(Self { ballot: Ballot::parse(ballot)?, value: value.to_owned() })
@@ -70,15 +70,15 @@ impl fmt::Display for Proposal {
 
 /// The state of a register on one server; see `prepare.lua`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Known {
+pub(super) struct RegisterState {
     pub(super) promised: Ballot,
     pub(super) accepted: Option<Proposal>,
     pub(super) learned: Option<Proposal>,
 }
 
-impl Known {
-    /// Takes over each part of `other` that is larger. Merged over a majority, this is the state that a server needs
-    /// after it forgot everything.
+impl RegisterState {
+    /// Keeps the newer of the two values for each field. Merging the states of a majority yields the state to restore
+    /// on a server that has lost its data.
     pub(super) fn merge(&mut self, other: &Self) {
         let larger = |own: &mut Option<Proposal>, other: &Option<Proposal>| {
             if other.as_ref().map(|other| other.ballot) > own.as_ref().map(|own| own.ballot) {
@@ -92,18 +92,18 @@ impl Known {
 }
 
 /// Returns the proposal that was agreed on last, if that is certain: a majority has accepted and learned the same
-/// proposal, or has accepted nothing. Returns `None` if more than one answer is possible.
-pub(super) fn agreed(known: &[Known], majority: usize) -> Option<Option<&Proposal>> {
-    let candidates = known.iter().map(|known| known.accepted.as_ref());
-    candidates.into_iter().find(|agreed| known.len() - lagging(known, *agreed).count() >= majority)
+/// proposal, or has accepted nothing. Returns `None` if the states are inconclusive.
+pub(super) fn agreed(states: &[RegisterState], majority: usize) -> Option<Option<&Proposal>> {
+    let candidates = states.iter().map(|state| state.accepted.as_ref());
+    candidates.into_iter().find(|agreed| states.len() - lagging(states, *agreed).count() >= majority)
 }
 
-/// Returns what those servers know that have not accepted and learned what was `agreed` on.
+/// Returns the states of the servers that have not both accepted and learned the `agreed` proposal.
 pub(super) fn lagging<'a>(
-    known: &'a [Known],
+    states: &'a [RegisterState],
     agreed: Option<&'a Proposal>,
-) -> impl Iterator<Item = &'a Known> {
-    known.iter().filter(move |known| known.accepted != known.learned || known.accepted.as_ref() != agreed)
+) -> impl Iterator<Item = &'a RegisterState> {
+    states.iter().filter(move |state| state.accepted != state.learned || state.accepted.as_ref() != agreed)
 }
 
 /// Returns the proposal that may have been agreed on, from the proposals that a majority returned with its promises.
@@ -113,10 +113,10 @@ pub(super) fn largest(accepted: impl IntoIterator<Item = Proposal>) -> Option<Pr
 
 /// The purpose of a round.
 #[derive(Clone, Debug)]
-pub(super) enum Wish {
-    /// To read the value with certainty.
+pub(super) enum Operation {
+    /// Reads the agreed value.
     Read,
-    /// To change the value, if the register has exactly the value `from`.
+    /// Changes the value if it is currently `from`.
     Change {
         from: Option<String>,
         to: String,
@@ -125,24 +125,23 @@ pub(super) enum Wish {
     },
 }
 
-impl Wish {
+impl Operation {
     pub(super) fn change(from: Option<String>, to: String) -> Self {
         Self::Change { from, to, was_proposed: false }
     }
 
-    /// Returns the value to propose if `present` may have been agreed on, and whether the change is done once the
-    /// servers agree on the proposal. There is nothing to propose if the register has no value, unless the wish is to
-    /// give it the first.
-    pub(super) fn proposal(&mut self, present: Option<&str>) -> (Option<String>, bool) {
+    /// Returns the value to propose, given that `current` may have been agreed on, and whether agreeing on it completes
+    /// the change. There is nothing to propose for an empty register, unless this operation sets its first value.
+    pub(super) fn proposal(&mut self, current: Option<&str>) -> (Option<String>, bool) {
         match self {
-            Self::Change { from, to, was_proposed } if from.as_deref() == present => {
+            Self::Change { from, to, was_proposed } if from.as_deref() == current => {
                 *was_proposed = true;
                 (Some(to.clone()), true)
             }
-            Self::Change { to, was_proposed: true, .. } if present == Some(to.as_str()) => {
+            Self::Change { to, was_proposed: true, .. } if current == Some(to.as_str()) => {
                 (Some(to.clone()), true)
             }
-            _ => (present.map(str::to_owned), false),
+            _ => (current.map(str::to_owned), false),
         }
     }
 }
@@ -154,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ballots_compare_as_texts_too() {
+    fn ballots_sort_the_same_as_text() {
         let ballots = [(1, 7), (1, 8), (2, 0), (9, u64::MAX), (10, 0), (u32::MAX, u64::MAX)];
         let ballots = ballots.map(|(round, proposer)| Ballot { round, proposer });
         for pair in ballots.windows(2) {
@@ -166,21 +165,22 @@ mod tests {
 
     const MAJORITY: usize = 2;
 
-    /// A client with a wish, which has perhaps the promises of a majority.
+    /// A simulated client that is running an operation, and may have the promises of a majority.
     struct Proposer {
-        wish: Wish,
+        operation: Operation,
         ballot: Ballot,
         proposed: Option<(Proposal, bool)>,
         is_done: Option<bool>,
     }
 
     impl Proposer {
-        /// Sends the next request to those servers that `hear` it, and counts the answers that come back. The servers
-        /// follow the rules of the scripts.
-        fn step(&mut self, servers: &mut [Known; 3], mut hears: impl FnMut() -> bool) {
-            let (mut accepted, mut yes) = (Vec::new(), 0);
+        /// Sends the next request and counts the responses. `is_delivered` decides whether each message arrives. The
+        /// servers follow the same rules as the scripts.
+        fn step(&mut self, servers: &mut [RegisterState; 3], mut is_delivered: impl FnMut() -> bool) {
+            let mut accepted = Vec::new();
+            let mut yes = 0;
             for server in servers.iter_mut() {
-                if !hears() {
+                if !is_delivered() {
                     continue;
                 }
                 if server.promised > self.ballot {
@@ -192,7 +192,7 @@ mod tests {
                 if let Some((proposal, _)) = &self.proposed {
                     server.accepted = Some(proposal.clone());
                 }
-                if hears() {
+                if is_delivered() {
                     yes += 1;
                     accepted.extend(server.accepted.clone());
                 }
@@ -200,8 +200,8 @@ mod tests {
             match self.proposed.take() {
                 Some((_, is_done)) if yes >= MAJORITY => self.is_done = Some(is_done),
                 None if yes >= MAJORITY => {
-                    let present = largest(accepted).map(|present| present.value);
-                    match self.wish.proposal(present.as_deref()) {
+                    let current = largest(accepted).map(|current| current.value);
+                    match self.operation.proposal(current.as_deref()) {
                         (None, is_done) => self.is_done = Some(is_done),
                         (Some(value), is_done) => {
                             self.proposed = Some((Proposal { ballot: self.ballot, value }, is_done));
@@ -213,76 +213,78 @@ mod tests {
         }
     }
 
-    /// Clients propose at once, in any order, and requests and answers are lost.
+    /// Clients propose concurrently and in random order, while some requests and responses are lost.
     #[test]
-    fn of_two_changes_from_one_value_one_is_made() {
+    fn at_most_one_conflicting_change_succeeds() {
         let mut wins = [0; 4];
         for seed in 0..5_000 {
-            let random = &mut StdRng::seed_from_u64(seed);
-            let mut servers = [(); 3].map(|()| Known::default());
-            let change = |from: Option<&str>, to: &str| Wish::change(from.map(str::to_owned), to.to_owned());
-            let wishes = [
+            let rng = &mut StdRng::seed_from_u64(seed);
+            let mut servers = [(); 3].map(|()| RegisterState::default());
+            let change =
+                |from: Option<&str>, to: &str| Operation::change(from.map(str::to_owned), to.to_owned());
+            let operations = [
                 change(None, "a"),
                 change(None, "b"),
                 change(Some("a"), "c"),
                 change(Some("a"), "d"),
-                Wish::Read,
+                Operation::Read,
             ];
             let mut number = 0;
-            let mut proposers = wishes.map(|wish| {
+            let mut proposers = operations.map(|operation| {
                 number += 1;
                 Proposer {
-                    wish,
+                    operation,
                     ballot: Ballot { round: 1, proposer: number },
                     proposed: None,
                     is_done: None,
                 }
             });
-            for _ in 0..random.random_range(5..60) {
-                let proposer = &mut proposers[random.random_range(0..5)];
+            for _ in 0..rng.random_range(5..60) {
+                let proposer = &mut proposers[rng.random_range(0..5)];
                 if proposer.is_done.is_none() {
-                    proposer.step(&mut servers, || random.random_bool(0.8));
+                    proposer.step(&mut servers, || rng.random_bool(0.8));
                 }
             }
-            // Whoever asks in the end finds what was changed last.
+            // A final read must return the last successful change.
             let last = Ballot { round: 1_000, proposer: 0 };
-            let mut reader = Proposer { wish: Wish::Read, ballot: last, proposed: None, is_done: None };
+            let mut reader =
+                Proposer { operation: Operation::Read, ballot: last, proposed: None, is_done: None };
             reader.step(&mut servers, || true);
             let value = reader.proposed.map(|(proposal, _)| proposal.value);
             let won = [0, 1, 2, 3].map(|index: usize| proposers[index].is_done == Some(true));
-            for (index, (name, rivals)) in
+            for (index, (name, conflicts)) in
                 [("a", "b"), ("b", "acd"), ("c", "abd"), ("d", "abc")].iter().enumerate()
             {
                 wins[index] += usize::from(won[index]);
-                let is_last = value.as_deref().is_some_and(|value| !rivals.contains(value));
-                assert!(!won[index] || is_last, "seed {seed}: {name} was made, and then {value:?}");
+                let is_last = value.as_deref().is_some_and(|value| !conflicts.contains(value));
+                assert!(!won[index] || is_last, "seed {seed}: {name} was written, but {value:?} was read");
             }
         }
         assert!(wins.iter().all(|wins| *wins > 100), "{wins:?}");
     }
 
     #[test]
-    fn what_a_minority_accepted_is_not_read() {
+    fn value_accepted_by_a_minority_is_not_read() {
         let proposal = |round, value: &str| {
             Some(Proposal { ballot: Ballot { round, proposer: 1 }, value: value.to_owned() })
         };
-        let known = |accepted: Option<Proposal>, learned| {
+        let state = |accepted: Option<Proposal>, learned| {
             let promised = accepted.as_ref().map(|accepted| accepted.ballot).unwrap_or_default();
-            Known { promised, accepted, learned }
+            RegisterState { promised, accepted, learned }
         };
-        let old = || known(proposal(1, "a"), proposal(1, "a"));
-        let half = || known(proposal(2, "b"), proposal(1, "a"));
-        let new = || known(proposal(2, "b"), proposal(2, "b"));
-        for (known, expected) in [
+        let old = || state(proposal(1, "a"), proposal(1, "a"));
+        let half = || state(proposal(2, "b"), proposal(1, "a"));
+        let new = || state(proposal(2, "b"), proposal(2, "b"));
+        for (states, expected) in [
             (vec![old(), old(), half()], Some(Some("a"))),
             (vec![old(), half(), half()], None),
             (vec![half(), new()], None),
             (vec![old(), new()], None),
             (vec![old(), new(), new()], Some(Some("b"))),
-            (vec![Known::default(), Known::default()], Some(None)),
+            (vec![RegisterState::default(), RegisterState::default()], Some(None)),
         ] {
-            let read = agreed(&known, MAJORITY).map(|read| read.map(|read| &*read.value));
-            assert_eq!(read, expected, "{known:?}");
+            let read = agreed(&states, MAJORITY).map(|read| read.map(|read| &*read.value));
+            assert_eq!(read, expected, "{states:?}");
         }
         let mut merged = old();
         for other in [half(), old()] {

@@ -1,5 +1,5 @@
-//! The requests by which a majority of servers agrees on registers; `register.rs` has the rules. The marker of each
-//! slot is the value of a register, and so is the identity of the servers.
+//! Runs the CASPaxos rounds that read and change registers; `paxos.rs` has the rules. One register stores the marker of
+//! each slot, and another stores the cluster's identity.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,75 +16,85 @@ use rand::RngExt;
 use tokio::time;
 
 use super::{
-    broadcast::{ACCEPT, Answers, LEARN, PREPARE, REGISTERS, Said},
-    paxos::{Ballot, Known, Proposal, Wish, agreed, lagging, largest},
+    broadcast::{ACCEPT, LEARN, PREPARE, REGISTERS, SlotReply, SlotResponses},
+    paxos::{Ballot, Operation, Proposal, RegisterState, agreed, lagging, largest},
 };
 use crate::{
-    client::{Servers, recovery::AmnesiaRecovery},
+    client::{Servers, recovery::DataLossRecovery},
     protocol::{names::register_of, scripts::Request},
 };
 
 /// The register for the identity of the servers.
 const IDENTITY: &str = "identity";
 
-/// How often uncertain registers are looked at before a round decides, since a change may be under way.
-const LOOKS: u32 = 3;
+/// How many times an inconclusive register is read before a round settles it. Another client may be changing it.
+const MAX_READS: u32 = 3;
 
-/// The pause before the second look or round. Later pauses are longer.
-const PAUSE: Duration = Duration::from_millis(2);
+/// The initial pause between reads or rounds. Later pauses are longer.
+const INITIAL_PAUSE: Duration = Duration::from_millis(2);
 
-/// Waits for a random part of `time`, at least half, so that clients do not outbid each other again and again.
-async fn pause_about(time: Duration) {
-    let part = rand::rng().random_range(0.5..=1.0);
-    time::sleep(time.mul_f64(part)).await;
+/// Sleeps for 50% to 100% of `time`, so that clients don't keep outbidding each other.
+async fn sleep_with_jitter(time: Duration) {
+    let jitter = rand::rng().random_range(0.5..=1.0);
+    time::sleep(time.mul_f64(jitter)).await;
 }
 
-/// What the servers that answered know of registers, by their names.
-pub(super) struct Look(Vec<BTreeMap<String, Known>>);
+/// The register states by name, for each server that responded.
+pub(super) struct RegisterSnapshot(Vec<BTreeMap<String, RegisterState>>);
 
-impl Look {
-    /// Asks all servers for the register `only`, or for all registers.
+impl RegisterSnapshot {
+    /// Reads the register `only`, or all registers, from all servers.
     ///
     /// # Errors
     ///
-    /// Fewer than a majority of the servers have a vote and answered.
-    pub(super) async fn at(servers: &Servers, only: Option<&str>, mut answers: Answers) -> Result<Self> {
-        let asked = servers.ask_all(servers.to_memory(&REGISTERS, vec![only.unwrap_or_default().to_owned()]));
-        for (index, reply) in servers.collect(asked, Said::is_yes).await {
-            answers.hear(index, reply);
+    /// Fails unless a majority of the servers responds and can vote.
+    pub(super) async fn read(
+        servers: &Servers,
+        only: Option<&str>,
+        mut responses: SlotResponses,
+    ) -> Result<Self> {
+        let pending = servers
+            .broadcast(servers.metadata_request(&REGISTERS, vec![only.unwrap_or_default().to_owned()]));
+        for (index, reply) in servers.collect(pending, SlotReply::is_yes).await {
+            responses.record(index, reply);
         }
-        let known = answers.of_majority(servers)?;
-        Ok(Self(known.iter().map(|said| read(&said.list).ok_or_else(foreign)).collect::<Result<_>>()?))
+        let replies = responses.require_majority(servers)?;
+        Ok(Self(
+            replies
+                .iter()
+                .map(|reply| parse_registers(&reply.list).ok_or_else(parse_error))
+                .collect::<Result<_>>()?,
+        ))
     }
 
     /// Returns the names of all registers that any of the servers has.
     pub(super) fn names(&self) -> BTreeSet<String> {
-        self.0.iter().flat_map(|known| known.keys().cloned()).collect()
+        self.0.iter().flat_map(|states| states.keys().cloned()).collect()
     }
 
-    /// Returns what each of the servers knows of a register.
-    pub(super) fn of(&self, name: &str) -> Vec<Known> {
-        self.0.iter().map(|known| known.get(name).cloned().unwrap_or_default()).collect()
+    /// Returns the state of a register on each server.
+    pub(super) fn of(&self, name: &str) -> Vec<RegisterState> {
+        self.0.iter().map(|states| states.get(name).cloned().unwrap_or_default()).collect()
     }
 }
 
-/// Reads the answer of `registers.lua`.
-fn read(told: &[String]) -> Option<BTreeMap<String, Known>> {
+/// Parses the response of `registers.lua`.
+fn parse_registers(fields: &[String]) -> Option<BTreeMap<String, RegisterState>> {
     let proposal = |text: &str| match text {
         "" => Some(None),
         text => Proposal::parse(text).map(Some),
     };
-    let (all, rest) = told.as_chunks::<4>();
-    let known = all.iter().map(|[name, promised, accepted, learned]| {
+    let (all, rest) = fields.as_chunks::<4>();
+    let states = all.iter().map(|[name, promised, accepted, learned]| {
         let accepted = proposal(accepted)?;
         let learned = if learned == "=" { accepted.clone() } else { proposal(learned)? };
-        Some((name.clone(), Known { promised: Ballot::parse(promised)?, accepted, learned }))
+        Some((name.clone(), RegisterState { promised: Ballot::parse(promised)?, accepted, learned }))
     });
-    known.collect::<Option<_>>().filter(|_| rest.is_empty())
+    states.collect::<Option<_>>().filter(|_| rest.is_empty())
 }
 
-/// Returns the error for a register that another program seems to have written.
-fn foreign() -> Error {
+/// Returns the error for a register that another application seems to have written.
+fn parse_error() -> Error {
     let message = "cannot parse the slot state on a server; check whether another application uses the same \
                    prefix";
     Error::new(ErrorKind::UnsafeConfig, message)
@@ -93,11 +103,11 @@ fn foreign() -> Error {
 /// The markers of all slots, on which the servers agree.
 pub(crate) struct Markers {
     servers: Arc<Servers>,
-    recovery: Arc<AmnesiaRecovery>,
+    recovery: Arc<DataLossRecovery>,
 }
 
 impl Markers {
-    pub(crate) fn new(servers: &Arc<Servers>, recovery: &Arc<AmnesiaRecovery>) -> Self {
+    pub(crate) fn new(servers: &Arc<Servers>, recovery: &Arc<DataLossRecovery>) -> Self {
         Self { servers: Arc::clone(servers), recovery: Arc::clone(recovery) }
     }
 
@@ -118,153 +128,164 @@ impl Markers {
     }
 
     pub(super) async fn change(&self, slot: Slot, from: Option<&Marker>, to: &Marker) -> Result<bool> {
-        let wish = Wish::change(from.map(Marker::to_string), to.to_string());
-        Ok(self.agree(&register_of(slot), wish).await?.1)
+        let operation = Operation::change(from.map(Marker::to_string), to.to_string());
+        Ok(self.agree(&register_of(slot), operation).await?.1)
     }
 
     /// Returns the identity of these servers, which no other cluster has. The servers agree on an identity at the first
     /// call.
     pub(super) async fn identity(&self) -> Result<String> {
-        if let Some(known) = self.registers(Some(IDENTITY)).await?.remove(IDENTITY) {
-            return Ok(known.value);
+        if let Some(agreed) = self.registers(Some(IDENTITY)).await?.remove(IDENTITY) {
+            return Ok(agreed.value);
         }
-        let own = format!("{:032x}", rand::random::<u128>());
-        let (agreed, _) = self.agree(IDENTITY, Wish::change(None, own.clone())).await?;
-        Ok(agreed.map_or(own, |agreed| agreed.value))
+        let candidate = format!("{:032x}", rand::random::<u128>());
+        let (agreed, _) = self.agree(IDENTITY, Operation::change(None, candidate.clone())).await?;
+        Ok(agreed.map_or(candidate, |agreed| agreed.value))
     }
 
-    /// Returns no answers yet. They tell the recovery which servers have lost their data.
-    pub(super) fn answers(&self) -> Answers {
-        Answers { recovery: Some(Arc::clone(&self.recovery)), ..Answers::default() }
+    /// Returns an empty set of responses that reports data losses to the recovery.
+    pub(super) fn responses(&self) -> SlotResponses {
+        SlotResponses { recovery: Some(Arc::clone(&self.recovery)), ..SlotResponses::default() }
     }
 
-    /// Returns the agreed proposal of each register that has a value, or only of the register `only`. Also teaches the
+    /// Returns the agreed proposal of each register that has a value, or only of the register `only`. Also updates the
     /// servers that lag behind.
     ///
     /// # Errors
     ///
-    /// No majority answered in time, or other clients keep changing a register.
+    /// Fails if no majority responds in time, or if other clients keep changing a register.
     async fn registers(&self, only: Option<&str>) -> Result<BTreeMap<String, Proposal>> {
-        let (mut pause, mut looks) = (PAUSE, 0);
+        let mut pause = INITIAL_PAUSE;
+        let mut reads = 0;
         loop {
-            let seen = Look::at(&self.servers, only, self.answers()).await?;
-            let (mut certain, mut uncertain, mut news) = (BTreeMap::new(), Vec::new(), Vec::new());
-            for name in seen.names() {
-                let known = seen.of(&name);
-                let agreed = agreed(&known, self.servers.majority());
+            let snapshot = RegisterSnapshot::read(&self.servers, only, self.responses()).await?;
+            let mut certain = BTreeMap::new();
+            let mut uncertain = Vec::new();
+            let mut updates = Vec::new();
+            for name in snapshot.names() {
+                let states = snapshot.of(&name);
+                let agreed = agreed(&states, self.servers.majority());
                 // A server that lags behind and has promised a larger ballot cannot accept the agreed proposal any
-                // more. That ballot belongs to a change that is under way or was left unfinished.
+                // more. That ballot belongs to a change that is in progress or was abandoned.
                 let ballot = agreed.flatten().map(|agreed| agreed.ballot).unwrap_or_default();
                 match agreed {
-                    Some(agreed) if lagging(&known, agreed).all(|known| known.promised <= ballot) => {
-                        let lags = lagging(&known, agreed).next().is_some();
-                        news.extend(agreed.filter(|_| lags).map(|agreed| (name.clone(), agreed.clone())));
+                    Some(agreed) if lagging(&states, agreed).all(|state| state.promised <= ballot) => {
+                        let lags = lagging(&states, agreed).next().is_some();
+                        updates.extend(agreed.filter(|_| lags).map(|agreed| (name.clone(), agreed.clone())));
                         certain.extend(agreed.map(|agreed| (name, agreed.clone())));
                     }
                     _ => uncertain.push(name),
                 }
             }
-            looks += 1;
-            if uncertain.is_empty() || looks == LOOKS {
-                self.teach(&news).await;
+            reads += 1;
+            if uncertain.is_empty() || reads == MAX_READS {
+                self.announce(&updates).await;
                 for name in uncertain {
-                    if let (Some(agreed), _) = self.agree(&name, Wish::Read).await? {
+                    if let (Some(agreed), _) = self.agree(&name, Operation::Read).await? {
                         certain.insert(name, agreed);
                     }
                 }
                 return Ok(certain);
             }
-            pause_about(pause).await;
+            sleep_with_jitter(pause).await;
             pause *= 2;
         }
     }
 
-    /// Makes a majority agree on the wished value, or again on the value that may have been agreed on before. Returns
-    /// the agreed proposal, and whether the wish is fulfilled.
+    /// Runs rounds until a majority agrees on the new value, or confirms the current one. Returns the agreed proposal,
+    /// and whether the change was applied.
     ///
     /// # Errors
     ///
-    /// No majority answered in time, or other clients were faster each time. The change may have been made or not.
-    async fn agree(&self, register: &str, mut wish: Wish) -> Result<(Option<Proposal>, bool)> {
-        let begun = BootInstant::now();
-        // The ballot of the last change usually outbids the first ballot, so the second round follows at once.
-        let (mut ballot, mut pause) = (Ballot::random(), Duration::ZERO);
+    /// Fails if no majority responds in time, or if other clients win every round. The change may have been applied.
+    async fn agree(&self, register: &str, mut operation: Operation) -> Result<(Option<Proposal>, bool)> {
+        let started = BootInstant::now();
+        let mut ballot = Ballot::random();
+        // The previous change's ballot usually outbids the first one, so the second round starts immediately.
+        let mut pause = Duration::ZERO;
         loop {
-            match self.round(register, ballot, &mut wish).await? {
+            match self.round(register, ballot, &mut operation).await? {
                 Ok(agreed) => return Ok(agreed),
                 Err(other) => ballot = ballot.above(other),
             }
-            if BootInstant::now().since(begun) > self.servers.limit {
+            if BootInstant::now().since(started) > self.servers.request_timeout {
                 let message =
                     "cannot update the slot's state, because other clients keep changing it; try again";
                 return Err(Error::new(ErrorKind::Unavailable, message));
             }
-            pause_about(pause).await;
-            pause = (2 * pause).max(PAUSE).min(self.servers.limit / 8);
+            sleep_with_jitter(pause).await;
+            pause = (2 * pause).max(INITIAL_PAUSE).min(self.servers.request_timeout / 8);
         }
     }
 
-    /// Returns what was agreed on and whether the wish is fulfilled, or a larger ballot that servers have promised.
+    /// Returns the agreed proposal and whether the change was applied, or a larger ballot that servers have promised.
     async fn round(
         &self,
         register: &str,
         ballot: Ballot,
-        wish: &mut Wish,
+        operation: &mut Operation,
     ) -> Result<Result<(Option<Proposal>, bool), Ballot>> {
-        let begun = BootInstant::now();
+        let started = BootInstant::now();
         let mut arguments = vec![register.to_owned(), ballot.to_string()];
-        let promises = match self.phase(begun, self.servers.to_memory(&PREPARE, arguments.clone())).await? {
-            Ok(promises) => promises,
-            Err(other) => return Ok(Err(other)),
-        };
+        let promises =
+            match self.phase(started, self.servers.metadata_request(&PREPARE, arguments.clone())).await? {
+                Ok(promises) => promises,
+                Err(other) => return Ok(Err(other)),
+            };
         let accepted = promises.iter().filter(|accepted| !accepted.is_empty());
-        let accepted = accepted.map(|accepted| Proposal::parse(accepted).ok_or_else(foreign));
-        let present = largest(accepted.collect::<Result<Vec<_>>>()?);
-        let (value, is_done) = wish.proposal(present.as_ref().map(|present| present.value.as_str()));
+        let accepted = accepted.map(|accepted| Proposal::parse(accepted).ok_or_else(parse_error));
+        let current = largest(accepted.collect::<Result<Vec<_>>>()?);
+        let (value, is_done) = operation.proposal(current.as_ref().map(|current| current.value.as_str()));
         let Some(value) = value else { return Ok(Ok((None, is_done))) };
         arguments.push(value.clone());
-        if let Err(other) = self.phase(begun, self.servers.to_memory(&ACCEPT, arguments)).await? {
+        if let Err(other) = self.phase(started, self.servers.metadata_request(&ACCEPT, arguments)).await? {
             return Ok(Err(other));
         }
         let agreed = Proposal { ballot, value };
-        self.teach(&[(register.to_owned(), agreed.clone())]).await;
+        self.announce(&[(register.to_owned(), agreed.clone())]).await;
         Ok(Ok((Some(agreed), is_done)))
     }
 
-    /// Sends a request that needs the yes of a majority within one request timeout after the round has `begun`. No
-    /// client relies on a promise for longer than that, and a server that forgot its promises gets its vote back much
-    /// later. Returns the texts of the majority, or the largest ballot that was promised to others.
-    async fn phase(&self, begun: BootInstant, request: Request) -> Result<Result<Vec<String>, Ballot>> {
-        let (all, majority) = (self.servers.voters.len(), self.servers.majority());
-        let mut answers = self.answers();
-        let hear = |index, reply| {
-            answers.hear(index, reply);
-            let no = answers.said.len() - answers.count("yes") + answers.failures.len();
-            answers.count("yes") >= majority || all - no < majority
+    /// Runs one phase of a round. Returns the majority's responses, or the largest ballot promised to another client.
+    ///
+    /// A majority must agree within one request timeout after the round `started`. No client relies on a promise for
+    /// longer than that, and a server that has lost its promises only regains its vote much later.
+    async fn phase(&self, started: BootInstant, request: Request) -> Result<Result<Vec<String>, Ballot>> {
+        let all = self.servers.voters.len();
+        let majority = self.servers.majority();
+        let mut responses = self.responses();
+        let on_response = |index, reply| {
+            responses.record(index, reply);
+            let no = responses.replies.len() - responses.count("yes") + responses.failures.len();
+            responses.count("yes") >= majority || all - no < majority
         };
-        self.servers.until(request, hear).await;
-        if BootInstant::now().since(begun) > self.servers.limit {
-            return Err(Error::no_response(self.servers.limit));
+        self.servers.broadcast_until(request, on_response).await;
+        if BootInstant::now().since(started) > self.servers.request_timeout {
+            return Err(Error::no_response(self.servers.request_timeout));
         }
-        let outbid = answers.said.iter().filter(|said| said.word == "outbid");
-        let outbid = outbid.map(|said| Ballot::parse(&said.text).unwrap_or_default()).max();
-        match outbid.filter(|_| answers.count("yes") < majority) {
+        let outbid = responses.replies.iter().filter(|reply| reply.status == "outbid");
+        let outbid = outbid.map(|reply| Ballot::parse(&reply.text).unwrap_or_default()).max();
+        match outbid.filter(|_| responses.count("yes") < majority) {
             Some(other) => Ok(Err(other)),
-            None => Ok(Ok(answers.of_majority(&self.servers)?.into_iter().map(|said| said.text).collect())),
+            None => Ok(Ok(responses
+                .require_majority(&self.servers)?
+                .into_iter()
+                .map(|reply| reply.text)
+                .collect())),
         }
     }
 
-    /// Tells all servers what was agreed on, and waits for a majority of them. A server that misses the message is told
-    /// by the next client that reads the register.
-    async fn teach(&self, agreed: &[(String, Proposal)]) {
+    /// Sends the agreed proposals to all servers, and waits for a majority. A server that misses this is updated by the
+    /// next client that reads the register.
+    async fn announce(&self, agreed: &[(String, Proposal)]) {
         if !agreed.is_empty() {
-            let learn = self.servers.to_memory(&LEARN, agreed.iter().flat_map(learned).collect());
-            self.servers.collect(self.servers.ask_all(learn), Said::is_yes).await;
+            let learn = self.servers.metadata_request(&LEARN, agreed.iter().flat_map(learn_args).collect());
+            self.servers.collect(self.servers.broadcast(learn), SlotReply::is_yes).await;
         }
     }
 }
 
 /// Returns the arguments of `learn.lua` for a proposal that was agreed on.
-pub(super) fn learned((register, agreed): &(String, Proposal)) -> [String; 3] {
+pub(super) fn learn_args((register, agreed): &(String, Proposal)) -> [String; 3] {
     [register.clone(), agreed.ballot.to_string(), agreed.value.clone()]
 }

@@ -1,4 +1,4 @@
-//! The format of what is stored and sent.
+//! The Redis key names, lock values and Lua scripts that Redlock uses.
 
 pub(crate) mod batch;
 pub(crate) mod format_v0;

@@ -1,4 +1,4 @@
-//! The requests to a server, and the answers.
+//! The Lua scripts, with their requests and responses.
 
 use std::{
     collections::BTreeMap,
@@ -28,14 +28,14 @@ scripts! {
     ACQUIRE = "acquire.lua",
     RELEASE = "release.lua",
     YIELD = "yield.lua",
-    HAND_ON = "reserve_next.lua",
-    SURVEY = "check_metadata.lua",
+    RESERVE_NEXT = "reserve_next.lua",
+    CHECK_METADATA = "check_metadata.lua",
     RESTORE_VOTE = "restore_vote.lua",
     LOSS_TIMERS = "loss_timers.lua",
     INFO = "info.lua",
 }
 
-/// Does what [`RELEASE`] does, and has the server refuse late requests of the claim.
+/// Like [`RELEASE`], but also makes the server reject the claim's delayed requests.
 pub(crate) static UNDO: LazyLock<Script> = LazyLock::new(|| {
     script(concat!(
         include_str!("../../scripts/reject_delayed.lua"),
@@ -43,32 +43,40 @@ pub(crate) static UNDO: LazyLock<Script> = LazyLock::new(|| {
     ))
 });
 
-/// Makes a script, with `queue.lua` in place of the line that includes that file.
+/// Creates a script, and expands its includes of `queue.lua`.
 pub(crate) fn script(text: &str) -> Script {
     Script::new(text.replace("-- include queue.lua\n", include_str!("../../scripts/queue.lua")))
 }
 
-/// Scripts that rely on what a server remembers, each with the script that runs in its place, and only after a
-/// handshake has asked the server what it remembers. Behind an open connection, another server may have taken the place
-/// of the first, or the first may have taken the data of another. It has no vote to give before the handshake.
-pub(crate) struct Trusting(Vec<(&'static LazyLock<Script>, Script)>);
+/// Maps each script that depends on the server's metadata to a version that only runs after a handshake.
+///
+/// The data can change while a connection stays open: a proxy can switch to another server, or the server can
+/// replicate another one. The server must not vote until a new handshake has validated its metadata.
+pub(crate) struct GuardedScripts(Vec<(&'static LazyLock<Script>, Script)>);
 
-impl Trusting {
-    /// `memory` is the name of what a server remembers.
-    pub(crate) fn new(scripts: &[&'static LazyLock<Script>], memory: &str) -> Self {
-        let judged = ["HMGET", memory, "run", "line"];
-        Self(scripts.iter().map(|script| (*script, script.require_handshake(&judged))).collect())
+impl GuardedScripts {
+    /// `metadata` is the name of the metadata hash.
+    pub(crate) fn new(scripts: &[&'static LazyLock<Script>], metadata: &str) -> Self {
+        let read_validated_run = ["HMGET", metadata, RUN_ID_FIELD, REPLICATION_ID_FIELD];
+        Self(scripts.iter().map(|script| (*script, script.require_handshake(&read_validated_run))).collect())
     }
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &Script> {
-        self.0.iter().map(|(_, trusting)| trusting)
+        self.0.iter().map(|(_, guarded)| guarded)
     }
 
     pub(crate) fn of(&self, script: &'static LazyLock<Script>) -> &Script {
-        let trusting = self.0.iter().find(|(trusted, _)| ptr::eq(*trusted, script));
-        trusting.map_or(&**script, |(_, trusting)| trusting)
+        let guarded = self.0.iter().find(|(original, _)| ptr::eq(*original, script));
+        guarded.map_or(&**script, |(_, guarded)| guarded)
     }
 }
+
+/// Fields of the metadata hash; see `check_metadata.lua`.
+const RUN_ID_FIELD: &str = "run";
+const REPLICATION_ID_FIELD: &str = "line";
+
+/// The status that scripts return if the server has lost its data and can't vote.
+pub(crate) const DATA_LOST: &str = "forgot";
 
 /// The flag that a server returns if it freed a key; see `release.lua`.
 pub(crate) const FREED: u8 = 1;
@@ -76,23 +84,23 @@ pub(crate) const FREED: u8 = 1;
 /// The flag that a server returns instead if the claim had been evicted.
 pub(crate) const EVICTED: u8 = 8;
 
-/// What a refused claim does; see `acquire.lua`.
+/// What a claim does if the key is busy; see `acquire.lua`.
 #[derive(Clone, Copy)]
-pub(crate) enum Refused {
-    /// The claim waits in the queues, with its ticket if it has one. A waiter that is not told of its turn has to look.
-    Waits {
+pub(crate) enum OnBusy {
+    /// The claim waits in the queues, with its ticket if it has one. A waiter that isn't notifiable has to poll.
+    Wait {
         ticket: Option<u64>,
-        is_told: bool,
+        is_notifiable: bool,
     },
-    Goes,
+    GiveUp,
 }
 
-impl Refused {
+impl OnBusy {
     pub(crate) fn word(self) -> &'static str {
         match self {
-            Self::Waits { ticket: None, .. } => "come",
-            Self::Waits { ticket: Some(_), .. } => "wait",
-            Self::Goes => "go",
+            Self::Wait { ticket: None, .. } => "come",
+            Self::Wait { ticket: Some(_), .. } => "wait",
+            Self::GiveUp => "go",
         }
     }
 }
@@ -105,10 +113,10 @@ pub(crate) struct Request {
 
 pub(crate) type Reply<T> = Result<Response<T>>;
 
-/// The answer to a claim; see `acquire.lua`.
+/// The response to a vote request; see `acquire.lua`.
 pub(crate) enum VoteReply {
     Granted(u64),
-    /// Another claim has the vote, or `is_next`, for so many milliseconds, or -1 if nothing ends that.
+    /// Another claim has the vote, or a reservation if `is_next`. It expires in `left` milliseconds, or never if -1.
     Busy {
         left: i64,
         owner: String,
@@ -117,9 +125,11 @@ pub(crate) enum VoteReply {
     },
     /// The token must be newer than this.
     Stale(u64),
-    /// The server has no vote. This is the mark of its loss.
-    Forgot(String),
+    /// The server has lost its data and can't vote. Contains the loss ID.
+    DataLost(String),
+    /// The key's slot is not open on this server.
     Closed,
+    /// Another application stores its own data under the lock's name.
     Foreign,
 }
 
@@ -128,25 +138,29 @@ impl FromRedisValue for VoteReply {
         if !matches!(value, Value::Array(_)) {
             return from_redis_value(value).map(Self::Granted);
         }
-        let (word, number, name): (String, i64, String) = from_redis_value(value)?;
-        Ok(match &*word {
+        let (status, number, text): (String, i64, String) = from_redis_value(value)?;
+        Ok(match &*status {
             "busy" | "next" => {
-                let (owner, ticket) = name.split_once(' ').unwrap_or((&name, ""));
-                let (owner, ticket) = (owner.to_owned(), ticket.parse().ok());
-                Self::Busy { left: number, owner, is_next: word == "next", ticket }
+                let (owner, ticket) = text.split_once(' ').unwrap_or((&text, ""));
+                Self::Busy {
+                    left: number,
+                    owner: owner.to_owned(),
+                    is_next: status == "next",
+                    ticket: ticket.parse().ok(),
+                }
             }
             "stale" => Self::Stale(u64::try_from(number).unwrap_or(0)),
             "closed" => Self::Closed,
             "foreign" => Self::Foreign,
-            _ => Self::Forgot(name),
+            _ => Self::DataLost(text),
         })
     }
 }
 
 impl VoteReply {
-    /// Returns the counter of a server that refused a claim only because of the token, and 0 if another claim has the
-    /// vote or is next.
-    pub(crate) fn refusal(&self) -> Option<u64> {
+    /// Returns the counter with which a holder can retry a rejected request: the server's token counter if the token
+    /// was stale, or 0 if another claim has the vote or a reservation.
+    pub(crate) fn retry_counter(&self) -> Option<u64> {
         match self {
             Self::Busy { .. } => Some(0),
             Self::Stale(counter) => Some(*counter),
@@ -155,11 +169,11 @@ impl VoteReply {
     }
 }
 
-/// Whether a server has its vote, the newest token, the longest TTL in ms, the mark of its loss, and its timers; see
-/// `check_metadata.lua`.
-pub(crate) type Memory = (String, u64, u64, String, TimerAges);
+/// The response of `check_metadata.lua`: the server's state, its largest token, the longest TTL in milliseconds, its
+/// loss ID, and its timers.
+pub(crate) type Metadata = (String, u64, u64, String, TimerAges);
 
-/// The age of each timer of one server in milliseconds, by the mark of the loss.
+/// The age of each of a server's timers in milliseconds, by loss ID.
 pub(crate) type TimerAges = BTreeMap<String, u64>;
 
 impl Request {
@@ -175,22 +189,33 @@ impl Request {
         Self { script: self.script, keys: self.keys.clone(), arguments }
     }
 
-    /// Makes the request that asks what a server remembers. Only over a new connection is the client `certain` whether
-    /// the server logs its writes, and which line the data has; see `check_metadata.lua`.
-    pub(crate) fn survey(memory: &str, ttl: Duration, run: &str, certain: Option<(bool, u32)>) -> Self {
+    /// Creates a call of `check_metadata.lua`. Only a `handshake` knows for certain whether the server has an
+    /// append-only file, and what its replication ID is.
+    pub(crate) fn check_metadata(
+        metadata: &str,
+        ttl: Duration,
+        run_id: &str,
+        handshake: Option<(bool, u32)>,
+    ) -> Self {
         let flag = |set: bool| if set { "1" } else { "0" }.to_owned();
-        let mark = rand::rng().random::<u128>();
-        let (logs, line) = certain.unwrap_or_default();
-        let (ttl, mark, new) = (ttl.as_millis().to_string(), format!("{mark:032x}"), flag(certain.is_some()));
-        let arguments = vec![ttl, run.to_owned(), flag(logs), mark, new, line.to_string()];
-        Self { script: &SURVEY, keys: vec![memory.to_owned()], arguments }
+        let loss_id = rand::rng().random::<u128>();
+        let (has_aof, replication_id) = handshake.unwrap_or_default();
+        let arguments = vec![
+            ttl.as_millis().to_string(),
+            run_id.to_owned(),
+            flag(has_aof),
+            format!("{loss_id:032x}"),
+            flag(handshake.is_some()),
+            replication_id.to_string(),
+        ];
+        Self { script: &CHECK_METADATA, keys: vec![metadata.to_owned()], arguments }
     }
 
-    /// Creates a survey that judges the server's data as a handshake does, but writes nothing.
-    pub(crate) fn read_only_survey(memory: &str, run: &ServerRun<'_>) -> Self {
-        let mut survey = Self::survey(memory, Duration::ZERO, run.id, Some((run.logs, run.line)));
-        survey.arguments.push("read-only".to_owned());
-        survey
+    /// Creates a request that validates the metadata as a handshake does, but writes nothing.
+    pub(crate) fn read_metadata(metadata: &str, run: &ServerRun<'_>) -> Self {
+        let mut request = Self::check_metadata(metadata, Duration::ZERO, run.id, Some((run.logs, run.line)));
+        request.arguments.push("read-only".to_owned());
+        request
     }
 }
 

@@ -10,17 +10,17 @@ use lock_redis::{HandOn, Names};
 use crate::{
     client::Servers,
     protocol::{
-        names::of_queue,
-        scripts::{HAND_ON, Request},
+        names::lock_and_queue,
+        scripts::{RESERVE_NEXT, Request},
     },
 };
 
 /// The place of a waiting claim, which the note on the claim keeps from one acquire to the next.
 #[derive(Clone, Copy)]
-pub(crate) struct Place {
+pub(crate) struct QueuePosition {
     pub(crate) ticket: u64,
     /// Whether the claim is told of its turn. Otherwise the waiter has to look.
-    pub(crate) is_told: bool,
+    pub(crate) is_notifiable: bool,
 }
 
 /// Set in the note on a claim that has a place. The ticket stands above both flags.
@@ -33,19 +33,19 @@ const HOLDS: u64 = 2;
 /// Set, above the token, in the note on a claim that is ending.
 const IS_ENDING: u64 = 1 << 63;
 
-pub(crate) fn note_hold(claim: &Claim, token: u64) {
+pub(crate) fn record_grant(claim: &Claim, token: u64) {
     claim.store_state().store(token << 2 | HOLDS, Ordering::Relaxed);
 }
 
 /// Notes the token that a claim proposes, unless the note has the place of a waiter.
-pub(crate) fn note_proposal(claim: &Claim, token: u64) {
+pub(crate) fn record_proposal(claim: &Claim, token: u64) {
     if !claim.waits() {
         claim.store_state().store(token << 2, Ordering::Relaxed);
     }
 }
 
 /// Notes that a claim is ending. Its last token stays.
-pub(crate) fn note_end(claim: &Claim) {
+pub(crate) fn mark_ending(claim: &Claim) {
     claim.store_state().fetch_and(!(HAS_PLACE | HOLDS), Ordering::Relaxed);
     claim.store_state().fetch_or(IS_ENDING, Ordering::Relaxed);
 }
@@ -56,35 +56,35 @@ pub(crate) fn is_ending(claim: &Claim) -> bool {
 }
 
 /// Returns the newest token that a claim has proposed. `None` for a waiter.
-pub(crate) fn last_token_of(claim: &Claim) -> Option<u64> {
+pub(crate) fn last_proposed_token(claim: &Claim) -> Option<u64> {
     (!claim.waits()).then(|| (claim.store_state().load(Ordering::Relaxed) & !IS_ENDING) >> 2)
 }
 
 /// Returns the token of a hold. `None` if the hold is ending, and for a hold that was taken over from another cluster.
-pub(crate) fn token_of(claim: &Claim) -> Option<u64> {
+pub(crate) fn granted_token(claim: &Claim) -> Option<u64> {
     let note = claim.store_state().load(Ordering::Relaxed);
     (note & (HAS_PLACE | HOLDS) == HOLDS).then_some(note >> 2)
 }
 
-impl Place {
+impl QueuePosition {
     /// Returns the place of a claim, or `None` if the claim never had a place.
     pub(crate) fn of(claim: &Claim) -> Option<Self> {
         let note = claim.store_state().load(Ordering::Relaxed);
-        (note & HAS_PLACE != 0).then_some(Self { ticket: note >> 2, is_told: note & IS_TOLD != 0 })
+        (note & HAS_PLACE != 0).then_some(Self { ticket: note >> 2, is_notifiable: note & IS_TOLD != 0 })
     }
 
     /// Gives a claim this place. A claim that already has one keeps its ticket. Returns the ticket of the claim.
     pub(crate) fn keep(self, claim: &Claim) -> u64 {
-        let ticket = Self::of(claim).map_or(self.ticket, |place| place.ticket);
-        let is_told = if self.is_told { IS_TOLD } else { 0 };
-        claim.store_state().store(ticket << 2 | is_told | HAS_PLACE, Ordering::Relaxed);
+        let ticket = Self::of(claim).map_or(self.ticket, |position| position.ticket);
+        let is_notifiable = if self.is_notifiable { IS_TOLD } else { 0 };
+        claim.store_state().store(ticket << 2 | is_notifiable | HAS_PLACE, Ordering::Relaxed);
         ticket
     }
 }
 
 impl HandOn for Servers {
     async fn hand_on(&self, names: &Names) -> bool {
-        let request = Request { script: &HAND_ON, keys: of_queue(names), arguments: Vec::new() };
-        self.majority_of(self.ask(request), |answer| Some(answer.value), drop).await.unwrap_or(false)
+        let request = Request { script: &RESERVE_NEXT, keys: lock_and_queue(names), arguments: Vec::new() };
+        self.majority_of(self.send(request), |response| Some(response.value), drop).await.unwrap_or(false)
     }
 }

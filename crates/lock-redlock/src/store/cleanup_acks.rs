@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 /// For each claim, the servers that know nothing of the claim any more, as long as its undo is repeated for the other
 /// servers.
 #[derive(Default)]
-pub(crate) struct Undone(Mutex<ConfirmedUndos>);
+pub(crate) struct CleanupAcks(Mutex<ConfirmedUndos>);
 
 #[derive(Default)]
 struct ConfirmedUndos {
@@ -24,8 +24,8 @@ struct Confirmed {
     by: Vec<usize>,
 }
 
-impl Undone {
-    pub(crate) fn by(&self, claim: &Claim) -> Vec<usize> {
+impl CleanupAcks {
+    pub(crate) fn get(&self, claim: &Claim) -> Vec<usize> {
         self.0.lock().by_claim.get(&id(claim)).map_or_else(Vec::new, |confirmed| confirmed.by.clone())
     }
 

@@ -14,7 +14,7 @@ use crate::protocol::scripts::Reply;
 
 /// Which servers have no vote for which holds, as they answered renewals in the last one or two TTLs.
 #[derive(Default)]
-pub(crate) struct Lacking(Mutex<LackingVotes>);
+pub(crate) struct MissingVotes(Mutex<LackingVotes>);
 
 #[derive(Default)]
 struct LackingVotes {
@@ -24,8 +24,8 @@ struct LackingVotes {
     since: Option<BootInstant>,
 }
 
-impl Lacking {
-    pub(crate) fn note(&self, owners: &[OwnerId], server: usize, reply: &Reply<Vec<bool>>) {
+impl MissingVotes {
+    pub(crate) fn record(&self, owners: &[OwnerId], server: usize, reply: &Reply<Vec<bool>>) {
         let Ok(Response { value, .. }) = reply else { return };
         if !value.contains(&false) {
             return;
@@ -41,9 +41,9 @@ impl Lacking {
             return Vec::new();
         }
         // A hold that has ended leaves its votes here.
-        let present = BootInstant::now();
-        if present.since(*since.get_or_insert(present)) > claim.ttl() {
-            (*before, *since) = (mem::take(now), Some(present));
+        let current = BootInstant::now();
+        if current.since(*since.get_or_insert(current)) > claim.ttl() {
+            (*before, *since) = (mem::take(now), Some(current));
         }
         let mut lacks = |server: &usize| {
             let vote = (claim.owner(), *server);

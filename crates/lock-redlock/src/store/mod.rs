@@ -1,26 +1,12 @@
-//! The requests of the lock, each put to all servers at once.
+//! The Redlock algorithm. Each operation is sent to all servers concurrently.
 //!
-//! Each server has one vote for each key, and a claim holds its key when a majority of the servers votes for it. A
-//! server gives its vote in one step, by `acquire.lua`, and any two majorities share a server, so two claims never have
-//! a majority at the same time.
+//! Each server has one vote per key, and a claim holds its key when a majority of the servers votes for it. A server
+//! votes atomically, in `acquire.lua`, and any two majorities share a server. Two claims therefore never have a
+//! majority at the same time.
 //!
-//! An acquire goes in rounds:
-//!
-//! 1. `refused` chooses what a refused claim does: wait in the queues of the servers, or go.
-//! 2. `propose` chooses a token, and `poll` asks all servers to vote for the claim with that token. Until a claim has a
-//!    majority, servers vote only for tokens newer than all they know, so tokens grow from hold to hold.
-//! 3. [`Tally`] turns the votes into a [`Decision`]. After `Held`, [`Unfinished`] collects the remaining votes. After
-//!    `Again`, the next round proposes a larger token.
-//! 4. After `Busy`, a claim that waits gives its votes back and keeps its place (`yield_votes`). A claim that goes is
-//!    undone by the caller. If several such claims split the votes, the claim with the smallest owner id stays and asks
-//!    again while the others give way, so that one of them can win.
-//!
-//! `release` and `undo` first stop the collection of votes. Then they ask each server that may know of the claim, and
-//! their request takes effect after every request that may still arrive there; see [`Voter::end`].
-//!
-//! `hand_over` starts a release and then an acquire, without waiting for a response in between. Each server normally
-//! receives both on one connection, and executes them in that order even if they are batched. Only speed depends on
-//! that order: a server that sees the acquire first queues the claim, as it would for any other client.
+//! A local handoff starts a release and then an acquire, without waiting for a response in between. Each server
+//! normally receives both on one connection, and executes them in that order even if they are batched. Only speed
+//! depends on that order: a server that sees the acquire first queues the claim, as it would for any other client.
 
 pub(crate) mod acquire;
 pub(crate) mod claim_state;
@@ -59,20 +45,20 @@ use tokio::time;
 use crate::{
     client::{
         Servers,
-        fan_out::{Asked, indexed},
-        recovery::{AmnesiaRecovery, Remembered},
+        fan_out::{FanOut, indexed},
+        recovery::{DataLossRecovery, ReadSlotState},
         voter::Voter,
     },
     protocol::{
-        names::{RedlockNames, of_queue},
-        scripts::{FREED, Refused, Reply, Request, VoteReply, YIELD, now},
+        names::{RedlockNames, lock_and_queue},
+        scripts::{FREED, OnBusy, Reply, Request, VoteReply, YIELD, now},
     },
     store::{
-        claim_state::{Place, is_ending, last_token_of, note_hold, note_proposal},
-        cleanup_acks::Undone,
-        missing_votes::Lacking,
-        release::{NEVER_VOTED, ReleaseCount},
-        stragglers::Unfinished,
+        claim_state::{QueuePosition, is_ending, last_proposed_token, record_grant, record_proposal},
+        cleanup_acks::CleanupAcks,
+        missing_votes::MissingVotes,
+        release::{NEVER_VOTED, ReleaseTally},
+        stragglers::Stragglers,
         tally::{Decision, Tally, Vote},
         wait::MajorityListener,
     },
@@ -81,26 +67,26 @@ use crate::{
 /// The largest token that a script can compare exactly: microseconds until the year 2255.
 const MAX_TOKEN: u64 = (1 << 53) - 1;
 
-/// The shortest pause before a claim asks again while others give way, and the least time for which a claim that goes
-/// waits for the remaining answers.
-const SHORTEST_ROUND: Duration = Duration::from_millis(1);
+/// The minimum pause before retrying a split vote. A claim that gives up also waits at least this long for the
+/// remaining responses.
+const MIN_ROUND: Duration = Duration::from_millis(1);
 
-/// The longest time until a claim without a place in the queues looks again after the votes were split.
-const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+/// The maximum delay before a claim that isn't queued retries after losing a split vote.
+const MAX_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Stores each lock as a key on a majority of several Redis servers. Applications use it through
 /// [`RedlockLocker`](crate::RedlockLocker).
 pub struct RedlockStore {
     pub(crate) servers: Arc<Servers>,
-    pub(crate) recovery: Arc<AmnesiaRecovery>,
+    pub(crate) recovery: Arc<DataLossRecovery>,
     pub(crate) markers: crate::movable::Markers,
     /// The largest token that this store has seen or proposed.
-    newest: AtomicU64,
-    pub(crate) unfinished: Arc<Unfinished>,
-    pub(crate) lacking: Arc<Lacking>,
-    undone: Undone,
+    max_token: AtomicU64,
+    pub(crate) stragglers: Arc<Stragglers>,
+    pub(crate) missing_votes: Arc<MissingVotes>,
+    cleanup_acks: CleanupAcks,
     pub(crate) reservations: Reservations<Servers>,
-    pub(crate) notices: Vec<Subscriber>,
+    pub(crate) subscribers: Vec<Subscriber>,
 }
 
 impl RedlockStore {
@@ -108,7 +94,7 @@ impl RedlockStore {
         targets: Vec<Target>,
         names: RedlockNames,
         options: &Options,
-        remembered: Option<Remembered>,
+        read_slot_state: Option<ReadSlotState>,
     ) -> Result<Self> {
         if !targets.iter().all(Target::is_one_server) {
             let message = "each Redlock target must be a single server, because a Sentinel or cluster \
@@ -117,7 +103,7 @@ impl RedlockStore {
         }
         let targets: Vec<_> = targets.into_iter().map(Arc::new).collect();
         let servers = Arc::new(Servers::connect(targets.clone(), names, options).await?);
-        let recovery = Arc::new(AmnesiaRecovery::new(Arc::clone(&servers), remembered));
+        let recovery = Arc::new(DataLossRecovery::new(Arc::clone(&servers), read_slot_state));
         // Recovery writes to the servers, and is only needed to acquire locks.
         if !options.is_inspect_only()
             && let Err(error) = recovery.run(false).await
@@ -130,15 +116,20 @@ impl RedlockStore {
         }
         Ok(Self {
             markers: crate::movable::Markers::new(&servers, &recovery),
-            newest: AtomicU64::default(),
-            unfinished: Unfinished::new(Arc::clone(&servers), Arc::clone(&recovery)),
-            lacking: Arc::default(),
-            undone: Undone::default(),
+            max_token: AtomicU64::default(),
+            stragglers: Stragglers::new(Arc::clone(&servers), Arc::clone(&recovery)),
+            missing_votes: Arc::default(),
+            cleanup_acks: CleanupAcks::default(),
             reservations: Reservations::new(Arc::clone(&servers), servers.runtime.clone()),
-            notices: targets
+            subscribers: targets
                 .into_iter()
                 .map(|target| {
-                    Subscriber::new(target, servers.channel.clone(), servers.limit, &servers.runtime)
+                    Subscriber::new(
+                        target,
+                        servers.channel.clone(),
+                        servers.request_timeout,
+                        &servers.runtime,
+                    )
                 })
                 .collect(),
             recovery,
@@ -152,9 +143,9 @@ impl RedlockStore {
 
     /// Returns a token larger than every token this store has seen. The token starts from the clock, so it is usually
     /// larger than the tokens of other clients too.
-    fn propose(&self) -> Result<u64> {
+    fn propose_token(&self) -> Result<u64> {
         let clock = now();
-        let mut last = self.newest.load(Ordering::Relaxed);
+        let mut last = self.max_token.load(Ordering::Relaxed);
         loop {
             let token = clock.max(last + 1);
             if token > MAX_TOKEN {
@@ -162,45 +153,45 @@ impl RedlockStore {
                                clock is past the year 2255";
                 return Err(Error::new(ErrorKind::UnsafeConfig, message));
             }
-            match self.newest.compare_exchange_weak(last, token, Ordering::Relaxed, Ordering::Relaxed) {
+            match self.max_token.compare_exchange_weak(last, token, Ordering::Relaxed, Ordering::Relaxed) {
                 Ok(_) => return Ok(token),
                 Err(newer) => last = newer,
             }
         }
     }
 
-    /// Returns a token that is no older than any that a claim has proposed. The newest of all would do, but would have
-    /// other claims on the way ask again.
-    fn newest_of(&self, claim: &Claim) -> u64 {
-        last_token_of(claim).unwrap_or_else(|| self.newest.load(Ordering::Relaxed))
+    /// Returns an upper bound for the tokens that a claim has proposed. The store's largest token would always be safe,
+    /// but it would force other claims that are in flight to retry.
+    fn max_proposed_token(&self, claim: &Claim) -> u64 {
+        last_proposed_token(claim).unwrap_or_else(|| self.max_token.load(Ordering::Relaxed))
     }
 
-    async fn poll(&self, claim: &Claim, names: &Names, token: u64, refused: Refused) -> (Decision, Tally) {
-        let (started, patience) = (time::Instant::now(), self.servers.patience());
+    async fn poll(&self, claim: &Claim, names: &Names, token: u64, on_busy: OnBusy) -> (Decision, Tally) {
+        let (started, server_timeout) = (time::Instant::now(), self.servers.server_timeout());
         let mut tally = Tally::of(self.servers.voters.len());
-        let mut pending = Asked::<VoteReply>::new();
-        let request = Arc::new(self.vote_request(claim, names, token, refused));
+        let mut pending = FanOut::<VoteReply>::new();
+        let request = Arc::new(self.vote_request(claim, names, token, on_busy));
         let mut skipped = Vec::new();
-        for ((index, voter), worth) in self.servers.enumerated().zip(self.servers.worth_asking()) {
+        for ((index, voter), worth) in self.servers.enumerated().zip(self.servers.select_servers()) {
             if worth {
-                pending.push(indexed(index, voter.claim(&request)));
+                pending.push(indexed(index, voter.request_vote(&request)));
             } else {
-                tally.count(Vote::Failed(voter.left_out()));
+                tally.count(Vote::Failed(voter.skipped_error()));
                 skipped.push((index, voter));
             }
         }
-        pending.need(self.servers.majority() - skipped.len());
-        let mut limit = pin!(time::sleep_until(started + patience));
-        let goes = matches!(refused, Refused::Goes);
+        pending.wake_after(self.servers.majority() - skipped.len());
+        let mut request_timeout = pin!(time::sleep_until(started + server_timeout));
+        let goes = matches!(on_busy, OnBusy::GiveUp);
         let mut missing: Vec<_> = (0..self.servers.voters.len()).collect();
         let (mut hurry, mut refusing) = (0, Vec::new());
         let decision = loop {
-            if tally.decided() == Some(Decision::Unavailable) && !limit.is_elapsed() {
+            if tally.decided() == Some(Decision::Unavailable) && !request_timeout.is_elapsed() {
                 // Others have failed now, and the skipped servers may be back.
                 tally.failures.drain(..skipped.len());
                 skipped
                     .drain(..)
-                    .for_each(|(index, voter)| pending.push(indexed(index, voter.claim(&request))));
+                    .for_each(|(index, voter)| pending.push(indexed(index, voter.request_vote(&request))));
             }
             let decided = tally.decided();
             // After `Busy` the remaining answers still matter, since a vote that goes unnoticed would block other
@@ -217,54 +208,54 @@ impl RedlockStore {
             let hurries = u8::from(tally.has_quorum()) + u8::from(decided.is_some());
             if hurries > hurry {
                 hurry = hurries;
-                let took = started.elapsed();
-                let a_while = match decided {
-                    Some(_) if goes => took.max(SHORTEST_ROUND),
-                    _ => self.servers.a_while(took),
+                let elapsed = started.elapsed();
+                let grace_period = match decided {
+                    Some(_) if goes => elapsed.max(MIN_ROUND),
+                    _ => self.servers.grace_period(elapsed),
                 };
-                let until = (time::Instant::now() + a_while).min(limit.deadline());
-                limit.as_mut().reset(until);
+                let until = (time::Instant::now() + grace_period).min(request_timeout.deadline());
+                request_timeout.as_mut().reset(until);
             }
             tokio::select! {
                 biased;
                 Some((index, reply)) = pending.next() => {
                     if let Ok(Response { value, repeated }) = &reply {
                         tally.may_be_delayed |= repeated;
-                        refusing.extend(value.refusal().map(|counter| (index, counter)));
+                        refusing.extend(value.retry_counter().map(|counter| (index, counter)));
                     }
-                    let vote = self.read(index, reply, claim, token);
+                    let vote = self.to_vote(index, reply, claim, token);
                     if matches!(vote, Vote::Granted) {
                         missing.retain(|missing| *missing != index);
                     }
                     tally.count(vote);
                 }
-                () = &mut limit => {
+                () = &mut request_timeout => {
                     if tally.has_quorum() {
-                        break tally.without_the_rest();
+                        break tally.decide_without_pending();
                     }
-                    (0..pending.len()).for_each(|_| tally.count(Vote::Failed(Error::no_response(patience))));
+                    (0..pending.len()).for_each(|_| tally.count(Vote::Failed(Error::no_response(server_timeout))));
                 }
             }
         };
         if decision == Decision::Held {
-            self.unfinished.collect_votes(claim, request, missing, pending, refusing);
+            self.stragglers.collect_votes(claim, request, missing, pending, refusing);
         } else if !pending.is_empty() {
-            self.recovery.suspect();
+            self.recovery.check_for_loss();
         }
         (decision, tally)
     }
 
-    /// Returns the marker that the servers agreed on for the claim's slot. The question also tells the marker to
-    /// servers that lag behind.
+    /// Reads the agreed marker of the claim's slot. This also updates the servers that lag behind.
     async fn agreed_marker(&self, claim: &Claim) -> Result<Option<Marker>> {
-        let slot = claim.slot().expect("only the slot of a claim is found not to be open");
+        let slot = claim.slot().expect("only a claim with a slot can find it closed");
         // Boxed, because this is rare and would make the future of every acquire larger.
         Box::pin(self.markers.read(slot.slot())).await
     }
 
-    fn read(&self, index: usize, reply: Reply<VoteReply>, claim: &Claim, proposed: u64) -> Vote {
+    /// Interprets the reply of the server at `index`, and reports a data loss to the recovery.
+    fn to_vote(&self, index: usize, reply: Reply<VoteReply>, claim: &Claim, proposed: u64) -> Vote {
         let server = self.servers.voters[index].server();
-        match reply.map(|answer| answer.value) {
+        match reply.map(|response| response.value) {
             Err(error) => Vote::Failed(error),
             Ok(VoteReply::Granted(token)) if token == proposed => Vote::Granted,
             Ok(VoteReply::Granted(token) | VoteReply::Stale(token)) => Vote::Stale(token),
@@ -285,37 +276,39 @@ impl RedlockStore {
                     Error::new(ErrorKind::UnsafeConfig, message).with_server(server).without_effect(),
                 )
             }
-            Ok(VoteReply::Forgot(mark)) => {
-                self.recovery.notice(index, &mark);
-                Vote::Forgot
+            Ok(VoteReply::DataLost(loss_id)) => {
+                self.recovery.report_loss(index, &loss_id);
+                Vote::DataLost
             }
         }
     }
 
-    fn knowing(&self, claim: &Claim) -> impl Iterator<Item = (usize, &Arc<Voter>)> {
-        let begun = claim.begun();
-        self.servers.enumerated().filter(move |(_, voter)| voter.may_know(begun))
+    /// Returns the servers that may have received a request for this claim.
+    fn contacted_servers(&self, claim: &Claim) -> impl Iterator<Item = (usize, &Arc<Voter>)> {
+        let first_sent = claim.begun();
+        self.servers.enumerated().filter(move |(_, voter)| voter.may_have_received(first_sent))
     }
 
-    /// Gives back the votes of a claim that has too few, so that the first waiter can have them, and tells the servers
-    /// the ticket with which the claim goes on waiting.
-    async fn yield_votes(&self, claim: &Claim, names: &Names, is_told: bool, ticket: u64, token: u64) {
+    /// Releases the votes of a claim that has no majority, so that the first waiter can get them. The claim stays
+    /// queued with `ticket`.
+    async fn yield_votes(&self, claim: &Claim, names: &Names, is_notifiable: bool, ticket: u64, token: u64) {
         let arguments = vec![
             claim.owner().to_string(),
-            self.stands_as(is_told).to_owned(),
+            self.member_suffix(is_notifiable).to_owned(),
             ticket.to_string(),
             claim.ttl().as_millis().to_string(),
             token.to_string(),
         ];
-        let request = Arc::new(Request { script: &YIELD, keys: of_queue(names), arguments });
-        let give_back =
-            |voter: &Arc<Voter>| Arc::clone(voter).end_for_now(claim.begun(), Arc::clone(&request));
-        let asked = self.knowing(claim).map(|(index, voter)| indexed(index, give_back(voter))).collect();
-        let heard = |_: &Response<u8>| Some(true);
-        // A vote that is not given back ends with its lease, or is given to this claim again.
+        let request = Arc::new(Request { script: &YIELD, keys: lock_and_queue(names), arguments });
+        let yield_vote =
+            |voter: &Arc<Voter>| Arc::clone(voter).yield_vote(claim.begun(), Arc::clone(&request));
+        let pending =
+            self.contacted_servers(claim).map(|(index, voter)| indexed(index, yield_vote(voter))).collect();
+        let confirms = |_: &Response<u8>| Some(true);
+        // If this fails, the vote either expires or is granted to this claim again.
         let _ = self
             .servers
-            .majority_of(asked, heard, |pending| self.unfinished.hear_yield(claim, pending))
+            .majority_of(pending, confirms, |pending| self.stragglers.finish_yield(claim, pending))
             .await;
     }
 }
@@ -327,46 +320,47 @@ impl LeaseStore for RedlockStore {
 
     async fn acquire(&self, claim: &Claim) -> Result<AcquireReply> {
         let names = self.names(claim.key());
-        let (started, owner) = (BootInstant::now(), claim.owner().to_string());
+        let started = BootInstant::now();
+        let owner = claim.owner().to_string();
         let mut effect = Effect::None;
-        let refused = self.refused(claim);
+        let on_busy = self.on_busy(claim);
         let mut round = None;
         loop {
-            let token = self.propose()?;
-            note_proposal(claim, token);
-            let (decision, tally) = self.poll(claim, &names, token, refused).await;
-            self.newest.fetch_max(tally.newest, Ordering::Relaxed);
+            let token = self.propose_token()?;
+            record_proposal(claim, token);
+            let (decision, tally) = self.poll(claim, &names, token, on_busy).await;
+            self.max_token.fetch_max(tally.max_token, Ordering::Relaxed);
             effect = effect.and(tally.effect());
             match decision {
                 Decision::Held => {
-                    note_hold(claim, token);
+                    record_grant(claim, token);
                     return Ok(AcquireReply::Granted { token: FencingToken::new(token), ttl: claim.ttl() });
                 }
-                // The claim keeps its owner id, since no undo was sent: a server that voted for the smaller token also
-                // votes for the larger one.
-                Decision::Again => {}
+                // The claim can keep its owner ID, because no cleanup was sent. A server that voted for the smaller
+                // token also votes for the larger one.
+                Decision::StaleToken => {}
                 Decision::Busy => {
-                    if let Refused::Waits { is_told, .. } = refused
+                    if let OnBusy::Wait { is_notifiable, .. } = on_busy
                         && let Some(ticket) = tally.ticket()
                     {
-                        let ticket = Place { ticket, is_told }.keep(claim);
+                        let ticket = QueuePosition { ticket, is_notifiable }.keep(claim);
                         if tally.may_have_votes() {
-                            self.yield_votes(claim, &names, is_told, ticket, token).await;
+                            self.yield_votes(claim, &names, is_notifiable, ticket, token).await;
                         }
                         return Ok(AcquireReply::Queued {
-                            free_in: self.next_look(claim, &tally, is_told, started),
+                            free_in: self.next_poll_in(claim, &tally, is_notifiable, started),
                         });
                     }
-                    let took = BootInstant::now().since(started);
-                    let pause = round.unwrap_or(took.max(SHORTEST_ROUND));
-                    if tally.stays(&owner) && took + pause < self.servers.limit / 2 {
+                    let elapsed = BootInstant::now().since(started);
+                    let pause = round.unwrap_or(elapsed.max(MIN_ROUND));
+                    if tally.wins_tie_break(&owner) && elapsed + pause < self.servers.request_timeout / 2 {
                         // The other claims give way meanwhile. The pause grows, so that the servers are not asked all
                         // the time if the client of another claim is gone.
                         time::sleep(pause).await;
-                        round = Some((2 * pause).min(pause.max(self.servers.limit / 16)));
+                        round = Some((2 * pause).min(pause.max(self.servers.request_timeout / 16)));
                         continue;
                     }
-                    let pause = || LONGEST_PAUSE.mul_f64(rand::rng().random_range(0.0..=1.0));
+                    let pause = || MAX_BACKOFF.mul_f64(rand::rng().random_range(0.0..=1.0));
                     let mut free_in = tally.free_in().unwrap_or_else(pause);
                     if claim.waits() {
                         // Nobody tells a waiter without a place of its turn. It may have a place at the next look.
@@ -380,7 +374,10 @@ impl LeaseStore for RedlockStore {
                     return Ok(AcquireReply::NotOpen { marker, effect });
                 }
                 Decision::Unavailable => {
-                    return Err(self.servers.unavailable(tally.forgot, tally.failures).with_effect(effect));
+                    return Err(self
+                        .servers
+                        .unavailable(tally.data_lost, tally.failures)
+                        .with_effect(effect));
                 }
             }
         }
@@ -391,7 +388,7 @@ impl LeaseStore for RedlockStore {
     }
 
     fn renews_at_once(&self) -> usize {
-        self.servers.voters.iter().map(|voter| voter.renews_at_once()).min().unwrap_or(1)
+        self.servers.voters.iter().map(|voter| voter.max_renewals_per_request()).min().unwrap_or(1)
     }
 
     async fn renew_all(&self, claims: &[&Claim]) -> Vec<Result<Renewal>> {
@@ -399,32 +396,32 @@ impl LeaseStore for RedlockStore {
     }
 
     async fn release(&self, claim: &Claim) -> Result<Released> {
-        let missing = self.unfinished.stop_votes(claim);
-        let (names, handed_on) = (self.names(claim.key()), AtomicBool::new(false));
-        let ending = Arc::new(self.ending(claim, &names));
-        let newest = self.newest_of(claim);
-        let end = |(index, voter): (usize, &Arc<Voter>)| {
-            let ended = Arc::clone(voter).release(claim.begun(), Arc::clone(&ending), newest);
-            let if_missing: Option<Arc<AmnesiaRecovery>> =
-                missing.contains(&index).then(|| Arc::clone(&self.recovery));
-            let mark = move |answer: Response<u8>| {
-                let Some(recovery) = if_missing else { return answer };
-                if answer.value & FREED == 0 {
-                    recovery.suspect();
+        let missing = self.stragglers.stop_votes(claim);
+        let names = self.names(claim.key());
+        let may_have_reserved = AtomicBool::new(false);
+        let request = Arc::new(self.release_request(claim, &names));
+        let max_token = self.max_proposed_token(claim);
+        let release = |(index, voter): (usize, &Arc<Voter>)| {
+            let response = Arc::clone(voter).release(claim.begun(), Arc::clone(&request), max_token);
+            let recovery_if_missing = missing.contains(&index).then(|| Arc::clone(&self.recovery));
+            let flag_missing_vote = move |response: Response<u8>| {
+                let Some(recovery) = recovery_if_missing else { return response };
+                if response.value & FREED == 0 {
+                    recovery.check_for_loss();
                 }
-                Response { value: answer.value | NEVER_VOTED, ..answer }
+                Response { value: response.value | NEVER_VOTED, ..response }
             };
-            indexed(index, ended.map_ok(mark))
+            indexed(index, response.map_ok(flag_missing_vote))
         };
-        let asked = self.knowing(claim).map(end).collect();
-        let said = ReleaseCount::default();
-        let read = |answer: &Response<u8>| {
-            handed_on.fetch_or(answer.may_have_reserved(), Ordering::Relaxed);
-            said.hear(answer)
+        let pending = self.contacted_servers(claim).map(release).collect();
+        let tally = ReleaseTally::default();
+        let read = |response: &Response<u8>| {
+            may_have_reserved.fetch_or(response.may_have_reserved(), Ordering::Relaxed);
+            tally.count(response)
         };
-        let freed = self.servers.majority_of(asked, read, |pending| self.unfinished.hear(pending)).await;
-        let freed = freed.or_else(|error| said.of_voters(self.servers.majority()).ok_or(error));
-        if handed_on.into_inner() {
+        let freed = self.servers.majority_of(pending, read, |pending| self.stragglers.finish(pending)).await;
+        let freed = freed.or_else(|error| tally.outcome_among_voters(self.servers.majority()).ok_or(error));
+        if may_have_reserved.into_inner() {
             self.reservations.watch(&names);
         }
         Ok(if freed? { Released::Freed } else { Released::NotOwner })
@@ -446,33 +443,34 @@ impl LeaseStore for RedlockStore {
 
     async fn undo(&self, claim: &Claim) -> Result<()> {
         let was_ending = is_ending(claim);
-        self.unfinished.stop_votes(claim);
+        self.stragglers.stop_votes(claim);
         let names = self.names(claim.key());
-        let ending = Arc::new(self.ending(claim, &names));
-        let newest = self.newest_of(claim);
-        let end = |voter: &Arc<Voter>| Arc::clone(voter).end(claim.begun(), Arc::clone(&ending), newest);
-        let known = self.undone.by(claim);
-        let asked = self.knowing(claim).filter(|(index, _)| !known.contains(index));
-        let (indices, asked): (Vec<_>, Vec<_>) =
-            asked.map(|(index, voter)| (index, voter.in_time(end(voter)))).unzip();
-        let undone = join_all(asked).await;
-        if undone.iter().flatten().any(|answer| answer.value & FREED == 0) {
-            self.recovery.suspect();
+        let request = Arc::new(self.release_request(claim, &names));
+        let max_token = self.max_proposed_token(claim);
+        let clean_up =
+            |voter: &Arc<Voter>| Arc::clone(voter).clean_up(claim.begun(), Arc::clone(&request), max_token);
+        let already_acked = self.cleanup_acks.get(claim);
+        let remaining = self.contacted_servers(claim).filter(|(index, _)| !already_acked.contains(index));
+        let (indices, pending): (Vec<_>, Vec<_>) =
+            remaining.map(|(index, voter)| (index, voter.with_timeout(clean_up(voter)))).unzip();
+        let replies = join_all(pending).await;
+        if replies.iter().flatten().any(|response| response.value & FREED == 0) {
+            self.recovery.check_for_loss();
         }
-        if was_ending || undone.iter().flatten().any(Response::may_have_reserved) {
+        if was_ending || replies.iter().flatten().any(Response::may_have_reserved) {
             self.reservations.watch(&names);
         }
-        let is_confirmed = |(index, answer): (usize, &Result<_>)| answer.is_ok().then_some(index);
-        let by: Vec<_> = indices.into_iter().zip(&undone).filter_map(is_confirmed).collect();
-        let failures: Vec<_> = undone.into_iter().filter_map(Result::err).collect();
-        // Nothing is under way to a server that cannot be connected to, even when it is asked once more. If that server
-        // has voted for the claim, the vote ends with its lease.
-        let few = failures.len() < self.servers.majority();
-        let are_away =
-            || !known.is_empty() && failures.iter().all(|failure| failure.effect() == Effect::None);
-        let is_done = failures.is_empty() || few && are_away();
-        if !(is_done && known.is_empty()) {
-            self.undone.confirm(claim, &by, !is_done);
+        let index_if_acked = |(index, response): (usize, &Result<_>)| response.is_ok().then_some(index);
+        let acked: Vec<_> = indices.into_iter().zip(&replies).filter_map(index_if_acked).collect();
+        let failures: Vec<_> = replies.into_iter().filter_map(Result::err).collect();
+        // If a server doesn't accept a connection even on a retry, no request to it is in flight. If it has voted for
+        // the claim, that vote expires with its lease.
+        let is_minority = failures.len() < self.servers.majority();
+        let are_unreachable =
+            || !already_acked.is_empty() && failures.iter().all(|failure| failure.effect() == Effect::None);
+        let is_done = failures.is_empty() || is_minority && are_unreachable();
+        if !(is_done && already_acked.is_empty()) {
+            self.cleanup_acks.confirm(claim, &acked, !is_done);
         }
         if is_done { Ok(()) } else { Err(self.servers.unavailable(0, failures)) }
     }
@@ -480,16 +478,17 @@ impl LeaseStore for RedlockStore {
     async fn verify(&self, claim: &Claim) -> Result<bool> {
         let keys = vec![self.names(claim.key()).lock().to_owned()];
         let owner = claim.owner().to_string();
-        let asked = self.servers.ask::<Vec<Value>>(Request { script: &INSPECT, keys, arguments: Vec::new() });
+        let pending =
+            self.servers.send::<Vec<Value>>(Request { script: &INSPECT, keys, arguments: Vec::new() });
         let is_owner = |holder: &Response<Vec<Value>>| {
             Some(matches!(holder.value.first(), Some(Value::BulkString(id)) if id == owner.as_bytes()))
         };
-        // The remaining answers are not needed.
-        self.servers.majority_of(asked, is_owner, drop).await
+        // The remaining responses are not needed.
+        self.servers.majority_of(pending, is_owner, drop).await
     }
 
-    async fn write_card(&self, process: &str, card: &str, lifetime: Duration) -> Result<()> {
-        self.keep(self.servers.names.prefix.client_info(process), card, lifetime).await
+    async fn write_card(&self, process: &str, client_info: &str, lifetime: Duration) -> Result<()> {
+        self.put_info(self.servers.names.prefix.client_info(process), client_info, lifetime).await
     }
 
     fn inspect(&self) -> Option<&dyn Inspect> {
@@ -499,7 +498,7 @@ impl LeaseStore for RedlockStore {
 
 impl WaitingStore for RedlockStore {
     fn listener(&self, key: &Key) -> impl ReleaseListener {
-        MajorityListener::new(&self.notices, self.names(key).lock())
+        MajorityListener::new(&self.subscribers, self.names(key).lock())
     }
 }
 

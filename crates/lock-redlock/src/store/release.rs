@@ -6,39 +6,39 @@ use lock_redis::Response;
 
 use crate::protocol::scripts::FREED;
 
-/// The flag that is added to the answer of a server whose vote was still being asked for when the hold ended.
+/// A flag that the client adds to the response of a server that had not voted yet when the release started.
 pub(crate) const NEVER_VOTED: u8 = 4;
 
-/// How many servers freed the key, had lost the vote, or never voted for the hold.
+/// Counts the servers that freed the key, had lost their vote for the lock, or never voted for it.
 #[derive(Default)]
-pub(crate) struct ReleaseCount {
+pub(crate) struct ReleaseTally {
     freed: AtomicUsize,
     lost: AtomicUsize,
-    never: AtomicUsize,
+    never_voted: AtomicUsize,
 }
 
-impl ReleaseCount {
-    /// Counts an answer. Returns whether the server freed the key, or `None` if the answer says nothing of the hold.
-    pub(crate) fn hear(&self, answer: &Response<u8>) -> Option<bool> {
-        let (count, said) = match answer.value {
+impl ReleaseTally {
+    /// Counts a response. Returns whether the server freed the key, or `None` if the response is inconclusive.
+    pub(crate) fn count(&self, response: &Response<u8>) -> Option<bool> {
+        let (count, was_freed) = match response.value {
             value if value & FREED != 0 => (&self.freed, Some(true)),
-            value if value & NEVER_VOTED != 0 => (&self.never, None),
-            // The request was sent twice. Nobody knows whether the first request freed the key, or the vote was lost.
-            _ if answer.repeated => return None,
+            value if value & NEVER_VOTED != 0 => (&self.never_voted, None),
+            // The request was sent twice, so either the first attempt freed the key or the vote had been lost.
+            _ if response.repeated => return None,
             _ => (&self.lost, Some(false)),
         };
         count.fetch_add(1, Ordering::Relaxed);
-        said
+        was_freed
     }
 
-    /// Returns whether the key was held until the release, if no majority says so because too few servers had voted.
-    /// This is certain if nothing of the hold is left at a majority, and the servers that had voted for the hold agree.
-    pub(crate) fn of_voters(&self, majority: usize) -> Option<bool> {
-        let [freed, lost, never] =
-            [&self.freed, &self.lost, &self.never].map(|count| count.load(Ordering::Relaxed));
+    /// Returns whether the lock was held until the release, when too few servers had voted for a majority to confirm it.
+    /// The outcome is certain if the lock is gone from a majority, and those of them that had voted for it agree.
+    pub(crate) fn outcome_among_voters(&self, majority: usize) -> Option<bool> {
+        let [freed, lost, never_voted] =
+            [&self.freed, &self.lost, &self.never_voted].map(|count| count.load(Ordering::Relaxed));
         let is_freed = lost == 0;
-        let agree = if is_freed { freed } else { lost };
-        (agree > 0 && agree + never >= majority).then_some(is_freed)
+        let in_agreement = if is_freed { freed } else { lost };
+        (in_agreement > 0 && in_agreement + never_voted >= majority).then_some(is_freed)
     }
 }
 
@@ -47,9 +47,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn servers_that_never_voted_say_nothing_of_a_hold() {
-        for (values, of_three) in [
-            // The third is silent.
+    fn servers_that_never_voted_do_not_contradict_a_release() {
+        for (values, expected) in [
+            // There are three servers. Where a value is missing, that server is unresponsive.
             (vec![FREED, NEVER_VOTED], Some(true)),
             (vec![0, NEVER_VOTED], Some(false)),
             (vec![FREED, 0, NEVER_VOTED], Some(false)),
@@ -57,11 +57,11 @@ mod tests {
             (vec![NEVER_VOTED, NEVER_VOTED], None),
             (vec![FREED], None),
         ] {
-            let said = ReleaseCount::default();
+            let tally = ReleaseTally::default();
             for value in &values {
-                said.hear(&Response { value: *value, repeated: false });
+                tally.count(&Response { value: *value, repeated: false });
             }
-            assert_eq!(said.of_voters(2), of_three, "{values:?}");
+            assert_eq!(tally.outcome_among_voters(2), expected, "{values:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Renewals of holds.
+//! Renews leases, and requests the votes that a held lock is missing.
 
 use std::{iter, sync::Arc};
 
@@ -9,8 +9,8 @@ use lock_core::{
 use lock_redis::{RENEW, Response};
 
 use crate::{
-    protocol::scripts::{Refused, Request},
-    store::{RedlockStore, claim_state::token_of},
+    protocol::scripts::{OnBusy, Request},
+    store::{RedlockStore, claim_state::granted_token},
 };
 
 impl RedlockStore {
@@ -19,25 +19,26 @@ impl RedlockStore {
         let owners: Arc<[_]> = claims.iter().map(|claim| claim.owner()).collect();
         let arguments = iter::once(self.servers.ttl.as_millis().to_string());
         let arguments = arguments.chain(owners.iter().map(OwnerId::to_string)).collect();
-        let asked = self.servers.ask(Request { script: &RENEW, keys, arguments });
-        // The answer of the last server may come after the renewal is decided.
-        let noted = asked.into_requests().map(|asked| {
-            let (lacking, owners) = (Arc::clone(&self.lacking), Arc::clone(&owners));
-            let noted = async move {
-                let (server, reply) = asked.await;
-                lacking.note(&owners, server, &reply);
+        let pending = self.servers.send(Request { script: &RENEW, keys, arguments });
+        // The last server may respond after the outcome is known, so each request records its own missing votes.
+        let tracked = pending.into_requests().map(|request| {
+            let missing_votes = Arc::clone(&self.missing_votes);
+            let owners = Arc::clone(&owners);
+            let tracked = async move {
+                let (server, reply) = request.await;
+                missing_votes.record(&owners, server, &reply);
                 (server, reply)
             };
-            Box::pin(noted) as BoxFuture<'static, _>
+            Box::pin(tracked) as BoxFuture<'static, _>
         });
-        let read = |answer: &Response<Vec<bool>>, index: usize| answer.value.get(index).copied();
-        let rest = |pending| self.unfinished.hear(pending);
-        let renewed = self.servers.majority_of_each(claims.len(), noted.collect(), read, rest).await;
+        let read = |response: &Response<Vec<bool>>, index: usize| response.value.get(index).copied();
+        let finish_rest = |pending| self.stragglers.finish(pending);
+        let renewed = self.servers.majority_of_each(claims.len(), tracked.collect(), read, finish_rest).await;
         let renewed = renewed.into_iter().zip(claims).map(|(renewed, claim)| {
-            let missing = self.lacking.take(claim, self.servers.voters.len());
-            if let (Ok(true), false, Some(token)) = (&renewed, missing.is_empty(), token_of(claim)) {
-                let request = self.vote_request(claim, &self.names(claim.key()), token, Refused::Goes);
-                self.unfinished.regain_votes(claim, request, missing);
+            let missing = self.missing_votes.take(claim, self.servers.voters.len());
+            if let (Ok(true), false, Some(token)) = (&renewed, missing.is_empty(), granted_token(claim)) {
+                let request = self.vote_request(claim, &self.names(claim.key()), token, OnBusy::GiveUp);
+                self.stragglers.regain_votes(claim, request, missing);
             }
             Ok(Renewal::of(renewed?, claim.ttl()))
         });

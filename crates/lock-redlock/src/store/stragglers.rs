@@ -1,18 +1,17 @@
-//! Requests that are still under way when a majority has answered. Nobody waits for them, and yet they are finished, or
-//! given up when they are late.
+//! Drives the requests that are still in flight after a majority has responded, until they complete or time out.
 //!
-//! There are two kinds: votes for a claim that already holds its key, which a renewal may need once another server
-//! fails, and answers to releases, renewals and yielded votes. The caller polls these requests once, so that whatever
-//! was not sent yet goes over the caller's connections. Then one task of the locker polls all of them. The task sleeps
-//! for [`LOOK`], lets the answers wake it for as long again, and repeats that until nothing is under way.
+//! There are two kinds. Some are votes for a lock that is already held, which a renewal may need if another server
+//! fails. The others are releases, renewals and yields. The caller polls these requests once, so that any unsent ones
+//! use the caller's connections. After that, one background task per locker polls all of them. It sleeps for
+//! [`POLL_INTERVAL`], lets responses wake it for another interval, and repeats this until nothing is in flight.
 //!
-//! A server that refused its vote is asked again, since the vote may only have been on the way back from another claim.
-//! Servers that stay silent are asked once more over the locker's own connections.
+//! A rejected vote is requested again, because another claim may have been about to release it. Requests to
+//! unresponsive servers are resent once, over the background runtime's connections.
 //!
-//! A late vote must not outlive the end of its claim, nor must the place that a late yield gives it. The task therefore
-//! polls only under the mutex, and `stop_votes` takes the claim out under the same mutex: no such request is sent after
-//! that. Requests without an answer are dropped, which their [`Voter`](crate::client::voter::Voter) notes, so the end goes
-//! after them wherever they may still arrive.
+//! Neither a delayed vote nor the queue position from a delayed yield may outlive its claim. The task therefore only
+//! polls while it holds the mutex, and `stop_votes` removes the claim under the same mutex, so that no such request is
+//! sent afterward. Requests without a response are dropped. Their [`Voter`](crate::client::voter::Voter) records that,
+//! so that the cleanup follows them on every connection where they may still arrive.
 
 use std::{
     collections::HashMap,
@@ -32,144 +31,153 @@ use tokio::time::{self, Instant};
 use crate::{
     client::{
         Servers,
-        fan_out::{Asked, indexed},
-        recovery::AmnesiaRecovery,
+        fan_out::{FanOut, indexed},
+        recovery::DataLossRecovery,
     },
     protocol::scripts::{Request, VoteReply},
-    store::claim_state::{note_end, token_of},
+    store::claim_state::{granted_token, mark_ending},
 };
 
-/// How many times servers are asked again on behalf of one claim, all servers together.
-const MOST_AGAIN: usize = 20;
+/// The maximum number of retried vote requests per claim, across all servers.
+const MAX_RETRIES: usize = 20;
 
-/// How long the task sleeps before it looks at the answers. Most have come by then, and none of them had to wake the
-/// task.
-const LOOK: Duration = Duration::from_millis(20);
+/// How long the task sleeps before it polls. Most responses arrive during that time, without having to wake the task.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The last votes for claims that already hold their keys, and the last answers to other requests.
-pub(crate) struct Unfinished {
+/// The requests that are still in flight, although no caller is waiting for them.
+pub(crate) struct Stragglers {
     servers: Arc<Servers>,
-    recovery: Arc<AmnesiaRecovery>,
-    state: Mutex<VotesState>,
+    recovery: Arc<DataLossRecovery>,
+    state: Mutex<State>,
 }
 
 #[derive(Default)]
-struct VotesState {
-    votes: HashMap<OwnerId, LateVotes>,
-    /// The last yield of each claim, and until when it is waited for.
-    yields: HashMap<OwnerId, (Instant, Asked<u8>)>,
-    answers: Vec<(Instant, BoxFuture<'static, ()>)>,
-    /// Whether a task polls the requests.
-    is_seen_to: bool,
+struct State {
+    votes: HashMap<OwnerId, PendingVotes>,
+    /// The latest yield of each claim, with its deadline.
+    yields: HashMap<OwnerId, (Instant, FanOut<u8>)>,
+    others: Vec<(Instant, BoxFuture<'static, ()>)>,
+    /// Whether the background task is running.
+    has_task: bool,
 }
 
-struct LateVotes {
+struct PendingVotes {
     /// The servers that have not voted for the claim.
     missing: Vec<usize>,
-    until: Instant,
-    pending: Asked<VoteReply>,
+    deadline: Instant,
+    pending: FanOut<VoteReply>,
     request: Arc<Request>,
-    again: usize,
-    /// Whether the servers without an answer were asked anew.
-    is_asked_anew: bool,
+    retries_left: usize,
+    /// Whether the requests have already timed out once and been resent.
+    has_resent: bool,
 }
 
-impl Unfinished {
-    pub(crate) fn new(servers: Arc<Servers>, recovery: Arc<AmnesiaRecovery>) -> Arc<Self> {
+impl Stragglers {
+    pub(crate) fn new(servers: Arc<Servers>, recovery: Arc<DataLossRecovery>) -> Arc<Self> {
         Arc::new(Self { servers, recovery, state: Mutex::default() })
     }
 
-    /// Goes on collecting the votes of the `missing` servers: the `pending` votes, and the votes that were `refused`,
-    /// each with the counter that the server told. A server refuses while another claim gives its vote back, or after
-    /// another claim has asked first with a newer token.
+    /// Keeps collecting votes from the `missing` servers after a claim has won a majority.
+    ///
+    /// This drives the `pending` requests, and retries the `rejected` ones with the token counter that each server
+    /// returned. A server rejects a request if another claim hasn't released its vote yet, or arrived first with a
+    /// newer token.
     pub(crate) fn collect_votes(
         self: &Arc<Self>,
         claim: &Claim,
         request: Arc<Request>,
         missing: Vec<usize>,
-        pending: Asked<VoteReply>,
-        refused: impl IntoIterator<Item = (usize, u64)>,
+        pending: FanOut<VoteReply>,
+        rejected: impl IntoIterator<Item = (usize, u64)>,
     ) {
-        let until = Instant::now() + self.servers.patience();
-        let mut late =
-            LateVotes { missing, until, pending, request, again: MOST_AGAIN, is_asked_anew: false };
-        for (index, counter) in refused {
-            late.ask_again(index, counter, &self.servers);
+        let deadline = Instant::now() + self.servers.server_timeout();
+        let mut votes = PendingVotes {
+            missing,
+            deadline,
+            pending,
+            request,
+            retries_left: MAX_RETRIES,
+            has_resent: false,
+        };
+        for (index, counter) in rejected {
+            votes.retry(index, counter, &self.servers);
         }
-        // Requests that were not sent yet go over the connections of the caller, as the others did.
-        if late.is_open(&mut Context::from_waker(Waker::noop()), self, Instant::now()) {
-            self.add(|state| state.votes.insert(claim.owner(), late));
+        // Poll once here, so that unsent requests use the caller's connections like the others.
+        if votes.poll_in_flight(&mut Context::from_waker(Waker::noop()), self, Instant::now()) {
+            self.add(|state| state.votes.insert(claim.owner(), votes));
         }
     }
 
-    /// Asks the `missing` servers for their votes for a hold, unless the hold is ending.
+    /// Requests votes for a held lock from the `missing` servers, unless the lock is being released.
     pub(crate) fn regain_votes(self: &Arc<Self>, claim: &Claim, request: Request, missing: Vec<usize>) {
-        let mut late = LateVotes {
+        let mut votes = PendingVotes {
             missing: missing.clone(),
-            until: Instant::now() + self.servers.patience(),
-            pending: Asked::new(),
+            deadline: Instant::now() + self.servers.server_timeout(),
+            pending: FanOut::new(),
             request: Arc::new(request),
-            again: MOST_AGAIN,
-            is_asked_anew: false,
+            retries_left: MAX_RETRIES,
+            has_resent: false,
         };
         for index in missing {
-            late.ask_again(index, 0, &self.servers);
+            votes.retry(index, 0, &self.servers);
         }
         self.add(|state| {
-            // `stop_votes` notes the end before it looks for requests.
-            if token_of(claim).is_some() {
-                state.votes.insert(claim.owner(), late);
+            // `stop_votes` marks the claim as ending before it takes the mutex, so it can't miss this entry.
+            if granted_token(claim).is_some() {
+                state.votes.insert(claim.owner(), votes);
             }
         });
     }
 
-    /// Makes sure that no request for a vote or a place is sent any more, so that the end of the claim is the last.
-    /// Returns the servers whose votes were still being asked for.
+    /// Stops sending vote requests and yields for a claim, so that its release or cleanup is its last request. Returns
+    /// the servers whose votes were still being collected.
     pub(crate) fn stop_votes(&self, claim: &Claim) -> Vec<usize> {
-        note_end(claim);
+        mark_ending(claim);
         let mut state = self.state.lock();
-        let (late, yielding) = (state.votes.remove(&claim.owner()), state.yields.remove(&claim.owner()));
+        let votes = state.votes.remove(&claim.owner());
+        let pending_yield = state.yields.remove(&claim.owner());
         drop(state);
-        yielding.into_iter().for_each(|(_, mut pending)| settle(&mut pending));
-        late.map_or_else(Vec::new, |mut late| {
-            // A request that was answered is no longer open; a request that is dropped without an answer is.
-            settle(&mut late.pending);
-            late.missing
+        pending_yield.into_iter().for_each(|(_, mut pending)| poll_once(&mut pending));
+        votes.map_or_else(Vec::new, |mut votes| {
+            // Consume the responses that have arrived, so that only the other requests count as abandoned.
+            poll_once(&mut votes.pending);
+            votes.missing
         })
     }
 
-    /// Hears the last answers to a yield, until the claim ends. An earlier yield is given up.
-    pub(crate) fn hear_yield(self: &Arc<Self>, claim: &Claim, mut pending: Asked<u8>) {
-        settle(&mut pending);
+    /// Finishes a yield in the background, unless the claim ends first. This abandons the claim's previous yield.
+    pub(crate) fn finish_yield(self: &Arc<Self>, claim: &Claim, mut pending: FanOut<u8>) {
+        poll_once(&mut pending);
         if !pending.is_empty() {
-            let until = Instant::now() + self.servers.patience();
-            self.add(|state| state.yields.insert(claim.owner(), (until, pending)));
+            let deadline = Instant::now() + self.servers.server_timeout();
+            self.add(|state| state.yields.insert(claim.owner(), (deadline, pending)));
         }
     }
 
-    pub(crate) fn hear<T: Send + 'static>(self: &Arc<Self>, mut pending: Asked<T>) {
-        settle(&mut pending);
+    /// Finishes requests in the background, and discards their responses.
+    pub(crate) fn finish<T: Send + 'static>(self: &Arc<Self>, mut pending: FanOut<T>) {
+        poll_once(&mut pending);
         if !pending.is_empty() {
-            let until = Instant::now() + self.servers.patience();
-            let heard = Box::pin(poll_fn(move |context| pending.drain(context)));
-            self.add(|state| state.answers.push((until, heard)));
+            let deadline = Instant::now() + self.servers.server_timeout();
+            let responses = Box::pin(poll_fn(move |context| pending.drain(context)));
+            self.add(|state| state.others.push((deadline, responses)));
         }
     }
 
-    fn add<T>(self: &Arc<Self>, add: impl FnOnce(&mut VotesState) -> T) {
+    fn add<T>(self: &Arc<Self>, add: impl FnOnce(&mut State) -> T) {
         let mut state = self.state.lock();
         add(&mut state);
-        if !std::mem::replace(&mut state.is_seen_to, true) {
-            self.servers.runtime.spawn(Arc::clone(self).see_to_it());
+        if !std::mem::replace(&mut state.has_task, true) {
+            self.servers.runtime.spawn(Arc::clone(self).run());
         }
     }
 
-    async fn see_to_it(self: Arc<Self>) {
-        let every = LOOK.min(self.servers.patience() / 8);
+    async fn run(self: Arc<Self>) {
+        let interval = POLL_INTERVAL.min(self.servers.server_timeout() / 8);
         loop {
-            time::sleep(every).await;
-            let mut next = pin!(time::sleep(every));
-            let done = poll_fn(|context| match self.state.lock().look(context, &self) {
+            time::sleep(interval).await;
+            let mut next = pin!(time::sleep(interval));
+            let done = poll_fn(|context| match self.state.lock().poll_all(context, &self) {
                 true => Poll::Ready(true),
                 false => next.as_mut().poll(context).map(|()| false),
             });
@@ -180,65 +188,68 @@ impl Unfinished {
     }
 }
 
-/// Sends the requests that were not sent yet, over the connections of the caller, and drops the answers that have come.
-fn settle<T>(pending: &mut Asked<T>) {
+/// Sends any unsent requests over the caller's connections, and discards the responses that have arrived.
+fn poll_once<T>(pending: &mut FanOut<T>) {
     let _ = pending.drain(&mut Context::from_waker(Waker::noop()));
 }
 
-impl VotesState {
-    /// Takes the answers that have come, and gives up the requests that are late. Returns whether nothing is under way
-    /// any more.
-    fn look(&mut self, context: &mut Context<'_>, of: &Unfinished) -> bool {
+impl State {
+    /// Handles the responses that have arrived, and drops the requests that have timed out. Returns `true` if nothing
+    /// is in flight any more.
+    fn poll_all(&mut self, context: &mut Context<'_>, stragglers: &Stragglers) -> bool {
         let now = Instant::now();
-        self.votes.retain(|_, late| late.is_open(context, of, now));
-        self.answers.retain_mut(|(until, heard)| heard.as_mut().poll(context).is_pending() && now < *until);
-        self.yields.retain(|_, (until, pending)| pending.drain(context).is_pending() && now < *until);
-        self.is_seen_to = !(self.votes.is_empty() && self.yields.is_empty() && self.answers.is_empty());
-        !self.is_seen_to
+        self.votes.retain(|_, votes| votes.poll_in_flight(context, stragglers, now));
+        self.others.retain_mut(|(deadline, responses)| {
+            responses.as_mut().poll(context).is_pending() && now < *deadline
+        });
+        self.yields.retain(|_, (deadline, pending)| pending.drain(context).is_pending() && now < *deadline);
+        self.has_task = !(self.votes.is_empty() && self.yields.is_empty() && self.others.is_empty());
+        !self.has_task
     }
 }
 
-impl LateVotes {
-    fn is_open(&mut self, context: &mut Context<'_>, of: &Unfinished, now: Instant) -> bool {
+impl PendingVotes {
+    /// Handles the responses that have arrived. Returns whether any request is still worth waiting for.
+    fn poll_in_flight(&mut self, context: &mut Context<'_>, stragglers: &Stragglers, now: Instant) -> bool {
         loop {
             match self.pending.poll_next_unpin(context) {
                 Poll::Ready(Some((index, Ok(Response { value, .. })))) => match value {
                     VoteReply::Granted(_) => self.missing.retain(|missing| *missing != index),
-                    VoteReply::Forgot(mark) => of.recovery.notice(index, &mark),
-                    refused => {
-                        if let Some(counter) = refused.refusal() {
-                            self.ask_again(index, counter, &of.servers);
+                    VoteReply::DataLost(loss_id) => stragglers.recovery.report_loss(index, &loss_id),
+                    rejected => {
+                        if let Some(counter) = rejected.retry_counter() {
+                            self.retry(index, counter, &stragglers.servers);
                         }
                     }
                 },
                 Poll::Ready(Some((_, Err(_)))) => {}
                 Poll::Ready(None) => return false,
-                Poll::Pending if now < self.until => return true,
-                Poll::Pending if self.is_asked_anew => return false,
-                Poll::Pending => self.ask_anew(&of.servers),
+                Poll::Pending if now < self.deadline => return true,
+                Poll::Pending if self.has_resent => return false,
+                Poll::Pending => self.resend_all(&stragglers.servers),
             }
         }
     }
 
-    /// Asks the missing servers again, over connections that do not need the caller's runtime. The threads of that
-    /// runtime may be computing, so that nobody hears an answer that has come.
-    fn ask_anew(&mut self, servers: &Servers) {
-        self.is_asked_anew = true;
-        self.pending = Asked::new();
+    /// Resends the requests to the missing servers, over connections that don't depend on the caller's runtime. That
+    /// runtime may be blocked, and unable to read a response that has already arrived.
+    fn resend_all(&mut self, servers: &Servers) {
+        self.has_resent = true;
+        self.pending = FanOut::new();
         for index in self.missing.clone() {
-            self.ask_again(index, 0, servers);
+            self.retry(index, 0, servers);
         }
     }
 
-    fn ask_again(&mut self, index: usize, counter: u64, servers: &Servers) {
-        if self.again > 0 {
-            self.again -= 1;
+    fn retry(&mut self, index: usize, counter: u64, servers: &Servers) {
+        if self.retries_left > 0 {
+            self.retries_left -= 1;
             let voter = Arc::clone(&servers.voters[index]);
-            // Each of these requests has a limit of its own.
-            self.until = Instant::now() + 2 * servers.patience();
-            // Another claim needs a moment to give its vote back.
-            let pause = if counter == 0 { servers.patience() / 16 } else { Duration::ZERO };
-            self.pending.push(indexed(index, voter.claim_again(self.request.of_holder(counter), pause)));
+            // Each of these requests has its own timeout.
+            self.deadline = Instant::now() + 2 * servers.server_timeout();
+            // Another claim needs a moment to release its vote.
+            let pause = if counter == 0 { servers.server_timeout() / 16 } else { Duration::ZERO };
+            self.pending.push(indexed(index, voter.retry_vote(self.request.of_holder(counter), pause)));
         }
     }
 }

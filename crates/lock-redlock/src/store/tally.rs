@@ -1,4 +1,4 @@
-//! Counts the votes for a claim, and tells when they decide and what.
+//! Counts the votes of one round, and determines its outcome.
 
 use std::time::Duration;
 
@@ -11,14 +11,15 @@ pub(crate) enum Vote {
     Busy {
         free_in: Duration,
         owner: String,
-        /// Whether the other claim is next, and has no vote yet.
+        /// Whether the other claim only has a reservation, and no vote yet.
         is_next: bool,
         ticket: Option<u64>,
     },
     /// The server would vote for the claim if the token were larger than this.
     Stale(u64),
-    Forgot,
-    /// The server votes for nobody, since the slot of the key is not open there.
+    /// The server has lost its data and can't vote.
+    DataLost,
+    /// The server can't vote, because the key's slot is not open there.
     NotOpen,
     Failed(Error),
 }
@@ -27,7 +28,7 @@ pub(crate) enum Vote {
 pub(crate) enum Decision {
     Held,
     /// A majority may vote for the claim if the token is larger.
-    Again,
+    StaleToken,
     /// No majority will vote for the claim, since other claims have votes.
     Busy,
     Unavailable,
@@ -43,12 +44,12 @@ pub(crate) struct Tally {
     tickets: Vec<u64>,
     is_reserved: bool,
     stale: usize,
-    /// The newest token that a server told when it asked for a larger one.
-    pub(crate) newest: u64,
-    pub(crate) forgot: usize,
+    /// The largest token counter among the servers that rejected the token as stale.
+    pub(crate) max_token: u64,
+    pub(crate) data_lost: usize,
     not_open: usize,
     pub(crate) failures: Vec<Error>,
-    /// Whether a server may get another copy of the claim, after its answer.
+    /// Whether a duplicate request may still reach a server that has already responded.
     pub(crate) may_be_delayed: bool,
 }
 
@@ -67,9 +68,9 @@ impl Tally {
             }
             Vote::Stale(token) => {
                 self.stale += 1;
-                self.newest = self.newest.max(token);
+                self.max_token = self.max_token.max(token);
             }
-            Vote::Forgot => self.forgot += 1,
+            Vote::DataLost => self.data_lost += 1,
             Vote::NotOpen => self.not_open += 1,
             Vote::Failed(error) => self.failures.push(error),
         }
@@ -84,21 +85,21 @@ impl Tally {
     }
 
     fn pending(&self) -> usize {
-        self.servers - self.votes() - self.forgot - self.not_open - self.failures.len()
+        self.servers - self.votes() - self.data_lost - self.not_open - self.failures.len()
     }
 
-    /// Returns whether a majority has voted, so that the other servers need not be waited for without end.
+    /// Returns whether a majority has voted, for or against, so that the round can finish without the other servers.
     pub(crate) fn has_quorum(&self) -> bool {
         self.votes() >= self.majority()
     }
 
-    /// Returns the decision that is certain, whatever the remaining servers answer.
+    /// Returns the decision, if the remaining responses can't change it.
     pub(crate) fn decided(&self) -> Option<Decision> {
         self.decide(self.pending())
     }
 
-    /// Returns the decision if the remaining servers never answer. Needs a quorum.
-    pub(crate) fn without_the_rest(&self) -> Decision {
+    /// Returns the decision, assuming that the remaining servers never respond. This requires a quorum.
+    pub(crate) fn decide_without_pending(&self) -> Decision {
         self.decide(0).unwrap_or(Decision::Busy)
     }
 
@@ -107,18 +108,18 @@ impl Tally {
         if self.granted >= majority {
             return Some(Decision::Held);
         }
-        // So many servers cannot vote that the others are no majority; the number of servers is odd.
-        if self.forgot + self.not_open + self.failures.len() >= majority {
+        // The number of servers is odd, so the others are a minority exactly if a majority can't vote.
+        if self.data_lost + self.not_open + self.failures.len() >= majority {
             return Some(if self.not_open > 0 { Decision::NotOpen } else { Decision::Unavailable });
         }
         if self.granted + pending >= majority {
             return None;
         }
         if self.stale > 0 && self.granted + self.stale + pending >= majority {
-            return Some(Decision::Again);
+            return Some(Decision::StaleToken);
         }
-        // With too few votes, `Busy` and `Unavailable` are both still possible. With split votes, the remaining answers
-        // decide which claim gives way.
+        // Without a quorum, both `Busy` and `Unavailable` are still possible. If the votes are split, the remaining
+        // responses decide which claim backs off.
         let certain = self.has_quorum() && (pending == 0 || self.has_majority_for_another());
         certain.then_some(Decision::Busy)
     }
@@ -128,18 +129,20 @@ impl Tally {
         self.busy.iter().any(|(_, owner)| held_by(owner) >= self.majority())
     }
 
-    /// Returns whether this claim stays while the other claims that split the votes give way. The claim with the
-    /// smallest owner id stays. All claims that see its vote agree on that, so one of the claims wins. Without this
-    /// rule, 10 of 40 contests of 100 clients had no winner. No claim stays if a waiter is next.
-    pub(crate) fn stays(&self, own: &str) -> bool {
+    /// Returns whether this claim keeps its votes and retries after a split vote, while the others back off.
+    ///
+    /// The smallest owner ID wins. Every claim that sees one of its votes agrees on that, so one claim gets the lock.
+    /// Without this rule, 10 of 40 races between 100 clients had no winner. All claims back off if the key is reserved
+    /// for a waiter.
+    pub(crate) fn wins_tie_break(&self, owner: &str) -> bool {
         self.granted > 0
             && !self.is_reserved
             && !self.has_majority_for_another()
-            && self.busy.iter().all(|(_, other)| own < other.as_str())
+            && self.busy.iter().all(|(_, other)| owner < other.as_str())
     }
 
-    /// Returns the ticket with which the claim can wait: the median of the tickets that the servers gave. Returns
-    /// `None` unless a majority will have a place for the claim once the claim has given its votes back.
+    /// Returns the claim's ticket, which is the median of the tickets that the servers returned. Returns `None` unless
+    /// the claim will be queued on a majority once it has yielded its votes.
     pub(crate) fn ticket(&self) -> Option<u64> {
         let mut tickets = self.tickets.clone();
         tickets.sort_unstable();
@@ -152,9 +155,13 @@ impl Tally {
     }
 
     pub(crate) fn effect(&self) -> Effect {
-        // A claim that has to propose a larger token may have a place in the queue of that server.
-        let may_wait = self.stale > 0 || !self.tickets.is_empty();
-        if may_wait || self.may_be_delayed || self.may_have_votes() { Effect::Possible } else { Effect::None }
+        // A server that rejected the token as stale may still have queued the claim.
+        let may_be_queued = self.stale > 0 || !self.tickets.is_empty();
+        if may_be_queued || self.may_be_delayed || self.may_have_votes() {
+            Effect::Possible
+        } else {
+            Effect::None
+        }
     }
 
     pub(crate) fn may_have_votes(&self) -> bool {
@@ -162,21 +169,21 @@ impl Tally {
             || self.failures.iter().any(|failure| failure.effect() == Effect::Possible)
     }
 
-    /// Returns when enough votes of other claims will have ended, if a single other claim has a majority. Otherwise
-    /// perhaps nobody has the key, which is then free as soon as all refused claims have given their votes back.
+    /// Returns the time until enough votes expire, if one other claim has a majority. Otherwise the key may have no
+    /// holder, and is free as soon as the losing claims have released their votes.
     pub(crate) fn free_in(&self) -> Option<Duration> {
         if !self.has_majority_for_another() {
             return None;
         }
-        let mut ends: Vec<_> = self.busy.iter().map(|(free_in, _)| *free_in).collect();
-        ends.sort_unstable();
+        let mut expiries: Vec<_> = self.busy.iter().map(|(free_in, _)| *free_in).collect();
+        expiries.sort_unstable();
         let needed = self.majority() - self.granted;
-        ends.get(needed - 1).copied()
+        expiries.get(needed - 1).copied()
     }
 
-    /// Returns whether each server has refused the claim and given it a place. One that gets its vote back reserves the
-    /// key for the claim at once, and so tells it of no release.
-    pub(crate) fn has_all_places(&self) -> bool {
+    /// Returns whether every server has rejected and queued the claim. A server that voted for it doesn't count: after
+    /// the yield, it immediately reserves the key for the claim, and so never notifies it of a release.
+    pub(crate) fn is_queued_everywhere(&self) -> bool {
         self.tickets.len() == self.servers
     }
 }
@@ -193,11 +200,11 @@ mod tests {
             tally.count(match vote {
                 'g' => Vote::Granted,
                 's' => Vote::Stale(7),
-                '0' => Vote::Forgot,
+                '0' => Vote::DataLost,
                 '/' => Vote::NotOpen,
                 'x' => Vote::Failed(Error::new(ErrorKind::Unavailable, "dead").without_effect()),
                 owner => {
-                    // Only those in capitals let the claim wait in a queue.
+                    // An uppercase owner means that the server has queued the claim.
                     let ticket = owner.is_ascii_uppercase().then_some(u64::from(owner));
                     let (free_in, owner) = (Duration::from_millis(9), owner.to_string());
                     Vote::Busy { free_in, owner, is_next: ticket.is_some(), ticket }
@@ -208,8 +215,8 @@ mod tests {
     }
 
     #[test]
-    fn it_is_decided_at_the_first_majority_either_way() {
-        use Decision::{Again, Busy, Held, NotOpen, Unavailable};
+    fn decides_as_soon_as_the_outcome_is_certain() {
+        use Decision::{Busy, Held, NotOpen, StaleToken, Unavailable};
         for (votes, decision) in [
             ("", None),
             ("gg", None),
@@ -229,11 +236,11 @@ mod tests {
             ("x00", Some(Unavailable)),
             ("ggxx0", Some(Unavailable)),
             ("ss", None),
-            ("sss", Some(Again)),
-            ("ssa", Some(Again)),
-            ("ssaa", Some(Again)),
+            ("sss", Some(StaleToken)),
+            ("ssa", Some(StaleToken)),
+            ("ssaa", Some(StaleToken)),
             ("saaa", Some(Busy)),
-            ("ssxx", Some(Again)),
+            ("ssxx", Some(StaleToken)),
             ("ggg/", Some(Held)),
             ("g//", None),
             ("gg//", None),
@@ -247,14 +254,14 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_is_late_is_not_waited_for_without_end() {
+    fn quorum_can_decide_without_slow_servers() {
         assert!(!tally("gg").has_quorum());
-        assert_eq!(tally("ggaa").without_the_rest(), Decision::Busy);
-        assert_eq!(tally("ggsa").without_the_rest(), Decision::Again);
+        assert_eq!(tally("ggaa").decide_without_pending(), Decision::Busy);
+        assert_eq!(tally("ggsa").decide_without_pending(), Decision::StaleToken);
     }
 
     #[test]
-    fn the_ticket_is_the_median_of_those_that_were_given() {
+    fn ticket_is_the_median_of_the_returned_tickets() {
         for (votes, ticket) in [
             ("ABC", Some('B')),
             ("ggCAB", Some('B')),
@@ -266,36 +273,36 @@ mod tests {
         }
         assert_eq!(tally("xxaaa").effect(), Effect::None);
         assert_eq!(
-            ["AAAAA", "gAAAA", "sAAAA"].map(|votes| tally(votes).has_all_places()),
+            ["AAAAA", "gAAAA", "sAAAA"].map(|votes| tally(votes).is_queued_everywhere()),
             [true, false, false]
         );
-        assert_eq!(tally("xxaAx").effect(), Effect::Possible, "it has a place");
+        assert_eq!(tally("xxaAx").effect(), Effect::Possible, "the claim is queued");
     }
 
     #[test]
-    fn only_a_majority_of_one_other_is_waited_for() {
+    fn expiry_is_only_known_if_another_claim_has_a_majority() {
         assert_eq!(tally("aaa").free_in(), Some(Duration::from_millis(9)));
         assert_eq!(tally("gaabb").free_in(), None, "votes are split");
     }
 
     #[test]
-    fn of_those_who_split_the_votes_one_stays() {
-        assert!(tally("ggbbc").stays("a"));
-        assert!(!tally("aabbc").stays("a"), "nobody sees it");
-        assert!(!tally("ggaac").stays("b"));
-        assert!(!tally("gbbb").stays("a"), "another holds the key");
-        assert!(tally("gbbxx").stays("a"), "which another may hold");
+    fn smallest_owner_id_wins_a_split_vote() {
+        assert!(tally("ggbbc").wins_tie_break("a"));
+        assert!(!tally("aabbc").wins_tie_break("a"), "other claims can't see a claim without votes");
+        assert!(!tally("ggaac").wins_tie_break("b"));
+        assert!(!tally("gbbb").wins_tie_break("a"), "another claim holds the key");
+        assert!(tally("gbbxx").wins_tie_break("a"), "the other claim has no known majority");
     }
 
     #[test]
-    fn only_what_may_be_left_is_undone() {
+    fn cleanup_is_only_needed_if_state_may_remain() {
         assert_eq!(tally("aaaxx").effect(), Effect::None);
-        assert_eq!(tally("aaax").effect(), Effect::Possible, "one has not answered");
+        assert_eq!(tally("aaax").effect(), Effect::Possible, "one server has not responded");
         assert_eq!(tally("gaaxx").effect(), Effect::Possible);
         assert_eq!(
             tally("sssxx").effect(),
             Effect::Possible,
-            "it may have a place where its token is too old"
+            "the claim may be queued where its token was stale"
         );
     }
 }

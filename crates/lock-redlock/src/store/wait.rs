@@ -1,4 +1,4 @@
-//! Tells a waiter that a key may be reserved for it at a majority of the servers.
+//! Waiting for a lock: joining the queues, receiving notifications, and polling. `queue.lua` describes the queues.
 
 use std::time::Duration;
 
@@ -10,15 +10,16 @@ use lock_core::{
 use lock_redis::{LockListener, Subscriber};
 use tokio::time;
 
-/// How long after the first notice the notices of the other servers are waited for. All were sent at the same time; a
-/// waiter that did not wait would outrun the release at the other servers and be refused.
-const OTHERS: Duration = Duration::from_millis(5);
+/// How long a waiter waits for the other servers' notifications after the first one. The release is sent to all servers
+/// concurrently, so an immediate acquire could overtake it on the others and be rejected.
+const NOTIFICATION_GRACE: Duration = Duration::from_millis(5);
 
+/// Wakes a waiter when the key may be reserved for it on a majority of the servers.
 pub(crate) struct MajorityListener<'a>(Vec<LockListener<'a>>);
 
 impl<'a> MajorityListener<'a> {
-    pub(crate) fn new(notices: &'a [Subscriber], lock: &str) -> Self {
-        Self(notices.iter().map(|notices| notices.listener(lock.to_owned())).collect())
+    pub(crate) fn new(subscribers: &'a [Subscriber], lock: &str) -> Self {
+        Self(subscribers.iter().map(|subscriber| subscriber.listener(lock.to_owned())).collect())
     }
 
     fn majority(&self) -> usize {
@@ -27,19 +28,19 @@ impl<'a> MajorityListener<'a> {
 }
 
 impl ReleaseListener for MajorityListener<'_> {
-    /// Listens at a majority of the servers, and at the others as soon as they answer. Until then the waiter also
-    /// looks; see `next_look`.
+    /// Subscribes on a majority of the servers, and on the others as soon as they respond. Until then, the waiter also
+    /// polls; see `next_poll_in`.
     async fn listen(&mut self) -> Result<()> {
         let mut missing = self.majority();
-        let mut listening: FuturesUnordered<_> = self.0.iter_mut().map(ReleaseListener::listen).collect();
+        let mut subscriptions: FuturesUnordered<_> = self.0.iter_mut().map(ReleaseListener::listen).collect();
         let mut outcome = Ok(());
         loop {
-            // Once a majority listens, only listeners that are ready at once are added.
-            let listens = match missing {
-                0 => listening.next().now_or_never().flatten(),
-                _ => listening.next().await,
+            // After a majority, only add the subscriptions that are ready immediately.
+            let result = match missing {
+                0 => subscriptions.next().now_or_never().flatten(),
+                _ => subscriptions.next().await,
             };
-            match listens {
+            match result {
                 Some(Ok(())) => missing = missing.saturating_sub(1),
                 Some(Err(error)) => outcome = Err(error),
                 None if missing == 0 => return Ok(()),
@@ -56,6 +57,6 @@ impl ReleaseListener for MajorityListener<'_> {
         let others = self.majority() - 1;
         let mut releases: FuturesUnordered<_> = self.0.iter_mut().map(ReleaseListener::released).collect();
         releases.next().await;
-        let _ = time::timeout(OTHERS, releases.take(others).count()).await;
+        let _ = time::timeout(NOTIFICATION_GRACE, releases.take(others).count()).await;
     }
 }
