@@ -1,23 +1,22 @@
 -- script: lock-redlock/queue
--- The queue of a lock at one server: the waiters, and the waiter for whom the free key is reserved.
+-- A lock's queue on one server, which stores the waiters and the reservation of a free key.
 --
--- The queue is a sorted set. A member is the owner id of a waiter, followed by the channel of the waiter's process, or
--- by "?" if the process cannot be told of a turn and looks often. The score is the waiter's ticket: the time at which
--- the waiter came, in microseconds of the waiter's own clock, so that all servers agree on the order. A server corrects
--- a time that cannot be true, since no waiter comes after the first request arrives, or long before. If the servers
--- then have different tickets for a waiter, the waiter sends the median of them with the next request, and all servers
--- use that ticket.
+-- The queue is a sorted set. A member is a waiter's owner ID followed by a suffix: the waiter's pub/sub channel, or "?"
+-- if it can't be notified and polls instead. The score is the waiter's ticket, which is its arrival time in
+-- microseconds. The time comes from the waiter's own clock, so that all servers agree on the order. A server clamps an
+-- implausible time, because a waiter can't arrive after its first request does, or long before. If the servers then
+-- have different tickets for a waiter, it sends the median with its next request, and all servers use that.
 --
--- A free key is reserved for the first waiter, who is told so over the channel. The reservation is the member
--- "~<waiter>" in front of all waiters; the score is the negative of the time at which the reservation ends. A
--- reservation keeps the vote from other claims, but is no vote. If an earlier waiter comes meanwhile, the reservation
--- moves to that waiter. A waiter that does not come in time loses the place.
+-- A free key is reserved for the first waiter, which is notified on its channel. The reservation is the member
+-- "~<waiter>". Its score is the negated expiry time, so it sorts before all waiters. A reservation keeps other claims
+-- from getting the vote, but is not a vote itself. If a waiter with an earlier ticket arrives, the reservation moves to
+-- that waiter. A waiter that doesn't use its reservation in time is removed from the queue.
 
 -- How long the key is reserved for the waiter whose turn it is, in microseconds.
 local RESERVATION = 500000
 
--- How long before the first request arrives a waiter may have come, in microseconds.
-local ON_THE_WAY = 1000000
+-- How much older than its first request a waiter's ticket can be, in microseconds.
+local MAX_TRANSIT_TIME = 1000000
 
 -- Returns the server's time in microseconds.
 local function clock()
@@ -25,65 +24,65 @@ local function clock()
   return tonumber(time[1]) * 1000000 + tonumber(time[2])
 end
 
--- Returns the owner id for which the key is reserved, and the remaining time in ms. Removes a reservation that has
--- ended, and the waiter that did not come, unless that waiter is asking now.
-local function reservation(queue, now, asks)
-  -- Errors are ignored: a user without the right to some command can still acquire and release. Waiters then look again
-  -- when the lease would have ended.
+-- Returns the owner ID for which the key is reserved, and the remaining time in ms. Removes an expired reservation
+-- together with its waiter, unless that waiter is the `caller`.
+local function reservation(queue, now, caller)
+  -- Errors are ignored, so that a user without permission for these commands can still acquire and release. Waiters
+  -- then retry when the lease would have expired.
   local first = redis.pcall('ZRANGE', queue, 0, 0, 'WITHSCORES')
   local member = string.match(first[1] or '', '^~(.*)')
-  local left = member and -tonumber(first[2]) - now
-  -- If the server's clock was set back, the reservation would last too long.
-  if member and (left <= 0 or left > RESERVATION) then
-    redis.pcall('ZREM', queue, first[1], member ~= asks and member or first[1])
+  local remaining = member and -tonumber(first[2]) - now
+  -- If the server's clock has moved backward, the reservation would last too long.
+  if member and (remaining <= 0 or remaining > RESERVATION) then
+    redis.pcall('ZREM', queue, first[1], member ~= caller and member or first[1])
     return nil
   end
-  return member and string.sub(member, 1, 32), left and math.ceil(left / 1000)
+  return member and string.sub(member, 1, 32), remaining and math.ceil(remaining / 1000)
 end
 
--- Reserves a free key for the first waiter that may be alive, and tells that waiter, unless the same waiter is asking
--- now. Returns the waiter's owner id and the remaining time in ms, or nothing if nobody waits.
-local function hand_on(lock, queue, now, asks)
-  local reserved, left = reservation(queue, now, asks)
+-- Reserves a free key for the first waiter that may be alive, and notifies it unless it is the `caller`. Returns the
+-- waiter's owner ID and the remaining time in ms, or nil if there are no waiters.
+local function reserve_next(lock, queue, now, caller)
+  local reserved, remaining = reservation(queue, now, caller)
   while true do
     local first = redis.pcall('ZRANGE', queue, reserved and 1 or 0, reserved and 1 or 0)[1]
     local owner = first and string.sub(first, 1, 32)
     if not owner or owner == reserved then
-      return reserved, left
+      return reserved, remaining
     end
     local channel = string.sub(first, 33)
-    local told = (first == asks or channel == '?') and 1 or redis.pcall('PUBLISH', channel, lock)
-    if type(told) ~= 'number' then
-      return reserved, left
+    local receivers = (first == caller or channel == '?') and 1 or redis.pcall('PUBLISH', channel, lock)
+    if type(receivers) ~= 'number' then
+      return reserved, remaining
     end
-    if told > 0 then
+    if receivers > 0 then
       if reserved then
         redis.pcall('ZREM', queue, redis.pcall('ZRANGE', queue, 0, 0)[1])
       end
-      -- This fails if the server's memory is full. The waiter comes all the same.
+      -- This fails if the server is out of memory. The waiter still tries to acquire the key.
       redis.pcall('ZADD', queue, string.format('-%.0f', now + RESERVATION), '~' .. first)
       return owner, RESERVATION / 1000
     end
-    -- Nobody listens on the channel, so the waiter is gone.
+    -- The channel has no subscriber, so the waiter is gone.
     if type(redis.pcall('ZREM', queue, first)) ~= 'number' then
-      return reserved, left
+      return reserved, remaining
     end
   end
 end
 
--- Puts a waiter into the queue, or moves the waiter to the place of a new ticket. Returns the ticket. A waiter that
--- `comes` sends the time of its clock, which is corrected here, and keeps a ticket that it has already.
-local function stand(queue, member, ticket, ttl, now, comes)
-  if comes then
-    local came = math.max(now - ON_THE_WAY, math.min(now, tonumber(ticket)))
-    ticket = redis.call('ZSCORE', queue, member) or came
+-- Adds a waiter to the queue or updates its ticket, and returns the ticket. If the waiter `is_joining`, then `ticket`
+-- is the time on its clock. That time is clamped, and ignored if the waiter already has a ticket.
+local function enqueue(queue, member, ticket, ttl, now, is_joining)
+  if is_joining then
+    local arrival = math.max(now - MAX_TRANSIT_TIME, math.min(now, tonumber(ticket)))
+    ticket = redis.call('ZSCORE', queue, member) or arrival
   end
   ticket = string.format('%.0f', ticket)
   redis.call('ZADD', queue, ticket, member)
-  -- A waiter asks at least once per TTL, which keeps the queue from expiring.
-  local patience = 2 * tonumber(ttl) + 2 * RESERVATION / 1000
-  if redis.call('PTTL', queue) < patience then
-    redis.call('PEXPIRE', queue, patience)
+  -- A waiter sends a request at least once per TTL, which keeps the queue from expiring.
+  local min_queue_ttl = 2 * tonumber(ttl) + 2 * RESERVATION / 1000
+  if redis.call('PTTL', queue) < min_queue_ttl then
+    redis.call('PEXPIRE', queue, min_queue_ttl)
   end
   return ticket
 end
@@ -94,10 +93,10 @@ local function is_denied(why)
   return string.find(why, 'no permissions', 1, true) or string.find(why, 'user executing the script', 1, true)
 end
 
--- Notifies the first subscribed waiter, so that it asks again and learns when the current lease expires.
+-- Notifies the first subscribed waiter, so that it retries and learns when the current lease expires.
 --
 -- A waiter sleeps until the last lease that it saw expires, but at most for its own TTL. A later holder's lease can
--- expire much earlier. One waiter is enough to notice that, and waking all of them would cost a request each.
+-- expire much earlier. One waiter is enough to detect that, and waking all of them would cost a request each.
 local function wake_first(lock, queue)
   -- The limit bounds the work if many waiters poll or have exited.
   for _, waiter in ipairs(redis.pcall('ZRANGE', queue, 0, 31)) do

@@ -1,26 +1,26 @@
 -- script: lock-redlock/restore_vote
--- Tells a server that forgot its votes what the other servers know, and gives the vote back.
+-- Restores the metadata of a server that has lost its data, which lets it vote again.
 --
--- KEYS[1] what this server remembers; see check_metadata.lua
--- ARGV[1] the mark that was seen before the others were asked   ARGV[2] the newest token that any of them knows
--- ARGV[3] the longest TTL in ms that any of them knows   ARGV[4...] fields of registers, each followed by the content
+-- KEYS[1] this server's metadata; see check_metadata.lua
+-- ARGV[1] the loss ID that was seen before the other servers were read   ARGV[2] the newest token on any of them
+-- ARGV[3] the longest TTL in ms on any of them   ARGV[4...] register fields, each followed by its value
 --
--- Returns 1 if the server has its vote, 0 if the server forgot once more meanwhile.
-local memory, mark, newest, longest = KEYS[1], ARGV[1], ARGV[2], ARGV[3]
-local floor, forgot = unpack(redis.call('HMGET', memory, 'floor', 'forgot'))
-if floor and not forgot then
+-- Returns 1 if the server can vote, or 0 if it has lost its data again in the meantime.
+local metadata, expected_loss_id, newest, longest = KEYS[1], ARGV[1], ARGV[2], ARGV[3]
+local floor, loss_id = unpack(redis.call('HMGET', metadata, 'floor', 'forgot'))
+if floor and not loss_id then
   return 1
 end
-if forgot ~= mark then
+if loss_id ~= expected_loss_id then
   return 0
 end
 -- The loaded registers may be older than the last promises of this server.
-local fields = redis.call('HGETALL', memory)
+local fields = redis.call('HGETALL', metadata)
 for i = 1, #fields, 2 do
   if string.find(fields[i], ' ', 1, true) then
-    redis.call('HDEL', memory, fields[i])
+    redis.call('HDEL', metadata, fields[i])
   end
 end
-redis.call('HSET', memory, 'floor', newest, 'ttl', longest, unpack(ARGV, 4))
-redis.call('HDEL', memory, 'forgot')
+redis.call('HSET', metadata, 'floor', newest, 'ttl', longest, unpack(ARGV, 4))
+redis.call('HDEL', metadata, 'forgot')
 return 1

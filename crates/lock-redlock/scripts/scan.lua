@@ -1,34 +1,34 @@
 -- script: lock-redlock/scan
--- Lists locks with their values, some with each call.
+-- Lists one page of locks with their values.
 --
--- KEYS[1] what this server remembers; see check_metadata.lua
+-- KEYS[1] this server's metadata; see check_metadata.lua
 -- ARGV[1] the name of a lock, or a pattern of names
--- ARGV[2] "name" for the lock of that name, "all" for all locks that match the pattern, "copies" for the copies of
---         holds among them
--- ARGV[3] the cursor, "0" at first: "<cursor of SCAN>@<run id>", since a restarted server has another order. The list
---         then begins anew
+-- ARGV[2] "name" for the lock of that name, "all" for all locks that match the pattern, or "copies" for the copied
+--         locks among them
+-- ARGV[3] the cursor: "0" at first, and then "<SCAN cursor>@<run ID>". A restarted server scans in a different order,
+--         so the listing starts over if the run ID has changed
 --
--- Returns {"yes", the next cursor, "0" at the end, {name, value, ...}}, or {"forgot", mark or "", {}} if this server
--- has no vote.
-local memory, pattern, wanted, cursor = KEYS[1], ARGV[1], ARGV[2], ARGV[3]
-local floor, forgot = unpack(redis.call('HMGET', memory, 'floor', 'forgot'))
-if forgot or not floor then
-  return {'forgot', forgot or '', {}}
+-- Returns {"yes", the next cursor or "0" after the last page, {name, value, ...}}, or {"forgot", loss ID or "", {}} if
+-- this server has no vote.
+local metadata, pattern, filter, cursor = KEYS[1], ARGV[1], ARGV[2], ARGV[3]
+local floor, loss_id = unpack(redis.call('HMGET', metadata, 'floor', 'forgot'))
+if loss_id or not floor then
+  return {'forgot', loss_id or '', {}}
 end
 local next, names = '0', {pattern}
-if wanted ~= 'name' then
+if filter ~= 'name' then
   local run = string.match(redis.call('INFO', 'server'), 'run_id:%x+')
-  local place, of = string.match(cursor, '^(%d+)@(.*)')
-  next, names = unpack(redis.call('SCAN', of == run and place or '0', 'MATCH', pattern, 'COUNT', 1000))
+  local position, cursor_run = string.match(cursor, '^(%d+)@(.*)')
+  next, names = unpack(redis.call('SCAN', cursor_run == run and position or '0', 'MATCH', pattern, 'COUNT', 1000))
   next = next == '0' and '0' or next .. '@' .. run
 end
 local found = {}
 for _, name in ipairs(names) do
   -- The name of a queue has "#" after the brace, not a colon.
-  local held = string.find(name, '}:', 1, true) and redis.call('GET', name)
-  if held and (wanted ~= 'copies' or string.find(held, '=', 1, true)) then
+  local value = string.find(name, '}:', 1, true) and redis.call('GET', name)
+  if value and (filter ~= 'copies' or string.find(value, '=', 1, true)) then
     found[#found + 1] = name
-    found[#found + 1] = held
+    found[#found + 1] = value
   end
 end
 return {'yes', next, found}

@@ -1,22 +1,22 @@
 -- script: lock-redlock/upgrade_v0
--- Goes on with the newest token that f3d1101 knew here. Its programs have votes here as long as what it remembered has
--- a "ttl", which an operator takes away.
+-- Carries over the newest token from storage format 0 (version f3d1101). Clients of that version can get votes here as
+-- long as their metadata has a "ttl" field, which an operator has to delete.
 --
--- KEYS[1] what this server remembers; see check_metadata.lua   KEYS[2] what it remembered then
+-- KEYS[1] this server's metadata; see check_metadata.lua   KEYS[2] its metadata in format 0
 --
--- Returns the longest TTL of then in ms as long as that is there; else 0.
-local memory, before = KEYS[1], KEYS[2]
-local known = redis.call('HGETALL', before)
+-- Returns the value of that "ttl" field in ms, or 0 if it doesn't exist.
+local metadata, v0_metadata = KEYS[1], KEYS[2]
+local fields = redis.call('HGETALL', v0_metadata)
 local newest, ttl = 0, 0
-for i = 1, #known, 2 do
-  if known[i] == 'ttl' then
-    ttl = tonumber(known[i + 1])
-  elseif known[i] ~= 'run' then
-    newest = math.max(newest, tonumber(known[i + 1]))
+for i = 1, #fields, 2 do
+  if fields[i] == 'ttl' then
+    ttl = tonumber(fields[i + 1])
+  elseif fields[i] ~= 'run' then
+    newest = math.max(newest, tonumber(fields[i + 1]))
   end
 end
 if ttl == 0 and newest > 0 then
-  -- A counter like any other: a server is given its vote with the largest of all.
-  redis.call('HSET', memory, before, string.format('%.0f', newest))
+  -- Store it as an ordinary counter, because a server that gets its vote starts from the largest of all counters.
+  redis.call('HSET', metadata, v0_metadata, string.format('%.0f', newest))
 end
 return ttl

@@ -1,4 +1,4 @@
-//! The suite that every backend passes, on five real Redis: its own, or those at `LOCK_TEST_REDLOCK`.
+//! Runs the conformance suite on five Redis servers. It starts them, unless `LOCK_TEST_REDLOCK` lists existing ones.
 
 use std::{
     process::ExitCode,
@@ -21,17 +21,17 @@ use test_cluster::{
 const SERVERS: usize = 5;
 
 struct RedlockFixture {
-    /// Empty, if they were given.
-    own: Vec<Redis>,
+    /// The servers that the fixture started. Empty if it uses existing ones.
+    servers: Vec<Redis>,
     urls: Vec<String>,
-    /// Through which the suite's clients reach them, so that they can be counted.
+    /// The proxies through which the suite's clients connect, so that their traffic can be counted.
     front: Front,
-    /// Knows the names; it is never used to lock.
+    /// Only used to compute Redis key names, never to lock.
     operator: RedlockLocker,
 }
 
-async fn connect(urls: &str, prefix: &str, lease: &Options) -> lock_core::Result<RedlockLocker> {
-    let options = lease.clone().with_prefix(prefix);
+async fn connect(urls: &str, prefix: &str, options: &Options) -> lock_core::Result<RedlockLocker> {
+    let options = options.clone().with_prefix(prefix);
     RedlockLocker::connect(urls.split(','), options).await
 }
 
@@ -46,8 +46,8 @@ impl RedlockFixture {
         self.urls.iter().map(locks).sum()
     }
 
-    /// How many places in queues there are, and reservations.
-    fn places(&self, name: &str) -> Result<usize> {
+    /// Counts the waiters and reservations on all servers.
+    fn queue_entries(&self, name: &str) -> Result<usize> {
         let queue = name.replacen("}:", "}#queue:", 1);
         self.urls.iter().map(|url| number(Some(&given::redis(url, &["ZCARD", &queue])?))).sum()
     }
@@ -63,38 +63,39 @@ impl Fixture for RedlockFixture {
     const HANDOFF_TRIPS: Option<[u32; 2]> = Some([2, 1]);
 
     async fn start() -> Result<Self> {
-        let (own, urls) = match given::urls("LOCK_TEST_REDLOCK") {
+        let (servers, urls) = match given::urls("LOCK_TEST_REDLOCK") {
             Some(urls) => (Vec::new(), urls),
             None => {
-                // What was written survives a kill, and no property waits for the disk.
+                // The AOF survives a killed process even without fsync, so no test has to wait for the disk.
                 let redis = || {
                     let redis = Redis::builder().persistence(Persistence::Aof).config("appendfsync", "no");
                     logins::on_redis(redis, "# Redlock permissions")
                 };
-                let own = (0..SERVERS).map(|_| redis().start()).collect::<Result<Vec<_>>>()?;
-                let urls = own.iter().map(Redis::url).collect();
-                (own, urls)
+                let servers = (0..SERVERS).map(|_| redis().start()).collect::<Result<Vec<_>>>()?;
+                let urls = servers.iter().map(Redis::url).collect();
+                (servers, urls)
             }
         };
         ensure!(urls.len() == SERVERS, "LOCK_TEST_REDLOCK must name {SERVERS} servers, not {}", urls.len());
         let front = Front::of(urls.iter().map(|url| logins::in_url(url)))?;
         let operator = connect(&urls.join(","), front.prefix(), &Options::default()).await?;
-        Ok(Self { own, urls, front, operator })
+        Ok(Self { servers, urls, front, operator })
     }
 
-    /// The record of a majority is one. Anything less is looked at once more: an acquire or a release is done when a
-    /// majority has answered, and what goes to the others may still be on its way.
+    /// A lock on a majority counts as one trace. Anything less is checked again, because an acquire or a release
+    /// returns once a majority has responded, while its other requests may still be in flight.
     async fn traces(&self, key: &Key) -> Result<usize> {
         self.urls.iter().try_for_each(|url| logins::check_permissions(url))?;
         let name = self.operator.name_in_redis(key.as_str())?;
-        let look = Instant::now();
+        let started = Instant::now();
         loop {
-            let (locks, places) = (self.locks(&name)?, self.places(&name)?);
+            let locks = self.locks(&name)?;
+            let queue_entries = self.queue_entries(&name)?;
             if locks > SERVERS / 2 {
-                return Ok(1 + places);
+                return Ok(1 + queue_entries);
             }
-            if locks + places == 0 || look.elapsed() > Duration::from_millis(200) {
-                return Ok(locks + places);
+            if locks + queue_entries == 0 || started.elapsed() > Duration::from_millis(200) {
+                return Ok(locks + queue_entries);
             }
             // why: a bounded poll of a condition
             thread::sleep(Duration::from_millis(1));
@@ -112,10 +113,10 @@ impl Fixture for RedlockFixture {
 
     async fn lose(&self, key: &Key) -> Result<()> {
         let name = self.operator.name_in_redis(key.as_str())?;
-        // What is still on its way to the last servers would come after the loss.
+        // A vote request that is still in flight would recreate the key after its deletion.
         eventually("all servers to have the key", scaled(Duration::from_secs(5)), || {
             let locks = self.locks(&name)?;
-            ensure!(locks == SERVERS, "{locks} have it");
+            ensure!(locks == SERVERS, "only {locks} servers have the key");
             Ok(())
         })?;
         for url in &self.urls {
@@ -125,10 +126,10 @@ impl Fixture for RedlockFixture {
     }
 
     async fn dump(&self) -> Result<Vec<(String, String)>> {
-        Ok(self.own.iter().map(Redis::dump).collect::<Result<Vec<_>>>()?.concat())
+        Ok(self.servers.iter().map(Redis::dump).collect::<Result<Vec<_>>>()?.concat())
     }
 
-    /// On one server alone, which is enough.
+    /// Changing the format on one server is enough.
     async fn set_format(&self, number: u32) -> Result<()> {
         let name = format!("{}:#format", self.front.prefix());
         given::redis(&self.urls[1], &["SET", &name, &number.to_string()]).map(drop)
@@ -143,27 +144,27 @@ impl Fixture for RedlockFixture {
     }
 
     fn may_stop(&self) -> bool {
-        !self.own.is_empty()
+        !self.servers.is_empty()
     }
 
     async fn pause(&self) -> Result<()> {
-        self.own.iter().try_for_each(Redis::pause)
+        self.servers.iter().try_for_each(Redis::pause)
     }
 
     async fn resume(&self) -> Result<()> {
-        self.own.iter().try_for_each(Redis::resume)
+        self.servers.iter().try_for_each(Redis::resume)
     }
 
     async fn maintain(&self) -> Result<()> {
         for url in &self.urls {
             given::redis(url, &["ACL", "SETUSER", "newcomer"])?;
         }
-        self.own[0].restart()
+        self.servers[0].restart()
     }
 
     async fn restart(&self, data: Data) -> Result<()> {
-        self.own.iter().try_for_each(Redis::kill)?;
-        self.own.iter().try_for_each(|redis| match data {
+        self.servers.iter().try_for_each(Redis::kill)?;
+        self.servers.iter().try_for_each(|redis| match data {
             Data::Kept => redis.restart(),
             Data::Erased => redis.restart_without_data(),
         })

@@ -1,4 +1,4 @@
-//! A set of servers, each behind a proxy of its own, and what else these tests have in common.
+//! Shared test helpers, including a cluster of Redis servers that each have their own proxy.
 
 use std::ops::Range;
 pub(crate) use std::{
@@ -23,24 +23,24 @@ pub(crate) use tokio::time;
 pub(crate) const KEY: &str = "orders/42";
 pub(crate) const NAME: &str = "lock:{redlock:df}:orders/42";
 pub(crate) const QUEUE: &str = "lock:{redlock:df}#queue:orders/42";
-pub(crate) const MEMORY: &str = "lock:{redlock}#memory";
+pub(crate) const METADATA: &str = "lock:{redlock}#memory";
 pub(crate) const FENCE: &str = "lock:{redlock:df}#fence";
 
-pub(crate) struct Set {
+pub(crate) struct Cluster {
     pub(crate) servers: Vec<Redis>,
     pub(crate) proxies: Vec<Proxy>,
 }
 
-impl Set {
+impl Cluster {
     pub(crate) fn start(servers: usize) -> Result<Self> {
-        Self::of(&vec![Persistence::Aof; servers])
+        Self::with_persistence(&vec![Persistence::Aof; servers])
     }
 
-    pub(crate) fn of(servers: &[Persistence]) -> Result<Self> {
-        // What was written survives a kill, and no test waits for the disk.
-        let start = |kept: &Persistence| match kept {
+    pub(crate) fn with_persistence(servers: &[Persistence]) -> Result<Self> {
+        // The AOF survives a killed process even without fsync, so no test has to wait for the disk.
+        let start = |persistence: &Persistence| match persistence {
             Persistence::ServerDefault => Redis::builder().default_config().start(),
-            kept => Redis::builder().persistence(*kept).config("appendfsync", "no").start(),
+            persistence => Redis::builder().persistence(*persistence).config("appendfsync", "no").start(),
         };
         let servers = servers.iter().map(start).collect::<Result<Vec<_>>>()?;
         let proxies = servers.iter().map(|redis| Proxy::start(redis.address())).collect::<Result<_>>()?;
@@ -55,88 +55,101 @@ impl Set {
         RedlockLocker::connect(self.urls(), options).await
     }
 
-    /// A locker that is not behind the proxies.
-    pub(crate) async fn direct(&self) -> lock_redlock::Result<RedlockLocker> {
-        RedlockLocker::connect(self.servers.iter().map(Redis::url), long()).await
+    /// Connects a locker that bypasses the proxies.
+    pub(crate) async fn direct_locker(&self) -> lock_redlock::Result<RedlockLocker> {
+        RedlockLocker::connect(self.servers.iter().map(Redis::url), long_ttl()).await
     }
 
-    /// Asks each server the same.
-    pub(crate) fn ask(&self, command: &[&str]) -> Result<Vec<test_cluster::resp::Value>> {
+    /// Runs a command on every server.
+    pub(crate) fn command_all(&self, command: &[&str]) -> Result<Vec<test_cluster::resp::Value>> {
         self.servers.iter().map(|redis| redis.command(command)).collect()
     }
 
-    /// Waits until each server gives this number.
-    pub(crate) async fn number(&self, command: &[&str], expected: i64) {
+    /// Waits until `command` returns `expected` on every server.
+    pub(crate) async fn wait_for_int(&self, command: &[&str], expected: i64) {
         let all = vec![Some(expected); self.servers.len()];
-        becomes(command[0], all, || Ok(self.ask(command)?.iter().map(|told| told.as_int()).collect())).await;
-    }
-
-    /// How many servers have [`KEY`].
-    pub(crate) fn votes(&self) -> Result<usize> {
-        Ok(self.ask(&["EXISTS", NAME])?.iter().filter(|told| told.as_int() == Some(1)).count())
-    }
-
-    pub(crate) async fn has_votes(&self, expected: usize) {
-        becomes("servers with the key", expected, || self.votes()).await;
-    }
-
-    pub(crate) async fn stand(&self, waiters: i64) {
-        self.number(&["ZCARD", QUEUE], waiters).await;
-    }
-
-    pub(crate) async fn has_nothing(&self) {
-        self.number(&["EXISTS", NAME, QUEUE], 0).await;
-    }
-
-    pub(crate) async fn listen(&self, lockers: usize) {
-        let all = vec![lockers; self.servers.len()];
-        let ears = || {
-            Ok(self.ask(&["PUBSUB", "CHANNELS", "lock:#*"])?.iter().map(|told| told.texts().len()).collect())
-        };
-        becomes("ears", all, ears).await;
-    }
-
-    pub(crate) fn delay(&self, servers: Range<usize>, direction: Direction, behaviour: Behaviour) {
-        self.proxies[servers].iter().for_each(|proxy| proxy.set(direction, behaviour));
-    }
-
-    /// How many requests each server got through its proxy.
-    pub(crate) fn requests(&self) -> Vec<u64> {
-        self.proxies.iter().map(Proxy::requests).collect()
-    }
-
-    /// Waits until the servers are asked nothing for a while.
-    pub(crate) async fn silence(&self) {
-        eventually("silence", HANG_TIMEOUT.get(), || async {
-            let before = self.requests();
-            // why: silence can only be shown by letting time pass; too short a time hides a fault but invents none
-            time::sleep(scaled(Duration::from_millis(500))).await;
-            if before == self.requests() { Ok(()) } else { Err("requests go on") }
+        becomes(command[0], all, || {
+            Ok(self.command_all(command)?.iter().map(|response| response.as_int()).collect())
         })
         .await;
     }
 
-    /// Gives each server the user `clerk`, who has all rights but these, and returns the addresses with the login.
-    pub(crate) fn with_user(&self, rights: &[&str]) -> Result<Vec<String>> {
+    /// Returns how many servers store a lock on [`KEY`].
+    pub(crate) fn votes(&self) -> Result<usize> {
+        Ok(self
+            .command_all(&["EXISTS", NAME])?
+            .iter()
+            .filter(|response| response.as_int() == Some(1))
+            .count())
+    }
+
+    pub(crate) async fn wait_for_votes(&self, expected: usize) {
+        becomes("servers with the key", expected, || self.votes()).await;
+    }
+
+    pub(crate) async fn wait_for_queue_len(&self, waiters: i64) {
+        self.wait_for_int(&["ZCARD", QUEUE], waiters).await;
+    }
+
+    pub(crate) async fn wait_until_empty(&self) {
+        self.wait_for_int(&["EXISTS", NAME, QUEUE], 0).await;
+    }
+
+    pub(crate) async fn wait_for_subscribers(&self, lockers: usize) {
+        let all = vec![lockers; self.servers.len()];
+        let subscribers = || {
+            Ok(self
+                .command_all(&["PUBSUB", "CHANNELS", "lock:#*"])?
+                .iter()
+                .map(|response| response.texts().len())
+                .collect())
+        };
+        becomes("the subscribers", all, subscribers).await;
+    }
+
+    pub(crate) fn set_behaviour(&self, servers: Range<usize>, direction: Direction, behaviour: Behaviour) {
+        self.proxies[servers].iter().for_each(|proxy| proxy.set(direction, behaviour));
+    }
+
+    /// Returns how many requests each server has received through its proxy.
+    pub(crate) fn requests(&self) -> Vec<u64> {
+        self.proxies.iter().map(Proxy::requests).collect()
+    }
+
+    /// Waits until the servers have received no requests for a while.
+    pub(crate) async fn wait_until_idle(&self) {
+        eventually("the clients to be idle", HANG_TIMEOUT.get(), || async {
+            let before = self.requests();
+            // why: only waiting can show that clients are idle; too short a wait can miss a bug, but can't fail a test
+            time::sleep(scaled(Duration::from_millis(500))).await;
+            if before == self.requests() { Ok(()) } else { Err("requests are still arriving") }
+        })
+        .await;
+    }
+
+    /// Creates the user `clerk` on each server, with all permissions except those that `acl_rules` remove. Returns URLs
+    /// with its credentials.
+    pub(crate) fn with_user(&self, acl_rules: &[&str]) -> Result<Vec<String>> {
         let all = ["ACL", "SETUSER", "clerk", "reset", "on", ">secret", "~lock:*", "&*", "+@all"];
-        self.ask(&[&all, rights].concat())?;
+        self.command_all(&[&all, acl_rules].concat())?;
         Ok(self.urls().iter().map(|url| url.replacen("redis://", "redis://clerk:secret@", 1)).collect())
     }
 }
 
-/// Whether a server has its vote, by what it remembers under the name `memory`.
-pub(crate) fn remembers(redis: &Redis, memory: &str) -> Result<bool> {
-    let has = |field| Ok::<_, anyhow::Error>(redis.command(&["HEXISTS", memory, field])?.as_int() == Some(1));
+/// Returns whether a server can vote, according to the hash named `metadata`.
+pub(crate) fn can_vote(redis: &Redis, metadata: &str) -> Result<bool> {
+    let has =
+        |field| Ok::<_, anyhow::Error>(redis.command(&["HEXISTS", metadata, field])?.as_int() == Some(1));
     Ok(has("floor")? && !has("forgot")?)
 }
 
-/// Waits until a server has its vote back, which it gets at the request of those who need it.
-pub(crate) async fn has_vote(redis: &Redis, memory: &str, locks: &RedlockLocker) {
+/// Waits until a server can vote again. This keeps using `locks`, because only active clients restore a vote.
+pub(crate) async fn wait_for_recovery(redis: &Redis, metadata: &str, locks: &RedlockLocker) {
     eventually("the vote", HANG_TIMEOUT.get(), || async {
         if let Ok(Some(guard)) = locks.try_lock("another").await {
             guard.release().await?;
         }
-        ensure!(remembers(redis, memory)?, "it has none");
+        ensure!(can_vote(redis, metadata)?, "the server cannot vote");
         Ok(())
     })
     .await;
@@ -150,19 +163,19 @@ pub(crate) async fn cycle(locks: &RedlockLocker) -> Result<u64> {
     Ok(token)
 }
 
-/// A lease so long that nothing but the queues can end a wait in time.
-pub(crate) fn long() -> Options {
+/// Options with a TTL so long that a waiter only finishes in time if the queues work.
+pub(crate) fn long_ttl() -> Options {
     Options::default().with_ttl(Duration::from_secs(3600))
 }
 
-/// A lease so long that it never ends in a test, with requests that time out soon.
-pub(crate) fn patient() -> Options {
+/// Options with a short request timeout, and a TTL that outlasts the test.
+pub(crate) fn short_timeouts() -> Options {
     Options::default()
         .with_ttl(scaled(Duration::from_secs(60)))
         .with_request_timeout(scaled(Duration::from_secs(2)))
 }
 
-/// A lease that ends in a test.
-pub(crate) fn brief() -> Options {
+/// Options with a TTL that expires during the test.
+pub(crate) fn short_ttl() -> Options {
     options_with_ttl(scaled(Duration::from_secs(2)))
 }

@@ -1,4 +1,4 @@
-//! Many who want one lock: they split the votes, hang up, and cost the servers little.
+//! Many clients that contend for one lock: split votes, cancelled acquires, and the load that they cause.
 
 use std::sync::{
     Arc,
@@ -10,115 +10,124 @@ use tokio::{sync::Barrier, task::JoinSet};
 
 use crate::common::*;
 
-/// Has so many contenders take the lock ten times each, one at a time, and returns what comes of it.
-pub(crate) async fn take_turns(set: &Set, contenders: u64) -> Result<impl Future<Output = Result<()>>> {
-    let inside = Arc::new(AtomicU64::new(0));
-    let mut crowd = JoinSet::new();
+/// Starts contenders that each acquire the lock ten times. Returns a future for their combined result.
+pub(crate) async fn take_turns(
+    cluster: &Cluster,
+    contenders: u64,
+) -> Result<impl Future<Output = Result<()>>> {
+    let holders = Arc::new(AtomicU64::new(0));
+    let mut tasks = JoinSet::new();
     for _ in 0..contenders {
-        let (locks, inside) = (set.locker(patient()).await?, Arc::clone(&inside));
-        crowd.spawn(async move {
+        let locks = cluster.locker(short_timeouts()).await?;
+        let holders = Arc::clone(&holders);
+        tasks.spawn(async move {
             let mut newest = 0;
             for _ in 0..10 {
                 let guard = locks.lock(KEY).await?;
-                assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "two are in at once");
-                assert!(guard.fencing_token().get() > newest, "tokens grow");
+                assert_eq!(holders.fetch_add(1, Ordering::SeqCst), 0, "two clients hold the lock");
+                assert!(guard.fencing_token().get() > newest, "tokens must increase");
                 newest = guard.fencing_token().get();
                 tokio::task::yield_now().await;
-                inside.fetch_sub(1, Ordering::SeqCst);
+                holders.fetch_sub(1, Ordering::SeqCst);
                 guard.release().await?;
             }
             anyhow::Ok(())
         });
     }
-    Ok(async move { soon("all turns", crowd.join_all()).await.into_iter().collect() })
+    Ok(async move { soon("all turns", tasks.join_all()).await.into_iter().collect() })
 }
 
-/// Even on a busy machine the contest is settled within a fraction of the request timeout.
-fn unhurried() -> Options {
+/// Options whose request timeout is much longer than it takes to resolve a split vote, even on a busy machine.
+fn long_timeouts() -> Options {
     Options::default()
         .with_ttl(scaled(Duration::from_secs(60)))
         .with_request_timeout(scaled(Duration::from_secs(10)))
 }
 
-/// All try once, at the same moment, and none comes back.
+/// All clients call `try_lock` at the same moment, and none of them retries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_of_a_crowd_wins() -> Result<()> {
-    const TRIES: usize = 40;
-    let set = Set::start(5)?;
-    let clients = try_join_all((0..100).map(|_| set.locker(unhurried()))).await?;
-    let mut lost = 0;
-    for _ in 0..TRIES {
-        let (start, mut crowd) = (Arc::new(Barrier::new(clients.len())), JoinSet::new());
+async fn exactly_one_concurrent_try_lock_succeeds() -> Result<()> {
+    const ATTEMPTS: usize = 40;
+    let cluster = Cluster::start(5)?;
+    let clients = try_join_all((0..100).map(|_| cluster.locker(long_timeouts()))).await?;
+    let mut without_winner = 0;
+    for _ in 0..ATTEMPTS {
+        let start = Arc::new(Barrier::new(clients.len()));
+        let mut tasks = JoinSet::new();
         for locks in clients.clone() {
             let start = Arc::clone(&start);
-            crowd.spawn(async move {
+            tasks.spawn(async move {
                 start.wait().await;
                 locks.try_lock(KEY).await
             });
         }
-        let tried = crowd.join_all().await.into_iter().collect::<Result<Vec<_>, _>>()?;
-        let mut winners: Vec<_> = tried.into_iter().flatten().collect();
-        assert!(winners.len() <= 1, "two hold the key at once");
+        let results = tasks.join_all().await.into_iter().collect::<Result<Vec<_>, _>>()?;
+        let mut winners: Vec<_> = results.into_iter().flatten().collect();
+        assert!(winners.len() <= 1, "two clients hold the lock");
         match winners.pop() {
             Some(winner) => winner.release().await?,
-            None => lost += 1,
+            None => without_winner += 1,
         }
-        // The next contest begins with a free key.
-        set.has_votes(0).await;
+        // The next race must start with a free key.
+        cluster.wait_for_votes(0).await;
     }
     // A winner is only guaranteed if no server is much slower than the others.
-    assert_eq!(lost, 0, "{TIMED_OUT} {lost} of {TRIES} contests had no winner");
+    assert_eq!(without_winner, 0, "{TIMED_OUT} {without_winner} of {ATTEMPTS} races had no winner");
     Ok(())
 }
 
-/// Each undo would double what a crowd costs the servers that all want the same.
+/// Cleaning up after every rejected attempt would double the load under contention.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refused_try_needs_no_undo() -> Result<()> {
-    const TRIES: u64 = 100;
-    let set = Set::start(5)?;
-    let (holder, rival) = (set.locker(unhurried()).await?, set.locker(unhurried()).await?);
+async fn rejected_try_lock_needs_no_cleanup() -> Result<()> {
+    const ATTEMPTS: u64 = 100;
+    let cluster = Cluster::start(5)?;
+    let holder = cluster.locker(long_timeouts()).await?;
+    let contender = cluster.locker(long_timeouts()).await?;
     let guard = holder.lock(KEY).await?;
-    set.has_votes(5).await;
-    let before = set.requests().iter().sum::<u64>();
-    for _ in 0..TRIES {
-        assert!(rival.try_lock(KEY).await?.is_none(), "it is held");
+    cluster.wait_for_votes(5).await;
+    let before = cluster.requests().iter().sum::<u64>();
+    for _ in 0..ATTEMPTS {
+        assert!(contender.try_lock(KEY).await?.is_none(), "a held lock was acquired");
     }
-    // Nothing is left to undo.
-    rival.close().await;
-    let requests = set.requests().iter().sum::<u64>() - before;
-    // A server that is late on a busy machine is not waited for.
+    // Wait for any pending cleanups.
+    contender.close().await;
+    let requests = cluster.requests().iter().sum::<u64>() - before;
+    // Allow for some cleanups, because an attempt doesn't wait for a server that is slow on a busy machine.
     assert!(
-        requests < TRIES * 5 * 3 / 2,
-        "{TIMED_OUT} {requests} requests for {TRIES} refusals by 5 servers"
+        requests < ATTEMPTS * 5 * 3 / 2,
+        "{TIMED_OUT} {requests} requests for {ATTEMPTS} rejections by 5 servers"
     );
     Ok(guard.release().await?)
 }
 
 const CALLERS: usize = 200;
 
-/// All want the lock, and have gone after a moment, with the answers of these servers under way.
-async fn hang_up(set: &Set, servers: std::ops::Range<usize>, locks: &RedlockLocker) {
-    set.delay(servers.clone(), ToClient, Delay(Duration::from_millis(20)));
+/// Starts many acquires, and cancels them while the responses from `servers` are in flight.
+async fn cancel_acquires(cluster: &Cluster, servers: std::ops::Range<usize>, locks: &RedlockLocker) {
+    cluster.set_behaviour(servers.clone(), ToClient, Delay(Duration::from_millis(20)));
     join_all((0..CALLERS).map(|_| time::timeout(Duration::from_millis(5), locks.try_lock(KEY)))).await;
-    set.delay(servers, ToClient, Pass);
+    cluster.set_behaviour(servers, ToClient, Pass);
 }
 
-/// What one server does not confirm is not asked of the others again and again.
+/// A cleanup that one server doesn't confirm must not be resent to the others.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn undos_beside_a_frozen_server_cost_little() -> Result<()> {
-    let set = Set::start(3)?;
-    let locks = set.locker(patient()).await?;
+async fn cleanup_is_only_retried_on_the_unresponsive_server() -> Result<()> {
+    let cluster = Cluster::start(3)?;
+    let locks = cluster.locker(short_timeouts()).await?;
     cycle(&locks).await?;
-    set.silence().await;
-    set.servers[0].pause()?;
-    hang_up(&set, 1..3, &locks).await;
-    let asked = || set.requests()[1..].iter().sum::<u64>();
-    let before = asked();
-    // why: what is repeated without end is seen only while time passes
+    cluster.wait_until_idle().await;
+    cluster.servers[0].pause()?;
+    cancel_acquires(&cluster, 1..3, &locks).await;
+    let requests = || cluster.requests()[1..].iter().sum::<u64>();
+    let before = requests();
+    // why: unbounded retries only become visible over time
     time::sleep(scaled(Duration::from_secs(5))).await;
-    let asked = asked() - before;
-    ensure!(asked <= 2 * 3 * CALLERS as u64, "{asked} requests to two servers undid {CALLERS} tries");
-    set.servers[0].resume()?;
-    set.has_votes(0).await;
+    let requests = requests() - before;
+    ensure!(
+        requests <= 2 * 3 * CALLERS as u64,
+        "{requests} requests to two servers cleaned up {CALLERS} attempts"
+    );
+    cluster.servers[0].resume()?;
+    cluster.wait_for_votes(0).await;
     Ok(())
 }

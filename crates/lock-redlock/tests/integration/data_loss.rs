@@ -1,4 +1,4 @@
-//! Tokens without trust in clocks, and servers that forgot what they voted for, or have something older.
+//! Fencing tokens despite wrong clocks, and servers that lose their data or roll back to older data.
 
 use std::{
     sync::{
@@ -18,86 +18,90 @@ pub(crate) fn tomorrow() -> Result<u64> {
 }
 
 pub(crate) fn set_counter(redis: &Redis, token: u64) -> Result<()> {
-    redis.command(&["HSET", MEMORY, FENCE, &token.to_string()]).map(drop)
+    redis.command(&["HSET", METADATA, FENCE, &token.to_string()]).map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tokens_grow_past_clocks_ahead() -> Result<()> {
-    let set = Set::start(5)?;
-    let (locks, other) = (set.locker(patient()).await?, set.locker(patient()).await?);
+async fn tokens_increase_when_counters_are_ahead_of_the_clock() -> Result<()> {
+    let cluster = Cluster::start(5)?;
+    let locks = cluster.locker(short_timeouts()).await?;
+    let other = cluster.locker(short_timeouts()).await?;
     let ahead = tomorrow()?;
-    for (redis, beyond) in set.servers.iter().zip([0, 10, 20, 30, 40]) {
-        set_counter(redis, ahead + beyond)?;
+    for (redis, offset) in cluster.servers.iter().zip([0, 10, 20, 30, 40]) {
+        set_counter(redis, ahead + offset)?;
     }
     let tokens = [ahead + 20, cycle(&locks).await?, cycle(&other).await?, cycle(&locks).await?];
     ensure!(
         tokens.is_sorted_by(|earlier, later| earlier < later),
         "a majority has seen the first of {tokens:?}"
     );
-    set.servers.iter().try_for_each(|redis| set_counter(redis, (1 << 53) - 1))?;
+    cluster.servers.iter().try_for_each(|redis| set_counter(redis, (1 << 53) - 1))?;
     // No larger token can be compared exactly.
     assert_rejected(locks.try_lock(KEY).await, ErrorKind::UnsafeConfig, "cannot issue a fencing token");
     Ok(())
 }
 
-/// The memory may have room again when the late request comes.
+/// The server may have free memory again when the delayed request arrives.
 #[test]
-fn a_full_memory_refuses_late_votes() -> Result<()> {
+fn delayed_votes_are_rejected_even_when_out_of_memory() -> Result<()> {
     let redis = Redis::start()?;
     redis.command(&["CONFIG", "SET", "maxmemory", "1"])?;
     let script = include_str!("../../scripts/reject_delayed.lua");
-    redis.command(&["EVAL", script, "3", NAME, QUEUE, MEMORY, "", "", FENCE, "7"])?;
-    assert_eq!(redis.command(&["HGET", MEMORY, FENCE])?.text(), "7");
+    redis.command(&["EVAL", script, "3", NAME, QUEUE, METADATA, "", "", FENCE, "7"])?;
+    assert_eq!(redis.command(&["HGET", METADATA, FENCE])?.text(), "7");
     Ok(())
 }
 
-/// The counters of f3d1101, in a hash under another name.
+/// Version f3d1101 stored its token counters in a hash with a different name.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tokens_of_f3d1101_go_on() -> Result<()> {
-    const MEMORY: &str = "redlock#memory";
-    let (set, ahead) = (Set::start(3)?, 5_000_000_000_000_000_u64);
+async fn tokens_continue_from_format_v0() -> Result<()> {
+    const METADATA: &str = "redlock#memory";
+    let cluster = Cluster::start(3)?;
+    let ahead = 5_000_000_000_000_000_u64;
     let fields = ["floor", "7", "ttl", "30000", "run", "x", "redlock:{df}#fence", &ahead.to_string()];
-    set.ask(&[&["HSET", MEMORY], &fields[..]].concat())?;
-    let refused = set.locker(Options::default()).await;
-    let error = assert_rejected(refused, ErrorKind::UnsafeConfig, "wait 30000 ms");
-    ensure!(error.to_string().contains(MEMORY), "{error}");
-    set.number(&["HLEN", MEMORY], 4).await;
-    set.ask(&["HDEL", MEMORY, "ttl"])?;
-    // Programs are started together.
-    let lockers = try_join_all((0..8).map(|_| set.locker(Options::default()))).await;
-    ensure!(cycle(&lockers.context("nobody is left of then")?[0]).await? > ahead);
+    cluster.command_all(&[&["HSET", METADATA], &fields[..]].concat())?;
+    let result = cluster.locker(Options::default()).await;
+    let error = assert_rejected(result, ErrorKind::UnsafeConfig, "wait 30000 ms");
+    ensure!(error.to_string().contains(METADATA), "{error}");
+    cluster.wait_for_int(&["HLEN", METADATA], 4).await;
+    cluster.command_all(&["HDEL", METADATA, "ttl"])?;
+    // Several clients start concurrently.
+    let lockers = try_join_all((0..8).map(|_| cluster.locker(Options::default()))).await;
+    ensure!(cycle(&lockers.context("connecting after the old clients have stopped")?[0]).await? > ahead);
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_is_trusted_over_a_restart() -> Result<()> {
-    let set = Set::start(3)?;
-    let locks = set.locker(patient()).await?;
+async fn server_with_aof_keeps_its_vote_after_a_restart() -> Result<()> {
+    let cluster = Cluster::start(3)?;
+    let locks = cluster.locker(short_timeouts()).await?;
     let before = cycle(&locks).await?;
-    set.servers.iter().try_for_each(Redis::restart)?;
+    cluster.servers.iter().try_for_each(Redis::restart)?;
     ensure!(cycle(&locks).await? > before);
     ensure!(
-        set.servers.iter().map(|redis| remembers(redis, MEMORY)).collect::<Result<Vec<_>>>()? == [true; 3]
+        cluster.servers.iter().map(|redis| can_vote(redis, METADATA)).collect::<Result<Vec<_>>>()?
+            == [true; 3]
     );
     Ok(())
 }
 
-/// Until a server has read its log it says that it has none.
+/// While a server is loading its append-only file, it reports that it has none.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_loads_keeps_its_vote() -> Result<()> {
-    let set = Set::start(3)?;
-    cycle(&set.locker(patient()).await?).await?;
-    let server = &set.servers[0];
+async fn server_keeps_its_vote_while_loading_its_aof() -> Result<()> {
+    let cluster = Cluster::start(3)?;
+    cycle(&cluster.locker(short_timeouts()).await?).await?;
+    let server = &cluster.servers[0];
     for _ in 0..30 {
         server.command(&["EVAL", "for _ = 1, 10000 do redis.call('INCR', 'much') end", "0"])?;
     }
-    let is_back = Arc::new(AtomicBool::new(false));
+    let has_restarted = Arc::new(AtomicBool::new(false));
     let client = || {
-        let (urls, is_back) = (set.urls(), Arc::clone(&is_back));
+        let urls = cluster.urls();
+        let has_restarted = Arc::clone(&has_restarted);
         tokio::spawn(async move {
-            while !is_back.load(Ordering::Relaxed) {
-                // A busy machine may be late.
-                let connected = RedlockLocker::connect(urls.clone(), patient()).await;
+            while !has_restarted.load(Ordering::Relaxed) {
+                // Connecting can time out on a busy machine.
+                let connected = RedlockLocker::connect(urls.clone(), short_timeouts()).await;
                 connected
                     .map(drop)
                     .or_else(|error| if error.is_transient() { Ok(()) } else { Err(error) })?;
@@ -107,77 +111,78 @@ async fn a_server_that_loads_keeps_its_vote() -> Result<()> {
     };
     let clients: Vec<_> = iter::repeat_with(client).take(16).collect();
     server.kill()?;
-    let was_met = thread::scope(|scope| {
+    let saw_loading = thread::scope(|scope| {
         let restarted = scope.spawn(|| server.restart());
-        let mut was_met = false;
+        let mut saw_loading = false;
         while !restarted.is_finished() {
-            let told = server.command(&["INFO", "persistence"]).map(|told| told.text());
-            was_met |= told.is_ok_and(|told| told.contains("\nloading:1"));
+            let response = server.command(&["INFO", "persistence"]).map(|response| response.text());
+            saw_loading |= response.is_ok_and(|response| response.contains("\nloading:1"));
         }
-        restarted.join().expect("no panic").map(|()| was_met)
+        restarted.join().expect("no panic").map(|()| saw_loading)
     })?;
-    ensure!(was_met, "it read its log before anybody could ask");
-    is_back.store(true, Ordering::Relaxed);
+    ensure!(saw_loading, "the server loaded its AOF too quickly to observe");
+    has_restarted.store(true, Ordering::Relaxed);
     try_join_all(clients).await?.into_iter().collect::<Result<()>>()?;
-    ensure!(remembers(server, MEMORY)?, "it lost its vote");
+    ensure!(can_vote(server, METADATA)?, "the server lost its vote");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn people_settle_what_a_majority_forgot() -> Result<()> {
-    let set = Set::start(3)?;
-    let locks = set.locker(patient()).await?;
+async fn data_loss_on_a_majority_requires_an_operator() -> Result<()> {
+    let cluster = Cluster::start(3)?;
+    let locks = cluster.locker(short_timeouts()).await?;
     cycle(&locks).await?;
-    set.servers[..2].iter().try_for_each(Redis::restart_without_data)?;
+    cluster.servers[..2].iter().try_for_each(Redis::restart_without_data)?;
     assert_rejected(locks.try_lock(KEY).await, ErrorKind::Unavailable, "");
-    assert_rejected(set.locker(patient()).await, ErrorKind::UnsafeConfig, MEMORY);
-    set.ask(&["DEL", MEMORY])?;
-    cycle(&set.locker(patient()).await?).await.map(drop)
+    assert_rejected(cluster.locker(short_timeouts()).await, ErrorKind::UnsafeConfig, METADATA);
+    cluster.command_all(&["DEL", METADATA])?;
+    cycle(&cluster.locker(short_timeouts()).await?).await.map(drop)
 }
 
-/// Those who were down at the first hold remember that nobody ever held anything; those who granted it remember
-/// nothing.
+/// The servers that granted the first lock lose their data. The others were down at the time, so their data shows that
+/// no lock was ever granted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_set_that_forgot_is_not_new() -> Result<()> {
-    let set = Set::start(5)?;
-    let (locks, rival) = (set.locker(patient()).await?, set.locker(patient()).await?);
-    set.servers[3..].iter().try_for_each(Redis::kill)?;
+async fn cluster_that_lost_its_data_is_not_treated_as_new() -> Result<()> {
+    let cluster = Cluster::start(5)?;
+    let locks = cluster.locker(short_timeouts()).await?;
+    let contender = cluster.locker(short_timeouts()).await?;
+    cluster.servers[3..].iter().try_for_each(Redis::kill)?;
     let guard = locks.lock(KEY).await?;
-    set.servers[3..].iter().try_for_each(Redis::restart)?;
-    set.servers[..3].iter().try_for_each(Redis::restart_without_data)?;
-    assert_rejected(set.locker(patient()).await, ErrorKind::UnsafeConfig, "have lost their data");
+    cluster.servers[3..].iter().try_for_each(Redis::restart)?;
+    cluster.servers[..3].iter().try_for_each(Redis::restart_without_data)?;
+    assert_rejected(cluster.locker(short_timeouts()).await, ErrorKind::UnsafeConfig, "have lost their data");
     for _ in 0..5 {
-        let refused = rival.try_lock(KEY).await;
-        ensure!(!matches!(refused, Ok(Some(_))), "{refused:?}");
+        let result = contender.try_lock(KEY).await;
+        ensure!(!matches!(result, Ok(Some(_))), "{result:?}");
     }
-    ensure!(guard.is_held(), "the first holder still believes in its lease: {:?}", guard.loss_reason());
+    ensure!(guard.is_held(), "the first holder must still consider its lock held: {:?}", guard.loss_reason());
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_set_must_be_complete() -> Result<()> {
-    let set = Set::start(3)?;
-    set.servers[2].kill()?;
-    assert_rejected(set.locker(patient()).await, ErrorKind::Unavailable, "2 of 3 servers are new");
-    set.servers[2].restart()?;
-    // Many may meet it at once.
-    for set in [set, Set::start(3)?, Set::start(3)?, Set::start(3)?] {
-        let urls = set.urls();
-        let connect = || tokio::spawn(RedlockLocker::connect(urls.clone(), patient()));
+async fn new_cluster_requires_all_servers() -> Result<()> {
+    let cluster = Cluster::start(3)?;
+    cluster.servers[2].kill()?;
+    assert_rejected(cluster.locker(short_timeouts()).await, ErrorKind::Unavailable, "2 of 3 servers are new");
+    cluster.servers[2].restart()?;
+    // Many clients can initialize a new cluster concurrently.
+    for cluster in [cluster, Cluster::start(3)?, Cluster::start(3)?, Cluster::start(3)?] {
+        let urls = cluster.urls();
+        let connect = || tokio::spawn(RedlockLocker::connect(urls.clone(), short_timeouts()));
         let clients: Vec<_> = iter::repeat_with(connect).take(16).collect();
         for client in clients {
-            cycle(&client.await?.context("a set that others set up")?).await?;
+            cycle(&client.await?.context("connecting while other clients initialize the cluster")?).await?;
         }
     }
     Ok(())
 }
 
-/// The server that comes back with something older. It keeps nothing but the snapshots that it is told to save.
+/// The server that comes back with older data. Without an AOF, it only persists the snapshots that a test saves.
 const REPLACED: usize = 2;
 
 const TTL: Scaled = Scaled::from_secs(6);
 
-/// A holder learns late that a server forgot its vote.
+/// Options with which a holder is slow to detect that a server has lost its vote.
 fn seldom_renewed() -> Options {
     Options::default()
         .with_ttl(TTL.get())
@@ -185,130 +190,138 @@ fn seldom_renewed() -> Options {
         .with_request_timeout(TTL.get() / 6)
 }
 
-/// A set, and two lockers that have used it.
-async fn scene(persistence: [Persistence; 3]) -> Result<(Set, RedlockLocker, RedlockLocker)> {
-    let set = Set::of(&persistence)?;
-    let (holder, rival) = (set.locker(seldom_renewed()).await?, set.locker(seldom_renewed()).await?);
+/// Returns a cluster and two lockers that have already used it.
+async fn used_cluster(persistence: [Persistence; 3]) -> Result<(Cluster, RedlockLocker, RedlockLocker)> {
+    let cluster = Cluster::with_persistence(&persistence)?;
+    let holder = cluster.locker(seldom_renewed()).await?;
+    let contender = cluster.locker(seldom_renewed()).await?;
     cycle(&holder).await?;
-    cycle(&rival).await?;
-    set.has_votes(0).await;
-    Ok((set, holder, rival))
+    cycle(&contender).await?;
+    cluster.wait_for_votes(0).await;
+    Ok((cluster, holder, contender))
 }
 
-/// Fails if the rival gets the key while the holder believes in it. Others may keep the key for longer.
-async fn never_held_twice(guard: &LockGuard, rival: &RedlockLocker) -> Result<()> {
-    let (mut tries, start) = (0, Instant::now());
+/// Fails if the contender gets the key while the holder still considers it held. The key may stay locked for longer.
+async fn assert_never_held_twice(guard: &LockGuard, contender: &RedlockLocker) -> Result<()> {
+    let mut attempts = 0;
+    let start = Instant::now();
     while guard.is_held() && start.elapsed() < 2 * TTL.get() {
-        let next = rival.try_lock(KEY).await;
-        ensure!(!(matches!(next, Ok(Some(_))) && guard.is_held()), "two hold the key, after {tries} tries");
-        tries += 1;
+        let next = contender.try_lock(KEY).await;
+        ensure!(
+            !(matches!(next, Ok(Some(_))) && guard.is_held()),
+            "two clients hold the key after {attempts} attempts"
+        );
+        attempts += 1;
         // why: a pause between rounds, which the lease bounds
         time::sleep(Duration::from_millis(10)).await;
     }
-    ensure!(tries > 2, "{TIMED_OUT} the rival made only {tries} attempts before the lock was lost");
+    ensure!(attempts > 2, "{TIMED_OUT} the contender made only {attempts} attempts before the lock was lost");
     Ok(())
 }
 
-/// A holder has the votes of the first server and of the one that is then replaced. What comes in its place and the
-/// second, which was down at the vote, would be a majority for a rival.
-async fn replaced(
-    set: &Set,
+/// The holder has the votes of server 0 and of the server that is then replaced. If the replacement could vote, it
+/// would form a majority for the contender together with server 1, which was down during the acquire.
+async fn assert_replacement_is_safe(
+    cluster: &Cluster,
     holder: &RedlockLocker,
-    rival: &RedlockLocker,
+    contender: &RedlockLocker,
     replace: impl FnOnce(&Redis) -> Result<()>,
 ) -> Result<()> {
-    set.servers[1].kill()?;
+    cluster.servers[1].kill()?;
     let guard = holder.lock(KEY).await?;
-    set.servers[1].restart()?;
-    replace(&set.servers[REPLACED])?;
-    never_held_twice(&guard, rival).await
+    cluster.servers[1].restart()?;
+    replace(&cluster.servers[REPLACED])?;
+    assert_never_held_twice(&guard, contender).await
 }
 
-/// Whatever the snapshot holds: what the server remembered, with a vote for a hold that has ended since; the mark of an
-/// earlier loss; or what a log begins with that says nothing of the votes before.
+/// The snapshot contains either valid metadata and a vote for a lock that has since been released, or the ID of an
+/// earlier loss, or the initial data of a new AOF that is missing the earlier votes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_gives_no_vote() -> Result<()> {
-    for content in ["votes", "the mark of a loss", "the begin of a log"] {
-        let (set, holder, rival) = scene([Persistence::Aof, Persistence::Aof, Persistence::None]).await?;
-        let server = &set.servers[REPLACED];
+async fn server_restored_from_a_snapshot_cannot_vote() -> Result<()> {
+    for content in ["votes", "a loss ID", "the start of an AOF"] {
+        let (cluster, holder, contender) =
+            used_cluster([Persistence::Aof, Persistence::Aof, Persistence::None]).await?;
+        let server = &cluster.servers[REPLACED];
         match content {
             "votes" => {
                 let guard = holder.lock(KEY).await?;
-                set.has_votes(3).await;
+                cluster.wait_for_votes(3).await;
                 server.command(&["SAVE"])?;
                 guard.release().await?;
-                set.has_votes(0).await;
+                cluster.wait_for_votes(0).await;
             }
-            "the mark of a loss" => {
+            "a loss ID" => {
                 server.restart_without_data()?;
-                // Both notice it, so that the time that they wait for is over when the snapshot is loaded.
-                for locks in [&holder, &rival] {
+                // Both lockers detect the loss, so that their wait is already over when the snapshot is loaded.
+                for locks in [&holder, &contender] {
                     locks.lock("another").await?.release().await?;
                 }
                 server.command(&["SAVE"])?;
-                has_vote(server, MEMORY, &rival).await;
+                wait_for_recovery(server, METADATA, &contender).await;
             }
             _ => drop(server.command(&["SAVE"])?),
         }
         let restart = |redis: &Redis| {
-            set.proxies[REPLACED].reject_connections(true);
+            cluster.proxies[REPLACED].reject_connections(true);
             redis.restart()?;
-            if content == "the begin of a log" {
+            if content == "the start of an AOF" {
                 redis.command(&["CONFIG", "SET", "appendonly", "yes"])?;
             }
-            set.proxies[REPLACED].reject_connections(false);
+            cluster.proxies[REPLACED].reject_connections(false);
             Ok(())
         };
-        replaced(&set, &holder, &rival, restart).await.with_context(|| content.to_owned())?;
-        has_vote(server, MEMORY, &rival).await;
-        soon("the key", rival.lock(KEY)).await?.release().await?;
+        assert_replacement_is_safe(&cluster, &holder, &contender, restart)
+            .await
+            .with_context(|| content.to_owned())?;
+        wait_for_recovery(server, METADATA, &contender).await;
+        soon("the key", contender.lock(KEY)).await?.release().await?;
     }
     Ok(())
 }
 
-/// Nobody has a vote then, but a set that has been used is no new one: its holders may believe in their leases still.
+/// No server can vote, but the cluster must not be treated as new, because holders may still have valid leases.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_set_of_snapshots_waits_for_leases() -> Result<()> {
-    for noticed_one_by_one in [false, true] {
-        let (set, holder, rival) = scene([Persistence::None; 3]).await?;
-        set.ask(&["SAVE"])?;
+async fn cluster_restored_from_snapshots_waits_for_leases_to_expire() -> Result<()> {
+    for detected_one_by_one in [false, true] {
+        let (cluster, holder, contender) = used_cluster([Persistence::None; 3]).await?;
+        cluster.command_all(&["SAVE"])?;
         let guard = holder.lock(KEY).await?;
-        set.servers.iter().try_for_each(Redis::restart)?;
-        if noticed_one_by_one {
-            set.servers[1..].iter().try_for_each(Redis::pause)?;
-            ensure!(rival.try_lock("another").await.is_err(), "nobody has a vote");
+        cluster.servers.iter().try_for_each(Redis::restart)?;
+        if detected_one_by_one {
+            cluster.servers[1..].iter().try_for_each(Redis::pause)?;
+            ensure!(contender.try_lock("another").await.is_err(), "no server should be able to vote");
             // why: the time between the losses is what matters
             time::sleep(scaled(Duration::from_secs(1))).await;
-            set.servers[1..].iter().try_for_each(Redis::resume)?;
+            cluster.servers[1..].iter().try_for_each(Redis::resume)?;
         } else {
             assert_rejected(
-                set.locker(seldom_renewed()).await,
+                cluster.locker(seldom_renewed()).await,
                 ErrorKind::UnsafeConfig,
                 "have lost their data",
             );
-            never_held_twice(&guard, &rival).await?;
+            assert_never_held_twice(&guard, &contender).await?;
         }
         let token = guard.fencing_token().get();
         drop(guard);
         ensure!(
-            eventually("a lock", HANG_TIMEOUT.get(), || cycle(&rival)).await > token,
+            eventually("a lock", HANG_TIMEOUT.get(), || cycle(&contender)).await > token,
             "the clock still orders tokens"
         );
     }
     Ok(())
 }
 
-/// A set, and a replica of one of its servers that gets nothing any more.
-async fn with_replica() -> Result<(Set, Redis, RedlockLocker, RedlockLocker)> {
-    let (set, holder, rival) = scene([Persistence::Aof; 3]).await?;
-    let replica = disconnected_replica(&set)?;
-    Ok((set, replica, holder, rival))
+/// Returns a cluster, and a replica of one of its servers that no longer receives updates.
+async fn with_replica() -> Result<(Cluster, Redis, RedlockLocker, RedlockLocker)> {
+    let (cluster, holder, contender) = used_cluster([Persistence::Aof; 3]).await?;
+    let replica = disconnected_replica(&cluster)?;
+    Ok((cluster, replica, holder, contender))
 }
 
-fn disconnected_replica(set: &Set) -> Result<Redis> {
-    let link = Proxy::start(set.servers[REPLACED].address())?;
+fn disconnected_replica(cluster: &Cluster) -> Result<Redis> {
+    let link = Proxy::start(cluster.servers[REPLACED].address())?;
     let replica = Redis::builder().persistence(Persistence::Aof).replica_of(link.port()).start()?;
-    ensure!(remembers(&replica, MEMORY)?, "it has what the server remembers");
+    ensure!(can_vote(&replica, METADATA)?, "the replica is missing the metadata");
     link.set(ToClient, Swallow);
     replica.command(&["CONFIG", "SET", "repl-timeout", "3600"])?;
     link.reject_connections(true);
@@ -319,46 +332,47 @@ fn disconnected_replica(set: &Set) -> Result<Redis> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; `cargo xtask test-all --full` runs it"]
 async fn a_rollback_is_detected_after_a_flush() -> Result<()> {
-    let (set, holder, rival) = scene([Persistence::Aof; 3]).await?;
+    let (cluster, holder, contender) = used_cluster([Persistence::Aof; 3]).await?;
     // The first recovery opens the connection of the background thread.
     for _ in 0..2 {
-        set.servers[REPLACED].command(&["FLUSHALL"])?;
-        has_vote(&set.servers[REPLACED], MEMORY, &rival).await;
+        cluster.servers[REPLACED].command(&["FLUSHALL"])?;
+        wait_for_recovery(&cluster.servers[REPLACED], METADATA, &contender).await;
     }
-    let replica = disconnected_replica(&set)?;
+    let replica = disconnected_replica(&cluster)?;
     replica.command(&["REPLICAOF", "NO", "ONE"])?;
-    replaced(&set, &holder, &rival, |redis| redis.copy_data_from(&replica)).await?;
+    assert_replacement_is_safe(&cluster, &holder, &contender, |redis| redis.copy_data_from(&replica)).await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_takes_over_has_no_vote() -> Result<()> {
-    let (set, replica, holder, rival) = with_replica().await?;
-    let take_over = |redis: &Redis| {
+async fn promoted_replica_cannot_vote() -> Result<()> {
+    let (cluster, replica, holder, contender) = with_replica().await?;
+    let fail_over = |redis: &Redis| {
         redis.kill()?;
         replica.command(&["REPLICAOF", "NO", "ONE"])?;
-        set.proxies[REPLACED].retarget(replica.address());
-        set.proxies[REPLACED].reset_all();
+        cluster.proxies[REPLACED].retarget(replica.address());
+        cluster.proxies[REPLACED].reset_all();
         Ok(())
     };
-    replaced(&set, &holder, &rival, take_over).await?;
-    has_vote(&replica, MEMORY, &rival).await;
+    assert_replacement_is_safe(&cluster, &holder, &contender, fail_over).await?;
+    wait_for_recovery(&replica, METADATA, &contender).await;
     Ok(())
 }
 
-/// As services do that switch to a replica behind the connections of their clients. Or the server itself takes the data
-/// of the older copy, and keeps its run, its scripts and its connections meanwhile.
+/// Some services fail over to a replica while their clients' connections stay open. A server can also replicate an
+/// outdated copy itself, and keep its run ID, scripts and connections.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn standing_connections_give_no_vote() -> Result<()> {
+async fn rollback_is_detected_on_an_open_connection() -> Result<()> {
     for is_behind_a_front in [true, false] {
-        let (set, replica, ..) = with_replica().await?;
-        let front = Front::start(set.servers[REPLACED].address())?;
+        let (cluster, replica, ..) = with_replica().await?;
+        let front = Front::start(cluster.servers[REPLACED].address())?;
         if is_behind_a_front {
-            set.proxies[REPLACED].retarget(front.address());
+            cluster.proxies[REPLACED].retarget(front.address());
         }
-        let (holder, rival) = (set.locker(seldom_renewed()).await?, set.locker(seldom_renewed()).await?);
-        cycle(&rival).await?;
-        let take_over = |redis: &Redis| {
+        let holder = cluster.locker(seldom_renewed()).await?;
+        let contender = cluster.locker(seldom_renewed()).await?;
+        cycle(&contender).await?;
+        let fail_over = |redis: &Redis| {
             replica.command(&["REPLICAOF", "NO", "ONE"])?;
             if is_behind_a_front {
                 front.switch(replica.address());
@@ -367,7 +381,7 @@ async fn standing_connections_give_no_vote() -> Result<()> {
                 redis.copy_data_from(&replica)
             }
         };
-        replaced(&set, &holder, &rival, take_over).await?;
+        assert_replacement_is_safe(&cluster, &holder, &contender, fail_over).await?;
     }
     Ok(())
 }

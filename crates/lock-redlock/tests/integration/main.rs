@@ -1,4 +1,4 @@
-//! What the lock promises beside the suite, on real servers that die, freeze, forget and answer late.
+//! Redlock's guarantees beyond the conformance suite, tested on real servers that crash, stall and lose their data.
 
 mod admin;
 mod common;

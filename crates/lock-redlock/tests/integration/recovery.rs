@@ -11,16 +11,16 @@ fn short_leases() -> Options {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn short_lived_clients_restore_a_vote() -> Result<()> {
     log::capture();
-    let set = Set::start(3)?;
-    cycle(&set.locker(short_leases()).await?).await?;
-    set.servers[LOST].restart_without_data()?;
+    let cluster = Cluster::start(3)?;
+    cycle(&cluster.locker(short_leases()).await?).await?;
+    cluster.servers[LOST].restart_without_data()?;
     eventually("the vote", HANG_TIMEOUT.get(), || async {
-        set.locker(short_leases()).await?.close().await;
-        ensure!(remembers(&set.servers[LOST], MEMORY)?, "the server has no vote");
+        cluster.locker(short_leases()).await?.close().await;
+        ensure!(can_vote(&cluster.servers[LOST], METADATA)?, "the server has no vote");
         Ok(())
     })
     .await;
-    let warnings: String = log::warnings_containing(&set.proxies[LOST].address().to_string()).concat();
+    let warnings: String = log::warnings_containing(&cluster.proxies[LOST].address().to_string()).concat();
     ensure!(warnings.contains("cannot vote yet"), "{warnings}");
     Ok(())
 }
@@ -29,7 +29,7 @@ async fn short_lived_clients_restore_a_vote() -> Result<()> {
 enum Usage {
     Release,
     Drop,
-    HandOver,
+    Handoff,
     Cancel,
     BusyTry,
     Wait,
@@ -40,7 +40,7 @@ impl Usage {
         match self {
             Self::Release | Self::Wait => drop(cycle(locks).await?),
             Self::Drop => drop(locks.lock(KEY).await?),
-            Self::HandOver => drop(tokio::try_join!(cycle(locks), cycle(locks))?),
+            Self::Handoff => drop(tokio::try_join!(cycle(locks), cycle(locks))?),
             Self::Cancel => drop(futures_util::FutureExt::now_or_never(locks.lock(KEY))),
             Self::BusyTry => assert!(locks.try_lock(KEY).await?.is_none()),
         }
@@ -51,18 +51,24 @@ impl Usage {
 /// The other two servers form a quorum, so each request is decided before the slow server reports its loss.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_slowest_server_regains_its_vote_however_locks_end() -> Result<()> {
-    let set = Set::start(3)?;
+    let cluster = Cluster::start(3)?;
     let mut clients: Vec<(Usage, RedlockLocker)> = Vec::new();
-    for usage in [Usage::Release, Usage::Drop, Usage::HandOver, Usage::Cancel, Usage::BusyTry, Usage::Wait] {
-        let locks = set.locker(short_leases().with_prefix(format!("{usage:?}"))).await?;
+    for usage in [Usage::Release, Usage::Drop, Usage::Handoff, Usage::Cancel, Usage::BusyTry, Usage::Wait] {
+        let locks = cluster.locker(short_leases().with_prefix(format!("{usage:?}"))).await?;
         if matches!(usage, Usage::BusyTry | Usage::Wait) {
             // A live holder would detect the loss when it renews.
-            set.ask(&["SET", &locks.name_in_redis(KEY)?, &format!("{}:1", "a".repeat(32)), "EX", "3600"])?;
+            cluster.command_all(&[
+                "SET",
+                &locks.name_in_redis(KEY)?,
+                &format!("{}:1", "a".repeat(32)),
+                "EX",
+                "3600",
+            ])?;
         }
         clients.push((usage, locks));
     }
-    set.proxies[LOST].set(ToClient, Delay(scaled(Duration::from_millis(250))));
-    set.servers[LOST].command(&["FLUSHALL"])?;
+    cluster.proxies[LOST].set(ToClient, Delay(scaled(Duration::from_millis(250))));
+    cluster.servers[LOST].command(&["FLUSHALL"])?;
     let work = join_all(clients.iter().map(async |(usage, locks)| {
         loop {
             // A request can time out on a busy machine.
@@ -73,7 +79,7 @@ async fn the_slowest_server_regains_its_vote_however_locks_end() -> Result<()> {
     }));
     let restored = becomes("the prefixes without a vote", Vec::new(), || {
         let keys = clients.iter().map(|(usage, _)| format!("{usage:?}:{{redlock}}#memory"));
-        Ok(keys.filter(|key| !remembers(&set.servers[LOST], key).unwrap_or(false)).collect())
+        Ok(keys.filter(|key| !can_vote(&cluster.servers[LOST], key).unwrap_or(false)).collect())
     });
     tokio::select! {
         _ = work => unreachable!("the clients never stop"),
@@ -83,47 +89,47 @@ async fn the_slowest_server_regains_its_vote_however_locks_end() -> Result<()> {
 
 /// Makes the server's timers a day older, as a step of its clock would. Returns how many timers it has.
 fn advance_timers(redis: &Redis) -> Result<usize> {
-    let mut fields: Vec<String> = redis.command(&["HKEYS", MEMORY])?.texts();
+    let mut fields: Vec<String> = redis.command(&["HKEYS", METADATA])?.texts();
     fields.retain(|field| field.starts_with("loss-seen "));
     for field in &fields {
-        redis.command(&["HINCRBY", MEMORY, field, "-86400000"])?;
+        redis.command(&["HINCRBY", METADATA, field, "-86400000"])?;
     }
     Ok(fields.len())
 }
 
-/// Connects a client that has to hear from every server, and returns whether [`LOST`] votes afterward.
-async fn votes_after_connect(set: &Set) -> Result<bool> {
-    set.locker(long().with_request_timeout(Duration::from_secs(600))).await?.close().await;
-    remembers(&set.servers[LOST], MEMORY)
+/// Connects a client that waits for every server's response, and returns whether [`LOST`] votes afterward.
+async fn votes_after_connect(cluster: &Cluster) -> Result<bool> {
+    cluster.locker(long_ttl().with_request_timeout(Duration::from_secs(600))).await?.close().await;
+    can_vote(&cluster.servers[LOST], METADATA)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_wait_needs_a_majority_of_timers_for_the_latest_loss() -> Result<()> {
-    let set = Set::start(3)?;
-    ensure!(votes_after_connect(&set).await?);
-    set.proxies[LOST].set(ToClient, Delay(Duration::from_millis(50)));
+    let cluster = Cluster::start(3)?;
+    ensure!(votes_after_connect(&cluster).await?);
+    cluster.proxies[LOST].set(ToClient, Delay(Duration::from_millis(50)));
     for lose in [Redis::restart_without_data, Redis::restart, Redis::restart_without_data] {
-        lose(&set.servers[LOST])?;
-        ensure!(!votes_after_connect(&set).await?, "the timers of an earlier loss ended the wait");
-        assert_eq!(advance_timers(&set.servers[0])?, 1);
-        advance_timers(&set.servers[LOST])?;
-        ensure!(!votes_after_connect(&set).await?, "one voting server's clock ended the wait");
-        assert_eq!(advance_timers(&set.servers[1])?, 1);
+        lose(&cluster.servers[LOST])?;
+        ensure!(!votes_after_connect(&cluster).await?, "the timers of an earlier loss ended the wait");
+        assert_eq!(advance_timers(&cluster.servers[0])?, 1);
+        advance_timers(&cluster.servers[LOST])?;
+        ensure!(!votes_after_connect(&cluster).await?, "one voting server's clock ended the wait");
+        assert_eq!(advance_timers(&cluster.servers[1])?, 1);
     }
-    ensure!(votes_after_connect(&set).await?, "the wait is over");
+    ensure!(votes_after_connect(&cluster).await?, "the wait is over");
     Ok(())
 }
 
 /// The timers for the first loss may still exist when the duplicate arrives.
 #[test]
-fn a_duplicate_survey_does_not_repeat_a_mark() -> Result<()> {
+fn duplicate_metadata_check_does_not_reuse_a_loss_id() -> Result<()> {
     let redis = Redis::start()?;
-    let script: &str = include_str!("../../scripts/check_metadata.lua");
-    let mark = || {
+    let script = include_str!("../../scripts/check_metadata.lua");
+    let loss_id = || {
         redis.command(&["FLUSHALL"])?;
-        redis.command(&["EVAL", script, "1", MEMORY, "1000", "run", "1", "abc", "1", "0"])?;
-        anyhow::Ok(redis.command(&["HGET", MEMORY, "forgot"])?.text())
+        redis.command(&["EVAL", script, "1", METADATA, "1000", "run", "1", "abc", "1", "0"])?;
+        anyhow::Ok(redis.command(&["HGET", METADATA, "forgot"])?.text())
     };
-    assert_ne!(mark()?, mark()?);
+    assert_ne!(loss_id()?, loss_id()?);
     Ok(())
 }

@@ -1,6 +1,5 @@
-//! Waiters: their order, who tells them of their turn, and those that have gone.
+//! The order of waiters, their notifications, and waiters that have crashed.
 
-use lock_conformance::Waiter;
 use lock_core::{Evict, Identity, backend::with_background};
 use tokio::runtime::{self, Runtime};
 
@@ -9,264 +8,267 @@ use crate::{
     data_loss::{set_counter, tomorrow},
 };
 
-/// A waiter that then holds for good, with all that it needs in a runtime of its own, which can be shut down as a
-/// process can be killed.
-fn wait_apart(set: &Set, options: Options) -> Result<Runtime> {
-    let apart = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let urls: Vec<_> = set.servers.iter().map(Redis::url).collect();
+/// Starts a waiter that never releases the lock. It runs entirely on its own runtime, so shutting that down simulates a
+/// killed process.
+fn spawn_killable_waiter(cluster: &Cluster, options: Options) -> Result<Runtime> {
+    let process = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let urls: Vec<_> = cluster.servers.iter().map(Redis::url).collect();
     let wait =
         async move { RedlockLocker::connect(urls, options).await?.lock(KEY).await.map(std::mem::forget) };
-    apart.spawn(with_background(apart.handle().clone(), wait));
-    Ok(apart)
+    process.spawn(with_background(process.handle().clone(), wait));
+    Ok(process)
 }
 
-/// If the holder is gone, nobody hands the key on: all who wait look when its lease ends, in any order.
+/// If the holder crashes, no release reserves the key. All waiters then retry when its lease expires, in any order.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waiters_are_served_in_their_order() -> Result<()> {
-    for is_gone in [false, true] {
-        let set = Set::start(5)?;
-        let (apart, guard) = if is_gone {
-            (Some(wait_apart(&set, brief())?), None)
+async fn waiters_are_served_in_arrival_order() -> Result<()> {
+    for holder_crashes in [false, true] {
+        let cluster = Cluster::start(5)?;
+        let (process, guard) = if holder_crashes {
+            (Some(spawn_killable_waiter(&cluster, short_ttl())?), None)
         } else {
-            (None, Some(set.direct().await?.lock(KEY).await?))
+            (None, Some(cluster.direct_locker().await?.lock(KEY).await?))
         };
-        set.has_votes(5).await;
+        cluster.wait_for_votes(5).await;
         let mut waiters = Vec::new();
-        for place in 1..=5 {
-            waiters.push(wait(&*set.direct().await?, KEY));
-            set.stand(place).await;
+        for position in 1..=5 {
+            waiters.push(wait(&*cluster.direct_locker().await?, KEY));
+            cluster.wait_for_queue_len(position).await;
         }
-        // Not before all wait: the first would have the key when the lease ends.
-        apart.into_iter().for_each(Runtime::shutdown_background);
+        // Only crash the holder once all waiters are queued, because the first one gets the key when the lease expires.
+        process.into_iter().for_each(Runtime::shutdown_background);
         if let Some(guard) = guard {
             guard.release().await?;
         }
         while !waiters.is_empty() {
             let guard = served(waiters.remove(0)).await;
-            ensure!(!waiters.iter().any(|waiter| waiter.is_finished()), "the others wait still");
+            ensure!(!waiters.iter().any(|waiter| waiter.is_finished()), "a later waiter finished first");
             guard.release().await?;
         }
-        set.has_nothing().await;
+        cluster.wait_until_empty().await;
     }
     Ok(())
 }
 
-/// However many wait: who is not next is not told, and asks for nothing.
+/// The waiters behind the first one are not notified and send no requests, no matter how many there are.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_the_next_is_told() -> Result<()> {
-    let set = Set::start(5)?;
-    let guard = set.direct().await?.lock(KEY).await?;
-    let next = wait(&*set.direct().await?, KEY);
-    set.stand(1).await;
+async fn only_the_next_waiter_is_notified() -> Result<()> {
+    let cluster = Cluster::start(5)?;
+    let guard = cluster.direct_locker().await?.lock(KEY).await?;
+    let next = wait(&*cluster.direct_locker().await?, KEY);
+    cluster.wait_for_queue_len(1).await;
     let mut others = Vec::new();
-    for place in 2..=6 {
-        others.push(wait(&*set.locker(long()).await?, KEY));
-        set.stand(place).await;
+    for position in 2..=6 {
+        others.push(wait(&*cluster.locker(long_ttl()).await?, KEY));
+        cluster.wait_for_queue_len(position).await;
     }
-    // They begin to listen at all servers, of which they need a majority to wait.
-    set.listen(6).await;
-    let before = set.requests();
+    // Waiters only need subscriptions on a majority, so wait for the remaining ones.
+    cluster.wait_for_subscribers(6).await;
+    let before = cluster.requests();
     guard.release().await?;
     let guard = served(next).await;
-    ensure!(set.requests() == before, "{:?} requests, before {before:?}", set.requests());
+    ensure!(cluster.requests() == before, "{:?} requests, before {before:?}", cluster.requests());
     guard.release().await?;
     for waiter in others {
         served(waiter).await.release().await?;
     }
-    set.has_nothing().await;
+    cluster.wait_until_empty().await;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waiters_that_are_gone_are_passed_over() -> Result<()> {
+async fn crashed_waiters_are_skipped() -> Result<()> {
     const GONE: i64 = 80;
-    let set = Set::start(3)?;
-    let guard = set.direct().await?.lock(KEY).await?;
-    let gone: Vec<_> = iter::repeat_with(|| wait_apart(&set, long())).take(20).collect::<Result<_>>()?;
-    set.stand(20).await;
+    let cluster = Cluster::start(3)?;
+    let guard = cluster.direct_locker().await?.lock(KEY).await?;
+    let gone: Vec<_> =
+        iter::repeat_with(|| spawn_killable_waiter(&cluster, long_ttl())).take(20).collect::<Result<_>>()?;
+    cluster.wait_for_queue_len(20).await;
     gone.into_iter().for_each(Runtime::shutdown_background);
-    set.listen(0).await;
-    // So many reservations would take longer than anybody waits here.
-    for redis in &set.servers {
+    cluster.wait_for_subscribers(0).await;
+    // Waiting out a reservation for each of these would exceed the test's timeout.
+    for redis in &cluster.servers {
         let last = redis.command(&["ZRANGE", QUEUE, "-1", "-1", "WITHSCORES"])?.texts();
-        for place in 20..GONE {
-            let waiter = format!("{place:032x}{}", &last[0][32..]);
+        for position in 20..GONE {
+            let waiter = format!("{position:032x}{}", &last[0][32..]);
             redis.command(&["ZADD", QUEUE, &last[1], &waiter])?;
         }
     }
-    let waiter = wait(&*set.direct().await?, KEY);
-    set.stand(GONE + 1).await;
+    let waiter = wait(&*cluster.direct_locker().await?, KEY);
+    cluster.wait_for_queue_len(GONE + 1).await;
     guard.release().await?;
     served(waiter).await.release().await?;
-    set.has_nothing().await;
+    cluster.wait_until_empty().await;
     Ok(())
 }
 
-/// The next waiter is gone, and the holder never hears that the key was reserved for it.
+/// The next waiter has crashed, and the holder never gets the response that the key was reserved for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unheard_release_stalls_no_queue() -> Result<()> {
-    let set = Set::start(3)?;
-    let guard = set.locker(long()).await?.lock(KEY).await?;
-    set.has_votes(3).await;
-    let waiter = wait(&*set.direct().await?, KEY);
-    set.stand(1).await;
-    set.listen(1).await;
-    set.ask(&["ZADD", QUEUE, "1", &format!("{:032x}?", 1)])?;
-    set.proxies.iter().for_each(Proxy::drop_next_reply);
+async fn lost_release_response_does_not_stall_the_queue() -> Result<()> {
+    let cluster = Cluster::start(3)?;
+    let guard = cluster.locker(long_ttl()).await?.lock(KEY).await?;
+    cluster.wait_for_votes(3).await;
+    let waiter = wait(&*cluster.direct_locker().await?, KEY);
+    cluster.wait_for_queue_len(1).await;
+    cluster.wait_for_subscribers(1).await;
+    cluster.command_all(&["ZADD", QUEUE, "1", &format!("{:032x}?", 1)])?;
+    cluster.proxies.iter().for_each(Proxy::drop_next_reply);
     assert_rejected(guard.release().await, ErrorKind::Unavailable, "");
     Ok(served(waiter).await.release().await?)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cancelled_eviction_skips_a_dead_waiter() -> Result<()> {
-    let set = Set::start(3)?;
-    let locks = set.locker(long()).await?;
+    let cluster = Cluster::start(3)?;
+    let locks = cluster.locker(long_ttl()).await?;
     // Loads the script that the eviction runs.
     cycle(&locks).await?;
-    set.has_votes(0).await;
+    cluster.wait_for_votes(0).await;
     let _guard = locks.lock(KEY).await?;
-    set.has_votes(3).await;
+    cluster.wait_for_votes(3).await;
     let holder = locks.holder(KEY).await?.context("the key is locked")?;
-    let waiter = wait(&*set.direct().await?, KEY);
-    set.stand(1).await;
-    set.listen(1).await;
-    set.ask(&["ZADD", QUEUE, "1", &format!("{:032x}?", 1)])?;
-    set.delay(0..3, ToClient, Stall);
+    let waiter = wait(&*cluster.direct_locker().await?, KEY);
+    cluster.wait_for_queue_len(1).await;
+    cluster.wait_for_subscribers(1).await;
+    cluster.command_all(&["ZADD", QUEUE, "1", &format!("{:032x}?", 1)])?;
+    cluster.set_behaviour(0..3, ToClient, Stall);
     tokio::select! {
         evicted = locks.evict(&holder, Evict::AtOnce, Identity::here("operator")) => panic!("{evicted:?}"),
-        () = set.has_votes(0) => {}
+        () = cluster.wait_for_votes(0) => {}
     }
-    set.delay(0..3, ToClient, Pass);
+    cluster.set_behaviour(0..3, ToClient, Pass);
     Ok(served(waiter).await.release().await?)
 }
 
-/// Has so many servers reserve the key, by waiters that cannot be told and do not look.
+/// Makes `servers` reserve the key, by queueing waiters that can't be notified and never poll.
 fn reserve(servers: &[Redis]) -> Result<()> {
     for redis in servers {
-        for place in 1..=100 {
-            redis.command(&["ZADD", QUEUE, &place.to_string(), &format!("{place:032x}?")])?;
+        for position in 1..=100 {
+            redis.command(&["ZADD", QUEUE, &position.to_string(), &format!("{position:032x}?")])?;
         }
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_try_does_not_overtake_the_next() -> Result<()> {
-    let set = Set::start(5)?;
-    let locks = set.direct().await?;
-    reserve(&set.servers[..3])?;
-    ensure!(locks.try_lock(KEY).await?.is_none(), "it is reserved at a majority");
-    set.has_votes(0).await;
-    set.ask(&["DEL", QUEUE])?;
-    reserve(&set.servers[..2])?;
+async fn try_lock_does_not_overtake_the_next_waiter() -> Result<()> {
+    let cluster = Cluster::start(5)?;
+    let locks = cluster.direct_locker().await?;
+    reserve(&cluster.servers[..3])?;
+    ensure!(locks.try_lock(KEY).await?.is_none(), "the key is reserved on a majority");
+    cluster.wait_for_votes(0).await;
+    cluster.command_all(&["DEL", QUEUE])?;
+    reserve(&cluster.servers[..2])?;
     let guard = locks.try_lock(KEY).await?;
-    set.has_votes(5).await;
-    // A release would take its waiter for told, or for one that did not come.
-    let first = set.servers[0].command(&["ZRANGE", QUEUE, "0", "0"])?.texts().concat();
+    cluster.wait_for_votes(5).await;
+    // With a leftover reservation, the release would assume that its waiter was notified or has missed its turn.
+    let first = cluster.servers[0].command(&["ZRANGE", QUEUE, "0", "0"])?.texts().concat();
     ensure!(!first.starts_with('~'), "the key is still reserved where the holder has the vote");
-    Ok(guard.expect("a minority keeps nobody out").release().await?)
+    Ok(guard.expect("a minority of reservations can't block the key").release().await?)
 }
 
-/// A waiter goes on once it listens at a majority. Those servers may fail later.
+/// A waiter proceeds once it has subscribed on a majority, but those servers may fail later.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_server_tells_its_waiters_too() -> Result<()> {
-    let set = Set::start(3)?;
-    let _guard = set.direct().await?.lock(KEY).await?;
-    let locks = set.locker(long().with_request_timeout(Duration::from_secs(600))).await?;
-    set.has_votes(3).await;
-    set.delay(0..1, ToClient, Stall);
+async fn waiter_also_subscribes_on_a_slow_server() -> Result<()> {
+    let cluster = Cluster::start(3)?;
+    let _guard = cluster.direct_locker().await?.lock(KEY).await?;
+    let locks = cluster.locker(long_ttl().with_request_timeout(Duration::from_secs(600))).await?;
+    cluster.wait_for_votes(3).await;
+    cluster.set_behaviour(0..1, ToClient, Stall);
     let waiter = wait(&locks, KEY);
-    becomes("places", Some(1), || Ok(set.servers[1].command(&["ZCARD", QUEUE])?.as_int())).await;
-    set.silence().await;
-    set.delay(0..1, ToClient, Pass);
-    set.listen(1).await;
-    set.ask(&["DEL", NAME])?;
-    let channel = set.servers[0].command(&["PUBSUB", "CHANNELS"])?.texts().concat();
-    set.servers[0].command(&["PUBLISH", &channel, NAME])?;
+    becomes("the queue length", Some(1), || Ok(cluster.servers[1].command(&["ZCARD", QUEUE])?.as_int()))
+        .await;
+    cluster.wait_until_idle().await;
+    cluster.set_behaviour(0..1, ToClient, Pass);
+    cluster.wait_for_subscribers(1).await;
+    cluster.command_all(&["DEL", NAME])?;
+    let channel = cluster.servers[0].command(&["PUBSUB", "CHANNELS"])?.texts().concat();
+    cluster.servers[0].command(&["PUBLISH", &channel, NAME])?;
     Ok(served(waiter).await.release().await?)
 }
 
-/// A release may miss the only server that can tell: the waiter does not hear one, and another has no hold to end.
+/// The waiter can't subscribe on server 0, server 1 has lost the lock, and the release doesn't reach server 2.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiter_that_one_server_tells_looks() -> Result<()> {
-    let set = Set::start(3)?;
-    let locks = RedlockLocker::connect(set.servers.iter().map(Redis::url), patient()).await?;
-    let guard = set.locker(long()).await?.lock(KEY).await?;
-    set.has_votes(3).await;
-    set.servers[0].command(&["ACL", "SETUSER", "default", "-subscribe"])?;
-    // The first waiter of a locker has it listen, and asks twice.
+async fn waiter_polls_if_only_one_server_can_notify_it() -> Result<()> {
+    let cluster = Cluster::start(3)?;
+    let locks = RedlockLocker::connect(cluster.servers.iter().map(Redis::url), short_timeouts()).await?;
+    let guard = cluster.locker(long_ttl()).await?.lock(KEY).await?;
+    cluster.wait_for_votes(3).await;
+    cluster.servers[0].command(&["ACL", "SETUSER", "default", "-subscribe"])?;
+    // A locker's first waiter makes it subscribe, and sends two acquires.
     let first = wait(&locks, KEY);
-    set.stand(1).await;
+    cluster.wait_for_queue_len(1).await;
     first.abort();
-    set.stand(0).await;
-    set.servers[1].command(&["DEL", NAME])?;
-    set_counter(&set.servers[1], tomorrow()?)?;
+    cluster.wait_for_queue_len(0).await;
+    cluster.servers[1].command(&["DEL", NAME])?;
+    set_counter(&cluster.servers[1], tomorrow()?)?;
     let waiter = wait(&locks, KEY);
-    for redis in [&set.servers[0], &set.servers[2]] {
-        becomes("places", Some(1), || Ok(redis.command(&["ZCARD", QUEUE])?.as_int())).await;
+    for redis in [&cluster.servers[0], &cluster.servers[2]] {
+        becomes("the queue length", Some(1), || Ok(redis.command(&["ZCARD", QUEUE])?.as_int())).await;
     }
-    set.delay(2..3, ToServer, Stall);
+    cluster.set_behaviour(2..3, ToServer, Stall);
     drop(guard);
     Ok(served(waiter).await.release().await?)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiter_polls_after_it_loses_its_subscriptions() -> Result<()> {
-    let set = Set::start(3)?;
-    let guard = set.direct().await?.lock(KEY).await?;
-    set.has_votes(3).await;
-    let waiter = wait(&*set.locker(long()).await?, KEY);
-    set.stand(1).await;
-    set.listen(1).await;
-    set.silence().await;
-    let before = set.requests()[0];
-    set.proxies.iter().for_each(|proxy| proxy.reject_connections(true));
-    set.ask(&["CLIENT", "KILL", "TYPE", "pubsub"])?;
+    let cluster = Cluster::start(3)?;
+    let guard = cluster.direct_locker().await?.lock(KEY).await?;
+    cluster.wait_for_votes(3).await;
+    let waiter = wait(&*cluster.locker(long_ttl()).await?, KEY);
+    cluster.wait_for_queue_len(1).await;
+    cluster.wait_for_subscribers(1).await;
+    cluster.wait_until_idle().await;
+    let before = cluster.requests()[0];
+    cluster.proxies.iter().for_each(|proxy| proxy.reject_connections(true));
+    cluster.command_all(&["CLIENT", "KILL", "TYPE", "pubsub"])?;
     // Each lost subscription also triggers a request, which could find the key free without any polling.
-    becomes("repeated polls", true, || Ok(set.requests()[0] >= before + 8)).await;
+    becomes("repeated polls", true, || Ok(cluster.requests()[0] >= before + 8)).await;
     guard.release().await?;
     Ok(served(waiter).await.release().await?)
 }
 
-/// A waiter that could not be told at first looks all the time, and no longer than it must.
+/// A waiter that can't subscribe at first polls, but only until it can.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiter_is_told_once_it_can_be() -> Result<()> {
-    let set = Set::start(3)?;
-    let (guard, locks) = (set.direct().await?.lock(KEY).await?, set.locker(long()).await?);
-    set.proxies.iter().for_each(|proxy| proxy.reject_connections(true));
+async fn polling_waiter_switches_to_notifications() -> Result<()> {
+    let cluster = Cluster::start(3)?;
+    let guard = cluster.direct_locker().await?.lock(KEY).await?;
+    let locks = cluster.locker(long_ttl()).await?;
+    cluster.proxies.iter().for_each(|proxy| proxy.reject_connections(true));
     let waiter = wait(&locks, KEY);
-    set.stand(1).await;
-    set.proxies.iter().for_each(|proxy| proxy.reject_connections(false));
-    let is_told = |told: &test_cluster::resp::Value| told.texts().concat().contains("lock:#");
-    becomes("places of a waiter that is told", vec![true; 3], || {
-        Ok(set.ask(&["ZRANGE", QUEUE, "0", "-1"])?.iter().map(is_told).collect())
+    cluster.wait_for_queue_len(1).await;
+    cluster.proxies.iter().for_each(|proxy| proxy.reject_connections(false));
+    let has_channel = |response: &test_cluster::resp::Value| response.texts().concat().contains("lock:#");
+    becomes("queue members with a channel", vec![true; 3], || {
+        Ok(cluster.command_all(&["ZRANGE", QUEUE, "0", "-1"])?.iter().map(has_channel).collect())
     })
     .await;
-    set.stand(1).await;
+    cluster.wait_for_queue_len(1).await;
     guard.release().await?;
     served(waiter).await.release().await?;
-    set.has_nothing().await;
+    cluster.wait_until_empty().await;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waiters_without_rights_are_told_or_look() -> Result<()> {
-    let set = Set::start(3)?;
-    let guard = set.direct().await?.lock(KEY).await?;
-    set.has_votes(3).await;
-    let clerk = set.with_user(&["-@sortedset"])?;
-    let waiter = RedlockLocker::connect(clerk, brief()).await?;
-    ensure!(waiter.try_lock(KEY).await?.is_none(), "it is held");
-    // Nobody could tell such a waiter of a release.
-    assert_rejected(soon("a refusal", waiter.lock(KEY)).await, ErrorKind::Auth, "to run Z");
+async fn waiter_without_permissions_fails_or_polls() -> Result<()> {
+    let cluster = Cluster::start(3)?;
+    let guard = cluster.direct_locker().await?.lock(KEY).await?;
+    cluster.wait_for_votes(3).await;
+    let urls = cluster.with_user(&["-@sortedset"])?;
+    let waiter = RedlockLocker::connect(urls, short_ttl()).await?;
+    ensure!(waiter.try_lock(KEY).await?.is_none(), "a held lock was acquired");
+    // This waiter can't join the queue, so it would never be notified of a release.
+    assert_rejected(soon("the rejection", waiter.lock(KEY)).await, ErrorKind::Auth, "to run Z");
     guard.release().await?;
     waiter.lock(KEY).await?.release().await?;
-    set.has_nothing().await;
+    cluster.wait_until_empty().await;
 
-    let clerk = set.with_user(&["resetchannels"])?;
-    let guard = RedlockLocker::connect(&clerk, long()).await?.lock(KEY).await?;
-    let waiter = wait(&*RedlockLocker::connect(&clerk, long()).await?, KEY);
-    set.stand(1).await;
+    let urls = cluster.with_user(&["resetchannels"])?;
+    let guard = RedlockLocker::connect(&urls, long_ttl()).await?.lock(KEY).await?;
+    let waiter = wait(&*RedlockLocker::connect(&urls, long_ttl()).await?, KEY);
+    cluster.wait_for_queue_len(1).await;
     guard.release().await?;
     Ok(served(waiter).await.release().await?)
 }
@@ -274,43 +276,43 @@ async fn waiters_without_rights_are_told_or_look() -> Result<()> {
 /// A waiter of the same locker sends the release together with its own acquire, which can take much longer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_release_does_not_wait_for_the_next_acquire() -> Result<()> {
-    let set: Set = Set::start(3)?;
-    let locks: RedlockLocker = set.locker(long().with_request_timeout(Duration::from_secs(600))).await?;
-    let guard: LockGuard = locks.lock(KEY).await?;
-    set.has_votes(3).await;
-    let waiter: Waiter = wait(&locks, KEY);
-    set.stand(1).await;
-    set.listen(1).await;
-    set.silence().await;
+    let cluster = Cluster::start(3)?;
+    let locks = cluster.locker(long_ttl().with_request_timeout(Duration::from_secs(600))).await?;
+    let guard = locks.lock(KEY).await?;
+    cluster.wait_for_votes(3).await;
+    let waiter = wait(&locks, KEY);
+    cluster.wait_for_queue_len(1).await;
+    cluster.wait_for_subscribers(1).await;
+    cluster.wait_until_idle().await;
     // A server without its metadata can release but can't vote, so only the acquire needs the stalled server.
-    set.servers[1].command(&["DEL", MEMORY])?;
-    set.delay(0..1, ToServer, Stall);
+    cluster.servers[1].command(&["DEL", METADATA])?;
+    cluster.set_behaviour(0..1, ToServer, Stall);
     soon("the release", guard.release()).await?;
     ensure!(!waiter.is_finished(), "the waiter has only one vote");
-    set.delay(0..1, ToServer, Pass);
+    cluster.set_behaviour(0..1, ToServer, Pass);
     Ok(served(waiter).await.release().await?)
 }
 
 /// The waiters last saw a lease of an hour, and then a holder with a short TTL crashes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiter_notices_a_shorter_lease() -> Result<()> {
+async fn waiter_detects_a_shorter_lease() -> Result<()> {
     for first_gives_up in [false, true] {
-        let set = Set::start(3)?;
-        let guard = set.direct().await?.lock(KEY).await?;
-        set.has_votes(3).await;
-        let crashing: Runtime = wait_apart(&set, brief())?;
-        set.stand(1).await;
-        let first: Waiter = wait(&*set.locker(long()).await?, KEY);
-        set.stand(2).await;
-        let second: Waiter = wait(&*set.locker(long()).await?, KEY);
-        set.stand(3).await;
-        set.listen(3).await;
-        set.silence().await;
+        let cluster = Cluster::start(3)?;
+        let guard = cluster.direct_locker().await?.lock(KEY).await?;
+        cluster.wait_for_votes(3).await;
+        let crashing: Runtime = spawn_killable_waiter(&cluster, short_ttl())?;
+        cluster.wait_for_queue_len(1).await;
+        let first = wait(&*cluster.locker(long_ttl()).await?, KEY);
+        cluster.wait_for_queue_len(2).await;
+        let second = wait(&*cluster.locker(long_ttl()).await?, KEY);
+        cluster.wait_for_queue_len(3).await;
+        cluster.wait_for_subscribers(3).await;
+        cluster.wait_until_idle().await;
         guard.release().await?;
-        set.stand(2).await;
+        cluster.wait_for_queue_len(2).await;
         if first_gives_up {
             first.abort();
-            set.stand(1).await;
+            cluster.wait_for_queue_len(1).await;
         }
         crashing.shutdown_background();
         served(if first_gives_up { second } else { first }).await.release().await?;

@@ -1,31 +1,31 @@
-//! What goes over the wire: one request to each server to acquire, and one to release.
+//! Network traffic: an acquire and a release each cost one request per server.
 
 use crate::common::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_step_costs_each_server_one_request() -> Result<()> {
-    let set = Set::start(5)?;
-    let locks = set.locker(patient()).await?;
-    let mut expected = set.requests();
+    let cluster = Cluster::start(5)?;
+    let locks = cluster.locker(short_timeouts()).await?;
+    let mut expected = cluster.requests();
     for _ in 0..3 {
         let guard = locks.lock(KEY).await?;
         expected.iter_mut().for_each(|requests| *requests += 1);
-        becomes("the requests", expected.clone(), || Ok(set.requests())).await;
+        becomes("the requests", expected.clone(), || Ok(cluster.requests())).await;
         guard.release().await?;
         expected.iter_mut().for_each(|requests| *requests += 1);
-        becomes("the requests", expected.clone(), || Ok(set.requests())).await;
+        becomes("the requests", expected.clone(), || Ok(cluster.requests())).await;
     }
     Ok(())
 }
 
-/// Newer servers forget a script that came by `EVAL`, once 500 others have come that way.
+/// Newer servers evict a script that was loaded with `EVAL` once 500 others have been loaded that way.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scripts_of_others_cost_no_connection() -> Result<()> {
-    let set = Set::start(3)?;
-    let locks = set.locker(patient()).await?;
-    let connections = || set.proxies.iter().map(Proxy::connections).collect::<Vec<_>>();
+async fn script_cache_eviction_does_not_cause_a_reconnect() -> Result<()> {
+    let cluster = Cluster::start(3)?;
+    let locks = cluster.locker(short_timeouts()).await?;
+    let connections = || cluster.proxies.iter().map(Proxy::connections).collect::<Vec<_>>();
     let before = connections();
-    for redis in &set.servers {
+    for redis in &cluster.servers {
         let mut other = redis.connect(HANG_TIMEOUT.get())?;
         for number in 0..600 {
             other.call(&["EVAL", &format!("return {number}"), "0"])?;
@@ -36,17 +36,17 @@ async fn scripts_of_others_cost_no_connection() -> Result<()> {
     Ok(())
 }
 
-/// Somebody took the end from the keys: that they are never free is no reason to look all the time.
+/// An operator has removed the key's TTL. That must not make waiters poll continuously.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_key_without_end_is_not_polled() -> Result<()> {
-    let set = Set::start(3)?;
-    let guard = set.direct().await?.lock(KEY).await?;
-    set.has_votes(3).await;
-    set.number(&["PERSIST", NAME], 1).await;
-    let waiting = wait(&*set.locker(long()).await?, KEY);
-    set.stand(1).await;
-    set.listen(1).await;
-    set.silence().await;
+async fn key_without_a_ttl_is_not_polled() -> Result<()> {
+    let cluster = Cluster::start(3)?;
+    let guard = cluster.direct_locker().await?.lock(KEY).await?;
+    cluster.wait_for_votes(3).await;
+    cluster.wait_for_int(&["PERSIST", NAME], 1).await;
+    let waiter = wait(&*cluster.locker(long_ttl()).await?, KEY);
+    cluster.wait_for_queue_len(1).await;
+    cluster.wait_for_subscribers(1).await;
+    cluster.wait_until_idle().await;
     guard.release().await?;
-    Ok(served(waiting).await.release().await?)
+    Ok(served(waiter).await.release().await?)
 }

@@ -20,7 +20,7 @@ const TTL: &str = "3600000";
 /// Creates a script whose reservations outlast the test, and which doesn't clamp the waiters' arrival times.
 fn script(text: &str) -> Script {
     let mut queue = include_str!("../../../scripts/queue.lua").to_owned();
-    for (name, value) in [("RESERVATION", "500000"), ("ON_THE_WAY", "1000000")] {
+    for (name, value) in [("RESERVATION", "500000"), ("MAX_TRANSIT_TIME", "1000000")] {
         let [old, new] = [value, "3600000000"].map(|value| format!("local {name} = {value}\n"));
         assert!(queue.contains(&old), "queue.lua no longer contains: {old}");
         queue = queue.replace(&old, &new);
