@@ -7,8 +7,8 @@ use lock_core::{Error, ErrorKind, Result};
 use lock_redis::ServerRun;
 
 use crate::{
-    RedlockLocker,
     client::{Servers, loss_timers::LossTimers, recovery::wait_after_loss, voter::Voter},
+    locker::RedlockLocker,
     protocol::scripts::{INFO, Metadata, Request},
 };
 

@@ -1,7 +1,7 @@
 //! Connects to the servers, sends requests to all of them, and waits for a quorum.
 
 pub(crate) mod fan_out;
-pub(crate) mod handshake;
+mod handshake;
 pub(crate) mod loss_timers;
 pub(crate) mod recovery;
 pub(crate) mod voter;
@@ -20,6 +20,7 @@ use crate::{
         handshake::{RunIds, VoterHandshake},
         voter::Voter,
     },
+    error::no_quorum,
     protocol::{
         names::RedlockNames,
         scripts::{GuardedScripts, Reply, Request},
@@ -239,40 +240,9 @@ impl Servers {
         }
     }
 
-    /// Returns an error that explains why there is no quorum. `data_lost` servers can't vote after a data loss.
-    ///
-    /// The source is the last failure, because earlier ones are often from a minority that has been down for a while. A
-    /// rejection is quoted in the message, because the server responded and an operator has to act.
+    /// Returns the [`no_quorum`] error for these servers.
     pub(crate) fn unavailable(&self, data_lost: usize, failures: Vec<Error>) -> Error {
-        let total = self.voters.len();
-        let is_rejection = |failure: &Error| failure.kind() != ErrorKind::Unavailable;
-        let (rejections, outages): (Vec<_>, Vec<_>) = failures.into_iter().partition(is_rejection);
-        let mut parts = Vec::new();
-        if !outages.is_empty() {
-            parts.push(format!("{} did not vote", outages.len()));
-        }
-        if data_lost > 0 {
-            parts.push(format!("{data_lost} lost their data and cannot vote yet"));
-        }
-        if let Some(rejection) = rejections.first() {
-            parts.push(format!("{} rejected the request: {rejection}", rejections.len()));
-        }
-        let kind = match rejections.first() {
-            Some(rejection) if rejections.len() >= self.majority() => rejection.kind(),
-            _ => ErrorKind::Unavailable,
-        };
-        if parts.is_empty() {
-            parts.push("the votes are split".to_owned());
-        }
-        let message = format!(
-            "no quorum among the {total} Redis servers: {}; a majority must be able to vote",
-            parts.join(", ")
-        );
-        let error = Error::new(kind, message);
-        match outages.into_iter().next_back() {
-            Some(failure) => error.with_source(failure),
-            None => error,
-        }
+        no_quorum(self.voters.len(), data_lost, failures)
     }
 }
 

@@ -3,7 +3,7 @@
 
 mod broadcast;
 mod paxos;
-mod proposer;
+pub(crate) mod proposer;
 mod recovery;
 mod scan;
 
@@ -20,18 +20,19 @@ use lock_redis::{Prefix, Response, Target, lock_value, prefix_pattern};
 use self::broadcast::{
     ACCEPT, ADOPT, DROP_COPY, LEARN, PREPARE, PUT_COPIES, REGISTERS, SCAN, SlotReply, SlotResponses,
 };
-pub(crate) use self::proposer::Markers;
 use crate::{
-    RedlockLocker, RedlockStore,
     client::{
         Servers,
         fan_out::{FanOut, indexed},
         voter::Voter,
     },
+    locker::RedlockLocker,
     protocol::{
         names::{RedlockNames, SHARDED_METADATA, lock_and_queue, register_of},
         scripts::{ACQUIRE, Request},
+        value::encode_copy,
     },
+    store::RedlockStore,
 };
 
 /// The maximum number of copied locks that one request writes.
@@ -102,7 +103,7 @@ impl RedlockStore {
         let mut keys = vec![self.servers.names.metadata.clone()];
         let mut arguments = vec![register_of(slot), preparing.to_string()];
         for copy in copies {
-            if let Some(value) = crate::protocol::value::encode_copy(copy, epoch) {
+            if let Some(value) = encode_copy(copy, epoch) {
                 keys.push(self.names(&copy.key).lock().to_owned());
                 arguments.push(value);
             }

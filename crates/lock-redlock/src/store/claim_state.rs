@@ -5,15 +5,6 @@
 use std::sync::atomic::Ordering;
 
 use lock_core::backend::Claim;
-use lock_redis::{HandOn, Names};
-
-use crate::{
-    client::Servers,
-    protocol::{
-        names::lock_and_queue,
-        scripts::{RESERVE_NEXT, Request},
-    },
-};
 
 /// The place of a waiting claim, which the note on the claim keeps from one acquire to the next.
 #[derive(Clone, Copy)]
@@ -79,12 +70,5 @@ impl QueuePosition {
         let is_notifiable = if self.is_notifiable { IS_TOLD } else { 0 };
         claim.store_state().store(ticket << 2 | is_notifiable | HAS_PLACE, Ordering::Relaxed);
         ticket
-    }
-}
-
-impl HandOn for Servers {
-    async fn hand_on(&self, names: &Names) -> bool {
-        let request = Request { script: &RESERVE_NEXT, keys: lock_and_queue(names), arguments: Vec::new() };
-        self.majority_of(self.send(request), |response| Some(response.value), drop).await.unwrap_or(false)
     }
 }

@@ -1,17 +1,129 @@
-//! Counts what servers answer to a release.
+//! Releases held locks, and cleans up failed or cancelled acquires.
+//!
+//! Both first stop collecting votes. They then send a request to each server that may have received the claim, in such
+//! a way that no delayed request can undo it; see [`Voter::clean_up`].
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicUsize, Ordering},
+};
 
-use lock_redis::Response;
+use futures_util::{TryFutureExt, future::join_all};
+use lock_core::{
+    Result,
+    backend::{Claim, Effect, Released},
+};
+use lock_redis::{HandOn, Names, Response};
 
-use crate::protocol::scripts::FREED;
+use crate::{
+    client::{Servers, fan_out::indexed, voter::Voter},
+    protocol::{
+        names::lock_and_queue,
+        scripts::{FREED, RELEASE, RESERVE_NEXT, Request},
+    },
+    store::{
+        RedlockStore,
+        claim_state::{is_ending, last_proposed_token},
+    },
+};
 
 /// A flag that the client adds to the response of a server that had not voted yet when the release started.
-pub(crate) const NEVER_VOTED: u8 = 4;
+const NEVER_VOTED: u8 = 4;
+
+impl RedlockStore {
+    /// Releases a held lock, and returns as soon as a majority agrees on the outcome.
+    pub(super) async fn release_votes(&self, claim: &Claim) -> Result<Released> {
+        let missing = self.stragglers.stop_votes(claim);
+        let names = self.names(claim.key());
+        let may_have_reserved = AtomicBool::new(false);
+        let request = Arc::new(self.release_request(claim, &names));
+        let max_token = self.max_proposed_token(claim);
+        let release = |(index, voter): (usize, &Arc<Voter>)| {
+            let response = Arc::clone(voter).release(claim.begun(), Arc::clone(&request), max_token);
+            let recovery_if_missing = missing.contains(&index).then(|| Arc::clone(&self.recovery));
+            let flag_missing_vote = move |response: Response<u8>| {
+                let Some(recovery) = recovery_if_missing else { return response };
+                if response.value & FREED == 0 {
+                    recovery.check_for_loss();
+                }
+                Response { value: response.value | NEVER_VOTED, ..response }
+            };
+            indexed(index, response.map_ok(flag_missing_vote))
+        };
+        let pending = self.contacted_servers(claim).map(release).collect();
+        let tally = ReleaseTally::default();
+        let read = |response: &Response<u8>| {
+            may_have_reserved.fetch_or(response.may_have_reserved(), Ordering::Relaxed);
+            tally.count(response)
+        };
+        let freed = self.servers.majority_of(pending, read, |pending| self.stragglers.finish(pending)).await;
+        let freed = freed.or_else(|error| tally.outcome_among_voters(self.servers.majority()).ok_or(error));
+        if may_have_reserved.into_inner() {
+            self.reservations.watch(&names);
+        }
+        Ok(if freed? { Released::Freed } else { Released::NotOwner })
+    }
+
+    /// Removes a claim's votes and queue positions from every server that may have them. The caller retries on failure.
+    pub(super) async fn clean_up(&self, claim: &Claim) -> Result<()> {
+        let was_ending = is_ending(claim);
+        self.stragglers.stop_votes(claim);
+        let names = self.names(claim.key());
+        let request = Arc::new(self.release_request(claim, &names));
+        let max_token = self.max_proposed_token(claim);
+        let clean_up =
+            |voter: &Arc<Voter>| Arc::clone(voter).clean_up(claim.begun(), Arc::clone(&request), max_token);
+        let already_acked = self.cleanup_acks.get(claim);
+        let remaining = self.contacted_servers(claim).filter(|(index, _)| !already_acked.contains(index));
+        let (indices, pending): (Vec<_>, Vec<_>) =
+            remaining.map(|(index, voter)| (index, voter.with_timeout(clean_up(voter)))).unzip();
+        let replies = join_all(pending).await;
+        if replies.iter().flatten().any(|response| response.value & FREED == 0) {
+            self.recovery.check_for_loss();
+        }
+        if was_ending || replies.iter().flatten().any(Response::may_have_reserved) {
+            self.reservations.watch(&names);
+        }
+        let index_if_acked = |(index, response): (usize, &Result<_>)| response.is_ok().then_some(index);
+        let acked: Vec<_> = indices.into_iter().zip(&replies).filter_map(index_if_acked).collect();
+        let failures: Vec<_> = replies.into_iter().filter_map(Result::err).collect();
+        // If a server doesn't accept a connection even on a retry, no request to it is in flight. If it has voted for
+        // the claim, that vote expires with its lease.
+        let is_minority = failures.len() < self.servers.majority();
+        let are_unreachable =
+            || !already_acked.is_empty() && failures.iter().all(|failure| failure.effect() == Effect::None);
+        let is_done = failures.is_empty() || is_minority && are_unreachable();
+        if !(is_done && already_acked.is_empty()) {
+            self.cleanup_acks.confirm(claim, &acked, !is_done);
+        }
+        if is_done { Ok(()) } else { Err(self.servers.unavailable(0, failures)) }
+    }
+
+    fn release_request(&self, claim: &Claim, names: &Names) -> Request {
+        let mut arguments = vec![claim.owner().to_string()];
+        if claim.waits() {
+            arguments.push(self.servers.channel.clone());
+        }
+        Request { script: &RELEASE, keys: lock_and_queue(names), arguments }
+    }
+
+    /// Returns an upper bound for the tokens that a claim has proposed. The store's largest token would always be safe,
+    /// but it would force other claims that are in flight to retry.
+    fn max_proposed_token(&self, claim: &Claim) -> u64 {
+        last_proposed_token(claim).unwrap_or_else(|| self.max_token.load(Ordering::Relaxed))
+    }
+}
+
+impl HandOn for Servers {
+    async fn hand_on(&self, names: &Names) -> bool {
+        let request = Request { script: &RESERVE_NEXT, keys: lock_and_queue(names), arguments: Vec::new() };
+        self.majority_of(self.send(request), |response| Some(response.value), drop).await.unwrap_or(false)
+    }
+}
 
 /// Counts the servers that freed the key, had lost their vote for the lock, or never voted for it.
 #[derive(Default)]
-pub(crate) struct ReleaseTally {
+struct ReleaseTally {
     freed: AtomicUsize,
     lost: AtomicUsize,
     never_voted: AtomicUsize,
@@ -19,7 +131,7 @@ pub(crate) struct ReleaseTally {
 
 impl ReleaseTally {
     /// Counts a response. Returns whether the server freed the key, or `None` if the response is inconclusive.
-    pub(crate) fn count(&self, response: &Response<u8>) -> Option<bool> {
+    fn count(&self, response: &Response<u8>) -> Option<bool> {
         let (count, was_freed) = match response.value {
             value if value & FREED != 0 => (&self.freed, Some(true)),
             value if value & NEVER_VOTED != 0 => (&self.never_voted, None),
@@ -33,7 +145,7 @@ impl ReleaseTally {
 
     /// Returns whether the lock was held until the release, when too few servers had voted for a majority to confirm it.
     /// The outcome is certain if the lock is gone from a majority, and those of them that had voted for it agree.
-    pub(crate) fn outcome_among_voters(&self, majority: usize) -> Option<bool> {
+    fn outcome_among_voters(&self, majority: usize) -> Option<bool> {
         let [freed, lost, never_voted] =
             [&self.freed, &self.lost, &self.never_voted].map(|count| count.load(Ordering::Relaxed));
         let is_freed = lost == 0;
