@@ -10,7 +10,7 @@
 //!    others back off, so that one of them can win.
 
 use std::{
-    pin::pin,
+    pin::{Pin, pin},
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -23,7 +23,7 @@ use lock_core::{
 };
 use lock_redis::{Names, RESERVATION, Response, no_ttl_error};
 use rand::RngExt;
-use tokio::time;
+use tokio::time::{self, Instant, Sleep};
 
 use crate::{
     client::{
@@ -59,11 +59,11 @@ impl RedlockStore {
         let owner = claim.owner().to_string();
         let mut effect = Effect::None;
         let on_busy = self.on_busy(claim);
-        let mut round = None;
+        let mut next_pause = None;
         loop {
             let token = self.propose_token()?;
             record_proposal(claim, token);
-            let (decision, tally) = self.poll(claim, &names, token, on_busy).await;
+            let (decision, tally) = self.run_round(claim, &names, token, on_busy).await;
             self.max_token.fetch_max(tally.max_token, Ordering::Relaxed);
             effect = effect.and(tally.effect());
             match decision {
@@ -78,30 +78,12 @@ impl RedlockStore {
                     if let OnBusy::Wait { is_notifiable, .. } = on_busy
                         && let Some(ticket) = tally.ticket()
                     {
-                        let ticket = QueuePosition { ticket, is_notifiable }.keep(claim);
-                        if tally.may_have_votes() {
-                            self.yield_votes(claim, &names, is_notifiable, ticket, token).await;
-                        }
-                        return Ok(AcquireReply::Queued {
-                            free_in: self.next_poll_in(claim, &tally, is_notifiable, started),
-                        });
+                        let position = QueuePosition { ticket, is_notifiable };
+                        return Ok(self.wait_in_queue(claim, &names, position, token, &tally, started).await);
                     }
-                    let elapsed = BootInstant::now().since(started);
-                    let pause = round.unwrap_or(elapsed.max(MIN_ROUND));
-                    if tally.wins_tie_break(&owner) && elapsed + pause < self.servers.request_timeout / 2 {
-                        // The other claims give way meanwhile. The pause grows, so that the servers are not asked all
-                        // the time if the client of another claim is gone.
-                        time::sleep(pause).await;
-                        round = Some((2 * pause).min(pause.max(self.servers.request_timeout / 16)));
-                        continue;
+                    if !self.retry_split_vote(&tally, &owner, started, &mut next_pause).await {
+                        return Ok(AcquireReply::Busy { free_in: retry_delay(claim, &tally), effect });
                     }
-                    let pause = || MAX_BACKOFF.mul_f64(rand::rng().random_range(0.0..=1.0));
-                    let mut free_in = tally.free_in().unwrap_or_else(pause);
-                    if claim.waits() {
-                        // Nobody tells a waiter without a place of its turn. It may have a place at the next look.
-                        free_in = free_in.min(RESERVATION);
-                    }
-                    return Ok(AcquireReply::Busy { free_in, effect });
                 }
                 Decision::NotOpen => {
                     let marker =
@@ -111,7 +93,7 @@ impl RedlockStore {
                 Decision::Unavailable => {
                     return Err(self
                         .servers
-                        .unavailable(tally.data_lost, tally.failures)
+                        .unavailable(tally.data_lost, tally.into_failures())
                         .with_effect(effect));
                 }
             }
@@ -137,83 +119,80 @@ impl RedlockStore {
         }
     }
 
-    async fn poll(&self, claim: &Claim, names: &Names, token: u64, on_busy: OnBusy) -> (Decision, Tally) {
-        let (started, server_timeout) = (time::Instant::now(), self.servers.server_timeout());
-        let mut tally = Tally::of(self.servers.voters.len());
-        let mut pending = FanOut::<VoteReply>::new();
-        let request = Arc::new(self.vote_request(claim, names, token, on_busy));
-        let mut skipped = Vec::new();
-        for ((index, voter), worth) in self.servers.enumerated().zip(self.servers.select_servers()) {
-            if worth {
-                pending.push(indexed(index, voter.request_vote(&request)));
-            } else {
-                tally.count(Vote::Failed(voter.skipped_error()));
-                skipped.push((index, voter));
-            }
-        }
-        pending.wake_after(self.servers.majority() - skipped.len());
-        let mut request_timeout = pin!(time::sleep_until(started + server_timeout));
-        let goes = matches!(on_busy, OnBusy::GiveUp);
-        let mut missing: Vec<_> = (0..self.servers.voters.len()).collect();
-        let (mut hurry, mut refusing) = (0, Vec::new());
+    /// Requests every server's vote for `token`, and counts the responses until the round is decided.
+    async fn run_round(
+        &self,
+        claim: &Claim,
+        names: &Names,
+        token: u64,
+        on_busy: OnBusy,
+    ) -> (Decision, Tally) {
+        let mut round = VoteRound::start(self, claim, names, token, on_busy);
+        let mut timeout = pin!(time::sleep_until(round.started + self.servers.server_timeout()));
         let decision = loop {
-            if tally.decided() == Some(Decision::Unavailable) && !request_timeout.is_elapsed() {
-                // Others have failed now, and the skipped servers may be back.
-                tally.failures.drain(..skipped.len());
-                skipped
-                    .drain(..)
-                    .for_each(|(index, voter)| pending.push(indexed(index, voter.request_vote(&request))));
+            if round.tally.decided() == Some(Decision::Unavailable) && !timeout.is_elapsed() {
+                round.retry_skipped();
             }
-            let decided = tally.decided();
-            // After `Busy` the remaining answers still matter, since a vote that goes unnoticed would block other
-            // claims. A claim that goes and has votes need not hear them: its undo gives back every vote in any case.
-            let is_over = |decision: &Decision| {
-                *decision != Decision::Busy || tally.is_complete() || goes && tally.granted > 0
-            };
-            if let Some(decision) = decided.filter(is_over) {
+            let decision = round.tally.decided();
+            if let Some(decision) = decision
+                && round.can_finish(decision)
+            {
                 break decision;
             }
-            // Once a majority has voted, the other servers get a few times as long as that took, so that a slow server
-            // does not slow down every acquire. Once the decision is certain, a claim that goes waits only as long
-            // again. By then all servers have usually answered, which spares them the undo.
-            let hurries = u8::from(tally.has_quorum()) + u8::from(decided.is_some());
-            if hurries > hurry {
-                hurry = hurries;
-                let elapsed = started.elapsed();
-                let grace_period = match decided {
-                    Some(_) if goes => elapsed.max(MIN_ROUND),
-                    _ => self.servers.grace_period(elapsed),
-                };
-                let until = (time::Instant::now() + grace_period).min(request_timeout.deadline());
-                request_timeout.as_mut().reset(until);
-            }
+            round.shorten_deadline(decision, timeout.as_mut());
             tokio::select! {
                 biased;
-                Some((index, reply)) = pending.next() => {
-                    if let Ok(Response { value, repeated }) = &reply {
-                        tally.may_be_delayed |= repeated;
-                        refusing.extend(value.retry_counter().map(|counter| (index, counter)));
+                Some((index, reply)) = round.pending.next() => round.on_response(index, reply),
+                () = &mut timeout => {
+                    if let Some(decision) = round.on_timeout() {
+                        break decision;
                     }
-                    let vote = self.to_vote(index, reply, claim, token);
-                    if matches!(vote, Vote::Granted) {
-                        missing.retain(|missing| *missing != index);
-                    }
-                    tally.count(vote);
-                }
-                () = &mut request_timeout => {
-                    if tally.has_quorum() {
-                        break tally.decide_without_pending();
-                    }
-                    (0..pending.len()).for_each(|_| tally.count(Vote::Failed(Error::no_response(server_timeout))));
                 }
             }
         };
         if decision == Decision::Held {
-            self.stragglers.collect_votes(claim, request, missing, pending, refusing);
-        } else if !pending.is_empty() {
+            self.stragglers.collect_votes(claim, round.request, round.missing, round.pending, round.rejected);
+        } else if !round.pending.is_empty() {
             self.recovery.check_for_loss();
         }
-        (decision, tally)
+        (decision, round.tally)
+    }
+
+    /// Records the claim's queue position, and yields any votes that it got for `token`.
+    async fn wait_in_queue(
+        &self,
+        claim: &Claim,
+        names: &Names,
+        position: QueuePosition,
+        token: u64,
+        tally: &Tally,
+        started: BootInstant,
+    ) -> AcquireReply {
+        let ticket = position.keep(claim);
+        if tally.may_have_votes() {
+            self.yield_votes(claim, names, position.is_notifiable, ticket, token).await;
+        }
+        AcquireReply::Queued { free_in: self.next_poll_in(claim, tally, position.is_notifiable, started) }
+    }
+
+    /// Returns whether to run another round, because the claim wins the tie-break and has time left. In that case, this
+    /// first sleeps so that the other claims can release their votes.
+    async fn retry_split_vote(
+        &self,
+        tally: &Tally,
+        owner: &str,
+        started: BootInstant,
+        next_pause: &mut Option<Duration>,
+    ) -> bool {
+        let elapsed = BootInstant::now().since(started);
+        let pause = next_pause.unwrap_or(elapsed.max(MIN_ROUND));
+        let should_retry = tally.wins_tie_break(owner) && elapsed + pause < self.servers.request_timeout / 2;
+        if should_retry {
+            time::sleep(pause).await;
+            // Back off exponentially, to avoid flooding the servers if another claim's client has crashed.
+            *next_pause = Some((2 * pause).min(pause.max(self.servers.request_timeout / 16)));
+        }
+        should_retry
     }
 
     pub(super) fn vote_request(&self, claim: &Claim, names: &Names, token: u64, on_busy: OnBusy) -> Request {
@@ -298,5 +277,134 @@ impl RedlockStore {
         let slot = claim.slot().expect("only a claim with a slot can find it closed");
         // Boxed, because this is rare and would make the future of every acquire larger.
         Box::pin(self.markers.read(slot.slot())).await
+    }
+}
+
+/// Returns how long a rejected claim that isn't queued should wait before its next attempt.
+fn retry_delay(claim: &Claim, tally: &Tally) -> Duration {
+    let random_backoff = || MAX_BACKOFF.mul_f64(rand::rng().random_range(0.0..=1.0));
+    let free_in = tally.free_in().unwrap_or_else(random_backoff);
+    // A waiter that isn't queued gets no notification, so it retries soon and may be queued then.
+    if claim.waits() { free_in.min(RESERVATION) } else { free_in }
+}
+
+/// How far a round has progressed. Entering a later phase shortens its deadline.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Phase {
+    /// Fewer than a majority of the servers have voted.
+    AwaitingQuorum,
+    /// A majority has voted, but the outcome depends on the other servers.
+    Undecided,
+    /// The key is busy, and the round only waits to learn whether the other servers voted for the claim.
+    Decided,
+}
+
+/// One attempt to get a majority of the votes for one token.
+struct VoteRound<'a> {
+    store: &'a RedlockStore,
+    claim: &'a Claim,
+    token: u64,
+    /// Whether the claim gives up if the key is busy, instead of joining the queues.
+    gives_up: bool,
+    started: Instant,
+    phase: Phase,
+    tally: Tally,
+    request: Arc<Request>,
+    pending: FanOut<VoteReply>,
+    /// The servers that have not voted for the claim.
+    missing: Vec<usize>,
+    /// The servers that rejected the claim, each with its [`VoteReply::retry_counter`].
+    rejected: Vec<(usize, u64)>,
+}
+
+impl<'a> VoteRound<'a> {
+    /// Creates a request for each server that isn't skipped. The requests are sent when `pending` is first polled.
+    fn start(store: &'a RedlockStore, claim: &'a Claim, names: &Names, token: u64, on_busy: OnBusy) -> Self {
+        let servers = &store.servers;
+        let started = Instant::now();
+        let mut tally = Tally::of(servers.voters.len());
+        let mut pending = FanOut::new();
+        let request = Arc::new(store.vote_request(claim, names, token, on_busy));
+        for ((index, voter), is_selected) in servers.enumerated().zip(servers.select_servers()) {
+            if is_selected {
+                pending.push(indexed(index, voter.request_vote(&request)));
+            } else {
+                tally.skip(index, voter.skipped_error());
+            }
+        }
+        pending.wake_after(servers.majority() - tally.skipped_count());
+        Self {
+            store,
+            claim,
+            token,
+            gives_up: matches!(on_busy, OnBusy::GiveUp),
+            started,
+            phase: Phase::AwaitingQuorum,
+            tally,
+            request,
+            pending,
+            missing: (0..servers.voters.len()).collect(),
+            rejected: Vec::new(),
+        }
+    }
+
+    /// Contacts the skipped servers after all. Too many others have failed, and these may have recovered.
+    fn retry_skipped(&mut self) {
+        for index in self.tally.take_skipped() {
+            self.pending.push(indexed(index, self.store.servers.voters[index].request_vote(&self.request)));
+        }
+    }
+
+    /// Returns whether the round can finish with `decision` now.
+    ///
+    /// After `Busy`, the remaining responses still matter, because an overlooked vote would block other claims. A claim
+    /// that gives up and already has a vote doesn't need them, because its cleanup releases all votes anyway.
+    fn can_finish(&self, decision: Decision) -> bool {
+        decision != Decision::Busy || self.tally.is_complete() || self.gives_up && self.tally.granted > 0
+    }
+
+    /// Shortens the timeout when the round enters a new phase, so that one slow server doesn't delay every acquire.
+    fn shorten_deadline(&mut self, decision: Option<Decision>, timeout: Pin<&mut Sleep>) {
+        let phase = match decision {
+            Some(_) => Phase::Decided,
+            None if self.tally.has_quorum() => Phase::Undecided,
+            None => Phase::AwaitingQuorum,
+        };
+        if phase <= self.phase {
+            return;
+        }
+        self.phase = phase;
+        let elapsed = self.started.elapsed();
+        let remaining = if phase == Phase::Decided && self.gives_up {
+            // This is usually enough for all servers to respond, which makes a cleanup unnecessary.
+            elapsed.max(MIN_ROUND)
+        } else {
+            self.store.servers.grace_period(elapsed)
+        };
+        let deadline = (Instant::now() + remaining).min(timeout.deadline());
+        timeout.reset(deadline);
+    }
+
+    fn on_response(&mut self, index: usize, reply: Reply<VoteReply>) {
+        if let Ok(Response { value, repeated }) = &reply {
+            self.tally.may_be_delayed |= repeated;
+            self.rejected.extend(value.retry_counter().map(|counter| (index, counter)));
+        }
+        let vote = self.store.to_vote(index, reply, self.claim, self.token);
+        if matches!(vote, Vote::Granted) {
+            self.missing.retain(|missing| *missing != index);
+        }
+        self.tally.count(vote);
+    }
+
+    /// Decides without the pending servers if there is a quorum. Otherwise counts them as failed, and returns `None`.
+    fn on_timeout(&mut self) -> Option<Decision> {
+        if self.tally.has_quorum() {
+            return Some(self.tally.decide_without_pending());
+        }
+        for _ in 0..self.pending.len() {
+            self.tally.count(Vote::Failed(Error::no_response(self.store.servers.server_timeout())));
+        }
+        None
     }
 }

@@ -48,7 +48,9 @@ pub(crate) struct Tally {
     pub(crate) max_token: u64,
     pub(crate) data_lost: usize,
     not_open: usize,
-    pub(crate) failures: Vec<Error>,
+    failures: Vec<Error>,
+    /// The servers that weren't contacted, by index. They count as failed unless they are retried.
+    skipped: Vec<(usize, Error)>,
     /// Whether a duplicate request may still reach a server that has already responded.
     pub(crate) may_be_delayed: bool,
 }
@@ -76,6 +78,29 @@ impl Tally {
         }
     }
 
+    /// Records that no request was sent to the server at `index`.
+    pub(crate) fn skip(&mut self, index: usize, reason: Error) {
+        self.skipped.push((index, reason));
+    }
+
+    pub(crate) fn skipped_count(&self) -> usize {
+        self.skipped.len()
+    }
+
+    /// Returns the indices of the skipped servers, and counts them as pending from now on.
+    pub(crate) fn take_skipped(&mut self) -> impl Iterator<Item = usize> {
+        self.skipped.drain(..).map(|(index, _)| index)
+    }
+
+    /// Returns the errors of the skipped servers, followed by the other failures in the order of their arrival.
+    pub(crate) fn into_failures(self) -> Vec<Error> {
+        self.skipped.into_iter().map(|(_, reason)| reason).chain(self.failures).collect()
+    }
+
+    fn unable_to_vote(&self) -> usize {
+        self.data_lost + self.not_open + self.skipped.len() + self.failures.len()
+    }
+
     fn majority(&self) -> usize {
         self.servers / 2 + 1
     }
@@ -85,7 +110,7 @@ impl Tally {
     }
 
     fn pending(&self) -> usize {
-        self.servers - self.votes() - self.data_lost - self.not_open - self.failures.len()
+        self.servers - self.votes() - self.unable_to_vote()
     }
 
     /// Returns whether a majority has voted, for or against, so that the round can finish without the other servers.
@@ -109,7 +134,7 @@ impl Tally {
             return Some(Decision::Held);
         }
         // The number of servers is odd, so the others are a minority exactly if a majority can't vote.
-        if self.data_lost + self.not_open + self.failures.len() >= majority {
+        if self.unable_to_vote() >= majority {
             return Some(if self.not_open > 0 { Decision::NotOpen } else { Decision::Unavailable });
         }
         if self.granted + pending >= majority {
@@ -251,6 +276,16 @@ mod tests {
         ] {
             assert_eq!(tally(votes).decided(), decision, "{votes}");
         }
+    }
+
+    #[test]
+    fn skipped_servers_count_as_failed_until_they_are_retried() {
+        let mut tally = tally("ggxx");
+        tally.skip(4, Error::new(ErrorKind::Unavailable, "skipped").without_effect());
+        assert_eq!(tally.decided(), Some(Decision::Unavailable));
+        assert_eq!(tally.take_skipped().collect::<Vec<_>>(), [4]);
+        assert_eq!(tally.decided(), None);
+        assert_eq!(tally.into_failures().len(), 2);
     }
 
     #[test]
