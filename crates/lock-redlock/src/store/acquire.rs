@@ -168,7 +168,7 @@ impl RedlockStore {
         tally: &Tally,
         started: BootInstant,
     ) -> AcquireReply {
-        let ticket = position.keep(claim);
+        let ticket = position.record(claim);
         if tally.may_have_votes() {
             self.yield_votes(claim, names, position.is_notifiable, ticket, token).await;
         }
