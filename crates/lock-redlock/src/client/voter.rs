@@ -26,7 +26,6 @@ use crate::{
     client::handshake::VoterHandshake,
     protocol::{
         batch::batch_scripts,
-        names::fence_of,
         scripts::{
             ACQUIRE, CHECK_METADATA, GuardedScripts, RELEASE, RESERVE_NEXT, RESTORE_VOTE, Reply, Request,
             UNDO, VoteReply, YIELD,
@@ -202,21 +201,12 @@ impl Voter {
         request: &Request,
         max_token: u64,
     ) -> Reply<u8> {
-        let undo = self.undo_request(request, max_token);
+        let undo = request.to_undo(&self.metadata, max_token);
         let (keys, arguments) = request.borrowed();
         let (undo_keys, undo_arguments) = undo.borrowed();
         let release_call = (&**request.script, &*keys, &*arguments);
         let undo_call = (&**undo.script, &*undo_keys, &*undo_arguments);
         self.track_health(self.node.clean_up(started, release_call, undo_call)).await
-    }
-
-    /// Makes a request that does what `request` does, and has late copies refused; see `reject_delayed.lua`.
-    fn undo_request(&self, request: &Request, max_token: u64) -> Request {
-        let (mut keys, mut arguments) = (request.keys.clone(), request.arguments.clone());
-        keys.push(self.metadata.clone());
-        arguments.resize(2, String::new());
-        arguments.extend([fence_of(&keys[0]), max_token.to_string()]);
-        Request { script: &UNDO, keys, arguments }
     }
 
     /// Releases the vote of a claim that keeps waiting. This can enqueue the claim, so its cleanup must follow this

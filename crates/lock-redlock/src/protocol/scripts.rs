@@ -84,27 +84,6 @@ pub(crate) const FREED: u8 = 1;
 /// The flag that a server returns instead if the claim had been evicted.
 pub(crate) const EVICTED: u8 = 8;
 
-/// What a claim does if the key is busy; see `acquire.lua`.
-#[derive(Clone, Copy)]
-pub(crate) enum OnBusy {
-    /// The claim waits in the queues, with its ticket if it has one. A waiter that isn't notifiable has to poll.
-    Wait {
-        ticket: Option<u64>,
-        is_notifiable: bool,
-    },
-    GiveUp,
-}
-
-impl OnBusy {
-    pub(crate) fn word(self) -> &'static str {
-        match self {
-            Self::Wait { ticket: None, .. } => "come",
-            Self::Wait { ticket: Some(_), .. } => "wait",
-            Self::GiveUp => "go",
-        }
-    }
-}
-
 pub(crate) struct Request {
     pub(crate) script: &'static LazyLock<Script>,
     pub(crate) keys: Vec<String>,
@@ -179,14 +158,6 @@ pub(crate) type TimerAges = BTreeMap<String, u64>;
 impl Request {
     pub(crate) fn borrowed(&self) -> (Vec<&str>, Vec<&str>) {
         (self.keys.iter().map(String::as_str).collect(), self.arguments.iter().map(String::as_str).collect())
-    }
-
-    /// Makes the request for the same vote on behalf of a claim that has a majority by now, to a server that told its
-    /// `counter`.
-    pub(crate) fn of_holder(&self, counter: u64) -> Self {
-        let mut arguments = self.arguments.clone();
-        arguments[2] = counter.to_string();
-        Self { script: self.script, keys: self.keys.clone(), arguments }
     }
 
     /// Creates a call of `check_metadata.lua`. Only a `handshake` knows for certain whether the server has an

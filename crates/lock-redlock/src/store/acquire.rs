@@ -31,8 +31,9 @@ use crate::{
         voter::Voter,
     },
     protocol::{
-        names::{lock_and_queue, register_of},
-        scripts::{ACQUIRE, OnBusy, Reply, Request, VoteReply, YIELD, now},
+        args::{OnBusy, VoteArgs, member_suffix},
+        names::lock_and_queue,
+        scripts::{Reply, Request, VoteReply, YIELD, now},
     },
     store::{
         RedlockStore,
@@ -196,26 +197,17 @@ impl RedlockStore {
     }
 
     pub(super) fn vote_request(&self, claim: &Claim, names: &Names, token: u64, on_busy: OnBusy) -> Request {
-        let mut arguments = vec![
-            claim.owner().to_string(),
-            claim.ttl().as_millis().to_string(),
-            on_busy.word().to_owned(),
-            names.fence().to_owned(),
-            token.to_string(),
-        ];
-        if let Some(slot) = claim.slot() {
-            arguments.extend([slot.epoch().to_string(), register_of(slot.slot())]);
-        }
-        if let OnBusy::Wait { ticket, is_notifiable } = on_busy {
-            arguments.resize(7, String::new());
-            arguments.extend([
-                self.member_suffix(is_notifiable).to_owned(),
-                ticket.unwrap_or_else(now).to_string(),
-            ]);
-        }
-        let metadata = self.servers.names.metadata.clone();
-        let keys = vec![names.lock().to_owned(), metadata, names.queue().to_owned()];
-        Request { script: &ACQUIRE, keys, arguments }
+        let args = VoteArgs {
+            names,
+            metadata: &self.servers.names.metadata,
+            owner: claim.owner(),
+            ttl: claim.ttl(),
+            on_busy,
+            token,
+            slot: claim.slot(),
+            channel: &self.servers.channel,
+        };
+        args.to_request()
     }
 
     /// Interprets the reply of the server at `index`, and reports a data loss to the recovery.
@@ -254,7 +246,7 @@ impl RedlockStore {
     async fn yield_votes(&self, claim: &Claim, names: &Names, is_notifiable: bool, ticket: u64, token: u64) {
         let arguments = vec![
             claim.owner().to_string(),
-            self.member_suffix(is_notifiable).to_owned(),
+            member_suffix(&self.servers.channel, is_notifiable).to_owned(),
             ticket.to_string(),
             claim.ttl().as_millis().to_string(),
             token.to_string(),

@@ -18,8 +18,9 @@ use lock_redis::{HandOn, Names, Response};
 use crate::{
     client::{Servers, fan_out::indexed, voter::Voter},
     protocol::{
+        args::ReleaseArgs,
         names::lock_and_queue,
-        scripts::{FREED, RELEASE, RESERVE_NEXT, Request},
+        scripts::{FREED, RESERVE_NEXT, Request},
     },
     store::{
         RedlockStore,
@@ -100,11 +101,8 @@ impl RedlockStore {
     }
 
     fn release_request(&self, claim: &Claim, names: &Names) -> Request {
-        let mut arguments = vec![claim.owner().to_string()];
-        if claim.waits() {
-            arguments.push(self.servers.channel.clone());
-        }
-        Request { script: &RELEASE, keys: lock_and_queue(names), arguments }
+        let channel = claim.waits().then_some(self.servers.channel.as_str());
+        ReleaseArgs { names, owner: claim.owner(), channel }.to_request()
     }
 
     /// Returns an upper bound for the tokens that a claim has proposed. The store's largest token would always be safe,

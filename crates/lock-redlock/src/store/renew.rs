@@ -9,7 +9,7 @@ use lock_core::{
 use lock_redis::{RENEW, Response};
 
 use crate::{
-    protocol::scripts::{OnBusy, Request},
+    protocol::{args::OnBusy, scripts::Request},
     store::{RedlockStore, claim_state::granted_token},
 };
 

@@ -249,7 +249,7 @@ impl PendingVotes {
             self.deadline = Instant::now() + 2 * servers.server_timeout();
             // Another claim needs a moment to release its vote.
             let pause = if counter == 0 { servers.server_timeout() / 16 } else { Duration::ZERO };
-            self.pending.push(indexed(index, voter.retry_vote(self.request.of_holder(counter), pause)));
+            self.pending.push(indexed(index, voter.retry_vote(self.request.to_holder_retry(counter), pause)));
         }
     }
 }

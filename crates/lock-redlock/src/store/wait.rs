@@ -11,7 +11,7 @@ use lock_redis::{LockListener, RESERVATION, Subscriber};
 use tokio::time;
 
 use crate::{
-    protocol::scripts::OnBusy,
+    protocol::args::OnBusy,
     store::{RedlockStore, claim_state::QueuePosition, tally::Tally},
 };
 
@@ -36,12 +36,6 @@ impl RedlockStore {
         let can_notify = is_subscribed && self.servers.voters.iter().all(|voter| voter.may_publish());
         let is_notifiable = can_notify || position.is_some_and(|position| position.is_notifiable);
         OnBusy::Wait { ticket: position.map(|position| position.ticket), is_notifiable }
-    }
-
-    /// Returns what follows the owner ID in a queue member: the waiter's channel, or "?" if it can't be notified. See
-    /// `queue.lua`.
-    pub(super) fn member_suffix(&self, is_notifiable: bool) -> &str {
-        if is_notifiable { &self.servers.channel } else { "?" }
     }
 
     /// Returns how long a queued waiter sleeps unless it is notified. Its acquire started at `sent`.
