@@ -4,10 +4,12 @@ pub(crate) mod status;
 
 use std::{collections::HashMap, sync::Arc};
 
-use lock_core::{Evict, Eviction, HolderPage, Key, LockHolder, Result, backend::InspectAsync};
+use lock_core::{
+    Evict, Eviction, HolderPage, Key, LockHolder, Result,
+    backend::{EVICTION_RETENTION, InspectAsync},
+};
 use lock_redis::{
-    EVICT, EVICTION_RETENTION, HOLDERS, PUT_INFO, READ, Response, Walk, client_info_keys_of, identify,
-    read_holders,
+    EVICT, HOLDERS, PUT_INFO, READ, Response, Walk, client_info_keys_of, identify, read_holders,
 };
 use redis::FromRedisValue;
 

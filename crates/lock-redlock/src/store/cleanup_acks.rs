@@ -1,52 +1,34 @@
-//! Undos that some servers have confirmed and others have not. The servers that have confirmed are not asked again: by
-//! then, the hold may have come back to them from another cluster, under the same owner id.
+//! Tracks which servers have acknowledged a cleanup that is still being retried on others.
+//!
+//! A retry must skip those servers, because the lock may since have migrated back to them from another cluster, with
+//! the same owner ID.
 
-use std::collections::HashMap;
+use lock_core::backend::{BootInstant, Claim, ExpiringMap, OwnerId};
 
-use lock_core::backend::{BootInstant, Claim, OwnerId};
-use parking_lot::Mutex;
-
-/// For each claim, the servers that know nothing of the claim any more, as long as its undo is repeated for the other
-/// servers.
+/// The indices of the servers that have acknowledged each unfinished cleanup.
 #[derive(Default)]
-pub(crate) struct CleanupAcks(Mutex<ConfirmedUndos>);
-
-#[derive(Default)]
-struct ConfirmedUndos {
-    /// A hold that comes back has its owner id, and another beginning.
-    by_claim: HashMap<(OwnerId, BootInstant), Confirmed>,
-    /// When undos that were given up were last removed.
-    cleaned: Option<BootInstant>,
-}
-
-struct Confirmed {
-    since: BootInstant,
-    by: Vec<usize>,
-}
+pub(crate) struct CleanupAcks(ExpiringMap<(OwnerId, BootInstant), Vec<usize>>);
 
 impl CleanupAcks {
     pub(crate) fn get(&self, claim: &Claim) -> Vec<usize> {
-        self.0.lock().by_claim.get(&id(claim)).map_or_else(Vec::new, |confirmed| confirmed.by.clone())
+        self.0.get(&id(claim)).unwrap_or_default()
     }
 
-    /// Notes that these servers have confirmed the undo too, if the undo `goes_on`.
-    pub(crate) fn confirm(&self, claim: &Claim, by: &[usize], goes_on: bool) {
-        let now = BootInstant::now();
-        let ConfirmedUndos { by_claim, cleaned } = &mut *self.0.lock();
-        if goes_on {
-            let new = || Confirmed { since: now, by: Vec::new() };
-            by_claim.entry(id(claim)).or_insert_with(new).by.extend_from_slice(by);
-        } else {
-            by_claim.remove(&id(claim));
-        }
-        // Nobody tells this table when an undo is given up, which happens after one TTL: nothing can be left then.
-        if now.since(*cleaned.get_or_insert(now)) > claim.ttl() {
-            by_claim.retain(|_, confirmed| now.since(confirmed.since) < 2 * claim.ttl());
-            *cleaned = Some(now);
-        }
+    /// Records that `servers` have acknowledged the claim's cleanup too.
+    pub(crate) fn add(&self, claim: &Claim, servers: &[usize]) {
+        let mut acked = self.get(claim);
+        acked.extend_from_slice(servers);
+        // The caller abandons a cleanup after one TTL, when all votes have expired, and doesn't remove this entry.
+        self.0.insert(id(claim), acked, BootInstant::now().after(2 * claim.ttl()));
+    }
+
+    /// Removes the entry of a cleanup that has finished.
+    pub(crate) fn remove(&self, claim: &Claim) {
+        self.0.remove(&id(claim));
     }
 }
 
+/// Identifies a claim. A lock that migrates back has the same owner ID, but a different start time.
 fn id(claim: &Claim) -> (OwnerId, BootInstant) {
     (claim.owner(), claim.begun())
 }

@@ -87,7 +87,7 @@ impl RedlockStore {
             markers: Markers::new(&servers, &recovery),
             max_token: AtomicU64::default(),
             stragglers: Stragglers::new(Arc::clone(&servers), Arc::clone(&recovery)),
-            missing_votes: Arc::default(),
+            missing_votes: Arc::new(MissingVotes::new(servers.ttl)),
             cleanup_acks: CleanupAcks::default(),
             reservations: Reservations::new(Arc::clone(&servers), servers.runtime.clone()),
             subscribers: targets

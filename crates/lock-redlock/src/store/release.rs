@@ -94,10 +94,14 @@ impl RedlockStore {
         let are_unreachable =
             || !already_acked.is_empty() && failures.iter().all(|failure| failure.effect() == Effect::None);
         let is_done = failures.is_empty() || is_minority && are_unreachable();
-        if !(is_done && already_acked.is_empty()) {
-            self.cleanup_acks.confirm(claim, &acked, !is_done);
+        if !is_done {
+            self.cleanup_acks.add(claim, &acked);
+            return Err(self.servers.unavailable(0, failures));
         }
-        if is_done { Ok(()) } else { Err(self.servers.unavailable(0, failures)) }
+        if !already_acked.is_empty() {
+            self.cleanup_acks.remove(claim);
+        }
+        Ok(())
     }
 
     fn release_request(&self, claim: &Claim, names: &Names) -> Request {
