@@ -42,8 +42,8 @@ impl LossTimers {
         ages.into_iter().nth_back(majority - 1).map(Duration::from_millis)
     }
 
-    /// Starts the missing timers for `loss_ids`. If `is_complete`, all servers have responded to the survey, so any other
-    /// timer is obsolete and is deleted.
+    /// Starts the missing timers for `loss_ids`. If `is_complete`, all servers have responded to the survey, so any
+    /// other timer is obsolete and is deleted.
     pub(crate) async fn update(&self, servers: &Servers, loss_ids: &[&str], is_complete: bool) {
         let requests = self.0.iter().filter_map(|(index, ages)| {
             let mut arguments: Vec<String> = Vec::new();

@@ -30,6 +30,7 @@ use crate::{
 /// The minimum time to wait for servers that are slower than the majority, unless the request timeout is very short.
 const MIN_GRACE_PERIOD: Duration = Duration::from_millis(10);
 
+/// The servers of one locker, and the settings that all requests to them share.
 pub(crate) struct Servers {
     pub(crate) voters: Vec<Arc<Voter>>,
     pub(crate) run_ids: Arc<RunIds>,

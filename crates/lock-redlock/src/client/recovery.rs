@@ -330,8 +330,8 @@ impl DataLossRecovery {
         let total = self.servers.voters.len();
         let Some(failure) = failure else {
             let message = format!(
-                "{data_lost} of {total} servers have lost their data, which is too many to recover from; when no \
-                 lock is held any more, delete {} on all servers to start over",
+                "{data_lost} of {total} servers have lost their data, which is too many to recover from; \
+                 when no lock is held any more, delete {} on all servers to start over",
                 self.servers.names.metadata
             );
             return Error::new(ErrorKind::UnsafeConfig, message).without_effect();
@@ -340,8 +340,8 @@ impl DataLossRecovery {
             format!("cannot connect to a majority of the {total} Redis servers")
         } else {
             format!(
-                "{data_lost} of {total} servers are new or have lost their data, and the unreachable servers are \
-                 needed to determine which; start all servers"
+                "{data_lost} of {total} servers are new or have lost their data, and the unreachable \
+                 servers are needed to determine which; start all servers"
             )
         };
         Error::new(ErrorKind::Unavailable, message).with_source(failure).without_effect()

@@ -33,6 +33,7 @@ use crate::{
     },
 };
 
+/// The client for one of the servers.
 pub(crate) struct Voter {
     node: Node,
     guarded_scripts: Arc<GuardedScripts>,
@@ -42,6 +43,7 @@ pub(crate) struct Voter {
     pub(crate) server_timeout: Duration,
     /// Until when the server is skipped, in nanoseconds of a [`BootInstant`]. This is 0 if the server is responsive.
     skip_until: AtomicU64,
+    /// When a vote was last requested, whether or not the server responded.
     last_vote_request: LastAbandoned,
     /// When a vote request or a yield was last abandoned without a response.
     last_abandoned: LastAbandoned,
@@ -195,6 +197,7 @@ impl Voter {
         Ok(Response { value: released.value | cleanup.value, repeated: true })
     }
 
+    /// Cleans up a claim whose abandoned requests may still reach the server.
     async fn clean_up_delayed(
         self: &Arc<Self>,
         started: BootInstant,

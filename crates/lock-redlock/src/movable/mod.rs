@@ -52,6 +52,7 @@ impl RedlockLocker {
     /// # Cancel safety
     ///
     /// The same as for [`connect`](Self::connect).
+    #[doc(hidden)]
     pub async fn connect_movable<T>(targets: impl IntoIterator<Item = T>, options: Options) -> Result<Self>
     where
         T: TryInto<Target>,

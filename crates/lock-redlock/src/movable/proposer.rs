@@ -267,11 +267,10 @@ impl Markers {
         let outbid = outbid.map(|reply| Ballot::parse(&reply.text).unwrap_or_default()).max();
         match outbid.filter(|_| responses.count("yes") < majority) {
             Some(other) => Ok(Err(other)),
-            None => Ok(Ok(responses
-                .require_majority(&self.servers)?
-                .into_iter()
-                .map(|reply| reply.text)
-                .collect())),
+            None => {
+                let replies = responses.require_majority(&self.servers)?;
+                Ok(Ok(replies.into_iter().map(|reply| reply.text).collect()))
+            }
         }
     }
 

@@ -1,4 +1,4 @@
-//! The positions of the keys and arguments of `acquire.lua` and `release.lua`. Indices start at 0 here, and at 1 in Lua.
+//! Lays out the keys and arguments of `acquire.lua` and `release.lua`. Indices start at 0 here, and at 1 in Lua.
 
 use std::time::Duration;
 

@@ -17,7 +17,7 @@ pub(crate) const SHARDED_METADATA: &str = "slots";
 /// which only have the bucket there. That holds for any two prefixes.
 pub(crate) struct RedlockNames {
     pub(crate) prefix: Prefix,
-    /// The name of each server's metadata hash; see `check_metadata.lua`. It has no bucket, so it can't be a lock's name.
+    /// The name of each server's metadata hash; see `check_metadata.lua`. It has no bucket, unlike a lock's name.
     pub(crate) metadata: String,
     /// The scripts that depend on the metadata, and so require a handshake.
     pub(crate) guarded_scripts: Vec<&'static LazyLock<Script>>,

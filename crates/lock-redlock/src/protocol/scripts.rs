@@ -84,6 +84,7 @@ pub(crate) const FREED: u8 = 1;
 /// The flag that a server returns instead if the claim had been evicted.
 pub(crate) const EVICTED: u8 = 8;
 
+/// A call of a script, which can be sent to several servers.
 pub(crate) struct Request {
     pub(crate) script: &'static LazyLock<Script>,
     pub(crate) keys: Vec<String>,

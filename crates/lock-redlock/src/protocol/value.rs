@@ -1,8 +1,8 @@
 //! The value that each server stores for a sharded lock:
 //!
 //! - `<owner id>:<number>@<epoch>`, with the number and the epoch of the token.
-//! - `=<epoch>:copy:<from>:<move>` after that, if a migration has copied the lock and its holder hasn't adopted the copy
-//!   yet. The copy can only be adopted in this epoch.
+//! - `=<epoch>:copy:<from>:<move>` after that, if a migration has copied the lock and its holder hasn't adopted the
+//!   copy yet. The copy can only be adopted in this epoch.
 //! - `+` at the end, if there are waiters.
 
 use lock_core::{

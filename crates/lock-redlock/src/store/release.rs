@@ -65,7 +65,7 @@ impl RedlockStore {
         Ok(if freed? { Released::Freed } else { Released::NotOwner })
     }
 
-    /// Removes a claim's votes and queue positions from every server that may have them. The caller retries on failure.
+    /// Removes a claim's votes and queue positions from every server that may have them. The caller retries errors.
     pub(super) async fn clean_up(&self, claim: &Claim) -> Result<()> {
         let was_ending = is_ending(claim);
         self.stragglers.stop_votes(claim);
@@ -145,7 +145,7 @@ impl ReleaseTally {
         was_freed
     }
 
-    /// Returns whether the lock was held until the release, when too few servers had voted for a majority to confirm it.
+    /// Returns whether the lock was held until the release, if too few servers had voted for a majority to confirm it.
     /// The outcome is certain if the lock is gone from a majority, and those of them that had voted for it agree.
     fn outcome_among_voters(&self, majority: usize) -> Option<bool> {
         let [freed, lost, never_voted] =

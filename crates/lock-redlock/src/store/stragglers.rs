@@ -56,6 +56,7 @@ struct State {
     votes: HashMap<OwnerId, PendingVotes>,
     /// The latest yield of each claim, with its deadline.
     yields: HashMap<OwnerId, (Instant, FanOut<u8>)>,
+    /// Releases, renewals and other requests whose responses are discarded, with their deadlines.
     others: Vec<(Instant, BoxFuture<'static, ()>)>,
     /// Whether the background task is running.
     has_task: bool,

@@ -26,11 +26,13 @@ pub(crate) enum Vote {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Decision {
+    /// A majority has voted for the claim.
     Held,
     /// A majority may vote for the claim if the token is larger.
     StaleToken,
     /// No majority will vote for the claim, since other claims have votes.
     Busy,
+    /// A majority has failed, was skipped or has lost its data.
     Unavailable,
     /// No majority votes, since the slot of the key is not open.
     NotOpen,
@@ -97,7 +99,7 @@ impl Tally {
         self.skipped.into_iter().map(|(_, reason)| reason).chain(self.failures).collect()
     }
 
-    fn unable_to_vote(&self) -> usize {
+    pub(crate) fn unable_to_vote(&self) -> usize {
         self.data_lost + self.not_open + self.skipped.len() + self.failures.len()
     }
 
