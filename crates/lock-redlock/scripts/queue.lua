@@ -87,11 +87,7 @@ local function enqueue(queue, member, ticket, ttl, now, is_joining)
   return ticket
 end
 
--- Returns whether a call failed with `why` because the user may not run a command, as versions of Redis say it.
-local function is_denied(why)
-  why = tostring(type(why) == 'table' and why.err or why)
-  return string.find(why, 'no permissions', 1, true) or string.find(why, 'user executing the script', 1, true)
-end
+-- include is_denied.lua
 
 -- Notifies the first subscribed waiter, so that it retries and learns when the current lease expires.
 --

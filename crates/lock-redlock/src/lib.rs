@@ -19,5 +19,6 @@ pub use crate::deprecated::{LeaseOptions, Redlock};
 pub use crate::{
     admin::status::{ServerState, ServerStatus},
     locker::RedlockLocker,
+    protocol::scripts::script_sources,
     store::RedlockStore,
 };

@@ -10,7 +10,7 @@ use test_cluster::Redis;
 use tokio::{runtime, task::unconstrained};
 
 /// The result of any script.
-pub(crate) type Told = lock_core::Result<Value>;
+pub(crate) type ScriptResult = lock_core::Result<Value>;
 
 /// A randomly generated claim.
 pub(crate) trait RandomClaim: Clone + Debug {
@@ -25,7 +25,7 @@ pub(crate) trait RandomClaim: Clone + Debug {
     }
 
     /// Runs the script that acquires the key, or the one that releases it.
-    async fn run(&self, is_acquire: bool, node: &Node, scripts: &[Script; 2]) -> Told;
+    async fn run(&self, is_acquire: bool, node: &Node, scripts: &[Script; 2]) -> ScriptResult;
 }
 
 /// Replaces tokens and times, which differ from server to server.
@@ -47,7 +47,7 @@ fn state(redis: &Redis) -> Result<Vec<(String, String)>> {
 pub(crate) async fn compare<C: RandomClaim>(
     batch: BatchScripts,
     disturb: impl Fn(u64) -> String,
-    mut check: impl FnMut(u64, Vec<(C, Told)>) -> Result<()>,
+    mut check: impl FnMut(u64, Vec<(C, ScriptResult)>) -> Result<()>,
 ) -> Result<()> {
     let background = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let servers = [Redis::start()?, Redis::start()?];

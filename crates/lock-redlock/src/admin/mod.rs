@@ -9,14 +9,14 @@ use lock_core::{
     backend::{EVICTION_RETENTION, InspectAsync},
 };
 use lock_redis::{
-    EVICT, HOLDERS, PUT_INFO, READ, Response, Walk, client_info_keys_of, identify, read_holders,
+    EVICT, EVICTED, HOLDERS, PUT_INFO, READ, Response, Walk, client_info_keys_of, identify, read_holders,
 };
 use redis::FromRedisValue;
 
 use crate::{
     protocol::{
         names::lock_and_queue,
-        scripts::{EVICTED, FREED, RELEASE, Request},
+        scripts::{FREED, RELEASE, Request},
     },
     store::RedlockStore,
 };

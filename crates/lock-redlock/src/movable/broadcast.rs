@@ -17,18 +17,19 @@ use crate::{
         recovery::DataLossRecovery,
         voter::Voter,
     },
-    protocol::scripts::{DATA_LOST, Reply, Request, scripts},
+    protocol::scripts::{DATA_LOST, INCLUDES, Reply, Request},
 };
 
-scripts! {
-    PREPARE = "prepare.lua",
-    ACCEPT = "accept.lua",
-    LEARN = "learn.lua",
-    REGISTERS = "registers.lua",
-    SCAN = "scan.lua",
-    PUT_COPIES = "put_copies.lua",
-    ADOPT = "adopt.lua",
-    DROP_COPY = "drop_copy.lua",
+lock_redis::scripts! {
+    includes: INCLUDES;
+    pub(crate) static PREPARE = "prepare.lua";
+    pub(crate) static ACCEPT = "accept.lua";
+    pub(crate) static LEARN = "learn.lua";
+    pub(crate) static REGISTERS = "registers.lua";
+    pub(crate) static SCAN = "scan.lua";
+    pub(crate) static PUT_COPIES = "put_copies.lua";
+    pub(crate) static ADOPT = "adopt.lua";
+    pub(crate) static DROP_COPY = "drop_copy.lua";
 }
 
 /// The response of a slot script: a status such as "yes", a text, and for some scripts a list. If the status is

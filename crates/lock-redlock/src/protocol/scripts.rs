@@ -8,44 +8,39 @@ use std::{
 };
 
 use lock_core::Result;
-use lock_redis::{Response, Script, ServerRun};
+use lock_redis::{Response, Script, ServerRun, expand_includes, scripts};
 use rand::RngExt;
 use redis::{FromRedisValue, ParsingError, Value, from_redis_value};
 
-macro_rules! scripts {
-    ($($name:ident = $file:literal,)*) => {
-        $(pub(crate) static $name: ::std::sync::LazyLock<::lock_redis::Script> =
-            ::std::sync::LazyLock::new(|| {
-                let text = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/", $file));
-                $crate::protocol::scripts::script(text)
-            });)*
-    };
-}
-
-pub(crate) use scripts;
+/// The files that scripts include.
+pub(crate) const INCLUDES: &[(&str, &str)] = scripts!["queue.lua"];
 
 scripts! {
-    ACQUIRE = "acquire.lua",
-    RELEASE = "release.lua",
-    YIELD = "yield.lua",
-    RESERVE_NEXT = "reserve_next.lua",
-    CHECK_METADATA = "check_metadata.lua",
-    RESTORE_VOTE = "restore_vote.lua",
-    LOSS_TIMERS = "loss_timers.lua",
-    INFO = "info.lua",
+    includes: INCLUDES;
+    pub(crate) static ACQUIRE = "acquire.lua";
+    pub(crate) static RELEASE = "release.lua";
+    pub(crate) static YIELD = "yield.lua";
+    pub(crate) static RESERVE_NEXT = "reserve_next.lua";
+    pub(crate) static CHECK_METADATA = "check_metadata.lua";
+    pub(crate) static RESTORE_VOTE = "restore_vote.lua";
+    pub(crate) static LOSS_TIMERS = "loss_timers.lua";
+    pub(crate) static INFO = "info.lua";
 }
 
 /// Like [`RELEASE`], but also makes the server reject the claim's delayed requests.
 pub(crate) static UNDO: LazyLock<Script> = LazyLock::new(|| {
-    script(concat!(
-        include_str!("../../scripts/reject_delayed.lua"),
-        include_str!("../../scripts/release.lua")
-    ))
+    let source =
+        concat!(include_str!("../../scripts/reject_delayed.lua"), include_str!("../../scripts/release.lua"));
+    Script::new(expand_includes(source, INCLUDES))
 });
 
-/// Creates a script, and expands its includes of `queue.lua`.
-pub(crate) fn script(text: &str) -> Script {
-    Script::new(text.replace("-- include queue.lua\n", include_str!("../../scripts/queue.lua")))
+/// Returns the expanded sources of the acquire and release scripts, so that a benchmark can run them without a locker.
+/// `metadata` is the name of the metadata hash.
+#[doc(hidden)]
+#[must_use]
+pub fn script_sources(metadata: &str) -> [String; 2] {
+    let guarded = GuardedScripts::new(&[&ACQUIRE], metadata);
+    [&ACQUIRE, &RELEASE].map(|script| guarded.of(script).source().to_owned())
 }
 
 /// Maps each script that depends on the server's metadata to a version that only runs after a handshake.
@@ -80,9 +75,6 @@ pub(crate) const DATA_LOST: &str = "forgot";
 
 /// The flag that a server returns if it freed a key; see `release.lua`.
 pub(crate) const FREED: u8 = 1;
-
-/// The flag that a server returns instead if the claim had been evicted.
-pub(crate) const EVICTED: u8 = 8;
 
 /// A call of a script, which can be sent to several servers.
 pub(crate) struct Request {

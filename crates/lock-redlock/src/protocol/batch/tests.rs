@@ -1,12 +1,12 @@
 //! Checks that a batch has the same effect as running its scripts one by one.
 
 use anyhow::Result;
-use lock_redis::{BatchScripts, Node, Script, redis::Value};
+use lock_redis::{BatchScripts, Node, Script, expand_includes, redis::Value};
 use rand::{RngExt, rngs::StdRng};
 
 use super::batch_scripts;
 use crate::protocol::scripts::now;
-use batches::{RandomClaim, Told, compare};
+use batches::{RandomClaim, ScriptResult, compare};
 
 #[path = "../../../../lock-redis/tests/batches/mod.rs"]
 mod batches;
@@ -25,7 +25,7 @@ fn script(text: &str) -> Script {
         assert!(queue.contains(&old), "queue.lua no longer contains: {old}");
         queue = queue.replace(&old, &new);
     }
-    Script::new(text.replace("-- include queue.lua\n", &queue))
+    Script::new(expand_includes(text, &[("queue.lua", &queue)]))
 }
 
 #[derive(Clone, Debug)]
@@ -64,7 +64,7 @@ impl RandomClaim for Claim {
         self.key < 12
     }
 
-    async fn run(&self, is_acquire: bool, node: &Node, [acquire, release]: &[Script; 2]) -> Told {
+    async fn run(&self, is_acquire: bool, node: &Node, [acquire, release]: &[Script; 2]) -> ScriptResult {
         let queue = self.lock.replace("}:", "}#queue:");
         let mut arguments = vec![&*self.owner];
         let response = if is_acquire {
@@ -91,5 +91,5 @@ async fn batched_and_unbatched_requests_are_equivalent() -> Result<()> {
         19 => format!("HDEL {METADATA} forgot"),
         _ => "PING".to_owned(),
     };
-    compare(scripts, disturb, |_, _: Vec<(Claim, Told)>| Ok(())).await
+    compare(scripts, disturb, |_, _: Vec<(Claim, ScriptResult)>| Ok(())).await
 }

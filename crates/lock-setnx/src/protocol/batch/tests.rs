@@ -15,7 +15,7 @@ use tokio::runtime::Handle;
 
 use super::batch_scripts;
 use crate::protocol::scripts::{ACQUIRE, RELEASE};
-use batches::{RandomClaim, Told, compare};
+use batches::{RandomClaim, ScriptResult, compare};
 
 #[path = "../../../../lock-redis/tests/batches/mod.rs"]
 mod batches;
@@ -57,7 +57,7 @@ impl RandomClaim for Claim {
         &self.owner
     }
 
-    async fn run(&self, is_acquire: bool, node: &Node, [acquire, release]: &[Script; 2]) -> Told {
+    async fn run(&self, is_acquire: bool, node: &Node, [acquire, release]: &[Script; 2]) -> ScriptResult {
         let name = |kind: &str| format!("lock:{{0{}}}{kind}", self.bucket());
         let lock = name(&format!(":{}", self.key));
         let queue = name(&format!("#queue:{}", self.key));
@@ -84,7 +84,7 @@ async fn batch_behaves_like_unbatched_scripts() -> Result<()> {
     };
     let mut granted = HashMap::new();
     let mut newest = 0;
-    compare(batch_scripts, disturb, |round, responses: Vec<(Claim, Told)>| {
+    compare(batch_scripts, disturb, |round, responses: Vec<(Claim, ScriptResult)>| {
         let before = newest;
         for (claim, response) in responses {
             let Ok(token @ Value::BulkString(_)) = response else { continue };
