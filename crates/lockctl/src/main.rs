@@ -8,7 +8,7 @@ fn main() -> std::process::ExitCode {
     linux::main()
 }
 
-/// What the command started is found and ended by means that only Linux has.
+/// Finding and killing the command's descendants requires Linux-specific interfaces.
 #[cfg(not(target_os = "linux"))]
 fn main() -> std::process::ExitCode {
     eprintln!(

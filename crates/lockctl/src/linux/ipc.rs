@@ -1,4 +1,4 @@
-//! What the guard process and the keeper process say to each other: one line of JSON each, through pipes.
+//! The messages between the guard process and the keeper process. Each is one line of JSON.
 
 use std::{io, os::fd::AsFd, time::Duration};
 
@@ -13,29 +13,29 @@ use super::{
     },
 };
 
-/// The first line to the keeper. It goes through the pipe, since everybody can read a command line.
+/// The first message to the keeper. It is not passed as arguments, because every user can read a command line.
 #[derive(Deserialize, Serialize)]
-pub(super) struct KeeperOrder {
+pub(super) struct KeeperRequest {
     pub(super) address: String,
     pub(super) password: Option<String>,
     pub(super) key: String,
     pub(super) prefix: String,
     pub(super) ttl: Duration,
-    /// How long to wait for another holder; for ever if there is nothing.
+    /// How long to wait for the lock, or `None` to wait forever.
     pub(super) wait: Option<Duration>,
     pub(super) mode: Mode,
-    /// What all that the command starts has in its environment.
+    /// The `NAME=value` entry that the command and its descendants have in their environment.
     pub(super) cookie: String,
     pub(super) guard: Process,
     /// The name of the command, or `None` for `lockctl hold`.
     pub(super) command: Option<String>,
     pub(super) reason: Option<String>,
-    /// Whether somebody wants to read who has the lock while this one waits.
-    pub(super) is_watched: bool,
-    pub(super) run: Option<Which>,
+    /// Whether to report the current holder while waiting for the lock.
+    pub(super) report_waiting: bool,
+    pub(super) run: Option<Schedule>,
 }
 
-impl KeeperOrder {
+impl KeeperRequest {
     /// Returns the name that other clients see as the holder.
     pub(super) fn program(&self) -> &str {
         self.command.as_deref().unwrap_or("lockctl hold")
@@ -53,34 +53,35 @@ pub(super) enum Mode {
     AllSlots(usize),
 }
 
+/// Identifies the runs of a scheduled job.
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(super) enum Which {
+pub(super) enum Schedule {
     Every { period: Duration, offset: Duration, is_at_most_once: bool },
     Named(String),
 }
 
-impl Which {
-    /// Returns the name of this run if the record `last` leaves it undone for good. That happens to named runs only.
-    pub(super) fn passed_over_by(&self, last: &RunRecord) -> Option<String> {
+impl Schedule {
+    /// Returns the name of this run if it will never happen because of the record `last`. Only named runs are affected.
+    pub(super) fn skipped_by(&self, last: &RunRecord) -> Option<String> {
         let Self::Named(name) = self else { return None };
         (!last.is_of(name)).then(|| name.trim().to_owned())
     }
 }
 
-/// Later lines to the keeper. The end of the pipe is the death of the guard.
+/// The later messages to the keeper. End of file means that the guard has died.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(super) enum ToKeeper {
-    /// The command is about to run as this process, which leads a process group of its own or not. The guard had the
-    /// `strangers` before.
-    Started { command: Process, leads_group: bool, strangers: Vec<Process> },
-    /// That process was reaped, so its id may be given to another.
+    /// The command is about to run as this process, possibly as the leader of its own process group. `inherited` lists
+    /// the descendants that the guard already had.
+    Started { command: Process, leads_group: bool, inherited: Vec<Process> },
+    /// The command's process was reaped, so its pid may be reused.
     Reaped,
-    /// Record the run with this outcome: as done, or as failed and still to be done.
+    /// Record the run with this outcome, either as complete or as failed and still pending.
     Record { outcome: String, is_done: bool },
-    /// Give the lock back, or the place in the queue.
+    /// Release the lock, or leave its queue.
     Release,
-    /// Let the lease end by itself, or keep a lock that has none, until these are gone, which cannot be killed.
-    Forsake(Vec<Process>),
+    /// These processes cannot be killed. Let the lease expire, or hold a file lock until they have exited.
+    Abandon(Vec<Process>),
 }
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -95,13 +96,13 @@ pub(super) enum FromKeeper {
         slot: Option<usize>,
         run: Option<String>,
     },
-    /// The run is done already, as the record tells. Or the record names another run that is not earlier, and the run
-    /// that was wanted, `passed_over`, is not done.
+    /// `record` shows that the run is already complete. If `skipped_run` is set, the record is for a different run that
+    /// is not earlier, and the requested run was skipped.
     Done {
         record: String,
-        passed_over: Option<String>,
+        skipped_run: Option<String>,
     },
-    /// The run is recorded, and the lock held until then.
+    /// The run was recorded, and the lock is valid until this time.
     Recorded {
         until: Instant,
     },
@@ -111,40 +112,40 @@ pub(super) enum FromKeeper {
     /// The lock was lost. If it was broken without `--now`, no other client can acquire it before `locked_until`. A
     /// second message without that time follows if the command is still running when the key may be free.
     Lost {
-        why: String,
+        message: String,
         locked_until: Option<Instant>,
     },
     Waiting {
         holder: Option<String>,
     },
-    /// Another holds the lock: who, as far as the servers know.
+    /// Another client holds the lock. `holder` describes it, if the servers know who it is.
     Busy {
         holder: Option<String>,
     },
     Released,
     /// A line for standard error, which the keeper does not have.
     Warning(String),
-    /// Something failed; `code` is for the shell, and `has_effect` tells whether it may have been done all the same.
+    /// An operation failed. `code` is the exit code, and `has_effect` is whether it may have taken effect anyway.
     Failed {
         code: u8,
-        why: String,
+        message: String,
         has_effect: bool,
     },
 }
 
-/// Tells the guard, if the guard is there and has read the earlier messages.
-pub(super) fn say(what: &FromKeeper) {
-    // A pipe takes so much whole or not at all, and this is never longer: keys are shortened in errors.
-    let _ = rustix::io::write(io::stdout().as_fd(), &line(what));
+/// Sends a message to the guard. The message is dropped if the guard has exited or the pipe is full.
+pub(super) fn send_to_guard(message: &FromKeeper) {
+    // Short writes to a pipe are atomic. Messages are always short enough, because errors truncate long keys.
+    let _ = rustix::io::write(io::stdout().as_fd(), &encode(message));
 }
 
-pub(super) fn line(what: &FromKeeper) -> Vec<u8> {
-    let mut line = serde_json::to_vec(what).expect("it has texts and numbers only");
+pub(super) fn encode(message: &FromKeeper) -> Vec<u8> {
+    let mut line = serde_json::to_vec(message).expect("it has texts and numbers only");
     line.push(b'\n');
     line
 }
 
-pub(super) fn fail(refusal: ExitReason) {
-    let ExitReason { code, why, has_effect, .. } = refusal;
-    say(&FromKeeper::Failed { code, why: why.chars().take(500).collect(), has_effect });
+pub(super) fn send_failure(reason: ExitReason) {
+    let ExitReason { code, message, has_effect, .. } = reason;
+    send_to_guard(&FromKeeper::Failed { code, message: message.chars().take(500).collect(), has_effect });
 }

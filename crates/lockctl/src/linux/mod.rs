@@ -1,8 +1,12 @@
-//! The parts of the program.
+//! Dispatches to the subcommands. A command that runs under a lock involves three processes:
 //!
-//! It runs as up to three processes. The guard is the one that was called: it has the signals, the terminal and the
-//! command. The keeper has the lock. The third one becomes the command. The guard and the keeper both know until when
-//! the lock is certain, and what belongs to the command, so whichever of them is awake ends it in time.
+//! - The [`guard`] is the process that the user started. It handles signals and the terminal, and supervises the
+//!   command.
+//! - The [`keeper`] holds the lock.
+//! - The third process executes the command.
+//!
+//! The guard and the keeper both know the lock's deadline and the command's processes. If one of them is stopped or
+//! killed, the other still kills the command in time.
 
 mod admin;
 mod cli;
@@ -22,34 +26,35 @@ use clap::Parser;
 use cli::{Action, Cli};
 
 pub(crate) fn main() -> ExitCode {
-    let mut words = env::args_os().skip(1);
-    match words.next() {
-        Some(word) if word == guard::exec::EXEC => return guard::exec::exec(words),
-        Some(word) if word == keeper::KEEP => return keeper::main(),
+    let mut args = env::args_os().skip(1);
+    match args.next() {
+        Some(arg) if arg == guard::exec::SUBCOMMAND => return guard::exec::exec(args),
+        Some(arg) if arg == keeper::SUBCOMMAND => return keeper::main(),
         _ => {}
     }
     match Cli::try_parse().map(|cli| cli.action) {
         Ok(Action::Run { run, permits }) => commands::run::run(run, &permits),
         Ok(Action::Once(once)) => commands::run::once(once),
-        Ok(Action::Runs(runs)) => output::conclude(commands::runs::main(runs)),
+        Ok(Action::Runs(runs)) => output::exit_code(commands::runs::main(runs)),
         Ok(Action::Hold(hold)) => commands::run::hold(hold),
-        Ok(Action::Ls(ls)) => output::conclude(commands::ls::main(&ls)),
-        Ok(Action::Show(show)) => output::conclude(commands::show::main(&show)),
-        Ok(Action::Break(order)) => output::conclude(commands::break_lock::main(&order)),
+        Ok(Action::Ls(ls)) => output::exit_code(commands::ls::main(&ls)),
+        Ok(Action::Show(show)) => output::exit_code(commands::show::main(&show)),
+        Ok(Action::Break(args)) => output::exit_code(commands::break_lock::main(&args)),
         #[cfg(feature = "redlock")]
-        Ok(Action::Servers(servers)) => output::conclude(commands::servers::main(&servers)),
+        Ok(Action::Servers(servers)) => output::exit_code(commands::servers::main(&servers)),
         #[cfg(feature = "postgres")]
-        Ok(Action::Sql { schema }) => {
-            printed(io::Write::write_all(&mut io::stdout(), lock_postgres::setup_sql(&schema).as_bytes()))
-        }
-        Ok(Action::Completions { shell }) => printed(cli::man::completions(shell)),
-        Ok(Action::Man) => printed(cli::man::page()),
+        Ok(Action::Sql { schema }) => exit_after_write(io::Write::write_all(
+            &mut io::stdout(),
+            lock_postgres::setup_sql(&schema).as_bytes(),
+        )),
+        Ok(Action::Completions { shell }) => exit_after_write(cli::man::completions(shell)),
+        Ok(Action::Man) => exit_after_write(cli::man::page()),
         Err(error) => {
-            let message: String = output::redact::redacted(error.to_string());
-            let message: String =
-                message.split('\n').map(output::text::visible).collect::<Vec<String>>().join("\n");
+            let message = output::redact::redacted(error.to_string());
+            let message =
+                message.split('\n').map(output::text::escape_unsafe).collect::<Vec<String>>().join("\n");
             // The original has colors, but can also contain escape sequences from the arguments.
-            let is_plain = |word: OsString| !word.to_string_lossy().contains(char::is_control);
+            let is_plain = |arg: OsString| !arg.to_string_lossy().contains(char::is_control);
             let _ = if message == error.to_string() && (!error.use_stderr() || env::args_os().all(is_plain)) {
                 error.print()
             } else {
@@ -60,6 +65,6 @@ pub(crate) fn main() -> ExitCode {
     }
 }
 
-fn printed(written: io::Result<()>) -> ExitCode {
-    output::conclude(output::checked(written).map(|_| 0))
+fn exit_after_write(result: io::Result<()>) -> ExitCode {
+    output::exit_code(output::check_write(result).map(|_| 0))
 }

@@ -2,9 +2,9 @@
 //! reworded.
 
 /// The outcome of an `--at-most-once` run until its command has exited.
-pub(super) const BEGUN: &str = lock_any::RunRecord::STARTED;
-pub(super) const NEVER_BEGAN: &str = "could not begin";
-pub(super) const CUT_OFF: &str = "leftover processes of the command were ended";
+pub(super) const STARTED: &str = lock_any::RunRecord::STARTED;
+pub(super) const FAILED_TO_START: &str = "could not begin";
+pub(super) const LEFTOVERS_KILLED: &str = "leftover processes of the command were ended";
 /// Follows the name of a signal.
 pub(super) const INTERRUPTED: &str = " came before the end";
 
@@ -16,9 +16,9 @@ pub(super) fn describe(outcome: &str) -> String {
     match outcome {
         // `RunGuard::done` stores no outcome.
         "" => "completed",
-        BEGUN => "started, result unknown",
-        NEVER_BEGAN => "failed to start",
-        CUT_OFF => "background processes were killed",
+        STARTED => "started, result unknown",
+        FAILED_TO_START => "failed to start",
+        LEFTOVERS_KILLED => "background processes were killed",
         other => other,
     }
     .to_owned()

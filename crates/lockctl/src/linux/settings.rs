@@ -1,4 +1,4 @@
-//! Where the lock is, and how it is held: from the command line, the environment, and the configuration.
+//! Resolves the URL, password, prefix and TTL from the command line, the environment and the configuration file.
 
 use std::{
     collections::BTreeMap,
@@ -12,31 +12,31 @@ use lock_any::{Address, Options, text_of};
 use serde::Deserialize;
 
 use super::{
-    cli::{PlaceArgs, duration, url_examples},
+    cli::{ServerArgs, duration, url_examples},
     output::{
-        exit::{ExitReason, Voice, code},
+        exit::{ExitReason, Logger, code},
         redact::has_password,
     },
 };
 
-/// The variable that names the address or the profile.
-pub(super) const AT: &str = "LOCKCTL_AT";
+/// The environment variable that contains the URL or the profile name.
+pub(super) const URL_ENV: &str = "LOCKCTL_AT";
 
-/// Every death but that of the whole machine frees the lock at once, so this can be long enough for a restart of Redis
-/// or an election of etcd.
-const TTL: Duration = Duration::from_secs(60);
+/// Unless the whole machine fails, a crash releases the lock immediately. The TTL can therefore be long enough to
+/// outlast a Redis restart or an etcd leader election.
+const DEFAULT_TTL: Duration = Duration::from_secs(60);
 
-/// What is shorter leaves no time to end a command on a machine that is busy.
-const LEAST_TTL: Duration = Duration::from_secs(5);
+/// A shorter TTL leaves no time to kill a command on a busy machine.
+const MIN_TTL: Duration = Duration::from_secs(5);
 
 /// Doesn't implement `Debug`, because it contains the password.
 pub(super) struct Settings {
-    /// With a password, if it has one.
+    /// The URL, which may contain a password.
     pub(super) address: String,
     pub(super) password: Option<String>,
-    /// The same for people, without any.
-    pub(super) shown: String,
-    /// Where the files are, if it is a lock on files.
+    /// The URL without its password, for messages.
+    pub(super) display_url: String,
+    /// The lock directory, for file locks.
     pub(super) directory: Option<PathBuf>,
     pub(super) is_postgres: bool,
     pub(super) prefix: String,
@@ -61,53 +61,57 @@ struct Profile {
 }
 
 impl Settings {
-    /// Looks for the address, and takes `ttl` before what is configured.
-    pub(super) fn find(place: &PlaceArgs, ttl: Option<Duration>) -> Result<Self, ExitReason> {
-        let config = config(place.config.as_deref())?;
-        let named = place.at.clone().or_else(|| env::var(AT).ok().filter(|at| !at.is_empty()));
-        let profile = match named.or_else(|| config.default.clone()) {
-            None => return Err(ExitReason::new(code::USAGE, nowhere())),
+    /// Resolves and validates the settings. `ttl` overrides the TTL in the configuration file.
+    pub(super) fn resolve(server: &ServerArgs, ttl: Option<Duration>) -> Result<Self, ExitReason> {
+        let config = read_config(server.config.as_deref())?;
+        let explicit = server.at.clone().or_else(|| env::var(URL_ENV).ok().filter(|at| !at.is_empty()));
+        let profile = match explicit.or_else(|| config.default.clone()) {
+            None => return Err(ExitReason::new(code::USAGE, missing_url_message())),
             Some(address) if is_address(&address, &config) => Profile { address, ..Profile::default() },
-            Some(name) if name.trim().is_empty() => return Err(ExitReason::new(code::USAGE, nowhere())),
-            Some(name) => config.at.get(&name).cloned().ok_or_else(|| unknown(&name, &config))?,
+            Some(name) if name.trim().is_empty() => {
+                return Err(ExitReason::new(code::USAGE, missing_url_message()));
+            }
+            Some(name) => {
+                config.at.get(&name).cloned().ok_or_else(|| unknown_profile_error(&name, &config))?
+            }
         };
-        let file = place.password_file.as_ref().or(profile.password_file.as_ref());
-        let password = file.map(|file| password(file)).transpose()?;
-        let address = address(&profile.address, password.as_deref())?;
+        let file = server.password_file.as_ref().or(profile.password_file.as_ref());
+        let password = file.map(|file| read_password(file)).transpose()?;
+        let address = parse_address(&profile.address, password.as_deref())?;
         let configured = profile.ttl.map(|ttl| duration::parse(&ttl)).transpose();
-        let configured = configured.map_err(|why| {
-            ExitReason::new(code::CONFIG, format!("invalid ttl in the configuration file: {why}"))
+        let configured = configured.map_err(|message| {
+            ExitReason::new(code::CONFIG, format!("invalid ttl in the configuration file: {message}"))
         })?;
-        let ttl = ttl.or(configured).unwrap_or(TTL);
-        if ttl < LEAST_TTL {
+        let ttl = ttl.or(configured).unwrap_or(DEFAULT_TTL);
+        if ttl < MIN_TTL {
             return Err(ExitReason::new(
                 code::USAGE,
                 format!("a TTL of {ttl:?} is too short; the minimum is 5s"),
             ));
         }
-        let shown = address.to_string();
+        let display_url = address.to_string();
         #[cfg(feature = "postgres")]
-        let is_postgres: bool = matches!(address, Address::Postgres(_));
+        let is_postgres = matches!(address, Address::Postgres(_));
         #[cfg(not(feature = "postgres"))]
-        let is_postgres: bool = false;
+        let is_postgres = false;
         let directory = if let Address::File(directory) = address { Some(directory) } else { None };
-        let prefix = place.prefix.clone().or(profile.prefix);
+        let prefix = server.prefix.clone().or(profile.prefix);
         if directory.is_some() && prefix.is_some() {
-            let why = "--prefix does not apply to file locks; use a different directory instead";
-            return Err(ExitReason::new(code::USAGE, why));
+            let message = "--prefix does not apply to file locks; use a different directory instead";
+            return Err(ExitReason::new(code::USAGE, message));
         }
         let prefix = prefix.unwrap_or_else(|| "lock".to_owned());
         Options::default().with_prefix(&prefix).with_ttl(ttl).check()?;
-        Ok(Self { address: profile.address, password, shown, directory, is_postgres, prefix, ttl })
+        Ok(Self { address: profile.address, password, display_url, directory, is_postgres, prefix, ttl })
     }
 
     /// Returns where the locks are stored, so that an empty result shows a wrong URL or prefix.
-    pub(super) fn place(&self) -> String {
-        let Self { shown, prefix, .. } = self;
+    pub(super) fn location(&self) -> String {
+        let Self { display_url, prefix, .. } = self;
         if prefix == Options::default().prefix() {
-            shown.clone()
+            display_url.clone()
         } else {
-            format!("{shown} with prefix {prefix:?}")
+            format!("{display_url} with prefix {prefix:?}")
         }
     }
 }
@@ -117,29 +121,29 @@ fn is_address(text: &str, config: &Config) -> bool {
     text.contains(':') || text.contains('=') && !config.at.contains_key(text)
 }
 
-/// Reads an address, and adds the password that was kept in a place of its own.
-pub(super) fn address(text: &str, password: Option<&str>) -> lock_any::Result<Address> {
+/// Parses a URL, and adds the password if one was provided separately.
+pub(super) fn parse_address(text: &str, password: Option<&str>) -> lock_any::Result<Address> {
     password.map_or_else(|| Address::new(text), |password| Address::with_password(text, password))
 }
 
-/// Tells if others can read a password in the list of processes.
-pub(super) fn warn_of_password(place: &PlaceArgs, voice: Voice) {
-    if place.at.as_deref().is_some_and(has_password) {
-        voice.say(
+/// Warns if other users can read a password in the process list.
+pub(super) fn warn_about_password(server: &ServerArgs, logger: Logger) {
+    if server.at.as_deref().is_some_and(has_password) {
+        logger.print(
             "warning: other users can see the password in the process list; use --password-file or $LOCKCTL_AT",
         );
     }
 }
 
-fn nowhere() -> String {
+fn missing_url_message() -> String {
     format!(
-        "no lock URL was given; pass --at URL, set ${AT}, or set a default in the configuration file; use \
+        "no lock URL was given; pass --at URL, set ${URL_ENV}, or set a default in the configuration file; use \
          file:/run/lock/jobs for a single machine, or a server URL for several: {}",
-        url_examples::of_servers()
+        url_examples::server_urls()
     )
 }
 
-fn unknown(name: &str, config: &Config) -> ExitReason {
+fn unknown_profile_error(name: &str, config: &Config) -> ExitReason {
     let known: Vec<_> = config.at.keys().map(String::as_str).collect();
     let known = if known.is_empty() {
         "no profiles are configured".to_owned()
@@ -148,30 +152,31 @@ fn unknown(name: &str, config: &Config) -> ExitReason {
     };
     let scheme = if name.starts_with('/') { "file:" } else { "redis://" };
     // Anything but a plain name or path may be a malformed connection string that contains a password.
-    let is_plain: bool = name.chars().all(|c| c.is_alphanumeric() || "-._/~@".contains(c));
+    let is_plain = name.chars().all(|c| c.is_alphanumeric() || "-._/~@".contains(c));
     // So may the text before an "@".
     let name: &str = name.rsplit('@').next().filter(|_| is_plain).unwrap_or("…");
-    let why = format!("{name:?} is not a URL or a profile name ({known}); use a URL such as {scheme}{name}");
-    ExitReason::new(code::USAGE, why)
+    let message =
+        format!("{name:?} is not a URL or a profile name ({known}); use a URL such as {scheme}{name}");
+    ExitReason::new(code::USAGE, message)
 }
 
-/// Reads the file that was named, or the first that there is.
-fn config(named: Option<&Path>) -> Result<Config, ExitReason> {
+/// Reads the given configuration file, or else the first default one that exists.
+fn read_config(explicit: Option<&Path>) -> Result<Config, ExitReason> {
     let home = || Some(PathBuf::from(env::var_os("HOME")?).join(".config"));
     let user =
         env::var_os("XDG_CONFIG_HOME").map(PathBuf::from).filter(|path| path.is_absolute()).or_else(home);
-    let usual = [user.map(|path| path.join("lockctl.toml")), Some("/etc/lockctl.toml".into())];
+    let defaults = [user.map(|path| path.join("lockctl.toml")), Some("/etc/lockctl.toml".into())];
     let Some(file) =
-        named.map(Path::to_owned).or_else(|| usual.into_iter().flatten().find(|path| path.exists()))
+        explicit.map(Path::to_owned).or_else(|| defaults.into_iter().flatten().find(|path| path.exists()))
     else {
         return Ok(Config::default());
     };
-    let refused = |why: String| ExitReason::new(code::CONFIG, format!("{}: {why}", file.display()));
-    let text = text(&file)?;
-    // The parser repeats the line, and its message the value in quotes. Both may have a password.
+    let invalid = |message: String| ExitReason::new(code::CONFIG, format!("{}: {message}", file.display()));
+    let text = read_text(&file)?;
+    // The parser's error includes the line, and its message quotes the value. Both may contain a password.
     let config: Config = toml::from_str(&text).map_err(|error| {
         let line = error.span().map_or(1, |span| text[..span.start].matches('\n').count() + 1);
-        refused(format!("line {line}: {}", without_value(error.message())))
+        invalid(format!("line {line}: {}", without_value(error.message())))
     })?;
     if config.at.values().any(|profile| has_password(&profile.address)) {
         check_private(&file)?;
@@ -186,36 +191,36 @@ fn without_value(message: &str) -> String {
     }
 }
 
-fn password(file: &Path) -> Result<String, ExitReason> {
-    let refused = |why: String| ExitReason::new(code::CONFIG, format!("{}: {why}", file.display()));
-    let text = text(file)?;
+fn read_password(file: &Path) -> Result<String, ExitReason> {
+    let invalid = |message: String| ExitReason::new(code::CONFIG, format!("{}: {message}", file.display()));
+    let text = read_text(file)?;
     check_private(file)?;
     let password = text.trim_end_matches(['\r', '\n']);
     if password.is_empty() {
-        return Err(refused("the password file is empty".to_owned()));
+        return Err(invalid("the password file is empty".to_owned()));
     }
     if password.contains('\n') {
-        return Err(refused(
+        return Err(invalid(
             "the password file has several lines; it must contain only the password".to_owned(),
         ));
     }
     Ok(password.to_owned())
 }
 
-fn text(file: &Path) -> Result<String, ExitReason> {
-    let refused = |why: &str| ExitReason::new(code::CONFIG, format!("{}: {why}", file.display()));
-    let bytes = fs::read(file).map_err(|error| refused(&format!("cannot read the file: {error}")))?;
-    text_of(&bytes).ok_or_else(|| refused("the file is not valid text; save it as UTF-8"))
+fn read_text(file: &Path) -> Result<String, ExitReason> {
+    let invalid = |message: &str| ExitReason::new(code::CONFIG, format!("{}: {message}", file.display()));
+    let bytes = fs::read(file).map_err(|error| invalid(&format!("cannot read the file: {error}")))?;
+    text_of(&bytes).ok_or_else(|| invalid("the file is not valid text; save it as UTF-8"))
 }
 
 fn check_private(file: &Path) -> Result<(), ExitReason> {
     let is_private = fs::metadata(file).is_ok_and(|file| file.permissions().mode() & 0o007 == 0);
     let file = file.display();
-    let why = || {
+    let message = || {
         format!(
             "{file} contains a password and is accessible to all users; run `chmod o= {file}` (for a Kubernetes \
              secret, set defaultMode: 0440, and also fsGroup if the container does not run as root)"
         )
     };
-    is_private.then_some(()).ok_or_else(|| ExitReason::new(code::CONFIG, why()))
+    is_private.then_some(()).ok_or_else(|| ExitReason::new(code::CONFIG, message()))
 }

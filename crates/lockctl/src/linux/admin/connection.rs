@@ -1,4 +1,4 @@
-//! The connection of the commands that inspect locks, and that therefore must not set anything up.
+//! The connection for commands that inspect locks. It must not create anything on the servers.
 
 use std::ops::Deref;
 

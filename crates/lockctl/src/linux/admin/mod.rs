@@ -5,30 +5,27 @@ pub(crate) mod slots;
 
 use std::{fs, io::ErrorKind, path::Path, time::Duration};
 
-use lock_any::{Address, Options};
-use tokio::{
-    runtime::{self, Runtime},
-    time,
-};
+use lock_any::Options;
+use tokio::{runtime, time};
 
+use self::connection::Admin;
 use super::{
-    admin::connection::Admin,
-    cli::PlaceArgs,
+    cli::ServerArgs,
     output::{
-        exit::{ExitReason, Voice, code},
+        exit::{ExitReason, Logger, code},
         warnings,
     },
     settings::{self, Settings},
 };
 
 /// How long `runs --forget` waits for a running job, and how long closing the connection may take.
-pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The shortest TTL that has the longest request timeout. With it, a query waits at least as long as `lockctl run`.
-const PATIENT_TTL: Duration = Options::MAX_DEFAULT_REQUEST_TIMEOUT.saturating_mul(6);
+const MIN_QUERY_TTL: Duration = Options::MAX_DEFAULT_REQUEST_TIMEOUT.saturating_mul(6);
 
-/// How often a read is sent before its failure is reported.
-const ATTEMPTS: u32 = 3;
+/// How many times a read is sent before its failure is reported.
+const MAX_ATTEMPTS: u32 = 3;
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -41,34 +38,34 @@ pub(super) enum Access {
     Lock,
 }
 
-/// Connects and runs `question`. Returns `None` if the PostgreSQL lock table does not exist, and does not create it.
-pub(super) fn ask<T>(
-    place: &PlaceArgs,
+/// Connects and runs `operation`. Returns `None` if the PostgreSQL lock table does not exist, and does not create it.
+pub(super) fn with_connection<T>(
+    server: &ServerArgs,
     access: Access,
-    question: impl AsyncFnOnce(&Admin, &Settings) -> Result<T, ExitReason>,
+    operation: impl AsyncFnOnce(&Admin, &Settings) -> Result<T, ExitReason>,
 ) -> Result<Option<T>, ExitReason> {
-    warnings::forward(|text: String| Voice::PLAIN.say(text));
-    let settings: Settings = Settings::find(place, None)?;
-    settings::warn_of_password(place, Voice::PLAIN);
+    warnings::forward(|text| Logger::DEFAULT.print(text));
+    let settings = Settings::resolve(server, None)?;
+    settings::warn_about_password(server, Logger::DEFAULT);
     settings.directory.as_deref().map_or(Ok(()), check_exists)?;
-    let options: Options = Options::default()
+    let options = Options::default()
         .with_prefix(&settings.prefix)
-        .with_ttl(settings.ttl.max(PATIENT_TTL))
+        .with_ttl(settings.ttl.max(MIN_QUERY_TTL))
         .with_inspect_only(access == Access::Inspect);
-    let runtime: Runtime = runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let address: Address = settings::address(&settings.address, settings.password.as_deref())?;
+        let address = settings::parse_address(&settings.address, settings.password.as_deref())?;
         let Some(locks) = Admin::connect(address, options).await? else {
-            Voice::PLAIN.say(format_args!(
+            Logger::DEFAULT.print(format_args!(
                 "{} has no lock table; if you expected one, check the database and the schema",
-                settings.shown
+                settings.display_url
             ));
             return Ok(None);
         };
-        let answer: Result<T, ExitReason> = question(&locks, &settings).await;
+        let result: Result<T, ExitReason> = operation(&locks, &settings).await;
         // A queue entry that is left behind would delay the next client until it expires.
-        let _ = time::timeout(PATIENCE, locks.close()).await;
-        answer.map(Some)
+        let _ = time::timeout(WAIT_TIMEOUT, locks.close()).await;
+        result.map(Some)
     })
 }
 
@@ -76,21 +73,21 @@ pub(super) fn ask<T>(
 /// it for `runs --forget`.
 fn check_exists(directory: &Path) -> Result<(), ExitReason> {
     if fs::metadata(directory).is_err_and(|error| error.kind() == ErrorKind::NotFound) {
-        let why: String = format!(
+        let message = format!(
             "the lock directory {} does not exist; check the path, or create the directory if no lock has \
              been acquired there yet",
             directory.display()
         );
-        return Err(ExitReason::new(code::CONFIG, why));
+        return Err(ExitReason::new(code::CONFIG, message));
     }
     Ok(())
 }
 
 /// Runs `read`, and retries it after a transient error, so that one slow page doesn't fail a whole listing.
-pub(super) async fn retried<T, F: Future<Output = lock_any::Result<T>>>(
+pub(super) async fn with_retries<T, F: Future<Output = lock_any::Result<T>>>(
     read: impl Fn() -> F,
 ) -> lock_any::Result<T> {
-    for _ in 1..ATTEMPTS {
+    for _ in 1..MAX_ATTEMPTS {
         match read().await {
             Err(error) if error.is_transient() => time::sleep(RETRY_DELAY).await,
             result => return result,

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use lock_any::{AnyLocker, ErrorKind, Key, LockHolder, Permit, Result, lock_core::HolderPage};
 
-use super::retried;
-use crate::linux::output::exit::Voice;
+use super::with_retries;
+use crate::linux::output::exit::Logger;
 
 /// Returns the text that the keys of all slots of `name` start with. The slot number follows.
 pub(crate) fn key_prefix(name: &str) -> String {
@@ -29,7 +29,7 @@ pub(crate) async fn scan(locks: &AnyLocker, name: &Key) -> Result<Vec<LockHolder
     let mut held: BTreeMap<usize, LockHolder> = BTreeMap::new();
     let mut after: Option<String> = None;
     loop {
-        let page: HolderPage = retried(|| locks.holders_with_prefix(&prefix, after.as_deref())).await?;
+        let page: HolderPage = with_retries(|| locks.holders_with_prefix(&prefix, after.as_deref())).await?;
         for holder in page.holders {
             if let Some((_, slot)) = holder.key.permit().filter(|(found, _)| *found == name.as_str()) {
                 held.insert(slot, holder);
@@ -47,7 +47,8 @@ pub(crate) async fn holders(locks: &AnyLocker, name: &Key) -> Result<Vec<LockHol
     match scan(locks, name).await {
         Err(error) if error.kind() == ErrorKind::Auth => {
             let count: usize = Permit::MAX_SLOTS;
-            Voice::PLAIN.say(format_args!("warning: only the first {count} slots were checked: {error}"));
+            Logger::DEFAULT
+                .print(format_args!("warning: only the first {count} slots were checked: {error}"));
             locks.permits(name.as_str(), count).holders().await
         }
         result => result,

@@ -1,19 +1,20 @@
-//! Times as people write them.
+//! Parses human-readable durations.
 
 use std::time::Duration;
 
-/// Reads `1d`, `1h30m`, `500ms`, or a number of seconds, such as `1.5`.
+/// Parses `1d`, `1h30m`, `500ms`, or a number of seconds, such as `1.5`.
 pub(crate) fn parse(text: &str) -> Result<Duration, String> {
-    let refused = || format!("{text:?} is not a duration; use 1d, 5m, 1h30m, 500ms or a number of seconds");
-    let (mut rest, mut total) = (text.trim(), Duration::ZERO);
+    let invalid = || format!("{text:?} is not a duration; use 1d, 5m, 1h30m, 500ms or a number of seconds");
+    let mut rest = text.trim();
+    let mut total = Duration::ZERO;
     if rest.is_empty() {
-        return Err(refused());
+        return Err(invalid());
     }
     while !rest.is_empty() {
         let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-        let (number, behind) = rest.split_at(digits);
-        let unit = behind.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(behind.len());
-        let (unit, others) = behind.split_at(unit);
+        let (number, after_number) = rest.split_at(digits);
+        let unit = after_number.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(after_number.len());
+        let (unit, after_unit) = after_number.split_at(unit);
         let seconds = match unit {
             "ms" => 0.001,
             "" | "s" | "sec" => 1.0,
@@ -21,21 +22,22 @@ pub(crate) fn parse(text: &str) -> Result<Duration, String> {
             "h" | "hour" | "hours" => 3600.0,
             "d" | "day" | "days" => 86400.0,
             "w" => 604800.0,
-            _ => return Err(refused()),
+            _ => return Err(invalid()),
         };
         let part =
             number.parse::<f64>().ok().and_then(|number| Duration::try_from_secs_f64(number * seconds).ok());
-        total = part.and_then(|part| total.checked_add(part)).ok_or_else(refused)?;
-        rest = others.trim_start();
+        total = part.and_then(|part| total.checked_add(part)).ok_or_else(invalid)?;
+        rest = after_unit.trim_start();
     }
     Ok(total)
 }
 
 const CENTURY: Duration = Duration::from_secs(36_525 * 86_400);
 
-/// Reads the time between two runs. Says what a number without a unit means, since `--every 24` looks like a day.
+/// Parses the time between two runs. Warns about a number without a unit, because `--every 24` looks like a day.
 pub(crate) fn parse_period(text: &str) -> Result<Duration, String> {
-    let (period, number) = (parse(text)?, text.trim());
+    let period = parse(text)?;
+    let number = text.trim();
     if number.parse::<f64>().is_ok() {
         eprintln!(
             "lockctl: warning: --every {number} means every {number} seconds; add a unit, such as {number}s or \
@@ -53,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_have_many_forms() {
+    fn parses_units_and_rejects_invalid_durations() {
         for (text, seconds) in [
             ("10", 10.0),
             ("0", 0.0),
@@ -73,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_period_ends_within_a_century() {
+    fn period_is_limited_to_a_century() {
         assert!(parse_period("36525d").is_ok());
         assert!(parse_period("99999999999d").unwrap_err().contains("--run NAME"));
     }

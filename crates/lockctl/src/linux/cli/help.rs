@@ -182,10 +182,10 @@ Example:
   export LOCKCTL_AT=redlock:redis://10.0.0.1,redis://10.0.0.2,redis://10.0.0.3
   until lockctl servers; do lockctl run --ttl 5s recovery -- true; sleep 5; done";
 
-/// A placeholder that [`joined`] replaces.
+/// A placeholder that [`join_paragraphs`] replaces.
 pub(crate) const URLS: &str = "{urls}";
 
-pub(crate) const CODES: &str = "\
+pub(crate) const EXIT_CODES: &str = "\
 Exit codes:
   lockctl normally returns the command's exit code, or 128+N if the command was killed by signal N.
   Its own exit codes are:
@@ -201,6 +201,6 @@ Exit codes:
     127  The command was not found";
 
 /// Joins texts into paragraphs, and fills in the URLs that this build supports.
-pub(crate) fn joined(texts: &[&str]) -> String {
+pub(crate) fn join_paragraphs(texts: &[&str]) -> String {
     texts.join("\n\n").replace(URLS, &url_examples::paragraph())
 }

@@ -1,4 +1,4 @@
-//! What is made of the definition of the command line, beside its help: a page for man(1), and completions for shells.
+//! Generates the man page and the shell completions from the command-line definition.
 
 use std::io::{self, Write};
 
@@ -11,7 +11,7 @@ use clap_mangen::{
 
 use super::{
     Cli,
-    help::{BREAK, CODES, HOLD, LS, ONCE, RUN, RUNS, SERVERS, SHOW, URLS, joined},
+    help::{BREAK, EXIT_CODES, HOLD, LS, ONCE, RUN, RUNS, SERVERS, SHOW, URLS, join_paragraphs},
 };
 
 pub(crate) fn completions(shell: Shell) -> io::Result<()> {
@@ -21,13 +21,13 @@ pub(crate) fn completions(shell: Shell) -> io::Result<()> {
 }
 
 pub(crate) fn page() -> io::Result<()> {
-    let man = Man::new(whole());
+    let man = Man::new(merged_command());
     let mut text = Vec::new();
     man.render_title(&mut text)?;
     man.render_name_section(&mut text)?;
     man.render_synopsis_section(&mut text)?;
     man.render_options_section(&mut text)?;
-    let mut more = Roff::new();
+    let mut sections = Roff::new();
     for (heading, texts) in [
         ("LOCKCTL RUN", &[RUN][..]),
         ("LOCKCTL ONCE", &[ONCE]),
@@ -37,24 +37,24 @@ pub(crate) fn page() -> io::Result<()> {
         ("LOCKCTL SHOW", &[SHOW]),
         ("LOCKCTL BREAK", &[BREAK]),
         ("LOCKCTL SERVERS", &[SERVERS]),
-        ("URLS AND EXIT CODES", &[URLS, CODES]),
+        ("URLS AND EXIT CODES", &[URLS, EXIT_CODES]),
     ] {
-        // These lines have an order of their own, which must not be filled up to the width of the screen.
-        more.control("SH", [heading]).control("nf", []);
-        for line in joined(texts).lines() {
-            more.text([roman(line)]);
+        // These lines are preformatted, so man(1) must not rewrap them.
+        sections.control("SH", [heading]).control("nf", []);
+        for line in join_paragraphs(texts).lines() {
+            sections.text([roman(line)]);
         }
-        more.control("fi", []);
+        sections.control("fi", []);
     }
-    more.to_writer(&mut text)?;
+    sections.to_writer(&mut text)?;
     io::stdout().write_all(&text)
 }
 
-/// Returns one command with the options of all, which have most of them in common.
-fn whole() -> Command {
-    let all = Cli::command();
-    let part = |name| all.find_subcommand(name).expect("it is defined").clone();
-    let mut whole = part("run").name("lockctl").version(env!("CARGO_PKG_VERSION")).override_usage(
+/// Merges the options of all subcommands into one command, because they share most of them.
+fn merged_command() -> Command {
+    let cli = Cli::command();
+    let subcommand = |name| cli.find_subcommand(name).expect("it is defined").clone();
+    let mut merged = subcommand("run").name("lockctl").version(env!("CARGO_PKG_VERSION")).override_usage(
         "lockctl run [OPTIONS] KEY [--] COMMAND [ARGUMENT]...\n\
          lockctl once [OPTIONS] KEY --every TIME [--] COMMAND [ARGUMENT]...\n\
          lockctl runs [OPTIONS] KEY...\n\
@@ -64,8 +64,8 @@ fn whole() -> Command {
          lockctl break [OPTIONS] KEY\n\
          lockctl servers [OPTIONS]",
     );
-    if let Some(about) = all.get_about() {
-        whole = whole.about(about.clone());
+    if let Some(about) = cli.get_about() {
+        merged = merged.about(about.clone());
     }
     for (name, heading) in [
         ("once", "Options for lockctl once"),
@@ -74,11 +74,11 @@ fn whole() -> Command {
         ("ls", "Options for lockctl ls"),
         ("break", "Options for lockctl break"),
     ] {
-        for argument in part(name).get_arguments().filter(|argument| !argument.is_positional()) {
-            if whole.get_arguments().all(|known| known.get_id() != argument.get_id()) {
-                whole = whole.arg(argument.clone().help_heading(heading));
+        for argument in subcommand(name).get_arguments().filter(|argument| !argument.is_positional()) {
+            if merged.get_arguments().all(|known| known.get_id() != argument.get_id()) {
+                merged = merged.arg(argument.clone().help_heading(heading));
             }
         }
     }
-    whole
+    merged
 }

@@ -1,21 +1,22 @@
-//! What people type.
+//! The command-line arguments. Doc comments on fields and subcommands become the text of `--help`.
 
 pub(crate) mod duration;
-pub(crate) mod help;
+mod help;
 pub(crate) mod man;
-pub(crate) mod run_name;
+mod run_name;
 pub(crate) mod url_examples;
 
 use std::{ffi::OsString, path::PathBuf, time::Duration};
 
-use clap::{Arg, ArgAction, Args, Parser, Subcommand, ValueHint, value_parser};
+use clap::{ArgAction, Args, Parser, Subcommand, ValueHint, value_parser};
 use clap_complete::Shell;
 
-use super::cli::help::{BREAK, CODES, HOLD, LS, ONCE, OVERVIEW, RUN, RUNS, SHOW, URLS, joined};
+use self::help::{BREAK, EXIT_CODES, HOLD, LS, ONCE, OVERVIEW, RUN, RUNS, SHOW, URLS, join_paragraphs};
 
 /// Run a command while holding a lock. Like flock(1), but it also works across machines.
 #[derive(Debug, Parser)]
-#[command(name = "lockctl", version, after_help = joined(&[OVERVIEW, URLS, CODES]), arg_required_else_help = true)]
+#[command(name = "lockctl", version, arg_required_else_help = true)]
+#[command(after_help = join_paragraphs(&[OVERVIEW, URLS, EXIT_CODES]))]
 #[command(disable_help_flag = true, disable_help_subcommand = true)]
 pub(super) struct Cli {
     #[command(subcommand)]
@@ -29,7 +30,7 @@ pub(super) struct Cli {
 pub(super) enum Action {
     /// Run a command while holding a lock
     #[command(
-        after_help = joined(&[RUN, URLS, CODES]),
+        after_help = join_paragraphs(&[RUN, URLS, EXIT_CODES]),
         override_usage = "lockctl run [OPTIONS] KEY [--] COMMAND [ARGUMENT]..."
     )]
     Run {
@@ -40,30 +41,30 @@ pub(super) enum Action {
     },
     /// Run a scheduled job on only one of the machines that start it
     #[command(
-        after_help = joined(&[ONCE, URLS, CODES]),
+        after_help = join_paragraphs(&[ONCE, URLS, EXIT_CODES]),
         override_usage = "lockctl once [OPTIONS] KEY --every TIME [--] COMMAND [ARGUMENT]...\n       \
                           lockctl once [OPTIONS] KEY --run NAME [--] COMMAND [ARGUMENT]...",
-        mut_arg("shared", |shared: Arg| shared.hide(true))
+        mut_arg("shared", |shared| shared.hide(true))
     )]
     Once(OnceArgs),
     /// Show the run history of jobs started with `lockctl once`
-    #[command(after_help = joined(&[RUNS, URLS]))]
+    #[command(after_help = join_paragraphs(&[RUNS, URLS]))]
     Runs(Runs),
     /// Hold a lock without running a command
-    #[command(after_help = joined(&[HOLD, URLS]))]
+    #[command(after_help = join_paragraphs(&[HOLD, URLS]))]
     Hold(HoldArgs),
     /// List held locks and their holders
-    #[command(after_help = joined(&[LS, URLS]))]
+    #[command(after_help = join_paragraphs(&[LS, URLS]))]
     Ls(Ls),
     /// Show who holds a lock, for how long, and how many clients are waiting
-    #[command(after_help = joined(&[SHOW, URLS]))]
+    #[command(after_help = join_paragraphs(&[SHOW, URLS]))]
     Show(Show),
     /// Force-release a stuck lock
-    #[command(after_help = joined(&[BREAK, URLS]))]
+    #[command(after_help = join_paragraphs(&[BREAK, URLS]))]
     Break(Break),
     /// Show whether each Redlock server can vote
     #[cfg(feature = "redlock")]
-    #[command(after_help = joined(&[super::cli::help::SERVERS, URLS]))]
+    #[command(after_help = join_paragraphs(&[help::SERVERS, URLS]))]
     Servers(Servers),
     /// Print the SQL that creates the lock table in PostgreSQL, or upgrades its functions
     #[cfg(feature = "postgres")]
@@ -166,7 +167,7 @@ pub(super) struct Runs {
     #[arg(long, help_heading = "Output")]
     pub(super) json: bool,
     #[command(flatten)]
-    pub(super) place: PlaceArgs,
+    pub(super) server: ServerArgs,
 }
 
 #[derive(Args, Debug)]
@@ -192,7 +193,7 @@ pub(super) struct HoldArgs {
     pub(super) lock: LockArgs,
 }
 
-/// For locks that several may hold at a time.
+/// The options for semaphores.
 #[derive(Args, Debug)]
 pub(super) struct PermitArgs {
     /// Allow up to NUMBER concurrent holders, like a semaphore.
@@ -218,7 +219,7 @@ pub(super) struct Ls {
     #[arg(long, help_heading = "Output")]
     pub(super) json: bool,
     #[command(flatten)]
-    pub(super) place: PlaceArgs,
+    pub(super) server: ServerArgs,
 }
 
 #[derive(Args, Debug)]
@@ -229,7 +230,7 @@ pub(super) struct Show {
     #[arg(long, help_heading = "Output")]
     pub(super) json: bool,
     #[command(flatten)]
-    pub(super) place: PlaceArgs,
+    pub(super) server: ServerArgs,
 }
 
 #[derive(Args, Debug)]
@@ -246,7 +247,7 @@ pub(super) struct Break {
     #[arg(long, value_name = "TEXT")]
     pub(super) reason: Option<String>,
     #[command(flatten)]
-    pub(super) place: PlaceArgs,
+    pub(super) server: ServerArgs,
 }
 
 #[cfg(feature = "redlock")]
@@ -256,19 +257,19 @@ pub(super) struct Servers {
     #[arg(long, help_heading = "Output")]
     pub(super) json: bool,
     #[command(flatten)]
-    pub(super) place: PlaceArgs,
+    pub(super) server: ServerArgs,
 }
 
-/// What is done with processes that the command leaves behind.
+/// What to do with leftovers: background processes that are still running when the command exits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Leftovers {
-    /// They may be at work for so long. If they are ended then, the run has failed.
+    /// Wait this long for them. If they then have to be killed, the run has failed.
     For(Duration),
-    /// They are not needed, so they are ended soon.
+    /// Kill them after a short delay, because they are not needed.
     Kill,
-    /// They are awaited.
+    /// Wait until they exit.
     Wait,
-    /// They live on without the lock.
+    /// Leave them running without the lock.
     Leave,
 }
 
@@ -280,15 +281,15 @@ impl Leftovers {
             "leave" => Self::Leave,
             time => Self::For(
                 duration::parse(time)
-                    .map_err(|why| format!("{why}; you can also use `wait`, `kill` or `leave`"))?,
+                    .map_err(|message| format!("{message}; you can also use `wait`, `kill` or `leave`"))?,
             ),
         })
     }
 }
 
-/// Where locks and records are kept.
+/// Where locks and run histories are stored.
 #[derive(Args, Debug)]
-pub(super) struct PlaceArgs {
+pub(super) struct ServerArgs {
     /// Where locks are stored: a URL (see below), or the name of a profile that you have
     /// defined in the configuration file (see --config) [default: $LOCKCTL_AT]
     #[arg(short, long, verbatim_doc_comment, value_name = "URL", help_heading = "Connection")]
@@ -304,11 +305,11 @@ pub(super) struct PlaceArgs {
     pub(super) prefix: Option<String>,
 }
 
-/// What is the same for all that take a lock.
+/// The options of every subcommand that acquires a lock.
 #[derive(Args, Debug)]
 pub(super) struct LockArgs {
     #[command(flatten)]
-    pub(super) place: PlaceArgs,
+    pub(super) server: ServerArgs,
 
     /// Exit immediately if the lock is busy. On Kubernetes and S3, this can wait one TTL for a crashed holder
     #[arg(short, long, visible_aliases = ["nb", "nonblock"], conflicts_with = "wait", help_heading = "Locking")]
@@ -369,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_keeps_its_own_options() {
+    fn options_after_the_command_are_passed_to_it() {
         for line in ["lockctl run -n k -- make -n --wait x", "lockctl run -n k make -n --wait x"] {
             let run = run(line);
             assert_eq!((&*run.key, run.lock.no_wait, run.lock.wait), ("k", true, None));
@@ -379,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn options_stand_anywhere_as_with_flock() {
+    fn flock_options_are_accepted_before_and_after_the_key() {
         let run = run("lockctl run -x --nb k -E 3 -c true");
         assert_eq!((run.lock.no_wait, run.lock.busy_exit_code), (true, 3));
         assert_eq!(run.shell.unwrap(), "true");

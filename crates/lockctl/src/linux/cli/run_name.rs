@@ -1,15 +1,15 @@
-//! The names of runs, which a shell is to make and sometimes does not.
+//! Validates `--run NAME`, which usually relies on a shell to insert the date.
 
 use std::fs;
 
-/// Returns the name, unless it stays the same for ever because nothing has put a date into it.
+/// Rejects a name whose date was not expanded, because every run would get the same name.
 pub(crate) fn parse(name: &str) -> Result<String, String> {
-    let machine = fs::read_to_string("/etc/machine-id").unwrap_or_default();
-    check(name, machine.trim())?;
+    let machine_id = fs::read_to_string("/etc/machine-id").unwrap_or_default();
+    check(name, machine_id.trim())?;
     Ok(name.to_owned())
 }
 
-fn check(name: &str, machine: &str) -> Result<(), String> {
+fn check(name: &str, machine_id: &str) -> Result<(), String> {
     let mut pairs = name.as_bytes().windows(2);
     let is_format = pairs.any(|pair| pair[0] == b'%' && pair[1].is_ascii_alphabetic());
     if is_format || name.contains(['$', '`']) {
@@ -17,8 +17,8 @@ fn check(name: &str, machine: &str) -> Result<(), String> {
                     shell: sh -c 'lockctl once --run \"$(date +%Y-%m)\" …' (in a systemd unit, write $$ and %%)"
             .to_owned());
     }
-    // What %Y, %V and %m mean to systemd, from which `date` should have got them.
-    let specifiers = ["/systemd/", "/var/tmp", machine];
+    // What systemd substitutes for %Y, %V and %m, which were meant for `date`.
+    let specifiers = ["/systemd/", "/var/tmp", machine_id];
     if specifiers.iter().any(|value| !value.is_empty() && name.contains(value)) {
         return Err(
             "systemd expanded a % that was meant for `date`; in a unit file, write %% instead".to_owned()
@@ -32,8 +32,8 @@ mod tests {
     use super::check;
 
     #[test]
-    fn an_undated_name_is_refused() {
-        const MACHINE: &str = "4f0e8a9bb0c14be4a59a5b3f1e7d2c60";
+    fn name_with_an_unexpanded_date_is_rejected() {
+        const MACHINE_ID: &str = "4f0e8a9bb0c14be4a59a5b3f1e7d2c60";
         for (name, advice) in [
             ("$(date +%Y-%m)", "sh -c"),
             ("`date +%F`", "sh -c"),
@@ -43,11 +43,11 @@ mod tests {
             ("12-4f0e8a9bb0c14be4a59a5b3f1e7d2c60", "write %%"),
             ("0-W/var/tmp", "write %%"),
         ] {
-            let said = check(name, MACHINE).unwrap_err();
-            assert!(said.contains(advice), "{name}: {said}");
+            let message = check(name, MACHINE_ID).unwrap_err();
+            assert!(message.contains(advice), "{name}: {message}");
         }
         for name in ["2026-12", "1.10.0", "release/7", "100%", "/in/0042.csv", "a%20b"] {
-            assert_eq!(check(name, MACHINE), Ok(()));
+            assert_eq!(check(name, MACHINE_ID), Ok(()));
             assert_eq!(check(name, ""), Ok(()));
         }
     }

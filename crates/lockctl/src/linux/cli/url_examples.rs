@@ -1,13 +1,13 @@
-//! The kinds of servers that this program was built for, as its help and its errors list them.
+//! Example URLs of the backends in this build, for help text and error messages.
 
-/// Returns examples of all kinds of addresses that lead to servers, with commas between them.
-pub(crate) fn of_servers() -> String {
-    let built: String = lock_any::server_examples().collect::<Vec<&str>>().join(", ");
-    if built.is_empty() { "(this build has no server backends)".to_owned() } else { built }
+/// Returns a comma-separated list of example URLs for the backends that use a server.
+pub(crate) fn server_urls() -> String {
+    let examples = lock_any::server_examples().collect::<Vec<&str>>().join(", ");
+    if examples.is_empty() { "(this build has no server backends)".to_owned() } else { examples }
 }
 
 pub(crate) fn paragraph() -> String {
-    let servers: String = of_servers().replace(", ", "\n  ");
+    let servers: String = server_urls().replace(", ", "\n  ");
     format!("URLs:\n  file:/DIRECTORY (this machine only, no server needed)\n  {servers}")
 }
 
@@ -16,13 +16,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_help_lists_built_in_kinds() {
+    fn help_lists_only_enabled_backends() {
         let help = paragraph();
-        for (start, whole) in
+        for (scheme, url) in
             [("redis://", "redis://a"), ("etcd:", "etcd:a:1"), ("kube:", "kube:"), ("s3://", "s3://jobs")]
         {
-            let is_built: bool = lock_any::Address::new(whole).is_ok();
-            assert_eq!(help.contains(&format!("\n  {start}")), is_built, "{start} in {help}");
+            let is_enabled = lock_any::Address::new(url).is_ok();
+            assert_eq!(help.contains(&format!("\n  {scheme}")), is_enabled, "{scheme} in {help}");
         }
     }
 }

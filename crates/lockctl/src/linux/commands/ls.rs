@@ -8,10 +8,10 @@ use std::{
 use lock_any::{Key, LockHolder, lock_core::HolderPage};
 
 use crate::linux::{
-    admin::{Access, ask, connection::Admin, retried},
+    admin::{Access, connection::Admin, with_connection, with_retries},
     cli::Ls,
     output::{
-        exit::{ExitReason, Voice},
+        exit::{ExitReason, Logger},
         holders::{self, COLUMNS, age},
         print,
         table::Table,
@@ -25,7 +25,7 @@ const BATCH_ROWS: usize = 1000;
 const BATCH_TIME: Duration = Duration::from_secs(2);
 
 pub(crate) fn main(ls: &Ls) -> Result<u8, ExitReason> {
-    ask(&ls.place, Access::Inspect, async |locks, settings| list(ls, locks, settings).await)?;
+    with_connection(&ls.server, Access::Inspect, async |locks, settings| list(ls, locks, settings).await)?;
     Ok(0)
 }
 
@@ -34,44 +34,47 @@ async fn list(ls: &Ls, locks: &Admin, settings: &Settings) -> Result<(), ExitRea
     // A lock can appear on two pages.
     let mut seen: HashSet<Key> = HashSet::new();
     let mut table: Table<6> = Table::new(COLUMNS);
-    let (mut batch, mut batch_start): (Vec<LockHolder>, Instant) = (Vec::new(), Instant::now());
-    let (mut listed, mut ageless): (usize, usize) = (0, 0);
+    let mut batch: Vec<LockHolder> = Vec::new();
+    let mut batch_start = Instant::now();
+    let mut listed: usize = 0;
+    let mut unknown_age: usize = 0;
     let mut after: Option<String> = None;
     loop {
-        let page: HolderPage = retried(|| locks.holders_with_prefix(prefix, after.as_deref())).await?;
+        let page: HolderPage = with_retries(|| locks.holders_with_prefix(prefix, after.as_deref())).await?;
         for holder in page.holders {
             if !matches(&ls.pattern, holder.key.as_str()) || !seen.insert(holder.key.clone()) {
                 continue;
             }
             match (ls.older, age(&holder)) {
-                (Some(_), None) => ageless += 1,
+                (Some(_), None) => unknown_age += 1,
                 (Some(older), Some(age)) if age < older => {}
                 _ => batch.push(holder),
             }
         }
         after = page.next;
-        let is_last: bool = after.is_none();
+        let is_last = after.is_none();
         if is_last || batch.len() >= BATCH_ROWS || batch_start.elapsed() >= BATCH_TIME {
-            batch.sort_by(|one, other| sort_key(&one.key).cmp(&sort_key(&other.key)));
+            batch.sort_by(|a, b| sort_key(&a.key).cmp(&sort_key(&b.key)));
             let lines: Vec<String> =
                 if ls.json { holders::json(&batch)? } else { table.lines(&holders::rows(&batch), is_last) };
             listed += batch.len();
             if !print(lines)? || is_last {
                 break;
             }
-            (batch, batch_start) = (Vec::new(), Instant::now());
+            batch = Vec::new();
+            batch_start = Instant::now();
         }
     }
-    if ageless > 0 {
-        Voice::PLAIN.say(format_args!("omitted {ageless} lock(s) of unknown age"));
+    if unknown_age > 0 {
+        Logger::DEFAULT.print(format_args!("omitted {unknown_age} lock(s) of unknown age"));
     }
     if listed == 0 && !ls.json {
-        Voice::PLAIN.say(format_args!("no matching locks are held on {}", settings.place()));
+        Logger::DEFAULT.print(format_args!("no matching locks are held on {}", settings.location()));
     }
     Ok(())
 }
 
-/// Returns whether `key` starts with `pattern`, in which `*` stands for any text.
+/// Returns whether `key` starts with `pattern`, in which `*` matches any text.
 fn matches(pattern: &str, key: &str) -> bool {
     let mut parts = pattern.split('*');
     let Some(mut rest) = key.strip_prefix(parts.next().unwrap_or_default()) else { return false };
@@ -92,7 +95,7 @@ mod tests {
     use super::matches;
 
     #[test]
-    fn a_pattern_may_have_stars() {
+    fn pattern_matches_prefixes_and_wildcards() {
         for (pattern, key, expected) in [
             ("", "deploy/prod", true),
             ("deploy", "deploy/prod", true),

@@ -1,8 +1,8 @@
-//! The subcommands.
+//! The entry points of the subcommands. Those of `run`, `once` and `hold` are all in [`run`].
 
 pub(crate) mod break_lock;
 pub(crate) mod ls;
-pub(crate) mod once;
+mod once;
 pub(crate) mod run;
 pub(crate) mod runs;
 #[cfg(feature = "redlock")]

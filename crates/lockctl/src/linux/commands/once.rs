@@ -1,54 +1,64 @@
-//! Runs that happen once: the guard process decides whether a run counts as done, and has the keeper record that.
+//! `lockctl once`: the guard process decides whether a run is complete, and has the keeper record it.
 
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 
 use crate::linux::{
     guard::{
-        Guard, code_of,
+        Guard,
         events::{KEEPER_KILLED, LinkEvent},
-        name_of,
-        supervisor::Ended,
+        exit_code_for_signal, signal_name,
+        supervisor::Outcome,
     },
     ipc::FromKeeper,
     output::exit::{ExitReason, NOT_STARTED, code},
-    run_outcome::{BEGUN, CUT_OFF, INTERRUPTED, NEVER_BEGAN, describe},
+    run_outcome::{FAILED_TO_START, INTERRUPTED, LEFTOVERS_KILLED, STARTED, describe},
     sys::clock::Instant,
 };
 
-/// What becomes of a run that is recorded, and that was not begun.
-pub(crate) const LEFT_UNDONE: &str =
+/// The last part of the message for a run that was recorded, but whose command never started.
+pub(crate) const RUN_WILL_BE_SKIPPED: &str =
     "this run will be skipped unless you clear it with `lockctl runs --forget`";
 
-/// Signals that ask a program to end, whatever the program makes of them.
-const ASKING_TO_END: [i32; 4] = [SIGTERM, SIGHUP, SIGINT, SIGQUIT];
+/// The signals that request termination, regardless of how the command handles them.
+const TERMINATION_SIGNALS: [i32; 4] = [SIGTERM, SIGHUP, SIGINT, SIGQUIT];
 
+/// The point at which a run counts as complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DoneWhen {
-    Begun,
-    Ended,
+    /// `--at-most-once`.
+    Started,
+    /// The default.
+    Exited,
+    /// `--until-success`.
     Succeeded,
 }
 
-/// Records the run before the command begins. After a failure or a signal the command must not be started.
-pub(crate) fn begin(guard: &mut Guard<'_>) -> Result<(), ExitReason> {
-    let refusal = match guard.record(BEGUN, true) {
+/// Records the run before the command starts. After a failure or a signal, the command must not be started.
+pub(crate) fn record_start(guard: &mut Guard<'_>) -> Result<(), ExitReason> {
+    let reason = match guard.record(STARTED, true) {
         Ok(signal) => {
-            let Some((code, what)) = obstacle(guard, signal)? else { return Ok(()) };
-            let why = format!("{what} after the run was recorded; {NOT_STARTED}, and {LEFT_UNDONE}");
-            ExitReason::new(code, why)
+            let Some((code, cause)) = reason_not_to_start(guard, signal)? else { return Ok(()) };
+            let message =
+                format!("{cause} after the run was recorded; {NOT_STARTED}, and {RUN_WILL_BE_SKIPPED}");
+            ExitReason::new(code, message)
         }
-        Err(refusal) => unrecorded(refusal),
+        Err(reason) => start_not_recorded(reason),
     };
-    guard.give_back(refusal.code == code::LOST)?;
-    Err(refusal)
+    guard.release(reason.code == code::LOST)?;
+    Err(reason)
 }
 
-/// Returns what forbids the command to begin, with the exit code for that. A record may take as long as the lease, so
-/// the latest news count.
-fn obstacle(guard: &mut Guard<'_>, mut signal: Option<i32>) -> Result<Option<(u8, String)>, ExitReason> {
+/// Returns the exit code and the cause if the command must not start. Recording a run can take as long as the lease,
+/// so this first processes the events that have arrived since.
+fn reason_not_to_start(
+    guard: &mut Guard<'_>,
+    mut signal: Option<i32>,
+) -> Result<Option<(u8, String)>, ExitReason> {
     let lost = guard.link.wait_for(Instant::now(), |event| match event {
-        LinkEvent::Told(FromKeeper::Lost { why, .. }) => Some(format!("the lock was lost ({why})")),
-        LinkEvent::KeeperGone => Some(KEEPER_KILLED.to_owned()),
+        LinkEvent::Message(FromKeeper::Lost { message, .. }) => {
+            Some(format!("the lock was lost ({message})"))
+        }
+        LinkEvent::KeeperExited => Some(KEEPER_KILLED.to_owned()),
         LinkEvent::Signal { number, .. } => {
             signal = Some(number);
             None
@@ -57,7 +67,9 @@ fn obstacle(guard: &mut Guard<'_>, mut signal: Option<i32>) -> Result<Option<(u8
     })?;
     Ok(match (lost, signal) {
         (Some(lost), _) => Some((code::LOST, lost)),
-        (None, Some(signal)) => Some((code_of(signal), format!("received {}", name_of(signal)))),
+        (None, Some(signal)) => {
+            Some((exit_code_for_signal(signal), format!("received {}", signal_name(signal))))
+        }
         (None, None) if Instant::now() >= guard.link.lease.kill_at() => {
             Some((code::LOST, "the lock nearly expired".to_owned()))
         }
@@ -65,75 +77,87 @@ fn obstacle(guard: &mut Guard<'_>, mut signal: Option<i32>) -> Result<Option<(u8
     })
 }
 
-/// Records the run if the run counts as done, and returns whether that is so.
+/// Records the outcome of the run, and returns whether the run is complete.
 ///
-/// A command that was asked to end may have left work undone, whatever the exit code. So the next machine does the
-/// run again: a run that happens twice does less harm than a run that nobody does. Where the user thinks otherwise,
-/// the run was recorded before the command began. What cannot be ended may be at work for long, so then too the run
-/// is not done.
-pub(crate) fn settle(guard: &mut Guard<'_>, when: DoneWhen, ended: &Ended) -> Result<bool, ExitReason> {
-    if ended.never_began && ended.lost.is_none() {
-        let _ = guard.record(NEVER_BEGAN, when == DoneWhen::Begun);
-        let after =
-            if when == DoneWhen::Begun { LEFT_UNDONE } else { "the next machine will retry this run" };
-        let why = format!("the command failed to start; {after}");
-        return Err(ExitReason::new(ended.code.unwrap_or(code::CANNOT_RUN), why));
+/// A command that received a termination signal may not have finished its work, whatever its exit code. The next
+/// machine therefore retries the run, because a duplicate run does less harm than a missed one. If the user prefers a
+/// missed run, the run was already recorded before the command started. A run is also incomplete if it leaves
+/// unkillable processes, because they may keep working for a long time.
+pub(crate) fn record_outcome(
+    guard: &mut Guard<'_>,
+    when: DoneWhen,
+    outcome: &Outcome,
+) -> Result<bool, ExitReason> {
+    if outcome.failed_to_start && outcome.lost.is_none() {
+        let _ = guard.record(FAILED_TO_START, when == DoneWhen::Started);
+        let consequence = if when == DoneWhen::Started {
+            RUN_WILL_BE_SKIPPED
+        } else {
+            "the next machine will retry this run"
+        };
+        let message = format!("the command failed to start; {consequence}");
+        return Err(ExitReason::new(outcome.code.unwrap_or(code::CANNOT_RUN), message));
     }
-    let code = ended.code.filter(|_| ended.lost.is_none());
-    if when == DoneWhen::Begun {
-        // The record says that the end is not known. It may stay so, since the run counts as done in any case.
-        if let Some(code) = code.filter(|_| ended.is_whole()) {
-            let _ = guard.record(&outcome_of(code), true);
+    let code = outcome.code.filter(|_| outcome.lost.is_none());
+    if when == DoneWhen::Started {
+        // The stored outcome is "result unknown". Updating it is optional, because the run is complete either way.
+        if let Some(code) = code.filter(|_| outcome.is_complete()) {
+            let _ = guard.record(&exit_code_outcome(code), true);
         }
         return Ok(true);
     }
     let Some(code) = code else { return Ok(false) };
-    let was_end = |signal: &&i32| ASKING_TO_END.contains(signal) || code == code_of(**signal);
-    let unfinished = match ended.signals.iter().find(was_end) {
-        Some(&signal) => Some((code_of(signal), format!("{}{INTERRUPTED}", name_of(signal)))),
-        None if ended.is_whole() => None,
-        None => Some((code::UNEXPECTED, CUT_OFF.to_owned())),
-    };
-    if let Some((own_code, what)) = unfinished {
-        let _ = guard.record(&what, false);
-        let why = format!("the run is incomplete: {}; the next machine will retry it", describe(&what));
-        if code == 0 {
-            // Kubernetes and systemd would take the run for done.
-            return Err(ExitReason::new(own_code, why));
+    let is_interruption =
+        |signal: &&i32| TERMINATION_SIGNALS.contains(signal) || code == exit_code_for_signal(**signal);
+    let unfinished = match outcome.signals.iter().find(is_interruption) {
+        Some(&signal) => {
+            Some((exit_code_for_signal(signal), format!("{}{INTERRUPTED}", signal_name(signal))))
         }
-        guard.voice.say(why);
+        None if outcome.is_complete() => None,
+        None => Some((code::UNEXPECTED, LEFTOVERS_KILLED.to_owned())),
+    };
+    if let Some((own_code, stored_outcome)) = unfinished {
+        let _ = guard.record(&stored_outcome, false);
+        let message =
+            format!("the run is incomplete: {}; the next machine will retry it", describe(&stored_outcome));
+        if code == 0 {
+            // With exit code 0, Kubernetes and systemd would consider the run successful.
+            return Err(ExitReason::new(own_code, message));
+        }
+        guard.logger.print(message);
         return Ok(false);
     }
     if when == DoneWhen::Succeeded && code != 0 {
-        let _ = guard.record(&outcome_of(code), false);
+        let _ = guard.record(&exit_code_outcome(code), false);
         guard
-            .voice
-            .tell(format_args!("the run failed with exit code {code}; the next machine will retry it"));
+            .logger
+            .verbose(format_args!("the run failed with exit code {code}; the next machine will retry it"));
         return Ok(false);
     }
-    guard.record(&outcome_of(code), true).map(|_| true).map_err(|refusal| {
-        let why = format!(
+    guard.record(&exit_code_outcome(code), true).map(|_| true).map_err(|reason| {
+        let message = format!(
             "the command exited with code {code}, but recording the run failed: {}; another machine may run the \
              job again",
-            refusal.why
+            reason.message
         );
-        ExitReason::new(refusal.code, why)
+        ExitReason::new(reason.code, message)
     })
 }
 
-fn outcome_of(code: u8) -> String {
+fn exit_code_outcome(code: u8) -> String {
     format!("exit code {code}")
 }
 
-/// Says what became of a run that was not begun because the record of it failed. If only the answer was lost, the
-/// record stands.
-fn unrecorded(refusal: ExitReason) -> ExitReason {
-    let ExitReason { code, why, has_effect, .. } = refusal;
-    let mut why = format!("cannot record the run: {why}; {NOT_STARTED}");
+/// Returns the error for a run that was not started because recording it failed. If only the response was lost, the
+/// run is recorded anyway.
+fn start_not_recorded(reason: ExitReason) -> ExitReason {
+    let ExitReason { code, message, has_effect, .. } = reason;
+    let mut message = format!("cannot record the run: {message}; {NOT_STARTED}");
     if has_effect {
-        why = format!("{why}, but the run may have been recorded anyway; if so, {LEFT_UNDONE}");
+        message =
+            format!("{message}, but the run may have been recorded anyway; if so, {RUN_WILL_BE_SKIPPED}");
     }
-    ExitReason::new(code, why)
+    ExitReason::new(code, message)
 }
 
 #[cfg(test)]
@@ -143,10 +167,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_doubtful_record_is_mentioned() {
+    fn error_mentions_that_the_run_may_have_been_recorded() {
         let error = Error::new(ErrorKind::Lost, "no answer");
-        let said = |error: Error| unrecorded(error.into()).why;
-        assert!(said(error.clone()).contains("lockctl runs --forget"));
-        assert!(said(error.without_effect()).ends_with("no answer; no command was started"));
+        let message = |error: Error| start_not_recorded(error.into()).message;
+        assert!(message(error.clone()).contains("lockctl runs --forget"));
+        assert!(message(error.without_effect()).ends_with("no answer; no command was started"));
     }
 }

@@ -1,4 +1,4 @@
-//! `lockctl runs`: when a command ran last, and when the command is due again.
+//! `lockctl runs`: shows when a scheduled job last ran, and when it is due again.
 
 use std::{
     io::{self, IsTerminal},
@@ -10,21 +10,21 @@ use serde::Serialize;
 use tokio::time;
 
 use crate::linux::{
-    admin::{self, Access, PATIENCE, retried},
-    cli::{PlaceArgs, Runs},
+    admin::{self, Access, WAIT_TIMEOUT, with_retries},
+    cli::{Runs, ServerArgs},
     output::{
         exit::{ExitReason, code},
         print,
         table::{Row, Table},
-        text::{self, listed, rounded, written},
+        text::{self, format_key, format_rounded, format_time},
     },
-    run_outcome::{BEGUN, describe},
+    run_outcome::{STARTED, describe},
 };
 
 const HEADINGS: [&str; 8] =
     ["KEY", "LAST RUN", "OUTCOME", "MACHINE", "ENDED", "TOOK", "NEXT DUE", "FAILED SINCE"];
 
-/// What is known of a job. What tells of the last run is missing if the job never ran.
+/// The status of a job, as printed by `--json`. The fields of the last run are `None` if the job has never run.
 #[derive(Debug, Default, Serialize)]
 struct Job {
     key: String,
@@ -50,12 +50,13 @@ struct Failure {
 }
 
 pub(crate) fn main(runs: Runs) -> Result<u8, ExitReason> {
-    let Runs { keys, every, forget, json, place } = runs;
+    let Runs { keys, every, forget, json, server } = runs;
     if forget {
-        admin::ask(&place, Access::Lock, async |locks, _| forget_all(locks, &keys).await)?;
+        admin::with_connection(&server, Access::Lock, async |locks, _| forget_all(locks, &keys).await)?;
         return Ok(0);
     }
-    let (histories, now): (Vec<RunHistory>, SystemTime) = (read_all(&place, &keys)?, SystemTime::now());
+    let histories: Vec<RunHistory> = read_all(&server, &keys)?;
+    let now = SystemTime::now();
     let jobs: Vec<Job> =
         keys.into_iter().zip(&histories).map(|(key, runs)| Job::new(key, runs, every, now)).collect();
     if json {
@@ -67,28 +68,29 @@ pub(crate) fn main(runs: Runs) -> Result<u8, ExitReason> {
     Ok(if jobs.iter().all(|job| job.run.is_some()) { 0 } else { code::FREE })
 }
 
-fn read_all(place: &PlaceArgs, keys: &[String]) -> Result<Vec<RunHistory>, ExitReason> {
-    let histories: Option<Vec<RunHistory>> = admin::ask(place, Access::Inspect, async |locks, _| {
-        let mut histories: Vec<RunHistory> = Vec::new();
-        for key in keys {
-            histories.push(retried(|| locks.run_history(key)).await?);
-        }
-        Ok(histories)
-    })?;
+fn read_all(server: &ServerArgs, keys: &[String]) -> Result<Vec<RunHistory>, ExitReason> {
+    let histories: Option<Vec<RunHistory>> =
+        admin::with_connection(server, Access::Inspect, async |locks, _| {
+            let mut histories: Vec<RunHistory> = Vec::new();
+            for key in keys {
+                histories.push(with_retries(|| locks.run_history(key)).await?);
+            }
+            Ok(histories)
+        })?;
     // Without a lock table, nothing has run.
     Ok(histories.unwrap_or_else(|| vec![RunHistory::default(); keys.len()]))
 }
 
 async fn forget_all(locks: &AnyLocker, keys: &[String]) -> Result<(), ExitReason> {
     for key in keys {
-        let Ok(forgotten) = time::timeout(PATIENCE, locks.forget_runs(key)).await else {
-            let why = format!(
-                "timed out after {PATIENCE:?} while clearing the run history of {key:?}; the job may be \
+        let Ok(result) = time::timeout(WAIT_TIMEOUT, locks.forget_runs(key)).await else {
+            let message = format!(
+                "timed out after {WAIT_TIMEOUT:?} while clearing the run history of {key:?}; the job may be \
                  running, so retry when it has finished"
             );
-            return Err(ExitReason::new(code::BUSY, why));
+            return Err(ExitReason::new(code::BUSY, message));
         };
-        forgotten?;
+        result?;
     }
     Ok(())
 }
@@ -96,49 +98,49 @@ async fn forget_all(locks: &AnyLocker, keys: &[String]) -> Result<(), ExitReason
 impl Job {
     fn new(key: String, runs: &RunHistory, every: Option<Duration>, now: SystemTime) -> Self {
         let last = runs.done(every);
-        // A record from the future keeps all machines from the next run.
-        let believed = last.filter(|last| !last.is_from_future(now));
-        let next = every.zip(believed).and_then(|(every, last)| last.due().checked_add(every));
+        // A record from the future prevents every machine from starting the next run.
+        let plausible = last.filter(|last| !last.is_from_future(now));
+        let next = every.zip(plausible).and_then(|(every, last)| last.due().checked_add(every));
         let is_late = |every| {
             let late = next.map(|next| now.duration_since(next).unwrap_or_default());
-            believed.is_none() || late.is_some_and(|late| late >= every)
+            plausible.is_none() || late.is_some_and(|late| late >= every)
         };
-        let ended = last.filter(|last| last.outcome != BEGUN);
+        let ended = last.filter(|last| last.outcome != STARTED);
         let took = ended.map(|last| last.done.duration_since(last.started).unwrap_or_default());
         Self {
             key,
             run: last.map(|last| last.run.clone()),
             outcome: last.map(|last| last.outcome.clone()),
             machine: last.map(|last| last.by.clone()),
-            started: last.and_then(|last| written(last.started)),
-            ended: ended.and_then(|last| written(last.done)),
+            started: last.and_then(|last| format_time(last.started)),
+            ended: ended.and_then(|last| format_time(last.done)),
             took_seconds: took.map(|took| took.as_secs_f64()),
-            next_due: next.and_then(written),
+            next_due: next.and_then(format_time),
             is_overdue: every.map(is_late),
             failure: runs.failed(every).map(|failed| Failure {
                 run: failed.run.clone(),
                 outcome: failed.outcome.clone(),
                 machine: failed.by.clone(),
-                ended: written(failed.done),
+                ended: format_time(failed.done),
             }),
         }
     }
 
     fn cells(&self) -> Row<8> {
-        let took = self.took_seconds.map(|seconds| rounded(Duration::from_secs_f64(seconds)));
+        let took = self.took_seconds.map(|seconds| format_rounded(Duration::from_secs_f64(seconds)));
         let next = match (&self.next_due, self.is_overdue) {
             (Some(next), Some(true)) => Some(format!("overdue since {next}")),
             (None, Some(true)) => Some("overdue".to_owned()),
-            // The years after 9999 have no text.
+            // A time after the year 9999 can't be formatted.
             (next, is_overdue) => next.clone().or(is_overdue.map(|_| "-".to_owned())),
         };
         let failure = self.failure.as_ref().map(|Failure { outcome, machine, ended, .. }| {
-            let outcome: String = if outcome.is_empty() { "failed".to_owned() } else { describe(outcome) };
+            let outcome = if outcome.is_empty() { "failed".to_owned() } else { describe(outcome) };
             format!("{outcome}, on {machine} at {}", ended.as_deref().unwrap_or("-"))
         });
         let run = self.run.clone().unwrap_or_else(|| "never".to_owned());
         [
-            Some(listed(&self.key, io::stdout().is_terminal())),
+            Some(format_key(&self.key, io::stdout().is_terminal())),
             Some(run),
             self.outcome.as_deref().map(describe),
             self.machine.clone(),

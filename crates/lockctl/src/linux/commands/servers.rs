@@ -6,7 +6,7 @@ use lock_redlock::{ServerState, ServerStatus};
 use serde::Serialize;
 
 use crate::linux::{
-    admin::{Access, ask},
+    admin::{Access, with_connection},
     cli::Servers,
     output::{
         exit::{ExitReason, code},
@@ -24,7 +24,7 @@ const COLUMNS: [Column; 4] = [("SERVER", ""), ("LOCKS", "unsharded"), ("STATE", 
 
 pub(crate) fn main(servers: &Servers) -> Result<u8, ExitReason> {
     let unsupported = || ExitReason::new(code::USAGE, "`lockctl servers` requires a redlock: URL");
-    let statuses: Vec<ServerStatus> = ask(&servers.place, Access::Inspect, async |locks, _| {
+    let statuses: Vec<ServerStatus> = with_connection(&servers.server, Access::Inspect, async |locks, _| {
         Ok(locks.redlock.as_ref().ok_or_else(unsupported)?.server_status().await)
     })?
     .ok_or_else(unsupported)?;
@@ -55,9 +55,9 @@ fn details(state: &ServerState) -> Option<String> {
             "lost its data; the next client can restore its vote".to_owned()
         }
         ServerState::NotVoting { remaining_wait: Some(wait) } => {
-            format!("lost its data; a client can restore its vote in {}", text::rounded(*wait))
+            format!("lost its data; a client can restore its vote in {}", text::format_rounded(*wait))
         }
-        ServerState::Unavailable(error) => redacted(ExitReason::from(error.clone()).why),
+        ServerState::Unavailable(error) => redacted(ExitReason::from(error.clone()).message),
     })
 }
 

@@ -3,19 +3,19 @@
 use lock_any::{Eviction, Key, LockHolder};
 
 use crate::linux::{
-    admin::{Access, ask, connection::Admin, retried, slots},
+    admin::{Access, connection::Admin, slots, with_connection, with_retries},
     cli::Show,
     output::{
-        exit::{ExitReason, Voice, code},
+        exit::{ExitReason, Logger, code},
         holders, print,
-        text::written,
+        text::format_time,
     },
     settings::Settings,
 };
 
 pub(crate) fn main(show: &Show) -> Result<u8, ExitReason> {
-    let key: Key = Key::new(&show.key)?;
-    let is_held: Option<bool> = ask(&show.place, Access::Inspect, async |locks, settings| {
+    let key = Key::new(&show.key)?;
+    let is_held: Option<bool> = with_connection(&show.server, Access::Inspect, async |locks, settings| {
         describe(&key, show.json, locks, settings).await
     })?;
     Ok(if is_held == Some(true) { 0 } else { code::FREE })
@@ -23,7 +23,7 @@ pub(crate) fn main(show: &Show) -> Result<u8, ExitReason> {
 
 /// Prints the state of `key`, and returns whether it or one of its slots has a holder.
 async fn describe(key: &Key, json: bool, locks: &Admin, settings: &Settings) -> Result<bool, ExitReason> {
-    let found: Option<LockHolder> = retried(|| locks.holder(key.as_str())).await?;
+    let found: Option<LockHolder> = with_retries(|| locks.holder(key.as_str())).await?;
     let holder: Option<&LockHolder> = found.as_ref().filter(|holder| !holder.is_fenced);
     let fences: Vec<String> =
         if holder.is_none() { locks.fences(key, found.is_some()).await } else { vec![] };
@@ -31,29 +31,29 @@ async fn describe(key: &Key, json: bool, locks: &Admin, settings: &Settings) -> 
     if json {
         print(holders::json(&found)?)?;
         if !fences.is_empty() {
-            Voice::PLAIN.say(fences.join(" "));
+            Logger::DEFAULT.print(fences.join(" "));
         }
     } else if let Some(holder) = holder {
         print(holders::description(holder))?;
     } else if let Some((first, transactions)) = fences.split_first() {
-        print([format!("{key:?} has no holder on {}; {first}", settings.place())])?;
+        print([format!("{key:?} has no holder on {}; {first}", settings.location())])?;
         print(transactions.iter().map(|transaction| format!("  {transaction}")))?;
     }
 
     let slots: Vec<LockHolder> = slots::holders(locks, key).await?;
     if holder.is_some() && !slots.is_empty() {
-        Voice::PLAIN.say(slots::mixed_use(key));
+        Logger::DEFAULT.print(slots::mixed_use(key));
     }
     if json {
         print(holders::json(&slots)?)?;
     } else {
         print(holders::table(&slots))?;
         if holder.is_none() && fences.is_empty() && slots.is_empty() {
-            print([format!("{key:?} is free on {}", settings.place())])?;
+            print([format!("{key:?} is free on {}", settings.location())])?;
         }
-        let eviction: Option<Eviction> = retried(|| locks.last_eviction(key.as_str())).await?;
+        let eviction: Option<Eviction> = with_retries(|| locks.last_eviction(key.as_str())).await?;
         print(eviction.map(|Eviction { fencing_token, by, .. }| {
-            let at: String = written(by.since).unwrap_or_default();
+            let at: String = format_time(by.since).unwrap_or_default();
             format!("last broken at {at} (token {fencing_token}) by {by}")
         }))?;
     }

@@ -1,4 +1,4 @@
-//! What the guard process waits for: signals, the keeper, its children and the clock, one at a time and in one thread.
+//! The guard's event source: waits on a single thread for signals, the keeper, child processes and deadlines.
 
 use std::{
     collections::VecDeque,
@@ -19,9 +19,9 @@ use signal_hook::{
 };
 
 use crate::linux::{
-    ipc::{FromKeeper, KeeperOrder, ToKeeper},
+    ipc::{FromKeeper, KeeperRequest, ToKeeper},
     keeper,
-    output::exit::Voice,
+    output::exit::Logger,
     sys::{
         clock::{Alarm, Instant, Lease},
         procfs::Process,
@@ -29,113 +29,116 @@ use crate::linux::{
     },
 };
 
-/// How long a keeper may take to repeat its latest deadline, for which the pipe had no room.
-const REPEAT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
+/// How long to wait for the keeper to resend its latest deadline after the pipe was full.
+const RESEND_TIMEOUT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 
-/// Why a lock is lost whose keeper is dead.
+/// The reason for losing the lock when the keeper has died.
 pub(crate) const KEEPER_KILLED: &str = "lockctl's keeper process was killed";
 
-/// Something that happened. Of renewals only [`Link::lease`] tells.
+/// An event that the guard has to handle. Renewals are not events, and only update [`Link::lease`].
 #[derive(Debug)]
 pub(crate) enum LinkEvent {
-    /// Somebody wants lockctl, or the command, to do something. Of a key in the terminal the whole group has heard.
+    /// lockctl received a signal. If it came from the keyboard, the whole process group has received it.
     Signal {
         number: i32,
-        by_key: bool,
+        from_keyboard: bool,
     },
+    /// A child process has exited or stopped.
     Child,
-    Told(FromKeeper),
-    KeeperGone,
-    Time,
+    Message(FromKeeper),
+    KeeperExited,
+    Timeout,
 }
 
+/// The guard's connection to the keeper, combined with its signals and its timer.
 pub(crate) struct Link {
-    voice: Voice,
+    logger: Logger,
     signals: Signals,
     alarm: Alarm,
-    orders: UnixStream,
-    answers: ChildStdout,
-    heard: Vec<u8>,
+    to_keeper: UnixStream,
+    from_keeper: ChildStdout,
+    buffer: Vec<u8>,
     events: VecDeque<LinkEvent>,
     keeper: Option<Process>,
-    is_keeper_gone: bool,
-    handle: Option<Handle>,
-    /// The lease of the lock, as far as the keeper has told.
+    has_keeper_exited: bool,
+    file_handle: Option<Handle>,
+    /// The lease, as last reported by the keeper.
     pub(crate) lease: Lease,
 }
 
 impl Link {
-    pub(crate) fn start(order: &KeeperOrder, voice: Voice) -> io::Result<Self> {
-        // Before anything is begun that a signal should end.
+    pub(crate) fn start(request: &KeeperRequest, logger: Logger) -> io::Result<Self> {
+        // Install the handlers before starting anything that a signal should cancel.
         let signals = Signals::catch()?;
         let alarm = Alarm::new()?;
-        let (mut child, orders) = keeper::start()?;
-        let answers = child.stdout.take().expect("it is a pipe");
-        rustix::io::ioctl_fionbio(answers.as_fd(), true)?;
+        let (mut child, to_keeper) = keeper::start()?;
+        let from_keeper = child.stdout.take().expect("it is a pipe");
+        rustix::io::ioctl_fionbio(from_keeper.as_fd(), true)?;
         let keeper = Process::of(Pid::from_child(&child));
-        let (heard, events) = (Vec::new(), VecDeque::new());
+        let buffer = Vec::new();
+        let events = VecDeque::new();
         let mut link = Self {
-            voice,
+            logger,
             signals,
             alarm,
-            orders,
-            answers,
-            heard,
+            to_keeper,
+            from_keeper,
+            buffer,
             events,
             keeper,
-            is_keeper_gone: false,
-            handle: None,
-            lease: Lease::new(order.ttl, Instant::now()),
+            has_keeper_exited: false,
+            file_handle: None,
+            lease: Lease::new(request.ttl, Instant::now()),
         };
-        link.write(order);
+        link.write(request);
         Ok(link)
     }
 
-    /// Tells the keeper something. If it is dead, that is an event.
-    pub(crate) fn tell(&mut self, what: ToKeeper) {
-        self.write(&what);
+    /// Sends a message to the keeper. If the keeper has died, that is reported as an event.
+    pub(crate) fn send(&mut self, message: ToKeeper) {
+        self.write(&message);
     }
 
-    fn write(&mut self, what: &impl serde::Serialize) {
-        let mut line = serde_json::to_string(what).expect("it has texts and numbers only");
+    fn write(&mut self, message: &impl serde::Serialize) {
+        let mut line = serde_json::to_string(message).expect("it has texts and numbers only");
         line.push('\n');
-        let _ = self.orders.write_all(line.as_bytes());
+        let _ = self.to_keeper.write_all(line.as_bytes());
     }
 
-    /// Takes a handle of the lock, if it is on files: it then lasts until this process has ended too.
-    pub(crate) fn share(&mut self) -> io::Result<()> {
-        self.handle = Some(Handle::receive(&self.orders)?);
+    /// Receives the handle of a file lock, which then stays held until this process has exited too.
+    pub(crate) fn receive_file_handle(&mut self) -> io::Result<()> {
+        self.file_handle = Some(Handle::receive(&self.to_keeper)?);
         Ok(())
     }
 
-    /// Whether the lock is free as soon as both processes have ended.
-    pub(crate) fn is_shared(&self) -> bool {
-        self.handle.is_some()
+    /// Returns whether this is a file lock, which is released as soon as both processes have exited.
+    pub(crate) fn has_file_handle(&self) -> bool {
+        self.file_handle.is_some()
     }
 
-    /// Whether the keeper is dead, and this process has heard all that the keeper had to say.
-    pub(crate) fn is_over(&self) -> bool {
-        self.is_keeper_gone && self.events.is_empty()
+    /// Returns whether the keeper has exited and all of its messages have been handled.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.has_keeper_exited && self.events.is_empty()
     }
 
-    /// Ends a keeper that does not answer and has nothing to give back.
+    /// Kills an unresponsive keeper that has nothing to release.
     pub(crate) fn kill_keeper(&self) {
         if let Some(keeper) = self.keeper {
             let _ = keeper.signal(Signal::KILL);
         }
     }
 
-    /// Waits until `heard` makes something of an event, or until `at`; all other events are ignored.
+    /// Passes events to `handler` until it returns a value. Returns `None` at `deadline`.
     pub(crate) fn wait_for<T>(
         &mut self,
-        at: Instant,
-        mut heard: impl FnMut(LinkEvent) -> Option<T>,
+        deadline: Instant,
+        mut handler: impl FnMut(LinkEvent) -> Option<T>,
     ) -> io::Result<Option<T>> {
         loop {
-            match self.next(at)? {
-                LinkEvent::Time => return Ok(None),
+            match self.next(deadline)? {
+                LinkEvent::Timeout => return Ok(None),
                 event => {
-                    if let Some(found) = heard(event) {
+                    if let Some(found) = handler(event) {
                         return Ok(Some(found));
                     }
                 }
@@ -143,39 +146,39 @@ impl Link {
         }
     }
 
-    /// Waits for the next event, until `at` at the latest. Signals come first, so that nothing is begun after one.
-    pub(crate) fn next(&mut self, at: Instant) -> io::Result<LinkEvent> {
+    /// Waits for the next event or for `deadline`. Signals take priority, so that nothing is started after one.
+    pub(crate) fn next(&mut self, deadline: Instant) -> io::Result<LinkEvent> {
         loop {
-            self.gather()?;
+            self.read_pending()?;
             if let Some(event) = self.events.pop_front() {
                 match &event {
-                    LinkEvent::Told(FromKeeper::Held { lease, .. }) => self.lease = *lease,
-                    LinkEvent::Told(FromKeeper::Recorded { until }) => self.lease.renew(*until),
-                    LinkEvent::Told(FromKeeper::Renewed { until }) => {
+                    LinkEvent::Message(FromKeeper::Held { lease, .. }) => self.lease = *lease,
+                    LinkEvent::Message(FromKeeper::Recorded { until }) => self.lease.renew(*until),
+                    LinkEvent::Message(FromKeeper::Renewed { until }) => {
                         self.lease.renew(*until);
                         continue;
                     }
-                    LinkEvent::Told(FromKeeper::Warning(text)) => {
-                        self.voice.warn(text);
+                    LinkEvent::Message(FromKeeper::Warning(text)) => {
+                        self.logger.warn(text);
                         continue;
                     }
-                    // A lock on files has no deadline, and is held until this process ends too.
-                    LinkEvent::KeeperGone => self.lease.end(),
+                    // A file lock has no deadline, and stays held until this process exits too.
+                    LinkEvent::KeeperExited => self.lease.stop_renewing(),
                     _ => {}
                 }
                 return Ok(event);
             }
-            if Instant::now() >= at {
-                return Ok(LinkEvent::Time);
+            if Instant::now() >= deadline {
+                return Ok(LinkEvent::Timeout);
             }
-            self.alarm.set(at)?;
+            self.alarm.set(deadline)?;
             let mut sources = vec![
                 PollFd::new(&self.signals, PollFlags::IN),
                 PollFd::new(&self.alarm, PollFlags::IN),
-                PollFd::new(&self.answers, PollFlags::IN),
+                PollFd::new(&self.from_keeper, PollFlags::IN),
             ];
-            // What has ended would be ready for ever.
-            sources.truncate(if self.is_keeper_gone { 2 } else { 3 });
+            // A closed pipe would always be ready.
+            sources.truncate(if self.has_keeper_exited { 2 } else { 3 });
             match poll(&mut sources, None) {
                 Ok(_) | Err(rustix::io::Errno::INTR) => {}
                 Err(error) => return Err(error.into()),
@@ -183,43 +186,45 @@ impl Link {
         }
     }
 
-    /// Takes what is there without waiting.
-    fn gather(&mut self) -> io::Result<()> {
+    /// Queues the signals and messages that have already arrived.
+    fn read_pending(&mut self) -> io::Result<()> {
         for Origin { signal: number, cause, .. } in self.signals.pending() {
-            // When a terminal is gone, only the first process of its session is told.
-            let by_key = cause == Cause::Kernel && number != SIGHUP;
+            // When a terminal hangs up, only its session leader receives SIGHUP.
+            let from_keyboard = cause == Cause::Kernel && number != SIGHUP;
             self.events.push_front(if number == SIGCHLD {
                 LinkEvent::Child
             } else {
-                LinkEvent::Signal { number, by_key }
+                LinkEvent::Signal { number, from_keyboard }
             });
         }
-        let (mut chunk, mut length_heard, mut has_waited) = ([0; 4096], 0, false);
-        while !self.is_keeper_gone {
-            match self.answers.read(&mut chunk) {
+        let mut chunk = [0; 4096];
+        let mut bytes_read = 0;
+        let mut has_waited = false;
+        while !self.has_keeper_exited {
+            match self.from_keeper.read(&mut chunk) {
                 Ok(0) => {
-                    self.is_keeper_gone = true;
-                    self.events.push_back(LinkEvent::KeeperGone);
+                    self.has_keeper_exited = true;
+                    self.events.push_back(LinkEvent::KeeperExited);
                 }
                 Ok(length) => {
-                    self.heard.extend(&chunk[..length]);
-                    length_heard += length;
+                    self.buffer.extend(&chunk[..length]);
+                    bytes_read += length;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    if has_waited || length_heard < fcntl_getpipe_size(&self.answers)? / 2 {
+                    if has_waited || bytes_read < fcntl_getpipe_size(&self.from_keeper)? / 2 {
                         break;
                     }
-                    // The pipe was full, so the latest deadline is not in it: the keeper says that as soon as it can.
+                    // The pipe was full, so the latest deadline is missing. The keeper resends it once there is room.
                     has_waited = true;
-                    let _ = poll(&mut [PollFd::new(&self.answers, PollFlags::IN)], Some(&REPEAT));
+                    let _ = poll(&mut [PollFd::new(&self.from_keeper, PollFlags::IN)], Some(&RESEND_TIMEOUT));
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
-            while let Some(end) = self.heard.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<_> = self.heard.drain(..=end).collect();
-                if let Ok(told) = serde_json::from_slice(&line) {
-                    self.events.push_back(LinkEvent::Told(told));
+            while let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<_> = self.buffer.drain(..=end).collect();
+                if let Ok(message) = serde_json::from_slice(&line) {
+                    self.events.push_back(LinkEvent::Message(message));
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! The command: found before the lock is taken, and started so that it cannot outlive the guard process.
+//! Finds the command before the lock is acquired, and starts it so that it cannot outlive the guard process.
 
 use std::{
     env,
@@ -21,20 +21,21 @@ use signal_hook::{consts::SIGPIPE, flag};
 use crate::linux::{
     output::{
         exit::{ExitReason, code},
-        text::visible,
+        text::escape_unsafe,
     },
     sys::{
-        procfs::{KEEPER_MARK, Process},
+        procfs::{KEEPER_ENV, Process},
         signals,
     },
 };
 
-pub(crate) const EXEC: &str = "__exec";
+/// The hidden subcommand with which lockctl starts itself to execute the command.
+pub(crate) const SUBCOMMAND: &str = "__exec";
 
-/// The name of a process that cannot become the command, at most 15 bytes long.
-const FAILED: &str = "lockctl failed";
+/// The process name that indicates a failed `exec`. Process names are limited to 15 bytes.
+const FAILED_NAME: &str = "lockctl failed";
 
-/// Finds the file of the command, so that nobody takes a lock for a typing error.
+/// Finds the command's executable, so that no lock is acquired for a mistyped command.
 pub(crate) fn find(program: &OsStr) -> Result<PathBuf, ExitReason> {
     let paths: Vec<PathBuf> = if program.as_encoded_bytes().contains(&b'/') {
         vec![program.into()]
@@ -56,74 +57,75 @@ pub(crate) fn find(program: &OsStr) -> Result<PathBuf, ExitReason> {
     })
 }
 
-pub(crate) fn command(file: &Path, words: &[OsString]) -> Command {
-    // This works also while the file of lockctl is being replaced by a newer one.
+pub(crate) fn command(file: &Path, args: &[OsString]) -> Command {
+    // This path works even while the lockctl binary is being upgraded.
     let mut command = Command::new("/proc/self/exe");
-    // Whoever has the mark is passed over when the command is ended.
-    command.env_remove(KEEPER_MARK);
-    command.arg0("lockctl").arg(EXEC).arg(getpid().as_raw_pid().to_string()).arg(file).args(words);
+    // A process with this variable would be skipped when the command is killed.
+    command.env_remove(KEEPER_ENV);
+    command.arg0("lockctl").arg(SUBCOMMAND).arg(getpid().as_raw_pid().to_string()).arg(file).args(args);
     command
 }
 
-/// Becomes the command, unless the guard process is gone.
-pub(crate) fn exec(mut words: impl Iterator<Item = OsString>) -> ExitCode {
-    let guard = words.next().and_then(|id| Pid::from_raw(id.to_str()?.parse().ok()?));
-    let (Some(guard), Some(file)) = (guard, words.next().map(PathBuf::from)) else {
+/// Replaces this process with the command, unless the guard process has died.
+pub(crate) fn exec(mut args: impl Iterator<Item = OsString>) -> ExitCode {
+    let guard = args.next().and_then(|id| Pid::from_raw(id.to_str()?.parse().ok()?));
+    let (Some(guard), Some(file)) = (guard, args.next().map(PathBuf::from)) else {
         return ExitCode::from(code::USAGE);
     };
-    let bound = set_parent_process_death_signal(Some(Signal::KILL));
-    // The guard may have died before that; then nobody would end the command.
+    let death_signal = set_parent_process_death_signal(Some(Signal::KILL));
+    // If the guard died before the death signal was set, nothing would kill the command.
     if getppid() != Some(guard) {
         return ExitCode::from(code::UNEXPECTED);
     }
-    // The guard lets this process go on once the keeper knows of it. What is "setuid" is no longer killed by the kernel
-    // when its parent dies, and has an environment that cannot be read, so the keeper must know it by its id.
-    if let Err(error) = bound.and_then(|()| kill_process(getpid(), Signal::STOP)) {
+    // The guard resumes this process after it has sent the pid to the keeper. The keeper needs the pid, because the
+    // kernel doesn't kill a setuid program when its parent dies, and such a program's environment can't be read.
+    if let Err(error) = death_signal.and_then(|()| kill_process(getpid(), Signal::STOP)) {
         let _ = writeln!(
             io::stderr(),
             "lockctl: cannot set up supervision of the command, so it was not started: {error}"
         );
         return ExitCode::from(code::UNEXPECTED);
     }
-    signals::heed_stop();
-    let error = become_program(&file, words.collect());
-    // The exit code could be the command's own, so the guard looks at the name of this process once it stops.
-    if fs::write("/proc/self/comm", FAILED).is_ok() {
+    signals::unblock_sigtstp();
+    let error = exec_program(&file, args.collect());
+    // Any exit code could be the command's own, so the guard checks the name of this process when it stops.
+    if fs::write("/proc/self/comm", FAILED_NAME).is_ok() {
         let _ = kill_process(getpid(), Signal::STOP);
     }
     let hint = match error {
         Errno::ENOEXEC => "check that it was built for this CPU architecture",
         _ => "if it is a script, check its #! line",
     };
-    let name: String = visible(&file.to_string_lossy());
+    let name: String = escape_unsafe(&file.to_string_lossy());
     let _ = writeln!(io::stderr(), "lockctl: cannot run {name}: {}; {hint}", error.desc());
     ExitCode::from(if error == Errno::ENOENT { code::NOT_FOUND } else { code::CANNOT_RUN })
 }
 
-/// Returns only if the system refuses. A script without `#!` is run by `/bin/sh`, as shells do it. The C libraries
-/// differ in that, and one of them takes a program for another processor for a script.
-fn become_program(file: &Path, words: Vec<OsString>) -> Errno {
-    let text = |word: OsString| CString::new(word.into_vec()).unwrap_or_default();
-    let (path, mut words) = (text(file.into()), words.into_iter().map(text).collect::<Vec<_>>());
-    // This process ignores SIGPIPE, and the command would too. What is caught is back to its default in the command.
+/// Executes `file`, and only returns on failure. Like a shell, this runs a script without `#!` with `/bin/sh`. The C
+/// libraries differ in that respect, and one of them treats a binary for another CPU architecture as a script.
+fn exec_program(file: &Path, args: Vec<OsString>) -> Errno {
+    let to_c_string = |arg: OsString| CString::new(arg.into_vec()).unwrap_or_default();
+    let path = to_c_string(file.into());
+    let mut args = args.into_iter().map(to_c_string).collect::<Vec<_>>();
+    // This process ignores SIGPIPE, which the command would inherit. `exec` resets a handled signal to its default.
     let _ = flag::register(SIGPIPE, Arc::default());
-    let Err(error) = execv(&path, &words);
+    let Err(error) = execv(&path, &args);
     if error != Errno::ENOEXEC || !is_script(file) {
         return error;
     }
-    words.splice(..1, [c"/bin/sh".to_owned(), path]);
-    let Err(error) = execv(c"/bin/sh", &words);
+    args.splice(..1, [c"/bin/sh".to_owned(), path]);
+    let Err(error) = execv(c"/bin/sh", &args);
     error
 }
 
-/// Whether there is text in the first line, of which a program has none.
+/// Returns whether the first line is text. In a binary, it contains a NUL byte.
 fn is_script(file: &Path) -> bool {
     let mut start = Vec::new();
     let read = File::open(file).and_then(|file| file.take(128).read_to_end(&mut start));
     read.is_ok() && !start.split(|byte| *byte == b'\n').next().is_some_and(|line| line.contains(&0))
 }
 
-/// Returns whether a process that has stopped could not become the command.
-pub(crate) fn cannot_begin(process: Process) -> bool {
-    process.name() == FAILED
+/// Returns whether a stopped process has failed to execute the command.
+pub(crate) fn has_failed(process: Process) -> bool {
+    process.name() == FAILED_NAME
 }

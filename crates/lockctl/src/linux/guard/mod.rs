@@ -1,4 +1,4 @@
-//! The guard process: the one that people, shells and supervisors see.
+//! The guard process, which is the one that users, shells and service managers interact with.
 
 pub(crate) mod events;
 pub(crate) mod exec;
@@ -11,23 +11,23 @@ use std::{
 
 use lock_any::Key;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use signal_hook::low_level::signal_name;
+use signal_hook::low_level;
 
+use self::events::{KEEPER_KILLED, Link, LinkEvent};
 use super::{
     cli::LockArgs,
-    guard::events::{KEEPER_KILLED, Link, LinkEvent},
-    ipc::{FromKeeper, KeeperOrder, Mode, ToKeeper, Which},
-    output::exit::{EndReport, ExitReason, NOT_STARTED, Voice, code},
+    ipc::{FromKeeper, KeeperRequest, Mode, Schedule, ToKeeper},
+    output::exit::{ExitReason, ExitReport, Logger, NOT_STARTED, code},
     run_outcome,
     settings::{self, Settings},
-    sys::{clock::Instant, process_tree::STUBBORN, procfs::Process},
+    sys::{clock::Instant, process_tree::KILL_TIMEOUT, procfs::Process},
 };
 
-/// How long a keeper may take to leave a queue before this process ends without it.
-const LEAVING: Duration = Duration::from_secs(1);
+/// How long the keeper has to leave the lock's queue before the guard exits without waiting for it.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often `lockctl hold` looks whether anybody is still there.
-const LOOK: Duration = Duration::from_secs(5);
+/// How often `lockctl hold` checks whether its caller has disconnected.
+const HANGUP_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 const NOT_RENEWED: &str = "the lease could not be renewed in time";
 
@@ -35,47 +35,47 @@ const NOT_RENEWED: &str = "the lease could not be renewed in time";
 const NO_HOLDER: &str = "no holder was found, so an open transaction that called lock_fence may be blocking it; \
                          check with `lockctl show`";
 
-/// The lock, as the keeper told of it.
+/// An acquired lock, as reported by the keeper.
 pub(super) struct Grant {
     pub(super) since: Instant,
     pub(super) token: u64,
     pub(super) slot: Option<usize>,
-    /// The name of the run, of a command that runs once.
+    /// The name of the run, for a scheduled job.
     pub(super) run: Option<String>,
 }
 
-/// This process, from the question for the lock on.
+/// The state of the guard process once it has requested the lock.
 pub(super) struct Guard<'a> {
     pub(super) link: Link,
-    pub(super) voice: Voice,
+    pub(super) logger: Logger,
     pub(super) settings: Settings,
     mode: Mode,
-    /// For people: quoted, and cut if it is long.
+    /// The key as shown in messages: quoted, and truncated if it is long.
     pub(super) key: String,
-    /// The name of a variable that is in the environment of all that the command starts, and nowhere else.
+    /// The name of an environment variable that only the command and its descendants have.
     pub(super) cookie: String,
-    pub(super) report: &'a mut EndReport,
+    pub(super) report: &'a mut ExitReport,
 }
 
 impl<'a> Guard<'a> {
-    /// Checks all that can be checked here, and has the keeper ask for the lock, under which `command` is to run.
+    /// Validates the arguments, and starts the keeper, which acquires the lock for `command`.
     pub(super) fn start(
         lock: &LockArgs,
         mode: Mode,
-        run: Option<Which>,
+        run: Option<Schedule>,
         command: Option<&str>,
-        report: &'a mut EndReport,
+        report: &'a mut ExitReport,
     ) -> Result<Self, ExitReason> {
-        let voice = Voice::of(lock);
+        let logger = Logger::new(lock);
         if lock.shared && run.is_some() {
-            let why: &str = "`lockctl once` cannot use --shared, because only one machine may run the job";
-            return Err(ExitReason::new(code::USAGE, why));
+            let message = "`lockctl once` cannot use --shared, because only one machine may run the job";
+            return Err(ExitReason::new(code::USAGE, message));
         }
         let key = format!("{:?}", Key::new(&report.key)?);
-        let settings = Settings::find(&lock.place, lock.ttl)?;
-        settings::warn_of_password(&lock.place, voice);
+        let settings = Settings::resolve(&lock.server, lock.ttl)?;
+        settings::warn_about_password(&lock.server, logger);
         let cookie = format!("LOCK_HELD_{:032x}", rand::random::<u128>());
-        let order = KeeperOrder {
+        let request = KeeperRequest {
             address: settings.address.clone(),
             password: settings.password.clone(),
             key: report.key.clone(),
@@ -84,73 +84,78 @@ impl<'a> Guard<'a> {
             wait: if lock.no_wait { Some(Duration::ZERO) } else { lock.wait },
             mode,
             cookie: format!("{cookie}=1"),
-            guard: Process::own()?,
+            guard: Process::current()?,
             command: command.map(str::to_owned),
             reason: lock.reason.clone(),
-            // Cron would send a mail.
-            is_watched: lock.verbose || !lock.quiet && io::stderr().is_terminal(),
+            // Cron would email the message.
+            report_waiting: lock.verbose || !lock.quiet && io::stderr().is_terminal(),
             run,
         };
-        voice.tell(format_args!("acquiring {key} on {}", settings.shown));
-        Ok(Self { link: Link::start(&order, voice)?, voice, settings, mode, key, cookie, report })
+        logger.verbose(format_args!("acquiring {key} on {}", settings.display_url));
+        Ok(Self { link: Link::start(&request, logger)?, logger, settings, mode, key, cookie, report })
     }
 
-    /// Waits for the lock. Whatever ends the wait, the command is not started afterwards.
+    /// Waits for the lock. If this fails for any reason, the command must not be started.
     pub(super) fn acquire(&mut self, busy_exit_code: u8) -> Result<Grant, ExitReason> {
         let start = Instant::now();
-        let mut held = None;
-        let acquired = loop {
-            // This process may have been stopped when the lock came, and have much to hear of what followed.
-            let next = if held.is_some() { Instant::now() } else { Instant::NEVER };
+        let mut grant = None;
+        let result = loop {
+            // This process may have been stopped when the lock was granted, so handle all later events first.
+            let next = if grant.is_some() { Instant::now() } else { Instant::NEVER };
             match self.link.next(next)? {
-                LinkEvent::Told(FromKeeper::Connected { location }) => {
-                    self.voice
-                        .tell(format_args!("connected to {location} with prefix {:?}", self.settings.prefix));
+                LinkEvent::Message(FromKeeper::Connected { location }) => {
+                    self.logger.verbose(format_args!(
+                        "connected to {location} with prefix {:?}",
+                        self.settings.prefix
+                    ));
                 }
-                LinkEvent::Told(FromKeeper::Held { token, slot, run, .. }) => {
+                LinkEvent::Message(FromKeeper::Held { token, slot, run, .. }) => {
                     if self.settings.directory.is_some() {
-                        self.link.share()?;
+                        self.link.receive_file_handle()?;
                     }
-                    held = Some(Grant { since: Instant::now(), token, slot, run });
+                    grant = Some(Grant { since: Instant::now(), token, slot, run });
                 }
-                LinkEvent::Told(FromKeeper::Lost { why, .. }) => {
-                    let why =
-                        format!("{} was lost right after it was acquired: {why}; {NOT_STARTED}", self.key);
-                    break Err(ExitReason::new(code::LOST, why));
+                LinkEvent::Message(FromKeeper::Lost { message, .. }) => {
+                    let message = format!(
+                        "{} was lost right after it was acquired: {message}; {NOT_STARTED}",
+                        self.key
+                    );
+                    break Err(ExitReason::new(code::LOST, message));
                 }
-                LinkEvent::Time => match held.take() {
-                    // The keeper stands still, or cannot renew the lock.
+                LinkEvent::Timeout => match grant.take() {
+                    // The keeper is paused, or cannot renew the lock.
                     Some(_) if Instant::now() >= self.link.lease.kill_at() => {
-                        self.leave()?;
-                        let why = format!(
+                        self.cancel_acquire()?;
+                        let message = format!(
                             "{} was acquired, but its lease is about to expire; {NOT_STARTED}",
                             self.key
                         );
-                        break Err(ExitReason::new(code::LOST, why));
+                        break Err(ExitReason::new(code::LOST, message));
                     }
-                    Some(held) => break Ok(held),
+                    Some(grant) => break Ok(grant),
                     None => {}
                 },
-                LinkEvent::Told(FromKeeper::Done { record, passed_over: None }) => {
+                LinkEvent::Message(FromKeeper::Done { record, skipped_run: None }) => {
                     break Err(ExitReason::expected(format!("nothing to do for {}: {record}", self.key)));
                 }
-                LinkEvent::Told(FromKeeper::Done { record, passed_over: Some(run) }) => {
-                    let why = format!(
+                LinkEvent::Message(FromKeeper::Done { record, skipped_run: Some(run) }) => {
+                    let message = format!(
                         "skipped {run} because {} already has a later run: {record}; use a name that sorts after it",
                         self.key
                     );
-                    break Err(ExitReason::new(code::PASSED_OVER, why));
+                    break Err(ExitReason::new(code::RUN_SKIPPED, message));
                 }
-                LinkEvent::Told(FromKeeper::Waiting { holder }) => {
+                LinkEvent::Message(FromKeeper::Waiting { holder }) => {
                     let holder =
                         holder.map_or_else(String::new, |holder| format!(", which is held by {holder}"));
-                    self.voice.say(format_args!("waiting for {}{holder}", self.key));
+                    self.logger.print(format_args!("waiting for {}{holder}", self.key));
                 }
-                LinkEvent::Told(FromKeeper::Busy { holder }) => {
-                    let (key, shown) = (&self.key, &self.settings.shown);
-                    let why: String = match (self.mode, holder) {
+                LinkEvent::Message(FromKeeper::Busy { holder }) => {
+                    let key = &self.key;
+                    let display_url = &self.settings.display_url;
+                    let message = match (self.mode, holder) {
                         (Mode::OneSlot(slots), holder) => {
-                            let held: String =
+                            let held =
                                 holder.map_or_else(String::new, |holder| format!("; it is held by {holder}"));
                             format!("no slot is free (--slots {slots}){held}")
                         }
@@ -159,162 +164,178 @@ impl<'a> Guard<'a> {
                         (_, None) if self.settings.is_postgres => NO_HOLDER.to_owned(),
                         (_, None) => "it is held by another process".to_owned(),
                     };
-                    let why: String = format!("{key} is busy on {shown}: {why}");
+                    let message = format!("{key} is busy on {display_url}: {message}");
                     let is_expected = busy_exit_code == 0;
-                    break Err(ExitReason { is_expected, ..ExitReason::new(busy_exit_code, why) });
+                    break Err(ExitReason { is_expected, ..ExitReason::new(busy_exit_code, message) });
                 }
-                LinkEvent::Told(FromKeeper::Failed { code, why, .. }) => {
-                    let why = format!("cannot acquire {}: {why}; {NOT_STARTED}", self.key);
-                    break Err(ExitReason::new(code, why));
+                LinkEvent::Message(FromKeeper::Failed { code, message, .. }) => {
+                    let message = format!("cannot acquire {}: {message}; {NOT_STARTED}", self.key);
+                    break Err(ExitReason::new(code, message));
                 }
                 LinkEvent::Signal { number: signal, .. } => {
-                    self.leave()?;
-                    let why =
-                        format!("received {} while waiting for {}; {NOT_STARTED}", name_of(signal), self.key);
-                    break Err(ExitReason::new(code_of(signal), why));
+                    self.cancel_acquire()?;
+                    let message = format!(
+                        "received {} while waiting for {}; {NOT_STARTED}",
+                        signal_name(signal),
+                        self.key
+                    );
+                    break Err(ExitReason::new(exit_code_for_signal(signal), message));
                 }
-                LinkEvent::KeeperGone => {
-                    let why = format!("{KEEPER_KILLED}; {NOT_STARTED}");
-                    break Err(ExitReason::new(code::UNEXPECTED, why));
+                LinkEvent::KeeperExited => {
+                    let message = format!("{KEEPER_KILLED}; {NOT_STARTED}");
+                    break Err(ExitReason::new(code::UNEXPECTED, message));
                 }
-                LinkEvent::Told(_) | LinkEvent::Child => {}
+                LinkEvent::Message(_) | LinkEvent::Child => {}
             }
         };
         self.report.waited = Instant::now().since(start);
-        let held = acquired?;
-        self.report.token = Some(held.token);
-        self.report.run.clone_from(&held.run);
-        self.report.slot = held.slot;
-        if let Some(slot) = held.slot {
+        let grant = result?;
+        self.report.token = Some(grant.token);
+        self.report.run.clone_from(&grant.run);
+        self.report.slot = grant.slot;
+        if let Some(slot) = grant.slot {
             self.key = format!("slot {slot} of {}", self.key);
         }
         if let Mode::AllSlots(slots) = self.mode {
             self.key = format!("every slot of {} (--slots {slots})", self.key);
         }
-        self.voice.tell(format_args!("acquired {} with fencing token {}", self.key, held.token));
-        Ok(held)
+        self.logger.verbose(format_args!("acquired {} with fencing token {}", self.key, grant.token));
+        Ok(grant)
     }
 
-    /// Leaves the queue. The keeper goes on with that if the servers are slow.
-    fn leave(&mut self) -> Result<(), ExitReason> {
-        self.link.tell(ToKeeper::Release);
-        let last = Instant::now().after(LEAVING);
-        self.link.wait_for(last, |event| matches!(event, LinkEvent::KeeperGone).then_some(()))?;
+    /// Leaves the lock's queue. If the servers are slow, the keeper finishes that in the background.
+    fn cancel_acquire(&mut self) -> Result<(), ExitReason> {
+        self.link.send(ToKeeper::Release);
+        let deadline = Instant::now().after(CANCEL_TIMEOUT);
+        self.link.wait_for(deadline, |event| matches!(event, LinkEvent::KeeperExited).then_some(()))?;
         Ok(())
     }
 
-    /// Waits for a signal, or for the end of the time.
-    pub(super) fn linger(&mut self, time: Option<Duration>, held: &Grant) -> Result<(), ExitReason> {
-        let end = time.map_or(Instant::NEVER, |time| held.since.after(time));
+    /// Holds the lock until a signal arrives, `time` has passed or the caller disconnects, and then releases it.
+    pub(super) fn hold_until_signal(
+        &mut self,
+        time: Option<Duration>,
+        grant: &Grant,
+    ) -> Result<(), ExitReason> {
+        let release_at = time.map_or(Instant::NEVER, |time| grant.since.after(time));
         let lost = loop {
-            if is_deserted() {
+            if has_hung_up() {
                 break None;
             }
-            let look = Instant::now().after(LOOK);
-            match self.link.next(end.min(self.link.lease.until).min(look))? {
+            let next_poll = Instant::now().after(HANGUP_POLL_INTERVAL);
+            match self.link.next(release_at.min(self.link.lease.until).min(next_poll))? {
                 LinkEvent::Signal { .. } => break None,
-                LinkEvent::Time if Instant::now() >= end => break None,
-                LinkEvent::Time if Instant::now() >= self.link.lease.until => {
+                LinkEvent::Timeout if Instant::now() >= release_at => break None,
+                LinkEvent::Timeout if Instant::now() >= self.link.lease.until => {
                     break Some(NOT_RENEWED.to_owned());
                 }
-                LinkEvent::Told(FromKeeper::Lost { why, .. } | FromKeeper::Failed { why, .. }) => {
-                    break Some(why);
+                LinkEvent::Message(FromKeeper::Lost { message, .. } | FromKeeper::Failed { message, .. }) => {
+                    break Some(message);
                 }
-                LinkEvent::KeeperGone => break Some(KEEPER_KILLED.to_owned()),
+                LinkEvent::KeeperExited => break Some(KEEPER_KILLED.to_owned()),
                 _ => {}
             }
         };
-        self.report.held = Instant::now().since(held.since);
-        match self.give_back(lost.is_some())?.or(lost) {
+        self.report.held = Instant::now().since(grant.since);
+        match self.release(lost.is_some())?.or(lost) {
             None => Ok(()),
-            Some(why) => Err(ExitReason::new(code::LOST, format!("{} was lost: {why}", self.key))),
+            Some(message) => Err(ExitReason::new(code::LOST, format!("{} was lost: {message}", self.key))),
         }
     }
 
-    /// Gives the lock back. Returns why the lock was lost before, if that is so.
-    pub(super) fn give_back(&mut self, is_lost: bool) -> Result<Option<String>, ExitReason> {
-        if self.link.is_over() {
+    /// Releases the lock. If it turns out to have been lost, returns the reason.
+    pub(super) fn release(&mut self, is_lost: bool) -> Result<Option<String>, ExitReason> {
+        if self.link.is_closed() {
             return Ok(None);
         }
-        self.link.tell(ToKeeper::Release);
-        let last = Instant::now().after(if is_lost { LEAVING } else { STUBBORN + LEAVING });
-        let answer = self.link.wait_for(last, |event| match event {
-            LinkEvent::Told(
-                told @ (FromKeeper::Released | FromKeeper::Lost { .. } | FromKeeper::Failed { .. }),
-            ) => Some(Some(told)),
-            LinkEvent::KeeperGone => Some(None),
+        self.link.send(ToKeeper::Release);
+        let deadline =
+            Instant::now().after(if is_lost { CANCEL_TIMEOUT } else { KILL_TIMEOUT + CANCEL_TIMEOUT });
+        let response = self.link.wait_for(deadline, |event| match event {
+            LinkEvent::Message(
+                message @ (FromKeeper::Released | FromKeeper::Lost { .. } | FromKeeper::Failed { .. }),
+            ) => Some(Some(message)),
+            LinkEvent::KeeperExited => Some(None),
             _ => None,
         })?;
-        let is_shared = self.link.is_shared();
-        let why = match answer {
-            Some(Some(FromKeeper::Lost { why, .. } | FromKeeper::Failed { code: code::LOST, why, .. })) => {
-                return Ok(Some(why));
+        let has_file_handle = self.link.has_file_handle();
+        let message = match response {
+            Some(Some(
+                FromKeeper::Lost { message, .. } | FromKeeper::Failed { code: code::LOST, message, .. },
+            )) => {
+                return Ok(Some(message));
             }
-            Some(Some(FromKeeper::Failed { why, .. })) => why,
+            Some(Some(FromKeeper::Failed { message, .. })) => message,
             Some(Some(_)) => {
-                self.voice.tell(format_args!("released {}", self.key));
+                self.logger.verbose(format_args!("released {}", self.key));
                 return Ok(None);
             }
-            // Then the lock ends with this process.
-            Some(None) if is_shared => return Ok(None),
+            // A file lock is released when this process exits.
+            Some(None) if has_file_handle => return Ok(None),
             Some(None) => KEEPER_KILLED.to_owned(),
-            None if is_lost || is_shared => {
-                // The keeper stands still. A lease is lost by then, and a lock on files ends with both processes.
+            None if is_lost || has_file_handle => {
+                // The keeper is paused. A lease is already lost here, and a file lock is free once both processes exit.
                 self.link.kill_keeper();
                 return Ok(None);
             }
             None => "the server is not responding".to_owned(),
         };
         if !is_lost {
-            let (key, ttl) = (&self.key, self.settings.ttl);
-            self.voice.say(format_args!("cannot release {key}: {why}; it will expire within {ttl:?}"));
+            let key = &self.key;
+            let ttl = self.settings.ttl;
+            self.logger.print(format_args!("cannot release {key}: {message}; it will expire within {ttl:?}"));
         }
         Ok(None)
     }
 
-    /// Has the run recorded with this outcome, as done or as failed. Returns the signal that came meanwhile.
+    /// Has the keeper record the run as complete or as failed. Returns the last signal that arrived meanwhile.
     pub(super) fn record(&mut self, outcome: &str, is_done: bool) -> Result<Option<i32>, ExitReason> {
-        self.link.tell(ToKeeper::Record { outcome: outcome.to_owned(), is_done });
-        // The keeper tries as long as the lock lasts.
-        let last = Instant::now().after(self.settings.ttl + STUBBORN);
+        self.link.send(ToKeeper::Record { outcome: outcome.to_owned(), is_done });
+        // The keeper retries for as long as the lock is held.
+        let deadline = Instant::now().after(self.settings.ttl + KILL_TIMEOUT);
         let mut signal = None;
-        let answer = self.link.wait_for(last, |event| match event {
-            LinkEvent::Told(FromKeeper::Recorded { .. }) => Some(Ok(())),
-            // The keeper says that of a loss before it heard of the record, and then writes none.
-            LinkEvent::Told(FromKeeper::Lost { why, .. }) => Some(Err(ExitReason::new(code::LOST, why))),
-            LinkEvent::Told(FromKeeper::Failed { code, why, has_effect }) => {
-                Some(Err(ExitReason { has_effect, ..ExitReason::new(code, why) }))
+        let response = self.link.wait_for(deadline, |event| match event {
+            LinkEvent::Message(FromKeeper::Recorded { .. }) => Some(Ok(())),
+            // The keeper detected the loss before it received this request, so it won't record the run.
+            LinkEvent::Message(FromKeeper::Lost { message, .. }) => {
+                Some(Err(ExitReason::new(code::LOST, message)))
             }
-            LinkEvent::KeeperGone => Some(Err(ExitReason::new(code::LOST, KEEPER_KILLED).with_effect())),
+            LinkEvent::Message(FromKeeper::Failed { code, message, has_effect }) => {
+                Some(Err(ExitReason { has_effect, ..ExitReason::new(code, message) }))
+            }
+            LinkEvent::KeeperExited => Some(Err(ExitReason::new(code::LOST, KEEPER_KILLED).with_effect())),
             LinkEvent::Signal { number, .. } => {
                 signal = Some(number);
                 None
             }
             _ => None,
         })?;
-        let silent = || ExitReason::new(code::UNEXPECTED, "lockctl's keeper process is not responding");
-        answer.unwrap_or_else(|| Err(silent().with_effect()))?;
-        let what = if is_done { "run" } else { "failure" };
-        self.voice.tell(format_args!("recorded the {what}: {}", run_outcome::describe(outcome)));
+        let unresponsive = || ExitReason::new(code::UNEXPECTED, "lockctl's keeper process is not responding");
+        response.unwrap_or_else(|| Err(unresponsive().with_effect()))?;
+        let kind = if is_done { "run" } else { "failure" };
+        self.logger.verbose(format_args!("recorded the {kind}: {}", run_outcome::describe(outcome)));
         Ok(signal)
     }
 }
 
-/// Whether input, output and messages all lead to somebody who is gone: an `ssh` without a terminal that lost its
-/// connection sends no signal.
-fn is_deserted() -> bool {
-    let (input, output, messages) = (io::stdin(), io::stdout(), io::stderr());
-    let none = PollFlags::empty();
-    let mut streams = [PollFd::new(&input, none), PollFd::new(&output, none), PollFd::new(&messages, none)];
+/// Returns whether the other ends of stdin, stdout and stderr are all closed. An `ssh` session without a terminal sends
+/// no signal when it loses its connection.
+fn has_hung_up() -> bool {
+    let stdin = io::stdin();
+    let stdout = io::stdout();
+    let stderr = io::stderr();
+    let no_events = PollFlags::empty();
+    let mut streams =
+        [PollFd::new(&stdin, no_events), PollFd::new(&stdout, no_events), PollFd::new(&stderr, no_events)];
     let _ = poll(&mut streams, Some(&Timespec::default()));
     streams.iter().all(|stream| stream.revents().intersects(PollFlags::HUP | PollFlags::ERR))
 }
 
-pub(super) fn name_of(signal: i32) -> &'static str {
-    signal_name(signal).unwrap_or("a signal")
+pub(super) fn signal_name(signal: i32) -> &'static str {
+    low_level::signal_name(signal).unwrap_or("a signal")
 }
 
-/// What shells make of a signal.
-pub(super) fn code_of(signal: i32) -> u8 {
+/// Returns the exit code that a shell reports for a process that was killed by `signal`.
+pub(super) fn exit_code_for_signal(signal: i32) -> u8 {
     u8::try_from(128 + signal).unwrap_or(u8::MAX)
 }

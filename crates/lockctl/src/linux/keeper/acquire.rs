@@ -1,4 +1,4 @@
-//! The lock crates, as lockctl calls them.
+//! Connects to the backend, and acquires the lock, slot or run that the guard has requested.
 
 use std::{
     io,
@@ -16,30 +16,30 @@ use tokio::time;
 
 use super::drain::{self, Drained};
 use crate::linux::{
-    ipc::{FromKeeper, KeeperOrder, Mode, Which, say},
+    ipc::{FromKeeper, KeeperRequest, Mode, Schedule, send_to_guard},
     output::warnings::MAX_CHARS,
     settings,
-    sys::process_tree::STUBBORN,
+    sys::process_tree::KILL_TIMEOUT,
 };
 
-pub(crate) async fn connect(order: &KeeperOrder) -> Result<AnyLocker> {
-    let address = settings::address(&order.address, order.password.as_deref())?;
-    let reason: &str = order.reason.as_deref().unwrap_or_default();
+pub(crate) async fn connect(request: &KeeperRequest) -> Result<AnyLocker> {
+    let address = settings::parse_address(&request.address, request.password.as_deref())?;
+    let reason: &str = request.reason.as_deref().unwrap_or_default();
     if let Address::File(directory) = address {
         let socket = io::stdin().as_fd().try_clone_to_owned();
         let socket = socket.map_err(|error| {
             Error::new(ErrorKind::Unavailable, "too many open files").with_source(error).without_effect()
         })?;
         let principal =
-            Principal::new(order.guard.id.unsigned_abs(), order.program(), socket).with_reason(reason);
+            Principal::new(request.guard.id.unsigned_abs(), request.program(), socket).with_reason(reason);
         return Ok(FileLocker::open_for(principal, directory)?.into());
     }
-    let options = Options::default().with_prefix(&order.prefix).with_ttl(order.ttl);
-    let options = options.with_name(order.program()).with_pid(order.guard.id.unsigned_abs());
-    // One round trip is nothing next to starting a command, and a suspended `lockctl` must not block the key for a TTL.
-    let options: Options = options.with_direct_handoff(false);
+    let options = Options::default().with_prefix(&request.prefix).with_ttl(request.ttl);
+    let options = options.with_name(request.program()).with_pid(request.guard.id.unsigned_abs());
+    // One round trip is cheap compared to starting a command, and a suspended lockctl must not block the key for a TTL.
+    let options = options.with_direct_handoff(false);
     let (locks, location) = address.connect_and_locate(options.with_reason(reason)).await?;
-    say(&FromKeeper::Connected { location: location.chars().take(MAX_CHARS).collect() });
+    send_to_guard(&FromKeeper::Connected { location: location.chars().take(MAX_CHARS).collect() });
     Ok(locks)
 }
 
@@ -51,36 +51,36 @@ pub(crate) enum Acquired {
 }
 
 pub(crate) enum Lock {
-    Alone(LockGuard),
-    OfSlot(Permit),
-    ForRun(RunGuard),
+    Single(LockGuard),
+    Slot(Permit),
+    Run(RunGuard),
     /// All keys of a drain.
     Drained(Vec<LockGuard>),
 }
 
 impl Lock {
     pub(crate) fn run(&self) -> Option<&str> {
-        if let Self::ForRun(run) = self { Some(run.name()) } else { None }
+        if let Self::Run(run) = self { Some(run.name()) } else { None }
     }
 
     pub(crate) fn slot(&self) -> Option<usize> {
-        if let Self::OfSlot(permit) = self { Some(permit.slot()) } else { None }
+        if let Self::Slot(permit) = self { Some(permit.slot()) } else { None }
     }
 
     pub(crate) async fn record(&self, outcome: &str, is_done: bool) -> Result<()> {
         match self {
-            Self::ForRun(run) if is_done => run.mark_done(outcome).await,
-            Self::ForRun(run) => run.mark_failed(outcome).await,
-            Self::Alone(_) | Self::OfSlot(_) | Self::Drained(_) => Ok(()),
+            Self::Run(run) if is_done => run.mark_done(outcome).await,
+            Self::Run(run) => run.mark_failed(outcome).await,
+            Self::Single(_) | Self::Slot(_) | Self::Drained(_) => Ok(()),
         }
     }
 
     /// Returns the guards of all keys. There is at least one.
     pub(crate) fn guards(&self) -> &[LockGuard] {
         match self {
-            Self::Alone(guard) => slice::from_ref(guard),
-            Self::OfSlot(permit) => slice::from_ref::<LockGuard>(permit),
-            Self::ForRun(run) => slice::from_ref::<LockGuard>(run),
+            Self::Single(guard) => slice::from_ref(guard),
+            Self::Slot(permit) => slice::from_ref::<LockGuard>(permit),
+            Self::Run(run) => slice::from_ref::<LockGuard>(run),
             Self::Drained(guards) => guards,
         }
     }
@@ -90,7 +90,7 @@ impl Lock {
     }
 
     /// Returns a guard whose lock was lost, or else the first.
-    pub(crate) fn weakest(&self) -> &LockGuard {
+    pub(crate) fn lost_or_first(&self) -> &LockGuard {
         self.guards().iter().find(|guard| !guard.is_held()).unwrap_or(&self.guards()[0])
     }
 
@@ -101,9 +101,9 @@ impl Lock {
 
     pub(crate) async fn release(self) -> Result<()> {
         match self {
-            Self::Alone(guard) => guard.release().await,
-            Self::OfSlot(permit) => permit.release().await,
-            Self::ForRun(run) => run.into_guard().release().await,
+            Self::Single(guard) => guard.release().await,
+            Self::Slot(permit) => permit.release().await,
+            Self::Run(run) => run.into_guard().release().await,
             Self::Drained(guards) => {
                 join_all(guards.into_iter().rev().map(LockGuard::release)).await.into_iter().collect()
             }
@@ -111,24 +111,24 @@ impl Lock {
     }
 }
 
-/// Acquires what the order asks for, and waits at most `wait` for it.
+/// Acquires the requested lock, and waits at most `wait` for it.
 pub(crate) async fn acquire(
     locks: &AnyLocker,
-    order: &KeeperOrder,
+    request: &KeeperRequest,
     wait: Option<Duration>,
 ) -> Result<Acquired> {
-    if let Some(which) = &order.run {
-        return begin(locks, order, which, wait).await;
+    if let Some(schedule) = &request.run {
+        return acquire_run(locks, request, schedule, wait).await;
     }
-    let key: &str = &order.key;
-    let lock: Option<Lock> = match (order.mode, wait) {
-        (Mode::Exclusive, Some(Duration::ZERO)) => locks.try_lock(key).await?.map(Lock::Alone),
-        (Mode::Exclusive, Some(time)) => locks.try_lock_for(key, time).await?.map(Lock::Alone),
-        (Mode::Exclusive, None) => Some(Lock::Alone(locks.lock(key).await?)),
-        (Mode::Shared, Some(Duration::ZERO)) => locks.try_lock_shared(key).await?.map(Lock::Alone),
-        (Mode::Shared, Some(time)) => locks.try_lock_shared_for(key, time).await?.map(Lock::Alone),
-        (Mode::Shared, None) => Some(Lock::Alone(locks.lock_shared(key).await?)),
-        (Mode::OneSlot(count), _) => drain::acquire_slot(locks, key, count, wait).await?.map(Lock::OfSlot),
+    let key: &str = &request.key;
+    let lock: Option<Lock> = match (request.mode, wait) {
+        (Mode::Exclusive, Some(Duration::ZERO)) => locks.try_lock(key).await?.map(Lock::Single),
+        (Mode::Exclusive, Some(time)) => locks.try_lock_for(key, time).await?.map(Lock::Single),
+        (Mode::Exclusive, None) => Some(Lock::Single(locks.lock(key).await?)),
+        (Mode::Shared, Some(Duration::ZERO)) => locks.try_lock_shared(key).await?.map(Lock::Single),
+        (Mode::Shared, Some(time)) => locks.try_lock_shared_for(key, time).await?.map(Lock::Single),
+        (Mode::Shared, None) => Some(Lock::Single(locks.lock_shared(key).await?)),
+        (Mode::OneSlot(count), _) => drain::acquire_slot(locks, key, count, wait).await?.map(Lock::Slot),
         (Mode::AllSlots(count), _) => match drain::drain(locks, key, count, wait).await? {
             Drained::All(guards) => Some(Lock::Drained(guards)),
             Drained::Busy(key) => return Ok(Acquired::Busy(Some(key))),
@@ -137,44 +137,44 @@ pub(crate) async fn acquire(
     Ok(lock.map_or(Acquired::Busy(None), Acquired::Held))
 }
 
-/// Takes the lock for a run, unless that is done.
-async fn begin(
+/// Acquires the lock for a run of a scheduled job, unless that run is already complete.
+async fn acquire_run(
     locks: &AnyLocker,
-    order: &KeeperOrder,
-    which: &Which,
+    request: &KeeperRequest,
+    schedule: &Schedule,
     wait: Option<Duration>,
 ) -> Result<Acquired> {
-    let run = match which {
-        Which::Every { period, offset, is_at_most_once: true } => {
+    let run = match schedule {
+        Schedule::Every { period, offset, is_at_most_once: true } => {
             // The guard process records the start, so that it can report a signal that causes the run to be skipped.
             Run::every_at(*period, *offset).reject_period_change()
         }
-        Which::Every { period, offset, .. } => Run::every_at(*period, *offset),
-        Which::Named(name) => Run::named(name),
+        Schedule::Every { period, offset, .. } => Run::every_at(*period, *offset),
+        Schedule::Named(name) => Run::named(name),
     };
-    // The name of the run and the end of its period are told by one look at the clock.
+    // Derive the name of the run and the end of its period from the same clock reading.
     let run = run.at(SystemTime::now());
-    // At the end of the period another run is due, for which this machine is started again.
-    let longest = [wait, run.until_next()].into_iter().flatten().min();
-    let mut once: Option<Once> = match longest {
-        _ if wait == Some(Duration::ZERO) => locks.try_once(&order.key, &run).await?,
-        Some(time) => locks.try_once_for(&order.key, &run, time).await?,
-        None => Some(locks.once(&order.key, &run).await?),
+    // At the end of the period the next run is due, and lockctl is started again for it.
+    let max_wait = [wait, run.until_next()].into_iter().flatten().min();
+    let mut once: Option<Once> = match max_wait {
+        _ if wait == Some(Duration::ZERO) => locks.try_once(&request.key, &run).await?,
+        Some(time) => locks.try_once_for(&request.key, &run, time).await?,
+        None => Some(locks.once(&request.key, &run).await?),
     };
     // On Kubernetes and S3, taking over from a crashed holder takes one TTL. With a shorter period than that, every
     // call would give up too early, and the job would never run again.
-    let left: Duration = wait.unwrap_or(Duration::MAX).saturating_sub(longest.unwrap_or_default());
-    if once.is_none() && !left.is_zero() {
-        once = time::timeout(left, locks.try_once(&order.key, &run)).await.unwrap_or(Ok(None))?;
+    let remaining: Duration = wait.unwrap_or(Duration::MAX).saturating_sub(max_wait.unwrap_or_default());
+    if once.is_none() && !remaining.is_zero() {
+        once = time::timeout(remaining, locks.try_once(&request.key, &run)).await.unwrap_or(Ok(None))?;
     }
     Ok(match once {
-        Some(Once::Mine(run)) => Acquired::Held(Lock::ForRun(run)),
+        Some(Once::Mine(run)) => Acquired::Held(Lock::Run(run)),
         Some(Once::Done(record)) => Acquired::Done(record),
         None => Acquired::Busy(None),
     })
 }
 
-/// Waits until nothing is left on the servers, as long as there can be anything.
-pub(crate) async fn close(locks: &AnyLocker, order: &KeeperOrder) {
-    let _ = time::timeout(order.ttl + STUBBORN, locks.close()).await;
+/// Waits for the cleanup on the servers, but no longer than it takes for the leases to expire.
+pub(crate) async fn close(locks: &AnyLocker, request: &KeeperRequest) {
+    let _ = time::timeout(request.ttl + KILL_TIMEOUT, locks.close()).await;
 }

@@ -1,4 +1,4 @@
-//! Waits for a free connection on a server that has none, as part of the wait for the lock.
+//! Retries while the server is at its connection limit. The time counts toward the wait for the lock.
 
 use std::{
     error::Error as StdError,
@@ -9,42 +9,43 @@ use std::{
 use lock_any::{Error, Result};
 use tokio::time;
 
-use crate::linux::ipc::{FromKeeper, KeeperOrder, Which, say};
+use crate::linux::ipc::{FromKeeper, KeeperRequest, Schedule, send_to_guard};
 
 /// How Redis and PgBouncer reject a client because they have too many. Neither translates its messages.
 const REJECTIONS: [&str; 2] = ["max number of clients", "no more connections allowed"];
 
-/// Calls `attempt` until it has an outcome other than a full server, or the order allows no more waiting. Each call
+/// Calls `attempt` until it has an outcome other than a full server, or the request's time limit is reached. Each call
 /// gets the time that it may wait for the lock.
-pub(crate) async fn outlast<T>(
-    order: &KeeperOrder,
+pub(crate) async fn retry_while_full<T>(
+    request: &KeeperRequest,
     mut attempt: impl AsyncFnMut(Option<Duration>) -> Result<T>,
 ) -> Result<T> {
     // After a period, the next start of a scheduled job takes over.
-    let period: Option<Duration> = match &order.run {
-        Some(Which::Every { period, .. }) => Some(*period),
+    let period: Option<Duration> = match &request.run {
+        Some(Schedule::Every { period, .. }) => Some(*period),
         _ => None,
     };
-    let limit: Option<Duration> = order.wait.into_iter().chain(period).min();
-    let (started, mut wait): (Instant, Option<Duration>) = (Instant::now(), order.wait);
-    let mut is_first: bool = true;
+    let limit: Option<Duration> = request.wait.into_iter().chain(period).min();
+    let start = Instant::now();
+    let mut wait: Option<Duration> = request.wait;
+    let mut is_first = true;
     loop {
         let error: Error = match attempt(wait).await {
             Err(error) if is_full(&error) => error,
             outcome => return outcome,
         };
-        let left: Duration = limit.map_or(Duration::MAX, |limit| limit.saturating_sub(started.elapsed()));
-        if left.is_zero() {
+        let remaining: Duration = limit.map_or(Duration::MAX, |limit| limit.saturating_sub(start.elapsed()));
+        if remaining.is_zero() {
             return Err(error);
         }
         if std::mem::take(&mut is_first) {
-            say(&FromKeeper::Warning(
+            send_to_guard(&FromKeeper::Warning(
                 "warning: the server has reached its connection limit; retrying".to_owned(),
             ));
         }
         // The jitter keeps replicas that started together from retrying together.
-        time::sleep(Duration::from_millis(rand::random_range(250..1000)).min(left)).await;
-        wait = order.wait.map(|wait| wait.saturating_sub(started.elapsed()));
+        time::sleep(Duration::from_millis(rand::random_range(250..1000)).min(remaining)).await;
+        wait = request.wait.map(|wait| wait.saturating_sub(start.elapsed()));
     }
 }
 
@@ -61,7 +62,7 @@ fn is_full(error: &Error) -> bool {
                 return true;
             }
         }
-        let text: String = cause.to_string();
+        let text = cause.to_string();
         REJECTIONS.iter().any(|rejection| text.contains(rejection))
     })
 }

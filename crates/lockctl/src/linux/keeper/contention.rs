@@ -8,12 +8,12 @@ use tokio::time;
 
 use crate::linux::{
     admin::slots,
-    ipc::{FromKeeper, KeeperOrder, Mode, say},
-    output::holders::who,
+    ipc::{FromKeeper, KeeperRequest, Mode, send_to_guard},
+    output::holders::summary,
 };
 
 /// How many holders of a semaphore a message lists.
-const LISTED: usize = 3;
+const MAX_LISTED: usize = 3;
 
 /// The longest description, in characters. Its message then fits into one atomic write to a pipe.
 const MAX_CHARS: usize = 800;
@@ -22,20 +22,25 @@ const MAX_CHARS: usize = 800;
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the text that follows "is held by". `blocked` is the key that a drain could not acquire.
-pub(crate) async fn holder(locks: &AnyLocker, order: &KeeperOrder, blocked: Option<&str>) -> Option<String> {
-    let text: String = if let Mode::OneSlot(count) = order.mode {
-        let holders: Vec<LockHolder> = locks.permits(&order.key, count.min(LISTED)).holders().await.ok()?;
-        let others: &str = if count > LISTED && !holders.is_empty() { "; and others" } else { "" };
+pub(crate) async fn holder(
+    locks: &AnyLocker,
+    request: &KeeperRequest,
+    blocked: Option<&str>,
+) -> Option<String> {
+    let text: String = if let Mode::OneSlot(count) = request.mode {
+        let holders: Vec<LockHolder> =
+            locks.permits(&request.key, count.min(MAX_LISTED)).holders().await.ok()?;
+        let others = if count > MAX_LISTED && !holders.is_empty() { "; and others" } else { "" };
         holders.iter().map(with_slot).collect::<Vec<String>>().join("; ") + others
     } else {
-        let key: &str = blocked.unwrap_or(&order.key);
+        let key: &str = blocked.unwrap_or(&request.key);
         let holder: LockHolder = locks.holder(key).await.ok()?.filter(|holder| !holder.is_fenced)?;
-        match order.mode {
+        match request.mode {
             Mode::Shared if holder.readers.is_some() && !holder.is_evicted => {
-                format!("{}; new readers have to wait, because a writer is waiting", who(&holder))
+                format!("{}; new readers have to wait, because a writer is waiting", summary(&holder))
             }
             Mode::AllSlots(_) => with_slot(&holder),
-            _ => who(&holder),
+            _ => summary(&holder),
         }
     };
     (!text.is_empty()).then(|| text.chars().take(MAX_CHARS).collect())
@@ -43,26 +48,26 @@ pub(crate) async fn holder(locks: &AnyLocker, order: &KeeperOrder, blocked: Opti
 
 fn with_slot(holder: &LockHolder) -> String {
     let slot: Option<String> = holder.key.permit().map(|(_, slot)| format!(" (slot {slot})"));
-    who(holder) + &slot.unwrap_or_default()
+    summary(holder) + &slot.unwrap_or_default()
 }
 
 /// Warns if the name is in use both as a lock and as a semaphore.
 ///
 /// A command with `--slots` needs one request for that. A command without it would have to list keys, so only `hold`
 /// checks, and does so in the background.
-pub(crate) async fn warn_of_mixed_use(locks: &AnyLocker, order: &KeeperOrder) {
-    let Ok(name) = Key::new(&order.key) else { return };
-    match order.mode {
+pub(crate) async fn warn_about_mixed_use(locks: &AnyLocker, request: &KeeperRequest) {
+    let Ok(name) = Key::new(&request.key) else { return };
+    match request.mode {
         Mode::OneSlot(_) | Mode::AllSlots(_) => {
-            if let Ok(Ok(Some(_))) = time::timeout(TIMEOUT, locks.holder(&order.key)).await {
-                say(&FromKeeper::Warning(slots::mixed_use(&name)));
+            if let Ok(Ok(Some(_))) = time::timeout(TIMEOUT, locks.holder(&request.key)).await {
+                send_to_guard(&FromKeeper::Warning(slots::mixed_use(&name)));
             }
         }
-        Mode::Exclusive | Mode::Shared if order.command.is_none() => {
-            let locks: AnyLocker = locks.clone();
+        Mode::Exclusive | Mode::Shared if request.command.is_none() => {
+            let locks = locks.clone();
             tokio::spawn(async move {
                 if slots::scan(&locks, &name).await.is_ok_and(|held| !held.is_empty()) {
-                    say(&FromKeeper::Warning(slots::mixed_use(&name)));
+                    send_to_guard(&FromKeeper::Warning(slots::mixed_use(&name)));
                 }
             });
         }

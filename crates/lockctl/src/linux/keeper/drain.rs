@@ -9,25 +9,25 @@ use std::{
 };
 
 use futures_util::{StreamExt, stream};
-use lock_any::{AnyLocker, Error, ErrorKind, Key, LockGuard, LockHolder, Permit, Permits, Result};
-use tokio::time::{self, Interval, MissedTickBehavior};
+use lock_any::{AnyLocker, Error, ErrorKind, Key, LockGuard, LockHolder, Permit, Result};
+use tokio::time::{self, MissedTickBehavior};
 
 use crate::linux::{
     admin::slots,
-    ipc::{FromKeeper, say},
+    ipc::{FromKeeper, send_to_guard},
 };
 
 /// The shortest time between two progress messages.
-const PROGRESS: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often a waiter that has yielded checks whether the drain is over.
-const POLL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How many slot numbers a progress message lists.
-const LISTED: usize = 8;
+const MAX_LISTED: usize = 8;
 
 /// How many requests `--no-wait` has in flight. The library only limits those of waiters.
-const MAX_ATTEMPTS: usize = 256;
+const MAX_IN_FLIGHT: usize = 256;
 
 pub(crate) enum Drained {
     All(Vec<LockGuard>),
@@ -48,17 +48,18 @@ pub(crate) async fn acquire_slot(
     count: usize,
     wait: Option<Duration>,
 ) -> Result<Option<Permit>> {
-    let (start, permits): (Instant, Permits) = (Instant::now(), locks.permits(name, count));
-    let left = || wait.map(|wait: Duration| wait.saturating_sub(start.elapsed()));
-    let has_queue: bool = locks.capabilities().max_permits > Permit::MAX_SLOTS;
-    // A wrong answer only delays the drain. Kubernetes and S3 keep listing a drain that has crashed, with no time left.
+    let start = Instant::now();
+    let permits = locks.permits(name, count);
+    let remaining = || wait.map(|wait| wait.saturating_sub(start.elapsed()));
+    let has_queue = locks.capabilities().max_permits > Permit::MAX_SLOTS;
+    // A wrong result only delays the drain. Kubernetes and S3 keep listing a drain that has crashed, with no time left.
     let is_alive = |drain: LockHolder| drain.free_in != Some(Duration::ZERO);
     let is_draining =
         async || !has_queue && locks.holder(&gate(name)).await.ok().flatten().is_some_and(is_alive);
     loop {
-        let permit: Option<Permit> = match left() {
+        let permit: Option<Permit> = match remaining() {
             Some(_) if wait == Some(Duration::ZERO) => permits.try_acquire().await?,
-            Some(left) => permits.try_acquire_for(left).await?,
+            Some(remaining) => permits.try_acquire_for(remaining).await?,
             None => Some(permits.acquire().await?),
         };
         if permit.is_none() || !is_draining().await {
@@ -66,10 +67,10 @@ pub(crate) async fn acquire_slot(
         }
         drop(permit);
         while is_draining().await {
-            if left() == Some(Duration::ZERO) {
+            if remaining() == Some(Duration::ZERO) {
                 return Ok(None);
             }
-            time::sleep(left().unwrap_or(POLL).min(POLL)).await;
+            time::sleep(remaining().unwrap_or(POLL_INTERVAL).min(POLL_INTERVAL)).await;
         }
     }
 }
@@ -83,51 +84,52 @@ pub(crate) async fn drain(
 ) -> Result<Drained> {
     let limit: usize = locks.capabilities().max_permits;
     if count > limit {
-        let message: String = format!(
+        let message = format!(
             "this backend supports at most {limit} permits per semaphore, but {count} were requested"
         );
         return Err(Error::new(ErrorKind::InvalidInput, message).without_effect());
     }
-    let (start, quoted): (Instant, Key) = (Instant::now(), Key::new(name)?);
+    let start = Instant::now();
+    let quoted = Key::new(name)?;
     let lock = |key: String| async move {
-        match wait.map(|wait: Duration| wait.saturating_sub(start.elapsed())) {
+        match wait.map(|wait| wait.saturating_sub(start.elapsed())) {
             Some(_) if wait == Some(Duration::ZERO) => locks.try_lock(&key).await,
-            Some(left) => locks.try_lock_for(&key, left).await,
+            Some(remaining) => locks.try_lock_for(&key, remaining).await,
             None => locks.lock(&key).await.map(Some),
         }
     };
     // Unlike a timeout of zero, `try_lock` may wait to take over from a crashed holder, and so exceed `wait`.
-    let mut first: Option<LockGuard> = match wait {
+    let mut gate_guard: Option<LockGuard> = match wait {
         Some(Duration::ZERO) => locks.try_lock(&gate(name)).await?,
         _ => locks.try_lock_for(&gate(name), Duration::ZERO).await?,
     };
-    if first.is_none() && wait != Some(Duration::ZERO) {
-        say(&FromKeeper::Warning(format!("waiting for another drain of {quoted:?} to finish")));
-        first = lock(gate(name)).await?;
+    if gate_guard.is_none() && wait != Some(Duration::ZERO) {
+        send_to_guard(&FromKeeper::Warning(format!("waiting for another drain of {quoted:?} to finish")));
+        gate_guard = lock(gate(name)).await?;
     }
-    let Some(first) = first else { return Ok(Drained::Busy(gate(name))) };
-    let mut guards: Vec<LockGuard> = vec![first];
+    let Some(gate_guard) = gate_guard else { return Ok(Drained::Busy(gate(name))) };
+    let mut guards: Vec<LockGuard> = vec![gate_guard];
     let key = |slot: usize| format!("{}{slot}", slots::key_prefix(name));
     let mut attempts = stream::iter(0..count)
-        .map(|slot: usize| {
-            let locking = lock(key(slot));
-            async move { (slot, locking.await) }
+        .map(|slot| {
+            let attempt = lock(key(slot));
+            async move { (slot, attempt.await) }
         })
-        .buffer_unordered(if wait == Some(Duration::ZERO) { MAX_ATTEMPTS } else { count });
+        .buffer_unordered(if wait == Some(Duration::ZERO) { MAX_IN_FLIGHT } else { count });
     let mut missing: BTreeSet<usize> = (0..count).collect();
-    let mut ticks: Interval = time::interval_at(time::Instant::now() + PROGRESS, PROGRESS);
+    let mut ticks = time::interval_at(time::Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut reported: usize = 0;
     while !missing.is_empty() {
         tokio::select! {
-            Some((slot, locked)) = attempts.next() => {
-                let Some(guard) = locked? else { return Ok(Drained::Busy(key(slot))) };
+            Some((slot, result)) = attempts.next() => {
+                let Some(guard) = result? else { return Ok(Drained::Busy(key(slot))) };
                 guards.push(guard);
                 missing.remove(&slot);
             }
             _ = ticks.tick(), if reported != missing.len() => {
                 reported = missing.len();
-                say(&FromKeeper::Warning(progress(&quoted, count, &missing)));
+                send_to_guard(&FromKeeper::Warning(progress(&quoted, count, &missing)));
             }
         }
     }
@@ -135,8 +137,8 @@ pub(crate) async fn drain(
 }
 
 fn progress(name: &Key, count: usize, missing: &BTreeSet<usize>) -> String {
-    let listed: Vec<String> = missing.iter().take(LISTED).map(usize::to_string).collect();
-    let more: &str = if missing.len() > LISTED { ", …" } else { "" };
+    let listed: Vec<String> = missing.iter().take(MAX_LISTED).map(usize::to_string).collect();
+    let more = if missing.len() > MAX_LISTED { ", …" } else { "" };
     let held: usize = count - missing.len();
     format!("draining {name:?}: holding {held} of {count} slots; still in use: {}{more}", listed.join(", "))
 }

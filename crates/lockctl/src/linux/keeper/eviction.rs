@@ -48,13 +48,12 @@ impl LostLock {
     pub(crate) async fn cause(&self) -> Option<String> {
         let Eviction { fencing_token, by, .. } =
             time::timeout(TIMEOUT, self.locks.last_eviction(self.key.as_str())).await.ok()?.ok()??;
-        let is_ours: bool =
-            fencing_token == self.token || self.shared_since.is_some_and(|since| by.since >= since);
+        let is_ours = fencing_token == self.token || self.shared_since.is_some_and(|since| by.since >= since);
         is_ours.then(|| format!("it was broken by {by}"))
     }
 
     async fn state(&self) -> KeyState {
-        let sent: Instant = Instant::now();
+        let sent = Instant::now();
         let Ok(Ok(holder)) = time::timeout(TIMEOUT, self.locks.holder(self.key.as_str())).await else {
             return KeyState::Unknown;
         };

@@ -1,4 +1,4 @@
-//! The lock, as long as the keeper process has it: renewed, and given back when nothing is left of the command.
+//! The keeper's main loop: watches the held lock, and releases it once all of the command's processes have exited.
 
 use std::{
     io,
@@ -21,22 +21,22 @@ use super::{
     eviction::{KeyState, LostLock},
 };
 use crate::linux::{
-    ipc::{FromKeeper, KeeperOrder, ToKeeper, fail, line, say},
+    ipc::{FromKeeper, KeeperRequest, ToKeeper, encode, send_failure, send_to_guard},
     output::exit::{ExitReason, code},
     sys::{
         clock::{Alarm, Instant, Lease},
-        process_tree::{STUBBORN, Traces},
+        process_tree::{KILL_TIMEOUT, ProcessTree},
         procfs::Process,
     },
 };
 
-/// The least time between two looks at the processes of a command that runs. Each takes some milliseconds.
-const LOOK: Duration = Duration::from_secs(1);
+/// The minimum time between two scans for the processes of a running command. Each takes a few milliseconds.
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often the keeper checks that a broken lock is still locked, because `lockctl break --now` can free it.
-const RECHECK: Duration = Duration::from_millis(250);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-pub(crate) struct KeptLock {
+pub(crate) struct HeldLock {
     locks: AnyLocker,
     since: SystemTime,
     /// Who broke the lock, once that is known.
@@ -44,109 +44,114 @@ pub(crate) struct KeptLock {
     /// Whether the lock was broken, and the command has been given time to shut down.
     is_in_grace: bool,
     lock: Lock,
-    principal: Process,
-    told: UnboundedReceiver<ToKeeper>,
-    traces: Traces,
+    guard_process: Process,
+    from_guard: UnboundedReceiver<ToKeeper>,
+    tree: ProcessTree,
     ttl: Duration,
     lease: Lease,
 }
 
-impl KeptLock {
+impl HeldLock {
     pub(crate) fn new(
         locks: &AnyLocker,
         lock: Lock,
-        order: &KeeperOrder,
-        told: UnboundedReceiver<ToKeeper>,
+        request: &KeeperRequest,
+        from_guard: UnboundedReceiver<ToKeeper>,
     ) -> Self {
-        let traces = Traces::new(Some(order.cookie.clone()));
-        let (ttl, lease) = (order.ttl, Lease::new(order.ttl, deadline(&lock)));
-        let (locks, since): (AnyLocker, SystemTime) = (locks.clone(), SystemTime::now());
+        let tree = ProcessTree::new(Some(request.cookie.clone()));
+        let ttl = request.ttl;
+        let lease = Lease::new(request.ttl, deadline(&lock));
+        let locks = locks.clone();
+        let since = SystemTime::now();
         Self {
             locks,
             since,
             cause: None,
             is_in_grace: false,
             lock,
-            principal: order.guard,
-            told,
-            traces,
+            guard_process: request.guard,
+            from_guard,
+            tree,
             ttl,
             lease,
         }
     }
 
     pub(crate) async fn keep(mut self) {
-        let answers = io::stdout().as_fd().try_clone_to_owned().and_then(Sender::from_owned_fd);
-        let ((alarm, mut ticks), answers) = match ticking().and_then(|ticking| Ok((ticking, answers?))) {
-            Ok(ready) => ready,
-            Err(error) => {
-                // The guard has heard nothing of the lock yet.
-                fail(error.into());
-                return drop(self.lock.release().await);
-            }
-        };
-        let (token, slot) = (self.lock.guards()[0].fencing_token().get(), self.lock.slot());
+        let to_guard = io::stdout().as_fd().try_clone_to_owned().and_then(Sender::from_owned_fd);
+        let ((alarm, mut ticks), to_guard) =
+            match start_alarm().and_then(|start_alarm| Ok((start_alarm, to_guard?))) {
+                Ok(ready) => ready,
+                Err(error) => {
+                    // The guard has heard nothing of the lock yet.
+                    send_failure(error.into());
+                    return drop(self.lock.release().await);
+                }
+            };
+        let token = self.lock.guards()[0].fencing_token().get();
+        let slot = self.lock.slot();
         let run = self.lock.run().map(str::to_owned);
-        say(&FromKeeper::Held { lease: self.lease, token, slot, run });
-        let (mut is_told, mut looked) = (true, Instant::now());
+        send_to_guard(&FromKeeper::Held { lease: self.lease, token, slot, run });
+        let mut is_told = true;
+        let mut looked = Instant::now();
         // Set once the lock is lost.
         let mut check: Option<LocalBoxFuture<'static, (KeyState, Option<String>)>> = None;
         loop {
             let kill = self.lease.kill_at();
             let now = Instant::now();
             if now >= kill && check.is_some() {
-                return self.lose().await;
+                return self.on_lock_lost().await;
             }
-            if now >= kill && self.lock.weakest().is_held() {
+            if now >= kill && self.lock.lost_or_first().is_held() {
                 // The guard does the same, unless it is stopped.
-                self.traces.kill();
+                self.tree.kill();
             }
             let look = now.after((self.ttl / 30).min(Duration::from_secs(2)));
             let _ = alarm.set(if now < kill { look.min(kill) } else { now.after(Duration::from_millis(5)) });
             tokio::select! {
                 biased;
-                told = self.told.recv() => match told {
-                    Some(ToKeeper::Started { command, leads_group, strangers }) => {
-                        self.traces.adopt(self.principal, strangers);
-                        self.traces.command = Some((command, leads_group));
+                from_guard = self.from_guard.recv() => match from_guard {
+                    Some(ToKeeper::Started { command, leads_group, inherited }) => {
+                        self.tree.adopt(self.guard_process, inherited);
+                        self.tree.command = Some((command, leads_group));
                     }
-                    Some(ToKeeper::Reaped) => self.traces.command = None,
+                    Some(ToKeeper::Reaped) => self.tree.command = None,
                     Some(ToKeeper::Record { outcome, is_done }) => self.record(&outcome, is_done).await,
-                    Some(ToKeeper::Release) => return self.give_back().await,
-                    Some(ToKeeper::Forsake(stubborn)) => {
-                        self.traces.remember(stubborn);
-                        return self.forsake().await;
+                    Some(ToKeeper::Release) => return self.release().await,
+                    Some(ToKeeper::Abandon(unkillable)) => {
+                        self.tree.remember(unkillable);
+                        return self.handle_unkillable_processes().await;
                     }
-                    None => return self.bury().await,
+                    None => return self.on_guard_exit().await,
                 },
                 () = self.lock.lost(), if check.is_none() => {
-                    if self.is_endless() || self.lock.weakest().loss_reason() == Some(LossReason::Deadline) {
-                        return self.lose().await;
+                    if self.has_no_lease() || self.lock.lost_or_first().loss_reason() == Some(LossReason::Deadline) {
+                        return self.on_lock_lost().await;
                     }
                     check = Some(Box::pin(self.lost_lock().check(Duration::ZERO)));
                 }
                 Some((state, cause)) = OptionFuture::from(check.as_mut()) => {
                     self.cause = cause.or(self.cause.take());
                     if !self.allow_grace(state) {
-                        return self.lose().await;
+                        return self.on_lock_lost().await;
                     }
-                    check = Some(Box::pin(self.lost_lock().check(RECHECK)));
+                    check = Some(Box::pin(self.lost_lock().check(RECHECK_INTERVAL)));
                 }
                 // Somebody may delete the file of a lock, and only a look tells. A lease has renewals for that.
                 _ = ticks.recv() => {
-                    if self.is_endless() {
+                    if self.has_no_lease() {
                         for guard in self.lock.guards() {
                             let _ = guard.verify().await;
                         }
                     }
-                    if Instant::now().since(looked) > LOOK {
+                    if Instant::now().since(looked) > SCAN_INTERVAL {
                         // Once the guard and the command are dead, nothing else tells of a process without the cookie.
-                        self.traces.look();
+                        self.tree.scan();
                         looked = Instant::now();
                     }
                 }
                 // A guard that was stopped for hours reads again, and must not go by the old news that filled the pipe.
-                _ = answers.writable(), if !is_told => {}
+                _ = to_guard.writable(), if !is_told => {}
             }
             let until = deadline(&self.lock);
             // Two looks at the same deadline differ by what is between two readings of the clock.
@@ -155,18 +160,19 @@ impl KeptLock {
                 is_told = false;
             }
             if !is_told {
-                let told = answers.try_write(&line(&FromKeeper::Renewed { until: self.lease.until }));
-                is_told = !told.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
+                let from_guard =
+                    to_guard.try_write(&encode(&FromKeeper::Renewed { until: self.lease.until }));
+                is_told = !from_guard.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
             }
         }
     }
 
     fn lost_lock(&self) -> LostLock {
-        LostLock::new(&self.locks, self.lock.weakest(), self.since)
+        LostLock::new(&self.locks, self.lock.lost_or_first(), self.since)
     }
 
-    fn why_lost(&self) -> String {
-        let guard: &LockGuard = self.lock.weakest();
+    fn loss_message(&self) -> String {
+        let guard: &LockGuard = self.lock.lost_or_first();
         self.cause
             .clone()
             .or_else(|| guard.loss_reason().map(|reason| reason.to_string()))
@@ -179,7 +185,10 @@ impl KeptLock {
             KeyState::LockedUntil(until) if !self.is_in_grace => {
                 self.is_in_grace = true;
                 self.lease.until = self.lease.until.min(until);
-                say(&FromKeeper::Lost { why: self.why_lost(), locked_until: Some(self.lease.until) });
+                send_to_guard(&FromKeeper::Lost {
+                    message: self.loss_message(),
+                    locked_until: Some(self.lease.until),
+                });
                 true
             }
             // Once the server has confirmed the time, it stays valid even if the server stops responding.
@@ -188,90 +197,92 @@ impl KeptLock {
         }
     }
 
-    /// Records the run. The command has ended or not begun, so there is nothing else to do meanwhile.
+    /// Records the run. The command has exited or not yet started, so nothing else needs attention meanwhile.
     async fn record(&self, outcome: &str, is_done: bool) {
-        // Servers with a full memory may renew the lock for days, and take no record.
+        // A server that is out of memory can keep renewing the lock for days while it rejects the record.
         match time::timeout(self.ttl, self.lock.record(outcome, is_done)).await {
-            Ok(Ok(())) => say(&FromKeeper::Recorded { until: deadline(&self.lock) }),
-            Ok(Err(error)) => fail(error.into()),
+            Ok(Ok(())) => send_to_guard(&FromKeeper::Recorded { until: deadline(&self.lock) }),
+            Ok(Err(error)) => send_failure(error.into()),
             Err(_) => {
-                let why = format!("timed out after {:?} while writing the run history", self.ttl);
-                fail(ExitReason::new(code::UNAVAILABLE, why).with_effect());
+                let message = format!("timed out after {:?} while writing the run history", self.ttl);
+                send_failure(ExitReason::new(code::UNAVAILABLE, message).with_effect());
             }
         }
     }
 
-    async fn give_back(self) {
-        let lost: LostLock = self.lost_lock();
+    async fn release(self) {
+        let lost = self.lost_lock();
         match self.lock.release().await {
-            Ok(()) => say(&FromKeeper::Released),
+            Ok(()) => send_to_guard(&FromKeeper::Released),
             Err(error) if error.kind() == ErrorKind::Lost => {
                 // The command may have finished before a renewal noticed the loss.
                 let cause: Option<String> = if self.is_in_grace { self.cause } else { lost.cause().await };
-                fail(cause.map_or_else(|| error.into(), |why: String| ExitReason::new(code::LOST, why)));
+                send_failure(
+                    cause.map_or_else(|| error.into(), |message| ExitReason::new(code::LOST, message)),
+                );
             }
-            Err(error) => fail(error.into()),
+            Err(error) => send_failure(error.into()),
         }
     }
 
-    /// The guard is dead, and the kernel has killed the command. What that had started is ended here, and then the next
-    /// may have the lock.
-    async fn bury(mut self) {
-        if self.end_all().await {
+    /// Handles the death of the guard process. The kernel has already killed the command, so this kills the command's
+    /// descendants, and only releases the lock if they are all gone.
+    async fn on_guard_exit(mut self) {
+        if self.kill_process_tree().await {
             let _ = self.lock.release().await;
         } else {
-            self.forsake().await;
+            self.handle_unkillable_processes().await;
         }
     }
 
-    /// Whether the lock has no lease, as locks on files.
-    fn is_endless(&self) -> bool {
+    /// Returns whether the lock never expires, which is the case for file locks.
+    fn has_no_lease(&self) -> bool {
         self.lease.until == Instant::NEVER
     }
 
-    /// Does what can be done about processes that cannot be killed: lets the lease end by itself, or keeps a lock that
-    /// has none until they are gone.
-    async fn forsake(mut self) {
-        if !self.is_endless() {
+    /// Lets the lease expire instead of releasing it. A lock without a lease is held until the processes have exited.
+    async fn handle_unkillable_processes(mut self) {
+        if !self.has_no_lease() {
             return std::mem::forget(self.lock);
         }
-        while !self.traces.kill().is_nothing() {
+        while !self.tree.kill().are_all_gone() {
             time::sleep(Duration::from_secs(1)).await;
         }
         let _ = self.lock.release().await;
     }
 
-    /// Another may hold the lock from now on. Usually nothing runs any more, since the guard ended it before.
-    async fn lose(mut self) {
-        say(&FromKeeper::Lost { why: self.why_lost(), locked_until: None });
-        let mut has_stopped: bool = self.end_all().await;
-        // The guard hears of it, and then ends.
-        while let Some(told) = self.told.recv().await {
-            has_stopped &= !matches!(told, ToKeeper::Forsake(_));
-            if matches!(told, ToKeeper::Release | ToKeeper::Forsake(_)) {
+    /// Kills the command, because another client may hold the lock from now on. The guard has usually done so already.
+    async fn on_lock_lost(mut self) {
+        send_to_guard(&FromKeeper::Lost { message: self.loss_message(), locked_until: None });
+        let mut has_stopped = self.kill_process_tree().await;
+        // Wait for the guard to handle the loss and exit.
+        while let Some(message) = self.from_guard.recv().await {
+            has_stopped &= !matches!(message, ToKeeper::Abandon(_));
+            if matches!(message, ToKeeper::Release | ToKeeper::Abandon(_)) {
                 break;
             }
         }
         if !has_stopped {
-            // Dropping a lock that was broken gently would free its key before the lease expires.
+            // Dropping a lock that was broken without `--now` would free its key before the lease expires.
             std::mem::forget(self.lock);
         }
     }
 
-    /// Kills until nothing is left. Returns whether that was possible.
-    async fn end_all(&mut self) -> bool {
-        let (start, mut clean) = (Instant::now(), 0);
-        // One look can miss a process that begins when ids start again from the lowest.
-        while clean < 2 {
-            clean = if self.traces.kill().is_nothing() { clean + 1 } else { 0 };
-            if let Some((_, leads_group)) = &mut self.traces.command {
-                // The group may be gone now, and another group may soon have the id.
+    /// Kills all of the command's processes. Returns `false` if some remain after [`KILL_TIMEOUT`].
+    async fn kill_process_tree(&mut self) -> bool {
+        let start = Instant::now();
+        let mut empty_scans = 0;
+        // A single scan can miss a process that starts just as pids wrap around.
+        while empty_scans < 2 {
+            empty_scans = if self.tree.kill().are_all_gone() { empty_scans + 1 } else { 0 };
+            if let Some((_, leads_group)) = &mut self.tree.command {
+                // The process group may be gone now, and its ID may soon be reused.
                 *leads_group = false;
             }
-            if Instant::now().since(start) > STUBBORN {
+            if Instant::now().since(start) > KILL_TIMEOUT {
                 return false;
             }
-            if clean == 0 {
+            if empty_scans == 0 {
                 time::sleep(Duration::from_millis(1)).await;
             }
         }
@@ -279,17 +290,18 @@ impl KeptLock {
     }
 }
 
-/// Never later than the real deadline: the clock is read before the remaining time.
+/// Returns the lock's deadline. The clock is read before the remaining time, so the result is never too late.
 fn deadline(lock: &Lock) -> Instant {
     let now = Instant::now();
     now.after(lock.remaining())
 }
 
-/// An alarm, and a channel that tells of each ring: the runtime's own timers stand still while the machine sleeps.
-fn ticking() -> io::Result<(Arc<Alarm>, UnboundedReceiver<()>)> {
+/// Returns an alarm, and a channel that receives a tick whenever it fires. Tokio's timers are not suitable, because
+/// they don't advance while the machine is suspended.
+fn start_alarm() -> io::Result<(Arc<Alarm>, UnboundedReceiver<()>)> {
     let (tick, ticks) = mpsc::unbounded_channel();
     let alarm = Arc::new(Alarm::new()?);
-    let waiting = Arc::clone(&alarm);
-    thread::spawn(move || while waiting.wait().is_ok() && tick.send(()).is_ok() {});
+    let thread_alarm = Arc::clone(&alarm);
+    thread::spawn(move || while thread_alarm.wait().is_ok() && tick.send(()).is_ok() {});
     Ok((alarm, ticks))
 }

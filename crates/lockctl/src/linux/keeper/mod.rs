@@ -1,11 +1,11 @@
-//! The keeper process: takes the lock, renews it, and gives it back, whatever becomes of the guard process.
+//! The keeper process, which acquires, renews and releases the lock, even if the guard process is stopped or killed.
 
-pub(crate) mod acquire;
-pub(crate) mod connect_retry;
-pub(crate) mod contention;
-pub(crate) mod drain;
-pub(crate) mod eviction;
-pub(crate) mod held_lock;
+mod acquire;
+mod connect_retry;
+mod contention;
+mod drain;
+mod eviction;
+mod held_lock;
 
 use std::{
     env, fs, future,
@@ -30,141 +30,150 @@ use tokio::{
     time,
 };
 
+use self::{acquire::Acquired, held_lock::HeldLock};
 use super::{
-    ipc::{FromKeeper, KeeperOrder, Mode, ToKeeper, fail, say},
-    keeper::{acquire::Acquired, held_lock::KeptLock},
+    ipc::{FromKeeper, KeeperRequest, Mode, ToKeeper, send_failure, send_to_guard},
     output::{
         exit::{ExitReason, code},
         warnings,
     },
     settings,
-    sys::{procfs::KEEPER_MARK, signals},
+    sys::{procfs::KEEPER_ENV, signals},
 };
 
-/// So long nobody wonders why the command does not begin.
-const SOON: Duration = Duration::from_secs(1);
+/// How long to wait for the lock before reporting its holder. A shorter wait needs no explanation.
+const REPORT_DELAY: Duration = Duration::from_secs(1);
 
-/// The name under which lockctl starts itself as the keeper.
-pub(super) const KEEP: &str = "__keep";
+/// The hidden subcommand with which lockctl starts itself as the keeper.
+pub(super) const SUBCOMMAND: &str = "__keep";
 
-/// Starts the keeper. It answers through a pipe, and hears through a socket, by which it also hands over the handle of
-/// a lock on files.
+/// Starts the keeper. It sends messages through a pipe and receives them through a socket, over which it also passes
+/// the handle of a file lock.
 pub(super) fn start() -> io::Result<(Child, UnixStream)> {
     let (ours, theirs) = UnixStream::pair()?;
     let mut command = Command::new("/proc/self/exe");
-    // The locks around this one are none of its business: it lives on when they are lost, to give this one back.
+    // Remove the cookies of outer locks. The keeper must survive their loss, so that it can release its own lock.
     for (name, _) in env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"LOCK_HELD_")) {
         command.env_remove(name);
     }
     command
         .arg0("lockctl")
-        .arg(KEEP)
-        .env(KEEPER_MARK, "1")
-        // It may have a password, and the keeper is told of that through the pipe.
-        .env_remove(settings::AT)
+        .arg(SUBCOMMAND)
+        .env(KEEPER_ENV, "1")
+        // The URL may contain a password. The keeper receives it in the first message instead.
+        .env_remove(settings::URL_ENV)
         .stdin(Stdio::from(OwnedFd::from(theirs)))
         .stdout(Stdio::piped())
-        // A terminal may stop whoever writes to it from the background, and a pipe may wait for the last writer.
+        // A terminal can stop a background process that writes to it, and a pipe's reader waits for the last writer.
         .stderr(Stdio::null())
-        // So that neither ^C nor ^Z reaches it.
+        // Neither Ctrl-C nor Ctrl-Z must reach the keeper.
         .process_group(0);
     Ok((signals::spawn(&mut command)?, ours))
 }
 
 pub(super) fn main() -> ExitCode {
     close_inherited();
-    let told = || -> io::Result<KeeperOrder> {
-        signals::survive()?;
-        // The guard may be stopped for days and read nothing. That must not hold up the keeper.
+    let init = || -> io::Result<KeeperRequest> {
+        signals::ignore_forwarded()?;
+        // The guard may be stopped for days and read nothing. That must not block the keeper.
         rustix::io::ioctl_fionbio(io::stdout().as_fd(), true)?;
         let mut line = String::new();
         io::stdin().read_line(&mut line)?;
         Ok(serde_json::from_str(&line)?)
     };
     panic::set_hook(Box::new(|panic| {
-        fail(ExitReason::new(code::UNEXPECTED, format!("internal error (please report this bug): {panic}")));
-        // To unwind would free the lock, and the command still runs. So the lease lasts until the guard has ended that.
+        send_failure(ExitReason::new(
+            code::UNEXPECTED,
+            format!("internal error (please report this bug): {panic}"),
+        ));
+        // Unwinding would release the lock while the command is still running. After an abort, the lease lasts until
+        // the guard has killed the command.
         process::abort();
     }));
-    warnings::forward(|text: String| say(&FromKeeper::Warning(text)));
+    warnings::forward(|text| send_to_guard(&FromKeeper::Warning(text)));
     let runtime = runtime::Builder::new_current_thread().enable_all().build();
-    match (told(), runtime) {
-        (Ok(order), Ok(runtime)) => {
-            runtime.block_on(keep(order, listen()));
-            // A thread still waits for the guard, and would be waited for.
+    match (init(), runtime) {
+        (Ok(request), Ok(runtime)) => {
+            runtime.block_on(acquire_and_hold(request, spawn_reader()));
+            // Exit without waiting for the thread that is still reading from the guard.
             process::exit(0)
         }
         (Err(error), _) | (_, Err(error)) => {
-            fail(error.into());
+            send_failure(error.into());
             ExitCode::from(code::UNEXPECTED)
         }
     }
 }
 
-/// Closes what lockctl had open when it was started, such as the file of an outer lock, or a pipe to somebody who waits
-/// for its end: this process may live longer.
+/// Closes the file descriptors that lockctl inherited, because the keeper may outlive the guard. They can include the
+/// file of an outer lock, or a pipe whose reader is waiting for end of file.
 fn close_inherited() {
     let open = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
     let open: Vec<RawFd> = open.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
-    for other in open.into_iter().filter(|other| *other > 2) {
-        let _ = nix::unistd::close(other);
+    for fd in open.into_iter().filter(|fd| *fd > 2) {
+        let _ = nix::unistd::close(fd);
     }
 }
 
-/// Hands on what the guard says. The channel ends with the guard.
-fn listen() -> UnboundedReceiver<ToKeeper> {
-    let (told, heard) = mpsc::unbounded_channel();
+/// Forwards the guard's messages to a channel, which closes when the guard exits.
+fn spawn_reader() -> UnboundedReceiver<ToKeeper> {
+    let (sender, receiver) = mpsc::unbounded_channel();
     thread::spawn(move || {
         for line in BufReader::new(io::stdin()).lines().map_while(io::Result::ok) {
-            if let Ok(order) = serde_json::from_str(&line) {
-                let _ = told.send(order);
+            if let Ok(message) = serde_json::from_str(&line) {
+                let _ = sender.send(message);
             }
         }
     });
-    heard
+    receiver
 }
 
-/// Tells once who has the lock, if it does not come soon.
-async fn tell_holder(locks: &AnyLocker, order: &KeeperOrder) {
+/// Reports the lock's holder once, after [`REPORT_DELAY`]. This future never completes.
+async fn report_holder(locks: &AnyLocker, request: &KeeperRequest) {
     // A drain reports its own progress.
-    if order.is_watched && !matches!(order.mode, Mode::AllSlots(_)) {
-        time::sleep(SOON).await;
-        say(&FromKeeper::Waiting { holder: contention::holder(locks, order, None).await });
+    if request.report_waiting && !matches!(request.mode, Mode::AllSlots(_)) {
+        time::sleep(REPORT_DELAY).await;
+        send_to_guard(&FromKeeper::Waiting { holder: contention::holder(locks, request, None).await });
     }
     future::pending().await
 }
 
-async fn keep(order: KeeperOrder, mut told: UnboundedReceiver<ToKeeper>) {
-    let connected: OnceCell<AnyLocker> = OnceCell::new();
-    let acquiring = connect_retry::outlast(&order, async |wait: Option<Duration>| {
-        let locks: &AnyLocker = connected.get_or_try_init(|| acquire::connect(&order)).await?;
-        let acquiring = async {
-            tokio::join!(contention::warn_of_mixed_use(locks, &order), acquire::acquire(locks, &order, wait))
-                .1
+async fn acquire_and_hold(request: KeeperRequest, mut from_guard: UnboundedReceiver<ToKeeper>) {
+    let locker: OnceCell<AnyLocker> = OnceCell::new();
+    let attempts = connect_retry::retry_while_full(&request, async |wait: Option<Duration>| {
+        let locks: &AnyLocker = locker.get_or_try_init(|| acquire::connect(&request)).await?;
+        let attempt = async {
+            tokio::join!(
+                contention::warn_about_mixed_use(locks, &request),
+                acquire::acquire(locks, &request, wait)
+            )
+            .1
         };
         tokio::select! {
-            acquired = acquiring => Ok((locks, acquired?)),
-            () = tell_holder(locks, &order) => unreachable!("it never ends"),
+            acquired = attempt => Ok((locks, acquired?)),
+            () = report_holder(locks, &request) => unreachable!("it never ends"),
         }
     });
     let acquired = tokio::select! {
-        acquired = acquiring => Some(acquired),
-        // The guard wants it no more, or is dead. The place in the queue goes with the future.
-        _ = told.recv() => None,
+        acquired = attempts => Some(acquired),
+        // The guard has cancelled the acquire, or has died. Dropping the future gives up the queue position.
+        _ = from_guard.recv() => None,
     };
     match acquired {
-        Some(Ok((locks, Acquired::Held(lock)))) => KeptLock::new(locks, lock, &order, told).keep().await,
-        Some(Ok((locks, Acquired::Busy(blocked)))) => {
-            say(&FromKeeper::Busy { holder: contention::holder(locks, &order, blocked.as_deref()).await })
+        Some(Ok((locks, Acquired::Held(lock)))) => {
+            HeldLock::new(locks, lock, &request, from_guard).keep().await
         }
+        Some(Ok((locks, Acquired::Busy(blocked)))) => send_to_guard(&FromKeeper::Busy {
+            holder: contention::holder(locks, &request, blocked.as_deref()).await,
+        }),
         Some(Ok((_, Acquired::Done(record)))) => {
-            let passed_over = order.run.as_ref().and_then(|which| which.passed_over_by(&record));
-            say(&FromKeeper::Done { record: record.to_string(), passed_over });
+            let skipped_run = request.run.as_ref().and_then(|schedule| schedule.skipped_by(&record));
+            send_to_guard(&FromKeeper::Done { record: record.to_string(), skipped_run });
         }
-        Some(Err(error)) => fail(error.into()),
+        Some(Err(error)) => send_failure(error.into()),
         None => {}
     }
-    if let Some(locks) = connected.get() {
-        acquire::close(locks, &order).await;
+    if let Some(locks) = locker.get() {
+        acquire::close(locks, &request).await;
     }
 }

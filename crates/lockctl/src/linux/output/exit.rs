@@ -1,4 +1,4 @@
-//! How it ended: for the shell, for people, and for a report.
+//! Exit codes, the `--report` file, and messages on standard error.
 
 use std::{fmt, fs, io::Write, path::Path, time::Duration};
 
@@ -8,16 +8,16 @@ use serde::Serialize;
 
 use super::{
     redact::redacted,
-    text::{json, visible},
+    text::{escape_unsafe, json},
 };
 use crate::linux::cli::LockArgs;
 
-/// The exit codes of lockctl itself, where there are some in `sysexits.h` by these.
+/// lockctl's own exit codes. They follow `sysexits.h` where it has a suitable one.
 pub(crate) mod code {
     /// There is no holder, or nothing was done.
     pub(crate) const FREE: u8 = 1;
     pub(crate) const USAGE: u8 = 64;
-    pub(crate) const PASSED_OVER: u8 = 65;
+    pub(crate) const RUN_SKIPPED: u8 = 65;
     pub(crate) const UNAVAILABLE: u8 = 69;
     pub(crate) const UNEXPECTED: u8 = 70;
     pub(crate) const BUSY: u8 = 75;
@@ -31,27 +31,28 @@ pub(crate) mod code {
 /// The last part of every message about a failure that happened before the command could start.
 pub(crate) const NOT_STARTED: &str = "no command was started";
 
+/// Why lockctl exits with its own code instead of the command's.
 #[derive(Debug)]
 pub(crate) struct ExitReason {
     pub(crate) code: u8,
-    pub(crate) why: String,
-    /// Whether all is well, so that only `--verbose` tells.
+    pub(crate) message: String,
+    /// Whether this is a normal outcome, which is only printed with `--verbose`.
     pub(crate) is_expected: bool,
-    /// Whether what failed may have changed something on the servers, or may still do so.
+    /// Whether the failed operation may have changed something on the servers, or may still do so.
     pub(crate) has_effect: bool,
 }
 
 impl ExitReason {
-    pub(crate) fn new(code: u8, why: impl Into<String>) -> Self {
-        Self { code, why: why.into(), is_expected: false, has_effect: false }
+    pub(crate) fn new(code: u8, message: impl Into<String>) -> Self {
+        Self { code, message: message.into(), is_expected: false, has_effect: false }
     }
 
-    /// Nothing is to be done, since all is done.
-    pub(crate) fn expected(why: impl Into<String>) -> Self {
-        Self { is_expected: true, ..Self::new(0, why) }
+    /// Returns a successful exit, for when there is nothing to do.
+    pub(crate) fn expected(message: impl Into<String>) -> Self {
+        Self { is_expected: true, ..Self::new(0, message) }
     }
 
-    /// States that what failed may have changed something all the same.
+    /// Marks the failed operation as one that may have taken effect anyway.
     pub(crate) fn with_effect(self) -> Self {
         Self { has_effect: true, ..self }
     }
@@ -67,17 +68,17 @@ impl From<Error> for ExitReason {
             ErrorKind::UnsafeConfig => code::CONFIG,
             _ => code::UNEXPECTED,
         };
-        let mut why = error.to_string();
+        let mut message = error.to_string();
         let mut cause = std::error::Error::source(&error);
         while let Some(error) = cause {
-            let more = error.to_string();
-            // Some libraries repeat the cause in their own words.
-            if !why.contains(&more) {
-                why = format!("{why}: {more}");
+            let detail = error.to_string();
+            // Some libraries already include the cause in their own message.
+            if !message.contains(&detail) {
+                message = format!("{message}: {detail}");
             }
             cause = error.source();
         }
-        Self { has_effect: error.effect() == Effect::Possible, ..Self::new(code, why) }
+        Self { has_effect: error.effect() == Effect::Possible, ..Self::new(code, message) }
     }
 }
 
@@ -87,16 +88,17 @@ impl From<std::io::Error> for ExitReason {
     }
 }
 
+/// The contents of the `--report` file. Scripts read these fields, so they must not be renamed or removed.
 #[derive(Debug, Default, Serialize)]
-pub(crate) struct EndReport {
+pub(crate) struct ExitReport {
     pub(crate) key: String,
     pub(crate) code: u8,
-    /// Whose code it is: that of the command, or of lockctl.
-    pub(crate) by: By,
+    /// Whether `code` comes from the command or from lockctl.
+    pub(crate) by: CodeSource,
     pub(crate) why: Option<String>,
-    /// The name of the run, of a command that runs once.
+    /// The name of the run, for a scheduled job.
     pub(crate) run: Option<String>,
-    /// The number of the slot, of a lock that several may hold.
+    /// The slot number, for a semaphore.
     pub(crate) slot: Option<usize>,
     pub(crate) token: Option<u64>,
     #[serde(rename = "waited_seconds", serialize_with = "seconds")]
@@ -108,7 +110,7 @@ pub(crate) struct EndReport {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum By {
+pub(crate) enum CodeSource {
     Command,
     #[default]
     Lockctl,
@@ -118,10 +120,12 @@ fn seconds<S: serde::Serializer>(time: &Duration, serializer: S) -> Result<S::Ok
     serializer.serialize_f64(time.as_secs_f64())
 }
 
-impl EndReport {
-    /// Notes that lockctl itself has something to say about the end.
-    pub(crate) fn refuse(&mut self, refusal: ExitReason) {
-        (self.by, self.code, self.why) = (By::Lockctl, refusal.code, Some(refusal.why));
+impl ExitReport {
+    /// Replaces the command's exit code with lockctl's own code and message.
+    pub(crate) fn set_exit_reason(&mut self, reason: ExitReason) {
+        self.by = CodeSource::Lockctl;
+        self.code = reason.code;
+        self.why = Some(reason.message);
     }
 
     pub(crate) fn write(&self, file: &Path) -> std::io::Result<()> {
@@ -129,35 +133,35 @@ impl EndReport {
     }
 }
 
-/// What is printed, all on standard error.
+/// Prints lockctl's own messages to standard error.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Voice {
+pub(crate) struct Logger {
     is_verbose: bool,
     is_quiet: bool,
 }
 
-impl Voice {
-    /// The voice of commands with nothing to say but what they were asked for.
-    pub(crate) const PLAIN: Self = Self { is_verbose: false, is_quiet: false };
+impl Logger {
+    /// The logger for subcommands that have neither `--verbose` nor `--quiet`.
+    pub(crate) const DEFAULT: Self = Self { is_verbose: false, is_quiet: false };
 
-    pub(crate) fn of(lock: &LockArgs) -> Self {
+    pub(crate) fn new(lock: &LockArgs) -> Self {
         Self { is_verbose: lock.verbose, is_quiet: lock.quiet }
     }
 
-    /// Tells what everybody wants to know.
-    pub(crate) fn say(self, text: impl fmt::Display) {
+    /// Prints a message, unless `--quiet` is set.
+    pub(crate) fn print(self, text: impl fmt::Display) {
         if !self.is_quiet {
-            // Nobody may read it any more, which is no reason to end.
-            let _ = writeln!(std::io::stderr(), "lockctl: {}", visible(&redacted(text.to_string())));
+            // The reader may have closed standard error, which is no reason to exit.
+            let _ = writeln!(std::io::stderr(), "lockctl: {}", escape_unsafe(&redacted(text.to_string())));
         }
     }
 
-    /// As [`say`](Self::say), but drops the text if standard error is full, because supervising the command comes
+    /// Like [`print`](Self::print), but drops the text if standard error is full, because supervising the command comes
     /// first.
-    pub(crate) fn say_unless_blocked(self, text: impl fmt::Display) {
-        let stderr: std::io::Stderr = std::io::stderr();
+    pub(crate) fn print_unless_blocked(self, text: impl fmt::Display) {
+        let stderr = std::io::stderr();
         if poll(&mut [PollFd::new(&stderr, PollFlags::OUT)], Some(&Timespec::default())) != Ok(0) {
-            self.say(text);
+            self.print(text);
         }
     }
 
@@ -165,13 +169,14 @@ impl Voice {
     /// servers can't have one. That warning needs `--verbose`, or cron would mail it after every run.
     pub(crate) fn warn(self, text: &str) {
         if self.is_verbose || !text.contains("has no append-only file, so after a restart") {
-            self.say_unless_blocked(text);
+            self.print_unless_blocked(text);
         }
     }
 
-    pub(crate) fn tell(self, text: impl fmt::Display) {
+    /// Prints a message only if `--verbose` is set.
+    pub(crate) fn verbose(self, text: impl fmt::Display) {
         if self.is_verbose {
-            self.say(text);
+            self.print(text);
         }
     }
 }

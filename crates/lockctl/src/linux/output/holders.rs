@@ -2,7 +2,7 @@
 
 use std::{
     io::{self, IsTerminal},
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use lock_any::{Identity, LockHolder};
@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use super::{
     table::{Column, Row, Table},
-    text::{self, listed, rounded, written},
+    text::{self, format_key, format_rounded, format_time},
 };
 
 const EVICTED: &str = "a former holder (the lock was broken)";
@@ -24,7 +24,7 @@ pub(crate) const COLUMNS: [Column; 6] =
 
 /// Scripts read these fields, so they must not be renamed or removed.
 #[derive(Debug, Serialize)]
-struct Held<'a> {
+struct HolderJson<'a> {
     key: &'a str,
     token: u64,
     since: Option<String>,
@@ -45,12 +45,12 @@ struct Held<'a> {
 
 pub(crate) fn age(holder: &LockHolder) -> Option<Duration> {
     // Another machine's clock may be ahead.
-    holder.since.map(|since: SystemTime| since.elapsed().unwrap_or_default())
+    holder.since.map(|since| since.elapsed().unwrap_or_default())
 }
 
 /// Returns the holder's pid, if it is known. A file lock that is held in another container can have a pid of 0.
 pub(crate) fn pid(holder: &LockHolder) -> Option<u32> {
-    holder.identity.as_ref().map(|identity| identity.pid).filter(|pid: &u32| *pid != 0)
+    holder.identity.as_ref().map(|identity| identity.pid).filter(|pid| *pid != 0)
 }
 
 /// Returns the name of the holder, if it is known. For a shared lock, that is one of the readers.
@@ -70,12 +70,12 @@ fn count_readers(readers: usize) -> String {
 
 /// Returns the mode of a shared lock, and `None` for an exclusive one.
 fn shared_mode(holder: &LockHolder) -> Option<String> {
-    holder.readers.map(|readers: usize| format!("shared ({})", count_readers(readers)))
+    holder.readers.map(|readers| format!("shared ({})", count_readers(readers)))
 }
 
 /// Returns the text that follows "is held by".
-pub(crate) fn who(holder: &LockHolder) -> String {
-    let who: String = match (name(holder), holder.readers) {
+pub(crate) fn summary(holder: &LockHolder) -> String {
+    let summary = match (name(holder), holder.readers) {
         (Some(name), _) if holder.is_evicted || holder.is_fenced => return name,
         (Some(name), None) => name,
         (None, None) => "an unnamed client".to_owned(),
@@ -84,20 +84,20 @@ pub(crate) fn who(holder: &LockHolder) -> String {
         (None, Some(readers)) => count_readers(readers),
     };
     match age(holder) {
-        Some(age) => format!("{who}, for {}", rounded(age)),
-        None => who,
+        Some(age) => format!("{summary}, for {}", format_rounded(age)),
+        None => summary,
     }
 }
 
 pub(crate) fn rows(holders: &[LockHolder]) -> Vec<Row<6>> {
-    let is_terminal: bool = io::stdout().is_terminal();
+    let is_terminal = io::stdout().is_terminal();
     let row = |holder: &LockHolder| -> Row<6> {
         [
-            Some(listed(holder.key.as_str(), is_terminal)),
+            Some(format_key(holder.key.as_str(), is_terminal)),
             shared_mode(holder),
             name(holder),
-            age(holder).map(rounded),
-            holder.waiting.map(|waiting: usize| waiting.to_string()),
+            age(holder).map(format_rounded),
+            holder.waiting.map(|waiting| waiting.to_string()),
             Some(holder.fencing_token.to_string()),
         ]
     };
@@ -113,11 +113,11 @@ pub(crate) fn json<'a>(holders: impl IntoIterator<Item = &'a LockHolder>) -> io:
     let line = |holder: &LockHolder| -> io::Result<String> {
         let identity: Option<&Identity> = holder.identity.as_ref();
         let (semaphore, slot) = holder.key.permit().unzip();
-        text::json(&Held {
+        text::json(&HolderJson {
             key: holder.key.as_str(),
             token: holder.fencing_token.get(),
-            since: holder.since.and_then(written),
-            ends_in_seconds: holder.free_in.map(|left: Duration| left.as_secs_f64()),
+            since: holder.since.and_then(format_time),
+            ends_in_seconds: holder.free_in.map(|remaining| remaining.as_secs_f64()),
             waiting: holder.waiting,
             name: identity.map(|identity| &*identity.name),
             host: identity.map(|identity| &*identity.host),
@@ -135,14 +135,14 @@ pub(crate) fn json<'a>(holders: impl IntoIterator<Item = &'a LockHolder>) -> io:
 }
 
 pub(crate) fn description(holder: &LockHolder) -> Vec<String> {
-    let unless: &str = if holder.is_evicted { "" } else { " unless it is renewed" };
+    let unless = if holder.is_evicted { "" } else { " unless it is renewed" };
     let details: [(&str, Option<String>); 5] = [
         ("mode", shared_mode(holder).or_else(|| Some(EXCLUSIVE.to_owned()))),
-        ("since", holder.since.and_then(written)),
+        ("since", holder.since.and_then(format_time)),
         ("token", Some(holder.fencing_token.to_string())),
-        ("waiting", holder.waiting.map(|waiting: usize| waiting.to_string())),
-        ("free", holder.free_in.map(|left: Duration| format!("in {}{unless}", rounded(left)))),
+        ("waiting", holder.waiting.map(|waiting| waiting.to_string())),
+        ("free", holder.free_in.map(|remaining| format!("in {}{unless}", format_rounded(remaining)))),
     ];
-    let details = details.into_iter().filter_map(|(what, value)| Some(format!("  {what:8} {}", value?)));
-    [format!("{:?} is held by {}", holder.key, who(holder))].into_iter().chain(details).collect()
+    let details = details.into_iter().filter_map(|(label, value)| Some(format!("  {label:8} {}", value?)));
+    [format!("{:?} is held by {}", holder.key, summary(holder))].into_iter().chain(details).collect()
 }

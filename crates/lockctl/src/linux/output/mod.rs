@@ -8,26 +8,26 @@ pub(crate) mod text;
 pub(crate) mod warnings;
 
 use std::{
-    io::{self, ErrorKind, StdoutLock, Write},
+    io::{self, ErrorKind, Write},
     process::ExitCode,
 };
 
-use super::output::{
-    exit::{ExitReason, Voice, code},
-    text::visible,
+use self::{
+    exit::{ExitReason, Logger, code},
+    text::escape_unsafe,
 };
 
 /// Prints `lines`, with unsafe characters escaped. Returns `false` if the reader has closed the pipe.
 pub(super) fn print(lines: impl IntoIterator<Item = String>) -> Result<bool, ExitReason> {
-    let text: String = lines.into_iter().map(|line: String| visible(&line) + "\n").collect();
-    let mut stdout: StdoutLock<'_> = io::stdout().lock();
-    checked(stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()))
+    let text: String = lines.into_iter().map(|line| escape_unsafe(&line) + "\n").collect();
+    let mut stdout = io::stdout().lock();
+    check_write(stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()))
 }
 
 /// Checks the result of writing to standard output. A closed pipe is not an error, because a reader such as `head` may
 /// have read enough. Other errors are, because a monitor would take an empty file to mean that nothing is locked.
-pub(super) fn checked(written: io::Result<()>) -> Result<bool, ExitReason> {
-    match written {
+pub(super) fn check_write(result: io::Result<()>) -> Result<bool, ExitReason> {
+    match result {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
         Err(error) => {
@@ -37,9 +37,9 @@ pub(super) fn checked(written: io::Result<()>) -> Result<bool, ExitReason> {
 }
 
 /// Returns the exit code of a command, after printing its error if it has failed.
-pub(super) fn conclude(result: Result<u8, ExitReason>) -> ExitCode {
-    ExitCode::from(result.unwrap_or_else(|reason: ExitReason| {
-        Voice::PLAIN.say(reason.why);
+pub(super) fn exit_code(result: Result<u8, ExitReason>) -> ExitCode {
+    ExitCode::from(result.unwrap_or_else(|reason| {
+        Logger::DEFAULT.print(reason.message);
         reason.code
     }))
 }

@@ -5,7 +5,7 @@ use std::env;
 #[cfg(feature = "postgres")]
 use lock_any::Address;
 
-/// How the names of parameters end whose values are secret, whether or not a backend accepts them.
+/// The suffixes of parameter names whose values are secret, whether or not a backend accepts them.
 const SECRET_PARAMETERS: [&str; 7] =
     ["pass=", "password=", "pwd=", "token=", "secret=", "secret_key=", "access_key="];
 
@@ -18,14 +18,15 @@ pub(crate) fn has_password(address: &str) -> bool {
     let address: String = address.to_ascii_lowercase().replace(char::is_whitespace, "");
     let (scheme, rest) = address.split_once(':').unwrap_or_default();
     let servers: Vec<_> = if scheme.ends_with("redlock") {
-        // Each server has a login of its own.
+        // Each server has its own credentials.
         rest.split("://").collect()
     } else {
         let rest = rest.trim_start_matches('/');
         vec![rest.strip_prefix("http://").or_else(|| rest.strip_prefix("https://")).unwrap_or(rest)]
     };
-    let has_login = |server: &&str| server.rsplit_once('@').is_some_and(|(login, _)| login.contains(':'));
-    SECRET_PARAMETERS.iter().any(|key| address.contains(key)) || servers.iter().any(has_login)
+    let has_credentials =
+        |server: &&str| server.rsplit_once('@').is_some_and(|(credentials, _)| credentials.contains(':'));
+    SECRET_PARAMETERS.iter().any(|key| address.contains(key)) || servers.iter().any(has_credentials)
 }
 
 /// Removes from `message` every command-line argument that looks like a connection string with a password. Such a
@@ -48,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_is_noticed_anywhere() {
+    fn detects_passwords_in_every_url_format() {
         for address in [
             "redis://:secret@a",
             "redis://ann:sec/ret@a/2",

@@ -4,7 +4,7 @@ use std::{array, iter, mem};
 
 use unicode_width::UnicodeWidthStr;
 
-use super::text::visible;
+use super::text::escape_unsafe;
 
 /// A wider cell shifts the rest of its own row, instead of widening the column for all rows.
 const MAX_WIDTH: usize = 72;
@@ -31,12 +31,12 @@ impl<const N: usize> Table<N> {
         if rows.is_empty() {
             return Vec::new();
         }
-        let is_first: bool = !mem::replace(&mut self.is_started, true);
+        let is_first = !mem::replace(&mut self.is_started, true);
         let is_shown =
             |column: &usize| !(is_first && is_last) || rows.iter().any(|row| row[*column].is_some());
         let shown: Vec<usize> = (0..N).filter(is_shown).collect();
         let filled = |row: &Row<N>| -> [String; N] {
-            array::from_fn(|column| visible(row[column].as_deref().unwrap_or(self.columns[column].1)))
+            array::from_fn(|column| escape_unsafe(row[column].as_deref().unwrap_or(self.columns[column].1)))
         };
         let headings: Option<[String; N]> = is_first.then(|| self.columns.map(|column| column.0.to_owned()));
         let rows: Vec<[String; N]> = headings.into_iter().chain(rows.iter().map(filled)).collect();
@@ -45,7 +45,7 @@ impl<const N: usize> Table<N> {
             *width = widths.fold(*width, usize::max);
         }
         let line = |row: &[String; N]| -> String {
-            let mut line: String = String::new();
+            let mut line = String::new();
             for &column in &shown {
                 line.push_str(&row[column]);
                 line.extend(iter::repeat_n(' ', self.widths[column].saturating_sub(row[column].width()) + 2));

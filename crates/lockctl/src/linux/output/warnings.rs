@@ -33,15 +33,15 @@ impl Subscriber for Warnings {
     }
 
     fn event(&self, event: &Event<'_>) {
-        let mut line: Line = Line::default();
+        let mut line = Line::default();
         event.record(&mut line);
         // lockctl reports a lost lock itself, together with what became of the command.
         if line.message.ends_with(" was lost") {
             return;
         }
-        let details: String =
+        let details =
             if line.fields.is_empty() { String::new() } else { format!(" ({})", line.fields.join(", ")) };
-        let text: String = format!("warning: {}{details}", line.message);
+        let text = format!("warning: {}{details}", line.message);
         // A server's message can contain anything, and must not control the terminal.
         (self.report)(text.replace(char::is_control, " ").chars().take(MAX_CHARS).collect());
     }

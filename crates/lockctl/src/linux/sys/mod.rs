@@ -1,4 +1,4 @@
-//! Wrappers around the interfaces of the operating system.
+//! Linux interfaces: the boot-time clock, signals, and finding processes in `/proc`.
 
 pub(crate) mod clock;
 pub(crate) mod process_tree;

@@ -1,78 +1,82 @@
-//! What a command started, wherever it went: found in `/proc`.
+//! Finds all of a command's descendants in `/proc`, including those that have detached from it.
 //!
-//! As long as the guard process lives, it adopts every orphan, so all of them are its descendants. When it is dead,
-//! they are known by a cookie in their environment, which reaches those too that left their session, by a limit that
-//! they inherit, and by having been seen before.
+//! While the guard process is alive, it adopts every orphan, so they are all its descendants. After it has died, they
+//! are recognized by a cookie in their environment, which also works for processes that have left their session, by an
+//! inherited resource limit, or because an earlier scan found them.
 
 use std::{collections::HashSet, time::Duration};
 
 use rustix::process::{Pid, Resource, Rlimit, Signal, getpid, getrlimit, kill_process_group, setrlimit};
 
-use super::procfs::{Environment, Process, ProcessStat, all, children, file_locks, with_descendants};
+use super::procfs::{
+    Environment, Process, ProcessStat, all_pids, children, max_file_locks, with_descendants,
+};
 
-/// What a process that was killed may take to be gone, before it counts as a process that cannot be killed.
-pub(crate) const STUBBORN: Duration = Duration::from_secs(5);
+/// How long a process may take to exit after SIGKILL before it counts as unkillable.
+pub(crate) const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Tracks which processes belong to the command.
 #[derive(Debug)]
-pub(crate) struct Traces {
-    /// The parent of all orphans, as long as it lives. Its id alone would not do: whoever has that later has children
-    /// that are none of our business. Nothing until the command is started.
+pub(crate) struct ProcessTree {
+    /// The process that adopts all orphans while it is alive, or `None` until the command is started. Its pid would not
+    /// be enough, because a process that reuses the pid has unrelated children.
     guard: Option<Process>,
     /// Children that the guard process had before it started the command, and their descendants. A shell may have
-    /// started them and then replaced itself by `lockctl`.
-    strangers: HashSet<Process>,
-    /// The command, and whether a process group has its id, as long as it is not reaped.
+    /// started them and then replaced itself with `lockctl`.
+    inherited: HashSet<Process>,
+    /// The command's main process and whether it leads a process group, until it is reaped.
     pub(crate) command: Option<(Process, bool)>,
-    /// A variable with its value. Whoever is the guard itself needs none.
+    /// The `NAME=value` entry in the command's environment. The guard itself doesn't need it.
     cookie: Option<String>,
     seen: HashSet<Process>,
-    /// Those without the cookie. Nobody gets it later: it comes with a process, or with its parent.
-    others: HashSet<Process>,
+    /// Processes that don't have the cookie. They can't get it later, because a process starts with it or inherits it.
+    without_cookie: HashSet<Process>,
 }
 
+/// The command's processes that a scan found alive.
 #[derive(Debug)]
 pub(crate) struct Survivors {
     pub(crate) alive: Vec<Process>,
-    /// Whether nothing can have escaped the look.
-    is_certain: bool,
+    /// Whether the scan is guaranteed to have missed no process.
+    is_complete: bool,
 }
 
 impl Survivors {
-    pub(crate) fn is_nothing(&self) -> bool {
-        self.alive.is_empty() && self.is_certain
+    pub(crate) fn are_all_gone(&self) -> bool {
+        self.alive.is_empty() && self.is_complete
     }
 
-    /// Sends a signal to all. Whoever cannot be reached will be found again.
+    /// Sends a signal to every process. Errors are ignored, because the next scan finds the process again.
     pub(crate) fn signal(&self, signal: Signal) {
         for process in &self.alive {
             let _ = process.signal(signal);
         }
     }
 
-    pub(crate) fn ask(&self) {
-        self.alive.iter().copied().for_each(Process::ask);
+    pub(crate) fn terminate(&self) {
+        self.alive.iter().copied().for_each(Process::terminate);
     }
 }
 
-impl Traces {
+impl ProcessTree {
     pub(crate) fn new(cookie: Option<String>) -> Self {
         Self {
             guard: None,
-            strangers: HashSet::new(),
+            inherited: HashSet::new(),
             command: None,
             cookie,
             seen: HashSet::new(),
-            others: HashSet::new(),
+            without_cookie: HashSet::new(),
         }
     }
 
-    /// Counts the children of the guard as the command's from now on, but for `strangers`.
-    pub(crate) fn adopt(&mut self, guard: Process, strangers: impl IntoIterator<Item = Process>) {
+    /// From now on, treats the guard's children as part of the command, except for `inherited`.
+    pub(crate) fn adopt(&mut self, guard: Process, inherited: impl IntoIterator<Item = Process>) {
         self.guard = Some(guard);
-        self.strangers.extend(strangers);
+        self.inherited.extend(inherited);
     }
 
-    /// Takes note of processes that another has found.
+    /// Adds processes that the guard has found.
     pub(crate) fn remember(&mut self, found: impl IntoIterator<Item = Process>) {
         self.seen.extend(found);
     }
@@ -80,140 +84,141 @@ impl Traces {
     pub(crate) fn kill(&mut self) -> Survivors {
         let mut killed = HashSet::<Process>::new();
         loop {
-            // This reaches a whole group in one moment, so that none of it can start another process first.
+            // This signals the whole group atomically, so that no member can start another process first.
             if let Some(group) = self.group() {
                 let _ = kill_process_group(group, Signal::KILL);
             }
-            let left = self.look();
-            left.signal(Signal::KILL);
+            let survivors = self.scan();
+            survivors.signal(Signal::KILL);
             let before = killed.len();
-            killed.extend(&left.alive);
+            killed.extend(&survivors.alive);
             if killed.len() == before {
-                return left;
+                return survivors;
             }
         }
     }
 
-    /// The process group of the command, if it leads one. Once the command is reaped and its group empty, another group
-    /// may have the number, so a member must be known.
+    /// Returns the command's process group, if it leads one. Once the command is reaped and its group is empty, the ID
+    /// can be reused, so the group must have a member that is known to belong to the command.
     fn group(&mut self) -> Option<Pid> {
         let (command, true) = self.command? else { return None };
         let id = Pid::from_raw(command.id)?;
         if Process::of(id) == Some(command) {
             return Some(id);
         }
-        let mut members = all().filter_map(ProcessStat::read).filter(|entry| entry.group == command.id);
+        let mut members = all_pids().filter_map(ProcessStat::read).filter(|entry| entry.group == command.id);
         let is_ours = |entry: ProcessStat| {
             self.seen.contains(&entry.process) || self.has_cookie(entry.process, &mut true)
         };
         members.any(is_ours).then_some(id)
     }
 
-    /// Looks at all processes of the machine.
+    /// Scans all processes on the machine, and returns those of the command.
     ///
-    /// For the guard one look is certain. Only the guard itself removes a child of its own, by reaping it, so a list of
-    /// its children cannot miss one that was there at the beginning; and whoever descends from the guard has an
-    /// ancestor among them, since orphans become its children in the moment in which their parent dies.
-    pub(crate) fn look(&mut self) -> Survivors {
-        let me = getpid().as_raw_pid();
+    /// A single scan is enough in the guard. Its children only disappear when it reaps them, so a scan cannot miss a
+    /// child that existed when the scan started. Every other descendant has an ancestor among those children, because
+    /// the guard adopts an orphan at the moment when its parent dies.
+    pub(crate) fn scan(&mut self) -> Survivors {
+        let own_pid = getpid().as_raw_pid();
         let entries: Vec<_> =
-            all().filter_map(ProcessStat::read).filter(|entry| entry.process.id != me).collect();
-        // A command may start millions of processes while the keeper looks now and then.
-        let present: HashSet<_> = entries.iter().map(|entry| entry.process).collect();
-        self.seen.retain(|process| present.contains(process) || process.is_hidden());
-        self.others.retain(|process| present.contains(process));
+            all_pids().filter_map(ProcessStat::read).filter(|entry| entry.process.id != own_pid).collect();
+        // Drop processes that have exited, because a command may start millions over the keeper's periodic scans.
+        let current: HashSet<_> = entries.iter().map(|entry| entry.process).collect();
+        self.seen.retain(|process| current.contains(process) || process.is_hidden());
+        self.without_cookie.retain(|process| current.contains(process));
         let is_guard = |guard: &Process| {
-            guard.id == me || entries.iter().any(|entry| entry.process == *guard && !entry.is_dead())
+            guard.id == own_pid || entries.iter().any(|entry| entry.process == *guard && !entry.is_dead())
         };
         let group = self.group().map(Pid::as_raw_pid);
         let guard = self.guard.filter(is_guard).map(|guard| guard.id);
-        let strangers = entries.iter().filter(|entry| self.strangers.contains(&entry.process));
-        let strangers = with_descendants(strangers.map(|entry| entry.process.id).collect(), &entries);
-        // An orphan among them would look like a child of the command.
-        self.strangers.retain(|process| process.is_hidden());
-        self.strangers.extend(
-            entries.iter().map(|entry| entry.process).filter(|process| strangers.contains(&process.id)),
+        let inherited = entries.iter().filter(|entry| self.inherited.contains(&entry.process));
+        let inherited = with_descendants(inherited.map(|entry| entry.process.id).collect(), &entries);
+        // Remember the descendants of inherited children. Once orphaned, they would seem to belong to the command.
+        self.inherited.retain(|process| process.is_hidden());
+        self.inherited.extend(
+            entries.iter().map(|entry| entry.process).filter(|process| inherited.contains(&process.id)),
         );
         let mut ours = HashSet::new();
-        let mut is_certain = true;
-        for entry in entries.iter().filter(|entry| !strangers.contains(&entry.process.id)) {
+        let mut is_complete = true;
+        for entry in entries.iter().filter(|entry| !inherited.contains(&entry.process.id)) {
             let id = entry.process.id;
             let is_known = self.seen.contains(&entry.process)
                 || guard == Some(entry.parent)
                 || self.command.is_some_and(|(command, _)| command == entry.process)
                 || group == Some(entry.group);
-            if is_known || self.has_cookie(entry.process, &mut is_certain) {
+            if is_known || self.has_cookie(entry.process, &mut is_complete) {
                 ours.insert(id);
             }
         }
-        // Their children, whatever these did to their environment.
+        // Include their descendants, even those that have changed their environment.
         let ours = with_descendants(ours, &entries);
         let mut alive = Vec::new();
         for entry in entries.iter().filter(|entry| ours.contains(&entry.process.id)) {
-            let is_keeper = || Environment::of(entry.process.id).is_some_and(|found| found.has_mark());
+            let is_keeper = || Environment::of(entry.process.id).is_some_and(|found| found.is_keeper());
             if guard == Some(entry.process.id) || is_keeper() {
                 continue;
             }
             if !entry.is_dead() {
                 alive.push(entry.process);
-            } else if guard == Some(me) && entry.parent == me {
-                // Its children may have become ours after they were passed.
-                is_certain = false;
+            } else if guard == Some(own_pid) && entry.parent == own_pid {
+                // The guard may have adopted this process's children after the scan had passed them.
+                is_complete = false;
             }
         }
         for child in guard.into_iter().chain(ours).flat_map(children) {
             let is_child = |known: &Process| known.id == child.id;
-            if child.is_hidden() && !self.seen.iter().chain(&self.strangers).any(is_child) {
+            if child.is_hidden() && !self.seen.iter().chain(&self.inherited).any(is_child) {
                 self.seen.insert(child);
             }
         }
-        alive.extend(self.seen.iter().filter(|process| !present.contains(process)));
+        alive.extend(self.seen.iter().filter(|process| !current.contains(process)));
         self.seen.extend(&alive);
-        Survivors { alive, is_certain }
+        Survivors { alive, is_complete }
     }
 
-    fn has_cookie(&mut self, process: Process, is_certain: &mut bool) -> bool {
-        let Some(cookie) = self.cookie.as_deref().filter(|_| !self.others.contains(&process)) else {
+    fn has_cookie(&mut self, process: Process, is_complete: &mut bool) -> bool {
+        let Some(cookie) = self.cookie.as_deref().filter(|_| !self.without_cookie.contains(&process)) else {
             return false;
         };
-        // The environment of some programs cannot be read, such as that of `ssh-agent`, and others write over it.
-        if limit_of(cookie).is_some_and(|limit| file_locks(process.id) == Some(limit)) {
+        // Some programs, such as `ssh-agent`, make their environment unreadable, and others overwrite it.
+        if cookie_limit(cookie).is_some_and(|limit| max_file_locks(process.id) == Some(limit)) {
             return true;
         }
         let Some(mut environment) = Environment::of(process.id) else { return false };
         if environment.is_empty() {
-            // In the middle of an exec there is a new memory, and no environment in it yet.
-            *is_certain &= !ProcessStat::read(process.id).is_some_and(|now| now.is_being_replaced());
+            // In the middle of an exec, the process has a new address space that contains no environment yet.
+            *is_complete &= !ProcessStat::read(process.id).is_some_and(|stat| stat.is_in_exec());
             environment = Environment::of(process.id).unwrap_or(environment);
         }
         let has_cookie = environment.has(cookie);
         if !has_cookie && !environment.is_empty() {
-            self.others.insert(process);
+            self.without_cookie.insert(process);
         }
         has_cookie
     }
 }
 
-/// Marks all that this process starts from now on: Linux heeds no limit on the number of file locks, and all that a
-/// command starts inherits it.
-pub(crate) fn mark(cookie: &str) {
+/// Marks every process that this one starts from now on, by encoding the cookie in `RLIMIT_LOCKS`. Linux doesn't
+/// enforce that limit, and all descendants inherit it.
+pub(crate) fn mark_descendants(cookie: &str) {
     let limits = getrlimit(Resource::Locks);
-    let _ = setrlimit(Resource::Locks, Rlimit { current: limit_of(cookie), ..limits });
+    let _ = setrlimit(Resource::Locks, Rlimit { current: cookie_limit(cookie), ..limits });
 }
 
-/// The same number for the same cookie.
-fn limit_of(cookie: &str) -> Option<u64> {
+/// Derives the value of `RLIMIT_LOCKS` from a cookie.
+fn cookie_limit(cookie: &str) -> Option<u64> {
     u64::from_str_radix(cookie.strip_prefix("LOCK_HELD_")?.get(..15)?, 16).ok()
 }
 
-/// What descends from the guard before the command is started: the keeper, and children of a shell that became the
-/// guard.
-pub(crate) fn strangers(guard: Process) -> Vec<Process> {
-    let entries: Vec<_> = all().filter_map(ProcessStat::read).collect();
-    let mut family = with_descendants(HashSet::from([guard.id]), &entries);
-    family.remove(&guard.id);
-    let shown = entries.iter().map(|entry| entry.process).filter(|process| family.contains(&process.id));
-    shown.chain(children(guard.id)).collect()
+/// Returns the guard's descendants before the command is started: the keeper, and the children of a shell that replaced
+/// itself with the guard.
+pub(crate) fn inherited_children(guard: Process) -> Vec<Process> {
+    let entries: Vec<_> = all_pids().filter_map(ProcessStat::read).collect();
+    let mut descendants = with_descendants(HashSet::from([guard.id]), &entries);
+    descendants.remove(&guard.id);
+    let visible =
+        entries.iter().map(|entry| entry.process).filter(|process| descendants.contains(&process.id));
+    visible.chain(children(guard.id)).collect()
 }
 
 #[cfg(test)]
@@ -223,42 +228,43 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_later_children_are_found() {
+    fn inherited_children_are_excluded() {
         let mut child = std::process::Command::new("sleep").arg("1000").spawn().unwrap();
         let child_id = Process::of(Pid::from_child(&child)).unwrap();
-        let own = Process::own().unwrap();
-        let found = |guard, strangers: Vec<_>| {
-            let mut traces = Traces::new(None);
-            traces.adopt(guard, strangers);
-            traces.look().alive
+        let own = Process::current().unwrap();
+        let found = |guard, inherited: Vec<_>| {
+            let mut tree = ProcessTree::new(None);
+            tree.adopt(guard, inherited);
+            tree.scan().alive
         };
         assert!(found(own, Vec::new()).contains(&child_id));
-        assert!(!found(own, strangers(own)).contains(&child_id));
-        // Another has the id of a guard that is dead: here the parent of all orphans.
+        assert!(!found(own, inherited_children(own)).contains(&child_id));
+        // The pid of a dead guard has been reused, in this case by init, which is the parent of all orphans.
         assert!(found(Process { id: 1, start: u64::MAX }, Vec::new()).is_empty());
         child.kill().unwrap();
         child.wait().unwrap();
     }
 
     #[test]
-    fn a_reused_group_is_spared() {
+    fn process_group_with_a_reused_id_is_not_killed() {
         let start = |cookie| {
             let mut command = std::process::Command::new("sleep");
             command.arg("1000").env("LOCK_HELD_TEST", cookie).process_group(0).spawn().unwrap()
         };
-        let (mut stranger, mut member) = (start("0"), start("1"));
-        for (child, is_ours) in [(&mut stranger, false), (&mut member, true)] {
-            let mut traces = Traces::new(Some("LOCK_HELD_TEST=1".to_owned()));
-            // The command is gone, and a process with its number is there.
-            traces.command = Some((Process { id: Pid::from_child(child).as_raw_pid(), start: 0 }, true));
-            assert_eq!(traces.group().is_some(), is_ours);
+        let mut unrelated = start("0");
+        let mut member = start("1");
+        for (child, is_ours) in [(&mut unrelated, false), (&mut member, true)] {
+            let mut tree = ProcessTree::new(Some("LOCK_HELD_TEST=1".to_owned()));
+            // The command has exited, and another process has its pid.
+            tree.command = Some((Process { id: Pid::from_child(child).as_raw_pid(), start: 0 }, true));
+            assert_eq!(tree.group().is_some(), is_ours);
         }
-        let mut traces = Traces::new(Some("LOCK_HELD_TEST=1".to_owned()));
-        traces.command = Some((Process { id: Pid::from_child(&stranger).as_raw_pid(), start: 0 }, true));
-        traces.kill();
-        assert!(stranger.try_wait().unwrap().is_none(), "another's process was killed");
-        assert!(member.wait().unwrap().code().is_none(), "what has the cookie is killed");
-        stranger.kill().unwrap();
-        stranger.wait().unwrap();
+        let mut tree = ProcessTree::new(Some("LOCK_HELD_TEST=1".to_owned()));
+        tree.command = Some((Process { id: Pid::from_child(&unrelated).as_raw_pid(), start: 0 }, true));
+        tree.kill();
+        assert!(unrelated.try_wait().unwrap().is_none(), "an unrelated process was killed");
+        assert!(member.wait().unwrap().code().is_none(), "the process with the cookie must be killed");
+        unrelated.kill().unwrap();
+        unrelated.wait().unwrap();
     }
 }

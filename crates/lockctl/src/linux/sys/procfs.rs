@@ -1,4 +1,4 @@
-//! Processes, as `/proc` shows them.
+//! Reads process information from `/proc`, and sends signals without being affected by pid reuse.
 
 use std::{
     collections::HashSet,
@@ -14,11 +14,11 @@ use rustix::{
 };
 use serde::{Deserialize, Serialize};
 
-/// Stands in the environment of keeper processes. The keepers of nested locks are no part of the command: they end by
-/// themselves once they have given their locks back.
-pub(crate) const KEEPER_MARK: &str = "LOCKCTL_KEEPER";
+/// The environment variable that identifies keeper processes. The keepers of nested locks are not killed with the
+/// command, because they exit by themselves after releasing their locks.
+pub(crate) const KEEPER_ENV: &str = "LOCKCTL_KEEPER";
 
-/// A process. An id is given again after a while, but not with the same start.
+/// Identifies a process. Pids are reused, but never with the same start time.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, PartialEq, Serialize)]
 pub(crate) struct Process {
     pub(crate) id: i32,
@@ -30,44 +30,45 @@ impl Process {
         Some(ProcessStat::read(id.as_raw_pid())?.process)
     }
 
-    pub(crate) fn own() -> io::Result<Self> {
+    pub(crate) fn current() -> io::Result<Self> {
         Self::of(getpid()).ok_or_else(|| {
             io::Error::other("cannot find lockctl's own process in /proc; check that /proc is mounted")
         })
     }
 
-    /// Sends a signal to this process, and to no other process that has the same id now.
+    /// Sends a signal to this process, but not to another one that has reused its pid.
     pub(crate) fn signal(self, signal: Signal) -> io::Result<()> {
         let Some(id) = Pid::from_raw(self.id) else { return Ok(()) };
-        // What `/proc` does not show may be hidden, and has then kept the id.
-        let is_this = || Self::of(id).is_none_or(|now| now == self);
-        let mut sent = match pidfd_open(id, PidfdFlags::empty()) {
-            // The handle stays with the process that had the id at the opening, so a look after that tells which.
-            Ok(handle) if is_this() => pidfd_send_signal(handle, signal),
+        // A process that is missing from `/proc` may just be hidden, in which case it still has the pid.
+        let is_same_process = || Self::of(id).is_none_or(|current| current == self);
+        let mut result = match pidfd_open(id, PidfdFlags::empty()) {
+            // A pidfd refers to the process that had the pid when it was opened, so check the identity afterward.
+            Ok(pidfd) if is_same_process() => pidfd_send_signal(pidfd, signal),
             Ok(_) => return Ok(()),
             Err(error) => Err(error),
         };
-        // Linux before 5.3 does not know these calls, and filters of containers and services may refuse them.
-        if matches!(sent, Err(Errno::NOSYS | Errno::PERM)) && is_this() {
-            sent = kill_process(id, signal);
+        // Linux before 5.3 doesn't have these system calls, and the filters of containers and services may deny them.
+        if matches!(result, Err(Errno::NOSYS | Errno::PERM)) && is_same_process() {
+            result = kill_process(id, signal);
         }
-        match sent {
+        match result {
             Ok(()) | Err(Errno::SRCH | Errno::NOSYS | Errno::INVAL) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
 
-    pub(crate) fn ask(self) {
+    /// Sends SIGTERM, and resumes the process in case it is stopped.
+    pub(crate) fn terminate(self) {
         let _ = self.signal(Signal::TERM);
         let _ = self.signal(Signal::CONT);
     }
 
-    /// Whether this user may send signals to this process, as far as that exists.
-    pub(crate) fn is_reachable(self) -> bool {
+    /// Returns `false` if the process exists, but this user isn't allowed to signal it.
+    pub(crate) fn can_be_signaled(self) -> bool {
         self.probe() != Err(Errno::PERM)
     }
 
-    /// Whether there is a process with this id that `/proc` does not show.
+    /// Returns whether a process with this pid exists, but is hidden in `/proc`.
     pub(crate) fn is_hidden(self) -> bool {
         ProcessStat::read(self.id).is_none() && self.probe() != Err(Errno::SRCH)
     }
@@ -82,23 +83,23 @@ impl Process {
     }
 }
 
-pub(crate) fn names(processes: &[Process]) -> String {
+pub(crate) fn format_processes(processes: &[Process]) -> String {
     let names: Vec<_> =
         processes.iter().map(|process| format!("{} ({})", process.id, process.name())).collect();
     names.join(", ")
 }
 
-pub(crate) fn signals_of(id: i32, name: &str) -> u64 {
+pub(crate) fn signal_mask(id: i32, name: &str) -> u64 {
     let status = fs::read_to_string(format!("/proc/{id}/status")).unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix(name));
     mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or_default()
 }
 
-/// The variables of a process, as the process began with them.
+/// The environment variables that a process was started with.
 pub(crate) struct Environment(Vec<u8>);
 
 impl Environment {
-    /// Nothing if the process is that of another user, whose variables may not be read.
+    /// Returns `None` if the environment can't be read, such as for another user's process.
     pub(crate) fn of(id: i32) -> Option<Self> {
         read(&format!("/proc/{id}/environ")).map(Self)
     }
@@ -107,13 +108,13 @@ impl Environment {
         self.0.split(|byte| *byte == 0).any(|found| found == variable.as_bytes())
     }
 
-    /// Whether there is nothing, as in the middle of an exec.
+    /// Returns whether there are no variables, which is also the case in the middle of an exec.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub(crate) fn has_mark(&self) -> bool {
-        self.has(&format!("{KEEPER_MARK}=1"))
+    pub(crate) fn is_keeper(&self) -> bool {
+        self.has(&format!("{KEEPER_ENV}=1"))
     }
 }
 
@@ -124,7 +125,7 @@ pub(crate) struct ProcessStat {
     pub(crate) parent: i32,
     pub(crate) group: i32,
     threads: u64,
-    memory: u64,
+    virtual_size: u64,
     environment_end: u64,
 }
 
@@ -135,7 +136,7 @@ impl ProcessStat {
     }
 
     fn parse(id: i32, line: &str) -> Option<Self> {
-        // The name before stands in parentheses, and may have some itself.
+        // The fields follow the process name, which is in parentheses and may contain parentheses itself.
         let fields: Vec<_> = line.rsplit_once(") ")?.1.split_ascii_whitespace().collect();
         let number = |index: usize| fields.get(index)?.parse::<u64>().ok();
         Some(Self {
@@ -144,7 +145,7 @@ impl ProcessStat {
             parent: fields.get(1)?.parse().ok()?,
             group: fields.get(2)?.parse().ok()?,
             threads: number(17)?,
-            memory: number(20)?,
+            virtual_size: number(20)?,
             environment_end: number(48).unwrap_or(u64::MAX),
         })
     }
@@ -154,12 +155,12 @@ impl ProcessStat {
         matches!(self.state, 'Z' | 'X' | 'x') && self.threads <= 1
     }
 
-    pub(crate) fn is_being_replaced(&self) -> bool {
-        !self.is_dead() && self.memory > 0 && self.environment_end == 0
+    pub(crate) fn is_in_exec(&self) -> bool {
+        !self.is_dead() && self.virtual_size > 0 && self.environment_end == 0
     }
 }
 
-/// Adds all that descends from processes.
+/// Returns `ids` together with the pids of all their descendants.
 pub(crate) fn with_descendants(mut ids: HashSet<i32>, entries: &[ProcessStat]) -> HashSet<i32> {
     loop {
         let before = ids.len();
@@ -172,29 +173,29 @@ pub(crate) fn with_descendants(mut ids: HashSet<i32>, entries: &[ProcessStat]) -
     }
 }
 
-/// The children of a process, also those that `/proc` hides, as it does by `hidepid`, or in units with `ProtectProc=`.
-/// Their start is not known.
+/// Returns the children of a process, including those that `hidepid` or systemd's `ProtectProc=` hides in `/proc`.
+/// Their start times are unknown.
 pub(crate) fn children(id: i32) -> Vec<Process> {
     let list = read(&format!("/proc/{id}/task/{id}/children")).unwrap_or_default();
     let ids = String::from_utf8_lossy(&list);
     ids.split_ascii_whitespace().filter_map(|id| Some(Process { id: id.parse().ok()?, start: 0 })).collect()
 }
 
-/// How many file locks a process may have, which everybody may read.
-pub(crate) fn file_locks(id: i32) -> Option<u64> {
+/// Returns the `RLIMIT_LOCKS` of a process, which every user can read.
+pub(crate) fn max_file_locks(id: i32) -> Option<u64> {
     let limits = read(&format!("/proc/{id}/limits"))?;
     let limits = String::from_utf8_lossy(&limits);
     let found = limits.lines().find_map(|line| line.strip_prefix("Max file locks"))?;
     found.split_whitespace().next()?.parse().ok()
 }
 
-/// All ids in growing order, also of processes that begin meanwhile.
-pub(crate) fn all() -> impl Iterator<Item = i32> {
+/// Returns all pids in increasing order, including those of processes that start during the iteration.
+pub(crate) fn all_pids() -> impl Iterator<Item = i32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
-/// Reads a file in one step, where the usual way takes five: there are as many files as processes.
+/// Reads a file in one step instead of the usual five, which matters because there is a file for every process.
 fn read(path: &str) -> Option<Vec<u8>> {
     let mut text = Vec::with_capacity(16 * 1024);
     File::open(path).ok()?.read_to_end(&mut text).ok()?;
@@ -206,16 +207,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_may_have_parentheses() {
+    fn parses_a_name_with_parentheses() {
         let rest = (4..=52).map(|field| field.to_string()).collect::<Vec<_>>().join(" ");
         let entry = ProcessStat::parse(7, &format!("7 (a) R 1 (b)) S {rest}\n")).unwrap();
         assert_eq!((entry.state, entry.parent, entry.group), ('S', 4, 5));
-        assert_eq!((entry.threads, entry.process.start, entry.memory), (20, 22, 23));
+        assert_eq!((entry.threads, entry.process.start, entry.virtual_size), (20, 22, 23));
         assert_eq!(entry.environment_end, 51);
     }
 
     #[test]
-    fn a_process_lives_with_its_threads() {
+    fn zombie_with_running_threads_is_alive() {
         let is_dead = |state: char, threads: u8| {
             let line = format!(
                 "7 (a) {state} 1 1 1 0 -1 0 0 0 0 0 0 0 0 0 20 0 {threads} 0 22 23 {}",

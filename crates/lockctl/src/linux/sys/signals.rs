@@ -1,4 +1,4 @@
-//! Signals as something to wait for, and not as something that happens in the middle of a line.
+//! Delivers signals as events that can be polled, so that they don't interrupt other code.
 
 use std::{
     io,
@@ -19,32 +19,32 @@ use signal_hook::{
     low_level::siginfo::Origin,
 };
 
-use super::procfs::signals_of;
+use super::procfs::signal_mask;
 
-const PASSED_ON: [i32; 6] = [SIGTERM, SIGHUP, SIGINT, SIGQUIT, SIGUSR1, SIGUSR2];
+const FORWARDED: [i32; 6] = [SIGTERM, SIGHUP, SIGINT, SIGQUIT, SIGUSR1, SIGUSR2];
 
 pub(crate) struct Signals(SignalDelivery<UnixStream, WithOrigin>);
 
 impl Signals {
     pub(crate) fn catch() -> io::Result<Self> {
-        let own = getpid().as_raw_pid();
-        // A program inherits what its parent blocks.
-        let blocked = signals_of(own, "SigBlk:");
+        let own_pid = getpid().as_raw_pid();
+        // A process inherits its parent's signal mask.
+        let blocked = signal_mask(own_pid, "SigBlk:");
         if [SIGCHLD, SIGTERM].into_iter().any(|signal| blocked & (1 << (signal - 1)) != 0) {
-            let why = "the parent process blocks SIGCHLD or SIGTERM, which lockctl needs to supervise the command; \
+            let message = "the parent process blocks SIGCHLD or SIGTERM, which lockctl needs to supervise the command; \
                        unblock them before starting lockctl";
-            return Err(io::Error::other(why));
+            return Err(io::Error::other(message));
         }
         let (read, write) = UnixStream::pair()?;
-        // Whoever runs this by nohup(1), or in the background of a script, has some ignored, and the command inherits
-        // that. A handler would turn it into the default for the command.
-        let ignored = signals_of(own, "SigIgn:");
+        // Under nohup(1), or in the background of a script, some signals are ignored, and the command should inherit
+        // that. Installing a handler would reset them to their default action in the command.
+        let ignored = signal_mask(own_pid, "SigIgn:");
         let wanted =
-            PASSED_ON.into_iter().filter(|signal| ignored & (1 << (signal - 1)) == 0).chain([SIGCHLD]);
+            FORWARDED.into_iter().filter(|signal| ignored & (1 << (signal - 1)) == 0).chain([SIGCHLD]);
         SignalDelivery::with_pipe(read, write, WithOrigin::default(), wanted).map(Self)
     }
 
-    /// Returns those that came since the last call.
+    /// Returns the signals that have arrived since the last call.
     pub(crate) fn pending(&mut self) -> Vec<Origin> {
         self.0.pending().collect()
     }
@@ -56,16 +56,17 @@ impl AsFd for Signals {
     }
 }
 
-/// Lets signals pass without effect. Some supervisors send SIGTERM to all processes of a service, and the keeper has
-/// work to do after that.
-pub(crate) fn survive() -> io::Result<()> {
-    for signal in PASSED_ON {
+/// Ignores the signals that the guard forwards. Some service managers send SIGTERM to all processes of a service, and
+/// the keeper still has work to do after that.
+pub(crate) fn ignore_forwarded() -> io::Result<()> {
+    for signal in FORWARDED {
         flag::register(signal, Arc::new(AtomicBool::new(false)))?;
     }
     Ok(())
 }
 
-/// Starts a process that no ^Z stops half way: then this process would wait for it for ever, and the shell for both.
+/// Spawns a process with SIGTSTP blocked. If Ctrl-Z stopped the child halfway through the spawn, this process would
+/// wait for it forever, and the shell would wait for both.
 pub(crate) fn spawn(command: &mut Command) -> io::Result<Child> {
     let stop = SigSet::from(Signal::SIGTSTP);
     stop.thread_block()?;
@@ -74,7 +75,7 @@ pub(crate) fn spawn(command: &mut Command) -> io::Result<Child> {
     child
 }
 
-/// Lets ^Z stop what this process becomes.
-pub(crate) fn heed_stop() {
+/// Lets Ctrl-Z stop the program that this process is about to execute.
+pub(crate) fn unblock_sigtstp() {
     let _ = SigSet::from(Signal::SIGTSTP).thread_unblock();
 }

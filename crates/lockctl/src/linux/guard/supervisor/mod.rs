@@ -1,4 +1,4 @@
-//! The command, while the lock is held: signals go to it, and it ends before the lock can be another's.
+//! Supervises the command: forwards signals to it, and kills it before another client can acquire the lock.
 
 mod shutdown;
 
@@ -6,8 +6,7 @@ use std::{ffi::OsString, fs::File, io, os::unix::process::CommandExt, path::Path
 
 use rustix::process::{Pid, Signal, WaitOptions, getpid, set_child_subreaper, wait};
 
-use shutdown::Ending;
-
+use self::shutdown::ShutdownSignal;
 use super::{
     events::{KEEPER_KILLED, Link, LinkEvent},
     exec,
@@ -15,86 +14,93 @@ use super::{
 use crate::linux::{
     cli::Leftovers,
     ipc::{FromKeeper, ToKeeper},
-    output::exit::Voice,
+    output::exit::Logger,
     sys::{
-        clock::{Instant, Lease},
-        process_tree::{self, STUBBORN, Traces},
+        clock::Instant,
+        process_tree::{self, KILL_TIMEOUT, ProcessTree},
         procfs::Process,
         signals,
     },
 };
 
-/// While processes are being killed, new ones are looked for so often.
-const AGAIN: Duration = Duration::from_millis(5);
+/// How often to scan for new processes while the command is being killed.
+const RESCAN_INTERVAL: Duration = Duration::from_millis(5);
 
+/// The command to run, and how to shut it down.
 #[derive(Debug)]
-pub(crate) struct Plan {
+pub(crate) struct CommandSpec {
     pub(crate) file: PathBuf,
-    pub(crate) words: Vec<OsString>,
+    pub(crate) args: Vec<OsString>,
     pub(crate) variables: Vec<(String, String)>,
     pub(crate) leftovers: Leftovers,
     pub(crate) grace: Option<Duration>,
 }
 
+/// What happened to the command and its descendants.
 #[derive(Debug, Default)]
-pub(crate) struct Ended {
-    /// As a shell has it; nothing if the command could not be killed.
+pub(crate) struct Outcome {
+    /// The exit code as a shell would report it, or `None` if the command could not be killed.
     pub(crate) code: Option<u8>,
-    /// Why the lock was lost, or nearly, before the command had ended.
+    /// Why the lock was lost, or nearly lost, while the command was running.
     pub(crate) lost: Option<String>,
-    /// Processes that live on and cannot be killed.
-    pub(crate) stubborn: Vec<Process>,
-    /// Whether the system could not run the command, so that the code is not the command's own.
-    pub(crate) never_began: bool,
-    /// The exit code for work that lockctl ended before it was done, unless the command has one of its own.
-    pub(crate) cut_off: Option<u8>,
+    /// Processes that are still running and cannot be killed.
+    pub(crate) unkillable: Vec<Process>,
+    /// Whether the command could not be executed, in which case `code` is not its own.
+    pub(crate) failed_to_start: bool,
+    /// Set if lockctl interrupted background processes. This is the exit code, unless the command itself failed.
+    pub(crate) interrupted_code: Option<u8>,
+    /// The signals that lockctl received.
     pub(crate) signals: Vec<i32>,
 }
 
-impl Ended {
-    pub(crate) fn is_whole(&self) -> bool {
-        self.stubborn.is_empty() && self.cut_off.is_none()
+impl Outcome {
+    /// Returns whether no process was interrupted or turned out to be unkillable.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.unkillable.is_empty() && self.interrupted_code.is_none()
     }
 }
 
 pub(crate) struct Supervisor<'a> {
     link: &'a mut Link,
-    voice: Voice,
-    plan: Plan,
-    traces: Traces,
-    /// What this process had as children before, until the keeper is told.
-    strangers: Vec<Process>,
+    logger: Logger,
+    spec: CommandSpec,
+    tree: ProcessTree,
+    /// The descendants that this process had before it started the command. They are sent to the keeper.
+    inherited: Vec<Process>,
     command: Process,
     leads_group: bool,
     /// Whether the command waits for leave to begin, or has begun.
     is_ready: bool,
     /// Whether the keeper knows the command, which may then begin.
-    is_keeper_told: bool,
-    /// Whether it was asked to end because of the lock.
-    is_asked: bool,
-    ending: Option<Ending>,
-    asked: Vec<Process>,
-    is_wait_told: bool,
-    /// The lock is another's, or may be.
+    is_resumed: bool,
+    /// Whether the command was sent SIGTERM because the lock is lost or about to expire.
+    has_sent_sigterm: bool,
+    shutdown: Option<ShutdownSignal>,
+    /// The background processes that were sent SIGTERM.
+    terminated: Vec<Process>,
+    /// Whether the message about waiting for background processes has been handled.
+    has_reported_wait: bool,
+    /// Whether another client may already hold the lock.
     is_lost: bool,
     /// When the command is killed, if the lock was broken and the key stays locked for now.
-    grace_end: Option<Instant>,
-    killing: Option<Instant>,
-    end: Option<Instant>,
-    ended: Ended,
+    grace_deadline: Option<Instant>,
+    first_sigkill_at: Option<Instant>,
+    /// When the command's main process was reaped.
+    exited_at: Option<Instant>,
+    outcome: Outcome,
 }
 
 impl<'a> Supervisor<'a> {
-    pub(crate) fn start(link: &'a mut Link, voice: Voice, plan: Plan) -> io::Result<Self> {
-        // Orphans become children of this process, so none of them can hide.
+    pub(crate) fn start(link: &'a mut Link, logger: Logger, spec: CommandSpec) -> io::Result<Self> {
+        // Orphans become children of this process, so that all of them can be found.
         set_child_subreaper(Some(getpid()))?;
-        let own = Process::own()?;
-        let strangers = process_tree::strangers(own);
-        let mut command = exec::command(&plan.file, &plan.words);
-        // That of a lockctl around this one says nothing of this lock.
+        let guard = Process::current()?;
+        let inherited = process_tree::inherited_children(guard);
+        let mut command = exec::command(&spec.file, &spec.args);
+        // The slot of an outer lockctl doesn't apply to this lock.
         command.env_remove("LOCK_SLOT");
-        command.envs(plan.variables.iter().map(|(name, value)| (name, value)));
-        // With a terminal the command stays in the group of this process: then ^C, ^Z and `fg` work as with any other.
+        command.envs(spec.variables.iter().map(|(name, value)| (name, value)));
+        // On a terminal, the command stays in our process group, so that Ctrl-C, Ctrl-Z and `fg` work as usual.
         let leads_group = File::open("/dev/tty").is_err();
         if leads_group {
             command.process_group(0);
@@ -102,148 +108,153 @@ impl<'a> Supervisor<'a> {
         let id = Pid::from_child(&signals::spawn(&mut command)?);
         let command =
             Process::of(id).ok_or_else(|| io::Error::other("cannot find the command's process in /proc"))?;
-        let mut traces = Traces::new(None);
-        traces.adopt(own, strangers.iter().copied());
-        traces.command = Some((command, leads_group));
+        let mut tree = ProcessTree::new(None);
+        tree.adopt(guard, inherited.iter().copied());
+        tree.command = Some((command, leads_group));
         Ok(Self {
             link,
-            voice,
-            plan,
-            traces,
-            strangers,
+            logger,
+            spec,
+            tree,
+            inherited,
             command,
             leads_group,
             is_ready: false,
-            is_keeper_told: false,
-            is_asked: false,
-            ending: None,
-            asked: Vec::new(),
-            is_wait_told: false,
+            is_resumed: false,
+            has_sent_sigterm: false,
+            shutdown: None,
+            terminated: Vec::new(),
+            has_reported_wait: false,
             is_lost: false,
-            grace_end: None,
-            killing: None,
-            end: None,
-            ended: Ended::default(),
+            grace_deadline: None,
+            first_sigkill_at: None,
+            exited_at: None,
+            outcome: Outcome::default(),
         })
     }
 
-    /// Returns when nothing is left of the command, or nothing that can be killed.
-    pub(crate) fn run(mut self) -> io::Result<Ended> {
+    /// Returns when all of the command's processes have exited, or only unkillable ones remain.
+    pub(crate) fn run(mut self) -> io::Result<Outcome> {
         loop {
             self.reap();
-            // This process may have been stopped for long, and the news that it missed decide what is due. What comes
-            // after this look at the clock is heard before the next.
+            // This process may have been stopped for a long time, so handle the events that it missed before checking
+            // the deadlines. Events that arrive after this clock reading are handled before the next one.
             let now = Instant::now();
             loop {
                 match self.link.next(now)? {
-                    LinkEvent::Time => break,
-                    event => self.heed(event),
+                    LinkEvent::Timeout => break,
+                    event => self.on_event(event),
                 }
             }
-            let Some(next) = self.act(now) else { return Ok(self.ended) };
-            self.let_go();
+            let Some(next) = self.enforce_deadlines(now) else { return Ok(self.outcome) };
+            self.resume_command();
             let event = self.link.next(next)?;
-            self.heed(event);
+            self.on_event(event);
         }
     }
 
-    fn heed(&mut self, event: LinkEvent) {
+    fn on_event(&mut self, event: LinkEvent) {
         match event {
-            LinkEvent::Signal { number, by_key } => self.pass_on(number, by_key),
-            LinkEvent::Told(FromKeeper::Lost { why, locked_until: Some(until) }) => {
-                let lease: Lease = self.link.lease;
-                let grace: Duration = self.plan.grace.unwrap_or(lease.certain / 4);
-                self.grace_end = Some(Instant::now().after(grace).min(lease.kill_before(until)));
-                self.ended.lost = Some(why);
+            LinkEvent::Signal { number, from_keyboard } => self.forward_signal(number, from_keyboard),
+            LinkEvent::Message(FromKeeper::Lost { message, locked_until: Some(until) }) => {
+                let lease = self.link.lease;
+                let grace: Duration = self.spec.grace.unwrap_or(lease.validity / 4);
+                self.grace_deadline = Some(Instant::now().after(grace).min(lease.kill_before(until)));
+                self.outcome.lost = Some(message);
             }
-            LinkEvent::Told(FromKeeper::Lost { why, locked_until: None }) => {
+            LinkEvent::Message(FromKeeper::Lost { message, locked_until: None }) => {
                 self.is_lost = true;
-                self.ended.lost.get_or_insert(why);
+                self.outcome.lost.get_or_insert(message);
             }
-            LinkEvent::Told(FromKeeper::Failed { why, .. }) => {
-                self.ended.lost.get_or_insert(why);
+            LinkEvent::Message(FromKeeper::Failed { message, .. }) => {
+                self.outcome.lost.get_or_insert(message);
             }
-            LinkEvent::KeeperGone => {
-                self.ended.lost.get_or_insert(KEEPER_KILLED.to_owned());
+            LinkEvent::KeeperExited => {
+                self.outcome.lost.get_or_insert(KEEPER_KILLED.to_owned());
             }
             LinkEvent::Child => self.reap(),
-            LinkEvent::Told(_) | LinkEvent::Time => {}
+            LinkEvent::Message(_) | LinkEvent::Timeout => {}
         }
     }
 
-    /// Does what is due, and returns when to look again; nothing if it is over.
-    fn act(&mut self, now: Instant) -> Option<Instant> {
+    /// Sends the signals that are due. Returns when to check again, or `None` if supervision is finished.
+    fn enforce_deadlines(&mut self, now: Instant) -> Option<Instant> {
         let lease = self.link.lease;
         // The command is always asked to end after the time for a renewal.
-        let grace = self.plan.grace.unwrap_or(lease.certain / 4).min(lease.certain / 3);
-        let kill = if self.is_lost { now } else { self.grace_end.unwrap_or_else(|| lease.kill_at()) };
-        let is_broken: bool = self.grace_end.is_some();
-        let ask = if is_broken || self.link.is_over() { now } else { lease.until.before(grace) };
+        let grace = self.spec.grace.unwrap_or(lease.validity / 4).min(lease.validity / 3);
+        let kill = if self.is_lost { now } else { self.grace_deadline.unwrap_or_else(|| lease.kill_at()) };
+        let is_broken = self.grace_deadline.is_some();
+        let ask = if is_broken || self.link.is_closed() { now } else { lease.until.before(grace) };
         // What has not begun has nothing to bring to an end.
-        let kill = if self.is_keeper_told { kill } else { kill.min(ask) };
-        let mut next = if self.is_asked { kill } else { kill.min(ask) };
-        if let Some(end) = self.end {
-            let left = self.traces.look();
-            if left.is_nothing() || !self.is_lost && !is_broken && self.plan.leftovers == Leftovers::Leave {
+        let kill = if self.is_resumed { kill } else { kill.min(ask) };
+        let mut next = if self.has_sent_sigterm { kill } else { kill.min(ask) };
+        if let Some(exited_at) = self.exited_at {
+            let survivors = self.tree.scan();
+            if survivors.are_all_gone()
+                || !self.is_lost && !is_broken && self.spec.leftovers == Leftovers::Leave
+            {
                 return None;
             }
-            if left.alive.is_empty() {
-                return Some(now.after(AGAIN));
+            if survivors.alive.is_empty() {
+                return Some(now.after(RESCAN_INTERVAL));
             }
-            let Some(later) = self.spare(&left, end, now) else { return self.kill(now) };
+            let Some(later) = self.handle_leftovers(&survivors, exited_at, now) else {
+                return self.kill(now);
+            };
             next = next.min(later);
         }
         if now >= kill {
-            self.ended.lost.get_or_insert_with(|| "the lease could not be renewed in time".to_owned());
+            self.outcome.lost.get_or_insert_with(|| "the lease could not be renewed in time".to_owned());
             return self.kill(now);
         }
-        if now >= ask && !self.is_asked {
-            self.is_asked = true;
-            let left: f64 = self.grace_end.unwrap_or(lease.until).since(now).as_secs_f64();
-            let state: &str = if is_broken { "was lost" } else { "is about to expire" };
-            let why =
-                self.ended.lost.get_or_insert_with(|| "the lease could not be renewed in time".to_owned());
-            self.voice.say(format_args!(
-                "the lock {state}: {why}; sending SIGTERM to the command ({left:.1}s left)"
+        if now >= ask && !self.has_sent_sigterm {
+            self.has_sent_sigterm = true;
+            let seconds_left: f64 = self.grace_deadline.unwrap_or(lease.until).since(now).as_secs_f64();
+            let state = if is_broken { "was lost" } else { "is about to expire" };
+            let message =
+                self.outcome.lost.get_or_insert_with(|| "the lease could not be renewed in time".to_owned());
+            self.logger.print(format_args!(
+                "the lock {state}: {message}; sending SIGTERM to the command ({seconds_left:.1}s left)"
             ));
-            self.traces.look().ask();
+            self.tree.scan().terminate();
             next = kill;
         }
         Some(next)
     }
 
-    /// Kills all there is. Returns when to look again; nothing if it was in vain for long.
+    /// Kills all of the command's processes. Returns when to check again, or `None` after [`KILL_TIMEOUT`].
     fn kill(&mut self, now: Instant) -> Option<Instant> {
-        let since = *self.killing.get_or_insert(now);
-        let left = self.traces.kill();
-        if now.since(since) > STUBBORN {
-            self.ended.stubborn = left.alive;
+        let since = *self.first_sigkill_at.get_or_insert(now);
+        let survivors = self.tree.kill();
+        if now.since(since) > KILL_TIMEOUT {
+            self.outcome.unkillable = survivors.alive;
             return None;
         }
-        Some(now.after(AGAIN))
+        Some(now.after(RESCAN_INTERVAL))
     }
 
-    /// Lets the command begin once it is ready, unless the news of the lock are such that it was killed.
-    fn let_go(&mut self) {
-        if !self.is_ready || self.is_keeper_told || self.killing.is_some() {
+    /// Lets the command start once it is ready, unless it is already being killed because of the lock's state.
+    fn resume_command(&mut self) {
+        if !self.is_ready || self.is_resumed || self.first_sigkill_at.is_some() {
             return;
         }
-        self.is_keeper_told = true;
-        let (command, leads_group) = (self.command, self.leads_group);
-        let strangers = std::mem::take(&mut self.strangers);
-        self.link.tell(ToKeeper::Started { command, leads_group, strangers });
+        self.is_resumed = true;
+        let command = self.command;
+        let leads_group = self.leads_group;
+        let inherited = std::mem::take(&mut self.inherited);
+        self.link.send(ToKeeper::Started { command, leads_group, inherited });
         let _ = self.command.signal(Signal::CONT);
     }
 
-    /// Takes note of children that ended, adopted ones too, and of the command when it is ready to run.
+    /// Reaps exited children, including adopted ones, and detects when the command is ready to run.
     fn reap(&mut self) {
         while let Ok(Some((id, status))) = wait(WaitOptions::NOHANG | WaitOptions::UNTRACED) {
-            if id.as_raw_pid() != self.command.id || self.end.is_some() {
+            if id.as_raw_pid() != self.command.id || self.exited_at.is_some() {
                 continue;
             }
             if status.stopped() {
-                if exec::cannot_begin(self.command) {
-                    self.ended.never_began = true;
+                if exec::has_failed(self.command) {
+                    self.outcome.failed_to_start = true;
                     let _ = self.command.signal(Signal::CONT);
                 }
                 self.is_ready = true;
@@ -251,11 +262,11 @@ impl<'a> Supervisor<'a> {
             }
             let signal = status.terminating_signal().map(|signal| 128 + signal);
             let code = status.exit_status().or(signal).and_then(|code| u8::try_from(code).ok());
-            self.ended.code = Some(code.unwrap_or(u8::MAX));
-            self.end = Some(Instant::now());
-            self.ended.never_began |= !self.is_keeper_told;
-            self.traces.command = None;
-            self.link.tell(ToKeeper::Reaped);
+            self.outcome.code = Some(code.unwrap_or(u8::MAX));
+            self.exited_at = Some(Instant::now());
+            self.outcome.failed_to_start |= !self.is_resumed;
+            self.tree.command = None;
+            self.link.send(ToKeeper::Reaped);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! How the command comes to its end: who gets the signals of lockctl, and how long what is left behind may go on.
+//! Shuts the command down: forwards lockctl's signals, and limits how long background processes may keep running.
 
 use std::{mem, time::Duration};
 
@@ -8,139 +8,152 @@ use signal_hook::consts::{SIGINT, SIGQUIT, SIGTERM};
 use super::Supervisor;
 use crate::linux::{
     cli::Leftovers,
-    guard::{code_of, name_of},
+    guard::{exit_code_for_signal, signal_name},
     output::exit::code,
     sys::{
         clock::Instant,
         process_tree::Survivors,
-        procfs::{Process, ProcessStat, names, signals_of},
+        procfs::{Process, ProcessStat, format_processes, signal_mask},
     },
 };
 
-/// What remains of a script often ends by itself in a moment, such as a `tee` that reads its last lines.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// How long `--leftovers kill` waits before sending SIGTERM. A script's background processes often exit by themselves
+/// shortly after it, such as a `tee` that is reading its last lines.
+const TERM_DELAY: Duration = Duration::from_secs(1);
 
-/// From SIGTERM to SIGKILL for what the command left behind.
-const FAREWELL: Duration = Duration::from_secs(2);
+/// The time between SIGTERM and SIGKILL for background processes.
+const KILL_DELAY: Duration = Duration::from_secs(2);
 
-/// When people want to know for whom lockctl waits.
-const NOTICE: Duration = Duration::from_secs(10);
+/// How long lockctl waits for background processes before it prints their names.
+const REPORT_DELAY: Duration = Duration::from_secs(10);
 
-/// A signal by which somebody wants lockctl to end.
-pub(super) struct Ending {
+/// A signal that requested lockctl to exit.
+pub(super) struct ShutdownSignal {
     number: i32,
-    at: Instant,
-    /// Who got it; nothing if each process did.
+    received_at: Instant,
+    /// The process group that received the signal, or `None` if it was sent to every process.
     group: Option<Pid>,
 }
 
-impl Ending {
-    /// Whether the signal did nothing to a process that was there: shells have what they start in the background ignore
-    /// SIGINT, and daemons leave the group. What began later belongs to the end of the work.
+impl ShutdownSignal {
+    /// Returns whether the signal had no effect on a process that was already running. Shells make background jobs
+    /// ignore SIGINT, and daemons leave the process group. A process that started later is part of the shutdown.
     fn has_missed(&self, process: Process) -> bool {
-        let group = || ProcessStat::read(process.id).map(|now| now.group);
-        process.start <= self.at.ticks()
-            && (self.group.is_some_and(|heard| group() != Some(heard.as_raw_pid()))
-                || signals_of(process.id, "SigIgn:") & (1 << (self.number - 1)) != 0)
+        let group = || ProcessStat::read(process.id).map(|stat| stat.group);
+        process.start <= self.received_at.ticks()
+            && (self.group.is_some_and(|signaled| group() != Some(signaled.as_raw_pid()))
+                || signal_mask(process.id, "SigIgn:") & (1 << (self.number - 1)) != 0)
     }
 }
 
 impl Supervisor<'_> {
-    /// Passes a signal on to the command, or to what is left of it. A key reaches a whole group by itself.
-    pub(super) fn pass_on(&mut self, number: i32, by_key: bool) {
-        self.ended.signals.push(number);
+    /// Forwards a signal to the command, or to its remaining processes. The terminal has already delivered a keyboard
+    /// signal to the whole process group.
+    pub(super) fn forward_signal(&mut self, number: i32, from_keyboard: bool) {
+        self.outcome.signals.push(number);
         let Some(signal) = Signal::from_named_raw(number) else { return };
-        let (at, by_key) = (Instant::now(), by_key && !self.leads_group);
-        // As long as the command is not reaped, no other group can have its id.
-        let group = match self.end {
-            None if by_key => Some(getpgrp()),
+        let received_at = Instant::now();
+        let from_keyboard = from_keyboard && !self.leads_group;
+        // Until the command is reaped, no other process group can have its ID.
+        let group = match self.exited_at {
+            None if from_keyboard => Some(getpgrp()),
             None if self.leads_group => Pid::from_raw(self.command.id),
             _ => None,
         };
-        if let Some(group) = group.filter(|_| !by_key) {
+        if let Some(group) = group.filter(|_| !from_keyboard) {
             let _ = kill_process_group(group, signal);
-            // What is stopped hears nothing else.
+            // A stopped process doesn't handle the signal until it is resumed.
             let _ = kill_process_group(group, Signal::CONT);
         }
-        let left = self.traces.look();
+        let survivors = self.tree.scan();
         if group.is_none() {
-            left.signal(signal);
+            survivors.signal(signal);
         }
-        if !by_key {
-            self.tell_unreachable(name_of(number), &left);
+        if !from_keyboard {
+            self.report_denied_signal(signal_name(number), &survivors);
         }
         if [SIGTERM, SIGINT, SIGQUIT].contains(&number) {
-            self.ending = Some(Ending { number, at, group });
-            if self.end.is_some() && !left.alive.is_empty() {
-                self.cut_off();
+            self.shutdown = Some(ShutdownSignal { number, received_at, group });
+            if self.exited_at.is_some() && !survivors.alive.is_empty() {
+                self.mark_interrupted();
             }
         }
     }
 
-    fn cut_off(&mut self) {
-        if self.plan.leftovers != Leftovers::Kill {
-            let code = self.ending.as_ref().map_or(code::UNEXPECTED, |ending| code_of(ending.number));
-            self.ended.cut_off.get_or_insert(code);
+    fn mark_interrupted(&mut self) {
+        if self.spec.leftovers != Leftovers::Kill {
+            let code = self
+                .shutdown
+                .as_ref()
+                .map_or(code::UNEXPECTED, |shutdown| exit_code_for_signal(shutdown.number));
+            self.outcome.interrupted_code.get_or_insert(code);
         }
     }
 
-    fn tell_unreachable(&self, signal: &str, left: &Survivors) {
-        let unreachable: Vec<_> =
-            left.alive.iter().filter(|process| !process.is_reachable()).copied().collect();
-        if !unreachable.is_empty() {
-            let ids: Vec<_> = unreachable.iter().map(|process| process.id.to_string()).collect();
-            self.voice.say(format_args!(
+    fn report_denied_signal(&self, signal: &str, survivors: &Survivors) {
+        let denied: Vec<_> =
+            survivors.alive.iter().filter(|process| !process.can_be_signaled()).copied().collect();
+        if !denied.is_empty() {
+            let ids: Vec<_> = denied.iter().map(|process| process.id.to_string()).collect();
+            self.logger.print(format_args!(
                 "cannot send {signal} to {}, owned by another user; run `sudo kill {}`, and next time start \
                  lockctl with sudo",
-                names(&unreachable),
+                format_processes(&denied),
                 ids.join(" ")
             ));
         }
     }
 
-    /// Lets what the command left behind go on for as long as it may. Returns when to look again; nothing if it is to
-    /// be killed.
-    pub(super) fn spare(&mut self, left: &Survivors, end: Instant, now: Instant) -> Option<Instant> {
-        let limit = match self.plan.leftovers {
-            // Whoever wants the end decides how long that may take, as systemd and Kubernetes do.
-            _ if self.ending.is_some() => None,
+    /// Applies `--leftovers` to the processes that have outlived the command. Returns when to check again, or `None` if
+    /// they must be killed now.
+    pub(super) fn handle_leftovers(
+        &mut self,
+        survivors: &Survivors,
+        exited_at: Instant,
+        now: Instant,
+    ) -> Option<Instant> {
+        let limit = match self.spec.leftovers {
+            // The sender of the signal decides how long the shutdown may take, as systemd and Kubernetes do.
+            _ if self.shutdown.is_some() => None,
             Leftovers::For(time) => Some(time),
-            Leftovers::Kill => Some(PATIENCE),
+            Leftovers::Kill => Some(TERM_DELAY),
             Leftovers::Wait | Leftovers::Leave => None,
         };
-        let last = limit.map_or(Instant::NEVER, |limit| end.after(limit));
-        let has_missed = |process| self.ending.as_ref().is_some_and(|ending| ending.has_missed(process));
-        let is_due =
-            |process: &Process| !self.asked.contains(process) && (now >= last || has_missed(*process));
-        let unasked: Vec<_> = left.alive.iter().copied().filter(is_due).collect();
-        if !unasked.is_empty() {
-            let hint = match self.plan.leftovers {
-                Leftovers::For(_) if self.ending.is_none() => {
+        let sigterm_at = limit.map_or(Instant::NEVER, |limit| exited_at.after(limit));
+        let has_missed =
+            |process| self.shutdown.as_ref().is_some_and(|shutdown| shutdown.has_missed(process));
+        let is_due = |process: &Process| {
+            !self.terminated.contains(process) && (now >= sigterm_at || has_missed(*process))
+        };
+        let due: Vec<_> = survivors.alive.iter().copied().filter(is_due).collect();
+        if !due.is_empty() {
+            let hint = match self.spec.leftovers {
+                Leftovers::For(_) if self.shutdown.is_none() => {
                     "; use `--leftovers 1h` to wait longer, or `--leftovers kill` if they are not needed"
                 }
                 _ => "",
             };
-            let names = names(&unasked);
-            self.voice.say(format_args!("terminating background processes: {names}{hint}"));
-            unasked.iter().copied().for_each(Process::ask);
-            self.asked.extend(unasked);
-            self.cut_off();
+            let names = format_processes(&due);
+            self.logger.print(format_args!("terminating background processes: {names}{hint}"));
+            due.iter().copied().for_each(Process::terminate);
+            self.terminated.extend(due);
+            self.mark_interrupted();
         }
-        if now >= last {
-            let kill = last.after(FAREWELL);
-            return (now < kill).then_some(kill);
+        if now >= sigterm_at {
+            let sigkill_at = sigterm_at.after(KILL_DELAY);
+            return (now < sigkill_at).then_some(sigkill_at);
         }
-        let notice = end.after(NOTICE);
-        if now < notice {
-            return Some(last.min(notice));
+        let report_at = exited_at.after(REPORT_DELAY);
+        if now < report_at {
+            return Some(sigterm_at.min(report_at));
         }
-        if !mem::replace(&mut self.is_wait_told, true) && self.plan.leftovers != Leftovers::Wait {
-            let most = limit.map_or_else(String::new, |limit| format!(" up to {limit:?} (see --leftovers)"));
-            let names = names(&left.alive);
-            self.voice.say(format_args!(
-                "the command has exited; waiting{most} for its background processes: {names}"
+        if !mem::replace(&mut self.has_reported_wait, true) && self.spec.leftovers != Leftovers::Wait {
+            let up_to = limit.map_or_else(String::new, |limit| format!(" up to {limit:?} (see --leftovers)"));
+            let names = format_processes(&survivors.alive);
+            self.logger.print(format_args!(
+                "the command has exited; waiting{up_to} for its background processes: {names}"
             ));
         }
-        Some(last)
+        Some(sigterm_at)
     }
 }
