@@ -1,8 +1,8 @@
 #!/bin/bash
-# Puts lockctl and other tools that run a command under a lock into the same situations, and prints what happened, as
-# a table. Takes a minute and a half. The servers are its own, on the loopback interface. On the PATH it
-# wants the tools, socat, redis-server, etcd and consul; a tool for which something is missing is left out, and named.
-# $1: the program lockctl; by default that on the PATH.
+# Runs lockctl and similar tools through the same scenarios, and prints the results as a table. Takes about 90 seconds.
+# It starts its own servers on the loopback interface. The tools, socat, redis-server, etcd and consul must be on the
+# PATH. A tool is skipped, with a message, if something that it needs is missing.
+# $1: the lockctl binary. Defaults to the one on the PATH.
 set -u
 lockctl=$(realpath "$(command -v "${1:-lockctl}")") || exit
 redis=$((20000 + RANDOM % 10000)) etcd=$((redis + 1)) consul=$((redis + 2))
@@ -12,10 +12,10 @@ cd "$dir" || exit
 servers=()
 trap 'kill -9 "${servers[@]}" 2>/dev/null; rm -rf "$dir"' EXIT
 
-# So long the next waits for a lock: longer than any lease lasts.
-patience=60
+# How long the next client waits for a lock, in seconds. This is longer than any lease.
+wait_timeout=60
 
-# Each tool is a script that runs the command "$@" under the lock $name, by `exec`, so that $! is the tool itself.
+# Each tool gets a script that runs the command "$@" under the lock $name. It uses `exec`, so that $! is the tool.
 tool() { printf '#!/bin/bash\nname=$1; shift\nexec %s\n' "$2" >"with-$1"; chmod +x "with-$1"; }
 tool lockctl '"$lockctl" run -q --at "redis://127.0.0.1:$redis" --ttl 10s "$name" -- "$@"'
 tool flock 'flock "$dir/$name" "$@"'
@@ -31,24 +31,24 @@ serve etcd --data-dir etcd-data --advertise-client-urls "http://127.0.0.1:$etcd"
 serve consul agent -dev -bind 127.0.0.1 -hcl 'disable_update_check = true' -http-port "$consul" -dns-port -1 \
     -grpc-port -1 -server-port $((redis + 4)) -serf-lan-port $((redis + 5)) -serf-wan-port $((redis + 6))
 
-# Waits until the command has said who it is, for twenty seconds at most.
+# Waits up to twenty seconds for the command to write its pid.
 await() {
     for _ in {1..1000}; do [ -s pid ] && return; sleep 0.02; done
     echo 'the command did not start' >&2; exit 1
 }
 
-# A command that says who it is, and goes on for longer than anybody waits.
-lasting='echo $$ >pid; exec sleep 200'
+# A command that writes its pid, and runs for longer than any client waits.
+long_running='echo $$ >pid; exec sleep 200'
 
-# Says what has become of the process whose id is in the file `pid` when the next has the lock.
+# Prints the state of the process in the file `pid` at the time when the next client acquires the lock.
 next() {
     local pid; pid=$(cat pid)
-    # In a terminal the next one types `fg` for the one before.
-    timeout -k 1 "$patience" "$with" "$name" sh -c '
+    # In the terminal scenario, the next holder types `fg` to resume the previous one.
+    timeout -k 1 "$wait_timeout" "$with" "$name" sh -c '
         cat "/proc/$1/stat" >state; echo >begun; [ -p keys ] && echo fg >keys && sleep 1' - "$pid" </dev/null >/dev/null
     if [ -p keys ] || ! [ -e begun ]; then cat "/proc/$pid/stat" >state; fi
     case "$(ls begun keys):$(sed 's/.*) //' state)" in
-    # Z is one that was killed, and whose parent has not asked for its exit code.
+    # Z is a zombie: it was killed, but its parent has not reaped it.
     begun:Z* | begun:X* | begun:) echo 'is dead before the next begins' ;;
     begun*keys:Z* | begun*keys:X* | begun*keys:) echo 'is ended soon after `fg`' ;;
     begun*) echo '**runs beside the next**' ;;
@@ -58,26 +58,26 @@ next() {
     kill -9 "$pid"
 }
 
-killed() { "$with" "$name" sh -c "$lasting" & await; kill -9 $!; next; }
-stopped() { "$with" "$name" sh -c "$lasting" & await; kill -STOP $!; next; }
+killed() { "$with" "$name" sh -c "$long_running" & await; kill -9 $!; next; }
+stopped() { "$with" "$name" sh -c "$long_running" & await; kill -STOP $!; next; }
 
-silent() {
+partitioned() {
     [ "$tool" = flock ] && echo 'there is none' && return
-    local relay=$((redis + 10 + BASHPID % 1000)) to=$redis way
+    local relay=$((redis + 10 + BASHPID % 1000)) to=$redis relay_pid
     case $tool in etcdctl) to=$etcd ;; consul) to=$consul ;; esac
-    # A group of its own, with the process of each connection.
-    setsid socat "TCP-LISTEN:$relay,bind=127.0.0.1,fork" "TCP:127.0.0.1:$to" & way=$!
-    # why: it has to listen
+    # The relay gets its own process group, which includes the process that it forks for each connection.
+    setsid socat "TCP-LISTEN:$relay,bind=127.0.0.1,fork" "TCP:127.0.0.1:$to" & relay_pid=$!
+    # why: the relay needs time to start listening
     sleep 1
     redis=$relay etcd=$relay consul=$relay SINGLE_BEAT_REDIS_SERVER=redis://127.0.0.1:$relay \
-        "$with" "$name" sh -c "$lasting" &
-    await; kill -STOP -- -$way; next
+        "$with" "$name" sh -c "$long_running" &
+    await; kill -STOP -- -$relay_pid; next
 }
 
 suspended() {
     mkfifo keys
     script -qfc 'bash --norc --noprofile -i' /dev/null <keys >/dev/null & exec 3>keys
-    echo "'$with' '$name' sh -c '$lasting'" >&3
+    echo "'$with' '$name' sh -c '$long_running'" >&3
     await; printf '\032' >&3; next
 }
 
@@ -93,14 +93,14 @@ daemon() {
 waiting() {
     "$with" "$name" sh -c 'echo $$ >pid; exec sleep 10' & await
     "$with" "$name" touch started &
-    # why: it has to stand in line
+    # why: the second client needs time to join the queue
     sleep 6; kill -TERM $!; wait $!
     echo -n "code $?"; wait; sleep 1
     [ -e started ] && echo ', and **the command runs later**' || echo ', and the command never starts'
 }
 
 code() {
-    # Several times, since a tool may not always wait for it.
+    # Repeat this, because a tool may not always wait for the exit code.
     for i in {1..5}; do "$with" "$name-$i" sh -c 'exit 7'; echo $?; done | sort -ru | xargs | sed 's/ / or /g'
 }
 input() { [ "$(echo words | "$with" "$name" cat)" = words ] && echo 'reaches it' || echo 'does not reach it'; }
@@ -115,12 +115,12 @@ version() {
     esac | grep -om1 '[0-9]\+\.[0-9.]*[0-9]'
 }
 
-# What the table has: a function, and what it is for people.
-situations='version version
+# The rows of the table. Each has the name of a function, followed by its description.
+scenarios='version version
 killed `kill -9` of the tool: its command
 stopped SIGSTOP of the tool: its command
 suspended ^Z, and `fg` when the next has the lock: its command
-silent the network to the server falls silent: its command
+partitioned the network to the server falls silent: its command
 grandchild a process that the command leaves behind
 daemon a daemon in a session of its own, without open files
 waiting SIGTERM while it waits
@@ -146,23 +146,23 @@ for server in "$redis" "$etcd" "$consul"; do
     timeout 10 bash -c "until (: </dev/tcp/127.0.0.1/$server) 2>/dev/null; do sleep 0.1; done"
 done
 
-# Ends what a situation has left running, with the groups that some of it leads.
-end() { for job in $(jobs -p); do kill -9 -- "-$job" || kill -9 "$job"; done; }
+# Kills the processes and process groups that a scenario has left running.
+clean_up() { for job in $(jobs -p); do kill -9 -- "-$job" || kill -9 "$job"; done; }
 
-# All at once, each in a directory and under a lock of its own: most of the time they wait.
-cells=()
-while read -r what _; do
+# The scenarios mostly wait, so they run concurrently, each with its own directory and lock.
+pids=()
+while read -r scenario _; do
     for tool in "${tools[@]}"; do
-        name=$tool-$what with=$dir/with-$tool
-        (mkdir "$name" && cd "$name" && exec >said 2>errors && trap end EXIT && "$what") & cells+=($!)
+        name=$tool-$scenario with=$dir/with-$tool
+        (mkdir "$name" && cd "$name" && exec >result 2>errors && trap clean_up EXIT && "$scenario") & pids+=($!)
     done
-done <<<"$situations"
-wait "${cells[@]}"
+done <<<"$scenarios"
+wait "${pids[@]}"
 
 printf '| |'; printf ' `%s` |' "${tools[@]}" | sed 's/etcdctl\|consul/& lock/g'; echo
 printf '|---|'; printf -- '---|%.0s' "${tools[@]}"; echo
-while read -r what title; do
+while read -r scenario title; do
     printf '| %s |' "$title"
-    for tool in "${tools[@]}"; do printf ' %s |' "$(tail -1 "$tool-$what/said")"; done
+    for tool in "${tools[@]}"; do printf ' %s |' "$(tail -1 "$tool-$scenario/result")"; done
     echo
-done <<<"$situations"
+done <<<"$scenarios"

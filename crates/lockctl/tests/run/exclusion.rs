@@ -1,4 +1,5 @@
-//! The command, and all that it started, is dead before another has the lock: whoever was killed, stopped or cut off.
+//! The command and its descendants are dead before another client acquires the lock, whichever process is killed,
+//! stopped or partitioned.
 
 use std::{
     fs::{self, OpenOptions},
@@ -12,10 +13,10 @@ use anyhow::Result;
 use rustix::{fs::OFlags, process::Signal};
 use test_cluster::{Behaviour, Direction, Proxy, ZooKeeper, process::is_running, timing::TIMED_OUT};
 
-use crate::fixture::{Place, Rival, Run, Scene, end, send, until};
+use crate::fixture::{Contender, Fixture, RedisFixture, Run, send_signal, wait_for_exit, wait_until};
 
-/// A command with a child, an orphan, and a daemon in a session of its own. None of them ends when asked to.
-pub(crate) const STUBBORN: &str = r#"
+/// A command with a child, an orphan, and a daemon in its own session. All of them ignore termination signals.
+pub(crate) const IGNORES_SIGNALS: &str = r#"
 trap '' TERM HUP INT
 cd "$DIR"
 echo $$ >>pids
@@ -27,26 +28,31 @@ touch ready
 while :; do sleep 0.05; done
 "#;
 
-/// So long that a test which has to wait for its end fails.
-pub(crate) const LONG: &str = "2m";
+/// Long enough that a test fails if it has to wait for the lease to expire.
+pub(crate) const LONG_TTL: &str = "2m";
 
-/// Short, and still long enough for a busy machine: what is left of it at the end grows with it.
-const SHORT: &str = "10s";
+/// Short, but long enough for a busy machine, because the margin for killing the command is proportional to it.
+const SHORT_TTL: &str = "10s";
 
-/// Runs `script` under a short lease, and has it `fail`. Nothing of the command is alive when the next has the lock.
-fn lose(scene: &Scene, script: &str, fail: impl FnOnce(&Run, &Rival) -> Result<()>) -> Result<String> {
-    let run = scene.run(SHORT, script)?;
-    let rival = scene.eager_rival();
-    fail(&run, &rival)?;
-    rival.wins()?;
+/// Runs `script` with a short TTL and injects a fault. Checks that all of the command's processes are dead when the
+/// next client acquires the lock, and returns lockctl's standard error.
+fn assert_lock_is_lost(
+    fixture: &RedisFixture,
+    script: &str,
+    inject_fault: impl FnOnce(&Run, &Contender) -> Result<()>,
+) -> Result<String> {
+    let run = fixture.run(SHORT_TTL, script)?;
+    let contender = fixture.polling_contender();
+    inject_fault(&run, &contender)?;
+    contender.assert_acquires()?;
     run.signal(Signal::CONT)?;
-    run.ends(79)
+    run.assert_exit(79)
 }
 
 #[test]
-fn a_signal_ends_the_wait() -> Result<()> {
-    let scene = Scene::new("waits")?;
-    let holder = scene.run(LONG, STUBBORN)?;
+fn signal_cancels_the_wait_for_the_lock() -> Result<()> {
+    let fixture = RedisFixture::new("waits")?;
+    let holder = fixture.run(LONG_TTL, IGNORES_SIGNALS)?;
     for (signal, code) in [
         (Signal::TERM, 143),
         (Signal::HUP, 129),
@@ -55,110 +61,113 @@ fn a_signal_ends_the_wait() -> Result<()> {
         (Signal::USR1, 138),
         (Signal::USR2, 140),
     ] {
-        let mut command = scene.lockctl(["run", "-v", &scene.key, "--", "touch", "started"]);
-        let waiting = command.current_dir(scene.dir.path()).spawn()?;
-        until("lockctl to stand in the queue", || scene.has_queue())?;
-        send(waiting.id(), signal)?;
-        assert_eq!(end(waiting)?, Some(code));
-        until("the queue to be empty", || Ok(!scene.has_queue()?))?;
+        let mut command = fixture.lockctl(["run", "-v", &fixture.key, "--", "touch", "started"]);
+        let waiter = command.current_dir(fixture.dir.path()).spawn()?;
+        wait_until("lockctl to join the queue", || fixture.has_queue())?;
+        send_signal(waiter.id(), signal)?;
+        assert_eq!(wait_for_exit(waiter)?, Some(code));
+        wait_until("the queue to be empty", || Ok(!fixture.has_queue()?))?;
     }
-    // The place in the queue is gone, and so is the wish to run.
-    let rival = scene.rival()?;
+    // The waiters have left the queue, and must not start their commands once the lock is free.
+    let contender = fixture.contender()?;
     holder.signal(Signal::KILL)?;
-    rival.wins()?;
-    assert!(!scene.dir.path().join("started").exists());
+    contender.assert_acquires()?;
+    assert!(!fixture.dir.path().join("started").exists());
     Ok(())
 }
 
 #[test]
-fn the_command_outlasts_a_signal() -> Result<()> {
+fn lock_is_held_while_the_command_handles_sigterm() -> Result<()> {
     let script = r#"trap 'sleep 0.3; echo last words >"$DIR/words"; exit 7' TERM
         echo $$ >"$DIR/pids"; touch "$DIR/ready"; while :; do sleep 0.05; done"#;
     for is_sent_to_the_keeper in [false, true] {
-        let scene = Scene::new("runs")?;
-        let run = scene.run(LONG, script)?;
-        let rival = scene.rival()?;
+        let fixture = RedisFixture::new("runs")?;
+        let run = fixture.run(LONG_TTL, script)?;
+        let contender = fixture.contender()?;
         if is_sent_to_the_keeper {
-            send(run.keeper()?, Signal::TERM)?;
+            send_signal(run.keeper()?, Signal::TERM)?;
         }
         run.signal(Signal::TERM)?;
-        rival.wins()?;
-        assert_eq!(scene.read("words"), "last words\n");
-        run.ends(7)?;
+        contender.assert_acquires()?;
+        assert_eq!(fixture.read("words"), "last words\n");
+        run.assert_exit(7)?;
     }
     Ok(())
 }
 
 #[test]
-fn killed_lockctl_leaves_nothing() -> Result<()> {
+fn killing_lockctl_kills_all_descendants_and_releases_the_lock() -> Result<()> {
     let hidden = r#"echo $$ >"$0/pids"; touch "$0/ready"; while :; do sleep 0.05; done"#;
-    // As a program that is "setuid": no signal when its parent dies, and an environment that tells nothing.
+    // Imitates a setuid program: it gets no signal when its parent dies, and its environment reveals nothing.
     let setuid = format!(r#"exec setpriv --pdeathsig clear env -i sh -c '{hidden}' "$DIR""#);
     let outside_the_group = format!(r#"env -i setsid sh -c '{hidden}' "$DIR" & sleep 1001"#);
-    for script in [STUBBORN, &setuid, &outside_the_group] {
-        let scene = Scene::new("killed")?;
-        let run = scene.run(LONG, script)?;
-        let (rival, killed) = (scene.rival()?, Instant::now());
+    for script in [IGNORES_SIGNALS, &setuid, &outside_the_group] {
+        let fixture = RedisFixture::new("killed")?;
+        let run = fixture.run(LONG_TTL, script)?;
+        let contender = fixture.contender()?;
+        let killed_at = Instant::now();
         run.signal(Signal::KILL)?;
-        let after = rival.wins()?.duration_since(killed);
-        // why: the lease of two minutes would end much later; this is no measure of speed
-        assert!(after < Duration::from_secs(20), "{TIMED_OUT} {after:?}: {script}");
+        let elapsed = contender.assert_acquires()?.duration_since(killed_at);
+        // why: this only checks that the lock is released long before its two-minute lease expires, not how fast
+        assert!(elapsed < Duration::from_secs(20), "{TIMED_OUT} {elapsed:?}: {script}");
     }
     Ok(())
 }
 
 #[test]
-fn a_killed_keeper_ends_the_command() -> Result<()> {
-    let said = lose(&Scene::new("keeper")?, STUBBORN, |run, _| send(run.keeper()?, Signal::KILL))?;
-    assert!(said.contains("killed") && said.contains("was lost"), "{said}");
+fn command_is_killed_if_the_keeper_dies() -> Result<()> {
+    let stderr = assert_lock_is_lost(&RedisFixture::new("keeper")?, IGNORES_SIGNALS, |run, _| {
+        send_signal(run.keeper()?, Signal::KILL)
+    })?;
+    assert!(stderr.contains("killed") && stderr.contains("was lost"), "{stderr}");
     Ok(())
 }
 
 #[test]
-fn a_warned_command_ends_by_itself() -> Result<()> {
-    let scene = Scene::new("warned")?;
+fn command_gets_sigterm_before_the_lease_expires() -> Result<()> {
+    let fixture = RedisFixture::new("warned")?;
     let script = r#"trap 'echo saved >"$DIR/words"; exit 0' TERM
         echo $$ >"$DIR/pids"; touch "$DIR/ready"; while :; do sleep 0.05; done"#;
-    lose(&scene, script, |run, _| send(run.keeper()?, Signal::STOP))?;
-    assert_eq!(scene.read("words"), "saved\n");
+    assert_lock_is_lost(&fixture, script, |run, _| send_signal(run.keeper()?, Signal::STOP))?;
+    assert_eq!(fixture.read("words"), "saved\n");
     Ok(())
 }
 
 #[test]
-fn a_stopped_keeper_ends_the_command() -> Result<()> {
+fn command_is_killed_if_the_keeper_is_stopped() -> Result<()> {
     let mut keeper = 0;
-    lose(&Scene::new("stopped-keeper")?, STUBBORN, |run, _| {
+    assert_lock_is_lost(&RedisFixture::new("stopped-keeper")?, IGNORES_SIGNALS, |run, _| {
         keeper = run.keeper()?;
-        send(keeper, Signal::STOP)
+        send_signal(keeper, Signal::STOP)
     })?;
-    until("the stopped keeper to be gone", || Ok(!is_running(keeper)))
+    wait_until("the stopped keeper to be gone", || Ok(!is_running(keeper)))
 }
 
 #[test]
-fn a_cut_network_ends_the_command() -> Result<()> {
-    let (scene, proxy) = behind_proxy("cut")?;
-    lose(&scene, STUBBORN, |_, _| {
+fn command_is_killed_during_a_network_partition() -> Result<()> {
+    let (fixture, proxy) = behind_proxy("cut")?;
+    assert_lock_is_lost(&fixture, IGNORES_SIGNALS, |_, _| {
         proxy.set(Direction::ToServer, Behaviour::Swallow);
         Ok(())
     })?;
     Ok(())
 }
 
-fn behind_proxy(key: &str) -> Result<(Scene, Proxy)> {
-    let mut scene = Scene::new(key)?;
-    let proxy = Proxy::start(scene.redis.address())?;
-    scene.url = format!("redis://{}", proxy.address());
-    Ok((scene, proxy))
+fn behind_proxy(key: &str) -> Result<(RedisFixture, Proxy)> {
+    let mut fixture = RedisFixture::new(key)?;
+    let proxy = Proxy::start(fixture.redis.address())?;
+    fixture.url = format!("redis://{}", proxy.address());
+    Ok((fixture, proxy))
 }
 
 #[test]
 fn stopped_lockctl_keeps_the_lock() -> Result<()> {
-    let (scene, proxy) = behind_proxy("stopped")?;
-    lose(&scene, STUBBORN, |run, rival| {
+    let (fixture, proxy) = behind_proxy("stopped")?;
+    assert_lock_is_lost(&fixture, IGNORES_SIGNALS, |run, contender| {
         run.signal(Signal::STOP)?;
-        // why: that a lease is renewed shows only when it would have ended
+        // why: a renewal can only be observed after the original lease would have expired
         thread::sleep(Duration::from_secs(12));
-        assert!(!rival.has_lock(), "the keeper renews it");
+        assert!(!contender.has_lock(), "the keeper must keep renewing the lock");
         proxy.set(Direction::ToServer, Behaviour::Swallow);
         Ok(())
     })?;
@@ -166,14 +175,14 @@ fn stopped_lockctl_keeps_the_lock() -> Result<()> {
 }
 
 #[test]
-fn stopped_lockctl_goes_on_later() -> Result<()> {
-    sleep_past_a_lease("went-on", |_| Ok(()))
+fn lockctl_resumes_after_being_stopped_for_longer_than_the_ttl() -> Result<()> {
+    stop_for_longer_than_the_ttl("went-on", |_| Ok(()))
 }
 
 #[test]
 fn lockctl_survives_a_full_pipe() -> Result<()> {
-    // As after many hours: the pipe of the keeper is full, here of empty lines.
-    sleep_past_a_lease("missed", |run| {
+    // Fill the keeper's pipe with empty lines, as many hours of renewal messages would.
+    stop_for_longer_than_the_ttl("missed", |run| {
         let pipe = format!("/proc/{}/fd/1", run.keeper()?);
         let mut pipe =
             OpenOptions::new().write(true).custom_flags(OFlags::NONBLOCK.bits().cast_signed()).open(pipe)?;
@@ -183,56 +192,57 @@ fn lockctl_survives_a_full_pipe() -> Result<()> {
     })
 }
 
-fn sleep_past_a_lease(key: &str, meanwhile: impl FnOnce(&Run) -> Result<()>) -> Result<()> {
-    let scene = Scene::new(key)?;
+fn stop_for_longer_than_the_ttl(key: &str, meanwhile: impl FnOnce(&Run) -> Result<()>) -> Result<()> {
+    let fixture = RedisFixture::new(key)?;
     let script = r#"echo $$ >"$DIR/pids"; touch "$DIR/ready"; until [ -e "$DIR/go" ]; do sleep 0.05; done"#;
-    let run = scene.run("5s", script)?;
+    let run = fixture.run("5s", script)?;
     run.signal(Signal::STOP)?;
     meanwhile(&run)?;
     // why: only a deadline that has passed can be mistaken for the latest
     thread::sleep(Duration::from_secs(8));
     run.signal(Signal::CONT)?;
-    // why: what lockctl does wrong it does at once
+    // why: if lockctl wrongly kills the command, it does so immediately after resuming
     thread::sleep(Duration::from_secs(1));
-    fs::write(scene.dir.path().join("go"), "")?;
-    run.ends(0).map(drop)
+    fs::write(fixture.dir.path().join("go"), "")?;
+    run.assert_exit(0).map(drop)
 }
 
 #[test]
-fn a_shorter_grant_is_enough() -> Result<()> {
+fn command_runs_if_the_server_grants_a_shorter_ttl() -> Result<()> {
     let zookeeper = ZooKeeper::builder().config("maxSessionTimeout", "10000").start()?;
-    let place = Place::new("granted", format!("zk://{}", zookeeper.address()))?;
-    // A tenth of this is longer than the session that is granted.
-    let run = place.run("5m", r#"touch "$DIR/ready"; sleep 5"#)?;
-    run.ends(0).map(drop)
+    let fixture = Fixture::new("granted", format!("zk://{}", zookeeper.address()))?;
+    // A tenth of this TTL is longer than the session timeout that the server grants.
+    let run = fixture.run("5m", r#"touch "$DIR/ready"; sleep 5"#)?;
+    run.assert_exit(0).map(drop)
 }
 
 #[test]
-fn guard_and_keeper_killed_together() -> Result<()> {
-    let scene = Scene::new("both")?;
+fn command_is_killed_if_guard_and_keeper_both_die() -> Result<()> {
+    let fixture = RedisFixture::new("both")?;
     let script = r#"echo $$ >"$DIR/pids"; touch "$DIR/ready"; trap '' TERM; while :; do sleep 0.05; done"#;
-    let run = scene.run(SHORT, script)?;
-    let (rival, keeper) = (scene.eager_rival(), run.keeper()?);
-    send(keeper, Signal::KILL)?;
+    let run = fixture.run(SHORT_TTL, script)?;
+    let contender = fixture.polling_contender();
+    let keeper = run.keeper()?;
+    send_signal(keeper, Signal::KILL)?;
     run.signal(Signal::KILL)?;
-    rival.wins()?;
+    contender.assert_acquires()?;
     Ok(())
 }
 
 #[test]
-fn the_command_ends_after_a_suspend() -> Result<()> {
-    let scene = Scene::new("slept")?;
-    let run = scene.run(SHORT, STUBBORN)?;
-    let rival = scene.eager_rival();
-    let ids: Vec<u32> = scene.read("pids").lines().map(|id| id.parse()).collect::<Result<_, _>>()?;
-    // All stand still, as in a machine that is suspended, and the rival is on another one.
+fn command_is_killed_after_a_suspend_outlasts_the_lease() -> Result<()> {
+    let fixture = RedisFixture::new("slept")?;
+    let run = fixture.run(SHORT_TTL, IGNORES_SIGNALS)?;
+    let contender = fixture.polling_contender();
+    let ids: Vec<u32> = fixture.read("pids").lines().map(|id| id.parse()).collect::<Result<_, _>>()?;
+    // Stop every process, as if the machine were suspended and the contender ran on another one.
     let all = [vec![run.keeper()?, run.id()], ids.clone()].concat();
-    all.iter().try_for_each(|id| send(*id, Signal::STOP))?;
-    until("the rival to get the lock", || Ok(rival.has_lock()))?;
-    // Whoever wakes first ends the others.
-    all.iter().for_each(|id| drop(send(*id, Signal::CONT)));
-    run.ends(79)?;
-    let left: Vec<_> = ids.into_iter().filter(|id| is_running(*id)).collect();
-    assert!(left.is_empty(), "{left:?}");
+    all.iter().try_for_each(|id| send_signal(*id, Signal::STOP))?;
+    wait_until("the contender to get the lock", || Ok(contender.has_lock()))?;
+    // Whichever of the guard and the keeper resumes first kills the command.
+    all.iter().for_each(|id| drop(send_signal(*id, Signal::CONT)));
+    run.assert_exit(79)?;
+    let survivors: Vec<_> = ids.into_iter().filter(|id| is_running(*id)).collect();
+    assert!(survivors.is_empty(), "{survivors:?}");
     Ok(())
 }

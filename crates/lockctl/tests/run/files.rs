@@ -1,4 +1,4 @@
-//! A lock on files, which no server keeps and no lease ends: the promises are the same.
+//! File locks have no server and no lease, but give the same guarantees.
 
 use std::{fs, process::Stdio};
 
@@ -8,92 +8,93 @@ use tempfile::TempDir;
 use test_cluster::process::is_running;
 
 use crate::{
-    exclusion::{LONG, STUBBORN},
-    fixture::{Place, Rival, end, send, until},
-    kill_timing::kill_often,
+    exclusion::{IGNORES_SIGNALS, LONG_TTL},
+    fixture::{Contender, Fixture, send_signal, wait_for_exit, wait_until},
+    kill_timing::kill_at_many_points,
 };
 
 /// Runs until it is killed.
-pub(crate) const ENDLESS: &str = r#"echo $$ >"$DIR/pids"; touch "$DIR/ready"; while :; do sleep 0.05; done"#;
+pub(crate) const RUNS_FOREVER: &str =
+    r#"echo $$ >"$DIR/pids"; touch "$DIR/ready"; while :; do sleep 0.05; done"#;
 
-/// A place whose locks are files. The directory of these is gone when the first is dropped.
-pub(crate) fn place(key: &str) -> Result<(TempDir, Place)> {
+/// Returns a temporary lock directory, and a fixture that uses it.
+pub(crate) fn fixture(key: &str) -> Result<(TempDir, Fixture)> {
     let locks = tempfile::tempdir()?;
     let url = format!("file:{}", locks.path().display());
-    // A rival looks for processes by the key, and a test with a server may have one of the same name.
-    Ok((locks, Place::new(&format!("file/{key}"), url)?))
+    // A contender finds processes by their key, and a test with a server may use the same name.
+    Ok((locks, Fixture::new(&format!("file/{key}"), url)?))
 }
 
-/// Lets somebody else wait for the lock: a thread of this process, which has the file open then.
-fn rival(locks: &TempDir, place: &Place) -> Result<Rival> {
-    place.rival_that(|| {
+/// Starts a contender and waits until it has opened the lock file. It runs on a thread of this process.
+fn contender(locks: &TempDir, fixture: &Fixture) -> Result<Contender> {
+    fixture.waiting_contender(|| {
         let open = fs::read_dir("/proc/self/fd")?.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok());
         Ok(open.into_iter().any(|file| file.starts_with(locks.path())))
     })
 }
 
 #[test]
-fn one_file_runs_one_command() -> Result<()> {
-    let (_locks, place) = place("count")?;
-    let count = place.dir.path().join("count");
+fn file_lock_runs_one_command_at_a_time() -> Result<()> {
+    let (_locks, fixture) = fixture("count")?;
+    let count = fixture.dir.path().join("count");
     fs::write(&count, "0")?;
     let script = r#"read n <"$DIR/count"; sleep 0.02; echo $((n + 1)) >"$DIR/count""#;
-    let start = || place.lockctl(["run", &place.key, "-c", script]).spawn();
-    let running = (0..8).map(|_| start()).collect::<Result<Vec<_>, _>>()?;
-    for lockctl in running {
-        assert_eq!(end(lockctl)?, Some(0));
+    let start = || fixture.lockctl(["run", &fixture.key, "-c", script]).spawn();
+    let children = (0..8).map(|_| start()).collect::<Result<Vec<_>, _>>()?;
+    for lockctl in children {
+        assert_eq!(wait_for_exit(lockctl)?, Some(0));
     }
-    assert_eq!(place.read("count"), "8\n");
+    assert_eq!(fixture.read("count"), "8\n");
     Ok(())
 }
 
 #[test]
-fn killed_lockctl_frees_the_file() -> Result<()> {
-    let (locks, place) = place("killed")?;
-    let run = place.run(LONG, STUBBORN)?;
-    let rival = rival(&locks, &place)?;
+fn killing_lockctl_releases_the_file_lock() -> Result<()> {
+    let (locks, fixture) = fixture("killed")?;
+    let run = fixture.run(LONG_TTL, IGNORES_SIGNALS)?;
+    let contender = contender(&locks, &fixture)?;
     run.signal(Signal::KILL)?;
-    rival.wins().map(drop)
+    contender.assert_acquires().map(drop)
 }
 
 #[test]
-fn lockctl_on_files_may_be_killed() -> Result<()> {
-    kill_often(&place("moments")?.1)
+fn lockctl_with_a_file_lock_can_be_killed_at_any_time() -> Result<()> {
+    kill_at_many_points(&fixture("moments")?.1)
 }
 
 #[test]
-fn a_file_outlasts_its_keeper() -> Result<()> {
-    let (locks, place) = place("keeper")?;
-    let run = place.run("5s", STUBBORN)?;
-    let rival = rival(&locks, &place)?;
-    send(run.keeper()?, Signal::KILL)?;
-    rival.wins()?;
-    run.ends(79).map(drop)
+fn file_lock_stays_held_if_the_keeper_dies() -> Result<()> {
+    let (locks, fixture) = fixture("keeper")?;
+    let run = fixture.run("5s", IGNORES_SIGNALS)?;
+    let contender = contender(&locks, &fixture)?;
+    send_signal(run.keeper()?, Signal::KILL)?;
+    contender.assert_acquires()?;
+    run.assert_exit(79).map(drop)
 }
 
 #[test]
-fn a_stopped_keeper_frees_the_file() -> Result<()> {
-    let (_locks, place) = place("stopped-keeper")?;
-    let run = place.run(LONG, r#"touch "$DIR/ready"; until [ -e "$DIR/go" ]; do sleep 0.01; done"#)?;
+fn file_lock_is_released_even_if_the_keeper_is_stopped() -> Result<()> {
+    let (_locks, fixture) = fixture("stopped-keeper")?;
+    let run = fixture.run(LONG_TTL, r#"touch "$DIR/ready"; until [ -e "$DIR/go" ]; do sleep 0.01; done"#)?;
     let keeper = run.keeper()?;
-    send(keeper, Signal::STOP)?;
-    fs::write(place.dir.path().join("go"), "")?;
-    run.ends(0)?;
-    until("the stopped keeper to be gone", || Ok(!is_running(keeper)))?;
-    place.next_has_it()
+    send_signal(keeper, Signal::STOP)?;
+    fs::write(fixture.dir.path().join("go"), "")?;
+    run.assert_exit(0)?;
+    wait_until("the stopped keeper to be gone", || Ok(!is_running(keeper)))?;
+    fixture.assert_next_can_acquire()
 }
 
 #[test]
-fn leftovers_do_not_keep_the_file() -> Result<()> {
-    let (_locks, place) = place("daemon")?;
+fn leftovers_do_not_inherit_the_file_lock() -> Result<()> {
+    let (_locks, fixture) = fixture("daemon")?;
     let script = r#"setsid sh -c 'echo $$ >"$DIR/daemon"; exec sleep 1000' >/dev/null 2>&1 &
         until [ -s "$DIR/daemon" ]; do sleep 0.01; done"#;
-    let words = ["run", "--leftovers", "leave", &place.key, "-c", script];
-    assert_eq!(place.lockctl(words).stderr(Stdio::null()).status()?.code(), Some(0));
-    let daemon = place.read("daemon").trim().parse()?;
-    let code = place.lockctl(["run", "-n", &place.key, "true"]).status()?.code();
+    let args = ["run", "--leftovers", "leave", &fixture.key, "-c", script];
+    assert_eq!(fixture.lockctl(args).stderr(Stdio::null()).status()?.code(), Some(0));
+    let daemon = fixture.read("daemon").trim().parse()?;
+    let code = fixture.lockctl(["run", "-n", &fixture.key, "true"]).status()?.code();
     let was_running = is_running(daemon);
-    send(daemon, Signal::KILL)?;
+    send_signal(daemon, Signal::KILL)?;
     assert_eq!((code, was_running), (Some(0), true));
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! A real Redis or a directory, real processes, and a rival who writes down what is alive when it gets the lock.
+//! Runs real lockctl processes against a server or a lock directory. A contender records which of the command's
+//! processes are alive when it acquires the lock.
 
 use std::{
     ffi::OsStr,
@@ -17,54 +18,54 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use test_cluster::{Redis, Scaled, eventually, process::is_running, servers::ambient_variables};
 
-/// So long a test waits for what should come at once, on a machine that is busy with something else.
-pub(crate) const SOON: Scaled = Scaled::from_secs(30);
+/// How long to wait for something that should happen immediately, allowing for a busy machine.
+pub(crate) const TIMEOUT: Scaled = Scaled::from_secs(30);
 
-/// Waits until `is_so` says yes.
-pub(crate) fn until(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<()> {
-    eventually(what, SOON.get(), || is_so()?.then_some(()).context("it is not so"))
+/// Waits until `condition` returns `true`.
+pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
+    eventually(what, TIMEOUT.get(), || condition()?.then_some(()).context("the condition is false"))
 }
 
-/// A place with a Redis.
-pub(crate) struct Scene {
+/// A [`Fixture`] with its own Redis server.
+pub(crate) struct RedisFixture {
     pub(crate) redis: Redis,
-    place: Place,
+    fixture: Fixture,
 }
 
-impl Deref for Scene {
-    type Target = Place;
+impl Deref for RedisFixture {
+    type Target = Fixture;
 
-    fn deref(&self) -> &Place {
-        &self.place
+    fn deref(&self) -> &Fixture {
+        &self.fixture
     }
 }
 
-impl DerefMut for Scene {
-    fn deref_mut(&mut self) -> &mut Place {
-        &mut self.place
+impl DerefMut for RedisFixture {
+    fn deref_mut(&mut self) -> &mut Fixture {
+        &mut self.fixture
     }
 }
 
-/// A key somewhere, and a directory in which commands write down what they do.
-pub(crate) struct Place {
+/// A key, the URL of a backend, and a directory in which commands record what they do.
+pub(crate) struct Fixture {
     pub(crate) key: String,
     pub(crate) url: String,
-    /// The same for rivals, who may have another way there.
-    direct: String,
+    /// The URL for contenders, which bypasses any proxy in `url`.
+    direct_url: String,
     pub(crate) dir: TempDir,
 }
 
-impl Scene {
+impl RedisFixture {
     pub(crate) fn new(key: &str) -> Result<Self> {
         let redis = Redis::start()?;
-        let place = Place::new(key, redis.url())?;
-        Ok(Self { redis, place })
+        let fixture = Fixture::new(key, redis.url())?;
+        Ok(Self { redis, fixture })
     }
 
-    /// Lets somebody else wait for the lock, over a connection of its own.
-    pub(crate) fn rival(&self) -> Result<Rival> {
-        // It stands in the queue once Redis has a key for that.
-        self.rival_that(|| self.has_queue())
+    /// Starts a contender with its own connection, and waits until it is queued.
+    pub(crate) fn contender(&self) -> Result<Contender> {
+        // The queue's key only exists while a client is waiting.
+        self.waiting_contender(|| self.has_queue())
     }
 
     pub(crate) fn has_queue(&self) -> Result<bool> {
@@ -72,19 +73,19 @@ impl Scene {
     }
 }
 
-impl Place {
+impl Fixture {
     pub(crate) fn new(key: &str, url: String) -> Result<Self> {
         let key = format!("{key}/{}", std::process::id());
-        Ok(Self { key, direct: url.clone(), url, dir: tempfile::tempdir()? })
+        Ok(Self { key, direct_url: url.clone(), url, dir: tempfile::tempdir()? })
     }
 
-    /// Calls lockctl without a terminal and with no signal ignored, whoever runs the tests: a shell that starts them in
-    /// the background has some ignored. It is the process itself that is started.
-    pub(crate) fn lockctl<W: AsRef<OsStr>>(&self, words: impl IntoIterator<Item = W>) -> Command {
+    /// Returns a command that runs lockctl without a terminal and with default signal handling, because a shell ignores
+    /// some signals if it starts the tests in the background. The wrappers use `exec`, so the child is lockctl itself.
+    pub(crate) fn lockctl<A: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = A>) -> Command {
         let mut command = Command::new("setsid");
         command
             .args(["env", "--default-signal", env!("CARGO_BIN_EXE_lockctl")])
-            .args(words)
+            .args(args)
             .env("LOCKCTL_AT", &self.url);
         command.env("DIR", self.dir.path()).env("XDG_CONFIG_HOME", self.dir.path()).stdin(Stdio::null());
         for name in ambient_variables() {
@@ -94,25 +95,25 @@ impl Place {
         command
     }
 
-    /// Runs lockctl to its end, which must have this exit code. Returns what it wrote to both outputs.
-    pub(crate) fn ends<W: AsRef<OsStr>>(
+    /// Runs lockctl, checks its exit code, and returns its standard output and standard error.
+    pub(crate) fn assert_exit<A: AsRef<OsStr>>(
         &self,
         expected: i32,
-        words: impl IntoIterator<Item = W>,
+        args: impl IntoIterator<Item = A>,
     ) -> Result<(String, String)> {
-        let (code, out, said) = run(&mut self.lockctl(words))?;
-        ensure!(code == expected, "the exit code is {code}, not {expected}: {out}{said}");
-        Ok((out, said))
+        let (code, stdout, stderr) = run(&mut self.lockctl(args))?;
+        ensure!(code == expected, "the exit code is {code}, not {expected}: {stdout}{stderr}");
+        Ok((stdout, stderr))
     }
 
-    /// Runs `script` under the lock with a lease of `ttl`, and waits until it has made the file `ready`.
+    /// Runs `script` under the lock with a lease of `ttl`, and waits until it has created the file `ready`.
     pub(crate) fn run(&self, ttl: &str, script: &str) -> Result<Run> {
-        self.begin(&["run", "-v", "--ttl", ttl, &self.key, "--", "sh", "-c", script])
+        self.start_until_ready(&["run", "-v", "--ttl", ttl, &self.key, "--", "sh", "-c", script])
     }
 
-    /// Starts lockctl, and waits until its command has made the file `ready`.
-    pub(crate) fn begin(&self, words: &[&str]) -> Result<Run> {
-        let mut command = self.lockctl(words);
+    /// Starts lockctl, and waits until its command has created the file `ready`.
+    pub(crate) fn start_until_ready(&self, args: &[&str]) -> Result<Run> {
+        let mut command = self.lockctl(args);
         let child = command.stderr(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let run = Run { child: Some(child), pids: self.dir.path().join("pids") };
         self.wait_for("ready")?;
@@ -120,35 +121,34 @@ impl Place {
     }
 
     /// Starts lockctl without waiting for it. Its messages go to the file `log`.
-    pub(crate) fn start(&self, log: &str, words: &[&str]) -> Result<Run> {
-        let child: Child =
-            self.lockctl(words).stderr(fs::File::create(self.dir.path().join(log))?).spawn()?;
+    pub(crate) fn start(&self, log: &str, args: &[&str]) -> Result<Run> {
+        let child = self.lockctl(args).stderr(fs::File::create(self.dir.path().join(log))?).spawn()?;
         Ok(Run { child: Some(child), pids: self.dir.path().join("pids") })
     }
 
     /// Waits until the file `log` contains `text`.
     pub(crate) fn wait_for_text(&self, log: &str, text: &str) -> Result<()> {
-        eventually(text, SOON.get(), || {
-            let said: String = self.read(log);
-            ensure!(said.contains(text), "{log} contains only: {said}");
+        eventually(text, TIMEOUT.get(), || {
+            let stderr: String = self.read(log);
+            ensure!(stderr.contains(text), "{log} contains only: {stderr}");
             Ok(())
         })
     }
 
-    /// Returns the lines of JSON that lockctl prints for `words`.
-    pub(crate) fn json(&self, words: &[&str]) -> Result<Vec<serde_json::Value>> {
-        self.ends(0, words)?.0.lines().map(|line| Ok(serde_json::from_str(line)?)).collect()
+    /// Returns the lines of JSON that lockctl prints for `args`.
+    pub(crate) fn json(&self, args: &[&str]) -> Result<Vec<serde_json::Value>> {
+        self.assert_exit(0, args)?.0.lines().map(|line| Ok(serde_json::from_str(line)?)).collect()
     }
 
     pub(crate) fn wait_for(&self, file: &str) -> Result<()> {
-        until(&format!("the command to make {file}"), || Ok(self.dir.path().join(file).exists()))
+        wait_until(&format!("the command to create {file}"), || Ok(self.dir.path().join(file).exists()))
     }
 
-    /// Waits until those who collide are told of `who`: a holder tells the servers its name in the background.
-    pub(crate) fn wait_for_name(&self, who: &str) -> Result<()> {
-        eventually("the holder's name", SOON.get(), || {
-            let (_, said) = self.ends(75, ["run", "-n", &self.key, "true"])?;
-            ensure!(said.contains(who), "who collides is told: {said}");
+    /// Waits until the message for a busy lock includes `holder_name`. Holders store their names in the background.
+    pub(crate) fn wait_for_holder_name(&self, holder_name: &str) -> Result<()> {
+        eventually("the holder's name", TIMEOUT.get(), || {
+            let (_, stderr) = self.assert_exit(75, ["run", "-n", &self.key, "true"])?;
+            ensure!(stderr.contains(holder_name), "the holder is missing from the message: {stderr}");
             Ok(())
         })
     }
@@ -157,117 +157,128 @@ impl Place {
         fs::read_to_string(self.dir.path().join(file)).unwrap_or_default()
     }
 
-    /// Lets somebody else wait for the lock; `waits` tells when that is so.
-    pub(crate) fn rival_that(&self, waits: impl FnMut() -> Result<bool>) -> Result<Rival> {
-        let rival = self.contend(true);
-        until("the rival to wait", waits)?;
-        Ok(rival)
+    /// Starts a contender that waits for the lock, and returns once `is_waiting` is true.
+    pub(crate) fn waiting_contender(&self, is_waiting: impl FnMut() -> Result<bool>) -> Result<Contender> {
+        let contender = self.contend(true);
+        wait_until("the contender to wait", is_waiting)?;
+        Ok(contender)
     }
 
-    /// Has somebody else take the lock, and checks that nothing of the command is alive then.
-    pub(crate) fn next_has_it(&self) -> Result<()> {
-        self.contend(true).wins().map(drop)
+    /// Acquires the lock as another client, and checks that all of the command's processes are dead by then.
+    pub(crate) fn assert_next_can_acquire(&self) -> Result<()> {
+        self.contend(true).assert_acquires().map(drop)
     }
 
-    /// Lets somebody else ask for the lock all the time: whoever waits hears of the end of a lease a little later.
-    pub(crate) fn eager_rival(&self) -> Rival {
+    /// Starts a contender that polls for the lock. It detects an expired lease slightly sooner than a waiter does.
+    pub(crate) fn polling_contender(&self) -> Contender {
         self.contend(false)
     }
 
-    fn contend(&self, waits: bool) -> Rival {
-        let (url, key, pids) = (self.direct.clone(), self.key.clone(), self.dir.path().join("pids"));
-        Rival(thread::spawn(move || {
+    fn contend(&self, waits: bool) -> Contender {
+        let url = self.direct_url.clone();
+        let key = self.key.clone();
+        let pids = self.dir.path().join("pids");
+        Contender(thread::spawn(move || {
             let runtime = tokio::runtime::Runtime::new()?;
             runtime.block_on(async {
                 let locks = Address::new(&url)?.connect(Options::default()).await?;
-                let guard = if waits { locks.lock(&key).await? } else { ask(&locks, &key).await? };
-                let (at, alive) = (Instant::now(), alive(&key, &pids));
+                let guard = if waits { locks.lock(&key).await? } else { poll_for_lock(&locks, &key).await? };
+                let at = Instant::now();
+                let alive = alive(&key, &pids);
                 guard.release().await?;
                 locks.close().await;
-                Ok(Won { at, alive })
+                Ok(Acquisition { at, alive })
             })
         }))
     }
 }
 
-impl Drop for Place {
+impl Drop for Fixture {
     /// Kills the processes that the test has left running. A keeper retries its release until the lease expires, and by
     /// then the port of its server can belong to another test.
     fn drop(&mut self) {
-        let variable: String = format!("DIR={}", self.dir.path().display());
+        let variable = format!("DIR={}", self.dir.path().display());
         for id in processes() {
             let environment: Vec<u8> = fs::read(format!("/proc/{id}/environ")).unwrap_or_default();
             if environment.split(|byte| *byte == 0).any(|entry| entry == variable.as_bytes()) {
                 // It may have exited in the meantime.
-                let _ = send(id, Signal::KILL);
+                let _ = send_signal(id, Signal::KILL);
             }
         }
     }
 }
 
-async fn ask(locks: &AnyLocker, key: &str) -> lock_any::Result<LockGuard> {
+async fn poll_for_lock(locks: &AnyLocker, key: &str) -> lock_any::Result<LockGuard> {
     loop {
         match locks.try_lock(key).await {
             Ok(Some(guard)) => return Ok(guard),
-            // A request that timed out must not end the thread, which would look as if the rival had the lock.
+            // A timeout must not stop the thread, because that would look as if the contender had the lock.
             Err(error) if !error.is_transient() => return Err(error),
             _ => {}
         }
-        // why: it asks often, and not all the time
+        // why: poll frequently, but without spinning
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-/// All that is alive of a command: known by what lockctl put into the environment, or by the ids it wrote down.
+/// Lists the command's live processes. They are recognized by `LOCK_KEY`, or by the pids that the command recorded.
 fn alive(key: &str, pids: &PathBuf) -> Vec<String> {
     let variable = format!("LOCK_KEY={key}");
-    let written: Vec<u32> = written(pids);
+    let recorded_pids: Vec<u32> = recorded_pids(pids);
     let ids = fs::read_dir("/proc").into_iter().flatten().flatten();
     let ids = ids.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-    let is_its = |id: &u32| {
+    let belongs_to_command = |id: &u32| {
         let environment = fs::read(format!("/proc/{id}/environ")).unwrap_or_default();
-        written.contains(id) || environment.split(|byte| *byte == 0).any(|found| found == variable.as_bytes())
+        recorded_pids.contains(id)
+            || environment.split(|byte| *byte == 0).any(|found| found == variable.as_bytes())
     };
-    let described = |id| {
+    let describe = |id| {
         let line = fs::read_to_string(format!("/proc/{id}/cmdline")).unwrap_or_default();
         format!("{id}: {}", line.replace('\0', " "))
     };
-    ids.filter(is_its).filter(|id| is_running(*id) && !is_condemned(*id)).map(described).collect()
+    ids.filter(belongs_to_command)
+        .filter(|id| is_running(*id) && !has_pending_sigkill(*id))
+        .map(describe)
+        .collect()
 }
 
-/// Whether it was killed and only waits for a processor to be gone: none of its own instructions is executed any more.
-fn is_condemned(id: u32) -> bool {
+/// Returns whether a process was killed and only needs CPU time to exit. It can no longer run any of its own code.
+fn has_pending_sigkill(id: u32) -> bool {
     let status = fs::read_to_string(format!("/proc/{id}/status")).unwrap_or_default();
     let pending = status.lines().filter(|line| line.starts_with("SigPnd:") || line.starts_with("ShdPnd:"));
     let pending = pending.filter_map(|line| u64::from_str_radix(line.split_whitespace().nth(1)?, 16).ok());
     pending.fold(0, |all, mask| all | mask) & (1 << (Signal::KILL.as_raw() - 1)) != 0
 }
 
-fn written(pids: &PathBuf) -> Vec<u32> {
+fn recorded_pids(pids: &PathBuf) -> Vec<u32> {
     let text = fs::read_to_string(pids).unwrap_or_default();
     text.lines().filter_map(|line| line.trim().parse().ok()).collect()
 }
 
-/// Who waits for the lock.
-pub(crate) struct Rival(JoinHandle<Result<Won>>);
+/// Another client that is trying to acquire the lock.
+pub(crate) struct Contender(JoinHandle<Result<Acquisition>>);
 
-/// When it got the lock, and what was alive then.
-pub(crate) struct Won {
+/// When a contender acquired the lock, and which of the command's processes were alive then.
+pub(crate) struct Acquisition {
     pub(crate) at: Instant,
     pub(crate) alive: Vec<String>,
 }
 
-impl Rival {
+impl Contender {
     pub(crate) fn has_lock(&self) -> bool {
         self.0.is_finished()
     }
 
-    /// Waits until it has the lock, and checks that nothing of the command was alive then.
-    pub(crate) fn wins(self) -> Result<Instant> {
-        until("the rival to get the lock", || Ok(self.has_lock()))?;
-        let won = self.0.join().expect("it does not panic")?;
-        ensure!(won.alive.is_empty(), "the rival had the lock, and these were alive: {:?}", won.alive);
-        Ok(won.at)
+    /// Waits until the contender has the lock, and checks that all of the command's processes were dead by then.
+    pub(crate) fn assert_acquires(self) -> Result<Instant> {
+        wait_until("the contender to get the lock", || Ok(self.has_lock()))?;
+        let acquisition = self.0.join().expect("the contender panicked")?;
+        ensure!(
+            acquisition.alive.is_empty(),
+            "the contender acquired the lock while these were alive: {:?}",
+            acquisition.alive
+        );
+        Ok(acquisition.at)
     }
 }
 
@@ -279,10 +290,10 @@ pub(crate) struct Run {
 
 impl Run {
     pub(crate) fn id(&self) -> u32 {
-        self.child.as_ref().expect("it was not waited for").id()
+        self.child.as_ref().expect("lockctl was already reaped").id()
     }
 
-    /// The process that keeps the lock.
+    /// Returns the pid of the keeper process.
     pub(crate) fn keeper(&self) -> Result<u32> {
         let children = children_of(self.id());
         let is_keeper = |id: &&u32| {
@@ -292,44 +303,45 @@ impl Run {
     }
 
     pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
-        send(self.id(), signal)
+        send_signal(self.id(), signal)
     }
 
-    /// Waits for its end, which must have this exit code. Returns what it said.
-    pub(crate) fn ends(mut self, expected: i32) -> Result<String> {
-        let mut child = self.child.take().context("it was waited for")?;
-        until("lockctl to end", || Ok(child.try_wait()?.is_some()))?;
+    /// Waits for lockctl to exit, checks its exit code, and returns its standard error.
+    pub(crate) fn assert_exit(mut self, expected: i32) -> Result<String> {
+        let mut child = self.child.take().context("lockctl was already reaped")?;
+        wait_until("lockctl to exit", || Ok(child.try_wait()?.is_some()))?;
         let Output { status, stderr, .. } = child.wait_with_output()?;
-        let said = String::from_utf8_lossy(&stderr).into_owned();
-        ensure!(status.code() == Some(expected), "{status}, not the exit code {expected}: {said}");
-        Ok(said)
+        let stderr = String::from_utf8_lossy(&stderr).into_owned();
+        ensure!(status.code() == Some(expected), "{status}, not the exit code {expected}: {stderr}");
+        Ok(stderr)
     }
 }
 
 impl Drop for Run {
-    /// A test that failed leaves nothing behind.
+    /// Kills the processes that a failed test would otherwise leave behind.
     fn drop(&mut self) {
         if let Some(mut child) = self.child.take() {
             let _ = child.kill();
             let _ = child.wait();
-            for id in written(&self.pids).into_iter().filter(|id| is_running(*id)) {
-                let _ = send(id, Signal::KILL);
+            for id in recorded_pids(&self.pids).into_iter().filter(|id| is_running(*id)) {
+                let _ = send_signal(id, Signal::KILL);
             }
         }
     }
 }
 
-/// Waits for a process that was started: its exit code.
-pub(crate) fn end(mut child: Child) -> Result<Option<i32>> {
-    let ended = eventually("lockctl to end", SOON.get(), || child.try_wait()?.context("it runs"));
-    if ended.is_err() {
+/// Waits for `child` to exit, and returns its exit code.
+pub(crate) fn wait_for_exit(mut child: Child) -> Result<Option<i32>> {
+    let status =
+        eventually("lockctl to exit", TIMEOUT.get(), || child.try_wait()?.context("it is still running"));
+    if status.is_err() {
         child.kill()?;
     }
-    Ok(ended?.code())
+    Ok(status?.code())
 }
 
-pub(crate) fn send(id: u32, signal: Signal) -> Result<()> {
-    let id = Pid::from_raw(id.try_into()?).context("no process")?;
+pub(crate) fn send_signal(id: u32, signal: Signal) -> Result<()> {
+    let id = Pid::from_raw(id.try_into()?).context("invalid pid")?;
     Ok(kill_process(id, signal)?)
 }
 
@@ -346,7 +358,7 @@ pub(crate) fn children_of(parent: u32) -> Vec<u32> {
     processes().filter(is_child).collect()
 }
 
-/// Runs to the end. Returns the exit code, standard output and standard error.
+/// Runs `command` to completion. Returns the exit code, standard output and standard error.
 pub(crate) fn run(command: &mut Command) -> Result<(i32, String, String)> {
     let Output { status, stdout, stderr } = command.output()?;
     let code = status.code().or(status.signal().map(|signal| 128 + signal));

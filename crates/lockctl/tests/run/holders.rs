@@ -1,122 +1,143 @@
-//! What an operator does who finds a lock taken.
+//! How an operator inspects and breaks a held lock.
 
 use anyhow::{Result, ensure};
 use rustix::process::Signal;
 use test_cluster::{Behaviour, Direction, Proxy, Scaled};
 
 use crate::{
-    files::ENDLESS,
-    fixture::{Run, Scene, run, until},
+    files::RUNS_FOREVER,
+    fixture::{RedisFixture, Run, run, wait_until},
 };
 
 #[test]
 fn an_operator_breaks_a_lock() -> Result<()> {
-    let scene = Scene::new("holders")?;
-    let ask = |words: &[&str]| run(&mut scene.lockctl(words));
-    let (code, out, said) = ask(&["show", &scene.key])?;
-    ensure!(code == 1 && out.contains("is free"), "{code}: {out}{said}");
-    let holder = scene.run("5s", ENDLESS)?;
+    let fixture = RedisFixture::new("holders")?;
+    let lockctl = |args: &[&str]| run(&mut fixture.lockctl(args));
+    let (code, stdout, stderr) = lockctl(&["show", &fixture.key])?;
+    ensure!(code == 1 && stdout.contains("is free"), "{code}: {stdout}{stderr}");
+    let holder = fixture.run("5s", RUNS_FOREVER)?;
 
-    let who = format!("sh on {}, pid {}", rustix::system::uname().nodename().to_string_lossy(), holder.id());
-    scene.wait_for_name(&who)?;
-    for words in [&["ls"][..], &["ls", &scene.key], &["ls", "--older", "0.001s"], &["show", &scene.key]] {
-        let (code, out, said) = ask(words)?;
-        ensure!(code == 0 && out.contains(&who) && out.contains(&scene.key), "{words:?}: {out}{said}");
+    let holder_name =
+        format!("sh on {}, pid {}", rustix::system::uname().nodename().to_string_lossy(), holder.id());
+    fixture.wait_for_holder_name(&holder_name)?;
+    for args in [&["ls"][..], &["ls", &fixture.key], &["ls", "--older", "0.001s"], &["show", &fixture.key]] {
+        let (code, stdout, stderr) = lockctl(args)?;
+        ensure!(
+            code == 0 && stdout.contains(&holder_name) && stdout.contains(&fixture.key),
+            "{args:?}: {stdout}{stderr}"
+        );
     }
-    let (code, out, said) = ask(&["ls", "--older", "1h"])?;
-    ensure!((code, &*out) == (0, "") && said.contains("no matching locks"), "{out}{said}");
+    let (code, stdout, stderr) = lockctl(&["ls", "--older", "1h"])?;
+    ensure!((code, &*stdout) == (0, "") && stderr.contains("no matching locks"), "{stdout}{stderr}");
 
-    let (code, _, said) = ask(&["run", "-v", "--wait", "3", &scene.key, "true"])?;
-    ensure!(code == 75 && said.contains("waiting for") && said.contains(&who), "{said}");
+    let (code, _, stderr) = lockctl(&["run", "-v", "--wait", "3", &fixture.key, "true"])?;
+    ensure!(code == 75 && stderr.contains("waiting for") && stderr.contains(&holder_name), "{stderr}");
 
-    let (_, line, _) = ask(&["show", "--json", &scene.key])?;
+    let (_, line, _) = lockctl(&["show", "--json", &fixture.key])?;
     let token = serde_json::from_str::<serde_json::Value>(&line)?["token"].to_string();
-    let (code, _, said) = ask(&["break", &scene.key])?;
-    ensure!(code == 64 && said.contains(&format!("--token {token}")), "nobody can answer: {said}");
-    let (code, _, said) = ask(&["break", "--token", "7", &scene.key])?;
-    ensure!(code == 75 && said.contains("nothing was changed"), "the token is another: {said}");
+    let (code, _, stderr) = lockctl(&["break", &fixture.key])?;
+    ensure!(
+        code == 64 && stderr.contains(&format!("--token {token}")),
+        "confirmation needs a terminal: {stderr}"
+    );
+    let (code, _, stderr) = lockctl(&["break", "--token", "7", &fixture.key])?;
+    ensure!(code == 75 && stderr.contains("nothing was changed"), "wrong token: {stderr}");
 
-    let (code, out, said) = ask(&["break", "--token", &token, "--reason", "it hangs", &scene.key])?;
-    ensure!(code == 0 && out.contains("was broken"), "{out}{said}");
-    holder.ends(79)?;
-    let (code, out, said) = ask(&["break", &scene.key])?;
-    ensure!(code == 1 || out.contains("already broken"), "once is enough: {out}{said}");
-    let (code, _, said) = ask(&["run", "--wait", "20", &scene.key, "true"])?;
-    ensure!(code == 0, "{said}");
-    let (_, out, _) = ask(&["show", &scene.key])?;
-    ensure!(out.contains("is free") && out.contains(&token) && out.contains("(it hangs)"), "{out}");
+    let (code, stdout, stderr) =
+        lockctl(&["break", "--token", &token, "--reason", "it hangs", &fixture.key])?;
+    ensure!(code == 0 && stdout.contains("was broken"), "{stdout}{stderr}");
+    holder.assert_exit(79)?;
+    let (code, stdout, stderr) = lockctl(&["break", &fixture.key])?;
+    ensure!(code == 1 || stdout.contains("already broken"), "second break: {stdout}{stderr}");
+    let (code, _, stderr) = lockctl(&["run", "--wait", "20", &fixture.key, "true"])?;
+    ensure!(code == 0, "{stderr}");
+    let (_, stdout, _) = lockctl(&["show", &fixture.key])?;
+    ensure!(
+        stdout.contains("is free") && stdout.contains(&token) && stdout.contains("(it hangs)"),
+        "{stdout}"
+    );
     Ok(())
 }
 
 /// Redis reports a broken lock at the next renewal, which is after a third of the TTL.
 const TTL: Scaled = Scaled::from_secs(10);
 
-/// Notes SIGTERM, and then takes until the file `go` exists to shut down.
-const SLOW_TO_STOP: &str = r#"trap 'touch "$DIR/asked"' TERM; echo $$ >"$DIR/pids"; touch "$DIR/ready"
+/// Records SIGTERM, but doesn't shut down until the file `go` exists.
+const SLOW_TO_STOP: &str = r#"trap 'touch "$DIR/sigterm"' TERM; echo $$ >"$DIR/pids"; touch "$DIR/ready"
     until [ -e "$DIR/go" ]; do sleep 0.05; done; touch "$DIR/cleaned""#;
 
 /// Starts [`SLOW_TO_STOP`] with an unlimited grace period, and breaks its lock.
-fn break_gently(scene: &Scene, holder_url: &str) -> Result<Run> {
-    let ttl: String = format!("{}ms", TTL.get().as_millis());
-    let key: &str = &scene.key;
-    let holder: Run =
-        scene.begin(&["run", "--at", holder_url, "--ttl", &ttl, "--grace", "1h", key, "-c", SLOW_TO_STOP])?;
-    let token: String = scene.json(&["show", "--json", key])?[0]["token"].to_string();
-    let (out, _) = scene.ends(0, ["break", "--token", &token, "--reason", "it hangs", key])?;
-    ensure!(out.contains("will be free within") && out.contains("starts that run again"), "{out}");
-    scene.wait_for("asked")?;
+fn break_with_grace(fixture: &RedisFixture, holder_url: &str) -> Result<Run> {
+    let ttl = format!("{}ms", TTL.get().as_millis());
+    let key: &str = &fixture.key;
+    let holder = fixture.start_until_ready(&[
+        "run",
+        "--at",
+        holder_url,
+        "--ttl",
+        &ttl,
+        "--grace",
+        "1h",
+        key,
+        "-c",
+        SLOW_TO_STOP,
+    ])?;
+    let token = fixture.json(&["show", "--json", key])?[0]["token"].to_string();
+    let (stdout, _) = fixture.assert_exit(0, ["break", "--token", &token, "--reason", "it hangs", key])?;
+    ensure!(stdout.contains("will be free within") && stdout.contains("starts that run again"), "{stdout}");
+    fixture.wait_for("sigterm")?;
     Ok(holder)
 }
 
 #[test]
 fn a_broken_lock_leaves_time_to_shut_down() -> Result<()> {
-    let scene: Scene = Scene::new("grace")?;
-    let holder: Run = break_gently(&scene, &scene.url)?;
-    std::fs::write(scene.dir.path().join("go"), "")?;
-    let said: String = holder.ends(79)?;
-    ensure!(scene.dir.path().join("cleaned").exists(), "{said}");
-    ensure!(said.contains("it was broken by") && said.contains("(it hangs)"), "{said}");
+    let fixture = RedisFixture::new("grace")?;
+    let holder = break_with_grace(&fixture, &fixture.url)?;
+    std::fs::write(fixture.dir.path().join("go"), "")?;
+    let stderr: String = holder.assert_exit(79)?;
+    ensure!(fixture.dir.path().join("cleaned").exists(), "{stderr}");
+    ensure!(stderr.contains("it was broken by") && stderr.contains("(it hangs)"), "{stderr}");
     Ok(())
 }
 
 #[test]
 fn the_grace_period_ends_before_the_next_holder_starts() -> Result<()> {
-    let scene: Scene = Scene::new("grace-end")?;
-    let proxy: Proxy = Proxy::start(scene.redis.address())?;
-    let holder: Run = break_gently(&scene, &format!("redis://{}", proxy.address()))?;
-    // Only the keeper's own clock is left to end the command.
+    let fixture = RedisFixture::new("grace-end")?;
+    let proxy = Proxy::start(fixture.redis.address())?;
+    let holder = break_with_grace(&fixture, &format!("redis://{}", proxy.address()))?;
+    // Now only the keeper's own timer can trigger the kill.
     proxy.set(Direction::ToServer, Behaviour::Swallow);
     holder.signal(Signal::STOP)?;
-    scene.eager_rival().wins()?;
+    fixture.polling_contender().assert_acquires()?;
     holder.signal(Signal::CONT)?;
-    holder.ends(79).map(drop)
+    holder.assert_exit(79).map(drop)
 }
 
 #[test]
 fn a_lock_that_is_freed_immediately_has_no_grace_period() -> Result<()> {
-    let scene: Scene = Scene::new("no-grace")?;
-    let holder: Run = scene.run(&format!("{}ms", TTL.get().as_millis()), SLOW_TO_STOP)?;
-    let token: String = scene.json(&["show", "--json", &scene.key])?[0]["token"].to_string();
+    let fixture = RedisFixture::new("no-grace")?;
+    let holder = fixture.run(&format!("{}ms", TTL.get().as_millis()), SLOW_TO_STOP)?;
+    let token = fixture.json(&["show", "--json", &fixture.key])?[0]["token"].to_string();
     // The exit code must describe the lock even if the server has no memory left.
-    scene.redis.command(&["CONFIG", "SET", "maxmemory", "1"])?;
-    let (out, _) = scene.ends(0, ["break", "--now", "--token", &token, &scene.key])?;
-    scene.redis.command(&["CONFIG", "SET", "maxmemory", "0"])?;
+    fixture.redis.command(&["CONFIG", "SET", "maxmemory", "1"])?;
+    let (stdout, _) = fixture.assert_exit(0, ["break", "--now", "--token", &token, &fixture.key])?;
+    fixture.redis.command(&["CONFIG", "SET", "maxmemory", "0"])?;
     ensure!(
-        out.contains("was broken and is free") && out.contains(&format!("reject token {token}")),
-        "{out}"
+        stdout.contains("was broken and is free") && stdout.contains(&format!("reject token {token}")),
+        "{stdout}"
     );
-    let said: String = holder.ends(79)?;
-    ensure!(!scene.dir.path().join("asked").exists() && said.contains("code 137"), "{said}");
+    let stderr: String = holder.assert_exit(79)?;
+    ensure!(!fixture.dir.path().join("sigterm").exists() && stderr.contains("code 137"), "{stderr}");
     Ok(())
 }
 
 #[test]
 fn a_file_lock_is_released_by_the_advised_command() -> Result<()> {
-    let (_locks, place) = crate::files::place("advice")?;
-    let reason: &str = "database upgrade to version 17 (finally), ask the platform team before you deploy";
-    let holder: Run = place.begin(&["run", "--reason", reason, &place.key, "-c", ENDLESS])?;
-    let (_, said) = place.ends(64, ["break", &place.key])?;
-    ensure!(said.contains(&format!("`kill -9 {}`", holder.id())) && said.contains(reason), "{said}");
+    let (_locks, fixture) = crate::files::fixture("advice")?;
+    let reason = "database upgrade to version 17 (finally), ask the platform team before you deploy";
+    let holder = fixture.start_until_ready(&["run", "--reason", reason, &fixture.key, "-c", RUNS_FOREVER])?;
+    let (_, stderr) = fixture.assert_exit(64, ["break", &fixture.key])?;
+    ensure!(stderr.contains(&format!("`kill -9 {}`", holder.id())) && stderr.contains(reason), "{stderr}");
     holder.signal(Signal::KILL)?;
-    until("the lock to be free", || Ok(run(&mut place.lockctl(["break", &place.key]))?.0 == 1))
+    wait_until("the lock to be free", || Ok(run(&mut fixture.lockctl(["break", &fixture.key]))?.0 == 1))
 }

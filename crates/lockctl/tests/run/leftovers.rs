@@ -1,4 +1,4 @@
-//! What runs on when the first process of the command has ended: awaited, or ended by name, and never in silence.
+//! Processes that outlive the command's main process. lockctl waits for them, or kills them and prints their names.
 
 use std::fs;
 
@@ -8,91 +8,95 @@ use test_cluster::process::is_running;
 
 use crate::{
     files,
-    fixture::{Scene, children_of, run, until},
-    once::EVER,
+    fixture::{RedisFixture, children_of, run, wait_until},
+    once::CENTURY,
 };
 
-/// Leaves a process that notes its id, and goes on for long.
-const LEAVES: &str = r#"sleep 1000 >/dev/null 2>&1 & echo $! >"$DIR/left"
+/// Starts a long-running background process, and records its pid.
+const LEAVES_A_PROCESS: &str = r#"sleep 1000 >/dev/null 2>&1 & echo $! >"$DIR/left"
     until [ "$(cat /proc/$!/comm)" = sleep ]; do :; done"#;
 
 #[test]
-fn a_run_includes_its_last_output() -> Result<()> {
-    let (_locks, place) = files::place("upload")?;
-    // why: the upload has to last for longer than the second that `--leftovers kill` leaves
+fn run_waits_for_the_process_that_writes_its_output() -> Result<()> {
+    let (_locks, fixture) = files::fixture("upload")?;
+    // why: the upload must take longer than the one second that `--leftovers kill` allows
     let script = r#"exec > >(sleep 4; cat >"$DIR/log"); echo the last line"#;
-    let words = ["once", "--until-success", "--every", EVER, &place.key, "--", "bash", "-c", script];
-    assert_eq!(run(&mut place.lockctl(words))?, (0, String::new(), String::new()));
-    assert_eq!(place.read("log"), "the last line\n");
+    let args = ["once", "--until-success", "--every", CENTURY, &fixture.key, "--", "bash", "-c", script];
+    assert_eq!(run(&mut fixture.lockctl(args))?, (0, String::new(), String::new()));
+    assert_eq!(fixture.read("log"), "the last line\n");
     Ok(())
 }
 
 #[test]
-fn a_run_cut_off_is_undone() -> Result<()> {
-    let (_locks, place) = files::place("cut-off")?;
-    for words in [
+fn run_is_incomplete_if_leftovers_are_killed() -> Result<()> {
+    let (_locks, fixture) = files::fixture("cut-off")?;
+    for args in [
         &["run"][..],
-        &["once", "--every", EVER],
-        &["once", "--every", EVER, "--until-success"],
-        // The second command finds the run undone, and is the last to begin it.
-        &["once", "--every", EVER, "--at-most-once"],
+        &["once", "--every", CENTURY],
+        &["once", "--every", CENTURY, "--until-success"],
+        // The run is still pending here. This case comes last, because it records the run as complete.
+        &["once", "--every", CENTURY, "--at-most-once"],
     ] {
-        let words = [words, &["--leftovers", "0.2", &place.key, "-c", LEAVES]].concat();
-        let (code, _, said) = run(&mut place.lockctl(&words))?;
-        let left = place.read("left").trim().parse()?;
-        assert!(code == 70 && said.contains(&format!("{left} (sleep)")), "{words:?}: {code}: {said}");
-        assert!(said.contains("--leftovers"), "{said}");
-        assert!(!is_running(left), "{words:?}");
-        fs::remove_file(place.dir.path().join("left"))?;
+        let args = [args, &["--leftovers", "0.2", &fixture.key, "-c", LEAVES_A_PROCESS]].concat();
+        let (code, _, stderr) = run(&mut fixture.lockctl(&args))?;
+        let leftover = fixture.read("left").trim().parse()?;
+        assert!(code == 70 && stderr.contains(&format!("{leftover} (sleep)")), "{args:?}: {code}: {stderr}");
+        assert!(stderr.contains("--leftovers"), "{stderr}");
+        assert!(!is_running(leftover), "{args:?}");
+        fs::remove_file(fixture.dir.path().join("left"))?;
     }
-    let (_, told, _) = run(&mut place.lockctl(["runs", &place.key]))?;
-    assert!(told.contains("result unknown"), "{told}");
+    let (_, stdout, _) = run(&mut fixture.lockctl(["runs", &fixture.key]))?;
+    assert!(stdout.contains("result unknown"), "{stdout}");
     Ok(())
 }
 
 #[test]
-fn leftovers_end_as_the_option_says() -> Result<()> {
+fn leftovers_follow_the_policy() -> Result<()> {
     let script = r#"cd "$DIR"; (setsid sh -c 'echo $$ >pids; touch up; sleep 3; touch end' >/dev/null 2>&1 &)
         until [ -e up ]; do sleep 0.01; done"#;
-    for (how, has_ended) in [("kill", false), ("wait", true)] {
-        let scene = Scene::new(how)?;
-        let (code, _, said) = run(&mut scene.lockctl(["run", "--leftovers", how, &scene.key, "-c", script]))?;
-        assert_eq!((code, said.contains("terminating background processes")), (0, !has_ended), "{said}");
-        assert_eq!(scene.dir.path().join("end").exists(), has_ended, "{how}");
+    for (policy, has_finished) in [("kill", false), ("wait", true)] {
+        let fixture = RedisFixture::new(policy)?;
+        let (code, _, stderr) =
+            run(&mut fixture.lockctl(["run", "--leftovers", policy, &fixture.key, "-c", script]))?;
+        assert_eq!(
+            (code, stderr.contains("terminating background processes")),
+            (0, !has_finished),
+            "{stderr}"
+        );
+        assert_eq!(fixture.dir.path().join("end").exists(), has_finished, "{policy}");
     }
-    let scene = Scene::new("leave")?;
-    run(&mut scene.lockctl(["run", "--leftovers", "leave", &scene.key, "-c", script]))?;
-    scene.wait_for("end")
+    let fixture = RedisFixture::new("leave")?;
+    run(&mut fixture.lockctl(["run", "--leftovers", "leave", &fixture.key, "-c", script]))?;
+    fixture.wait_for("end")
 }
 
 #[test]
-fn a_server_has_time_to_end() -> Result<()> {
-    for how in ["kill", "0", "1m"] {
-        let (_locks, place) = files::place("server")?;
-        // why: the server has to take longer than what is left behind may otherwise
+fn leftovers_have_no_time_limit_after_sigterm() -> Result<()> {
+    for policy in ["kill", "0", "1m"] {
+        let (_locks, fixture) = files::fixture("server")?;
+        // why: the server must take longer to shut down than leftovers are normally allowed
         let server = r#"trap 'echo asked >>"$DIR/log"; sleep 4; echo over >>"$DIR/log"; exit' TERM
             touch "$DIR/ready"; while :; do sleep 0.05; done"#;
-        fs::write(place.dir.path().join("server"), server)?;
+        fs::write(fixture.dir.path().join("server"), server)?;
         let script = r#"sh "$DIR/server"; echo the shell is gone by then"#;
-        let lockctl = place.begin(&["run", "--leftovers", how, &place.key, "-c", script])?;
+        let lockctl =
+            fixture.start_until_ready(&["run", "--leftovers", policy, &fixture.key, "-c", script])?;
         lockctl.signal(Signal::TERM)?;
-        lockctl.ends(143)?;
-        assert_eq!(place.read("log"), "asked\nover\n", "--leftovers {how}");
+        lockctl.assert_exit(143)?;
+        assert_eq!(fixture.read("log"), "asked\nover\n", "--leftovers {policy}");
     }
     Ok(())
 }
 
 #[test]
 fn signalled_leftovers_are_a_failure() -> Result<()> {
-    let (_locks, place) = files::place("late-signal")?;
-    let script = format!(r#"{LEAVES}; touch "$DIR/ready""#);
-    let lockctl = place.begin(&["run", &place.key, "-c", &script])?;
-    let left = place.read("left").trim().parse()?;
-    until("the shell to end, and leave its child to lockctl", || {
-        Ok(children_of(lockctl.id()).contains(&left))
-    })?;
+    let (_locks, fixture) = files::fixture("late-signal")?;
+    let script = format!(r#"{LEAVES_A_PROCESS}; touch "$DIR/ready""#);
+    let lockctl = fixture.start_until_ready(&["run", &fixture.key, "-c", &script])?;
+    let leftover = fixture.read("left").trim().parse()?;
+    wait_until("lockctl to adopt the shell's child", || Ok(children_of(lockctl.id()).contains(&leftover)))?;
     lockctl.signal(Signal::TERM)?;
-    let said = lockctl.ends(143)?;
-    assert!(said.contains("may be incomplete"), "{said}");
+    let stderr = lockctl.assert_exit(143)?;
+    assert!(stderr.contains("may be incomplete"), "{stderr}");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `lockctl` as a process among others, on real servers and on files.
+//! End-to-end tests of the `lockctl` binary, with real servers and with file locks.
 #![cfg(target_os = "linux")]
 
 mod exclusion;

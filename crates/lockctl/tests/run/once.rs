@@ -13,365 +13,370 @@ use test_cluster::{Postgres, ZooKeeper, eventually};
 
 use crate::{
     files,
-    fixture::{Place, Run, SOON, Scene, end, run, send},
+    fixture::{Fixture, RedisFixture, Run, TIMEOUT, run, send_signal, wait_for_exit},
 };
 
-/// One period for as long as anybody will test this, so that no test meets the end of one.
-pub(crate) const EVER: &str = "36500d";
+/// A period so long that no test ever crosses into the next one.
+pub(crate) const CENTURY: &str = "36500d";
 
-/// Notes that it ran, and is over at once.
-const SHORT: &str = r#"echo "$LOCK_RUN" >>"$DIR/log""#;
+/// Logs the name of the run, and exits immediately.
+const LOGS_RUN: &str = r#"echo "$LOCK_RUN" >>"$DIR/log""#;
 
-/// Notes that it began, and runs until it is ended.
-const ENDLESS: &str =
+/// Logs that it has started, and runs until it is killed.
+const RUNS_FOREVER: &str =
     r#"echo begun >>"$DIR/log"; echo $$ >"$DIR/pids"; touch "$DIR/ready"; while :; do sleep 0.05; done"#;
 
-/// Keeps the same promise on files and on servers.
-pub(crate) fn each(key: &str, test: fn(&Place) -> Result<()>) -> Result<()> {
-    let (_locks, place) = files::place(key)?;
-    test(&place).context("on files")?;
+/// Runs `test` with file locks, on PostgreSQL and on Redis.
+pub(crate) fn on_each_backend(key: &str, test: fn(&Fixture) -> Result<()>) -> Result<()> {
+    let (_locks, fixture) = files::fixture(key)?;
+    test(&fixture).context("on files")?;
     let postgres = Postgres::durable()?;
-    let place: Place = Place::new(key, postgres.url())?;
+    let fixture = Fixture::new(key, postgres.url())?;
     // A missing table would be reported on standard error.
-    postgres.sql(&place.ends(0, ["sql"])?.0)?;
-    test(&place).context("on PostgreSQL")?;
-    test(&*Scene::new(key)?).context("on Redis")
+    postgres.sql(&fixture.assert_exit(0, ["sql"])?.0)?;
+    test(&fixture).context("on PostgreSQL")?;
+    test(&*RedisFixture::new(key)?).context("on Redis")
 }
 
-/// Runs `lockctl once` to its end: the exit code and what it said.
-fn once(place: &Place, options: &[&str], script: &str) -> Result<(i32, String)> {
-    let words = [&["once"], options, &[&place.key, "-c", script]].concat();
-    let (code, _, said) = run(&mut place.lockctl(words))?;
-    Ok((code, said))
+/// Runs `lockctl once`, and returns its exit code and standard error.
+fn once(fixture: &Fixture, options: &[&str], script: &str) -> Result<(i32, String)> {
+    let args = [&["once"], options, &[&fixture.key, "-c", script]].concat();
+    let (code, _, stderr) = run(&mut fixture.lockctl(args))?;
+    Ok((code, stderr))
 }
 
-/// Starts `lockctl once` with a command that does not end by itself.
-fn begin(place: &Place, options: &[&str], script: &str) -> Result<Run> {
-    place.begin(&[&["once"], options, &[&place.key, "-c", script]].concat())
+/// Starts `lockctl once` with a command that does not exit by itself.
+fn start_once(fixture: &Fixture, options: &[&str], script: &str) -> Result<Run> {
+    fixture.start_until_ready(&[&["once"], options, &[&fixture.key, "-c", script]].concat())
 }
 
-/// What `lockctl runs` tells.
-fn runs(place: &Place, options: &[&str]) -> Result<(i32, String)> {
-    let (code, out, said) = run(&mut place.lockctl([&["runs"], options, &[&place.key]].concat()))?;
-    ensure!(said.is_empty(), "{said}");
-    Ok((code, out))
+/// Runs `lockctl runs`, and returns its exit code and standard output.
+fn runs(fixture: &Fixture, options: &[&str]) -> Result<(i32, String)> {
+    let (code, stdout, stderr) = run(&mut fixture.lockctl([&["runs"], options, &[&fixture.key]].concat()))?;
+    ensure!(stderr.is_empty(), "{stderr}");
+    Ok((code, stdout))
 }
 
 #[test]
-fn one_of_five_does_the_run() -> Result<()> {
-    each("five", |place| {
+fn only_one_of_five_machines_runs_the_job() -> Result<()> {
+    on_each_backend("five", |fixture| {
         let start = || {
-            place.lockctl(["once", "--every", EVER, &place.key, "-c", SHORT]).stderr(Stdio::piped()).spawn()
+            fixture
+                .lockctl(["once", "--every", CENTURY, &fixture.key, "-c", LOGS_RUN])
+                .stderr(Stdio::piped())
+                .spawn()
         };
-        let started = (0..5).map(|_| start()).collect::<Result<Vec<_>, _>>()?;
-        for lockctl in started {
+        let children = (0..5).map(|_| start()).collect::<Result<Vec<_>, _>>()?;
+        for lockctl in children {
             let output = lockctl.wait_with_output()?;
             assert_eq!((output.status.code(), &*String::from_utf8_lossy(&output.stderr)), (Some(0), ""));
         }
-        // Who comes when all is over is told of it too.
-        let (code, said) = once(place, &["-v", "--every", EVER], SHORT)?;
+        // A machine that starts after the run has completed also learns about it.
+        let (code, stderr) = once(fixture, &["-v", "--every", CENTURY], LOGS_RUN)?;
         let machine = fs::read_to_string("/proc/sys/kernel/hostname")?;
-        ensure!(code == 0 && said.contains(&format!("was done by {} at 20", machine.trim())), "{said}");
-        assert_eq!(place.read("log"), "1970-01-01T00:00:00Z\n");
+        ensure!(code == 0 && stderr.contains(&format!("was done by {} at 20", machine.trim())), "{stderr}");
+        assert_eq!(fixture.read("log"), "1970-01-01T00:00:00Z\n");
         Ok(())
     })
 }
 
 #[test]
-fn an_unstartable_run_is_undone() -> Result<()> {
-    each("no-interpreter", |place| {
-        let script = place.dir.path().join("script");
-        let script = script.to_str().context("a name")?;
+fn run_is_retried_if_the_command_cannot_start() -> Result<()> {
+    on_each_backend("no-interpreter", |fixture| {
+        let script = fixture.dir.path().join("script");
+        let script = script.to_str().context("the path is not UTF-8")?;
         for (start, expected) in [("#!/no/such", 127), (r"\177ELF\0", 126)] {
             // why: a child that another test starts could still have the file open for writing
             run(Command::new("sh").args(["-c", r#"printf "$1\n" >"$0"; chmod +x "$0""#, script, start]))?;
-            let (code, _, said) = run(&mut place.lockctl(["once", "--every", EVER, &place.key, script]))?;
-            assert!(code == expected && said.contains("the next machine will retry"), "{code}: {said}");
+            let (code, _, stderr) =
+                run(&mut fixture.lockctl(["once", "--every", CENTURY, &fixture.key, script]))?;
+            assert!(code == expected && stderr.contains("the next machine will retry"), "{code}: {stderr}");
         }
-        assert_eq!(once(place, &["--every", EVER], SHORT)?, (0, String::new()));
-        assert_eq!(place.read("log").lines().count(), 1);
+        assert_eq!(once(fixture, &["--every", CENTURY], LOGS_RUN)?, (0, String::new()));
+        assert_eq!(fixture.read("log").lines().count(), 1);
         Ok(())
     })
 }
 
 #[test]
 fn later_names_and_periods_run_again() -> Result<()> {
-    each("periods", |place| {
+    on_each_backend("periods", |fixture| {
         for (name, code, runs) in [("007", 0, 1), ("7", 0, 1), ("006", 65, 1), ("010", 0, 2), ("007", 0, 2)] {
-            assert_eq!(once(place, &["--run", name], SHORT)?.0, code, "{name}");
-            assert_eq!(place.read("log").lines().count(), runs, "{name}");
+            assert_eq!(once(fixture, &["--run", name], LOGS_RUN)?.0, code, "{name}");
+            assert_eq!(fixture.read("log").lines().count(), runs, "{name}");
         }
-        run(&mut place.lockctl(["runs", "--forget", &place.key]))?;
-        eventually("a second period", SOON.get(), || {
+        run(&mut fixture.lockctl(["runs", "--forget", &fixture.key]))?;
+        eventually("a second period", TIMEOUT.get(), || {
             ensure!(
-                once(place, &["--every", "1s"], SHORT)?.0 == 0,
-                "it must do the run, or hear that it is done"
+                once(fixture, &["--every", "1s"], LOGS_RUN)?.0 == 0,
+                "it must run the job or find the run complete"
             );
-            ensure!(place.read("log").lines().count() >= 4, "the log is {}", place.read("log"));
+            ensure!(fixture.read("log").lines().count() >= 4, "the log is {}", fixture.read("log"));
             Ok(())
         })?;
-        let log = place.read("log");
-        let (mut names, all) = (log.lines().collect::<Vec<_>>(), log.lines().count());
+        let log = fixture.read("log");
+        let mut names = log.lines().collect::<Vec<_>>();
+        let all = log.lines().count();
         names.dedup();
         assert_eq!(names.len(), all, "{log}");
         Ok(())
     })
 }
 
-/// Starts another machine that wants to do the run, and waits until that waits.
-fn waiter(place: &Place, options: &[&str], script: &str) -> Result<std::process::Child> {
-    let words = [&["once", "-v"], options, &[&place.key, "-c", script]].concat();
-    let mut waiter = place.lockctl(words);
+/// Starts the job as if on another machine, and gives it time to start waiting.
+fn waiter(fixture: &Fixture, options: &[&str], script: &str) -> Result<std::process::Child> {
+    let args = [&["once", "-v"], options, &[&fixture.key, "-c", script]].concat();
+    let mut waiter = fixture.lockctl(args);
     let waiter = waiter.stderr(Stdio::piped()).spawn()?;
-    // why: if it is slower, it comes upon what the test does before, which is only easier
+    // why: a slower waiter only arrives after the test's next step, which is an easier case
     thread::sleep(Duration::from_millis(300));
     Ok(waiter)
 }
 
 #[test]
 fn a_waiter_takes_over_a_run() -> Result<()> {
-    let (_locks, place) = files::place("killed-run")?;
-    let first = begin(&place, &["--every", EVER], ENDLESS)?;
-    let waiter = waiter(&place, &["--every", EVER], r#"touch "$DIR/taken-over""#)?;
-    let killed = SystemTime::now();
+    let (_locks, fixture) = files::fixture("killed-run")?;
+    let first = start_once(&fixture, &["--every", CENTURY], RUNS_FOREVER)?;
+    let waiter = waiter(&fixture, &["--every", CENTURY], r#"touch "$DIR/taken-over""#)?;
+    let killed_at = SystemTime::now();
     first.signal(Signal::KILL)?;
-    assert_eq!(end(waiter)?, Some(0));
-    let began = fs::metadata(place.dir.path().join("taken-over"))?.modified()?;
-    println!("the waiter took over after {:?}", began.duration_since(killed).unwrap_or_default());
-    assert_eq!(once(&place, &["--every", EVER], SHORT)?.0, 0);
-    assert_eq!(place.read("log"), "begun\n", "the second machine has done the run");
+    assert_eq!(wait_for_exit(waiter)?, Some(0));
+    let started_at = fs::metadata(fixture.dir.path().join("taken-over"))?.modified()?;
+    println!("the waiter took over after {:?}", started_at.duration_since(killed_at).unwrap_or_default());
+    assert_eq!(once(&fixture, &["--every", CENTURY], LOGS_RUN)?.0, 0);
+    assert_eq!(fixture.read("log"), "begun\n", "the waiter must have completed the run");
     Ok(())
 }
 
 #[test]
-fn failed_runs_count_by_default() -> Result<()> {
-    each("failed", |place| {
-        for (options, again) in [(&["--run", "1"][..], 0), (&["--run", "2", "--until-success"], 3)] {
-            let (code, said) = once(place, options, "exit 3")?;
-            assert_eq!((code, &*said), (3, ""));
-            assert_eq!(once(place, options, "exit 3")?.0, again, "{options:?}");
+fn failed_run_is_complete_by_default() -> Result<()> {
+    on_each_backend("failed", |fixture| {
+        for (options, retry_code) in [(&["--run", "1"][..], 0), (&["--run", "2", "--until-success"], 3)] {
+            let (code, stderr) = once(fixture, options, "exit 3")?;
+            assert_eq!((code, &*stderr), (3, ""));
+            assert_eq!(once(fixture, options, "exit 3")?.0, retry_code, "{options:?}");
         }
-        let (_, told) = runs(place, &["--json"])?;
-        ensure!(told.contains(r#""run":"1","outcome":"exit code 3""#), "{told}");
-        assert_eq!(once(place, &["--run", "2", "--until-success"], "true")?.0, 0);
-        assert_eq!(once(place, &["--run", "2", "--until-success"], "exit 3")?.0, 0, "it is done");
+        let (_, stdout) = runs(fixture, &["--json"])?;
+        ensure!(stdout.contains(r#""run":"1","outcome":"exit code 3""#), "{stdout}");
+        assert_eq!(once(fixture, &["--run", "2", "--until-success"], "true")?.0, 0);
+        assert_eq!(once(fixture, &["--run", "2", "--until-success"], "exit 3")?.0, 0, "the run is complete");
         Ok(())
     })
 }
 
 #[test]
-fn an_interrupted_run_is_undone() -> Result<()> {
-    // Some programs end well when they are asked to, with half of their work done.
+fn interrupted_run_is_retried() -> Result<()> {
+    // Some programs exit successfully on SIGTERM, although only half of their work is done.
     for (trap, code) in [("", 143), ("trap 'exit 7' TERM;", 7), ("trap 'exit 0' TERM;", 143)] {
         for is_sent_to_all in [false, true] {
-            let (_locks, place) = files::place("asked-to-end")?;
-            let first = begin(&place, &["--every", EVER], &format!("{trap}{ENDLESS}"))?;
-            let waiter = waiter(&place, &["--every", EVER], SHORT)?;
+            let (_locks, fixture) = files::fixture("asked-to-end")?;
+            let first = start_once(&fixture, &["--every", CENTURY], &format!("{trap}{RUNS_FOREVER}"))?;
+            let waiter = waiter(&fixture, &["--every", CENTURY], LOGS_RUN)?;
             first.signal(Signal::TERM)?;
             if is_sent_to_all {
-                // As systemd does by default. The command may be gone already.
-                let _ = send(place.read("pids").trim().parse()?, Signal::TERM);
+                // systemd signals every process by default. The command may have exited already.
+                let _ = send_signal(fixture.read("pids").trim().parse()?, Signal::TERM);
             }
-            let said = first.ends(code).context(trap)?;
-            ensure!(said.contains("the run is incomplete: interrupted by SIGTERM"), "{trap}: {said}");
-            assert_eq!(end(waiter)?, Some(0));
-            assert_eq!(place.read("log"), "begun\n1970-01-01T00:00:00Z\n", "{trap}");
+            let stderr = first.assert_exit(code).context(trap)?;
+            ensure!(stderr.contains("the run is incomplete: interrupted by SIGTERM"), "{trap}: {stderr}");
+            assert_eq!(wait_for_exit(waiter)?, Some(0));
+            assert_eq!(fixture.read("log"), "begun\n1970-01-01T00:00:00Z\n", "{trap}");
         }
     }
     Ok(())
 }
 
 #[test]
-fn at_most_once_outlasts_a_kill() -> Result<()> {
-    each("at-most-once", |place| {
-        let options = ["--every", EVER, "--at-most-once"];
-        let first = begin(place, &options, ENDLESS)?;
+fn at_most_once_run_is_not_retried_after_a_kill() -> Result<()> {
+    on_each_backend("at-most-once", |fixture| {
+        let options = ["--every", CENTURY, "--at-most-once"];
+        let first = start_once(fixture, &options, RUNS_FOREVER)?;
         first.signal(Signal::KILL)?;
-        assert_eq!(once(place, &options, SHORT)?, (0, String::new()));
-        assert_eq!(place.read("log"), "begun\n");
-        let (_, told) = runs(place, &[])?;
-        ensure!(told.contains("started, result unknown"), "{told}");
-        let (_, json) = runs(place, &["--json"])?;
+        assert_eq!(once(fixture, &options, LOGS_RUN)?, (0, String::new()));
+        assert_eq!(fixture.read("log"), "begun\n");
+        let (_, stdout) = runs(fixture, &[])?;
+        ensure!(stdout.contains("started, result unknown"), "{stdout}");
+        let (_, json) = runs(fixture, &["--json"])?;
         ensure!(json.contains("began; its end is not known"), "the stored outcome is unchanged: {json}");
 
-        run(&mut place.lockctl(["runs", "--forget", &place.key]))?;
-        assert_eq!(once(place, &options, "exit 3")?.0, 3);
-        let (_, told) = runs(place, &[])?;
-        ensure!(told.contains("exit code 3"), "{told}");
+        run(&mut fixture.lockctl(["runs", "--forget", &fixture.key]))?;
+        assert_eq!(once(fixture, &options, "exit 3")?.0, 3);
+        let (_, stdout) = runs(fixture, &[])?;
+        ensure!(stdout.contains("exit code 3"), "{stdout}");
         Ok(())
     })
 }
 
 #[test]
-fn a_lost_run_is_repeated() -> Result<()> {
-    let (locks, place) = files::place("lost-run")?;
-    let first = begin(&place, &["--ttl", "5s", "--every", EVER], ENDLESS)?;
+fn run_is_retried_if_the_lock_is_lost() -> Result<()> {
+    let (locks, fixture) = files::fixture("lost-run")?;
+    let first = start_once(&fixture, &["--ttl", "5s", "--every", CENTURY], RUNS_FOREVER)?;
     for file in fs::read_dir(locks.path())? {
         fs::remove_file(file?.path())?;
     }
-    first.ends(79)?;
-    assert_eq!(once(&place, &["--every", EVER], SHORT)?.0, 0);
-    assert_eq!(place.read("log"), "begun\n1970-01-01T00:00:00Z\n");
+    first.assert_exit(79)?;
+    assert_eq!(once(&fixture, &["--every", CENTURY], LOGS_RUN)?.0, 0);
+    assert_eq!(fixture.read("log"), "begun\n1970-01-01T00:00:00Z\n");
     Ok(())
 }
 
 #[test]
 fn an_unrecorded_run_is_a_failure() -> Result<()> {
-    let (locks, place) = files::place("unrecorded")?;
+    let (locks, fixture) = files::fixture("unrecorded")?;
     let script = r#"touch "$DIR/ready"; until [ -e "$DIR/go" ]; do sleep 0.05; done"#;
-    let first = begin(&place, &["--every", EVER], script)?;
-    let file = fs::read_dir(locks.path())?.next().context("there is a lock file")??.path();
+    let first = start_once(&fixture, &["--every", CENTURY], script)?;
+    let file = fs::read_dir(locks.path())?.next().context("the lock file is missing")??.path();
     let record = file.with_extension("run");
     fs::create_dir(&record)?;
-    fs::write(place.dir.path().join("go"), "")?;
-    let said = first.ends(70)?;
-    ensure!(said.contains("exited with code 0, but recording the run failed"), "{said}");
+    fs::write(fixture.dir.path().join("go"), "")?;
+    let stderr = first.assert_exit(70)?;
+    ensure!(stderr.contains("exited with code 0, but recording the run failed"), "{stderr}");
     fs::remove_dir(record)?;
-    assert_eq!(once(&place, &["--every", EVER], SHORT)?.0, 0);
-    assert_eq!(
-        place.read("log").lines().count(),
-        1,
-        "the next does the run, since nobody knows of the first"
-    );
+    assert_eq!(once(&fixture, &["--every", CENTURY], LOGS_RUN)?.0, 0);
+    assert_eq!(fixture.read("log").lines().count(), 1, "an unrecorded run must be repeated");
     Ok(())
 }
 
 #[test]
 fn waiters_give_up_after_the_period() -> Result<()> {
-    each("late", |place| {
-        let _holder = place.run("1m", ENDLESS)?;
-        for options in [&["--every", "2s"][..], &["--every", EVER, "--wait", "0.2"], &["--every", EVER, "-n"]]
+    on_each_backend("late", |fixture| {
+        let _holder = fixture.run("1m", RUNS_FOREVER)?;
+        for options in
+            [&["--every", "2s"][..], &["--every", CENTURY, "--wait", "0.2"], &["--every", CENTURY, "-n"]]
         {
-            let (code, said) = once(place, options, "false")?;
-            assert_eq!(code, 75, "{options:?}: {said}");
-            ensure!(said.contains("is busy"), "{said}");
+            let (code, stderr) = once(fixture, options, "false")?;
+            assert_eq!(code, 75, "{options:?}: {stderr}");
+            ensure!(stderr.contains("is busy"), "{stderr}");
         }
         Ok(())
     })
 }
 
 #[test]
-fn a_future_record_must_be_forgotten() -> Result<()> {
-    each("future", |place| {
-        for unbelievable in ["2999-01-01T00:00:00Z", "release-7"] {
-            assert_eq!(once(place, &["--run", unbelievable], "true")?.0, 0);
-            let (_, told) = runs(place, &["--every", "1d"])?;
-            assert_eq!(told.contains("overdue"), unbelievable.starts_with('2'), "{told}");
-            let (code, said) = once(place, &["--every", "1d"], "true")?;
-            assert_eq!(code, 78, "{said}");
-            ensure!(said.contains("lockctl runs --forget") && said.contains(unbelievable), "{said}");
-            place.ends(0, ["runs", "--forget", &place.key])?;
-            assert_eq!(once(place, &["--every", "1d"], "true")?.0, 0);
-            place.ends(0, ["runs", "--forget", &place.key])?;
+fn record_from_the_future_blocks_runs_until_it_is_cleared() -> Result<()> {
+    on_each_backend("future", |fixture| {
+        for implausible in ["2999-01-01T00:00:00Z", "release-7"] {
+            assert_eq!(once(fixture, &["--run", implausible], "true")?.0, 0);
+            let (_, stdout) = runs(fixture, &["--every", "1d"])?;
+            assert_eq!(stdout.contains("overdue"), implausible.starts_with('2'), "{stdout}");
+            let (code, stderr) = once(fixture, &["--every", "1d"], "true")?;
+            assert_eq!(code, 78, "{stderr}");
+            ensure!(stderr.contains("lockctl runs --forget") && stderr.contains(implausible), "{stderr}");
+            fixture.assert_exit(0, ["runs", "--forget", &fixture.key])?;
+            assert_eq!(once(fixture, &["--every", "1d"], "true")?.0, 0);
+            fixture.assert_exit(0, ["runs", "--forget", &fixture.key])?;
         }
         Ok(())
     })
 }
 
 #[test]
-fn an_earlier_name_is_refused() -> Result<()> {
-    let (_locks, place) = files::place("passed-over")?;
-    assert_eq!(once(&place, &["--run", "007"], SHORT)?, (0, String::new()));
-    assert_eq!(once(&place, &["-q", "--run", "006"], SHORT)?, (65, String::new()));
-    let (code, said) = once(&place, &["--run", "006"], SHORT)?;
-    ensure!(code == 65 && said.contains("skipped 006") && said.contains("007 was done by"), "{said}");
-    assert_eq!(said.lines().count(), 1, "{said}");
-    assert_eq!(place.read("log"), "007\n");
+fn run_with_an_earlier_name_is_skipped() -> Result<()> {
+    let (_locks, fixture) = files::fixture("passed-over")?;
+    assert_eq!(once(&fixture, &["--run", "007"], LOGS_RUN)?, (0, String::new()));
+    assert_eq!(once(&fixture, &["-q", "--run", "006"], LOGS_RUN)?, (65, String::new()));
+    let (code, stderr) = once(&fixture, &["--run", "006"], LOGS_RUN)?;
+    ensure!(code == 65 && stderr.contains("skipped 006") && stderr.contains("007 was done by"), "{stderr}");
+    assert_eq!(stderr.lines().count(), 1, "{stderr}");
+    assert_eq!(fixture.read("log"), "007\n");
     Ok(())
 }
 
 #[test]
-fn a_new_schedule_repeats_no_run() -> Result<()> {
-    each("offset", |place| {
-        // The periods of the new offset begin a minute ago.
+fn changing_the_schedule_does_not_repeat_a_run() -> Result<()> {
+    on_each_backend("offset", |fixture| {
+        // With the new offset, the current period started a minute ago.
         let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs() - 60;
-        for once_at_most in [&[][..], &["--at-most-once"]] {
-            assert_eq!(once(place, &[&["--every", EVER], once_at_most].concat(), SHORT)?.0, 0);
+        for at_most_once in [&[][..], &["--at-most-once"]] {
+            assert_eq!(once(fixture, &[&["--every", CENTURY], at_most_once].concat(), LOGS_RUN)?.0, 0);
             let changed = format!("{since}s");
-            let changed = [&["--every", EVER, "--offset", &changed], once_at_most].concat();
-            assert_eq!(once(place, &changed, SHORT)?, (0, String::new()));
-            assert_eq!(place.read("log").lines().count(), 1);
+            let changed = [&["--every", CENTURY, "--offset", &changed], at_most_once].concat();
+            assert_eq!(once(fixture, &changed, LOGS_RUN)?, (0, String::new()));
+            assert_eq!(fixture.read("log").lines().count(), 1);
         }
-        let (code, said) = once(place, &["--every", "30000d", "--at-most-once"], SHORT)?;
-        ensure!(code == 78 && said.contains("has a different period"), "{code}: {said}");
-        assert_eq!(place.read("log").lines().count(), 1);
+        let (code, stderr) = once(fixture, &["--every", "30000d", "--at-most-once"], LOGS_RUN)?;
+        ensure!(code == 78 && stderr.contains("has a different period"), "{code}: {stderr}");
+        assert_eq!(fixture.read("log").lines().count(), 1);
         Ok(())
     })
 }
 
 #[test]
 fn a_failing_job_is_overdue() -> Result<()> {
-    each("fails", |place| {
-        for (script, why) in
+    on_each_backend("fails", |fixture| {
+        for (script, outcome) in
             [("exit 4", "exit code 4"), ("kill -TERM $PPID; sleep 9", "interrupted by SIGTERM")]
         {
-            once(place, &["--every", EVER, "--until-success"], script)?;
-            let (code, told) = runs(place, &["--every", EVER])?;
-            ensure!(code == 1 && told.contains("never") && told.contains("overdue"), "{told}");
-            ensure!(told.contains("FAILED SINCE") && told.contains(why), "{told}");
-            let (_, told) = runs(place, &["--json", "--every", EVER])?;
-            ensure!(told.contains(r#""run":null"#) && told.contains(r#""is_overdue":true"#), "{told}");
+            once(fixture, &["--every", CENTURY, "--until-success"], script)?;
+            let (code, stdout) = runs(fixture, &["--every", CENTURY])?;
+            ensure!(code == 1 && stdout.contains("never") && stdout.contains("overdue"), "{stdout}");
+            ensure!(stdout.contains("FAILED SINCE") && stdout.contains(outcome), "{stdout}");
+            let (_, stdout) = runs(fixture, &["--json", "--every", CENTURY])?;
+            ensure!(stdout.contains(r#""run":null"#) && stdout.contains(r#""is_overdue":true"#), "{stdout}");
         }
-        assert_eq!(once(place, &["--every", EVER, "--until-success"], "true")?, (0, String::new()));
-        let (code, told) = runs(place, &["--every", EVER])?;
-        ensure!(code == 0 && !told.contains("FAILED") && !told.contains("overdue"), "{told}");
+        assert_eq!(once(fixture, &["--every", CENTURY, "--until-success"], "true")?, (0, String::new()));
+        let (code, stdout) = runs(fixture, &["--every", CENTURY])?;
+        ensure!(code == 0 && !stdout.contains("FAILED") && !stdout.contains("overdue"), "{stdout}");
         Ok(())
     })
 }
 
 #[test]
-fn forgetting_leaves_no_waiter() -> Result<()> {
+fn forget_leaves_the_queue_after_a_timeout() -> Result<()> {
     let zookeeper = ZooKeeper::start()?;
-    let place = Place::new("not-forgotten", format!("zk://{}", zookeeper.address()))?;
-    let holder = place.run("1m", ENDLESS)?;
-    let (_, said) = place.ends(75, ["runs", "--forget", &place.key])?;
+    let fixture = Fixture::new("not-forgotten", format!("zk://{}", zookeeper.address()))?;
+    let holder = fixture.run("1m", RUNS_FOREVER)?;
+    let (_, stderr) = fixture.assert_exit(75, ["runs", "--forget", &fixture.key])?;
     holder.signal(Signal::TERM)?;
-    holder.ends(143)?;
-    // A session that nobody closed lasts longer.
-    place.ends(0, ["run", "--wait", "5", &place.key, "true"])?;
-    ensure!(said.contains("timed out after 5s"), "{said}");
+    holder.assert_exit(143)?;
+    // A session that was left open would block the key for longer than this.
+    fixture.assert_exit(0, ["run", "--wait", "5", &fixture.key, "true"])?;
+    ensure!(stderr.contains("timed out after 5s"), "{stderr}");
     Ok(())
 }
 
 #[test]
 fn runs_warns_of_a_visible_password() -> Result<()> {
-    let scene = Scene::new("seen")?;
-    let url = scene.url.replace("redis://", "redis://default:secret@");
-    let (code, _, said) = run(&mut scene.lockctl(["runs", "--at", &url, &scene.key]))?;
-    ensure!(code == 1 && said.contains("other users can see the password"), "{code}: {said}");
+    let fixture = RedisFixture::new("seen")?;
+    let url = fixture.url.replace("redis://", "redis://default:secret@");
+    let (code, _, stderr) = run(&mut fixture.lockctl(["runs", "--at", &url, &fixture.key]))?;
+    ensure!(code == 1 && stderr.contains("other users can see the password"), "{code}: {stderr}");
     Ok(())
 }
 
 #[test]
-fn runs_tells_what_is_overdue() -> Result<()> {
-    each("table", |place| {
-        let (code, told) = runs(place, &["--every", "1s"])?;
+fn runs_reports_overdue_jobs() -> Result<()> {
+    on_each_backend("table", |fixture| {
+        let (code, stdout) = runs(fixture, &["--every", "1s"])?;
         assert_eq!(code, 1);
-        ensure!(told.contains("NEXT DUE") && told.contains("never") && told.contains("overdue"), "{told}");
-        assert_eq!(once(place, &["--every", "1s"], "exit 4")?.0, 4);
-        let (code, told) = runs(place, &["--every", "1d"])?;
+        ensure!(
+            stdout.contains("NEXT DUE") && stdout.contains("never") && stdout.contains("overdue"),
+            "{stdout}"
+        );
+        assert_eq!(once(fixture, &["--every", "1s"], "exit 4")?.0, 4);
+        let (code, stdout) = runs(fixture, &["--every", "1d"])?;
         assert_eq!(code, 0);
-        ensure!(told.contains("exit code 4") && !told.contains("overdue"), "{told}");
-        let (code, told) = runs(place, &["--every", "999999w"])?;
-        ensure!(code == 0 && told.trim_end().ends_with(" -"), "a year without a name: {told}");
-        eventually("a missed run", SOON.get(), || {
-            let (_, told) = runs(place, &["--every", "1s"])?;
-            ensure!(told.contains("overdue since 20"), "{told}");
+        ensure!(stdout.contains("exit code 4") && !stdout.contains("overdue"), "{stdout}");
+        let (code, stdout) = runs(fixture, &["--every", "999999w"])?;
+        ensure!(code == 0 && stdout.trim_end().ends_with(" -"), "a year after 9999: {stdout}");
+        eventually("a missed run", TIMEOUT.get(), || {
+            let (_, stdout) = runs(fixture, &["--every", "1s"])?;
+            ensure!(stdout.contains("overdue since 20"), "{stdout}");
             Ok(())
         })?;
-        let (code, told, _) =
-            run(&mut place.lockctl(["runs", "--json", "--every", "1s", &place.key, "other"]))?;
+        let (code, stdout, _) =
+            run(&mut fixture.lockctl(["runs", "--json", "--every", "1s", &fixture.key, "other"]))?;
         assert_eq!(code, 1, "one of them has never run");
-        let (first, second) = told.split_once('\n').context("two lines")?;
-        ensure!(first.contains(r#""is_overdue":true"#) && second.contains(r#""run":null"#), "{told}");
-        ensure!(second.contains(r#""is_overdue":true"#), "it has never run: {told}");
+        let (first, second) = stdout.split_once('\n').context("expected two lines")?;
+        ensure!(first.contains(r#""is_overdue":true"#) && second.contains(r#""run":null"#), "{stdout}");
+        ensure!(second.contains(r#""is_overdue":true"#), "it has never run: {stdout}");
         Ok(())
     })
 }
 
 #[test]
-fn once_needs_a_run() -> Result<()> {
-    let (_locks, place) = files::place("usage")?;
+fn once_rejects_a_missing_or_invalid_schedule() -> Result<()> {
+    let (_locks, fixture) = files::fixture("usage")?;
     for options in [
         &[][..],
         &["--offset", "1h"],
@@ -381,8 +386,8 @@ fn once_needs_a_run() -> Result<()> {
         &["--run", "$(date +%Y-%m)"],
         &["--run", "1", "--until-success", "--at-most-once"],
     ] {
-        let (code, said) = once(&place, options, "true")?;
-        assert_eq!(code, 64, "{options:?}: {said}");
+        let (code, stderr) = once(&fixture, options, "true")?;
+        assert_eq!(code, 64, "{options:?}: {stderr}");
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! A lock with slots: so many commands run at a time, each with a number of its own.
+//! `--slots`: a limited number of commands run concurrently, each with its own slot number.
 
 use std::fs;
 
@@ -8,51 +8,52 @@ use serde_json::Value;
 
 use crate::{
     files,
-    fixture::{Place, Run, Scene, end, run, until},
-    once::each,
+    fixture::{Fixture, RedisFixture, run, wait_for_exit, wait_until},
+    once::on_each_backend,
 };
 
-/// Three slots for eight commands, each of which fails if another has its slot. The first three run together.
-fn share_slots(place: &Place) -> Result<()> {
+/// Runs eight commands on three slots. Each fails if its slot is already in use. The first three run concurrently.
+fn share_slots(fixture: &Fixture) -> Result<()> {
     let script = r#"cd "$DIR"; mkdir slot$LOCK_SLOT; echo "$LOCK_KEY" >used$LOCK_SLOT
         until [ -e used0 -a -e used1 -a -e used2 ]; do [ -d "$DIR" ]; sleep 0.01; done
         sleep 0.05; rmdir slot$LOCK_SLOT"#;
     let start =
-        || place.lockctl(["run", "--slots", "3", &place.key, "-c", &format!("set -e; {script}")]).spawn();
-    let running = (0..8).map(|_| start()).collect::<Result<Vec<_>, _>>()?;
-    for lockctl in running {
-        assert_eq!(end(lockctl)?, Some(0), "a command has a slot for itself");
+        || fixture.lockctl(["run", "--slots", "3", &fixture.key, "-c", &format!("set -e; {script}")]).spawn();
+    let children = (0..8).map(|_| start()).collect::<Result<Vec<_>, _>>()?;
+    for lockctl in children {
+        assert_eq!(wait_for_exit(lockctl)?, Some(0), "two commands must not share a slot");
     }
-    let used: Vec<_> = (0..8).map(|slot| place.read(&format!("used{slot}"))).collect();
+    let used: Vec<_> = (0..8).map(|slot| fixture.read(&format!("used{slot}"))).collect();
     let (all, others) = used.split_at(3);
     ensure!(others.iter().all(String::is_empty), "there are three slots: {used:?}");
-    ensure!(all.iter().all(|key| key.trim() == place.key), "eight commands need all three: {used:?}");
+    ensure!(all.iter().all(|key| key.trim() == fixture.key), "eight commands need all three: {used:?}");
     Ok(())
 }
 
 #[test]
-fn each_slot_runs_one_command() -> Result<()> {
-    each("slots", share_slots)
+fn each_slot_runs_one_command_at_a_time() -> Result<()> {
+    on_each_backend("slots", share_slots)
 }
 
 #[test]
 fn killed_lockctl_frees_its_slot() -> Result<()> {
-    let scene = Scene::new("killed-slot")?;
+    let fixture = RedisFixture::new("killed-slot")?;
     let script = r#"echo $$ >>"$DIR/pids"; touch "$DIR/slot$LOCK_SLOT" "$DIR/ready"; sleep 1000"#;
-    let words = ["run", "--ttl", "10m", "--slots", "2", &scene.key, "-c", script];
-    let (killed, _other) = (scene.begin(&words)?, scene.begin(&words)?);
+    let args = ["run", "--ttl", "10m", "--slots", "2", &fixture.key, "-c", script];
+    let killed = fixture.start_until_ready(&args)?;
+    let _other = fixture.start_until_ready(&args)?;
     for slot in ["slot0", "slot1"] {
-        scene.wait_for(slot)?;
+        fixture.wait_for(slot)?;
     }
-    let (code, _, said) = run(&mut scene.lockctl(["run", "-n", "--slots", "2", &scene.key, "true"]))?;
-    assert!(code == 75 && said.contains("no slot is free (--slots 2)"), "{code}: {said}");
+    let (code, _, stderr) = run(&mut fixture.lockctl(["run", "-n", "--slots", "2", &fixture.key, "true"]))?;
+    assert!(code == 75 && stderr.contains("no slot is free (--slots 2)"), "{code}: {stderr}");
 
     killed.signal(Signal::KILL)?;
-    let report = scene.dir.path().join("report");
-    let words = ["run", "--wait", "20", "--slots", "2", "--report"].map(str::to_owned).into_iter();
-    let words = words.chain([report.display().to_string(), scene.key.clone(), "true".to_owned()]);
-    scene.ends(0, words)?;
-    let report = scene.read("report");
+    let report = fixture.dir.path().join("report");
+    let args = ["run", "--wait", "20", "--slots", "2", "--report"].map(str::to_owned).into_iter();
+    let args = args.chain([report.display().to_string(), fixture.key.clone(), "true".to_owned()]);
+    fixture.assert_exit(0, args)?;
+    let report = fixture.read("report");
     assert!(report.contains(r#""slot":0"#) || report.contains(r#""slot":1"#), "{report}");
     Ok(())
 }
@@ -62,16 +63,17 @@ const UNTIL_GO: &str =
     r#"touch "$DIR/ready"; until [ -e "$DIR/go" ]; do [ -d "$DIR" ] || exit; sleep 0.05; done"#;
 
 #[test]
-fn the_limit_is_that_of_the_backend() -> Result<()> {
-    let (scene, (_locks, files)) = (Scene::new("limit")?, files::place("limit")?);
-    for (place, limit) in [(&*scene, 10_000), (&files, 64)] {
-        place.ends(0, ["run", "--slots", &limit.to_string(), &place.key, "true"])?;
-        let above: String = (limit + 1).to_string();
-        for words in
+fn slot_limit_depends_on_the_backend() -> Result<()> {
+    let redis = RedisFixture::new("limit")?;
+    let (_locks, files) = files::fixture("limit")?;
+    for (fixture, limit) in [(&*redis, 10_000), (&files, 64)] {
+        fixture.assert_exit(0, ["run", "--slots", &limit.to_string(), &fixture.key, "true"])?;
+        let above = (limit + 1).to_string();
+        for args in
             [&["run", "--slots", &above, "k", "true"][..], &["hold", "--slots", &above, "--drain", "k"]]
         {
-            let (_, said) = place.ends(64, words)?;
-            ensure!(said.contains(&format!("at most {limit} permits")), "{said}");
+            let (_, stderr) = fixture.assert_exit(64, args)?;
+            ensure!(stderr.contains(&format!("at most {limit} permits")), "{stderr}");
         }
     }
     Ok(())
@@ -79,62 +81,69 @@ fn the_limit_is_that_of_the_backend() -> Result<()> {
 
 #[test]
 fn operator_commands_find_the_slots() -> Result<()> {
-    let scene: Scene = Scene::new("pool")?;
-    let key: &str = &scene.key;
-    let (first, far): (String, String) = (format!("{key}#permit0"), format!("{key}#permit700"));
-    let _job: Run = scene.begin(&["run", "--slots", "1", key, "-c", UNTIL_GO])?;
-    let _far: Run = scene.start("far", &["hold", &far])?;
-    scene.wait_for_text("far", "holding")?;
+    let fixture = RedisFixture::new("pool")?;
+    let key: &str = &fixture.key;
+    let first = format!("{key}#permit0");
+    let far = format!("{key}#permit700");
+    let _job = fixture.start_until_ready(&["run", "--slots", "1", key, "-c", UNTIL_GO])?;
+    let _far = fixture.start("far", &["hold", &far])?;
+    fixture.wait_for_text("far", "holding")?;
 
-    let slots: Vec<Value> = scene.json(&["show", "--json", key])?;
+    let slots: Vec<Value> = fixture.json(&["show", "--json", key])?;
     ensure!(slots.len() == 2 && slots[0]["key"] == first && slots[1]["slot"] == 700, "{slots:?}");
-    ensure!(scene.ends(0, ["show", key])?.0.contains(&far));
+    ensure!(fixture.assert_exit(0, ["show", key])?.0.contains(&far));
     let busy: [&str; 6] = ["run", "-n", "--slots", "1", key, "true"];
-    until("the holder's name", || Ok(scene.ends(75, busy)?.1.contains("it is held by sh on")))?;
-    let (out, said) = scene.ends(64, ["break", key])?;
-    ensure!(out.contains(&far) && said.contains(&format!("`lockctl break {first}`")), "{out}{said}");
-    scene.ends(75, ["break", "--token", "7", key])?;
-    let (out, _) = scene.ends(0, ["break", "--token", &slots[1]["token"].to_string(), key])?;
-    ensure!(out.contains(&format!("{far:?} was broken")), "{out}");
+    wait_until("the holder's name", || Ok(fixture.assert_exit(75, busy)?.1.contains("it is held by sh on")))?;
+    let (stdout, stderr) = fixture.assert_exit(64, ["break", key])?;
+    ensure!(
+        stdout.contains(&far) && stderr.contains(&format!("`lockctl break {first}`")),
+        "{stdout}{stderr}"
+    );
+    fixture.assert_exit(75, ["break", "--token", "7", key])?;
+    let (stdout, _) = fixture.assert_exit(0, ["break", "--token", &slots[1]["token"].to_string(), key])?;
+    ensure!(stdout.contains(&format!("{far:?} was broken")), "{stdout}");
 
-    let warning: &str = "both as a lock and as a semaphore";
-    let _plain: Run = scene.start("plain", &["hold", key])?;
-    scene.wait_for_text("plain", "holding")?;
-    scene.wait_for_text("plain", warning)?;
-    until("the warning of `run`", || Ok(scene.ends(75, busy)?.1.contains(warning)))?;
-    let (out, said) = scene.ends(0, ["show", key])?;
-    ensure!(out.contains("is held by") && out.contains(&first) && said.contains(warning), "{out}{said}");
+    let warning = "both as a lock and as a semaphore";
+    let _plain = fixture.start("plain", &["hold", key])?;
+    fixture.wait_for_text("plain", "holding")?;
+    fixture.wait_for_text("plain", warning)?;
+    wait_until("the warning of `run`", || Ok(fixture.assert_exit(75, busy)?.1.contains(warning)))?;
+    let (stdout, stderr) = fixture.assert_exit(0, ["show", key])?;
+    ensure!(
+        stdout.contains("is held by") && stdout.contains(&first) && stderr.contains(warning),
+        "{stdout}{stderr}"
+    );
     Ok(())
 }
 
 #[test]
-fn a_drain_goes_before_the_backlog() -> Result<()> {
-    drain(&*Scene::new("drain")?)?;
-    let (_locks, place) = files::place("drain")?;
-    drain(&place)
+fn drain_takes_priority_over_waiting_jobs() -> Result<()> {
+    drain(&*RedisFixture::new("drain")?)?;
+    let (_locks, fixture) = files::fixture("drain")?;
+    drain(&fixture)
 }
 
-fn drain(place: &Place) -> Result<()> {
-    let key: &str = &place.key;
-    let job: Run = place.begin(&["run", "--slots", "1", key, "-c", UNTIL_GO])?;
-    let backlog: Run =
-        place.start("backlog", &["run", "-v", "--slots", "1", key, "-c", r#"touch "$DIR/ran""#])?;
-    place.wait_for_text("backlog", "waiting for")?;
-    let (_, said) = place.ends(75, ["hold", "-n", "--slots", "1", "--drain", key])?;
-    ensure!(said.contains("(slot 0)"), "{said}");
+fn drain(fixture: &Fixture) -> Result<()> {
+    let key: &str = &fixture.key;
+    let job = fixture.start_until_ready(&["run", "--slots", "1", key, "-c", UNTIL_GO])?;
+    let backlog =
+        fixture.start("backlog", &["run", "-v", "--slots", "1", key, "-c", r#"touch "$DIR/ran""#])?;
+    fixture.wait_for_text("backlog", "waiting for")?;
+    let (_, stderr) = fixture.assert_exit(75, ["hold", "-n", "--slots", "1", "--drain", key])?;
+    ensure!(stderr.contains("(slot 0)"), "{stderr}");
 
-    let drain: Run = place.start("drain", &["hold", "--slots", "3", "--drain", key])?;
-    place.wait_for_text("drain", "holding 2 of 3 slots; still in use: 0")?;
-    let second: Run = place.start("second", &["hold", "--slots", "3", "--drain", key])?;
-    place.wait_for_text("second", "waiting for another drain")?;
+    let drain = fixture.start("drain", &["hold", "--slots", "3", "--drain", key])?;
+    fixture.wait_for_text("drain", "holding 2 of 3 slots; still in use: 0")?;
+    let second = fixture.start("second", &["hold", "--slots", "3", "--drain", key])?;
+    fixture.wait_for_text("second", "waiting for another drain")?;
     second.signal(Signal::TERM)?;
-    second.ends(143)?;
+    second.assert_exit(143)?;
 
-    fs::write(place.dir.path().join("go"), "")?;
-    job.ends(0)?;
-    place.wait_for_text("drain", "holding every slot")?;
-    ensure!(!place.dir.path().join("ran").exists(), "a waiting job started during the drain");
+    fs::write(fixture.dir.path().join("go"), "")?;
+    job.assert_exit(0)?;
+    fixture.wait_for_text("drain", "holding every slot")?;
+    ensure!(!fixture.dir.path().join("ran").exists(), "a waiting job started during the drain");
     drain.signal(Signal::INT)?;
-    drain.ends(0)?;
-    backlog.ends(0).map(drop)
+    drain.assert_exit(0)?;
+    backlog.assert_exit(0).map(drop)
 }

@@ -6,17 +6,18 @@ use test_cluster::Redis;
 
 use crate::{
     files,
-    fixture::{Place, until},
+    fixture::{Fixture, wait_until},
 };
 
 #[test]
 fn the_exit_code_shows_whether_every_server_votes() -> Result<()> {
-    let servers: [Redis; 3] = [Redis::start()?, Redis::start()?, Redis::start()?];
-    let place = Place::new("servers", format!("redlock:{}", servers.each_ref().map(Redis::url).join(",")))?;
-    let job = || place.ends(0, ["run", "--ttl", "1h", "job", "true"]);
+    let servers = [Redis::start()?, Redis::start()?, Redis::start()?];
+    let fixture =
+        Fixture::new("servers", format!("redlock:{}", servers.each_ref().map(Redis::url).join(",")))?;
+    let job = || fixture.assert_exit(0, ["run", "--ttl", "1h", "job", "true"]);
     let first = |code: i32| -> Result<Value> {
-        let (out, _) = place.ends(code, ["servers", "--json"])?;
-        Ok(serde_json::from_str(out.lines().next().unwrap_or_default())?)
+        let (stdout, _) = fixture.assert_exit(code, ["servers", "--json"])?;
+        Ok(serde_json::from_str(stdout.lines().next().unwrap_or_default())?)
     };
     job()?;
     assert_eq!(first(0)?["state"], "voting");
@@ -25,12 +26,12 @@ fn the_exit_code_shows_whether_every_server_votes() -> Result<()> {
     servers[0].restart_without_data()?;
     assert_eq!(first(1)?["state"], "not-voting");
     assert_eq!(servers[0].command(&["DBSIZE"])?.as_int(), Some(0));
-    until("a job warns and starts the wait", || {
+    wait_until("a job warns and starts the wait", || {
         Ok(job()?.1.contains("cannot vote yet") && first(1)?["remaining_wait_seconds"].is_number())
     })?;
-    let (table, _) = place.ends(1, ["servers"])?;
+    let (table, _) = fixture.assert_exit(1, ["servers"])?;
     ensure!(table.contains("can restore its vote in"), "{table}");
 
-    let (_directory, other_backend) = files::place("servers")?;
-    other_backend.ends(64, ["servers"]).map(drop)
+    let (_directory, other_backend) = files::fixture("servers")?;
+    other_backend.assert_exit(64, ["servers"]).map(drop)
 }

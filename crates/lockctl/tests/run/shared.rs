@@ -7,51 +7,53 @@ use test_cluster::Scaled;
 
 use crate::{
     files,
-    fixture::{Place, Run, Scene},
+    fixture::{Fixture, RedisFixture, Run},
 };
 
 const TTL: Scaled = Scaled::from_secs(10);
 
 /// Starts two readers, checks what other commands see, and returns the readers with their token.
-fn two_readers(place: &Place) -> Result<([Run; 2], String)> {
-    let (key, ttl): (&str, String) = (&place.key, format!("{}ms", TTL.get().as_millis()));
-    let script: &str =
-        r#"trap 'touch "$DIR/asked"; exit' TERM; touch "$DIR/ready"; while :; do sleep 0.05; done"#;
-    let command: Run = place.begin(&["run", "--shared", "--ttl", &ttl, key, "-c", script])?;
-    let hold: Run = place.start("hold", &["hold", "-s", "--ttl", &ttl, key])?;
-    place.wait_for_text("hold", "holding")?;
+fn two_readers(fixture: &Fixture) -> Result<([Run; 2], String)> {
+    let key: &str = &fixture.key;
+    let ttl = format!("{}ms", TTL.get().as_millis());
+    let script =
+        r#"trap 'touch "$DIR/sigterm"; exit' TERM; touch "$DIR/ready"; while :; do sleep 0.05; done"#;
+    let command = fixture.start_until_ready(&["run", "--shared", "--ttl", &ttl, key, "-c", script])?;
+    let hold = fixture.start("hold", &["hold", "-s", "--ttl", &ttl, key])?;
+    fixture.wait_for_text("hold", "holding")?;
 
-    let held: Vec<Value> = place.json(&["show", "--json", key])?;
+    let held: Vec<Value> = fixture.json(&["show", "--json", key])?;
     ensure!(held[0]["mode"] == "shared" && held[0]["readers"] == 2, "{held:?}");
-    for words in [&["ls"][..], &["show", key]] {
-        let (out, _) = place.ends(0, words)?;
-        ensure!(out.contains("shared (2 readers)"), "{out}");
+    for args in [&["ls"][..], &["show", key]] {
+        let (stdout, _) = fixture.assert_exit(0, args)?;
+        ensure!(stdout.contains("shared (2 readers)"), "{stdout}");
     }
-    let (_, said) = place.ends(75, ["run", "-n", key, "true"])?;
-    ensure!(said.contains("is held by 2 readers"), "{said}");
+    let (_, stderr) = fixture.assert_exit(75, ["run", "-n", key, "true"])?;
+    ensure!(stderr.contains("is held by 2 readers"), "{stderr}");
     Ok(([command, hold], held[0]["token"].to_string()))
 }
 
 #[test]
 fn readers_share_a_file_lock() -> Result<()> {
-    let (_locks, place) = files::place("readers")?;
-    let (readers, _) = two_readers(&place)?;
-    let (_, said) = place.ends(64, ["break", &place.key])?;
-    ensure!(said.contains("2 readers") && !said.contains("kill"), "{said}");
+    let (_locks, fixture) = files::fixture("readers")?;
+    let (readers, _) = two_readers(&fixture)?;
+    let (_, stderr) = fixture.assert_exit(64, ["break", &fixture.key])?;
+    ensure!(stderr.contains("2 readers") && !stderr.contains("kill"), "{stderr}");
     readers.iter().try_for_each(|reader| reader.signal(Signal::KILL))?;
-    place.next_has_it()
+    fixture.assert_next_can_acquire()
 }
 
 #[test]
 fn break_evicts_all_readers() -> Result<()> {
-    let scene: Scene = Scene::new("readers")?;
-    let (readers, token) = two_readers(&scene)?;
-    let (out, _) = scene.ends(0, ["break", "--token", &token, "--reason", "stale", &scene.key])?;
-    ensure!(out.contains("2 reader(s) lost it"), "{out}");
-    scene.next_has_it()?;
+    let fixture = RedisFixture::new("readers")?;
+    let (readers, token) = two_readers(&fixture)?;
+    let (stdout, _) =
+        fixture.assert_exit(0, ["break", "--token", &token, "--reason", "stale", &fixture.key])?;
+    ensure!(stdout.contains("2 reader(s) lost it"), "{stdout}");
+    fixture.assert_next_can_acquire()?;
     for reader in readers {
-        reader.ends(79)?;
+        reader.assert_exit(79)?;
     }
-    ensure!(scene.dir.path().join("asked").exists(), "the command got no SIGTERM");
-    scene.wait_for_text("hold", "(stale)")
+    ensure!(fixture.dir.path().join("sigterm").exists(), "the command got no SIGTERM");
+    fixture.wait_for_text("hold", "(stale)")
 }

@@ -1,4 +1,4 @@
-//! What people and scripts see: exit codes, messages, pipes, and what the command finds in its environment.
+//! What users and scripts see: exit codes, messages, pipes, and the command's environment.
 
 use std::{
     fs,
@@ -12,18 +12,18 @@ use rustix::process::Signal;
 use test_cluster::{Redis, process::is_running};
 
 use crate::{
-    files::{self, ENDLESS},
-    fixture::{Scene, end, run, send},
-    once::each,
+    files::{self, RUNS_FOREVER},
+    fixture::{RedisFixture, run, send_signal, wait_for_exit},
+    once::on_each_backend,
 };
 
 #[test]
-fn the_exit_code_is_passed_on() -> Result<()> {
-    each("codes", |place| {
+fn exit_code_of_the_command_is_returned() -> Result<()> {
+    on_each_backend("codes", |fixture| {
         for (script, expected) in
             [("exit 0", 0), ("exit 3", 3), ("exit 255", 255), ("kill -9 $$", 137), ("kill $$", 143)]
         {
-            assert_eq!(place.ends(expected, ["run", &place.key, "-c", script])?.1, "", "{script}");
+            assert_eq!(fixture.assert_exit(expected, ["run", &fixture.key, "-c", script])?.1, "", "{script}");
         }
         Ok(())
     })
@@ -39,69 +39,72 @@ fn documented_options_exist() -> Result<()> {
     for (page, text) in pages {
         let commands = text.lines().flat_map(|line| line.split("lockctl ").skip(1));
         for command in commands.filter_map(|command| command.split(['`', '#']).next()) {
-            let mut words = command.split_whitespace().take_while(|word| *word != "--");
-            let Some(job) = words.next().filter(|job| ["run", "once", "hold", "runs"].contains(job)) else {
+            let mut args = command.split_whitespace().take_while(|arg| *arg != "--");
+            let Some(subcommand) =
+                args.next().filter(|subcommand| ["run", "once", "hold", "runs"].contains(subcommand))
+            else {
                 continue;
             };
-            let (_, help, _) = run(Command::new(env!("CARGO_BIN_EXE_lockctl")).args([job, "--help"]))?;
-            let unknown = words.find(|word| word.starts_with("--") && !help.contains(word));
-            ensure!(unknown.is_none(), "{page} has `lockctl {command}`, and there is no {unknown:?}");
+            let (_, help, _) = run(Command::new(env!("CARGO_BIN_EXE_lockctl")).args([subcommand, "--help"]))?;
+            let unknown = args.find(|arg| arg.starts_with("--") && !help.contains(arg));
+            ensure!(unknown.is_none(), "{page} has `lockctl {command}`, but {unknown:?} does not exist");
         }
     }
     Ok(())
 }
 
 #[test]
-fn a_busy_lock_names_its_holder() -> Result<()> {
-    each("busy", |place| {
-        let holder = place.run("1m", ENDLESS)?;
-        let who = format!(", pid {}", holder.id());
-        place.wait_for_name(&who)?;
+fn busy_lock_reports_its_holder() -> Result<()> {
+    on_each_backend("busy", |fixture| {
+        let holder = fixture.run("1m", RUNS_FOREVER)?;
+        let holder_name = format!(", pid {}", holder.id());
+        fixture.wait_for_holder_name(&holder_name)?;
         for (options, expected) in [(&["-n"][..], 75), (&["--wait", "0.2"], 75), (&["--nb", "-E", "3"], 3)] {
-            let (_, said) = place.ends(expected, [&["run"], options, &[&place.key, "false"]].concat())?;
-            assert!(said.contains("is held by") && said.contains(&who), "{said}");
+            let (_, stderr) =
+                fixture.assert_exit(expected, [&["run"], options, &[&fixture.key, "false"]].concat())?;
+            assert!(stderr.contains("is held by") && stderr.contains(&holder_name), "{stderr}");
         }
         for (options, expected) in [(&["-q"][..], 75), (&["-E", "0"], 0)] {
-            let (_, said) =
-                place.ends(expected, [&["run", "-n"], options, &[&place.key, "false"]].concat())?;
-            assert_eq!(said, "", "cron sends a mail for each line");
+            let (_, stderr) = fixture
+                .assert_exit(expected, [&["run", "-n"], options, &[&fixture.key, "false"]].concat())?;
+            assert_eq!(stderr, "", "cron would email any output");
         }
         Ok(())
     })
 }
 
 #[test]
-fn blocked_signals_are_refused() -> Result<()> {
-    let (_locks, place) = files::place("blocked")?;
+fn blocked_sigchld_is_rejected() -> Result<()> {
+    let (_locks, fixture) = files::fixture("blocked")?;
     let mut command = Command::new("timeout");
     command.args(["-s", "KILL", "30", "env", "--block-signal=CHLD", env!("CARGO_BIN_EXE_lockctl"), "run"]);
-    let (code, _, said) = run(command.args([&place.key, "true"]).env("LOCKCTL_AT", &place.url))?;
-    assert!(code == 70 && said.contains("blocks SIGCHLD"), "{code}: {said}");
+    let (code, _, stderr) = run(command.args([&fixture.key, "true"]).env("LOCKCTL_AT", &fixture.url))?;
+    assert!(code == 70 && stderr.contains("blocks SIGCHLD"), "{code}: {stderr}");
     Ok(())
 }
 
 #[test]
-fn a_broken_configuration_shows_no_password() -> Result<()> {
-    let (_locks, place) = files::place("mistake")?;
-    fs::write(place.dir.path().join("lockctl.toml"), "[at]\nprod = \"redis://:s3cr\\\"et@127.0.0.1\"\n")?;
-    let (code, _, said) = run(&mut place.lockctl(["run", &place.key, "true"]))?;
+fn configuration_errors_do_not_reveal_passwords() -> Result<()> {
+    let (_locks, fixture) = files::fixture("mistake")?;
+    fs::write(fixture.dir.path().join("lockctl.toml"), "[at]\nprod = \"redis://:s3cr\\\"et@127.0.0.1\"\n")?;
+    let (code, _, stderr) = run(&mut fixture.lockctl(["run", &fixture.key, "true"]))?;
     assert!(
-        code == 78 && said.contains("line 2") && !said.contains("s3cr") && !said.contains("et@"),
-        "{said}"
+        code == 78 && stderr.contains("line 2") && !stderr.contains("s3cr") && !stderr.contains("et@"),
+        "{stderr}"
     );
-    fs::remove_file(place.dir.path().join("lockctl.toml"))?;
-    let (code, _, said) =
-        run(place.lockctl(["run", &place.key, "true"]).env("LOCKCTL_AT", "s3cret@127.0.0.1"))?;
-    assert!(code == 64 && said.contains("redis://127.0.0.1") && !said.contains("s3cret"), "{said}");
-    let url: &str = "postgres://ann:s3cret@127.0.0.1:1/shop";
-    for words in [
+    fs::remove_file(fixture.dir.path().join("lockctl.toml"))?;
+    let (code, _, stderr) =
+        run(fixture.lockctl(["run", &fixture.key, "true"]).env("LOCKCTL_AT", "s3cret@127.0.0.1"))?;
+    assert!(code == 64 && stderr.contains("redis://127.0.0.1") && !stderr.contains("s3cret"), "{stderr}");
+    let url = "postgres://ann:s3cret@127.0.0.1:1/shop";
+    for args in [
         &["sql", url][..],
         &["run", "-w", url, "k", "true"],
         &["ls", "--config", url],
         &["ls", "k", "password=s3cret"],
     ] {
-        let (code, _, said) = run(&mut place.lockctl(words))?;
-        assert!(code != 0 && said.contains("hidden") && !said.contains("s3cret"), "{said}");
+        let (code, _, stderr) = run(&mut fixture.lockctl(args))?;
+        assert!(code != 0 && stderr.contains("hidden") && !stderr.contains("s3cret"), "{stderr}");
     }
     for at in [
         "host=127.0.0.1 options= password=s3cret",
@@ -110,53 +113,60 @@ fn a_broken_configuration_shows_no_password() -> Result<()> {
         "Host=127.0.0.1;Password=s3cret",
         "password s3cret",
     ] {
-        let (code, _, said) = run(place.lockctl(["run", &place.key, "true"]).env("LOCKCTL_AT", at))?;
-        assert!(code == 64 && !said.contains("s3cret"), "{said}");
+        let (code, _, stderr) = run(fixture.lockctl(["run", &fixture.key, "true"]).env("LOCKCTL_AT", at))?;
+        assert!(code == 64 && !stderr.contains("s3cret"), "{stderr}");
     }
     Ok(())
 }
 
 #[test]
-fn an_unknown_command_takes_no_lock() -> Result<()> {
-    let scene = Scene::new("typing-error")?;
-    let file = scene.dir.path().join("no-program");
+fn unknown_command_does_not_acquire_the_lock() -> Result<()> {
+    let fixture = RedisFixture::new("typing-error")?;
+    let file = fixture.dir.path().join("no-program");
     fs::write(&file, "")?;
-    let before = scene.redis.calls("evalsha")? + scene.redis.calls("eval")?;
-    for (program, expected) in [("bakcup", 127), ("/no/such", 127), (file.to_str().context("a name")?, 126)] {
-        let (_, said) = scene.ends(expected, ["run", &scene.key, "--", program])?;
-        assert!(said.contains(program) && said.contains("no lock was acquired"), "{said}");
+    let before = fixture.redis.calls("evalsha")? + fixture.redis.calls("eval")?;
+    for (program, expected) in
+        [("bakcup", 127), ("/no/such", 127), (file.to_str().context("the path is not UTF-8")?, 126)]
+    {
+        let (_, stderr) = fixture.assert_exit(expected, ["run", &fixture.key, "--", program])?;
+        assert!(stderr.contains(program) && stderr.contains("no lock was acquired"), "{stderr}");
     }
-    assert_eq!(scene.redis.calls("evalsha")? + scene.redis.calls("eval")?, before, "no server was asked");
+    assert_eq!(
+        fixture.redis.calls("evalsha")? + fixture.redis.calls("eval")?,
+        before,
+        "no request must be sent"
+    );
     Ok(())
 }
 
 #[test]
-fn the_shell_runs_bare_scripts() -> Result<()> {
-    let (_locks, place) = files::place("no-first-line")?;
+fn script_without_a_shebang_runs_in_the_shell() -> Result<()> {
+    let (_locks, fixture) = files::fixture("no-first-line")?;
     let job = r#"yes | head -n 1; echo "$0 $1"; exit 3"#;
     // why: a child that another test starts could still have the file open for writing
     run(Command::new("sh")
         .args(["-c", r#"echo "$1" >"$0/job"; chmod +x "$0/job""#])
-        .arg(place.dir.path())
+        .arg(fixture.dir.path())
         .arg(job))?;
-    let path = format!("{}:{}", place.dir.path().display(), std::env::var("PATH")?);
-    let (code, out, said) = run(place.lockctl(["run", &place.key, "job", "word"]).env("PATH", path))?;
-    // Who ignores SIGPIPE, as lockctl does, complains of the broken pipe.
-    assert_eq!((code, &*said), (3, ""));
-    assert_eq!(out, format!("y\n{}/job word\n", place.dir.path().display()));
+    let path = format!("{}:{}", fixture.dir.path().display(), std::env::var("PATH")?);
+    let (code, stdout, stderr) =
+        run(fixture.lockctl(["run", &fixture.key, "job", "word"]).env("PATH", path))?;
+    // If `yes` ignored SIGPIPE, as lockctl does, it would print an error about the broken pipe.
+    assert_eq!((code, &*stderr), (3, ""));
+    assert_eq!(stdout, format!("y\n{}/job word\n", fixture.dir.path().display()));
     Ok(())
 }
 
 #[test]
-fn each_failure_has_its_code() -> Result<()> {
-    let scene = Scene::new("failures")?;
+fn failures_have_the_documented_exit_codes() -> Result<()> {
+    let fixture = RedisFixture::new("failures")?;
     let protected = Redis::builder().password("s3cret").start()?;
     let protected_url = format!("redis://127.0.0.1:{}", protected.port());
-    let gone = Redis::start()?;
-    let silent = gone.url();
-    drop(gone);
+    let stopped = Redis::start()?;
+    let unreachable_url = stopped.url();
+    drop(stopped);
     for (at, expected, cause) in [
-        (&*silent, 69, "127.0.0.1"),
+        (&*unreachable_url, 69, "127.0.0.1"),
         (&protected_url, 77, "password"),
         ("mysql://127.0.0.1", 64, "redis://"),
         ("file:locks", 64, "file:/run/lock"),
@@ -165,12 +175,12 @@ fn each_failure_has_its_code() -> Result<()> {
         ("/run/lock/jobs", 64, "use a URL such as file:/run/lock/jobs"),
         ("", 64, "file:/run/lock"),
     ] {
-        let (code, _, said) =
-            run(scene.lockctl(["run", "--ttl", "5s", &scene.key, "true"]).env("LOCKCTL_AT", at))?;
-        assert_eq!(code, expected, "{at}: {said}");
-        assert!(said.contains(cause), "{at}: {said}");
+        let (code, _, stderr) =
+            run(fixture.lockctl(["run", "--ttl", "5s", &fixture.key, "true"]).env("LOCKCTL_AT", at))?;
+        assert_eq!(code, expected, "{at}: {stderr}");
+        assert!(stderr.contains(cause), "{at}: {stderr}");
     }
-    for words in [
+    for args in [
         &["run", "key"][..],
         &["run", "", "true"],
         &["run", "--ttl", "1ms", "k", "true"],
@@ -179,18 +189,18 @@ fn each_failure_has_its_code() -> Result<()> {
         &["hold", "--drain", "k"],
         &[],
     ] {
-        let (_, said) = scene.ends(64, words)?;
-        assert!(!said.is_empty());
+        let (_, stderr) = fixture.assert_exit(64, args)?;
+        assert!(!stderr.is_empty());
     }
     Ok(())
 }
 
 #[test]
-fn the_command_has_both_pipes() -> Result<()> {
-    let scene = Scene::new("pipes")?;
-    let mut command = scene.lockctl(["run", &scene.key, "sha256sum"]);
+fn command_inherits_stdin_and_stdout() -> Result<()> {
+    let fixture = RedisFixture::new("pipes")?;
+    let mut command = fixture.lockctl(["run", &fixture.key, "sha256sum"]);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-    let mut input = child.stdin.take().context("a pipe")?;
+    let mut input = child.stdin.take().context("the stream is not piped")?;
     let chunk = vec![b'x'; 1 << 20];
     (0..64).try_for_each(|_| input.write_all(&chunk))?;
     drop(input);
@@ -203,17 +213,17 @@ fn the_command_has_both_pipes() -> Result<()> {
 
 #[test]
 fn the_environment_has_key_and_token() -> Result<()> {
-    let scene = Scene::new("nested")?;
+    let fixture = RedisFixture::new("nested")?;
     let lockctl = env!("CARGO_BIN_EXE_lockctl");
     let inner = format!(
         r#"echo $LOCK_KEY; {lockctl} run inner -- sh -c 'echo $LOCK_KEY; env | grep -c ^LOCK_HELD_'"#
     );
-    let (code, out, said) = run(&mut scene.lockctl(["run", &scene.key, "sh", "-c", &inner]))?;
-    assert_eq!((code, &*said), (0, ""));
-    assert_eq!(out, format!("{}\ninner\n2\n", scene.key));
+    let (code, stdout, stderr) = run(&mut fixture.lockctl(["run", &fixture.key, "sh", "-c", &inner]))?;
+    assert_eq!((code, &*stderr), (0, ""));
+    assert_eq!(stdout, format!("{}\ninner\n2\n", fixture.key));
     let token = |key| -> Result<u64> {
-        let (_, out, _) = run(&mut scene.lockctl(["run", key, "sh", "-c", "echo $LOCK_FENCING_TOKEN"]))?;
-        Ok(out.trim().parse()?)
+        let (_, stdout, _) = run(&mut fixture.lockctl(["run", key, "sh", "-c", "echo $LOCK_FENCING_TOKEN"]))?;
+        Ok(stdout.trim().parse()?)
     };
     assert!(token("a")? < token("a")?);
     Ok(())
@@ -221,162 +231,174 @@ fn the_environment_has_key_and_token() -> Result<()> {
 
 #[test]
 fn losing_the_outer_lock_frees_both() -> Result<()> {
-    let scene = Scene::new("outer")?;
+    let fixture = RedisFixture::new("outer")?;
     let lockctl = env!("CARGO_BIN_EXE_lockctl");
-    let inner = format!("{}/inner", scene.key);
+    let inner = format!("{}/inner", fixture.key);
     let script = format!(
         r#"echo $$ >"$DIR/pids"
         {lockctl} run --ttl 2m {inner} -- sh -c 'echo $$ >>"$DIR/pids"; touch "$DIR/ready"; sleep 1000'"#
     );
-    let outer = scene.run("2m", &script)?;
+    let outer = fixture.run("2m", &script)?;
     outer.signal(Signal::KILL)?;
-    for key in [&scene.key, &inner] {
+    for key in [&fixture.key, &inner] {
         // why: both leases would last for two minutes
-        scene.ends(0, ["run", "--wait", "20", key, "true"])?;
+        fixture.assert_exit(0, ["run", "--wait", "20", key, "true"])?;
     }
     Ok(())
 }
 
 #[test]
 fn a_deleted_lock_is_a_failure() -> Result<()> {
-    let scene = Scene::new("taken-away")?;
-    let run = scene.run("2m", r#"touch "$DIR/ready"; until [ -e "$DIR/go" ]; do sleep 0.01; done"#)?;
-    let names = scene.redis.command(&["KEYS", &format!("*:{}", scene.key)])?.texts();
+    let fixture = RedisFixture::new("taken-away")?;
+    let run = fixture.run("2m", r#"touch "$DIR/ready"; until [ -e "$DIR/go" ]; do sleep 0.01; done"#)?;
+    let names = fixture.redis.command(&["KEYS", &format!("*:{}", fixture.key)])?.texts();
     ensure!(names.len() == 1, "{names:?}");
-    scene.redis.command(&["DEL", &names[0]])?;
-    fs::write(scene.dir.path().join("go"), "")?;
-    let said = run.ends(79)?;
-    assert!(said.contains("exited with code 0") && said.contains("another process may have run"), "{said}");
+    fixture.redis.command(&["DEL", &names[0]])?;
+    fs::write(fixture.dir.path().join("go"), "")?;
+    let stderr = run.assert_exit(79)?;
+    assert!(
+        stderr.contains("exited with code 0") && stderr.contains("another process may have run"),
+        "{stderr}"
+    );
     Ok(())
 }
 
 #[test]
-fn no_process_shows_the_password() -> Result<()> {
-    let mut scene = Scene::new("secret")?;
-    scene.redis = Redis::builder().password("s3cr/et@").start()?;
-    scene.url = format!("redis://127.0.0.1:{}", scene.redis.port());
-    let file = scene.dir.path().join("password");
+fn password_is_not_visible_in_the_process_list() -> Result<()> {
+    let mut fixture = RedisFixture::new("secret")?;
+    fixture.redis = Redis::builder().password("s3cr/et@").start()?;
+    fixture.url = format!("redis://127.0.0.1:{}", fixture.redis.port());
+    let file = fixture.dir.path().join("password");
     fs::write(&file, "s3cr/et@\n")?;
     fs::set_permissions(&file, PermissionsExt::from_mode(0o600))?;
     let script = r#"ps axwwe >"$DIR/processes"; env >>"$DIR/processes""#;
-    let words = ["run", "-v", "--password-file", file.to_str().context("a name")?, &scene.key, "-c", script];
-    let (_, said) = scene.ends(0, words)?;
-    let processes = scene.read("processes");
-    ensure!(processes.contains("__keep"), "the list shows the keeper: {processes}");
-    assert!(!processes.contains("s3cr") && !said.contains("s3cr"), "{said}");
+    let args = [
+        "run",
+        "-v",
+        "--password-file",
+        file.to_str().context("the path is not UTF-8")?,
+        &fixture.key,
+        "-c",
+        script,
+    ];
+    let (_, stderr) = fixture.assert_exit(0, args)?;
+    let processes = fixture.read("processes");
+    ensure!(processes.contains("__keep"), "the keeper must be listed: {processes}");
+    assert!(!processes.contains("s3cr") && !stderr.contains("s3cr"), "{stderr}");
 
-    // As editors of Windows save it.
-    let units: Vec<u8> = "\u{feff}s3cr/et@\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
-    for saved in ["\u{feff}s3cr/et@\r\n".as_bytes(), &units] {
-        fs::write(&file, saved)?;
-        scene.ends(0, words)?;
+    // Windows editors save files in these encodings.
+    let utf16: Vec<u8> = "\u{feff}s3cr/et@\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for contents in ["\u{feff}s3cr/et@\r\n".as_bytes(), &utf16] {
+        fs::write(&file, contents)?;
+        fixture.assert_exit(0, args)?;
     }
     fs::write(&file, "s3cr/et@\n \n")?;
-    let (code, _, said) = run(&mut scene.lockctl(words))?;
-    assert!(code == 78 && said.contains("several lines"), "{said}");
+    let (code, _, stderr) = run(&mut fixture.lockctl(args))?;
+    assert!(code == 78 && stderr.contains("several lines"), "{stderr}");
 
     fs::set_permissions(&file, PermissionsExt::from_mode(0o644))?;
-    let (_, said) = scene.ends(78, words)?;
-    assert!(said.contains("chmod") && said.contains("defaultMode: 0440"), "{said}");
+    let (_, stderr) = fixture.assert_exit(78, args)?;
+    assert!(stderr.contains("chmod") && stderr.contains("defaultMode: 0440"), "{stderr}");
     Ok(())
 }
 
 #[test]
-fn only_the_command_inherits_files() -> Result<()> {
-    let (_locks, place) = files::place("open")?;
-    // As `flock` has it, and a pipe whose reader waits for its end.
+fn only_the_command_inherits_file_descriptors() -> Result<()> {
+    let (_locks, fixture) = files::fixture("open")?;
+    // `flock` leaves a descriptor open like this, and so does a pipe whose reader waits for end of file.
     let script = r#"exec 9>"$DIR/outer"; exec "$0" run "$1" -- sh -c '
         for id in $(cat /proc/$PPID/task/$PPID/children); do ls -l /proc/$id/fd; done'"#;
     let mut command = Command::new("sh");
-    command.args(["-c", script, env!("CARGO_BIN_EXE_lockctl"), &place.key]);
-    let (code, out, said) = run(command.env("LOCKCTL_AT", &place.url).env("DIR", place.dir.path()))?;
-    assert_eq!((code, out.matches("/outer").count()), (0, 1), "{said}{out}");
+    command.args(["-c", script, env!("CARGO_BIN_EXE_lockctl"), &fixture.key]);
+    let (code, stdout, stderr) = run(command.env("LOCKCTL_AT", &fixture.url).env("DIR", fixture.dir.path()))?;
+    assert_eq!((code, stdout.matches("/outer").count()), (0, 1), "{stderr}{stdout}");
     Ok(())
 }
 
 #[test]
-fn earlier_children_are_spared() -> Result<()> {
-    for how in ["kill", "wait"] {
-        let scene = Scene::new(&format!("before-{how}"))?;
-        // The shell becomes lockctl, which so has a child that knows nothing of the lock.
+fn inherited_children_are_not_killed() -> Result<()> {
+    for policy in ["kill", "wait"] {
+        let fixture = RedisFixture::new(&format!("before-{policy}"))?;
+        // The shell replaces itself with lockctl, which thereby inherits a child that is unrelated to the lock.
         let script = r#"sleep 1000 & echo $! >"$DIR/pids"; exec "$0" run --leftovers "$1" "$2" true"#;
         let mut command = Command::new("setsid");
-        command.args(["sh", "-c", script, env!("CARGO_BIN_EXE_lockctl"), how, &scene.key]);
-        let lockctl = command.env("LOCKCTL_AT", &scene.url).env("DIR", scene.dir.path()).spawn()?;
-        let code = end(lockctl);
-        let earlier = scene.read("pids").trim().parse()?;
-        let is_alive = is_running(earlier);
-        send(earlier, Signal::KILL)?;
-        assert_eq!((code?, is_alive), (Some(0), true), "{how}");
+        command.args(["sh", "-c", script, env!("CARGO_BIN_EXE_lockctl"), policy, &fixture.key]);
+        let lockctl = command.env("LOCKCTL_AT", &fixture.url).env("DIR", fixture.dir.path()).spawn()?;
+        let code = wait_for_exit(lockctl);
+        let inherited = fixture.read("pids").trim().parse()?;
+        let is_alive = is_running(inherited);
+        send_signal(inherited, Signal::KILL)?;
+        assert_eq!((code?, is_alive), (Some(0), true), "{policy}");
     }
     Ok(())
 }
 
 #[test]
-fn holds_end_by_signal_or_time() -> Result<()> {
-    let scene = Scene::new("hold")?;
-    scene.ends(0, ["hold", &scene.key, "--for", "0.1", "--reason", "lunch"])?;
-    let mut holding = scene.lockctl(["hold", &scene.key]).stderr(Stdio::piped()).spawn()?;
-    let mut said = String::new();
-    BufReader::new(holding.stderr.take().context("a pipe")?).read_line(&mut said)?;
-    assert!(said.contains("holding"), "{said}");
-    scene.ends(75, ["run", "-n", &scene.key, "true"])?;
-    send(holding.id(), Signal::INT)?;
-    assert_eq!(end(holding)?, Some(0));
-    scene.ends(0, ["run", "-n", &scene.key, "true"])?;
+fn hold_releases_after_a_signal_or_its_time_limit() -> Result<()> {
+    let fixture = RedisFixture::new("hold")?;
+    fixture.assert_exit(0, ["hold", &fixture.key, "--for", "0.1", "--reason", "lunch"])?;
+    let mut holder = fixture.lockctl(["hold", &fixture.key]).stderr(Stdio::piped()).spawn()?;
+    let mut stderr = String::new();
+    BufReader::new(holder.stderr.take().context("the stream is not piped")?).read_line(&mut stderr)?;
+    assert!(stderr.contains("holding"), "{stderr}");
+    fixture.assert_exit(75, ["run", "-n", &fixture.key, "true"])?;
+    send_signal(holder.id(), Signal::INT)?;
+    assert_eq!(wait_for_exit(holder)?, Some(0));
+    fixture.assert_exit(0, ["run", "-n", &fixture.key, "true"])?;
     Ok(())
 }
 
 #[test]
-fn a_hold_ends_with_its_terminal() -> Result<()> {
-    let (_locks, place) = files::place("deserted")?;
-    let mut holding = place.lockctl(["hold", &place.key]);
-    // As `sshd` has it. Once the connection is gone, no signal tells of that.
-    let mut holding = holding.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
-    let mut said = String::new();
-    let mut messages = BufReader::new(holding.stderr.take().context("a pipe")?);
-    messages.read_line(&mut said)?;
-    assert!(said.contains("holding"), "{said}");
-    drop((messages, holding.stdin.take(), holding.stdout.take()));
-    assert_eq!(end(holding)?, Some(0));
+fn hold_exits_when_its_caller_disconnects() -> Result<()> {
+    let (_locks, fixture) = files::fixture("deserted")?;
+    let mut holder = fixture.lockctl(["hold", &fixture.key]);
+    // `sshd` connects all three streams to pipes, and sends no signal when the connection is lost.
+    let mut holder = holder.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let mut stderr = String::new();
+    let mut messages = BufReader::new(holder.stderr.take().context("the stream is not piped")?);
+    messages.read_line(&mut stderr)?;
+    assert!(stderr.contains("holding"), "{stderr}");
+    drop((messages, holder.stdin.take(), holder.stdout.take()));
+    assert_eq!(wait_for_exit(holder)?, Some(0));
     Ok(())
 }
 
 #[test]
-fn configuration_and_report_are_files() -> Result<()> {
-    let scene = Scene::new("files")?;
+fn reads_the_configuration_file_and_writes_the_report() -> Result<()> {
+    let fixture = RedisFixture::new("files")?;
     let config = format!(
         "default = \"here\"\n[at.here]\naddress = {:?}\nttl = \"30s\"\nprefix = \"jobs\"\n",
-        scene.url
+        fixture.url
     );
-    fs::write(scene.dir.path().join("lockctl.toml"), config)?;
-    let report = scene.dir.path().join("report");
-    let words = ["run", "--report", report.to_str().context("a name")?, &scene.key, "-c", "exit 4"];
-    let (code, _, said) = run(scene.lockctl(words).env_remove("LOCKCTL_AT"))?;
-    assert_eq!(code, 4, "{said}");
-    let report = scene.read("report");
+    fs::write(fixture.dir.path().join("lockctl.toml"), config)?;
+    let report = fixture.dir.path().join("report");
+    let args =
+        ["run", "--report", report.to_str().context("the path is not UTF-8")?, &fixture.key, "-c", "exit 4"];
+    let (code, _, stderr) = run(fixture.lockctl(args).env_remove("LOCKCTL_AT"))?;
+    assert_eq!(code, 4, "{stderr}");
+    let report = fixture.read("report");
     assert!(report.contains(r#""code":4,"by":"command""#), "{report}");
-    let names: Vec<_> = scene.redis.dump()?.into_iter().map(|(name, _)| name).collect();
+    let names: Vec<_> = fixture.redis.dump()?.into_iter().map(|(name, _)| name).collect();
     assert!(names.iter().all(|name| name.starts_with("jobs")), "{names:?}");
     Ok(())
 }
 
 #[test]
 fn manual_and_completions_list_options() -> Result<()> {
-    for words in [&["man"][..], &["completions", "bash"], &["completions", "zsh"]] {
-        let (code, out, said) = run(Command::new(env!("CARGO_BIN_EXE_lockctl")).args(words))?;
-        assert_eq!((code, &*said), (0, ""), "{words:?}");
-        let out = out.replace("\\-", "-");
-        assert!(out.contains("--leftovers") && out.contains("--for"), "{words:?}: {out}");
+    for args in [&["man"][..], &["completions", "bash"], &["completions", "zsh"]] {
+        let (code, stdout, stderr) = run(Command::new(env!("CARGO_BIN_EXE_lockctl")).args(args))?;
+        assert_eq!((code, &*stderr), (0, ""), "{args:?}");
+        let stdout = stdout.replace("\\-", "-");
+        assert!(stdout.contains("--leftovers") && stdout.contains("--for"), "{args:?}: {stdout}");
     }
     Ok(())
 }
 
 #[test]
 fn verbose_prints_the_server_and_the_prefix() -> Result<()> {
-    let scene = Scene::new("verbose")?;
-    let (_, said) = scene.ends(0, ["run", "-v", "--prefix", "jobs", &scene.key, "true"])?;
-    let expected = format!("connected to redis://{} with prefix \"jobs\"", scene.redis.address());
-    assert!(said.contains(&expected) && said.contains("has no append-only file"), "{said}");
+    let fixture = RedisFixture::new("verbose")?;
+    let (_, stderr) = fixture.assert_exit(0, ["run", "-v", "--prefix", "jobs", &fixture.key, "true"])?;
+    let expected = format!("connected to redis://{} with prefix \"jobs\"", fixture.redis.address());
+    assert!(stderr.contains(&expected) && stderr.contains("has no append-only file"), "{stderr}");
     Ok(())
 }
