@@ -1,7 +1,9 @@
 //! The keeper's main loop: watches the held lock, and releases it once all of the command's processes have exited.
 
 use std::{
+    convert::Infallible,
     io,
+    ops::ControlFlow,
     os::fd::AsFd,
     sync::Arc,
     thread,
@@ -36,19 +38,74 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the keeper checks that a broken lock is still locked, because `lockctl break --now` can free it.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The maximum time between two ticks of the main loop.
+const MAX_TICK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The minimum number of ticks per TTL.
+const TICKS_PER_TTL: u32 = 30;
+
+/// How often the keeper kills the command's processes again once the lease is about to expire.
+const KILL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// A deadline that moves by no more than this was not renewed. Computing it reads the clock twice, so two results for
+/// the same deadline differ slightly.
+const DEADLINE_TOLERANCE: Duration = Duration::from_millis(5);
+
+/// A pending [`LostLock::check`].
+type LossCheck = LocalBoxFuture<'static, (KeyState, Option<String>)>;
+
+/// What the keeper knows about the lock. The states are only entered in this order.
+enum LockState {
+    /// No loss has been detected.
+    Held,
+    /// The lock was lost, and the keeper is checking whether its key is still locked.
+    CheckingLoss(LossCheck),
+    /// The lock was broken, but its key is still locked, so the command has time to shut down. The check is repeated.
+    Grace(LossCheck),
+}
+
+impl LockState {
+    fn is_held(&self) -> bool {
+        matches!(self, Self::Held)
+    }
+
+    fn is_grace(&self) -> bool {
+        matches!(self, Self::Grace(_))
+    }
+
+    fn pending_check(&mut self) -> Option<&mut LossCheck> {
+        match self {
+            Self::Held => None,
+            Self::CheckingLoss(check) | Self::Grace(check) => Some(check),
+        }
+    }
+}
+
+/// Why the main loop stops.
+enum Stop {
+    /// The guard has requested the release.
+    Release,
+    /// The guard has found processes that it cannot kill.
+    Unkillable,
+    GuardExited,
+    /// Another client may hold the lock, or is about to.
+    Lost,
+}
+
 pub(crate) struct HeldLock {
     locks: AnyLocker,
     since: SystemTime,
     /// Who broke the lock, once that is known.
     cause: Option<String>,
-    /// Whether the lock was broken, and the command has been given time to shut down.
-    is_in_grace: bool,
     lock: Lock,
+    state: LockState,
     guard_process: Process,
     from_guard: UnboundedReceiver<ToKeeper>,
     tree: ProcessTree,
     ttl: Duration,
     lease: Lease,
+    /// Whether the guard has yet to be sent the latest deadline.
+    has_unsent_renewal: bool,
 }
 
 impl HeldLock {
@@ -58,112 +115,159 @@ impl HeldLock {
         request: &KeeperRequest,
         from_guard: UnboundedReceiver<ToKeeper>,
     ) -> Self {
-        let tree = ProcessTree::new(Some(request.cookie.clone()));
-        let ttl = request.ttl;
-        let lease = Lease::new(request.ttl, deadline(&lock));
-        let locks = locks.clone();
-        let since = SystemTime::now();
         Self {
-            locks,
-            since,
+            tree: ProcessTree::new(Some(request.cookie.clone())),
+            ttl: request.ttl,
+            lease: Lease::new(request.ttl, deadline(&lock)),
+            has_unsent_renewal: false,
+            locks: locks.clone(),
+            since: SystemTime::now(),
             cause: None,
-            is_in_grace: false,
             lock,
+            state: LockState::Held,
             guard_process: request.guard,
             from_guard,
-            tree,
-            ttl,
-            lease,
         }
     }
 
-    pub(crate) async fn keep(mut self) {
+    /// Reports the lock to the guard, and holds it until it is released, lost or abandoned.
+    pub(crate) async fn run(mut self) {
         let to_guard = io::stdout().as_fd().try_clone_to_owned().and_then(Sender::from_owned_fd);
-        let ((alarm, mut ticks), to_guard) =
-            match start_alarm().and_then(|start_alarm| Ok((start_alarm, to_guard?))) {
-                Ok(ready) => ready,
-                Err(error) => {
-                    // The guard has heard nothing of the lock yet.
-                    send_failure(error.into());
-                    return drop(self.lock.release().await);
-                }
-            };
+        let (alarm, mut ticks, to_guard) = match (start_alarm(), to_guard) {
+            (Ok((alarm, ticks)), Ok(to_guard)) => (alarm, ticks, to_guard),
+            (Err(error), _) | (_, Err(error)) => {
+                // The guard doesn't know about the lock yet, so it has not started the command.
+                send_failure(error.into());
+                return drop(self.lock.release().await);
+            }
+        };
         let token = self.lock.guards()[0].fencing_token().get();
         let slot = self.lock.slot();
         let run = self.lock.run().map(str::to_owned);
         send_to_guard(&FromKeeper::Held { lease: self.lease, token, slot, run });
-        let mut is_told = true;
-        let mut looked = Instant::now();
-        // Set once the lock is lost.
-        let mut check: Option<LocalBoxFuture<'static, (KeyState, Option<String>)>> = None;
+
+        let ControlFlow::Break(stop) = self.watch(&alarm, &mut ticks, &to_guard).await;
+        match stop {
+            Stop::Release => self.release().await,
+            Stop::Unkillable => self.handle_unkillable_processes().await,
+            Stop::GuardExited => self.on_guard_exit().await,
+            Stop::Lost => self.on_lock_lost().await,
+        }
+    }
+
+    /// Handles events until one of them stops the loop.
+    async fn watch(
+        &mut self,
+        alarm: &Alarm,
+        ticks: &mut UnboundedReceiver<()>,
+        to_guard: &Sender,
+    ) -> ControlFlow<Stop, Infallible> {
+        let mut last_scan = Instant::now();
         loop {
-            let kill = self.lease.kill_at();
-            let now = Instant::now();
-            if now >= kill && check.is_some() {
-                return self.on_lock_lost().await;
-            }
-            if now >= kill && self.lock.lost_or_first().is_held() {
-                // The guard does the same, unless it is stopped.
-                self.tree.kill();
-            }
-            let look = now.after((self.ttl / 30).min(Duration::from_secs(2)));
-            let _ = alarm.set(if now < kill { look.min(kill) } else { now.after(Duration::from_millis(5)) });
+            let next_tick = self.enforce_deadline()?;
+            let _ = alarm.set(next_tick);
             tokio::select! {
                 biased;
-                from_guard = self.from_guard.recv() => match from_guard {
-                    Some(ToKeeper::Started { command, leads_group, inherited }) => {
-                        self.tree.adopt(self.guard_process, inherited);
-                        self.tree.command = Some((command, leads_group));
-                    }
-                    Some(ToKeeper::Reaped) => self.tree.command = None,
-                    Some(ToKeeper::Record { outcome, is_done }) => self.record(&outcome, is_done).await,
-                    Some(ToKeeper::Release) => return self.release().await,
-                    Some(ToKeeper::Abandon(unkillable)) => {
-                        self.tree.remember(unkillable);
-                        return self.handle_unkillable_processes().await;
-                    }
-                    None => return self.on_guard_exit().await,
-                },
-                () = self.lock.lost(), if check.is_none() => {
-                    if self.has_no_lease() || self.lock.lost_or_first().loss_reason() == Some(LossReason::Deadline) {
-                        return self.on_lock_lost().await;
-                    }
-                    check = Some(Box::pin(self.lost_lock().check(Duration::ZERO)));
+                message = self.from_guard.recv() => self.on_message(message).await?,
+                () = self.lock.lost(), if self.state.is_held() => self.on_loss_detected()?,
+                Some((key_state, cause)) = OptionFuture::from(self.state.pending_check()) => {
+                    self.on_loss_checked(key_state, cause)?;
                 }
-                Some((state, cause)) = OptionFuture::from(check.as_mut()) => {
-                    self.cause = cause.or(self.cause.take());
-                    if !self.allow_grace(state) {
-                        return self.on_lock_lost().await;
-                    }
-                    check = Some(Box::pin(self.lost_lock().check(RECHECK_INTERVAL)));
-                }
-                // Somebody may delete the file of a lock, and only a look tells. A lease has renewals for that.
-                _ = ticks.recv() => {
-                    if self.has_no_lease() {
-                        for guard in self.lock.guards() {
-                            let _ = guard.verify().await;
-                        }
-                    }
-                    if Instant::now().since(looked) > SCAN_INTERVAL {
-                        // Once the guard and the command are dead, nothing else tells of a process without the cookie.
-                        self.tree.scan();
-                        looked = Instant::now();
-                    }
-                }
-                // A guard that was stopped for hours reads again, and must not go by the old news that filled the pipe.
-                _ = to_guard.writable(), if !is_told => {}
+                _ = ticks.recv() => self.on_tick(&mut last_scan).await,
+                // A guard that resumes after hours must not act on the outdated deadlines that have filled the pipe.
+                _ = to_guard.writable(), if self.has_unsent_renewal => {}
             }
-            let until = deadline(&self.lock);
-            // Two looks at the same deadline differ by what is between two readings of the clock.
-            if check.is_none() && until.since(self.lease.until) > Duration::from_millis(5) {
-                self.lease.renew(until);
-                is_told = false;
+            self.report_renewal(to_guard);
+        }
+    }
+
+    /// Kills the command if the lease is about to expire. Returns the time of the next tick.
+    fn enforce_deadline(&mut self) -> ControlFlow<Stop, Instant> {
+        let sigkill_at = self.lease.kill_at();
+        let now = Instant::now();
+        if now < sigkill_at {
+            let interval = (self.ttl / TICKS_PER_TTL).min(MAX_TICK_INTERVAL);
+            return ControlFlow::Continue(now.after(interval).min(sigkill_at));
+        }
+        if !self.state.is_held() {
+            return ControlFlow::Break(Stop::Lost);
+        }
+        if self.lock.lost_or_first().is_held() {
+            // The guard does the same, unless it is stopped.
+            self.tree.kill();
+        }
+        ControlFlow::Continue(now.after(KILL_INTERVAL))
+    }
+
+    /// Handles a message from the guard. `None` means that the guard has exited.
+    async fn on_message(&mut self, message: Option<ToKeeper>) -> ControlFlow<Stop> {
+        match message {
+            Some(ToKeeper::Started { command, leads_group, inherited }) => {
+                self.tree.adopt(self.guard_process, inherited);
+                self.tree.command = Some((command, leads_group));
             }
-            if !is_told {
-                let from_guard =
-                    to_guard.try_write(&encode(&FromKeeper::Renewed { until: self.lease.until }));
-                is_told = !from_guard.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
+            Some(ToKeeper::Reaped) => self.tree.command = None,
+            Some(ToKeeper::Record { outcome, is_done }) => self.record(&outcome, is_done).await,
+            Some(ToKeeper::Release) => return ControlFlow::Break(Stop::Release),
+            Some(ToKeeper::Abandon(unkillable)) => {
+                self.tree.remember(unkillable);
+                return ControlFlow::Break(Stop::Unkillable);
             }
+            None => return ControlFlow::Break(Stop::GuardExited),
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Starts checking whether the key is still locked. A file lock or an expired lease gets no grace period.
+    fn on_loss_detected(&mut self) -> ControlFlow<Stop> {
+        if self.has_no_lease() || self.lock.lost_or_first().loss_reason() == Some(LossReason::Deadline) {
+            return ControlFlow::Break(Stop::Lost);
+        }
+        self.state = LockState::CheckingLoss(Box::pin(self.lost_lock().check(Duration::ZERO)));
+        ControlFlow::Continue(())
+    }
+
+    /// Decides whether the command of a lost lock may keep running. Notifies the guard when the grace period starts.
+    fn on_loss_checked(&mut self, key_state: KeyState, cause: Option<String>) -> ControlFlow<Stop> {
+        self.cause = cause.or(self.cause.take());
+        match key_state {
+            // Once the server has confirmed the time, it stays valid even if the server stops responding.
+            KeyState::LockedUntil(_) | KeyState::Unknown if self.state.is_grace() => {}
+            KeyState::LockedUntil(until) => {
+                self.lease.until = self.lease.until.min(until);
+                let locked_until = Some(self.lease.until);
+                send_to_guard(&FromKeeper::Lost { message: self.loss_message(), locked_until });
+            }
+            KeyState::Unknown | KeyState::Free => return ControlFlow::Break(Stop::Lost),
+        }
+        self.state = LockState::Grace(Box::pin(self.lost_lock().check(RECHECK_INTERVAL)));
+        ControlFlow::Continue(())
+    }
+
+    async fn on_tick(&mut self, last_scan: &mut Instant) {
+        // Only polling detects that a lock file was deleted. With a lease, the renewals detect a loss.
+        if self.has_no_lease() {
+            for guard in self.lock.guards() {
+                let _ = guard.verify().await;
+            }
+        }
+        if Instant::now().since(*last_scan) > SCAN_INTERVAL {
+            // Once the guard and the command are dead, only an earlier scan identifies a process without the cookie.
+            self.tree.scan();
+            *last_scan = Instant::now();
+        }
+    }
+
+    /// Sends the guard the new deadline if the lock was renewed. If the pipe is full, the next call retries.
+    fn report_renewal(&mut self, to_guard: &Sender) {
+        let until = deadline(&self.lock);
+        if self.state.is_held() && until.since(self.lease.until) > DEADLINE_TOLERANCE {
+            self.lease.renew(until);
+            self.has_unsent_renewal = true;
+        }
+        if self.has_unsent_renewal {
+            let result = to_guard.try_write(&encode(&FromKeeper::Renewed { until: self.lease.until }));
+            self.has_unsent_renewal = result.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock);
         }
     }
 
@@ -177,24 +281,6 @@ impl HeldLock {
             .clone()
             .or_else(|| guard.loss_reason().map(|reason| reason.to_string()))
             .unwrap_or_default()
-    }
-
-    /// Returns whether the command of a lost lock may keep running, and tells the guard the first time.
-    fn allow_grace(&mut self, state: KeyState) -> bool {
-        match state {
-            KeyState::LockedUntil(until) if !self.is_in_grace => {
-                self.is_in_grace = true;
-                self.lease.until = self.lease.until.min(until);
-                send_to_guard(&FromKeeper::Lost {
-                    message: self.loss_message(),
-                    locked_until: Some(self.lease.until),
-                });
-                true
-            }
-            // Once the server has confirmed the time, it stays valid even if the server stops responding.
-            KeyState::LockedUntil(_) | KeyState::Unknown => self.is_in_grace,
-            KeyState::Free => false,
-        }
     }
 
     /// Records the run. The command has exited or not yet started, so nothing else needs attention meanwhile.
@@ -216,7 +302,7 @@ impl HeldLock {
             Ok(()) => send_to_guard(&FromKeeper::Released),
             Err(error) if error.kind() == ErrorKind::Lost => {
                 // The command may have finished before a renewal noticed the loss.
-                let cause: Option<String> = if self.is_in_grace { self.cause } else { lost.cause().await };
+                let cause = if self.state.is_grace() { self.cause } else { lost.cause().await };
                 send_failure(
                     cause.map_or_else(|| error.into(), |message| ExitReason::new(code::LOST, message)),
                 );

@@ -161,7 +161,7 @@ async fn acquire_and_hold(request: KeeperRequest, mut from_guard: UnboundedRecei
     };
     match acquired {
         Some(Ok((locks, Acquired::Held(lock)))) => {
-            HeldLock::new(locks, lock, &request, from_guard).keep().await
+            HeldLock::new(locks, lock, &request, from_guard).run().await
         }
         Some(Ok((locks, Acquired::Busy(blocked)))) => send_to_guard(&FromKeeper::Busy {
             holder: contention::holder(locks, &request, blocked.as_deref()).await,
