@@ -35,6 +35,9 @@ const RESEND_TIMEOUT: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 /// The reason for losing the lock when the keeper has died.
 pub(crate) const KEEPER_KILLED: &str = "lockctl's keeper process was killed";
 
+/// The reason for losing the lock when no renewal has arrived.
+pub(super) const NOT_RENEWED: &str = "the lease could not be renewed in time";
+
 /// An event that the guard has to handle. Renewals are not events, and only update [`Link::lease`].
 #[derive(Debug)]
 pub(crate) enum LinkEvent {

@@ -13,7 +13,7 @@ use lock_any::Key;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use signal_hook::low_level;
 
-use self::events::{KEEPER_KILLED, Link, LinkEvent};
+use self::events::{KEEPER_KILLED, Link, LinkEvent, NOT_RENEWED};
 use super::{
     cli::LockArgs,
     ipc::{FromKeeper, KeeperRequest, Mode, Schedule, ToKeeper},
@@ -28,8 +28,6 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often `lockctl hold` checks whether its caller has disconnected.
 const HANGUP_POLL_INTERVAL: Duration = Duration::from_secs(5);
-
-const NOT_RENEWED: &str = "the lease could not be renewed in time";
 
 /// On PostgreSQL, a fenced transaction keeps a key busy even after its holder is gone.
 const NO_HOLDER: &str = "no holder was found, so an open transaction that called lock_fence may be blocking it; \

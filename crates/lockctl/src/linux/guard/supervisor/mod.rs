@@ -1,14 +1,18 @@
 //! Supervises the command: forwards signals to it, and kills it before another client can acquire the lock.
 
+mod deadlines;
 mod shutdown;
 
 use std::{ffi::OsString, fs::File, io, os::unix::process::CommandExt, path::PathBuf, time::Duration};
 
 use rustix::process::{Pid, Signal, WaitOptions, getpid, set_child_subreaper, wait};
 
-use self::shutdown::ShutdownSignal;
+use self::{
+    deadlines::{DeadlineInputs, Deadlines},
+    shutdown::ShutdownSignal,
+};
 use super::{
-    events::{KEEPER_KILLED, Link, LinkEvent},
+    events::{KEEPER_KILLED, Link, LinkEvent, NOT_RENEWED},
     exec,
 };
 use crate::linux::{
@@ -60,6 +64,17 @@ impl Outcome {
     }
 }
 
+/// How far the command has come in starting. Its process stops itself before `exec`, until the keeper is sent its pid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Startup {
+    /// The process has not stopped itself yet.
+    Spawned,
+    /// The process is waiting to be resumed.
+    Ready,
+    /// The keeper was sent the pid, and the command may be running.
+    Resumed,
+}
+
 pub(crate) struct Supervisor<'a> {
     link: &'a mut Link,
     logger: Logger,
@@ -69,10 +84,7 @@ pub(crate) struct Supervisor<'a> {
     inherited: Vec<Process>,
     command: Process,
     leads_group: bool,
-    /// Whether the command waits for leave to begin, or has begun.
-    is_ready: bool,
-    /// Whether the keeper knows the command, which may then begin.
-    is_resumed: bool,
+    startup: Startup,
     /// Whether the command was sent SIGTERM because the lock is lost or about to expire.
     has_sent_sigterm: bool,
     shutdown: Option<ShutdownSignal>,
@@ -119,8 +131,7 @@ impl<'a> Supervisor<'a> {
             inherited,
             command,
             leads_group,
-            is_ready: false,
-            is_resumed: false,
+            startup: Startup::Spawned,
             has_sent_sigterm: false,
             shutdown: None,
             terminated: Vec::new(),
@@ -157,9 +168,8 @@ impl<'a> Supervisor<'a> {
         match event {
             LinkEvent::Signal { number, from_keyboard } => self.forward_signal(number, from_keyboard),
             LinkEvent::Message(FromKeeper::Lost { message, locked_until: Some(until) }) => {
-                let lease = self.link.lease;
-                let grace: Duration = self.spec.grace.unwrap_or(lease.validity / 4);
-                self.grace_deadline = Some(Instant::now().after(grace).min(lease.kill_before(until)));
+                self.grace_deadline =
+                    Some(deadlines::grace_deadline(&self.link.lease, self.spec.grace, until, Instant::now()));
                 self.outcome.lost = Some(message);
             }
             LinkEvent::Message(FromKeeper::Lost { message, locked_until: None }) => {
@@ -179,20 +189,20 @@ impl<'a> Supervisor<'a> {
 
     /// Sends the signals that are due. Returns when to check again, or `None` if supervision is finished.
     fn enforce_deadlines(&mut self, now: Instant) -> Option<Instant> {
-        let lease = self.link.lease;
-        // The command is always asked to end after the time for a renewal.
-        let grace = self.spec.grace.unwrap_or(lease.validity / 4).min(lease.validity / 3);
-        let kill = if self.is_lost { now } else { self.grace_deadline.unwrap_or_else(|| lease.kill_at()) };
-        let is_broken = self.grace_deadline.is_some();
-        let ask = if is_broken || self.link.is_closed() { now } else { lease.until.before(grace) };
-        // What has not begun has nothing to bring to an end.
-        let kill = if self.is_resumed { kill } else { kill.min(ask) };
-        let mut next = if self.has_sent_sigterm { kill } else { kill.min(ask) };
+        let inputs = DeadlineInputs {
+            lease: self.link.lease,
+            grace: self.spec.grace,
+            grace_deadline: self.grace_deadline,
+            is_lost: self.is_lost,
+            has_keeper_exited: self.link.is_closed(),
+            has_command_started: self.startup == Startup::Resumed,
+        };
+        let Deadlines { sigterm_at, sigkill_at } = inputs.deadlines(now);
+        let mut next = if self.has_sent_sigterm { sigkill_at } else { sigkill_at.min(sigterm_at) };
         if let Some(exited_at) = self.exited_at {
             let survivors = self.tree.scan();
-            if survivors.are_all_gone()
-                || !self.is_lost && !is_broken && self.spec.leftovers == Leftovers::Leave
-            {
+            let is_lost_or_broken = self.is_lost || self.grace_deadline.is_some();
+            if survivors.are_all_gone() || !is_lost_or_broken && self.spec.leftovers == Leftovers::Leave {
                 return None;
             }
             if survivors.alive.is_empty() {
@@ -203,23 +213,27 @@ impl<'a> Supervisor<'a> {
             };
             next = next.min(later);
         }
-        if now >= kill {
-            self.outcome.lost.get_or_insert_with(|| "the lease could not be renewed in time".to_owned());
+        if now >= sigkill_at {
+            self.outcome.lost.get_or_insert_with(|| NOT_RENEWED.to_owned());
             return self.kill(now);
         }
-        if now >= ask && !self.has_sent_sigterm {
-            self.has_sent_sigterm = true;
-            let seconds_left: f64 = self.grace_deadline.unwrap_or(lease.until).since(now).as_secs_f64();
-            let state = if is_broken { "was lost" } else { "is about to expire" };
-            let message =
-                self.outcome.lost.get_or_insert_with(|| "the lease could not be renewed in time".to_owned());
-            self.logger.print(format_args!(
-                "the lock {state}: {message}; sending SIGTERM to the command ({seconds_left:.1}s left)"
-            ));
-            self.tree.scan().terminate();
-            next = kill;
+        if now >= sigterm_at && !self.has_sent_sigterm {
+            self.terminate(now);
+            next = sigkill_at;
         }
         Some(next)
+    }
+
+    /// Sends SIGTERM to all of the command's processes, because the lock was broken or is about to expire.
+    fn terminate(&mut self, now: Instant) {
+        self.has_sent_sigterm = true;
+        let seconds_left = self.grace_deadline.unwrap_or(self.link.lease.until).since(now).as_secs_f64();
+        let state = if self.grace_deadline.is_some() { "was lost" } else { "is about to expire" };
+        let message = self.outcome.lost.get_or_insert_with(|| NOT_RENEWED.to_owned());
+        self.logger.print(format_args!(
+            "the lock {state}: {message}; sending SIGTERM to the command ({seconds_left:.1}s left)"
+        ));
+        self.tree.scan().terminate();
     }
 
     /// Kills all of the command's processes. Returns when to check again, or `None` after [`KILL_TIMEOUT`].
@@ -235,14 +249,12 @@ impl<'a> Supervisor<'a> {
 
     /// Lets the command start once it is ready, unless it is already being killed because of the lock's state.
     fn resume_command(&mut self) {
-        if !self.is_ready || self.is_resumed || self.first_sigkill_at.is_some() {
+        if self.startup != Startup::Ready || self.first_sigkill_at.is_some() {
             return;
         }
-        self.is_resumed = true;
-        let command = self.command;
-        let leads_group = self.leads_group;
+        self.startup = Startup::Resumed;
         let inherited = std::mem::take(&mut self.inherited);
-        self.link.send(ToKeeper::Started { command, leads_group, inherited });
+        self.link.send(ToKeeper::Started { command: self.command, leads_group: self.leads_group, inherited });
         let _ = self.command.signal(Signal::CONT);
     }
 
@@ -257,14 +269,17 @@ impl<'a> Supervisor<'a> {
                     self.outcome.failed_to_start = true;
                     let _ = self.command.signal(Signal::CONT);
                 }
-                self.is_ready = true;
+                // A running command can stop too, for example after Ctrl-Z.
+                if self.startup == Startup::Spawned {
+                    self.startup = Startup::Ready;
+                }
                 continue;
             }
             let signal = status.terminating_signal().map(|signal| 128 + signal);
             let code = status.exit_status().or(signal).and_then(|code| u8::try_from(code).ok());
             self.outcome.code = Some(code.unwrap_or(u8::MAX));
             self.exited_at = Some(Instant::now());
-            self.outcome.failed_to_start |= !self.is_resumed;
+            self.outcome.failed_to_start |= self.startup != Startup::Resumed;
             self.tree.command = None;
             self.link.send(ToKeeper::Reaped);
         }
