@@ -25,7 +25,7 @@ impl Admin {
     pub(crate) async fn connect(address: Address, options: Options) -> Result<Option<Self>> {
         #[cfg(feature = "postgres")]
         if let Address::Postgres(target) = address {
-            let postgres: Option<PostgresLocker> = PostgresLocker::connect_existing(target, options).await?;
+            let postgres = PostgresLocker::connect_existing(target, options).await?;
             return Ok(
                 postgres.map(|locks| Self { postgres: Some(locks.clone()), ..Self::new(locks.into()) })
             );

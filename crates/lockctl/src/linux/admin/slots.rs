@@ -46,7 +46,7 @@ pub(crate) async fn scan(locks: &AnyLocker, name: &Key) -> Result<Vec<LockHolder
 pub(crate) async fn holders(locks: &AnyLocker, name: &Key) -> Result<Vec<LockHolder>> {
     match scan(locks, name).await {
         Err(error) if error.kind() == ErrorKind::Auth => {
-            let count: usize = Permit::MAX_SLOTS;
+            let count = Permit::MAX_SLOTS;
             Logger::DEFAULT
                 .print(format_args!("warning: only the first {count} slots were checked: {error}"));
             locks.permits(name.as_str(), count).holders().await

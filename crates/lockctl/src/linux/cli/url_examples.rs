@@ -7,7 +7,7 @@ pub(crate) fn server_urls() -> String {
 }
 
 pub(crate) fn paragraph() -> String {
-    let servers: String = server_urls().replace(", ", "\n  ");
+    let servers = server_urls().replace(", ", "\n  ");
     format!("URLs:\n  file:/DIRECTORY (this machine only, no server needed)\n  {servers}")
 }
 

@@ -101,7 +101,7 @@ fn file_lock_error(holder: &LockHolder, directory: &Path) -> Result<ExitReason, 
 }
 
 async fn evict(holder: &LockHolder, args: &Break, locks: &Admin) -> Result<(), ExitReason> {
-    let key: &Key = &holder.key;
+    let key = &holder.key;
     if holder.is_evicted && !args.now {
         return print([format!("{key:?} was already broken and {}", when_free(holder))]).map(drop);
     }
@@ -140,9 +140,8 @@ async fn evict(holder: &LockHolder, args: &Break, locks: &Admin) -> Result<(), E
             format!("was broken or released{}", describe_state(key, current, locks).await)
         }
     };
-    let readers: Option<String> =
-        holder.readers.map(|readers| format!("It was shared, and {readers} reader(s) lost it."));
-    let overlap: Option<String> = args.now.then(|| {
+    let readers = holder.readers.map(|readers| format!("It was shared, and {readers} reader(s) lost it."));
+    let overlap = args.now.then(|| {
         format!(
             "The previous holder may keep working until its lease expires, so the protected resource should \
              reject token {} from now on.",
@@ -156,7 +155,7 @@ async fn evict(holder: &LockHolder, args: &Break, locks: &Admin) -> Result<(), E
 /// Describes a key that was just broken and now has the holder `current`. The text continues a sentence.
 async fn describe_state(key: &Key, current: Option<LockHolder>, locks: &Admin) -> String {
     let is_fenced = current.as_ref().is_some_and(|current| current.is_fenced);
-    let current: Option<LockHolder> = current.filter(|_| !is_fenced);
+    let current = current.filter(|_| !is_fenced);
     if let Some(next) = current.as_ref().filter(|current| !current.is_evicted) {
         return format!(" and is now held with token {} by {}", next.fencing_token, summary(next));
     }
@@ -205,7 +204,7 @@ fn confirm(holder: &LockHolder, mode: Evict, note: Option<&str>) -> Result<(), E
         return Err(ExitReason::new(code::USAGE, message));
     }
     let subject = if holder.readers.is_some() { "All readers" } else { "The holder" };
-    let consequence: &str = match mode {
+    let consequence = match mode {
         Evict::ToldFirst => "will lose the lock, and the key will stay locked for up to one TTL.",
         Evict::AtOnce => "will lose the lock immediately, but may keep working for up to one TTL.",
     };

@@ -100,7 +100,7 @@ pub(crate) fn record_outcome(
     }
     let code = outcome.code.filter(|_| outcome.lost.is_none());
     if when == DoneWhen::Started {
-        // The stored outcome is "result unknown". Updating it is optional, because the run is complete either way.
+        // The record has no result yet. Updating it is optional, because the run is complete either way.
         if let Some(code) = code.filter(|_| outcome.is_complete()) {
             let _ = guard.record(&exit_code_outcome(code), true);
         }

@@ -17,7 +17,7 @@ use crate::linux::{
 
 /// Runs a command while holding a lock, or one of its slots.
 pub(crate) fn run(run: RunArgs, permits: &PermitArgs) -> ExitCode {
-    let mode: Mode = mode(&run.lock, permits, false);
+    let mode = mode(&run.lock, permits, false);
     run_locked(run, mode, None)
 }
 

@@ -62,7 +62,7 @@ fn details(state: &ServerState) -> Option<String> {
 }
 
 fn row(status: &ServerStatus) -> Row<4> {
-    let locks: Option<String> = status.is_sharded.then(|| "sharded".to_owned());
+    let locks = status.is_sharded.then(|| "sharded".to_owned());
     [Some(status.server.clone()), locks, Some(name(&status.state).to_owned()), details(&status.state)]
 }
 

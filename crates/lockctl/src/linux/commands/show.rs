@@ -53,7 +53,7 @@ async fn describe(key: &Key, json: bool, locks: &Admin, settings: &Settings) -> 
         }
         let eviction: Option<Eviction> = with_retries(|| locks.last_eviction(key.as_str())).await?;
         print(eviction.map(|Eviction { fencing_token, by, .. }| {
-            let at: String = format_time(by.since).unwrap_or_default();
+            let at = format_time(by.since).unwrap_or_default();
             format!("last broken at {at} (token {fencing_token}) by {by}")
         }))?;
     }

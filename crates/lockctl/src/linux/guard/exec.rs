@@ -96,7 +96,7 @@ pub(crate) fn exec(mut args: impl Iterator<Item = OsString>) -> ExitCode {
         Errno::ENOEXEC => "check that it was built for this CPU architecture",
         _ => "if it is a script, check its #! line",
     };
-    let name: String = escape_unsafe(&file.to_string_lossy());
+    let name = escape_unsafe(&file.to_string_lossy());
     let _ = writeln!(io::stderr(), "lockctl: cannot run {name}: {}; {hint}", error.desc());
     ExitCode::from(if error == Errno::ENOENT { code::NOT_FOUND } else { code::CANNOT_RUN })
 }

@@ -85,7 +85,7 @@ impl<'a> Guard<'a> {
             guard: Process::current()?,
             command: command.map(str::to_owned),
             reason: lock.reason.clone(),
-            // Cron would email the message.
+            // This is off by default without a terminal, because cron would email the message.
             report_waiting: lock.verbose || !lock.quiet && io::stderr().is_terminal(),
             run,
         };

@@ -163,7 +163,7 @@ async fn acquire_run(
     };
     // On Kubernetes and S3, taking over from a crashed holder takes one TTL. With a shorter period than that, every
     // call would give up too early, and the job would never run again.
-    let remaining: Duration = wait.unwrap_or(Duration::MAX).saturating_sub(max_wait.unwrap_or_default());
+    let remaining = wait.unwrap_or(Duration::MAX).saturating_sub(max_wait.unwrap_or_default());
     if once.is_none() && !remaining.is_zero() {
         once = time::timeout(remaining, locks.try_once(&request.key, &run)).await.unwrap_or(Ok(None))?;
     }

@@ -30,11 +30,11 @@ pub(crate) async fn retry_while_full<T>(
     let mut wait: Option<Duration> = request.wait;
     let mut is_first = true;
     loop {
-        let error: Error = match attempt(wait).await {
+        let error = match attempt(wait).await {
             Err(error) if is_full(&error) => error,
             outcome => return outcome,
         };
-        let remaining: Duration = limit.map_or(Duration::MAX, |limit| limit.saturating_sub(start.elapsed()));
+        let remaining = limit.map_or(Duration::MAX, |limit| limit.saturating_sub(start.elapsed()));
         if remaining.is_zero() {
             return Err(error);
         }

@@ -47,7 +47,7 @@ pub(crate) async fn holder(
 }
 
 fn with_slot(holder: &LockHolder) -> String {
-    let slot: Option<String> = holder.key.permit().map(|(_, slot)| format!(" (slot {slot})"));
+    let slot = holder.key.permit().map(|(_, slot)| format!(" (slot {slot})"));
     summary(holder) + &slot.unwrap_or_default()
 }
 

@@ -139,6 +139,6 @@ pub(crate) async fn drain(
 fn progress(name: &Key, count: usize, missing: &BTreeSet<usize>) -> String {
     let listed: Vec<String> = missing.iter().take(MAX_LISTED).map(usize::to_string).collect();
     let more = if missing.len() > MAX_LISTED { ", …" } else { "" };
-    let held: usize = count - missing.len();
+    let held = count - missing.len();
     format!("draining {name:?}: holding {held} of {count} slots; still in use: {}{more}", listed.join(", "))
 }

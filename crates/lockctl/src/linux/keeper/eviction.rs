@@ -34,7 +34,7 @@ pub(crate) struct LostLock {
 
 impl LostLock {
     pub(crate) fn new(locks: &AnyLocker, guard: &LockGuard, since: SystemTime) -> Self {
-        let shared_since: Option<SystemTime> = guard.is_shared().then_some(since);
+        let shared_since = guard.is_shared().then_some(since);
         Self { locks: locks.clone(), key: guard.key().clone(), token: guard.fencing_token(), shared_since }
     }
 

@@ -66,7 +66,7 @@ pub(super) fn start() -> io::Result<(Child, UnixStream)> {
         .stdout(Stdio::piped())
         // A terminal can stop a background process that writes to it, and a pipe's reader waits for the last writer.
         .stderr(Stdio::null())
-        // Neither Ctrl-C nor Ctrl-Z must reach the keeper.
+        // A separate process group keeps Ctrl-C and Ctrl-Z from reaching the keeper.
         .process_group(0);
     Ok((signals::spawn(&mut command)?, ours))
 }

@@ -111,7 +111,7 @@ pub(crate) fn table(holders: &[LockHolder]) -> Vec<String> {
 /// Returns one line of JSON per holder.
 pub(crate) fn json<'a>(holders: impl IntoIterator<Item = &'a LockHolder>) -> io::Result<Vec<String>> {
     let line = |holder: &LockHolder| -> io::Result<String> {
-        let identity: Option<&Identity> = holder.identity.as_ref();
+        let identity = holder.identity.as_ref();
         let (semaphore, slot) = holder.key.permit().unzip();
         text::json(&HolderJson {
             key: holder.key.as_str(),

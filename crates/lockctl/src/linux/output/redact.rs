@@ -15,7 +15,7 @@ pub(crate) fn has_password(address: &str) -> bool {
     if let Ok(Address::Postgres(target)) = Address::new(address) {
         return target.has_password();
     }
-    let address: String = address.to_ascii_lowercase().replace(char::is_whitespace, "");
+    let address = address.to_ascii_lowercase().replace(char::is_whitespace, "");
     let (scheme, rest) = address.split_once(':').unwrap_or_default();
     let servers: Vec<_> = if scheme.ends_with("redlock") {
         // Each server has its own credentials.
