@@ -11,14 +11,14 @@ mod faults;
 mod features;
 mod models;
 mod outside;
+mod runner;
+mod servers;
 mod setup;
 mod shop;
 mod test_all;
 mod tidy;
 mod tutorial;
 mod util;
-
-mod servers;
 
 use std::process::ExitCode;
 

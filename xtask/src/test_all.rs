@@ -1,34 +1,23 @@
 //! `cargo xtask test-all`: runs the tests against real servers.
 
 mod jobs;
-mod runner;
-mod slowdown;
 
 use std::{collections::BTreeSet, fs, path::PathBuf, time::Instant};
 
 use anyhow::{Context, Result, ensure};
-use test_cluster::{
-    KINDS,
-    timing::{self, SCALE_VARIABLE},
-};
+use test_cluster::{KINDS, timing};
 
-use self::{
-    jobs::Job,
-    runner::{BUSY_SCALE, Failed, Outcome, Runner},
-};
 use crate::{
     conformance::{self, Report},
+    runner::{BUSY_SCALE, Job, Outcome, Runner, slowdown},
     setup::{self, Consent, Skipped},
     util::{
         artifacts::{self, Program},
         libtest::Tally,
-        progress::{heading, human, last_lines},
+        progress::{heading, human},
         workspace::{self, Package, Target, Tier},
     },
 };
-
-/// How many lines of a failed test's output are shown.
-const SHOWN_LINES: usize = 20;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -76,9 +65,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         }
     }
 
-    for outcome in &outcomes {
-        outcome.failed.iter().for_each(|failed| print_failure(outcome.job, failed));
-    }
+    outcomes.iter().for_each(Outcome::print_failures);
     let tally: Tally = print_summary(&jobs, &outcomes, scale)?;
     skipped.print("the tests");
     ensure!(
@@ -118,14 +105,6 @@ fn choose_scale() -> u32 {
         );
     }
     scale
-}
-
-fn print_failure(job: &Job, failed: &Failed) {
-    let Failed { failure, scale, log, .. } = failed;
-    heading(&format!("Failed: {} {}", job.label, failure.test));
-    println!("{}\n", last_lines(failure.output.trim(), SHOWN_LINES));
-    let variable: String = if *scale > 1 { format!("{SCALE_VARIABLE}={scale} ") } else { String::new() };
-    println!("To repeat it: {variable}{}\nFull output: {}", job.typed(&failure.test), log.display());
 }
 
 fn print_summary(jobs: &[Job], outcomes: &[Outcome<'_>], scale: u32) -> Result<Tally> {

@@ -1,26 +1,18 @@
-//! The jobs of `test-all`. A job is one run of a test binary.
+//! Lists the jobs of `test-all`.
 
-use std::{
-    env, fs,
-    path::{Path, PathBuf},
-    time::SystemTime,
-};
+use std::time::SystemTime;
 
 use anyhow::{Context, Result};
-use duct::{Expression, cmd};
-use test_cluster::{process, timing::SCALE_VARIABLE};
+use duct::cmd;
 
 use crate::{
     conformance,
+    runner::{Job, modified},
     util::{
         artifacts::{self, Program},
-        progress::file_name,
-        workspace::{self, Package, Tier},
+        workspace::{Package, Tier},
     },
 };
-
-/// How many tests of one binary run concurrently. Most tests wait for a server or a lease much of the time.
-const THREADS: &str = "4";
 
 /// The jobs that take longest, by how their labels start, with the average share of a core that each uses in percent.
 /// The runner prefers them in this order, but starts a smaller job if they don't fit. `/usr/bin/time` does not count
@@ -59,24 +51,6 @@ const FULL_TIER_ONLY: [&str; 2] = ["lock-etcd integration", "lock-zk integration
 
 const DOCTESTS: &str = "doctests";
 
-#[derive(Default)]
-pub(super) struct Job {
-    pub(super) label: String,
-    /// The file to which a conformance run reports.
-    pub(super) report: Option<PathBuf>,
-    /// Whether it is normal for the binary to have no tests.
-    pub(super) may_be_empty: bool,
-    /// The command that a person types to repeat the job.
-    typed: String,
-    /// The test binary and the directory to run it in. Cargo itself runs the doctests.
-    binary: Option<(PathBuf, PathBuf)>,
-    flags: Vec<&'static str>,
-    filter: Option<String>,
-    variables: Vec<(&'static str, String)>,
-    /// When the test binary, or a command of its package, was last built. Everything else is compiled into them.
-    built: Option<SystemTime>,
-}
-
 /// Returns the jobs of `tier` and the tiers below it, longest first.
 pub(super) fn list(packages: &[Package], programs: &[Program], tier: Tier) -> Result<Vec<Job>> {
     // `lock-model` has no doctests, and looking for them would compile its library with optimizations.
@@ -96,8 +70,15 @@ pub(super) fn list(packages: &[Package], programs: &[Program], tier: Tier) -> Re
         }
     }
     jobs.retain(|job| tier >= Tier::Full || !FULL_TIER_ONLY.contains(&job.label.as_str()));
-    jobs.sort_by_cached_key(|job| (job.rank().unwrap_or(usize::MAX), job.label.clone()));
+    jobs.sort_by_cached_key(|job| (rank(job).unwrap_or(usize::MAX), job.label.clone()));
+    for job in &mut jobs {
+        job.cpu_percent = rank(job).map_or(DEFAULT_CPU_PERCENT, |rank| LONGEST[rank].1);
+    }
     Ok(jobs)
+}
+
+fn rank(job: &Job) -> Option<usize> {
+    LONGEST.iter().position(|(start, _)| job.label.starts_with(start))
 }
 
 fn of_program(package: &Package, program: &Program, tier: Tier) -> Result<Vec<Job>> {
@@ -142,73 +123,4 @@ fn has_slow_tests(program: &Program) -> Result<bool> {
         .read()
         .with_context(|| format!("cannot list the tests of {}", program.path.display()))?;
     Ok(listing.lines().any(|line| line.ends_with(": test")))
-}
-
-impl Job {
-    /// Returns the command that runs the job, or only the given `test` of it.
-    pub(super) fn command(&self, scale: u32, test: Option<&str>) -> Expression {
-        let filters: Vec<&str> = match test {
-            Some(test) => vec!["--exact", test],
-            None => self.filter.as_deref().into_iter().collect(),
-        };
-        let arguments = self.flags.iter().chain(&filters);
-        let command: Expression = match &self.binary {
-            Some((binary, directory)) => cmd(binary, arguments).dir(directory),
-            None => workspace::cargo(arguments),
-        };
-        let command: Expression = command
-            .env("RUST_TEST_THREADS", THREADS)
-            .env("RUST_BACKTRACE", "0")
-            .env(SCALE_VARIABLE, scale.to_string())
-            .env(process::DATA_VARIABLE, process::tmpfs_dir().map_or_else(env::temp_dir, Path::to_owned));
-        self.variables.iter().fold(command, |command, (name, value)| command.env(name, value))
-    }
-
-    /// Returns the command that a person types to repeat `test`, or the whole job if `test` is empty.
-    pub(super) fn typed(&self, test: &str) -> String {
-        // The name of a doctest is like `README.md - guide (line 12)`, and only its first word works as a filter.
-        format!("{} {}", self.typed, test.split(' ').next().unwrap_or_default()).trim_end().to_owned()
-    }
-
-    /// Returns whether a single test can be run again. Cargo stops at the first crate with a failing doctest, so a
-    /// retry of that one would hide the others.
-    pub(super) fn can_retry(&self) -> bool {
-        self.binary.is_some()
-    }
-
-    pub(super) fn cpu_percent(&self) -> usize {
-        self.rank().map_or(DEFAULT_CPU_PERCENT, |rank| LONGEST[rank].1)
-    }
-
-    fn rank(&self) -> Option<usize> {
-        LONGEST.iter().position(|(start, _)| self.label.starts_with(start))
-    }
-
-    /// Returns whether the job has passed since it was last built.
-    pub(super) fn has_passed(&self) -> bool {
-        let has_report: bool = self.report.as_deref().is_none_or(Path::exists);
-        has_report && self.built.zip(modified(&self.stamp())).is_some_and(|(built, passed)| built < passed)
-    }
-
-    /// Removes the results of earlier runs.
-    pub(super) fn forget(&self) {
-        for file in self.report.iter().chain([&self.stamp()]) {
-            // It does not exist before the first run.
-            let _ = fs::remove_file(file);
-        }
-    }
-
-    pub(super) fn record_pass(&self) -> Result<()> {
-        fs::create_dir_all(workspace::target().join("passed"))
-            .and_then(|()| fs::write(self.stamp(), ""))
-            .with_context(|| format!("cannot write {}", self.stamp().display()))
-    }
-
-    fn stamp(&self) -> PathBuf {
-        workspace::target().join("passed").join(file_name(&self.label))
-    }
-}
-
-fn modified(path: &Path) -> Option<SystemTime> {
-    fs::metadata(path).and_then(|metadata| metadata.modified()).ok()
 }

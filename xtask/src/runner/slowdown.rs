@@ -21,7 +21,7 @@ pub(super) fn cores() -> usize {
 }
 
 /// Returns the slowdown that a workload on all cores sees right now.
-pub(super) fn measure() -> f64 {
+pub(crate) fn measure() -> f64 {
     let work: Duration = Duration::from_millis(300);
     let started: Instant = Instant::now();
     thread::scope(|scope| (0..cores()).for_each(|_| _ = scope.spawn(|| compute(work))));

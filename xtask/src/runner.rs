@@ -1,5 +1,8 @@
 //! Runs jobs concurrently, and retries the tests that timed out on a slow machine.
 
+mod job;
+pub(crate) mod slowdown;
+
 use std::{
     path::{Path, PathBuf},
     sync::mpsc::{self, Receiver, Sender},
@@ -7,49 +10,63 @@ use std::{
     time::Instant,
 };
 
-use test_cluster::timing::MAX_SCALE;
+use test_cluster::timing::{MAX_SCALE, SCALE_VARIABLE};
 
-use super::{
-    jobs::Job,
-    slowdown::{self, Monitor},
-};
+pub(crate) use self::job::{Job, modified};
+use self::slowdown::Monitor;
 use crate::util::{
     libtest::{self, Failure, Tally},
-    progress::{Progress, file_name, read, tail},
+    progress::{Progress, file_name, heading, last_lines, read, tail},
 };
 
 /// The slowdown from which a timeout can be blamed on the machine.
 const SLOW: f64 = 3.0;
 
 /// The largest time scale that `test-all` chooses for a whole job. Retries can go higher.
-pub(super) const BUSY_SCALE: u32 = 3;
+pub(crate) const BUSY_SCALE: u32 = 3;
 
 /// How much larger the time scale of a retry is than that of the attempt before it.
 const RETRY_FACTOR: u32 = 3;
 
-pub(super) struct Runner<'a> {
+/// How many lines of a failed test's output are shown.
+const SHOWN_LINES: usize = 20;
+
+pub(crate) struct Runner<'a> {
     logs: &'a Path,
     monitor: Monitor,
 }
 
 /// The result of a job, after its retries.
-pub(super) struct Outcome<'a> {
-    pub(super) job: &'a Job,
+pub(crate) struct Outcome<'a> {
+    pub(crate) job: &'a Job,
     /// The time scale of the first attempt.
-    pub(super) scale: u32,
-    pub(super) tally: Tally,
-    pub(super) failed: Vec<Failed>,
+    pub(crate) scale: u32,
+    pub(crate) tally: Tally,
+    pub(crate) failed: Vec<Failed>,
     /// A line for each test that passed when it was retried.
-    pub(super) retried: Vec<String>,
+    pub(crate) retried: Vec<String>,
 }
 
 /// A failed test, or a binary that failed without naming one.
-pub(super) struct Failed {
-    pub(super) failure: Failure,
-    pub(super) scale: u32,
-    pub(super) log: PathBuf,
+pub(crate) struct Failed {
+    pub(crate) failure: Failure,
+    pub(crate) scale: u32,
+    pub(crate) log: PathBuf,
     /// The average slowdown while the binary ran.
-    pub(super) slowdown: f64,
+    pub(crate) slowdown: f64,
+}
+
+impl Outcome<'_> {
+    /// Prints the output of each failed test, and the command that repeats it.
+    pub(crate) fn print_failures(&self) {
+        for Failed { failure, scale, log, .. } in &self.failed {
+            heading(&format!("Failed: {} {}", self.job.label, failure.test));
+            println!("{}\n", last_lines(failure.output.trim(), SHOWN_LINES));
+            let variable = if *scale > 1 { format!("{SCALE_VARIABLE}={scale} ") } else { String::new() };
+            let command = self.job.typed(&failure.test);
+            println!("To repeat it: {variable}{command}\nFull output: {}", log.display());
+        }
+    }
 }
 
 impl Failed {
@@ -59,7 +76,7 @@ impl Failed {
 }
 
 impl<'a> Runner<'a> {
-    pub(super) fn new(logs: &'a Path) -> Self {
+    pub(crate) fn new(logs: &'a Path) -> Self {
         Self { logs, monitor: Monitor::start() }
     }
 
@@ -67,16 +84,16 @@ impl<'a> Runner<'a> {
     ///
     /// Other work can start after `scale` was chosen. The monitor cannot distinguish it from the load that the tests
     /// cause, so if `may_raise` is set, the first timeout on a slow machine raises the scale for the remaining jobs.
-    pub(super) fn run<'j>(&self, jobs: &[&'j Job], mut scale: u32, may_raise: bool) -> Vec<Outcome<'j>> {
+    pub(crate) fn run<'j>(&self, jobs: &[&'j Job], mut scale: u32, may_raise: bool) -> Vec<Outcome<'j>> {
         let (sender, finished): (Sender<Outcome<'j>>, Receiver<Outcome<'j>>) = mpsc::channel();
         let (mut waiting, mut outcomes): (Vec<&Job>, Vec<Outcome<'j>>) = (jobs.to_vec(), Vec::new());
         // Even a single core gets the budget of two, so that every job fits.
         let mut idle: usize = 100 * slowdown::cores().max(2);
         thread::scope(|scope| {
             while outcomes.len() < jobs.len() {
-                while let Some(index) = waiting.iter().position(|job| job.cpu_percent() <= idle) {
+                while let Some(index) = waiting.iter().position(|job| job.cpu_percent <= idle) {
                     let (job, sender): (&Job, Sender<Outcome<'j>>) = (waiting.remove(index), sender.clone());
-                    idle -= job.cpu_percent();
+                    idle -= job.cpu_percent;
                     let label: String =
                         format!("[{}/{}] {}", jobs.len() - waiting.len(), jobs.len(), job.label);
                     scope.spawn(move || {
@@ -85,7 +102,7 @@ impl<'a> Runner<'a> {
                     });
                 }
                 let outcome: Outcome<'j> = finished.recv().expect("this thread has a sender");
-                idle += outcome.job.cpu_percent();
+                idle += outcome.job.cpu_percent;
                 if may_raise && outcome.failed.iter().any(Failed::deserves_retry) {
                     scale = BUSY_SCALE;
                 }
@@ -96,7 +113,7 @@ impl<'a> Runner<'a> {
     }
 
     /// Runs each test that timed out on a slow machine again, by itself and with a larger time scale.
-    pub(super) fn retry_timeouts(&self, outcome: &mut Outcome<'_>) {
+    pub(crate) fn retry_timeouts(&self, outcome: &mut Outcome<'_>) {
         while let Some(index) = outcome.failed.iter().position(Failed::deserves_retry) {
             let earlier: Failed = outcome.failed.remove(index);
             let (name, test): (&str, &str) = (&outcome.job.label, &earlier.failure.test);
