@@ -5,13 +5,14 @@ mod run;
 mod servers;
 
 use anyhow::{Context, Result, bail, ensure};
-use test_cluster::{KINDS, Kind, needs::Need, redis, zookeeper};
+use test_cluster::{KINDS, Kind, needs::Need, redis, timing, zookeeper};
 
 pub(crate) use self::{
     report::Report,
     run::{Run, directory},
 };
 use crate::{
+    runner::{Job, Runner},
     servers::Source,
     setup::{self, Consent, Skipped},
     util::{
@@ -22,6 +23,9 @@ use crate::{
 
 /// What the names of the test targets begin with by which a backend runs the suite.
 pub(crate) const TEST: &str = "conformance";
+
+/// Makes a test binary run its slow tests too.
+const INCLUDE_SLOW: &str = "--include-ignored";
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -83,9 +87,16 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         }
     }
     let mut broken: Vec<String> = Vec::new();
+    let runner = Runner::new(&dir);
+    let scale = timing::requested_scale()?.unwrap_or(1);
+    // The suites run one at a time, because they may share servers.
     for (index, run) in runs.iter().enumerate() {
-        println!("\n{run} ({} of {})", index + 1, runs.len());
-        if !provided.tell(run.command()).unchecked().run()?.status.success() {
+        // A filter doesn't have to match in every suite. The reports are checked below instead.
+        let mut job = Job { may_be_empty: true, ..run.job().with_flag(INCLUDE_SLOW) };
+        provided.configure_job(&mut job);
+        let outcome = runner.run_one(&job, scale, format!("[{}/{}] {run}", index + 1, runs.len()));
+        outcome.print_failures();
+        if !outcome.failed.is_empty() {
             broken.push(format!("{}{}", run.backend, if run.authenticates() { " --logins" } else { "" }));
         }
     }

@@ -96,10 +96,7 @@ impl<'a> Runner<'a> {
                     idle -= job.cpu_percent;
                     let label: String =
                         format!("[{}/{}] {}", jobs.len() - waiting.len(), jobs.len(), job.label);
-                    scope.spawn(move || {
-                        let (tally, failed): (Tally, Vec<Failed>) = self.attempt(job, None, scale, label);
-                        sender.send(Outcome { job, scale, tally, failed, retried: Vec::new() })
-                    });
+                    scope.spawn(move || sender.send(self.run_one(job, scale, label)));
                 }
                 let outcome: Outcome<'j> = finished.recv().expect("this thread has a sender");
                 idle += outcome.job.cpu_percent;
@@ -110,6 +107,19 @@ impl<'a> Runner<'a> {
             }
         });
         outcomes
+    }
+
+    /// Runs one job to completion, and shows its progress under `label`.
+    pub(crate) fn run_one<'j>(&self, job: &'j Job, scale: u32, label: String) -> Outcome<'j> {
+        let (tally, failed) = self.attempt(job, None, scale, label);
+        Outcome { job, scale, tally, failed, retried: Vec::new() }
+    }
+
+    /// Runs one test of `job` by itself, and returns whether it passed.
+    pub(crate) fn passes_in_isolation(&self, job: &Job, test: &str, scale: u32) -> bool {
+        let (_, failed) = self.attempt(job, Some(test), scale, format!("{} {test}", job.label));
+        failed.iter().for_each(|failed| println!("  full output: {}", failed.log.display()));
+        failed.is_empty()
     }
 
     /// Runs each test that timed out on a slow machine again, by itself and with a larger time scale.
@@ -136,7 +146,7 @@ impl<'a> Runner<'a> {
             test.map_or_else(|| job.label.clone(), |test| format!("{} {test} {scale}", job.label));
         let log: PathBuf = self.logs.join(file_name(&name) + ".log");
         let (started, progress): (Instant, Progress) = (Instant::now(), Progress::start(label));
-        let result: anyhow::Result<bool> = progress.run(&job.command(scale, test), &log);
+        let result = progress.run(&job.command(scale, test), &log);
         let (output, mut tally): (String, Tally) = (read(&log), Tally::default());
         tally.add(&output);
         let result = match result {

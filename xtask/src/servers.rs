@@ -1,6 +1,6 @@
 //! The servers that examples and people can be given.
 
-use std::{any::Any, env};
+use std::{any::Any, env, ffi::OsString};
 
 use anyhow::{Context, Result};
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
@@ -9,7 +9,7 @@ use test_cluster::{
     Cluster, KINDS, Kind, docker::Containers, needs::Need, redis, servers::ambient_variables,
 };
 
-use crate::docker;
+use crate::{docker, runner::Job};
 
 /// Where the servers of a command come from.
 #[derive(clap::Args)]
@@ -105,8 +105,17 @@ impl Provided {
         let command: Expression =
             self.variables.iter().fold(command, |command, (variable, urls)| command.env(variable, urls));
         // In duct, the variables that were set first take precedence.
-        let ambient = ambient_variables().filter(|_| !self.keeps_environment);
-        ambient.fold(command, |command, name| command.env_remove(name))
+        self.removed_variables().fold(command, |command, name| command.env_remove(name))
+    }
+
+    /// Passes the servers' URLs to `job` in its environment.
+    pub(crate) fn configure_job(&self, job: &mut Job) {
+        job.variables.extend(self.variables.iter().map(|(name, value)| (*name, value.into())));
+        job.removed_variables.extend(self.removed_variables());
+    }
+
+    fn removed_variables(&self) -> impl Iterator<Item = OsString> {
+        ambient_variables().filter(|_| !self.keeps_environment)
     }
 }
 

@@ -1,13 +1,14 @@
 //! One run of the conformance suite, and the variants with which each backend runs it.
 
-use std::{fmt, path::PathBuf};
+use std::{ffi::OsString, fmt, path::PathBuf};
 
-use duct::{Expression, cmd};
-
-use crate::util::{
-    artifacts::Program,
-    progress::file_name,
-    workspace::{self, Tier},
+use crate::{
+    runner::Job,
+    util::{
+        artifacts::Program,
+        progress::file_name,
+        workspace::{self, Tier},
+    },
 };
 
 /// Selects how the suite's clients authenticate.
@@ -38,7 +39,7 @@ pub(crate) struct Run<'a> {
     pub(super) backend: &'a str,
     program: &'a Program,
     /// The variable and the value that select a variant.
-    pub(crate) variant: Option<(&'static str, &'static str)>,
+    variant: Option<(&'static str, &'static str)>,
     /// Selects the tests to run, by parts of their names that are separated by commas.
     pub(crate) filter: Option<&'a str>,
 }
@@ -71,18 +72,23 @@ impl<'a> Run<'a> {
     }
 
     /// Returns the environment of the run, which overrides any variant that the user's environment selects.
-    pub(crate) fn variables(&self) -> Vec<(&'static str, String)> {
-        let value = |variable: &str| {
-            self.variant.filter(|(own, _)| *own == variable).unwrap_or_default().1.to_owned()
-        };
-        vec![(LOGINS, value(LOGINS)), (SHARDS, value(SHARDS)), (REPORT, self.report().display().to_string())]
+    fn variables(&self) -> Vec<(&'static str, OsString)> {
+        let value =
+            |variable: &str| self.variant.filter(|(own, _)| *own == variable).unwrap_or_default().1.into();
+        vec![(LOGINS, value(LOGINS)), (SHARDS, value(SHARDS)), (REPORT, self.report().into())]
     }
 
-    pub(super) fn command(&self) -> Expression {
-        let command: Expression =
-            cmd(&self.program.path, ["--include-ignored"].into_iter().chain(self.filter))
-                .dir(self.program.home());
-        self.variables().into_iter().fold(command, |command, (name, value)| command.env(name, value))
+    pub(crate) fn job(&self) -> Job {
+        let job = Job::new(self.backend, self.program);
+        let variant = self.variant.map_or_else(String::new, |(name, value)| format!("{name}={value} "));
+        Job {
+            label: self.to_string(),
+            typed: variant + &job.typed,
+            report: Some(self.report()),
+            filter: self.filter.map(str::to_owned),
+            variables: self.variables(),
+            ..job
+        }
     }
 }
 

@@ -1,24 +1,18 @@
 //! `cargo xtask conformance --servers`: the suite and the crates' own tests on the versions of servers that people run.
 
-use std::path::Path;
-
 use anyhow::{Result, bail, ensure};
 use comfy_table::{Table, presets};
-use duct::cmd;
+use test_cluster::timing;
 
-use super::{Args, run::SHARDS};
+use super::{Args, INCLUDE_SLOW, run::SHARDS};
 use crate::{
+    runner::{Failed, Job, Runner},
     setup::{self, Brand, RELEASES, Release, Unpacked},
     util::{
         artifacts::{self, Program},
-        libtest::{Failure, Tally, failures},
-        progress::{Progress, read},
         workspace::{self, Package},
     },
 };
-
-/// Makes a test binary run its slow tests too.
-const ALSO_SLOW: &str = "--include-ignored";
 
 /// What became of the suite and of the tests of one crate, on one version.
 struct Row {
@@ -63,6 +57,7 @@ pub(super) fn run(chosen: &[String], backends: &[&Package], args: &Args) -> Resu
     let programs = if had.is_empty() { Vec::new() } else { build(&had)? };
     let logs = workspace::target().join("servers/logs");
     workspace::empty(&logs)?;
+    let runner = Runner::new(&logs);
     let mut rows = Vec::new();
     for (index, one) in had.iter().enumerate() {
         println!("\n{} {} ({} of {})", one.release.server, one.unpacked.version, index + 1, had.len());
@@ -70,7 +65,7 @@ pub(super) fn run(chosen: &[String], backends: &[&Package], args: &Args) -> Resu
             println!("  This build has no {part}, so tests with {tests} in their names are skipped.");
         }
         for backend in &one.backends {
-            rows.push(one.test(backend, &programs, args.filter.as_deref(), &logs)?);
+            rows.push(one.test(backend, &programs, args.filter.as_deref(), &runner)?);
         }
     }
     summarise(&rows, &missing)
@@ -100,51 +95,63 @@ fn check_selection(servers: &[String], backends: &[&Package], are_backends_liste
 }
 
 impl Had<'_> {
-    /// Runs the programs of one crate, each with its output in a file of `logs`.
+    /// Runs the test binaries of one crate, one at a time.
     fn test(
         &self,
         backend: &Package,
         programs: &[Program],
         filter: Option<&str>,
-        logs: &Path,
+        runner: &Runner<'_>,
     ) -> Result<Row> {
         let Self { release, unpacked, .. } = self;
         let server = format!("{} {}", release.server, unpacked.version);
-        let (alone, failed) = (Vec::new(), Vec::new());
-        let mut row = Row { server, backend: backend.name.clone(), passed: 0, alone, failed };
-        let skipped: Vec<_> = release.lacks.iter().flat_map(|(_, tests)| ["--skip", tests]).collect();
+        let mut row =
+            Row { server, backend: backend.name.clone(), passed: 0, alone: Vec::new(), failed: Vec::new() };
+        let scale = timing::requested_scale()?.unwrap_or(1);
         for program in programs.iter().filter(|program| program.manifest == backend.manifest_path) {
-            let run = |label: String, words: &[&str]| {
-                let log = logs.join(format!("{release} {label}.log").replace([' ', ':'], "-").to_lowercase());
-                let command = cmd(&program.path, words).dir(program.home());
-                let command = command.env(unpacked.variable, &unpacked.path).env("RUST_LIB_BACKTRACE", "0");
-                // Only the sharded suite reads this, and etcd is the only server whose versions it is tested on.
-                let command = command.env(SHARDS, "etcd");
-                let progress = Progress::start(label);
-                let succeeded = progress.run(&command, &log)?;
-                progress.finish(succeeded);
-                if !succeeded {
-                    println!("  full output: {}", log.display());
-                }
-                anyhow::Ok((succeeded, read(&log)))
+            let job = Job {
+                label: format!("{release} {} {}", backend.name, program.name),
+                // A filter doesn't have to match in every binary. `summarise` checks each crate instead.
+                may_be_empty: true,
+                flags: release
+                    .lacks
+                    .iter()
+                    .flat_map(|(_, tests)| ["--skip", *tests])
+                    .chain([INCLUDE_SLOW])
+                    .collect(),
+                filter: filter.map(str::to_owned),
+                variables: vec![
+                    (unpacked.variable, unpacked.path.clone().into()),
+                    ("RUST_LIB_BACKTRACE", "0".into()),
+                    // Only the sharded suite reads this, and etcd is the only server whose versions it is tested on.
+                    (SHARDS, "etcd".into()),
+                ],
+                ..Job::new(&backend.name, program)
             };
-            let name = format!("{} {}", backend.name, program.name);
-            let words: Vec<_> =
-                filter.into_iter().chain(skipped.iter().copied()).chain([ALSO_SLOW]).collect();
-            let (succeeded, output) = run(name.clone(), &words)?;
-            let mut tally = Tally::default();
-            tally.add(&output);
-            row.passed += tally.passed;
-            let failed = failures(&output);
-            if !succeeded && failed.is_empty() {
-                row.failed.push(format!("{} exited without a result", program.name));
-            }
-            for Failure { test, .. } in failed {
-                let (passed, _) = run(format!("{name} {test}"), &[&test, "--exact", ALSO_SLOW])?;
-                if passed { &mut row.alone } else { &mut row.failed }.push(test);
-            }
+            row.run(runner, &job, scale);
         }
         Ok(row)
+    }
+}
+
+impl Row {
+    /// Runs `job` and adds its results. Each failed test is run again by itself, but counts as failed either way.
+    fn run(&mut self, runner: &Runner<'_>, job: &Job, scale: u32) {
+        let outcome = runner.run_one(job, scale, job.label.clone());
+        self.passed += outcome.tally.passed;
+        if let Some(Failed { log, .. }) = outcome.failed.first() {
+            println!("  full output: {}", log.display());
+        }
+        for Failed { failure, .. } in outcome.failed {
+            if failure.test.is_empty() {
+                println!("{}", failure.output);
+                self.failed.push(format!("{} exited without a result", job.label));
+            } else if runner.passes_in_isolation(job, &failure.test, scale) {
+                self.alone.push(failure.test);
+            } else {
+                self.failed.push(failure.test);
+            }
+        }
     }
 }
 
@@ -222,7 +229,7 @@ fn build(had: &[Had]) -> Result<Vec<Program>> {
 
 #[cfg(test)]
 mod tests {
-    use super::{RELEASES, Row, check_selection, choose, summarise};
+    use super::{Job, RELEASES, Row, Runner, check_selection, choose, summarise};
     use crate::util::workspace::tests::package;
 
     #[test]
@@ -240,6 +247,23 @@ mod tests {
             |passed| Row { server: "a".into(), backend: "b".into(), passed, alone: vec![], failed: vec![] };
         assert!(summarise(&[row(1)], &[]).is_ok());
         assert!(summarise(&[row(1), row(0)], &[]).is_err());
+    }
+
+    #[test]
+    fn a_test_that_only_passes_its_retry_counts_as_failed() {
+        let script = r"case $* in
+            '--exact flaky') echo 'test result: ok. 1 passed; 0 failed' ;;
+            *) printf '\nfailures:\n    flaky\n\ntest result: FAILED. 2 passed; 1 failed\n'; exit 1 ;;
+        esac";
+        let logs = tempfile::tempdir().unwrap();
+        let binary = Some(("/bin/sh".into(), logs.path().to_owned()));
+        let job = Job { label: "fake".into(), binary, flags: vec!["-c", script, "sh"], ..Job::default() };
+        let mut row =
+            Row { server: "a".into(), backend: "b".into(), passed: 0, alone: vec![], failed: vec![] };
+        row.run(&Runner::new(logs.path()), &job, 1);
+        assert_eq!(row.alone, ["flaky"]);
+        assert_eq!((row.passed, row.failed.len()), (2, 0));
+        assert!(summarise(&[row], &[]).is_err());
     }
 
     #[test]

@@ -1,19 +1,17 @@
 //! A job, which is one run of a test binary.
 
 use std::{
-    env, fs,
+    ffi::OsString,
+    fs,
     path::{Path, PathBuf},
     time::SystemTime,
 };
 
 use anyhow::{Context, Result};
 use duct::{Expression, cmd};
-use test_cluster::{process, timing::SCALE_VARIABLE};
+use test_cluster::timing::SCALE_VARIABLE;
 
-use crate::util::{progress::file_name, workspace};
-
-/// How many tests of one binary run concurrently. Most tests wait for a server or a lease much of the time.
-const THREADS: &str = "4";
+use crate::util::{artifacts::Program, progress::file_name, workspace};
 
 #[derive(Default)]
 pub(crate) struct Job {
@@ -30,12 +28,37 @@ pub(crate) struct Job {
     pub(crate) binary: Option<(PathBuf, PathBuf)>,
     pub(crate) flags: Vec<&'static str>,
     pub(crate) filter: Option<String>,
-    pub(crate) variables: Vec<(&'static str, String)>,
+    pub(crate) variables: Vec<(&'static str, OsString)>,
+    /// The environment variables that the job must not inherit.
+    pub(crate) removed_variables: Vec<OsString>,
     /// When the test binary, or a command of its package, was last built. Everything else is compiled into them.
     pub(crate) built: Option<SystemTime>,
 }
 
 impl Job {
+    /// Creates a job that runs `program`, a test binary of `package`, without arguments.
+    pub(crate) fn new(package: &str, program: &Program) -> Self {
+        let (name, target) = match program.kind.as_str() {
+            kind @ ("bin" | "test") => (program.name.as_str(), format!("--{kind} {}", program.name)),
+            _ => ("unit tests", "--lib".to_owned()),
+        };
+        Self {
+            label: format!("{package} {name}"),
+            // A crate doesn't need unit tests, and some integration tests are only compiled on Linux.
+            may_be_empty: program.kind != "test" || !cfg!(target_os = "linux"),
+            typed: format!("cargo test --package {package} --all-features {target} --"),
+            binary: Some((program.path.clone(), program.home().to_owned())),
+            ..Self::default()
+        }
+    }
+
+    /// Adds an option for the test harness.
+    pub(crate) fn with_flag(mut self, flag: &'static str) -> Self {
+        self.flags.push(flag);
+        self.typed += &format!(" {flag}");
+        self
+    }
+
     /// Returns the command that runs the job, or only the given `test` of it.
     pub(crate) fn command(&self, scale: u32, test: Option<&str>) -> Expression {
         let filters: Vec<&str> = match test {
@@ -47,12 +70,9 @@ impl Job {
             Some((binary, directory)) => cmd(binary, arguments).dir(directory),
             None => workspace::cargo(arguments),
         };
-        let command: Expression = command
-            .env("RUST_TEST_THREADS", THREADS)
-            .env("RUST_BACKTRACE", "0")
-            .env(SCALE_VARIABLE, scale.to_string())
-            .env(process::DATA_VARIABLE, process::tmpfs_dir().map_or_else(env::temp_dir, Path::to_owned));
-        self.variables.iter().fold(command, |command, (name, value)| command.env(name, value))
+        let command = command.env(SCALE_VARIABLE, scale.to_string());
+        let command = self.variables.iter().fold(command, |command, (name, value)| command.env(name, value));
+        self.removed_variables.iter().fold(command, |command, name| command.env_remove(name))
     }
 
     /// Returns the command that a person types to repeat `test`, or the whole job if `test` is empty.

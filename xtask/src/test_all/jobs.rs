@@ -1,9 +1,10 @@
 //! Lists the jobs of `test-all`.
 
-use std::time::SystemTime;
+use std::{env, path::Path, time::SystemTime};
 
 use anyhow::{Context, Result};
 use duct::cmd;
+use test_cluster::process;
 
 use crate::{
     conformance,
@@ -13,6 +14,9 @@ use crate::{
         workspace::{Package, Tier},
     },
 };
+
+/// How many tests of one binary run concurrently. Most tests wait for a server or a lease much of the time.
+const THREADS: &str = "4";
 
 /// The jobs that take longest, by how their labels start, with the average share of a core that each uses in percent.
 /// The runner prefers them in this order, but starts a smaller job if they don't fit. `/usr/bin/time` does not count
@@ -71,7 +75,13 @@ pub(super) fn list(packages: &[Package], programs: &[Program], tier: Tier) -> Re
     }
     jobs.retain(|job| tier >= Tier::Full || !FULL_TIER_ONLY.contains(&job.label.as_str()));
     jobs.sort_by_cached_key(|job| (rank(job).unwrap_or(usize::MAX), job.label.clone()));
+    let data_dir = process::tmpfs_dir().map_or_else(env::temp_dir, Path::to_owned);
     for job in &mut jobs {
+        job.variables.extend([
+            ("RUST_TEST_THREADS", THREADS.into()),
+            ("RUST_BACKTRACE", "0".into()),
+            (process::DATA_VARIABLE, data_dir.clone().into()),
+        ]);
         job.cpu_percent = rank(job).map_or(DEFAULT_CPU_PERCENT, |rank| LONGEST[rank].1);
     }
     Ok(jobs)
@@ -82,35 +92,14 @@ fn rank(job: &Job) -> Option<usize> {
 }
 
 fn of_program(package: &Package, program: &Program, tier: Tier) -> Result<Vec<Job>> {
-    let target: String = match program.kind.as_str() {
-        kind @ ("bin" | "test") => format!("--{kind} {}", program.name),
-        _ => "--lib".to_owned(),
-    };
-    let typed: String = format!("cargo test --package {} --all-features {target} --", package.name);
-    let job = || Job {
-        label: format!("{} {}", package.name, if target == "--lib" { "unit tests" } else { &program.name }),
-        // A crate doesn't need unit tests, and some integration tests are only compiled on Linux.
-        may_be_empty: program.kind != "test" || !cfg!(target_os = "linux"),
-        typed: typed.clone(),
-        binary: Some((program.path.clone(), program.home().to_owned())),
-        ..Job::default()
-    };
-    let mut jobs: Vec<Job> = if program.name.starts_with(conformance::TEST) {
-        let of_run = |run: conformance::Run<'_>| Job {
-            label: run.to_string(),
-            typed: run.variant.map_or_else(String::new, |(name, value)| format!("{name}={value} ")) + &typed,
-            report: Some(run.report()),
-            filter: run.filter.map(str::to_owned),
-            variables: run.variables(),
-            ..job()
-        };
-        conformance::Run::all(&package.name, program, tier).into_iter().map(of_run).collect()
+    let job = || Job::new(&package.name, program);
+    let mut jobs = if program.name.starts_with(conformance::TEST) {
+        conformance::Run::all(&package.name, program, tier).iter().map(conformance::Run::job).collect()
     } else {
         vec![job()]
     };
     if tier >= Tier::Full && has_slow_tests(program)? {
-        let (label, typed): (String, String) = (job().label + " (slow)", format!("{typed} --ignored"));
-        jobs.push(Job { label, typed, flags: vec!["--ignored"], ..job() });
+        jobs.push(Job { label: job().label + " (slow)", ..job().with_flag("--ignored") });
     }
     Ok(jobs)
 }
