@@ -5,11 +5,13 @@ mod released;
 
 use std::{
     ffi::OsString,
+    fs,
     path::{Path, PathBuf},
 };
 
 use anyhow::{Context, Result, bail, ensure};
 use duct::cmd;
+use serde_json::Value;
 
 use crate::util::{
     old_commit,
@@ -19,7 +21,7 @@ use crate::util::{
 /// Names the commits that programs were written against, the last of them last.
 const RELEASED: &str = include_str!("../../.ci/released");
 
-/// Hidden items too, so that the tool sees which items were hidden since.
+/// Makes rustdoc write JSON that includes hidden items, so that they are compared too.
 const DESCRIBE: &str = "-Zunstable-options --output-format=json --document-private-items --document-hidden-items \
                         --cap-lints=allow";
 
@@ -65,9 +67,9 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         let compared = workspace::cargo(
             ["semver-checks", "--release-type", "minor"].map(OsString::from).into_iter().chain([
                 "--baseline-rustdoc".into(),
-                before.join(&file).into(),
+                unhidden_copy(&before.join(&file))?.into(),
                 "--current-rustdoc".into(),
-                now.join(&file).into(),
+                unhidden_copy(&now.join(&file))?.into(),
             ]),
         );
         match compared.unchecked().run().context("cannot run cargo semver-checks")?.status.code() {
@@ -107,7 +109,46 @@ fn describe(root: &Path, packages: &[Package]) -> Result<PathBuf> {
     Ok(target.join("doc"))
 }
 
+/// Writes a copy of a rustdoc JSON file without `#[doc(hidden)]`, and returns its path.
+///
+/// cargo-semver-checks treats hidden items as private, so it rejects hiding an item and allows removing a hidden one.
+/// We need the opposite, because only the removal stops programs from compiling.
+fn unhidden_copy(file: &Path) -> Result<PathBuf> {
+    let json = fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
+    let json = unhide(&json).with_context(|| format!("cannot parse {}", file.display()))?;
+    let copy = file.with_extension("unhidden.json");
+    fs::write(&copy, json).with_context(|| format!("cannot write {}", copy.display()))?;
+    Ok(copy)
+}
+
+fn unhide(json: &[u8]) -> Result<String> {
+    let mut docs: Value = serde_json::from_slice(json)?;
+    let items = docs.get_mut("index").and_then(Value::as_object_mut).context("it has no index")?;
+    for item in items.values_mut() {
+        let attributes =
+            item.get_mut("attrs").and_then(Value::as_array_mut).context("an item has no attrs")?;
+        // Older versions of rustdoc write an attribute as a string, and newer ones as `{"other": string}`.
+        attributes.retain(|attribute| attribute.get("other").unwrap_or(attribute) != "#[doc(hidden)]");
+    }
+    Ok(docs.to_string())
+}
+
 fn was_there(name: &str, commit: &str) -> bool {
     let manifest = format!("{commit}:crates/{name}/Cargo.toml");
     cmd!("git", "cat-file", "-e", manifest).dir(workspace::root()).stderr_null().run().is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::unhide;
+
+    #[test]
+    fn only_the_hidden_attribute_is_removed() {
+        let docs = |attributes| json!({ "index": { "0": { "attrs": attributes } } }).to_string();
+        let hidden = docs(json!(["#[doc(hidden)]", { "other": "#[doc(hidden)]" }, "non_exhaustive"]));
+        assert_eq!(unhide(hidden.as_bytes()).unwrap(), docs(json!(["non_exhaustive"])));
+        assert!(unhide(b"{}").is_err(), "an unknown format must not pass");
+    }
 }
