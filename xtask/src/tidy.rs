@@ -7,6 +7,7 @@ mod links;
 mod messages;
 mod packages;
 mod server_versions;
+mod skeleton;
 mod sources;
 mod translations;
 
@@ -17,9 +18,10 @@ use walkdir::{DirEntry, WalkDir};
 
 use crate::util::workspace;
 
-const CHECKS: [fn(&Tree) -> Vec<Violation>; 8] = [
+const CHECKS: [fn(&Tree) -> Vec<Violation>; 9] = [
     sources::check,
     cycles::check,
+    skeleton::check,
     packages::check,
     documents::check,
     commands::check,
@@ -149,7 +151,7 @@ fn is_ours(entry: &DirEntry) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{ADVISORY, CHECKS, File, Tree};
+    use super::{ADVISORY, CHECKS, File, Tree, skeleton::BACKENDS};
 
     /// Checks a small tree of paths and texts in which all is well, with `files` in place of or beside its own, and
     /// returns the places that are reported.
@@ -176,7 +178,8 @@ mod tests {
         ];
         let own = good.iter().filter(|(path, _)| !files.iter().any(|(other, _)| path == other)).chain(files);
         let file = |(path, text): &(&str, &str)| File { path: (*path).to_owned(), text: (*text).to_owned() };
-        let tree = Tree { files: own.map(file).collect() };
+        let backends = BACKENDS.map(|name| file(&(&format!("crates/{name}/src/lib.rs"), "//! A backend.\n")));
+        let tree = Tree { files: own.map(file).chain(backends).collect() };
         let violations = CHECKS.iter().chain(&ADVISORY).flat_map(|check| check(&tree));
         violations.map(|violation| format!("{}:{}", violation.path, violation.line)).collect()
     }

@@ -13,14 +13,14 @@ pub(super) fn check(tree: &Tree) -> Vec<Violation> {
 }
 
 /// The files of one crate, by the names of their modules; that of the root is empty.
-struct Sources<'a> {
-    files: BTreeMap<&'a str, (&'a File, String)>,
+pub(super) struct Sources<'a> {
+    pub(super) files: BTreeMap<&'a str, (&'a File, String)>,
     /// In which file each item stands, by its name; a name that stands in several is none.
     items: BTreeMap<String, Option<&'a str>>,
 }
 
 impl<'a> Sources<'a> {
-    fn of(tree: &'a Tree, home: &str) -> Self {
+    pub(super) fn of(tree: &'a Tree, home: &str) -> Self {
         let source = format!("{home}/src/");
         let (mut files, mut items) = (BTreeMap::new(), BTreeMap::new());
         for file in &tree.files {
@@ -37,7 +37,7 @@ impl<'a> Sources<'a> {
     }
 
     /// The files that one uses: where the items stand that it names by a path from the root or from above.
-    fn used_by(&self, module: &str) -> BTreeSet<&'a str> {
+    pub(super) fn used_by(&self, module: &str) -> BTreeSet<&'a str> {
         let code = &self.files[module].1;
         let paths = |word: &str| -> Vec<usize> {
             let found = code.match_indices(word).map(|(at, _)| at);
