@@ -9,7 +9,7 @@ permissions:
   contents: read
 
 jobs:
-  # The same as on your own machine: tests on real servers, then lints, documentation, tutorial, faults.
+  # Runs the same checks as on your own machine: tests on real servers, lints, docs, the tutorial and fault injection.
   test-all:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
@@ -27,7 +27,7 @@ jobs:
           init-shell: none
       - run: .ci/run
 
-  # The oldest compiler that the crates promise to work with; `rust-version` in Cargo.toml says which.
+  # Checks the minimum supported Rust version, which is `rust-version` in Cargo.toml.
   oldest-rust:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
@@ -36,7 +36,7 @@ jobs:
       - uses: dtolnay/rust-toolchain@1.88
       - run: cargo check --workspace --lib --all-features --locked
 
-  # Licences, known vulnerabilities, and where dependencies come from; see deny.toml.
+  # Checks the licenses, known vulnerabilities and sources of dependencies. See deny.toml.
   dependencies:
     runs-on: ubuntu-24.04
     timeout-minutes: 15
@@ -44,7 +44,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: EmbarkStudios/cargo-deny-action@v2
 
-  # Every order of events in the models of the protocols, which `check-all` leaves out.
+  # Model-checks the protocols, which `check-all` doesn't do.
   models:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
@@ -53,7 +53,7 @@ jobs:
       - uses: dtolnay/rust-toolchain@stable
       - run: cargo xtask models
 
-  # The locks in virtual time, from new seeds.
+  # Simulates the backends in virtual time, with new seeds.
   sim:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
@@ -62,7 +62,7 @@ jobs:
       - uses: dtolnay/rust-toolchain@stable
       - run: cargo xtask sim
 
-  # Programs that people have go on compiling.
+  # Checks that existing applications still compile.
   api:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
@@ -74,7 +74,7 @@ jobs:
       - run: cargo install --locked --no-default-features cargo-semver-checks
       - run: cargo xtask api
 
-  # The crates as another project gets them.
+  # Checks that another project can use the crates.
   outside:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
@@ -85,7 +85,7 @@ jobs:
       - uses: dtolnay/rust-toolchain@stable
       - run: cargo xtask outside --yes
 
-  # lockctl for machines without Rust: made, installed and run as there.
+  # Builds, installs and runs the lockctl packages for machines without Rust.
   dist:
     runs-on: ubuntu-24.04
     timeout-minutes: 30

@@ -1,7 +1,7 @@
 name: Servers
 
-# What takes hours: other versions of the servers and of the locks than every change is tested with, new seeds, and
-# the same tests again and again.
+# The checks that take hours: other server versions, upgrades from an earlier release, new seeds, and repeated test
+# runs.
 on:
   schedule:
     - cron: "17 3 * * 6"
@@ -11,7 +11,7 @@ permissions:
   contents: read
 
 jobs:
-  # Clients of the version that people upgrade from, and of this one, on the same locks.
+  # Runs clients of an earlier release and of the current version on the same locks.
   upgrade:
     runs-on: ubuntu-24.04
     container: rust:1-bookworm
@@ -20,11 +20,11 @@ jobs:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
-      # The checkout is another user's.
+      # The checkout is owned by another user.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: cargo xtask faults --yes --beside --fault 1 --fault 28 --fault 59 --fault 69
 
-  # The locks in virtual time, from new seeds.
+  # Simulates the backends in virtual time, with new seeds.
   sim:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
@@ -74,7 +74,7 @@ jobs:
 
   versions:
     runs-on: ubuntu-24.04
-    # Their packages are Debian's, whose keys it has.
+    # The servers come from Debian packages, and this image has Debian's signing keys.
     container: rust:1-bookworm
     timeout-minutes: 120
     strategy:

@@ -1,5 +1,5 @@
-//! `cargo xtask api`: programs of all released commits have to compile, and the public items of the crates are compared
-//! with those of the last.
+//! `cargo xtask api`: checks that the programs of all releases still compile, and compares the public API with that of
+//! the latest release.
 
 mod released;
 
@@ -18,15 +18,15 @@ use crate::util::{
     workspace::{self, Package},
 };
 
-/// Names the commits that programs were written against, the last of them last.
+/// The released commits, one per line, oldest first.
 const RELEASED: &str = include_str!("../../.ci/released");
 
 /// Makes rustdoc write JSON that includes hidden items, so that they are compared too.
-const DESCRIBE: &str = "-Zunstable-options --output-format=json --document-private-items --document-hidden-items \
+const RUSTDOC_FLAGS: &str = "-Zunstable-options --output-format=json --document-private-items --document-hidden-items \
                         --cap-lints=allow";
 
-/// How cargo-semver-checks ends if it has found a break. With another code it has compared nothing.
-const FOUND: i32 = 100;
+/// The exit code of cargo-semver-checks for a breaking change. Any other error code means that it compared nothing.
+const EXIT_BREAKING_CHANGE: i32 = 100;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -43,38 +43,38 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     if args.programs {
         return Ok(());
     }
-    workspace::succeed(
+    workspace::run_checked(
         &workspace::cargo(["semver-checks", "--version"]).stdout_null().stderr_null(),
         "cargo-semver-checks is required; run `cargo install --locked --no-default-features cargo-semver-checks`",
     )?;
     let mut packages = workspace::packages()?;
-    // Nobody has a program that uses a new crate, and none can use a program.
+    // No existing program can depend on a new crate or on a binary.
     packages.retain(|package| {
-        package.is_publishable() && package.has_library() && was_there(&package.name, &args.commit)
+        package.is_publishable() && package.has_library() && crate_exists_at(&package.name, &args.commit)
     });
     ensure!(
         !packages.is_empty(),
         "none of the crates exists at {}, so there is nothing to compare",
         args.commit
     );
-    let before = describe(&old_commit::sources(&args.commit)?, &packages)?;
-    let now = describe(workspace::root(), &packages)?;
+    let baseline = build_rustdoc_json(&old_commit::sources(&args.commit)?, &packages)?;
+    let current = build_rustdoc_json(workspace::root(), &packages)?;
     let mut broken = Vec::new();
     for Package { name, .. } in &packages {
         let file = format!("{}.json", name.replace('-', "_"));
         println!("\n{name}");
-        // Additions are welcome, whatever the version's number.
-        let compared = workspace::cargo(
+        // A minor release allows additions, regardless of the actual version numbers.
+        let command = workspace::cargo(
             ["semver-checks", "--release-type", "minor"].map(OsString::from).into_iter().chain([
                 "--baseline-rustdoc".into(),
-                unhidden_copy(&before.join(&file))?.into(),
+                unhidden_copy(&baseline.join(&file))?.into(),
                 "--current-rustdoc".into(),
-                unhidden_copy(&now.join(&file))?.into(),
+                unhidden_copy(&current.join(&file))?.into(),
             ]),
         );
-        match compared.unchecked().run().context("cannot run cargo semver-checks")?.status.code() {
+        match command.unchecked().run().context("cannot run cargo semver-checks")?.status.code() {
             Some(0) => {}
-            Some(FOUND) => broken.push(name.as_str()),
+            Some(EXIT_BREAKING_CHANGE) => broken.push(name.as_str()),
             _ => bail!(
                 "cargo-semver-checks failed on {name} (see above); try updating it with `cargo install`"
             ),
@@ -83,29 +83,33 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     ensure!(
         broken.is_empty(),
         "found breaking API changes since {} in {} (see above); keep old names as deprecated aliases in the crate's \
-         old_names.rs",
+         deprecated.rs",
         args.commit,
         broken.join(", ")
     );
     Ok(())
 }
 
-/// Has rustdoc describe the libraries of the workspace at `root` for machines, and returns the folder of descriptions.
-/// cargo-semver-checks can do that too, but builds all dependencies once more for each crate and version.
-fn describe(root: &Path, packages: &[Package]) -> Result<PathBuf> {
-    // Below the workspace: cargo takes crates of two versions for the same if they share a folder.
+/// Builds the rustdoc JSON of the libraries in the workspace at `root`, and returns its directory. cargo-semver-checks
+/// can do that too, but rebuilds all dependencies for each crate and version.
+fn build_rustdoc_json(root: &Path, packages: &[Package]) -> Result<PathBuf> {
+    // Each workspace needs its own target directory, or cargo would confuse the two versions of a crate.
     let target = root.join("target/api");
-    let words = ["doc", "--no-deps", "--all-features", "--lib", "--manifest-path"].map(OsString::from);
-    let words = words.into_iter().chain([
+    let arguments = ["doc", "--no-deps", "--all-features", "--lib", "--manifest-path"].map(OsString::from);
+    let arguments = arguments.into_iter().chain([
         root.join("Cargo.toml").into(),
         "--target-dir".into(),
         target.clone().into(),
     ]);
-    let names = workspace::published(packages).map(OsString::from);
-    // The format is not stable yet. cargo-semver-checks reads that of the compiler of its time, and says if it cannot.
-    let cargo =
-        workspace::cargo(words.chain(names)).env("RUSTC_BOOTSTRAP", "1").env("RUSTDOCFLAGS", DESCRIBE);
-    workspace::succeed(&cargo, &format!("rustdoc failed for the crates in {}; see above", root.display()))?;
+    let names = workspace::published_args(packages).map(OsString::from);
+    // The JSON format is unstable. cargo-semver-checks reports an error if it doesn't support this compiler's version.
+    let cargo = workspace::cargo(arguments.chain(names))
+        .env("RUSTC_BOOTSTRAP", "1")
+        .env("RUSTDOCFLAGS", RUSTDOC_FLAGS);
+    workspace::run_checked(
+        &cargo,
+        &format!("rustdoc failed for the crates in {}; see above", root.display()),
+    )?;
     Ok(target.join("doc"))
 }
 
@@ -133,7 +137,7 @@ fn unhide(json: &[u8]) -> Result<String> {
     Ok(docs.to_string())
 }
 
-fn was_there(name: &str, commit: &str) -> bool {
+fn crate_exists_at(name: &str, commit: &str) -> bool {
     let manifest = format!("{commit}:crates/{name}/Cargo.toml");
     cmd!("git", "cat-file", "-e", manifest).dir(workspace::root()).stderr_null().run().is_ok()
 }

@@ -1,4 +1,4 @@
-//! `cargo xtask bench` and `cargo xtask choose`: build the crate that knows the locks, and run it.
+//! `cargo xtask bench` and `cargo xtask choose`: build and run `lock-bench`.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +12,7 @@ use crate::{
     util::{artifacts, progress::step, workspace},
 };
 
-/// The crate that measures. It is built as users build, with optimisation.
+/// The benchmark crate. It is built in release mode, as applications are.
 const PROGRAM: &str = "lock-bench";
 
 const BACKENDS: [&str; 6] = ["local", "setnx", "redlock", "etcd", "zk", "postgres"];
@@ -56,31 +56,31 @@ pub(crate) struct Args {
 pub(crate) struct ChooseArgs {
     /// Options that describe your servers and workload. Pass `--help` to list them
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTIONS")]
-    words: Vec<String>,
+    arguments: Vec<String>,
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
     setup::ensure(&needs(&args.backend), &args.consent)?;
     let dir = workspace::target().join("bench");
     if args.peers {
-        build_peer(&dir)?;
+        build_go_benchmark(&dir)?;
     }
-    let mut words = vec!["run".to_owned()];
-    words.extend(args.backend.iter().flat_map(|backend| ["--backend".to_owned(), backend.clone()]));
-    words.extend(args.case.iter().flat_map(|case| ["--case".to_owned(), case.clone()]));
-    words.extend(args.quick.then(|| "--quick".to_owned()));
-    let called = format!("cargo xtask bench {}", words[1..].join(" "));
+    let mut arguments = vec!["run".to_owned()];
+    arguments.extend(args.backend.iter().flat_map(|backend| ["--backend".to_owned(), backend.clone()]));
+    arguments.extend(args.case.iter().flat_map(|case| ["--case".to_owned(), case.clone()]));
+    arguments.extend(args.quick.then(|| "--quick".to_owned()));
+    let command_line = format!("cargo xtask bench {}", arguments[1..].join(" "));
     if let Some(json) = &args.json {
-        words.extend(["--json".to_owned(), json.display().to_string()]);
+        arguments.extend(["--json".to_owned(), json.display().to_string()]);
     }
-    run_program(words.into_iter().chain(["--called".to_owned(), called]))
+    run_program(arguments.into_iter().chain(["--called".to_owned(), command_line]))
 }
 
-/// The libraries for Go that Debian's packages bring.
+/// The directory in which Debian installs Go libraries.
 const GO_LIBRARIES: &str = "/usr/share/gocode";
 
-/// The bench runs it where it finds it.
-fn build_peer(dir: &Path) -> Result<()> {
+/// Builds the benchmark for etcd's Go client. `lock-bench` runs it if it exists in `dir`.
+fn build_go_benchmark(dir: &Path) -> Result<()> {
     if !Path::new(GO_LIBRARIES).join("src/go.etcd.io/etcd/clientv3/concurrency").exists() {
         println!("Skipping etcd's Go Mutex; install the Debian package golang-etcd-server-dev to build it");
         return Ok(());
@@ -93,12 +93,12 @@ fn build_peer(dir: &Path) -> Result<()> {
     step("etcd's Go Mutex", &go, &dir.join("peers.log"))
 }
 
-/// The servers are a person's own.
+/// Runs `lock-bench choose`. It needs no setup, because the user provides the servers.
 pub(crate) fn choose(args: &ChooseArgs) -> Result<()> {
-    run_program(["choose".to_owned()].into_iter().chain(args.words.iter().cloned()))
+    run_program(["choose".to_owned()].into_iter().chain(args.arguments.iter().cloned()))
 }
 
-/// What the servers of `backends` take, or of all if none is named.
+/// Returns the software that the servers of `backends` require. An empty list selects all backends.
 fn needs(backends: &[String]) -> Vec<&'static Need> {
     let is_chosen = |name: &str| backends.is_empty() || backends.iter().any(|backend| backend == name);
     let servers: [(&str, Kind); 4] = [
@@ -108,12 +108,12 @@ fn needs(backends: &[String]) -> Vec<&'static Need> {
         ("zk", zookeeper::KIND),
     ];
     let needs = servers.iter().filter(|(name, _)| is_chosen(name)).flat_map(|(_, server)| server.needs);
-    // The suite also wants a pool before it.
+    // `postgres::KIND` also requires a connection pooler, which only the tests use.
     needs.copied().chain(is_chosen("postgres").then_some(&postgres::NEED)).collect()
 }
 
-fn run_program(words: impl Iterator<Item = String>) -> Result<()> {
+fn run_program(arguments: impl Iterator<Item = String>) -> Result<()> {
     println!("Building {PROGRAM} in release mode; the first build takes a few minutes");
     let program = artifacts::build_one(PROGRAM, ["build", "--release", "--package", PROGRAM])?;
-    workspace::succeed(&cmd(program, words), &format!("{PROGRAM} failed; see above")).map(drop)
+    workspace::run_checked(&cmd(program, arguments), &format!("{PROGRAM} failed; see above")).map(drop)
 }

@@ -1,4 +1,4 @@
-//! `cargo xtask check-all`: every check that a change must pass. Each step is a command that a person can repeat.
+//! `cargo xtask check-all`: runs every check that a change must pass. Each step is a command that you can run by hand.
 
 use std::{
     collections::HashMap,
@@ -18,7 +18,7 @@ use crate::{
         artifacts,
         libtest::Tally,
         old_commit,
-        progress::{self, Progress, Running, file_name, human, read, tail},
+        progress::{self, Progress, Running, file_name, format_duration, read, tail},
         workspace::{self, Package, Target},
     },
 };
@@ -35,7 +35,7 @@ const TIDY: &str = "tidy";
 const FEATURES: &str = "features";
 
 /// The step that lists the tests that need Docker, without running them.
-const LEFT_OUT: &str = "left out";
+const SKIPPED_TESTS: &str = "skipped tests";
 
 /// Runs the tests and assertions that `--all-features` compiles out. Only the first three packages are tested. The
 /// other packages and the features make most dependencies the same as in [`artifacts::ALL`], so they aren't rebuilt.
@@ -55,11 +55,11 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
-    let started: Instant = Instant::now();
+    let started = Instant::now();
     setup::ensure(&setup::required().collect::<Vec<_>>(), &args.consent)?;
     let skipped: Skipped = setup::try_optional(KINDS, &args.consent)?;
-    let logs: PathBuf = workspace::target().join("check-all");
-    workspace::empty(&logs)?;
+    let logs = workspace::target().join("check-all");
+    workspace::reset_dir(&logs)?;
     let engine = docker::engine();
     let history = old_commit::id(old_commit::COMMIT);
     let mut steps: Vec<Step> = checks(&workspace::packages()?, engine.is_ok());
@@ -70,11 +70,11 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     }
     if let Err(reason) = engine {
         println!("\nThese tests need containers and were skipped: {reason:#}");
-        let listed: String = read(&logs.join(file_name(LEFT_OUT) + ".log"));
+        let listed: String = read(&logs.join(file_name(SKIPPED_TESTS) + ".log"));
         listed.lines().filter_map(|line| line.strip_suffix(": test")).for_each(|name| println!("  {name}"));
     }
     skipped.print("the tests and the example");
-    println!("check-all: {} steps passed in {}", steps.len(), human(started.elapsed()));
+    println!("check-all: {} steps passed in {}", steps.len(), format_duration(started.elapsed()));
     Ok(())
 }
 
@@ -89,7 +89,7 @@ fn run_all(steps: &[Step], logs: &Path) -> Result<()> {
         }
         let progress = Progress::start(format!("[{}/{}] {}", index + 1, steps.len(), step.name));
         let log: PathBuf = step.log(logs);
-        let succeeded: bool = match (&step.head_start, background.remove(step.name)) {
+        let succeeded = match (&step.head_start, background.remove(step.name)) {
             (Some(HeadStart::Step), Some(running)) => progress.wait(running, &log)?,
             (_, build) => {
                 // Stop a background build, which can take hours on a busy machine. The step compiles the rest.
@@ -142,15 +142,16 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
     let mut steps = vec![
         Step::new(FORMAT, "fmt --all --check"),
         Step::new(TIDY, "xtask tidy"),
-        // Without a build of each package, which would compile every dependency once more.
-        Step::new("package", "package --no-verify --allow-dirty").and(workspace::published(packages)),
+        // Verifying the packages would compile every dependency again.
+        Step::new("package", "package --no-verify --allow-dirty")
+            .with_args(workspace::published_args(packages)),
         Step::new("clippy", "clippy --workspace --all-targets --all-features -- -D warnings"),
         Step::new("clippy on the slow tests", "clippy --workspace --all-features")
-            .and(opt_in.flat_map(|test| ["--test", test]).chain(["--", "-D", "warnings"])),
+            .with_args(opt_in.flat_map(|test| ["--test", test]).chain(["--", "-D", "warnings"])),
         Step::new("tests", "xtask test-all --full"),
         Step::new(FEATURES, "xtask features"),
-        Step::new("docs", "doc --workspace --no-deps --all-features").with("RUSTDOCFLAGS", "-D warnings"),
-        Step::new("lab", "test").and(artifacts::ALL.into_iter().chain(lab)),
+        Step::new("docs", "doc --workspace --no-deps --all-features").with_env("RUSTDOCFLAGS", "-D warnings"),
+        Step::new("lab", "test").with_args(artifacts::ALL.into_iter().chain(lab)),
         // Selecting the whole workspace reuses more of the earlier builds than `--package` would.
         Step::new("simulation's tests", "test --workspace --all-features --bin lock-sim"),
         Step::new("without TLS", WITHOUT_TLS),
@@ -162,25 +163,25 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
         steps.push(Step::new("faults", "xtask faults --quick --workspace"));
     }
     let containers =
-        |name| Step::new(name, "test").and(artifacts::ALL.into_iter().chain(["--test", "docker"]));
+        |name| Step::new(name, "test").with_args(artifacts::ALL.into_iter().chain(["--test", "docker"]));
     if has_engine {
         steps.push(Step { head_start: Some(HeadStart::Step), ..Step::new("images", "xtask docker images") });
         steps.push(containers("containers"));
     } else {
-        steps.push(containers(LEFT_OUT).and(["--", "--list"].into_iter()));
+        steps.push(containers(SKIPPED_TESTS).with_args(["--", "--list"].into_iter()));
     }
     // Loom gets its own target directory, because changing `RUSTFLAGS` makes cargo rebuild everything in one.
-    let loom: &str = "test --package lock-local --test loom --release --target-dir target/loom";
+    let loom = "test --package lock-local --test loom --release --target-dir target/loom";
     steps.push(
         Step::new("loom", loom)
-            .with("RUSTFLAGS", "--cfg lock_local_loom")
-            .building_early(&format!("{loom} --no-run")),
+            .with_env("RUSTFLAGS", "--cfg lock_local_loom")
+            .with_early_build(&format!("{loom} --no-run")),
     );
     if cfg!(target_os = "linux") {
         steps.extend([
-            // The same seeds each time, so that a change is not blamed for what others left. CI searches new ones too.
-            Step::new("races", "xtask sim --seed 1").building_early("build --release --package lock-sim"),
-            Step::new("planted mistakes", "xtask sim --planted --quick"),
+            // The seed is fixed, so that a change doesn't fail because of an older bug. CI also tries new seeds.
+            Step::new("races", "xtask sim --seed 1").with_early_build("build --release --package lock-sim"),
+            Step::new("injected bugs", "xtask sim --planted --quick"),
             Step::new("Redis without TLS", REDIS_WITHOUT_TLS),
         ]);
     }
@@ -192,17 +193,17 @@ impl Step {
         Self { name, head_start: None, variable: None, arguments: split(arguments) }
     }
 
-    fn with(mut self, variable: &'static str, value: &'static str) -> Self {
+    fn with_env(mut self, variable: &'static str, value: &'static str) -> Self {
         self.variable = Some((variable, value));
         self
     }
 
-    fn and<'a>(mut self, arguments: impl Iterator<Item = &'a str>) -> Self {
+    fn with_args<'a>(mut self, arguments: impl Iterator<Item = &'a str>) -> Self {
         self.arguments.extend(arguments.map(str::to_owned));
         self
     }
 
-    fn building_early(mut self, arguments: &str) -> Self {
+    fn with_early_build(mut self, arguments: &str) -> Self {
         self.head_start = Some(HeadStart::Build(split(arguments)));
         self
     }
@@ -219,7 +220,7 @@ impl Step {
 
     /// Fails if a `cargo test` step ran no test, or not all that it lists after `--`. Cargo itself accepts both.
     fn check_that_tests_ran(&self, output: &str) -> Result<()> {
-        if self.arguments[0] != "test" || self.name == LEFT_OUT {
+        if self.arguments[0] != "test" || self.name == SKIPPED_TESTS {
             return Ok(());
         }
         let mut tally = Tally::default();
@@ -241,7 +242,7 @@ impl Step {
 
     /// Adds the step's environment to a call of `cargo`.
     fn command(&self, cargo: Expression) -> Expression {
-        // why: an error tells its causes itself; its frames would push it out of the lines that are shown
+        // why: an error already lists its causes, and a backtrace would push it out of the lines that are shown
         let command = cargo.stdin_null().env("RUST_LIB_BACKTRACE", "0");
         match self.variable {
             Some((name, value)) => command.env(name, value),
@@ -254,7 +255,7 @@ fn split(arguments: &str) -> Vec<String> {
     arguments.split(' ').map(str::to_owned).collect()
 }
 
-/// As a person would type it.
+/// Formats the step as a shell command.
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some((name, value)) = self.variable {
@@ -279,21 +280,21 @@ mod tests {
     }
 
     #[test]
-    fn a_step_can_be_typed() {
+    fn steps_are_displayed_as_shell_commands() {
         let packages = [package("lock-local", &["loom", "fifo", "conformance"], true)];
-        let typed: Vec<_> = checks(&packages, true).iter().map(ToString::to_string).collect();
+        let commands: Vec<_> = checks(&packages, true).iter().map(ToString::to_string).collect();
         for line in [
             "cargo package --no-verify --allow-dirty --package lock-local",
             "RUSTDOCFLAGS=\"-D warnings\" cargo doc --workspace --no-deps --all-features",
         ] {
-            assert!(typed.iter().any(|typed| typed == line), "{typed:?}");
+            assert!(commands.iter().any(|command| command == line), "{commands:?}");
         }
     }
 
     #[test]
-    fn without_an_engine_its_tests_are_named() {
-        let has = |has_engine: bool, end: &str| {
-            checks(&[], has_engine).iter().any(|step| step.to_string().ends_with(end))
+    fn container_tests_are_only_listed_without_an_engine() {
+        let has = |has_engine: bool, suffix: &str| {
+            checks(&[], has_engine).iter().any(|step| step.to_string().ends_with(suffix))
         };
         assert!(has(true, "--test docker") && !has(true, "--list"));
         assert!(has(false, "--test docker -- --list") && !has(false, "--test docker"));

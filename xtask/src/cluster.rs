@@ -1,7 +1,7 @@
-//! `cargo xtask cluster`: servers that go on after the command, for a person's own experiments.
+//! `cargo xtask cluster`: runs servers in the background for manual experiments.
 //!
-//! The servers of a name are kept by a process of this program. It tells whoever connects to it where they are, and
-//! ends them when it is told to.
+//! Each kind of server is owned by a supervisor, which is another xtask process. It listens on a local port, responds
+//! to every request with its list of nodes, and stops them on request.
 
 use std::{
     env,
@@ -29,9 +29,12 @@ use crate::{
     util::workspace,
 };
 
-/// Several servers start at once on a busy machine, and each again if somebody took its port.
-const READY_BOUND: Duration = Duration::from_secs(300);
+/// This is long because several servers start concurrently, the machine may be busy, and a server has to restart if
+/// another process takes its port.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
 
+// The commands that a supervisor accepts.
+const STATUS: &str = "look";
 const STOP: &str = "stop";
 
 #[derive(clap::Args)]
@@ -45,7 +48,7 @@ enum Action {
     /// Start servers in the background and print their URLs
     Up {
         #[command(flatten)]
-        which: Which,
+        selection: Selection,
         /// The number of nodes for a new etcd or ZooKeeper cluster (default: 3)
         #[arg(long, value_parser = one_or_three())]
         nodes: Option<usize>,
@@ -53,12 +56,12 @@ enum Action {
         consent: Consent,
     },
     /// Stop the servers and delete their data
-    Down(Which),
+    Down(Selection),
     /// Show which servers are running, and which node is the leader
-    Status(Which),
+    Status(Selection),
     /// The background process that `up` starts
-    #[command(hide = true)]
-    Keep {
+    #[command(name = "keep", hide = true)]
+    Supervise {
         #[arg(value_parser = servers::parser())]
         server: &'static Kind,
         nodes: usize,
@@ -70,13 +73,13 @@ fn one_or_three() -> impl TypedValueParser<Value = usize> {
 }
 
 #[derive(clap::Args)]
-struct Which {
+struct Selection {
     /// The servers to act on (default: all, but `up` only starts those from conda-forge if you list them)
     #[arg(value_name = "SERVER", value_parser = servers::parser())]
     servers: Vec<&'static Kind>,
 }
 
-impl Which {
+impl Selection {
     fn servers(&self) -> &[&'static Kind] {
         if self.servers.is_empty() { KINDS } else { &self.servers }
     }
@@ -87,7 +90,7 @@ impl Which {
     }
 }
 
-/// One of the servers that go by a name.
+/// One server process of a cluster.
 #[derive(Debug, Deserialize, Serialize)]
 struct Node {
     pid: u32,
@@ -97,40 +100,40 @@ struct Node {
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
-    let home = Home(workspace::target().join("cluster"));
-    home.stop_earlier()?;
+    let state_dir = StateDir(workspace::target().join("cluster"));
+    state_dir.stop_earlier()?;
     match &args.action {
-        Action::Up { which, nodes, consent } => home.up(&which.to_start(), *nodes, consent),
-        Action::Down(which) => home.down(which.servers()),
-        Action::Status(which) => home.status(which.servers()),
-        Action::Keep { server, nodes } => home.keep(server, *nodes),
+        Action::Up { selection, nodes, consent } => state_dir.up(&selection.to_start(), *nodes, consent),
+        Action::Down(selection) => state_dir.down(selection.servers()),
+        Action::Status(selection) => state_dir.status(selection.servers()),
+        Action::Supervise { server, nodes } => state_dir.supervise(server, *nodes),
     }
 }
 
-/// Where the keepers write down how they are reached.
-struct Home(PathBuf);
+/// The directory in which the supervisors store their addresses and logs.
+struct StateDir(PathBuf);
 
-impl Home {
+impl StateDir {
     fn file(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
 
-    /// Ends the servers that an earlier version left running, of which it kept a list.
+    /// Kills the servers that an earlier version of xtask left running and listed in `state.json`.
     fn stop_earlier(&self) -> Result<()> {
         #[derive(Deserialize)]
-        struct Left {
+        struct Leftover {
             pid: u32,
         }
         let list = self.file("state.json");
         let Ok(json) = fs::read(&list) else { return Ok(()) };
-        let left: Vec<Left> = serde_json::from_slice(&json).with_context(|| {
+        let leftovers: Vec<Leftover> = serde_json::from_slice(&json).with_context(|| {
             format!("{} is corrupt; stop the processes that it lists, then delete it", list.display())
         })?;
-        let home = self.0.canonicalize()?;
-        for Left { pid } in left {
+        let state_dir = self.0.canonicalize()?;
+        for Leftover { pid } in leftovers {
             let line = cmd!("ps", "-o", "command=", "-p", pid.to_string()).unchecked().read()?;
-            // The number may be that of another process by now.
-            if line.contains(&*home.to_string_lossy()) {
+            // The PID may have been reused by another process.
+            if line.contains(&*state_dir.to_string_lossy()) {
                 cmd!("kill", "-KILL", pid.to_string()).run()?;
                 println!("Killed process {pid}, a server that an earlier version of xtask left running");
             }
@@ -138,20 +141,20 @@ impl Home {
         fs::remove_file(&list).with_context(|| format!("cannot remove {}", list.display()))
     }
 
-    fn up(&self, servers: &[&Kind], wanted: Option<usize>, consent: &Consent) -> Result<()> {
+    fn up(&self, servers: &[&Kind], requested_nodes: Option<usize>, consent: &Consent) -> Result<()> {
         let needs: Vec<_> = servers.iter().flat_map(|server| server.needs).copied().collect();
         setup::ensure(&needs, consent)?;
         for server in servers {
-            let count: usize = wanted.filter(|_| server.nodes == 3).unwrap_or(server.nodes);
-            match self.look(server) {
-                Ok(nodes) if wanted.is_some() && count != nodes.len() => bail!(
+            let count: usize = requested_nodes.filter(|_| server.nodes == 3).unwrap_or(server.nodes);
+            match self.probe(server) {
+                Ok(nodes) if requested_nodes.is_some() && count != nodes.len() => bail!(
                     "{server} is already running with {} node(s); run `cargo xtask cluster down {server}` first",
                     nodes.len()
                 ),
                 Ok(_) => {}
                 Err(_) => {
-                    // What is not whole may have a keeper all the same.
-                    self.ask(server, STOP).ok();
+                    // The supervisor may still be running even though some of its nodes are down.
+                    self.request(server, STOP).ok();
                     self.start(server, count).with_context(|| format!("cannot start {server}"))?;
                 }
             }
@@ -161,7 +164,7 @@ impl Home {
 
     fn down(&self, servers: &[&Kind]) -> Result<()> {
         for server in servers {
-            let is_stopped = self.ask(server, STOP).is_ok();
+            let is_stopped = self.request(server, STOP).is_ok();
             println!("{server}: {}", if is_stopped { "stopped" } else { "was not running" });
         }
         println!("cluster: down");
@@ -171,7 +174,7 @@ impl Home {
     fn status(&self, servers: &[&Kind]) -> Result<()> {
         let mut up = 0;
         for server in servers {
-            match self.look(server) {
+            match self.probe(server) {
                 Ok(nodes) => {
                     up += 1;
                     println!("{server}: up");
@@ -192,40 +195,41 @@ impl Home {
         Ok(())
     }
 
-    /// Starts the keeper of a server, and waits until it answers.
+    /// Starts the supervisor of `server`, and waits until it responds.
     fn start(&self, server: &Kind, nodes: usize) -> Result<()> {
         fs::create_dir_all(&self.0)?;
         let log = self.file(&format!("{server}.log"));
-        let mut keeper = Command::new(env::current_exe()?)
+        let mut supervisor = Command::new(env::current_exe()?)
             .args(["cluster", "keep", &server.to_string(), &nodes.to_string()])
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(File::create(&log)?)
             .process_group(0)
             .spawn()?;
-        eventually("the servers to be up", READY_BOUND, || match keeper.try_wait()? {
+        eventually("the servers to be up", STARTUP_TIMEOUT, || match supervisor.try_wait()? {
             Some(_) => Ok(Err(anyhow!("{}", fs::read_to_string(&log)?.trim()))),
-            None => self.ask(server, "look").map(|_| Ok(())),
+            None => self.request(server, STATUS).map(|_| Ok(())),
         })?
     }
 
-    /// Runs servers until somebody says that they shall end. The end of that connection tells that they are gone.
-    fn keep(&self, server: &Kind, nodes: usize) -> Result<()> {
+    /// Runs the servers until a client sends [`STOP`]. That client's connection is closed once they have exited.
+    fn supervise(&self, server: &Kind, nodes: usize) -> Result<()> {
         let cluster = (server.start)(nodes)?;
-        let node = |one: &dyn test_cluster::Server| {
-            Some(Node { pid: one.pid()?, port: one.address().port(), url: cluster.url() })
+        let node = |process: &dyn test_cluster::Server| {
+            Some(Node { pid: process.pid()?, port: process.address().port(), url: cluster.url() })
         };
         let nodes: Vec<_> = cluster.servers().into_iter().filter_map(node).collect();
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let port = self.file(&format!("{server}.port"));
         fs::write(&port, listener.local_addr()?.to_string())?;
         for stream in listener.incoming() {
-            let (mut stream, mut line) = (stream?, String::new());
+            let mut stream = stream?;
+            let mut line = String::new();
             BufReader::new(&stream).read_line(&mut line)?;
-            let Some(word) = line.trim().strip_prefix(&format!("{server} ")) else { continue };
-            // Who has gone away needs no answer.
+            let Some(command) = line.trim().strip_prefix(&format!("{server} ")) else { continue };
+            // The client may have disconnected.
             stream.write_all(&serde_json::to_vec(&nodes)?).ok();
-            if word == STOP {
+            if command == STOP {
                 fs::remove_file(port)?;
                 drop(cluster);
                 break;
@@ -234,27 +238,27 @@ impl Home {
         Ok(())
     }
 
-    /// Says a word to the keeper of a server, and returns the nodes of which it tells.
-    fn ask(&self, server: &Kind, word: &str) -> Result<Vec<Node>> {
+    /// Sends `command` to the supervisor of `server`, and returns the nodes in its response.
+    fn request(&self, server: &Kind, command: &str) -> Result<Vec<Node>> {
         let address = fs::read_to_string(self.file(&format!("{server}.port")));
         let address =
             address.ok().with_context(|| format!("start it with `cargo xtask cluster up {server}`"))?;
-        let mut keeper = TcpStream::connect(address).context("its supervisor process has exited")?;
-        let mut told = String::new();
-        writeln!(keeper, "{server} {word}")?;
-        keeper.shutdown(Shutdown::Write)?;
-        keeper.read_to_string(&mut told)?;
-        serde_json::from_str(&told).context("another program is using its supervisor's port")
+        let mut supervisor = TcpStream::connect(address).context("its supervisor process has exited")?;
+        let mut response = String::new();
+        writeln!(supervisor, "{server} {command}")?;
+        supervisor.shutdown(Shutdown::Write)?;
+        supervisor.read_to_string(&mut response)?;
+        serde_json::from_str(&response).context("another program is using its supervisor's port")
     }
 
-    /// The nodes of a server, and which of them leads, if all serve.
-    fn look(&self, server: &Kind) -> Result<Vec<(Node, bool)>> {
+    /// Returns each node of `server` and whether it is the leader. Fails if any node isn't serving requests.
+    fn probe(&self, server: &Kind) -> Result<Vec<(Node, bool)>> {
         let leads = |node: Node| {
             let leads = (server.leads)(node.port);
             let leads = leads.with_context(|| format!("process {} is not serving requests", node.pid))?;
             Ok((node, leads))
         };
-        self.ask(server, "look")?.into_iter().map(leads).collect()
+        self.request(server, STATUS)?.into_iter().map(leads).collect()
     }
 }
 
@@ -264,19 +268,19 @@ mod tests {
 
     use test_cluster::{eventually, redis};
 
-    use super::{Home, STOP};
+    use super::{STOP, StateDir};
 
     #[test]
-    fn servers_are_kept_until_told_to_stop() {
+    fn supervisor_runs_servers_until_it_receives_stop() {
         let folder = tempfile::tempdir().unwrap();
-        let home = || Home(folder.path().to_owned());
+        let state_dir = || StateDir(folder.path().to_owned());
         thread::scope(|scope| {
-            let keeper = scope.spawn(|| home().keep(&redis::VOLATILE, 1));
-            let up = eventually("Redis", Duration::from_secs(60), || home().look(&redis::VOLATILE));
+            let supervisor = scope.spawn(|| state_dir().supervise(&redis::VOLATILE, 1));
+            let up = eventually("Redis", Duration::from_secs(60), || state_dir().probe(&redis::VOLATILE));
             assert!(matches!(&up.unwrap()[..], [(_, false)]));
-            home().ask(&redis::VOLATILE, STOP).unwrap();
-            keeper.join().unwrap().unwrap();
+            state_dir().request(&redis::VOLATILE, STOP).unwrap();
+            supervisor.join().unwrap().unwrap();
         });
-        assert!(home().look(&redis::VOLATILE).is_err());
+        assert!(state_dir().probe(&redis::VOLATILE).is_err());
     }
 }

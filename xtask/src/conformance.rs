@@ -21,8 +21,8 @@ use crate::{
     },
 };
 
-/// What the names of the test targets begin with by which a backend runs the suite.
-pub(crate) const TEST: &str = "conformance";
+/// The name prefix of the test targets that run the conformance suite.
+pub(crate) const TARGET_PREFIX: &str = "conformance";
 
 /// Makes a test binary run its slow tests too.
 const INCLUDE_SLOW: &str = "--include-ignored";
@@ -70,14 +70,14 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     setup::ensure(&needs, &args.consent)?;
     let programs = build(&backends)?;
     let dir = directory();
-    workspace::empty(&dir)?;
-    let provided = args.source.provide_to_starters(&servers)?;
+    workspace::reset_dir(&dir)?;
+    let provided = args.source.start_containers(&servers)?;
 
-    let tier: Tier = if args.backend.is_empty() { Tier::Full } else { Tier::Weekly };
+    let tier = if args.backend.is_empty() { Tier::Full } else { Tier::Weekly };
     let mut runs: Vec<Run<'_>> = Vec::new();
     for (backend, program) in &programs {
         for mut run in Run::all(&backend.name, program, tier) {
-            let is_unrestricted: bool = args.filter.is_none() && args.source.starts_all_of(&backend.name);
+            let is_unrestricted = args.filter.is_none() && args.source.starts_all_of(&backend.name);
             if args.logins || args.filter.is_some() {
                 run.filter = args.filter.as_deref();
             }
@@ -86,7 +86,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             }
         }
     }
-    let mut broken: Vec<String> = Vec::new();
+    let mut failed: Vec<String> = Vec::new();
     let runner = Runner::new(&dir);
     let scale = timing::requested_scale()?.unwrap_or(1);
     // The suites run one at a time, because they may share servers.
@@ -97,7 +97,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         let outcome = runner.run_one(&job, scale, format!("[{}/{}] {run}", index + 1, runs.len()));
         outcome.print_failures();
         if !outcome.failed.is_empty() {
-            broken.push(format!("{}{}", run.backend, if run.authenticates() { " --logins" } else { "" }));
+            failed.push(format!("{}{}", run.backend, if run.authenticates() { " --logins" } else { "" }));
         }
     }
 
@@ -108,18 +108,18 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         println!("\n{report}\n\nThe duration of each test is in {}", dir.display());
     }
     skipped.print("the suite");
-    if !broken.is_empty() {
+    if !failed.is_empty() {
         bail!(
             "conformance: {} failed; to repeat: cargo xtask conformance --backend {}",
-            broken.join(", "),
-            broken[0]
+            failed.join(", "),
+            failed[0]
         );
     }
     let advice = "check --filter and --logins, and the reasons for any skipped tests above";
     ensure!(report.has_passes(), "conformance: no test ran; {advice}");
     for Package { name, .. } in backends.iter().filter(|_| !args.backend.is_empty()) {
-        let own = runs.iter().filter(|run| run.backend == name).map(Run::report);
-        let files: Vec<_> = own.filter(|file| file.exists()).collect();
+        let reports = runs.iter().filter(|run| run.backend == name).map(Run::report);
+        let files: Vec<_> = reports.filter(|file| file.exists()).collect();
         ensure!(Report::read_files(&files)?.has_passes(), "conformance: no test of {name} ran; {advice}");
     }
     println!("conformance: {}", report.totals());
@@ -128,40 +128,46 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 
 /// Builds the suites of `backends`, with the same features as `test-all`, so that nothing is compiled twice.
 fn build<'a>(backends: &[&'a Package]) -> Result<Vec<(&'a Package, Program)>> {
-    let names = || backends.iter().flat_map(|backend| backend.tests()).filter(|test| test.starts_with(TEST));
-    let words = ["test", "--no-run"].into_iter().chain(artifacts::ALL);
-    let built: Vec<Program> = artifacts::build(words.chain(names().flat_map(|name| ["--test", name])))?;
-    // With tests, cargo builds the commands of their package too, in no order.
+    let names =
+        || backends.iter().flat_map(|backend| backend.tests()).filter(|test| test.starts_with(TARGET_PREFIX));
+    let arguments = ["test", "--no-run"].into_iter().chain(artifacts::ALL);
+    let built: Vec<Program> = artifacts::build(arguments.chain(names().flat_map(|name| ["--test", name])))?;
+    // Cargo also builds the binaries of each tested package, and reports them in any order.
     let mut suites = Vec::new();
     for program in built {
-        let of = backends.iter().find(|backend| program.manifest == backend.manifest_path);
-        suites.extend(of.filter(|_| program.name.starts_with(TEST)).map(|backend| (*backend, program)));
+        let owner = backends.iter().find(|backend| program.manifest == backend.manifest_path);
+        suites.extend(
+            owner.filter(|_| program.name.starts_with(TARGET_PREFIX)).map(|backend| (*backend, program)),
+        );
     }
     if suites.len() != names().count() {
         bail!("cargo built {} suites of {}", suites.len(), names().count());
     }
-    suites
-        .sort_by(|(one, first), (other, second)| (&one.name, &first.name).cmp(&(&other.name, &second.name)));
+    suites.sort_by(|(a, a_program), (b, b_program)| {
+        (&a.name, &a_program.name).cmp(&(&b.name, &b_program.name))
+    });
     Ok(suites)
 }
 
-/// The packages that run the suite: all, or those named.
-fn choose<'a>(packages: &'a [Package], named: &[String]) -> Result<Vec<&'a Package>> {
-    let known: Vec<_> =
-        packages.iter().filter(|package| package.tests().any(|test| test.starts_with(TEST))).collect();
-    if named.is_empty() {
+/// Returns the packages that run the suite and are listed in `names`, or all of them if it is empty.
+fn choose<'a>(packages: &'a [Package], names: &[String]) -> Result<Vec<&'a Package>> {
+    let known: Vec<_> = packages
+        .iter()
+        .filter(|package| package.tests().any(|test| test.starts_with(TARGET_PREFIX)))
+        .collect();
+    if names.is_empty() {
         return Ok(known);
     }
     let find = |name: &String| {
-        let is_meant =
+        let is_match =
             |package: &&&Package| package.name == *name || package.name.strip_prefix("lock-") == Some(name);
-        known.iter().find(is_meant).copied().with_context(|| {
+        known.iter().find(is_match).copied().with_context(|| {
             let known: Vec<_> =
                 known.iter().map(|package| package.name.trim_start_matches("lock-")).collect();
             format!("there is no backend {name:?}; the backends are {}", known.join(", "))
         })
     };
-    named.iter().map(find).collect()
+    names.iter().map(find).collect()
 }
 
 #[cfg(test)]
@@ -173,9 +179,9 @@ mod tests {
     fn backends_are_chosen_by_name() {
         let packages = [("lock-core", "keys"), ("lock-local", "conformance"), ("lock-setnx", "conformance")]
             .map(|(name, test)| package(name, &[test], true));
-        let chosen = |named: &[&str]| {
-            let named: Vec<_> = named.iter().map(|name| (*name).to_owned()).collect();
-            let chosen = choose(&packages, &named).map_err(|error| error.to_string());
+        let chosen = |names: &[&str]| {
+            let names: Vec<_> = names.iter().map(|name| (*name).to_owned()).collect();
+            let chosen = choose(&packages, &names).map_err(|error| error.to_string());
             chosen
                 .map(|chosen| chosen.iter().map(|package| package.name.clone()).collect::<Vec<_>>().join(" "))
         };

@@ -1,4 +1,4 @@
-//! `cargo xtask dist`: `lockctl` for machines without a Rust toolchain, as one static program, as an archive, and as a
+//! `cargo xtask dist`: builds `lockctl` for machines without a Rust toolchain, as a static binary, an archive, and a
 //! package for Debian and Ubuntu.
 
 mod debian;
@@ -22,20 +22,20 @@ const FEATURES: &str = "etcd,s3";
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// What `lockctl` prints about itself: the words that ask for it, and its place below `/usr` or `/usr/local`.
-const PRINTED: [(&[&str], &str); 4] = [
-    (&["man"], MANUAL),
+/// The files that `lockctl` generates: the arguments that print each one, and its path under `/usr` or `/usr/local`.
+const GENERATED_FILES: [(&[&str], &str); 4] = [
+    (&["man"], MAN_PAGE),
     (&["completions", "bash"], "share/bash-completion/completions/lockctl"),
     (&["completions", "fish"], "share/fish/vendor_completions.d/lockctl.fish"),
-    (&["completions", "zsh"], ZSH),
+    (&["completions", "zsh"], ZSH_COMPLETIONS),
 ];
-const MANUAL: &str = "share/man/man1/lockctl.1";
-const ZSH: &str = "share/zsh/site-functions/_lockctl";
-const DOCUMENTS: &str = "share/doc/lockctl";
+const MAN_PAGE: &str = "share/man/man1/lockctl.1";
+const ZSH_COMPLETIONS: &str = "share/zsh/site-functions/_lockctl";
+const DOC_DIR: &str = "share/doc/lockctl";
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    // Nothing is fetched any more, but scripts name the option.
+    // This command downloads nothing, but existing scripts pass `--yes`.
     #[command(flatten)]
     consent: Consent,
 }
@@ -44,33 +44,33 @@ pub(crate) fn run(_: &Args) -> Result<()> {
     let platform = platform(&cmd!("rustc", "-vV").read().context("cannot run rustc")?)?;
     let built = build(&platform)?;
 
-    let home = workspace::target().join("dist");
-    workspace::empty(&home)?;
-    // By itself too: for the image, and for whoever copies it by hand.
-    let program = home.join("lockctl");
+    let out_dir = workspace::target().join("dist");
+    workspace::reset_dir(&out_dir)?;
+    // The bare binary is for the container image and for manual installation.
+    let program = out_dir.join("lockctl");
     cmd!("strip", "-o", &program, built).run().context("cannot run strip")?;
     let architecture = platform.split('-').next().unwrap_or_default();
     let name = format!("lockctl-{VERSION}-linux-{architecture}");
-    let tree = home.join(&name);
-    fill(&tree, &program, &platform)?;
-    let mut made = vec!["lockctl".to_owned(), archive(&home, &name)?];
-    if workspace::has("dpkg-deb") {
-        made.push(debian::package(&home, &tree)?);
+    let tree = out_dir.join(&name);
+    stage_files(&tree, &program, &platform)?;
+    let mut artifacts = vec!["lockctl".to_owned(), archive(&out_dir, &name)?];
+    if workspace::is_installed("dpkg-deb") {
+        artifacts.push(debian::package(&out_dir, &tree)?);
     } else {
         println!("dist: skipping the Debian package, because dpkg-deb is not installed");
     }
     fs::remove_dir_all(&tree).context("cannot remove the staging directory")?;
 
-    let sums = cmd("sha256sum", &made).dir(&home).read().context("sha256sum failed")?;
-    fs::write(home.join("SHA256SUMS"), sums + "\n").context("cannot write the checksums")?;
-    for file in &made {
-        let kilobytes = fs::metadata(home.join(file))?.len() / 1000;
+    let sums = cmd("sha256sum", &artifacts).dir(&out_dir).read().context("sha256sum failed")?;
+    fs::write(out_dir.join("SHA256SUMS"), sums + "\n").context("cannot write the checksums")?;
+    for file in &artifacts {
+        let kilobytes = fs::metadata(out_dir.join(file))?.len() / 1000;
         println!("{kilobytes:>6} kB  target/dist/{file}");
     }
     Ok(())
 }
 
-/// The platform of static programs for this machine, from what `rustc` says of itself.
+/// Returns the musl target for this machine, given the output of `rustc -vV`.
 fn platform(rustc: &str) -> Result<String> {
     let host =
         rustc.lines().find_map(|line| line.strip_prefix("host: ")).context("no host in `rustc -vV`")?;
@@ -81,44 +81,45 @@ fn platform(rustc: &str) -> Result<String> {
 fn build(platform: &str) -> Result<PathBuf> {
     let library = cmd!("rustc", "--print", "target-libdir", "--target", platform).read()?;
     ensure!(Path::new(&library).exists(), "the musl target is missing; run `rustup target add {platform}`");
-    // `ring` has some C.
+    // `ring` contains C code.
     ensure!(
-        workspace::has("musl-gcc"),
+        workspace::is_installed("musl-gcc"),
         "musl-gcc is not installed; on Debian or Ubuntu, run `apt-get install musl-tools`"
     );
-    let words = ["build", "--release", "--package", "lockctl", "--features", FEATURES, "--target", platform];
-    let cargo = workspace::cargo(words).env("CARGO_TARGET_DIR", workspace::target()).stdin_null();
+    let arguments =
+        ["build", "--release", "--package", "lockctl", "--features", FEATURES, "--target", platform];
+    let cargo = workspace::cargo(arguments).env("CARGO_TARGET_DIR", workspace::target()).stdin_null();
     step(format!("lockctl for {platform}"), &cargo, &workspace::target().join("dist.log"))?;
     Ok(workspace::target().join(platform).join("release/lockctl"))
 }
 
-/// Lays out the program and what belongs to it as below `/usr`.
-fn fill(tree: &Path, program: &Path, platform: &str) -> Result<()> {
-    let mut files = vec![(format!("{DOCUMENTS}/copyright"), licenses::all(platform)?)];
-    for (words, path) in PRINTED {
-        let printed = cmd(program, words).read().context("cannot run lockctl")?;
-        files.push((path.to_owned(), printed + "\n"));
+/// Puts the binary and its supporting files into `tree`, which has the layout of `/usr`.
+fn stage_files(tree: &Path, program: &Path, platform: &str) -> Result<()> {
+    let mut files = vec![(format!("{DOC_DIR}/copyright"), licenses::all(platform)?)];
+    for (arguments, path) in GENERATED_FILES {
+        let output = cmd(program, arguments).read().context("cannot run lockctl")?;
+        files.push((path.to_owned(), output + "\n"));
     }
     for (path, text) in files {
         write(&tree.join(path), &text)?;
     }
     fs::create_dir(tree.join("bin"))?;
     fs::copy(program, tree.join("bin/lockctl"))?;
-    // Whoever builds may keep new files for themselves.
+    // The user's umask may have made the files private.
     cmd!("chmod", "-R", "u=rwX,go=rX", tree).run().context("chmod failed")?;
     Ok(())
 }
 
 fn write(file: &Path, text: &str) -> Result<()> {
-    let directory = file.parent().context("it lies in a directory")?;
+    let directory = file.parent().context("the path has no parent directory")?;
     fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
     fs::write(file, text).with_context(|| format!("cannot write {}", file.display()))
 }
 
 /// Packs the directory `name`, for `tar -xz --strip-components=1 -C /usr/local`.
-fn archive(home: &Path, name: &str) -> Result<String> {
+fn archive(out_dir: &Path, name: &str) -> Result<String> {
     let archive = format!("{name}.tar.gz");
-    // No directories: their owners and rights would replace those that /usr/local has.
+    // Omit directory entries, because their owners and permissions would overwrite those in /usr/local.
     let files = cmd!("find", name, "-type", "f").pipe(cmd!(
         "tar",
         "--create",
@@ -129,7 +130,7 @@ fn archive(home: &Path, name: &str) -> Result<String> {
         "--file",
         &archive
     ));
-    files.dir(home).run().context("tar failed")?;
+    files.dir(out_dir).run().context("tar failed")?;
     Ok(archive)
 }
 
@@ -138,11 +139,11 @@ mod tests {
     use super::platform;
 
     #[test]
-    fn static_programs_are_for_the_processor_of_this_machine() {
-        let of = |host: &str| platform(&format!("rustc 1.95.0\nhost: {host}\nrelease: 1.95.0\n"));
-        assert_eq!(of("x86_64-unknown-linux-gnu").unwrap(), "x86_64-unknown-linux-musl");
-        assert_eq!(of("armv7-unknown-linux-gnueabihf").unwrap(), "armv7-unknown-linux-musleabihf");
-        assert_eq!(of("aarch64-unknown-linux-musl").unwrap(), "aarch64-unknown-linux-musl");
-        assert!(of("aarch64-apple-darwin").unwrap_err().to_string().contains("for Linux"));
+    fn musl_target_matches_the_host_architecture() {
+        let target_for = |host: &str| platform(&format!("rustc 1.95.0\nhost: {host}\nrelease: 1.95.0\n"));
+        assert_eq!(target_for("x86_64-unknown-linux-gnu").unwrap(), "x86_64-unknown-linux-musl");
+        assert_eq!(target_for("armv7-unknown-linux-gnueabihf").unwrap(), "armv7-unknown-linux-musleabihf");
+        assert_eq!(target_for("aarch64-unknown-linux-musl").unwrap(), "aarch64-unknown-linux-musl");
+        assert!(target_for("aarch64-apple-darwin").unwrap_err().to_string().contains("for Linux"));
     }
 }

@@ -1,4 +1,4 @@
-//! `cargo xtask docker`: the compose file and the images of the servers in containers.
+//! `cargo xtask docker`: checks the Compose file and builds the images of the test servers.
 
 mod base;
 
@@ -36,7 +36,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Builds what the containers need.
+/// Builds the server images, and their base image if necessary.
 pub(crate) fn images(engine: &Engine) -> Result<()> {
     base::ensure(engine)?;
     for image in docker::images() {
@@ -48,7 +48,7 @@ pub(crate) fn images(engine: &Engine) -> Result<()> {
     Ok(())
 }
 
-/// Looks for an engine that can give us servers in containers.
+/// Returns the container engine, after checking that it can get the base image.
 pub(crate) fn engine() -> Result<Engine> {
     let engine = Engine::find()?;
     base::check(&engine)?;

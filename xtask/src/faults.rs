@@ -1,5 +1,5 @@
-//! `cargo xtask faults` and `cargo xtask soak`: break everything under the locks. What is broken, and what is checked,
-//! the program `fault-lab` knows; here it is built and run.
+//! `cargo xtask faults` and `cargo xtask soak`: build and run `fault-lab`, which injects failures and checks that the
+//! guarantees hold.
 
 use anyhow::{Result, ensure};
 use duct::cmd;
@@ -55,11 +55,11 @@ struct Build {
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
-    let mut wanted = serde_json::to_value(args)?;
+    let mut options = serde_json::to_value(args)?;
     if let Some(commit) = args.beside.as_ref().filter(|_| !args.list) {
-        wanted["earlier"] = json!(old_commit::build(commit, PROGRAM)?);
+        options["earlier"] = json!(old_commit::build(commit, PROGRAM)?);
     }
-    args.build.run("faults", wanted)
+    args.build.run("faults", options)
 }
 
 #[derive(clap::Args, Serialize)]
@@ -83,24 +83,24 @@ pub(crate) fn soak(args: &Soak) -> Result<()> {
 }
 
 impl Build {
-    /// Builds the lab, and runs what is `wanted`.
-    fn run(&self, name: &str, mut wanted: Value) -> Result<()> {
+    /// Builds `fault-lab` and runs it with the options in `options`.
+    fn run(&self, name: &str, mut options: Value) -> Result<()> {
         ensure!(
             cfg!(target_os = "linux"),
             "fault injection requires Linux, for signals, strace and LD_PRELOAD"
         );
         let needs: Vec<_> = setup::required().chain([&test_cluster::needs::STRACE]).collect();
         setup::ensure(&needs, &self.consent)?;
-        let mut words: Vec<&str> = vec!["build", "--bin", PROGRAM];
+        let mut arguments: Vec<&str> = vec!["build", "--bin", PROGRAM];
         if self.workspace {
             // Selecting the examples enables the features of the dev-dependencies, as in the build of the tests.
-            words.extend(artifacts::ALL.into_iter().chain(["--examples"]));
+            arguments.extend(artifacts::ALL.into_iter().chain(["--examples"]));
         } else {
-            words.extend(["--package", PROGRAM]);
+            arguments.extend(["--package", PROGRAM]);
         }
-        let program = artifacts::build_one(PROGRAM, words)?;
-        wanted["out"] = json!(workspace::target().join(name));
-        let lab = cmd!(program, wanted.to_string()).dir(workspace::root());
-        workspace::succeed(&lab, &format!("{name} failed; see above")).map(drop)
+        let program = artifacts::build_one(PROGRAM, arguments)?;
+        options["out"] = json!(workspace::target().join(name));
+        let lab = cmd!(program, options.to_string()).dir(workspace::root());
+        workspace::run_checked(&lab, &format!("{name} failed; see above")).map(drop)
     }
 }

@@ -1,4 +1,4 @@
-//! `cargo xtask features`: each feature of each published crate alone, and none, without warnings.
+//! `cargo xtask features`: lints each published crate with no features, and with one feature at a time.
 
 use std::fs;
 
@@ -27,7 +27,7 @@ pub(crate) fn run() -> Result<()> {
     Ok(())
 }
 
-/// No feature, and then each alone.
+/// Returns the configurations to check: no features, and then one feature at a time.
 fn choices(package: &Package) -> impl Iterator<Item = (&Package, Option<&str>)> {
     let features =
         package.features.keys().filter(|feature| *feature != "default" && !only_forwards(package, feature));
@@ -39,7 +39,7 @@ fn choices(package: &Package) -> impl Iterator<Item = (&Package, Option<&str>)> 
 /// Returns whether `feature` of a program only enables features of its libraries, which are checked by themselves. The
 /// program's own code is then the same as without it, and checking it would only compile the libraries once more.
 fn only_forwards(package: &Package, feature: &str) -> bool {
-    let condition: String = format!("feature = \"{feature}\"");
+    let condition = format!("feature = \"{feature}\"");
     let mut sources = WalkDir::new(package.manifest_path.with_file_name("src")).into_iter().flatten();
     !package.has_library()
         && !package.features[feature].is_empty()
@@ -49,10 +49,10 @@ fn only_forwards(package: &Package, feature: &str) -> bool {
 
 fn arguments(package: &Package, feature: Option<&str>) -> Vec<String> {
     let target = if package.has_library() { "--lib" } else { "--bins" };
-    let mut words = vec!["clippy", "--package", &package.name, target, "--no-default-features"];
-    words.extend(feature.into_iter().flat_map(|feature| ["--features", feature]));
-    words.extend(["--", "-D", "warnings"]);
-    words.into_iter().map(str::to_owned).collect()
+    let mut arguments = vec!["clippy", "--package", &package.name, target, "--no-default-features"];
+    arguments.extend(feature.into_iter().flat_map(|feature| ["--features", feature]));
+    arguments.extend(["--", "-D", "warnings"]);
+    arguments.into_iter().map(str::to_owned).collect()
 }
 
 #[cfg(test)]
@@ -61,7 +61,7 @@ mod tests {
     use crate::util::workspace::{Target, tests::package};
 
     #[test]
-    fn none_and_each_feature_alone_are_checked() {
+    fn crates_are_checked_without_features_and_with_each_feature() {
         let mut lock = package("lock-a", &[], true);
         lock.features = [
             ("default", vec!["tls".to_owned()]),
@@ -69,7 +69,7 @@ mod tests {
             ("cluster", vec![]),
             ("s3", vec!["lock-b/s3".to_owned()]),
         ]
-        .map(|(name, of)| (name.to_owned(), of))
+        .map(|(name, enables)| (name.to_owned(), enables))
         .into();
         let chosen: Vec<_> = choices(&lock).map(|(_, choice)| choice).collect();
         assert_eq!(chosen, [None, Some("cluster"), Some("tls")]);

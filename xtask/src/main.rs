@@ -1,4 +1,4 @@
-//! `cargo xtask`: the chores of this workspace, one module per command.
+//! `cargo xtask`: the development tasks of this workspace, with one module per command.
 
 mod api;
 mod bench;
@@ -74,7 +74,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let done = match Cli::parse().command {
+    let result = match Cli::parse().command {
         Command::Tutorial(args) => tutorial::run(&args),
         Command::Shop(args) => shop::run(&args),
         Command::TestAll(args) => test_all::run(&args),
@@ -95,7 +95,7 @@ fn main() -> ExitCode {
         Command::Features => features::run(),
         Command::Setup(args) => setup::run(&args),
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("error: {error:#}");

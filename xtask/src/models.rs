@@ -1,5 +1,5 @@
-//! `cargo xtask models` and `cargo xtask sim`: search for orders of events in which a lock fails, in models of the
-//! protocols and in the locks themselves. Programs of the lab do that; here they are built, with optimization, and run.
+//! `cargo xtask models` and `cargo xtask sim`: build and run the lab's model checker and simulator. They search for
+//! interleavings that break a lock, in models of the protocols and in the real code respectively.
 
 use anyhow::Result;
 
@@ -16,12 +16,12 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
-    let which = match args.names.as_slice() {
+    let selection = match args.names.as_slice() {
         [] if args.all => "all",
         [] => "quick",
         _ => "only",
     };
-    optimized("lock-model", [which].into_iter().chain(args.names.iter().map(String::as_str)))
+    run_release("lock-model", [selection].into_iter().chain(args.names.iter().map(String::as_str)))
 }
 
 #[derive(clap::Args)]
@@ -33,11 +33,11 @@ pub(crate) struct Sim {
 }
 
 pub(crate) fn simulate(args: &Sim) -> Result<()> {
-    optimized("lock-sim", args.options.iter().map(String::as_str))
+    run_release("lock-sim", args.options.iter().map(String::as_str))
 }
 
-/// Not quiet, since the first build takes minutes.
-fn optimized<'a>(program: &'a str, arguments: impl Iterator<Item = &'a str>) -> Result<()> {
-    let words = ["run", "--release", "--package", program, "--"].into_iter().chain(arguments);
-    workspace::succeed(&workspace::cargo(words), &format!("{program} failed; see above")).map(drop)
+/// Runs `program` in release mode. Cargo's progress is shown, because the first build takes minutes.
+fn run_release<'a>(program: &'a str, arguments: impl Iterator<Item = &'a str>) -> Result<()> {
+    let arguments = ["run", "--release", "--package", program, "--"].into_iter().chain(arguments);
+    workspace::run_checked(&workspace::cargo(arguments), &format!("{program} failed; see above")).map(drop)
 }

@@ -63,7 +63,7 @@ impl Outcome<'_> {
             heading(&format!("Failed: {} {}", self.job.label, failure.test));
             println!("{}\n", last_lines(failure.output.trim(), SHOWN_LINES));
             let variable = if *scale > 1 { format!("{SCALE_VARIABLE}={scale} ") } else { String::new() };
-            let command = self.job.typed(&failure.test);
+            let command = self.job.command_line(&failure.test);
             println!("To repeat it: {variable}{command}\nFull output: {}", log.display());
         }
     }
@@ -86,16 +86,17 @@ impl<'a> Runner<'a> {
     /// cause, so if `may_raise` is set, the first timeout on a slow machine raises the scale for the remaining jobs.
     pub(crate) fn run<'j>(&self, jobs: &[&'j Job], mut scale: u32, may_raise: bool) -> Vec<Outcome<'j>> {
         let (sender, finished): (Sender<Outcome<'j>>, Receiver<Outcome<'j>>) = mpsc::channel();
-        let (mut waiting, mut outcomes): (Vec<&Job>, Vec<Outcome<'j>>) = (jobs.to_vec(), Vec::new());
+        let mut waiting = jobs.to_vec();
+        let mut outcomes = Vec::new();
         // Even a single core gets the budget of two, so that every job fits.
         let mut idle: usize = 100 * slowdown::cores().max(2);
         thread::scope(|scope| {
             while outcomes.len() < jobs.len() {
                 while let Some(index) = waiting.iter().position(|job| job.cpu_percent <= idle) {
-                    let (job, sender): (&Job, Sender<Outcome<'j>>) = (waiting.remove(index), sender.clone());
+                    let job = waiting.remove(index);
+                    let sender = sender.clone();
                     idle -= job.cpu_percent;
-                    let label: String =
-                        format!("[{}/{}] {}", jobs.len() - waiting.len(), jobs.len(), job.label);
+                    let label = format!("[{}/{}] {}", jobs.len() - waiting.len(), jobs.len(), job.label);
                     scope.spawn(move || sender.send(self.run_one(job, scale, label)));
                 }
                 let outcome: Outcome<'j> = finished.recv().expect("this thread has a sender");
@@ -126,9 +127,10 @@ impl<'a> Runner<'a> {
     pub(crate) fn retry_timeouts(&self, outcome: &mut Outcome<'_>) {
         while let Some(index) = outcome.failed.iter().position(Failed::deserves_retry) {
             let earlier: Failed = outcome.failed.remove(index);
-            let (name, test): (&str, &str) = (&outcome.job.label, &earlier.failure.test);
+            let name = &outcome.job.label;
+            let test = &earlier.failure.test;
             let scale: u32 = (earlier.scale * RETRY_FACTOR).min(MAX_SCALE);
-            let label: String = format!("retry at time scale {scale}: {name}: {test}");
+            let label = format!("retry at time scale {scale}: {name}: {test}");
             let (_, failed): (Tally, Vec<Failed>) = self.attempt(outcome.job, Some(test), scale, label);
             if failed.is_empty() {
                 outcome.tally.passed += 1;
@@ -144,10 +146,12 @@ impl<'a> Runner<'a> {
     fn attempt(&self, job: &Job, test: Option<&str>, scale: u32, label: String) -> (Tally, Vec<Failed>) {
         let name: String =
             test.map_or_else(|| job.label.clone(), |test| format!("{} {test} {scale}", job.label));
-        let log: PathBuf = self.logs.join(file_name(&name) + ".log");
-        let (started, progress): (Instant, Progress) = (Instant::now(), Progress::start(label));
+        let log = self.logs.join(file_name(&name) + ".log");
+        let started = Instant::now();
+        let progress = Progress::start(label);
         let result = progress.run(&job.command(scale, test), &log);
-        let (output, mut tally): (String, Tally) = (read(&log), Tally::default());
+        let output = read(&log);
+        let mut tally = Tally::default();
         tally.add(&output);
         let result = match result {
             Ok(true) if tally == Tally::default() && !job.may_be_empty => {
@@ -155,13 +159,14 @@ impl<'a> Runner<'a> {
             }
             result => result,
         };
-        let has_passed: bool = matches!(result, Ok(true)) && (test.is_none() || tally.passed == 1);
+        let has_passed = matches!(result, Ok(true)) && (test.is_none() || tally.passed == 1);
         progress.finish(has_passed);
 
         let mut failures: Vec<Failure> = if has_passed { Vec::new() } else { libtest::failures(&output) };
         if !has_passed && failures.is_empty() {
-            failures
-                .push(Failure::of_binary(result.map_or_else(|error| format!("{error:#}"), |_| tail(&log))));
+            failures.push(Failure::without_test(
+                result.map_or_else(|error| format!("{error:#}"), |_| tail(&log)),
+            ));
         }
         let slowdown: f64 = self.monitor.average_since(started);
         (
@@ -181,7 +186,7 @@ mod tests {
     #[test]
     fn only_a_timeout_on_a_slow_machine_is_retried() {
         let is_retried = |test: &str, output: &str, scale: u32, slowdown: f64| {
-            let failure: Failure = Failure { test: test.to_owned(), output: format!("Error: {output}") };
+            let failure = Failure { test: test.to_owned(), output: format!("Error: {output}") };
             Failed { failure, scale, log: "a.log".into(), slowdown }.deserves_retry()
         };
         assert!(is_retried("a", "[timed out] waited 5s", 1, 8.0));

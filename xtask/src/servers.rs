@@ -1,4 +1,4 @@
-//! The servers that examples and people can be given.
+//! Provides servers for examples and tests: local processes, containers, or the user's own.
 
 use std::{any::Any, env, ffi::OsString};
 
@@ -19,12 +19,12 @@ pub(crate) struct Source {
     docker: bool,
 }
 
-/// Servers for programs to use. Those that are ours stop when this goes away.
+/// The servers for a command to use. Those that xtask started are stopped when this is dropped.
 #[derive(Default)]
-pub(crate) struct Provided {
-    /// What tells a program where they are, and whose.
+pub(crate) struct ProvidedServers {
+    /// The environment variables that give a program the servers' URLs, and specify whether it may kill them.
     pub(crate) variables: Vec<(&'static str, String)>,
-    /// Whether a person's own cluster or bucket is among them, for which programs need that person's credentials.
+    /// Whether the user's own cluster or bucket is included, in which case programs need the user's credentials.
     keeps_environment: bool,
     _servers: Vec<Box<dyn Any>>,
 }
@@ -33,7 +33,7 @@ impl Source {
     /// Returns those of `servers` whose software must be on this machine, because they neither run in containers nor
     /// are given by a variable.
     pub(crate) fn local(&self, servers: &[&'static Kind]) -> Vec<&'static Kind> {
-        let is_local = |server: &&Kind| !self.is_in_container(server) && given(server).is_none();
+        let is_local = |server: &&Kind| !self.is_in_container(server) && urls_from_env(server).is_none();
         servers.iter().copied().filter(is_local).collect()
     }
 
@@ -49,19 +49,19 @@ impl Source {
     /// Returns whether tests of `backend` start their own servers.
     pub(crate) fn starts_all_of(&self, backend: &str) -> bool {
         let mut used = KINDS.iter().filter(|server| server.backends.contains(&backend));
-        !self.docker && used.all(|server| given(server).is_none())
+        !self.docker && used.all(|server| urls_from_env(server).is_none())
     }
 
-    /// Fails where servers certainly cannot be had, so that nothing is built in vain.
+    /// Fails early if the servers cannot be provided, to avoid a pointless build.
     pub(crate) fn check(&self) -> Result<()> {
         if self.docker { docker::engine().map(drop) } else { Ok(()) }
     }
 
-    /// Starts `servers`, but for those that a variable names.
-    pub(crate) fn provide(&self, servers: &[&'static Kind]) -> Result<Provided> {
-        let mut provided: Provided = self.provide_to_starters(servers)?;
+    /// Starts `servers`, except for those whose URLs are set in the environment.
+    pub(crate) fn provide(&self, servers: &[&'static Kind]) -> Result<ProvidedServers> {
+        let mut provided: ProvidedServers = self.start_containers(servers)?;
         for server in servers.iter().filter(|server| !self.is_in_container(server)) {
-            let urls: String = if let Some(urls) = given(server) {
+            let urls: String = if let Some(urls) = urls_from_env(server) {
                 println!("{server}: using the server from ${}", server.variable);
                 provided.keeps_environment |= server.is_optional();
                 urls
@@ -81,27 +81,27 @@ impl Source {
         Ok(provided)
     }
 
-    /// The same for programs that start what they need themselves.
-    pub(crate) fn provide_to_starters(&self, servers: &[&'static Kind]) -> Result<Provided> {
+    /// Starts only the `servers` that run in containers. This is for tests, which start local servers themselves.
+    pub(crate) fn start_containers(&self, servers: &[&'static Kind]) -> Result<ProvidedServers> {
         let in_containers = servers.iter().filter(|_| self.docker);
         let (servers, profiles): (Vec<&Kind>, Vec<&str>) =
             in_containers.filter_map(|server| Some((*server, server.container?.profile))).unzip();
         if servers.is_empty() {
-            return Ok(Provided::default());
+            return Ok(ProvidedServers::default());
         }
         docker::images(&docker::engine()?)?;
         println!("Starting containers");
-        let containers: Containers = Containers::start(&profiles)?;
+        let containers = Containers::start(&profiles)?;
         let urls =
             |(server, profile): (&Kind, &str)| (server.variable, server.urls(containers.ports(profile)));
         let variables = servers.into_iter().zip(profiles).map(urls).chain([may_kill()]).collect();
-        Ok(Provided { variables, keeps_environment: false, _servers: vec![Box::new(containers)] })
+        Ok(ProvidedServers { variables, keeps_environment: false, _servers: vec![Box::new(containers)] })
     }
 }
 
-impl Provided {
-    /// Tells the program that `command` runs where they are.
-    pub(crate) fn tell(&self, command: Expression) -> Expression {
+impl ProvidedServers {
+    /// Passes the servers' URLs to `command` in its environment.
+    pub(crate) fn configure(&self, command: Expression) -> Expression {
         let command: Expression =
             self.variables.iter().fold(command, |command, (variable, urls)| command.env(variable, urls));
         // In duct, the variables that were set first take precedence.
@@ -119,20 +119,20 @@ impl Provided {
     }
 }
 
-/// Tells the program that uses Redlock's servers that it may shut them down.
+/// Returns the variable that allows a program to shut down the Redlock servers.
 fn may_kill() -> (&'static str, String) {
     ("LOCK_TEST_MAY_KILL", "1".to_owned())
 }
 
-/// Returns the URLs of the servers that a person wants to be used instead of ours.
-fn given(server: &Kind) -> Option<String> {
+/// Returns the URLs of the user's own servers, if they are set in the environment.
+fn urls_from_env(server: &Kind) -> Option<String> {
     env::var(server.variable).ok().filter(|urls| !urls.is_empty())
 }
 
 /// Parses the name of a server on the command line.
 pub(crate) fn parser() -> impl TypedValueParser<Value = &'static Kind> {
     let names = KINDS.iter().map(|kind| PossibleValue::new(kind.name).help(kind.about));
-    let named =
+    let find_kind =
         |name: String| *KINDS.iter().find(|kind| kind.name == name).expect("clap has checked the name");
-    PossibleValuesParser::new(names).map(named)
+    PossibleValuesParser::new(names).map(find_kind)
 }

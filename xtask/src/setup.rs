@@ -1,4 +1,4 @@
-//! `cargo xtask setup`: gets the servers and tools that are missing, as a polite guest.
+//! `cargo xtask setup`: downloads missing servers and tools, with the user's consent.
 
 mod apt;
 mod conda;
@@ -14,7 +14,7 @@ use test_cluster::{
     tools,
 };
 
-pub(crate) use self::server_versions::{Brand, RELEASES, Release, Unpacked, tested_versions};
+pub(crate) use self::server_versions::{Product, RELEASES, Release, Unpacked, tested_versions};
 use crate::{
     servers,
     util::{progress::step, workspace},
@@ -40,7 +40,7 @@ pub(crate) struct Consent {
     yes: bool,
 }
 
-/// The optional servers that this machine neither has nor can get, each with the reason.
+/// The optional servers that are missing and cannot be downloaded, each with the reason.
 #[derive(Default)]
 pub(crate) struct Skipped(Vec<(&'static Kind, String)>);
 
@@ -69,31 +69,31 @@ pub(crate) fn required() -> impl Iterator<Item = &'static Need> {
     KINDS.iter().filter(|server| !server.is_optional()).flat_map(|server| server.needs).copied()
 }
 
-/// Gets what is missing of `needs`.
+/// Downloads any of `needs` that are missing.
 pub(crate) fn ensure(needs: &[&Need], consent: &Consent) -> Result<()> {
     let (from_conda, from_system): (Vec<&Need>, Vec<&Need>) =
         missing(needs)?.into_iter().partition(is_from_conda);
     for missing in [from_system, from_conda].into_iter().filter(|missing| !missing.is_empty()) {
-        let source: Source = Source::of(&missing)?;
-        source.ask(&missing, consent)?;
+        let source = Source::detect(&missing)?;
+        source.confirm(&missing, consent)?;
         source.fetch(&missing)?;
     }
     Ok(())
 }
 
-/// Gets the packages from conda-forge that `servers` need, and returns the servers for which that is not possible.
+/// Downloads the conda-forge packages that `servers` need, and returns the servers for which that is not possible.
 ///
-/// A variable that leads to no program is an error, and so is a download that the user declines.
+/// Fails if an environment variable points to a missing program, or if the user declines a download.
 pub(crate) fn try_optional(servers: &[&'static Kind], consent: &Consent) -> Result<Skipped> {
-    let mut skipped: Skipped = Skipped::default();
+    let mut skipped = Skipped::default();
     for server in servers {
         let missing: Vec<&Need> =
             missing(&server.needs.iter().copied().filter(is_from_conda).collect::<Vec<_>>())?;
         if missing.is_empty() {
             continue;
         }
-        let fetched: Result<()> = match Source::of(&missing) {
-            Ok(source) => source.ask(&missing, consent).map(|()| source.fetch(&missing))?,
+        let fetched: Result<()> = match Source::detect(&missing) {
+            Ok(source) => source.confirm(&missing, consent).map(|()| source.fetch(&missing))?,
             Err(error) => Err(error),
         };
         skipped.0.extend(fetched.err().map(|reason| (*server, format!("{reason:#}"))));
@@ -126,7 +126,7 @@ impl Skipped {
         self.0.iter().map(|(server, _)| *server)
     }
 
-    /// Says that `what` was skipped for each server, and how to get that server.
+    /// Prints that `what` was skipped for each server, and how to get that server.
     pub(crate) fn print(&self, what: &str) {
         for (server, reason) in &self.0 {
             println!("Skipped {what} for {server} ({}): {reason}", server.backends.join(", "));
@@ -135,20 +135,20 @@ impl Skipped {
 }
 
 impl Consent {
-    /// A question is put only to a person who can answer it.
-    fn given(&self) -> Result<bool> {
+    /// Returns whether the user agrees. This only prompts if stdin is a terminal.
+    fn is_given(&self) -> Result<bool> {
         if self.yes || !io::stdin().is_terminal() {
             return Ok(true);
         }
         print!("Continue? [Y/n] ");
         io::stdout().flush()?;
-        let mut answer = String::new();
-        io::stdin().read_line(&mut answer)?;
-        Ok(matches!(answer.trim().to_lowercase().as_str(), "" | "y" | "yes"))
+        let mut input = String::new();
+        io::stdin().read_line(&mut input)?;
+        Ok(matches!(input.trim().to_lowercase().as_str(), "" | "y" | "yes"))
     }
 }
 
-/// Where this machine gets its software from.
+/// The package manager that downloads the software.
 #[derive(Clone, Copy)]
 enum Source {
     Apt,
@@ -158,26 +158,29 @@ enum Source {
 
 impl Source {
     /// Returns the source of `missing`, which are either all from conda-forge or all from the system.
-    fn of(missing: &[&Need]) -> Result<Self> {
+    fn detect(missing: &[&Need]) -> Result<Self> {
         if missing.iter().any(is_from_conda) {
-            if !workspace::has("micromamba") {
+            if !workspace::is_installed("micromamba") {
                 bail!(
                     "micromamba is not on PATH; install it to have the server downloaded from conda-forge, or {}",
-                    by_hand(missing)
+                    manual_instructions(missing)
                 );
             }
             Ok(Self::Micromamba)
-        } else if workspace::has("apt-get") && workspace::has("dpkg") {
+        } else if workspace::is_installed("apt-get") && workspace::is_installed("dpkg") {
             Ok(Self::Apt)
-        } else if workspace::has("brew") {
+        } else if workspace::is_installed("brew") {
             Ok(Self::Homebrew)
         } else {
-            bail!("cannot download the missing software without apt-get or Homebrew; {}", by_hand(missing))
+            bail!(
+                "cannot download the missing software without apt-get or Homebrew; {}",
+                manual_instructions(missing)
+            )
         }
     }
 
-    /// Says what will be downloaded, and fails unless the user agrees.
-    fn ask(self, missing: &[&Need], consent: &Consent) -> Result<()> {
+    /// Prints what will be downloaded, and fails unless the user agrees.
+    fn confirm(self, missing: &[&Need], consent: &Consent) -> Result<()> {
         const LOCAL: &str = "This doesn't install anything system-wide or start any services.";
         let what = missing.iter().map(|need| need.what).collect::<Vec<_>>().join(", ");
         match self {
@@ -193,8 +196,8 @@ impl Source {
                 tools::conda_root().display()
             ),
         }
-        if !consent.given()? {
-            bail!("download cancelled; {}", by_hand(missing));
+        if !consent.is_given()? {
+            bail!("download cancelled; {}", manual_instructions(missing));
         }
         Ok(())
     }
@@ -214,7 +217,9 @@ impl Source {
         for need in missing {
             match (need.find)() {
                 Lookup::Found(found) => println!("{}: {found}", need.what),
-                Lookup::Broken(error) | Lookup::Missing(error) => return Err(error.context(by_hand(&[need]))),
+                Lookup::Broken(error) | Lookup::Missing(error) => {
+                    return Err(error.context(manual_instructions(&[need])));
+                }
             }
         }
         Ok(())
@@ -227,8 +232,8 @@ fn formulas(needs: &[&Need]) -> Vec<&'static str> {
     needs.iter().filter_map(formula).collect()
 }
 
-/// What a person can do where we cannot.
-fn by_hand(missing: &[&Need]) -> String {
-    let ways = missing.iter().map(|need| format!("install {} or set {}", need.what, need.instead));
-    format!("{}, then try again", ways.collect::<Vec<_>>().join("; "))
+/// Returns instructions for installing `missing` manually.
+fn manual_instructions(missing: &[&Need]) -> String {
+    let instructions = missing.iter().map(|need| format!("install {} or set {}", need.what, need.instead));
+    format!("{}, then try again", instructions.collect::<Vec<_>>().join("; "))
 }

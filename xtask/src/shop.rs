@@ -1,4 +1,4 @@
-//! `cargo xtask shop`: two instances of `examples/shop`, with servers of their own, for a person to buy from.
+//! `cargo xtask shop`: runs two instances of `examples/shop` and their database, so that you can try them out.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use crate::{
     util::artifacts,
 };
 
-/// More than the service allows itself.
-const LONGEST_END: Duration = Duration::from_secs(30);
+/// This is longer than the service's own shutdown timeout.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -43,5 +43,5 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 
     signals.forever().next();
     println!("\nshop: shutting down");
-    instances.iter().try_for_each(|instance| instance.terminate(LONGEST_END))
+    instances.iter().try_for_each(|instance| instance.terminate(SHUTDOWN_TIMEOUT))
 }

@@ -14,7 +14,7 @@ use crate::{
     util::{
         artifacts::{self, Program},
         libtest::Tally,
-        progress::{heading, human},
+        progress::{format_duration, heading},
         workspace::{self, Package, Target, Tier},
     },
 };
@@ -36,26 +36,26 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
-    let started: Instant = Instant::now();
+    let started = Instant::now();
     let requested_scale: Option<u32> = timing::requested_scale()?;
-    let tier: Tier = if args.full { Tier::Full } else { Tier::Fast };
+    let tier = if args.full { Tier::Full } else { Tier::Fast };
     setup::ensure(&setup::required().collect::<Vec<_>>(), &args.consent)?;
     let skipped: Skipped =
         if args.full { setup::try_optional(KINDS, &args.consent)? } else { Skipped::default() };
-    let logs: PathBuf = workspace::target().join("test-all");
-    workspace::empty(&logs)?;
+    let logs = workspace::target().join("test-all");
+    workspace::reset_dir(&logs)?;
     fs::create_dir_all(conformance::directory()).context("cannot create the directory for reports")?;
 
     println!("Building the tests");
     let packages: Vec<Package> = workspace::packages()?;
     let jobs: Vec<Job> = jobs::list(&packages, &build(&packages, tier, &skipped)?, tier)?;
-    println!("Built in {}", human(started.elapsed()));
-    let due: Vec<&Job> = jobs.iter().filter(|job| args.again || !job.has_passed()).collect();
-    due.iter().for_each(|job| job.forget());
+    println!("Built in {}", format_duration(started.elapsed()));
+    let pending: Vec<&Job> = jobs.iter().filter(|job| args.again || !job.has_passed()).collect();
+    pending.iter().for_each(|job| job.clear_results());
 
     let scale: u32 = requested_scale.unwrap_or_else(choose_scale);
-    let runner: Runner<'_> = Runner::new(&logs);
-    let mut outcomes: Vec<Outcome<'_>> = runner.run(&due, scale, requested_scale.is_none());
+    let runner = Runner::new(&logs);
+    let mut outcomes: Vec<Outcome<'_>> = runner.run(&pending, scale, requested_scale.is_none());
     for outcome in &mut outcomes {
         if !args.no_retry && outcome.job.can_retry() {
             runner.retry_timeouts(outcome);
@@ -75,7 +75,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     if !args.full {
         println!("`cargo xtask test-all --full` adds the slow tests, including those on Kubernetes and S3.");
     }
-    println!("test-all: {tally}, in {}", human(started.elapsed()));
+    println!("test-all: {tally}, in {}", format_duration(started.elapsed()));
     Ok(())
 }
 
@@ -87,12 +87,12 @@ fn build(packages: &[Package], tier: Tier, skipped: &Skipped) -> Result<Vec<Prog
         package.targets.iter().filter(move |target| !package.is_in_lab() || is_fault_test(target))
     });
     let selection: BTreeSet<[&str; 2]> = targets
-        .filter(|target| target.tier().is_some_and(|own| own <= tier))
+        .filter(|target| target.tier().is_some_and(|min_tier| min_tier <= tier))
         .filter(|target| !skipped.servers().any(|server| target.needs(server)))
         .filter_map(Target::selection)
         .collect();
-    let words = ["test", "--no-run", "--lib"].into_iter().chain(artifacts::ALL);
-    artifacts::build(words.chain(selection.into_iter().flatten()))
+    let arguments = ["test", "--no-run", "--lib"].into_iter().chain(artifacts::ALL);
+    artifacts::build(arguments.chain(selection.into_iter().flatten()))
 }
 
 fn choose_scale() -> u32 {
@@ -113,7 +113,7 @@ fn print_summary(jobs: &[Job], outcomes: &[Outcome<'_>], scale: u32) -> Result<T
         jobs.iter().filter_map(|job| job.report.clone()).filter(|file| file.exists()).collect();
     println!("{}", Report::read_files(&reports)?.by_backend());
     println!("A test is skipped if it does not apply to a backend. The reasons are in target/conformance.");
-    let unchanged: usize = jobs.len() - outcomes.len();
+    let unchanged = jobs.len() - outcomes.len();
     if unchanged > 0 {
         println!(
             "{unchanged} of {} jobs have already passed and were not run; --again runs them.",
@@ -128,7 +128,7 @@ fn print_summary(jobs: &[Job], outcomes: &[Outcome<'_>], scale: u32) -> Result<T
         retried.len()
     );
     retried.iter().for_each(|line| println!("  {line}"));
-    let mut tally: Tally = Tally::default();
+    let mut tally = Tally::default();
     for outcome in outcomes {
         tally.passed += outcome.tally.passed;
         tally.failed += outcome.failed.len() as u64;

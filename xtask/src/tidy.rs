@@ -1,4 +1,4 @@
-//! `cargo xtask tidy`: checks what a person would have to remember.
+//! `cargo xtask tidy`: checks the repository's conventions.
 
 mod commands;
 mod cycles;
@@ -49,18 +49,18 @@ pub(crate) fn run() -> Result<()> {
     Ok(())
 }
 
-/// The text files that the checks look at.
+/// The text files that are checked.
 struct Tree {
     files: Vec<File>,
 }
 
 struct File {
-    /// Below the root of the workspace, with `/` between its parts.
+    /// The path relative to the workspace root, with `/` as the separator.
     path: String,
     text: String,
 }
 
-/// A place that breaks a rule, and what to do about it.
+/// The location of a broken rule, and how to fix it.
 struct Violation {
     path: String,
     line: usize,
@@ -70,12 +70,12 @@ struct Violation {
 impl Tree {
     fn read(root: &Path) -> Result<Self> {
         let mut files = Vec::new();
-        for entry in WalkDir::new(root).sort_by_file_name().into_iter().filter_entry(is_ours) {
+        for entry in WalkDir::new(root).sort_by_file_name().into_iter().filter_entry(is_source) {
             let entry = entry.context("cannot list the workspace")?;
             let extension = entry.path().extension().unwrap_or_default();
-            let is_licence = entry.file_name().to_string_lossy().starts_with("LICENSE");
-            let is_text = is_licence || EXTENSIONS.iter().any(|known| extension == *known);
-            // The licences of a crate are links to those of the workspace.
+            let is_license = entry.file_name().to_string_lossy().starts_with("LICENSE");
+            let is_text = is_license || EXTENSIONS.iter().any(|known| extension == *known);
+            // A crate's licenses are symlinks to those of the workspace, and `Path::is_file` follows them.
             if entry.path().is_file() && is_text {
                 let text = fs::read_to_string(entry.path())
                     .with_context(|| format!("cannot read {}", entry.path().display()))?;
@@ -99,12 +99,10 @@ impl Tree {
         self.files.iter().filter(|file| file.path.ends_with(".md"))
     }
 
-    /// The names of the crates in all rooms of `crates/`, each with its directory.
+    /// Returns the name and the directory of each crate under `crates/`, at any depth.
     fn crates(&self) -> impl Iterator<Item = (&str, &str)> {
-        let homes = self.files.iter().filter_map(|file| file.path.strip_suffix("/Cargo.toml"));
-        homes
-            .filter(|home| home.starts_with("crates/"))
-            .filter_map(|home| Some((home.rsplit_once('/')?.1, home)))
+        let dirs = self.files.iter().filter_map(|file| file.path.strip_suffix("/Cargo.toml"));
+        dirs.filter(|dir| dir.starts_with("crates/")).filter_map(|dir| Some((dir.rsplit_once('/')?.1, dir)))
     }
 
     fn has_crate(&self, name: &str) -> bool {
@@ -117,8 +115,8 @@ impl File {
         Violation { path: self.path.clone(), line, advice: advice.into() }
     }
 
-    /// The lines of a document, each with its number and the language of the block of code that it stands in. A block
-    /// begins with its fence.
+    /// Returns each line of a Markdown file with its number and, inside a code block, the block's language. The opening
+    /// fence counts as part of the block, and the closing fence is skipped.
     fn lines(&self) -> impl Iterator<Item = (usize, Option<&str>, &str)> {
         let mut language = None;
         self.text.lines().enumerate().filter_map(move |(index, line)| {
@@ -126,14 +124,14 @@ impl File {
             if fence.is_some() {
                 language = if language.is_some() { None } else { fence };
             }
-            let is_end = fence.is_some() && language.is_none();
-            (!is_end).then_some((index + 1, language, line))
+            let is_closing_fence = fence.is_some() && language.is_none();
+            (!is_closing_fence).then_some((index + 1, language, line))
         })
     }
 }
 
-/// The parts of a line that are marked as code.
-fn code(line: &str) -> impl Iterator<Item = &str> + Clone {
+/// Returns the inline code spans of a Markdown line.
+fn inline_code(line: &str) -> impl Iterator<Item = &str> + Clone {
     line.split('`').skip(1).step_by(2)
 }
 
@@ -143,8 +141,8 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Neither built nor hidden.
-fn is_ours(entry: &DirEntry) -> bool {
+/// Returns `false` for build output and hidden files.
+fn is_source(entry: &DirEntry) -> bool {
     let name = entry.file_name().to_string_lossy();
     entry.depth() == 0 || !(name.starts_with('.') || name == "target")
 }
@@ -153,13 +151,13 @@ fn is_ours(entry: &DirEntry) -> bool {
 mod tests {
     use super::{ADVISORY, CHECKS, File, Tree, skeleton::BACKENDS};
 
-    /// Checks a small tree of paths and texts in which all is well, with `files` in place of or beside its own, and
-    /// returns the places that are reported.
-    pub(super) fn places(files: &[(&str, &str)]) -> Vec<String> {
+    /// Adds `files` to a small valid tree, replacing any with the same path, and runs all checks. Returns the location
+    /// of each violation as `path:line`.
+    pub(super) fn violations_in(files: &[(&str, &str)]) -> Vec<String> {
         let versions = crate::setup::tested_versions();
         let manifest = "[package]\nexclude.workspace = true\n[lints]\nworkspace = true\n";
         let lib = "#![doc = include_str!(\"../README.md\")]\nfn a_test_that_is_there() {}\n";
-        let good = [
+        let valid = [
             ("ARCHITECTURE.md", "lock-a, a-lab\n| Test |\n| `a_test_that_is_there` |\n"),
             ("LICENSE-APACHE", "apache"),
             ("LICENSE-MIT", "mit"),
@@ -176,21 +174,22 @@ mod tests {
             ("docs/operations.md", &versions),
             ("docs/performance.md", "| a | 4,165 (0.76) |\n"),
         ];
-        let own = good.iter().filter(|(path, _)| !files.iter().any(|(other, _)| path == other)).chain(files);
+        let merged =
+            valid.iter().filter(|(path, _)| !files.iter().any(|(other, _)| path == other)).chain(files);
         let file = |(path, text): &(&str, &str)| File { path: (*path).to_owned(), text: (*text).to_owned() };
         let backends = BACKENDS.map(|name| file(&(&format!("crates/{name}/src/lib.rs"), "//! A backend.\n")));
-        let tree = Tree { files: own.map(file).chain(backends).collect() };
+        let tree = Tree { files: merged.map(file).chain(backends).collect() };
         let violations = CHECKS.iter().chain(&ADVISORY).flat_map(|check| check(&tree));
         violations.map(|violation| format!("{}:{}", violation.path, violation.line)).collect()
     }
 
     #[test]
     fn a_tidy_tree_has_no_violations() {
-        assert_eq!(places(&[]), [""; 0]);
+        assert_eq!(violations_in(&[]), [""; 0]);
     }
 
     #[test]
-    fn what_is_built_or_hidden_is_left_out() {
+    fn build_output_and_hidden_files_are_skipped() {
         let root = tempfile::tempdir().unwrap();
         for path in ["crates/lab/a/Cargo.toml", "target/debug/built.rs", ".git/hidden.rs", "src/lib.rs"] {
             let file = root.path().join(path);

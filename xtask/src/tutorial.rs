@@ -1,4 +1,4 @@
-//! `cargo xtask tutorial`: the examples one after the other, with the servers that they need.
+//! `cargo xtask tutorial`: runs the examples in order, and starts the servers that they need.
 
 use std::{
     io::{BufRead, BufReader},
@@ -10,17 +10,17 @@ use duct::cmd;
 use test_cluster::{KINDS, Kind, etcd, kube, minio, postgres, redis, zookeeper};
 
 use crate::{
-    servers::{Provided, Source},
+    servers::{ProvidedServers, Source},
     setup::{self, Consent, Skipped},
     util::{
         artifacts::{self, Program},
-        progress::{heading, human},
+        progress::{format_duration, heading},
         workspace,
     },
 };
 
-/// A line of this kind is what an example found out; the summary repeats it.
-const FINDING: &str = "=> ";
+/// The prefix of the lines in which an example prints its results. The summary repeats them.
+const RESULT_PREFIX: &str = "=> ";
 
 #[derive(Debug)]
 struct Example {
@@ -46,7 +46,7 @@ const EXAMPLES: &[Example] = &[
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// The examples to run, such as `01 03`. By default, all of them run
-    #[arg(value_name = "EXAMPLE", value_parser = named)]
+    #[arg(value_name = "EXAMPLE", value_parser = find_example)]
     examples: Vec<&'static Example>,
     /// Has no effect. The examples always share their dependencies with the tests
     #[arg(long, hide = true)]
@@ -60,8 +60,8 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<()> {
     args.source.check()?;
     let mut chosen: Vec<&Example> = args.examples.clone();
-    let mut skipped: Skipped = Skipped::default();
-    // An example that is asked for by name is never skipped.
+    let mut skipped = Skipped::default();
+    // An example that is selected by name is never skipped.
     if chosen.is_empty() {
         skipped = setup::try_optional(&args.source.local(KINDS), &args.consent)?;
         let can_run = |example: &&Example| !skipped.servers().any(|server| example.servers.contains(&server));
@@ -74,17 +74,18 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let programs = artifacts::build(["build", "--examples"].into_iter().chain(artifacts::ALL))?;
 
     let provided = args.source.provide(&servers)?;
-    let (mut shown, mut failed) = (String::new(), Vec::new());
+    let mut summary = String::new();
+    let mut failed = Vec::new();
     for example in &chosen {
         let started = Instant::now();
-        let (succeeded, findings) = show(example, &programs, &provided)?;
+        let (succeeded, results) = run_example(example, &programs, &provided)?;
         let mark = if succeeded { "✓" } else { "✗" };
-        shown += &format!("{mark} {} ({})\n{findings}", example.name, human(started.elapsed()));
+        summary += &format!("{mark} {} ({})\n{results}", example.name, format_duration(started.elapsed()));
         failed.extend((!succeeded).then_some(example.name));
     }
     drop(provided);
     heading("Summary");
-    println!("{shown}");
+    println!("{summary}");
     skipped.print("the example");
     let count = chosen.len();
     ensure!(failed.is_empty(), "{} of {count} examples failed: {}", failed.len(), failed.join(", "));
@@ -92,31 +93,35 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Runs `example`, and passes its output on as it comes. Returns whether it succeeded, and what it found out.
-fn show(example: &Example, programs: &[Program], provided: &Provided) -> Result<(bool, String)> {
+/// Runs `example` and streams its output. Returns whether it succeeded, and its result lines.
+fn run_example(
+    example: &Example,
+    programs: &[Program],
+    provided: &ProvidedServers,
+) -> Result<(bool, String)> {
     let name = example.name;
     heading(name);
     let program = programs.iter().find(|program| program.name == name);
     let program = program.with_context(|| format!("cargo built no example {name}"))?;
-    let command = provided.tell(cmd!(&program.path).dir(workspace::root()).unchecked());
+    let command = provided.configure(cmd!(&program.path).dir(workspace::root()).unchecked());
     let output = command.reader().with_context(|| format!("cannot run example {name}"))?;
-    let mut findings = String::new();
+    let mut results = String::new();
     for line in BufReader::new(&output).lines() {
         let line = line.with_context(|| format!("cannot read the output of example {name}"))?;
         println!("{line}");
-        findings.extend(line.strip_prefix(FINDING).map(|finding| format!("    {finding}\n")));
+        results.extend(line.strip_prefix(RESULT_PREFIX).map(|result| format!("    {result}\n")));
     }
-    let ended = output.try_wait()?.expect("a reader at its end has waited for the process");
-    Ok((ended.status.success(), findings))
+    let exit = output.try_wait()?.expect("duct waits for the process at EOF");
+    Ok((exit.status.success(), results))
 }
 
 /// Finds an example by its number or its name.
-fn named(text: &str) -> Result<&'static Example, String> {
-    let is_meant = |example: &&Example| {
+fn find_example(text: &str) -> Result<&'static Example, String> {
+    let is_match = |example: &&Example| {
         let number = example.name.split('_').next().unwrap_or_default();
         text == example.name || text == number || text == number.trim_start_matches('0')
     };
-    EXAMPLES.iter().find(is_meant).ok_or_else(|| {
+    EXAMPLES.iter().find(is_match).ok_or_else(|| {
         let known = EXAMPLES.iter().map(|example| example.name).collect::<Vec<_>>();
         format!("the examples are {}", known.join(", "))
     })
@@ -124,7 +129,7 @@ fn named(text: &str) -> Result<&'static Example, String> {
 
 #[cfg(test)]
 mod tests {
-    use super::named;
+    use super::find_example;
 
     #[test]
     fn every_example_is_in_the_tutorial() {
@@ -136,10 +141,10 @@ mod tests {
     }
 
     #[test]
-    fn examples_are_known_by_number_and_by_name() {
+    fn examples_are_found_by_number_and_by_name() {
         for text in ["03", "3", "03_setnx"] {
-            assert_eq!(named(text).unwrap().name, "03_setnx");
+            assert_eq!(find_example(text).unwrap().name, "03_setnx");
         }
-        assert!(named("99").unwrap_err().starts_with("the examples are 01_local, 02_trylock, "));
+        assert!(find_example("99").unwrap_err().starts_with("the examples are 01_local, 02_trylock, "));
     }
 }

@@ -1,5 +1,5 @@
-//! What people's programs name, and no released example or page does: whoever takes one of these away breaks such a
-//! program. Each name in an `old_names.rs` has its line here.
+//! Uses the public names that no released example or document uses, so that removing one fails the API check. Every
+//! name in a `deprecated.rs` must appear here.
 
 use std::{future::Future, sync::Arc, time::Duration};
 
@@ -12,7 +12,7 @@ use lock_core::{
 use lock_local::LocalLocker;
 use lock_trylock::TryLocker;
 
-/// Programs send lockers, guards and futures from thread to thread, and share them.
+/// Applications send lockers, guards and futures between threads, and share them.
 fn threads(locks: &AnyLocker, guard: LockGuard) {
     fn shared<T: Send + Sync + Unpin + 'static>() {}
     fn sent(_: impl Future + Send) {}
@@ -113,16 +113,16 @@ async fn sessions(node: Arc<lock_zk::Node>) -> Result<()> {
     node.read().await.map(drop)
 }
 
-struct Silent;
+struct NoopObserver;
 
-impl lock_sharded::Observer for Silent {
+impl lock_sharded::Observer for NoopObserver {
     fn tell(&self, _: &lock_sharded::Event) {}
 }
 
-/// A store that waits by itself.
-struct Generous;
+/// A store that implements its own waiting.
+struct AlwaysGrants;
 
-impl LeaseStore for Generous {
+impl LeaseStore for AlwaysGrants {
     fn capabilities(&self) -> Capabilities {
         Capabilities::new(Scope::Servers, Waiting::Fifo, TokenOrder::Locker)
     }
@@ -143,7 +143,7 @@ impl LeaseStore for Generous {
     }
 }
 
-impl WaitingStore for Generous {
+impl WaitingStore for AlwaysGrants {
     async fn lock(&self, acquirer: &Acquirer<'_, Self>) -> Result<LockGuard> {
         loop {
             if let Outcome::Acquired(guard) = acquirer.once().await? {

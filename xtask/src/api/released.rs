@@ -1,4 +1,4 @@
-//! Programs of released commits, out of git: they have to compile with the crates as they are now.
+//! Extracts the programs of released commits from Git, and compiles them against the current crates.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,10 +15,10 @@ use crate::util::{
     workspace::{self, Dependency, Package},
 };
 
-const NAMES: &str = include_str!("compat_program.rs");
+const COMPAT_PROGRAM: &str = include_str!("compat_program.rs");
 
-/// The manifest of what uses all locks: the pages' programs and the names.
-const PAGES: &str = r#"
+/// The manifest of the package that contains the documentation's examples and `compat_program.rs`.
+const PAGES_MANIFEST: &str = r#"
 [package]
 name = "pages"
 edition = "2024"
@@ -33,32 +33,32 @@ metrics-exporter-prometheus = { version = "*", default-features = false, feature
 tokio = { workspace = true, features = ["full"] }
 "#;
 
-/// Compiles the examples and the programs in the pages of all `commits`, and what uses the names that these do not.
+/// Compiles the examples and the documentation's code from all `commits`, as well as `compat_program.rs`.
 pub(super) fn check(commits: &[&str]) -> Result<()> {
-    let home = workspace::target().join("api/programs");
-    workspace::empty(&home.join("pages"))?;
+    let work_dir = workspace::target().join("api/programs");
+    workspace::reset_dir(&work_dir.join("pages"))?;
     let mut members = vec!["pages".to_owned(), "unify".to_owned()];
-    let mut texts = BTreeSet::new();
+    let mut seen_pages = BTreeSet::new();
     let mut pages = "mod names;\n".to_owned();
     let mut features = BTreeMap::<String, BTreeSet<String>>::new();
     for commit in commits {
-        let sources = home.join(commit);
+        let sources = work_dir.join(commit);
         old_commit::unpack(commit, &sources)?;
-        // It would be a workspace within the workspace.
+        // Workspaces cannot be nested.
         fs::remove_file(sources.join("Cargo.toml"))?;
         for package in ["examples", "examples/shop"] {
-            if rename(&sources.join(package).join("Cargo.toml"), commit)? {
+            if rename_package(&sources.join(package).join("Cargo.toml"), commit)? {
                 members.push(format!("{commit}/{package}"));
             }
         }
         let mut has_pages = false;
         for file in WalkDir::new(&sources).sort_by_file_name() {
             let file = file?.into_path();
-            let path = file.strip_prefix(&home)?.to_string_lossy();
+            let path = file.strip_prefix(&work_dir)?.to_string_lossy();
             if path.ends_with(".md") && fs::read_to_string(&file)?.contains("use lock_") {
                 has_pages = true;
                 // Many pages are the same in several releases.
-                if !texts.insert(fs::read(&file)?) {
+                if !seen_pages.insert(fs::read(&file)?) {
                     continue;
                 }
                 let name = path.replace(|c: char| !c.is_ascii_alphanumeric(), "_").to_lowercase();
@@ -67,8 +67,8 @@ pub(super) fn check(commits: &[&str]) -> Result<()> {
             let parts: Vec<_> = path.split('/').collect();
             if let [_, "crates", name, "Cargo.toml"] = parts[..] {
                 let manifest: Table = fs::read_to_string(&file)?.parse()?;
-                let own = manifest.get("features").and_then(|features| features.as_table());
-                let names = own.into_iter().flat_map(Table::keys).cloned();
+                let declared = manifest.get("features").and_then(|features| features.as_table());
+                let names = declared.into_iter().flat_map(Table::keys).cloned();
                 features.entry(name.to_owned()).or_default().extend(names);
             }
         }
@@ -76,26 +76,27 @@ pub(super) fn check(commits: &[&str]) -> Result<()> {
         ensure!(has_examples && has_pages, "cannot find the examples or the documentation of {commit}");
     }
     let packages = workspace::packages()?;
-    workspace::empty(&home.join("unify/tests"))?;
-    fs::write(home.join("unify/tests/empty.rs"), "")?;
-    fs::write(home.join("unify/Cargo.toml"), unifying_manifest(&packages))?;
-    // A program may name each feature that its version had.
-    let mut manifest = PAGES.to_owned();
+    workspace::reset_dir(&work_dir.join("unify/tests"))?;
+    fs::write(work_dir.join("unify/tests/empty.rs"), "")?;
+    fs::write(work_dir.join("unify/Cargo.toml"), unifying_manifest(&packages))?;
+    // A program can enable any feature that existed in its release.
+    let mut manifest = PAGES_MANIFEST.to_owned();
     for package in packages.iter().filter(|package| package.is_publishable() && package.has_library()) {
         // No released program can use a newer crate, so its dependencies need not be compiled.
-        if !features.contains_key(&package.name) && !NAMES.contains(&package.name.replace('-', "_")) {
+        if !features.contains_key(&package.name) && !COMPAT_PROGRAM.contains(&package.name.replace('-', "_"))
+        {
             continue;
         }
         let features: Vec<_> = features.remove(&package.name).into_iter().flatten().collect();
         manifest += &format!("{} = {{ workspace = true, features = {features:?} }}\n", package.name);
     }
-    for (name, text) in [("Cargo.toml", &*manifest), ("lib.rs", &pages), ("names.rs", NAMES)] {
-        fs::write(home.join("pages").join(name), text)?;
+    for (name, text) in [("Cargo.toml", &*manifest), ("lib.rs", &pages), ("names.rs", COMPAT_PROGRAM)] {
+        fs::write(work_dir.join("pages").join(name), text)?;
     }
-    fs::write(home.join("Cargo.toml"), root(members)?)?;
-    fs::copy(workspace::root().join("Cargo.lock"), home.join("Cargo.lock"))?;
-    cargo(&home, "check --workspace --lib --bins --examples")?;
-    cargo(&home, "test --doc --package pages --package unify")
+    fs::write(work_dir.join("Cargo.toml"), workspace_manifest(members)?)?;
+    fs::copy(workspace::root().join("Cargo.lock"), work_dir.join("Cargo.lock"))?;
+    cargo(&work_dir, "check --workspace --lib --bins --examples")?;
+    cargo(&work_dir, "test --doc --package pages --package unify")
 }
 
 /// Returns the manifest of a package that is never built, but enables the same features in third-party crates as
@@ -104,7 +105,7 @@ fn unifying_manifest(packages: &[Package]) -> String {
     let mut uses = BTreeMap::<&str, Vec<&Dependency>>::new();
     let tested = packages.iter().filter(|package| package.name != "lock-sim");
     // Loom is only a dependency under its own `cfg`.
-    let is_used = |one: &&Dependency| one.source.is_some() && one.name != "loom";
+    let is_used = |dependency: &&Dependency| dependency.source.is_some() && dependency.name != "loom";
     for dependency in tested.flat_map(|package| &package.dependencies).filter(is_used) {
         uses.entry(&dependency.name).or_default().push(dependency);
     }
@@ -113,15 +114,15 @@ fn unifying_manifest(packages: &[Package]) -> String {
         manifest += &format!(
             "[dependencies.{name}]\nversion = {:?}\ndefault-features = {}\nfeatures = {:?}\n",
             uses[0].req,
-            uses.iter().any(|one| one.uses_default_features),
-            uses.iter().flat_map(|one| &one.features).collect::<Vec<_>>()
+            uses.iter().any(|dependency| dependency.uses_default_features),
+            uses.iter().flat_map(|dependency| &dependency.features).collect::<Vec<_>>()
         );
     }
     manifest
 }
 
-/// Gives the package of a commit, if it is there, a name that no other has.
-fn rename(manifest: &Path, commit: &str) -> Result<bool> {
+/// Appends `commit` to a package's name to make it unique. Returns `false` if the package doesn't exist.
+fn rename_package(manifest: &Path, commit: &str) -> Result<bool> {
     if !manifest.exists() {
         return Ok(false);
     }
@@ -131,8 +132,9 @@ fn rename(manifest: &Path, commit: &str) -> Result<bool> {
     Ok(true)
 }
 
-/// The manifest of this workspace, for other members. Old programs use deprecated names, and are not all tidy.
-fn root(members: Vec<String>) -> Result<String> {
+/// Returns this workspace's manifest with different `members`. It allows deprecated names and unused code, because old
+/// programs contain both.
+fn workspace_manifest(members: Vec<String>) -> Result<String> {
     let mut manifest: Table = fs::read_to_string(workspace::root().join("Cargo.toml"))?.parse()?;
     let shared = manifest
         .get_mut("workspace")
@@ -150,19 +152,19 @@ fn root(members: Vec<String>) -> Result<String> {
             *path = workspace::root().join(&*path).display().to_string();
         }
     }
-    // Settings for packages that are not here would only be warned of.
+    // Cargo warns about profile settings for packages that aren't in the workspace.
     Ok(manifest.to_string().replace("[profile.dev.package.lock-model]\nopt-level = 1\n", ""))
 }
 
-fn cargo(home: &Path, words: &str) -> Result<()> {
-    let words = words.split(' ').map(str::to_owned);
-    let manifest = ["--manifest-path".to_owned(), home.join("Cargo.toml").display().to_string()];
-    // The same folder as always, which has most of what they are built of.
-    let command = workspace::cargo(words.chain(manifest)).env("CARGO_TARGET_DIR", workspace::target());
-    workspace::succeed(
+fn cargo(work_dir: &Path, arguments: &str) -> Result<()> {
+    let arguments = arguments.split(' ').map(str::to_owned);
+    let manifest = ["--manifest-path".to_owned(), work_dir.join("Cargo.toml").display().to_string()];
+    // The usual target directory already contains most of the dependencies.
+    let command = workspace::cargo(arguments.chain(manifest)).env("CARGO_TARGET_DIR", workspace::target());
+    workspace::run_checked(
         &command,
         "code written for an earlier release no longer compiles (see above); keep old names as deprecated aliases in \
-         the crate's old_names.rs",
+         the crate's deprecated.rs",
     )?;
     Ok(())
 }

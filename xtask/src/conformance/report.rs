@@ -1,4 +1,4 @@
-//! What the suite reported, counted by property group and backend.
+//! Reads the results of the conformance suite, and counts them by group and backend.
 
 use std::{
     collections::BTreeSet,
@@ -45,15 +45,15 @@ impl Report {
     pub(crate) fn read_files(files: &[PathBuf]) -> Result<Self> {
         let mut entries: Vec<Entry> = Vec::new();
         for file in files.iter().collect::<BTreeSet<&PathBuf>>() {
-            // The suite does not know that its clients log in.
+            // Only the file name shows whether the clients authenticated, because the suite doesn't know.
             let name = file.file_stem().and_then(OsStr::to_str).unwrap_or_default();
-            let login = name.find('+').map_or("", |login| &name[login..]);
+            let auth_suffix = name.find('+').map_or("", |start| &name[start..]);
             let text = fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
             for (line, number) in text.lines().zip(1..) {
                 let mut entry: Entry = serde_json::from_str(line).with_context(|| {
                     format!("{}:{number}: not a valid line of a conformance report", file.display())
                 })?;
-                entry.backend += login;
+                entry.backend += auth_suffix;
                 // A retry replaces the earlier result.
                 entries
                     .retain(|earlier| earlier.property != entry.property || earlier.backend != entry.backend);
@@ -75,11 +75,11 @@ impl Report {
         distinct(self.entries.iter().map(|entry| &*entry.backend))
     }
 
-    /// How many properties passed, failed and were skipped, of those that are wanted.
-    fn count(&self, is_wanted: impl Fn(&Entry) -> bool) -> [usize; 3] {
+    /// Counts the passed, failed and skipped properties among the entries that match `predicate`.
+    fn count(&self, predicate: impl Fn(&Entry) -> bool) -> [usize; 3] {
         let outcomes = [Outcome::Passed, Outcome::Failed, Outcome::Skipped];
         outcomes.map(|outcome| {
-            self.entries.iter().filter(|entry| entry.outcome == outcome && is_wanted(entry)).count()
+            self.entries.iter().filter(|entry| entry.outcome == outcome && predicate(entry)).count()
         })
     }
 
@@ -88,7 +88,7 @@ impl Report {
         fn backend_of(entry: &Entry) -> &str {
             entry.backend.split('+').next().unwrap_or_default()
         }
-        let mut table: Table = Table::new();
+        let mut table = Table::new();
         table.load_style(presets::UTF8_FULL_CONDENSED).set_header([
             "conformance suite",
             "passed",
@@ -103,19 +103,20 @@ impl Report {
     }
 
     pub(crate) fn totals(&self) -> String {
-        let ([passed, failed, skipped], backends) = (self.count(|_| true), self.backends().len());
+        let [passed, failed, skipped] = self.count(|_| true);
+        let backends = self.backends().len();
         format!("{passed} passed, {failed} failed, {skipped} skipped, over {backends} backends")
     }
 }
 
-/// The table, every skip with its reason, every failure.
+/// Formats the table, followed by the reason for each skipped or failed test.
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let backends = self.backends();
         let mut table = Table::new();
         table.load_style(presets::UTF8_FULL_CONDENSED);
         table.set_header(["group"].iter().chain(&backends));
-        // In the order in which the suite came to them.
+        // The groups appear in the order in which the suite reported them.
         for group in distinct(self.entries.iter().map(|entry| &*entry.group)) {
             let cells = backends.iter().map(|backend| {
                 let [passed, failed, skipped] =
@@ -157,7 +158,7 @@ mod tests {
     use super::Report;
 
     #[test]
-    fn outcomes_are_counted_and_told_with_their_reasons() {
+    fn report_counts_outcomes_and_lists_reasons() {
         let line = |backend: &str, property: &str, outcome: &str, reason: &str| {
             format!(
                 r#"{{"backend":"{backend}","group":"exclusion","property":"{property}","outcome":"{outcome}","reason":"{reason}"}}"#

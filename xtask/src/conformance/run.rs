@@ -49,7 +49,7 @@ impl<'a> Run<'a> {
     pub(crate) fn all(backend: &'a str, program: &'a Program, tier: Tier) -> Vec<Self> {
         let mut runs: Vec<Self> = vec![Self { backend, program, variant: None, filter: None }];
         for (_, variable, value, _) in
-            VARIANTS.into_iter().filter(|(of, .., own)| *of == backend && *own <= tier)
+            VARIANTS.into_iter().filter(|(name, .., min_tier)| *name == backend && *min_tier <= tier)
         {
             let filter: Option<&str> = (variable == LOGINS).then_some(AUTHENTICATED_GROUPS);
             runs.push(Self { backend, program, variant: Some((variable, value)), filter });
@@ -74,7 +74,7 @@ impl<'a> Run<'a> {
     /// Returns the environment of the run, which overrides any variant that the user's environment selects.
     fn variables(&self) -> Vec<(&'static str, OsString)> {
         let value =
-            |variable: &str| self.variant.filter(|(own, _)| *own == variable).unwrap_or_default().1.into();
+            |variable: &str| self.variant.filter(|(name, _)| *name == variable).unwrap_or_default().1.into();
         vec![(LOGINS, value(LOGINS)), (SHARDS, value(SHARDS)), (REPORT, self.report().into())]
     }
 
@@ -83,7 +83,7 @@ impl<'a> Run<'a> {
         let variant = self.variant.map_or_else(String::new, |(name, value)| format!("{name}={value} "));
         Job {
             label: self.to_string(),
-            typed: variant + &job.typed,
+            command_line: variant + &job.command_line,
             report: Some(self.report()),
             filter: self.filter.map(str::to_owned),
             variables: self.variables(),

@@ -1,4 +1,4 @@
-//! `cargo xtask conformance --servers`: the suite and the crates' own tests on the versions of servers that people run.
+//! `cargo xtask conformance --servers`: runs the suite and each crate's own tests on all supported server versions.
 
 use anyhow::{Result, bail, ensure};
 use comfy_table::{Table, presets};
@@ -7,33 +7,34 @@ use test_cluster::timing;
 use super::{Args, INCLUDE_SLOW, run::SHARDS};
 use crate::{
     runner::{Failed, Job, Runner},
-    setup::{self, Brand, RELEASES, Release, Unpacked},
+    setup::{self, Product, RELEASES, Release, Unpacked},
     util::{
         artifacts::{self, Program},
         workspace::{self, Package},
     },
 };
 
-/// What became of the suite and of the tests of one crate, on one version.
+/// The test results of one crate on one server version.
 struct Row {
     server: String,
     backend: String,
     passed: u64,
-    /// The tests that failed, and passed alone: the machine may have been too busy for the leases of all of them.
-    alone: Vec<String>,
-    /// Those that failed alone too, and programs that ended without a word of their tests.
+    /// The tests that failed, but passed in isolation. The machine may have been too busy to renew all leases in time.
+    flaky: Vec<String>,
+    /// The tests that also failed in isolation, and the binaries that exited without reporting a result.
     failed: Vec<String>,
 }
 
-/// A release that is there, and the crates that are to be tested on it.
-struct Had<'a> {
+/// A downloaded server release, and the crates to test on it.
+struct AvailableServer<'a> {
     release: &'static Release,
     unpacked: Unpacked,
     backends: Vec<&'a Package>,
 }
 
 pub(super) fn run(chosen: &[String], backends: &[&Package], args: &Args) -> Result<()> {
-    let (mut had, mut missing) = (Vec::new(), Vec::new());
+    let mut available = Vec::new();
+    let mut missing = Vec::new();
     check_selection(chosen, backends, !args.backend.is_empty())?;
     for release in choose(chosen)? {
         let backends: Vec<_> = backends.iter().copied().filter(|backend| runs_on(backend, release)).collect();
@@ -43,32 +44,38 @@ pub(super) fn run(chosen: &[String], backends: &[&Package], args: &Args) -> Resu
         match release.get() {
             Ok(unpacked) => {
                 println!("{} {}: {}", release.server, unpacked.version, unpacked.path.display());
-                had.push(Had { release, unpacked, backends });
+                available.push(AvailableServer { release, unpacked, backends });
             }
             Err(reason) => missing.push(format!("cannot get {release}: {reason:#}")),
         }
     }
     missing.iter().for_each(|reason| println!("{reason}"));
-    let has_zookeeper = had.iter().any(|had| had.release.server == Brand::ZooKeeper);
+    let has_zookeeper = available.iter().any(|server| server.release.server == Product::ZooKeeper);
     if has_zookeeper {
         setup::ensure(&[&test_cluster::zookeeper::JAVA], &args.consent)?;
     }
 
-    let programs = if had.is_empty() { Vec::new() } else { build(&had)? };
+    let programs = if available.is_empty() { Vec::new() } else { build(&available)? };
     let logs = workspace::target().join("servers/logs");
-    workspace::empty(&logs)?;
+    workspace::reset_dir(&logs)?;
     let runner = Runner::new(&logs);
     let mut rows = Vec::new();
-    for (index, one) in had.iter().enumerate() {
-        println!("\n{} {} ({} of {})", one.release.server, one.unpacked.version, index + 1, had.len());
-        if let Some((part, tests)) = one.release.lacks {
+    for (index, server) in available.iter().enumerate() {
+        println!(
+            "\n{} {} ({} of {})",
+            server.release.server,
+            server.unpacked.version,
+            index + 1,
+            available.len()
+        );
+        if let Some((part, tests)) = server.release.missing_feature {
             println!("  This build has no {part}, so tests with {tests} in their names are skipped.");
         }
-        for backend in &one.backends {
-            rows.push(one.test(backend, &programs, args.filter.as_deref(), &runner)?);
+        for backend in &server.backends {
+            rows.push(server.test(backend, &programs, args.filter.as_deref(), &runner)?);
         }
     }
-    summarise(&rows, &missing)
+    summarize(&rows, &missing)
 }
 
 fn runs_on(backend: &Package, release: &Release) -> bool {
@@ -94,7 +101,7 @@ fn check_selection(servers: &[String], backends: &[&Package], are_backends_liste
     Ok(())
 }
 
-impl Had<'_> {
+impl AvailableServer<'_> {
     /// Runs the test binaries of one crate, one at a time.
     fn test(
         &self,
@@ -106,15 +113,15 @@ impl Had<'_> {
         let Self { release, unpacked, .. } = self;
         let server = format!("{} {}", release.server, unpacked.version);
         let mut row =
-            Row { server, backend: backend.name.clone(), passed: 0, alone: Vec::new(), failed: Vec::new() };
+            Row { server, backend: backend.name.clone(), passed: 0, flaky: Vec::new(), failed: Vec::new() };
         let scale = timing::requested_scale()?.unwrap_or(1);
         for program in programs.iter().filter(|program| program.manifest == backend.manifest_path) {
             let job = Job {
                 label: format!("{release} {} {}", backend.name, program.name),
-                // A filter doesn't have to match in every binary. `summarise` checks each crate instead.
+                // A filter doesn't have to match in every binary. `summarize` checks each crate instead.
                 may_be_empty: true,
                 flags: release
-                    .lacks
+                    .missing_feature
                     .iter()
                     .flat_map(|(_, tests)| ["--skip", *tests])
                     .chain([INCLUDE_SLOW])
@@ -147,7 +154,7 @@ impl Row {
                 println!("{}", failure.output);
                 self.failed.push(format!("{} exited without a result", job.label));
             } else if runner.passes_in_isolation(job, &failure.test, scale) {
-                self.alone.push(failure.test);
+                self.flaky.push(failure.test);
             } else {
                 self.failed.push(failure.test);
             }
@@ -155,19 +162,20 @@ impl Row {
     }
 }
 
-fn summarise(rows: &[Row], missing: &[String]) -> Result<()> {
+fn summarize(rows: &[Row], missing: &[String]) -> Result<()> {
     let mut table = Table::new();
     table.load_style(presets::ASCII_MARKDOWN).set_header(["server", "crate", "passed", "failed"]);
-    let (mut told, mut count) = (String::new(), 0);
-    for Row { server, backend, passed, alone, failed } in rows {
-        let not_passed = alone.len() + failed.len();
+    let mut details = String::new();
+    let mut count = 0;
+    for Row { server, backend, passed, flaky, failed } in rows {
+        let not_passed = flaky.len() + failed.len();
         table.add_row([server.clone(), format!("`{backend}`"), passed.to_string(), not_passed.to_string()]);
-        let alone = alone.iter().map(|test| format!("{test} failed, but passed when it was run by itself"));
+        let flaky = flaky.iter().map(|test| format!("{test} failed, but passed when it was run by itself"));
         let failed = failed.iter().map(|test| format!("{test} failed"));
-        told.extend(alone.chain(failed).map(|what| format!("{server}, {backend}: {what}\n")));
+        details.extend(flaky.chain(failed).map(|what| format!("{server}, {backend}: {what}\n")));
         count += not_passed;
     }
-    println!("\n{table}\n{told}");
+    println!("\n{table}\n{details}");
     missing.iter().for_each(|reason| println!("not tested: {reason}"));
     if count > 0 || !missing.is_empty() {
         bail!("conformance: {count} tests failed, and {} versions were not available", missing.len());
@@ -181,7 +189,7 @@ fn summarise(rows: &[Row], missing: &[String]) -> Result<()> {
     Ok(())
 }
 
-/// The releases that `chosen` names, such as `redis` or `redis@7.0`; all if it names none.
+/// Returns the releases that match `chosen`, such as `redis` or `redis@7.0`, or all releases if it is empty.
 fn choose(chosen: &[String]) -> Result<Vec<&'static Release>> {
     if chosen.is_empty() {
         return Ok(RELEASES.iter().collect());
@@ -190,7 +198,7 @@ fn choose(chosen: &[String]) -> Result<Vec<&'static Release>> {
     for text in chosen {
         let (server, version) =
             text.split_once('@').map_or((text.as_str(), None), |(server, version)| (server, Some(version)));
-        let is_meant = |release: &&Release| {
+        let is_match = |release: &&Release| {
             release.server.to_string().eq_ignore_ascii_case(server)
                 && version.is_none_or(|version| version == release.version)
         };
@@ -202,7 +210,7 @@ fn choose(chosen: &[String]) -> Result<Vec<&'static Release>> {
                 .join(", ")
         };
         let before = releases.len();
-        releases.extend(RELEASES.iter().filter(is_meant));
+        releases.extend(RELEASES.iter().filter(is_match));
         if releases.len() == before {
             bail!("unknown server {text:?}; choose from {}", known());
         }
@@ -211,25 +219,26 @@ fn choose(chosen: &[String]) -> Result<Vec<&'static Release>> {
 }
 
 /// Builds the suite and the tests of the crates that are to be tested.
-fn build(had: &[Had]) -> Result<Vec<Program>> {
-    let backends = || had.iter().flat_map(|had| &had.backends);
+fn build(available: &[AvailableServer]) -> Result<Vec<Program>> {
+    let backends = || available.iter().flat_map(|server| &server.backends);
     let mut tests: Vec<_> = backends().flat_map(|backend| backend.tests()).collect();
     tests.sort_unstable();
     tests.dedup();
-    let words = ["test", "--no-run"].into_iter().chain(artifacts::ALL);
-    let mut programs = artifacts::build(words.chain(tests.into_iter().flat_map(|test| ["--test", test])))?;
-    // The commands of a package are built with its tests.
+    let arguments = ["test", "--no-run"].into_iter().chain(artifacts::ALL);
+    let mut programs =
+        artifacts::build(arguments.chain(tests.into_iter().flat_map(|test| ["--test", test])))?;
+    // Cargo also builds the binaries of each tested package.
     let is_test_of = |backend: &Package, program: &Program| {
         program.manifest == backend.manifest_path && backend.tests().any(|test| test == program.name)
     };
     programs.retain(|program| backends().any(|backend| is_test_of(backend, program)));
-    programs.sort_by(|one, other| one.name.cmp(&other.name));
+    programs.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(programs)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Job, RELEASES, Row, Runner, check_selection, choose, summarise};
+    use super::{Job, RELEASES, Row, Runner, check_selection, choose, summarize};
     use crate::util::workspace::tests::package;
 
     #[test]
@@ -244,9 +253,9 @@ mod tests {
     #[test]
     fn a_version_without_tests_fails() {
         let row =
-            |passed| Row { server: "a".into(), backend: "b".into(), passed, alone: vec![], failed: vec![] };
-        assert!(summarise(&[row(1)], &[]).is_ok());
-        assert!(summarise(&[row(1), row(0)], &[]).is_err());
+            |passed| Row { server: "a".into(), backend: "b".into(), passed, flaky: vec![], failed: vec![] };
+        assert!(summarize(&[row(1)], &[]).is_ok());
+        assert!(summarize(&[row(1), row(0)], &[]).is_err());
     }
 
     #[test]
@@ -259,11 +268,11 @@ mod tests {
         let binary = Some(("/bin/sh".into(), logs.path().to_owned()));
         let job = Job { label: "fake".into(), binary, flags: vec!["-c", script, "sh"], ..Job::default() };
         let mut row =
-            Row { server: "a".into(), backend: "b".into(), passed: 0, alone: vec![], failed: vec![] };
+            Row { server: "a".into(), backend: "b".into(), passed: 0, flaky: vec![], failed: vec![] };
         row.run(&Runner::new(logs.path()), &job, 1);
-        assert_eq!(row.alone, ["flaky"]);
+        assert_eq!(row.flaky, ["flaky"]);
         assert_eq!((row.passed, row.failed.len()), (2, 0));
-        assert!(summarise(&[row], &[]).is_err());
+        assert!(summarize(&[row], &[]).is_err());
     }
 
     #[test]
@@ -279,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_chosen_alone_or_with_its_version() {
+    fn servers_are_selected_by_name_and_optional_version() {
         let chosen = |text: &str| {
             choose(&[text.to_owned()]).unwrap().iter().map(ToString::to_string).collect::<Vec<_>>()
         };

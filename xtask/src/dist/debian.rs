@@ -5,29 +5,31 @@ use std::{fs, path::Path};
 use anyhow::{Context, Result};
 use duct::cmd;
 
-use super::{MANUAL, VERSION, ZSH, write};
+use super::{MAN_PAGE, VERSION, ZSH_COMPLETIONS, write};
 use crate::util::workspace;
 
-/// Where the shell of Debian's packages looks.
-const VENDORS_ZSH: &str = "share/zsh/vendor-completions/_lockctl";
+/// The path from which Debian's zsh loads the completions of packages.
+const VENDOR_ZSH_COMPLETIONS: &str = "share/zsh/vendor-completions/_lockctl";
 
-/// Packs what lies in `tree` as below `/usr`.
-pub(super) fn package(home: &Path, tree: &Path) -> Result<String> {
+/// Builds a package that installs `tree` under `/usr`, and returns its file name.
+pub(super) fn package(out_dir: &Path, tree: &Path) -> Result<String> {
     let architecture = cmd!("dpkg", "--print-architecture").read().context("cannot run dpkg")?;
-    let root = home.join("debian");
+    let root = out_dir.join("debian");
     let usr = root.join("usr");
-    workspace::empty(&root)?;
+    workspace::reset_dir(&root)?;
     cmd!("cp", "-a", tree, &usr).run().context("cp failed")?;
-    fs::create_dir_all(usr.join(VENDORS_ZSH).parent().context("it lies in a directory")?)?;
-    fs::rename(usr.join(ZSH), usr.join(VENDORS_ZSH))?;
-    fs::remove_dir(usr.join(ZSH).parent().context("it lies in a directory")?)?;
-    cmd!("gzip", "-9n", usr.join(MANUAL)).run().context("gzip failed")?;
+    fs::create_dir_all(
+        usr.join(VENDOR_ZSH_COMPLETIONS).parent().context("the path has no parent directory")?,
+    )?;
+    fs::rename(usr.join(ZSH_COMPLETIONS), usr.join(VENDOR_ZSH_COMPLETIONS))?;
+    fs::remove_dir(usr.join(ZSH_COMPLETIONS).parent().context("the path has no parent directory")?)?;
+    cmd!("gzip", "-9n", usr.join(MAN_PAGE)).run().context("gzip failed")?;
     let size = cmd!("du", "-sk", &usr).read().context("du failed")?;
     let size = size.split_whitespace().next().unwrap_or_default();
     write(&root.join("DEBIAN/control"), &control(&architecture, size))?;
     let name = format!("lockctl_{VERSION}_{architecture}.deb");
-    // Older systems do not know the compression that Ubuntu has by default.
-    cmd!("dpkg-deb", "--root-owner-group", "-Zxz", "--build", &root, home.join(&name))
+    // Older systems don't support Ubuntu's default compression.
+    cmd!("dpkg-deb", "--root-owner-group", "-Zxz", "--build", &root, out_dir.join(&name))
         .stdout_null()
         .run()
         .context("dpkg-deb failed")?;
@@ -35,7 +37,7 @@ pub(super) fn package(home: &Path, tree: &Path) -> Result<String> {
     Ok(name)
 }
 
-/// What apt and dpkg know of it. It needs no other package.
+/// Returns the control file. The package has no dependencies.
 fn control(architecture: &str, kilobytes: &str) -> String {
     format!(
         "\

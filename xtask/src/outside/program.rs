@@ -1,4 +1,4 @@
-//! A program of another project: a lock on one Redis, and one on etcd.
+//! An application outside the workspace that acquires a lock on Redis and on etcd.
 
 use anyhow::{Context, Result, ensure};
 use lock_etcd::EtcdLocker;
@@ -9,17 +9,17 @@ async fn main() -> Result<()> {
     println!("Kubernetes: parsed {}", "kube:http://127.0.0.1:8001/jobs".parse::<lock_kube::Target>()?);
     println!("S3: parsed {}", lock_object::Target::new("s3://locks?endpoint=http://127.0.0.1:9000")?);
     let options = || Options::default().with_prefix("outside");
-    let redis = SetnxLocker::connect(given("LOCK_TEST_REDIS")?, options()).await?;
-    show("Redis", redis.into()).await?;
-    let etcd = EtcdLocker::connect(given("LOCK_TEST_ETCD")?, options()).await?;
-    show("etcd", etcd.into()).await
+    let redis = SetnxLocker::connect(env_var("LOCK_TEST_REDIS")?, options()).await?;
+    check_locking("Redis", redis.into()).await?;
+    let etcd = EtcdLocker::connect(env_var("LOCK_TEST_ETCD")?, options()).await?;
+    check_locking("etcd", etcd.into()).await
 }
 
-fn given(variable: &str) -> Result<String> {
+fn env_var(variable: &str) -> Result<String> {
     std::env::var(variable).with_context(|| format!("{variable} is not set"))
 }
 
-async fn show(name: &str, locks: AnyLocker) -> Result<()> {
+async fn check_locking(name: &str, locks: AnyLocker) -> Result<()> {
     let guard = locks.try_lock("orders/42").await?.context("the key was already locked")?;
     ensure!(locks.try_lock("orders/42").await?.is_none(), "a held lock was acquired a second time");
     println!("{name}: acquired a lock with fencing token {}", guard.fencing_token());

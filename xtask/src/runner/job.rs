@@ -22,8 +22,8 @@ pub(crate) struct Job {
     pub(crate) cpu_percent: usize,
     /// Whether it is normal for the binary to have no tests.
     pub(crate) may_be_empty: bool,
-    /// The command that a person types to repeat the job.
-    pub(crate) typed: String,
+    /// The shell command that repeats the job.
+    pub(crate) command_line: String,
     /// The test binary and the directory to run it in. Cargo itself runs the doctests.
     pub(crate) binary: Option<(PathBuf, PathBuf)>,
     pub(crate) flags: Vec<&'static str>,
@@ -31,7 +31,7 @@ pub(crate) struct Job {
     pub(crate) variables: Vec<(&'static str, OsString)>,
     /// The environment variables that the job must not inherit.
     pub(crate) removed_variables: Vec<OsString>,
-    /// When the test binary, or a command of its package, was last built. Everything else is compiled into them.
+    /// When the test binary, or another binary of its package, was last built. Everything else is compiled into them.
     pub(crate) built: Option<SystemTime>,
 }
 
@@ -46,8 +46,8 @@ impl Job {
             label: format!("{package} {name}"),
             // A crate doesn't need unit tests, and some integration tests are only compiled on Linux.
             may_be_empty: program.kind != "test" || !cfg!(target_os = "linux"),
-            typed: format!("cargo test --package {package} --all-features {target} --"),
-            binary: Some((program.path.clone(), program.home().to_owned())),
+            command_line: format!("cargo test --package {package} --all-features {target} --"),
+            binary: Some((program.path.clone(), program.package_dir().to_owned())),
             ..Self::default()
         }
     }
@@ -55,7 +55,7 @@ impl Job {
     /// Adds an option for the test harness.
     pub(crate) fn with_flag(mut self, flag: &'static str) -> Self {
         self.flags.push(flag);
-        self.typed += &format!(" {flag}");
+        self.command_line += &format!(" {flag}");
         self
     }
 
@@ -75,10 +75,10 @@ impl Job {
         self.removed_variables.iter().fold(command, |command, name| command.env_remove(name))
     }
 
-    /// Returns the command that a person types to repeat `test`, or the whole job if `test` is empty.
-    pub(crate) fn typed(&self, test: &str) -> String {
+    /// Returns the shell command that repeats `test`, or the whole job if `test` is empty.
+    pub(crate) fn command_line(&self, test: &str) -> String {
         // The name of a doctest is like `README.md - guide (line 12)`, and only its first word works as a filter.
-        format!("{} {}", self.typed, test.split(' ').next().unwrap_or_default()).trim_end().to_owned()
+        format!("{} {}", self.command_line, test.split(' ').next().unwrap_or_default()).trim_end().to_owned()
     }
 
     /// Returns whether a single test can be run again. Cargo stops at the first crate with a failing doctest, so a
@@ -89,12 +89,12 @@ impl Job {
 
     /// Returns whether the job has passed since it was last built.
     pub(crate) fn has_passed(&self) -> bool {
-        let has_report: bool = self.report.as_deref().is_none_or(Path::exists);
+        let has_report = self.report.as_deref().is_none_or(Path::exists);
         has_report && self.built.zip(modified(&self.stamp())).is_some_and(|(built, passed)| built < passed)
     }
 
     /// Removes the results of earlier runs.
-    pub(crate) fn forget(&self) {
+    pub(crate) fn clear_results(&self) {
         for file in self.report.iter().chain([&self.stamp()]) {
             // It does not exist before the first run.
             let _ = fs::remove_file(file);

@@ -22,8 +22,8 @@ pub(super) fn cores() -> usize {
 
 /// Returns the slowdown that a workload on all cores sees right now.
 pub(crate) fn measure() -> f64 {
-    let work: Duration = Duration::from_millis(300);
-    let started: Instant = Instant::now();
+    let work = Duration::from_millis(300);
+    let started = Instant::now();
     thread::scope(|scope| (0..cores()).for_each(|_| _ = scope.spawn(|| compute(work))));
     started.elapsed().div_duration_f64(work)
 }
@@ -32,7 +32,7 @@ pub(crate) fn measure() -> f64 {
 pub(super) struct Monitor(Arc<Mutex<Vec<Sample>>>);
 
 struct Sample {
-    ended: Instant,
+    taken_at: Instant,
     slowdown: f64,
 }
 
@@ -43,11 +43,11 @@ impl Monitor {
         thread::spawn(move || {
             while let Some(samples) = shared.upgrade() {
                 // Counting from the planned end of the sleep also detects a virtual machine that was paused.
-                let due: Instant = Instant::now() + SAMPLE_INTERVAL;
+                let due = Instant::now() + SAMPLE_INTERVAL;
                 thread::sleep(SAMPLE_INTERVAL);
                 compute(SAMPLE_WORK);
                 let slowdown: f64 = due.elapsed().div_duration_f64(SAMPLE_WORK);
-                samples.lock().expect("no thread panics").push(Sample { ended: Instant::now(), slowdown });
+                samples.lock().expect("no thread panics").push(Sample { taken_at: Instant::now(), slowdown });
             }
         });
         Self(samples)
@@ -56,7 +56,8 @@ impl Monitor {
     /// Returns the average slowdown since `start`, or 1 if there is no sample yet.
     pub(super) fn average_since(&self, start: Instant) -> f64 {
         let samples = self.0.lock().expect("no thread panics");
-        let recent = || samples.iter().filter(|sample| sample.ended >= start).map(|sample| sample.slowdown);
+        let recent =
+            || samples.iter().filter(|sample| sample.taken_at >= start).map(|sample| sample.slowdown);
         (recent().sum::<f64>() / recent().count().max(1) as f64).max(1.0)
     }
 }

@@ -1,4 +1,4 @@
-//! Debian's and Ubuntu's own packages, unpacked under `target/`: no root, no system service, no trace elsewhere.
+//! Unpacks Debian and Ubuntu packages under `target/`. This doesn't require root, start services or change the system.
 
 use std::{
     ffi::OsString,
@@ -18,10 +18,10 @@ use crate::{
     },
 };
 
-/// Downloads `wanted` and the libraries that this system lacks for them, and unpacks them into [`tools::tools_root`].
+/// Downloads `wanted` and any missing libraries that they need, and unpacks them into [`tools::tools_root`].
 pub(super) fn fetch(wanted: &[&str]) -> Result<()> {
     let apt = Apt::new(workspace::target().join("tools/apt"), "")?;
-    // One source of many that is out of order must not stand in the way: what is needed is found or not, below.
+    // One broken package source is not fatal. If a required package is unavailable, the next step fails.
     if let Err(problem) = apt.step("package lists", apt.get(["update"])) {
         println!("{problem:#}");
     }
@@ -29,13 +29,13 @@ pub(super) fn fetch(wanted: &[&str]) -> Result<()> {
     apt.unpack(&packages, &tools::tools_root())
 }
 
-/// Downloads `wanted` as the Debian called `suite` has them, and unpacks them into `root`: with all libraries, as those
-/// of this system may be of another age. Classes of Java come alone.
-pub(super) fn fetch_of(suite: &str, wanted: &[&str], root: &Path) -> Result<()> {
-    let home = workspace::target().join("servers/apt").join(suite);
-    let apt = Apt::new(home.clone(), &foreign(&home, suite)?)?;
+/// Downloads `wanted` from the Debian release `suite`, and unpacks them into `root`. All their libraries are included,
+/// because the system's versions may be incompatible. Java libraries are downloaded without dependencies.
+pub(super) fn fetch_from_suite(suite: &str, wanted: &[&str], root: &Path) -> Result<()> {
+    let state_dir = workspace::target().join("servers/apt").join(suite);
+    let apt = Apt::new(state_dir.clone(), &suite_configuration(&state_dir, suite)?)?;
     apt.step(&format!("package lists for Debian {suite}"), apt.get(["update"]))?;
-    let packages = if wanted.iter().all(|name| is_for_java(name)) {
+    let packages = if wanted.iter().all(|name| is_java_library(name)) {
         wanted.iter().map(|name| (*name).to_owned()).collect()
     } else {
         to_unpack(&apt.simulation(wanted)?, wanted, Libraries::All)
@@ -43,46 +43,46 @@ pub(super) fn fetch_of(suite: &str, wanted: &[&str], root: &Path) -> Result<()> 
     apt.unpack(&packages, root)
 }
 
-/// Settings by which apt sees one suite of Debian, on which nothing is installed yet.
-fn foreign(home: &Path, suite: &str) -> Result<String> {
+/// Returns settings that make apt use only the Debian release `suite`, and assume that nothing is installed.
+fn suite_configuration(state_dir: &Path, suite: &str) -> Result<String> {
     const KEYS: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
-    fs::create_dir_all(home)?;
-    // Without the file, apt says which key it lacks.
+    fs::create_dir_all(state_dir)?;
+    // If the keyring doesn't exist, apt reports which key is missing.
     let keys = if Path::new(KEYS).exists() { format!("[signed-by={KEYS}] ") } else { String::new() };
-    fs::write(home.join("sources.list"), format!("deb {keys}{} {suite} main\n", docker::mirror()))
-        .with_context(|| format!("cannot write to {}", home.display()))?;
+    fs::write(state_dir.join("sources.list"), format!("deb {keys}{} {suite} main\n", docker::mirror()))
+        .with_context(|| format!("cannot write to {}", state_dir.display()))?;
     Ok(format!(
         r#"Dir::State::status "/dev/null";
 Dir::Etc::sourcelist "{}/sources.list";
 Dir::Etc::sourceparts "/dev/null";
 "#,
-        home.display()
+        state_dir.display()
     ))
 }
 
-/// `apt-get` with its lists and caches in a directory of ours.
+/// Runs `apt-get` with its package lists and caches in a private directory.
 struct Apt {
-    home: PathBuf,
+    state_dir: PathBuf,
 }
 
 impl Apt {
-    fn new(home: PathBuf, more: &str) -> Result<Self> {
-        fs::create_dir_all(home.join("lists/partial"))?;
-        fs::create_dir_all(home.join("cache/archives/partial"))?;
-        fs::write(home.join("apt.conf"), configuration(&home) + more)
-            .with_context(|| format!("cannot write to {}", home.display()))?;
-        Ok(Self { home })
+    fn new(state_dir: PathBuf, extra_configuration: &str) -> Result<Self> {
+        fs::create_dir_all(state_dir.join("lists/partial"))?;
+        fs::create_dir_all(state_dir.join("cache/archives/partial"))?;
+        fs::write(state_dir.join("apt.conf"), configuration(&state_dir) + extra_configuration)
+            .with_context(|| format!("cannot write to {}", state_dir.display()))?;
+        Ok(Self { state_dir })
     }
 
-    /// What apt would install with `wanted`.
+    /// Simulates installing `wanted`, and returns apt's output.
     fn simulation(&self, wanted: &[&str]) -> Result<String> {
         let resolve = ["-s", "--no-install-recommends", "install"].iter().chain(wanted).copied();
         Ok(read(&self.step("dependencies", self.get(resolve))?))
     }
 
     fn unpack(&self, packages: &[String], root: &Path) -> Result<()> {
-        let debs = self.home.join("debs");
-        workspace::empty(&debs)?;
+        let debs = self.state_dir.join("debs");
+        workspace::reset_dir(&debs)?;
         let download = self.get(["download"].into_iter().chain(packages.iter().map(String::as_str)));
         println!("Packages: {}", packages.join(" "));
         self.step("download", download.dir(&debs))?;
@@ -95,29 +95,29 @@ impl Apt {
     }
 
     fn get<'a>(&self, arguments: impl IntoIterator<Item = &'a str>) -> Expression {
-        let configuration = self.home.join("apt.conf").into_os_string();
+        let configuration = self.state_dir.join("apt.conf").into_os_string();
         let all = ["-c".into(), configuration].into_iter().chain(arguments.into_iter().map(OsString::from));
-        // The answers are parsed, and apt-get translates them.
+        // The output is parsed, so it must not be translated.
         cmd("apt-get", all).env("LC_ALL", "C")
     }
 
-    /// Runs one command with its progress shown, and returns the log of it.
+    /// Runs a command while showing its progress, and returns the path of its log.
     fn step(&self, label: &str, command: Expression) -> Result<PathBuf> {
-        let log = self.home.join("last.log");
+        let log = self.state_dir.join("last.log");
         step(label, &command, &log)?;
         Ok(log)
     }
 }
 
-/// Keeps apt's state in `home`. The hooks that a system runs after an update are cleared, since they touch the system;
-/// and apt must not change to its own user, who may not be allowed to write here.
-fn configuration(home: &Path) -> String {
-    let home = home.display();
+/// Returns settings that store apt's state in `state_dir`. They clear the post-update hooks, which modify the system.
+/// They also stop apt from switching to its sandbox user, which may not be allowed to write there.
+fn configuration(state_dir: &Path) -> String {
+    let state_dir = state_dir.display();
     format!(
-        r#"Dir::State "{home}";
-Dir::State::lists "{home}/lists";
+        r#"Dir::State "{state_dir}";
+Dir::State::lists "{state_dir}/lists";
 Dir::State::status "/var/lib/dpkg/status";
-Dir::Cache "{home}/cache";
+Dir::Cache "{state_dir}/cache";
 APT::Sandbox::User "";
 Acquire::Languages "none";
 #clear APT::Update::Post-Invoke;
@@ -127,11 +127,11 @@ Acquire::Languages "none";
     )
 }
 
-/// The wanted packages, also those that are installed: what belongs together is found together. And the libraries that
-/// `apt-get -s install` would add, as `name=version`.
+/// Returns the packages to unpack: `wanted`, and the libraries that `apt-get -s install` would add, as `name=version`.
+/// Wanted packages are included even if they are installed, so that related files are all found under one root.
 ///
-/// Other dependencies (users, init scripts) serve an installed service. Classes of Java are wanted by name, and what
-/// they may call besides is not used.
+/// Other dependencies, such as users and init scripts, only matter to an installed service. The Java libraries that we
+/// use are all listed in `wanted`, so their dependencies are skipped too.
 fn to_unpack(simulation: &str, wanted: &[&str], libraries: Libraries) -> Vec<String> {
     let added = simulation.lines().filter_map(|line| {
         let (name, rest) = line.strip_prefix("Inst ")?.split_once(' ')?;
@@ -140,10 +140,10 @@ fn to_unpack(simulation: &str, wanted: &[&str], libraries: Libraries) -> Vec<Str
     });
     let (chosen, others): (Vec<_>, Vec<_>) = added.partition(|(name, _)| wanted.contains(name));
     let is_library = |name: &str| match libraries {
-        Libraries::Missing => name.starts_with("lib") && name != "libc6" && !is_for_java(name),
-        Libraries::All => name.starts_with("lib") && !is_for_java(name) || name == "zlib1g",
+        Libraries::Missing => name.starts_with("lib") && name != "libc6" && !is_java_library(name),
+        Libraries::All => name.starts_with("lib") && !is_java_library(name) || name == "zlib1g",
     };
-    // What `default-jre-headless` and `postgresql` stand for.
+    // The packages behind the metapackages `default-jre-headless` and `postgresql`.
     let is_java = |name: &str| name.starts_with("openjdk-") && name.ends_with("-jre-headless");
     let is_postgres = |name: &str| {
         let version = name.strip_prefix("postgresql-").map(|rest| rest.trim_start_matches("client-"));
@@ -157,16 +157,16 @@ fn to_unpack(simulation: &str, wanted: &[&str], libraries: Libraries) -> Vec<Str
         .collect()
 }
 
-/// Which libraries are unpacked beside a program.
+/// Which libraries are unpacked with a program.
 #[derive(Clone, Copy)]
 enum Libraries {
-    /// Those that this system lacks. Its C library stays its own, since its loader is.
+    /// Those that aren't installed. The C library is excluded, because it must match the system's dynamic loader.
     Missing,
-    /// All, for a loader that is among them.
+    /// All libraries, including the dynamic loader that runs the program.
     All,
 }
 
-fn is_for_java(name: &str) -> bool {
+fn is_java_library(name: &str) -> bool {
     name.ends_with("-java") || name.ends_with("-jni")
 }
 
@@ -202,26 +202,27 @@ Inst postgresql (15+248 Debian:12.15/oldstable [all])
 ";
 
     #[test]
-    fn only_the_wanted_and_what_they_need_are_unpacked() {
+    fn only_requested_packages_and_their_libraries_are_unpacked() {
         let redis = "redis-tools=5:7.0.15-1~deb12u5 redis-server=5:7.0.15-1~deb12u5";
-        let (missing, all) = (Libraries::Missing, Libraries::All);
+        let missing = Libraries::Missing;
+        let all = Libraries::All;
         for (simulation, wanted, libraries, unpacked) in [
             (REDIS, "redis-server redis-tools", missing, &*format!("libjemalloc2=5.3.0-1 {redis}")),
-            // A program of another Debian comes with its C library.
+            // A program from another Debian release needs its own C library.
             (
                 REDIS,
                 "redis-server redis-tools",
                 all,
                 &format!("libc6=2.36-9+deb12u10 libjemalloc2=5.3.0-1 {redis}"),
             ),
-            // What is installed is unpacked beside what is not.
+            // A wanted package is unpacked even if it is already installed.
             (
                 ZOOKEEPER,
                 "libslf4j-java libzookeeper-java",
                 missing,
                 "libslf4j-java libzookeeper-java=3.8.0-11+deb12u2",
             ),
-            // So is what a name stands for.
+            // The package behind a metapackage is unpacked too.
             (
                 JAVA,
                 "default-jre-headless",

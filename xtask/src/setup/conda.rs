@@ -14,16 +14,16 @@ use crate::util::{progress::step, workspace};
 /// Creates an environment for `need` in [`tools::conda_root`], which is named after its first package.
 pub(super) fn fetch(need: &Need) -> Result<()> {
     let Packages::Conda(packages) = need.packages else { return Ok(()) };
-    let prefix: PathBuf = tools::conda_root().join(packages[0].split('=').next().unwrap_or_default());
-    let cache: PathBuf = workspace::target().join("tools/micromamba");
+    let prefix = tools::conda_root().join(packages[0].split('=').next().unwrap_or_default());
+    let cache = workspace::target().join("tools/micromamba");
     fs::create_dir_all(&cache).with_context(|| format!("cannot create {}", cache.display()))?;
     // An earlier attempt may have been interrupted.
     if prefix.exists() {
         fs::remove_dir_all(&prefix).with_context(|| format!("cannot remove {}", prefix.display()))?;
     }
-    let options: [&str; 5] = ["create", "--yes", "--override-channels", "--channel", "conda-forge"];
-    let places: [PathBuf; 4] = ["--root-prefix".into(), cache.clone(), "--prefix".into(), prefix];
-    let words = options.iter().chain(packages).map(PathBuf::from).chain(places);
-    let create: Expression = cmd("micromamba", words).stdin_null();
+    let options = ["create", "--yes", "--override-channels", "--channel", "conda-forge"];
+    let path_options: [PathBuf; 4] = ["--root-prefix".into(), cache.clone(), "--prefix".into(), prefix];
+    let arguments = options.iter().chain(packages).map(PathBuf::from).chain(path_options);
+    let create: Expression = cmd("micromamba", arguments).stdin_null();
     step(format!("{} from conda-forge", packages.join(" ")), &create, &cache.join("last.log"))
 }

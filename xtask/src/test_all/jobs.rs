@@ -21,7 +21,7 @@ const THREADS: &str = "4";
 /// The jobs that take longest, by how their labels start, with the average share of a core that each uses in percent.
 /// The runner prefers them in this order, but starts a smaller job if they don't fit. `/usr/bin/time` does not count
 /// the servers; measure with `perf stat -e task-clock`.
-const LONGEST: [(&str, usize); 22] = [
+const SLOWEST_JOBS: [(&str, usize); 22] = [
     ("lock-sharded moves", 140),
     ("lock-postgres integration (slow)", 100),
     ("lock-kube conformance", 70),
@@ -57,20 +57,20 @@ const DOCTESTS: &str = "doctests";
 
 /// Returns the jobs of `tier` and the tiers below it, longest first.
 pub(super) fn list(packages: &[Package], programs: &[Program], tier: Tier) -> Result<Vec<Job>> {
-    // `lock-model` has no doctests, and looking for them would compile its library with optimizations.
+    // `lock-model` has no doctests, and searching for them would compile its library with optimizations.
     let flags: Vec<&str> = ["test", "--doc", "--exclude", "lock-model"]
         .into_iter()
         .chain(artifacts::ALL)
         .chain(["--"])
         .collect();
-    let typed: String = format!("cargo {}", flags.join(" "));
-    let mut jobs: Vec<Job> = vec![Job { label: DOCTESTS.to_owned(), typed, flags, ..Job::default() }];
+    let command_line = format!("cargo {}", flags.join(" "));
+    let mut jobs: Vec<Job> = vec![Job { label: DOCTESTS.to_owned(), command_line, flags, ..Job::default() }];
     for package in packages {
-        let own = || programs.iter().filter(|program| program.manifest == package.manifest_path);
-        for program in own().filter(|program| program.is_test) {
-            let used = own().filter(|other| !other.is_test || *other == program);
+        let package_programs = || programs.iter().filter(|program| program.manifest == package.manifest_path);
+        for program in package_programs().filter(|program| program.is_test) {
+            let used = package_programs().filter(|other| !other.is_test || *other == program);
             let built: Option<SystemTime> = used.filter_map(|program| modified(&program.path)).max();
-            jobs.extend(of_program(package, program, tier)?.into_iter().map(|job| Job { built, ..job }));
+            jobs.extend(jobs_for(package, program, tier)?.into_iter().map(|job| Job { built, ..job }));
         }
     }
     jobs.retain(|job| tier >= Tier::Full || !FULL_TIER_ONLY.contains(&job.label.as_str()));
@@ -82,18 +82,18 @@ pub(super) fn list(packages: &[Package], programs: &[Program], tier: Tier) -> Re
             ("RUST_BACKTRACE", "0".into()),
             (process::DATA_VARIABLE, data_dir.clone().into()),
         ]);
-        job.cpu_percent = rank(job).map_or(DEFAULT_CPU_PERCENT, |rank| LONGEST[rank].1);
+        job.cpu_percent = rank(job).map_or(DEFAULT_CPU_PERCENT, |rank| SLOWEST_JOBS[rank].1);
     }
     Ok(jobs)
 }
 
 fn rank(job: &Job) -> Option<usize> {
-    LONGEST.iter().position(|(start, _)| job.label.starts_with(start))
+    SLOWEST_JOBS.iter().position(|(start, _)| job.label.starts_with(start))
 }
 
-fn of_program(package: &Package, program: &Program, tier: Tier) -> Result<Vec<Job>> {
+fn jobs_for(package: &Package, program: &Program, tier: Tier) -> Result<Vec<Job>> {
     let job = || Job::new(&package.name, program);
-    let mut jobs = if program.name.starts_with(conformance::TEST) {
+    let mut jobs = if program.name.starts_with(conformance::TARGET_PREFIX) {
         conformance::Run::all(&package.name, program, tier).iter().map(conformance::Run::job).collect()
     } else {
         vec![job()]
@@ -108,7 +108,7 @@ fn of_program(package: &Package, program: &Program, tier: Tier) -> Result<Vec<Jo
 /// backend is only skipped when it runs, so it isn't listed.
 fn has_slow_tests(program: &Program) -> Result<bool> {
     let listing: String = cmd(&program.path, ["--list", "--ignored"])
-        .dir(program.home())
+        .dir(program.package_dir())
         .read()
         .with_context(|| format!("cannot list the tests of {}", program.path.display()))?;
     Ok(listing.lines().any(|line| line.ends_with(": test")))

@@ -1,22 +1,22 @@
-//! Calls of cargo in documents work: what a reader types exists, with its packages, programs and options.
+//! Checks that the cargo commands in the documentation refer to packages, targets and options that exist.
 
 use std::sync::LazyLock;
 
 use clap::Parser;
 
-use super::{Tree, Violation, code};
+use super::{Tree, Violation, inline_code};
 use crate::{
     Cli,
     util::workspace::{self, Package},
 };
 
-/// Where the README has readers put this repository.
+/// The path from a reader's project to the crates, if they clone this repository as the README describes.
 const CLONE: &str = "../lock/crates/";
 
 const SHELLS: [&str; 4] = ["sh", "bash", "shell", "console"];
 
 static PACKAGES: LazyLock<Vec<Package>> =
-    LazyLock::new(|| workspace::packages().expect("cargo knows the packages of the workspace"));
+    LazyLock::new(|| workspace::packages().expect("cargo metadata succeeds"));
 
 pub(super) fn check(tree: &Tree) -> Vec<Violation> {
     let mut violations = Vec::new();
@@ -24,25 +24,25 @@ pub(super) fn check(tree: &Tree) -> Vec<Violation> {
         for (number, language, line) in document.lines() {
             let line = line.trim();
             let commands: Vec<_> = match language {
-                // Without arguments, it is only mentioned.
-                None => code(line).filter(|code| code.split(' ').count() > 2).collect(),
+                // A command without arguments is a mention, not an instruction.
+                None => inline_code(line).filter(|code| code.split(' ').count() > 2).collect(),
                 Some(language) if SHELLS.contains(&language) => vec![line.trim_start_matches("$ ")],
                 Some(_) => vec![],
             };
             for command in commands.into_iter().filter(|command| command.starts_with("cargo ")) {
-                let objection = objection(command).map(|objection| format!("`{command}`: {objection}"));
-                violations.extend(objection.map(|objection| document.violation(number, objection)));
+                let problem = find_problem(command).map(|problem| format!("`{command}`: {problem}"));
+                violations.extend(problem.map(|problem| document.violation(number, problem)));
             }
         }
     }
     violations
 }
 
-/// Why a reader who types `command` would be disappointed.
-fn objection(command: &str) -> Option<String> {
+/// Returns the reason why `command` would fail, if any.
+fn find_problem(command: &str) -> Option<String> {
     let words: Vec<_> = command.split_whitespace().take_while(|word| !word.starts_with('#')).collect();
-    let is_crate = |path: &str, place| {
-        let name = path.strip_prefix(place);
+    let is_crate = |path: &str, prefix| {
+        let name = path.strip_prefix(prefix);
         name.is_some_and(|name| PACKAGES.iter().any(|package| package.name == name))
     };
     match words.as_slice() {
@@ -53,7 +53,7 @@ fn objection(command: &str) -> Option<String> {
                 error.to_string().lines().next().unwrap_or_default()
             ))
         }
-        ["cargo", "run" | "test" | "bench" | "clippy", options @ ..] => target(words[1], options),
+        ["cargo", "run" | "test" | "bench" | "clippy", options @ ..] => check_target(words[1], options),
         ["cargo", "add", "--path", path, ..] => (!is_crate(path, CLONE)).then(|| {
             format!("the path must be a crate in a clone next to the reader's project: {CLONE}NAME")
         }),
@@ -74,14 +74,14 @@ fn objection(command: &str) -> Option<String> {
     }
 }
 
-/// Looks for what `cargo run -p NAME --bin NAME`, `cargo test -p NAME --test NAME` and their like are about.
-fn target(command: &str, options: &[&str]) -> Option<String> {
+/// Checks that the package and the target exist in a command such as `cargo run -p NAME --bin NAME`.
+fn check_target(command: &str, options: &[&str]) -> Option<String> {
     let options: Vec<_> = options.iter().copied().take_while(|option| *option != "--").collect();
-    let after = |names: &[&str]| {
-        let place = options.iter().position(|option| names.contains(option))?;
-        options.get(place + 1).copied()
+    let value_of = |names: &[&str]| {
+        let index = options.iter().position(|option| names.contains(option))?;
+        options.get(index + 1).copied()
     };
-    let package = after(&["-p", "--package"]);
+    let package = value_of(&["-p", "--package"]);
     let packages: Vec<_> =
         PACKAGES.iter().filter(|known| package.is_none_or(|name| known.name == name)).collect();
     if packages.is_empty() {
@@ -89,22 +89,22 @@ fn target(command: &str, options: &[&str]) -> Option<String> {
     }
     let named = ["example", "bin", "test", "bench"]
         .into_iter()
-        .find_map(|kind| Some((kind, after(&[&format!("--{kind}")])?)));
+        .find_map(|kind| Some((kind, value_of(&[&format!("--{kind}")])?)));
     let Some((kind, name)) = named else {
         let advice = "specify what to run: add --example NAME, or --package and --bin";
         return (command == "run").then(|| advice.to_owned());
     };
     let mut targets = packages.iter().flat_map(|package| &package.targets);
-    let is_there = targets.any(|target| target.name == name && target.kind == [kind]);
-    (!is_there).then(|| format!("there is no {kind} {name}"))
+    let exists = targets.any(|target| target.name == name && target.kind == [kind]);
+    (!exists).then(|| format!("there is no {kind} {name}"))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::places;
+    use super::super::tests::violations_in;
 
     #[test]
-    fn commands_that_work_are_let_be() {
+    fn valid_commands_are_accepted() {
         let document = "\
 ```console
 $ cargo xtask tutorial 01
@@ -121,7 +121,7 @@ $ cargo install --locked --path crates/lockctl # a program
 cargo fly
 ```
 ";
-        assert_eq!(places(&[("docs/page.md", document)]), [""; 0]);
+        assert_eq!(violations_in(&[("docs/page.md", document)]), [""; 0]);
     }
 
     #[test]
@@ -140,7 +140,7 @@ cargo fly
             "cargo fly away",
         ] {
             for text in [format!("```sh\n{command}\n```\n"), format!("Call\n`{command}`.\n")] {
-                assert_eq!(places(&[("docs/page.md", &text)]), ["docs/page.md:2"], "{text}");
+                assert_eq!(violations_in(&[("docs/page.md", &text)]), ["docs/page.md:2"], "{text}");
             }
         }
     }

@@ -1,33 +1,34 @@
-//! No circles of files in a crate: whoever reads one reads on in one direction. A module may use its own parts, and the
-//! parts what it has for them.
+//! Checks that the files of a crate have no import cycles, so that they can be read in one direction. Only `crate::`
+//! and `super::` paths count, so a module and its submodules can use each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{File, Tree, Violation};
 
-/// An error names its key, and what is no key is an error.
+/// These modules can import each other, because an error contains a key, and an invalid key causes an error.
 const ALLOWED: [&str; 2] = ["error", "key"];
 
 pub(super) fn check(tree: &Tree) -> Vec<Violation> {
-    tree.crates().flat_map(|(_, home)| circles(&Sources::of(tree, home))).collect()
+    tree.crates().flat_map(|(_, dir)| find_cycles(&Sources::new(tree, dir))).collect()
 }
 
-/// The files of one crate, by the names of their modules; that of the root is empty.
+/// The files of one crate by module path, such as `store/acquire`. The path of the crate root is empty.
 pub(super) struct Sources<'a> {
     pub(super) files: BTreeMap<&'a str, (&'a File, String)>,
-    /// In which file each item stands, by its name; a name that stands in several is none.
+    /// The module that defines each item name, or `None` if the name is defined more than once.
     items: BTreeMap<String, Option<&'a str>>,
 }
 
 impl<'a> Sources<'a> {
-    pub(super) fn of(tree: &'a Tree, home: &str) -> Self {
-        let source = format!("{home}/src/");
-        let (mut files, mut items) = (BTreeMap::new(), BTreeMap::new());
+    pub(super) fn new(tree: &'a Tree, dir: &str) -> Self {
+        let source = format!("{dir}/src/");
+        let mut files = BTreeMap::new();
+        let mut items = BTreeMap::new();
         for file in &tree.files {
             let module = file.path.strip_prefix(&source).and_then(|path| path.strip_suffix(".rs"));
             let Some(module) = module.map(|module| module.trim_end_matches("/mod")) else { continue };
             let module = if ["lib", "main"].contains(&module) { "" } else { module };
-            let code = code(&file.text);
+            let code = strip_comments_and_tests(&file.text);
             for name in code.lines().filter_map(item) {
                 items.entry(name.to_owned()).and_modify(|known| *known = None).or_insert(Some(module));
             }
@@ -36,69 +37,71 @@ impl<'a> Sources<'a> {
         Self { files, items }
     }
 
-    /// The files that one uses: where the items stand that it names by a path from the root or from above.
+    /// Returns the modules whose items `module` refers to with a `crate::` or `super::` path.
     pub(super) fn used_by(&self, module: &str) -> BTreeSet<&'a str> {
         let code = &self.files[module].1;
         let paths = |word: &str| -> Vec<usize> {
             let found = code.match_indices(word).map(|(at, _)| at);
-            found.filter(|at| !code[..*at].ends_with("::") && !is_passed_on(&code[..*at])).collect()
+            found.filter(|at| !code[..*at].ends_with("::") && !is_reexport(&code[..*at])).collect()
         };
         let from_root = paths("crate::").into_iter().map(|at| ("", &code[at + "crate::".len()..]));
-        let from_above = paths("super::").into_iter().map(|at| (module, &code[at..]));
-        let named = from_root.chain(from_above).flat_map(|(base, text)| {
+        let from_parent = paths("super::").into_iter().map(|at| (module, &code[at..]));
+        let imports = from_root.chain(from_parent).flat_map(|(base, text)| {
             flatten(text).into_iter().filter_map(move |path| self.file_of(base, &path))
         });
-        named.filter(|used| *used != module).collect()
+        imports.filter(|used| *used != module).collect()
     }
 
-    /// The file in which stands what is named by a path from a module.
+    /// Resolves `path` relative to the module `base`, and returns the module that defines the item.
     fn file_of(&self, base: &str, path: &str) -> Option<&'a str> {
         let mut module = base.to_owned();
         for part in path.split("::") {
-            let (above, _) = module.rsplit_once('/').unwrap_or_default();
-            let deeper = match part {
-                "super" => above.to_owned(),
+            let (parent, _) = module.rsplit_once('/').unwrap_or_default();
+            let next = match part {
+                "super" => parent.to_owned(),
                 _ if module.is_empty() => part.to_owned(),
                 _ => format!("{module}/{part}"),
             };
-            if !self.files.contains_key(&*deeper) {
-                let stands = self.items.get(part).copied().flatten();
-                return stands.or_else(|| self.files.get_key_value(&*module).map(|(known, _)| *known));
+            if !self.files.contains_key(&*next) {
+                let defined_in = self.items.get(part).copied().flatten();
+                return defined_in.or_else(|| self.files.get_key_value(&*module).map(|(known, _)| *known));
             }
-            module = deeper;
+            module = next;
         }
         self.files.get_key_value(&*module).map(|(known, _)| *known)
     }
 }
 
-/// The code without comments and tests.
-fn code(text: &str) -> String {
+/// Returns the source code without comments and tests.
+fn strip_comments_and_tests(text: &str) -> String {
     let lines = text.lines().take_while(|line| *line != "#[cfg(test)]");
     lines.flat_map(|line| [line.split("//").next().unwrap_or_default(), "\n"]).collect()
 }
 
-/// The name of what a line begins to define at the outermost level.
+/// Returns the name of the top-level item whose definition starts on this line.
 fn item(line: &str) -> Option<&str> {
     let is_outermost = !line.starts_with([' ', '}', '#']);
-    let visible = ["pub", "crate", "super", "async", ""];
-    let mut words = line.split([' ', '(', ')']).filter(|word| !visible.contains(word));
+    let modifiers = ["pub", "crate", "super", "async", ""];
+    let mut words = line.split([' ', '(', ')']).filter(|word| !modifiers.contains(word));
     let kinds = ["struct", "enum", "trait", "fn", "const", "static", "type"];
     words.next().filter(|word| is_outermost && kinds.contains(word))?;
     words.next()?.split(|c: char| !c.is_alphanumeric() && c != '_').next()
 }
 
-/// Whether what follows is made public under another path, and not used.
-fn is_passed_on(before: &str) -> bool {
+/// Returns whether the path that follows `before` is only re-exported, or is a macro's `$crate` path.
+fn is_reexport(before: &str) -> bool {
     let line = before.rsplit(['\n', ';']).next().unwrap_or_default().trim();
     line.starts_with("pub") && line.ends_with("use") || line.ends_with('$')
 }
 
-/// The paths in what begins with a path, or with a tree of them in braces.
+/// Expands the path or `use` tree at the start of `text` into a list of paths.
 fn flatten(text: &str) -> Vec<String> {
     let end = text.find(|c: char| !c.is_alphanumeric() && !"_:".contains(c)).unwrap_or(text.len());
     let (path, rest) = text.split_at(end);
     let Some(inside) = rest.strip_prefix('{') else { return vec![path.to_owned()] };
-    let (mut paths, mut depth, mut start) = (Vec::new(), 0, 0);
+    let mut paths = Vec::new();
+    let mut depth = 0;
+    let mut start = 0;
     for (at, c) in inside.char_indices() {
         match c {
             '{' => depth += 1,
@@ -118,12 +121,13 @@ fn flatten(text: &str) -> Vec<String> {
     paths
 }
 
-/// Each file that leads back to itself, with the later ones of its circle.
-fn circles(sources: &Sources<'_>) -> Vec<Violation> {
+/// Reports each file in a cycle, together with the files of that cycle that sort after it.
+fn find_cycles(sources: &Sources<'_>) -> Vec<Violation> {
     let uses: BTreeMap<_, _> =
         sources.files.keys().map(|module| (*module, sources.used_by(module))).collect();
     let reached = |from: &str| {
-        let (mut reached, mut next) = (BTreeSet::new(), uses[from].clone());
+        let mut reached = BTreeSet::new();
+        let mut next = uses[from].clone();
         while let Some(file) = next.pop_first() {
             if reached.insert(file) {
                 next.extend(&uses[file]);
@@ -133,8 +137,8 @@ fn circles(sources: &Sources<'_>) -> Vec<Violation> {
     };
     let mut violations = Vec::new();
     for (module, (file, _)) in &sources.files {
-        let back = reached(module).into_iter().filter(|other| reached(other).contains(module));
-        let others: Vec<_> = back.filter(|other| other > module).collect();
+        let cycle = reached(module).into_iter().filter(|other| reached(other).contains(module));
+        let others: Vec<_> = cycle.filter(|other| other > module).collect();
         let is_allowed = |other: &&str| ALLOWED.contains(module) && ALLOWED.contains(other);
         if !others.iter().all(is_allowed) {
             let advice =
@@ -147,12 +151,12 @@ fn circles(sources: &Sources<'_>) -> Vec<Violation> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::tests::places, flatten};
+    use super::{super::tests::violations_in, flatten};
 
     #[test]
-    fn circles_are_reported_however_they_are_named() {
+    fn cycles_are_reported_for_every_form_of_import() {
         let b = "//! B.\nuse crate::{fmt, c::{self, C}};\npub struct B(C);\n";
-        for (text, is_circle) in [
+        for (text, is_cycle) in [
             ("pub struct C;\n", false),
             ("pub struct C;\nfn f(b: crate::B) {}\n", true),
             ("use super::b::B;\npub struct C;\n", true),
@@ -160,18 +164,18 @@ mod tests {
             ("/// See [`B`](crate::B).\npub struct C;\n#[cfg(test)]\nuse crate::B;\n", false),
         ] {
             let c = format!("//! C.\n{text}");
-            let found = places(&[("crates/lock-a/src/b.rs", b), ("crates/lock-a/src/c.rs", &c)]);
-            let wanted = if is_circle { vec!["crates/lock-a/src/b.rs:1"] } else { vec![] };
-            assert_eq!(found, wanted, "{text}");
+            let found = violations_in(&[("crates/lock-a/src/b.rs", b), ("crates/lock-a/src/c.rs", &c)]);
+            let expected = if is_cycle { vec!["crates/lock-a/src/b.rs:1"] } else { vec![] };
+            assert_eq!(found, expected, "{text}");
         }
         let [d, e] = ["d/one", "d/two"].map(|path| format!("crates/lock-a/src/{path}.rs"));
-        let above = ("crates/lock-a/src/d/mod.rs", "//! D.\nmod one;\nmod two;\nfn f() {}\n");
+        let parent = ("crates/lock-a/src/d/mod.rs", "//! D.\nmod one;\nmod two;\nfn f() {}\n");
         let files = [
-            above,
+            parent,
             (&d, "//! One.\nuse super::{f, two::g};\n"),
             (&e, "//! Two.\nuse super::super::d::one;\nfn g() {}\n"),
         ];
-        assert_eq!(places(&files), [format!("{d}:1")]);
+        assert_eq!(violations_in(&files), [format!("{d}:1")]);
     }
 
     #[test]

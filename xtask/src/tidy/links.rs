@@ -1,4 +1,4 @@
-//! Links between documents lead somewhere: to a file or directory that is there, and to a heading that it has.
+//! Checks that the links in the documentation point to files, directories and headings that exist.
 
 use super::{File, Tree, Violation};
 use crate::util::workspace;
@@ -9,8 +9,8 @@ pub(super) fn check(tree: &Tree) -> Vec<Violation> {
         for (number, _, line) in document.lines().filter(|(_, language, _)| language.is_none()) {
             let links = line.split("](").skip(1).filter_map(|rest| rest.split(')').next());
             for link in links.filter(|link| !link.contains("://") && !link.contains("::")) {
-                let objection = objection(tree, document, link);
-                let advice = objection.map(|objection| format!("broken link to {link}: {objection}"));
+                let problem = find_problem(tree, document, link);
+                let advice = problem.map(|problem| format!("broken link to {link}: {problem}"));
                 violations.extend(advice.map(|advice| document.violation(number, advice)));
             }
         }
@@ -18,24 +18,24 @@ pub(super) fn check(tree: &Tree) -> Vec<Violation> {
     violations
 }
 
-fn objection(tree: &Tree, document: &File, link: &str) -> Option<String> {
+fn find_problem(tree: &Tree, document: &File, link: &str) -> Option<String> {
     let (path, heading) = link.split_once('#').unwrap_or((link, ""));
-    let path = if path.is_empty() { document.path.clone() } else { resolved(&document.path, path) };
+    let path = if path.is_empty() { document.path.clone() } else { resolve(&document.path, path) };
     let Some(file) = tree.find(&path) else {
-        // What is no text that tidy reads is looked for on the disk.
-        let below = format!("{path}/");
-        let is_there = tree.files.iter().any(|file| file.path.starts_with(&below))
+        // The tree only contains some types of files, so check the file system too.
+        let prefix = format!("{path}/");
+        let exists = tree.files.iter().any(|file| file.path.starts_with(&prefix))
             || workspace::root().join(&path).exists();
-        return (!is_there).then(|| format!("{path} does not exist"));
+        return (!exists).then(|| format!("{path} does not exist"));
     };
     let headings = file.lines().filter(|(_, language, line)| language.is_none() && line.starts_with('#'));
-    let is_there =
+    let exists =
         heading.is_empty() || headings.map(|(_, _, line)| anchor(line)).any(|known| known == heading);
-    (!is_there).then(|| format!("{path} has no such heading"))
+    (!exists).then(|| format!("{path} has no such heading"))
 }
 
-/// The path from the root of the workspace that a document means by `link`.
-fn resolved(document: &str, link: &str) -> String {
+/// Resolves a `link` in `document` to a path relative to the workspace root.
+fn resolve(document: &str, link: &str) -> String {
     let mut parts: Vec<_> = document.split('/').collect();
     parts.pop();
     for part in link.split('/') {
@@ -48,7 +48,7 @@ fn resolved(document: &str, link: &str) -> String {
     parts.join("/")
 }
 
-/// The name that GitHub and GitLab give a heading.
+/// Returns the anchor that GitHub and GitLab generate for a heading.
 fn anchor(heading: &str) -> String {
     let text = heading.trim_start_matches('#').trim();
     let kept = text.chars().filter(|c| c.is_alphanumeric() || [' ', '-', '_'].contains(c));
@@ -57,21 +57,21 @@ fn anchor(heading: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::places;
+    use super::super::tests::violations_in;
 
     #[test]
-    fn only_links_that_lead_nowhere_are_reported() {
+    fn only_broken_links_are_reported() {
         let other = ("docs/other.md", "# Other\n```sh\n# a comment\n```\n## What `lock()` does, and why\n");
-        let places = |link: &str| {
+        let violations_in = |link: &str| {
             let text = format!("# Here\n[this](other.md) and [that]({link})\n```rust\na[0](none)\n```\n");
-            places(&[other, ("docs/page.md", &text)])
+            violations_in(&[other, ("docs/page.md", &text)])
         };
         for link in ["../docs/other.md#other", "../crates/lock-a", "other.md#what-lock-does-and-why", "#here"]
         {
-            assert_eq!(places(link), [""; 0], "{link}");
+            assert_eq!(violations_in(link), [""; 0], "{link}");
         }
         for link in ["none.md", "crates/lock-a", "other.md#a-comment", "other.md#what", "#there"] {
-            assert_eq!(places(link), ["docs/page.md:2"], "{link}");
+            assert_eq!(violations_in(link), ["docs/page.md:2"], "{link}");
         }
     }
 }

@@ -1,27 +1,27 @@
-//! Rules for what a command knows: the files say the same as the command.
+//! Checks that the documentation lists the server versions that are tested.
 
 use super::{Tree, Violation};
 use crate::setup;
 
-/// Says which versions of the servers are tested.
+/// The page that lists the tested server versions.
 const OPERATIONS: &str = "docs/operations.md";
 
-/// The versions that the page names are those that `cargo xtask conformance --servers` tests.
+/// Compares the page with the versions that `cargo xtask conformance --servers` tests.
 pub(super) fn check(tree: &Tree) -> Vec<Violation> {
-    let wanted = setup::tested_versions();
+    let expected = setup::tested_versions();
     let page = tree.require(OPERATIONS);
-    if page.text.split_whitespace().collect::<Vec<_>>().join(" ").contains(&wanted) {
+    if page.text.split_whitespace().collect::<Vec<_>>().join(" ").contains(&expected) {
         return Vec::new();
     }
-    vec![page.violation(1, format!("list the tested server versions exactly as \"{wanted}\""))]
+    vec![page.violation(1, format!("list the tested server versions exactly as \"{expected}\""))]
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::places;
+    use super::super::tests::violations_in;
 
     #[test]
     fn a_page_with_other_versions_is_reported() {
-        assert_eq!(places(&[("docs/operations.md", "Redis 2.8")]), ["docs/operations.md:1"]);
+        assert_eq!(violations_in(&[("docs/operations.md", "Redis 2.8")]), ["docs/operations.md:1"]);
     }
 }

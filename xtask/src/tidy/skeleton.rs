@@ -25,7 +25,7 @@ pub(super) fn check(tree: &Tree) -> Vec<Violation> {
     let mut violations = Vec::new();
     for backend in BACKENDS {
         let dir = format!("crates/{backend}");
-        let sources = Sources::of(tree, &dir);
+        let sources = Sources::new(tree, &dir);
         if sources.files.is_empty() {
             let advice =
                 "found no backend to check; update the list in xtask/src/tidy/skeleton.rs".to_owned();
@@ -63,7 +63,7 @@ fn is_forbidden(importer: &str, imported: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::tests::places, BACKENDS, Tree, check};
+    use super::{super::tests::violations_in, BACKENDS, Tree, check};
 
     #[test]
     fn unknown_modules_and_upward_imports_are_reported() {
@@ -80,7 +80,7 @@ mod tests {
             ("protocol/names", "use crate::client::Client;", true),
         ] {
             let path = format!("crates/lock-zk/src/{module}.rs");
-            let found = places(&[store, client, (&path, &format!("//! A module.\n{code}\n"))]);
+            let found = violations_in(&[store, client, (&path, &format!("//! A module.\n{code}\n"))]);
             let expected = if is_reported { vec![format!("{path}:1")] } else { vec![] };
             assert_eq!(found, expected, "{module}: {code}");
         }

@@ -1,9 +1,9 @@
-//! Rules for source files: each starts by saying what it is for, its lines fit on a screen, and tests explain their
+//! Checks that each source file starts with a description, that its lines aren't too long, and that tests explain their
 //! sleeps.
 
 use super::{File, Tree, Violation};
 
-const WIDTH: usize = 120;
+const MAX_WIDTH: usize = 120;
 
 pub(super) fn check(tree: &Tree) -> Vec<Violation> {
     let mut violations = Vec::new();
@@ -13,17 +13,17 @@ pub(super) fn check(tree: &Tree) -> Vec<Violation> {
             add(1, "start the file with a `//!` comment that says what it is for");
         }
         let mut is_test = file.path.split('/').any(|part| part == "tests" || part == "tests.rs");
-        let mut before = "";
+        let mut previous = "";
         for (line, number) in file.text.lines().zip(1..) {
             is_test |= line.trim() == "#[cfg(test)]";
-            // It hopes that the other side is done by then: it is slow when it is right, and wrong at times.
-            if is_test && calls_sleep(line) && !(line.to_owned() + before).contains("// why:") {
+            // Sleeping only guesses how long something takes, which makes a test both slow and flaky.
+            if is_test && calls_sleep(line) && !(line.to_owned() + previous).contains("// why:") {
                 add(
                     number,
                     "wait for a condition instead of sleeping, or explain the sleep with `// why: …`",
                 );
             }
-            before = line;
+            previous = line;
         }
     }
     violations.extend(tree.files.iter().filter_map(|file| script_name(tree, file)));
@@ -33,7 +33,7 @@ pub(super) fn check(tree: &Tree) -> Vec<Violation> {
 /// Checks that a Lua script starts with its name, by which the simulation identifies it.
 fn script_name(tree: &Tree, file: &File) -> Option<Violation> {
     let stem = file.path.strip_suffix(".lua")?.rsplit('/').next()?;
-    let (package, _) = tree.crates().find(|(_, home)| file.path.starts_with(&format!("{home}/")))?;
+    let (package, _) = tree.crates().find(|(_, dir)| file.path.starts_with(&format!("{dir}/")))?;
     let line = format!("-- script: {package}/{stem}");
     (file.text.lines().next() != Some(&line))
         .then(|| file.violation(1, format!("start the script with `{line}`")))
@@ -44,22 +44,22 @@ pub(super) fn check_width(tree: &Tree) -> Vec<Violation> {
     // The commands in a Compose file cannot be wrapped.
     for file in tree.files.iter().filter(|file| !file.path.ends_with(".yaml")) {
         for (_, number) in file.text.lines().zip(1..).filter(|(line, _)| is_wide(line, file)) {
-            violations.push(file.violation(number, format!("the line is wider than {WIDTH} columns")));
+            violations.push(file.violation(number, format!("the line is wider than {MAX_WIDTH} columns")));
         }
     }
     violations
 }
 
-/// Whether it does not fit beside another on a screen. A table, an address or quoted data cannot be broken.
+/// Returns whether a line is too wide. Tables, URLs and quoted data are exempt, because they cannot be wrapped.
 fn is_wide(line: &str, file: &File) -> bool {
-    // A character of Chinese is as wide as two of English.
+    // A Chinese character is two columns wide.
     let width: usize = line.chars().map(|c| if ('\u{2e80}'..='\u{ffef}').contains(&c) { 2 } else { 1 }).sum();
-    let is_whole = if file.path.ends_with(".md") {
+    let is_unbreakable = if file.path.ends_with(".md") {
         line.starts_with('|') || line.contains("](")
     } else {
         line.contains("{\"") || line.contains("\\\"")
     };
-    width > WIDTH && !is_whole && !line.contains("://")
+    width > MAX_WIDTH && !is_unbreakable && !line.contains("://")
 }
 
 fn calls_sleep(line: &str) -> bool {
@@ -70,38 +70,38 @@ fn calls_sleep(line: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::places;
+    use super::super::tests::violations_in;
 
     #[test]
-    fn what_a_reader_would_stumble_over_is_reported() {
+    fn missing_headers_wide_lines_and_unexplained_sleeps_are_reported() {
         let long = "x".repeat(121);
-        // why: these are texts to check, nothing here sleeps.
+        // why: these strings are only input for the check, so nothing here sleeps.
         for (path, text, line) in [
             ("a.rs", "use std::fs;\n", 1),
             ("a.rs", &*format!("//! Wide.\n{long}\n"), 2),
             ("a.md", &long, 1),
             ("crates/lock-a/b.lua", "-- script: lock-a/c\n", 1),
             ("a.md", &"锁".repeat(61), 1),
-            ("tests/b.rs", "//! A test.\nthread::sleep(SECOND);\n", 2), // why: a text
-            ("src/b.rs", "//! With tests.\n#[cfg(test)]\nthread::sleep(SECOND);\n", 3), // why: a text
+            ("tests/b.rs", "//! A test.\nthread::sleep(SECOND);\n", 2), // why: only test input
+            ("src/b.rs", "//! With tests.\n#[cfg(test)]\nthread::sleep(SECOND);\n", 3), // why: only test input
         ] {
-            assert_eq!(places(&[(path, text)]), [format!("{path}:{line}")], "{text}");
+            assert_eq!(violations_in(&[(path, text)]), [format!("{path}:{line}")], "{text}");
         }
     }
 
     #[test]
-    fn what_has_its_reason_is_let_be() {
+    fn unbreakable_lines_and_explained_sleeps_are_accepted() {
         let long = "x".repeat(121);
         for (path, text) in [
             ("a.rs", &*format!("//! Right.\n{}\n", &long[1..])),
             ("a.md", &format!("| {long} |\nhttps://{long}\n")),
-            ("src/b.rs", "//! No test.\nthread::sleep(SECOND);\n"), // why: a text
+            ("src/b.rs", "//! No test.\nthread::sleep(SECOND);\n"), // why: only test input
             (
                 "tests/b.rs",
                 "//! A test.\n// why: the lease must end\nsleep(SECOND);\n// sleep(SECOND)\noversleep(1);\n",
             ),
         ] {
-            assert_eq!(places(&[(path, text)]), [""; 0], "{text}");
+            assert_eq!(violations_in(&[(path, text)]), [""; 0], "{text}");
         }
     }
 }

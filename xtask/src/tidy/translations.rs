@@ -1,8 +1,8 @@
-//! A translation says what its original says: the same headings, commands and tables, in the same order.
+//! Checks that a translation has the same headings, commands and tables as its original, in the same order.
 
 use std::collections::BTreeSet;
 
-use super::{File, Tree, Violation, code};
+use super::{File, Tree, Violation, inline_code};
 
 pub(super) fn check(tree: &Tree) -> Vec<Violation> {
     let mut violations = Vec::new();
@@ -16,18 +16,19 @@ pub(super) fn check(tree: &Tree) -> Vec<Violation> {
     violations
 }
 
-/// The first place where they part, since all that follows is shifted.
+/// Reports only the first difference, because it shifts everything that follows.
 fn difference(original: &File, translation: &File) -> Option<Violation> {
     let end = |file: &File| (file.text.lines().count().max(1), "no more".to_owned());
     let parts = |file| outline(file).chain(std::iter::repeat(end(file)));
-    let most = outline(original).count().max(outline(translation).count());
-    let mut pairs = parts(original).zip(parts(translation)).take(most);
-    let ((line, wanted), (here, found)) = pairs.find(|((_, wanted), (_, found))| wanted != found)?;
-    let advice = format!("the translation has {found} where {}:{line} has {wanted}", original.path);
-    Some(translation.violation(here, advice))
+    let max_len = outline(original).count().max(outline(translation).count());
+    let mut pairs = parts(original).zip(parts(translation)).take(max_len);
+    let ((line, expected), (translated_line, found)) =
+        pairs.find(|((_, expected), (_, found))| expected != found)?;
+    let advice = format!("the translation has {found} where {}:{line} has {expected}", original.path);
+    Some(translation.violation(translated_line, advice))
 }
 
-/// What must be alike in every language, each part with its line.
+/// Returns the elements that must be the same in every language, each with its line number.
 fn outline(file: &File) -> impl Iterator<Item = (usize, String)> {
     file.lines().filter_map(|(number, language, line)| {
         let part = match language {
@@ -47,19 +48,19 @@ fn outline(file: &File) -> impl Iterator<Item = (usize, String)> {
     })
 }
 
-/// The names and the link targets of crates, whatever the order of words.
+/// Returns the crate names and the links to crates in `line`. It is a set, because word order differs by language.
 fn crates(line: &str) -> BTreeSet<&str> {
-    let names = code(line).filter(|code| code.starts_with("lock-"));
+    let names = inline_code(line).filter(|code| code.starts_with("lock-"));
     let links = line.split("](").skip(1).filter_map(|rest| rest.split(')').next());
     names.chain(links.filter(|link| link.contains("crates/"))).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::places;
+    use super::super::tests::violations_in;
 
     #[test]
-    fn only_words_may_differ() {
+    fn translation_must_keep_the_structure_of_its_original() {
         let original = "\
 # Locks
 ## Try
@@ -85,9 +86,9 @@ lock(); // waits
             ("lock-a) |\n", "lock-a) |\n## 更多\n", Some(12)),
         ] {
             let translation = original.replace(old, new);
-            let found = places(&[("README.md", original), ("README.zh-CN.md", &translation)]);
-            let wanted: Vec<_> = line.map(|line| format!("README.zh-CN.md:{line}")).into_iter().collect();
-            assert_eq!(found, wanted, "{new}");
+            let found = violations_in(&[("README.md", original), ("README.zh-CN.md", &translation)]);
+            let expected: Vec<_> = line.map(|line| format!("README.zh-CN.md:{line}")).into_iter().collect();
+            assert_eq!(found, expected, "{new}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Test programs and examples: built by one call of cargo, and then run as often as wanted.
+//! Builds test binaries and examples with one call of cargo, and finds their paths so that they can be run directly.
 
 use std::path::{Path, PathBuf};
 
@@ -24,7 +24,7 @@ pub(crate) struct Program {
     pub(crate) name: String,
     /// `lib`, `bin` or `test`.
     pub(crate) kind: String,
-    /// Whether it runs tests: cargo builds the commands of a package with its tests.
+    /// Whether this is a test binary. When cargo builds a package's tests, it also builds its ordinary binaries.
     pub(crate) is_test: bool,
     pub(crate) path: PathBuf,
     pub(crate) manifest: PathBuf,
@@ -32,28 +32,28 @@ pub(crate) struct Program {
 
 impl Program {
     /// The directory of its package, in which cargo would run it.
-    pub(crate) fn home(&self) -> &Path {
+    pub(crate) fn package_dir(&self) -> &Path {
         self.manifest.parent().expect("a manifest is in a directory")
     }
 }
 
-/// Calls cargo by `words`, which build something. Cargo shows its own progress.
-pub(crate) fn build<'a>(words: impl IntoIterator<Item = &'a str>) -> Result<Vec<Program>> {
-    let words = words.into_iter().chain(["--message-format", "json-render-diagnostics"]);
-    let built = workspace::succeed(
-        &workspace::cargo(words).stdout_capture(),
+/// Runs a cargo build command, and returns the programs that it built. Cargo shows its own progress.
+pub(crate) fn build<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<Vec<Program>> {
+    let arguments = arguments.into_iter().chain(["--message-format", "json-render-diagnostics"]);
+    let built = workspace::run_checked(
+        &workspace::cargo(arguments).stdout_capture(),
         "the build failed; see the errors above",
     )?;
     programs(&String::from_utf8_lossy(&built.stdout))
 }
 
-/// The same for the sake of one program: returns where that is.
-pub(crate) fn build_one<'a>(name: &str, words: impl IntoIterator<Item = &'a str>) -> Result<PathBuf> {
-    let program = build(words)?.into_iter().find(|program| program.name == name);
+/// Like [`build`], but only returns the path of the program called `name`.
+pub(crate) fn build_one<'a>(name: &str, arguments: impl IntoIterator<Item = &'a str>) -> Result<PathBuf> {
+    let program = build(arguments)?.into_iter().find(|program| program.name == name);
     Ok(program.with_context(|| format!("cargo built no {name}"))?.path)
 }
 
-/// Finds the programs among all that cargo says it built.
+/// Extracts the executables from cargo's JSON messages.
 fn programs(messages: &str) -> Result<Vec<Program>> {
     #[derive(Deserialize)]
     struct Message {
@@ -68,7 +68,7 @@ fn programs(messages: &str) -> Result<Vec<Program>> {
     }
     let mut programs = Vec::new();
     for line in messages.lines() {
-        let message: Message = serde_json::from_str(line).context("cannot read what cargo says")?;
+        let message: Message = serde_json::from_str(line).context("cannot parse the output of cargo")?;
         let Message { manifest_path, target, profile, executable } = message;
         if let (Some(manifest), Some(target), Some(path)) = (manifest_path, target, executable) {
             let kind = target.kind.into_iter().next().unwrap_or_default();
@@ -97,7 +97,7 @@ mod tests {
             path: "/t/fifo-1".into(),
             manifest: "/w/a/Cargo.toml".into(),
         };
-        assert_eq!(fifo.home().to_str(), Some("/w/a"));
+        assert_eq!(fifo.package_dir().to_str(), Some("/w/a"));
         assert_eq!(programs(messages).unwrap(), [fifo]);
     }
 }

@@ -44,7 +44,7 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    pub(crate) fn of_binary(output: String) -> Self {
+    pub(crate) fn without_test(output: String) -> Self {
         Self { test: String::new(), output }
     }
 
@@ -89,7 +89,8 @@ pub(crate) fn failures(output: &str) -> Vec<Failure> {
 /// Returns the panics in the threads of `test`, which the conformance suite does not capture, and those in the
 /// background thread, which all tests of a process share.
 fn panics(running: &str, test: &str) -> String {
-    let (thread, mut is_inside): (String, bool) = (format!("thread '{test}'"), false);
+    let thread = format!("thread '{test}'");
+    let mut is_inside = false;
     let is_wanted = |line: &&str| {
         is_inside = if is_panic(line) {
             line.starts_with(&thread) || line.starts_with("thread 'lock-background'")
@@ -129,7 +130,7 @@ mod tests {
 
     #[test]
     fn a_failure_is_a_timeout_only_if_all_its_panics_are() {
-        let output: &str = "test a ... FAILED\n\nfailures:\n\n\
+        let output = "test a ... FAILED\n\nfailures:\n\n\
             ---- slow stdout ----\nError: cannot start\n\nCaused by:\n    [timed out] waited 5s\n\n\
             ---- both stdout ----\n\nthread 'worker' (7) panicked at a.rs:1:1:\ntwo holders\n\n\
             thread 'both' (6) panicked at a.rs:2:1:\n[timed out] waited 5s\n\n\
@@ -140,7 +141,7 @@ mod tests {
 
     #[test]
     fn uncaptured_panics_belong_to_the_test_that_names_their_thread() {
-        let output: &str = "\nthread 'a::slow' (5) panicked at a.rs:1:1:\n[timed out] waited 5s\n\
+        let output = "\nthread 'a::slow' (5) panicked at a.rs:1:1:\n[timed out] waited 5s\n\
             \nthread 'a::both' (6) panicked at a.rs:2:1:\ntwo holders\ntest a::slow ... FAILED\n\nfailures:\n\n\
             ---- a::slow ----\n[timed out] waited 5s\n\n---- a::both ----\n[timed out] it has not ended\n\n\
             \nfailures:\n    a::slow\n    a::both\n\ntest result: FAILED.";

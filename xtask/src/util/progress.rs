@@ -1,4 +1,4 @@
-//! Long work that shows that it is alive: a spinner in a terminal, plain lines elsewhere.
+//! Shows the progress of long tasks, as a spinner in a terminal and as plain lines elsewhere.
 
 use std::{
     fs::{self, File},
@@ -14,13 +14,13 @@ use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 
 const TICK: Duration = Duration::from_millis(100);
 
-/// A command that says nothing for so long hangs. No honest step is half as quiet.
-const SILENCE: Duration = Duration::from_secs(10 * 60);
+/// A command that prints nothing for this long is considered hung. No working step is quiet for even half as long.
+const HANG_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
-/// Several pieces of work may be under way, each with a line in the terminal.
-static LINES: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
+/// The spinners of all running tasks, one per terminal line.
+static SPINNERS: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
 
-/// One piece of work under way.
+/// The progress display of one running task.
 pub(crate) struct Progress {
     bar: ProgressBar,
     label: String,
@@ -32,7 +32,7 @@ impl Progress {
         let label = label.into();
         let style = ProgressStyle::with_template("{spinner} {prefix} {elapsed} {wide_msg:.dim}")
             .expect("the template is a constant");
-        let bar = LINES.add(ProgressBar::new_spinner().with_style(style).with_prefix(label.clone()));
+        let bar = SPINNERS.add(ProgressBar::new_spinner().with_style(style).with_prefix(label.clone()));
         if bar.is_hidden() {
             println!("  {label} ...");
         }
@@ -40,43 +40,44 @@ impl Progress {
         Self { bar, label, started: Instant::now() }
     }
 
-    /// Ends the work with one line that stays, and tells how long it took.
+    /// Replaces the spinner with the task's result, and returns the elapsed time.
     pub(crate) fn finish(self, succeeded: bool) -> Duration {
         self.bar.finish_and_clear();
-        let took = self.started.elapsed();
+        let elapsed = self.started.elapsed();
         let mark = if succeeded { "✓" } else { "✗" };
-        LINES.suspend(|| println!("{mark} {} ({})", self.label, human(took)));
-        took
+        SPINNERS.suspend(|| println!("{mark} {} ({})", self.label, format_duration(elapsed)));
+        elapsed
     }
 
-    /// Runs `command` with its output in the file `log`, the newest line beside the spinner, and tells whether it
-    /// succeeded. One that hangs is ended, with all that it started, and named.
+    /// Runs `command` and returns whether it succeeded. Its output goes to `log`, and the last line is shown next to
+    /// the spinner. If the command hangs, this kills it and its descendants, and returns an error.
     pub(crate) fn run(&self, command: &Expression, log: &Path) -> Result<bool> {
         self.wait(start(command, log)?, log)
     }
 
-    /// Waits for what was [started](start) earlier, in the same way.
+    /// Like [`run`](Self::run), but for a command that was already [started](start).
     pub(crate) fn wait(&self, running: Running, log: &Path) -> Result<bool> {
-        self.wait_within(SILENCE, running, log)
+        self.wait_with_hang_timeout(HANG_TIMEOUT, running, log)
     }
 
-    fn wait_within(&self, silence: Duration, running: Running, log: &Path) -> Result<bool> {
-        let (mut written, mut heard) = (0, Instant::now());
+    fn wait_with_hang_timeout(&self, timeout: Duration, running: Running, log: &Path) -> Result<bool> {
+        let mut written = 0;
+        let mut last_output_at = Instant::now();
         loop {
-            if let Some(ended) = running.0.wait_timeout(TICK)? {
-                return Ok(ended.status.success());
+            if let Some(output) = running.0.wait_timeout(TICK)? {
+                return Ok(output.status.success());
             }
             let length = fs::metadata(log)?.len();
             if length != written {
-                (written, heard) = (length, Instant::now());
+                (written, last_output_at) = (length, Instant::now());
             }
             let newest = newest_line(log)?;
-            if heard.elapsed() > silence {
-                running.end("-KILL");
+            if last_output_at.elapsed() > timeout {
+                running.kill("-KILL");
                 bail!(
                     "{}: printed nothing for {}, so it was killed; its last line was: {newest}",
                     self.label,
-                    human(silence)
+                    format_duration(timeout)
                 );
             }
             self.bar.set_message(newest);
@@ -84,37 +85,38 @@ impl Progress {
     }
 }
 
-/// Runs `command` as one piece of work that has to succeed, with its output in the file `log`.
+/// Runs `command` with a progress display, and writes its output to `log`. Returns an error if it fails.
 pub(crate) fn step(label: impl Into<String>, command: &Expression, log: &Path) -> Result<()> {
     let progress = Progress::start(label);
-    let (succeeded, label) = (progress.run(command, log)?, progress.label.clone());
+    let succeeded = progress.run(command, log)?;
+    let label = progress.label.clone();
     progress.finish(succeeded);
     ensure!(succeeded, "{label} failed:\n{}", tail(log));
     Ok(())
 }
 
-/// Ends process `pid` and all that it started, the eldest first, lest they start more.
-fn end_all(pid: u32, signal: &str) {
+/// Sends `signal` to process `pid` and its descendants. Parents come first, so that they can't start more children.
+fn kill_tree(pid: u32, signal: &str) {
     let children = cmd!("ps", "-A", "-o", "pid=,ppid=").stderr_null().unchecked().read().unwrap_or_default();
-    // A failure means that it has ended by itself.
+    // This fails if the process has already exited.
     let _ = cmd!("kill", signal, pid.to_string()).stderr_null().unchecked().run();
     for line in children.lines() {
         let mut numbers = line.split_whitespace().filter_map(|number| number.parse::<u32>().ok());
         if let (Some(child), Some(parent)) = (numbers.next(), numbers.next())
             && parent == pid
         {
-            end_all(child, signal);
+            kill_tree(child, signal);
         }
     }
 }
 
-/// A command that is ended, with all that it started, once nobody waits for it.
+/// A running command. Dropping it terminates the command and its descendants.
 pub(crate) struct Running(Handle);
 
 impl Running {
-    fn end(&self, signal: &str) {
+    fn kill(&self, signal: &str) {
         if matches!(self.0.try_wait(), Ok(None)) {
-            self.0.pids().into_iter().for_each(|pid| end_all(pid, signal));
+            self.0.pids().into_iter().for_each(|pid| kill_tree(pid, signal));
             let _ = self.0.wait();
         }
     }
@@ -122,8 +124,8 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // Gently: debootstrap has mounts to take away.
-        self.end("-TERM");
+        // SIGTERM gives debootstrap a chance to remove its mounts.
+        self.kill("-TERM");
     }
 }
 
@@ -133,38 +135,38 @@ pub(crate) fn start(command: &Expression, log: &Path) -> Result<Running> {
         fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     }
     let file = File::create(log).with_context(|| format!("cannot write {}", log.display()))?;
-    // A file and not a pipe, whose end would not come while a process that was left behind holds it.
+    // Use a file, because a pipe would not reach EOF while a leftover process has it open.
     let running = command.stderr_to_stdout().stdout_file(file).unchecked().start();
     running.map(Running).with_context(|| format!("cannot run {command:?}"))
 }
 
-/// Parts what several programs say.
+/// Prints a heading that separates the output of different programs.
 pub(crate) fn heading(text: &str) {
     println!("\n── {text} {}", "─".repeat(70_usize.saturating_sub(text.len())));
 }
 
-/// Turns the label of a piece of work into a file name without an extension.
+/// Turns a task's label into a file name without an extension.
 pub(crate) fn file_name(label: &str) -> String {
     let words = label.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty());
     words.collect::<Vec<&str>>().join("-")
 }
 
 fn newest_line(log: &Path) -> io::Result<String> {
-    const ENOUGH: u64 = 1024;
+    const MAX_BYTES: u64 = 1024;
     let mut file = File::open(log)?;
     let length = file.metadata()?.len();
-    file.seek(SeekFrom::Start(length.saturating_sub(ENOUGH)))?;
-    let mut end = Vec::new();
-    file.read_to_end(&mut end)?;
-    Ok(String::from_utf8_lossy(&end).trim_end().lines().last().unwrap_or_default().to_owned())
+    file.seek(SeekFrom::Start(length.saturating_sub(MAX_BYTES)))?;
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).trim_end().lines().last().unwrap_or_default().to_owned())
 }
 
-/// A log, also if it is not all text or cannot be read.
+/// Reads a log, replacing invalid UTF-8. Returns an empty string if the file cannot be read.
 pub(crate) fn read(log: &Path) -> String {
     String::from_utf8_lossy(&fs::read(log).unwrap_or_default()).into_owned()
 }
 
-/// The last lines of a log, for a person to see what went wrong.
+/// Returns the last lines of a log, to show what went wrong.
 pub(crate) fn tail(log: &Path) -> String {
     last_lines(&read(log), 40)
 }
@@ -175,11 +177,11 @@ pub(crate) fn last_lines(text: &str, count: usize) -> String {
     lines[lines.len().saturating_sub(count)..].join("\n")
 }
 
-/// A duration as people say it: `12.3 s`, `4 min 12 s`.
-pub(crate) fn human(took: Duration) -> String {
-    let seconds = took.as_secs();
+/// Formats a duration like `12.3 s` or `4 min 12 s`.
+pub(crate) fn format_duration(elapsed: Duration) -> String {
+    let seconds = elapsed.as_secs();
     if seconds < 60 {
-        format!("{:.1} s", took.as_secs_f64())
+        format!("{:.1} s", elapsed.as_secs_f64())
     } else {
         format!("{} min {} s", seconds / 60, seconds % 60)
     }
@@ -205,30 +207,30 @@ mod tests {
     }
 
     #[test]
-    fn a_command_that_hangs_is_ended_with_its_children_and_named() {
+    fn a_hung_command_is_reported_and_killed_with_its_children() {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("step.log");
         let progress = Progress::start("a test");
         let hangs = cmd!("sh", "-c", "sh -c 'echo $$; sleep 600; true'; true");
         let error = progress
-            .wait_within(Duration::from_millis(500), start(&hangs, &log).unwrap(), &log)
+            .wait_with_hang_timeout(Duration::from_millis(500), start(&hangs, &log).unwrap(), &log)
             .unwrap_err()
             .to_string();
         progress.finish(false);
         let child = tail(&log);
         assert!(error.contains("a test: printed nothing") && error.contains(&child), "{error}");
         let state = cmd!("ps", "-o", "stat=", "-p", &child).unchecked().read().unwrap();
-        assert!(state.is_empty() || state.starts_with('Z'), "{child} was left: {state}");
+        assert!(state.is_empty() || state.starts_with('Z'), "{child} is still running: {state}");
     }
 
     #[test]
-    fn a_process_that_a_command_leaves_behind_holds_nothing_up() {
+    fn run_does_not_wait_for_leftover_processes() {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("step.log");
         let progress = Progress::start("a test");
         let ok = progress.run(&cmd!("sh", "-c", "sleep 3 & echo left"), &log).unwrap();
-        let took = progress.finish(ok);
-        assert!(took < Duration::from_secs(3), "it took {took:?}");
+        let elapsed = progress.finish(ok);
+        assert!(elapsed < Duration::from_secs(3), "it took {elapsed:?}");
         assert_eq!(newest_line(&log).unwrap(), "left");
     }
 }

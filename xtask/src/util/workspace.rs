@@ -1,4 +1,4 @@
-//! What this workspace holds, as cargo and the file system tell it.
+//! The packages and directories of this workspace, and helpers for running cargo.
 
 use std::{
     collections::BTreeMap,
@@ -15,7 +15,7 @@ use duct::{Expression, cmd};
 use serde::Deserialize;
 use test_cluster::{Kind, tools};
 
-/// One package of the workspace, in the words of `cargo metadata`.
+/// A package of the workspace, as reported by `cargo metadata`.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Package {
     pub(crate) name: String,
@@ -24,7 +24,7 @@ pub(crate) struct Package {
     pub(crate) dependencies: Vec<Dependency>,
     /// What each feature turns on.
     pub(crate) features: BTreeMap<String, Vec<String>>,
-    /// Where it may be published: anywhere if nothing is said.
+    /// The registries that it can be published to. `None` allows all of them.
     publish: Option<Vec<String>>,
 }
 
@@ -68,15 +68,14 @@ impl Target {
         }
     }
 
-    /// Returns the tier of an integration test or a binary: [`Tier::Full`] if its manifest says `test = false`.
+    /// Returns the tier of an integration test or a binary: [`Tier::Full`] if its manifest sets `test = false`.
     /// `check-all` has separate steps for the tests that need loom or Docker.
     pub(crate) fn tier(&self) -> Option<Tier> {
-        let is_in_a_tier: bool =
-            self.selection().is_some() && !["loom", "docker"].contains(&self.name.as_str());
+        let is_in_a_tier = self.selection().is_some() && !["loom", "docker"].contains(&self.name.as_str());
         is_in_a_tier.then_some(if self.test { Tier::Fast } else { Tier::Full })
     }
 
-    /// Returns whether a test needs the optional `server`. Its name then ends with the server's, as in `integration_s3`.
+    /// Returns whether a test needs the optional `server`. That is shown by a suffix, as in `integration_s3`.
     pub(crate) fn needs(&self, server: &Kind) -> bool {
         self.name.rsplit('_').next() == Some(server.name)
     }
@@ -87,7 +86,7 @@ impl Package {
         self.publish.as_ref().is_none_or(|registries| !registries.is_empty())
     }
 
-    /// Whether a plain `cargo test` leaves it out.
+    /// Returns whether the package is in `crates/lab`, which a plain `cargo test` skips.
     pub(crate) fn is_in_lab(&self) -> bool {
         self.manifest_path.starts_with(root().join("crates/lab"))
     }
@@ -96,14 +95,14 @@ impl Package {
         self.targets.iter().any(|target| target.kind.iter().any(|kind| kind.ends_with("lib")))
     }
 
-    /// The integration tests, by name.
+    /// Returns the names of the integration tests.
     pub(crate) fn tests(&self) -> impl Iterator<Item = &str> {
         self.targets.iter().filter(|t| t.kind == ["test"]).map(|t| t.name.as_str())
     }
 }
 
-/// The words by which cargo works on the published packages alone.
-pub(crate) fn published(packages: &[Package]) -> impl Iterator<Item = &str> {
+/// Returns the cargo arguments that select the published packages.
+pub(crate) fn published_args(packages: &[Package]) -> impl Iterator<Item = &str> {
     let published = packages.iter().filter(|package| package.is_publishable());
     published.flat_map(|package| ["--package", &package.name])
 }
@@ -113,13 +112,13 @@ pub(crate) fn root() -> &'static Path {
     &ROOT
 }
 
-/// Where the commands keep what they make.
+/// Returns the directory in which the commands store their output.
 pub(crate) fn target() -> PathBuf {
     root().join("target")
 }
 
 /// Makes `dir` an empty directory.
-pub(crate) fn empty(dir: &Path) -> Result<()> {
+pub(crate) fn reset_dir(dir: &Path) -> Result<()> {
     if dir.exists() {
         fs::remove_dir_all(dir).with_context(|| format!("cannot remove {}", dir.display()))?;
     }
@@ -131,22 +130,22 @@ pub(crate) fn packages() -> Result<Vec<Package>> {
     struct Metadata {
         packages: Vec<Package>,
     }
-    let asked = cargo(["metadata", "--no-deps", "--format-version", "1"]).stdout_capture();
-    let json = succeed(&asked, "cargo metadata failed; see above, and check the Cargo.toml files")?;
+    let command = cargo(["metadata", "--no-deps", "--format-version", "1"]).stdout_capture();
+    let json = run_checked(&command, "cargo metadata failed; see above, and check the Cargo.toml files")?;
     let metadata: Metadata =
         serde_json::from_slice(&json.stdout).context("cannot parse the output of cargo metadata")?;
     Ok(metadata.packages)
 }
 
 /// Calls the cargo that runs this program, in the workspace's root.
-pub(crate) fn cargo<W: Into<OsString>>(words: impl IntoIterator<Item = W>) -> Expression {
-    as_if_typed(cmd(cargo_program(), words))
+pub(crate) fn cargo<W: Into<OsString>>(arguments: impl IntoIterator<Item = W>) -> Expression {
+    in_workspace(cmd(cargo_program(), arguments))
 }
 
 /// Calls [`cargo`] at the lowest priority, so that it gets little more than the CPU time that is otherwise idle.
-pub(crate) fn cargo_when_idle(words: &[String]) -> Expression {
+pub(crate) fn cargo_when_idle(arguments: &[String]) -> Expression {
     let prefix: [String; 3] = ["-n".to_owned(), "19".to_owned(), cargo_program()];
-    as_if_typed(cmd("nice", prefix.iter().chain(words)))
+    in_workspace(cmd("nice", prefix.iter().chain(arguments)))
 }
 
 fn cargo_program() -> String {
@@ -154,23 +153,24 @@ fn cargo_program() -> String {
 }
 
 /// Runs `command` in the workspace's root, without the variables that cargo set for this package. They would make cargo
-/// rebuild `ring` and everything that depends on it whenever a person alternates between `cargo xtask` and `cargo`.
-fn as_if_typed(command: Expression) -> Expression {
-    let is_ours = |name: &String| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
-    let ours = env::vars_os().filter_map(|(name, _)| name.into_string().ok()).filter(is_ours);
-    ours.fold(command, |command, name| command.env_remove(name)).dir(root())
+/// rebuild `ring` and everything that depends on it whenever you alternate between `cargo xtask` and `cargo`.
+fn in_workspace(command: Expression) -> Expression {
+    let is_set_by_cargo =
+        |name: &String| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+    let variables = env::vars_os().filter_map(|(name, _)| name.into_string().ok()).filter(is_set_by_cargo);
+    variables.fold(command, |command, name| command.env_remove(name)).dir(root())
 }
 
-/// Runs a command to its end. If it fails, it has said why, and `failure` is all that is left to say.
-pub(crate) fn succeed(command: &Expression, failure: &str) -> Result<Output> {
-    // The message leaves out the words of the command, which may have a password.
-    let ended = command.unchecked().run().context("cannot start a program")?;
-    ensure!(ended.status.success(), "{failure}");
-    Ok(ended)
+/// Runs a command to completion. If it fails, the error is just `failure`, because the command prints the details.
+pub(crate) fn run_checked(command: &Expression, failure: &str) -> Result<Output> {
+    // The message omits the command's arguments, which may contain a password.
+    let output = command.unchecked().run().context("cannot start a program")?;
+    ensure!(output.status.success(), "{failure}");
+    Ok(output)
 }
 
-/// Returns whether this machine has a program.
-pub(crate) fn has(program: &str) -> bool {
+/// Returns whether `program` is installed.
+pub(crate) fn is_installed(program: &str) -> bool {
     cmd!(program, "--version").stdout_null().stderr_null().run().is_ok()
 }
 
