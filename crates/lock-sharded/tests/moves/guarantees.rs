@@ -302,7 +302,7 @@ async fn documented_formats_are_kept() -> Result<()> {
         let guard = space.locker().await?.lock("orders/42").await?;
         let (slot, to) = (space.source.load().await?.find("orders/42")?.0, space.name("b").await?);
         space.mover().await?.move_slot(slot, &to, &()).await?;
-        let kept = space.clusters.iter().flat_map(Servers::redis).map(Redis::kept);
+        let kept = space.clusters.iter().flat_map(Servers::redis).map(Redis::dump);
         let kept = kept.collect::<Result<Vec<_>>>()?.concat();
         assert_documented(heading, &kept, &[]);
         guard.release().await?;
