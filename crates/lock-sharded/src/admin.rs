@@ -1,4 +1,4 @@
-//! The holders of locks, as the clusters of a lock space tell them.
+//! Lists lock holders across all clusters.
 
 use lock_core::{
     Error, ErrorKind, Evict, Eviction, HolderPage, Key, LockHolder, Result,
@@ -34,15 +34,15 @@ impl Inspect for ShardedBackend {
         after: Option<&'a str>,
     ) -> BoxFuture<'a, Result<HolderPage>> {
         Box::pin(async move {
-            let (number, after) = after.and_then(|after| after.split_once(' ')).unwrap_or(("0", ""));
-            let number = number.parse().unwrap_or(0);
+            let (index, after) = after.and_then(|after| after.split_once(' ')).unwrap_or(("0", ""));
+            let index = index.parse().unwrap_or(0);
             let names = self.shared.members.names();
-            let Some(name) = names.get(number) else { return Ok(HolderPage::default()) };
+            let Some(name) = names.get(index) else { return Ok(HolderPage::default()) };
             let cluster = self.shared.members.get(name).await?.locks;
             let mut page =
                 cluster.holders_with_prefix(prefix, Some(after).filter(|after| !after.is_empty())).await?;
-            let next_cluster = (number + 1 < names.len()).then(|| format!("{} ", number + 1));
-            page.next = page.next.map(|next| format!("{number} {next}")).or(next_cluster);
+            let next_cluster = (index + 1 < names.len()).then(|| format!("{} ", index + 1));
+            page.next = page.next.map(|next| format!("{index} {next}")).or(next_cluster);
             Ok(page)
         })
     }

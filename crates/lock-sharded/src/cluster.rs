@@ -1,4 +1,4 @@
-//! One cluster of any kind, with what a lock space needs of it.
+//! A cluster of any backend, and the slot operations that sharding needs from it.
 
 use std::{future::Future, ops::Deref, sync::Arc};
 
@@ -33,14 +33,14 @@ impl Cluster {
         // Checked first, because `lock-any` may recommend enabling a feature that wouldn't help here.
         let scheme: &str = address.trim_matches(is_wrapping).split(':').next().unwrap_or_default();
         if let Some(scheme) = ["kube", "s3"].into_iter().find(|known| scheme.eq_ignore_ascii_case(known)) {
-            let message: String = format!(
+            let message = format!(
                 "cannot use {scheme}: URLs for sharding, because locks can't be migrated on this backend; use \
                  etcd, ZooKeeper, Redis or Redlock"
             );
             return Err(Error::new(ErrorKind::Unsupported, message).without_effect());
         }
         let cluster = Self(Address::new(address)?);
-        cluster.connecting(Options::default()).map(|_not_sent| cluster)
+        cluster.connect(Options::default()).map(|_not_sent| cluster)
     }
 
     /// Returns an etcd cluster.
@@ -71,13 +71,13 @@ impl Cluster {
         Self(Address::Redlock(targets))
     }
 
-    /// Returns the attempt to connect, of which nothing is sent yet. Fails if slots cannot be kept there.
+    /// Returns a future that connects when it is polled. Fails if the backend doesn't support slots.
     #[allow(
         unreachable_code,
         unused_variables,
-        reason = "without any kind of cluster there is none to connect to"
+        reason = "there is nothing to connect to if no backend feature is enabled"
     )]
-    pub(crate) fn connecting(&self, options: Options) -> Result<BoxFuture<'static, Result<Member>>> {
+    pub(crate) fn connect(&self, options: Options) -> Result<BoxFuture<'static, Result<Member>>> {
         Ok(match self.0.clone() {
             #[cfg(feature = "etcd")]
             Address::Etcd(target) => member(lock_etcd::EtcdLocker::connect_movable(target, options)),
@@ -89,7 +89,7 @@ impl Cluster {
             Address::Redlock(targets) => {
                 member(lock_redlock::RedlockLocker::connect_movable(targets, options))
             }
-            // Another crate of the program may have built more kinds into `lock-any` than this crate knows.
+            // Another crate may have enabled backends in `lock-any` that are not enabled in this crate.
             other => {
                 let message = format!(
                     "cannot use {other} for sharding: the backend does not support it, or lock-sharded \
@@ -106,49 +106,49 @@ impl Cluster {
     }
 }
 
-/// A connected cluster. Dereferences to what its servers can be asked about slots.
+/// A connected cluster. Dereferences to its [`SlotClient`].
 #[derive(Clone)]
 pub(crate) struct Member {
     pub(crate) locks: AnyLocker,
-    slots: Arc<dyn AskSlots>,
+    slots: Arc<dyn SlotClient>,
 }
 
-#[allow(dead_code, reason = "without any kind of cluster there is none to connect to")]
+#[allow(dead_code, reason = "there is nothing to connect to if no backend feature is enabled")]
 fn member<L, B>(
-    connecting: impl Future<Output = Result<L>> + Send + 'static,
+    connect: impl Future<Output = Result<L>> + Send + 'static,
 ) -> BoxFuture<'static, Result<Member>>
 where
     L: Deref<Target = Locker<B>>,
     B: MovableBackend,
 {
     Box::pin(async {
-        let locker = (*connecting.await?).clone();
+        let locker = (*connect.await?).clone();
         Ok(Member { locks: AnyLocker::new(locker.clone()), slots: Arc::new(locker) })
     })
 }
 
 impl Deref for Member {
-    type Target = dyn AskSlots;
+    type Target = dyn SlotClient;
 
     fn deref(&self) -> &Self::Target {
         &*self.slots
     }
 }
 
-/// How many request timeouts a look at many locks, or a change of many locks, may take.
-const MANY: u32 = 4;
+/// The timeout for reading or writing many locks, as a multiple of the request timeout.
+const BULK_TIMEOUT_FACTOR: u32 = 4;
 
-/// Makes [`AskSlots`] from a table: the request timeouts that a request may take, and its method of [`SlotStore`].
-macro_rules! ask_slots {
-    ($a:lifetime: $($times:tt $name:ident($($argument:ident: $type:ty),*) -> $told:ty;)*) => {
-        /// A [`MovableBackend`] of any type.
-        pub(crate) trait AskSlots: Send + Sync {
+/// Generates [`SlotClient`]. Each row has a timeout, as a multiple of the request timeout, and a [`SlotStore`] method.
+macro_rules! slot_client {
+    ($a:lifetime: $($timeout_factor:tt $name:ident($($argument:ident: $type:ty),*) -> $response:ty;)*) => {
+        /// A type-erased [`MovableBackend`].
+        pub(crate) trait SlotClient: Send + Sync {
             fn adoption(&self, key: Key, owner: OwnerId) -> Box<dyn Adoption>;
             fn may_have_copies(&self, slot: Slot) -> bool;
-            $(fn $name<$a>(&$a self, $($argument: $type),*) -> BoxFuture<$a, Result<$told>>;)*
+            $(fn $name<$a>(&$a self, $($argument: $type),*) -> BoxFuture<$a, Result<$response>>;)*
         }
 
-        impl<B: MovableBackend> AskSlots for Locker<B> {
+        impl<B: MovableBackend> SlotClient for Locker<B> {
             fn adoption(&self, key: Key, owner: OwnerId) -> Box<dyn Adoption> {
                 B::adoption(self, key, owner)
             }
@@ -157,24 +157,24 @@ macro_rules! ask_slots {
                 self.backend().may_have_copies(slot)
             }
 
-            $(fn $name<$a>(&$a self, $($argument: $type),*) -> BoxFuture<$a, Result<$told>> {
-                let limit = self.backend().timing().request_timeout() * $times;
+            $(fn $name<$a>(&$a self, $($argument: $type),*) -> BoxFuture<$a, Result<$response>> {
+                let timeout = self.backend().timing().request_timeout() * $timeout_factor;
                 let request = self.backend().slots().$name($($argument),*);
                 Box::pin(async move {
-                    time::timeout(limit, request).await.unwrap_or_else(|_| Err(Error::no_response(limit)))
+                    time::timeout(timeout, request).await.unwrap_or_else(|_| Err(Error::no_response(timeout)))
                 })
             })*
         }
     };
 }
 
-ask_slots! { 'a:
+slot_client! { 'a:
     1 identity() -> String;
     1 markers() -> Vec<(Slot, Marker)>;
     1 marker(slot: Slot) -> Option<Marker>;
     1 change_marker(slot: Slot, from: Option<&'a Marker>, to: &'a Marker) -> bool;
-    MANY holds(slot: Slot, key: Option<&'a Key>) -> Vec<SlotHold>;
-    MANY put_copies(slot: Slot, preparing: &'a Marker, copies: &'a [SlotHold]) -> bool;
+    BULK_TIMEOUT_FACTOR holds(slot: Slot, key: Option<&'a Key>) -> Vec<SlotHold>;
+    BULK_TIMEOUT_FACTOR put_copies(slot: Slot, preparing: &'a Marker, copies: &'a [SlotHold]) -> bool;
     1 drop_copy(slot: Slot, copy: &'a SlotHold) -> ();
 }
 
@@ -185,7 +185,7 @@ mod tests {
     #[test]
     fn kubernetes_and_s3_are_rejected_with_the_reason() {
         for url in ["kube:", " 'KUBE:jobs'", "s3://id:hush@bucket"] {
-            let error: Error = Cluster::at(url).unwrap_err();
+            let error = Cluster::at(url).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::Unsupported);
             assert!(error.to_string().contains("can't be migrated"), "{error}");
             assert!(!format!("{error:?}").contains("hush"), "{error:?}");

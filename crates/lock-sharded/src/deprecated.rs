@@ -1,4 +1,4 @@
-//! What earlier versions called otherwise, for programs that were written against them.
+//! Old public names, which remain for backward compatibility.
 
 /// The old name of [`MoveObserver`](crate::MoveObserver). It has no deprecation warning, because Rust cannot deprecate
 /// a re-export.

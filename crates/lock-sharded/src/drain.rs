@@ -1,10 +1,9 @@
-//! How copies are deleted whose originals are gone.
+//! Deletes copied locks whose originals are gone.
 //!
-//! A mover copies each hold to the new cluster without an end. If the holder releases the original instead of taking
-//! the copy over, somebody else must delete the copy: the mover, or an acquire that the copy refuses. Whoever does so
-//! first lists the holds of the old cluster, and then sees that cluster still sealed for the move. In this order a
-//! missing original is certainly gone, because no hold can appear on a sealed cluster, and a cluster that has lost its
-//! data is no longer sealed.
+//! A mover copies each held lock to the new cluster without an expiry. If the holder releases the original instead of
+//! adopting the copy, then the mover, or an acquire that the copy blocks, has to delete it. Both first list the locks
+//! on the old cluster, and then check that it is still sealed for this migration. This order proves that a missing
+//! original is really gone: a sealed cluster grants no locks, and a cluster that has lost its data is no longer sealed.
 
 use lock_core::{
     Key, Result,
@@ -13,52 +12,53 @@ use lock_core::{
 
 use crate::{cluster::Member, members::Members};
 
-/// Returns whether `marker`, read on the old cluster, still seals the slot for this move. The slot is sealed from
-/// before the first copy is made until nothing of the slot is left on the old cluster. Only a sealed cluster proves by
-/// the absence of a hold that the hold is gone.
+/// Returns whether the old cluster's `marker` still seals the slot for this migration.
+///
+/// The slot is sealed from before the first copy is created until none of its locks remain on the old cluster. The
+/// absence of a lock only proves that it is gone while the slot is sealed.
 pub(crate) fn is_sealed_for(marker: Option<&Marker>, move_id: MoveId) -> bool {
     matches!(marker, Some(Marker::Sealed { id, .. }) if *id == move_id)
 }
 
-/// Frees each of `copies` whose original is gone, and returns how many were freed. All copies must be of the move
-/// `move_id`.
+/// Deletes those `copies` whose originals are gone, and returns their number. All copies must belong to `move_id`.
 ///
-/// A late or repeated call is harmless: it deletes neither a copy that was adopted nor a copy of another move.
+/// A delayed or repeated call is harmless, because it can't delete an adopted copy or a copy from another migration.
 pub(crate) async fn drain(
-    original: &Member,
-    at: &Member,
+    old: &Member,
+    new: &Member,
     slot: Slot,
     copies: &[SlotHold],
     move_id: MoveId,
 ) -> Result<usize> {
     // The marker is read after the holds: if the cluster had lost its data before, the marker would be missing.
-    let holds = original.holds(slot, None).await?;
-    if !is_sealed_for(original.marker(slot).await?.as_ref(), move_id) {
+    let holds = old.holds(slot, None).await?;
+    if !is_sealed_for(old.marker(slot).await?.as_ref(), move_id) {
         return Ok(0);
     }
     let is_gone =
         |copy: &&SlotHold| !holds.iter().any(|hold| hold.key == copy.key && hold.owner == copy.owner);
     let mut freed = 0;
     for copy in copies.iter().filter(is_gone) {
-        at.drop_copy(slot, copy).await?;
+        new.drop_copy(slot, copy).await?;
         freed += 1;
     }
     Ok(freed)
 }
 
-/// Looks at the holds that refuse an acquire on a new cluster, and frees each copy whose original is gone: the mover
-/// may be dead, or may not have come to this copy yet. Returns whether the key may be free now.
-pub(crate) async fn drain_key(members: &Members, at: &Member, slot: Slot, key: &Key) -> Result<bool> {
-    for hold in at.holds(slot, Some(key)).await? {
+/// Checks the locks that block `key` on the new cluster, and deletes each copy whose original is gone. The mover may
+/// have crashed, or may not have reached this copy yet. Returns whether the key may be free now.
+pub(crate) async fn drain_key(members: &Members, new: &Member, slot: Slot, key: &Key) -> Result<bool> {
+    for hold in new.holds(slot, Some(key)).await? {
         let Some(label) = &hold.copy else { return Ok(false) };
-        let original = members.get(&label.from).await?;
+        let old = members.get(&label.from).await?;
         // As in `drain`, the marker is read after the holds.
-        if original.holds(slot, Some(key)).await?.iter().any(|held| held.owner == hold.owner) {
+        if old.holds(slot, Some(key)).await?.iter().any(|held| held.owner == hold.owner) {
             return Ok(false);
         }
-        // Without the seal the copy must stay. Usually the move has ended meanwhile, and the copy with it.
-        if is_sealed_for(original.marker(slot).await?.as_ref(), label.id) {
-            at.drop_copy(slot, &hold).await?;
+        // Without the seal, it isn't safe to delete the copy. Usually the migration has just finished, and the copy is
+        // already gone.
+        if is_sealed_for(old.marker(slot).await?.as_ref(), label.id) {
+            new.drop_copy(slot, &hold).await?;
         }
     }
     Ok(true)

@@ -1,22 +1,22 @@
-//! A hold that moves with its slot.
+//! A held lock that migrates with its slot.
 //!
-//! A [`ShardedHold`] wraps the hold of one cluster (`present`), and exchanges it when the slot moves. Its key, token
-//! and owner stay the same. The task in `relocation.rs` drives each takeover, in this order:
+//! A [`ShardedHold`] wraps the hold on one cluster (`current`), and replaces it when the slot is migrated. Its key,
+//! token and owner stay the same. The task in `relocation.rs` adopts the copy on the new cluster in these steps:
 //!
-//! 1. `take_over` locks `taking_over`, and then checks that the hold still stands.
-//! 2. The attempt puts a deadline on `validity` before it sends the request: from then on the new cluster may have
-//!    given the hold a lease that nobody renews. The hold is believed in until this deadline or that of the old
-//!    cluster, whichever comes first.
-//! 3. After a success, `has_moved` exchanges the holds, takes the deadline away and lets the original go. After an
-//!    error that leaves the outcome open, the deadline stays, and the attempt is repeated.
+//! 1. `start_adoption` locks the `adoption` mutex, and then checks that the lock is still held.
+//! 2. The attempt sets a deadline on `validity` before it sends the request, because from then on the new cluster may
+//!    have given the copy a lease that is not being renewed. The lock is considered held until this deadline or the
+//!    old cluster's deadline, whichever comes first.
+//! 3. On success, `finish_adoption` swaps the holds, removes the deadline and abandons the original. If the outcome is
+//!    unknown, the deadline stays and the attempt is retried.
 //!
-//! A release may come at any moment, and must free the key on both clusters. It first takes `present`, and then looks
-//! at `taking_over`. Since a takeover does the same two things in the opposite order, at least one side sees the other:
-//! either the takeover finds no hold and sends nothing, or the release finds the lock taken and waits for the outcome.
-//! `has_moved` decides under the mutex of `present` whether the new hold comes too late; if so, the new hold is
-//! released at once.
+//! A release can happen at any time, and must free the key on both clusters. It first takes the hold out of `current`,
+//! and then checks `adoption`. An adoption accesses the two in the opposite order, so at least one side sees the other:
+//! either the adoption finds no hold and sends nothing, or the release finds the mutex locked and waits for the
+//! outcome. `finish_adoption` decides under the `current` mutex whether the new hold has arrived too late, and if so,
+//! releases it immediately.
 //!
-//! A loss is final. `remaining` and `has_moved` therefore look at the present hold under the same mutex.
+//! A lost lock must stay lost, so `remaining` and `finish_adoption` check the current hold under the same mutex.
 
 use std::{
     any::Any,
@@ -38,39 +38,40 @@ use tokio::{
 
 use crate::members::locked;
 
-/// Tells a `validity` with a deadline from one without: longer than any lease, and shorter than for ever.
+/// A `validity` with at least this much time left has no deadline. This is longer than any lease, but still finite.
 const UNCAPPED: Duration = Duration::from_secs(1 << 32);
 
-/// The holds of a locker, each until it is released or let go.
+/// A locker's holds that have not been released or abandoned yet.
 pub(crate) struct Holds {
-    /// By their owner ids, which are those of acquires.
+    /// Indexed by owner ID, which is unique to each acquire.
     by_owner: Mutex<HashMap<Option<OwnerId>, Weak<ShardedHold>>>,
-    /// How long a release waits for the outcome of a takeover.
-    patience: Duration,
+    /// How long a release waits for the outcome of an adoption.
+    adoption_timeout: Duration,
 }
 
 impl Holds {
-    pub(crate) fn new(patience: Duration) -> Self {
-        Self { by_owner: Mutex::default(), patience }
+    pub(crate) fn new(adoption_timeout: Duration) -> Self {
+        Self { by_owner: Mutex::default(), adoption_timeout }
     }
 
-    /// Makes a guard that can move out of a `guard` of `cluster`. The new guard `keeps` alive what moves it.
+    /// Wraps a `guard` from `cluster` in a guard that can migrate. The new guard owns `keep_alive`, so that the task
+    /// that migrates it keeps running.
     pub(crate) fn add(
         self: &Arc<Self>,
-        keeps: Arc<dyn Any + Send + Sync>,
+        keep_alive: Arc<dyn Any + Send + Sync>,
         cluster: ClusterName,
         guard: LockGuard,
     ) -> LockGuard {
         let hold = hold_of(guard);
         let hold = Arc::new(ShardedHold {
             holds: Arc::clone(self),
-            _keeps: keeps,
+            _keep_alive: keep_alive,
             key: hold.key().clone(),
             token: hold.fencing_token(),
             owner: hold.owner(),
             validity: Validity::until(BootInstant::NEVER),
-            present: Mutex::new(Present { cluster, hold: Some(hold) }),
-            taking_over: AsyncMutex::new(Ok(())),
+            current: Mutex::new(Current { cluster, hold: Some(hold) }),
+            adoption: AsyncMutex::new(Ok(())),
             changed: Notify::new(),
         });
         locked(&self.by_owner).insert(hold.owner, Arc::downgrade(&hold));
@@ -85,69 +86,69 @@ impl Holds {
 /// One hold, on whichever cluster it is now.
 pub(crate) struct ShardedHold {
     holds: Arc<Holds>,
-    _keeps: Arc<dyn Any + Send + Sync>,
+    _keep_alive: Arc<dyn Any + Send + Sync>,
     key: Key,
     token: FencingToken,
     owner: Option<OwnerId>,
-    /// Limits belief beyond what the present cluster says: ends at a deadline while the outcome of a takeover is open,
-    /// and at once if the new cluster knows nothing of the hold.
+    /// An additional limit on how long the lock is considered held. It has a deadline while the outcome of an adoption
+    /// is unknown, and expires immediately if the new cluster has no copy of the lock.
     pub(crate) validity: Validity,
-    present: Mutex<Present>,
-    /// Locked while another cluster is asked to take the hold over. Contains an error if that cluster may have kept
-    /// something of the hold, which is then undone in the background after the release.
-    taking_over: AsyncMutex<Result<()>>,
-    /// Notified when `present` has another hold, or none any more.
+    current: Mutex<Current>,
+    /// Locked while an adoption is in flight. Contains an error if the adoption may have left something on the new
+    /// cluster, which is then cleaned up in the background after the release.
+    adoption: AsyncMutex<Result<()>>,
+    /// Notified when the hold in `current` is replaced or removed.
     changed: Notify,
 }
 
-struct Present {
+struct Current {
     cluster: ClusterName,
-    /// The hold on that cluster; `None` once it was released or let go.
+    /// The hold on that cluster, or `None` once it was released or abandoned.
     hold: Option<Arc<dyn Hold>>,
 }
 
 impl ShardedHold {
-    /// Returns the hold of the present cluster.
-    fn present(&self) -> Option<Arc<dyn Hold>> {
-        locked(&self.present).hold.clone()
+    /// Returns the hold on the current cluster.
+    fn current(&self) -> Option<Arc<dyn Hold>> {
+        locked(&self.current).hold.clone()
     }
 
-    /// Returns whether this is still the hold of the present cluster.
-    fn is_present(&self, hold: &Arc<dyn Hold>) -> bool {
-        self.present().is_some_and(|present| Arc::ptr_eq(&present, hold))
+    /// Returns whether `hold` is still the current one.
+    fn is_current(&self, hold: &Arc<dyn Hold>) -> bool {
+        self.current().is_some_and(|current| Arc::ptr_eq(&current, hold))
     }
 
-    /// Returns the cluster that has the hold; `None` once the hold was released or let go.
+    /// Returns the cluster that has the lock, or `None` once it was released or abandoned.
     pub(crate) fn cluster(&self) -> Option<ClusterName> {
-        let present = locked(&self.present);
-        present.hold.as_ref().map(|_| present.cluster.clone())
+        let current = locked(&self.current);
+        current.hold.as_ref().map(|_| current.cluster.clone())
     }
 
-    /// Begins to ask another cluster to take the hold over; returns `None` if the hold was lost or released. A release
-    /// that comes later waits until the returned value is dropped.
-    pub(crate) async fn take_over(&self) -> Option<AsyncMutexGuard<'_, Result<()>>> {
-        let taking_over = self.taking_over.lock().await;
-        (!self.remaining().is_zero()).then_some(taking_over)
+    /// Starts an adoption attempt, or returns `None` if the lock was lost or released. A later release waits until the
+    /// returned guard is dropped.
+    pub(crate) async fn start_adoption(&self) -> Option<AsyncMutexGuard<'_, Result<()>>> {
+        let adoption = self.adoption.lock().await;
+        (!self.remaining().is_zero()).then_some(adoption)
     }
 
-    /// Resolves once the hold was released or lost, but never if the other cluster may know of the hold by then.
-    pub(crate) async fn ended_unasked(&self) {
+    /// Resolves once the lock is released or lost, unless an adoption request may have reached the new cluster by then.
+    pub(crate) async fn ended_before_request(&self) {
         self.ended().await;
-        // The deadline is set before the request is sent, so without a deadline the other cluster knows nothing.
+        // The deadline is set before the request is sent, so without a deadline the new cluster is unaffected.
         if self.validity.remaining() < UNCAPPED {
             future::pending().await
         }
     }
 
-    /// Continues with the hold of the new cluster, and lets the original go. If the hold was lost or released
-    /// meanwhile, releases the new one instead.
-    pub(crate) async fn has_moved(&self, cluster: ClusterName, guard: LockGuard) -> Result<()> {
+    /// Switches to the hold on the new cluster, and abandons the original. If the lock was lost or released in the
+    /// meantime, this releases the new hold instead.
+    pub(crate) async fn finish_adoption(&self, cluster: ClusterName, guard: LockGuard) -> Result<()> {
         let old = {
-            let mut present = locked(&self.present);
-            let stands = present.hold.as_ref().is_some_and(|old| !old.remaining().is_zero());
-            if stands && self.validity.extend(BootInstant::NEVER) {
-                present.cluster = cluster;
-                Ok(present.hold.replace(hold_of(guard)))
+            let mut current = locked(&self.current);
+            let is_held = current.hold.as_ref().is_some_and(|old| !old.remaining().is_zero());
+            if is_held && self.validity.extend(BootInstant::NEVER) {
+                current.cluster = cluster;
+                Ok(current.hold.replace(hold_of(guard)))
             } else {
                 Err(guard)
             }
@@ -165,9 +166,9 @@ impl ShardedHold {
         }
     }
 
-    /// Lets the original go if the hold was lost for a reason that the cluster's own guard does not know. Otherwise a
-    /// lost guard that is not dropped would keep its original renewed, and the mover would wait for the end of that.
-    pub(crate) fn let_go_if_lost(&self) {
+    /// Abandons the original if the lock was lost for a reason that the cluster's own guard can't see. Otherwise, a
+    /// lost guard would keep renewing the original until it is dropped, and the mover would have to wait for that.
+    pub(crate) fn abandon_if_lost(&self) {
         if !self.validity.is_valid()
             && let Some(hold) = self.take()
         {
@@ -179,20 +180,20 @@ impl ShardedHold {
     pub(crate) async fn ended(&self) {
         loop {
             let changed = self.changed.notified();
-            let Some(hold) = self.present() else { return };
+            let Some(hold) = self.current() else { return };
             tokio::select! {
                 () = changed => {}
                 () = self.validity.ended() => return,
-                () = hold.lost() => if self.is_present(&hold) { return },
+                () = hold.lost() => if self.is_current(&hold) { return },
             }
         }
     }
 
     fn take(&self) -> Option<Arc<dyn Hold>> {
-        let hold = locked(&self.present).hold.take();
+        let hold = locked(&self.current).hold.take();
         self.changed.notify_waiters();
         locked(&self.holds.by_owner).remove(&self.owner);
-        // A cluster logs the losses that it knows of.
+        // The cluster's backend already logs the losses that it detects.
         if let Some(reason) = self.validity.reason()
             && hold.as_ref().is_some_and(|hold| hold.loss().is_none())
         {
@@ -220,20 +221,20 @@ impl Hold for ShardedHold {
     }
 
     fn remaining(&self) -> Duration {
-        // Under the mutex, as in `has_moved`: no move may revive a hold that a caller has seen lost.
-        let present = locked(&self.present);
-        let left = present.hold.as_ref().map_or(Duration::ZERO, |hold| hold.remaining());
-        left.min(self.validity.remaining())
+        // Hold the mutex, so that `finish_adoption` can't revive a lock that a caller has already seen as lost.
+        let current = locked(&self.current);
+        let remaining = current.hold.as_ref().map_or(Duration::ZERO, |hold| hold.remaining());
+        remaining.min(self.validity.remaining())
     }
 
-    /// Tells of the renewals on the present cluster only.
+    /// Only covers the renewals on the current cluster.
     fn least_remaining(&self) -> Option<Duration> {
-        locked(&self.present).hold.as_ref()?.least_remaining()
+        locked(&self.current).hold.as_ref()?.least_remaining()
     }
 
     fn loss(&self) -> Option<LossReason> {
-        // Under the mutex: a hold that moves meanwhile is lost on the old cluster only.
-        self.validity.reason().or_else(|| locked(&self.present).hold.as_ref()?.loss())
+        // Hold the mutex, because after a concurrent adoption the old hold is lost although the lock is still held.
+        self.validity.reason().or_else(|| locked(&self.current).hold.as_ref()?.loss())
     }
 
     fn lost(&self) -> BoxFuture<'_, ()> {
@@ -242,10 +243,10 @@ impl Hold for ShardedHold {
 
     fn verify(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async {
-            while let Some(hold) = self.present() {
-                let verified = hold.verify().await;
-                if self.is_present(&hold) {
-                    verified?;
+            while let Some(hold) = self.current() {
+                let result = hold.verify().await;
+                if self.is_current(&hold) {
+                    result?;
                     break;
                 }
             }
@@ -254,24 +255,24 @@ impl Hold for ShardedHold {
     }
 
     fn release(self: Arc<Self>) -> Release {
-        self.let_go_if_lost();
+        self.abandon_if_lost();
         let Some(hold) = self.take() else {
             let reason = self.validity.reason().unwrap_or(LossReason::NotOwner);
             return Release::Done(Err(self.lost_error(reason)));
         };
-        // From here on no takeover begins. One that has begun still has the lock, or has left an error.
-        if self.taking_over.try_lock().is_ok_and(|left| left.is_ok()) {
+        // No adoption can start from here on. An unresolved one still holds the mutex, or has stored an error in it.
+        if self.adoption.try_lock().is_ok_and(|outcome| outcome.is_ok()) {
             return hold.release();
         }
         Release::Pending(Box::pin(async move {
             match hold.release() {
-                Release::Done(released) => released?,
-                Release::Pending(releasing) => releasing.await?,
+                Release::Done(result) => result?,
+                Release::Pending(release) => release.await?,
             }
-            let patience = self.holds.patience;
-            match time::timeout(patience, self.taking_over.lock()).await {
-                Ok(left) => left.clone(),
-                Err(_) => Err(Error::no_response(patience)),
+            let adoption_timeout = self.holds.adoption_timeout;
+            match time::timeout(adoption_timeout, self.adoption.lock()).await {
+                Ok(outcome) => outcome.clone(),
+                Err(_) => Err(Error::no_response(adoption_timeout)),
             }
             .map_err(|error| error.with_key(&self.key))
         }))
@@ -295,16 +296,17 @@ mod tests {
     use super::Holds;
 
     #[tokio::test]
-    async fn a_guard_that_is_lost_and_kept_holds_nobody_up() -> lock_core::Result<()> {
-        let (locks, holds) = (LocalLocker::new(), Arc::new(Holds::new(Duration::from_secs(1))));
+    async fn lost_guard_frees_its_key_without_being_dropped() -> lock_core::Result<()> {
+        let locks = LocalLocker::new();
+        let holds = Arc::new(Holds::new(Duration::from_secs(1)));
         let guard = holds.add(Arc::new(()), "a".parse()?, locks.lock("orders").await?);
         let hold = holds.all().remove(0);
-        hold.let_go_if_lost();
+        hold.abandon_if_lost();
         assert!(guard.is_held() && locks.try_lock("orders").await?.is_none());
         log::capture();
         hold.validity.end(LossReason::NotOwner);
-        hold.let_go_if_lost();
-        assert_eq!(log::warnings_containing("orders").len(), 1, "no cluster knows of this loss, and logs it");
+        hold.abandon_if_lost();
+        assert_eq!(log::warnings_containing("orders").len(), 1, "the loss should be logged once");
         assert!(!guard.is_held() && locks.try_lock("orders").await?.is_some());
         assert_eq!(guard.release().await.unwrap_err().kind(), ErrorKind::Lost);
         Ok(())

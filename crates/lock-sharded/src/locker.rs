@@ -1,16 +1,17 @@
 //! The locker that users call.
 //!
-//! An acquire goes to the cluster on which this process believes the slot of the key to be open (`Shared::route`). That
-//! belief needs no care: a cluster grants a key only in the atomic step that sees the slot open, so a wrong belief
-//! costs a round trip and never a second holder. What follows depends on the cluster's answer:
+//! An acquire is sent to the cluster that this locker has cached for the key's slot (`Shared::route`). A stale route is
+//! safe, because a cluster checks that the slot is open in the same atomic step that grants the lock. It only costs a
+//! round trip. There are four possible outcomes:
 //!
-//! 1. The key is granted. The cluster's guard is wrapped into a hold that can move with its slot (`hold.rs`).
-//! 2. The slot is not open there. The refusal says where to ask next (`routing.rs`), and the acquire starts again.
-//! 3. The cluster cannot be reached. If the map names another, which answers, the acquire starts again there.
-//!    Otherwise it fails, but a waiter that was sent there tries for a TTL, as it would have where it waited before.
-//! 4. The key is held. On a cluster to which the slot has moved, the hold may be a copy whose original was released
-//!    since, and which no mover has deleted yet. The acquire therefore looks for the original, deletes the copy if the
-//!    original is gone (`drain.rs`), and tries once more. A waiter looks now and then while it waits.
+//! 1. The lock is granted. The cluster's guard is wrapped in a hold that can migrate with its slot (`hold.rs`).
+//! 2. The slot is not open there. The response redirects the acquire (`routing.rs`), which starts again.
+//! 3. The cluster is unreachable. If the map lists another cluster and that one responds, the acquire starts again
+//!    there. Otherwise it fails, except that a redirected waiter retries for one TTL, as it would have on the old
+//!    cluster.
+//! 4. The key is held. After a migration, the lock may be a copy whose original has been released, and which no mover
+//!    has deleted yet. The acquire therefore checks the original, deletes the copy if the original is gone
+//!    (`drain.rs`), and retries once. A waiter repeats this check periodically.
 
 use std::{any::Any, fmt, sync::Arc, time::Duration};
 
@@ -28,8 +29,8 @@ use crate::{
     map_source::MapSource,
     members::Members,
     relocation::relocate,
-    routing::{Refusals, leave},
-    state::{Shared, weakest},
+    routing::{Redirects, fail_over},
+    state::{Shared, combined_capabilities},
 };
 
 /// A locker that spreads its keys over several clusters. It is cheap to clone, and clones share their connections.
@@ -106,14 +107,14 @@ impl ShardedLocker {
         options: Options,
     ) -> Result<Self> {
         let timing = options.check()?;
-        let (members, map) = Members::of(map.into(), clusters, options).await?;
+        let (members, map) = Members::load(map.into(), clusters, options).await?;
         let has_slots = |name: &&ClusterName| Slot::all().any(|slot| map.home(slot) == *name);
         let connected = try_join_all(map.clusters().filter(has_slots).map(|name| members.get(name))).await?;
-        let capabilities = weakest(connected.iter().map(|member| member.locks.capabilities()));
+        let capabilities = combined_capabilities(connected.iter().map(|member| member.locks.capabilities()));
         let runtime = members.runtime.clone();
         let shared = Arc::new(Shared::new(members, timing, &map, capabilities));
-        let has_moved = Arc::clone(&shared.has_moved);
-        let task = runtime.spawn(relocate(Arc::downgrade(&shared), has_moved, timing.renew_every()));
+        let route_changed = Arc::clone(&shared.route_changed);
+        let task = runtime.spawn(relocate(Arc::downgrade(&shared), route_changed, timing.renew_every()));
         shared.task.get_or_init(|| task.abort_handle());
         Ok(Self(Locker::new(ShardedBackend { shared })))
     }
@@ -129,44 +130,46 @@ impl ShardedLocker {
     }
 }
 
-/// The first pause of a waiter between two looks at the holds that block its key. Each further pause is twice as long,
-/// up to half the TTL.
-const FIRST_LOOK: Duration = Duration::from_secs(1);
+/// The delay before a waiter first checks whether a stale copy blocks its key. It doubles after each check, up to half
+/// the TTL.
+const FIRST_DRAIN_DELAY: Duration = Duration::from_secs(1);
 
-/// The pause before a waiter asks again at a cluster to which it has followed its slot.
-const RETRY: Duration = Duration::from_millis(100);
+/// The delay before a redirected waiter retries a cluster that is unavailable.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The outcome of an acquire: `None` if the key is held.
 type AcquireResult = Result<Option<LockGuard>>;
 
 impl ShardedBackend {
     /// Acquires `key` on the cluster of its slot, and follows the slot if it has moved.
-    async fn acquire(&self, key: &Key, patience: Duration, waits: bool) -> AcquireResult {
+    async fn acquire(&self, key: &Key, timeout: Duration, should_wait: bool) -> AcquireResult {
         self.shared.check_open()?;
         let slot = Slot::of(key);
-        let mut refusals = Refusals::within(patience);
+        let mut redirects = Redirects::new(timeout);
         loop {
             let cluster = self.shared.route(slot);
             let member = self.shared.members.get(&cluster).await;
-            let asked = BootInstant::now();
-            let answer = match member {
-                Ok(member) if waits => self.wait_at(&member, slot, key, refusals.are_any()).await,
+            let started_at = BootInstant::now();
+            let result = match member {
+                Ok(member) if should_wait => {
+                    self.wait_at(&member, slot, key, redirects.was_redirected()).await
+                }
                 Ok(member) => self.try_at(&member, slot, key).await,
                 Err(error) => Err(error),
             };
-            match answer {
+            match result {
                 Ok(guard) => {
-                    let keeps = || Arc::clone(&self.shared) as Arc<dyn Any + Send + Sync>;
-                    return Ok(guard.map(|guard| self.shared.holds.add(keeps(), cluster, guard)));
+                    let keep_alive = || Arc::clone(&self.shared) as Arc<dyn Any + Send + Sync>;
+                    return Ok(guard.map(|guard| self.shared.holds.add(keep_alive(), cluster, guard)));
                 }
                 Err(error) => match NotOpen::of(&error) {
-                    Some(refusal) => {
-                        let took = BootInstant::now().since(asked);
-                        refusals.follow(&self.shared, key, refusal, took).await?;
+                    Some(not_open) => {
+                        let latency = BootInstant::now().since(started_at);
+                        redirects.follow(&self.shared, key, not_open, latency).await?;
                     }
-                    None if error.is_transient() && leave(&self.shared, slot, &cluster).await => {}
-                    None if error.is_transient() && waits && refusals.are_recent() => {
-                        time::sleep(RETRY).await
+                    None if error.is_transient() && fail_over(&self.shared, slot, &cluster).await => {}
+                    None if error.is_transient() && should_wait && redirects.was_redirected_recently() => {
+                        time::sleep(RETRY_DELAY).await
                     }
                     None => return Err(error),
                 },
@@ -174,28 +177,29 @@ impl ShardedBackend {
         }
     }
 
-    /// Tries for a key, and tries once more if the key may be free after a look at its holds: the first try may have
-    /// been refused by the copy of a hold that was released before.
+    /// Tries to lock `key` on one cluster. The copy of an already released lock can block the first attempt, so this
+    /// deletes such copies, and retries once if the key may be free afterward.
     async fn try_at(&self, member: &Member, slot: Slot, key: &Key) -> AcquireResult {
-        let answer = member.locks.backend().try_lock(key.clone()).await?;
-        if answer.is_some()
+        let guard = member.locks.backend().try_lock(key.clone()).await?;
+        if guard.is_some()
             || !member.may_have_copies(slot)
             || !drain_key(&self.shared.members, member, slot, key).await.unwrap_or(false)
         {
-            return Ok(answer);
+            return Ok(guard);
         }
         member.locks.backend().try_lock(key.clone()).await
     }
 
-    /// Waits for a key. Meanwhile looks now and then at the holds that block the key, and frees copies whose originals
-    /// are gone. A waiter that `was_refused` may have followed its slot because the original is gone, and looks sooner.
-    async fn wait_at(&self, member: &Member, slot: Slot, key: &Key, was_refused: bool) -> AcquireResult {
-        let longest = self.shared.timing.ttl() / 2;
-        let draining = async {
-            let mut pause = longest.min(if was_refused { FIRST_LOOK / 8 } else { FIRST_LOOK });
+    /// Waits for `key` on one cluster, and periodically deletes copies of it whose originals are gone. A redirected
+    /// waiter checks sooner, because the release of the original may be what caused the redirect.
+    async fn wait_at(&self, member: &Member, slot: Slot, key: &Key, was_redirected: bool) -> AcquireResult {
+        let max_delay = self.shared.timing.ttl() / 2;
+        let drain_loop = async {
+            let mut delay =
+                max_delay.min(if was_redirected { FIRST_DRAIN_DELAY / 8 } else { FIRST_DRAIN_DELAY });
             loop {
-                time::sleep(pause).await;
-                pause = longest.min(pause * 2);
+                time::sleep(delay).await;
+                delay = max_delay.min(delay * 2);
                 if let Err(error) = drain_key(&self.shared.members, member, slot, key).await {
                     tracing::debug!(?key, %error, "cannot check whether a migrated lock is still held");
                 }
@@ -203,8 +207,8 @@ impl ShardedBackend {
         };
         tokio::select! {
             biased;
-            locked = member.locks.backend().lock(key.clone()) => locked.map(Some),
-            () = draining => unreachable!("it never ends"),
+            result = member.locks.backend().lock(key.clone()) => result.map(Some),
+            () = drain_loop => unreachable!("it never ends"),
         }
     }
 }
@@ -215,8 +219,8 @@ impl Backend for ShardedBackend {
     }
 
     async fn try_lock(&self, key: Key) -> AcquireResult {
-        let patience = self.shared.timing.request_timeout();
-        self.acquire(&key, patience, false).await
+        let timeout = self.shared.timing.request_timeout();
+        self.acquire(&key, timeout, false).await
     }
 
     async fn close(&self) {
@@ -230,14 +234,14 @@ impl Backend for ShardedBackend {
 
 impl WaitingBackend for ShardedBackend {
     async fn lock(&self, key: Key) -> Result<LockGuard> {
-        let patience = self.shared.timing.ttl();
-        let waiting = self.acquire(&key, patience, true);
-        let locked = tokio::select! {
+        let timeout = self.shared.timing.ttl();
+        let acquire = self.acquire(&key, timeout, true);
+        let guard = tokio::select! {
             biased;
-            locked = waiting => locked?,
+            result = acquire => result?,
             error = self.shared.closed() => return Err(error.with_key(&key)),
         };
-        locked.ok_or_else(|| {
+        guard.ok_or_else(|| {
             Error::new(ErrorKind::Unexpected, "the wait finished without acquiring the lock").with_key(&key)
         })
     }

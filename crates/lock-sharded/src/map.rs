@@ -1,4 +1,4 @@
-//! The map of a lock space: a hint that says which cluster each slot is on. A wrong hint costs a client one round trip.
+//! The shard map, a hint for which cluster serves each slot. A wrong hint costs a client one round trip.
 
 use std::{
     collections::BTreeMap,
@@ -45,7 +45,7 @@ struct Home {
     epoch: Epoch,
 }
 
-/// The map as JSON.
+/// The serialized form of [`ShardMap`]. The name of this type is visible to serializers and in parse errors.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Written {
@@ -200,13 +200,13 @@ impl From<ShardMap> for Written {
 impl TryFrom<Written> for ShardMap {
     type Error = Error;
 
-    fn try_from(written: Written) -> Result<Self> {
-        let mut map = Self::even(written.clusters)?;
+    fn try_from(stored: Written) -> Result<Self> {
+        let mut map = Self::even(stored.clusters)?;
         let mut missing: Vec<_> = Slot::all().collect();
-        for (name, slots) in &written.slots {
+        for (name, slots) in &stored.slots {
             let slots: Slots = slots.parse()?;
-            if let Some(twice) = slots.iter().find(|slot| !missing.contains(slot)) {
-                return Err(invalid(format!("slot {twice} is assigned to two clusters")));
+            if let Some(duplicate) = slots.iter().find(|slot| !missing.contains(slot)) {
+                return Err(invalid(format!("slot {duplicate} is assigned to two clusters")));
             }
             missing.retain(|slot| !slots.contains(slot));
             map = map.with_slots(name, &slots)?;
@@ -214,12 +214,12 @@ impl TryFrom<Written> for ShardMap {
         if !missing.is_empty() {
             return Err(invalid(format!("slots {} are not assigned to any cluster", Slots(missing))));
         }
-        for (epoch, slots) in &written.epochs {
+        for (epoch, slots) in &stored.epochs {
             let epoch = Epoch::new(*epoch)
                 .ok_or_else(|| invalid(format!("epoch {epoch} is out of range (0 to 1023)")))?;
             slots.parse::<Slots>()?.iter().for_each(|slot| map.homes[slot.index()].epoch = epoch);
         }
-        map.paused = written.paused;
+        map.paused = stored.paused;
         Ok(map)
     }
 }
@@ -257,14 +257,14 @@ impl FromStr for Slots {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let wrong = || {
+        let parse_error = || {
             invalid(format!("invalid slot list {text:?}: expected numbers from 0 to 255, such as 0-127,200"))
         };
-        let slot = |number: &str| number.trim().parse().ok().and_then(Slot::new).ok_or_else(wrong);
+        let slot = |number: &str| number.trim().parse().ok().and_then(Slot::new).ok_or_else(parse_error);
         let range = |part: &str| -> Result<RangeInclusive<usize>> {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
             let (first, last) = (slot(first)?.index(), slot(last)?.index());
-            if first > last { Err(wrong()) } else { Ok(first..=last) }
+            if first > last { Err(parse_error()) } else { Ok(first..=last) }
         };
         let ranges = text.split(',').map(range).collect::<Result<Vec<_>>>()?;
         Ok(ranges.into_iter().flatten().filter_map(Slot::new).collect())
@@ -274,16 +274,16 @@ impl FromStr for Slots {
 impl fmt::Display for Slots {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let numbers: Vec<_> = self.iter().map(|slot| slot.index()).collect();
-        let ranges = numbers.chunk_by(|one, next| one + 1 == *next).map(|range| match range {
-            [one] => one.to_string(),
+        let ranges = numbers.chunk_by(|number, next| number + 1 == *next).map(|range| match range {
+            [number] => number.to_string(),
             range => format!("{}-{}", range[0], range[range.len() - 1]),
         });
         f.write_str(&ranges.collect::<Vec<_>>().join(","))
     }
 }
 
-fn invalid(problem: impl Into<String>) -> Error {
-    Error::new(ErrorKind::InvalidInput, problem).without_effect()
+fn invalid(message: impl Into<String>) -> Error {
+    Error::new(ErrorKind::InvalidInput, message).without_effect()
 }
 
 #[cfg(test)]
@@ -291,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_map_is_read_as_it_was_written() {
+    fn map_round_trips_through_json() {
         let mut map = ShardMap::even([("a", "etcd:x:1"), ("b", "etcd:y:1"), ("c", "etcd:z:1")]).unwrap();
         map.set_home(Slot::new(7).unwrap(), map.named("b").unwrap(), Epoch::new(3).unwrap());
         map.set_paused(true);
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_map_is_refused_with_the_reason() {
+    fn invalid_maps_are_rejected_with_the_reason() {
         for (slots, reason) in [
             (r#"{"a":"0-254"}"#, "slots 255 are not assigned"),
             (r#"{"a":"0-255","b":"3"}"#, "slot 3 is assigned to two clusters"),

@@ -1,4 +1,4 @@
-//! Where the map of a lock space is kept.
+//! Loads and stores the shard map.
 
 use std::{
     fmt,
@@ -17,10 +17,10 @@ use crate::map::ShardMap;
 ///
 /// This storage does not have to be consistent or always available. See [`ShardMap`] for why.
 #[derive(Clone)]
-pub struct MapSource(MapPlace);
+pub struct MapSource(Storage);
 
 #[derive(Clone)]
-enum MapPlace {
+enum Storage {
     InProcess(Arc<Mutex<ShardMap>>),
     File(PathBuf),
     #[cfg(feature = "etcd")]
@@ -32,14 +32,14 @@ enum MapPlace {
 impl MapSource {
     /// Stores the map as JSON in a file.
     pub fn file(path: impl Into<PathBuf>) -> Self {
-        Self(MapPlace::File(path.into()))
+        Self(Storage::File(path.into()))
     }
 
     /// Stores the map as JSON in an etcd key. If an endpoint is invalid, every read and write of the map fails.
     #[cfg(feature = "etcd")]
     pub fn etcd(endpoints: impl IntoIterator<Item = impl Into<String>>, key: impl Into<String>) -> Self {
         let target = lock_etcd::Target::new(endpoints.into_iter().map(Into::into));
-        Self(MapPlace::Etcd(target.map(|target| Arc::new(etcd::MapKey { target, key: key.into() }))))
+        Self(Storage::Etcd(target.map(|target| Arc::new(etcd::MapKey { target, key: key.into() }))))
     }
 
     /// Stores the map as JSON in a ZooKeeper node. Any client with the credentials of `target` can read and write it.
@@ -49,7 +49,7 @@ impl MapSource {
     /// [`ErrorKind::InvalidInput`]: the target or the path is not valid.
     #[cfg(feature = "zk")]
     pub fn zk(target: lock_zk::Target, path: impl Into<String>) -> Result<Self> {
-        Ok(Self(MapPlace::Zk(Arc::new(lock_zk::TextNode::new(target, path)?))))
+        Ok(Self(Storage::Zk(Arc::new(lock_zk::TextNode::new(target, path)?))))
     }
 
     /// Reads the map.
@@ -64,29 +64,31 @@ impl MapSource {
     /// Cancel safe.
     pub async fn load(&self) -> Result<ShardMap> {
         let text = match &self.0 {
-            MapPlace::InProcess(map) => {
+            Storage::InProcess(map) => {
                 return Ok(map.lock().unwrap_or_else(PoisonError::into_inner).clone());
             }
-            MapPlace::File(path) => fs::read(path).map(Some).map_err(|error| self.failed("read", error))?,
+            Storage::File(path) => {
+                fs::read(path).map(Some).map_err(|error| self.unavailable("read", error))?
+            }
             #[cfg(feature = "etcd")]
-            MapPlace::Etcd(key) => {
+            Storage::Etcd(key) => {
                 let key = key.as_ref().map_err(Error::clone)?;
-                key.get().await.map_err(|error| self.failed("read", error))?
+                key.get().await.map_err(|error| self.unavailable("read", error))?
             }
             #[cfg(feature = "zk")]
-            MapPlace::Zk(node) => node.read().await.map_err(|error| self.failed("read", error))?,
+            Storage::Zk(node) => node.read().await.map_err(|error| self.unavailable("read", error))?,
         };
         let text = text.ok_or_else(|| {
             let message = format!("no shard map found in {self:?}; create one there, or rebuild it");
             Error::new(ErrorKind::InvalidInput, message)
         })?;
-        let is_none = |reason: &dyn fmt::Display| {
+        let invalid_map = |reason: &dyn fmt::Display| {
             let message = format!("invalid shard map in {self:?}: {reason}");
             Error::new(ErrorKind::InvalidInput, message).without_effect()
         };
         let text =
-            lock_any::text_of(&text).ok_or_else(|| is_none(&"it is not UTF-8 text; save it as UTF-8"))?;
-        serde_json::from_str(&text).map_err(|error| is_none(&error))
+            lock_any::text_of(&text).ok_or_else(|| invalid_map(&"it is not UTF-8 text; save it as UTF-8"))?;
+        serde_json::from_str(&text).map_err(|error| invalid_map(&error))
     }
 
     /// Writes the map.
@@ -102,40 +104,47 @@ impl MapSource {
     pub async fn store(&self, map: &ShardMap) -> Result<()> {
         let text = || serde_json::to_string_pretty(map).expect("a map can be written");
         match &self.0 {
-            MapPlace::InProcess(kept) => *kept.lock().unwrap_or_else(PoisonError::into_inner) = map.clone(),
-            MapPlace::File(path) => {
+            Storage::InProcess(stored) => {
+                *stored.lock().unwrap_or_else(PoisonError::into_inner) = map.clone()
+            }
+            Storage::File(path) => {
                 let mut new = path.clone().into_os_string();
                 new.push(".new");
-                let written = write_as(path, Path::new(&new), &text()).and_then(|()| fs::rename(&new, path));
-                written.map_err(|error| self.failed("write", error))?;
+                let result = write_with_permissions_of(path, Path::new(&new), &text())
+                    .and_then(|()| fs::rename(&new, path));
+                result.map_err(|error| self.unavailable("write", error))?;
             }
             #[cfg(feature = "etcd")]
-            MapPlace::Etcd(key) => {
+            Storage::Etcd(key) => {
                 let key = key.as_ref().map_err(Error::clone)?;
-                key.put(text()).await.map_err(|error| self.failed("write", error))?;
+                key.put(text()).await.map_err(|error| self.unavailable("write", error))?;
             }
             #[cfg(feature = "zk")]
-            MapPlace::Zk(node) => {
-                node.write(text().as_bytes()).await.map_err(|error| self.failed("write", error))?;
+            Storage::Zk(node) => {
+                node.write(text().as_bytes()).await.map_err(|error| self.unavailable("write", error))?;
             }
         }
         Ok(())
     }
 
-    fn failed(&self, what: &str, cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
-        Error::new(ErrorKind::Unavailable, format!("cannot {what} the shard map in {self:?}"))
+    fn unavailable(
+        &self,
+        operation: &str,
+        cause: impl Into<Box<dyn std::error::Error + Send + Sync>>,
+    ) -> Error {
+        Error::new(ErrorKind::Unavailable, format!("cannot {operation} the shard map in {self:?}"))
             .with_source(cause)
     }
 }
 
-/// Writes a new file with the owner and the permissions of the `old` one, if there is one: a map may have passwords.
-fn write_as(old: &Path, new: &Path, text: &str) -> io::Result<()> {
+/// Writes the file `new` with the owner and permissions of `old`, if that exists, because a map can contain passwords.
+fn write_with_permissions_of(old: &Path, new: &Path, text: &str) -> io::Result<()> {
     let mut file = File::create(new)?;
     if let Ok(old) = fs::metadata(old) {
         #[cfg(unix)]
         {
             use std::os::unix::fs::{MetadataExt, fchown};
-            // Only root may give a file away. Others may still give it to a group of theirs.
+            // Only root can change the owner. Other users can still change the group to one that they belong to.
             let _ = fchown(&file, Some(old.uid()), Some(old.gid()))
                 .or_else(|_| fchown(&file, None, Some(old.gid())));
         }
@@ -146,7 +155,7 @@ fn write_as(old: &Path, new: &Path, text: &str) -> io::Result<()> {
 
 impl From<ShardMap> for MapSource {
     fn from(map: ShardMap) -> Self {
-        Self(MapPlace::InProcess(Arc::new(Mutex::new(map))))
+        Self(Storage::InProcess(Arc::new(Mutex::new(map))))
     }
 }
 
@@ -161,7 +170,7 @@ impl FromStr for MapSource {
                 let message = "invalid shard map location: expected etcd:<endpoints>#<key>";
                 Error::new(ErrorKind::InvalidInput, message).without_effect()
             })?;
-            // Wrong endpoints are refused now, not when the map is first read.
+            // Reject invalid endpoints now, rather than when the map is first read.
             lock_etcd::Target::new([endpoints])?;
             return Ok(Self::etcd([endpoints], key));
         }
@@ -180,14 +189,14 @@ impl FromStr for MapSource {
 impl fmt::Debug for MapSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            MapPlace::InProcess(_) => f.write_str("memory"),
-            MapPlace::File(path) => path.fmt(f),
+            Storage::InProcess(_) => f.write_str("memory"),
+            Storage::File(path) => path.fmt(f),
             #[cfg(feature = "etcd")]
-            MapPlace::Etcd(Ok(key)) => write!(f, "etcd key {:?}", key.key),
+            Storage::Etcd(Ok(key)) => write!(f, "etcd key {:?}", key.key),
             #[cfg(feature = "etcd")]
-            MapPlace::Etcd(Err(error)) => write!(f, "an invalid etcd target: {error}"),
+            Storage::Etcd(Err(error)) => write!(f, "an invalid etcd target: {error}"),
             #[cfg(feature = "zk")]
-            MapPlace::Zk(node) => write!(f, "ZooKeeper node {:?}", node.path()),
+            Storage::Zk(node) => write!(f, "ZooKeeper node {:?}", node.path()),
         }
     }
 }
@@ -206,17 +215,17 @@ mod etcd {
         pub(super) key: String,
     }
 
-    const LIMIT: Duration = Duration::from_secs(2);
+    const TIMEOUT: Duration = Duration::from_secs(2);
 
     impl MapKey {
         async fn client(&self) -> Result<Client, Error> {
-            let options = ConnectOptions::new().with_connect_timeout(LIMIT).with_timeout(LIMIT);
+            let options = ConnectOptions::new().with_connect_timeout(TIMEOUT).with_timeout(TIMEOUT);
             Client::connect(self.target.endpoints(), Some(options)).await
         }
 
         pub(super) async fn get(&self) -> Result<Option<Vec<u8>>, Error> {
-            let found = self.client().await?.get(self.key.as_str(), None).await?;
-            Ok(found.kvs().first().map(|pair| pair.value().to_vec()))
+            let response = self.client().await?.get(self.key.as_str(), None).await?;
+            Ok(response.kvs().first().map(|pair| pair.value().to_vec()))
         }
 
         pub(super) async fn put(&self, text: String) -> Result<(), Error> {

@@ -1,4 +1,4 @@
-//! The clusters of a lock space, each connected at the first use.
+//! The set of known clusters, each of which is connected on first use.
 
 use std::{
     collections::BTreeMap,
@@ -22,35 +22,36 @@ pub(crate) struct Members {
     pub(crate) source: MapSource,
     pub(crate) options: Options,
     pub(crate) runtime: Handle,
-    /// The runtime in which the locker was made.
+    /// The runtime in which the locker was created.
     caller: Handle,
-    /// The clusters that the program gave, with their logins.
-    given: BTreeMap<ClusterName, Cluster>,
+    /// Clusters that the application supplied with their credentials. They replace the URLs in the map.
+    overrides: BTreeMap<ClusterName, Cluster>,
     known: Mutex<BTreeMap<ClusterName, Arc<KnownMember>>>,
 }
 
 struct KnownMember {
     cluster: Cluster,
     member: OnceLock<Member>,
-    connecting: SharedAttempt<Member>,
+    connect: SharedAttempt<Member>,
 }
 
 impl Members {
-    /// Reads the map of `source` and learns its clusters. The map need not have the logins of the clusters in `given`.
-    pub(crate) async fn of<'a>(
+    /// Reads the map and registers its clusters. The map doesn't need credentials for the clusters in `overrides`.
+    pub(crate) async fn load<'a>(
         source: MapSource,
-        given: impl IntoIterator<Item = (&'a str, Cluster)>,
+        overrides: impl IntoIterator<Item = (&'a str, Cluster)>,
         options: Options,
     ) -> Result<(Self, ShardMap)> {
-        let given = given.into_iter().map(|(name, cluster)| Ok((name.parse()?, cluster)));
-        let given = given.collect::<Result<_>>()?;
-        let (runtime, caller) = (background_runtime()?, Handle::current());
-        let members = Self { source, options, runtime, caller, given, known: Mutex::default() };
+        let overrides = overrides.into_iter().map(|(name, cluster)| Ok((name.parse()?, cluster)));
+        let overrides = overrides.collect::<Result<_>>()?;
+        let runtime = background_runtime()?;
+        let caller = Handle::current();
+        let members = Self { source, options, runtime, caller, overrides, known: Mutex::default() };
         let map = members.map().await?;
         Ok((members, map))
     }
 
-    /// Reads the map, and learns its clusters. A cluster that is known already keeps its address and its connection.
+    /// Reads the map and registers any new clusters. A known cluster keeps its URL and its connection.
     pub(crate) async fn map(&self) -> Result<ShardMap> {
         let map = self.source.load().await?;
         let mut known = locked(&self.known);
@@ -58,12 +59,13 @@ impl Members {
             if known.contains_key(name) {
                 continue;
             }
-            let cluster = match self.given.get(name) {
-                Some(given) => given.clone(),
+            let cluster = match self.overrides.get(name) {
+                Some(cluster) => cluster.clone(),
                 None => Cluster::at(map.address(name).unwrap_or_default())?,
             };
-            let (member, connecting) = (OnceLock::new(), SharedAttempt::new(self.runtime.clone()));
-            known.insert(name.clone(), Arc::new(KnownMember { cluster, member, connecting }));
+            let member = OnceLock::new();
+            let connect = SharedAttempt::new(self.runtime.clone());
+            known.insert(name.clone(), Arc::new(KnownMember { cluster, member, connect }));
         }
         Ok(map)
     }
@@ -82,20 +84,22 @@ impl Members {
         })
     }
 
-    /// Returns a cluster, connected.
+    /// Returns a cluster, and connects to it first if necessary.
     pub(crate) async fn get(&self, name: &ClusterName) -> Result<Member> {
         let known = self.known(name)?;
-        let (options, runtime, caller) = (self.options.clone(), self.runtime.clone(), self.caller.clone());
+        let options = self.options.clone();
+        let runtime = self.runtime.clone();
+        let caller = self.caller.clone();
         let to_connect = Arc::clone(&known);
-        let connected = known.connecting.run(
+        let attempt = known.connect.run(
             || known.member.get().cloned(),
             || async move {
-                let connecting = for_callers_in(caller, to_connect.cluster.connecting(options)?);
-                let member = with_background(runtime, connecting).await?;
+                let connect = for_callers_in(caller, to_connect.cluster.connect(options)?);
+                let member = with_background(runtime, connect).await?;
                 Ok(to_connect.member.get_or_init(|| member).clone())
             },
         );
-        connected.await.map_err(|error| named(error.without_effect(), name))
+        attempt.await.map_err(|error| with_cluster_name(error.without_effect(), name))
     }
 
     pub(crate) async fn close(&self) {
@@ -111,7 +115,7 @@ impl Members {
 }
 
 /// Adds the name of the failed cluster to an error.
-pub(crate) fn named(error: Error, cluster: &ClusterName) -> Error {
+pub(crate) fn with_cluster_name(error: Error, cluster: &ClusterName) -> Error {
     error.with_server(cluster.as_str())
 }
 

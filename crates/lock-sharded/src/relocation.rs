@@ -1,19 +1,19 @@
-//! The task that takes holds over on the new cluster after their slot was sealed on the old one.
+//! The background task that adopts held locks on the new cluster after their slot was sealed on the old one.
 //!
 //! Every `renew_every`, and whenever an acquire finds that a slot has moved, the task reads the markers of all clusters
-//! on which this locker has holds. For each sealed slot it starts a move, which waits until the new cluster opens the
-//! slot and then takes the holds over, many at once. Until then the old cluster renews and releases its holds as
-//! before, so nothing is lost if the new cluster never opens.
+//! on which this locker holds locks. For each sealed slot it spawns a task, which waits until the new cluster opens the
+//! slot and then adopts the locks concurrently. Until then they are renewed and released on the old cluster as usual,
+//! so nothing is lost if the new cluster never opens.
 //!
-//! The new cluster has a copy of each hold. To take a hold over is to give its copy a lease; the outcome decides what
-//! follows:
+//! The new cluster has a copy of each held lock, and adopting it means giving it a lease. There are four outcomes:
 //!
-//! - The copy has a lease: the hold continues on the new cluster, and lets the original go.
-//! - There is no copy: the hold is lost.
-//! - The request certainly did nothing: the hold goes on as before, and the request is repeated, or left to the next
-//!   look if the slot is not open.
-//! - The outcome is unknown: the request is repeated with the same `Adoption`, until the hold is taken over or ends. To
-//!   drop the `Adoption` deletes the hold on the new cluster, so that must not happen while the hold is believed in.
+//! - The copy gets a lease. The lock is now held on the new cluster, and the original is abandoned.
+//! - There is no copy. The lock is lost.
+//! - The request definitely had no effect. The lock stays on the old cluster, and the request is retried. If the slot
+//!   is not open, the retry is left to the next check.
+//! - The outcome is unknown. The request is retried with the same `Adoption` until the lock is adopted, released or
+//!   lost. Dropping the `Adoption` deletes the lock on the new cluster, so that must not happen while the lock is
+//!   considered held.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -31,39 +31,44 @@ use tokio::{sync::Notify, task::JoinSet, time};
 
 use crate::{cluster::Member, hold::ShardedHold, state::Shared};
 
-/// The first pause between two looks at whether the new cluster has opened a slot; each further pause is twice as long,
-/// up to `LONGEST_PAUSE`. Also the pause between two requests to take a hold over.
-const PAUSE: Duration = Duration::from_millis(10);
-const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+/// The initial delay between checks of whether the new cluster has opened a slot, which doubles up to `MAX_BACKOFF`.
+/// This is also the fixed delay between adoption attempts.
+const MIN_BACKOFF: Duration = Duration::from_millis(10);
+const MAX_BACKOFF: Duration = Duration::from_millis(500);
 
-/// How many holds of a slot are taken over at once.
-const AT_ONCE: usize = 64;
+/// How many locks of one slot are adopted concurrently.
+const MAX_CONCURRENT_ADOPTIONS: usize = 64;
 
-/// Looks now and then, and whenever a slot turns out to have moved, until the last locker and the last guard are gone
-/// and end this task.
-pub(crate) async fn relocate(shared: Weak<Shared>, has_moved: Arc<Notify>, every: Duration) {
-    let (mut moves, mut moving) = (JoinSet::new(), HashSet::new());
-    let mut next_look = time::Instant::now() + every;
+/// Checks for migrations periodically, and whenever a route changes. Runs until the last locker and the last guard are
+/// dropped.
+pub(crate) async fn relocate(shared: Weak<Shared>, route_changed: Arc<Notify>, interval: Duration) {
+    let mut tasks = JoinSet::new();
+    let mut active_slots = HashSet::new();
+    let mut next_check = time::Instant::now() + interval;
     loop {
         tokio::select! {
-            () = has_moved.notified() => {}
-            () = time::sleep_until(next_look) => {}
-            Some(moved) = moves.join_next() => {
-                if let Ok(slot) = moved {
-                    moving.remove(&slot);
+            () = route_changed.notified() => {}
+            () = time::sleep_until(next_check) => {}
+            Some(result) = tasks.join_next() => {
+                if let Ok(slot) = result {
+                    active_slots.remove(&slot);
                 }
                 continue;
             }
         }
-        next_look = time::Instant::now() + every;
+        next_check = time::Instant::now() + interval;
         let Some(shared) = shared.upgrade() else { return };
-        look(&shared, &mut moves, &mut moving).await;
+        check_for_migrations(&shared, &mut tasks, &mut active_slots).await;
     }
 }
 
-/// Reads the markers of each cluster on which this locker has holds, and begins to move the holds of each sealed slot,
-/// unless that slot is `moving`.
-async fn look(shared: &Arc<Shared>, moves: &mut JoinSet<Slot>, moving: &mut HashSet<Slot>) {
+/// Reads the markers of each cluster on which this locker holds locks, and starts adopting the locks of each sealed
+/// slot that is not already in `active_slots`.
+async fn check_for_migrations(
+    shared: &Arc<Shared>,
+    tasks: &mut JoinSet<Slot>,
+    active_slots: &mut HashSet<Slot>,
+) {
     let holds = shared.holds.all();
     let clusters: BTreeSet<_> = holds.iter().filter_map(|hold| hold.cluster()).collect();
     for cluster in clusters {
@@ -77,32 +82,33 @@ async fn look(shared: &Arc<Shared>, moves: &mut JoinSet<Slot>, moving: &mut Hash
         });
         for (slot, marker) in markers {
             let Marker::Sealed { to, next, .. } = marker else { continue };
-            let is_there = |hold: &&Arc<ShardedHold>| {
+            let is_affected = |hold: &&Arc<ShardedHold>| {
                 Slot::of(hold.key()) == slot && hold.cluster().as_ref() == Some(&cluster)
             };
-            let there: Vec<_> = holds.iter().filter(is_there).cloned().collect();
-            if !there.is_empty() && moving.insert(slot) {
-                moves.spawn(move_slot(Arc::clone(shared), slot, there, to, next));
+            let affected: Vec<_> = holds.iter().filter(is_affected).cloned().collect();
+            if !affected.is_empty() && active_slots.insert(slot) {
+                tasks.spawn(adopt_slot(Arc::clone(shared), slot, affected, to, next));
             }
         }
     }
 }
 
-/// Takes `holds`, all of one slot, over on the cluster to which the slot moves. Returns the slot.
-async fn move_slot(
+/// Adopts `holds`, which all belong to `slot`, on the cluster `to`. Returns the slot.
+async fn adopt_slot(
     shared: Arc<Shared>,
     slot: Slot,
     holds: Vec<Arc<ShardedHold>>,
     to: ClusterName,
     next: Epoch,
 ) -> Slot {
-    match opened(&shared, slot, &holds, &to, next).await {
+    match wait_until_open(&shared, slot, &holds, &to, next).await {
         Ok(Some(member)) => {
-            let moving = stream::iter(&holds).for_each_concurrent(AT_ONCE, async |hold| {
-                move_hold(&member, hold, &to, next).await;
-                hold.let_go_if_lost();
-            });
-            moving.await;
+            let adoptions =
+                stream::iter(&holds).for_each_concurrent(MAX_CONCURRENT_ADOPTIONS, async |hold| {
+                    adopt_hold(&member, hold, &to, next).await;
+                    hold.abandon_if_lost();
+                });
+            adoptions.await;
         }
         Ok(None) => {}
         Err(error) => tracing::debug!(%slot, %to, %error, "cannot migrate held locks yet"),
@@ -112,7 +118,7 @@ async fn move_slot(
 
 /// Waits until the slot is open on `to` in the epoch `next`, and returns that cluster. Returns `None` if the slot will
 /// not open there in this epoch, or if no hold is left to move.
-async fn opened(
+async fn wait_until_open(
     shared: &Shared,
     slot: Slot,
     holds: &[Arc<ShardedHold>],
@@ -120,47 +126,47 @@ async fn opened(
     next: Epoch,
 ) -> Result<Option<Member>> {
     if !shared.members.names().contains(to) {
-        shared.ask_map(slot).await?;
+        shared.reload_route(slot).await?;
     }
     let member = shared.members.get(to).await?;
-    let mut pause = PAUSE;
+    let mut backoff = MIN_BACKOFF;
     while holds.iter().any(|hold| hold.cluster().is_some()) {
         match member.marker(slot).await? {
             Some(Marker::Open { epoch }) => return Ok((epoch == next).then_some(member)),
-            Some(Marker::Preparing { epoch, .. }) if epoch == next => time::sleep(pause).await,
+            Some(Marker::Preparing { epoch, .. }) if epoch == next => time::sleep(backoff).await,
             _ => break,
         }
-        pause = (pause * 2).min(LONGEST_PAUSE);
+        backoff = (backoff * 2).min(MAX_BACKOFF);
     }
     Ok(None)
 }
 
-/// Takes one hold over, unless the hold ends first. A request that may have reached the new cluster is always awaited,
-/// since a release waits for its outcome.
-async fn move_hold(member: &Member, hold: &ShardedHold, to: &ClusterName, next: Epoch) {
+/// Adopts one lock, unless it is released or lost first. A request that may have reached the new cluster is always
+/// awaited, because a release waits for its outcome.
+async fn adopt_hold(member: &Member, hold: &ShardedHold, to: &ClusterName, next: Epoch) {
     let Some(owner) = hold.owner() else { return };
     let mut adoption = member.adoption(hold.key().clone(), owner);
     let mut is_uncertain = false;
-    while let Some(mut left) = hold.take_over().await {
-        let taken = tokio::select! {
+    while let Some(mut outcome) = hold.start_adoption().await {
+        let result = tokio::select! {
             biased;
-            () = hold.ended_unasked() => return,
-            taken = adoption.attempt(next, hold.fencing_token(), &hold.validity) => taken,
+            () = hold.ended_before_request() => return,
+            result = adoption.attempt(next, hold.fencing_token(), &hold.validity) => result,
         };
-        match taken {
+        match result {
             Ok(Some(guard)) => {
-                *left = hold.has_moved(to.clone(), guard).await;
+                *outcome = hold.finish_adoption(to.clone(), guard).await;
                 return;
             }
             Ok(None) => {
-                *left = Ok(());
+                *outcome = Ok(());
                 return hold.validity.end(LossReason::NotOwner);
             }
             Err(error) => {
                 is_uncertain |= error.effect() == Effect::Possible;
                 tracing::debug!(key = ?hold.key(), %error, is_uncertain, "cannot adopt a lock on the new cluster");
                 if is_uncertain {
-                    *left = Err(error);
+                    *outcome = Err(error);
                 } else {
                     hold.validity.extend(BootInstant::NEVER);
                     if NotOpen::of(&error).is_some() {
@@ -169,7 +175,7 @@ async fn move_hold(member: &Member, hold: &ShardedHold, to: &ClusterName, next: 
                 }
             }
         }
-        drop(left);
-        time::sleep(PAUSE).await;
+        drop(outcome);
+        time::sleep(MIN_BACKOFF).await;
     }
 }

@@ -1,17 +1,17 @@
-//! How an acquire finds the cluster on which the slot of its key is open.
+//! Finds the cluster on which a key's slot is open.
 //!
-//! Routes are hints. A cluster refuses every key of a slot that is not open there, and its refusal carries the marker
-//! of the slot, which says where to ask next:
+//! Routes are hints. A cluster rejects every key whose slot is not open there. Its response includes the slot's marker,
+//! which determines the cluster to try next:
 //!
-//! | marker | next cluster |
+//! | Marker | Next cluster |
 //! |---|---|
-//! | `sealed`, `moved` | the new cluster, to which the slot moves or has moved |
-//! | `preparing` | the old cluster, which still grants keys, or is sealed and sends the client back |
-//! | any other, or none | the cluster in the map; if the map has no news, the first cluster that says `open` |
+//! | `sealed`, `moved` | The new cluster, to which the slot is moving or has moved |
+//! | `preparing` | The old cluster, which either still grants locks, or is sealed and redirects the client back |
+//! | Any other, or none | The cluster in the map, or if that is unchanged, the first cluster whose marker is `open` |
 //!
-//! Between seal and open, the slot of a move is open nowhere. An acquire then goes back and forth between both
-//! clusters, with a short random pause after each `preparing`, until the new cluster opens the slot or `patience` is
-//! over.
+//! Between the seal and open steps of a migration, the slot is not open on any cluster. An acquire then alternates
+//! between the two, with a short random delay after each `preparing`, until the new cluster opens the slot or the
+//! acquire times out.
 
 use std::time::Duration;
 
@@ -25,105 +25,106 @@ use tokio::time;
 
 use crate::state::Shared;
 
-/// The pause after a refusal without news; each further pause is twice as long, up to `LONGEST_PAUSE`.
-const FIRST_PAUSE: Duration = Duration::from_millis(1);
-const LONGEST_PAUSE: Duration = Duration::from_millis(25);
+/// The initial delay after a redirect that gives no definite new route. It doubles up to `MAX_BACKOFF`.
+const MIN_BACKOFF: Duration = Duration::from_millis(1);
+const MAX_BACKOFF: Duration = Duration::from_millis(25);
 
-/// The refusals that one acquire has met. Some are normal: while a slot moves, it is open nowhere for a moment.
-pub(crate) struct Refusals {
+/// Tracks the [`NotOpen`] responses to one acquire. A few are normal, because a migration briefly closes the slot.
+pub(crate) struct Redirects {
     first: Option<BootInstant>,
     last: Option<BootInstant>,
-    pause: Duration,
-    /// A refusal that comes later than this after the first one ends the acquire.
-    patience: Duration,
+    backoff: Duration,
+    /// The acquire fails if it is still being redirected this long after the first redirect.
+    timeout: Duration,
 }
 
-impl Refusals {
-    pub(crate) fn within(patience: Duration) -> Self {
-        Self { first: None, last: None, pause: FIRST_PAUSE, patience }
+impl Redirects {
+    pub(crate) fn new(timeout: Duration) -> Self {
+        Self { first: None, last: None, backoff: MIN_BACKOFF, timeout }
     }
 
-    pub(crate) fn are_any(&self) -> bool {
+    pub(crate) fn was_redirected(&self) -> bool {
         self.first.is_some()
     }
 
-    /// Returns whether a refusal sent the acquire on less than `patience` ago.
-    pub(crate) fn are_recent(&self) -> bool {
-        self.last.is_some_and(|last| BootInstant::now().since(last) < self.patience)
+    /// Returns whether the last redirect was less than `timeout` ago.
+    pub(crate) fn was_redirected_recently(&self) -> bool {
+        self.last.is_some_and(|last| BootInstant::now().since(last) < self.timeout)
     }
 
-    /// Learns from a refusal which cluster to ask next, and pauses unless the refusal brought news. Fails once
-    /// `patience` is over.
+    /// Updates the slot's route from `not_open`, and backs off unless that gave a definite new route. Fails once
+    /// `timeout` has elapsed.
     ///
-    /// The cluster `took` this long to refuse.
+    /// `latency` is how long the cluster took to respond.
     pub(crate) async fn follow(
         &mut self,
         shared: &Shared,
         key: &Key,
-        refusal: &NotOpen,
-        took: Duration,
+        not_open: &NotOpen,
+        latency: Duration,
     ) -> Result<()> {
-        // A cluster on which the slot is not open refuses at once. A refusal that took longer than a request came to a
-        // waiter with a place in the queue: the slot was open there, and has moved since.
-        if took > shared.timing.request_timeout() {
-            *self = Self::within(self.patience);
+        // A cluster responds immediately if the slot is not open. If it took longer than the request timeout, the
+        // waiter was queued there, so the slot was open and has been migrated since. Restart the timeout.
+        if latency > shared.timing.request_timeout() {
+            *self = Self::new(self.timeout);
         }
         let now = *self.last.insert(BootInstant::now());
-        if now.since(*self.first.get_or_insert(now)) > self.patience {
+        if now.since(*self.first.get_or_insert(now)) > self.timeout {
             let message = format!(
-                "the key's shard slot has not been open on any cluster for {:?} ({refusal}); run \
+                "the key's shard slot has not been open on any cluster for {:?} ({not_open}); run \
                  `lock-shards status`, and `lock-shards resume` if a migration was interrupted",
-                self.patience
+                self.timeout
             );
             return Err(Error::new(ErrorKind::Unavailable, message).with_key(key).without_effect());
         }
-        let slot = refusal.slot;
-        let is_new = match &refusal.marker {
-            // A cluster that prepares the slot does not grant its keys yet. The old cluster grants them, or sends the
-            // client here again.
+        let slot = not_open.slot;
+        let route_changed = match &not_open.marker {
+            // A cluster that is preparing the slot doesn't grant locks yet. The old cluster either grants them, or
+            // redirects the client back.
             Some(
                 Marker::Sealed { to, .. } | Marker::Moved { to, .. } | Marker::Preparing { from: to, .. },
             ) => {
                 if !shared.members.names().contains(to) {
-                    shared.ask_map(slot).await?;
+                    shared.reload_route(slot).await?;
                 }
                 shared.set_route(slot, to)
             }
-            _ => match shared.ask_map(slot).await {
+            _ => match shared.reload_route(slot).await {
                 Ok(true) => true,
-                // The map names the same cluster as before, or cannot be read.
+                // The map lists the same cluster as before, or cannot be read.
                 Ok(false) | Err(_) => find_open(shared, slot).await,
             },
         };
-        let is_certain = !matches!(refusal.marker, Some(Marker::Preparing { .. }));
-        if !(is_new && is_certain) {
-            let pause = self.pause.mul_f64(rand::rng().random_range(0.5..=1.0));
-            time::sleep(pause).await;
-            self.pause = (self.pause * 2).min(LONGEST_PAUSE);
+        let is_definite = !matches!(not_open.marker, Some(Marker::Preparing { .. }));
+        if !(route_changed && is_definite) {
+            let delay = self.backoff.mul_f64(rand::rng().random_range(0.5..=1.0));
+            time::sleep(delay).await;
+            self.backoff = (self.backoff * 2).min(MAX_BACKOFF);
         }
         Ok(())
     }
 }
 
-/// Leaves a `silent` cluster for the one that the map names, and returns whether there is such another.
+/// Reroutes `slot` from an `unresponsive` cluster to the one in the map. Returns whether it did.
 ///
-/// Either may have been switched off after the slot moved away, since the map may be older than the route. A route to a
-/// cluster that never answers again would stay for ever, so the other must answer first, and not lead back.
-pub(crate) async fn leave(shared: &Shared, slot: Slot, silent: &ClusterName) -> bool {
+/// The map can be older than the route, so either cluster may have been shut down after the slot left it. A route to a
+/// cluster that never responds again would never be corrected. The map's cluster is therefore only used if it responds
+/// and doesn't redirect back.
+pub(crate) async fn fail_over(shared: &Shared, slot: Slot, unresponsive: &ClusterName) -> bool {
     let Ok(map) = shared.members.map().await else { return false };
     let home = map.home(slot);
-    let answers = async { shared.members.get(home).await?.marker(slot).await };
-    let is_there = home != silent
-        && answers.await.is_ok_and(|marker| {
-            !matches!(&marker, Some(Marker::Sealed { to, .. } | Marker::Moved { to, .. }) if to == silent)
+    let read_marker = async { shared.members.get(home).await?.marker(slot).await };
+    let is_usable = home != unresponsive
+        && read_marker.await.is_ok_and(|marker| {
+            !matches!(&marker, Some(Marker::Sealed { to, .. } | Marker::Moved { to, .. }) if to == unresponsive)
         });
-    if is_there {
+    if is_usable {
         shared.set_route(slot, home);
     }
-    is_there
+    is_usable
 }
 
-/// Asks one cluster after another for its marker until one says that the slot is open there. Returns whether one does.
+/// Queries the clusters one by one, and routes `slot` to the first that has it open. Returns whether one was found.
 async fn find_open(shared: &Shared, slot: Slot) -> bool {
     for name in shared.members.names() {
         let Ok(member) = shared.members.get(&name).await else { continue };

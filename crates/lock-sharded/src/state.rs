@@ -18,13 +18,13 @@ pub(crate) struct Shared {
     pub(crate) members: Members,
     pub(crate) timing: LeaseTiming,
     pub(crate) capabilities: Capabilities,
-    /// The cluster on which each slot is believed to be open.
+    /// The cached cluster of each slot, which may be stale.
     routes: RwLock<Vec<ClusterName>>,
     pub(crate) holds: Arc<Holds>,
-    /// Notified when a slot turns out to be on another cluster than was believed.
-    pub(crate) has_moved: Arc<Notify>,
+    /// Notified when an entry in `routes` changes.
+    pub(crate) route_changed: Arc<Notify>,
     closed: SetOnce<()>,
-    /// The task that moves the holds. It ends when the last locker and the last guard are gone.
+    /// The task that adopts migrated locks. It is aborted when the last locker and the last guard are dropped.
     pub(crate) task: OnceLock<AbortHandle>,
 }
 
@@ -41,7 +41,7 @@ impl Shared {
             capabilities,
             routes: RwLock::new(Slot::all().map(|slot| map.home(slot).clone()).collect()),
             holds: Arc::new(Holds::new(timing.request_timeout() * 2)),
-            has_moved: Arc::default(),
+            route_changed: Arc::default(),
             closed: SetOnce::new(),
             task: OnceLock::new(),
         }
@@ -51,19 +51,19 @@ impl Shared {
         self.routes.read().unwrap_or_else(PoisonError::into_inner)[slot.index()].clone()
     }
 
-    /// Believes from now on that `slot` is on `cluster`. Returns whether that is news.
+    /// Routes `slot` to `cluster`. Returns whether the route changed.
     pub(crate) fn set_route(&self, slot: Slot, cluster: &ClusterName) -> bool {
         let mut routes = self.routes.write().unwrap_or_else(PoisonError::into_inner);
         let is_new = routes[slot.index()] != *cluster;
         if is_new {
             routes[slot.index()] = cluster.clone();
-            self.has_moved.notify_one();
+            self.route_changed.notify_one();
         }
         is_new
     }
 
-    /// Reads the map again, and believes what the map says of `slot`. Returns whether that is news.
-    pub(crate) async fn ask_map(&self, slot: Slot) -> Result<bool> {
+    /// Reloads the map, and routes `slot` to the cluster that it lists. Returns whether the route changed.
+    pub(crate) async fn reload_route(&self, slot: Slot) -> Result<bool> {
         let map = self.members.map().await?;
         Ok(self.set_route(slot, map.home(slot)))
     }
@@ -79,7 +79,7 @@ impl Shared {
     }
 
     pub(crate) async fn close(&self) {
-        // Closed twice is closed.
+        // This only fails if the locker is already closed.
         let _ = self.closed.set(());
         self.members.close().await;
     }
@@ -95,11 +95,11 @@ impl Drop for Shared {
     }
 }
 
-/// Returns the capabilities of a lock space, from the capabilities `of` its clusters.
+/// Returns the capabilities that a sharded locker can guarantee on all of its `clusters`.
 ///
-/// When a slot moves, its waiters queue again on the new cluster, so no order of arrival is promised.
-pub(crate) fn weakest(mut of: impl Iterator<Item = Capabilities>) -> Capabilities {
-    let is_strong = of.all(|one| one.tokens == TokenOrder::Cluster);
+/// Waiting is never fair, because waiters queue again on the new cluster when their slot is migrated.
+pub(crate) fn combined_capabilities(mut clusters: impl Iterator<Item = Capabilities>) -> Capabilities {
+    let is_strong = clusters.all(|cluster| cluster.tokens == TokenOrder::Cluster);
     let tokens = if is_strong { TokenOrder::Cluster } else { TokenOrder::ServerData };
     Capabilities::new(Scope::Servers, Waiting::Notified, tokens)
 }

@@ -1,4 +1,4 @@
-//! What operators ask and do, apart from moves.
+//! Administration other than migrations: status, verification and maintenance of the map.
 
 use std::future::Future;
 
@@ -13,22 +13,22 @@ use super::{
     init::check_home,
     invalid,
     report::{Problem, SlotStatus},
-    state::{Pair, SlotMove},
+    state::{ClusterPair, SlotMove},
 };
 use crate::{cluster::Member, drain::is_sealed_for, map::Slots};
 
 impl Mover {
-    /// Asks all clusters of the map at once.
-    async fn ask_all<T, F>(&self, ask: impl Fn(Member) -> F) -> Vec<(ClusterName, Result<T>)>
+    /// Queries all clusters in the map concurrently.
+    async fn query_all<T, F>(&self, query: impl Fn(Member) -> F) -> Vec<(ClusterName, Result<T>)>
     where
         F: Future<Output = Result<T>>,
     {
         join_all(self.members.names().into_iter().map(async |name| {
-            let told = match self.members.get(&name).await {
-                Ok(member) => ask(member).await,
+            let response = match self.members.get(&name).await {
+                Ok(member) => query(member).await,
                 Err(error) => Err(error),
             };
-            (name, told)
+            (name, response)
         }))
         .await
     }
@@ -46,23 +46,23 @@ impl Mover {
         if let Err(error) = self.map().await {
             tracing::debug!(%error, "cannot reload the shard map; skipping any recently added clusters");
         }
-        let told = self.ask_all(|member| async move { member.markers().await }).await;
+        let responses = self.query_all(|member| async move { member.markers().await }).await;
         let status = |slot: Slot| {
-            let marker = |told: &Vec<(Slot, Marker)>| {
-                told.iter().find(|(of, _)| *of == slot).map(|(_, marker)| marker.clone())
+            let marker = |markers: &Vec<(Slot, Marker)>| {
+                markers.iter().find(|(other, _)| *other == slot).map(|(_, marker)| marker.clone())
             };
-            let told = told
+            let markers = responses
                 .iter()
-                .map(|(name, told)| (name.clone(), told.as_ref().map(marker).map_err(Error::clone)));
-            SlotStatus::new(slot, told)
+                .map(|(name, response)| (name.clone(), response.as_ref().map(marker).map_err(Error::clone)));
+            SlotStatus::new(slot, markers)
         };
         Ok(Slot::all().map(status).collect())
     }
 
-    /// Returns what all clusters of the map say of a slot.
+    /// Reads a slot's marker from every cluster in the map.
     pub(super) async fn status_of(&self, slot: Slot) -> Result<SlotStatus> {
-        let told = self.ask_all(|member| async move { member.marker(slot).await }).await;
-        Ok(SlotStatus::new(slot, told))
+        let responses = self.query_all(|member| async move { member.marker(slot).await }).await;
+        Ok(SlotStatus::new(slot, responses))
     }
 
     /// Returns all unfinished migrations.
@@ -90,21 +90,21 @@ impl Mover {
     /// Cancel safe.
     pub async fn came_from(&self, slot: Slot) -> Result<ClusterName> {
         let status = self.status_of(slot).await?;
-        if let Some(what) = status.unfinished() {
+        if let Some(migration) = status.unfinished() {
             return Err(invalid(format!(
                 "slot {slot} is still migrating to {}; resume or abort that first",
-                what.to
+                migration.to
             )));
         }
-        let left = status.markers.iter().filter_map(|(name, marker)| match marker {
-            // A marker of the present epoch tells of no move: `init` wrote it to say where the slot is.
+        let previous = status.markers.iter().filter_map(|(name, marker)| match marker {
+            // A marker with the current epoch is not from a migration. `init` wrote it to record where the slot is.
             Marker::Moved { epoch, to } => {
                 let open = status.marker(to).and_then(Marker::open);
                 open.is_some_and(|open| open > *epoch).then_some((*epoch, name))
             }
             _ => None,
         });
-        let last = left.max().map(|(_, name)| name.clone());
+        let last = previous.max().map(|(_, name)| name.clone());
         last.ok_or_else(|| invalid(format!("no cluster has a record of a migration of slot {slot}")))
     }
 
@@ -127,9 +127,9 @@ impl Mover {
     pub async fn verify(&self) -> Result<Vec<Problem>> {
         let mut problems = Vec::new();
         for status in self.status().await? {
-            status.certain()?;
+            status.check_complete()?;
             let open: Vec<_> = status.open().map(ClusterName::as_str).collect();
-            let wrong = match (open.as_slice(), status.unfinished()) {
+            let problem = match (open.as_slice(), status.unfinished()) {
                 ([_], None) => None,
                 ([], None) => Some(match check_home(&status, &self.members.names()) {
                     Err(error) => error.to_string(),
@@ -139,8 +139,8 @@ impl Mover {
                             .to_owned()
                     }
                 }),
-                (_, Some(what)) => {
-                    let stage = async { Pair::of(self, what).await?.stage().await };
+                (_, Some(migration)) => {
+                    let stage = async { ClusterPair::connect(self, migration).await?.stage().await };
                     stage.await.err().map(|error| error.to_string())
                 }
                 (several, None) => Some(format!(
@@ -149,26 +149,26 @@ impl Mover {
                     several.join(" and ")
                 )),
             };
-            let mut wrong: Vec<_> = wrong.into_iter().collect();
+            let mut messages: Vec<_> = problem.into_iter().collect();
             for name in status.open() {
-                wrong.extend(self.orphans(status.slot, name).await?);
+                messages.extend(self.orphans(status.slot, name).await?);
             }
-            problems.extend(wrong.into_iter().map(|message| Problem { slot: status.slot, message }));
+            problems.extend(messages.into_iter().map(|message| Problem { slot: status.slot, message }));
         }
         Ok(problems)
     }
 
-    /// Returns the problems with copies that nobody can free, because their old cluster is not sealed for the move that
-    /// made them.
+    /// Returns a message for each copy that can't be drained, because its old cluster is no longer sealed for the
+    /// migration that created it.
     async fn orphans(&self, slot: Slot, at: &ClusterName) -> Result<Vec<String>> {
         let mut orphans = Vec::new();
         for hold in self.members.get(at).await?.holds(slot, None).await? {
             let Some(label) = &hold.copy else { continue };
             let marker = self.members.get(&label.from).await?.marker(slot).await?;
             if !is_sealed_for(marker.as_ref(), label.id) {
-                let said = marker.map_or("nothing".to_owned(), |marker| marker.to_string());
+                let marker_text = marker.map_or("nothing".to_owned(), |marker| marker.to_string());
                 orphans.push(format!(
-                    "{at} has an orphaned copy of the lock {:?} from {}, whose slot marker is {said:?}, so \
+                    "{at} has an orphaned copy of the lock {:?} from {}, whose slot marker is {marker_text:?}, so \
                      it is unknown whether the original is still held; see `lock-shards force`",
                     hold.key.as_str(),
                     label.from
@@ -190,19 +190,19 @@ impl Mover {
     /// If the future is dropped, call the method again.
     pub async fn rebuild_map(&self) -> Result<usize> {
         let mut map = self.map().await?;
-        let mut wrong = 0;
+        let mut corrected = 0;
         for status in self.status().await? {
-            status.certain()?;
+            status.check_complete()?;
             // If the slot is open on two clusters, the later epoch counts.
             let open = status.markers.iter().filter_map(|(name, marker)| Some((marker.open()?, name)));
             let Some((epoch, home)) = open.max() else { continue };
             if (map.home(status.slot), map.epoch(status.slot)) != (home, epoch) {
-                wrong += 1;
+                corrected += 1;
                 map.set_home(status.slot, home.clone(), epoch);
             }
         }
         self.members.source.store(&map).await?;
-        Ok(wrong)
+        Ok(corrected)
     }
 
     /// Pauses or unpauses migrations by setting a flag in the map.

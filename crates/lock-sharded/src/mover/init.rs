@@ -1,4 +1,4 @@
-//! How the slots of a new lock space are opened, and how all clusters learn where the slots are.
+//! Opens the slots of a new deployment, and records on every cluster where each slot is.
 
 use futures_util::{StreamExt, TryStreamExt, future::try_join_all, stream};
 use lock_core::{
@@ -9,10 +9,10 @@ use lock_core::{
 use super::{Mover, report::SlotStatus, unsafe_state};
 use crate::map::Slots;
 
-/// How many markers are written at once.
-const AT_ONCE: usize = 8;
+/// How many markers are written concurrently.
+const MAX_CONCURRENT_WRITES: usize = 8;
 
-/// A marker to write on a cluster, in place of the marker `from`.
+/// A compare-and-swap of a slot's marker on the cluster `at`.
 struct MarkerChange {
     slot: Slot,
     at: ClusterName,
@@ -39,12 +39,12 @@ impl Mover {
     /// If the future is dropped, call the method again.
     pub async fn init(&self) -> Result<usize> {
         let map = self.map().await?;
-        let statuses = self.certain_status().await?;
+        let statuses = self.complete_status().await?;
         let names = self.members.names();
         self.check_distinct(&names).await?;
         statuses.iter().try_for_each(|status| check_home(status, &names))?;
-        let fresh: Vec<_> = statuses.iter().filter(|status| status.markers.is_empty()).collect();
-        if let Some(status) = fresh.iter().find(|status| map.epoch(status.slot) != Epoch::default()) {
+        let uninitialized: Vec<_> = statuses.iter().filter(|status| status.markers.is_empty()).collect();
+        if let Some(status) = uninitialized.iter().find(|status| map.epoch(status.slot) != Epoch::default()) {
             return Err(unsafe_state(format!(
                 "the map shows that slot {} was open on {} in epoch {}, but no cluster has a record of it; \
                  if data was lost, see `lock-shards force`",
@@ -53,24 +53,24 @@ impl Mover {
                 map.epoch(status.slot)
             )));
         }
-        if !fresh.is_empty() && !statuses.iter().all(was_never_open) {
+        if !uninitialized.is_empty() && !statuses.iter().all(was_never_open) {
             return Err(unsafe_state(format!(
                 "no cluster in the map has a record of slots {}, although other slots are open; add the \
                  cluster that has them to the map, or see `lock-shards force` if there is none",
-                fresh.iter().map(|status| status.slot).collect::<Slots>()
+                uninitialized.iter().map(|status| status.slot).collect::<Slots>()
             )));
         }
 
-        // First each slot is reserved on its cluster, then all clusters are told, then the slots are opened. So after
-        // an interruption the next call finds either a reservation for each slot, or no slot open.
-        let place = Marker::Cancelled { epoch: Epoch::default(), id: MoveId::random() };
+        // Reserve each slot on its cluster, then point the other clusters to it, and only then open the slots. After an
+        // interruption, the next call therefore finds that either every slot was reserved or none is open.
+        let reservation = Marker::Cancelled { epoch: Epoch::default(), id: MoveId::random() };
         let reserve = |status: &&SlotStatus| {
             let at = map.home(status.slot).clone();
-            MarkerChange { slot: status.slot, at, from: None, to: place.clone() }
+            MarkerChange { slot: status.slot, at, from: None, to: reservation.clone() }
         };
-        self.write(fresh.iter().map(reserve).collect()).await?;
-        let statuses = self.certain_status().await?;
-        self.write(statuses.iter().flat_map(|status| untold(status, &names)).collect()).await?;
+        self.write(uninitialized.iter().map(reserve).collect()).await?;
+        let statuses = self.complete_status().await?;
+        self.write(statuses.iter().flat_map(|status| missing_redirects(status, &names)).collect()).await?;
         let open = |status: &SlotStatus| {
             let (at, reserved) = reserved(status)?;
             let to = Marker::Open { epoch: Epoch::default() };
@@ -79,44 +79,44 @@ impl Mover {
         self.write(statuses.iter().filter_map(open).collect()).await
     }
 
-    /// Fails if two of these names are of the same cluster.
+    /// Fails if two of these names refer to the same cluster.
     pub(super) async fn check_distinct(&self, names: &[ClusterName]) -> Result<()> {
         let identity = async |name| self.members.get(name).await?.identity().await;
         let identities = try_join_all(names.iter().map(identity)).await?;
-        for (index, one) in identities.iter().enumerate() {
-            if let Some(first) = identities[..index].iter().position(|other| other == one) {
+        for (index, identity) in identities.iter().enumerate() {
+            if let Some(first) = identities[..index].iter().position(|other| other == identity) {
                 let (first, second) = (&names[first], &names[index]);
-                return Err(unsafe_state(format!("{first} and {second} are the same cluster: {one}")));
+                return Err(unsafe_state(format!("{first} and {second} are the same cluster: {identity}")));
             }
         }
         Ok(())
     }
 
-    async fn certain_status(&self) -> Result<Vec<SlotStatus>> {
+    async fn complete_status(&self) -> Result<Vec<SlotStatus>> {
         let statuses = self.status().await?;
-        statuses.iter().try_for_each(SlotStatus::certain)?;
+        statuses.iter().try_for_each(SlotStatus::check_complete)?;
         Ok(statuses)
     }
 
-    /// Writes markers, and returns how many. A marker that another mover has changed meanwhile is left alone and not
-    /// counted.
+    /// Applies `changes`, and returns how many succeeded. A marker that another mover has changed in the meantime is
+    /// skipped.
     async fn write(&self, changes: Vec<MarkerChange>) -> Result<usize> {
         let write = async |MarkerChange { slot, at, from, to }| {
             self.members.get(&at).await?.change_marker(slot, from.as_ref(), &to).await
         };
-        let written = stream::iter(changes).map(write).buffer_unordered(AT_ONCE);
-        written.try_fold(0, async |sum, one| Ok(sum + usize::from(one))).await
+        let writes = stream::iter(changes).map(write).buffer_unordered(MAX_CONCURRENT_WRITES);
+        writes.try_fold(0, async |sum, was_written| Ok(sum + usize::from(was_written))).await
     }
 }
 
-/// Returns the markers to write on clusters that know nothing of a slot, if the slot is open or reserved elsewhere.
-fn untold(status: &SlotStatus, names: &[ClusterName]) -> Vec<MarkerChange> {
+/// Returns a redirect for each cluster that has no marker for a slot, if the slot is open or reserved elsewhere.
+fn missing_redirects(status: &SlotStatus, names: &[ClusterName]) -> Vec<MarkerChange> {
     let open = status.open().next().filter(|_| status.unfinished().is_none());
     let Some(home) = open.or_else(|| Some(reserved(status)?.0)) else { return Vec::new() };
     let to = Marker::Moved { epoch: status.epoch_at(home), to: home.clone() };
-    let tell =
+    let redirect =
         |at: &ClusterName| MarkerChange { slot: status.slot, at: at.clone(), from: None, to: to.clone() };
-    names.iter().filter(|name| status.marker(name).is_none()).map(tell).collect()
+    names.iter().filter(|name| status.marker(name).is_none()).map(redirect).collect()
 }
 
 /// Returns the cluster on which a slot is reserved, and its marker, if the slot is about to be opened for the first
@@ -127,8 +127,8 @@ fn reserved(status: &SlotStatus) -> Option<(&ClusterName, &Marker)> {
     (reserved.next().is_none() && was_never_open(status)).then_some((at, marker))
 }
 
-/// Returns whether a slot has never been open: clusters say only what `init` tells them before it opens a slot. The
-/// marker of a move that was given up has a later epoch.
+/// Returns whether a slot has never been open, which means that it only has the markers that `init` writes before
+/// opening it. An aborted migration leaves a marker with a later epoch.
 fn was_never_open(status: &SlotStatus) -> bool {
     status.markers.iter().all(|(_, marker)| {
         matches!(marker, Marker::Cancelled { .. } | Marker::Moved { .. })
@@ -141,23 +141,23 @@ pub(super) fn check_home(status: &SlotStatus, names: &[ClusterName]) -> Result<(
     if status.open().next().is_some() || reserved(status).is_some() {
         return Ok(());
     }
-    let told = status.markers.iter().filter_map(|(by, marker)| match marker {
+    let redirects = status.markers.iter().filter_map(|(source, marker)| match marker {
         Marker::Sealed { to, .. } | Marker::Moved { to, .. } | Marker::Preparing { from: to, .. } => {
-            Some((marker.epoch(), by, to))
+            Some((marker.epoch(), source, to))
         }
         Marker::Open { .. } | Marker::Cancelled { .. } => None,
     });
-    let Some((_, by, home)) = told.max() else { return Ok(()) };
+    let Some((_, source, home)) = redirects.max() else { return Ok(()) };
     let slot = status.slot;
     if !names.contains(home) {
         return Err(unsafe_state(format!(
-            "according to {by}, slot {slot} is on cluster {home}, but the map has no cluster {home}; add it \
+            "according to {source}, slot {slot} is on cluster {home}, but the map has no cluster {home}; add it \
              back, and migrate its slots before you remove it"
         )));
     }
     if status.unfinished().is_none() {
         return Err(unsafe_state(format!(
-            "according to {by}, slot {slot} is on cluster {home}, but {home} has no record of it; if data \
+            "according to {source}, slot {slot} is on cluster {home}, but {home} has no record of it; if data \
              was lost, see `lock-shards force`"
         )));
     }

@@ -1,4 +1,4 @@
-//! Moves of slots from one cluster to another, and the other work of operators.
+//! [`Mover`], which migrates slots between clusters, and initializes, inspects and repairs a deployment.
 
 mod admin;
 mod init;
@@ -60,8 +60,8 @@ use crate::{cluster::Cluster, map::ShardMap, map_source::MapSource, members::Mem
 pub struct Mover {
     members: Members,
     stop_before: Option<Step>,
-    /// For the locks of movers, one locker per cluster. A move holds the lock of its slot at the old cluster, so that
-    /// two movers do not do everything twice. Safety does not rest on this lock.
+    /// One locker per cluster for the movers' own locks. A migration locks its slot on the old cluster, so that two
+    /// movers don't duplicate work. Safety does not depend on this lock.
     locks: Mutex<BTreeMap<ClusterName, AnyLocker>>,
 }
 
@@ -99,7 +99,7 @@ impl Mover {
         options: Options,
     ) -> Result<Self> {
         options.check()?;
-        let (members, _) = Members::of(map.into(), clusters, options).await?;
+        let (members, _) = Members::load(map.into(), clusters, options).await?;
         Ok(Self { members, stop_before: None, locks: Mutex::default() })
     }
 
@@ -124,42 +124,42 @@ impl Mover {
         self.members.map().await
     }
 
-    /// Changes the map after a move. If that fails, clients still follow the clusters.
-    async fn tell_map(&self, change: impl FnOnce(&mut ShardMap)) {
-        let told = async {
+    /// Updates the map after a migration. If that fails, the clusters still redirect clients.
+    async fn update_map(&self, change: impl FnOnce(&mut ShardMap)) {
+        let update = async {
             let mut map = self.members.source.load().await?;
             change(&mut map);
             self.members.source.store(&map).await
         };
-        if let Err(error) = told.await {
+        if let Err(error) = update.await {
             tracing::warn!(%error, "cannot update the shard map; run `lock-shards rebuild-map` to correct it");
         }
     }
 
-    /// Takes the lock that keeps two movers from working on the same slot.
+    /// Acquires the lock that prevents two movers from working on the same slot.
     async fn lock(&self, slot: Slot, at: &ClusterName) -> Result<LockGuard> {
         let options = &self.members.options;
         let mut locks = self.locks.lock().await;
         if !locks.contains_key(at) {
-            let movers = options.clone().with_prefix(format!("{}.movers", options.prefix()));
-            locks.insert(at.clone(), self.members.cluster(at)?.connect_plain(movers).await?);
+            let lock_options = options.clone().with_prefix(format!("{}.movers", options.prefix()));
+            locks.insert(at.clone(), self.members.cluster(at)?.connect_plain(lock_options).await?);
         }
         let locker = locks[at].clone();
         drop(locks);
-        let patience = options.check()?.ttl() * 2;
-        locker.try_lock_for(&format!("move/{slot}"), patience).await?.ok_or_else(|| {
+        let timeout = options.check()?.ttl() * 2;
+        locker.try_lock_for(&format!("move/{slot}"), timeout).await?.ok_or_else(|| {
             let message = format!("another process is already migrating slot {slot}");
             Error::new(ErrorKind::Unavailable, message).without_effect()
         })
     }
 }
 
-/// Makes the error for what the caller cannot have.
+/// Creates the error for an operation that is not allowed.
 fn invalid(message: impl Into<String>) -> Error {
     Error::new(ErrorKind::InvalidInput, message).without_effect()
 }
 
-/// Makes the error for clusters that tell what must not be.
+/// Creates the error for clusters that are in an inconsistent state.
 fn unsafe_state(message: impl Into<String>) -> Error {
     Error::new(ErrorKind::UnsafeConfig, message).without_effect()
 }

@@ -1,4 +1,4 @@
-//! What can still be done when a cluster or its data is gone for good.
+//! Recovery after a cluster or its data has been permanently lost.
 
 use std::time::Duration;
 
@@ -45,64 +45,64 @@ impl Mover {
         let status = self.status_of(slot).await?;
         check_closed(slot, &status, to)?;
         let target = self.members.get(to).await?;
-        let present = target.marker(slot).await?;
-        if let Some(epoch) = present.as_ref().and_then(Marker::open) {
-            wait_out(slot, longest_ttl, observer).await;
-            self.free_copies(slot, &target).await?;
+        let current = target.marker(slot).await?;
+        if let Some(epoch) = current.as_ref().and_then(Marker::open) {
+            wait_for_lease_expiry(slot, longest_ttl, observer).await;
+            self.delete_unadopted_copies(slot, &target).await?;
             return Ok(epoch);
         }
-        let known = status.markers.iter().map(|(_, marker)| match marker {
+        let known_epochs = status.markers.iter().map(|(_, marker)| match marker {
             Marker::Sealed { next, .. } => *next,
             _ => marker.epoch(),
         });
-        // Skips an epoch, in which the slot may have been opened unseen.
-        let last = known.max().unwrap_or_default().max(map.epoch(slot));
+        // Skip one epoch, because the slot may have been opened in it without leaving a marker that we can see.
+        let last = known_epochs.max().unwrap_or_default().max(map.epoch(slot));
         let next = last.next()?.next()?;
         let preparing = Marker::Preparing { epoch: next, from: map.home(slot).clone(), id: MoveId::random() };
-        self.take_out_others(slot, &status, to).await?;
-        if !target.change_marker(slot, present.as_ref(), &preparing).await? {
-            return Err(changed(slot));
+        self.exclude_others(slot, &status, to).await?;
+        if !target.change_marker(slot, current.as_ref(), &preparing).await? {
+            return Err(conflict_error(slot));
         }
-        wait_out(slot, longest_ttl, observer).await;
-        self.free_copies(slot, &target).await?;
-        // Somebody may be opening the slot on another cluster, after a look at the same markers. Each has marked a
-        // cluster by now, so the later of both looks finds the other's.
-        self.take_out_others(slot, &self.status_of(slot).await?, to).await?;
+        wait_for_lease_expiry(slot, longest_ttl, observer).await;
+        self.delete_unadopted_copies(slot, &target).await?;
+        // Another mover may have read the same markers, and be opening the slot on another cluster. Each writes its own
+        // marker before this second read, so the one that reads last sees the other's marker.
+        self.exclude_others(slot, &self.status_of(slot).await?, to).await?;
         if !target.change_marker(slot, Some(&preparing), &Marker::Open { epoch: next }).await? {
-            return Err(changed(slot));
+            return Err(conflict_error(slot));
         }
-        self.tell_map(|map| map.set_home(slot, to.clone(), next)).await;
+        self.update_map(|map| map.set_home(slot, to.clone(), next)).await;
         observer.tell(&Event::Done { slot });
         Ok(next)
     }
 
-    /// Sees to it that no cluster but `home` can open the slot by what is under way now.
-    async fn take_out_others(&self, slot: Slot, status: &SlotStatus, home: &ClusterName) -> Result<()> {
+    /// Ensures that no operation in progress can open the slot on a cluster other than `home`.
+    async fn exclude_others(&self, slot: Slot, status: &SlotStatus, home: &ClusterName) -> Result<()> {
         check_closed(slot, status, home)?;
         for (name, marker) in status.markers.iter().filter(|(name, _)| name != home) {
-            self.take_out(slot, name, marker, home).await?;
+            self.exclude_cluster(slot, name, marker, home).await?;
         }
         Ok(())
     }
 
-    /// Takes the cluster `at` out of a move that cannot go on, because `home` has the slot. Otherwise a mover that
-    /// resumes or aborts the move would open the slot on a second cluster.
-    async fn take_out(
+    /// Removes the cluster `at` from a migration that cannot continue, because `home` has the slot. Otherwise, a mover
+    /// that resumes or aborts the migration would open the slot on a second cluster.
+    async fn exclude_cluster(
         &self,
         slot: Slot,
         at: &ClusterName,
-        present: &Marker,
+        current: &Marker,
         home: &ClusterName,
     ) -> Result<()> {
         let member = self.members.get(at).await?;
-        let out = match present {
+        let replacement = match current {
             Marker::Preparing { epoch, id, .. } => Marker::Cancelled { epoch: *epoch, id: *id },
             Marker::Sealed { epoch, .. } => {
-                // A sealed slot without holds stays without holds.
-                let left = member.holds(slot, None).await?.len();
-                if left > 0 {
+                // A sealed slot grants no locks, so once it is empty it stays empty.
+                let held_count = member.holds(slot, None).await?.len();
+                if held_count > 0 {
                     return Err(invalid(format!(
-                        "{at} is reachable and has {left} held locks in slot {slot} that are unknown to \
+                        "{at} is reachable and has {held_count} held locks in slot {slot} that are unknown to \
                          {home}; open the slot on {at}, or wait until those locks are released"
                     )));
                 }
@@ -110,32 +110,36 @@ impl Mover {
             }
             Marker::Open { .. } | Marker::Cancelled { .. } | Marker::Moved { .. } => return Ok(()),
         };
-        if member.change_marker(slot, Some(present), &out).await? { Ok(()) } else { Err(changed(slot)) }
+        if member.change_marker(slot, Some(current), &replacement).await? {
+            Ok(())
+        } else {
+            Err(conflict_error(slot))
+        }
     }
 
-    /// Ends a move if a third cluster has the slot open in the epoch that the move was to begin, or later: the slot
-    /// went there while a cluster of the move was away. Returns whether the move was ended.
-    pub(super) async fn is_left_behind(&self, what: &SlotMove) -> Result<bool> {
-        let status = self.status_of(what.slot).await?;
-        let is_third = |name: &ClusterName| *name != what.from && *name != what.to;
-        let is_later = |marker: &Marker| marker.open().is_some_and(|epoch| epoch >= what.next);
+    /// Cancels a migration if a third cluster has the slot open in the migration's target epoch or a later one. This
+    /// happens if the slot moved there while one of the two clusters was unreachable. Returns whether it was cancelled.
+    pub(super) async fn cancel_if_obsolete(&self, migration: &SlotMove) -> Result<bool> {
+        let status = self.status_of(migration.slot).await?;
+        let is_third = |name: &ClusterName| *name != migration.from && *name != migration.to;
+        let is_later = |marker: &Marker| marker.open().is_some_and(|epoch| epoch >= migration.next);
         let home = status.markers.iter().find(|(name, marker)| is_third(name) && is_later(marker));
         let Some((home, _)) = home else { return Ok(false) };
-        for (name, marker) in status.markers.iter().filter(|(_, marker)| marker.id() == Some(what.id)) {
-            self.take_out(what.slot, name, marker, home).await?;
+        for (name, marker) in status.markers.iter().filter(|(_, marker)| marker.id() == Some(migration.id)) {
+            self.exclude_cluster(migration.slot, name, marker, home).await?;
         }
         Ok(true)
     }
 
-    /// Frees the copies that were not adopted. Fails if the old cluster can still tell which originals stand.
-    async fn free_copies(&self, slot: Slot, at: &Member) -> Result<()> {
+    /// Deletes the copies that were not adopted. Fails if the old cluster can still report which originals are held.
+    async fn delete_unadopted_copies(&self, slot: Slot, at: &Member) -> Result<()> {
         for hold in at.holds(slot, None).await? {
             let Some(label) = &hold.copy else { continue };
-            let original = match self.members.get(&label.from).await {
+            let old_marker = match self.members.get(&label.from).await {
                 Ok(member) => member.marker(slot).await.unwrap_or(None),
                 Err(_) => None,
             };
-            if is_sealed_for(original.as_ref(), label.id) {
+            if is_sealed_for(old_marker.as_ref(), label.id) {
                 return Err(invalid(format!(
                     "{} is reachable and still knows which locks are held; resume the migration instead",
                     label.from
@@ -159,15 +163,15 @@ impl Mover {
     /// If the future is dropped, call the method again.
     pub async fn retire(&self, slot: Slot, at: &ClusterName) -> Result<bool> {
         let status = self.status_of(slot).await?;
-        let present = status.marker(at).filter(|marker| !matches!(marker, Marker::Moved { .. }));
+        let current = status.marker(at).filter(|marker| !matches!(marker, Marker::Moved { .. }));
         let later = status.open().find(|open| status.epoch_at(open) > status.epoch_at(at));
-        let (Some(present), Some(later)) = (present, later) else { return Ok(false) };
-        let gone = Marker::Moved { epoch: present.epoch(), to: later.clone() };
-        self.members.get(at).await?.change_marker(slot, Some(present), &gone).await
+        let (Some(current), Some(later)) = (current, later) else { return Ok(false) };
+        let redirect = Marker::Moved { epoch: current.epoch(), to: later.clone() };
+        self.members.get(at).await?.change_marker(slot, Some(current), &redirect).await
     }
 }
 
-/// Refuses to open a slot on `to` that is open on another cluster.
+/// Fails if the slot is open on a cluster other than `to`.
 fn check_closed(slot: Slot, status: &SlotStatus, to: &ClusterName) -> Result<()> {
     let Some(open) = status.open().find(|open| *open != to) else { return Ok(()) };
     Err(invalid(format!(
@@ -175,12 +179,12 @@ fn check_closed(slot: Slot, status: &SlotStatus, to: &ClusterName) -> Result<()>
     )))
 }
 
-fn changed(slot: Slot) -> Error {
+fn conflict_error(slot: Slot) -> Error {
     Error::new(ErrorKind::Unavailable, format!("slot {slot} was changed by another process; try again"))
 }
 
-/// Waits until every lease that began before this call must have ended.
-async fn wait_out(slot: Slot, longest_ttl: Duration, observer: &dyn MoveObserver) {
+/// Waits until every lease that started before this call must have expired.
+async fn wait_for_lease_expiry(slot: Slot, longest_ttl: Duration, observer: &dyn MoveObserver) {
     let wait = longest_ttl.mul_f64(1.02) + Duration::from_secs(1);
     let reason = format!("leases of up to {longest_ttl:?} must expire first, which takes {wait:?}");
     observer.tell(&Event::Waiting { slot, reason });

@@ -1,4 +1,4 @@
-//! What a mover reports while it works, and what it finds.
+//! The progress events and status reports of a mover.
 
 use std::{fmt, time::Duration};
 
@@ -7,7 +7,7 @@ use lock_core::{
     movable::{ClusterName, Epoch, Marker, Slot},
 };
 
-use crate::members::named;
+use crate::members::with_cluster_name;
 
 /// The steps of a migration, in order. See [`Mover`](crate::Mover) for details.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -113,11 +113,11 @@ pub struct SlotStatus {
 impl SlotStatus {
     pub(super) fn new(
         slot: Slot,
-        told: impl IntoIterator<Item = (ClusterName, Result<Option<Marker>>)>,
+        responses: impl IntoIterator<Item = (ClusterName, Result<Option<Marker>>)>,
     ) -> Self {
         let mut status = Self { slot, markers: Vec::new(), unknown: Vec::new() };
-        for (name, told) in told {
-            match told {
+        for (name, response) in responses {
+            match response {
                 Ok(marker) => status.markers.extend(marker.map(|marker| (name, marker))),
                 Err(error) => status.unknown.push((name, error)),
             }
@@ -135,14 +135,14 @@ impl SlotStatus {
         self.markers.iter().find(|(name, _)| name == at).map(|(_, marker)| marker)
     }
 
-    /// Returns the epoch that the marker of a cluster names.
+    /// Returns the epoch of a cluster's marker, or the first epoch if it has no marker.
     pub(super) fn epoch_at(&self, cluster: &ClusterName) -> Epoch {
         self.marker(cluster).map(Marker::epoch).unwrap_or_default()
     }
 
-    /// Fails if a cluster did not answer, since what that cluster has of the slot is not known.
-    pub(super) fn certain(&self) -> Result<()> {
-        self.unknown.first().map_or(Ok(()), |(name, error)| Err(named(error.clone(), name)))
+    /// Fails if a cluster did not respond, because the slot's state on that cluster is then unknown.
+    pub(super) fn check_complete(&self) -> Result<()> {
+        self.unknown.first().map_or(Ok(()), |(name, error)| Err(with_cluster_name(error.clone(), name)))
     }
 }
 

@@ -1,4 +1,4 @@
-//! The stage of a move, as the markers of its two clusters tell.
+//! Derives the stage of a migration from the markers on its two clusters.
 
 use lock_core::{
     Result,
@@ -29,12 +29,12 @@ impl SlotMove {
         Marker::Preparing { epoch: self.next, from: self.from.clone(), id: self.id }
     }
 
-    /// Returns the marker of the new cluster after the move was given up.
+    /// Returns the marker of the new cluster after the migration was aborted.
     pub(super) fn cancelled(&self) -> Marker {
         Marker::Cancelled { epoch: self.next, id: self.id }
     }
 
-    /// Returns the marker of the old cluster, where the slot was open in `epoch`, until nothing is left there.
+    /// Returns the marker of the old cluster until it is drained. `epoch` is the epoch in which it had the slot open.
     pub(super) fn sealed(&self, epoch: Epoch) -> Marker {
         Marker::Sealed { epoch, to: self.to.clone(), next: self.next, id: self.id }
     }
@@ -44,15 +44,17 @@ impl SlotMove {
         let is_sealed = is_sealed_for(old, *id);
         let is_open = old.and_then(Marker::open).is_some_and(|epoch| epoch < *next);
         let is_overtaken = old.and_then(Marker::open).is_some_and(|epoch| epoch > *next);
-        let is_left = matches!(old, Some(Marker::Moved { to: home, .. }) if home == to);
+        let has_moved = matches!(old, Some(Marker::Moved { to: home, .. }) if home == to);
         Ok(match new {
             Some(Marker::Open { epoch }) if epoch == next && is_sealed => Stage::Opened,
-            Some(Marker::Open { epoch }) if epoch >= next && is_left => Stage::Done,
+            Some(Marker::Open { epoch }) if epoch >= next && has_moved => Stage::Done,
             Some(Marker::Open { epoch }) if epoch > next && is_sealed => Stage::Superseded,
-            Some(Marker::Preparing { id: of, .. }) if of == id && is_sealed => Stage::Sealed,
-            Some(Marker::Preparing { id: of, .. }) if of == id && is_open => Stage::Prepared,
-            Some(Marker::Preparing { id: of, .. }) if of == id && is_overtaken => Stage::Overtaken,
-            Some(Marker::Cancelled { id: of, .. }) if of == id => Stage::Cancelled,
+            Some(Marker::Preparing { id: marker_id, .. }) if marker_id == id && is_sealed => Stage::Sealed,
+            Some(Marker::Preparing { id: marker_id, .. }) if marker_id == id && is_open => Stage::Prepared,
+            Some(Marker::Preparing { id: marker_id, .. }) if marker_id == id && is_overtaken => {
+                Stage::Overtaken
+            }
+            Some(Marker::Cancelled { id: marker_id, .. }) if marker_id == id => Stage::Cancelled,
             None if is_open => Stage::Planned,
             Some(Marker::Cancelled { epoch, .. } | Marker::Moved { epoch, .. })
                 if is_open && epoch < next =>
@@ -60,13 +62,14 @@ impl SlotMove {
                 Stage::Planned
             }
             _ => {
-                let said = |marker: Option<&Marker>| marker.map_or("nothing".to_owned(), Marker::to_string);
+                let describe =
+                    |marker: Option<&Marker>| marker.map_or("nothing".to_owned(), Marker::to_string);
                 return Err(unsafe_state(format!(
                     "slot {slot} does not match migration {id} from {from} to {to}: the old cluster's \
                      marker is {:?} and the new cluster's is {:?}; the migration was aborted or data was \
                      lost; see `lock-shards verify`",
-                    said(old),
-                    said(new)
+                    describe(old),
+                    describe(new)
                 )));
             }
         })
@@ -95,32 +98,34 @@ pub enum Stage {
     Superseded,
 }
 
-/// A move with its two clusters, connected.
-pub(super) struct Pair {
-    pub(super) what: SlotMove,
+/// A migration, with connections to its old and new cluster.
+pub(super) struct ClusterPair {
+    pub(super) migration: SlotMove,
     pub(super) old: Member,
     pub(super) new: Member,
 }
 
-impl Pair {
-    pub(super) async fn of(mover: &Mover, what: SlotMove) -> Result<Self> {
-        let (old, new) = (mover.members.get(&what.from).await?, mover.members.get(&what.to).await?);
-        Ok(Self { what, old, new })
+impl ClusterPair {
+    pub(super) async fn connect(mover: &Mover, migration: SlotMove) -> Result<Self> {
+        let old = mover.members.get(&migration.from).await?;
+        let new = mover.members.get(&migration.to).await?;
+        Ok(Self { migration, old, new })
     }
 
-    /// Returns how far the move has come, and the markers of the old and of the new cluster that tell.
+    /// Reads both markers. Returns the stage, the old cluster's marker and the new cluster's marker.
     ///
     /// # Errors
     ///
-    /// The markers fit no stage of this move: the move was given up, another move came first, or data was lost.
+    /// The markers match no stage of this migration, because it was aborted, another one came first, or data was lost.
     pub(super) async fn stage(&self) -> Result<(Stage, Option<Marker>, Option<Marker>)> {
-        let (old, new) = tokio::try_join!(self.old.marker(self.what.slot), self.new.marker(self.what.slot))?;
-        Ok((self.what.stage(old.as_ref(), new.as_ref())?, old, new))
+        let (old, new) =
+            tokio::try_join!(self.old.marker(self.migration.slot), self.new.marker(self.migration.slot))?;
+        Ok((self.migration.stage(old.as_ref(), new.as_ref())?, old, new))
     }
 }
 
 impl SlotStatus {
-    /// Returns the unfinished move that the markers tell of, if there is such a move.
+    /// Returns the unfinished migration that the markers show, if there is one.
     pub(super) fn unfinished(&self) -> Option<SlotMove> {
         let slot = self.slot;
         let sealed = self.markers.iter().find_map(|(name, marker)| match marker {

@@ -1,9 +1,9 @@
-//! The steps of a move, each repeatable by any mover. The list at [`Mover`] has their order, with the reasons.
+//! The steps of a migration, which any mover can repeat. See [`Mover`] for their order and the reasons for it.
 //!
-//! The markers of the slot say how far a move is. A mover reads them on both clusters, finds the stage (`state.rs`),
-//! takes the step that belongs to this stage, and reads the markers again. A marker is changed only if it is still as
-//! it was read. So if two movers take the same step, the second changes nothing and finds the next stage, and a late
-//! request of a dead mover does nothing at all. The lock of a mover only saves double work.
+//! The slot's markers record the progress. A mover reads them on both clusters, derives the stage (`state.rs`), runs
+//! the step for that stage, and reads the markers again. Markers are only changed by compare-and-swap. If two movers
+//! run the same step, the second therefore changes nothing and finds the next stage, and a delayed request from a
+//! crashed mover has no effect. The migration lock only avoids duplicate work.
 
 use std::time::{Duration, Instant};
 
@@ -16,20 +16,20 @@ use tokio::time;
 use super::{
     Mover, invalid,
     report::{Event, MoveObserver, SlotStatus, Step},
-    state::{Pair, SlotMove, Stage},
+    state::{ClusterPair, SlotMove, Stage},
     unsafe_state,
 };
 use crate::{
     drain::{drain, is_sealed_for},
-    members::named,
+    members::with_cluster_name,
 };
 
-/// The first pause between two looks of a drain; each further pause is twice as long, up to `LONGEST_PAUSE`.
-const PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+/// The initial delay between polls during the drain step. It doubles up to `MAX_BACKOFF`.
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// With fewer remaining epochs than this, a move logs a warning.
-const FEW_EPOCHS: u16 = 100;
+/// A migration logs a warning if the slot has fewer epochs left than this.
+const LOW_EPOCH_THRESHOLD: u16 = 100;
 
 /// Statistics for a finished migration.
 #[derive(Clone, Copy, Debug, Default)]
@@ -43,13 +43,13 @@ pub struct Moved {
     pub refused: Option<Duration>,
 }
 
-/// A move under way in this mover.
-struct Work<'a> {
+/// Runs the steps of one migration.
+struct Driver<'a> {
     mover: &'a Mover,
-    pair: Pair,
+    pair: ClusterPair,
     observer: &'a dyn MoveObserver,
     sealed_at: Option<Instant>,
-    moved: Moved,
+    stats: Moved,
 }
 
 impl Mover {
@@ -78,15 +78,15 @@ impl Mover {
         to: &ClusterName,
         observer: &dyn MoveObserver,
     ) -> Result<Moved> {
-        self.begins(slot, Step::Plan, observer)?;
+        self.start_step(slot, Step::Plan, observer)?;
         let status = self.status_of(slot).await?;
         match status.unfinished() {
-            Some(what) if what.to == *to => self.drive(what, false, observer).await,
+            Some(migration) if migration.to == *to => self.drive(migration, false, observer).await,
             Some(SlotMove { id, from, to, .. }) => Err(invalid(format!(
                 "slot {slot} has an unfinished migration {id} from {from} to {to}; resume or abort it first"
             ))),
             None => match self.plan(&status, to).await? {
-                Some(what) => self.drive(what, true, observer).await,
+                Some(migration) => self.drive(migration, true, observer).await,
                 None => Ok(Moved::default()),
             },
         }
@@ -103,8 +103,8 @@ impl Mover {
     ///
     /// Same as [`move_slot`](Self::move_slot).
     pub async fn resume(&self, slot: Slot, observer: &dyn MoveObserver) -> Result<Option<Moved>> {
-        match self.move_of(slot).await? {
-            Some(what) => self.drive(what, false, observer).await.map(Some),
+        match self.find_migration(slot).await? {
+            Some(migration) => self.drive(migration, false, observer).await.map(Some),
             None => Ok(None),
         }
     }
@@ -122,26 +122,26 @@ impl Mover {
     ///
     /// If the future is dropped, call the method again.
     pub async fn abort(&self, slot: Slot) -> Result<SlotMove> {
-        let what = self.move_of(slot).await?;
-        let what = what.ok_or_else(|| invalid(format!("slot {slot} is not being migrated")))?;
-        if self.is_left_behind(&what).await? {
-            return Ok(what);
+        let migration = self.find_migration(slot).await?;
+        let migration = migration.ok_or_else(|| invalid(format!("slot {slot} is not being migrated")))?;
+        if self.cancel_if_obsolete(&migration).await? {
+            return Ok(migration);
         }
-        let pair = Pair::of(self, what).await?;
+        let pair = ClusterPair::connect(self, migration).await?;
         loop {
             let (stage, old, new) = pair.stage().await?;
             match stage {
-                // From `Planned` too: a late request to prepare the slot then finds this marker, and does nothing.
+                // Write the marker even in `Planned`, so that a delayed request to prepare the slot has no effect.
                 Stage::Planned | Stage::Prepared | Stage::Sealed | Stage::Overtaken => {
-                    pair.new.change_marker(slot, new.as_ref(), &pair.what.cancelled()).await?;
+                    pair.new.change_marker(slot, new.as_ref(), &pair.migration.cancelled()).await?;
                 }
                 Stage::Cancelled => {
-                    if pair.give_up(old.as_ref()).await? {
-                        return Ok(pair.what);
+                    if pair.roll_back(old.as_ref()).await? {
+                        return Ok(pair.migration);
                     }
                 }
                 Stage::Opened | Stage::Done | Stage::Superseded => {
-                    let SlotMove { from, to, .. } = &pair.what;
+                    let SlotMove { from, to, .. } = &pair.migration;
                     return Err(invalid(format!(
                         "too late to abort: slot {slot} is already open on {to}; let the migration finish, \
                          then move the slot back to {from}"
@@ -151,41 +151,41 @@ impl Mover {
         }
     }
 
-    /// Returns the move that a slot is in. Fails if no move is found and a cluster did not answer.
-    async fn move_of(&self, slot: Slot) -> Result<Option<SlotMove>> {
+    /// Returns the slot's unfinished migration. Fails if none is found and a cluster did not respond.
+    async fn find_migration(&self, slot: Slot) -> Result<Option<SlotMove>> {
         let status = self.status_of(slot).await?;
         match status.unfinished() {
-            None => status.certain().map(|()| None),
+            None => status.check_complete().map(|()| None),
             found => Ok(found),
         }
     }
 
-    /// Plans a move to `to`. Returns `None` if the slot is there already.
+    /// Plans a migration to `to`. Returns `None` if the slot is already there.
     async fn plan(&self, status: &SlotStatus, to: &ClusterName) -> Result<Option<SlotMove>> {
         let slot = status.slot;
         let open: Vec<_> = status.open().cloned().collect();
         let [from] = open.as_slice() else {
-            status.certain()?;
+            status.check_complete()?;
             return Err(unsafe_state(format!(
                 "slot {slot} is open on {} clusters instead of one; see `lock-shards verify`",
                 open.len()
             )));
         };
         if from == to {
-            // The last move of the slot may still have to be cleaned up on a cluster that did not answer.
-            return status.certain().map(|()| None);
+            // The slot's last migration may still have to be cleaned up on a cluster that did not respond.
+            return status.check_complete().map(|()| None);
         }
         self.check_distinct(&[from.clone(), to.clone()]).await?;
         let next = status.epoch_at(from).max(status.epoch_at(to)).next()?;
-        if next.number() > Epoch::LAST.number() - FEW_EPOCHS {
+        if next.number() > Epoch::LAST.number() - LOW_EPOCH_THRESHOLD {
             tracing::warn!(%slot, %next, "this slot is running out of epochs for further migrations");
         }
         Ok(Some(SlotMove { slot, from: from.clone(), to: to.clone(), next, id: MoveId::random() }))
     }
 
-    /// Tells the observer that a step begins. Fails if the mover is to stop before this step, as if it were killed
-    /// there.
-    fn begins(&self, slot: Slot, step: Step, observer: &dyn MoveObserver) -> Result<()> {
+    /// Notifies the observer that a step is starting. Fails if the mover is configured to stop before this step, which
+    /// simulates a crash.
+    fn start_step(&self, slot: Slot, step: Step, observer: &dyn MoveObserver) -> Result<()> {
         observer.tell(&Event::Begins { slot, step });
         if self.stop_before == Some(step) {
             let message =
@@ -195,31 +195,31 @@ impl Mover {
         Ok(())
     }
 
-    async fn drive(&self, what: SlotMove, is_new: bool, observer: &dyn MoveObserver) -> Result<Moved> {
-        let guard = self.lock(what.slot, &what.from).await?;
-        if !is_new && self.is_left_behind(&what).await? {
+    async fn drive(&self, migration: SlotMove, is_new: bool, observer: &dyn MoveObserver) -> Result<Moved> {
+        let guard = self.lock(migration.slot, &migration.from).await?;
+        if !is_new && self.cancel_if_obsolete(&migration).await? {
             return Ok(Moved::default());
         }
-        let pair = Pair::of(self, what).await?;
-        let work = Work { mover: self, pair, observer, sealed_at: None, moved: Moved::default() };
-        let moved = work.until_done(&guard, is_new).await?;
-        // The move is done, whether or not the lock was held to the end.
+        let pair = ClusterPair::connect(self, migration).await?;
+        let driver = Driver { mover: self, pair, observer, sealed_at: None, stats: Moved::default() };
+        let stats = driver.run(&guard, is_new).await?;
+        // The migration has finished, even if the lock was lost along the way.
         if let Err(error) = guard.release().await {
             tracing::debug!(%error, "cannot release the migration lock");
         }
-        Ok(moved)
+        Ok(stats)
     }
 }
 
-impl Work<'_> {
-    /// Takes step after step until the move is done.
+impl Driver<'_> {
+    /// Runs steps until the migration has finished.
     ///
-    /// The mover `may_prepare` if it planned the move, and once. In all other cases, a new cluster without a marker has
-    /// lost its data, and the copies with it.
-    async fn until_done(mut self, lock: &LockGuard, mut may_prepare: bool) -> Result<Moved> {
+    /// Only the mover that planned the migration may prepare the slot, and only once. In all other cases, a missing
+    /// marker means that the new cluster has lost its data, including the copies.
+    async fn run(mut self, lock: &LockGuard, mut may_prepare: bool) -> Result<Moved> {
         loop {
             let (stage, old, new) = self.pair.stage().await?;
-            let SlotMove { slot, to, id, .. } = &self.pair.what;
+            let SlotMove { slot, to, id, .. } = &self.pair.migration;
             match stage {
                 Stage::Planned if may_prepare => {
                     self.prepare(new.as_ref()).await?;
@@ -233,7 +233,7 @@ impl Work<'_> {
                     )));
                 }
                 Stage::Prepared => {
-                    // Another mover may have taken over, and two would only be in each other's way.
+                    // Another mover may have taken over, and the two would only interfere with each other.
                     if !lock.is_held() {
                         let message = "lost the migration lock; another process may be migrating this slot";
                         return Err(Error::new(ErrorKind::Unavailable, message));
@@ -251,13 +251,16 @@ impl Work<'_> {
                 }
                 Stage::Done => {
                     self.observer.tell(&Event::Done { slot: *slot });
-                    return Ok(self.moved);
+                    return Ok(self.stats);
                 }
                 Stage::Overtaken => {
-                    self.pair.new.change_marker(*slot, new.as_ref(), &self.pair.what.cancelled()).await?;
+                    self.pair
+                        .new
+                        .change_marker(*slot, new.as_ref(), &self.pair.migration.cancelled())
+                        .await?;
                 }
                 Stage::Cancelled => {
-                    if self.pair.give_up(old.as_ref()).await? {
+                    if self.pair.roll_back(old.as_ref()).await? {
                         let message = format!("the migration of slot {slot} was aborted");
                         return Err(Error::new(ErrorKind::InvalidInput, message));
                     }
@@ -266,26 +269,27 @@ impl Work<'_> {
         }
     }
 
-    fn begins(&self, step: Step) -> Result<()> {
-        self.mover.begins(self.pair.what.slot, step, self.observer)
+    fn start_step(&self, step: Step) -> Result<()> {
+        self.mover.start_step(self.pair.migration.slot, step, self.observer)
     }
 
-    async fn prepare(&self, present: Option<&Marker>) -> Result<()> {
-        self.begins(Step::Prepare)?;
-        if let Some(Marker::Cancelled { id, .. }) = present {
+    async fn prepare(&self, current: Option<&Marker>) -> Result<()> {
+        self.start_step(Step::Prepare)?;
+        if let Some(Marker::Cancelled { id, .. }) = current {
             // A mover that was killed in the middle of an abort may have left copies.
             self.pair.clear_copies(*id).await?;
         }
-        let Pair { what, new, .. } = &self.pair;
-        new.change_marker(what.slot, present, &what.preparing()).await.map(drop)
+        let ClusterPair { migration, new, .. } = &self.pair;
+        new.change_marker(migration.slot, current, &migration.preparing()).await.map(drop)
     }
 
-    async fn seal(&mut self, present: Option<&Marker>) -> Result<()> {
-        self.begins(Step::Seal)?;
-        let (Some(open), sent) = (present, Instant::now()) else { return Ok(()) };
-        let Pair { what, old, .. } = &self.pair;
-        if old.change_marker(what.slot, present, &what.sealed(open.epoch())).await? {
-            self.sealed_at = Some(sent);
+    async fn seal(&mut self, current: Option<&Marker>) -> Result<()> {
+        self.start_step(Step::Seal)?;
+        let sent_at = Instant::now();
+        let Some(open) = current else { return Ok(()) };
+        let ClusterPair { migration, old, .. } = &self.pair;
+        if old.change_marker(migration.slot, current, &migration.sealed(open.epoch())).await? {
+            self.sealed_at = Some(sent_at);
         }
         Ok(())
     }
@@ -293,108 +297,113 @@ impl Work<'_> {
     /// Copies the holds of the slot, and returns how many there were. Returns `None` if the markers have changed
     /// meanwhile.
     async fn copy(&self) -> Result<Option<usize>> {
-        self.begins(Step::Census)?;
-        let Pair { what, old, new } = &self.pair;
-        let holds = old.holds(what.slot, None).await?;
-        if !is_sealed_for(old.marker(what.slot).await?.as_ref(), what.id) {
+        self.start_step(Step::Census)?;
+        let ClusterPair { migration, old, new } = &self.pair;
+        let holds = old.holds(migration.slot, None).await?;
+        if !is_sealed_for(old.marker(migration.slot).await?.as_ref(), migration.id) {
             return Ok(None);
         }
-        self.begins(Step::Copy)?;
-        let label = CopyLabel { from: what.from.clone(), id: what.id };
+        self.start_step(Step::Copy)?;
+        let label = CopyLabel { from: migration.from.clone(), id: migration.id };
         let copies: Vec<_> =
             holds.into_iter().map(|hold| SlotHold { copy: Some(label.clone()), ..hold }).collect();
-        // If another mover has opened the slot meanwhile, or has given the move up, the markers tell.
-        let is_put = new.put_copies(what.slot, &what.preparing(), &copies).await?;
-        Ok(is_put.then_some(copies.len()))
+        // This stores nothing if another mover has opened the slot or aborted the migration. The next read of the
+        // markers shows which.
+        let is_stored = new.put_copies(migration.slot, &migration.preparing(), &copies).await?;
+        Ok(is_stored.then_some(copies.len()))
     }
 
-    async fn open(&mut self, present: Option<&Marker>, copied: usize) -> Result<()> {
-        self.begins(Step::Open)?;
-        let SlotMove { slot, to, next, .. } = self.pair.what.clone();
-        if self.pair.new.change_marker(slot, present, &Marker::Open { epoch: next }).await? {
-            self.moved.copied = copied;
-            self.moved.refused = self.sealed_at.map(|sealed| sealed.elapsed());
-            self.observer.tell(&Event::Opened { slot, copied, refused: self.moved.refused });
-            self.mover.tell_map(|map| map.set_home(slot, to, next)).await;
+    async fn open(&mut self, current: Option<&Marker>, copied: usize) -> Result<()> {
+        self.start_step(Step::Open)?;
+        let SlotMove { slot, to, next, .. } = self.pair.migration.clone();
+        if self.pair.new.change_marker(slot, current, &Marker::Open { epoch: next }).await? {
+            self.stats.copied = copied;
+            self.stats.refused = self.sealed_at.map(|sealed| sealed.elapsed());
+            self.observer.tell(&Event::Opened { slot, copied, refused: self.stats.refused });
+            self.mover.update_map(|map| map.set_home(slot, to, next)).await;
         }
         Ok(())
     }
 
-    /// Frees copies whose originals are gone, until all other copies are adopted and nothing is left on the old
+    /// Deletes copies whose originals are gone, until all other copies are adopted and no locks remain on the old
     /// cluster.
     async fn drain(&mut self) -> Result<()> {
-        self.begins(Step::Drain)?;
-        let mut pause = PAUSE;
+        self.start_step(Step::Drain)?;
+        let mut backoff = MIN_BACKOFF;
         loop {
             match self.drain_once().await {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}
                 Err(error) if error.is_transient() => {
-                    let (slot, reason) = (self.pair.what.slot, error.to_string());
+                    let slot = self.pair.migration.slot;
+                    let reason = error.to_string();
                     self.observer.tell(&Event::Waiting { slot, reason });
                 }
                 Err(error) => return Err(error),
             }
-            time::sleep(pause).await;
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            time::sleep(backoff).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
-    /// Frees the copies whose originals are gone by now. Returns whether nothing is left to drain.
+    /// Deletes the copies whose originals are gone by now. Returns whether draining is complete.
     async fn drain_once(&mut self) -> Result<bool> {
-        let Pair { what, old, new } = &self.pair;
-        let at_old = |error| named(error, &what.from);
-        let copies = self.pair.copies(what.id).await.map_err(|error| named(error, &what.to))?;
+        let ClusterPair { migration, old, new } = &self.pair;
+        let old_cluster_error = |error| with_cluster_name(error, &migration.from);
+        let copies =
+            self.pair.copies(migration.id).await.map_err(|error| with_cluster_name(error, &migration.to))?;
         let Some(oldest) = copies.iter().min_by_key(|copy| copy.token) else {
-            // A cluster may have lost its data, or another mover may have been faster: the markers tell.
+            // Check the markers, because a cluster may have lost its data, or another mover may have finished first.
             return Ok(self.pair.stage().await?.0 == Stage::Done
-                || old.holds(what.slot, None).await.map_err(at_old)?.is_empty());
+                || old.holds(migration.slot, None).await.map_err(old_cluster_error)?.is_empty());
         };
         self.observer.tell(&Event::Draining {
-            slot: what.slot,
+            slot: migration.slot,
             left: copies.len(),
             oldest: Some((oldest.key.as_str().to_owned(), oldest.token)),
         });
-        self.moved.freed += drain(old, new, what.slot, &copies, what.id).await.map_err(at_old)?;
+        self.stats.freed +=
+            drain(old, new, migration.slot, &copies, migration.id).await.map_err(old_cluster_error)?;
         Ok(false)
     }
 
     /// Marks the slot on the old cluster as moved.
-    async fn clean(&self, present: Option<&Marker>) -> Result<()> {
-        self.begins(Step::Clean)?;
-        let (Some(sealed), Pair { what, old, .. }) = (present, &self.pair) else { return Ok(()) };
-        let gone = Marker::Moved { epoch: sealed.epoch(), to: what.to.clone() };
-        old.change_marker(what.slot, present, &gone).await.map(drop)
+    async fn clean(&self, current: Option<&Marker>) -> Result<()> {
+        self.start_step(Step::Clean)?;
+        let (Some(sealed), ClusterPair { migration, old, .. }) = (current, &self.pair) else { return Ok(()) };
+        let redirect = Marker::Moved { epoch: sealed.epoch(), to: migration.to.clone() };
+        old.change_marker(migration.slot, current, &redirect).await.map(drop)
     }
 }
 
-impl Pair {
-    /// Opens the slot on the old cluster again, and deletes the copies on the new cluster. The slot gets an epoch that
-    /// no request of the given-up move knows, so late requests do nothing. Returns `false` if the marker of the old
-    /// cluster has changed meanwhile: a seal that was under way may have come first.
-    async fn give_up(&self, present: Option<&Marker>) -> Result<bool> {
-        let SlotMove { slot, next, id, .. } = self.what;
-        let is_of_the_move =
-            is_sealed_for(present, id) || present.and_then(Marker::open).is_some_and(|epoch| epoch < next);
+impl ClusterPair {
+    /// Reopens the slot on the old cluster, and deletes the copies on the new one.
+    ///
+    /// The slot gets an epoch that the aborted migration never used, so its delayed requests have no effect. Returns
+    /// `false` if the old cluster's marker has changed, for example because an in-flight seal arrived first.
+    async fn roll_back(&self, current: Option<&Marker>) -> Result<bool> {
+        let SlotMove { slot, next, id, .. } = self.migration;
+        let needs_reopening =
+            is_sealed_for(current, id) || current.and_then(Marker::open).is_some_and(|epoch| epoch < next);
         let reopened = Marker::Open { epoch: next.next()? };
-        if is_of_the_move && !self.old.change_marker(slot, present, &reopened).await? {
+        if needs_reopening && !self.old.change_marker(slot, current, &reopened).await? {
             return Ok(false);
         }
         self.clear_copies(id).await?;
         Ok(true)
     }
 
-    /// Returns the copies that the move `id` has put on the new cluster.
+    /// Returns the copies that the migration `id` has created on the new cluster.
     async fn copies(&self, id: MoveId) -> Result<Vec<SlotHold>> {
-        let mut holds = self.new.holds(self.what.slot, None).await?;
+        let mut holds = self.new.holds(self.migration.slot, None).await?;
         holds.retain(|hold| hold.copy.as_ref().is_some_and(|label| label.id == id));
         Ok(holds)
     }
 
-    /// Deletes the copies that the given-up move `id` has left on the new cluster.
+    /// Deletes the copies that the aborted migration `id` has left on the new cluster.
     async fn clear_copies(&self, id: MoveId) -> Result<()> {
         for copy in self.copies(id).await? {
-            self.new.drop_copy(self.what.slot, &copy).await?;
+            self.new.drop_copy(self.migration.slot, &copy).await?;
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The suite that every backend must pass, over several clusters while slots move all the time.
+//! The conformance fixture: several clusters, between which slots are migrated continuously.
 
 use std::{
     env,
@@ -27,37 +27,39 @@ use tokio::{
 
 use crate::servers::{Kind, Servers};
 
-/// What an operator does by hand on one kind of clusters.
-pub(crate) trait Operator: Send + Sync + 'static {
+/// Direct access to the data on one backend's clusters, without a locker.
+pub(crate) trait ClusterAdmin: Send + Sync + 'static {
     const NAME: &'static str;
     const KIND: Kind;
 
-    /// How many properties run at once.
+    /// How many tests run concurrently.
     const CONCURRENCY: usize = 8;
 
-    /// The variables that name clusters which were given.
-    const GIVEN: &'static [&'static str] = &[];
+    /// The environment variables that can contain the URLs of existing clusters.
+    const URL_VARIABLES: &'static [&'static str] = &[];
 
-    /// Returns the entries for `key` in their order, as all servers agree.
-    async fn places(servers: &[String], prefix: &str, key: &Key) -> Result<Vec<String>>;
+    /// Returns the entries for `key` that the servers agree on, in queue order.
+    async fn entries(servers: &[String], prefix: &str, key: &Key) -> Result<Vec<String>>;
 
-    /// Deletes some of them.
-    async fn delete(servers: &[String], places: &[String]) -> Result<()>;
+    /// Deletes `entries` from the servers.
+    async fn delete(servers: &[String], entries: &[String]) -> Result<()>;
 }
 
-/// Two clusters, or three where `LOCK_TEST_THREE_CLUSTERS` is set, since so many servers are much for a small machine;
-/// and a mover that never rests. It is dropped first, while it still has servers to ask.
-pub(crate) struct Sharded<O> {
-    moves: Moves,
+/// Several clusters and a mover that runs continuously.
+///
+/// There are two clusters by default, because more servers can overload a small machine. Set `LOCK_TEST_THREE_CLUSTERS`
+/// for three. The mover is dropped first, while its servers are still running.
+pub(crate) struct Sharded<A> {
+    mover: BackgroundMover,
     fronts: Vec<Front>,
     urls: Vec<Vec<String>>,
-    /// Empty, if they were given.
-    own: Vec<Servers>,
-    _operator: std::marker::PhantomData<O>,
+    /// The clusters that this fixture started, which excludes existing ones.
+    owned: Vec<Servers>,
+    _admin: std::marker::PhantomData<A>,
 }
 
 /// Moves slots from cluster to cluster until it is dropped.
-struct Moves {
+struct BackgroundMover {
     stop: Arc<AtomicBool>,
     slots: Arc<MovingSlots>,
     runtime: runtime::Handle,
@@ -66,42 +68,49 @@ struct Moves {
 
 struct MovingSlots {
     mover: Mover,
-    /// One for each slot, locked while the slot moves.
-    moving: Vec<Arc<Mutex<()>>>,
+    /// One mutex per slot, which is locked while the slot is being migrated.
+    slot_locks: Vec<Arc<Mutex<()>>>,
 }
 
-impl Moves {
+impl BackgroundMover {
     fn start(map: ShardMap, prefix: &str) -> Result<Self> {
-        // Servers that have just started, beside others that do, take their time.
-        let (ttl, patience) = (scaled(Duration::from_secs(15)), scaled(Duration::from_millis(4500)));
-        let options = Options::default().with_prefix(prefix).with_ttl(ttl).with_request_timeout(patience);
+        // Newly started servers respond slowly while other tests are starting theirs.
+        let ttl = scaled(Duration::from_secs(15));
+        let timeout = scaled(Duration::from_millis(4500));
+        let options = Options::default().with_prefix(prefix).with_ttl(ttl).with_request_timeout(timeout);
         let runtime = new_runtime()?;
         let mover = runtime.block_on(async {
             let mover = Mover::connect(map, options).await?;
             mover.init().await?;
             anyhow::Ok(mover)
         })?;
-        let slots = Arc::new(MovingSlots { mover, moving: Slot::all().map(|_| Arc::default()).collect() });
-        let (stop, handle) = (Arc::new(AtomicBool::new(false)), runtime.handle().clone());
-        let (moving, stopped) = (Arc::clone(&slots), Arc::clone(&stop));
-        let work = move || runtime.block_on(move_for_ever(&moving, &stopped));
+        let slots =
+            Arc::new(MovingSlots { mover, slot_locks: Slot::all().map(|_| Arc::default()).collect() });
+        let stop = Arc::new(AtomicBool::new(false));
+        let handle = runtime.handle().clone();
+        let thread_slots = Arc::clone(&slots);
+        let thread_stop = Arc::clone(&stop);
+        let work = move || runtime.block_on(migrate_until_stopped(&thread_slots, &thread_stop));
         Ok(Self { stop, slots, runtime: handle, thread: Some(thread::spawn(work)) })
     }
 
-    /// Lets the slot of a key rest until the returned value is dropped. A hold in a slot that moves is on two clusters,
-    /// and what is left of one that was released is the mover's to free; at rest, there is neither.
-    async fn rest(&self, key: &Key) -> OwnedMutexGuard<()> {
-        let (slots, slot) = (Arc::clone(&self.slots), Slot::of(key));
-        let resting = Arc::clone(&slots.moving[slot.index()]).lock_owned().await;
-        // What was begun may wait for the lease of a holder that died.
-        let ending =
+    /// Stops migrating the slot of `key` until the returned guard is dropped.
+    ///
+    /// During a migration, a held lock is on two clusters, and a released lock leaves a copy for the mover to delete.
+    /// Neither happens while the slot is pinned.
+    async fn pin_slot(&self, key: &Key) -> OwnedMutexGuard<()> {
+        let slots = Arc::clone(&self.slots);
+        let slot = Slot::of(key);
+        let pinned = Arc::clone(&slots.slot_locks[slot.index()]).lock_owned().await;
+        // Use a timeout, because an unfinished migration may be waiting for the lease of a crashed holder.
+        let resume =
             async move { time::timeout(scaled(Duration::from_secs(1)), slots.mover.resume(slot, &())).await };
-        let _ = self.runtime.spawn(ending).await;
-        resting
+        let _ = self.runtime.spawn(resume).await;
+        pinned
     }
 }
 
-async fn move_for_ever(slots: &MovingSlots, stop: &AtomicBool) {
+async fn migrate_until_stopped(slots: &MovingSlots, stop: &AtomicBool) {
     let mover = &slots.mover;
     let map = mover.map().await.expect("the map is in this process");
     let names: Vec<_> = map.clusters().collect();
@@ -111,15 +120,15 @@ async fn move_for_ever(slots: &MovingSlots, stop: &AtomicBool) {
                 if stop.load(Ordering::Relaxed) {
                     return;
                 }
-                let _moving = slots.moving[slot.index()].lock().await;
-                let moving = async {
+                let _slot_lock = slots.slot_locks[slot.index()].lock().await;
+                let migrate = async {
                     mover.resume(slot, &()).await?;
                     mover.move_slot(slot, names[(slot.index() + round) % names.len()], &()).await
                 };
-                // A drain may last, and the slot is open meanwhile. A move that stopped servers broke off may have left
-                // it open nowhere, so that is the first to go on.
-                let moved = time::timeout(scaled(Duration::from_secs(10)), moving).await;
-                if !matches!(moved, Ok(Err(error)) if error.is_transient()) {
+                // A slow drain can be left unfinished, because the slot is open. But if stopped servers interrupted the
+                // migration, the slot may not be open anywhere, so retry it before moving on.
+                let result = time::timeout(scaled(Duration::from_secs(10)), migrate).await;
+                if !matches!(result, Ok(Err(error)) if error.is_transient()) {
                     break;
                 }
                 time::sleep(Duration::from_millis(20)).await; // why: servers that were stopped need a moment
@@ -128,7 +137,7 @@ async fn move_for_ever(slots: &MovingSlots, stop: &AtomicBool) {
     }
 }
 
-impl Drop for Moves {
+impl Drop for BackgroundMover {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.take().map(JoinHandle::join);
@@ -139,58 +148,59 @@ fn new_runtime() -> Result<runtime::Runtime> {
     Ok(runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?)
 }
 
-impl<O: Operator> Sharded<O> {
-    /// The map over clusters with these servers.
+impl<A: ClusterAdmin> Sharded<A> {
+    /// Builds the map from the server URLs of each cluster.
     fn map<'a>(clusters: impl IntoIterator<Item = &'a str>) -> lock_sharded::Result<ShardMap> {
-        let named = |(index, urls): (usize, _)| (format!("c{index}"), O::KIND.address(urls));
+        let named = |(index, urls): (usize, _)| (format!("c{index}"), A::KIND.address(urls));
         ShardMap::even(clusters.into_iter().enumerate().map(named))
     }
 
-    /// Does what an operator does by hand on each cluster, in a runtime of its own: the suite counts the tasks in that
-    /// of a property.
-    fn by_hand<T>(&self, work: impl AsyncFn(&[String]) -> Result<T>) -> Result<Vec<T>> {
+    /// Runs `work` on each cluster. This uses a separate runtime, because the suite counts the tasks in the test's
+    /// runtime.
+    fn on_each_cluster<T>(&self, work: impl AsyncFn(&[String]) -> Result<T>) -> Result<Vec<T>> {
         block_in_place(|| {
             let runtime = new_runtime()?;
             self.urls.iter().map(|urls| runtime.block_on(work(urls))).collect()
         })
     }
 
-    /// The entries for `key` on all clusters, those of each in their order.
-    fn places(&self, key: &Key) -> Result<Vec<String>> {
-        let places = self.by_hand(async |servers| O::places(servers, self.fronts[0].prefix(), key).await)?;
-        Ok(places.concat())
+    /// Returns the entries for `key` on all clusters, in queue order within each cluster.
+    fn entries(&self, key: &Key) -> Result<Vec<String>> {
+        let entries =
+            self.on_each_cluster(async |servers| A::entries(servers, self.fronts[0].prefix(), key).await)?;
+        Ok(entries.concat())
     }
 }
 
-impl<O: Operator> Fixture for Sharded<O> {
-    const NAME: &'static str = O::NAME;
+impl<A: ClusterAdmin> Fixture for Sharded<A> {
+    const NAME: &'static str = A::NAME;
     const CAPABILITIES: Capabilities = Capabilities::new(
         Scope::Servers,
         Waiting::Notified,
-        match O::KIND {
+        match A::KIND {
             Kind::Etcd | Kind::Zk => TokenOrder::Cluster,
             Kind::Redis | Kind::Redlock => TokenOrder::ServerData,
         },
     );
-    const CONCURRENCY: usize = O::CONCURRENCY;
+    const CONCURRENCY: usize = A::CONCURRENCY;
 
     async fn start() -> Result<Self> {
         let clusters = if env::var_os("LOCK_TEST_THREE_CLUSTERS").is_some() { 3 } else { 2 };
-        let given = O::GIVEN.iter().filter_map(|variable| given::urls(variable));
+        let given = A::URL_VARIABLES.iter().filter_map(|variable| given::urls(variable));
         let mut urls: Vec<Vec<_>> = given.take(clusters).collect();
-        let own = (urls.len()..clusters).map(|_| block_in_place(|| Servers::start(O::KIND)));
-        let own = own.collect::<Result<Vec<_>>>()?;
-        urls.extend(own.iter().map(Servers::urls));
+        let owned = (urls.len()..clusters).map(|_| block_in_place(|| Servers::start(A::KIND)));
+        let owned = owned.collect::<Result<Vec<_>>>()?;
+        urls.extend(owned.iter().map(Servers::urls));
         let fronts = urls.iter().map(Front::of).collect::<Result<Vec<_>>>()?;
         let joined: Vec<_> = urls.iter().map(|urls| urls.join(",")).collect();
         let map = Self::map(joined.iter().map(String::as_str))?;
-        let moves = block_in_place(|| Moves::start(map, fronts[0].prefix()))?;
-        Ok(Self { moves, fronts, urls, own, _operator: std::marker::PhantomData })
+        let mover = block_in_place(|| BackgroundMover::start(map, fronts[0].prefix()))?;
+        Ok(Self { mover, fronts, urls, owned, _admin: std::marker::PhantomData })
     }
 
     async fn traces(&self, key: &Key) -> Result<usize> {
-        let _resting = self.moves.rest(key).await;
-        Ok(self.places(key)?.len())
+        let _pinned = self.mover.pin_slot(key).await;
+        Ok(self.entries(key)?.len())
     }
 
     fn address(&self) -> Option<String> {
@@ -198,7 +208,7 @@ impl<O: Operator> Fixture for Sharded<O> {
         Some(format!("{} {}", self.fronts[0].prefix(), urls.join(" ")))
     }
 
-    /// Each client has the first map, which is old at once.
+    /// Every client uses the initial map, which becomes stale immediately.
     async fn connect(address: &str, options: &Options) -> lock_core::Result<AnyLocker> {
         let (prefix, urls) = address.split_once(' ').unwrap_or_default();
         let options = options.clone().with_prefix(prefix);
@@ -206,14 +216,14 @@ impl<O: Operator> Fixture for Sharded<O> {
     }
 
     async fn lose(&self, key: &Key) -> Result<()> {
-        let _resting = self.moves.rest(key).await;
-        let places = self.places(key)?;
-        places.first().context("nobody holds the key")?;
-        self.by_hand(async |servers| O::delete(servers, &places).await).map(drop)
+        let _pinned = self.mover.pin_slot(key).await;
+        let entries = self.entries(key)?;
+        entries.first().context("the key is not held")?;
+        self.on_each_cluster(async |servers| A::delete(servers, &entries).await).map(drop)
     }
 
     async fn pin(&self, key: &Key) -> Box<dyn Send> {
-        Box::new(self.moves.rest(key).await)
+        Box::new(self.mover.pin_slot(key).await)
     }
 
     async fn connections(&self) -> Result<usize> {
@@ -221,7 +231,7 @@ impl<O: Operator> Fixture for Sharded<O> {
     }
 
     fn may_stop(&self) -> bool {
-        self.own.len() == self.urls.len()
+        self.owned.len() == self.urls.len()
     }
 
     fn grants_without_data(&self) -> bool {
@@ -229,17 +239,17 @@ impl<O: Operator> Fixture for Sharded<O> {
     }
 
     async fn pause(&self) -> Result<()> {
-        block_in_place(|| self.own.iter().try_for_each(Servers::pause))
+        block_in_place(|| self.owned.iter().try_for_each(Servers::pause))
     }
 
     async fn resume(&self) -> Result<()> {
-        block_in_place(|| self.own.iter().try_for_each(Servers::resume))
+        block_in_place(|| self.owned.iter().try_for_each(Servers::resume))
     }
 
     async fn restart(&self, data: Data) -> Result<()> {
         block_in_place(|| match data {
-            Data::Kept => self.own.iter().try_for_each(Servers::restart),
-            Data::Erased => self.own.iter().try_for_each(Servers::wipe),
+            Data::Kept => self.owned.iter().try_for_each(Servers::restart),
+            Data::Erased => self.owned.iter().try_for_each(Servers::wipe),
         })
     }
 }

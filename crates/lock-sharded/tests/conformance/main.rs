@@ -16,10 +16,10 @@ use crate::fixture::Sharded;
 
 fn main() -> ExitCode {
     match env::var("LOCK_TEST_SHARDS").unwrap_or_default().as_str() {
-        "" | "setnx" => run::<Sharded<setnx::OfRedis>>(),
-        "etcd" => run::<Sharded<etcd::OfEtcd>>(),
-        "zk" => run::<Sharded<zk::OfZooKeeper>>(),
-        "redlock" => run::<Sharded<redlock::OfRedlock>>(),
+        "" | "setnx" => run::<Sharded<setnx::RedisAdmin>>(),
+        "etcd" => run::<Sharded<etcd::EtcdAdmin>>(),
+        "zk" => run::<Sharded<zk::ZkAdmin>>(),
+        "redlock" => run::<Sharded<redlock::RedlockAdmin>>(),
         other => {
             eprintln!("LOCK_TEST_SHARDS must be setnx, etcd, zk or redlock, not {other:?}");
             ExitCode::FAILURE

@@ -1,4 +1,4 @@
-//! Listing the locks of a sharded lock space.
+//! Listing the locks of a sharded deployment.
 
 use anyhow::Result;
 use lock_core::HolderPage;
@@ -6,19 +6,19 @@ use lock_sharded::{LockGuard, ShardedLocker};
 
 use crate::{
     servers::Kind,
-    space::{HELD, OTHER, Space, options, tests},
+    space::{Deployment, HELD, OTHER, options, tests},
 };
 
 tests!(an_inspect_only_locker_finds_migrated_locks);
 
 async fn an_inspect_only_locker_finds_migrated_locks() -> Result<()> {
-    let space: Space = Space::start(&[Kind::Redis, Kind::Redis]).await?;
-    let operator: ShardedLocker =
-        ShardedLocker::connect(space.source.clone(), options().with_inspect_only(true)).await?;
+    let deployment = Deployment::start(&[Kind::Redis, Kind::Redis]).await?;
+    let operator =
+        ShardedLocker::connect(deployment.source.clone(), options().with_inspect_only(true)).await?;
     assert_eq!((operator.capabilities().shared, operator.capabilities().max_permits), (false, 64));
-    space.move_to("b").await?;
-    let locks: ShardedLocker = space.locker().await?;
-    let guards: [LockGuard; 2] = [locks.lock(HELD).await?, locks.lock(OTHER).await?];
+    deployment.move_to("b").await?;
+    let locks = deployment.locker().await?;
+    let guards = [locks.lock(HELD).await?, locks.lock(OTHER).await?];
     assert_eq!(
         operator.holder(HELD).await?.map(|holder| holder.fencing_token),
         Some(guards[0].fencing_token())

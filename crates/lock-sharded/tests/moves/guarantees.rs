@@ -1,4 +1,4 @@
-//! What is promised of moves between all kinds of clusters.
+//! The guarantees of migrations between all backends.
 
 use std::{env, sync::Mutex, time::Duration};
 
@@ -17,116 +17,122 @@ use tokio::{
 use crate::{
     history::Contenders,
     servers::{Kind, Servers},
-    space::{Before, HELD, OTHER, Space, TTL, options, stands, tests},
+    space::{BeforeStep, Deployment, HELD, OTHER, TTL, assert_held, options, tests},
 };
 
 tests! {
-    holds_move_from_etcd_to_zk
-    holds_move_from_zk_to_redis
-    holds_move_from_redis_to_redlock
-    holds_move_from_redlock_to_etcd
+    held_locks_migrate_from_etcd_to_zk
+    held_locks_migrate_from_zk_to_redis
+    held_locks_migrate_from_redis_to_redlock
+    held_locks_migrate_from_redlock_to_etcd
     a_waiter_follows_its_slot
-    a_dead_holder_blocks_nobody
-    silence_delays_a_move
-    released_keys_are_free_at_once
-    a_release_waits_for_the_takeover
-    a_minority_may_forget_everything
-    documented_rights_are_enough
-    documented_formats_are_kept
+    waiter_deletes_the_copy_of_a_crashed_holder
+    unresponsive_cluster_only_delays_a_migration
+    stale_copy_does_not_block_try_lock
+    release_waits_for_an_adoption_in_flight
+    migration_tolerates_data_loss_on_a_redlock_minority
+    documented_permissions_are_sufficient
+    stored_data_matches_the_documented_format
 }
 
-async fn holds_move_from_etcd_to_zk() -> Result<()> {
-    holds_outlive_moves(Kind::Etcd, Kind::Zk).await
+async fn held_locks_migrate_from_etcd_to_zk() -> Result<()> {
+    held_lock_survives_migrations(Kind::Etcd, Kind::Zk).await
 }
 
-async fn holds_move_from_zk_to_redis() -> Result<()> {
-    holds_outlive_moves(Kind::Zk, Kind::Redis).await
+async fn held_locks_migrate_from_zk_to_redis() -> Result<()> {
+    held_lock_survives_migrations(Kind::Zk, Kind::Redis).await
 }
 
-async fn holds_move_from_redis_to_redlock() -> Result<()> {
-    holds_outlive_moves(Kind::Redis, Kind::Redlock).await
+async fn held_locks_migrate_from_redis_to_redlock() -> Result<()> {
+    held_lock_survives_migrations(Kind::Redis, Kind::Redlock).await
 }
 
-async fn holds_move_from_redlock_to_etcd() -> Result<()> {
-    holds_outlive_moves(Kind::Redlock, Kind::Etcd).await
+async fn held_locks_migrate_from_redlock_to_etcd() -> Result<()> {
+    held_lock_survives_migrations(Kind::Redlock, Kind::Etcd).await
 }
 
-/// A hold outlives moves that are given up before each step, movers that are killed before each step, moves to and fro,
-/// and its first cluster. Meanwhile others contend, and no promise is broken. There are as many moves to and fro as
-/// `LOCK_SHARDED_MOVES` says.
-async fn holds_outlive_moves(old: Kind, new: Kind) -> Result<()> {
-    let space = Space::start(&[old, new]).await?;
-    let guard = space.locker_with_old_map().await?.lock(HELD).await?;
+/// A held lock survives migrations that are aborted or killed before each step, migrations back and forth, and the loss
+/// of its original cluster. Contenders check mutual exclusion and token order throughout. `LOCK_SHARDED_MOVES` sets the
+/// number of migrations back and forth.
+async fn held_lock_survives_migrations(old: Kind, new: Kind) -> Result<()> {
+    let deployment = Deployment::start(&[old, new]).await?;
+    let guard = deployment.locker_with_stale_map().await?.lock(HELD).await?;
     let token = guard.fencing_token();
-    let lockers = [space.locker().await?, space.locker().await?, space.locker_with_old_map().await?];
+    let lockers =
+        [deployment.locker().await?, deployment.locker().await?, deployment.locker_with_stale_map().await?];
     let contenders = Contenders::start(lockers.into(), "{order-42}/", 4);
 
     for step in [Step::Seal, Step::Census, Step::Copy, Step::Open] {
-        space.stop_before(step, "b").await?;
-        space.mover().await?.abort(space.slot).await?;
-        contenders.go_on(8).await;
-        stands(&guard).await?;
-        space.is_open_on("a").await?;
+        deployment.stop_before(step, "b").await?;
+        deployment.mover().await?.abort(deployment.slot).await?;
+        contenders.wait_for_acquires(8).await;
+        assert_held(&guard).await?;
+        deployment.assert_open_on("a").await?;
     }
     for step in Step::ALL {
-        space.stop_before(step, "b").await?;
+        deployment.stop_before(step, "b").await?;
     }
-    let error = space.mover().await?.abort(space.slot).await.expect_err("it is open on the new cluster");
+    let error = deployment
+        .mover()
+        .await?
+        .abort(deployment.slot)
+        .await
+        .expect_err("the slot is already open on the new cluster");
     ensure!(error.kind() == ErrorKind::InvalidInput, "{error}");
-    space.move_to("b").await?;
+    deployment.move_to("b").await?;
 
     let moves = env::var("LOCK_SHARDED_MOVES").map_or(Ok(2), |moves| moves.parse())?;
     let mut killed = 0;
     for to in ["a", "b"].into_iter().cycle().take(moves / 2 * 2) {
         if rand::rng().random_bool(0.7) {
-            space.stop_before(Step::ALL[rand::rng().random_range(0..Step::ALL.len())], to).await?;
+            deployment.stop_before(Step::ALL[rand::rng().random_range(0..Step::ALL.len())], to).await?;
             killed += 1;
         }
-        space.move_to(to).await?;
-        contenders.go_on(8).await;
-        stands(&guard).await?;
+        deployment.move_to(to).await?;
+        contenders.wait_for_acquires(8).await;
+        assert_held(&guard).await?;
     }
-    space.is_open_on("b").await?;
+    deployment.assert_open_on("b").await?;
 
-    let other = space.locker().await?;
-    block_in_place(|| space.clusters[0].kill())?;
-    contenders.go_on(20).await;
-    stands(&guard).await?;
-    ensure!(guard.fencing_token() == token, "a hold keeps its token");
-    ensure!(other.try_lock(HELD).await?.is_none(), "the hold was given to another");
+    let other = deployment.locker().await?;
+    block_in_place(|| deployment.clusters[0].kill())?;
+    contenders.wait_for_acquires(20).await;
+    assert_held(&guard).await?;
+    ensure!(guard.fencing_token() == token, "the lock's fencing token changed");
+    ensure!(other.try_lock(HELD).await?.is_none(), "the held lock was granted to another client");
     guard.release().await?;
     ensure!(Epoch::of(other.lock(HELD).await?.fencing_token()) > Epoch::of(token));
     let holds = contenders.check().await?;
     println!(
-        "{moves} moves to and fro, {killed} movers killed in them, and {holds} holds without a violation"
+        "{moves} migrations back and forth, {killed} movers killed, and {holds} acquires without a violation"
     );
     Ok(())
 }
 
-/// Who waits behind a copy waits for its holder, and goes on waiting when the slot moves again much later.
+/// A waiter that is queued behind a copy waits for its holder, even if the slot is migrated again much later.
 async fn a_waiter_follows_its_slot() -> Result<()> {
-    let space = Space::start(&[Kind::Redis, Kind::Etcd]).await?;
-    let guard = space.locker().await?.lock(HELD).await?;
-    space.stop_before(Step::Drain, "b").await?;
-    let waiter = space.locker().await?;
-    let waiting = spawn(async move { waiter.lock(HELD).await });
-    space.move_to("b").await?;
-    space.move_to("a").await?;
-    time::sleep(TTL.get() + TTL.get() / 4).await; // why: longer than the time for which a slot may be open nowhere
-    space.move_to("b").await?;
-    ensure!(!waiting.is_finished(), "two hold the key, or the waiter gave up");
+    let deployment = Deployment::start(&[Kind::Redis, Kind::Etcd]).await?;
+    let guard = deployment.locker().await?.lock(HELD).await?;
+    deployment.stop_before(Step::Drain, "b").await?;
+    let waiter = deployment.locker().await?;
+    let waiter_task = spawn(async move { waiter.lock(HELD).await });
+    deployment.move_to("b").await?;
+    deployment.move_to("a").await?;
+    time::sleep(TTL.get() + TTL.get() / 4).await; // why: outlasts the timeout for redirects
+    deployment.move_to("b").await?;
+    ensure!(!waiter_task.is_finished(), "the waiter acquired a held lock, or failed");
     let token = guard.fencing_token();
     guard.release().await?;
-    ensure!(waiting.await??.fencing_token() > token);
+    ensure!(waiter_task.await??.fencing_token() > token);
     Ok(())
 }
 
-/// The copy of a hold whose holder is gone is freed by who waits, if no mover is there any more.
-async fn a_dead_holder_blocks_nobody() -> Result<()> {
-    let space = Space::start(&[Kind::Zk, Kind::Redlock]).await?;
-    let source = space.source.clone();
-    let doomed = std::thread::spawn(move || {
-        // A process that dies: nothing of it goes on when its runtime is gone.
+/// The mover stops before the drain step, so only the waiter can delete the copy.
+async fn waiter_deletes_the_copy_of_a_crashed_holder() -> Result<()> {
+    let deployment = Deployment::start(&[Kind::Zk, Kind::Redlock]).await?;
+    let source = deployment.source.clone();
+    let holder = std::thread::spawn(move || {
+        // Simulate a crash: none of the locker's tasks run after its runtime is shut down.
         let runtime = Runtime::new()?;
         let guard = runtime.block_on(with_background(runtime.handle().clone(), async {
             ShardedLocker::connect(source, options()).await?.lock(HELD).await
@@ -135,141 +141,151 @@ async fn a_dead_holder_blocks_nobody() -> Result<()> {
         std::mem::forget(guard);
         anyhow::Ok(())
     });
-    doomed.join().expect("it does not panic")?;
-    space.stop_before(Step::Drain, "b").await?;
-    let next = space.locker().await?.lock(HELD).await?;
-    space.move_to("b").await?;
-    stands(&next).await
+    holder.join().expect("the holder should not panic")?;
+    deployment.stop_before(Step::Drain, "b").await?;
+    let next = deployment.locker().await?.lock(HELD).await?;
+    deployment.move_to("b").await?;
+    assert_held(&next).await
 }
 
-/// A cluster that does not answer delays a move, and no more.
-async fn silence_delays_a_move() -> Result<()> {
-    let space = Space::start(&[Kind::Etcd, Kind::Zk]).await?;
-    let locks = space.locker().await?;
+/// The new cluster is paused before the slot opens there, and the old one before the clean step.
+async fn unresponsive_cluster_only_delays_a_migration() -> Result<()> {
+    let deployment = Deployment::start(&[Kind::Etcd, Kind::Zk]).await?;
+    let locks = deployment.locker().await?;
     let guard = locks.lock(HELD).await?;
-    space.stop_before(Step::Census, "b").await?;
-    block_in_place(|| space.clusters[1].pause())?;
-    let error = space.mover().await?.resume(space.slot, &()).await.expect_err("the new cluster is silent");
+    deployment.stop_before(Step::Census, "b").await?;
+    block_in_place(|| deployment.clusters[1].pause())?;
+    let error =
+        deployment.mover().await?.resume(deployment.slot, &()).await.expect_err("the new cluster is paused");
     ensure!(error.is_transient(), "{error}");
-    let refused = locks.try_lock(OTHER).await.expect_err("it is open nowhere");
-    ensure!(refused.kind() == ErrorKind::Unavailable, "{refused}");
-    stands(&guard).await?;
-    block_in_place(|| space.clusters[1].resume())?;
-    space.stop_before(Step::Clean, "b").await?;
-    let mover = space.mover().await?;
-    block_in_place(|| space.clusters[0].pause())?;
-    // Keys of the slot are the new cluster's affair, and nobody knows whether anything is left on the old one.
+    let error = locks.try_lock(OTHER).await.expect_err("the slot is not open on any cluster");
+    ensure!(error.kind() == ErrorKind::Unavailable, "{error}");
+    assert_held(&guard).await?;
+    block_in_place(|| deployment.clusters[1].resume())?;
+    deployment.stop_before(Step::Clean, "b").await?;
+    let mover = deployment.mover().await?;
+    block_in_place(|| deployment.clusters[0].pause())?;
+    // The new cluster serves the slot, but the mover can't check whether anything remains on the old one.
     locks.lock(OTHER).await?.release().await?;
     for error in [
-        mover.move_slot(space.slot, &space.name("b").await?, &()).await.expect_err("it may not be done"),
-        mover.resume(space.slot, &()).await.expect_err("the same"),
-        mover.abort(space.slot).await.expect_err("the same"),
+        mover
+            .move_slot(deployment.slot, &deployment.name("b").await?, &())
+            .await
+            .expect_err("the old cluster is paused"),
+        mover.resume(deployment.slot, &()).await.expect_err("the old cluster is paused"),
+        mover.abort(deployment.slot).await.expect_err("the old cluster is paused"),
     ] {
         ensure!(error.kind() == ErrorKind::Unavailable, "{error}");
     }
-    block_in_place(|| space.clusters[0].resume())?;
-    space.move_to("b").await?;
-    stands(&guard).await?;
-    space.is_open_on("b").await
+    block_in_place(|| deployment.clusters[0].resume())?;
+    deployment.move_to("b").await?;
+    assert_held(&guard).await?;
+    deployment.assert_open_on("b").await
 }
 
-/// A try is refused by a copy; while it asks for the original, a mover frees the copy and ends the move.
-async fn released_keys_are_free_at_once() -> Result<()> {
-    let space = Space::start(&[Kind::Redis, Kind::Redis]).await?;
-    let old = Proxy::start(space.clusters[0].redis()[0].address())?;
-    let map = space.source.load().await?.with_cluster("a", format!("redis://{}", old.address()))?;
-    // It waits for the old cluster for longer than the mover may take.
-    let patient = options().with_ttl(TTL.get() * 5).with_request_timeout(TTL.get() * 3 / 2);
-    let other = ShardedLocker::connect(map, patient).await?;
-    let held = Mutex::new(Some(space.locker().await?.lock(HELD).await?));
-    // After the census, so that the copy is made of what is gone, and nobody takes it over.
-    let released = Before(Step::Copy, || {
-        let guard = held.lock().unwrap().take().context("released once")?;
+/// A copy blocks `try_lock`. While that checks the original, a mover deletes the copy and finishes the migration.
+async fn stale_copy_does_not_block_try_lock() -> Result<()> {
+    let deployment = Deployment::start(&[Kind::Redis, Kind::Redis]).await?;
+    let old = Proxy::start(deployment.clusters[0].redis()[0].address())?;
+    let map = deployment.source.load().await?.with_cluster("a", format!("redis://{}", old.address()))?;
+    // This locker must be able to wait for the old cluster until the mover has finished.
+    let long_timeouts = options().with_ttl(TTL.get() * 5).with_request_timeout(TTL.get() * 3 / 2);
+    let other = ShardedLocker::connect(map, long_timeouts).await?;
+    let held = Mutex::new(Some(deployment.locker().await?.lock(HELD).await?));
+    // Release the lock after the census, so that the mover creates a copy that will never be adopted.
+    let release_before_copy = BeforeStep(Step::Copy, || {
+        let guard = held.lock().unwrap().take().context("the guard was already released")?;
         Ok(Handle::current().block_on(guard.release())?)
     });
-    let mover = space.mover().await?.stopping_before(Step::Drain);
-    mover.move_slot(space.slot, &space.name("b").await?, &released).await.expect_err("it stops");
+    let mover = deployment.mover().await?.stopping_before(Step::Drain);
+    mover
+        .move_slot(deployment.slot, &deployment.name("b").await?, &release_before_copy)
+        .await
+        .expect_err("the mover should stop early");
     other.lock(OTHER).await?.release().await?;
 
     let before = old.bytes(Direction::ToServer);
     old.set(Direction::ToServer, Behaviour::Stall);
-    let trying = spawn(async move { other.try_lock(HELD).await });
+    let attempt = spawn(async move { other.try_lock(HELD).await });
     while old.bytes(Direction::ToServer) == before {
-        time::sleep(Duration::from_millis(1)).await; // why: the condition is in the loop
+        time::sleep(Duration::from_millis(1)).await; // why: polls the loop condition
     }
-    space.move_to("b").await?;
+    deployment.move_to("b").await?;
     old.set(Direction::ToServer, Behaviour::Pass);
-    ensure!(trying.await??.is_some(), "nobody holds the key, and a try is refused");
+    ensure!(attempt.await??.is_some(), "try_lock did not acquire a free key");
     Ok(())
 }
 
-/// While a hold is being taken over, its key is free only when the new cluster has let go of it too.
-async fn a_release_waits_for_the_takeover() -> Result<()> {
-    let space = Space::start(&[Kind::Redis, Kind::Redis]).await?;
-    let redis = &space.clusters[1].redis()[0];
+/// During an adoption, the key is only free once it has been released on the new cluster too.
+async fn release_waits_for_an_adoption_in_flight() -> Result<()> {
+    let deployment = Deployment::start(&[Kind::Redis, Kind::Redis]).await?;
+    let redis = &deployment.clusters[1].redis()[0];
     let new = Proxy::start(redis.address())?;
-    let map = space.source.load().await?.with_cluster("b", format!("redis://{}", new.address()))?;
+    let map = deployment.source.load().await?.with_cluster("b", format!("redis://{}", new.address()))?;
     let guard = ShardedLocker::connect(map, options()).await?.lock(HELD).await?;
-    // The server acts at once, and the holder hears of it later.
+    // The server executes requests immediately, but the holder receives the responses late.
     new.set(Direction::ToClient, Behaviour::Delay(scaled(Duration::from_millis(200))));
-    space.stop_before(Step::Drain, "b").await?;
-    let name = format!("lock:{{slot:{:02x}}}:%7Border-42%7D/payment", space.slot.index());
-    while redis.command(&["PTTL", &name])?.as_int().context("a time")? < 0 {
-        time::sleep(Duration::from_millis(1)).await; // why: the condition is in the loop
+    deployment.stop_before(Step::Drain, "b").await?;
+    let name = format!("lock:{{slot:{:02x}}}:%7Border-42%7D/payment", deployment.slot.index());
+    while redis.command(&["PTTL", &name])?.as_int().context("expected a TTL")? < 0 {
+        time::sleep(Duration::from_millis(1)).await; // why: polls the loop condition
     }
     new.set(Direction::ToServer, Behaviour::Stall);
-    let mut releasing = spawn(guard.release());
-    // why: to see that it waits
-    if time::timeout(scaled(Duration::from_millis(400)), &mut releasing).await.is_err() {
+    let mut release = spawn(guard.release());
+    // why: only a timeout can show that the release waits
+    if time::timeout(scaled(Duration::from_millis(400)), &mut release).await.is_err() {
         new.set(Direction::ToServer, Behaviour::Pass);
-        releasing.await??;
+        release.await??;
     }
     ensure!(
-        space.locker().await?.try_lock(HELD).await?.is_some(),
-        "nobody holds the key, and a try is refused"
+        deployment.locker().await?.try_lock(HELD).await?.is_some(),
+        "try_lock did not acquire a free key"
     );
     Ok(())
 }
 
-/// One server of each Redlock is away in each move, and comes back without its data.
-async fn a_minority_may_forget_everything() -> Result<()> {
-    let space = Space::start(&[Kind::Redlock, Kind::Redlock]).await?;
-    let guard = space.locker().await?.lock(HELD).await?;
-    let contenders = Contenders::start(vec![space.locker().await?, space.locker().await?], "{order-42}/", 3);
-    // Servers that movers have not used together yet must be complete once.
-    space.move_to("b").await?;
-    space.move_to("a").await?;
-    // The same ones each time: those without their data have no vote for longer than a move takes.
-    let away = space.clusters.iter().map(|cluster| &cluster.redis()[1]);
+/// One server of each Redlock cluster is down during each migration, and restarts without its data.
+async fn migration_tolerates_data_loss_on_a_redlock_minority() -> Result<()> {
+    let deployment = Deployment::start(&[Kind::Redlock, Kind::Redlock]).await?;
+    let guard = deployment.locker().await?.lock(HELD).await?;
+    let contenders =
+        Contenders::start(vec![deployment.locker().await?, deployment.locker().await?], "{order-42}/", 3);
+    // All of a cluster's servers must be up when a mover first uses it.
+    deployment.move_to("b").await?;
+    deployment.move_to("a").await?;
+    // Kill the same servers each time, because after data loss a server can't vote for longer than a migration takes.
+    let minority = deployment.clusters.iter().map(|cluster| &cluster.redis()[1]);
     for to in ["b", "a", "b"] {
-        block_in_place(|| away.clone().try_for_each(Redis::kill))?;
-        while let Err(error) = space.move_to(to).await {
-            // One that was away last time may be left out for a moment, and then two are missing.
+        block_in_place(|| minority.clone().try_for_each(Redis::kill))?;
+        while let Err(error) = deployment.move_to(to).await {
+            // A server that was down in the last round may still be skipped briefly, and then two are missing.
             let error: lock_sharded::Error = error.downcast()?;
             ensure!(error.is_transient(), "to {to}: {error}");
-            time::sleep(Duration::from_millis(50)).await; // why: the condition is in the loop
+            time::sleep(Duration::from_millis(50)).await; // why: polls the loop condition
         }
-        contenders.go_on(4).await;
-        stands(&guard).await?;
-        block_in_place(|| away.clone().try_for_each(Redis::restart_without_data))?;
-        contenders.go_on(4).await;
+        contenders.wait_for_acquires(4).await;
+        assert_held(&guard).await?;
+        block_in_place(|| minority.clone().try_for_each(Redis::restart_without_data))?;
+        contenders.wait_for_acquires(4).await;
     }
     guard.release().await?;
     contenders.check().await?;
-    space.is_open_on("b").await
+    deployment.assert_open_on("b").await
 }
 
-/// The rights that the page for operators lists are all that users need.
-async fn documented_rights_are_enough() -> Result<()> {
+/// The ACL rules in `docs/operations.md` are sufficient for locking and migration.
+async fn documented_permissions_are_sufficient() -> Result<()> {
     const PAGE: &str = include_str!("../../../../docs/operations.md");
-    let besides = PAGE.split_once("`lock-sharded` also needs `").and_then(|(_, rest)| rest.split_once('`'));
-    let besides = format!("ACL SETUSER clerk {}", besides.context("the page says what slots need")?.0);
+    let extra_acl = PAGE.split_once("`lock-sharded` also needs `").and_then(|(_, rest)| rest.split_once('`'));
+    let extra_acl =
+        format!("ACL SETUSER clerk {}", extra_acl.context("sharding permissions are not documented")?.0);
     for (heading, kind) in [("# Redis permissions", Kind::Redis), ("# Redlock permissions", Kind::Redlock)] {
-        let rights = PAGE.split(heading).nth(1).and_then(|rest| rest.split("```").nth(1));
-        let rights = rights.context("the page lists the rights")?;
+        let permissions = PAGE.split(heading).nth(1).and_then(|rest| rest.split("```").nth(1));
+        let permissions = permissions.context("the permissions are not documented")?;
         let start = || {
             let servers = Servers::start(kind)?;
-            let commands = rights.lines().filter(|line| line.starts_with("ACL SETUSER ")).chain([&*besides]);
+            let commands =
+                permissions.lines().filter(|line| line.starts_with("ACL SETUSER ")).chain([&*extra_acl]);
             for command in commands.map(|command| command.split_whitespace().collect::<Vec<_>>()) {
                 servers.redis().iter().try_for_each(|redis| redis.command(&command).map(drop))?;
             }
@@ -285,7 +301,7 @@ async fn documented_rights_are_enough() -> Result<()> {
         mover.move_slot(map.find(HELD)?.0, &map.named("b")?, &()).await?;
         guard.release().await?;
         for redis in a.1.redis().iter().chain(b.1.redis()) {
-            // Whether the log is synced is asked for too, and no matter if that is refused.
+            // Only check scripts. The client also queries the fsync setting, but tolerates being denied.
             let denied = format!("{:?}", redis.command(&["ACL", "LOG"])?);
             ensure!(!denied.contains("lua"), "a script was denied something: {denied}");
         }
@@ -293,18 +309,19 @@ async fn documented_rights_are_enough() -> Result<()> {
     Ok(())
 }
 
-/// What Redis keeps is in the tables of formats.
-async fn documented_formats_are_kept() -> Result<()> {
+/// Everything that is stored in Redis appears in the tables that document the storage format.
+async fn stored_data_matches_the_documented_format() -> Result<()> {
     for (heading, kind) in
         [("Sharding on a single Redis server", Kind::Redis), ("Sharding on Redlock", Kind::Redlock)]
     {
-        let space = Space::start(&[kind, kind]).await?;
-        let guard = space.locker().await?.lock("orders/42").await?;
-        let (slot, to) = (space.source.load().await?.find("orders/42")?.0, space.name("b").await?);
-        space.mover().await?.move_slot(slot, &to, &()).await?;
-        let kept = space.clusters.iter().flat_map(Servers::redis).map(Redis::dump);
-        let kept = kept.collect::<Result<Vec<_>>>()?.concat();
-        assert_documented(heading, &kept, &[]);
+        let deployment = Deployment::start(&[kind, kind]).await?;
+        let guard = deployment.locker().await?.lock("orders/42").await?;
+        let slot = deployment.source.load().await?.find("orders/42")?.0;
+        let to = deployment.name("b").await?;
+        deployment.mover().await?.move_slot(slot, &to, &()).await?;
+        let stored = deployment.clusters.iter().flat_map(Servers::redis).map(Redis::dump);
+        let stored = stored.collect::<Result<Vec<_>>>()?.concat();
+        assert_documented(heading, &stored, &[]);
         guard.release().await?;
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Contenders, and what must be true of their holds.
+//! Tasks that compete for locks, and check mutual exclusion and token order.
 
 use std::{
     collections::HashMap,
@@ -14,60 +14,62 @@ use lock_sharded::{FencingToken, ShardedLocker, lock_core::backend::BootInstant}
 use tokio::{task::JoinSet, time};
 
 #[derive(Default)]
-struct Seen {
+struct History {
     stop: AtomicBool,
     count: AtomicUsize,
-    /// Until when the last holder of each key believed, and its token.
+    /// For each key, the time until which its last holder considered it held, and that holder's token.
     last: Mutex<HashMap<String, (BootInstant, FencingToken)>>,
 }
 
-/// Contenders at work until they are stopped.
-pub(crate) struct Contenders(JoinSet<Result<()>>, Arc<Seen>);
+/// Tasks that keep acquiring locks until they are stopped.
+pub(crate) struct Contenders(JoinSet<Result<()>>, Arc<History>);
 
 impl Contenders {
-    /// Each of `lockers` contends for so many keys in turn, whose names begin alike.
-    pub(crate) fn start(lockers: Vec<ShardedLocker>, keys: &'static str, count: usize) -> Self {
-        let (mut tasks, seen) = (JoinSet::new(), Arc::<Seen>::default());
+    /// Spawns one task per locker. Each cycles through `count` keys that start with `key_prefix`.
+    pub(crate) fn start(lockers: Vec<ShardedLocker>, key_prefix: &'static str, count: usize) -> Self {
+        let mut tasks = JoinSet::new();
+        let history = Arc::<History>::default();
         for (first, locks) in lockers.into_iter().enumerate() {
-            let seen = Arc::clone(&seen);
+            let history = Arc::clone(&history);
             tasks.spawn(async move {
-                for number in (first..).take_while(|_| !seen.stop.load(Ordering::Relaxed)) {
-                    let key = format!("{keys}{}", number % count);
+                for number in (first..).take_while(|_| !history.stop.load(Ordering::Relaxed)) {
+                    let key = format!("{key_prefix}{}", number % count);
                     let guard = match locks.lock(&key).await {
-                        // A slow machine is no broken promise; whoever is refused for good is.
+                        // A slow machine can cause transient errors, but a permanent error is a bug.
                         Err(error) if error.is_transient() => continue,
-                        locked => locked?,
+                        result => result?,
                     };
-                    let (granted, token) = (BootInstant::now(), guard.fencing_token());
-                    time::sleep(Duration::from_millis(2)).await; // why: a hold lasts a moment
+                    let granted_at = BootInstant::now();
+                    let token = guard.fencing_token();
+                    time::sleep(Duration::from_millis(2)).await; // why: holds the lock briefly
                     let until = BootInstant::now();
-                    // One that was lost on a slow machine claims nothing.
+                    // A lock that was lost on a slow machine guarantees nothing, so don't check it.
                     let is_held = guard.is_held();
-                    if is_held && let Some(last) = seen.last.lock().unwrap().insert(key, (until, token)) {
-                        ensure!(last.0 <= granted, "two believe at once that they hold {:?}", guard.key());
-                        ensure!(last.1 < token, "a token does not grow: {token} after {}", last.1);
+                    if is_held && let Some(last) = history.last.lock().unwrap().insert(key, (until, token)) {
+                        ensure!(last.0 <= granted_at, "two clients held {:?} at the same time", guard.key());
+                        ensure!(last.1 < token, "the token did not increase: {token} after {}", last.1);
                     }
-                    seen.count.fetch_add(1, Ordering::Relaxed);
+                    history.count.fetch_add(1, Ordering::Relaxed);
                     match guard.release().await {
                         Err(error) if error.is_transient() || !is_held => {}
-                        released => released?,
+                        result => result?,
                     }
                 }
                 Ok(())
             });
         }
-        Self(tasks, seen)
+        Self(tasks, history)
     }
 
-    /// Waits until there were `more` holds.
-    pub(crate) async fn go_on(&self, more: usize) {
-        let enough = self.1.count.load(Ordering::Relaxed) + more;
-        while self.1.count.load(Ordering::Relaxed) < enough {
-            time::sleep(Duration::from_millis(5)).await; // why: the condition is in the loop
+    /// Waits until the tasks have completed `more` additional acquires.
+    pub(crate) async fn wait_for_acquires(&self, more: usize) {
+        let target = self.1.count.load(Ordering::Relaxed) + more;
+        while self.1.count.load(Ordering::Relaxed) < target {
+            time::sleep(Duration::from_millis(5)).await; // why: polls the loop condition
         }
     }
 
-    /// Stops them, and returns how many holds there were. Fails if a promise was broken.
+    /// Stops the tasks, and returns the total number of acquires. Fails if a guarantee was violated.
     pub(crate) async fn check(self) -> Result<usize> {
         self.1.stop.store(true, Ordering::Relaxed);
         self.0.join_all().await.into_iter().collect::<Result<Vec<_>>>()?;

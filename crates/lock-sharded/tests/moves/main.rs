@@ -1,4 +1,4 @@
-//! What moves of slots keep, on real clusters.
+//! Tests of slot migrations on real clusters.
 
 mod admin;
 mod guarantees;

@@ -1,4 +1,4 @@
-//! What people type and save for the program `lock-shards`.
+//! The arguments and map files that `lock-shards` accepts.
 
 use std::process::{Command, Output};
 
@@ -8,9 +8,9 @@ use test_cluster::{Etcd, Redis};
 
 use crate::space::{options, tests};
 
-tests! { maps_are_found_as_endpoints_are_pasted force_counts_the_slots_it_opens }
+tests! { map_location_accepts_pasted_endpoints force_counts_the_slots_it_opens }
 
-/// Runs the program with this map.
+/// Runs `lock-shards` with a map file that contains `map`.
 fn run(map: &[u8], arguments: &str) -> Result<Output> {
     let directory = tempfile::tempdir()?;
     let path = directory.path().join("shards.json");
@@ -20,68 +20,72 @@ fn run(map: &[u8], arguments: &str) -> Result<Output> {
 }
 
 #[test]
-fn maps_are_read_as_editors_save_them() -> Result<()> {
+fn map_file_can_be_utf8_or_utf16() -> Result<()> {
     let plain = "{\r\n \"clusters\": { \"a\": \"redis://10.0.0.1\" }, \"slots\": { \"a\": \"0-255\" } }\r\n";
-    let marked = format!("\u{feff}{plain}");
-    let utf16 = |read: fn(u16) -> [u8; 2], text: &str| text.encode_utf16().flat_map(read).collect::<Vec<_>>();
+    let with_bom = format!("\u{feff}{plain}");
+    let utf16 =
+        |to_bytes: fn(u16) -> [u8; 2], text: &str| text.encode_utf16().flat_map(to_bytes).collect::<Vec<_>>();
     for map in [
         plain.into(),
-        marked.clone().into_bytes(),
-        utf16(u16::to_le_bytes, &marked),
-        utf16(u16::to_be_bytes, &marked),
+        with_bom.clone().into_bytes(),
+        utf16(u16::to_le_bytes, &with_bom),
+        utf16(u16::to_be_bytes, &with_bom),
         utf16(u16::to_le_bytes, plain),
     ] {
-        let found = run(&map, "find orders/42")?;
-        ensure!(found.stdout == b"\"orders/42\" is in slot 223, which the map assigns to a\n", "{found:?}");
+        let output = run(&map, "find orders/42")?;
+        ensure!(output.stdout == b"\"orders/42\" is in slot 223, which the map assigns to a\n", "{output:?}");
     }
-    let refused = run(b"{ \"clusters\": { \"caf\xe9\": \"\" } }", "find orders/42")?;
-    let error = String::from_utf8_lossy(&refused.stderr);
-    ensure!(!refused.status.success() && error.contains("save it as UTF-8"), "{error}");
+    let rejected = run(b"{ \"clusters\": { \"caf\xe9\": \"\" } }", "find orders/42")?;
+    let error = String::from_utf8_lossy(&rejected.stderr);
+    ensure!(!rejected.status.success() && error.contains("save it as UTF-8"), "{error}");
     Ok(())
 }
 
 #[test]
-fn the_commands_on_the_page_are_understood() -> Result<()> {
+fn documented_commands_parse() -> Result<()> {
     let page = include_str!("../../../../docs/sharding.md");
     let commands: Vec<_> = page.lines().flat_map(|line| line.split("lock-shards ").skip(1)).collect();
-    ensure!(commands.len() > 5, "the page has commands");
+    ensure!(commands.len() > 5, "found too few commands in docs/sharding.md");
     for command in commands.into_iter().filter_map(|command| command.split('`').next()) {
         let mut program = Command::new(env!("CARGO_BIN_EXE_lock-shards"));
-        let asked = program.args(command.split_whitespace()).arg("--help").output()?;
-        ensure!(asked.status.success(), "{command}: {}", String::from_utf8_lossy(&asked.stderr));
+        let output = program.args(command.split_whitespace()).arg("--help").output()?;
+        ensure!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr));
     }
     Ok(())
 }
 
-async fn maps_are_found_as_endpoints_are_pasted() -> Result<()> {
+async fn map_location_accepts_pasted_endpoints() -> Result<()> {
     let etcd = Etcd::start()?;
-    let (address, map) = (etcd.address(), ShardMap::even([("a", "etcd:http://10.0.0.1:2379")])?);
+    let address = etcd.address();
+    let map = ShardMap::even([("a", "etcd:http://10.0.0.1:2379")])?;
     for endpoints in [format!("{address};{address}"), format!("\"HTTP://{address}/\"\n")] {
         let source: MapSource = format!("etcd:{endpoints}#shop/map").parse()?;
         source.store(&map).await?;
         ensure!(MapSource::etcd([&endpoints], "shop/map").load().await? == map, "{endpoints}");
     }
     for error in [
-        "etcd:10.0.0.1#shop/map".parse::<MapSource>().expect_err("it has no port"),
-        MapSource::etcd(["10.0.0.1"], "shop/map").load().await.expect_err("it has no port"),
+        "etcd:10.0.0.1#shop/map".parse::<MapSource>().expect_err("the port is missing"),
+        MapSource::etcd(["10.0.0.1"], "shop/map").load().await.expect_err("the port is missing"),
     ] {
         ensure!(error.to_string().contains("port"), "{error}");
     }
     Ok(())
 }
 
-/// How long programs may still believe is not for the program to guess.
+/// `--longest-ttl` is required, because the tool can't guess how long applications may consider their locks held.
 async fn force_counts_the_slots_it_opens() -> Result<()> {
-    let (gone, left) = (Redis::start()?, Redis::start()?);
-    let map = ShardMap::even([("a", gone.url())])?.with_cluster("b", left.url())?;
+    let lost = Redis::start()?;
+    let surviving = Redis::start()?;
+    let map = ShardMap::even([("a", lost.url())])?.with_cluster("b", surviving.url())?;
     Mover::connect(map.clone(), options()).await?.init().await?;
-    drop(gone);
-    let (map, force) = (serde_json::to_vec(&map)?, "force --slots 0-3 --to b --the-old-cluster-is-off");
-    let refused = run(&map, force)?;
-    let error = String::from_utf8_lossy(&refused.stderr);
-    ensure!(refused.status.code() == Some(2) && error.contains("--longest-ttl"), "{error}");
+    drop(lost);
+    let map = serde_json::to_vec(&map)?;
+    let force = "force --slots 0-3 --to b --the-old-cluster-is-off";
+    let rejected = run(&map, force)?;
+    let error = String::from_utf8_lossy(&rejected.stderr);
+    ensure!(rejected.status.code() == Some(2) && error.contains("--longest-ttl"), "{error}");
     let forced = run(&map, &format!("{force} --longest-ttl 0.1"))?;
-    let said = String::from_utf8_lossy(&forced.stdout);
-    ensure!(forced.status.success() && said.contains("4 of 4 slots done, 0 failed"), "{forced:?}");
+    let stdout = String::from_utf8_lossy(&forced.stdout);
+    ensure!(forced.status.success() && stdout.contains("4 of 4 slots done, 0 failed"), "{forced:?}");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! A lock space on servers of its own, and what operators and programs do in it.
+//! The test fixture: a sharded deployment with its own servers.
 
 use std::{env, time::Duration};
 
@@ -12,46 +12,46 @@ use tokio::task::block_in_place;
 
 use crate::servers::{Kind, Servers};
 
-/// The key that moves.
+/// The key whose slot the tests migrate.
 pub(crate) const HELD: &str = "{order-42}/payment";
 
-/// Another one in its slot.
+/// Another key in the same slot.
 pub(crate) const OTHER: &str = "{order-42}/other";
 
-/// Of which a holder on ZooKeeper believes two thirds.
+/// On ZooKeeper, a holder only relies on two thirds of this.
 pub(crate) const TTL: Scaled = Scaled::from_secs(12);
 
 pub(crate) fn options() -> Options {
-    // As long as it can be, for machines that do much else.
+    // Use the longest possible request timeout, because the machine may be busy.
     Options::default().with_ttl(TTL.get()).with_request_timeout(TTL.get() * 3 / 10)
 }
 
-/// Far above what anything takes, unless somebody asks for many moves; reached only when something hangs.
-pub(crate) fn bound() -> Duration {
+/// Returns a timeout that only a hanging test reaches. There is none if `LOCK_SHARDED_MOVES` requests a long run.
+pub(crate) fn hang_timeout() -> Duration {
     if env::var_os("LOCK_SHARDED_MOVES").is_some() { Duration::MAX } else { TTL.get() * 25 }
 }
 
-/// Makes tests of async functions, each of which must end in time.
+/// Declares a test with a timeout for each of the listed async functions.
 macro_rules! tests {
     ($($name:ident)*) => {$(
         mod $name {
             #[tokio::test(flavor = "multi_thread")]
             async fn test() -> anyhow::Result<()> {
-                tokio::time::timeout(crate::space::bound(), super::$name()).await?
+                tokio::time::timeout(crate::space::hang_timeout(), super::$name()).await?
             }
         }
     )*};
 }
 pub(crate) use tests;
 
-/// A lock space whose slots are all on the first of its clusters, which are called a, b and c.
-pub(crate) struct Space {
+/// Up to three clusters, named a, b and c. Initially, all slots are on a.
+pub(crate) struct Deployment {
     pub(crate) clusters: Vec<Servers>,
     pub(crate) source: MapSource,
     pub(crate) slot: Slot,
 }
 
-impl Space {
+impl Deployment {
     pub(crate) async fn start(kinds: &[Kind]) -> Result<Self> {
         let clusters =
             block_in_place(|| kinds.iter().map(|kind| Servers::start(*kind)).collect::<Result<Vec<_>>>())?;
@@ -64,9 +64,9 @@ impl Space {
         for (name, address) in ["b", "c"].into_iter().zip(&addresses[1..]) {
             map = map.with_cluster(name, address)?;
         }
-        let space = Self { clusters, source: map.into(), slot: Slot::of(&Key::new(HELD)?) };
-        space.mover().await?.init().await?;
-        Ok(space)
+        let deployment = Self { clusters, source: map.into(), slot: Slot::of(&Key::new(HELD)?) };
+        deployment.mover().await?.init().await?;
+        Ok(deployment)
     }
 
     pub(crate) async fn mover(&self) -> Result<Mover> {
@@ -77,8 +77,8 @@ impl Space {
         Ok(ShardedLocker::connect(self.source.clone(), options()).await?)
     }
 
-    /// A locker with a map of its own, which nobody keeps up to date.
-    pub(crate) async fn locker_with_old_map(&self) -> Result<ShardedLocker> {
+    /// Returns a locker with its own copy of the map, which is never updated.
+    pub(crate) async fn locker_with_stale_map(&self) -> Result<ShardedLocker> {
         Ok(ShardedLocker::connect(self.source.load().await?, options()).await?)
     }
 
@@ -90,23 +90,24 @@ impl Space {
         Ok(self.mover().await?.move_slot(self.slot, &self.name(cluster).await?, &()).await?)
     }
 
-    /// Moves the slot by a mover that is killed before a step.
+    /// Migrates the slot with a mover that stops before `step`, as if it had been killed.
     pub(crate) async fn stop_before(&self, step: Step, cluster: &str) -> Result<()> {
-        let killed = self.mover().await?.stopping_before(step);
-        let stopped = killed.move_slot(self.slot, &self.name(cluster).await?, &()).await;
-        let is_stopped = matches!(&stopped, Err(error) if error.kind() == ErrorKind::Closed);
-        ensure!(is_stopped, "it did not stop before {step}: {stopped:?}");
+        let mover = self.mover().await?.stopping_before(step);
+        let result = mover.move_slot(self.slot, &self.name(cluster).await?, &()).await;
+        let is_stopped = matches!(&result, Err(error) if error.kind() == ErrorKind::Closed);
+        ensure!(is_stopped, "the mover did not stop before {step}: {result:?}");
         Ok(())
     }
 
-    /// Opens the slot on a cluster as an operator does who knows that no lease is left.
+    /// Forces the slot open with a minimal wait, like an operator who knows that all leases have expired.
     pub(crate) async fn force(&self, cluster: &str) -> Result<Epoch> {
-        let (mover, to) = (self.mover().await?, self.name(cluster).await?);
+        let mover = self.mover().await?;
+        let to = self.name(cluster).await?;
         Ok(mover.force(self.slot, &to, Duration::from_millis(100), &()).await?)
     }
 
-    /// Expects the slot to be open on this cluster alone, and all markers to fit.
-    pub(crate) async fn is_open_on(&self, cluster: &str) -> Result<()> {
+    /// Checks that the slot is open only on `cluster`, and that all markers are consistent.
+    pub(crate) async fn assert_open_on(&self, cluster: &str) -> Result<()> {
         let mover = self.mover().await?;
         let status = &mover.status().await?[self.slot.index()];
         ensure!(status.open().map(ClusterName::as_str).eq([cluster]), "{status:?}");
@@ -116,20 +117,20 @@ impl Space {
     }
 }
 
-/// Expects a hold to be believed in, and to be where its slot is.
-pub(crate) async fn stands(guard: &LockGuard) -> Result<()> {
+/// Checks that both the cluster and the guard consider the lock held.
+pub(crate) async fn assert_held(guard: &LockGuard) -> Result<()> {
     guard.verify().await?;
-    ensure!(guard.is_held(), "the hold is not believed in: {:?}", guard.loss_reason());
+    ensure!(guard.is_held(), "the lock was lost: {:?}", guard.loss_reason());
     Ok(())
 }
 
-/// Does something in the moment in which a step begins.
-pub(crate) struct Before<F>(pub(crate) Step, pub(crate) F);
+/// An observer that calls a function just before a step.
+pub(crate) struct BeforeStep<F>(pub(crate) Step, pub(crate) F);
 
-impl<F: Fn() -> Result<()> + Send + Sync> MoveObserver for Before<F> {
+impl<F: Fn() -> Result<()> + Send + Sync> MoveObserver for BeforeStep<F> {
     fn tell(&self, event: &Event) {
         if matches!(event, Event::Begins { step, .. } if *step == self.0) {
-            block_in_place(&self.1).expect("what is done in between");
+            block_in_place(&self.1).expect("the callback should succeed");
         }
     }
 }

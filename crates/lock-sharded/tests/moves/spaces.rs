@@ -1,4 +1,4 @@
-//! What is known of the clusters of a lock space.
+//! Initialization and use of a deployment's clusters outside of migrations.
 
 use std::time::Duration;
 
@@ -12,50 +12,54 @@ use tokio::{task::block_in_place, time};
 use crate::space::{options, tests};
 
 tests! {
-    a_map_without_a_cluster_opens_nothing
-    all_clusters_tell_who_holds_keys
-    an_older_space_learns_of_its_clusters
+    init_rejects_a_map_that_omits_a_cluster_with_slots
+    holders_are_listed_from_all_clusters
+    init_adds_missing_redirects_to_an_older_deployment
     an_init_can_be_interrupted
-    unmoved_slots_cost_no_more_requests
+    unmigrated_slots_need_no_extra_requests
 }
 
 async fn mover(map: &ShardMap) -> Result<Mover> {
     Ok(Mover::connect(map.clone(), options()).await?)
 }
 
-/// A map that lacks a cluster opens none of that cluster's slots, until they were moved away.
-async fn a_map_without_a_cluster_opens_nothing() -> Result<()> {
+/// A cluster can only be removed from the map after its slots have been migrated away.
+async fn init_rejects_a_map_that_omits_a_cluster_with_slots() -> Result<()> {
     let (redis, etcd) = block_in_place(|| anyhow::Ok((Redis::start()?, Etcd::start()?)))?;
-    let alone = ShardMap::even([("a", redis.url())])?;
-    let both = alone.clone().with_cluster("b", format!("etcd:{}", etcd.url()))?;
+    let only_a = ShardMap::even([("a", redis.url())])?;
+    let both = only_a.clone().with_cluster("b", format!("etcd:{}", etcd.url()))?;
     let both = both.with_slots("b", &"254-255".parse()?)?;
     ensure!(mover(&both).await?.init().await? == 256);
-    assert_rejected(mover(&alone).await?.init().await, ErrorKind::UnsafeConfig, "no cluster b");
+    assert_rejected(mover(&only_a).await?.init().await, ErrorKind::UnsafeConfig, "no cluster b");
 
     let operator = mover(&both).await?;
     ensure!(operator.init().await? == 0 && operator.verify().await?.is_empty());
     for slot in both.slots_on("b")?.iter() {
-        ensure!(operator.came_from(*slot).await.is_err(), "it was never moved");
+        ensure!(operator.came_from(*slot).await.is_err(), "the slot should have no migration history");
         operator.move_slot(*slot, &both.named("a")?, &()).await?;
     }
-    let operator = mover(&alone).await?;
+    let operator = mover(&only_a).await?;
     ensure!(operator.init().await? == 0 && operator.verify().await?.is_empty());
     Ok(())
 }
 
-async fn all_clusters_tell_who_holds_keys() -> Result<()> {
+async fn holders_are_listed_from_all_clusters() -> Result<()> {
     let (redis, etcd) = block_in_place(|| anyhow::Ok((Redis::start()?, Etcd::start()?)))?;
     let map = ShardMap::even([("a", redis.url()), ("b", format!("etcd:{}", etcd.url()))])?;
     mover(&map).await?.init().await?;
     let locks = ShardedLocker::connect(map, options().with_name("billing")).await?;
     let held = locks.lock_all((0..20).map(|number| format!("orders/{number}"))).await?;
-    let (mut after, mut seen) = (None::<String>, 0);
+    let mut after = None::<String>;
+    let mut seen = 0;
     loop {
         let page = locks.holders(after.as_deref()).await?;
         for holder in &page.holders {
             let key = holder.key.as_str();
             ensure!(held.fencing_token(key) == Some(holder.fencing_token), "{holder:?}");
-            ensure!(locks.holder(key).await?.context("it is held")?.id == holder.id, "{holder:?}");
+            ensure!(
+                locks.holder(key).await?.context("the lock should be held")?.id == holder.id,
+                "{holder:?}"
+            );
         }
         seen += page.holders.len();
         after = page.next;
@@ -63,43 +67,43 @@ async fn all_clusters_tell_who_holds_keys() -> Result<()> {
             break;
         }
     }
-    ensure!(seen == 20, "{seen} of 20 were told");
+    ensure!(seen == 20, "{seen} of 20 holders were listed");
     Ok(held.release().await?)
 }
 
 /// Two clusters with half of the slots each, which are not open yet.
-fn halves() -> Result<([Etcd; 2], ShardMap)> {
+fn start_two_clusters() -> Result<([Etcd; 2], ShardMap)> {
     let clusters = block_in_place(|| anyhow::Ok([Etcd::start()?, Etcd::start()?]))?;
     let [a, b] = clusters.each_ref().map(|etcd| format!("etcd:{}", etcd.url()));
     Ok((clusters, ShardMap::even([("a", a), ("b", b)])?))
 }
 
-/// Earlier versions told a cluster of its own slots only. They are told of all by an `init` with the whole map.
-async fn an_older_space_learns_of_its_clusters() -> Result<()> {
-    let (clusters, both) = halves()?;
-    let alone = ShardMap::even([("a", format!("etcd:{}", clusters[0].url()))])?;
+/// Earlier versions only stored markers for a cluster's own slots. Running `init` with the full map adds the others.
+async fn init_adds_missing_redirects_to_an_older_deployment() -> Result<()> {
+    let (clusters, both) = start_two_clusters()?;
+    let only_a = ShardMap::even([("a", format!("etcd:{}", clusters[0].url()))])?;
     mover(&both).await?.init().await?;
     for cluster in &clusters {
         let mut operator = Client::connect([cluster.url()], None).await?;
         let all = operator.get("", Some(GetOptions::new().with_all_keys())).await?;
-        for told in all.kvs().iter().filter(|pair| pair.value().starts_with(b"moved ")) {
-            operator.delete(told.key(), None).await?;
+        for redirect in all.kvs().iter().filter(|pair| pair.value().starts_with(b"moved ")) {
+            operator.delete(redirect.key(), None).await?;
         }
     }
-    assert_rejected(mover(&alone).await?.init().await, ErrorKind::UnsafeConfig, "record of slots 128-255");
+    assert_rejected(mover(&only_a).await?.init().await, ErrorKind::UnsafeConfig, "record of slots 128-255");
     ensure!(mover(&both).await?.init().await? == 0);
-    assert_rejected(mover(&alone).await?.init().await, ErrorKind::UnsafeConfig, "no cluster b");
+    assert_rejected(mover(&only_a).await?.init().await, ErrorKind::UnsafeConfig, "no cluster b");
     Ok(())
 }
 
-/// What was interrupted is gone on with, wherever that was.
+/// The next `init` continues from wherever the previous one was interrupted.
 async fn an_init_can_be_interrupted() -> Result<()> {
-    let (_clusters, map) = halves()?;
-    for limit in (1..).map(|tries| Duration::from_millis(5) * tries) {
+    let (_clusters, map) = start_two_clusters()?;
+    for timeout in (1..).map(|attempt| Duration::from_millis(5) * attempt) {
         let operator = mover(&map).await?;
-        operator.status().await?; // Connected, each try gets farther.
-        if let Ok(opened) = time::timeout(limit, operator.init()).await {
-            println!("the last one had {limit:?}, and opened {}", opened?);
+        operator.status().await?; // Connect first, so that each attempt makes progress.
+        if let Ok(opened) = time::timeout(timeout, operator.init()).await {
+            println!("the last attempt had a timeout of {timeout:?}, and opened {} slots", opened?);
             break;
         }
     }
@@ -108,29 +112,32 @@ async fn an_init_can_be_interrupted() -> Result<()> {
     Ok(())
 }
 
-/// A refused try costs what it costs without slots: one request on etcd; on ZooKeeper the node is made, the queue
-/// listed, the marker looked at, and the node deleted.
-async fn unmoved_slots_cost_no_more_requests() -> Result<()> {
-    const TRIES: u64 = 20;
+/// A `try_lock` on a held key costs the same as without sharding. That is one request on etcd. ZooKeeper needs four, to
+/// create the node, list the queue, read the marker and delete the node.
+async fn unmigrated_slots_need_no_extra_requests() -> Result<()> {
+    const ATTEMPTS: u64 = 20;
     let (etcd, zookeeper) = block_in_place(|| anyhow::Ok((Etcd::start()?, ZooKeeper::start()?)))?;
     let servers: [(_, &dyn Fn() -> Result<u64>, _); 2] = [
         (format!("etcd:{}", etcd.url()), &|| etcd.requests(), 1),
         (format!("zk://{}", zookeeper.address()), &|| zookeeper.requests(), 4),
     ];
-    for (address, requests, each) in servers {
+    for (address, requests, per_attempt) in servers {
         let map = ShardMap::even([("a", address)])?;
         mover(&map).await?.init().await?;
-        // So long that no renewal falls into the test.
+        // The TTL is long enough that no renewal happens during the test.
         let options = || options().with_ttl(Duration::from_secs(600));
         let _held = ShardedLocker::connect(map.clone(), options()).await?.lock("orders/42").await?;
         let other = ShardedLocker::connect(map, options()).await?;
         ensure!(other.try_lock("orders/42").await?.is_none());
         let before = requests()?;
-        for _ in 0..TRIES {
+        for _ in 0..ATTEMPTS {
             ensure!(other.try_lock("orders/42").await?.is_none());
         }
-        let asked = requests()? - before;
-        ensure!(asked < TRIES * each + TRIES / 2, "{asked} requests for {TRIES} tries");
+        let request_count = requests()? - before;
+        ensure!(
+            request_count < ATTEMPTS * per_attempt + ATTEMPTS / 2,
+            "{request_count} requests for {ATTEMPTS} attempts"
+        );
     }
     Ok(())
 }

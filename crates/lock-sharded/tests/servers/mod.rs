@@ -1,6 +1,6 @@
-//! The servers of one cluster, of any kind on which slots can be.
+//! The test servers of one cluster, for each backend that supports sharding.
 
-#![allow(dead_code, reason = "the suite and the tests of moves need a part each")]
+#![allow(dead_code, reason = "the conformance and migration tests each use only a part of this module")]
 
 use std::any::Any;
 
@@ -16,7 +16,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// What a map says of a cluster with these servers.
+    /// Returns the URL that a shard map lists for a cluster with these servers.
     pub(crate) fn address(self, urls: &str) -> String {
         let scheme = match self {
             Self::Etcd => "etcd:",
@@ -40,17 +40,17 @@ impl Servers {
         Ok(Self(
             kind,
             match kind {
-                // As people start it: all such servers take each other's cluster for their own.
+                // Use the default configuration as users do, although it gives every cluster the same cluster ID.
                 Kind::Etcd => Box::new(Etcd::builder().default_config().start_cluster(1)?),
                 Kind::Zk => Box::new(ZooKeeperCluster::start(1)?),
                 Kind::Redis => redis(1, "always")?,
-                // What was written survives a kill, and no test waits for three disks.
+                // Without fsync, data still survives a killed process, and tests don't wait for three disk writes.
                 Kind::Redlock => redis(3, "no")?,
             },
         ))
     }
 
-    /// The address of each server, as it stands in that of the cluster.
+    /// Returns each server's address in the form that the cluster's URL uses.
     pub(crate) fn urls(&self) -> Vec<String> {
         let scheme = match self.0 {
             Kind::Etcd => "http://",
@@ -60,34 +60,34 @@ impl Servers {
         self.1.addresses().iter().map(|address| format!("{scheme}{address}")).collect()
     }
 
-    /// The servers of a cluster that is made of Redis.
+    /// Returns the servers of a Redis or Redlock cluster.
     pub(crate) fn redis(&self) -> &[Redis] {
         let cluster: &dyn Any = &*self.1;
         cluster.downcast_ref::<Vec<Redis>>().expect("these servers are Redis")
     }
 
-    fn each(&self, act: fn(&dyn Server) -> Result<()>) -> Result<()> {
-        self.1.servers().into_iter().try_for_each(act)
+    fn for_each_server(&self, action: fn(&dyn Server) -> Result<()>) -> Result<()> {
+        self.1.servers().into_iter().try_for_each(action)
     }
 
     pub(crate) fn pause(&self) -> Result<()> {
-        self.each(|server| server.pause())
+        self.for_each_server(|server| server.pause())
     }
 
     pub(crate) fn resume(&self) -> Result<()> {
-        self.each(|server| server.resume())
+        self.for_each_server(|server| server.resume())
     }
 
     pub(crate) fn kill(&self) -> Result<()> {
-        self.each(|server| server.kill())
+        self.for_each_server(|server| server.kill())
     }
 
     pub(crate) fn restart(&self) -> Result<()> {
         self.kill()?;
-        self.each(|server| server.restart())
+        self.for_each_server(|server| server.restart())
     }
 
-    /// Restarts them with nothing.
+    /// Restarts the servers without their data.
     pub(crate) fn wipe(&self) -> Result<()> {
         self.kill()?;
         self.1.empty()

@@ -1,4 +1,4 @@
-//! What each command does.
+//! The implementation of each subcommand.
 
 use std::collections::BTreeMap;
 
@@ -8,38 +8,38 @@ use lock_sharded::{
 };
 use serde_json::json;
 
-use crate::{Cli, Command, Move, output::Screen};
+use crate::{Cli, Command, Move, output::Output};
 
-/// Runs the command, and returns whether all is well.
+/// Runs the command, and returns whether it succeeded.
 pub(crate) async fn run(cli: Cli) -> Result<bool> {
     let mover = Mover::connect(cli.map.clone(), cli.options()).await?;
-    let screen = Screen::new(cli.json);
+    let output = Output::new(cli.json);
     match cli.command {
         Command::Init => {
             let opened = mover.init().await?;
-            screen.say(json!({ "opened": opened }), format!("{opened} slots opened"));
+            output.print(json!({ "opened": opened }), format!("{opened} slots opened"));
         }
-        Command::Status => status(&mover, &screen).await?,
+        Command::Status => status(&mover, &output).await?,
         Command::Find { key } => {
             let map = mover.map().await?;
             let (slot, cluster) = map.find(&key)?;
             let found = json!({ "key": key, "slot": slot.index(), "cluster": cluster.as_str() });
-            screen.say(found, format!("{key:?} is in slot {slot}, which the map assigns to {cluster}"));
+            output.print(found, format!("{key:?} is in slot {slot}, which the map assigns to {cluster}"));
         }
-        Command::Plan(what) => plan(&mover, &what, &screen).await?,
-        Command::Move(what) if what.dry_run => plan(&mover, &what, &screen).await?,
-        Command::Move(what) => {
-            let to = mover.map().await?.named(&what.to)?;
-            let mover = match what.stop_before {
+        Command::Plan(args) => plan(&mover, &args, &output).await?,
+        Command::Move(args) if args.dry_run => plan(&mover, &args, &output).await?,
+        Command::Move(args) => {
+            let to = mover.map().await?.named(&args.to)?;
+            let mover = match args.stop_before {
                 Some(step) => mover.stopping_before(step),
                 None => mover,
             };
-            let targets = what.slots.iter().map(|slot| (*slot, to.clone())).collect();
-            return Ok(move_all(&mover, targets, what.parallel, &screen).await);
+            let targets = args.slots.iter().map(|slot| (*slot, to.clone())).collect();
+            return Ok(move_all(&mover, targets, args.parallel, &output).await);
         }
         Command::Pause => {
             mover.pause(true).await?;
-            screen.say(
+            output.print(
                 json!({ "paused": true }),
                 "migrations are paused; those already in progress will finish".to_owned(),
             );
@@ -47,17 +47,24 @@ pub(crate) async fn run(cli: Cli) -> Result<bool> {
         Command::Resume { slots } => {
             mover.pause(false).await?;
             let moves = mover.unfinished().await?.into_iter();
-            let targets =
-                moves.filter(|one| is_among(one, slots.as_ref())).map(|one| (one.slot, one.to)).collect();
-            return Ok(move_all(&mover, targets, 4, &screen).await);
+            let targets = moves
+                .filter(|migration| is_selected(migration, slots.as_ref()))
+                .map(|migration| (migration.slot, migration.to))
+                .collect();
+            return Ok(move_all(&mover, targets, 4, &output).await);
         }
         Command::Abort { slots } => {
-            for one in mover.unfinished().await?.into_iter().filter(|one| is_among(one, slots.as_ref())) {
-                let given_up = mover.abort(one.slot).await?;
-                let SlotMove { slot, from, to, id, .. } = given_up;
+            for migration in mover
+                .unfinished()
+                .await?
+                .into_iter()
+                .filter(|migration| is_selected(migration, slots.as_ref()))
+            {
+                let aborted = mover.abort(migration.slot).await?;
+                let SlotMove { slot, from, to, id, .. } = aborted;
                 let text =
                     format!("slot {slot}: aborted the migration to {to}; the slot is open on {from} again");
-                screen.say(
+                output.print(
                     json!({ "slot": slot.index(), "aborted": id.to_string(), "open": from.as_str() }),
                     text,
                 );
@@ -68,35 +75,36 @@ pub(crate) async fn run(cli: Cli) -> Result<bool> {
             for slot in slots.iter() {
                 targets.push((*slot, mover.came_from(*slot).await?));
             }
-            return Ok(move_all(&mover, targets, 4, &screen).await);
+            return Ok(move_all(&mover, targets, 4, &output).await);
         }
         Command::Verify => {
             let problems = mover.verify().await?;
             for problem in &problems {
                 let line = json!({ "slot": problem.slot.index(), "problem": problem.message });
-                screen.say(line, format!("slot {}: {}", problem.slot, problem.message));
+                output.print(line, format!("slot {}: {}", problem.slot, problem.message));
             }
             if problems.is_empty() {
                 let text =
                     "no problems found: each slot is open on one cluster, and no copied lock is orphaned"
                         .to_owned();
-                screen.say(json!({ "problems": 0 }), text);
+                output.print(json!({ "problems": 0 }), text);
             }
             return Ok(problems.is_empty());
         }
         Command::RebuildMap => {
-            let wrong = mover.rebuild_map().await?;
-            screen.say(json!({ "corrected": wrong }), format!("corrected {wrong} slots in the map"));
+            let corrected = mover.rebuild_map().await?;
+            output
+                .print(json!({ "corrected": corrected }), format!("corrected {corrected} slots in the map"));
         }
         Command::Force { slots, retire: Some(at), .. } => {
             let at = mover.map().await?.named(&at)?;
             for slot in slots.iter() {
-                let done = mover.retire(*slot, &at).await?;
+                let is_retired = mover.retire(*slot, &at).await?;
                 let text = format!(
                     "slot {slot}: {}",
-                    if done { "retired" } else { "left unchanged, because there is nothing to retire" }
+                    if is_retired { "retired" } else { "left unchanged, because there is nothing to retire" }
                 );
-                screen.say(json!({ "slot": slot.index(), "retired": done }), text);
+                output.print(json!({ "slot": slot.index(), "retired": is_retired }), text);
             }
         }
         Command::Force { slots, to, longest_ttl, .. } => {
@@ -105,68 +113,68 @@ pub(crate) async fn run(cli: Cli) -> Result<bool> {
             };
             let to = mover.map().await?.named(&to)?;
             let force = async |slot| {
-                mover.force(slot, &to, longest_ttl, &screen).await?;
-                screen.done();
+                mover.force(slot, &to, longest_ttl, &output).await?;
+                output.done();
                 Ok(())
             };
-            // All slots at once, so that the leases are waited for once.
-            let forced = slots.iter().map(|slot| (*slot, force(*slot).boxed_local()));
-            return Ok(run_all(forced.collect(), Slot::COUNT, &screen).await);
+            // Force all slots concurrently, so that their waits for lease expiry overlap.
+            let jobs = slots.iter().map(|slot| (*slot, force(*slot).boxed_local()));
+            return Ok(run_all(jobs.collect(), Slot::COUNT, &output).await);
         }
     }
     Ok(true)
 }
 
-fn is_among(one: &SlotMove, slots: Option<&Slots>) -> bool {
-    slots.is_none_or(|slots| slots.contains(&one.slot))
+fn is_selected(migration: &SlotMove, slots: Option<&Slots>) -> bool {
+    slots.is_none_or(|slots| slots.contains(&migration.slot))
 }
 
-/// Moves each slot to its cluster; returns whether all were moved.
+/// Migrates each slot to its target cluster. Returns whether all migrations succeeded.
 async fn move_all(
     mover: &Mover,
     targets: Vec<(Slot, ClusterName)>,
     parallel: usize,
-    screen: &Screen,
+    output: &Output,
 ) -> bool {
-    let moves = targets.iter().map(|(slot, to)| (*slot, move_one(mover, *slot, to, screen).boxed_local()));
-    run_all(moves.collect(), parallel, screen).await
+    let moves = targets.iter().map(|(slot, to)| (*slot, move_one(mover, *slot, to, output).boxed_local()));
+    run_all(moves.collect(), parallel, output).await
 }
 
-/// Runs the jobs, each of a slot, so many at once; returns whether all went well.
+/// Runs one job per slot, up to `parallel` at a time. Returns whether all of them succeeded.
 async fn run_all(
     jobs: Vec<(Slot, LocalBoxFuture<'_, Result<()>>)>,
     parallel: usize,
-    screen: &Screen,
+    output: &Output,
 ) -> bool {
-    screen.begin(jobs.len());
-    let mut running = stream::iter(jobs)
+    output.start(jobs.len());
+    let mut results = stream::iter(jobs)
         .map(|(slot, job)| async move { (slot, job.await) })
         .buffer_unordered(parallel.max(1));
-    let mut is_well = true;
-    while let Some((slot, done)) = running.next().await {
-        if let Err(error) = done {
-            is_well = false;
-            screen.failed(slot, &error);
+    let mut all_succeeded = true;
+    while let Some((slot, result)) = results.next().await {
+        if let Err(error) = result {
+            all_succeeded = false;
+            output.failed(slot, &error);
         }
     }
-    screen.end();
-    is_well
+    output.finish();
+    all_succeeded
 }
 
-async fn move_one(mover: &Mover, slot: Slot, to: &ClusterName, screen: &Screen) -> Result<()> {
+async fn move_one(mover: &Mover, slot: Slot, to: &ClusterName, output: &Output) -> Result<()> {
     if mover.map().await.is_ok_and(|map| map.is_paused()) {
         let message = "migrations are paused; run `lock-shards resume` to continue";
         return Err(Error::new(ErrorKind::Closed, message));
     }
-    let moved = mover.move_slot(slot, to, screen).await?;
-    screen.moved(&moved);
+    let moved = mover.move_slot(slot, to, output).await?;
+    output.moved(&moved);
     Ok(())
 }
 
 /// Prints the state of all slots, with one line for all slots in the same state.
-async fn status(mover: &Mover, screen: &Screen) -> Result<()> {
+async fn status(mover: &Mover, output: &Output) -> Result<()> {
     let map = mover.map().await?;
-    let mut alike = BTreeMap::<String, Vec<Slot>>::new();
+    let mut by_state = BTreeMap::<String, Vec<Slot>>::new();
     let statuses = mover.status().await?;
     for status in &statuses {
         let line = json!({
@@ -176,21 +184,21 @@ async fn status(mover: &Mover, screen: &Screen) -> Result<()> {
             "unknown": status.unknown.iter().map(|(name, _)| name.to_string()).collect::<Vec<_>>(),
             "map": map.home(status.slot).as_str(),
         });
-        if screen.json {
-            screen.say(line, String::new());
+        if output.json {
+            output.print(line, String::new());
         } else {
-            alike.entry(describe(status, map.home(status.slot))).or_default().push(status.slot);
+            by_state.entry(describe(status, map.home(status.slot))).or_default().push(status.slot);
         }
     }
-    for (what, slots) in alike {
-        println!("{:>4} slots  {what}\n            {}", slots.len(), slots.into_iter().collect::<Slots>());
+    for (state, slots) in by_state {
+        println!("{:>4} slots  {state}\n            {}", slots.len(), slots.into_iter().collect::<Slots>());
     }
     if let Some(status) = statuses.first() {
         for (name, error) in &status.unknown {
-            screen.warn(&format!("{name} did not respond: {error}"));
+            output.warn(&format!("{name} did not respond: {error}"));
         }
     }
-    if map.is_paused() && !screen.json {
+    if map.is_paused() && !output.json {
         println!("Migrations are paused.");
     }
     Ok(())
@@ -198,7 +206,7 @@ async fn status(mover: &Mover, screen: &Screen) -> Result<()> {
 
 fn describe(status: &SlotStatus, home: &ClusterName) -> String {
     let open: Vec<_> = status.open().map(ToString::to_string).collect();
-    let moving = status.markers.iter().find_map(|(name, marker)| match marker {
+    let migration = status.markers.iter().find_map(|(name, marker)| match marker {
         Marker::Sealed { to, .. } => Some(format!("migrating from {name} to {to}: ")),
         Marker::Preparing { from, .. } => Some(format!("migrating from {from} to {name}: ")),
         _ => None,
@@ -208,18 +216,18 @@ fn describe(status: &SlotStatus, home: &ClusterName) -> String {
     } else {
         String::new()
     };
-    let of = match open.as_slice() {
+    let location = match open.as_slice() {
         [] => "not open on any cluster".to_owned(),
         open => format!("open on {}", open.join(" and ")),
     };
-    format!("{}{of}{map}", moving.unwrap_or_default())
+    format!("{}{location}{map}", migration.unwrap_or_default())
 }
 
-/// Prints the steps that a move would take, and takes none.
-async fn plan(mover: &Mover, what: &Move, screen: &Screen) -> Result<()> {
-    let to = mover.map().await?.named(&what.to)?;
+/// Prints the steps of a migration without running them.
+async fn plan(mover: &Mover, args: &Move, output: &Output) -> Result<()> {
+    let to = mover.map().await?.named(&args.to)?;
     let mut by_home = BTreeMap::<String, Vec<Slot>>::new();
-    for status in mover.status().await?.into_iter().filter(|status| what.slots.contains(&status.slot)) {
+    for status in mover.status().await?.into_iter().filter(|status| args.slots.contains(&status.slot)) {
         let home = match status.open().next() {
             Some(open) if *open == to => continue,
             Some(open) => open.to_string(),
@@ -228,7 +236,7 @@ async fn plan(mover: &Mover, what: &Move, screen: &Screen) -> Result<()> {
         by_home.entry(home).or_default().push(status.slot);
     }
     if by_home.is_empty() {
-        screen.say(json!({ "slots": [] }), format!("all of these slots are already on {to}"));
+        output.print(json!({ "slots": [] }), format!("all of these slots are already on {to}"));
     }
     for (from, slots) in by_home {
         let slots: Slots = slots.into_iter().collect();
@@ -238,10 +246,10 @@ async fn plan(mover: &Mover, what: &Move, screen: &Screen) -> Result<()> {
         let text = format!(
             "{} slots from {from} to {to} ({slots}), {} at a time; steps for each slot:\n{}",
             slots.len(),
-            what.parallel,
+            args.parallel,
             numbered.collect::<Vec<_>>().join("\n")
         );
-        screen.say(line, text);
+        output.print(line, text);
     }
     Ok(())
 }

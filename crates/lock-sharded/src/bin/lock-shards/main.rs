@@ -1,4 +1,4 @@
-//! `lock-shards`: shows where the slots of a lock space are, and moves them.
+//! `lock-shards`, a command that shows where shard slots are and migrates them.
 
 mod commands;
 mod output;
@@ -93,7 +93,7 @@ enum Command {
 #[derive(clap::Args)]
 struct Move {
     /// The slots to migrate, such as `0-99,200`, or `all`
-    #[arg(long, value_parser = some_slots)]
+    #[arg(long, value_parser = slots_or_all)]
     slots: Slots,
     /// The destination cluster, by its name in the map
     #[arg(long)]
@@ -116,7 +116,7 @@ fn seconds(text: &str) -> Result<Duration, String> {
     seconds.ok_or_else(|| format!("expected a number of seconds, but got {text:?}"))
 }
 
-fn some_slots(text: &str) -> Result<Slots, lock_sharded::Error> {
+fn slots_or_all(text: &str) -> Result<Slots, lock_sharded::Error> {
     if text == "all" { Ok(Slots::all()) } else { text.parse() }
 }
 

@@ -1,4 +1,4 @@
-//! The output: a progress bar and lines for people, or JSON for programs.
+//! Prints results either as text with a progress bar, or as JSON.
 
 use std::{
     collections::HashMap,
@@ -10,35 +10,35 @@ use indicatif::{ProgressBar, ProgressStyle};
 use lock_sharded::{Error, Event, FencingToken, MoveObserver, Moved, Slot};
 use serde_json::{Value, json};
 
-pub(crate) struct Screen {
+pub(crate) struct Output {
     pub(crate) json: bool,
     bar: ProgressBar,
-    seen: Mutex<SeenMoves>,
+    progress: Mutex<Progress>,
 }
 
 #[derive(Default)]
-struct SeenMoves {
+struct Progress {
     slots: usize,
     done: usize,
     failed: usize,
     copied: usize,
     freed: usize,
-    refused: Vec<Duration>,
-    /// How many holds of each slot remain to be taken over, and the oldest of them.
+    delays: Vec<Duration>,
+    /// For each slot, the number of copies that have not been adopted yet, and the oldest of them.
     left: HashMap<Slot, (usize, Option<(String, FencingToken)>)>,
 }
 
-impl Screen {
+impl Output {
     pub(crate) fn new(json: bool) -> Self {
-        Self { json, bar: ProgressBar::hidden(), seen: Mutex::default() }
+        Self { json, bar: ProgressBar::hidden(), progress: Mutex::default() }
     }
 
-    fn seen(&self) -> MutexGuard<'_, SeenMoves> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    fn progress(&self) -> MutexGuard<'_, Progress> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Prints `line` for programs, or `text` for people.
-    pub(crate) fn say(&self, line: Value, text: String) {
+    /// Prints `line` in JSON mode, and `text` otherwise.
+    pub(crate) fn print(&self, line: Value, text: String) {
         if self.json {
             println!("{line}");
         } else {
@@ -50,8 +50,8 @@ impl Screen {
         self.bar.suspend(|| eprintln!("lock-shards: {text}"));
     }
 
-    pub(crate) fn begin(&self, slots: usize) {
-        self.seen().slots = slots;
+    pub(crate) fn start(&self, slots: usize) {
+        self.progress().slots = slots;
         if !self.json {
             let style = ProgressStyle::with_template("{bar:30} {pos}/{len} slots, {elapsed}  {wide_msg}");
             self.bar.set_style(style.expect("a valid template"));
@@ -61,20 +61,20 @@ impl Screen {
     }
 
     pub(crate) fn moved(&self, moved: &Moved) {
-        let mut seen = self.seen();
-        seen.copied += moved.copied;
-        seen.freed += moved.freed;
-        drop(seen);
+        let mut progress = self.progress();
+        progress.copied += moved.copied;
+        progress.freed += moved.freed;
+        drop(progress);
         self.done();
     }
 
     pub(crate) fn done(&self) {
-        self.seen().done += 1;
+        self.progress().done += 1;
         self.bar.inc(1);
     }
 
     pub(crate) fn failed(&self, slot: Slot, error: &Error) {
-        self.seen().failed += 1;
+        self.progress().failed += 1;
         if self.json {
             println!("{}", json!({ "slot": slot.index(), "error": error.to_string() }));
         } else {
@@ -82,15 +82,16 @@ impl Screen {
         }
     }
 
-    pub(crate) fn end(&self) {
+    pub(crate) fn finish(&self) {
         self.bar.finish_and_clear();
-        let seen = self.seen();
-        let longest = seen.refused.iter().max().copied().unwrap_or_default();
-        let mean = seen.refused.iter().sum::<Duration>()
-            / u32::try_from(seen.refused.len().max(1)).unwrap_or(u32::MAX);
-        let SeenMoves { slots, done, failed, copied, freed, .. } = &*seen;
+        let progress = self.progress();
+        let longest = progress.delays.iter().max().copied().unwrap_or_default();
+        let mean = progress.delays.iter().sum::<Duration>()
+            / u32::try_from(progress.delays.len().max(1)).unwrap_or(u32::MAX);
+        let Progress { slots, done, failed, copied, freed, .. } = &*progress;
         let milliseconds = |time: Duration| (time.as_secs_f64() * 1e4).round() / 10.0;
-        let (longest, mean) = (milliseconds(longest), milliseconds(mean));
+        let longest = milliseconds(longest);
+        let mean = milliseconds(mean);
         let line = json!({
             "slots": slots, "done": done, "failed": failed, "copied": copied, "freed": freed,
             "refused_ms": { "longest": longest, "mean": mean },
@@ -99,32 +100,32 @@ impl Screen {
             "{done} of {slots} slots done, {failed} failed; {copied} locks copied, {freed} copies deleted; \
              new locks were delayed for {mean} ms on average and {longest} ms at most"
         );
-        drop(seen);
-        self.say(line, text);
+        drop(progress);
+        self.print(line, text);
     }
 
-    fn show(&self, seen: &SeenMoves) {
-        let left: usize = seen.left.values().map(|(left, _)| left).sum();
+    fn update_bar(&self, progress: &Progress) {
+        let left: usize = progress.left.values().map(|(left, _)| left).sum();
         let oldest =
-            seen.left.values().filter_map(|(_, oldest)| oldest.as_ref()).min_by_key(|(_, token)| *token);
+            progress.left.values().filter_map(|(_, oldest)| oldest.as_ref()).min_by_key(|(_, token)| *token);
         let oldest =
             oldest.map_or(String::new(), |(key, token)| format!(", oldest {key:?} with token {token}"));
-        let refused: Duration = seen.refused.iter().sum();
-        self.bar.set_message(format!("{left} locks left{oldest}; total delay {refused:.1?}"));
+        let delay: Duration = progress.delays.iter().sum();
+        self.bar.set_message(format!("{left} locks left{oldest}; total delay {delay:.1?}"));
     }
 }
 
-impl MoveObserver for Screen {
+impl MoveObserver for Output {
     fn tell(&self, event: &Event) {
         let line = match event {
             Event::Begins { slot, step } => json!({ "slot": slot.index(), "step": step.to_string() }),
             Event::Opened { slot, copied, refused } => {
-                self.seen().refused.extend(*refused);
-                let refused = refused.map(|refused| refused.as_secs_f64() * 1e3);
-                json!({ "slot": slot.index(), "opened": true, "copied": copied, "refused_ms": refused })
+                self.progress().delays.extend(*refused);
+                let delay_ms = refused.map(|delay| delay.as_secs_f64() * 1e3);
+                json!({ "slot": slot.index(), "opened": true, "copied": copied, "refused_ms": delay_ms })
             }
             Event::Draining { slot, left, oldest } => {
-                self.seen().left.insert(*slot, (*left, oldest.clone()));
+                self.progress().left.insert(*slot, (*left, oldest.clone()));
                 let oldest =
                     oldest.as_ref().map(|(key, token)| json!({ "key": key, "token": token.to_string() }));
                 json!({ "slot": slot.index(), "left": left, "oldest": oldest })
@@ -136,7 +137,7 @@ impl MoveObserver for Screen {
                 json!({ "slot": slot.index(), "waits": reason })
             }
             Event::Done { slot } => {
-                self.seen().left.remove(slot);
+                self.progress().left.remove(slot);
                 json!({ "slot": slot.index(), "done": true })
             }
             _ => return,
@@ -144,7 +145,7 @@ impl MoveObserver for Screen {
         if self.json {
             println!("{line}");
         } else {
-            self.show(&self.seen());
+            self.update_bar(&self.progress());
         }
     }
 }
