@@ -14,28 +14,29 @@ use lock_local::LocalLocker;
 use tokio::task::{self, JoinSet};
 
 const TASKS: u64 = 100;
-const ADDITIONS: u64 = 100;
+const INCREMENTS: u64 = 100;
 
 /// A read-modify-write that is not atomic: other tasks can run between the read and the write.
-async fn add_one(counter: &AtomicU64) {
-    let read = counter.load(Ordering::Relaxed);
+async fn increment(counter: &AtomicU64) {
+    let value = counter.load(Ordering::Relaxed);
     task::yield_now().await;
-    counter.store(read + 1, Ordering::Relaxed);
+    counter.store(value + 1, Ordering::Relaxed);
 }
 
 async fn race(locks: Option<LocalLocker>) -> anyhow::Result<u64> {
     let counter = Arc::new(AtomicU64::new(0));
     let mut tasks = JoinSet::new();
     for _ in 0..TASKS {
-        let (counter, locks) = (Arc::clone(&counter), locks.clone());
+        let counter = Arc::clone(&counter);
+        let locks = locks.clone();
         tasks.spawn(async move {
-            for _ in 0..ADDITIONS {
+            for _ in 0..INCREMENTS {
                 match &locks {
-                    None => add_one(&counter).await,
+                    None => increment(&counter).await,
                     Some(locks) => {
                         // Wait until the key "counter" is free. Waiters are served in order of arrival.
                         let guard = locks.lock("counter").await?;
-                        add_one(&counter).await;
+                        increment(&counter).await;
                         // Dropping the guard also releases the lock, but only `release` reports a lost lock.
                         guard.release().await?;
                     }
@@ -44,23 +45,25 @@ async fn race(locks: Option<LocalLocker>) -> anyhow::Result<u64> {
             Ok::<_, lock_local::Error>(())
         });
     }
-    while let Some(finished) = tasks.join_next().await {
-        finished??;
+    while let Some(result) = tasks.join_next().await {
+        result??;
     }
     Ok(counter.load(Ordering::Relaxed))
 }
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    println!("{TASKS} tasks increment a shared counter, {ADDITIONS} times each.");
+    println!("{TASKS} tasks increment a shared counter, {INCREMENTS} times each.");
 
-    let wrong = race(None).await?;
-    println!("Without a lock, the counter reaches {wrong}, because tasks overwrite each other's updates.");
+    let without_lock = race(None).await?;
+    println!(
+        "Without a lock, the counter reaches {without_lock}, because tasks overwrite each other's updates."
+    );
 
     let locks = LocalLocker::new();
-    let right = race(Some(locks.clone())).await?;
-    println!("With a lock, it reaches {right}.");
-    anyhow::ensure!(right == TASKS * ADDITIONS, "updates were lost even though the lock was held");
+    let with_lock = race(Some(locks.clone())).await?;
+    println!("With a lock, it reaches {with_lock}.");
+    anyhow::ensure!(with_lock == TASKS * INCREMENTS, "updates were lost even though the lock was held");
 
     // Each key is an independent lock. Keys that are not in use take no memory.
     let order = locks.lock("orders/42").await?;
@@ -73,8 +76,8 @@ async fn main() -> anyhow::Result<()> {
     );
 
     println!(
-        "=> a lock prevents lost updates: {right} of {} increments counted, but only {wrong} without it",
-        TASKS * ADDITIONS
+        "=> a lock prevents lost updates: {with_lock} of {} increments counted, but only {without_lock} without it",
+        TASKS * INCREMENTS
     );
     Ok(())
 }

@@ -22,8 +22,8 @@ const CONTENDERS: u64 = 200;
 
 /// The critical section: ten chunks of computation, yielding to other tasks after each one.
 async fn job() {
-    for piece in 0..10_u64 {
-        std::hint::black_box((0..20_000).fold(piece, |sum, number| std::hint::black_box(sum ^ number)));
+    for chunk in 0..10_u64 {
+        std::hint::black_box((0..20_000).fold(chunk, |sum, number| std::hint::black_box(sum ^ number)));
         task::yield_now().await;
     }
 }
@@ -40,16 +40,20 @@ async fn spin(locks: &AnyLocker, attempts: &AtomicU64) -> lock_local::Result<Loc
 }
 
 /// Runs the competing tasks for one second, prints the results, and returns the number of completed jobs.
-async fn contend(how: &str, locks: AnyLocker, spinning: bool) -> u64 {
-    let (attempts, jobs) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
+async fn contend(label: &str, locks: AnyLocker, should_spin: bool) -> u64 {
+    let attempts = Arc::new(AtomicU64::new(0));
+    let jobs = Arc::new(AtomicU64::new(0));
     let cpu = || clock_gettime(ClockId::ProcessCPUTime);
-    let (cpu_before, end) = (cpu(), Instant::now() + Duration::from_secs(1));
+    let cpu_before = cpu();
+    let deadline = Instant::now() + Duration::from_secs(1);
     let mut contenders = task::JoinSet::new();
     for _ in 0..CONTENDERS {
-        let (attempts, jobs, locks) = (Arc::clone(&attempts), Arc::clone(&jobs), locks.clone());
+        let attempts = Arc::clone(&attempts);
+        let jobs = Arc::clone(&jobs);
+        let locks = locks.clone();
         contenders.spawn(async move {
-            while Instant::now() < end {
-                let _guard = if spinning {
+            while Instant::now() < deadline {
+                let _guard = if should_spin {
                     spin(&locks, &attempts).await?
                 } else {
                     attempts.fetch_add(1, Relaxed);
@@ -61,12 +65,13 @@ async fn contend(how: &str, locks: AnyLocker, spinning: bool) -> u64 {
             Ok::<_, lock_local::Error>(())
         });
     }
-    time::sleep_until(end.into()).await;
-    let (attempts, jobs) = (attempts.load(Relaxed), jobs.load(Relaxed));
-    let used = Duration::try_from(cpu() - cpu_before).unwrap_or_default().as_secs_f64();
-    let per_job = used * 1000.0 / jobs.max(1) as f64;
+    time::sleep_until(deadline.into()).await;
+    let attempts = attempts.load(Relaxed);
+    let jobs = jobs.load(Relaxed);
+    let cpu_seconds = Duration::try_from(cpu() - cpu_before).unwrap_or_default().as_secs_f64();
+    let per_job = cpu_seconds * 1000.0 / jobs.max(1) as f64;
     println!(
-        "{how:<24} {attempts:>10} attempts {jobs:>6} jobs {used:>6.2} s CPU {per_job:>8.2} ms CPU per job"
+        "{label:<24} {attempts:>10} attempts {jobs:>6} jobs {cpu_seconds:>6.2} s CPU {per_job:>8.2} ms CPU per job"
     );
     jobs
 }
@@ -81,9 +86,11 @@ async fn main() -> anyhow::Result<()> {
     drop(report);
 
     println!("{CONTENDERS} tasks compete for one lock for one second:");
-    let spinning = contend("spinning on try_lock", locks.into(), true).await;
-    let in_line = contend("waiting with lock", LocalLocker::new().into(), false).await;
+    let spin_jobs = contend("spinning on try_lock", locks.into(), true).await;
+    let queued_jobs = contend("waiting with lock", LocalLocker::new().into(), false).await;
     println!("Spinning spends CPU time on failed attempts, which slows down the task that holds the lock.");
-    println!("=> livelock: {spinning} jobs completed when spinning, and {in_line} when waiting in a queue");
+    println!(
+        "=> livelock: {spin_jobs} jobs completed when spinning, and {queued_jobs} when waiting in a queue"
+    );
     Ok(())
 }

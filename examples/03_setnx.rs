@@ -23,7 +23,9 @@ async fn main() -> anyhow::Result<()> {
     let start = std::sync::Arc::new(Barrier::new(BUYERS));
     let mut buyers = JoinSet::new();
     for number in 0..BUYERS {
-        let (url, options, start) = (url.clone(), options.clone(), start.clone());
+        let url = url.clone();
+        let options = options.clone();
+        let start = start.clone();
         buyers.spawn(async move {
             let locks = SetnxLocker::connect(url, options).await?;
             start.wait().await;
@@ -43,10 +45,10 @@ async fn main() -> anyhow::Result<()> {
     );
 
     let name = locks.name_in_redis("order")?;
-    let mut by_hand = redis::Client::open(url)?.get_multiplexed_async_connection().await?;
+    let mut connection = redis::Client::open(url)?.get_multiplexed_async_connection().await?;
 
     println!("Why a lock needs an owner check: another client deletes the winner's lock with a plain DEL.");
-    let () = redis::cmd("DEL").arg(&name).query_async(&mut by_hand).await?;
+    let () = redis::cmd("DEL").arg(&name).query_async(&mut connection).await?;
     let second = locks.try_lock("order").await?.expect("the key was just deleted");
     println!(
         "  Two buyers now think that they hold the lock, with fencing tokens {} and {}.",
@@ -60,17 +62,17 @@ async fn main() -> anyhow::Result<()> {
     second.release().await?;
 
     println!("Why a lock needs a TTL: a buyer crashes while holding the lock.");
-    let by_a_dead_buyer = format!("{:032x}:0", 0);
-    let () = redis::cmd("SET").arg(&name).arg(&by_a_dead_buyer).arg("NX").query_async(&mut by_hand).await?;
+    let crashed_owner = format!("{:032x}:0", 0);
+    let () = redis::cmd("SET").arg(&name).arg(&crashed_owner).arg("NX").query_async(&mut connection).await?;
     time::sleep(Duration::from_secs(2)).await;
     anyhow::ensure!(locks.try_lock("order").await?.is_none());
     println!("  Without a TTL, the order is still locked two seconds later, and would stay locked forever.");
     let () = redis::cmd("SET")
         .arg(&name)
-        .arg(&by_a_dead_buyer)
+        .arg(&crashed_owner)
         .arg("PX")
         .arg(1000)
-        .query_async(&mut by_hand)
+        .query_async(&mut connection)
         .await?;
     let guard = time::timeout(Duration::from_secs(10), locks.lock("order")).await??;
     println!("  With a TTL of one second, the lock expires and the next buyer acquires it.");
@@ -78,7 +80,7 @@ async fn main() -> anyhow::Result<()> {
     // exited first, the key would stay locked until its TTL expired.
     drop(guard);
     locks.close().await;
-    anyhow::ensure!(redis::cmd("EXISTS").arg(&name).query_async::<u8>(&mut by_hand).await? == 0);
+    anyhow::ensure!(redis::cmd("EXISTS").arg(&name).query_async::<u8>(&mut connection).await? == 0);
 
     println!("=> exactly one of {BUYERS} buyers won; a Redis lock also needs an owner check and a TTL");
     Ok(())

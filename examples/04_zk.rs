@@ -22,15 +22,15 @@ use tokio::{
 };
 
 const INSTANCES: usize = 3;
-const SESSION: Duration = Duration::from_secs(2);
+const SESSION_TTL: Duration = Duration::from_secs(2);
 
 async fn connect(prefix: &str) -> Result<ZkLocker> {
     let servers = env::var("LOCK_TEST_ZK").unwrap_or_else(|_| "127.0.0.1:2181".to_owned());
-    Ok(ZkLocker::connect(&servers, Options::default().with_ttl(SESSION).with_prefix(prefix)).await?)
+    Ok(ZkLocker::connect(&servers, Options::default().with_ttl(SESSION_TTL).with_prefix(prefix)).await?)
 }
 
 /// Runs in each instance: waits for the lock, then schedules tasks until the process is killed or loses the lock.
-async fn be_a_scheduler(prefix: &str) -> Result<()> {
+async fn run_scheduler(prefix: &str) -> Result<()> {
     let locks = connect(prefix).await?;
     println!("waiting");
     let guard = locks.lock("scheduler").await?;
@@ -49,7 +49,7 @@ async fn be_a_scheduler(prefix: &str) -> Result<()> {
 /// A child process that runs the scheduler, and its output.
 struct Instance {
     process: Child,
-    says: Lines<BufReader<ChildStdout>>,
+    stdout: Lines<BufReader<ChildStdout>>,
 }
 
 impl Instance {
@@ -57,14 +57,14 @@ impl Instance {
         let mut command = Command::new(env::current_exe()?);
         let mut process =
             command.args(["scheduler", prefix]).stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
-        let says = BufReader::new(process.stdout.take().context("stdout is not piped")?).lines();
-        Ok(Self { process, says })
+        let stdout = BufReader::new(process.stdout.take().context("stdout is not piped")?).lines();
+        Ok(Self { process, stdout })
     }
 
-    async fn hear(&mut self, word: &str) -> Result<String> {
+    async fn wait_for_line(&mut self, pattern: &str) -> Result<String> {
         loop {
-            let line = self.says.next_line().await?.context("an instance exited unexpectedly")?;
-            if line.contains(word) {
+            let line = self.stdout.next_line().await?.context("an instance exited unexpectedly")?;
+            if line.contains(pattern) {
                 return Ok(line);
             }
         }
@@ -74,31 +74,32 @@ impl Instance {
 #[tokio::main]
 async fn main() -> Result<()> {
     if let Some(prefix) = env::args().nth(2) {
-        return be_a_scheduler(&prefix).await;
+        return run_scheduler(&prefix).await;
     }
     let prefix = examples::prefix("tutorial04");
     println!("Starting {INSTANCES} instances of a scheduler.");
     let mut instances = Vec::new();
     for _ in 0..INSTANCES {
         let mut instance = Instance::start(&prefix)?;
-        instance.hear("waiting").await?;
+        instance.wait_for_line("waiting").await?;
         instances.push(instance);
     }
-    let mut killed: Option<Instant> = None;
+    let mut killed_at: Option<Instant> = None;
     while !instances.is_empty() {
-        let heard = instances.iter_mut().map(|instance| Box::pin(instance.hear("becomes the leader")));
-        let (line, index, _) = select_all(heard).await;
+        let announcements =
+            instances.iter_mut().map(|instance| Box::pin(instance.wait_for_line("becomes the leader")));
+        let (line, index, _) = select_all(announcements).await;
         println!("One instance {} ({} still waiting).", line?, instances.len() - 1);
-        if let Some(killed) = killed {
+        if let Some(killed_at) = killed_at {
             println!(
                 "  It took over {:.1} s after the previous leader was killed.",
-                killed.elapsed().as_secs_f64()
+                killed_at.elapsed().as_secs_f64()
             );
         }
-        let mut running = instances.remove(index);
-        println!("  It {}, and then we kill it.", running.hear("task 3").await?);
-        running.process.kill().await?;
-        killed = Some(Instant::now());
+        let mut leader = instances.remove(index);
+        println!("  It {}, and then we kill it.", leader.wait_for_line("task 3").await?);
+        leader.process.kill().await?;
+        killed_at = Some(Instant::now());
     }
     println!(
         "=> one of {INSTANCES} schedulers ran at a time, and the next took over when the leader was killed"

@@ -19,8 +19,8 @@ async fn connect(endpoints: &str, prefix: &str) -> Result<EtcdLocker> {
     Ok(EtcdLocker::connect(endpoints, Options::default().with_prefix(prefix)).await?)
 }
 
-async fn until_in_line(locks: &EtcdLocker, places: usize) -> Result<()> {
-    while locks.queue(KEY).await?.len() < places {
+async fn wait_for_queue_length(locks: &EtcdLocker, length: usize) -> Result<()> {
+    while locks.queue(KEY).await?.len() < length {
         time::sleep(Duration::from_millis(5)).await;
     }
     Ok(())
@@ -40,18 +40,20 @@ async fn main() -> Result<()> {
     let (served, mut order) = mpsc::unbounded_channel();
     let mut waiters = JoinSet::new();
     for number in 1..=WAITERS {
-        let (others, served) = (connect(&endpoints, &prefix).await?, served.clone());
+        let client = connect(&endpoints, &prefix).await?;
+        let served = served.clone();
         waiters.spawn(async move {
-            let guard = others.lock(KEY).await?;
+            let guard = client.lock(KEY).await?;
             served.send((number, guard.fencing_token()))?;
             anyhow::Ok(guard.release().await?)
         });
-        until_in_line(&locks, 1 + number).await?;
+        wait_for_queue_length(&locks, 1 + number).await?;
     }
     println!("The queue in etcd:");
-    for (place, entry) in locks.queue(KEY).await?.iter().enumerate() {
-        let what = if place == 0 { "holds the lock".to_owned() } else { format!("watches entry {place}") };
-        println!("  {}. token {:>4}, lease {:x}: {what}", place + 1, entry.fencing_token, entry.lease);
+    for (position, entry) in locks.queue(KEY).await?.iter().enumerate() {
+        let role =
+            if position == 0 { "holds the lock".to_owned() } else { format!("watches entry {position}") };
+        println!("  {}. token {:>4}, lease {:x}: {role}", position + 1, entry.fencing_token, entry.lease);
     }
     guard.release().await?;
     while let Some(waiter) = waiters.join_next().await {
@@ -74,8 +76,8 @@ async fn main() -> Result<()> {
     let mut operator = etcd_client::Client::connect(endpoints, None).await?;
     let (report, mut progress) = mpsc::unbounded_channel();
     let work = async move {
-        for piece in 1.. {
-            report.send(piece).ok();
+        for step in 1.. {
+            report.send(step).ok();
             time::sleep(Duration::from_millis(20)).await;
         }
     };
@@ -83,11 +85,11 @@ async fn main() -> Result<()> {
         time::sleep(Duration::from_millis(200)).await;
         operator.lease_revoke(lease).await
     };
-    let (stopped, revoked) = tokio::join!(guard.run(work), revoke);
-    revoked?;
-    let error = stopped.expect_err("the lease was revoked");
-    let done = std::iter::from_fn(|| progress.try_recv().ok()).last().unwrap_or(0);
-    println!("  The work was cancelled after step {done}: {error}");
+    let (work_result, revoke_result) = tokio::join!(guard.run(work), revoke);
+    revoke_result?;
+    let error = work_result.expect_err("the lease was revoked");
+    let last_step = std::iter::from_fn(|| progress.try_recv().ok()).last().unwrap_or(0);
+    println!("  The work was cancelled after step {last_step}: {error}");
     drop(guard);
     let next = locks.lock(KEY).await?;
     println!(

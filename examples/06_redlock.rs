@@ -36,7 +36,8 @@ async fn main() -> Result<()> {
     anyhow::ensure!(urls.len() == 5, "LOCK_TEST_REDLOCK must list five servers, but it lists {}", urls.len());
 
     let prefix = examples::prefix("tutorial06");
-    let (locks, others) = (connect(&urls, &prefix).await?, connect(&urls, &prefix).await?);
+    let locks = connect(&urls, &prefix).await?;
+    let second_client = connect(&urls, &prefix).await?;
     let guard = locks.lock(KEY).await?;
     println!("Acquired {KEY} on five Redis servers, with fencing token {}.", guard.fencing_token());
 
@@ -48,14 +49,17 @@ async fn main() -> Result<()> {
         println!("Shut down two of the servers.");
     }
     guard.verify().await?;
-    anyhow::ensure!(others.try_lock(KEY).await?.is_none(), "a second client acquired a lock that was held");
+    anyhow::ensure!(
+        second_client.try_lock(KEY).await?.is_none(),
+        "a second client acquired a lock that was held"
+    );
     println!("  A majority confirms that the lock is still held, and a second client cannot acquire it.");
     time::sleep(TTL).await;
     anyhow::ensure!(guard.is_held(), "the lock was not renewed although a majority was up");
     println!("  After a full TTL ({TTL:?}) it is still held, because a majority is also enough to renew it.");
     let first = guard.fencing_token();
     guard.release().await?;
-    let guard = others.lock(KEY).await?;
+    let guard = second_client.lock(KEY).await?;
     println!(
         "  After the release, the second client acquires it with fencing token {}.",
         guard.fencing_token()
@@ -73,11 +77,11 @@ async fn main() -> Result<()> {
     let error = locks.try_lock(KEY).await.expect_err("there is no quorum");
     println!("  Trying to acquire the lock now fails: {error}");
     anyhow::ensure!(error.kind() == ErrorKind::Unavailable, "expected an Unavailable error");
-    let until = guard.remaining();
+    let remaining = guard.remaining();
     time::timeout(TTL + Duration::from_secs(5), guard.lost()).await?;
     println!(
         "  The holder's lease was valid for another {:.1} s. Then its guard reported the lock as lost.",
-        until.as_secs_f64()
+        remaining.as_secs_f64()
     );
 
     println!(

@@ -43,27 +43,27 @@ fn options(prefix: &str, ttl: Duration) -> Options {
 
 /// Statistics that all clients share.
 #[derive(Default)]
-struct Seen {
-    inside: [AtomicUsize; 2],
-    newest: [AtomicU64; 2],
-    holds: AtomicUsize,
+struct Stats {
+    holders: [AtomicUsize; 2],
+    max_token: [AtomicU64; 2],
+    acquisitions: AtomicUsize,
     overlaps: AtomicUsize,
     smaller_tokens: AtomicUsize,
-    longest_wait: AtomicU64,
+    max_latency_ms: AtomicU64,
     stop: AtomicBool,
 }
 
-async fn contend(locks: ShardedLocker, seen: Arc<Seen>) -> Result<()> {
-    while !seen.stop.load(Relaxed) {
+async fn contend(locks: ShardedLocker, stats: Arc<Stats>) -> Result<()> {
+    while !stats.stop.load(Relaxed) {
         for (index, key) in CONTENDED.into_iter().enumerate() {
             let guard = locks.lock(key).await?;
-            seen.overlaps.fetch_add(seen.inside[index].fetch_add(1, Relaxed), Relaxed);
+            stats.overlaps.fetch_add(stats.holders[index].fetch_add(1, Relaxed), Relaxed);
             let token = guard.fencing_token().get();
-            let is_smaller = seen.newest[index].fetch_max(token, Relaxed) > token;
-            seen.smaller_tokens.fetch_add(usize::from(is_smaller), Relaxed);
-            seen.holds.fetch_add(1, Relaxed);
+            let is_smaller = stats.max_token[index].fetch_max(token, Relaxed) > token;
+            stats.smaller_tokens.fetch_add(usize::from(is_smaller), Relaxed);
+            stats.acquisitions.fetch_add(1, Relaxed);
             time::sleep(Duration::from_millis(1)).await;
-            seen.inside[index].fetch_sub(1, Relaxed);
+            stats.holders[index].fetch_sub(1, Relaxed);
             guard.release().await?;
         }
     }
@@ -71,19 +71,19 @@ async fn contend(locks: ShardedLocker, seen: Arc<Seen>) -> Result<()> {
 }
 
 /// Repeatedly locks an uncontended key, and records the highest latency.
-async fn probe(locks: ShardedLocker, seen: Arc<Seen>) -> Result<()> {
-    while !seen.stop.load(Relaxed) {
-        let asked = Instant::now();
+async fn probe(locks: ShardedLocker, stats: Arc<Stats>) -> Result<()> {
+    while !stats.stop.load(Relaxed) {
+        let started_at = Instant::now();
         locks.lock("{order-42}/free").await?.release().await?;
-        seen.longest_wait.fetch_max(asked.elapsed().as_millis().try_into()?, Relaxed);
+        stats.max_latency_ms.fetch_max(started_at.elapsed().as_millis().try_into()?, Relaxed);
     }
     Ok(())
 }
 
 /// Prints each step of the migration, so that the parent process can follow its progress.
-struct Aloud;
+struct StepPrinter;
 
-impl MoveObserver for Aloud {
+impl MoveObserver for StepPrinter {
     fn tell(&self, event: &Event) {
         if let Event::Begins { step, .. } = event {
             println!("{step}");
@@ -91,16 +91,16 @@ impl MoveObserver for Aloud {
     }
 }
 
-async fn be_the_mover(map: &str, prefix: &str) -> Result<()> {
+async fn migrate(map: &str, prefix: &str) -> Result<()> {
     let mover = Mover::connect(MapSource::file(map), options(prefix, MOVER_TTL)).await?;
     let map = mover.map().await?;
-    mover.move_slot(map.find(HELD)?.0, &map.named("new")?, &Aloud).await?;
+    mover.move_slot(map.find(HELD)?.0, &map.named("new")?, &StepPrinter).await?;
     Ok(())
 }
 
-/// Runs the migration in a child process. If `last` is set, kills the process when it reaches that step.
-async fn run_mover(map: &str, prefix: &str, last: Option<Step>) -> Result<()> {
-    let mut mover: Child = Command::new(env::current_exe()?)
+/// Runs the migration in a child process. If `kill_at` is set, kills the process when it reaches that step.
+async fn run_mover(map: &str, prefix: &str, kill_at: Option<Step>) -> Result<()> {
+    let mut mover = Command::new(env::current_exe()?)
         .args(["mover", map, prefix])
         .stdout(Stdio::piped())
         .kill_on_drop(true)
@@ -108,7 +108,7 @@ async fn run_mover(map: &str, prefix: &str, last: Option<Step>) -> Result<()> {
     let mut lines = BufReader::new(mover.stdout.take().context("stdout is not piped")?).lines();
     while let Some(step) = lines.next_line().await? {
         println!("  {step}");
-        if last.is_some_and(|last| last.to_string() == step) {
+        if kill_at.is_some_and(|kill_at| kill_at.to_string() == step) {
             mover.kill().await?;
             println!("  (killed)");
             return Ok(());
@@ -123,12 +123,14 @@ async fn main() -> Result<()> {
     let arguments: Vec<_> = env::args().skip(1).collect();
     if let [role, map, prefix] = arguments.as_slice() {
         ensure!(role == "mover", "unknown role {role}");
-        return be_the_mover(map, prefix).await;
+        return migrate(map, prefix).await;
     }
 
     let address = |name, port| env::var(name).unwrap_or_else(|_| format!("http://127.0.0.1:{port}"));
-    let (old, new) = (address("LOCK_TEST_ETCD", 2379), address("LOCK_TEST_SECOND_ETCD", 2479));
-    let (prefix, directory) = (examples::prefix("tutorial07"), tempfile::tempdir()?);
+    let old = address("LOCK_TEST_ETCD", 2379);
+    let new = address("LOCK_TEST_SECOND_ETCD", 2479);
+    let prefix = examples::prefix("tutorial07");
+    let directory = tempfile::tempdir()?;
     let path = directory.path().join("shards.json").display().to_string();
     let source = MapSource::file(&path);
     let map = ShardMap::even([("old", format!("etcd:{old}"))])?.with_cluster("new", format!("etcd:{new}"))?;
@@ -143,36 +145,38 @@ async fn main() -> Result<()> {
     let guard = connect().await?.lock(HELD).await?;
     let token = guard.fencing_token();
     println!("Acquired {HELD} with fencing token {token}. Four clients compete for two other keys.");
-    let (seen, mut programs) = (Arc::<Seen>::default(), JoinSet::new());
+    let stats = Arc::<Stats>::default();
+    let mut clients = JoinSet::new();
     for _ in 0..4 {
-        programs.spawn(contend(connect().await?, Arc::clone(&seen)));
+        clients.spawn(contend(connect().await?, Arc::clone(&stats)));
     }
-    programs.spawn(probe(connect().await?, Arc::clone(&seen)));
+    clients.spawn(probe(connect().await?, Arc::clone(&stats)));
     time::sleep(Duration::from_millis(300)).await;
     println!(
         "Before the migration, locking a free key takes at most {} ms.\n",
-        seen.longest_wait.swap(0, Relaxed)
+        stats.max_latency_ms.swap(0, Relaxed)
     );
 
-    let last = Step::ALL[usize::from(rand::random::<u8>()) % Step::ALL.len()];
-    println!("Starting the migration, and killing it at the \"{last}\" step:");
-    run_mover(&path, &prefix, Some(last)).await?;
+    let kill_at = Step::ALL[usize::from(rand::random::<u8>()) % Step::ALL.len()];
+    println!("Starting the migration, and killing it at the \"{kill_at}\" step:");
+    run_mover(&path, &prefix, Some(kill_at)).await?;
     println!("A second process resumes the migration after the first one's lock expires:");
     run_mover(&path, &prefix, None).await?;
-    let killed = seen.longest_wait.swap(0, Relaxed);
+    let max_latency_ms = stats.max_latency_ms.swap(0, Relaxed);
 
     time::sleep(Duration::from_millis(300)).await;
-    seen.stop.store(true, Relaxed);
-    while let Some(program) = programs.join_next().await {
-        program??;
+    stats.stop.store(true, Relaxed);
+    while let Some(client) = clients.join_next().await {
+        client??;
     }
     guard.verify().await?;
     ensure!(
         guard.is_held() && guard.fencing_token() == token,
         "the migration lost the lock or changed its token"
     );
-    let (holds, overlaps) = (seen.holds.load(Relaxed), seen.overlaps.load(Relaxed));
-    let smaller = seen.smaller_tokens.load(Relaxed);
+    let acquisitions = stats.acquisitions.load(Relaxed);
+    let overlaps = stats.overlaps.load(Relaxed);
+    let smaller = stats.smaller_tokens.load(Relaxed);
     guard.release().await?;
     let next = connect().await?.lock(HELD).await?;
     println!(
@@ -183,10 +187,10 @@ async fn main() -> Result<()> {
     );
     ensure!(overlaps == 0 && smaller == 0 && next.fencing_token() > token);
     println!(
-        "=> migration killed at \"{last}\": {overlaps} overlaps in {holds} acquisitions, and tokens kept increasing"
+        "=> migration killed at \"{kill_at}\": {overlaps} overlaps in {acquisitions} acquisitions, and tokens kept increasing"
     );
     println!(
-        "=> locking a free key took at most {killed} ms (after a kill between \"seal\" and \"open\", it waits for \
+        "=> locking a free key took at most {max_latency_ms} ms (after a kill between \"seal\" and \"open\", it waits for \
          the second migration)"
     );
     next.release().await?;

@@ -26,44 +26,46 @@ const PERIOD: Duration = Duration::from_secs(2);
 /// The example stops after this many runs.
 const RUNS: usize = 6;
 
-/// Runs on each machine. To simulate a crash, the process exits if it finds the file `trap` during a run.
-async fn be_a_machine(name: &str, url: &str, prefix: &str, trap: &Path) -> Result<()> {
+/// Runs on each machine. To simulate a crash, the process exits if it finds the file `crash_file` during a run.
+async fn run_machine(name: &str, url: &str, prefix: &str, crash_file: &Path) -> Result<()> {
     let options = Options::default().with_ttl(Duration::from_secs(1)).with_prefix(prefix);
     let locks = SetnxLocker::connect(url, options).await?;
     let schedule = Run::every(PERIOD);
     let mut runs = JoinSet::new();
     loop {
         time::sleep(schedule.until_next().context("the schedule has no period")?).await;
-        let (locks, schedule) = (locks.clone(), schedule.clone());
-        let (name, trap) = (name.to_owned(), trap.to_owned());
+        let locks = locks.clone();
+        let schedule = schedule.clone();
+        let name = name.to_owned();
+        let crash_file = crash_file.to_owned();
         // Spawn a task for each run, as cron spawns a process, so that a waiting run doesn't delay the next one.
         runs.spawn(async move {
             let Once::Mine(run) = locks.once("report", &schedule).await? else { return Ok(()) };
             println!("starts {}", run.name());
             let work = async {
                 time::sleep(Duration::from_millis(100)).await;
-                if fs::remove_file(trap).is_ok() {
+                if fs::remove_file(crash_file).is_ok() {
                     println!("crashes");
                     process::exit(1);
                 }
             };
             run.run(work).await?;
-            let finished = run.name().to_owned();
+            let run_name = run.name().to_owned();
             run.done_with(&format!("sent by {name}")).await?;
-            println!("finishes {finished}");
+            println!("finishes {run_name}");
             anyhow::Ok(())
         });
-        while let Some(ended) = runs.try_join_next() {
-            ended??;
+        while let Some(result) = runs.try_join_next() {
+            result??;
         }
     }
 }
 
-/// Starts a child process that simulates a machine, and forwards its output to `said`.
+/// Starts a child process that simulates a machine, and forwards its output to `output_tx`.
 fn start(
     name: &'static str,
     arguments: [&str; 3],
-    said: &mpsc::Sender<(&'static str, String)>,
+    output_tx: &mpsc::Sender<(&'static str, String)>,
 ) -> Result<Child> {
     let mut machine = Command::new(env::current_exe()?)
         .arg(name)
@@ -72,10 +74,10 @@ fn start(
         .kill_on_drop(true)
         .spawn()?;
     let mut lines = BufReader::new(machine.stdout.take().context("stdout is not piped")?).lines();
-    let said = said.clone();
+    let output_tx = output_tx.clone();
     tokio::spawn(async move {
         while let Ok(Some(line)) = lines.next_line().await {
-            let _ = said.send((name, line)).await;
+            let _ = output_tx.send((name, line)).await;
         }
     });
     Ok(machine)
@@ -84,51 +86,54 @@ fn start(
 #[tokio::main]
 async fn main() -> Result<()> {
     let arguments: Vec<_> = env::args().skip(1).collect();
-    if let [name, url, prefix, trap] = arguments.as_slice() {
-        return be_a_machine(name, url, prefix, trap.as_ref()).await;
+    if let [name, url, prefix, crash_file] = arguments.as_slice() {
+        return run_machine(name, url, prefix, crash_file.as_ref()).await;
     }
 
     let url = env::var("LOCK_TEST_REDIS").unwrap_or_else(|_| "redis://127.0.0.1:6379".to_owned());
-    let (prefix, directory) = (examples::prefix("tutorial08"), tempfile::tempdir()?);
-    let trap = directory.path().join("trap").display().to_string();
+    let prefix = examples::prefix("tutorial08");
+    let directory = tempfile::tempdir()?;
+    let crash_file = directory.path().join("trap").display().to_string();
     println!(
         "{} machines schedule the same job every {PERIOD:?}. Each run is named after its scheduled time.",
         MACHINES.len()
     );
-    let (said, mut heard) = mpsc::channel(16);
-    let start = |name| start(name, [&url, &prefix, &trap], &said);
+    let (output_tx, mut output_rx) = mpsc::channel(16);
+    let start = |name| start(name, [&url, &prefix, &crash_file], &output_tx);
     let _machines = MACHINES.into_iter().map(start).collect::<Result<Vec<_>>>()?;
 
-    let (mut begun, mut ended) = (Vec::new(), Vec::new());
-    while ended.len() < RUNS {
-        let next = time::timeout(10 * PERIOD, heard.recv()).await;
+    let mut started_runs = Vec::new();
+    let mut finished_runs = Vec::new();
+    while finished_runs.len() < RUNS {
+        let next = time::timeout(10 * PERIOD, output_rx.recv()).await;
         let (name, line) = next.context("timed out waiting for a run")?.context("the channel closed")?;
         println!("  {name} {line}");
         match line.split_once(' ') {
-            Some(("starts", run)) => begun.push(run.to_owned()),
-            Some(("finishes", run)) => ended.push(run.to_owned()),
+            Some(("starts", run)) => started_runs.push(run.to_owned()),
+            Some(("finishes", run)) => finished_runs.push(run.to_owned()),
             _ => ensure!(line == "crashes", "unexpected output from {name}: {line:?}"),
         }
-        if ended.len() == 2 && line.starts_with("finishes") {
-            fs::write(&trap, "")?;
+        if finished_runs.len() == 2 && line.starts_with("finishes") {
+            fs::write(&crash_file, "")?;
         }
     }
 
-    ended.sort();
-    let first = humantime::parse_rfc3339(&ended[0])?;
-    for (number, run) in (0..).zip(&ended) {
+    finished_runs.sort();
+    let first = humantime::parse_rfc3339(&finished_runs[0])?;
+    for (number, run) in (0..).zip(&finished_runs) {
         let expected = humantime::format_rfc3339_seconds(first + number * PERIOD).to_string();
-        ensure!(*run == expected, "run {expected} did not complete exactly once: {ended:?}");
+        ensure!(*run == expected, "run {expected} did not complete exactly once: {finished_runs:?}");
     }
-    let begun_again = begun.iter().filter(|run| begun.iter().filter(|other| other == run).count() > 1);
-    let [one, other] = begun_again.collect::<Vec<_>>()[..] else {
-        bail!("expected exactly one run to start twice: {begun:?}")
+    let restarted_runs =
+        started_runs.iter().filter(|run| started_runs.iter().filter(|other| other == run).count() > 1);
+    let [restarted, other] = restarted_runs.collect::<Vec<_>>()[..] else {
+        bail!("expected exactly one run to start twice: {started_runs:?}")
     };
-    ensure!(one == other);
+    ensure!(restarted == other);
     let locks = SetnxLocker::connect(url, Options::default().with_prefix(prefix)).await?;
     println!("\nLast recorded run: {}", locks.last_run("report").await?.context("no run was recorded")?);
     println!(
-        "=> {RUNS} runs on {} machines each completed once; run {one} was taken over after a crash",
+        "=> {RUNS} runs on {} machines each completed once; run {restarted} was taken over after a crash",
         MACHINES.len()
     );
     Ok(())

@@ -25,17 +25,17 @@ use tokio::{
 const TTL: Duration = Duration::from_secs(1);
 
 /// How long to wait for output from a child process.
-const BOUND: Duration = Duration::from_secs(60);
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Withdraws 30 from the account, and retries if that fails.
-async fn be_a_clerk(url: &str, prefix: &str, fenced: bool) -> Result<()> {
+async fn run_clerk(url: &str, prefix: &str, fenced: bool) -> Result<()> {
     let locks = PostgresLocker::connect(url, Options::default().with_ttl(TTL).with_prefix(prefix)).await?;
     loop {
         let guard = locks.lock("account").await?;
         let fence = fenced.then(|| guard.fencing_token());
-        let paid = pay(&mut connect(url).await?, prefix, fence).await;
+        let result = pay(&mut connect(url).await?, prefix, fence).await;
         drop(guard);
-        match paid {
+        match result {
             Ok(()) => break,
             Err(error) => println!("gets an error ({error}) and retries"),
         }
@@ -69,7 +69,7 @@ async fn connect(url: &str) -> Result<Client> {
 struct Clerk {
     name: &'static str,
     process: Child,
-    says: Lines<BufReader<ChildStdout>>,
+    stdout: Lines<BufReader<ChildStdout>>,
 }
 
 impl Clerk {
@@ -77,15 +77,15 @@ impl Clerk {
         let mut command = Command::new(env::current_exe()?);
         command.args(arguments).stdin(approval).stdout(Stdio::piped()).kill_on_drop(true);
         let mut process = command.spawn()?;
-        let says = BufReader::new(process.stdout.take().context("stdout is not piped")?).lines();
-        Ok(Self { name, process, says })
+        let stdout = BufReader::new(process.stdout.take().context("stdout is not piped")?).lines();
+        Ok(Self { name, process, stdout })
     }
 
     /// Prints and returns the next line of its output, or returns `None` after it exits.
     async fn next(&mut self) -> Result<Option<String>> {
-        let said = time::timeout(BOUND, self.says.next_line()).await??;
-        said.iter().for_each(|said| println!("  {} {said}", self.name));
-        Ok(said)
+        let line = time::timeout(OUTPUT_TIMEOUT, self.stdout.next_line()).await??;
+        line.iter().for_each(|line| println!("  {} {line}", self.name));
+        Ok(line)
     }
 
     fn signal(&self, signal: Signal) -> Result<()> {
@@ -109,28 +109,31 @@ async fn two_payments(url: &str, prefix: &str, fenced: &str) -> Result<i64> {
     println!("  anna's process resumes");
     anna.signal(Signal::CONT)?;
     while anna.next().await?.is_some() {}
-    let left = database.query_one(&format!("SELECT balance FROM {prefix}"), &[]).await?.get(0);
+    let balance = database.query_one(&format!("SELECT balance FROM {prefix}"), &[]).await?.get(0);
     database.batch_execute(&format!("DROP TABLE {prefix}")).await?;
-    Ok(left)
+    Ok(balance)
 }
 
 #[tokio::main]
 async fn main() -> Result<()> {
     let arguments: Vec<_> = env::args().skip(1).collect();
     if let [url, prefix, fenced] = arguments.as_slice() {
-        return be_a_clerk(url, prefix, fenced == "fenced").await;
+        return run_clerk(url, prefix, fenced == "fenced").await;
     }
 
     let url = env::var("LOCK_TEST_POSTGRES").unwrap_or_else(|_| "postgres://postgres@127.0.0.1".to_owned());
     let prefix = examples::prefix("tutorial09").replace('-', "_");
     println!("anna and bela each withdraw 30 from a balance of 100, so 40 should be left.\n");
     println!("With only the lock:");
-    let alone = two_payments(&url, &prefix, "alone").await?;
+    let unfenced = two_payments(&url, &prefix, "alone").await?;
     println!("\nWith `lock_fence` at the start of each transaction:");
     let fenced = two_payments(&url, &prefix, "fenced").await?;
-    ensure!((alone, fenced) == (70, 40), "expected balances of 70 and 40, but got {alone} and {fenced}");
+    ensure!(
+        (unfenced, fenced) == (70, 40),
+        "expected balances of 70 and 40, but got {unfenced} and {fenced}"
+    );
     println!(
-        "=> the final balance was {alone} with only the lock (a lost update), and {fenced} with `lock_fence`"
+        "=> the final balance was {unfenced} with only the lock (a lost update), and {fenced} with `lock_fence`"
     );
     Ok(())
 }

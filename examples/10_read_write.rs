@@ -32,7 +32,7 @@ static SAVINGS: AtomicU64 = AtomicU64::new(0);
 static IS_DONE: AtomicBool = AtomicBool::new(false);
 
 /// Adds up the accounts again and again until the clerk is done, and returns the number of audits.
-async fn be_an_auditor(locks: &SetnxLocker, number: u32) -> Result<u32> {
+async fn run_auditor(locks: &SetnxLocker, number: u32) -> Result<u32> {
     // The auditors start at different times, so that their locks always overlap.
     time::sleep(WORK * number / AUDITORS).await;
     let mut audits: u32 = 0;
@@ -49,12 +49,15 @@ async fn be_an_auditor(locks: &SetnxLocker, number: u32) -> Result<u32> {
     Ok(audits)
 }
 
-async fn be_a_clerk(locks: &SetnxLocker) -> Result<()> {
+async fn run_clerk(locks: &SetnxLocker) -> Result<()> {
     for _ in 0..TRANSFERS {
         time::sleep(3 * WORK).await;
-        let asked: Instant = Instant::now();
+        let started_at = Instant::now();
         let transfer = async |_: &LockGuard| {
-            println!("  The clerk gets the lock after {} ms, and moves 10.", asked.elapsed().as_millis());
+            println!(
+                "  The clerk gets the lock after {} ms, and moves 10.",
+                started_at.elapsed().as_millis()
+            );
             CHECKING.fetch_sub(10, SeqCst);
             time::sleep(WORK).await;
             SAVINGS.fetch_add(10, SeqCst);
@@ -68,36 +71,41 @@ async fn be_a_clerk(locks: &SetnxLocker) -> Result<()> {
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let url: String = env::var("LOCK_TEST_REDIS").unwrap_or_else(|_| "redis://127.0.0.1:6379".to_owned());
-    let options: Options = Options::default().with_prefix(examples::prefix("tutorial10"));
+    let url = env::var("LOCK_TEST_REDIS").unwrap_or_else(|_| "redis://127.0.0.1:6379".to_owned());
+    let options = Options::default().with_prefix(examples::prefix("tutorial10"));
     // Each client has its own locker, as if it ran on its own machine.
     let connect = || SetnxLocker::connect(url.clone(), options.clone());
-    let clerk: SetnxLocker = connect().await?;
+    let clerk = connect().await?;
     let auditors: Vec<SetnxLocker> = try_join_all((0..AUDITORS).map(|_| connect())).await?;
 
     println!("{AUDITORS} auditors hold a shared lock on the same key at the same time.");
     let readers: Vec<LockGuard> =
         try_join_all(auditors.iter().map(|locks| locks.lock_shared("accounts"))).await?;
-    let read: FencingToken = readers.iter().map(LockGuard::fencing_token).max().context("no readers")?;
+    let reader_token = readers.iter().map(LockGuard::fencing_token).max().context("no readers")?;
     ensure!(clerk.try_lock("accounts").await?.is_none(), "the clerk locked the key while it had readers");
     println!("  The clerk's `try_lock` returns `None` until the last of them has released it.");
     try_join_all(readers.into_iter().map(LockGuard::release)).await?;
-    let writer: LockGuard = clerk.try_lock("accounts").await?.context("the key is still locked")?;
-    let written: FencingToken = writer.fencing_token();
-    ensure!(written > read, "the clerk's token {written} is not larger than a reader's token {read}");
-    println!("  Readers have fencing tokens too. Their largest was {read}, and the clerk's is {written}.\n");
+    let writer = clerk.try_lock("accounts").await?.context("the key is still locked")?;
+    let writer_token = writer.fencing_token();
+    ensure!(
+        writer_token > reader_token,
+        "the clerk's token {writer_token} is not larger than a reader's token {reader_token}"
+    );
+    println!(
+        "  Readers have fencing tokens too. Their largest was {reader_token}, and the clerk's is {writer_token}.\n"
+    );
     writer.release().await?;
 
     println!(
         "Now the auditors read without a break, for {WORK:?} each, and the clerk makes {TRANSFERS} transfers."
     );
-    let auditing = try_join_all(auditors.iter().zip(0..).map(|(locks, number)| be_an_auditor(locks, number)));
-    let working = async { tokio::try_join!(auditing, be_a_clerk(&clerk)) };
-    let finished = time::timeout(Duration::from_secs(60), working).await;
+    let audits = try_join_all(auditors.iter().zip(0..).map(|(locks, number)| run_auditor(locks, number)));
+    let work = async { tokio::try_join!(audits, run_clerk(&clerk)) };
+    let result = time::timeout(Duration::from_secs(60), work).await;
     for locks in auditors.iter().chain([&clerk]) {
         locks.close().await;
     }
-    let (audits, ()): (Vec<u32>, ()) = finished.context("timed out waiting for the clerk's transfers")??;
+    let (audits, ()): (Vec<u32>, ()) = result.context("timed out waiting for the clerk's transfers")??;
     println!(
         "=> {} audits shared the lock and none saw half of a transfer; the writer got all {TRANSFERS} of its turns",
         audits.iter().sum::<u32>()

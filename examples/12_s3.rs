@@ -27,24 +27,24 @@ async fn connect(url: &str, prefix: &str) -> Result<ObjectLocker> {
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let url: String =
-        env::var("LOCK_TEST_S3").context("set LOCK_TEST_S3, or run `cargo xtask tutorial 12`")?;
+    let url = env::var("LOCK_TEST_S3").context("set LOCK_TEST_S3, or run `cargo xtask tutorial 12`")?;
     if let Some(prefix) = env::args().nth(1) {
-        let locks: ObjectLocker = connect(&url, &prefix).await?;
-        let guard: LockGuard = locks.lock("backup").await?;
+        let locks = connect(&url, &prefix).await?;
+        let guard = locks.lock("backup").await?;
         println!("  cleo starts the backup with fencing token {}, and crashes", guard.fencing_token());
         process::exit(0); // this doesn't release the lock
     }
 
-    let prefix: String = examples::prefix("tutorial12");
-    let (anna, bela) = (connect(&url, &prefix).await?, connect(&url, &prefix).await?);
+    let prefix = examples::prefix("tutorial12");
+    let anna = connect(&url, &prefix).await?;
+    let bela = connect(&url, &prefix).await?;
     println!(
         "The lock \"backup\" is the object {}.\n\nWhile the holder is alive:",
         anna.object_name("backup")?
     );
-    let first: LockGuard = anna.lock("backup").await?;
+    let first = anna.lock("backup").await?;
     println!("  anna starts the backup with fencing token {}", first.fencing_token());
-    let started: Instant = Instant::now();
+    let started = Instant::now();
     ensure!(bela.try_lock("backup").await?.is_none(), "two clients hold the lock");
     println!("  bela's try_lock returns None after {:.1?}", started.elapsed());
     first.release().await?;
@@ -52,9 +52,10 @@ async fn main() -> Result<()> {
     println!("\nAfter the holder has crashed:");
     ensure!(Command::new(env::current_exe()?).arg(&prefix).status().await?.success(), "cleo failed");
     time::sleep(TTL + Duration::from_secs(1)).await; // until cron starts the job again
-    let (dana, started) = (connect(&url, &prefix).await?, Instant::now());
-    let last: LockGuard = dana.try_lock("backup").await?.context("the crashed holder still has the lock")?;
-    let waited: Duration = started.elapsed();
+    let dana = connect(&url, &prefix).await?;
+    let started = Instant::now();
+    let last = dana.try_lock("backup").await?.context("the crashed holder still has the lock")?;
+    let waited = started.elapsed();
     println!("  dana's try_lock watches the object, and then gets fencing token {}", last.fencing_token());
     last.release().await?;
     println!(

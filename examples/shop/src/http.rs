@@ -13,9 +13,9 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use serde::Deserialize;
 use tracing::warn;
 
-use crate::shop::{Answer, Shop};
+use crate::shop::{Outcome, Shop};
 
-const LONGEST_NAME: usize = 100;
+const MAX_NAME_LENGTH: usize = 100;
 
 pub(crate) fn router(shop: Arc<Shop>, exporter: PrometheusHandle) -> Router {
     Router::new()
@@ -34,7 +34,7 @@ struct Purchase {
 
 async fn buy(State(shop): State<Arc<Shop>>, Path(id): Path<i64>, Form(purchase): Form<Purchase>) -> Response {
     match shop.buy(id, &purchase.buyer.0).await {
-        Ok(answer) => answer.into_response(),
+        Ok(outcome) => outcome.into_response(),
         Err(error) => {
             warn!(id, "purchase failed; asking the buyer to retry: {error:#}");
             (StatusCode::SERVICE_UNAVAILABLE, [(RETRY_AFTER, "1")], "try again\n").into_response()
@@ -42,11 +42,11 @@ async fn buy(State(shop): State<Arc<Shop>>, Path(id): Path<i64>, Form(purchase):
     }
 }
 
-impl IntoResponse for Answer {
+impl IntoResponse for Outcome {
     fn into_response(self) -> Response {
         match self {
             Self::SoldToYou => (StatusCode::OK, "sold to you\n"),
-            Self::SoldToAnother => (StatusCode::CONFLICT, "sold to somebody else\n"),
+            Self::SoldToOtherBuyer => (StatusCode::CONFLICT, "sold to somebody else\n"),
             Self::NoSuchOrder => (StatusCode::NOT_FOUND, "there is no such order\n"),
         }
         .into_response()
@@ -62,21 +62,22 @@ impl TryFrom<String> for Buyer {
     type Error = String;
 
     fn try_from(name: String) -> Result<Self, String> {
-        let is_name = (1..=LONGEST_NAME).contains(&name.chars().count()) && !name.contains(char::is_control);
+        let is_name =
+            (1..=MAX_NAME_LENGTH).contains(&name.chars().count()) && !name.contains(char::is_control);
         is_name.then_some(Self(name)).ok_or_else(|| {
-            format!("buyer must be a name of 1 to {LONGEST_NAME} characters, without control characters")
+            format!("buyer must be a name of 1 to {MAX_NAME_LENGTH} characters, without control characters")
         })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Buyer, LONGEST_NAME};
+    use super::{Buyer, MAX_NAME_LENGTH};
 
     #[test]
-    fn a_buyer_has_a_name_that_fits() {
+    fn buyer_names_are_validated() {
         let fits = |name: &str| Buyer::try_from(name.to_owned()).is_ok();
-        assert!(fits("Zoë") && fits(&"买".repeat(LONGEST_NAME)));
-        assert!(!fits("") && !fits("a\0") && !fits(&"a".repeat(LONGEST_NAME + 1)));
+        assert!(fits("Zoë") && fits(&"买".repeat(MAX_NAME_LENGTH)));
+        assert!(!fits("") && !fits("a\0") && !fits(&"a".repeat(MAX_NAME_LENGTH + 1)));
     }
 }

@@ -20,11 +20,11 @@ use tracing::{info, warn};
 
 use crate::{
     orders::Orders,
-    shop::{LONGEST_REQUEST, Shop},
+    shop::{MAX_REQUEST_TIME, Shop},
 };
 
 /// How long to wait for locks to be released during shutdown.
-const LONGEST_CLOSE: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -33,18 +33,18 @@ async fn main() -> Result<()> {
     tokio::spawn(upkeep(exporter.clone()));
 
     let database = setting("DATABASE_URL", "postgresql://postgres@127.0.0.1/postgres");
-    let locks_at = setting("LOCKS_AT", &database); // `lock_fence` needs the locks in the same database
-    let locks = locks(&locks_at, duration("LOCK_TTL", "10s")?).await?;
-    let orders = Orders::connect(&database, &locks, locks_at == database).await?;
-    let payment_takes = duration("PAYMENT_TAKES", "100ms")?;
-    let shop = Arc::new(Shop { locks: locks.clone(), orders, payment_takes });
+    let locks_url = setting("LOCKS_AT", &database); // `lock_fence` needs the locks in the same database
+    let locks = locks(&locks_url, duration("LOCK_TTL", "10s")?).await?;
+    let orders = Orders::connect(&database, &locks, locks_url == database).await?;
+    let payment_duration = duration("PAYMENT_TAKES", "100ms")?;
+    let shop = Arc::new(Shop { locks: locks.clone(), orders, payment_duration });
 
     let address = setting("LISTEN_AT", "127.0.0.1:8080");
     let listener =
         TcpListener::bind(&address).await.with_context(|| format!("cannot listen on {address}"))?;
-    let told_to_end = told_to_end()?;
+    let shutdown_signal = shutdown_signal()?;
     info!("listening on http://{}", listener.local_addr()?);
-    let finishing = tokio::spawn({
+    let recovery_task = tokio::spawn({
         let shop = Arc::clone(&shop);
         async move { shop.finish_sales().await }
     });
@@ -54,16 +54,16 @@ async fn main() -> Result<()> {
     });
     let server = tokio::spawn(server.into_future());
 
-    told_to_end.await;
+    shutdown_signal.await;
     info!("shutting down; no longer accepting requests");
     drop(stop);
-    finishing.abort();
-    let _ = finishing.await; // if the task held a lock, `close` releases it below
-    if time::timeout(LONGEST_REQUEST, server).await.is_err() {
+    recovery_task.abort();
+    let _ = recovery_task.await; // if the task held a lock, `close` releases it below
+    if time::timeout(MAX_REQUEST_TIME, server).await.is_err() {
         warn!("timed out waiting for clients to close their connections");
     }
     // Wait for `close` before exiting, because a cancelled request may still be releasing its lock in the background.
-    if time::timeout(LONGEST_CLOSE, locks.close()).await.is_err() {
+    if time::timeout(CLOSE_TIMEOUT, locks.close()).await.is_err() {
         warn!("timed out releasing locks; some orders will stay locked until their leases expire");
     }
     Ok(())
@@ -77,8 +77,9 @@ async fn locks(address: &str, ttl: Duration) -> Result<AnyLocker> {
 }
 
 /// Returns a future that completes on SIGTERM (which orchestrators send) or Ctrl-C.
-fn told_to_end() -> Result<impl Future<Output = ()>> {
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+fn shutdown_signal() -> Result<impl Future<Output = ()>> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     Ok(async move {
         tokio::select! {
             _ = terminate.recv() => {}

@@ -16,7 +16,7 @@ use tokio_postgres::{
 const SCHEMA: &str = include_str!("schema.sql");
 
 /// How long PostgreSQL can be unresponsive before a connection is considered dead.
-const SILENCE: Duration = Duration::from_secs(5);
+const NETWORK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A cancelled caller leaves its statement running on the connection, where it blocks the next caller. To limit that,
 /// statements have a timeout that is shorter than the timeout for a sale.
@@ -50,21 +50,21 @@ impl Orders {
     /// Connects and creates any missing tables. This uses a lock, because instances can start concurrently.
     pub(crate) async fn connect(database: &str, locks: &AnyLocker, is_fenced: bool) -> Result<Self> {
         let mut config: Config = database.parse().context("DATABASE_URL is not a valid PostgreSQL URL")?;
-        config.connect_timeout(SILENCE).tcp_user_timeout(SILENCE);
-        config.keepalives_idle(SILENCE).keepalives_interval(SILENCE);
+        config.connect_timeout(NETWORK_TIMEOUT).tcp_user_timeout(NETWORK_TIMEOUT);
+        config.keepalives_idle(NETWORK_TIMEOUT).keepalives_interval(NETWORK_TIMEOUT);
         let pool = Pool::builder(Manager::new(config, NoTls)).build()?;
         let client = pool.get().await.context("cannot connect to PostgreSQL")?;
         let guard = locks.lock("schema").await?;
-        let made = guard.run(client.batch_execute(SCHEMA)).await;
+        let result = guard.run(client.batch_execute(SCHEMA)).await;
         guard.release().await?; // release before returning an error, because the process will exit
-        made?.context("cannot create the tables")?;
+        result?.context("cannot create the tables")?;
         Ok(Self { pool, is_fenced })
     }
 
     /// Returns the orders whose sale has started but not finished.
-    pub(crate) async fn begun(&self) -> Result<Vec<i64>> {
-        let begun = self.run(None, "SELECT id FROM orders WHERE buyer IS NOT NULL AND NOT sold", &[]).await?;
-        Ok(begun.iter().map(|order| order.get("id")).collect())
+    pub(crate) async fn unfinished(&self) -> Result<Vec<i64>> {
+        let rows = self.run(None, "SELECT id FROM orders WHERE buyer IS NOT NULL AND NOT sold", &[]).await?;
+        Ok(rows.iter().map(|order| order.get("id")).collect())
     }
 
     /// Assigns order `id` to `buyer` unless it already has one, and returns it. Returns `None` if it doesn't exist.
@@ -102,17 +102,17 @@ impl Orders {
             }
             Ok::<_, tokio_postgres::Error>(())
         };
-        let (begun, fenced, rows, committed) = tokio::join!(
+        let (begin_result, fence_result, rows, commit_result) = tokio::join!(
             biased;
             client.batch_execute(BEGIN_TRANSACTION),
             fence,
             client.query_typed(statement, parameters),
             client.batch_execute("COMMIT"),
         );
-        begun?;
-        fenced?;
+        begin_result?;
+        fence_result?;
         let rows = rows?;
-        committed?;
+        commit_result?;
         Ok(rows)
     }
 }
@@ -126,34 +126,36 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_holder_who_is_late_changes_nothing() -> Result<()> {
+    async fn fence_rejects_writes_from_a_stale_holder() -> Result<()> {
         let postgres = Postgres::start()?;
         let locks = Address::new(&postgres.url())?.connect(Options::default().with_prefix("shop")).await?;
         let orders = Orders::connect(&postgres.url(), &locks, true).await?;
         let guard = locks.lock("orders/1").await?;
-        let late = guard.fencing_token();
-        orders.begin(1, Some("anna"), late).await?;
+        let stale = guard.fencing_token();
+        orders.begin(1, Some("anna"), stale).await?;
         guard.release().await?;
         let guard = locks.lock("orders/1").await?;
         let newer = guard.fencing_token();
-        let order = orders.begin(1, Some("bela"), newer).await?.context("there is an order 1")?;
+        let order = orders.begin(1, Some("bela"), newer).await?.context("order 1 should exist")?;
         assert_eq!(order.buyer, "anna");
-        assert!(orders.finish(1, late).await.is_err() && orders.begin(1, Some("anna"), late).await.is_err());
+        assert!(
+            orders.finish(1, stale).await.is_err() && orders.begin(1, Some("anna"), stale).await.is_err()
+        );
         orders.finish(1, newer).await?;
         Ok(guard.release().await?)
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn without_a_fence_a_holder_who_is_late_sells_nothing_twice() -> Result<()> {
+    async fn unfenced_stale_holder_cannot_sell_an_order_twice() -> Result<()> {
         let postgres = Postgres::start()?;
         let orders = Orders::connect(&postgres.url(), &AnyLocker::from(LocalLocker::new()), false).await?;
-        let [late, newer] = [1, 2].map(FencingToken::new);
-        for (buyer, token) in [("anna", late), ("bela", newer), ("zoe", late)] {
-            let order = orders.begin(1, Some(buyer), token).await?.context("there is an order 1")?;
+        let [stale, newer] = [1, 2].map(FencingToken::new);
+        for (buyer, token) in [("anna", stale), ("bela", newer), ("zoe", stale)] {
+            let order = orders.begin(1, Some(buyer), token).await?.context("order 1 should exist")?;
             assert_eq!(order.buyer, "anna");
         }
         orders.finish(1, newer).await?;
-        orders.finish(1, late).await?;
+        orders.finish(1, stale).await?;
         assert_eq!(postgres.sql("SELECT * FROM sales")?, "1|anna");
         Ok(())
     }

@@ -10,26 +10,26 @@ use tracing::{info, instrument, warn};
 use crate::orders::Orders;
 
 /// How long a request waits for the order's lock.
-const LONGEST_WAIT: Duration = Duration::from_secs(5);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The timeout for a sale, including the database queries and the payment.
-const LONGEST_SALE: Duration = Duration::from_secs(10);
+const SALE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An upper bound for a whole request: the wait, the sale, and the lock requests, which time out after a few seconds.
-pub(crate) const LONGEST_REQUEST: Duration = Duration::from_secs(20);
+pub(crate) const MAX_REQUEST_TIME: Duration = Duration::from_secs(20);
 
 pub(crate) struct Shop {
     pub(crate) locks: AnyLocker,
     pub(crate) orders: Orders,
     /// How long the simulated call to a payment provider takes.
-    pub(crate) payment_takes: Duration,
+    pub(crate) payment_duration: Duration,
 }
 
 /// The result of a purchase. It is final, so a retry returns the same result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum Outcome {
     SoldToYou,
-    SoldToAnother,
+    SoldToOtherBuyer,
     NoSuchOrder,
 }
 
@@ -38,11 +38,11 @@ impl Shop {
     ///
     /// After an error, the outcome is unknown. The order may have been sold to this buyer, who must retry to find out.
     #[instrument(skip(self))]
-    pub(crate) async fn buy(&self, id: i64, buyer: &str) -> Result<Answer> {
+    pub(crate) async fn buy(&self, id: i64, buyer: &str) -> Result<Outcome> {
         Ok(match self.sell(id, Some(buyer)).await? {
-            Some(owner) if owner == buyer => Answer::SoldToYou,
-            Some(_) => Answer::SoldToAnother,
-            None => Answer::NoSuchOrder,
+            Some(owner) if owner == buyer => Outcome::SoldToYou,
+            Some(_) => Outcome::SoldToOtherBuyer,
+            None => Outcome::NoSuchOrder,
         })
     }
 
@@ -50,12 +50,12 @@ impl Shop {
     /// may already have paid.
     pub(crate) async fn finish_sales(&self) {
         loop {
-            time::sleep(LONGEST_SALE).await;
-            let begun = self.orders.begun().await.unwrap_or_else(|error| {
+            time::sleep(SALE_TIMEOUT).await;
+            let unfinished = self.orders.unfinished().await.unwrap_or_else(|error| {
                 warn!("cannot list unfinished sales: {error:#}");
                 Vec::new()
             });
-            for id in begun {
+            for id in unfinished {
                 if let Err(error) = self.sell(id, None).await {
                     warn!(id, "cannot finish the sale; will retry: {error:#}");
                 }
@@ -65,13 +65,13 @@ impl Shop {
 
     /// Sells order `id` to `buyer`, or finishes a sale that has already started. Returns the order's owner.
     async fn sell(&self, id: i64, buyer: Option<&str>) -> Result<Option<String>> {
-        let guard = self.locks.lock_timeout(format!("orders/{id}"), LONGEST_WAIT).await?;
+        let guard = self.locks.lock_timeout(format!("orders/{id}"), LOCK_TIMEOUT).await?;
         // If the lock is lost or the timeout expires, the future is cancelled at its next await point. The next
         // holder of the lock then finishes the sale.
         guard
             .run_and_release(async |guard| {
                 let sale = self.sell_fenced(id, buyer, guard.fencing_token());
-                time::timeout(LONGEST_SALE, sale).await.context("the sale timed out")?
+                time::timeout(SALE_TIMEOUT, sale).await.context("the sale timed out")?
             })
             .await
     }
@@ -95,7 +95,7 @@ impl Shop {
     /// same decline for the next buyer.
     #[instrument(skip(self))]
     async fn charge(&self, id: i64, buyer: &str) {
-        time::sleep(self.payment_takes).await;
+        time::sleep(self.payment_duration).await;
         info!("charged"); // the tests count these
     }
 }

@@ -43,38 +43,39 @@ impl Buyers {
     }
 
     /// Tries to buy `order`, starting at instance `first`, until the result is definite. Returns whether `buyer` won.
-    pub(crate) async fn insist(&self, first: usize, order: usize, buyer: &str) -> Result<bool> {
-        for turn in first.. {
-            match self.post(turn % 2, &format!("/orders/{order}/buy"), format!("buyer={buyer}")).await {
+    pub(crate) async fn buy_with_retries(&self, first: usize, order: usize, buyer: &str) -> Result<bool> {
+        for attempt in first.. {
+            match self.post(attempt % 2, &format!("/orders/{order}/buy"), format!("buyer={buyer}")).await {
                 Ok((200, _)) => return Ok(true),
                 Ok((409, _)) => return Ok(false),
                 // Retry, because the lock was busy or lost, or the instance has exited.
                 Ok((503, _)) | Err(_) => {}
-                Ok((status, text)) => bail!("{buyer} was told {status}: {text}"),
+                Ok((status, text)) => bail!("{buyer} received status {status}: {text}"),
             }
         }
-        unreachable!("there is always another turn")
+        unreachable!("the number of attempts is unbounded")
     }
 
     /// Has every buyer try to buy every order, using both instances. Returns the purchases that were confirmed.
-    pub(crate) async fn crowd(self) -> Result<Vec<Sale>> {
-        let mut crowd = JoinSet::new();
+    pub(crate) async fn buy_all(self) -> Result<Vec<Sale>> {
+        let mut tasks = JoinSet::new();
         for number in 0..BUYERS {
             let buyers = self.clone();
-            crowd.spawn(async move {
-                let (buyer, mut own) = (format!("buyer-{number}"), Vec::new());
-                for turn in 0..ORDERS {
-                    let order = (number + turn) % ORDERS + 1;
-                    if buyers.insist(number / ORDERS + turn, order, &buyer).await? {
-                        own.push((i64::try_from(order)?, buyer.clone()));
+            tasks.spawn(async move {
+                let buyer = format!("buyer-{number}");
+                let mut purchases = Vec::new();
+                for offset in 0..ORDERS {
+                    let order = (number + offset) % ORDERS + 1;
+                    if buyers.buy_with_retries(number / ORDERS + offset, order, &buyer).await? {
+                        purchases.push((i64::try_from(order)?, buyer.clone()));
                     }
                 }
-                anyhow::Ok(own)
+                anyhow::Ok(purchases)
             });
         }
-        let told = crowd.join_all().await.into_iter().collect::<Result<Vec<_>>>()?;
-        let mut told: Vec<_> = told.into_iter().flatten().collect();
-        told.sort();
-        Ok(told)
+        let confirmed = tasks.join_all().await.into_iter().collect::<Result<Vec<_>>>()?;
+        let mut confirmed: Vec<_> = confirmed.into_iter().flatten().collect();
+        confirmed.sort();
+        Ok(confirmed)
     }
 }

@@ -10,7 +10,7 @@ use tokio_postgres::{Client, NoTls, Row};
 use crate::buyers::{Buyers, Sale};
 
 /// The timeout for a test. It is far shorter than the one-hour TTL that one test uses.
-pub(crate) const BOUND: Duration = Duration::from_secs(60);
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The fields are dropped in order, so the servers outlive their clients.
 pub(crate) struct Fleet {
@@ -27,23 +27,24 @@ impl Fleet {
     /// Starts PostgreSQL and both instances. A killed instance's locks expire after `ttl`.
     pub(crate) fn start(ttl: &str) -> Result<Self> {
         let postgres = Postgres::start()?;
-        Self::at([postgres.url(), postgres.url()], ttl, postgres, None, None)
+        Self::start_instances([postgres.url(), postgres.url()], ttl, postgres, None, None)
     }
 
     /// Like `start`, but stores the locks in Redis.
     pub(crate) fn start_with_redis(ttl: &str) -> Result<Self> {
-        let (postgres, redis) = (Postgres::start()?, Redis::start()?);
-        Self::at([postgres.url(), redis.url()], ttl, postgres, None, Some(redis))
+        let postgres = Postgres::start()?;
+        let redis = Redis::start()?;
+        Self::start_instances([postgres.url(), redis.url()], ttl, postgres, None, Some(redis))
     }
 
     /// Like `start`, but with PgBouncer between the instances and the database.
     pub(crate) fn start_behind_pooler(ttl: &str) -> Result<Self> {
         let postgres = Postgres::start()?;
         let pooler = PgBouncer::start(&postgres)?;
-        Self::at([pooler.url(), pooler.url()], ttl, postgres, Some(pooler), None)
+        Self::start_instances([pooler.url(), pooler.url()], ttl, postgres, Some(pooler), None)
     }
 
-    fn at(
+    fn start_instances(
         [database, locks]: [String; 2],
         ttl: &str,
         postgres: Postgres,
@@ -65,29 +66,29 @@ impl Fleet {
         Ok(Self { runtime, database, instances, _pooler: pooler, _postgres: postgres, _redis: redis })
     }
 
-    /// Spawns the future that `ask` returns.
-    pub(crate) fn spawn<T, F>(&self, ask: impl FnOnce(Buyers) -> F) -> JoinHandle<Result<T>>
+    /// Spawns the future that `requests` returns.
+    pub(crate) fn spawn<T, F>(&self, requests: impl FnOnce(Buyers) -> F) -> JoinHandle<Result<T>>
     where
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send + 'static,
     {
         let _entered = self.runtime.enter();
-        self.runtime.spawn(ask(Buyers::new(array::from_fn(|number| self.instances[number].address()))))
+        self.runtime.spawn(requests(Buyers::new(array::from_fn(|number| self.instances[number].address()))))
     }
 
     /// Waits for a spawned task, with a timeout.
     pub(crate) fn wait<T>(&self, buyers: JoinHandle<Result<T>>) -> Result<T> {
-        let answered = self.runtime.block_on(async { time::timeout(BOUND, buyers).await });
-        answered.with_context(|| {
-            format!("some have no answer; the log of the second instance ends:\n{}", self.log())
+        let result = self.runtime.block_on(async { time::timeout(TEST_TIMEOUT, buyers).await });
+        result.with_context(|| {
+            format!("timed out waiting for responses; last log lines of the second instance:\n{}", self.log())
         })??
     }
 
     /// Waits until the sale of `order` is in progress.
-    pub(crate) fn wait_for_the_middle_of(&self, order: usize) -> Result<()> {
-        let begun = format!("SELECT FROM orders WHERE id = {order} AND buyer IS NOT NULL AND NOT sold");
-        eventually("a sale to begin", BOUND, || {
-            ensure!(!self.query(&begun)?.is_empty(), "nobody buys order {order}");
+    pub(crate) fn wait_until_selling(&self, order: usize) -> Result<()> {
+        let statement = format!("SELECT FROM orders WHERE id = {order} AND buyer IS NOT NULL AND NOT sold");
+        eventually("a sale to begin", TEST_TIMEOUT, || {
+            ensure!(!self.query(&statement)?.is_empty(), "the sale of order {order} is not in progress");
             Ok(())
         })
     }
