@@ -5,8 +5,8 @@ use lock_core::HolderPage;
 use lock_sharded::{LockGuard, ShardedLocker};
 
 use crate::{
+    deployment::{Deployment, HELD, OTHER, options, tests},
     servers::Kind,
-    space::{Deployment, HELD, OTHER, options, tests},
 };
 
 tests!(an_inspect_only_locker_finds_migrated_locks);

@@ -15,9 +15,9 @@ use tokio::{
 };
 
 use crate::{
-    history::Contenders,
+    contenders::Contenders,
+    deployment::{BeforeStep, Deployment, HELD, OTHER, TTL, assert_held, options, tests},
     servers::{Kind, Servers},
-    space::{BeforeStep, Deployment, HELD, OTHER, TTL, assert_held, options, tests},
 };
 
 tests! {

@@ -1,12 +1,12 @@
 //! Tests of slot migrations on real clusters.
 
 mod admin;
+mod cli;
+mod clusters;
+mod contenders;
+mod deployment;
 mod guarantees;
-mod history;
-mod losses;
-mod program;
+mod recovery;
 mod replicas;
 #[path = "../servers/mod.rs"]
 mod servers;
-mod space;
-mod spaces;

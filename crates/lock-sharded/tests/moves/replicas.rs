@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use lock_sharded::{Key, Mover, ShardMap, ShardedLocker, Slot, Step};
 use test_cluster::{Behaviour, Direction, Front, Persistence, Proxy, Redis, eventually, scaled};
 
-use crate::space::{BeforeStep, HELD, assert_held, options, tests};
+use crate::deployment::{BeforeStep, HELD, assert_held, options, tests};
 
 tests! { promoted_replica_does_not_grant_locks_in_a_migrated_slot a_slot_is_not_opened_on_a_replica }
 

@@ -37,7 +37,7 @@ macro_rules! tests {
         mod $name {
             #[tokio::test(flavor = "multi_thread")]
             async fn test() -> anyhow::Result<()> {
-                tokio::time::timeout(crate::space::hang_timeout(), super::$name()).await?
+                tokio::time::timeout(crate::deployment::hang_timeout(), super::$name()).await?
             }
         }
     )*};

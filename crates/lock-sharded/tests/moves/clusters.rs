@@ -9,7 +9,7 @@ use lock_sharded::{ErrorKind, Mover, ShardMap, ShardedLocker};
 use test_cluster::{Etcd, Redis, ZooKeeper};
 use tokio::{task::block_in_place, time};
 
-use crate::space::{options, tests};
+use crate::deployment::{options, tests};
 
 tests! {
     init_rejects_a_map_that_omits_a_cluster_with_slots

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use lock_sharded::{MapSource, Mover, ShardMap};
 use test_cluster::{Etcd, Redis};
 
-use crate::space::{options, tests};
+use crate::deployment::{options, tests};
 
 tests! { map_location_accepts_pasted_endpoints force_counts_the_slots_it_opens }
 

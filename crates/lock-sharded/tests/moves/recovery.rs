@@ -13,11 +13,11 @@ use tokio::{
 };
 
 use crate::{
+    deployment::{BeforeStep, Deployment, HELD, OTHER, TTL, assert_held, options, tests},
     servers::{
         Kind::{Etcd, Redis, Redlock, Zk},
         Servers,
     },
-    space::{BeforeStep, Deployment, HELD, OTHER, TTL, assert_held, options, tests},
 };
 
 tests! {
