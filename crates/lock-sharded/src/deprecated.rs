@@ -2,4 +2,5 @@
 
 /// The old name of [`MoveObserver`](crate::MoveObserver). It has no deprecation warning, because Rust cannot deprecate
 /// a re-export.
+#[doc(hidden)]
 pub use crate::mover::MoveObserver as Observer;

@@ -21,9 +21,10 @@ pub use lock_core::{
     prelude::*,
 };
 
+#[doc(hidden)]
+pub use crate::deprecated::Observer;
 pub use crate::{
     cluster::Cluster,
-    deprecated::Observer,
     locker::{ShardedBackend, ShardedLocker},
     map::{ShardMap, Slots},
     map_source::MapSource,
