@@ -5,10 +5,9 @@ use std::{future::Future, ops::Deref, sync::Arc};
 use lock_any::Address;
 use lock_core::{
     AnyLocker, Error, ErrorKind, Key, Locker, Options, Result,
-    backend::{BoxFuture, OwnerId, is_wrapping},
+    backend::{BoxFuture, OwnerId, is_wrapping, with_timeout},
     movable::{Adoption, Marker, MovableBackend, Slot, SlotHold, SlotStore},
 };
-use tokio::time;
 
 /// The location and credentials of one cluster.
 #[derive(Clone, Debug)]
@@ -160,9 +159,7 @@ macro_rules! slot_client {
             $(fn $name<$a>(&$a self, $($argument: $type),*) -> BoxFuture<$a, Result<$response>> {
                 let timeout = self.backend().timing().request_timeout() * $timeout_factor;
                 let request = self.backend().slots().$name($($argument),*);
-                Box::pin(async move {
-                    time::timeout(timeout, request).await.unwrap_or_else(|_| Err(Error::no_response(timeout)))
-                })
+                Box::pin(async move { with_timeout(timeout, request).await })
             })*
         }
     };
