@@ -20,7 +20,7 @@ use anyhow::{Context, Result, ensure};
 use lock_sharded::{Epoch, Event, MapSource, MoveObserver, Mover, Options, ShardMap, ShardedLocker, Step};
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
-    process::{Child, Command},
+    process::Command,
     task::JoinSet,
     time,
 };
@@ -187,11 +187,12 @@ async fn main() -> Result<()> {
     );
     ensure!(overlaps == 0 && smaller == 0 && next.fencing_token() > token);
     println!(
-        "=> migration killed at \"{kill_at}\": {overlaps} overlaps in {acquisitions} acquisitions, and tokens kept increasing"
+        "=> migration killed at \"{kill_at}\": {overlaps} overlaps in {acquisitions} acquisitions, and tokens \
+         kept increasing"
     );
     println!(
-        "=> locking a free key took at most {max_latency_ms} ms (after a kill between \"seal\" and \"open\", it waits for \
-         the second migration)"
+        "=> locking a free key took at most {max_latency_ms} ms (after a kill between \"seal\" and \"open\", it \
+         waits for the second migration)"
     );
     next.release().await?;
     Ok(())

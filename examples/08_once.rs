@@ -26,7 +26,7 @@ const PERIOD: Duration = Duration::from_secs(2);
 /// The example stops after this many runs.
 const RUNS: usize = 6;
 
-/// Runs on each machine. To simulate a crash, the process exits if it finds the file `crash_file` during a run.
+/// Runs on each machine. To simulate a crash, the process exits if it finds `crash_file` during a run.
 async fn run_machine(name: &str, url: &str, prefix: &str, crash_file: &Path) -> Result<()> {
     let options = Options::default().with_ttl(Duration::from_secs(1)).with_prefix(prefix);
     let locks = SetnxLocker::connect(url, options).await?;
@@ -93,7 +93,7 @@ async fn main() -> Result<()> {
     let url = env::var("LOCK_TEST_REDIS").unwrap_or_else(|_| "redis://127.0.0.1:6379".to_owned());
     let prefix = examples::prefix("tutorial08");
     let directory = tempfile::tempdir()?;
-    let crash_file = directory.path().join("trap").display().to_string();
+    let crash_file = directory.path().join("crash").display().to_string();
     println!(
         "{} machines schedule the same job every {PERIOD:?}. Each run is named after its scheduled time.",
         MACHINES.len()

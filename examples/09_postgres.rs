@@ -125,7 +125,7 @@ async fn main() -> Result<()> {
     let prefix = examples::prefix("tutorial09").replace('-', "_");
     println!("anna and bela each withdraw 30 from a balance of 100, so 40 should be left.\n");
     println!("With only the lock:");
-    let unfenced = two_payments(&url, &prefix, "alone").await?;
+    let unfenced = two_payments(&url, &prefix, "unfenced").await?;
     println!("\nWith `lock_fence` at the start of each transaction:");
     let fenced = two_payments(&url, &prefix, "fenced").await?;
     ensure!(

@@ -15,7 +15,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
-use lock_setnx::{FencingToken, LockGuard, Options, SetnxLocker};
+use lock_setnx::{LockGuard, Options, SetnxLocker};
 use tokio::time;
 
 const AUDITORS: u32 = 4;

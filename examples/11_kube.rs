@@ -10,7 +10,7 @@
 use std::{env, future, process::Stdio, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use lock_kube::{Identity, KubeLocker, LockHolder, Options, Term};
+use lock_kube::{KubeLocker, Options, Term};
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
     process::{Child, Command},

@@ -5,13 +5,13 @@
 //! returns immediately, but it waits that long if the holder has stopped renewing. Otherwise, a job that cron starts
 //! would never run again after a crash.
 //!
-//! Run it with `cargo xtask tutorial 12`. To use your own bucket, set `LOCK_TEST_S3` to a URL such as `s3://bucket/path`.
-//! The example leaves a few small objects there.
+//! Run it with `cargo xtask tutorial 12`. To use your own bucket, set `LOCK_TEST_S3` to a URL such as
+//! `s3://bucket/path`. The example leaves a few small objects there.
 
 use std::{env, process, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use lock_object::{LockGuard, ObjectLocker, Options};
+use lock_object::{ObjectLocker, Options};
 use tokio::{
     process::Command,
     time::{self, Instant},

@@ -177,7 +177,7 @@ slot_client! { 'a:
 
 #[cfg(test)]
 mod tests {
-    use super::{Cluster, Error, ErrorKind};
+    use super::{Cluster, ErrorKind};
 
     #[test]
     fn kubernetes_and_s3_are_rejected_with_the_reason() {

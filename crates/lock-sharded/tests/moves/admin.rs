@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use lock_core::HolderPage;
-use lock_sharded::{LockGuard, ShardedLocker};
+use lock_sharded::ShardedLocker;
 
 use crate::{
     deployment::{Deployment, HELD, OTHER, options, tests},

@@ -17,14 +17,14 @@ const ANNAS_ORDER: usize = 1000;
 #[test]
 fn each_order_is_sold_once_if_an_instance_is_killed_mid_sale() -> Result<()> {
     let fleet = Fleet::start("10s")?;
-    let buy_all = fleet.spawn(Buyers::buy_all);
+    let crowd = fleet.spawn(Buyers::buy_all);
     let anna = fleet.spawn(|buyers| async move { buyers.buy_with_retries(0, ANNAS_ORDER, "anna").await });
     fleet.wait_until_selling(ANNAS_ORDER)?;
     fleet.instances[0].kill()?;
     fleet.instances[0].restart()?;
 
     let anna_won = fleet.wait(anna)?;
-    let mut confirmed = fleet.wait(buy_all)?;
+    let mut confirmed = fleet.wait(crowd)?;
     ensure!(anna_won, "anna's sale had started, but the order went to another buyer");
     confirmed.push((ANNAS_ORDER.try_into()?, "anna".to_owned()));
     ensure!(confirmed.len() == ORDERS + 1, "{} purchases were confirmed: {confirmed:?}", confirmed.len());
@@ -40,7 +40,7 @@ fn each_order_is_sold_once_if_an_instance_is_killed_mid_sale() -> Result<()> {
 #[test]
 fn graceful_shutdown_finishes_sales_and_releases_all_locks() -> Result<()> {
     let fleet = Fleet::start("1h")?;
-    let buy_all = fleet.spawn(Buyers::buy_all);
+    let crowd = fleet.spawn(Buyers::buy_all);
     let buy = format!("/orders/{ANNAS_ORDER}/buy");
     let anna = fleet.spawn(|buyers| async move { buyers.post(0, &buy, "buyer=anna".to_owned()).await });
     fleet.wait_until_selling(ANNAS_ORDER)?;
@@ -49,7 +49,7 @@ fn graceful_shutdown_finishes_sales_and_releases_all_locks() -> Result<()> {
     assert_eq!(fleet.wait(anna)?, (200, "sold to you\n".to_owned()));
     let bela = fleet.spawn(|buyers| async move { buyers.buy_with_retries(1, ANNAS_ORDER, "bela").await });
     ensure!(!fleet.wait(bela)?, "anna's order was also sold to bela");
-    let mut confirmed = fleet.wait(buy_all)?;
+    let mut confirmed = fleet.wait(crowd)?;
     confirmed.push((ANNAS_ORDER.try_into()?, "anna".to_owned()));
     assert_eq!(fleet.sales()?, confirmed);
     assert_eq!(fleet.charges(), confirmed.len(), "each order is charged once");
