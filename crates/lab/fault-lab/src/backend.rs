@@ -1,12 +1,12 @@
-//! The locks that the lab knows by name.
+//! The backends that the lab can test.
 
 use std::{fmt, str::FromStr, time::Duration};
 
 use anyhow::{Error, bail};
-use planted_locks::Mistake;
+use planted_locks::LockBug;
 use serde::{Deserialize, Serialize};
 
-/// Which lock, on which kind of servers.
+/// A backend under test.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, PartialEq, Serialize)]
 pub(crate) enum Backend {
     Local,
@@ -17,17 +17,20 @@ pub(crate) enum Backend {
     Postgres,
     Kube,
     S3,
-    /// One lock space over two clusters, whose slots move.
+    /// Locks that are sharded over two clusters, with slots that migrate between them.
     Sharded,
-    /// A small lock that is made for a bug, on the servers of another, with the bug or without it.
-    Planted {
+    /// The minimal lock of [`planted_locks`], set up for testing `bug`. It runs on the servers of a real backend, and
+    /// only has the bug if `is_injected` is set.
+    #[serde(rename = "Planted")]
+    Minimal {
         bug: Bug,
-        has: bool,
+        #[serde(rename = "has")]
+        is_injected: bool,
     },
 }
 
 impl Backend {
-    /// Those that people use.
+    /// The backends that applications use.
     pub(crate) const REAL: [Self; 9] = [
         Self::Local,
         Self::Setnx,
@@ -40,10 +43,10 @@ impl Backend {
         Self::Sharded,
     ];
 
-    /// Whose servers it locks on.
-    pub(crate) fn soil(self) -> Self {
+    /// Returns the real backend whose servers this one uses.
+    pub(crate) fn server_backend(self) -> Self {
         match self {
-            Self::Planted { bug, .. } => bug.soil(),
+            Self::Minimal { bug, .. } => bug.server_backend(),
             real => real,
         }
     }
@@ -52,40 +55,43 @@ impl Backend {
         self == Self::Local
     }
 
-    /// Whether a hold is an entry in a queue, whose token is drawn when a waiter comes, and which is watched: grants
-    /// must follow tokens, and an entry that is gone is noticed at once, not by the next renewal.
-    pub(crate) fn has_entries(self) -> bool {
-        matches!(self, Self::Etcd | Self::Zk) || matches!(self, Self::Planted { bug, .. } if bug.queues())
+    /// Returns whether a lock is a watched queue entry, whose token is assigned when the waiter joins the queue. If so,
+    /// locks must be granted in token order, and a deleted entry is detected immediately instead of at the next
+    /// renewal.
+    pub(crate) fn has_queue_entries(self) -> bool {
+        matches!(self, Self::Etcd | Self::Zk)
+            || matches!(self, Self::Minimal { bug, .. } if bug.needs_queue())
     }
 
-    /// The lease that cells ask for: short, and long enough for a busy machine.
+    /// Returns the default TTL of scenarios. It is short, but long enough for a busy machine.
     pub(crate) fn ttl(self) -> Duration {
-        Duration::from_millis(match self.soil() {
+        Duration::from_millis(match self.server_backend() {
             Self::Etcd | Self::Zk | Self::Postgres | Self::Kube | Self::S3 | Self::Sharded => 2_000,
             _ => 1_000,
         })
     }
 }
 
-/// What can be planted on purpose.
+/// A bug that can be injected.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, PartialEq, Serialize)]
 pub(crate) enum Bug {
-    /// A mistake of the small lock.
-    Small(Mistake),
+    /// A bug in the minimal lock.
+    #[serde(rename = "Small")]
+    Lock(LockBug),
     /// The store checks the tokens of writes only.
     StoreChecksWritesOnly,
 }
 
 impl Bug {
-    /// Whose servers the lock uses.
-    pub(crate) fn soil(self) -> Backend {
-        if self == Self::Small(Mistake::TokenNotAccepted) { Backend::Redlock } else { Backend::Setnx }
+    /// Returns the real backend whose servers the minimal lock uses for this bug.
+    pub(crate) fn server_backend(self) -> Backend {
+        if self == Self::Lock(LockBug::TokenNotAccepted) { Backend::Redlock } else { Backend::Setnx }
     }
 
-    /// Whether it is planted in a lock with a queue.
-    pub(crate) fn queues(self) -> bool {
-        use Mistake::{LookBeforeListen, OrderAsText, OwnPlaceNotChecked, RefusalIgnored};
-        matches!(self, Self::Small(RefusalIgnored | OrderAsText | OwnPlaceNotChecked | LookBeforeListen))
+    /// Returns whether the bug requires a lock with a queue.
+    pub(crate) fn needs_queue(self) -> bool {
+        use LockBug::{CheckBeforeSubscribe, OrderAsText, OwnEntryNotChecked, RejectionIgnored};
+        matches!(self, Self::Lock(RejectionIgnored | OrderAsText | OwnEntryNotChecked | CheckBeforeSubscribe))
     }
 }
 
@@ -101,7 +107,9 @@ impl fmt::Display for Backend {
             Self::Kube => f.write_str("kube"),
             Self::S3 => f.write_str("s3"),
             Self::Sharded => f.write_str("sharded"),
-            Self::Planted { bug, has } => write!(f, "{bug:?}{}", if *has { "" } else { " mended" }),
+            Self::Minimal { bug, is_injected } => {
+                write!(f, "{bug:?}{}", if *is_injected { "" } else { " disabled" })
+            }
         }
     }
 }

@@ -1,4 +1,6 @@
-//! What happened, as agents and the lab write it down: one JSON value a line.
+//! The events that agents and the lab log, as one JSON value per line.
+//!
+//! Agents of earlier builds write them too (`cargo xtask faults --beside`), so the serialized names must not change.
 
 use lock_core::backend::BootInstant;
 use serde::{Deserialize, Serialize};
@@ -8,34 +10,40 @@ pub(crate) type Nanos = u64;
 
 pub(crate) const MS: Nanos = 1_000_000;
 
-/// So many rounds of work before a fault, and after it, show that the locks served.
-pub(crate) const ENOUGH: usize = 10;
+/// The number of lock cycles that are required before and after a fault, to show that the locks worked.
+pub(crate) const MIN_CYCLES: usize = 10;
 
 pub(crate) fn now() -> Nanos {
     BootInstant::now().as_nanos()
 }
 
-/// The lab itself, among the numbers of agents.
+/// The agent number of the lab's own events.
 pub(crate) const LAB: u32 = 0;
 
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub(crate) struct Event {
     pub(crate) at: Nanos,
     pub(crate) agent: u32,
-    pub(crate) what: What,
+    #[serde(rename = "what")]
+    pub(crate) kind: EventKind,
 }
 
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
-pub(crate) enum What {
+pub(crate) enum EventKind {
     /// An acquire is called.
-    Invoked { attempt: u64, lock: String, how: How },
-    /// It returned a guard that is believed in until `until`.
+    Invoked {
+        attempt: u64,
+        lock: String,
+        #[serde(rename = "how")]
+        mode: AcquireMode,
+    },
+    /// The acquire returned a guard with the deadline `until`.
     Acquired { attempt: u64, token: u64, until: Nanos },
-    /// It returned that another holds the lock.
+    /// The acquire found the lock held by another client.
     Busy { attempt: u64 },
-    /// It returned an error, or its future was dropped.
+    /// The acquire returned an error, or its future was dropped.
     Failed { attempt: u64, kind: String, message: String },
-    /// The deadline of a hold was seen to be another.
+    /// The agent observed a new deadline for a held lock.
     Deadline { attempt: u64, until: Nanos },
     /// `is_held` returned `true`. The mixed workload logs this instead of acquires and deadlines, because a permit's
     /// key isn't known in advance, and a leader cannot read its deadline.
@@ -50,48 +58,69 @@ pub(crate) enum What {
     Revived { attempt: u64 },
     /// A release is called.
     Releasing { attempt: u64 },
-    /// It returned: nothing, or the kind of error and its words.
+    /// The release returned. An error consists of its kind and its message.
     Released { attempt: u64, error: Option<(String, String)> },
-    /// The guard is dropped, or forgotten.
+    /// The guard was dropped or leaked.
     Dropped { attempt: u64 },
-    /// The work under the lock begins.
-    Entered { attempt: u64 },
-    /// It ended.
-    Left { attempt: u64 },
-    /// A request to the store, written down when it was answered.
-    Asked { attempt: u64, request: u64, checking: bool, checked: Nanos, sent: Nanos, accepted: Option<bool> },
-    /// A machine comes to a stage of a run that is to happen once. `run` is the second, by the clocks of the machines,
-    /// for which it is due.
+    /// The holder entered its critical section.
+    #[serde(rename = "Entered")]
+    WorkStarted { attempt: u64 },
+    /// The holder left its critical section.
+    #[serde(rename = "Left")]
+    WorkFinished { attempt: u64 },
+    /// A request to the store, which is logged when its response arrives.
+    #[serde(rename = "Asked")]
+    StoreRequest {
+        attempt: u64,
+        request: u64,
+        #[serde(rename = "checking")]
+        fenced: bool,
+        checked: Nanos,
+        sent: Nanos,
+        accepted: Option<bool>,
+    },
+    /// A machine reached a stage of a scheduled run. `run` is the second at which it is due on the machines' clocks.
     Run { attempt: u64, run: u64, stage: Stage },
-    /// A process kills itself at a stage of such a run.
-    Dies { attempt: u64, stage: Stage },
-    /// What an agent answers to a command.
-    Reply { command: u64, answer: Result<Answer, (String, String)> },
-    /// A ticker of ten milliseconds was so late.
-    Gap { nanos: Nanos },
-    /// The lab begins to break something.
+    /// A process is about to kill itself at a stage of a scheduled run.
+    #[serde(rename = "Dies")]
+    Crashed { attempt: u64, stage: Stage },
+    /// An agent's response to a command.
+    Reply {
+        command: u64,
+        #[serde(rename = "answer")]
+        response: Result<Response, (String, String)>,
+    },
+    /// A 10 ms timer took `nanos` to fire, because the process got no CPU time.
+    #[serde(rename = "Gap")]
+    Starved { nanos: Nanos },
+    /// The lab started to inject a fault.
     FaultBegan { fault: String },
-    /// What shows that it is broken.
-    FaultFired { fault: String, proof: String },
-    /// It is whole again.
+    /// The lab has evidence that the fault took effect.
+    FaultFired {
+        fault: String,
+        #[serde(rename = "proof")]
+        evidence: String,
+    },
+    /// The fault was repaired.
     FaultEnded { fault: String },
-    /// The lab ended an agent by force.
+    /// The lab killed an agent.
     Killed { agent: u32 },
-    /// The lab stopped an agent, or lets it go on.
+    /// The lab paused or resumed an agent.
     Stopped { agent: u32, stopped: bool },
-    /// The contention that a cell needs is over; what is asked from here on belongs to the end.
-    Ceased,
-    /// A condition that a scenario states for itself.
+    /// The scenario's workload has finished. Any later acquire is part of the final checks.
+    #[serde(rename = "Ceased")]
+    WorkloadStopped,
+    /// The result of a check that is specific to the scenario.
     Expected { invariant: Invariant, holds: bool, text: String },
 }
 
-/// How a lock is asked for.
+/// Whether an acquire waits for the lock, and for how long.
 #[derive(Clone, Copy, Debug, Default, Deserialize, PartialEq, Eq, Serialize)]
-pub(crate) enum How {
+pub(crate) enum AcquireMode {
     Try,
     #[default]
     Wait,
-    /// For so many milliseconds at most.
+    /// Waits for at most this many milliseconds.
     For(u64),
 }
 
@@ -111,30 +140,33 @@ impl Feature {
         [Self::Exclusive, Self::Shared, Self::Semaphore, Self::LockAll, Self::Lead, Self::Once];
 }
 
-/// How far a machine is with a run that is to happen once.
+/// A machine's progress in one run of a scheduled job.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, PartialEq, Serialize)]
 pub(crate) enum Stage {
-    /// The run is due, and the machine has not asked for it yet.
+    /// The run is due, but the machine hasn't tried to acquire it yet.
     Due,
-    /// It waits for the answer.
-    Waits,
-    /// The run is the machine's, which works.
-    Works,
-    /// The work is done, and not recorded.
+    /// The machine is waiting for the acquire to return.
+    #[serde(rename = "Waits")]
+    Waiting,
+    /// The machine has acquired the run, and is doing the work.
+    #[serde(rename = "Works")]
+    Working,
+    /// The work is done, but not yet recorded.
     Worked,
-    /// The run is recorded, and the lock is not released.
+    /// The run is recorded, but the lock is not yet released.
     Recorded,
-    /// The machine was told that another one did the run.
-    Told,
-    /// It lost the lock before the run was recorded.
+    /// The machine found that another one had completed the run.
+    #[serde(rename = "Told")]
+    AlreadyDone,
+    /// The machine lost the lock before the run was recorded.
     Lost,
-    /// It got an error that waiting does not cure.
+    /// The machine got a permanent error.
     GaveUp,
 }
 
-/// What an agent may answer.
+/// An agent's response to a successful command.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
-pub(crate) enum Answer {
+pub(crate) enum Response {
     Done,
     Acquired { attempt: u64, token: u64 },
     Busy,
@@ -143,46 +175,48 @@ pub(crate) enum Answer {
     Count(u64),
 }
 
-/// What a checker can find broken; see docs/testing.md.
+/// An invariant that the checker verifies. See docs/testing.md.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
 pub(crate) enum Invariant {
-    /// Beliefs do not overlap.
-    Belief,
-    /// Work under the lock does not overlap.
+    /// No two clients consider conflicting locks held at the same time.
+    #[serde(rename = "Belief")]
+    Exclusion,
+    /// Critical sections don't overlap.
     Overlap,
-    /// Nobody acts after the end of its belief, and no belief comes back.
-    ActsLate,
-    /// Tokens are unique and grow.
+    /// No client acts after it has lost its lock, and a lost lock stays lost.
+    #[serde(rename = "ActsLate")]
+    UseAfterLoss,
+    /// Tokens are unique and increase monotonically.
     Tokens,
-    /// The checking store took no stale token.
+    /// The fenced store accepts no stale token.
     Fencing,
     /// No update is lost.
     Updates,
-    /// A release ends the releaser's own hold and says so truly.
+    /// A release only affects the caller's own lock, and reports correctly whether that was still held.
     Owner,
-    /// Those who queue are served in order.
+    /// Waiters acquire the lock in queue order.
     Order,
-    /// Those who wait are served in time.
+    /// Waiters acquire a free lock in time.
     Progress,
     /// Nothing is left behind.
     Leaks,
-    /// A loss is told in time.
+    /// A holder is notified of a loss in time.
     Loss,
-    /// An error is of the right kind, in time.
+    /// Errors have the right kind, and are returned in time.
     Errors,
-    /// A run that is to happen once is neither lost nor given to two machines.
+    /// A run of a scheduled job is neither lost nor given to two machines.
     Runs,
-    /// The run shows something: the fault fired, and work was done around it.
+    /// The run is meaningful: the fault took effect, and work was done before and after it.
     Valid,
 }
 
 impl Invariant {
-    /// Its number in the documents, and its name in one word or two.
+    /// Returns the invariant's ID in the documentation, if it has one, and a short name.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Self::Belief => "I1 belief",
+            Self::Exclusion => "I1 exclusion",
             Self::Overlap => "I1b overlap",
-            Self::ActsLate => "I2 acting late",
+            Self::UseAfterLoss => "I2 use after loss",
             Self::Tokens => "I3 tokens",
             Self::Fencing => "I4 fencing",
             Self::Updates => "I5 updates",
@@ -190,7 +224,7 @@ impl Invariant {
             Self::Order => "I7 order",
             Self::Progress => "I8 progress",
             Self::Leaks => "I9 leaks",
-            Self::Loss => "loss told",
+            Self::Loss => "loss notification",
             Self::Errors => "errors",
             Self::Runs => "runs once",
             Self::Valid => "I10 valid run",

@@ -41,7 +41,7 @@ pub(crate) struct Gateway {
 
 struct State {
     random: StdRng,
-    longest_delay: Duration,
+    max_delay: Duration,
     enabled: &'static [RequestFault],
     rate: f64,
     /// The faults that have been injected into writes.
@@ -50,11 +50,11 @@ struct State {
 }
 
 impl Gateway {
-    pub(crate) fn start(server: SocketAddr, longest_delay: Duration, seed: u64) -> Result<Self> {
+    pub(crate) fn start(server: SocketAddr, max_delay: Duration, seed: u64) -> Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let random = StdRng::seed_from_u64(seed);
         let state =
-            State { random, longest_delay, enabled: &[], rate: 0.0, injected: Vec::new(), is_closed: false };
+            State { random, max_delay, enabled: &[], rate: 0.0, injected: Vec::new(), is_closed: false };
         let state = Arc::new(Mutex::new(state));
         let gateway = Self { address: listener.local_addr()?, state: Arc::clone(&state) };
         thread::spawn(move || {
@@ -96,8 +96,8 @@ impl Drop for Gateway {
 impl State {
     /// Decides whether `request` gets a fault, and how long that fault's delay is.
     fn choose(&mut self, request: &Request) -> Option<(RequestFault, Duration)> {
-        let is_write: bool = !request.head.starts_with("GET ");
-        let rate: f64 = if is_write { self.rate } else { self.rate / 4.0 };
+        let is_write = !request.head.starts_with("GET ");
+        let rate = if is_write { self.rate } else { self.rate / 4.0 };
         // The response to a watch doesn't end, so it cannot be buffered.
         if request.head.contains("watch=true") || !self.random.random_bool(rate) {
             return None;
@@ -105,7 +105,7 @@ impl State {
         let fault: RequestFault = *self.enabled.choose(&mut self.random)?;
         self.injected.extend(is_write.then_some(fault));
         // The delay is log-uniform, so most requests still finish before their timeout.
-        Some((fault, self.longest_delay.div_f64(1000_f64.powf(self.random.random()))))
+        Some((fault, self.max_delay.div_f64(1000_f64.powf(self.random.random()))))
     }
 }
 
@@ -125,7 +125,7 @@ fn serve(client: &TcpStream, server: SocketAddr, state: &Mutex<State>) -> Result
 
 /// Forwards requests until the connection has to be closed.
 fn forward(mut client: &TcpStream, mut upstream: &TcpStream, state: &Mutex<State>) -> Result<()> {
-    let server: SocketAddr = upstream.peer_addr()?;
+    let server = upstream.peer_addr()?;
     let mut reader = BufReader::new(client);
     loop {
         let request = Request::read(&mut reader)?;
@@ -137,7 +137,7 @@ fn forward(mut client: &TcpStream, mut upstream: &TcpStream, state: &Mutex<State
         let wait = move || thread::sleep(delay);
         let send = || request.send(server);
         if matches!(fault, RequestFault::Replay | RequestFault::ErrorBefore) {
-            let copy: Request = request.clone();
+            let copy = request.clone();
             thread::spawn(move || {
                 wait();
                 copy.send(server).ok();
@@ -197,8 +197,7 @@ impl Request {
 
     /// Replaces a conflict with a success, in which Kubernetes clients expect the object and S3 clients an ETag.
     fn hide_conflict(&self, response: Vec<u8>) -> Vec<u8> {
-        let is_conflict: bool =
-            response.starts_with(b"HTTP/1.1 409") || response.starts_with(b"HTTP/1.1 412");
+        let is_conflict = response.starts_with(b"HTTP/1.1 409") || response.starts_with(b"HTTP/1.1 412");
         if !is_conflict || !self.head.starts_with("PUT ") {
             return response;
         }

@@ -1,4 +1,4 @@
-//! All events of one run, in the order in which the lab heard of them.
+//! All events of one run, in the order in which the lab received them.
 
 use std::{
     collections::HashSet,
@@ -8,23 +8,23 @@ use std::{
 use anyhow::{Result, bail};
 use parking_lot::{Condvar, Mutex};
 
-use crate::event::{Event, LAB, What, now};
+use crate::event::{Event, EventKind, LAB, now};
 
 #[derive(Debug, Default)]
 pub(crate) struct History {
     events: Mutex<Vec<Event>>,
-    grown: Condvar,
+    appended: Condvar,
 }
 
 impl History {
     pub(crate) fn add(&self, event: Event) {
         self.events.lock().push(event);
-        self.grown.notify_all();
+        self.appended.notify_all();
     }
 
-    /// Writes an event of the lab itself.
-    pub(crate) fn note(&self, what: What) {
-        self.add(Event { at: now(), agent: LAB, what });
+    /// Records an event of the lab itself.
+    pub(crate) fn record(&self, kind: EventKind) {
+        self.add(Event { at: now(), agent: LAB, kind });
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -39,41 +39,41 @@ impl History {
         std::mem::take(&mut self.events.lock())
     }
 
-    /// Waits until `find` finds something among the events from number `from` on, for at most `bound`.
+    /// Waits at most `timeout` until `find` returns `Some` for an event, starting at the index `from`.
     pub(crate) fn wait<T>(
         &self,
-        what: &str,
+        description: &str,
         from: usize,
-        bound: Duration,
+        timeout: Duration,
         mut find: impl FnMut(&Event) -> Option<T>,
     ) -> Result<T> {
-        let end = Instant::now() + bound;
+        let deadline = Instant::now() + timeout;
         let mut events = self.events.lock();
-        let mut looked = from;
+        let mut next = from;
         loop {
-            while looked < events.len() {
-                if let Some(found) = find(&events[looked]) {
+            while next < events.len() {
+                if let Some(found) = find(&events[next]) {
                     return Ok(found);
                 }
-                looked += 1;
+                next += 1;
             }
-            if self.grown.wait_until(&mut events, end).timed_out() && looked >= events.len() {
-                bail!("waited {bound:?} for {what}");
+            if self.appended.wait_until(&mut events, deadline).timed_out() && next >= events.len() {
+                bail!("waited {timeout:?} for {description}");
             }
         }
     }
 
-    /// Waits for `count` rounds of work under a lock, from event number `from` on.
+    /// Waits for `count` successful lock cycles, starting at the event with the index `from`.
     pub(crate) fn wait_for_cycles(
         &self,
-        what: &str,
+        description: &str,
         from: usize,
         count: usize,
-        bound: Duration,
+        timeout: Duration,
     ) -> Result<()> {
         let mut seen = HashSet::new();
-        self.wait(what, from, bound, |event| {
-            if let What::Released { attempt, error: None } = event.what {
+        self.wait(description, from, timeout, |event| {
+            if let EventKind::Released { attempt, error: None } = event.kind {
                 seen.insert(attempt);
             }
             (seen.len() >= count).then_some(())

@@ -1,5 +1,6 @@
-//! `fault-lab`: breaks everything under the locks, and checks what they promised meanwhile. `cargo xtask faults` and
-//! `cargo xtask soak` run it, and say what can be chosen.
+//! Injects faults into servers, networks, clocks and processes, and checks that the locks keep their guarantees.
+//!
+//! Run it through `cargo xtask faults` or `cargo xtask soak`, whose help text describes the options.
 
 mod agent;
 mod backend;
@@ -33,39 +34,40 @@ use test_cluster::process;
 
 use backend::Backend;
 
-/// What a person chose, as `xtask` hands it over.
+/// The command-line options, which `xtask` passes as JSON.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Wanted {
+struct Args {
     backend: Vec<String>,
     fault: Vec<u32>,
     quick: bool,
     planted: bool,
     list: bool,
-    lanes: Option<usize>,
+    #[serde(rename = "lanes")]
+    workers: Option<usize>,
     seed: Option<u64>,
-    /// The lab of an earlier version: every other client is one of its clients.
+    /// The lab binary of an earlier version, which every second client runs.
     earlier: Option<PathBuf>,
-    /// Of a soak.
+    /// The duration of a soak test.
     minutes: Option<f64>,
-    /// The directory for what came of it.
+    /// The directory for reports.
     out: PathBuf,
 }
 
 fn main() -> ExitCode {
-    let words: Vec<_> = env::args_os().skip(1).collect();
-    let words: Vec<_> = words.iter().map(|word| word.to_str().unwrap_or_default()).zip(&words).collect();
-    let done = match &words[..] {
+    let args: Vec<_> = env::args_os().skip(1).collect();
+    let args: Vec<_> = args.iter().map(|arg| arg.to_str().unwrap_or_default()).zip(&args).collect();
+    let result = match &args[..] {
         [("agent", _)] => agent::serve().map(|()| true),
-        [("bound", _), program @ ..] => {
-            spawner::become_bound(&program.iter().map(|(_, word)| (*word).clone()).collect::<Vec<OsString>>())
-        }
-        [(wanted, _)] => {
-            serde_json::from_str(wanted).context("cannot parse the options from xtask").and_then(run)
+        [("bound", _), program @ ..] => spawner::exec_tied_to_lab(
+            &program.iter().map(|(_, arg)| (*arg).clone()).collect::<Vec<OsString>>(),
+        ),
+        [(json, _)] => {
+            serde_json::from_str(json).context("cannot parse the options from xtask").and_then(run)
         }
         _ => Err(anyhow::anyhow!("run this program through `cargo xtask faults` or `cargo xtask soak`")),
     };
-    match done {
+    match result {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -75,54 +77,56 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs what is wanted, and says whether all did as they must.
-fn run(wanted: Wanted) -> Result<bool> {
-    let backends = wanted.backend.iter().map(|name| name.parse()).collect::<Result<Vec<Backend>>>()?;
-    let seed = wanted.seed.unwrap_or_else(rand::random);
-    let mut cells = scenarios::all();
-    cells.retain(|cell| {
+/// Runs the selected scenarios, and returns whether all had the expected result.
+fn run(args: Args) -> Result<bool> {
+    let backends = args.backend.iter().map(|name| name.parse()).collect::<Result<Vec<Backend>>>()?;
+    let seed = args.seed.unwrap_or_else(rand::random);
+    let mut scenarios = scenarios::all();
+    scenarios.retain(|scenario| {
         // The oldest versions have no PostgreSQL backend, so it has to be requested.
-        (wanted.earlier.is_none() || cell.backend != Backend::Postgres || !backends.is_empty())
-            && (backends.is_empty() || backends.contains(&cell.backend))
-            && (wanted.fault.is_empty() || wanted.fault.contains(&cell.row.number))
-            && (!wanted.quick || cell.is_quick())
+        (args.earlier.is_none() || scenario.backend != Backend::Postgres || !backends.is_empty())
+            && (backends.is_empty() || backends.contains(&scenario.backend))
+            && (args.fault.is_empty() || args.fault.contains(&scenario.spec.number))
+            && (!args.quick || scenario.is_quick())
     });
     // Earlier versions' clients don't have the mixed workload.
-    cells.retain(|cell| wanted.earlier.is_none() || !cell.row.is_mixed);
-    if backends.is_empty() && !wanted.list {
+    scenarios.retain(|scenario| args.earlier.is_none() || !scenario.spec.is_mixed);
+    if backends.is_empty() && !args.list {
         // Their servers are an optional download, so they have to be requested.
-        cells.retain(|cell| !matches!(cell.backend, Backend::Kube | Backend::S3));
+        scenarios.retain(|scenario| !matches!(scenario.backend, Backend::Kube | Backend::S3));
     }
-    ensure!(!cells.is_empty(), "no scenario matches; run `cargo xtask faults --list` to see them all");
-    if wanted.list {
-        println!("{}", report::list(&cells));
+    ensure!(!scenarios.is_empty(), "no scenario matches; run `cargo xtask faults --list` to see them all");
+    if args.list {
+        println!("{}", report::list(&scenarios));
         return Ok(true);
     }
-    if let Some(program) = wanted.earlier {
-        lab::EARLIER.set(program).expect("it is set once");
+    if let Some(program) = args.earlier {
+        lab::EARLIER_BINARY.set(program).expect("it is set once");
     }
-    if let Some(memory) = process::tmpfs_dir() {
-        tempfile::env::override_temp_dir(memory).expect("it is set once");
+    if let Some(tmpfs) = process::tmpfs_dir() {
+        tempfile::env::override_temp_dir(tmpfs).expect("it is set once");
     }
     let _clock = shim::prepare()?;
-    if let Some(minutes) = wanted.minutes {
-        return soak(&backends, Duration::try_from_secs_f64(minutes * 60.0)?, seed, &wanted.out);
+    if let Some(minutes) = args.minutes {
+        return soak(&backends, Duration::try_from_secs_f64(minutes * 60.0)?, seed, &args.out);
     }
-    if wanted.planted {
-        let all_caught = run::planted(seed, &wanted.fault, report::planted)?;
+    if args.planted {
+        let all_caught = run::injected_bugs(seed, &args.fault, report::print_bug_result)?;
         println!("injected bugs: {}", if all_caught { "all were caught" } else { "some were NOT caught" });
         return Ok(all_caught);
     }
-    println!("Running {} scenarios with seed {seed}", cells.len());
+    println!("Running {} scenarios with seed {seed}", scenarios.len());
     let started = Instant::now();
-    let outcomes = run::all(&cells, wanted.lanes.unwrap_or(2), seed, report::line)?;
-    report::end(&outcomes, seed, started.elapsed(), &wanted.out)
+    let outcomes = run::all(&scenarios, args.workers.unwrap_or(2), seed, report::print_outcome)?;
+    report::finish(&outcomes, seed, started.elapsed(), &args.out)
 }
 
-/// Soaks locks, one after another, and says whether all of I1 to I6 held.
+/// Runs the soak test on each backend in turn, and returns whether the invariants I1 to I6 held.
 fn soak(backends: &[Backend], time: Duration, seed: u64, out: &Path) -> Result<bool> {
-    let (mut all_held, mut lines, mut all) = (true, Vec::new(), Vec::new());
-    for backend in if backends.is_empty() { scenarios::SOAK.on } else { backends } {
+    let mut all_held = true;
+    let mut lines = Vec::new();
+    let mut all = Vec::new();
+    for backend in if backends.is_empty() { scenarios::SOAK.backends } else { backends } {
         let started = Instant::now();
         let segments = soak::run(*backend, time, seed)?;
         let (line, held) = soak::summary(&segments, seed, started.elapsed());

@@ -1,4 +1,4 @@
-//! Runs cells: one after another in each lane, lanes at once, and each cell with its verdict.
+//! Runs scenarios on parallel workers, and decides the verdict of each.
 
 use std::{
     sync::atomic::{AtomicUsize, Ordering},
@@ -14,104 +14,120 @@ use crate::{
     checker::{self, Report},
     event::{Event, Invariant},
     expected::Expected,
-    lab::{Boot, Lab, Servers, Ticker},
-    planted::{PLANTS, Plant},
-    scenarios::{self, Cell},
+    lab::{Lab, ServerSetup, Servers, Ticker},
+    planted::{BUG_CASES, BugCase},
+    scenarios::{self, Scenario},
     store::{self, Store},
 };
 
-/// What came of a cell.
+/// The result of a scenario.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Verdict {
-    /// All promises were kept.
-    Green,
-    /// The documented limit was shown, and all other promises were kept.
-    Limit,
-    /// A promise was broken.
+    /// All invariants held.
+    Passed,
+    /// The documented limitation was demonstrated, and all other invariants held.
+    Limitation,
+    /// An invariant was violated.
     Violation,
-    /// The run shows nothing: it is never taken for green.
+    /// The run is inconclusive. This never counts as a pass.
     Invalid,
 }
 
-/// A cell that was run.
+/// The verdict and the logs of a finished scenario.
 #[derive(Debug)]
 pub(crate) struct Outcome {
-    pub(crate) cell: Cell,
+    pub(crate) scenario: Scenario,
     pub(crate) verdict: Verdict,
     pub(crate) report: Report,
     pub(crate) events: Vec<Event>,
     pub(crate) log: Vec<store::Entry>,
-    /// Why the scenario did not come to its end.
+    /// The error that aborted the scenario.
     pub(crate) error: Option<String>,
-    pub(crate) took: Duration,
+    pub(crate) elapsed: Duration,
     /// Whether an earlier run was invalid.
-    pub(crate) repeated: bool,
+    pub(crate) was_retried: bool,
 }
 
-/// The servers of the present cell, which the next one may share: two lanes fit into the memory of a small machine.
+/// Runs scenarios one at a time. It only keeps the servers of the current scenario, which the next one may reuse, so
+/// that two workers fit into the memory of a small machine.
 #[derive(Default)]
-struct Lane(Option<((Backend, Boot), Servers)>);
+struct Worker(Option<((Backend, ServerSetup), Servers)>);
 
-impl Lane {
-    fn servers(&mut self, cell: &Cell) -> Result<&Servers> {
-        let wanted = (cell.backend.soil(), cell.row.boot);
-        let kept = self.0.take().filter(|(running, servers)| *running == wanted && servers.mend().is_ok());
-        let start = || Ok::<_, anyhow::Error>((wanted, Servers::start(cell.backend, cell.row.boot)?));
-        // On a machine that does much else a cluster may not come together in time.
-        let servers = kept.map_or_else(|| start().or_else(|_| start()), Ok);
-        let servers = servers.with_context(|| format!("cannot start the servers for {}", cell.backend))?;
+impl Worker {
+    fn servers(&mut self, scenario: &Scenario) -> Result<&Servers> {
+        let wanted = (scenario.backend.server_backend(), scenario.spec.server_setup);
+        let reusable =
+            self.0.take().filter(|(running, servers)| *running == wanted && servers.repair().is_ok());
+        let start = || {
+            Ok::<_, anyhow::Error>((wanted, Servers::start(scenario.backend, scenario.spec.server_setup)?))
+        };
+        // On a busy machine, a cluster can fail to form in time.
+        let servers = reusable.map_or_else(|| start().or_else(|_| start()), Ok);
+        let servers =
+            servers.with_context(|| format!("cannot start the servers for {}", scenario.backend))?;
         Ok(&self.0.insert(servers).1)
     }
 
-    /// Runs one cell; again, on new servers, if a run was invalid.
-    fn run(&mut self, store: &Store, cell: &Cell, seed: u64) -> Result<Outcome> {
-        const RUNS: u32 = 3;
-        let mut outcome = once(self.servers(cell)?, store, cell, seed, |lab| cell.play(lab))?;
-        for _ in 1..RUNS {
+    /// Runs one scenario, and retries on new servers if the run is invalid.
+    fn run(&mut self, store: &Store, scenario: &Scenario, seed: u64) -> Result<Outcome> {
+        const MAX_RUNS: u32 = 3;
+        let mut outcome =
+            run_once(self.servers(scenario)?, store, scenario, seed, |lab| scenario.inject(lab))?;
+        for _ in 1..MAX_RUNS {
             if outcome.verdict != Verdict::Invalid {
                 break;
             }
-            // Whatever kept it from being valid may lie in the servers.
+            // The servers may be the reason why the run was invalid.
             self.0 = None;
-            let again = once(self.servers(cell)?, store, cell, seed, |lab| cell.play(lab))?;
-            outcome = Outcome { repeated: true, took: outcome.took + again.took, ..again };
+            let retry = run_once(self.servers(scenario)?, store, scenario, seed, |lab| scenario.inject(lab))?;
+            outcome = Outcome { was_retried: true, elapsed: outcome.elapsed + retry.elapsed, ..retry };
         }
         Ok(outcome)
     }
 }
 
-/// Has `play` break something, and judges what was written down meanwhile.
-pub(crate) fn once(
+/// Calls `inject` in a new lab, and checks the resulting history.
+pub(crate) fn run_once(
     servers: &Servers,
     store: &Store,
-    cell: &Cell,
+    scenario: &Scenario,
     seed: u64,
-    play: impl FnOnce(&Lab<'_>) -> Result<()>,
+    inject: impl FnOnce(&Lab<'_>) -> Result<()>,
 ) -> Result<Outcome> {
     let started = Instant::now();
-    let lab = Lab::new(cell.backend, cell.rules(), servers, store, seed);
+    let lab = Lab::new(scenario.backend, scenario.rules(), servers, store, seed);
     let ticker = Ticker::start(&lab.history);
-    let ended = play(&lab);
+    let result = inject(&lab);
     drop(ticker);
-    let (events, log) = lab.evidence();
+    let (events, log) = lab.take_logs();
     let report = checker::check(&lab.rules, &events, &log);
-    let error = ended.err().map(|error| format!("{error:#}"));
-    let cell = Cell { expected: servers.allow(cell.expected), ..*cell };
-    let verdict = judge(cell.expected, &report, error.is_some());
-    Ok(Outcome { cell, verdict, report, events, log, error, took: started.elapsed(), repeated: false })
+    let error = result.err().map(|error| format!("{error:#}"));
+    let scenario = Scenario { expected: servers.adjust_for_version(scenario.expected), ..*scenario };
+    let verdict = verdict_for(scenario.expected, &report, error.is_some());
+    Ok(Outcome {
+        scenario,
+        verdict,
+        report,
+        events,
+        log,
+        error,
+        elapsed: started.elapsed(),
+        was_retried: false,
+    })
 }
 
-/// What a machine that was too busy may spoil: these findings say nothing then.
-const TIMED: [Invariant; 4] = [Invariant::Progress, Invariant::Loss, Invariant::Leaks, Invariant::Errors];
+/// The invariants that an overloaded machine can violate. Their findings are ignored if the run is invalid.
+const TIMING_DEPENDENT: [Invariant; 4] =
+    [Invariant::Progress, Invariant::Loss, Invariant::Leaks, Invariant::Errors];
 
-pub(crate) fn judge(expected: Expected, report: &Report, has_failed: bool) -> Verdict {
+pub(crate) fn verdict_for(expected: Expected, report: &Report, has_failed: bool) -> Verdict {
     let found = |invariant| report.findings.iter().any(|finding| finding.invariant == invariant);
-    let limits = expected.limit().map_or(&[][..], |(limits, _)| limits);
+    let limitations = expected.limitation().map_or(&[][..], |(limitations, _)| limitations);
     let is_invalid = found(Invariant::Valid);
     let is_broken = report.findings.iter().map(|finding| finding.invariant).any(|invariant| {
         invariant != Invariant::Valid
-            && !limits.contains(&invariant)
-            && !(is_invalid && TIMED.contains(&invariant))
+            && !limitations.contains(&invariant)
+            && !(is_invalid && TIMING_DEPENDENT.contains(&invariant))
     });
     if is_broken {
         return Verdict::Violation;
@@ -120,83 +136,93 @@ pub(crate) fn judge(expected: Expected, report: &Report, has_failed: bool) -> Ve
         return Verdict::Invalid;
     }
     match expected {
-        _ if limits.iter().any(|limit| found(*limit)) => Verdict::Limit,
-        // The cell must show it.
-        Expected::Limit(..) => Verdict::Invalid,
-        Expected::Holds | Expected::UntilRepaired(..) => Verdict::Green,
+        _ if limitations.iter().any(|limit| found(*limit)) => Verdict::Limitation,
+        // The scenario failed to demonstrate its limitation.
+        Expected::Limitation(..) => Verdict::Invalid,
+        Expected::Holds | Expected::UntilFixed(..) => Verdict::Passed,
     }
 }
 
-/// Runs `cells` in `lanes` lanes at once, and calls `done` with each outcome as it comes.
+/// Runs `scenarios` on `workers` threads, and calls `on_done` as each one finishes.
 pub(crate) fn all(
-    cells: &[Cell],
-    lanes: usize,
+    scenarios: &[Scenario],
+    workers: usize,
     seed: u64,
-    done: impl Fn(&Outcome) + Sync,
+    on_done: impl Fn(&Outcome) + Sync,
 ) -> Result<Vec<Outcome>> {
-    let order = in_order_of_servers(cells);
-    let (next, outcomes) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
-    let lane = || -> Result<()> {
-        let (mut lane, store) = (Lane::default(), Store::start(true)?);
+    let order = batch_by_servers(scenarios);
+    let next = AtomicUsize::new(0);
+    let outcomes = Mutex::new(Vec::new());
+    let worker = || -> Result<()> {
+        let mut worker = Worker::default();
+        let store = Store::start(true)?;
         while let Some(batch) = order.get(next.fetch_add(1, Ordering::Relaxed)) {
             for index in batch {
-                let outcome = lane.run(&store, &cells[*index], seed)?;
-                done(&outcome);
+                let outcome = worker.run(&store, &scenarios[*index], seed)?;
+                on_done(&outcome);
                 outcomes.lock().push((*index, outcome));
             }
         }
         Ok(())
     };
     thread::scope(|scope| {
-        let lanes: Vec<_> = (0..lanes).map(|_| scope.spawn(lane)).collect();
-        lanes.into_iter().try_for_each(|lane| lane.join().expect("a lane does not panic"))
+        let workers: Vec<_> = (0..workers).map(|_| scope.spawn(worker)).collect();
+        workers.into_iter().try_for_each(|worker| worker.join().expect("a worker panicked"))
     })?;
     let mut outcomes = outcomes.into_inner();
     outcomes.sort_by_key(|(index, _)| *index);
     Ok(outcomes.into_iter().map(|(_, outcome)| outcome).collect())
 }
 
-/// Runs each planted bug in the cell that must catch it, and the same lock without the bug in the same cell. Returns
-/// whether all were caught.
-pub(crate) fn planted(
+/// Runs the scenario of each injected bug twice, with and without the bug. Returns whether all bugs were caught.
+pub(crate) fn injected_bugs(
     seed: u64,
-    rows: &[u32],
-    done: impl Fn(&Plant, &Outcome, &Outcome, bool),
+    faults: &[u32],
+    on_done: impl Fn(&BugCase, &Outcome, &Outcome, bool),
 ) -> Result<bool> {
-    let cells = scenarios::all();
-    let (mut lane, mut all_caught) = (Lane::default(), true);
-    for plant in PLANTS.iter().filter(|plant| rows.is_empty() || rows.contains(&plant.row)) {
-        let bug = plant.bug;
-        let row = || cells.iter().filter(|cell| cell.row.number == plant.row);
-        let row = row().find(|cell| bug.soil() == cell.backend).or(row().next());
-        let row = row.with_context(|| format!("there is no row {} for {bug:?}", plant.row))?.row;
-        let with = |has| Cell { row, backend: Backend::Planted { bug, has }, expected: Expected::Holds };
-        // A store with a bug is a store under a lock without one.
+    let scenarios = scenarios::all();
+    let mut worker = Worker::default();
+    let mut all_caught = true;
+    for case in BUG_CASES.iter().filter(|case| faults.is_empty() || faults.contains(&case.fault)) {
+        let bug = case.bug;
+        let candidates = || scenarios.iter().filter(|scenario| scenario.spec.number == case.fault);
+        let template =
+            candidates().find(|scenario| bug.server_backend() == scenario.backend).or(candidates().next());
+        let spec = template.with_context(|| format!("there is no fault {} for {bug:?}", case.fault))?.spec;
+        let scenario = |is_injected| Scenario {
+            spec,
+            backend: Backend::Minimal { bug, is_injected },
+            expected: Expected::Holds,
+        };
+        // If the bug is in the store, the lock itself is correct.
         let store = Store::start(bug != Bug::StoreChecksWritesOnly)?;
-        let bad = lane.run(&store, &with(true), seed)?;
-        let good = lane.run(&Store::start(true)?, &with(false), seed)?;
-        let is_found = bad.report.findings.iter().any(|finding| plant.finds.contains(&finding.invariant));
-        let is_caught = bad.verdict == Verdict::Violation && is_found && good.verdict == Verdict::Green;
+        let with_bug = worker.run(&store, &scenario(true), seed)?;
+        let without_bug = worker.run(&Store::start(true)?, &scenario(false), seed)?;
+        let is_found =
+            with_bug.report.findings.iter().any(|finding| case.violates.contains(&finding.invariant));
+        let is_caught =
+            with_bug.verdict == Verdict::Violation && is_found && without_bug.verdict == Verdict::Passed;
         all_caught &= is_caught;
-        done(plant, &bad, &good, is_caught);
+        on_done(case, &with_bug, &without_bug, is_caught);
     }
     Ok(all_caught)
 }
 
-/// The cells in batches that share their servers, the largest first, so that lanes end at about the same time.
-fn in_order_of_servers(cells: &[Cell]) -> Vec<Vec<usize>> {
-    /// A batch of this size is worth a start of servers of its own.
-    const BATCH: usize = 12;
-    let mut shared: Vec<((Backend, Boot), Vec<usize>)> = Vec::new();
-    for (index, cell) in cells.iter().enumerate() {
-        let key = (cell.backend, cell.row.boot);
+/// Groups the indices of scenarios into batches that share servers. The largest come first, so that all workers finish
+/// at about the same time.
+fn batch_by_servers(scenarios: &[Scenario]) -> Vec<Vec<usize>> {
+    /// A batch of this size justifies starting separate servers.
+    const BATCH_SIZE: usize = 12;
+    let mut shared: Vec<((Backend, ServerSetup), Vec<usize>)> = Vec::new();
+    for (index, scenario) in scenarios.iter().enumerate() {
+        let key = (scenario.backend, scenario.spec.server_setup);
         match shared.iter_mut().find(|(other, _)| *other == key) {
             Some((_, batch)) => batch.push(index),
             None => shared.push((key, vec![index])),
         }
     }
     let mut batches: Vec<Vec<usize>> =
-        shared.iter().flat_map(|(_, batch)| batch.chunks(BATCH).map(<[usize]>::to_vec)).collect();
+        shared.iter().flat_map(|(_, batch)| batch.chunks(BATCH_SIZE).map(<[usize]>::to_vec)).collect();
     batches.sort_by_key(|batch| std::cmp::Reverse(batch.len()));
     batches
 }
@@ -204,38 +230,38 @@ fn in_order_of_servers(cells: &[Cell]) -> Vec<Vec<usize>> {
 #[cfg(test)]
 mod tests {
     use super::{
-        Verdict::{self, Green, Invalid, Limit, Violation},
-        judge,
+        Verdict::{self, Invalid, Limitation, Passed, Violation},
+        verdict_for,
     };
     use crate::{
         checker::{Finding, Report},
-        event::Invariant::{self, Belief, Fencing, Progress, Valid},
+        event::Invariant::{self, Exclusion, Fencing, Progress, Valid},
         expected::{Expected, OLD_ETCD},
     };
 
     fn verdict(expected: Expected, found: &[Invariant], has_failed: bool) -> Verdict {
         let findings = found.iter().map(|invariant| Finding::new(*invariant, 0, "", &[])).collect();
-        judge(expected, &Report { findings, ..Report::default() }, has_failed)
+        verdict_for(expected, &Report { findings, ..Report::default() }, has_failed)
     }
 
     #[test]
     fn violations_are_never_excused() {
-        const LIMIT: Expected = Expected::Limit(&[Belief], "because");
+        const LIMIT: Expected = Expected::Limitation(&[Exclusion], "because");
         for (expected, found, has_failed, wanted) in [
-            (Expected::Holds, &[][..], false, Green),
+            (Expected::Holds, &[][..], false, Passed),
             (Expected::Holds, &[Valid], false, Invalid),
             (Expected::Holds, &[], true, Invalid),
-            (Expected::Holds, &[Valid, Belief], true, Violation),
+            (Expected::Holds, &[Valid, Exclusion], true, Violation),
             (Expected::Holds, &[Valid, Progress], true, Invalid),
             (Expected::Holds, &[Progress], false, Violation),
-            (LIMIT, &[Belief], false, Limit),
-            (LIMIT, &[Belief, Fencing], false, Violation),
-            // The limit was not shown.
+            (LIMIT, &[Exclusion], false, Limitation),
+            (LIMIT, &[Exclusion, Fencing], false, Violation),
+            // The limitation was not demonstrated.
             (LIMIT, &[], false, Invalid),
-            (OLD_ETCD, &[Belief], false, Limit),
+            (OLD_ETCD, &[Exclusion], false, Limitation),
             (OLD_ETCD, &[Fencing], false, Violation),
-            // It does not show in each run.
-            (OLD_ETCD, &[], false, Green),
+            // This limitation doesn't show in every run.
+            (OLD_ETCD, &[], false, Passed),
         ] {
             assert_eq!(verdict(expected, found, has_failed), wanted, "{expected:?}, {found:?}, {has_failed}");
         }

@@ -1,4 +1,4 @@
-//! A disk that takes its time: system calls of a process that are delayed by strace.
+//! Simulates a slow disk by delaying a process's system calls with strace.
 
 use std::{
     fs,
@@ -16,7 +16,7 @@ use test_cluster::{
 
 use crate::spawner;
 
-const BOUND: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A process whose `fsync` and `fdatasync` take longer.
 #[derive(Debug)]
@@ -27,53 +27,53 @@ pub(crate) struct SlowDisk {
 
 impl SlowDisk {
     /// Delays each sync of process `pid`, and of all its threads, by `delay`.
-    pub(crate) fn begin(pid: u32, delay: Duration) -> Result<Self> {
+    pub(crate) fn attach(pid: u32, delay: Duration) -> Result<Self> {
         let inject = format!("inject=fsync,fdatasync:delay_enter={}", delay.as_micros());
-        let words = format!("-f -q -e trace=fsync,fdatasync -e {inject} -o /dev/null -p {pid}");
-        let words = tools::find(&STRACE)?.command_line(&words.split(' ').collect::<Vec<_>>());
-        let mut command = spawner::bound(&words)?;
+        let args = format!("-f -q -e trace=fsync,fdatasync -e {inject} -o /dev/null -p {pid}");
+        let args = tools::find(&STRACE)?.command_line(&args.split(' ').collect::<Vec<_>>());
+        let mut command = spawner::tied_to_lab(&args)?;
         command.stdin(Stdio::null()).stderr(Stdio::null());
         let strace = spawner::spawn(command).context("cannot run strace")?;
         let mut disk = Self { strace, pid };
-        eventually("strace to be attached", BOUND, || {
-            ensure!(disk.strace.try_wait()?.is_none(), "strace ended: may it trace other processes here?");
+        eventually("strace to be attached", TIMEOUT, || {
+            ensure!(disk.strace.try_wait()?.is_none(), "strace exited; check that ptrace is allowed");
             let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
             let traced = status.lines().any(|line| line.starts_with("TracerPid:") && !line.ends_with("\t0"));
-            ensure!(traced, "nobody traces process {pid}");
+            ensure!(traced, "process {pid} is not being traced");
             Ok(())
         })?;
         Ok(disk)
     }
 
-    /// Waits until a thread whose name begins so stands still in a sync, and says which.
+    /// Waits until a thread whose name starts with `thread` is blocked in a sync, and returns the evidence.
     pub(crate) fn wait_until_stuck(&self, thread: &str) -> Result<String> {
-        const LOOKS: u32 = 8;
+        const CHECKS: u32 = 8;
         let stopped = || -> Result<String> {
             for task in fs::read_dir(format!("/proc/{}/task", self.pid))? {
                 let stat = fs::read_to_string(task?.path().join("stat"))?;
                 let (id, rest) = stat.split_once(" (").unwrap_or_default();
                 let (name, state) = rest.split_once(") ").unwrap_or_default();
                 if name.starts_with(thread) && state.starts_with('t') {
-                    return Ok(format!("thread {id}, {name}, stands still in a sync"));
+                    return Ok(format!("thread {id}, {name}, is blocked in a sync"));
                 }
             }
-            bail!("no thread {thread:?} of process {} stands still", self.pid)
+            bail!("no thread {thread:?} of process {} is blocked", self.pid)
         };
-        eventually("a sync that is delayed", BOUND, || {
+        eventually("a sync that is delayed", TIMEOUT, || {
             let first = stopped()?;
-            for _ in 0..LOOKS {
-                // why: a thread also stands still for an instant at each call that strace looks at
+            for _ in 0..CHECKS {
+                // why: a thread also stops briefly at every system call that strace inspects
                 std::thread::sleep(Duration::from_millis(20));
-                ensure!(stopped()? == first, "none stays so");
+                ensure!(stopped()? == first, "no thread stays blocked");
             }
             Ok(first)
         })
     }
 
-    /// Kills the process while its disk is stuck: what it has not written by now is never written.
-    pub(crate) fn kill_the_process(mut self) -> Result<()> {
+    /// Kills the process while its disk is stalled, so that its unwritten data is lost.
+    pub(crate) fn kill_process(mut self) -> Result<()> {
         signal(self.pid, Signal::KILL)?;
-        // What is left of a thread stays until its tracer has gone, so that nobody else could wait for the process.
+        // A traced thread remains a zombie until its tracer exits, which would block any wait for the process.
         self.strace.kill()?;
         self.strace.wait()?;
         Ok(())
@@ -81,18 +81,18 @@ impl SlowDisk {
 }
 
 impl Drop for SlowDisk {
-    /// Lets the disk be as it was.
+    /// Removes the delay.
     fn drop(&mut self) {
         if !matches!(self.strace.try_wait(), Ok(None)) {
             return;
         }
-        // Asked to end, it lets go of the process first; killed, it would leave the delay in force.
+        // On SIGTERM, strace detaches from the process first. SIGKILL would leave the delay in effect.
         signal(self.strace.id(), Signal::TERM).ok();
-        let ended = eventually("strace to end", BOUND, || {
-            ensure!(self.strace.try_wait()?.is_some(), "it runs");
+        let exited = eventually("strace to exit", TIMEOUT, || {
+            ensure!(self.strace.try_wait()?.is_some(), "it is still running");
             Ok(())
         });
-        if ended.is_err() {
+        if exited.is_err() {
             self.strace.kill().ok();
             self.strace.wait().ok();
         }

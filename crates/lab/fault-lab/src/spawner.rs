@@ -1,6 +1,7 @@
-//! Where processes are started that must not outlive the lab.
+//! Starts processes that must not outlive the lab.
 //!
-//! The system ends them with the thread that started them, so all are started by one that lives as long as the lab.
+//! Linux sends the parent-death signal when the thread that started a process exits. All processes are therefore
+//! started by one thread that lives as long as the lab.
 
 use std::{
     ffi::OsString,
@@ -17,37 +18,37 @@ use std::{
 use anyhow::{Context, Result, bail};
 use rustix::process::{Signal, set_parent_process_death_signal};
 
-type Order = (Command, Sender<io::Result<Child>>);
+type SpawnRequest = (Command, Sender<io::Result<Child>>);
 
-static NURSERY: OnceLock<Sender<Order>> = OnceLock::new();
+static SPAWNER: OnceLock<Sender<SpawnRequest>> = OnceLock::new();
 
-/// Starts a process by the thread that lives as long as the lab.
+/// Starts a process from the long-lived thread.
 pub(crate) fn spawn(command: Command) -> Result<Child> {
-    let orders = NURSERY.get_or_init(|| {
-        let (sender, orders) = channel::<Order>();
+    let requests = SPAWNER.get_or_init(|| {
+        let (sender, requests) = channel::<SpawnRequest>();
         thread::spawn(move || {
-            for (mut command, reply) in orders {
-                // Whoever asked waits for it.
+            for (mut command, reply) in requests {
+                // The caller is waiting for this result.
                 reply.send(command.spawn()).ok();
             }
         });
         sender
     });
     let (sender, spawned) = channel();
-    orders.send((command, sender)).ok().context("the thread that starts processes has ended")?;
-    Ok(spawned.recv().context("the thread that starts processes has ended")??)
+    requests.send((command, sender)).ok().context("the thread that starts processes has exited")?;
+    Ok(spawned.recv().context("the thread that starts processes has exited")??)
 }
 
-/// Starts a program of others so that it ends with the lab.
-pub(crate) fn bound(words: &[OsString]) -> Result<Command> {
+/// Returns a command that runs an external program, and terminates it when the lab exits.
+pub(crate) fn tied_to_lab(args: &[OsString]) -> Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
-    command.arg("bound").args(words);
+    command.arg("bound").args(args);
     Ok(command)
 }
 
-/// Becomes the program of `words`, and ends with the lab as it would if it were asked to.
-pub(crate) fn become_bound(words: &[OsString]) -> Result<bool> {
-    let [program, arguments @ ..] = words else { bail!("there is nothing to run") };
+/// Replaces this process with the program in `args`, which receives SIGTERM when the lab exits.
+pub(crate) fn exec_tied_to_lab(args: &[OsString]) -> Result<bool> {
+    let [program, arguments @ ..] = args else { bail!("there is nothing to run") };
     set_parent_process_death_signal(Some(Signal::TERM))?;
     Err(Command::new(program).args(arguments).exec()).context("cannot run a program")
 }

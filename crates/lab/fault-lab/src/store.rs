@@ -1,4 +1,4 @@
-//! The resource that the locks guard: registers and lists, with and without a check of tokens.
+//! The resource that the locks protect: a store of registers and lists, with and without fencing.
 
 use std::{
     collections::HashMap,
@@ -14,14 +14,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::event::{Nanos, now};
 
-/// One request. An object whose name an agent makes up exists from the first request on.
+/// A request to the store. An object is created by the first request that uses its name.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) struct Request {
     pub(crate) number: u64,
     pub(crate) attempt: u64,
     pub(crate) object: String,
-    /// Whether the store heeds the token: the same name is another object where it does not.
-    pub(crate) checking: bool,
+    /// Whether the store checks the token. A fenced and an unfenced object are separate, even if they have the same
+    /// name.
+    #[serde(rename = "checking")]
+    pub(crate) fenced: bool,
     pub(crate) token: u64,
     pub(crate) action: Action,
 }
@@ -33,7 +35,7 @@ pub(crate) enum Action {
     Append(u64),
 }
 
-/// What the store did, in its order.
+/// An entry in the store's log, which is in the order of execution.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) struct Entry {
     pub(crate) at: Nanos,
@@ -45,13 +47,13 @@ pub(crate) struct Entry {
     pub(crate) value: u64,
 }
 
-/// A line of a client, as those of earlier versions write it too.
+/// One line from a client. Agents of earlier builds use this format too, so the serialized names must not change.
 #[derive(Debug, Deserialize, Serialize)]
 enum Call {
     Do(Request),
 }
 
-/// What an agent is answered.
+/// The store's response to a request.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub(crate) struct Reply {
     pub(crate) accepted: bool,
@@ -71,10 +73,10 @@ struct State {
 }
 
 impl State {
-    fn act(&mut self, request: Request, checks_reads: bool) -> Reply {
-        let object = self.objects.entry((request.checking, request.object.clone())).or_default();
+    fn execute(&mut self, request: Request, checks_reads: bool) -> Reply {
+        let object = self.objects.entry((request.fenced, request.object.clone())).or_default();
         let seen = object.seen;
-        let is_checked = request.checking && (checks_reads || request.action != Action::Read);
+        let is_checked = request.fenced && (checks_reads || request.action != Action::Read);
         let accepted = !is_checked || request.token >= seen;
         if accepted {
             if is_checked {
@@ -90,13 +92,13 @@ impl State {
     }
 
     fn take_log(&mut self, prefix: &str) -> Vec<Entry> {
-        let is_asked = |entry: &mut Entry| entry.request.object.starts_with(prefix);
+        let has_prefix = |entry: &mut Entry| entry.request.object.starts_with(prefix);
         self.objects.retain(|(_, object), _| !object.starts_with(prefix));
-        self.log.extract_if(.., is_asked).collect()
+        self.log.extract_if(.., has_prefix).collect()
     }
 }
 
-/// The store, seen from the lab.
+/// The lab's handle to a running store.
 #[derive(Debug)]
 pub(crate) struct Store {
     state: Arc<Mutex<State>>,
@@ -104,32 +106,33 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    /// Starts a store in threads that end with the lab. `checks_reads` is false for one with a planted bug.
+    /// Starts a store on threads that run until the lab exits. Passing `false` for `checks_reads` injects a bug.
     pub(crate) fn start(checks_reads: bool) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").context("cannot open a port for the store")?;
-        let (state, address) = (Arc::<Mutex<State>>::default(), listener.local_addr()?);
+        let state = Arc::<Mutex<State>>::default();
+        let address = listener.local_addr()?;
         let shared = Arc::clone(&state);
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let state = Arc::clone(&shared);
-                thread::spawn(move || answer(&stream, &state, checks_reads));
+                thread::spawn(move || serve_client(&stream, &state, checks_reads));
             }
         });
         Ok(Self { state, address })
     }
 
-    /// Returns, and forgets, what was done to objects whose names begin with `prefix`.
-    pub(crate) fn log(&self, prefix: &str) -> Vec<Entry> {
+    /// Removes the objects whose names start with `prefix`, and returns their log entries.
+    pub(crate) fn take_log(&self, prefix: &str) -> Vec<Entry> {
         self.state.lock().take_log(prefix)
     }
 }
 
-/// A client that went away ends its thread.
-fn answer(stream: &TcpStream, state: &Mutex<State>, checks_reads: bool) -> Result<()> {
+/// Serves one client until it disconnects.
+fn serve_client(stream: &TcpStream, state: &Mutex<State>, checks_reads: bool) -> Result<()> {
     stream.set_nodelay(true)?;
     for line in BufReader::new(stream).lines() {
         let Call::Do(request) = serde_json::from_str(&line?)?;
-        let reply = state.lock().act(request, checks_reads);
+        let reply = state.lock().execute(request, checks_reads);
         let mut stream = stream;
         stream.write_all((serde_json::to_string(&reply)? + "\n").as_bytes())?;
     }
@@ -147,13 +150,13 @@ impl Client {
         Ok(Self(BufReader::new(stream)))
     }
 
-    /// Asks for `request`. It blocks: the store is on the same machine and answers at once.
-    pub(crate) fn ask(&mut self, request: Request) -> Result<Reply> {
+    /// Sends `request`, and blocks for the response. The store is on the same machine, and responds immediately.
+    pub(crate) fn call(&mut self, request: Request) -> Result<Reply> {
         let line = serde_json::to_string(&Call::Do(request))? + "\n";
         self.0.get_mut().write_all(line.as_bytes()).context("cannot send to the store")?;
         let mut reply = String::new();
-        if self.0.read_line(&mut reply).context("no answer of the store")? == 0 {
-            bail!("the store has ended");
+        if self.0.read_line(&mut reply).context("no response from the store")? == 0 {
+            bail!("the store closed the connection");
         }
         Ok(serde_json::from_str(&reply)?)
     }
@@ -163,28 +166,27 @@ impl Client {
 mod tests {
     use super::{Action, Request, State};
 
-    fn ask(state: &mut State, token: u64, action: Action, checks_reads: bool) -> (bool, u64) {
-        let request =
-            Request { number: 0, attempt: 0, object: "x".to_owned(), checking: true, token, action };
-        let reply = state.act(request, checks_reads);
+    fn call(state: &mut State, token: u64, action: Action, checks_reads: bool) -> (bool, u64) {
+        let request = Request { number: 0, attempt: 0, object: "x".to_owned(), fenced: true, token, action };
+        let reply = state.execute(request, checks_reads);
         (reply.accepted, reply.value)
     }
 
     #[test]
-    fn a_read_with_a_newer_token_shuts_out_older_writes() {
+    fn read_with_a_newer_token_fences_off_older_writes() {
         let mut state = State::default();
-        assert_eq!(ask(&mut state, 1, Action::Write(7), true), (true, 7));
-        assert_eq!(ask(&mut state, 2, Action::Read, true), (true, 7));
-        assert_eq!(ask(&mut state, 1, Action::Write(8), true), (false, 7));
+        assert_eq!(call(&mut state, 1, Action::Write(7), true), (true, 7));
+        assert_eq!(call(&mut state, 2, Action::Read, true), (true, 7));
+        assert_eq!(call(&mut state, 1, Action::Write(8), true), (false, 7));
         let mut state = State::default();
-        ask(&mut state, 2, Action::Read, false);
-        assert_eq!(ask(&mut state, 1, Action::Write(8), false), (true, 8), "the planted bug");
+        call(&mut state, 2, Action::Read, false);
+        assert_eq!(call(&mut state, 1, Action::Write(8), false), (true, 8), "the injected bug");
     }
 
     #[test]
-    fn a_log_is_handed_out_once() {
+    fn take_log_removes_the_entries_that_it_returns() {
         let mut state = State::default();
-        ask(&mut state, 1, Action::Append(7), true);
+        call(&mut state, 1, Action::Append(7), true);
         assert_eq!(state.take_log("y").len(), 0);
         assert_eq!(state.take_log("x").len(), 1);
         assert_eq!(state.take_log("").len(), 0);

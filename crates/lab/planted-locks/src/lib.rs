@@ -26,7 +26,7 @@ pub use servers::{Attempt, Request, Servers, Token, Votes};
 
 /// A bug that lock libraries have, or could have.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, PartialEq, Serialize)]
-pub enum Mistake {
+pub enum LockBug {
     /// A release deletes the lock without checking its owner.
     ReleaseWithoutOwner,
     /// A release is cancelled when its future is dropped.
@@ -40,13 +40,15 @@ pub enum Mistake {
     /// A lock is returned however little of its lease is left.
     MinValidityIgnored,
     /// Every renewal extends the deadline, even if it gets no response.
-    DeadlineWithoutAnswer,
+    #[serde(rename = "DeadlineWithoutAnswer")]
+    DeadlineWithoutResponse,
     /// The deadline is measured with the wall clock.
     WallClock,
     /// A renewal whose response arrives after the deadline makes a lost lock held again.
     LossRevived,
     /// `lost()` never resolves.
-    LossNotTold,
+    #[serde(rename = "LossNotTold")]
+    LossNotSignaled,
     /// A lock only counts as lost once the renewal task has detected the loss, even if its deadline has passed.
     LossByTask,
     /// The token is the maximum of the servers' counters, and the servers never get to accept it.
@@ -56,13 +58,16 @@ pub enum Mistake {
     /// A batch contains several attempts for one key, and the server checks all of them before it grants any.
     TwoClaimsInABatch,
     /// A rejected renewal is treated as successful, as can happen when a session outlives its lock.
-    RefusalIgnored,
+    #[serde(rename = "RefusalIgnored")]
+    RejectionIgnored,
     /// Sequence numbers in the queue are compared as strings.
     OrderAsText,
     /// A waiter that has no predecessor left doesn't check that its own queue entry still exists.
-    OwnPlaceNotChecked,
+    #[serde(rename = "OwnPlaceNotChecked")]
+    OwnEntryNotChecked,
     /// A waiter checks the key first, and only then subscribes to notifications.
-    LookBeforeListen,
+    #[serde(rename = "LookBeforeListen")]
+    CheckBeforeSubscribe,
     /// `try_lock` waits if the key is held.
     TryThatWaits,
     /// A waiter blocks its thread.
@@ -79,14 +84,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// # Errors
 ///
 /// Returns an error if the options are invalid.
-pub fn connect<S: Servers>(servers: S, options: &Options, bug: Option<Mistake>) -> Result<AnyLocker> {
+pub fn connect<S: Servers>(servers: S, options: &Options, bug: Option<LockBug>) -> Result<AnyLocker> {
     let timing = match options.check() {
-        Err(_) if bug == Some(Mistake::OptionsUnchecked) => Options::default().check()?,
+        Err(_) if bug == Some(LockBug::OptionsUnchecked) => Options::default().check()?,
         checked => checked?,
     };
     let shared = Arc::new(Shared { servers, timing, bug, max_token: AtomicU64::new(0) });
     let batch_shared = Arc::clone(&shared);
-    let batches = (bug == Some(Mistake::TwoClaimsInABatch)).then(|| {
+    let batches = (bug == Some(LockBug::TwoClaimsInABatch)).then(|| {
         Batches::new(Handle::current(), 4, move |attempts| {
             let batch_shared = Arc::clone(&batch_shared);
             Box::pin(async move { batch_shared.servers.acquire_batch(attempts).await })
@@ -98,7 +103,7 @@ pub fn connect<S: Servers>(servers: S, options: &Options, bug: Option<Mistake>) 
 struct Shared<S> {
     servers: S,
     timing: LeaseTiming,
-    bug: Option<Mistake>,
+    bug: Option<LockBug>,
     /// The largest token that was seen.
     max_token: AtomicU64,
 }
@@ -117,7 +122,7 @@ fn lost() -> Error {
 }
 
 impl<S: Servers> Shared<S> {
-    fn has(&self, bug: Mistake) -> bool {
+    fn has(&self, bug: LockBug) -> bool {
         self.bug == Some(bug)
     }
 
@@ -130,15 +135,15 @@ impl<S: Servers> Shared<S> {
     }
 
     fn deadline(&self, sent: BootInstant) -> BootInstant {
-        if self.has(Mistake::DriftIgnored) {
+        if self.has(LockBug::DriftIgnored) {
             return sent.after(self.timing.ttl());
         }
         self.timing.deadline(sent, self.timing.ttl())
     }
 
     async fn release(&self, key: &Key, owner: &str) -> Votes {
-        let request = Request::Release(self.has(Mistake::ReleaseWithoutOwner));
-        self.servers.ask(key, owner, request, self.timeout()).await
+        let request = Request::Release(self.has(LockBug::ReleaseWithoutOwner));
+        self.servers.send(key, owner, request, self.timeout()).await
     }
 }
 
@@ -161,15 +166,15 @@ impl<S: Servers> MinimalBackend<S> {
             return Ok(Votes { responses: 1, agreed: granted.into(), granted: token, ..Votes::default() });
         }
         let token = match shared.bug {
-            Some(Mistake::TokenFromClient) => {
+            Some(LockBug::TokenFromClient) => {
                 Token::Any(shared.max_token.fetch_add(1, Ordering::Relaxed) + 1)
             }
-            Some(Mistake::TokenNotAccepted) => Token::Counted,
+            Some(LockBug::TokenNotAccepted) => Token::Counted,
             _ if shared.servers.has_queues() => Token::Any(pending.position),
             _ => Token::Newest(unix_micros().max(next)),
         };
-        let timeout = shared.timeout().filter(|_| !shared.has(Mistake::MinValidityIgnored));
-        let votes = shared.servers.ask(key, &pending.owner, Request::Acquire(ttl, token), timeout).await;
+        let timeout = shared.timeout().filter(|_| !shared.has(LockBug::MinValidityIgnored));
+        let votes = shared.servers.send(key, &pending.owner, Request::Acquire(ttl, token), timeout).await;
         if votes.responses < shared.majority() {
             return Err(votes.error.unwrap_or_else(|| Error::no_response(shared.timing.request_timeout())));
         }
@@ -194,10 +199,10 @@ impl<S: Servers> MinimalBackend<S> {
             return response.map(|_| None);
         }
         let votes = response?;
-        if shared.has(Mistake::ValidityFromReply) {
+        if shared.has(LockBug::ValidityFromReply) {
             sent = BootInstant::now();
         }
-        if !shared.has(Mistake::TokenFromClient) {
+        if !shared.has(LockBug::TokenFromClient) {
             shared.max_token.fetch_max(votes.largest, Ordering::Relaxed);
         }
         if votes.agreed < shared.majority() {
@@ -205,7 +210,7 @@ impl<S: Servers> MinimalBackend<S> {
         }
         let deadline = shared.deadline(sent);
         let is_short = deadline.since(BootInstant::now()) < shared.timing.min_validity();
-        if is_short && !shared.has(Mistake::MinValidityIgnored) {
+        if is_short && !shared.has(LockBug::MinValidityIgnored) {
             return Err(Error::no_response(shared.timing.request_timeout()));
         }
         Ok(Some(pending.hold(votes.granted, deadline)))
@@ -248,7 +253,7 @@ impl<S: Servers> Backend for MinimalBackend<S> {
     }
 
     async fn try_lock(&self, key: Key) -> Result<Option<LockGuard>> {
-        if self.shared.has(Mistake::TryThatWaits) {
+        if self.shared.has(LockBug::TryThatWaits) {
             return self.lock(key).await.map(Some);
         }
         self.attempt(&key, &mut None).await
@@ -267,11 +272,11 @@ impl<S: Servers> WaitingBackend for MinimalBackend<S> {
                 Err(error) if queue_entry.is_none() => return Err(error),
                 _ => {}
             }
-            if self.shared.has(Mistake::LookBeforeListen) {
-                self.shared.servers.heard(&key).await;
+            if self.shared.has(LockBug::CheckBeforeSubscribe) {
+                self.shared.servers.wait_for_release(&key).await;
                 continue;
             }
-            if self.shared.has(Mistake::WaitThatBlocksTheThread) {
+            if self.shared.has(LockBug::WaitThatBlocksTheThread) {
                 // why: this is the injected bug
                 thread::sleep(scaled(Duration::from_secs(6)));
             }
@@ -287,14 +292,14 @@ struct LeaseState<S> {
     key: Key,
     owner: String,
     token: u64,
-    /// In nanoseconds of the boot clock, or of the wall clock with [`Mistake::WallClock`].
+    /// In nanoseconds of the boot clock, or of the wall clock with [`LockBug::WallClock`].
     deadline: AtomicU64,
     lost: AtomicBool,
 }
 
 impl<S: Servers> LeaseState<S> {
     fn now(&self) -> u64 {
-        if self.shared.has(Mistake::WallClock) {
+        if self.shared.has(LockBug::WallClock) {
             unix_micros() * 1_000
         } else {
             BootInstant::now().as_nanos()
@@ -310,8 +315,8 @@ impl<S: Servers> LeaseState<S> {
         let remaining = Duration::from_nanos(self.deadline.load(Ordering::SeqCst).saturating_sub(self.now()));
         let is_lost = self.lost.load(Ordering::SeqCst);
         match self.shared.bug {
-            Some(Mistake::LossByTask) if !is_lost => return remaining.max(POLL_INTERVAL),
-            Some(Mistake::LossRevived | Mistake::DeadlineWithoutAnswer) => return remaining,
+            Some(LockBug::LossByTask) if !is_lost => return remaining.max(POLL_INTERVAL),
+            Some(LockBug::LossRevived | LockBug::DeadlineWithoutResponse) => return remaining,
             _ => {}
         }
         // The first caller that sees the expiry records it, so that the loss is final.
@@ -321,9 +326,9 @@ impl<S: Servers> LeaseState<S> {
 
     async fn renew(self: Arc<Self>) {
         let Shared { timing, bug, .. } = &*self.shared;
-        let is_revived = *bug == Some(Mistake::LossRevived);
+        let is_revived = *bug == Some(LockBug::LossRevived);
         let timeout = self.shared.timeout().filter(|_| !is_revived);
-        let request = Request::Renew(timing.ttl(), *bug == Some(Mistake::RenewalAfterRelease));
+        let request = Request::Renew(timing.ttl(), *bug == Some(LockBug::RenewalAfterRelease));
         loop {
             // why: this is the renewal interval
             time::sleep(timing.renew_every()).await;
@@ -331,8 +336,9 @@ impl<S: Servers> LeaseState<S> {
             if self.remaining().is_zero() && !is_revived {
                 return;
             }
-            let votes = self.shared.servers.ask(&self.key, &self.owner, request, timeout).await;
-            let is_rejected = votes.agreed < self.shared.majority() && *bug != Some(Mistake::RefusalIgnored);
+            let votes = self.shared.servers.send(&self.key, &self.owner, request, timeout).await;
+            let is_rejected =
+                votes.agreed < self.shared.majority() && *bug != Some(LockBug::RejectionIgnored);
             if votes.responses >= self.shared.majority() && !is_rejected {
                 if is_revived {
                     self.extend(self.shared.deadline(BootInstant::now()));
@@ -342,7 +348,7 @@ impl<S: Servers> LeaseState<S> {
             } else if votes.responses >= self.shared.majority() {
                 self.lost.store(true, Ordering::SeqCst);
                 self.deadline.store(0, Ordering::SeqCst);
-            } else if *bug == Some(Mistake::DeadlineWithoutAnswer) {
+            } else if *bug == Some(LockBug::DeadlineWithoutResponse) {
                 self.extend(self.shared.deadline(sent));
             }
         }
@@ -357,7 +363,7 @@ struct Held<S> {
 
 impl<S: Servers> Held<S> {
     fn stop_renewal(&self) {
-        if !self.lease.shared.has(Mistake::RenewalAfterRelease) {
+        if !self.lease.shared.has(LockBug::RenewalAfterRelease) {
             self.renewal.abort();
         }
     }
@@ -381,7 +387,7 @@ impl<S: Servers> Hold for Held<S> {
     }
 
     fn lost(&self) -> BoxFuture<'_, ()> {
-        if self.lease.shared.has(Mistake::LossNotTold) {
+        if self.lease.shared.has(LockBug::LossNotSignaled) {
             return Box::pin(future::pending());
         }
         Box::pin(async {
@@ -395,7 +401,7 @@ impl<S: Servers> Hold for Held<S> {
     fn verify(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async {
             let LeaseState { shared, key, owner, .. } = &*self.lease;
-            let votes = shared.servers.ask(key, owner, Request::Holds, shared.timeout()).await;
+            let votes = shared.servers.send(key, owner, Request::Holds, shared.timeout()).await;
             if votes.responses >= shared.majority() && votes.agreed < shared.majority() {
                 return Err(lost());
             }
@@ -414,7 +420,7 @@ impl<S: Servers> Hold for Held<S> {
             }
             if votes.agreed >= lease.shared.majority() && is_valid { Ok(()) } else { Err(lost()) }
         };
-        if self.lease.shared.has(Mistake::ReleaseTiedToFuture) {
+        if self.lease.shared.has(LockBug::ReleaseTiedToFuture) {
             return Release::Pending(Box::pin(async move {
                 tokio::task::yield_now().await;
                 release.await

@@ -79,7 +79,7 @@ pub trait Servers: Send + Sync + 'static {
     fn count(&self) -> usize;
 
     /// Sends `request` to all servers concurrently, and waits at most `timeout` for each.
-    fn ask(
+    fn send(
         &self,
         key: &Key,
         owner: &str,
@@ -94,7 +94,7 @@ pub trait Servers: Send + Sync + 'static {
     }
 
     /// Waits for the notification of a release that happens after this call.
-    fn heard(&self, key: &Key) -> impl Future<Output = ()> + Send {
+    fn wait_for_release(&self, key: &Key) -> impl Future<Output = ()> + Send {
         let _ = key;
         future::pending()
     }
@@ -112,7 +112,7 @@ impl Servers for MemoryServer {
         1
     }
 
-    async fn ask(&self, key: &Key, owner: &str, request: Request, timeout: Option<Duration>) -> Votes {
+    async fn send(&self, key: &Key, owner: &str, request: Request, timeout: Option<Duration>) -> Votes {
         let key = key.clone();
         let owner = owner.to_owned();
         let response = self.call(move |table| match request {

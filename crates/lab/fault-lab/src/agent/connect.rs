@@ -1,4 +1,4 @@
-//! From the name of a backend to a locker.
+//! Creates the locker for an agent's backend.
 
 use std::time::Duration;
 
@@ -16,13 +16,17 @@ pub(super) fn options(setup: &Setup) -> Options {
     if setup.is_named { options.with_name("fault-lab") } else { options }
 }
 
-/// Connects as `setup` says. Its URLs are separated by commas; that of a lock space is the path of its map.
+/// Connects to the comma-separated URLs in `setup`. For the sharded backend, the URL is the path of the shard map.
 pub(super) async fn connect(setup: &Setup) -> Result<AnyLocker> {
-    // What starves or ends the runtime of an agent stops its renewals too, as a process that is stopped.
+    // Renewals run on the agent's own runtime, so that starving or shutting down that runtime stops them, just as
+    // pausing the process would.
     with_background(Handle::current(), async {
-        let (options, urls) = (options(setup), &setup.urls);
+        let options = options(setup);
+        let urls = &setup.urls;
         let scheme = match setup.backend {
-            Backend::Planted { bug, has } => return planted::connect(bug, has, urls, &options),
+            Backend::Minimal { bug, is_injected } => {
+                return planted::connect(bug, is_injected, urls, &options);
+            }
             Backend::Sharded => {
                 return Ok(ShardedLocker::connect(MapSource::file(urls), options).await?.into());
             }

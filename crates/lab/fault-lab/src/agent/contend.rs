@@ -1,4 +1,4 @@
-//! The contention around a fault: acquire, work, release, again and again.
+//! The standard workload, which acquires a lock, does some work and releases the lock in a loop.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -7,58 +7,59 @@ use std::{
 
 use tokio::time;
 
-use super::{Agent, Gap, Pace, ask, say};
-use crate::event::What;
+use super::{Agent, Pace, WritePause, call_acquire, emit};
+use crate::event::EventKind;
 
-/// A failed acquire is not repeated at once: servers that are down are not to be flooded.
-const AFTER_A_FAILURE: Duration = Duration::from_millis(10);
+/// The delay after a failed acquire, which avoids flooding servers that are down.
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
-pub(super) async fn contend(agent: Arc<Agent>, name: u32, lock: String, pace: Pace) {
+pub(super) async fn contend(agent: Arc<Agent>, agent_id: u32, lock: String, pace: Pace) {
     for _ in 0..pace.rounds {
-        if agent.ceased.load(Ordering::Relaxed) {
+        if agent.is_stopping.load(Ordering::Relaxed) {
             return;
         }
         let attempt = agent.next_attempt();
-        say(name, What::Invoked { attempt, lock: lock.clone(), how: pace.how });
+        emit(agent_id, EventKind::Invoked { attempt, lock: lock.clone(), mode: pace.mode });
         let outcome = tokio::select! {
-            outcome = ask(&agent.locker, &lock, pace.how) => outcome,
-            () = ended(&agent) => {
-                let (kind, message) = ("Dropped".to_owned(), "the contention is over".to_owned());
-                return say(name, What::Failed { attempt, kind, message });
+            outcome = call_acquire(&agent.locker, &lock, pace.mode) => outcome,
+            () = stopped(&agent) => {
+                let kind = "Dropped".to_owned();
+                let message = "the workload was stopped".to_owned();
+                return emit(agent_id, EventKind::Failed { attempt, kind, message });
             }
         };
-        match agent.settle(name, &lock, attempt, outcome) {
-            Ok(Some(holding)) => {
+        match agent.record_outcome(agent_id, &lock, attempt, outcome) {
+            Ok(Some(held_lock)) => {
                 let work = async {
-                    holding.work(Gap::None).await.ok();
-                    let longer = rand::random_range(0..=pace.jitter);
+                    held_lock.work(WritePause::None).await.ok();
+                    let jitter = rand::random_range(0..=pace.jitter);
                     // why: a critical section takes some time
-                    time::sleep(Duration::from_millis(pace.hold + longer)).await;
+                    time::sleep(Duration::from_millis(pace.hold + jitter)).await;
                 };
                 tokio::select! {
                     () = work => {}
-                    () = holding.watch() => unreachable!("it never ends"),
+                    () = held_lock.watch() => unreachable!("this future never resolves"),
                 }
-                // What became of the release is written down; the next round does not depend on it.
-                holding.release().await.ok();
+                // The result is already logged, and the next cycle doesn't depend on it.
+                held_lock.release().await.ok();
             }
             Ok(None) => {}
             // why: see the constant
-            Err(_) => time::sleep(AFTER_A_FAILURE).await,
+            Err(_) => time::sleep(RETRY_DELAY).await,
         }
-        // why: others shall have the lock too
+        // why: this gives other contenders a chance to acquire the lock
         time::sleep(Duration::from_millis(pace.rest)).await;
     }
 }
 
-/// Resolves some time after the contention was ended, when a wait is given up.
-async fn ended(agent: &Agent) {
+/// Resolves a grace period after the workload is stopped. A pending acquire is then cancelled.
+async fn stopped(agent: &Agent) {
     const GRACE: Duration = Duration::from_secs(3);
-    const LOOK: Duration = Duration::from_millis(20);
-    while !agent.ceased.load(Ordering::Relaxed) {
+    const POLL_INTERVAL: Duration = Duration::from_millis(20);
+    while !agent.is_stopping.load(Ordering::Relaxed) {
         // why: a bounded poll of a condition
-        time::sleep(LOOK).await;
+        time::sleep(POLL_INTERVAL).await;
     }
-    // why: those who wait are served while the others end
+    // why: waiters can still acquire the lock while the other contenders finish
     time::sleep(GRACE).await;
 }

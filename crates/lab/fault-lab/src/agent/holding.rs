@@ -1,4 +1,4 @@
-//! A guard in the hands of one task, which watches it all the time.
+//! A held lock, owned by one task that continuously monitors its guard.
 
 use std::{
     sync::{
@@ -17,102 +17,109 @@ use tokio::{
 };
 
 use crate::{
-    event::{Answer, Nanos, What, now},
+    event::{EventKind, Nanos, Response, now},
     store::{Action, Client, Request},
 };
 
-use super::{Agent, Command, Gap, say, told, validity::Belief};
+use super::{Agent, Command, WritePause, emit, error_parts, validity::ValidityTracker};
 
-type Told = Result<Answer, (String, String)>;
+type CommandResult = Result<Response, (String, String)>;
 
-/// Something to be done with the guard.
-pub(crate) struct Task {
+/// A command for the task that owns a guard.
+pub(crate) struct GuardCommand {
     pub(crate) command: Command,
-    pub(crate) reply: oneshot::Sender<Told>,
+    pub(crate) reply: oneshot::Sender<CommandResult>,
 }
 
-/// A hold and what is known of it.
-pub(crate) struct Holding {
+/// A guard, with the state that is needed to log events about it.
+pub(crate) struct HeldLock {
     pub(crate) agent: Arc<Agent>,
-    /// In whose name.
-    pub(crate) name: u32,
+    /// The agent to which the events are attributed.
+    pub(crate) agent_id: u32,
     pub(crate) lock: String,
     pub(crate) attempt: u64,
     pub(crate) token: u64,
-    /// None once it is released.
+    /// This is `None` after the release.
     pub(crate) guard: Option<LockGuard>,
-    belief: Belief,
+    validity: ValidityTracker,
 }
 
-impl Holding {
-    pub(crate) fn begin(
+impl HeldLock {
+    pub(crate) fn new(
         agent: &Arc<Agent>,
-        name: u32,
+        agent_id: u32,
         lock: &str,
         attempt: u64,
         at: Nanos,
         guard: LockGuard,
     ) -> Self {
-        let belief = Belief::begin(agent, name, attempt, at, &guard);
-        let (agent, lock, token) = (Arc::clone(agent), lock.to_owned(), guard.fencing_token().get());
-        Self { agent, name, lock, attempt, token, guard: Some(guard), belief }
+        let validity = ValidityTracker::new(agent, agent_id, attempt, at, &guard);
+        let agent = Arc::clone(agent);
+        let lock = lock.to_owned();
+        let token = guard.fencing_token().get();
+        Self { agent, agent_id, lock, attempt, token, guard: Some(guard), validity }
     }
 
     fn guard(&self) -> &LockGuard {
-        self.guard.as_ref().expect("only the last order takes it")
+        self.guard.as_ref().expect("the guard is present until the release")
     }
 
-    /// Looks at the guard, and writes down what has changed. Returns whether it is held.
-    fn look(&self) -> bool {
-        self.belief.look(self.guard())
+    /// Checks the guard, logs any change, and returns whether the lock is held.
+    fn sample(&self) -> bool {
+        self.validity.sample(self.guard())
     }
 
-    /// Watches the guard and never ends.
+    /// Monitors the guard. Never returns.
     pub(crate) async fn watch(&self) {
-        self.belief.watch(self.guard()).await;
+        self.validity.watch(self.guard()).await;
     }
 
-    /// Keeps the guard, and does with it what it is told, until it is gone.
-    pub(crate) async fn keep(self, mut tasks: mpsc::UnboundedReceiver<Task>) {
+    /// Executes commands on the guard until the lock is released or the channel is closed.
+    pub(crate) async fn serve(self, mut commands: mpsc::UnboundedReceiver<GuardCommand>) {
         loop {
-            let task = tokio::select! {
-                task = tasks.recv() => task,
-                () = self.watch() => unreachable!("it never ends"),
+            let next = tokio::select! {
+                next = commands.recv() => next,
+                () = self.watch() => unreachable!("this future never resolves"),
             };
-            let Some(Task { command, reply }) = task else { return };
-            let answer = match command {
-                Command::Work { gap, .. } => self.work(gap).await.map(Answer::Accepted),
-                Command::IsHeld { .. } => Ok(Answer::Held(self.look())),
+            let Some(GuardCommand { command, reply }) = next else { return };
+            let response = match command {
+                Command::Work { pause, .. } => self.work(pause).await.map(Response::Accepted),
+                Command::IsHeld { .. } => Ok(Response::Held(self.sample())),
                 Command::Verify { .. } => {
-                    self.guard().verify().await.map(|()| Answer::Done).map_err(|error| told(&error))
+                    self.guard().verify().await.map(|()| Response::Done).map_err(|error| error_parts(&error))
                 }
-                Command::Starve { ms, .. } => Ok(Answer::Held(self.starve(Duration::from_millis(ms)).await)),
+                Command::Starve { ms, .. } => {
+                    Ok(Response::Held(self.starve(Duration::from_millis(ms)).await))
+                }
                 _ => {
                     let released = self.release().await;
-                    let _ = reply.send(released.map(|()| Answer::Done).map_err(|error| told(&error)));
+                    let _ =
+                        reply.send(released.map(|()| Response::Done).map_err(|error| error_parts(&error)));
                     return;
                 }
             };
-            let _ = reply.send(answer);
+            let _ = reply.send(response);
         }
     }
 
     pub(crate) async fn release(mut self) -> lock_core::Result<()> {
-        let (name, attempt) = (self.name, self.attempt);
-        self.look();
-        let guard = self.guard.take().expect("it is there until now");
-        say(name, What::Releasing { attempt });
+        let agent_id = self.agent_id;
+        let attempt = self.attempt;
+        self.sample();
+        let guard = self.guard.take().expect("the guard is present until the release");
+        emit(agent_id, EventKind::Releasing { attempt });
         let released = guard.release().await;
-        say(name, What::Released { attempt, error: released.as_ref().err().map(told) });
+        emit(agent_id, EventKind::Released { attempt, error: released.as_ref().err().map(error_parts) });
         released
     }
 
-    /// Holds every thread of the runtime up, and then looks at the guard before anything else is done.
+    /// Blocks every thread of the runtime, and then checks the guard before any other task can run.
     async fn starve(&self, time: Duration) -> bool {
         let threads = self.agent.setup.threads as u64;
         let busy = Arc::new(AtomicU64::new(0));
-        // Each keeps its thread until all threads are kept, so that no two are kept one after another.
-        let keep = move |busy: &AtomicU64| {
+        // Each task blocks its thread until all threads are blocked, so that no two tasks run on the same thread in
+        // turn.
+        let wait_for_all_threads = move |busy: &AtomicU64| {
             busy.fetch_add(1, Ordering::Relaxed);
             while busy.load(Ordering::Relaxed) < threads {
                 // why: a bounded poll of a condition, on a thread that has to be busy
@@ -122,79 +129,86 @@ impl Holding {
         for _ in 1..threads {
             let busy = Arc::clone(&busy);
             tokio::spawn(async move {
-                keep(&busy);
+                wait_for_all_threads(&busy);
                 // why: a busy thread is the fault
                 thread::sleep(time + Duration::from_millis(50));
             });
         }
-        // why: only a timer hands this task to a thread that is not kept yet
+        // why: only a timer moves this task to a thread that isn't blocked yet
         time::sleep(Duration::from_millis(1)).await;
-        keep(&busy);
+        wait_for_all_threads(&busy);
         // why: a busy thread is the fault
         thread::sleep(time);
-        self.look()
+        self.sample()
     }
 
-    /// Adds one to a register and an element to a list, in the checking store and in the plain one, and asks the guard
-    /// before each step. Returns whether all of it was done; `false`: the lock is lost, or a token was refused.
-    pub(crate) async fn work(&self, gap: Gap) -> Result<bool, (String, String)> {
+    /// Increments a register in both the fenced and the unfenced store, and appends to a list in the fenced one. The
+    /// guard is checked before each request. Returns `false` if the lock was lost or the token was rejected.
+    pub(crate) async fn work(&self, pause: WritePause) -> Result<bool, (String, String)> {
         let failed = |error: anyhow::Error| ("Store".to_owned(), format!("{error:#}"));
         let mut store = Client::connect(self.agent.setup.store).map_err(failed)?;
-        say(self.name, What::Entered { attempt: self.attempt });
-        let done = self.steps(&mut store, gap).await.map_err(failed);
-        say(self.name, What::Left { attempt: self.attempt });
+        emit(self.agent_id, EventKind::WorkStarted { attempt: self.attempt });
+        let done = self.update_stores(&mut store, pause).await.map_err(failed);
+        emit(self.agent_id, EventKind::WorkFinished { attempt: self.attempt });
         done
     }
 
-    async fn steps(&self, store: &mut Client, gap: Gap) -> anyhow::Result<bool> {
+    async fn update_stores(&self, store: &mut Client, pause: WritePause) -> anyhow::Result<bool> {
         let mut values = [0, 0];
-        for (checking, value) in [true, false].into_iter().zip(&mut values) {
-            let Some(read) = self.step(store, checking, Action::Read, Gap::None)? else { return Ok(false) };
+        for (fenced, value) in [true, false].into_iter().zip(&mut values) {
+            let Some(read) = self.send_if_held(store, fenced, Action::Read, WritePause::None)? else {
+                return Ok(false);
+            };
             *value = read;
         }
-        // Others come in between, if they can.
+        // Give other tasks a chance to interleave between the reads and the writes.
         tokio::task::yield_now().await;
-        for (checking, value) in [true, false].into_iter().zip(values) {
-            let gap = if checking { gap } else { Gap::None };
-            let written = self.step(store, checking, Action::Write(value + 1), gap)?;
+        for (fenced, value) in [true, false].into_iter().zip(values) {
+            let pause = if fenced { pause } else { WritePause::None };
+            let written = self.send_if_held(store, fenced, Action::Write(value + 1), pause)?;
             if written.is_none() {
                 return Ok(false);
             }
         }
-        Ok(self.step(store, true, Action::Append(self.attempt), Gap::None)?.is_some())
+        Ok(self.send_if_held(store, true, Action::Append(self.attempt), WritePause::None)?.is_some())
     }
 
-    /// Asks the guard, and then the store. `None`: the lock is lost, or the store refused the token.
-    fn step(
+    /// Checks the guard, and then sends a request. Returns `None` if the lock is lost or the store rejects the token.
+    fn send_if_held(
         &self,
         store: &mut Client,
-        checking: bool,
+        fenced: bool,
         action: Action,
-        gap: Gap,
+        pause: WritePause,
     ) -> anyhow::Result<Option<u64>> {
         let checked = now();
-        if !self.look() {
+        if !self.sample() {
             return Ok(None);
         }
-        if gap == Gap::Stop {
+        if pause == WritePause::Stop {
             kill_process(getpid(), Signal::STOP)?;
-            // why: the signal may reach another thread first; this one must not act before it stands still
+            // why: the signal may reach another thread first, and this one must not send before it is paused
             thread::sleep(Duration::from_millis(20));
         }
-        let (attempt, token, number) = (self.attempt, self.token, self.agent.next_attempt());
+        let attempt = self.attempt;
+        let token = self.token;
+        let number = self.agent.next_attempt();
         let object = format!("{}/{}", self.agent.setup.prefix, self.lock);
         let sent = now();
-        let reply = store.ask(Request { number, attempt, object, checking, token, action })?;
+        let reply = store.call(Request { number, attempt, object, fenced, token, action })?;
         let accepted = Some(reply.accepted);
-        say(self.name, What::Asked { attempt, request: number, checking, checked, sent, accepted });
+        emit(
+            self.agent_id,
+            EventKind::StoreRequest { attempt, request: number, fenced, checked, sent, accepted },
+        );
         Ok(reply.accepted.then_some(reply.value))
     }
 }
 
-impl Drop for Holding {
+impl Drop for HeldLock {
     fn drop(&mut self) {
         if let Some(guard) = self.guard.take() {
-            say(self.name, What::Dropped { attempt: self.attempt });
+            emit(self.agent_id, EventKind::Dropped { attempt: self.attempt });
             drop(guard);
         }
     }

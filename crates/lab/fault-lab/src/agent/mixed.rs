@@ -8,12 +8,12 @@ use std::{
     time::Duration,
 };
 
-use lock_core::{AnyLocker, ErrorKind, Evict, FencingToken, Identity, LockGuard, Once, Result, Run, Term};
+use lock_core::{ErrorKind, Evict, FencingToken, Identity, LockGuard, Once, Result, Run, Term};
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use tokio::time::{self, Instant};
 
-use super::{Agent, say, say_at, told};
-use crate::event::{Feature, Invariant, MS, Nanos, Stage, What, now};
+use super::{Agent, emit, emit_at, error_parts};
+use crate::event::{EventKind, Feature, Invariant, MS, Nanos, Stage, now};
 
 /// All keys of the workload. The last three are the permits of the semaphore `a`.
 pub(crate) const KEYS: [&str; 6] = ["a", "b/c", "d", "a#permit0", "a#permit1", "a#permit2"];
@@ -26,7 +26,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(5);
 /// Runs random operations until the workload is stopped or the locker is closed.
 pub(super) async fn run(agent: Arc<Agent>, features: Vec<Feature>, seed: u64) {
     let mut seeds = StdRng::seed_from_u64(seed);
-    while !agent.ceased.load(Ordering::Relaxed) {
+    while !agent.is_stopping.load(Ordering::Relaxed) {
         // Each operation has its own generator, so that its outcome doesn't affect the choice of later operations.
         let mut random = StdRng::from_rng(&mut seeds);
         let operation = Operation::choose(&agent, &features, &mut random);
@@ -34,7 +34,8 @@ pub(super) async fn run(agent: Arc<Agent>, features: Vec<Feature>, seed: u64) {
             match error.kind() {
                 ErrorKind::Closed => return,
                 ErrorKind::Lost | ErrorKind::Unavailable => {}
-                _ => operation.fail(Invariant::Errors, format!("a fault never causes {:?}", told(&error))),
+                _ => operation
+                    .fail(Invariant::Errors, format!("a fault never causes {:?}", error_parts(&error))),
             }
         }
         // why: keys must sometimes be free, and a client whose requests fail must not spin
@@ -43,13 +44,16 @@ pub(super) async fn run(agent: Arc<Agent>, features: Vec<Feature>, seed: u64) {
 }
 
 /// Tries to evict the holder of `key`, and returns whether it did.
-pub(super) async fn evict(agent: &Agent, key: &str, at_once: bool) -> Result<bool> {
+pub(super) async fn evict(agent: &Agent, key: &str, immediately: bool) -> Result<bool> {
     let Some(holder) = agent.locker.holder(key).await? else { return Ok(false) };
-    if at_once {
-        say(agent.setup.agent, What::Evicting { lock: key.to_owned(), token: holder.fencing_token.get() });
+    if immediately {
+        emit(
+            agent.setup.agent,
+            EventKind::Evicting { lock: key.to_owned(), token: holder.fencing_token.get() },
+        );
     }
-    let how = if at_once { Evict::AtOnce } else { Evict::ToldFirst };
-    agent.locker.evict(&holder, how, Identity::here("operator")).await
+    let mode = if immediately { Evict::AtOnce } else { Evict::ToldFirst };
+    agent.locker.evict(&holder, mode, Identity::here("operator")).await
 }
 
 fn pick<T: Copy>(choices: &[T], random: &mut StdRng) -> T {
@@ -95,15 +99,15 @@ impl<'a> Operation<'a> {
     }
 
     async fn run(&self, random: &mut StdRng) -> Result<()> {
-        let locks: &AnyLocker = &self.agent.locker;
+        let locks = &self.agent.locker;
         let guard: Option<LockGuard> = match self.feature {
             Feature::Exclusive => {
-                let key: &str = pick(&KEYS, random);
+                let key = pick(&KEYS, random);
                 self.acquire(locks.lock(key), locks.try_lock(key), locks.try_lock_for(key, self.timeout))
                     .await?
             }
             Feature::Shared => {
-                let key: &str = pick(KEYS_WITH_READERS, random);
+                let key = pick(KEYS_WITH_READERS, random);
                 let try_for = locks.try_lock_shared_for(key, self.timeout);
                 self.acquire(locks.lock_shared(key), locks.try_lock_shared(key), try_for).await?
             }
@@ -129,13 +133,16 @@ impl<'a> Operation<'a> {
             self.acquire(permits.acquire(), permits.try_acquire(), permits.try_acquire_for(self.timeout));
         let Some(permit) = acquire.await? else { return Ok(None) };
         if permit.slot() >= count {
-            self.fail(Invariant::Belief, format!("none of {count} permits has the index {}", permit.slot()));
+            self.fail(
+                Invariant::Exclusion,
+                format!("none of {count} permits has the index {}", permit.slot()),
+            );
         }
         Ok(Some(permit.into_guard()))
     }
 
     async fn lock_all(&self, keys: Vec<&'static str>) -> Result<()> {
-        let locks: &AnyLocker = &self.agent.locker;
+        let locks = &self.agent.locker;
         let try_for = locks.try_lock_all_for(&keys, self.timeout);
         let acquire = self.acquire(locks.lock_all(&keys), locks.try_lock_all(&keys), try_for);
         let Some(guard) = acquire.await? else { return Ok(()) };
@@ -154,7 +161,7 @@ impl<'a> Operation<'a> {
     }
 
     async fn once(&self, key: &str) -> Result<()> {
-        let locks: &AnyLocker = &self.agent.locker;
+        let locks = &self.agent.locker;
         let number: u64 = self.invoked / (500 * MS);
         let run = Run::named(number.to_string());
         let try_for = locks.try_once_for(key, &run, self.timeout);
@@ -163,8 +170,8 @@ impl<'a> Operation<'a> {
         let attempt: u64 = self.hold_guard(&guard).await[0];
         guard.done().await?;
         // A fault can cause a run to be repeated until it is recorded, so only recorded runs are logged.
-        for stage in [Stage::Works, Stage::Recorded] {
-            self.log(What::Run { attempt, run: number, stage });
+        for stage in [Stage::Working, Stage::Recorded] {
+            self.log(EventKind::Run { attempt, run: number, stage });
         }
         Ok(())
     }
@@ -209,15 +216,16 @@ impl<'a> Operation<'a> {
         let end = Instant::now() + self.hold_time;
         loop {
             // The clock is read first, because the process can be paused between these two steps.
-            let at: Nanos = now();
+            let at = now();
             if !is_held() {
                 return attempts;
             }
             for (&attempt, &(key, token)) in attempts.iter().zip(locks) {
-                let held = What::Held { attempt, lock: key.to_owned(), token: token.get(), feature, invoked };
-                say_at(at, agent.setup.agent, held);
+                let held =
+                    EventKind::Held { attempt, lock: key.to_owned(), token: token.get(), feature, invoked };
+                emit_at(at, agent.setup.agent, held);
             }
-            let is_kept: bool = agent.kept.lock().iter().any(|kept| locks.iter().any(|(key, _)| key == kept));
+            let is_kept = agent.kept.lock().iter().any(|kept| locks.iter().any(|(key, _)| key == kept));
             if Instant::now() >= end && !is_kept {
                 return attempts;
             }
@@ -227,19 +235,19 @@ impl<'a> Operation<'a> {
     }
 
     async fn release(&self, attempts: &[u64], release: impl Future<Output = Result<()>>) -> Result<()> {
-        attempts.iter().for_each(|&attempt| self.log(What::Releasing { attempt }));
+        attempts.iter().for_each(|&attempt| self.log(EventKind::Releasing { attempt }));
         let result: Result<()> = release.await;
         for &attempt in attempts {
-            self.log(What::Released { attempt, error: result.as_ref().err().map(told) });
+            self.log(EventKind::Released { attempt, error: result.as_ref().err().map(error_parts) });
         }
         result
     }
 
     fn fail(&self, invariant: Invariant, expectation: String) {
-        self.log(What::Expected { invariant, holds: false, text: expectation });
+        self.log(EventKind::Expected { invariant, holds: false, text: expectation });
     }
 
-    fn log(&self, what: What) {
-        say(self.agent.setup.agent, what);
+    fn log(&self, kind: EventKind) {
+        emit(self.agent.setup.agent, kind);
     }
 }

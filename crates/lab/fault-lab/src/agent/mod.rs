@@ -1,4 +1,4 @@
-//! A client in a process of its own: obeys commands, and writes down all that it sees.
+//! An agent is a lock client in its own process. It executes the lab's commands, and logs everything that it observes.
 
 mod connect;
 mod contend;
@@ -26,69 +26,72 @@ use lock_core::{AnyLocker, LockGuard};
 use parking_lot::Mutex;
 use tokio::{runtime::Builder, sync::mpsc};
 
-use crate::event::{Answer, Event, How, What, now};
+use crate::event::{AcquireMode, Event, EventKind, Response, now};
 
 pub(crate) use mixed::{KEYS, KEYS_WITHOUT_READERS};
-pub(crate) use protocol::{Command, Gap, Halt, Order, Pace, SETUP, Schedule, Setup};
+pub(crate) use protocol::{Command, Envelope, Halt, Pace, SETUP_VAR, Schedule, Setup, WritePause};
 
-use holding::{Holding, Task};
+use holding::{GuardCommand, HeldLock};
 
-/// What every task of an agent has at hand.
+/// The state that all tasks of an agent share.
 pub(crate) struct Agent {
     pub(crate) setup: Setup,
     locker: AnyLocker,
     attempts: AtomicU64,
-    ceased: AtomicBool,
+    is_stopping: AtomicBool,
     /// The keys of the last [`Command::Keep`].
     kept: Mutex<Vec<String>>,
-    holdings: Mutex<HashMap<(u32, String), mpsc::UnboundedSender<Task>>>,
+    held_locks: Mutex<HashMap<(u32, String), mpsc::UnboundedSender<GuardCommand>>>,
     contenders: Mutex<Vec<tokio::task::JoinHandle<()>>>,
 }
 
-/// Writes an event of agent `agent`. The lab reads all the time, so that this does not block.
-pub(crate) fn say(agent: u32, what: What) {
-    say_at(now(), agent, what);
+/// Writes an event to stdout. This doesn't block, because the lab reads continuously.
+pub(crate) fn emit(agent: u32, kind: EventKind) {
+    emit_at(now(), agent, kind);
 }
 
-pub(crate) fn say_at(at: u64, agent: u32, what: What) {
-    stdio::respond(&Event { at, agent, what });
+pub(crate) fn emit_at(at: u64, agent: u32, kind: EventKind) {
+    stdio::respond(&Event { at, agent, kind });
 }
 
-/// The kind and the words of an error, with what is below it.
-pub(crate) fn told(error: &lock_core::Error) -> (String, String) {
-    let below = std::error::Error::source(error).map(|source| format!(": {source}")).unwrap_or_default();
-    (format!("{:?}", error.kind()), format!("{error}{below}"))
+/// Returns the kind of an error and its message, including that of its source.
+pub(crate) fn error_parts(error: &lock_core::Error) -> (String, String) {
+    let source = std::error::Error::source(error).map(|source| format!(": {source}")).unwrap_or_default();
+    (format!("{:?}", error.kind()), format!("{error}{source}"))
 }
 
-/// Runs an agent until its input ends.
+/// Runs an agent until its stdin is closed.
 pub(crate) fn serve() -> Result<()> {
-    let orders = stdio::commands();
-    let setup: Setup = serde_json::from_str(&env::var(SETUP).context("an agent is started by the lab")?)?;
+    let commands = stdio::commands();
+    let setup: Setup =
+        serde_json::from_str(&env::var(SETUP_VAR).context("an agent must be started by the lab")?)?;
     let runtime = Builder::new_multi_thread().worker_threads(setup.threads).enable_all().build()?;
     runtime.block_on(async {
         let agent = setup.agent;
         let locker = match connect::connect(&setup).await {
             Ok(locker) => locker,
-            Err(error) => return say(agent, What::Reply { command: 0, answer: Err(told(&error)) }),
+            Err(error) => {
+                return emit(agent, EventKind::Reply { command: 0, response: Err(error_parts(&error)) });
+            }
         };
-        say(agent, What::Reply { command: 0, answer: Ok(Answer::Done) });
-        tokio::spawn(tick(agent));
+        emit(agent, EventKind::Reply { command: 0, response: Ok(Response::Done) });
+        tokio::spawn(report_starvation(agent));
         let agent = Arc::new(Agent {
             setup,
             locker,
             attempts: AtomicU64::new(0),
-            ceased: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
             kept: Mutex::default(),
-            holdings: Mutex::default(),
+            held_locks: Mutex::default(),
             contenders: Mutex::default(),
         });
-        agent.obey(orders).await;
+        agent.serve_commands(commands).await;
     });
     Ok(())
 }
 
-/// Writes down when this process did not get to run.
-async fn tick(agent: u32) {
+/// Logs the periods in which this process got no CPU time.
+async fn report_starvation(agent: u32) {
     const PERIOD: Duration = Duration::from_millis(10);
     let mut last = now();
     loop {
@@ -97,149 +100,158 @@ async fn tick(agent: u32) {
         last = after;
         let nanos = after - before;
         if nanos > 50 * crate::event::MS {
-            say_at(after, agent, What::Gap { nanos });
+            emit_at(after, agent, EventKind::Starved { nanos });
         }
     }
 }
 
 impl Agent {
-    /// A number that no other attempt of the lab has.
+    /// Returns an attempt number that is unique across all agents.
     fn next_attempt(&self) -> u64 {
         u64::from(self.setup.agent) << 32 | self.attempts.fetch_add(1, Ordering::Relaxed)
     }
 
-    async fn obey(self: &Arc<Self>, mut orders: mpsc::UnboundedReceiver<Order>) {
-        while let Some(Order { number, agent, command }) = orders.recv().await {
+    async fn serve_commands(self: &Arc<Self>, mut commands: mpsc::UnboundedReceiver<Envelope>) {
+        while let Some(Envelope { number, agent, command }) = commands.recv().await {
             let this = Arc::clone(self);
-            // Each on a task of its own, since some take long.
+            // Each command runs in its own task, because some take a long time.
             tokio::spawn(async move {
-                let answer = this.carry_out(agent, command).await;
-                say(agent, What::Reply { command: number, answer });
+                let response = this.execute(agent, command).await;
+                emit(agent, EventKind::Reply { command: number, response });
             });
         }
     }
 
-    async fn carry_out(self: &Arc<Self>, agent: u32, command: Command) -> Result<Answer, (String, String)> {
+    async fn execute(self: &Arc<Self>, agent: u32, command: Command) -> Result<Response, (String, String)> {
         match command {
             Command::Contend { lock, tasks, pace } => {
-                self.ceased.store(false, Ordering::Relaxed);
+                self.is_stopping.store(false, Ordering::Relaxed);
                 for _ in 0..tasks {
                     let task = tokio::spawn(contend::contend(Arc::clone(self), agent, lock.clone(), pace));
                     self.contenders.lock().push(task);
                 }
-                Ok(Answer::Done)
+                Ok(Response::Done)
             }
             Command::Mix { features, seed } => {
                 self.contenders.lock().push(tokio::spawn(mixed::run(Arc::clone(self), features, seed)));
-                Ok(Answer::Done)
+                Ok(Response::Done)
             }
             Command::Keep { locks } => {
                 *self.kept.lock() = locks;
-                Ok(Answer::Done)
+                Ok(Response::Done)
             }
-            Command::Evict { lock, at_once } => {
-                mixed::evict(self, &lock, at_once).await.map(Answer::Accepted).map_err(|error| told(&error))
-            }
-            Command::Cease => {
-                self.ceased.store(true, Ordering::Relaxed);
+            Command::Evict { lock, immediately } => mixed::evict(self, &lock, immediately)
+                .await
+                .map(Response::Accepted)
+                .map_err(|error| error_parts(&error)),
+            Command::StopWorkload => {
+                self.is_stopping.store(true, Ordering::Relaxed);
                 let tasks = std::mem::take(&mut *self.contenders.lock());
                 let count = tasks.len() as u64;
                 for task in tasks {
                     task.await.map_err(|error| ("Panic".to_owned(), error.to_string()))?;
                 }
-                Ok(Answer::Count(count))
+                Ok(Response::Count(count))
             }
-            Command::Acquire { lock, how } => match self.acquire(agent, &lock, how).await {
-                Ok(Some(holding)) => Ok(self.keep(holding)),
-                Ok(None) => Ok(Answer::Busy),
-                Err(error) => Err(told(&error)),
+            Command::Acquire { lock, mode } => match self.acquire(agent, &lock, mode).await {
+                Ok(Some(held_lock)) => Ok(self.spawn_holder(held_lock)),
+                Ok(None) => Ok(Response::Busy),
+                Err(error) => Err(error_parts(&error)),
             },
             Command::Move { lock, to, halt } => {
                 let moved = moves::move_slot(&self.setup, &lock, &to, halt).await;
-                moved.map(|()| Answer::Done).map_err(|error| told(&error))
+                moved.map(|()| Response::Done).map_err(|error| error_parts(&error))
             }
             Command::Schedule(schedule) => {
-                let count = schedule::keep(self, agent, schedule).await.map_err(|error| told(&error))?;
-                Ok(Answer::Count(count))
+                let count =
+                    schedule::run(self, agent, schedule).await.map_err(|error| error_parts(&error))?;
+                Ok(Response::Count(count))
             }
             Command::Spawn => {
                 let mut child = process::Command::new("sleep");
                 child.arg("20").stdin(Stdio::null()).stdout(Stdio::null());
                 let child = child.spawn().map_err(|error| ("Spawn".to_owned(), error.to_string()))?;
-                Ok(Answer::Count(u64::from(child.id())))
+                Ok(Response::Count(u64::from(child.id())))
             }
             Command::Tasks => {
                 let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();
-                Ok(Answer::Count(tasks as u64))
+                Ok(Response::Count(tasks as u64))
             }
             Command::Close => {
                 self.locker.close().await;
-                Ok(Answer::Done)
+                Ok(Response::Done)
             }
             Command::Work { ref lock, .. }
             | Command::IsHeld { ref lock }
             | Command::Verify { ref lock }
             | Command::Release { ref lock }
             | Command::Starve { ref lock, .. } => {
-                let holding = self.holdings.lock().get(&(agent, lock.clone())).cloned();
-                let none = || ("NoGuard".to_owned(), "the agent has no guard of this lock".to_owned());
-                let (reply, answer) = tokio::sync::oneshot::channel();
-                holding.ok_or_else(none)?.send(Task { command, reply }).map_err(|_| none())?;
-                answer.await.map_err(|_| none())?
+                let held_lock = self.held_locks.lock().get(&(agent, lock.clone())).cloned();
+                let no_guard = || ("NoGuard".to_owned(), "the agent has no guard for this lock".to_owned());
+                let (reply, response) = tokio::sync::oneshot::channel();
+                held_lock
+                    .ok_or_else(no_guard)?
+                    .send(GuardCommand { command, reply })
+                    .map_err(|_| no_guard())?;
+                response.await.map_err(|_| no_guard())?
             }
         }
     }
 
-    /// Gives a hold a task of its own.
-    fn keep(&self, holding: Holding) -> Answer {
-        let answer = Answer::Acquired { attempt: holding.attempt, token: holding.token };
+    /// Spawns the task that owns a held lock.
+    fn spawn_holder(&self, held_lock: HeldLock) -> Response {
+        let response = Response::Acquired { attempt: held_lock.attempt, token: held_lock.token };
         let (sender, tasks) = mpsc::unbounded_channel();
-        self.holdings.lock().insert((holding.name, holding.lock.clone()), sender);
-        tokio::spawn(holding.keep(tasks));
-        answer
+        self.held_locks.lock().insert((held_lock.agent_id, held_lock.lock.clone()), sender);
+        tokio::spawn(held_lock.serve(tasks));
+        response
     }
 
-    /// Acquires `lock`, and writes down what comes of it.
+    /// Acquires `lock`, and logs the attempt and its outcome.
     async fn acquire(
         self: &Arc<Self>,
         agent: u32,
         lock: &str,
-        how: How,
-    ) -> lock_core::Result<Option<Holding>> {
+        mode: AcquireMode,
+    ) -> lock_core::Result<Option<HeldLock>> {
         let attempt = self.next_attempt();
-        say(agent, What::Invoked { attempt, lock: lock.to_owned(), how });
-        let outcome = ask(&self.locker, lock, how).await;
-        self.settle(agent, lock, attempt, outcome)
+        emit(agent, EventKind::Invoked { attempt, lock: lock.to_owned(), mode });
+        let outcome = call_acquire(&self.locker, lock, mode).await;
+        self.record_outcome(agent, lock, attempt, outcome)
     }
 
-    /// Writes down what came of an attempt.
-    fn settle(
+    /// Logs the outcome of an attempt.
+    fn record_outcome(
         self: &Arc<Self>,
         agent: u32,
         lock: &str,
         attempt: u64,
         outcome: lock_core::Result<Option<LockGuard>>,
-    ) -> lock_core::Result<Option<Holding>> {
+    ) -> lock_core::Result<Option<HeldLock>> {
         let at = now();
         match outcome {
-            Ok(Some(guard)) => Ok(Some(Holding::begin(self, agent, lock, attempt, at, guard))),
+            Ok(Some(guard)) => Ok(Some(HeldLock::new(self, agent, lock, attempt, at, guard))),
             Ok(None) => {
-                say_at(at, agent, What::Busy { attempt });
+                emit_at(at, agent, EventKind::Busy { attempt });
                 Ok(None)
             }
             Err(error) => {
-                let (kind, message) = told(&error);
-                say_at(at, agent, What::Failed { attempt, kind, message });
+                let (kind, message) = error_parts(&error);
+                emit_at(at, agent, EventKind::Failed { attempt, kind, message });
                 Err(error)
             }
         }
     }
 }
 
-async fn ask(locker: &AnyLocker, lock: &str, how: How) -> lock_core::Result<Option<LockGuard>> {
-    match how {
-        How::Try => locker.try_lock(lock).await,
-        How::Wait => locker.lock(lock).await.map(Some),
-        How::For(ms) => locker.try_lock_for(lock, Duration::from_millis(ms)).await,
+async fn call_acquire(
+    locker: &AnyLocker,
+    lock: &str,
+    mode: AcquireMode,
+) -> lock_core::Result<Option<LockGuard>> {
+    match mode {
+        AcquireMode::Try => locker.try_lock(lock).await,
+        AcquireMode::Wait => locker.lock(lock).await.map(Some),
+        AcquireMode::For(ms) => locker.try_lock_for(lock, Duration::from_millis(ms)).await,
     }
 }

@@ -1,4 +1,4 @@
-//! The mover of an agent, which halts itself where a cell wants it to.
+//! Runs a shard migration in an agent, which can pause itself at a step that the scenario chooses.
 
 use lock_core::Result;
 use lock_sharded::{Event, Key, MapSource, MoveObserver, Mover, Slot, Step};
@@ -6,10 +6,10 @@ use rustix::process::{Signal, getpid, kill_process};
 
 use super::{Halt, Setup, connect};
 
-/// Stops this process before a step.
-struct Halts(Option<Step>);
+/// Pauses this process before the given step.
+struct HaltBefore(Option<Step>);
 
-impl MoveObserver for Halts {
+impl MoveObserver for HaltBefore {
     fn tell(&self, event: &Event) {
         if matches!(event, Event::Begins { step, .. } if Some(*step) == self.0) {
             kill_process(getpid(), Signal::STOP).expect("a process may signal itself");
@@ -17,7 +17,7 @@ impl MoveObserver for Halts {
     }
 }
 
-/// Moves the slot of `lock` to the cluster `to`, and halts before a step, by its number.
+/// Migrates the slot of `lock` to the cluster `to`. `halt` contains the index of the step before which to pause.
 pub(super) async fn move_slot(
     setup: &Setup,
     lock: &str,
@@ -26,6 +26,6 @@ pub(super) async fn move_slot(
 ) -> Result<()> {
     let mover = Mover::connect(MapSource::file(&setup.urls), connect::options(setup)).await?;
     let to = mover.map().await?.named(to)?;
-    let halts = Halts(halt.map(|(step, Halt::Stop)| Step::ALL[step]));
-    mover.move_slot(Slot::of(&Key::new(lock)?), &to, &halts).await.map(drop)
+    let observer = HaltBefore(halt.map(|(step, Halt::Stop)| Step::ALL[step]));
+    mover.move_slot(Slot::of(&Key::new(lock)?), &to, &observer).await.map(drop)
 }

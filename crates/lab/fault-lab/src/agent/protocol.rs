@@ -1,4 +1,6 @@
-//! What the lab tells an agent, one JSON value a line.
+//! The commands that the lab sends to an agent, as one JSON value per line.
+//!
+//! Agents of earlier builds read them too (`cargo xtask faults --beside`), so the serialized names must not change.
 
 use std::{net::SocketAddr, path::PathBuf};
 
@@ -6,19 +8,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     backend::Backend,
-    event::{Feature, How},
+    event::{AcquireMode, Feature},
 };
 
-/// The variable in which an agent finds its [`Setup`].
-pub(crate) const SETUP: &str = "FAULT_LAB_AGENT";
+/// The environment variable that contains an agent's [`Setup`].
+pub(crate) const SETUP_VAR: &str = "FAULT_LAB_AGENT";
 
-/// How an agent reaches its servers, and how it locks.
+/// An agent's connection settings and lock options.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) struct Setup {
-    /// The number of its events.
+    /// The number that identifies the agent in events.
     pub(crate) agent: u32,
     pub(crate) backend: Backend,
-    /// Separated by commas.
+    /// The server URLs, separated by commas.
     pub(crate) urls: String,
     pub(crate) prefix: String,
     pub(crate) ttl_ms: u64,
@@ -26,28 +28,29 @@ pub(crate) struct Setup {
     #[serde(default)]
     pub(crate) is_named: bool,
     pub(crate) store: SocketAddr,
-    /// Threads of the runtime.
+    /// The number of worker threads in the runtime.
     pub(crate) threads: usize,
 }
 
+/// A command, with the number that its response refers to.
 #[derive(Debug, Deserialize, Serialize)]
-pub(crate) struct Order {
+pub(crate) struct Envelope {
     pub(crate) number: u64,
-    /// In whose name: several agents in one process share a locker.
+    /// The agent that the command is for. Several agents can share one process and its locker.
     pub(crate) agent: u32,
     pub(crate) command: Command,
 }
 
-/// What can be done. A guard is known by its agent and its lock.
+/// A command for an agent. A guard is identified by its agent and its key.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub(crate) enum Command {
-    /// Takes part in the contention for `lock` by `tasks` tasks until [`Cease`](Self::Cease).
+    /// Starts `tasks` tasks that contend for `lock` until [`StopWorkload`](Self::StopWorkload).
     Contend {
         lock: String,
         tasks: usize,
         pace: Pace,
     },
-    /// Starts one task of the mixed workload, which runs until [`Cease`](Self::Cease).
+    /// Starts one task of the mixed workload, which runs until [`StopWorkload`](Self::StopWorkload).
     Mix {
         features: Vec<Feature>,
         seed: u64,
@@ -59,21 +62,25 @@ pub(crate) enum Command {
     /// Evicts the holder of `lock`, if it has one.
     Evict {
         lock: String,
-        at_once: bool,
+        #[serde(rename = "at_once")]
+        immediately: bool,
     },
-    /// Ends the contention, each task after its present round. The answer counts the tasks that ended.
-    Cease,
-    /// Acquires `lock`, and keeps it.
+    /// Stops each workload task after its current cycle. The response is the number of stopped tasks.
+    #[serde(rename = "Cease")]
+    StopWorkload,
+    /// Acquires `lock`, and keeps the guard for later commands.
     Acquire {
         lock: String,
-        how: How,
+        #[serde(rename = "how")]
+        mode: AcquireMode,
     },
-    /// Works under the guard: reads, writes and appends in both stores.
+    /// Reads and updates both stores while holding the lock.
     Work {
         lock: String,
-        gap: Gap,
+        #[serde(rename = "gap")]
+        pause: WritePause,
     },
-    /// Asks the guard whether it is held.
+    /// Checks whether the guard considers the lock held.
     IsHeld {
         lock: String,
     },
@@ -83,70 +90,72 @@ pub(crate) enum Command {
     Release {
         lock: String,
     },
-    /// Blocks all threads of the runtime for so long, and then asks the guard at once whether it is held.
+    /// Blocks all threads of the runtime for `ms` milliseconds, and then immediately checks whether the lock is held.
     Starve {
         lock: String,
         ms: u64,
     },
-    /// Moves the slot of `lock` to a cluster of the lock space. Before a step of that, by its number, the process may
-    /// halt itself.
+    /// Migrates the slot of `lock` to the cluster `to`. If `halt` is set, the process pauses itself before the step
+    /// with that index.
     Move {
         lock: String,
         to: String,
         halt: Option<(usize, Halt)>,
     },
-    /// Starts jobs at their times by the machine's clock, each run once among all machines. The answer comes when the
-    /// last run is over.
+    /// Runs scheduled jobs according to this machine's clock, with each run happening once across all machines. The
+    /// agent responds after the last run.
     Schedule(Schedule),
-    /// Starts a process that outlives this one for some time. The answer is its number.
+    /// Starts a child process that outlives this one for a while. The response is its process ID.
     Spawn,
     /// Counts the tasks of the runtime.
     Tasks,
-    /// Closes the locker and waits for what is under way.
+    /// Closes the locker, and waits for the requests in flight.
     Close,
 }
 
-/// How a contender goes about it.
+/// How a contender acquires the lock, and how often.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize)]
 pub(crate) struct Pace {
-    pub(crate) how: How,
-    /// Milliseconds under the lock.
+    #[serde(rename = "how")]
+    pub(crate) mode: AcquireMode,
+    /// How long the lock is held, in milliseconds.
     pub(crate) hold: u64,
-    /// So many milliseconds more at most, by chance.
+    /// The maximum random time that is added to `hold`, in milliseconds.
     pub(crate) jitter: u64,
-    /// Milliseconds between two rounds.
+    /// The pause between two cycles, in milliseconds.
     pub(crate) rest: u64,
-    /// Rounds at most.
+    /// The maximum number of cycles.
     pub(crate) rounds: u64,
 }
 
-/// The jobs of a machine. Each has a run every hour, and no two are due at the same time.
+/// The scheduled jobs of a machine. Each job runs hourly, and no two are due at the same time.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub(crate) struct Schedule {
     pub(crate) jobs: u32,
-    /// The first hour and the end of the last, in seconds of the machines' clocks.
+    /// The start and the end of the schedule, as Unix times on the machines' clocks.
     pub(crate) from: u64,
     pub(crate) until: u64,
-    /// How many times as fast as others the clocks of the machines run.
+    /// The speed of the machines' clocks relative to real time.
     pub(crate) rate: f64,
-    /// By which the runs have their lengths.
+    /// The seed that determines the durations of the runs.
     pub(crate) seed: u64,
-    /// Where the traps are: files with the names of stages. The machine that comes upon one removes it, and dies. A
-    /// machine that is to live has none.
-    pub(crate) traps: Option<PathBuf>,
+    /// A directory of files that are named after stages. A machine that reaches a stage and finds its file deletes the
+    /// file and kills itself. This is `None` for a machine that must survive.
+    #[serde(rename = "traps")]
+    pub(crate) crash_points: Option<PathBuf>,
 }
 
 /// How a mover halts itself.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize)]
 pub(crate) enum Halt {
-    /// By SIGSTOP.
+    /// The process sends itself SIGSTOP.
     Stop,
 }
 
-/// What happens between the look at the guard and the write that follows.
+/// Whether the process pauses between checking the guard and sending its write.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, Serialize)]
-pub(crate) enum Gap {
+pub(crate) enum WritePause {
     None,
-    /// The process stops itself by SIGSTOP.
+    /// The process sends itself SIGSTOP.
     Stop,
 }

@@ -1,4 +1,4 @@
-//! A machine with a schedule, as cron has one: it starts jobs by its own clock, and each run is to happen once.
+//! Simulates a machine that starts jobs by its own clock, like cron. Each run must happen once across all machines.
 
 use std::{
     fs,
@@ -13,131 +13,135 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use rustix::process::{Signal, getpid, kill_process};
 use tokio::{task::JoinSet, time};
 
-use crate::event::{Event, How, Stage, What, now};
+use crate::event::{AcquireMode, Event, EventKind, Stage, now};
 
-use super::{Agent, Schedule, say, say_at, told, validity::Belief};
+use super::{Agent, Schedule, emit, emit_at, error_parts, validity::ValidityTracker};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// One run as one machine sees it.
-struct Turn {
+/// One machine's attempt at one run of a job.
+struct ScheduledRun {
     agent: Arc<Agent>,
-    /// In whose name.
-    name: u32,
+    /// The agent to which the events are attributed.
+    agent_id: u32,
     attempt: u64,
     /// When the run is due, in seconds.
     due: u64,
-    /// How long the work takes, and after what part of it the machine may die.
-    length: Duration,
-    part: f64,
-    traps: Option<PathBuf>,
+    /// How long the work takes. The machine can crash after `crash_fraction` of this time.
+    duration: Duration,
+    crash_fraction: f64,
+    crash_points: Option<PathBuf>,
 }
 
-/// Starts all jobs until the end of the schedule. Returns the number of the runs, once they are over.
-pub(super) async fn keep(agent: &Arc<Agent>, name: u32, schedule: Schedule) -> Result<u64> {
+/// Runs all jobs until the end of the schedule, waits for them to finish, and returns the number of runs.
+pub(super) async fn run(agent: &Arc<Agent>, agent_id: u32, schedule: Schedule) -> Result<u64> {
     let mut jobs = JoinSet::new();
     for job in 0..schedule.jobs {
-        jobs.spawn(start(Arc::clone(agent), name, schedule.clone(), job));
+        jobs.spawn(run_job(Arc::clone(agent), agent_id, schedule.clone(), job));
     }
-    let ended: Result<Vec<_>> = jobs.join_all().await.into_iter().collect();
-    Ok(ended?.iter().sum())
+    let results: Result<Vec<_>> = jobs.join_all().await.into_iter().collect();
+    Ok(results?.iter().sum())
 }
 
-/// Starts one job at each of its times.
-async fn start(agent: Arc<Agent>, name: u32, schedule: Schedule, job: u32) -> Result<u64> {
-    let Schedule { jobs, from, until, rate, seed, traps } = schedule;
+/// Starts one job every time that it is due.
+async fn run_job(agent: Arc<Agent>, agent_id: u32, schedule: Schedule, job: u32) -> Result<u64> {
+    let Schedule { jobs, from, until, rate, seed, crash_points } = schedule;
     let [from, until] = [from, until].map(|seconds| UNIX_EPOCH + Duration::from_secs(seconds));
     let runs = Run::every_at(HOUR, HOUR * job / jobs);
     let first: f64 = StdRng::seed_from_u64(seed.wrapping_add(u64::from(job))).random();
-    let mut turns = JoinSet::new();
+    let mut tasks = JoinSet::new();
     let mut due = from.max(SystemTime::now());
     loop {
         due += runs.clone().at(due).until_next().expect("the runs have a period");
         if due > until {
             break;
         }
-        while let Ok(left) = due.duration_since(SystemTime::now())
-            && !left.is_zero()
+        while let Ok(remaining) = due.duration_since(SystemTime::now())
+            && !remaining.is_zero()
         {
-            // why: the machine waits for the time of its schedule
-            time::sleep(left.div_f64(rate)).await;
+            // why: the machine waits until the run is due
+            time::sleep(remaining.div_f64(rate)).await;
         }
         let seconds = due.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        // From a millisecond to three hours, and short ones more often: otherwise each run would wait for those before.
-        // By steps of the golden ratio, no long run follows another.
-        let drawn = (first + 0.618 * (seconds / HOUR.as_secs()) as f64).fract();
-        let longest = 3.0 * HOUR.as_secs_f64() / rate;
-        let turn = Turn {
+        // Durations range from a millisecond to three hours. Short ones are more likely, because every run would
+        // otherwise wait for its predecessors. Stepping by the golden ratio avoids two long runs in a row.
+        let fraction = (first + 0.618 * (seconds / HOUR.as_secs()) as f64).fract();
+        let max_seconds = 3.0 * HOUR.as_secs_f64() / rate;
+        let scheduled = ScheduledRun {
             agent: Arc::clone(&agent),
-            name,
+            agent_id,
             attempt: agent.next_attempt(),
             due: seconds,
-            length: Duration::from_secs_f64(0.001 * (longest / 0.001).powf(drawn)),
-            part: rand::random(),
-            traps: traps.clone(),
+            duration: Duration::from_secs_f64(0.001 * (max_seconds / 0.001).powf(fraction)),
+            crash_fraction: rand::random(),
+            crash_points: crash_points.clone(),
         };
-        let (lock, run) = (format!("job {job}"), runs.clone().at(due));
-        turns.spawn(async move { turn.take(lock, run).await });
+        let lock = format!("job {job}");
+        let run = runs.clone().at(due);
+        tasks.spawn(async move { scheduled.execute(lock, run).await });
     }
-    let ended: Result<Vec<_>> = turns.join_all().await.into_iter().collect();
-    Ok(ended?.len() as u64)
+    let results: Result<Vec<_>> = tasks.join_all().await.into_iter().collect();
+    Ok(results?.len() as u64)
 }
 
-impl Turn {
-    /// Does the run, unless another machine does it.
-    async fn take(mut self, lock: String, run: Run) -> Result<()> {
-        let (belief, guard) = loop {
-            match self.ask(&lock, &run).await {
-                Ok(Some(given)) => break given,
+impl ScheduledRun {
+    /// Executes the run, unless another machine does.
+    async fn execute(mut self, lock: String, run: Run) -> Result<()> {
+        let (validity, guard) = loop {
+            match self.acquire(&lock, &run).await {
+                Ok(Some(acquired)) => break acquired,
                 Ok(None) => return Ok(()),
-                // The lock may also be lost before the record was read.
+                // The lock can also be lost before the run history has been read.
                 Err(error) if error.is_transient() || error.kind() == ErrorKind::Lost => {
-                    // why: servers that are busy are not to be flooded
+                    // why: this avoids flooding busy servers
                     time::sleep(Duration::from_millis(100)).await;
                     self.attempt = self.agent.next_attempt();
                 }
                 Err(error) => {
-                    self.say(Stage::GaveUp);
+                    self.emit(Stage::GaveUp);
                     return Err(error);
                 }
             }
         };
         let done = tokio::select! {
             done = self.work(&guard) => done,
-            () = belief.watch(&guard) => unreachable!("it never ends"),
+            () = validity.watch(&guard) => unreachable!("this future never resolves"),
         };
         let done = done.or_else(|error| {
             let is_lost = error.kind() == ErrorKind::Lost;
-            self.say(if is_lost { Stage::Lost } else { Stage::GaveUp });
+            self.emit(if is_lost { Stage::Lost } else { Stage::GaveUp });
             if is_lost { Ok(()) } else { Err(error) }
         });
-        let (name, attempt) = (self.name, self.attempt);
-        say(name, What::Releasing { attempt });
+        let agent_id = self.agent_id;
+        let attempt = self.attempt;
+        emit(agent_id, EventKind::Releasing { attempt });
         let released = guard.into_guard().release().await;
-        say(name, What::Released { attempt, error: released.as_ref().err().map(told) });
+        emit(agent_id, EventKind::Released { attempt, error: released.as_ref().err().map(error_parts) });
         done
     }
 
-    /// Asks for the run. `None`: it is done.
-    async fn ask(&self, lock: &str, run: &Run) -> Result<Option<(Belief, RunGuard)>> {
-        let Self { name, attempt, .. } = *self;
-        say(name, What::Invoked { attempt, lock: lock.to_owned(), how: How::Wait });
-        self.is_at(Stage::Due);
+    /// Acquires the run. Returns `None` if it is already done.
+    async fn acquire(&self, lock: &str, run: &Run) -> Result<Option<(ValidityTracker, RunGuard)>> {
+        let Self { agent_id, attempt, .. } = *self;
+        emit(agent_id, EventKind::Invoked { attempt, lock: lock.to_owned(), mode: AcquireMode::Wait });
+        self.enter(Stage::Due);
         let once = tokio::select! {
             once = self.agent.locker.once(lock, run) => once,
-            () = self.wait() => unreachable!("it never ends"),
+            () = self.crash_while_waiting() => unreachable!("this future never resolves"),
         };
         let at = now();
         match once {
-            Ok(Once::Mine(guard)) => Ok(Some((Belief::begin(&self.agent, name, attempt, at, &guard), guard))),
+            Ok(Once::Mine(guard)) => {
+                Ok(Some((ValidityTracker::new(&self.agent, agent_id, attempt, at, &guard), guard)))
+            }
             Ok(Once::Done(_)) => {
-                say_at(at, name, What::Busy { attempt });
-                self.say(Stage::Told);
+                emit_at(at, agent_id, EventKind::Busy { attempt });
+                self.emit(Stage::AlreadyDone);
                 Ok(None)
             }
             Err(error) => {
-                let (kind, message) = told(&error);
-                say_at(at, name, What::Failed { attempt, kind, message });
+                let (kind, message) = error_parts(&error);
+                emit_at(at, agent_id, EventKind::Failed { attempt, kind, message });
                 Err(error)
             }
         }
@@ -146,52 +150,52 @@ impl Turn {
     async fn work(&self, guard: &RunGuard) -> Result<()> {
         let work = async {
             // why: the work takes some time
-            time::sleep(self.length.mul_f64(self.part)).await;
-            self.may_die(Stage::Works);
-            time::sleep(self.length.mul_f64(1.0 - self.part)).await;
+            time::sleep(self.duration.mul_f64(self.crash_fraction)).await;
+            self.crash_if_requested(Stage::Working);
+            time::sleep(self.duration.mul_f64(1.0 - self.crash_fraction)).await;
         };
         let attempt = self.attempt;
-        say(self.name, What::Entered { attempt });
-        self.say(Stage::Works);
+        emit(self.agent_id, EventKind::WorkStarted { attempt });
+        self.emit(Stage::Working);
         let worked = guard.run(work).await;
-        say(self.name, What::Left { attempt });
+        emit(self.agent_id, EventKind::WorkFinished { attempt });
         worked?;
-        self.is_at(Stage::Worked);
+        self.enter(Stage::Worked);
         guard.mark_done("").await?;
-        self.is_at(Stage::Recorded);
+        self.enter(Stage::Recorded);
         Ok(())
     }
 
-    /// Dies if there is a trap for those who wait, and never ends otherwise.
-    async fn wait(&self) {
+    /// Crashes when the lab requests the crash of a waiter. Never returns.
+    async fn crash_while_waiting(&self) {
         loop {
-            // why: whoever waits for so long waits for another machine
+            // why: an acquire that takes this long is waiting for another machine
             time::sleep(Duration::from_millis(50)).await;
-            self.may_die(Stage::Waits);
+            self.crash_if_requested(Stage::Waiting);
         }
     }
 
-    fn say(&self, stage: Stage) {
-        say(self.name, What::Run { attempt: self.attempt, run: self.due, stage });
+    fn emit(&self, stage: Stage) {
+        emit(self.agent_id, EventKind::Run { attempt: self.attempt, run: self.due, stage });
     }
 
-    fn is_at(&self, stage: Stage) {
-        self.say(stage);
-        self.may_die(stage);
+    fn enter(&self, stage: Stage) {
+        self.emit(stage);
+        self.crash_if_requested(stage);
     }
 
-    /// Kills the process if there is a trap at this stage.
-    fn may_die(&self, stage: Stage) {
-        let Some(traps) = &self.traps else { return };
-        if fs::remove_file(traps.join(format!("{stage:?}"))).is_err() {
+    /// Kills the process if the lab has requested a crash at this stage.
+    fn crash_if_requested(&self, stage: Stage) {
+        let Some(crash_points) = &self.crash_points else { return };
+        if fs::remove_file(crash_points.join(format!("{stage:?}"))).is_err() {
             return;
         }
-        // The output is kept, so that nobody says anything after.
+        // Stdout stays locked, so that no other task can log an event after this one.
         let mut output = io::stdout().lock();
-        let what = What::Dies { attempt: self.attempt, stage };
-        let event = Event { at: now(), agent: self.name, what };
-        serde_json::to_writer(&mut output, &event).expect("an event is JSON");
-        writeln!(output).expect("the lab reads");
+        let kind = EventKind::Crashed { attempt: self.attempt, stage };
+        let event = Event { at: now(), agent: self.agent_id, kind };
+        serde_json::to_writer(&mut output, &event).expect("events are serializable");
+        writeln!(output).expect("the lab reads stdout");
         kill_process(getpid(), Signal::KILL).expect("a process may kill itself");
     }
 }

@@ -1,4 +1,4 @@
-//! How long a guard says that its lock is held: written down whenever that changes.
+//! Tracks how long a guard considers its lock held, and logs every change.
 
 use std::{
     pin::pin,
@@ -9,23 +9,23 @@ use std::{
 use lock_core::LockGuard;
 use tokio::time;
 
-use crate::event::{MS, Nanos, What, now};
+use crate::event::{EventKind, MS, Nanos, now};
 
-use super::{Agent, say, say_at};
+use super::{Agent, emit, emit_at};
 
-/// What was last seen of one guard.
-pub(super) struct Belief {
-    /// In whose name.
-    name: u32,
+/// The last observed state of one guard.
+pub(super) struct ValidityTracker {
+    /// The agent to which the events are attributed.
+    agent_id: u32,
     attempt: u64,
-    /// Between two looks.
+    /// The interval between two samples.
     period: Duration,
     until: AtomicU64,
     not_held: AtomicBool,
     lost: AtomicBool,
 }
 
-/// The end of what a guard is sure of: never later than it believes itself.
+/// Returns a lower bound for the guard's deadline, or 0 if the lock is lost.
 fn deadline(guard: &LockGuard) -> Nanos {
     let before = now();
     let remaining = guard.remaining();
@@ -36,13 +36,14 @@ fn deadline(guard: &LockGuard) -> Nanos {
     }
 }
 
-impl Belief {
-    /// Writes down that `attempt` returned `guard`.
-    pub(super) fn begin(agent: &Agent, name: u32, attempt: u64, at: Nanos, guard: &LockGuard) -> Self {
-        let (token, until) = (guard.fencing_token().get(), deadline(guard));
-        say_at(at, name, What::Acquired { attempt, token, until });
+impl ValidityTracker {
+    /// Logs that `attempt` returned `guard`, and starts tracking it.
+    pub(super) fn new(agent: &Agent, agent_id: u32, attempt: u64, at: Nanos, guard: &LockGuard) -> Self {
+        let token = guard.fencing_token().get();
+        let until = deadline(guard);
+        emit_at(at, agent_id, EventKind::Acquired { attempt, token, until });
         Self {
-            name,
+            agent_id,
             attempt,
             period: Duration::from_millis((agent.setup.ttl_ms / 60).max(5)),
             until: AtomicU64::new(until),
@@ -51,40 +52,40 @@ impl Belief {
         }
     }
 
-    /// Looks at the guard, and writes down what has changed. Returns whether it is held.
-    pub(super) fn look(&self, guard: &LockGuard) -> bool {
+    /// Checks the guard, logs any change, and returns whether the lock is held.
+    pub(super) fn sample(&self, guard: &LockGuard) -> bool {
         let attempt = self.attempt;
         let until = deadline(guard);
         if until == 0 {
             if !self.not_held.swap(true, Ordering::Relaxed) {
                 let reason = guard.loss_reason().map(|reason| reason.to_string()).unwrap_or_default();
-                say(self.name, What::NotHeld { attempt, reason });
+                emit(self.agent_id, EventKind::NotHeld { attempt, reason });
             }
             return false;
         }
         if self.not_held.load(Ordering::Relaxed) {
-            say(self.name, What::Revived { attempt });
+            emit(self.agent_id, EventKind::Revived { attempt });
         }
         if until.abs_diff(self.until.load(Ordering::Relaxed)) > MS / 2 {
             self.until.store(until, Ordering::Relaxed);
-            say(self.name, What::Deadline { attempt, until });
+            emit(self.agent_id, EventKind::Deadline { attempt, until });
         }
         true
     }
 
-    /// Watches the guard and never ends.
+    /// Monitors the guard. Never returns.
     pub(super) async fn watch(&self, guard: &LockGuard) {
         let mut lost = pin!(guard.lost());
         loop {
-            let is_told = self.lost.load(Ordering::Relaxed);
+            let is_signaled = self.lost.load(Ordering::Relaxed);
             tokio::select! {
-                () = &mut lost, if !is_told => {
-                    say(self.name, What::Lost { attempt: self.attempt });
+                () = &mut lost, if !is_signaled => {
+                    emit(self.agent_id, EventKind::Lost { attempt: self.attempt });
                     self.lost.store(true, Ordering::Relaxed);
                 }
                 () = time::sleep(self.period) => {}
             }
-            self.look(guard);
+            self.sample(guard);
         }
     }
 }

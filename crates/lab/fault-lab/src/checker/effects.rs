@@ -1,4 +1,4 @@
-//! What became of the resource: no stale token was accepted, and no update is lost.
+//! Checks that the store accepted no stale token and lost no update.
 
 use std::collections::{HashMap, HashSet};
 
@@ -11,55 +11,55 @@ use super::{Attempt, Report};
 
 #[derive(Default)]
 struct Object {
-    largest: Option<u64>,
+    max_token: Option<u64>,
     register: u64,
     elements: HashSet<u64>,
 }
 
-/// Replays `log`. Without a fault that may make work overlap, the plain store must not lose updates either.
-pub(super) fn check(attempts: &[Attempt], log: &[Entry], is_calm: bool, report: &mut Report) {
+/// Replays `log`. If no fault can make critical sections overlap, the unfenced store must not lose updates either.
+pub(super) fn check(attempts: &[Attempt], log: &[Entry], forbids_overlap: bool, report: &mut Report) {
     let mut objects: HashMap<(bool, &str), Object> = HashMap::new();
     let mut executed = HashMap::new();
     for Entry { at, request, accepted, .. } in log {
         executed.insert(request.number, *accepted);
-        let object = objects.entry((request.checking, request.object.as_str())).or_default();
-        let is_stale = object.largest.is_some_and(|largest| request.token < largest);
-        let mut found = |invariant, text: String| report.add(invariant, *at, text, &[request.attempt]);
+        let object = objects.entry((request.fenced, request.object.as_str())).or_default();
+        let is_stale = object.max_token.is_some_and(|max_token| request.token < max_token);
+        let mut add_finding = |invariant, text: String| report.add(invariant, *at, text, &[request.attempt]);
         if !accepted {
             if !is_stale {
-                found(Invariant::Fencing, "a token was refused that was not stale".to_owned());
+                add_finding(Invariant::Fencing, "a token was rejected although it was not stale".to_owned());
             }
-            report.counts.refused += 1;
+            report.counts.rejected += 1;
             continue;
         }
-        if request.checking {
+        if request.fenced {
             if is_stale {
-                let largest = object.largest.unwrap_or_default();
-                let text = format!("token {} was accepted after {largest}", request.token);
-                found(Invariant::Fencing, text);
+                let max_token = object.max_token.unwrap_or_default();
+                let text = format!("token {} was accepted after {max_token}", request.token);
+                add_finding(Invariant::Fencing, text);
             }
-            object.largest = object.largest.max(Some(request.token));
+            object.max_token = object.max_token.max(Some(request.token));
         }
         match request.action {
             Action::Read => {}
             Action::Write(value) => {
-                if value != object.register + 1 && (request.checking || is_calm) {
+                if value != object.register + 1 && (request.fenced || forbids_overlap) {
                     let text = format!("{value} was written over {}: an update is lost", object.register);
-                    found(Invariant::Updates, text);
+                    add_finding(Invariant::Updates, text);
                 }
                 object.register = value;
             }
             Action::Append(element) => {
                 if !object.elements.insert(element) {
-                    found(Invariant::Updates, format!("element {element} was appended twice"));
+                    add_finding(Invariant::Updates, format!("element {element} was appended twice"));
                 }
             }
         }
     }
     for attempt in attempts {
-        for (request, _, sent, accepted) in &attempt.asked {
+        for (request, _, sent, accepted) in &attempt.store_requests {
             if *accepted == Some(true) && executed.get(request) != Some(&true) {
-                let text = "a request was acknowledged that the store does not know";
+                let text = "an acknowledged request is missing from the store's log";
                 report.add(Invariant::Updates, *sent, text, &[attempt.number]);
             }
         }

@@ -1,4 +1,4 @@
-//! Decides whether a history keeps the promises of the locks: pure functions over what was written down.
+//! Checks a history against the guarantees of the locks. All checks are pure functions of the logs.
 
 mod attempts;
 mod conflicts;
@@ -8,27 +8,28 @@ mod runs;
 mod tokens;
 
 use crate::{
-    event::{Event, Invariant, LAB, MS, Nanos, What},
+    event::{Event, EventKind, Invariant, LAB, MS, Nanos},
     store::Entry,
 };
 
 pub(crate) use attempts::{Attempt, Faults, attempts, overlaps};
 
-/// What holds for the locks of a cell.
+/// The checker's parameters for one scenario.
 #[derive(Clone, Debug)]
 pub(crate) struct Rules {
     pub(crate) ttl: Nanos,
-    /// Grants follow tokens: the queue draws them.
+    /// Whether the queue assigns the tokens, so that locks must be granted in token order.
     pub(crate) queues_by_token: bool,
-    /// No pause, clock or loss of memory is injected, so that work never overlaps, and tokens follow the grants.
-    pub(crate) is_calm: bool,
-    /// How late a waiter may be served after all is whole, over the TTL.
-    pub(crate) patience: Nanos,
-    /// Rounds before and after the fault without which a run shows nothing.
-    pub(crate) enough: usize,
+    /// Whether critical sections must not overlap, and tokens must increase in the order of the grants. This applies to
+    /// scenarios without pauses, clock faults or data loss.
+    pub(crate) forbids_overlap: bool,
+    /// How much longer than one TTL a waiter may take to acquire a free lock after all faults are repaired.
+    pub(crate) wait_margin: Nanos,
+    /// The number of lock cycles that a valid run needs both before and after the fault.
+    pub(crate) min_cycles: usize,
 }
 
-/// One thing that should not be.
+/// A violation of an invariant.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Finding {
     pub(crate) invariant: Invariant,
@@ -43,22 +44,22 @@ impl Finding {
     }
 }
 
-/// What was done in a run.
+/// The statistics of a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Counts {
     pub(crate) cycles: usize,
     pub(crate) before: usize,
-    /// Attempts that were under way, or held, while something was broken.
+    /// The number of attempts that were pending or held a lock during a fault.
     pub(crate) during: usize,
     pub(crate) after: usize,
     pub(crate) faults: usize,
-    /// Requests that the checking store refused.
-    pub(crate) refused: usize,
-    /// The longest time from a lock that is free to its next holder, while somebody waited and all was whole.
-    pub(crate) longest_gap: Nanos,
-    /// The latest `lost()` after the deadline of a hold whose process was not held up.
-    pub(crate) latest_loss: Nanos,
-    /// The longest time for which the lab did not get to run.
+    /// The number of requests that the fenced store rejected.
+    pub(crate) rejected: usize,
+    /// The longest time for which a lock stayed free although it had a waiter and no fault was active.
+    pub(crate) max_handoff: Nanos,
+    /// The longest delay between a deadline and `lost()` resolving, in a process that wasn't paused.
+    pub(crate) max_loss_delay: Nanos,
+    /// The longest period in which the lab got no CPU time.
     pub(crate) starved: Nanos,
 }
 
@@ -74,83 +75,86 @@ impl Report {
     }
 }
 
-/// Checks everything. `events` are in the order of time, `log` in that of the store.
+/// Runs all checks. `events` must be in chronological order, and `log` in the store's order of execution.
 pub(crate) fn check(rules: &Rules, events: &[Event], log: &[Entry]) -> Report {
-    let faults = Faults::of(events);
+    let faults = Faults::from_events(events);
     let attempts = attempts(events);
     let mut report = Report { counts: count(&attempts, &faults, events), findings: Vec::new() };
-    effects::check(&attempts, log, rules.is_calm, &mut report);
+    effects::check(&attempts, log, rules.forbids_overlap, &mut report);
     progress::check(rules, &attempts, &faults, events, &mut report);
 
     let findings = &mut report.findings;
-    findings.extend(attempts::overlaps(&attempts, Invariant::Belief));
-    if rules.is_calm {
+    findings.extend(attempts::overlaps(&attempts, Invariant::Exclusion));
+    if rules.forbids_overlap {
         findings.extend(attempts::overlaps(&attempts, Invariant::Overlap));
     }
-    findings.extend(attempts::late(&attempts));
-    findings.extend(attempts::owners(&attempts));
+    findings.extend(attempts::use_after_loss(&attempts));
+    findings.extend(attempts::invalid_releases(&attempts));
     findings.extend(tokens::check(&attempts, rules));
     findings.extend(runs::check(&attempts, events));
-    findings.extend(expectations(events));
-    findings.extend(valid(rules, &faults, &report.counts, events));
+    findings.extend(failed_expectations(events));
+    findings.extend(check_run_is_valid(rules, &faults, &report.counts, events));
     findings.sort_by_key(|finding| (finding.at, finding.invariant));
     report
 }
 
 fn count(attempts: &[Attempt], faults: &Faults, events: &[Event]) -> Counts {
-    let cycles = || attempts.iter().filter_map(|attempt| attempt.cycle_ended());
+    let cycles = || attempts.iter().filter_map(|attempt| attempt.cycle_completed_at());
     let (first, last) = (faults.first(), faults.last());
     Counts {
         cycles: cycles().count(),
         before: cycles().filter(|at| first.is_none_or(|first| *at < first)).count(),
         after: cycles().filter(|at| last.is_some_and(|last| *at > last)).count(),
-        during: attempts.iter().filter(|attempt| faults.touch(attempt.invoked, attempt.ended())).count(),
+        during: attempts
+            .iter()
+            .filter(|attempt| faults.any_between(attempt.invoked, attempt.finished_at()))
+            .count(),
         faults: faults.fired(),
         starved: starved(events),
         ..Counts::default()
     }
 }
 
-/// How long the lab did not get to run.
+/// Returns the longest period in which the lab got no CPU time.
 fn starved(events: &[Event]) -> Nanos {
     let gaps = events.iter().filter(|event| event.agent == LAB);
-    gaps.filter_map(|event| if let What::Gap { nanos } = event.what { Some(nanos) } else { None })
+    gaps.filter_map(|event| if let EventKind::Starved { nanos } = event.kind { Some(nanos) } else { None })
         .max()
         .unwrap_or(0)
 }
 
-/// What scenarios state for themselves.
-fn expectations(events: &[Event]) -> impl Iterator<Item = Finding> {
-    events.iter().filter_map(|event| match &event.what {
-        What::Expected { invariant, holds: false, text } => {
+/// Returns the scenario's own expectations that were not met.
+fn failed_expectations(events: &[Event]) -> impl Iterator<Item = Finding> {
+    events.iter().filter_map(|event| match &event.kind {
+        EventKind::Expected { invariant, holds: false, text } => {
             Some(Finding::new(*invariant, event.at, format!("expected that {text}"), &[]))
         }
         _ => None,
     })
 }
 
-/// Whether the run shows anything.
-fn valid(rules: &Rules, faults: &Faults, counts: &Counts, events: &[Event]) -> Vec<Finding> {
+/// Checks that the run is meaningful: its faults took effect, and the clients did enough work around them.
+fn check_run_is_valid(rules: &Rules, faults: &Faults, counts: &Counts, events: &[Event]) -> Vec<Finding> {
     let end = events.last().map_or(0, |event| event.at);
     let mut findings = Vec::new();
     let mut invalid = |text: String| findings.push(Finding::new(Invariant::Valid, end, text, &[]));
     if faults.is_empty() {
         invalid("no fault was injected".to_owned());
     }
-    for fault in faults.without_proof() {
-        invalid(format!("nothing shows that the fault fired: {fault}"));
+    for fault in faults.without_evidence() {
+        invalid(format!("there is no evidence that the fault took effect: {fault}"));
     }
-    for (when, count, least) in [
-        ("rounds before the fault", counts.before, rules.enough),
+    for (description, count, min) in [
+        ("lock cycles before the fault", counts.before, rules.min_cycles),
         ("attempts during the fault", counts.during, 1),
-        ("rounds after the fault", counts.after, rules.enough),
+        ("lock cycles after the fault", counts.after, rules.min_cycles),
     ] {
-        if count < least {
-            invalid(format!("{count} {when}, and {least} would be needed"));
+        if count < min {
+            invalid(format!("{count} {description}, but at least {min} are required"));
         }
     }
     if counts.starved > rules.ttl / 4 {
-        invalid(format!("the lab did not get to run for {} ms", counts.starved / MS));
+        invalid(format!("the lab got no CPU time for {} ms", counts.starved / MS));
     }
     findings
 }

@@ -1,13 +1,13 @@
-//! Those who wait are served in time, and those who lose are told in time.
+//! Checks that waiters acquire a free lock in time, and that holders are notified of a loss in time.
 
 use std::collections::HashMap;
 
-use crate::event::{Event, How, Invariant, MS, Nanos, What};
+use crate::event::{AcquireMode, Event, EventKind, Invariant, MS, Nanos};
 
 use super::{Attempt, Faults, Report, Rules};
 
-/// How late `lost()` may be while the process gets to run.
-const LATEST_LOSS: Nanos = 50 * MS;
+/// How long after the deadline `lost()` may resolve, provided that the process gets CPU time.
+const MAX_LOSS_DELAY: Nanos = 50 * MS;
 
 pub(super) fn check(
     rules: &Rules,
@@ -16,37 +16,39 @@ pub(super) fn check(
     events: &[Event],
     report: &mut Report,
 ) {
-    let end = events.iter().find(|event| event.what == What::Ceased).or(events.last());
+    let end = events.iter().find(|event| event.kind == EventKind::WorkloadStopped).or(events.last());
     let end = end.map_or(0, |event| event.at);
     let mut locks: HashMap<&str, Vec<&Attempt>> = HashMap::new();
     for attempt in attempts {
         locks.entry(&attempt.lock).or_default().push(attempt);
     }
-    for on_lock in locks.values() {
-        gaps(rules, on_lock, faults, end, report);
+    for lock_attempts in locks.values() {
+        check_handoffs(rules, lock_attempts, faults, end, report);
     }
-    attempts.iter().for_each(|attempt| losses(attempt, report));
+    attempts.iter().for_each(|attempt| check_loss_signal(attempt, report));
 }
 
-/// Looks at the times in which a lock is free while somebody waits.
-fn gaps(rules: &Rules, attempts: &[&Attempt], faults: &Faults, end: Nanos, report: &mut Report) {
-    let mut holds: Vec<_> = attempts.iter().filter_map(|attempt| attempt.belief()).collect();
+/// Checks the periods in which a lock is free although it has a waiter.
+fn check_handoffs(rules: &Rules, attempts: &[&Attempt], faults: &Faults, end: Nanos, report: &mut Report) {
+    let mut holds: Vec<_> = attempts.iter().filter_map(|attempt| attempt.validity()).collect();
     holds.sort_unstable();
     let mut free_since = 0;
-    // The end stands for a holder who never came.
+    // An empty interval at the end of the run covers waiters that never acquire the lock.
     for (start, until) in holds.into_iter().chain([(end, end)]) {
-        let waits = |attempt: &&&Attempt| attempt.how == How::Wait && attempt.ended().min(end) >= start;
+        let waits = |attempt: &&&Attempt| {
+            attempt.mode == AcquireMode::Wait && attempt.finished_at().min(end) >= start
+        };
         let waiting = attempts
             .iter()
             .filter(waits)
             .filter(|attempt| attempt.invoked < start && attempt.acquired.is_none_or(|(at, _)| at >= start));
-        if let Some(eldest) = waiting.map(|attempt| attempt.invoked).min()
-            && let Some(since) = faults.whole_since(free_since.max(eldest), start)
+        if let Some(oldest) = waiting.map(|attempt| attempt.invoked).min()
+            && let Some(since) = faults.healthy_since(free_since.max(oldest), start)
         {
             let gap = start.saturating_sub(since);
-            report.counts.longest_gap = report.counts.longest_gap.max(gap);
-            if gap > rules.ttl + rules.patience {
-                let text = format!("nobody was served for {} ms while somebody waited", gap / MS);
+            report.counts.max_handoff = report.counts.max_handoff.max(gap);
+            if gap > rules.ttl + rules.wait_margin {
+                let text = format!("the lock stayed free for {} ms although it had a waiter", gap / MS);
                 report.add(Invariant::Progress, start, text, &[]);
             }
         }
@@ -54,33 +56,33 @@ fn gaps(rules: &Rules, attempts: &[&Attempt], faults: &Faults, end: Nanos, repor
     }
 }
 
-/// Looks at how late a loss by deadline was told.
-fn losses(attempt: &Attempt, report: &mut Report) {
-    let (Some((_, over)), Some(deadline)) = (attempt.belief(), attempt.deadline()) else { return };
-    // The guard was let go before, or the process was gone.
-    if over < deadline
-        || attempt.let_go.is_some_and(|at| at < deadline + LATEST_LOSS)
+/// Checks how long after the deadline `lost()` resolved.
+fn check_loss_signal(attempt: &Attempt, report: &mut Report) {
+    let (Some((_, held_until)), Some(deadline)) = (attempt.validity(), attempt.deadline()) else { return };
+    // Skip locks that were released first, or whose process was killed.
+    if held_until < deadline
+        || attempt.release_started.is_some_and(|at| at < deadline + MAX_LOSS_DELAY)
         || attempt.killed.is_some()
     {
         return;
     }
-    let is_held_up =
-        attempt.held_up.iter().any(|(from, to)| *from < deadline + LATEST_LOSS && deadline < *to);
-    if is_held_up {
+    let was_paused =
+        attempt.pauses.iter().any(|(from, to)| *from < deadline + MAX_LOSS_DELAY && deadline < *to);
+    if was_paused {
         return;
     }
-    let late = |at: Option<Nanos>| at.map(|at| at.saturating_sub(deadline));
-    match late(attempt.lost) {
-        Some(late) => {
-            report.counts.latest_loss = report.counts.latest_loss.max(late);
-            if late > LATEST_LOSS {
-                let text = format!("lost() came {} ms after the deadline", late / MS);
-                report.add(Invariant::Loss, deadline + late, text, &[attempt.number]);
+    let delay = |at: Option<Nanos>| at.map(|at| at.saturating_sub(deadline));
+    match delay(attempt.lost) {
+        Some(delay) => {
+            report.counts.max_loss_delay = report.counts.max_loss_delay.max(delay);
+            if delay > MAX_LOSS_DELAY {
+                let text = format!("lost() resolved {} ms after the deadline", delay / MS);
+                report.add(Invariant::Loss, deadline + delay, text, &[attempt.number]);
             }
         }
-        // Seen by the next question, at least.
+        // Only a later check of the guard detected the loss.
         None if attempt.not_held.is_some() => {
-            let text = "lost() never came, though the lock was lost";
+            let text = "lost() never resolved although the lock was lost";
             report.add(Invariant::Loss, deadline, text, &[attempt.number]);
         }
         None => {}

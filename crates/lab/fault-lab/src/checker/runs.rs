@@ -1,13 +1,13 @@
-//! Runs that are to happen once: none is lost, and none is done again but after a death before its record.
+//! Checks scheduled jobs. No run may be lost, and a run may only be repeated if its machine died before recording it.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use crate::event::{Event, Invariant, Nanos, Stage, What};
+use crate::event::{Event, EventKind, Invariant, Nanos, Stage};
 
 use super::{Attempt, Finding};
 
-/// What machines came to in one run, in the order of time.
-struct Story<'a> {
+/// The stages that the machines reached in one run, in chronological order.
+struct RunHistory<'a> {
     name: String,
     stages: Vec<(Nanos, &'a Attempt, Stage)>,
 }
@@ -17,48 +17,52 @@ pub(super) fn check(attempts: &[Attempt], events: &[Event]) -> Vec<Finding> {
     let mut runs: BTreeMap<(&str, u64), Vec<_>> = BTreeMap::new();
     let mut unrecorded = HashSet::new();
     for event in events {
-        match event.what {
-            What::Dies { attempt, stage: Stage::Worked } => drop(unrecorded.insert(attempt)),
-            What::Run { attempt, run, stage } => {
+        match event.kind {
+            EventKind::Crashed { attempt, stage: Stage::Worked } => drop(unrecorded.insert(attempt)),
+            EventKind::Run { attempt, run, stage } => {
                 let Some(attempt) = attempts.get(&attempt) else { continue };
                 runs.entry((&attempt.lock, run)).or_default().push((event.at, *attempt, stage));
             }
             _ => {}
         }
     }
-    let story = |((job, run), stages)| Story { name: format!("run {run} of {job:?}"), stages };
-    runs.into_iter().map(story).flat_map(|story| story.judge(&unrecorded)).collect()
+    let history = |((job, run), stages)| RunHistory { name: format!("run {run} of {job:?}"), stages };
+    runs.into_iter().map(history).flat_map(|history| history.check(&unrecorded)).collect()
 }
 
-impl Story<'_> {
+impl RunHistory<'_> {
     fn at(&self, stage: Stage) -> impl Iterator<Item = (Nanos, &Attempt)> {
-        self.stages.iter().filter(move |(.., come)| *come == stage).map(|(at, attempt, _)| (*at, *attempt))
+        self.stages
+            .iter()
+            .filter(move |(.., reached)| *reached == stage)
+            .map(|(at, attempt, _)| (*at, *attempt))
     }
 
-    fn judge(&self, unrecorded: &HashSet<u64>) -> Vec<Finding> {
-        let (name, mut findings) = (&self.name, Vec::new());
-        let mut found = |invariant, at, attempt: &Attempt, what: &str| {
-            let text = format!("machine {} {what} {name}", attempt.agent);
+    fn check(&self, unrecorded: &HashSet<u64>) -> Vec<Finding> {
+        let name = &self.name;
+        let mut findings = Vec::new();
+        let mut add_finding = |invariant, at, attempt: &Attempt, action: &str| {
+            let text = format!("machine {} {action} {name}", attempt.agent);
             findings.push(Finding::new(invariant, at, text, &[attempt.number]));
         };
         // Work counts unless its machine certainly died before it could record the run.
         let done = self.at(Stage::Worked).find(|(_, attempt)| !unrecorded.contains(&attempt.number));
         let done = done.map_or(Nanos::MAX, |(at, _)| at);
-        for (at, attempt) in self.at(Stage::Told).filter(|(at, _)| *at < done) {
-            found(Invariant::Runs, at, attempt, "was told that somebody had done");
+        for (at, attempt) in self.at(Stage::AlreadyDone).filter(|(at, _)| *at < done) {
+            add_finding(Invariant::Runs, at, attempt, "wrongly found that another machine had completed");
         }
         for (at, attempt) in self.at(Stage::GaveUp).filter(|_| done == Nanos::MAX) {
-            found(Invariant::Runs, at, attempt, "gave up, as all others did,");
+            add_finding(Invariant::Runs, at, attempt, "gave up, like all other machines, on");
         }
-        // Nothing is broken but machines: this one was too busy to renew its lease.
+        // The only injected faults are crashes, so this machine must have been too busy to renew its lease.
         for (at, attempt) in self.at(Stage::Lost) {
-            found(Invariant::Valid, at, attempt, "lost its lock in");
+            add_finding(Invariant::Valid, at, attempt, "lost its lock in");
         }
-        for ((_, first), (at, second)) in self.at(Stage::Works).zip(self.at(Stage::Works).skip(1)) {
-            let came_to = |stage| self.at(stage).any(|(_, attempt)| attempt.number == first.number);
-            let is_over = first.killed.is_some_and(|killed| killed < at) || came_to(Stage::Lost);
-            if came_to(Stage::Recorded) || !is_over {
-                found(Invariant::Runs, at, second, "was given again");
+        for ((_, first), (at, second)) in self.at(Stage::Working).zip(self.at(Stage::Working).skip(1)) {
+            let reached = |stage| self.at(stage).any(|(_, attempt)| attempt.number == first.number);
+            let is_over = first.killed.is_some_and(|killed| killed < at) || reached(Stage::Lost);
+            if reached(Stage::Recorded) || !is_over {
+                add_finding(Invariant::Runs, at, second, "repeated");
             }
         }
         findings
@@ -69,51 +73,56 @@ impl Story<'_> {
 mod tests {
     use super::super::attempts;
     use super::check;
-    use crate::event::{Event, How, Invariant, Stage, What};
+    use crate::event::{AcquireMode, Event, EventKind, Invariant, Stage};
 
-    use Stage::{Due, GaveUp, Lost, Recorded, Told, Waits, Worked, Works};
+    use Stage::{AlreadyDone, Due, GaveUp, Lost, Recorded, Waiting, Worked, Working};
 
-    /// What is found in one run if machines come to this, in this order: `Ok` is a stage, `Err` a death at it.
+    /// Asserts the violations in the history of one run. `Ok` means that a machine reaches a stage, and `Err` that it
+    /// crashes there.
     #[track_caller]
-    fn expect(story: &[(u32, Result<Stage, Stage>)], expected: &[Invariant]) {
+    fn expect(history: &[(u32, Result<Stage, Stage>)], expected: &[Invariant]) {
         let mut events = Vec::new();
-        let mut say = |agent: u32, what| events.push(Event { at: events.len() as u64, agent, what });
+        let mut emit = |agent: u32, kind| events.push(Event { at: events.len() as u64, agent, kind });
         for machine in 1..=2 {
-            let (attempt, lock) = (u64::from(machine) << 32, "job".to_owned());
-            say(machine, What::Invoked { attempt, lock, how: How::Wait });
+            let attempt = u64::from(machine) << 32;
+            let lock = "job".to_owned();
+            emit(machine, EventKind::Invoked { attempt, lock, mode: AcquireMode::Wait });
         }
-        for (machine, come) in story {
+        for (machine, reached) in history {
             let attempt = u64::from(*machine) << 32;
-            let what = match *come {
-                Ok(stage) => What::Run { attempt, run: 3600, stage },
-                Err(stage) => What::Dies { attempt, stage },
+            let kind = match *reached {
+                Ok(stage) => EventKind::Run { attempt, run: 3600, stage },
+                Err(stage) => EventKind::Crashed { attempt, stage },
             };
-            say(*machine, what);
+            emit(*machine, kind);
         }
-        let found = check(&attempts(&events), &events);
-        assert_eq!(found.iter().map(|finding| finding.invariant).collect::<Vec<_>>(), expected);
+        let findings = check(&attempts(&events), &events);
+        assert_eq!(findings.iter().map(|finding| finding.invariant).collect::<Vec<_>>(), expected);
     }
 
     #[test]
-    fn a_run_is_lost_if_nobody_did_it() {
+    fn detects_a_run_that_no_machine_completed() {
         const LOST: &[Invariant] = &[Invariant::Runs];
-        expect(&[(1, Ok(Due)), (1, Ok(Works)), (1, Ok(Worked)), (1, Ok(Recorded)), (2, Ok(Told))], &[]);
-        expect(&[(1, Ok(Due)), (1, Ok(Told))], LOST);
-        expect(&[(2, Ok(Works)), (1, Ok(Told)), (2, Ok(Worked)), (2, Ok(Recorded))], LOST);
-        expect(&[(2, Ok(Works)), (2, Ok(Worked)), (2, Err(Worked)), (1, Ok(Told))], LOST);
-        expect(&[(1, Ok(Due)), (2, Err(Waits)), (1, Ok(GaveUp))], LOST);
-        expect(&[(1, Ok(Due)), (2, Ok(Due)), (1, Err(Waits)), (2, Err(Due))], &[]);
+        expect(
+            &[(1, Ok(Due)), (1, Ok(Working)), (1, Ok(Worked)), (1, Ok(Recorded)), (2, Ok(AlreadyDone))],
+            &[],
+        );
+        expect(&[(1, Ok(Due)), (1, Ok(AlreadyDone))], LOST);
+        expect(&[(2, Ok(Working)), (1, Ok(AlreadyDone)), (2, Ok(Worked)), (2, Ok(Recorded))], LOST);
+        expect(&[(2, Ok(Working)), (2, Ok(Worked)), (2, Err(Worked)), (1, Ok(AlreadyDone))], LOST);
+        expect(&[(1, Ok(Due)), (2, Err(Waiting)), (1, Ok(GaveUp))], LOST);
+        expect(&[(1, Ok(Due)), (2, Ok(Due)), (1, Err(Waiting)), (2, Err(Due))], &[]);
     }
 
     #[test]
-    fn only_a_death_before_the_record_repeats_a_run() {
-        let again = [(2, Ok(Works)), (2, Ok(Worked)), (2, Ok(Recorded))];
+    fn run_may_only_repeat_after_a_crash_before_it_is_recorded() {
+        let again = [(2, Ok(Working)), (2, Ok(Worked)), (2, Ok(Recorded))];
         let after = |first: &[_], expected| expect(&[first, &again].concat(), expected);
-        after(&[(1, Ok(Works)), (1, Ok(Worked)), (1, Err(Worked))], &[]);
-        after(&[(1, Ok(Works)), (1, Err(Works))], &[]);
-        after(&[(1, Ok(Works)), (1, Ok(Worked))], &[Invariant::Runs]);
-        after(&[(1, Ok(Works)), (1, Ok(Lost))], &[Invariant::Valid]);
-        let recorded = [(1, Ok(Works)), (1, Ok(Worked)), (1, Ok(Recorded)), (1, Err(Recorded))];
+        after(&[(1, Ok(Working)), (1, Ok(Worked)), (1, Err(Worked))], &[]);
+        after(&[(1, Ok(Working)), (1, Err(Working))], &[]);
+        after(&[(1, Ok(Working)), (1, Ok(Worked))], &[Invariant::Runs]);
+        after(&[(1, Ok(Working)), (1, Ok(Lost))], &[Invariant::Valid]);
+        let recorded = [(1, Ok(Working)), (1, Ok(Worked)), (1, Ok(Recorded)), (1, Err(Recorded))];
         after(&recorded, &[Invariant::Runs]);
     }
 }

@@ -1,4 +1,4 @@
-//! Tokens are unique, grow from each hold to the next that began after it, and follow the queue where there is one.
+//! Checks that fencing tokens are unique, increase monotonically, and follow the order of the queue if there is one.
 
 use std::collections::HashMap;
 
@@ -11,24 +11,24 @@ pub(super) fn check(attempts: &[Attempt], rules: &Rules) -> Vec<Finding> {
     for attempt in attempts.iter().filter(|attempt| attempt.acquired.is_some()) {
         locks.entry(&attempt.lock).or_default().push(attempt);
     }
-    locks.into_values().flat_map(|holds| of_one_lock(holds, rules)).collect()
+    locks.into_values().flat_map(|holds| check_key(holds, rules)).collect()
 }
 
-fn of_one_lock(mut holds: Vec<&Attempt>, rules: &Rules) -> Vec<Finding> {
+fn check_key(mut holds: Vec<&Attempt>, rules: &Rules) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let granted = |hold: &Attempt| hold.acquired.expect("only holds are here");
+    let granted = |hold: &Attempt| hold.acquired.expect("only successful attempts are checked");
     let mut tokens = HashMap::new();
     for hold in &holds {
         let (at, token) = granted(hold);
         if let Some((other, is_shared)) = tokens.insert(token, (hold.number, hold.is_shared))
             && !(is_shared && hold.is_shared)
         {
-            let text = format!("token {token} was given twice");
+            let text = format!("token {token} was issued twice");
             findings.push(Finding::new(Invariant::Tokens, at, text, &[other, hold.number]));
         }
     }
 
-    // Those that had returned when another was called, by the largest of their tokens.
+    // Compare each token with the largest one that had been returned before its acquire was called.
     let mut by_return = holds.clone();
     by_return.sort_by_key(|hold| granted(hold).0);
     holds.sort_by_key(|hold| hold.invoked);
@@ -44,12 +44,12 @@ fn of_one_lock(mut holds: Vec<&Attempt>, rules: &Rules) -> Vec<Finding> {
         if let Some((before, other)) = largest.conflicting(hold.is_shared)
             && token < before
         {
-            let text = format!("token {token} was given after {before} had been");
+            let text = format!("token {token} was issued after token {before}");
             findings.push(Finding::new(Invariant::Tokens, at, text, &[other, hold.number]));
         }
     }
 
-    if rules.is_calm || rules.queues_by_token {
+    if rules.forbids_overlap || rules.queues_by_token {
         let invariant = if rules.queues_by_token { Invariant::Order } else { Invariant::Tokens };
         let mut largest = Maximum::<(u64, u64)>::default();
         for hold in by_return {

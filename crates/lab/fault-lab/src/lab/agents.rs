@@ -1,4 +1,4 @@
-//! Agents, seen from the lab.
+//! Starts agent processes, sends them commands, and injects faults into them.
 
 use std::{
     env, fmt,
@@ -23,43 +23,44 @@ use test_cluster::{
 };
 
 use crate::{
-    agent::{Command, Gap, Order, Pace, SETUP, Setup},
-    event::{Answer, Event, How, What},
+    agent::{Command, Envelope, Pace, SETUP_VAR, Setup, WritePause},
+    event::{AcquireMode, Event, EventKind, Response},
     history::History,
     spawner,
 };
 
-/// No answer takes longer, unless a cell says so.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+/// The default timeout for an agent's response, and for other waits that should never time out.
+pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The lab of an earlier version, whose clients run beside those of this one.
-pub(crate) static EARLIER: OnceLock<PathBuf> = OnceLock::new();
+/// The lab binary of an earlier version, whose clients share locks with those of this version.
+pub(crate) static EARLIER_BINARY: OnceLock<PathBuf> = OnceLock::new();
 
-/// Of which version a client is.
+/// The version that a client runs.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Version {
-    Present,
-    /// The same as the present one, unless the lab was given another.
+    Current,
+    /// The version of [`EARLIER_BINARY`], or the current one if that isn't set.
     Earlier,
 }
 
 impl Version {
     fn program(self) -> Result<PathBuf> {
-        let earlier = EARLIER.get().filter(|_| self == Self::Earlier);
+        let earlier = EARLIER_BINARY.get().filter(|_| self == Self::Earlier);
         earlier.map_or_else(|| Ok(env::current_exe()?), |program| Ok(program.clone()))
     }
 }
 
 impl fmt::Display for Version {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if *self == Self::Present { "the present version" } else { "the earlier version" })
+        f.write_str(if *self == Self::Current { "the current version" } else { "the earlier version" })
     }
 }
 
-/// What an agent answered: something, or the kind and the words of an error.
-pub(crate) type Outcome = Result<Answer, (String, String)>;
+/// An agent's response, or the kind and the message of an error.
+pub(crate) type Outcome = Result<Response, (String, String)>;
 
-/// One client: a process, or for the in-process lock a name within one. Clones are the same client.
+/// A handle to one client. Each client has its own process, except that all clients of the in-process backend share
+/// one. Clones refer to the same client.
 #[derive(Clone, Debug)]
 pub(crate) struct Agent {
     pub(crate) number: u32,
@@ -71,14 +72,14 @@ pub(crate) struct Process {
     pub(crate) number: u32,
     child: Mutex<Child>,
     input: Mutex<Option<ChildStdin>>,
-    orders: AtomicU64,
+    next_command: AtomicU64,
     history: Arc<History>,
-    /// Between it and each server.
+    /// One proxy between this process and each server.
     pub(crate) proxies: Vec<Proxy>,
 }
 
-/// An answer that is still to come.
-#[must_use = "an agent's answer says whether it worked"]
+/// A command whose response may not have arrived yet.
+#[must_use = "the response shows whether the command succeeded"]
 #[derive(Debug)]
 pub(crate) struct Pending {
     agent: u32,
@@ -88,18 +89,20 @@ pub(crate) struct Pending {
 }
 
 impl Pending {
-    pub(crate) fn wait_for(&self, bound: Duration) -> Result<Outcome> {
-        let what = format!("agent {}'s answer to command {}", self.agent, self.number);
-        self.history.wait(&what, self.from, bound, |event| match &event.what {
-            What::Reply { command, answer } if *command == self.number && event.agent == self.agent => {
-                Some(answer.clone())
+    pub(crate) fn wait_for(&self, timeout: Duration) -> Result<Outcome> {
+        let description = format!("agent {}'s response to command {}", self.agent, self.number);
+        self.history.wait(&description, self.from, timeout, |event| match &event.kind {
+            EventKind::Reply { command, response }
+                if *command == self.number && event.agent == self.agent =>
+            {
+                Some(response.clone())
             }
             _ => None,
         })
     }
 
     pub(crate) fn wait(&self) -> Result<Outcome> {
-        self.wait_for(PATIENCE)
+        self.wait_for(HANG_TIMEOUT)
     }
 }
 
@@ -118,35 +121,43 @@ impl Process {
         program
             .arg("agent")
             .envs(minio::ENVIRONMENT)
-            .env(SETUP, serde_json::to_string(setup)?)
+            .env(SETUP_VAR, serde_json::to_string(setup)?)
             .envs(environment.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
         let mut child = spawner::spawn(program).context("cannot start an agent")?;
-        let output = BufReader::new(child.stdout.take().expect("it is piped"));
-        let heard = Arc::clone(history);
+        let output = BufReader::new(child.stdout.take().expect("stdout is piped"));
+        let reader_history = Arc::clone(history);
         thread::spawn(move || {
             for line in output.lines().map_while(Result::ok) {
                 match serde_json::from_str::<Event>(&line) {
-                    Ok(event) => heard.add(event),
-                    Err(error) => eprintln!("an agent said {line:?}: {error}"),
+                    Ok(event) => reader_history.add(event),
+                    Err(error) => eprintln!("cannot parse the agent output {line:?}: {error}"),
                 }
             }
         });
         let input = Mutex::new(child.stdin.take());
-        let (orders, history) = (AtomicU64::new(1), Arc::clone(history));
-        Ok(Arc::new(Self { number: setup.agent, child: Mutex::new(child), input, orders, history, proxies }))
+        let next_command = AtomicU64::new(1);
+        let history = Arc::clone(history);
+        Ok(Arc::new(Self {
+            number: setup.agent,
+            child: Mutex::new(child),
+            input,
+            next_command,
+            history,
+            proxies,
+        }))
     }
 
     pub(crate) fn pid(&self) -> u32 {
         self.child.lock().id()
     }
 
-    pub(crate) fn has_ended(&self) -> bool {
+    pub(crate) fn has_exited(&self) -> bool {
         !matches!(self.child.lock().try_wait(), Ok(None))
     }
 
-    /// Lets it end by itself, as its input does.
+    /// Closes the process's stdin, which makes it exit.
     pub(crate) fn close_input(&self) {
         *self.input.lock() = None;
     }
@@ -155,98 +166,99 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         let child = self.child.get_mut();
-        // It may have ended by itself.
+        // The process may already have exited.
         child.kill().ok();
         child.wait().ok();
     }
 }
 
 impl Agent {
-    pub(crate) fn order(&self, command: Command) -> Result<Pending> {
+    pub(crate) fn send(&self, command: Command) -> Result<Pending> {
         let process = &self.process;
-        let number = process.orders.fetch_add(1, Ordering::Relaxed);
-        let line = serde_json::to_string(&Order { number, agent: self.number, command })? + "\n";
+        let number = process.next_command.fetch_add(1, Ordering::Relaxed);
+        let line = serde_json::to_string(&Envelope { number, agent: self.number, command })? + "\n";
         let from = process.history.len();
         let mut input = process.input.lock();
-        let input = input.as_mut().context("the agent was told to end")?;
-        input.write_all(line.as_bytes()).context("an agent does not read its commands")?;
+        let input = input.as_mut().context("the agent's stdin is closed")?;
+        input.write_all(line.as_bytes()).context("cannot send a command to an agent")?;
         Ok(Pending { agent: self.number, number, from, history: Arc::clone(&process.history) })
     }
 
-    pub(crate) fn ask(&self, command: Command) -> Result<Outcome> {
-        self.order(command)?.wait()
+    pub(crate) fn call(&self, command: Command) -> Result<Outcome> {
+        self.send(command)?.wait()
     }
 
-    /// Waits until it is connected.
+    /// Waits until the agent has connected, or has failed to.
     pub(crate) fn wait_until_connected(&self) -> Result<Outcome> {
-        let (agent, history) = (self.number, Arc::clone(&self.process.history));
+        let agent = self.number;
+        let history = Arc::clone(&self.process.history);
         Pending { agent, number: 0, from: 0, history }.wait()
     }
 
-    /// Lets `tasks` of its tasks contend for `lock`.
+    /// Starts `tasks` tasks that contend for `lock`.
     pub(crate) fn contend(&self, lock: &str, tasks: usize, pace: Pace) -> Result<()> {
-        let begun = self.ask(Command::Contend { lock: lock.to_owned(), tasks, pace })?;
-        ensure!(begun.is_ok(), "agent {} did not begin: {begun:?}", self.number);
+        let outcome = self.call(Command::Contend { lock: lock.to_owned(), tasks, pace })?;
+        ensure!(outcome.is_ok(), "agent {} did not start its workload: {outcome:?}", self.number);
         Ok(())
     }
 
-    /// Ends that.
-    pub(crate) fn cease(&self) -> Result<()> {
-        let ended = self.ask(Command::Cease)?;
-        ensure!(ended.is_ok(), "a contender ended badly: {ended:?}");
+    /// Stops the contending tasks, and waits for them to finish.
+    pub(crate) fn stop_workload(&self) -> Result<()> {
+        let outcome = self.call(Command::StopWorkload)?;
+        ensure!(outcome.is_ok(), "a contender failed: {outcome:?}");
         Ok(())
     }
 
-    pub(crate) fn acquire(&self, lock: &str, how: How) -> Result<Outcome> {
-        self.ask(Command::Acquire { lock: lock.to_owned(), how })
+    pub(crate) fn acquire(&self, lock: &str, mode: AcquireMode) -> Result<Outcome> {
+        self.call(Command::Acquire { lock: lock.to_owned(), mode })
     }
 
     /// Acquires `lock`, waiting for it.
     pub(crate) fn hold(&self, lock: &str) -> Result<()> {
-        match self.acquire(lock, How::Wait)? {
-            Ok(Answer::Acquired { .. }) => Ok(()),
-            other => bail!("agent {} was to hold {lock:?}, but it answered {other:?}", self.number),
+        match self.acquire(lock, AcquireMode::Wait)? {
+            Ok(Response::Acquired { .. }) => Ok(()),
+            other => bail!("agent {} could not acquire {lock:?}: {other:?}", self.number),
         }
     }
 
-    /// Begins to wait for `lock`.
-    pub(crate) fn wait_for(&self, lock: &str) -> Result<Pending> {
-        self.order(Command::Acquire { lock: lock.to_owned(), how: How::Wait })
+    /// Starts a waiting acquire of `lock`, and returns without waiting for its result.
+    pub(crate) fn start_acquire(&self, lock: &str) -> Result<Pending> {
+        self.send(Command::Acquire { lock: lock.to_owned(), mode: AcquireMode::Wait })
     }
 
     pub(crate) fn is_held(&self, lock: &str) -> Result<bool> {
-        match self.ask(Command::IsHeld { lock: lock.to_owned() })? {
-            Ok(Answer::Held(held)) => Ok(held),
-            other => bail!("agent {} was asked for its belief, and answered {other:?}", self.number),
+        match self.call(Command::IsHeld { lock: lock.to_owned() })? {
+            Ok(Response::Held(held)) => Ok(held),
+            other => bail!("agent {} could not check its guard: {other:?}", self.number),
         }
     }
 
-    /// Works under the guard; `false` if it was lost, or the store refused.
-    pub(crate) fn work(&self, lock: &str, gap: Gap) -> Result<bool> {
-        match self.ask(Command::Work { lock: lock.to_owned(), gap })? {
-            Ok(Answer::Accepted(done)) => Ok(done),
-            other => bail!("agent {} was to work, and answered {other:?}", self.number),
+    /// Updates the stores under `lock`. Returns `false` if the lock was lost or the store rejected the token.
+    pub(crate) fn work(&self, lock: &str, pause: WritePause) -> Result<bool> {
+        match self.call(Command::Work { lock: lock.to_owned(), pause })? {
+            Ok(Response::Accepted(done)) => Ok(done),
+            other => bail!("agent {} could not update the stores: {other:?}", self.number),
         }
     }
 
     pub(crate) fn release(&self, lock: &str) -> Result<Outcome> {
-        self.ask(Command::Release { lock: lock.to_owned() })
+        self.call(Command::Release { lock: lock.to_owned() })
     }
 
-    /// Sets what happens to the bytes between it and all servers.
-    pub(crate) fn network(&self, directions: &[Direction], behaviour: Behaviour) {
+    /// Sets how the proxies treat the traffic between this agent and all servers.
+    pub(crate) fn set_network(&self, directions: &[Direction], behaviour: Behaviour) {
         for direction in directions {
             self.process.proxies.iter().for_each(|proxy| proxy.set(*direction, behaviour));
         }
     }
 
-    /// What has arrived at its proxies in these directions.
+    /// Returns the number of bytes that the agent's proxies have received in these directions.
     pub(crate) fn bytes(&self, directions: &[Direction]) -> u64 {
         let proxies = self.process.proxies.iter();
         proxies.flat_map(|proxy| directions.iter().map(|direction| proxy.bytes(*direction))).sum()
     }
 
-    /// How many connections it has made so far.
+    /// Returns the number of connections that the agent has opened so far.
     pub(crate) fn connections(&self) -> u64 {
         self.process.proxies.iter().map(Proxy::connections).sum()
     }
@@ -259,40 +271,40 @@ impl Agent {
         self.process.proxies.iter().for_each(Proxy::drop_next_reply);
     }
 
-    /// Kills it.
+    /// Kills the process with SIGKILL, and waits for it to exit.
     pub(crate) fn kill(&self) -> Result<()> {
-        self.process.history.note(What::Killed { agent: self.process.number });
+        self.process.history.record(EventKind::Killed { agent: self.process.number });
         signal(self.process.pid(), Signal::KILL)?;
-        self.wait_until_ended()
+        self.wait_for_exit()
     }
 
-    /// Waits until it has ended, by whomever it was killed.
-    pub(crate) fn wait_until_ended(&self) -> Result<()> {
-        eventually("a killed agent to end", PATIENCE, || {
-            ensure!(self.process.has_ended(), "it runs");
+    /// Waits until the process has exited, for whatever reason.
+    pub(crate) fn wait_for_exit(&self) -> Result<()> {
+        eventually("an agent to exit", HANG_TIMEOUT, || {
+            ensure!(self.process.has_exited(), "it is still running");
             Ok(())
         })
     }
 
-    /// Stops it by SIGSTOP.
-    pub(crate) fn stop(&self) -> Result<()> {
+    /// Pauses the process with SIGSTOP.
+    pub(crate) fn pause(&self) -> Result<()> {
         signal(self.process.pid(), Signal::STOP)?;
-        self.wait_until_stopped()
+        self.wait_until_paused()
     }
 
-    /// Waits until it stands still, by whomever it was stopped.
-    pub(crate) fn wait_until_stopped(&self) -> Result<()> {
+    /// Waits until the process is paused, whether by the lab or by itself.
+    pub(crate) fn wait_until_paused(&self) -> Result<()> {
         let agent = self.process.number;
-        eventually("an agent to stop", PATIENCE, || {
-            ensure!(is_stopped(self.process.pid()), "it runs");
+        eventually("an agent to stop", HANG_TIMEOUT, || {
+            ensure!(is_stopped(self.process.pid()), "it is still running");
             Ok(())
         })?;
-        self.process.history.note(What::Stopped { agent, stopped: true });
+        self.process.history.record(EventKind::Stopped { agent, stopped: true });
         Ok(())
     }
 
-    pub(crate) fn go_on(&self) -> Result<()> {
-        self.process.history.note(What::Stopped { agent: self.process.number, stopped: false });
+    pub(crate) fn resume(&self) -> Result<()> {
+        self.process.history.record(EventKind::Stopped { agent: self.process.number, stopped: false });
         signal(self.process.pid(), Signal::CONT)
     }
 }

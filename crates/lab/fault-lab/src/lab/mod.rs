@@ -1,4 +1,4 @@
-//! What a scenario works with: servers, agents, faults with proofs, and the history of it all.
+//! The environment in which a scenario runs: servers, agents, faults and the event history.
 
 pub(crate) mod agents;
 mod expectations;
@@ -25,95 +25,95 @@ use crate::{
     agent::{Command, Pace, Setup},
     backend::Backend,
     checker::Rules,
-    event::{Answer, ENOUGH, Event, How, LAB, MS, What, now},
+    event::{AcquireMode, Event, EventKind, LAB, MIN_CYCLES, MS, Response, now},
     history::History,
     store::{Entry, Store},
 };
 
-pub(crate) use agents::{Agent, EARLIER, PATIENCE, Pending, Version};
-pub(crate) use servers::{Boot, Servers, redis_name};
+pub(crate) use agents::{Agent, EARLIER_BINARY, HANG_TIMEOUT, Pending, Version};
+pub(crate) use servers::{ServerSetup, Servers, redis_name};
 
 use agents::Process;
 
-/// Both ways of a network.
+/// Both directions of a connection.
 pub(crate) const BOTH: [Direction; 2] = [Direction::ToServer, Direction::ToClient];
 
-/// The lock that most cells are about.
+/// The key that most scenarios use.
 pub(crate) const LOCK: &str = "orders/42";
 
-/// What contenders do unless a cell says otherwise.
-pub(crate) const PACE: Pace = Pace { how: How::Wait, hold: 2, jitter: 0, rest: 5, rounds: u64::MAX };
+/// The default pace of contenders.
+pub(crate) const PACE: Pace = Pace { mode: AcquireMode::Wait, hold: 2, jitter: 0, rest: 5, rounds: u64::MAX };
 
-/// A run of one cell.
+/// The state of one run of a scenario.
 pub(crate) struct Lab<'a> {
     pub(crate) backend: Backend,
     pub(crate) servers: &'a Servers,
     pub(crate) ttl: Duration,
     pub(crate) prefix: String,
-    pub(crate) dice: Mutex<StdRng>,
+    pub(crate) rng: Mutex<StdRng>,
     pub(crate) history: Arc<History>,
     pub(crate) rules: Rules,
     store: &'a Store,
     agents: Mutex<Vec<Agent>>,
-    numbers: AtomicU32,
-    /// Whether the clients with even numbers are those of the present version, by the seed.
-    even_are_present: bool,
+    next_agent: AtomicU32,
+    /// Whether the clients with even numbers run the current version. This depends on the seed.
+    even_are_current: bool,
 }
 
-/// How an agent differs from others.
+/// Settings that override an agent's defaults.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Special {
+pub(crate) struct AgentOptions {
     pub(crate) environment: Vec<(&'static str, PathBuf)>,
-    /// Instead of the addresses of its proxies.
+    /// The URLs to connect to, instead of those of the agent's proxies.
     pub(crate) urls: Option<String>,
-    /// Other servers than those of the lane, behind its proxies.
+    /// The servers that the agent's proxies forward to, instead of the lab's.
     pub(crate) servers: Option<Vec<SocketAddr>>,
-    /// Both versions in turn, unless given.
+    /// The version to run. By default, agents alternate between the two versions.
     pub(crate) version: Option<Version>,
     /// Overrides the scenario's TTL.
     pub(crate) ttl: Option<Duration>,
     pub(crate) is_named: bool,
 }
 
-impl Special {
+impl AgentOptions {
     /// Returns the settings of a client that only connects to `server`.
     pub(crate) fn at(server: SocketAddr) -> Self {
         Self { servers: Some(vec![server]), ..Self::default() }
     }
 }
 
-/// Those who contend while a cell breaks something.
+/// The agents that contend for a lock while a scenario injects its fault.
 #[derive(Debug)]
 pub(crate) struct Load {
     pub(crate) agents: Vec<Agent>,
-    /// What each had open, and how many tasks, while nothing was broken.
-    baseline: Vec<Census>,
+    /// Each agent's resource usage before the fault.
+    baseline: Vec<ResourceUsage>,
 }
 
-/// What a client has open, and how many tasks.
+/// The number of open files and of tasks in a client.
 #[derive(Clone, Copy, Debug)]
-struct Census {
+struct ResourceUsage {
     files: usize,
     tasks: u64,
 }
 
-/// Something that is broken now.
+/// An active fault.
 #[derive(Debug)]
-#[must_use = "a fault is ended, or it lasts"]
+#[must_use = "a fault stays active until `end` is called"]
 pub(crate) struct Fault {
     name: String,
     history: Arc<History>,
 }
 
 impl Fault {
-    /// Says what shows that it really is broken.
-    pub(crate) fn fired(&self, proof: impl Into<String>) {
-        self.history.note(What::FaultFired { fault: self.name.clone(), proof: proof.into() });
+    /// Records evidence that the fault took effect.
+    pub(crate) fn fired(&self, evidence: impl Into<String>) {
+        self.history.record(EventKind::FaultFired { fault: self.name.clone(), evidence: evidence.into() });
     }
 
-    /// Says that all is whole again.
+    /// Records that the fault has been repaired.
     pub(crate) fn end(self) {
-        self.history.note(What::FaultEnded { fault: self.name });
+        self.history.record(EventKind::FaultEnded { fault: self.name });
     }
 }
 
@@ -130,46 +130,46 @@ impl<'a> Lab<'a> {
             servers,
             ttl: Duration::from_nanos(rules.ttl),
             prefix: format!("lab{:08x}", rand::random::<u32>()),
-            dice: Mutex::new(StdRng::seed_from_u64(seed)),
+            rng: Mutex::new(StdRng::seed_from_u64(seed)),
             history: Arc::default(),
             rules,
             store,
             agents: Mutex::default(),
-            numbers: AtomicU32::new(LAB + 1),
-            even_are_present: seed.is_multiple_of(2),
+            next_agent: AtomicU32::new(LAB + 1),
+            even_are_current: seed.is_multiple_of(2),
         }
     }
 
-    /// Within which those who wait are served once all is whole.
-    pub(crate) fn recovery(&self) -> Duration {
+    /// Returns the time within which a waiter must acquire the lock after all faults are repaired.
+    pub(crate) fn recovery_timeout(&self) -> Duration {
         self.ttl + Duration::from_secs(2)
     }
 
     /// Starts a client.
-    pub(crate) fn agent(&self) -> Result<Agent> {
-        self.special_agent(Special::default())
+    pub(crate) fn start_agent(&self) -> Result<Agent> {
+        self.start_agent_with(AgentOptions::default())
     }
 
-    /// Starts a client that differs from others.
-    pub(crate) fn special_agent(&self, special: Special) -> Result<Agent> {
-        // On a machine that does much else a request may take longer than it may.
-        const TRIES: usize = 3;
-        let mut refused = None;
-        for _ in 0..TRIES {
-            let agent = self.starting_agent(special.clone())?;
+    /// Starts a client with the given options, and waits until it is connected.
+    pub(crate) fn start_agent_with(&self, options: AgentOptions) -> Result<Agent> {
+        // On a busy machine, connecting can time out.
+        const MAX_ATTEMPTS: usize = 3;
+        let mut last_error = None;
+        for _ in 0..MAX_ATTEMPTS {
+            let agent = self.spawn_agent(options.clone())?;
             match agent.wait_until_connected()? {
                 Ok(_) => return Ok(agent),
-                Err(error) => refused = Some(error),
+                Err(error) => last_error = Some(error),
             }
         }
-        let (kind, message) = refused.expect("it was tried");
+        let (kind, message) = last_error.expect("there was at least one attempt");
         bail!("an agent could not connect: {kind}: {message}")
     }
 
     /// Starts a client, and does not wait until it is connected.
-    pub(crate) fn starting_agent(&self, special: Special) -> Result<Agent> {
+    pub(crate) fn spawn_agent(&self, options: AgentOptions) -> Result<Agent> {
         let mut agents = self.agents.lock();
-        let number = self.numbers.fetch_add(1, Ordering::Relaxed);
+        let number = self.next_agent.fetch_add(1, Ordering::Relaxed);
         if self.backend.is_local()
             && let Some(first) = agents.first()
         {
@@ -178,108 +178,109 @@ impl<'a> Lab<'a> {
             self.history.add(Event {
                 at: now(),
                 agent: number,
-                what: What::Reply { command: 0, answer: Ok(Answer::Done) },
+                kind: EventKind::Reply { command: 0, response: Ok(Response::Done) },
             });
             agents.push(agent.clone());
             return Ok(agent);
         }
-        let targets = special.servers.unwrap_or_else(|| self.servers.addresses());
+        let targets = options.servers.unwrap_or_else(|| self.servers.addresses());
         let proxies = targets.into_iter().map(Proxy::start).collect::<Result<Vec<_>>>()?;
-        let urls = special.urls.unwrap_or_else(|| self.servers.urls(proxies.iter().map(Proxy::address)));
+        let urls = options.urls.unwrap_or_else(|| self.servers.urls(proxies.iter().map(Proxy::address)));
         let setup = Setup {
             agent: number,
             backend: self.backend,
             urls,
             prefix: self.prefix.clone(),
-            ttl_ms: special.ttl.unwrap_or(self.ttl).as_millis() as u64,
-            is_named: special.is_named,
+            ttl_ms: options.ttl.unwrap_or(self.ttl).as_millis() as u64,
+            is_named: options.is_named,
             store: self.store.address,
             threads: 2,
         };
-        let is_present = number.is_multiple_of(2) == self.even_are_present;
-        let version = special.version.unwrap_or(if is_present { Version::Present } else { Version::Earlier });
-        let process = Process::start(version, &setup, proxies, &special.environment, &self.history)?;
+        let is_current = number.is_multiple_of(2) == self.even_are_current;
+        let version = options.version.unwrap_or(if is_current { Version::Current } else { Version::Earlier });
+        let process = Process::start(version, &setup, proxies, &options.environment, &self.history)?;
         let agent = Agent { number, process };
         agents.push(agent.clone());
         Ok(agent)
     }
 
-    /// Lets three agents contend for [`LOCK`], and waits until each fault of the cell has something to break.
+    /// Starts three agents that contend for [`LOCK`], and waits until they have completed enough cycles for a valid
+    /// run.
     pub(crate) fn load(&self) -> Result<Load> {
         self.load_of(3, PACE)
     }
 
     pub(crate) fn load_of(&self, count: usize, pace: Pace) -> Result<Load> {
-        self.start_load((0..count).map(|_| self.agent()).collect::<Result<_>>()?, pace)
+        self.start_load((0..count).map(|_| self.start_agent()).collect::<Result<_>>()?, pace)
     }
 
-    /// The load of a cell with servers of its own.
-    pub(crate) fn load_with(&self, special: impl Fn() -> Special) -> Result<Load> {
-        self.start_load((0..3).map(|_| self.special_agent(special())).collect::<Result<_>>()?, PACE)
+    /// Like [`load`](Self::load), for a scenario whose agents need options, such as their own servers.
+    pub(crate) fn load_with(&self, options: impl Fn() -> AgentOptions) -> Result<Load> {
+        self.start_load((0..3).map(|_| self.start_agent_with(options())).collect::<Result<_>>()?, PACE)
     }
 
     pub(crate) fn start_load(&self, agents: Vec<Agent>, pace: Pace) -> Result<Load> {
-        let mut load = Load::of(agents);
+        let mut load = Load::new(agents);
         load.agents.iter().try_for_each(|agent| agent.contend(LOCK, 1, pace))?;
-        self.cycles("rounds before the fault", ENOUGH)?;
-        load.baseline = load.agents.iter().map(Census::of).collect::<Result<_>>()?;
+        self.wait_for_cycles("lock cycles before the fault", MIN_CYCLES)?;
+        load.baseline = load.agents.iter().map(ResourceUsage::measure).collect::<Result<_>>()?;
         Ok(load)
     }
 
-    /// Waits for so many rounds of work from now on.
-    pub(crate) fn cycles(&self, what: &str, count: usize) -> Result<()> {
+    /// Waits for `count` more lock cycles.
+    pub(crate) fn wait_for_cycles(&self, description: &str, count: usize) -> Result<()> {
         let from = self.history.len();
-        self.history.wait_for_cycles(what, from, count, PATIENCE + self.ttl)
+        self.history.wait_for_cycles(description, from, count, HANG_TIMEOUT + self.ttl)
     }
 
-    /// Begins to break something.
-    pub(crate) fn fault(&self, name: impl Into<String>) -> Fault {
+    /// Records the start of a fault, which the caller then injects.
+    pub(crate) fn begin_fault(&self, name: impl Into<String>) -> Fault {
         let name = name.into();
-        self.history.note(What::FaultBegan { fault: name.clone() });
+        self.history.record(EventKind::FaultBegan { fault: name.clone() });
         Fault { name, history: Arc::clone(&self.history) }
     }
 
-    /// Some time between one and two times `least`, by the dice of the seed: faults of one cell come at other phases of
-    /// renewals in each run.
-    pub(crate) fn about(&self, least: Duration) -> Duration {
-        least.mul_f64(self.dice.lock().random_range(1.0..2.0))
+    /// Returns a random duration between `min` and twice that. It depends on the seed, so that a fault hits a different
+    /// phase of the renewal cycle in each run.
+    pub(crate) fn jittered(&self, min: Duration) -> Duration {
+        min.mul_f64(self.rng.lock().random_range(1.0..2.0))
     }
 
-    /// Lets time pass that is a part of the fault.
-    pub(crate) fn let_pass(&self, time: Duration) {
-        // why: a fault lasts for some time, measured in leases
+    /// Sleeps for a time that is part of the fault.
+    pub(crate) fn sleep(&self, time: Duration) {
+        // why: a fault lasts for some time, which is measured in TTLs
         thread::sleep(time);
     }
 
-    /// Hands over what was written down, in the order of time, and what the store did.
-    pub(crate) fn evidence(&self) -> (Vec<Event>, Vec<Entry>) {
-        // Where the scenario broke off, those who still wait have waited until now.
-        self.history.note(What::Ceased);
+    /// Takes the events, in chronological order, and the store's log.
+    pub(crate) fn take_logs(&self) -> (Vec<Event>, Vec<Entry>) {
+        // If the scenario was aborted, pending acquires count as having waited until now.
+        self.history.record(EventKind::WorkloadStopped);
         self.agents.lock().clear();
         let mut events = self.history.take();
         events.sort_by_key(|event| event.at);
-        (events, self.store.log(&format!("{}/", self.prefix)))
+        (events, self.store.take_log(&format!("{}/", self.prefix)))
     }
 }
 
-impl Census {
-    fn of(agent: &Agent) -> Result<Self> {
+impl ResourceUsage {
+    fn measure(agent: &Agent) -> Result<Self> {
         let files = std::fs::read_dir(format!("/proc/{}/fd", agent.process.pid()))?.count();
-        match agent.ask(Command::Tasks)? {
-            Ok(Answer::Count(tasks)) => Ok(Self { files, tasks }),
-            other => bail!("agent {} was asked for its tasks, and answered {other:?}", agent.number),
+        match agent.call(Command::Tasks)? {
+            Ok(Response::Count(tasks)) => Ok(Self { files, tasks }),
+            other => bail!("agent {} could not count its tasks: {other:?}", agent.number),
         }
     }
 }
 
 impl Load {
-    /// A load of agents that contend already.
-    pub(crate) fn of(agents: Vec<Agent>) -> Self {
+    /// Creates a load from agents that are already contending.
+    pub(crate) fn new(agents: Vec<Agent>) -> Self {
         Self { agents, baseline: Vec::new() }
     }
 }
 
-/// Writes down when the lab itself did not get to run, until it is dropped.
+/// Records the periods in which the lab itself got no CPU time, until it is dropped.
 pub(crate) struct Ticker {
     stop: Arc<AtomicBool>,
 }
@@ -287,7 +288,8 @@ pub(crate) struct Ticker {
 impl Ticker {
     pub(crate) fn start(history: &Arc<History>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let (stopped, history) = (Arc::clone(&stop), Arc::clone(history));
+        let stopped = Arc::clone(&stop);
+        let history = Arc::clone(history);
         thread::spawn(move || {
             let mut last = now();
             while !stopped.load(Ordering::Relaxed) {
@@ -297,7 +299,7 @@ impl Ticker {
                 let nanos = at - last;
                 last = at;
                 if nanos > 50 * MS {
-                    history.add(Event { at, agent: LAB, what: What::Gap { nanos } });
+                    history.add(Event { at, agent: LAB, kind: EventKind::Starved { nanos } });
                 }
             }
         });

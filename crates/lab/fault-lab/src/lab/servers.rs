@@ -1,4 +1,4 @@
-//! The servers of a lane, with clocks of their own where a cell sets them, and what an operator sees on them of locks.
+//! Starts the servers for a scenario, with fake clocks if required, and inspects the locks that they store.
 
 use std::{any::Any, net::SocketAddr, ops::Deref, time::Duration};
 
@@ -11,31 +11,31 @@ use test_cluster::{
     eventually, kube, minio, postgres, process::is_running, redis, tools::Version, zookeeper,
 };
 
-use crate::{backend::Backend, expected::Expected, shim::Shim};
+use crate::{backend::Backend, expected::Expected, shim::ClockShim};
 
-use super::PATIENCE;
+use super::HANG_TIMEOUT;
 
-/// How servers are started; cells of one kind share them.
+/// How servers are started. Scenarios with the same setup can share their servers.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
-pub(crate) enum Boot {
-    /// They keep what they acknowledged.
+pub(crate) enum ServerSetup {
+    /// The servers persist every write that they acknowledge.
     Durable,
     /// Like `Durable`, but etcd and ZooKeeper have only one server, which needs less CPU time.
     Single,
-    /// Their clocks can be set, and run faster or slower.
-    Shimmed,
-    /// They keep what they acknowledged on a disk that can be made slow, and one can be cut off from the others.
+    /// The servers' clocks can be stepped, sped up and slowed down.
+    FakeClocks,
+    /// The servers sync every write to a disk that can be slowed down, and each can be partitioned from the others.
     Isolable,
-    /// The cell starts what it needs by itself.
-    Own,
+    /// The scenario starts its own servers.
+    Custom,
 }
 
-/// Servers on which locks are kept, as an operator sees them.
-pub(crate) trait Ground: Cluster {
-    /// What is left of locks with this prefix: their keys, and those who wait for them.
+/// A cluster whose stored locks can be inspected.
+pub(crate) trait LockCluster: Cluster {
+    /// Lists the locks and queue entries that remain under `prefix`.
     fn leftovers(&self, prefix: &str) -> Result<Vec<String>>;
 
-    /// Counts the leases or sessions that the servers keep for clients.
+    /// Counts the clients' leases or sessions on the servers.
     fn sessions(&self) -> Result<usize> {
         Ok(0)
     }
@@ -44,28 +44,28 @@ pub(crate) trait Ground: Cluster {
 #[derive(Debug)]
 pub(crate) struct Servers {
     kind: Kind,
-    ground: Box<dyn Ground>,
-    /// One per server, if it was started so.
-    pub(crate) shims: Vec<Shim>,
+    cluster: Box<dyn LockCluster>,
+    /// With [`ServerSetup::FakeClocks`], the clock of each server.
+    pub(crate) shims: Vec<ClockShim>,
 }
 
 impl Deref for Servers {
-    type Target = dyn Ground;
+    type Target = dyn LockCluster;
 
-    fn deref(&self) -> &dyn Ground {
-        &*self.ground
+    fn deref(&self) -> &dyn LockCluster {
+        &*self.cluster
     }
 }
 
 impl Servers {
-    /// Starts what the locks of `backend` need.
-    pub(crate) fn start(backend: Backend, boot: Boot) -> Result<Self> {
+    /// Starts the servers that `backend` needs.
+    pub(crate) fn start(backend: Backend, server_setup: ServerSetup) -> Result<Self> {
         let mut shims = Vec::new();
         let mut redis = |count: usize| -> Result<Vec<Redis>> {
             let server = |_| {
                 let mut builder = Redis::builder().persistence(Persistence::AofAlways);
-                if boot == Boot::Shimmed {
-                    let shim = Shim::new()?;
+                if server_setup == ServerSetup::FakeClocks {
+                    let shim = ClockShim::new()?;
                     builder = builder.environment(shim.environment());
                     shims.push(shim);
                 }
@@ -73,7 +73,7 @@ impl Servers {
             };
             (0..count).map(server).collect()
         };
-        let kind = match backend.soil() {
+        let kind = match backend.server_backend() {
             Backend::Etcd => etcd::KIND,
             Backend::Zk => zookeeper::KIND,
             Backend::Postgres => postgres::KIND,
@@ -84,54 +84,56 @@ impl Servers {
             Backend::S3 => minio::KIND,
             _ => redis::DURABLE,
         };
-        let members: usize = if boot == Boot::Single { 1 } else { 3 };
-        let ground: Box<dyn Ground> = match (backend.soil(), boot) {
+        let members: usize = if server_setup == ServerSetup::Single { 1 } else { 3 };
+        let cluster: Box<dyn LockCluster> = match (backend.server_backend(), server_setup) {
             (
-                Backend::Local | Backend::Kube | Backend::S3 | Backend::Sharded | Backend::Planted { .. },
+                Backend::Local | Backend::Kube | Backend::S3 | Backend::Sharded | Backend::Minimal { .. },
                 _,
             )
-            | (_, Boot::Own) => Box::new(Vec::new()),
+            | (_, ServerSetup::Custom) => Box::new(Vec::new()),
             (Backend::Setnx, _) => Box::new(redis(1)?),
             (Backend::Redlock, _) => Box::new(redis(5)?),
-            (Backend::Etcd, Boot::Isolable) => Box::new(Etcd::builder().proxied_peers().start_cluster(3)?),
+            (Backend::Etcd, ServerSetup::Isolable) => {
+                Box::new(Etcd::builder().proxied_peers().start_cluster(3)?)
+            }
             (Backend::Etcd, _) => Box::new(EtcdCluster::start(members)?),
-            (Backend::Zk, Boot::Isolable) => {
+            (Backend::Zk, ServerSetup::Isolable) => {
                 Box::new(ZooKeeper::builder().proxied().config("forceSync", "yes").start_cluster(3)?)
             }
             (Backend::Zk, _) => Box::new(ZooKeeperCluster::start(members)?),
             (Backend::Postgres, _) => Box::new(Postgres::start()?),
         };
-        Ok(Self { kind, ground, shims })
+        Ok(Self { kind, cluster, shims })
     }
 
-    /// Returns them as what they are, if they are that.
-    pub(crate) fn of<T: Any>(&self) -> Option<&T> {
-        (&*self.ground as &dyn Any).downcast_ref()
+    /// Returns the cluster if its concrete type is `T`.
+    pub(crate) fn downcast<T: Any>(&self) -> Option<&T> {
+        (&*self.cluster as &dyn Any).downcast_ref()
     }
 
     pub(crate) fn redis(&self, index: usize) -> &Redis {
-        &self.of::<Vec<Redis>>().expect("a cell for Redis runs on Redis")[index]
+        &self.downcast::<Vec<Redis>>().expect("this scenario only runs on Redis")[index]
     }
 
-    /// The URLs of servers, or of proxies before them, separated by commas.
+    /// Returns the comma-separated URLs for the addresses of servers or their proxies.
     pub(crate) fn urls(&self, addresses: impl IntoIterator<Item = SocketAddr>) -> String {
         let urls = addresses.into_iter().map(|address| (self.kind.url)(address.port()));
         urls.collect::<Vec<_>>().join(",")
     }
 
-    /// Returns what is expected of these servers, whose version may have been repaired.
-    pub(crate) fn allow(&self, expected: Expected) -> Expected {
-        let is_repaired = self.of::<EtcdCluster>().is_none_or(|cluster| {
+    /// Removes a limitation from `expected` if the version of these servers has fixed it.
+    pub(crate) fn adjust_for_version(&self, expected: Expected) -> Expected {
+        let is_fixed = self.downcast::<EtcdCluster>().is_none_or(|cluster| {
             let Version { major, minor, patch } = cluster[0].version();
             (3, 5, 28) <= (major, minor, patch) || (major, minor) == (3, 4) && patch >= 42
         });
         match expected {
-            Expected::UntilRepaired(..) if is_repaired => Expected::Holds,
+            Expected::UntilFixed(..) if is_fixed => Expected::Holds,
             expected => expected,
         }
     }
 
-    /// Deletes what holds `lock` on all Redis.
+    /// Deletes the key of `lock` on all Redis servers.
     pub(crate) fn delete(&self, prefix: &str, lock: &str) -> Result<()> {
         let name = redis_name(prefix, lock, self.count())?;
         let delete = |index| Ok(self.redis(index).command(&["DEL", &name])?.as_int().unwrap_or(0));
@@ -140,13 +142,13 @@ impl Servers {
         Ok(())
     }
 
-    /// So many are more than half.
+    /// Returns the size of a majority.
     pub(crate) fn majority(&self) -> usize {
         self.count() / 2 + 1
     }
 
-    /// Brings all servers back that a cell left stopped, killed or cut off, and fails if they do not serve.
-    pub(crate) fn mend(&self) -> Result<()> {
+    /// Restores all servers that a scenario left paused, killed or partitioned. Fails if they don't become ready.
+    pub(crate) fn repair(&self) -> Result<()> {
         self.shims.iter().try_for_each(|shim| shim.set(Duration::ZERO, false, 1.0))?;
         for (index, server) in self.servers().into_iter().enumerate() {
             if server.pid().is_some_and(is_running) {
@@ -157,35 +159,35 @@ impl Servers {
             self.rejoin(index)?;
         }
         for address in self.addresses() {
-            eventually("a server to serve", PATIENCE, || (self.kind.leads)(address.port()))?;
+            eventually("a server to be ready", HANG_TIMEOUT, || (self.kind.leads)(address.port()))?;
         }
         Ok(())
     }
 }
 
-/// The key that holds `lock` on each of `count` Redis: one on a majority has a mark of its own.
+/// Returns the Redis key of `lock` in a cluster of `count` servers. Redlock's keys have an additional marker.
 pub(crate) fn redis_name(prefix: &str, lock: &str, count: usize) -> Result<String> {
     let prefix = Prefix::new(prefix)?.marked(if count == 1 { "" } else { "redlock:" });
     Ok(prefix.names(&Key::new(lock)?).lock().to_owned())
 }
 
-impl Ground for Vec<Redis> {
+impl LockCluster for Vec<Redis> {
     fn leftovers(&self, prefix: &str) -> Result<Vec<String>> {
-        let mut left = Vec::new();
+        let mut keys = Vec::new();
         for redis in self.iter().filter(|redis| redis.pid().is_some()) {
-            // The locks and their queues; a locker's own channel stays as long as it does.
+            // Only list locks and their queues. A locker's own channel exists for as long as the locker does.
             for kind in [":", "#queue:"] {
-                left.extend(redis.command(&["KEYS", &format!("{prefix}:{{*}}{kind}*")])?.texts());
+                keys.extend(redis.command(&["KEYS", &format!("{prefix}:{{*}}{kind}*")])?.texts());
             }
         }
-        // The description of a named client stays for five minutes.
-        left.retain(|key| !key.starts_with(&format!("{prefix}:{{process}}:")));
-        Ok(left)
+        // The client info of a named client is retained for five minutes.
+        keys.retain(|key| !key.starts_with(&format!("{prefix}:{{process}}:")));
+        Ok(keys)
     }
 }
 
-impl Ground for EtcdCluster {
-    /// All entries. A session's fence, in no queue, goes with the session.
+impl LockCluster for EtcdCluster {
+    /// Lists all queue entries. A session's fence key is in no queue, and is deleted with the session.
     fn leftovers(&self, prefix: &str) -> Result<Vec<String>> {
         let mut keys = self[self.leader()?].keys(&format!("{prefix}/"))?;
         keys.retain(|key| !key.starts_with(&format!("{prefix}//")));
@@ -207,29 +209,29 @@ impl Ground for EtcdCluster {
     }
 }
 
-impl Ground for ZooKeeperCluster {
-    /// All entries, which are the ephemeral nodes. The server itself removes queues that are empty.
+impl LockCluster for ZooKeeperCluster {
+    /// Lists all queue entries, which are the ephemeral nodes. The server removes empty queues by itself.
     fn leftovers(&self, prefix: &str) -> Result<Vec<String>> {
         let sessions = self.node(self.leader()?).command("dump")?;
-        ensure!(sessions.contains("ephemeral nodes dump"), "the leader answers {sessions:?}");
-        let below = format!("/{prefix}/");
-        let nodes = sessions.lines().map(str::trim).filter(|line| line.starts_with(&below));
+        ensure!(sessions.contains("ephemeral nodes dump"), "the leader responded with {sessions:?}");
+        let path_prefix = format!("/{prefix}/");
+        let nodes = sessions.lines().map(str::trim).filter(|line| line.starts_with(&path_prefix));
         Ok(nodes.map(str::to_owned).collect())
     }
 
     fn sessions(&self) -> Result<usize> {
-        let told = self.node(self.leader()?).command("mntr")?;
-        let count = told.lines().find_map(|line| line.strip_prefix("zk_global_sessions"));
-        Ok(count.with_context(|| format!("the leader answers {told:?}"))?.trim().parse()?)
+        let stats = self.node(self.leader()?).command("mntr")?;
+        let count = stats.lines().find_map(|line| line.strip_prefix("zk_global_sessions"));
+        Ok(count.with_context(|| format!("the leader responded with {stats:?}"))?.trim().parse()?)
     }
 }
 
-impl Ground for Postgres {
+impl LockCluster for Postgres {
     fn leftovers(&self, prefix: &str) -> Result<Vec<String>> {
-        let held = format!(
+        let query = format!(
             "SELECT name FROM lock_lease WHERE owner IS NOT NULL AND until > clock_timestamp() \
              AND starts_with(name, '{prefix}:')"
         );
-        Ok(self.sql(&held)?.lines().map(str::to_owned).collect())
+        Ok(self.sql(&query)?.lines().map(str::to_owned).collect())
     }
 }

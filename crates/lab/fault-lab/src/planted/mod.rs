@@ -1,52 +1,56 @@
-//! Locks with mistakes planted on purpose, to check the checker by: the table of them, and the cell that must catch
-//! each.
+//! Injected bugs that test the checker itself, each with the scenario that must catch it.
 
 mod servers;
 
 use lock_core::{AnyLocker, Options, Result};
-use planted_locks::Mistake;
+use planted_locks::LockBug;
 
-use crate::{backend::Bug, event::Invariant};
+use crate::{
+    backend::Bug,
+    event::Invariant::{self, Exclusion, Loss, Order, Owner, Progress, Tokens, UseAfterLoss},
+};
 
-/// A bug, the cell that must catch it, and what that cell must find.
+/// A bug, the number of the fault that must expose it, and the invariants of which at least one must be violated.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Plant {
+pub(crate) struct BugCase {
     pub(crate) bug: Bug,
-    pub(crate) row: u32,
-    pub(crate) finds: &'static [Invariant],
+    pub(crate) fault: u32,
+    pub(crate) violates: &'static [Invariant],
 }
 
-/// Of the small lock that the suite is proved by too.
-const fn small(mistake: Mistake, row: u32, finds: &'static [Invariant]) -> Plant {
-    Plant { bug: Bug::Small(mistake), row, finds }
+/// Creates the case for a bug in the minimal lock, which is also used to test the conformance suite.
+const fn lock_bug_case(lock_bug: LockBug, fault: u32, violates: &'static [Invariant]) -> BugCase {
+    BugCase { bug: Bug::Lock(lock_bug), fault, violates }
 }
 
-use Invariant::{ActsLate, Belief, Loss, Order, Owner, Progress, Tokens};
-
-pub(crate) const PLANTS: &[Plant] = &[
-    small(Mistake::ReleaseWithoutOwner, 15, &[Belief, Owner]),
-    small(Mistake::ValidityFromReply, 55, &[Belief]),
-    small(Mistake::DriftIgnored, 54, &[Belief]),
-    small(Mistake::MinValidityIgnored, 14, &[ActsLate]),
-    small(Mistake::LossRevived, 13, &[ActsLate]),
-    small(Mistake::LossNotTold, 11, &[Loss]),
-    small(Mistake::WallClock, 20, &[Loss, Belief, ActsLate]),
-    small(Mistake::LossByTask, 3, &[Belief, Loss]),
-    small(Mistake::TokenNotAccepted, 57, &[Tokens]),
-    small(Mistake::TokenFromClient, 1, &[Tokens]),
-    small(Mistake::OrderAsText, 1, &[Order, Belief]),
-    small(Mistake::LookBeforeListen, 59, &[Progress]),
-    small(Mistake::OwnPlaceNotChecked, 56, &[Belief]),
-    small(Mistake::RefusalIgnored, 38, &[Loss]),
-    Plant { bug: Bug::StoreChecksWritesOnly, row: 58, finds: &[Invariant::Fencing, Invariant::Updates] },
+pub(crate) const BUG_CASES: &[BugCase] = &[
+    lock_bug_case(LockBug::ReleaseWithoutOwner, 15, &[Exclusion, Owner]),
+    lock_bug_case(LockBug::ValidityFromReply, 55, &[Exclusion]),
+    lock_bug_case(LockBug::DriftIgnored, 54, &[Exclusion]),
+    lock_bug_case(LockBug::MinValidityIgnored, 14, &[UseAfterLoss]),
+    lock_bug_case(LockBug::LossRevived, 13, &[UseAfterLoss]),
+    lock_bug_case(LockBug::LossNotSignaled, 11, &[Loss]),
+    lock_bug_case(LockBug::WallClock, 20, &[Loss, Exclusion, UseAfterLoss]),
+    lock_bug_case(LockBug::LossByTask, 3, &[Exclusion, Loss]),
+    lock_bug_case(LockBug::TokenNotAccepted, 57, &[Tokens]),
+    lock_bug_case(LockBug::TokenFromClient, 1, &[Tokens]),
+    lock_bug_case(LockBug::OrderAsText, 1, &[Order, Exclusion]),
+    lock_bug_case(LockBug::CheckBeforeSubscribe, 59, &[Progress]),
+    lock_bug_case(LockBug::OwnEntryNotChecked, 56, &[Exclusion]),
+    lock_bug_case(LockBug::RejectionIgnored, 38, &[Loss]),
+    BugCase {
+        bug: Bug::StoreChecksWritesOnly,
+        fault: 58,
+        violates: &[Invariant::Fencing, Invariant::Updates],
+    },
 ];
 
-/// Connects to a small lock that has `bug` if it is `planted`, and none otherwise.
-pub(crate) fn connect(bug: Bug, has: bool, urls: &str, options: &Options) -> Result<AnyLocker> {
-    let mistake = if let (Bug::Small(mistake), true) = (bug, has) { Some(mistake) } else { None };
-    if bug.queues() {
-        let servers = servers::Queued::new(urls, options.prefix(), mistake)?;
-        return planted_locks::connect(servers, options, mistake);
+/// Connects a minimal lock, which has `bug` if `is_injected` is set and is correct otherwise.
+pub(crate) fn connect(bug: Bug, is_injected: bool, urls: &str, options: &Options) -> Result<AnyLocker> {
+    let lock_bug = if let (Bug::Lock(lock_bug), true) = (bug, is_injected) { Some(lock_bug) } else { None };
+    if bug.needs_queue() {
+        let servers = servers::Queued::new(urls, options.prefix(), lock_bug)?;
+        return planted_locks::connect(servers, options, lock_bug);
     }
-    planted_locks::connect(servers::Independent::new(urls, options.prefix())?, options, mistake)
+    planted_locks::connect(servers::Independent::new(urls, options.prefix())?, options, lock_bug)
 }

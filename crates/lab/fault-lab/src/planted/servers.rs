@@ -1,5 +1,5 @@
-//! Several independent Redis, or one with queues, as the small lock asks them, and connections as simple as they can
-//! be.
+//! Implements the minimal lock's requests on Redis, either on independent servers or on one server with queues.
+//! Connection handling is as simple as possible.
 
 use std::time::Duration;
 
@@ -7,11 +7,12 @@ use futures_util::{StreamExt, future::join_all};
 use lock_core::{Error, ErrorKind, Key, Result};
 use lock_redis::Prefix;
 use parking_lot::Mutex;
-use planted_locks::{Mistake, Request, Servers, Token, Votes};
+use planted_locks::{LockBug, Request, Servers, Token, Votes};
 use redis::{Client, FromRedisValue, Script, aio::MultiplexedConnection};
 use tokio::time;
 
-/// Grants the key if it is free and the token is newer than all before: {1, token} or {0, the newest token}.
+/// Grants the key if it is free and the token is larger than all earlier ones. Returns `{1, token}` on success, `{0,
+/// 0}` if the key is held, and `{0, largest token}` if the token is too small.
 const ACQUIRE: &str = "
 if redis.call('EXISTS', KEYS[1]) == 1 then return {0, 0} end
 local last = tonumber(redis.call('GET', KEYS[2]) or '0')
@@ -28,41 +29,43 @@ if ARGV[2] == '' and redis.call('GET', KEYS[1]) ~= ARGV[1] then return {0, 0} en
 return {redis.call('DEL', KEYS[1]), 0}";
 const HOLDS: &str = "return {redis.call('GET', KEYS[1]) == ARGV[1] and 1 or 0, 0}";
 
-/// Makes the first in a queue the holder: {1, number}, or {0, number}. Who was lost from it enters at its end.
-const ENTER: &str = "
-local place = tonumber(redis.call('ZSCORE', KEYS[1], ARGV[1]) or (ARGV[4] == 'OwnPlaceNotChecked' and ARGV[3]) or '0')
+/// Returns `{1, position}` if the caller is first in the queue and therefore holds the lock, and `{0, position}`
+/// otherwise. A caller that isn't in the queue, or has been removed from it, joins at the back.
+const QUEUE_ACQUIRE: &str = "
+local position = tonumber(redis.call('ZSCORE', KEYS[1], ARGV[1])
+  or (ARGV[4] == 'OwnEntryNotChecked' and ARGV[3]) or '0')
 redis.call('SET', ARGV[1], '', 'PX', ARGV[2])
-if place == 0 then
-  place = redis.call('INCR', KEYS[2])
-  redis.call('ZADD', KEYS[1], place, ARGV[1])
+if position == 0 then
+  position = redis.call('INCR', KEYS[2])
+  redis.call('ZADD', KEYS[1], position, ARGV[1])
 end
 local is_first = 1
 for _, owner in ipairs(redis.call('ZRANGE', KEYS[1], 0, -1)) do
   local other = redis.call('ZSCORE', KEYS[1], owner)
-  local is_before = tonumber(other) < place
-  if ARGV[4] == 'OrderAsText' then is_before = other < tostring(place) end
+  local is_before = tonumber(other) < position
+  if ARGV[4] == 'OrderAsText' then is_before = other < tostring(position) end
   if redis.call('EXISTS', owner) == 0 then redis.call('ZREM', KEYS[1], owner) elseif is_before then is_first = 0 end
 end
-return {is_first, place}";
-const STAY: &str = "
+return {is_first, position}";
+const QUEUE_RENEW: &str = "
 if not redis.call('ZSCORE', KEYS[1], ARGV[1]) then return {0, 0} end
 return {redis.call('PEXPIRE', ARGV[1], ARGV[2]), 0}";
-const LEAVE: &str = "
+const QUEUE_RELEASE: &str = "
 local is_alive = redis.call('DEL', ARGV[1])
 redis.call('PUBLISH', KEYS[1], '')
 return {redis.call('ZREM', KEYS[1], ARGV[1]) * is_alive, 0}";
 
-/// One Redis with a queue for each key. A place lasts as long as a key of its own, which is renewed.
+/// A single Redis server with a queue for each key. Each entry has its own renewed key, and expires with that key.
 pub(super) struct Queued {
     server: Server,
     prefix: Prefix,
-    mistake: String,
+    lock_bug: String,
 }
 
 impl Queued {
-    pub(super) fn new(url: &str, prefix: &str, mistake: Option<Mistake>) -> Result<Self> {
-        let mistake = mistake.map(|mistake| format!("{mistake:?}")).unwrap_or_default();
-        Ok(Self { server: Server::new(url)?, prefix: Prefix::new(prefix)?, mistake })
+    pub(super) fn new(url: &str, prefix: &str, lock_bug: Option<LockBug>) -> Result<Self> {
+        let lock_bug = lock_bug.map(|lock_bug| format!("{lock_bug:?}")).unwrap_or_default();
+        Ok(Self { server: Server::new(url)?, prefix: Prefix::new(prefix)?, lock_bug })
     }
 }
 
@@ -75,28 +78,29 @@ impl Servers for Queued {
         true
     }
 
-    async fn heard(&self, key: &Key) {
-        let listening = async {
-            let mut heard = self.server.client.get_async_pubsub().await?;
-            heard.subscribe(self.prefix.names(key).lock()).await?;
-            heard.into_on_message().next().await;
+    async fn wait_for_release(&self, key: &Key) {
+        let notification = async {
+            let mut pubsub = self.server.client.get_async_pubsub().await?;
+            pubsub.subscribe(self.prefix.names(key).lock()).await?;
+            pubsub.into_on_message().next().await;
             redis::RedisResult::Ok(())
         };
-        // Who cannot listen hears nothing.
-        listening.await.ok();
+        // A waiter that fails to subscribe gets no notification.
+        notification.await.ok();
     }
 
-    async fn ask(&self, key: &Key, owner: &str, request: Request, limit: Option<Duration>) -> Votes {
-        let (script, ttl, place) = match request {
-            Request::Acquire(ttl, Token::Any(place)) => (ENTER, ttl, place),
-            Request::Renew(ttl, _) => (STAY, ttl, 0),
-            Request::Release(_) => (LEAVE, Duration::ZERO, 0),
-            _ => unreachable!("a queue numbers its places, and nobody verifies"),
+    async fn send(&self, key: &Key, owner: &str, request: Request, timeout: Option<Duration>) -> Votes {
+        let (script, ttl, position) = match request {
+            Request::Acquire(ttl, Token::Any(position)) => (QUEUE_ACQUIRE, ttl, position),
+            Request::Renew(ttl, _) => (QUEUE_RENEW, ttl, 0),
+            Request::Release(_) => (QUEUE_RELEASE, Duration::ZERO, 0),
+            _ => unreachable!("queues assign their own tokens, and no scenario verifies a queued lock"),
         };
-        let (script, names) = (Script::new(script), self.prefix.names(key));
-        let arguments = [owner, &ttl.as_millis().to_string(), &place.to_string(), &self.mistake];
-        let answer = self.server.run(&script, &[names.lock(), names.fence()], &arguments, limit).await;
-        Votes::of([answer])
+        let script = Script::new(script);
+        let names = self.prefix.names(key);
+        let arguments = [owner, &ttl.as_millis().to_string(), &position.to_string(), &self.lock_bug];
+        let response = self.server.run(&script, &[names.lock(), names.fence()], &arguments, timeout).await;
+        Votes::of([response])
     }
 }
 
@@ -117,7 +121,7 @@ impl Servers for Independent {
         self.servers.len()
     }
 
-    async fn ask(&self, key: &Key, owner: &str, request: Request, limit: Option<Duration>) -> Votes {
+    async fn send(&self, key: &Key, owner: &str, request: Request, timeout: Option<Duration>) -> Votes {
         let ms = |ttl: Duration| ttl.as_millis().to_string();
         let (script, arguments) = match request {
             Request::Acquire(ttl, token) => {
@@ -133,15 +137,16 @@ impl Servers for Independent {
             Request::Holds => (HOLDS, Vec::new()),
         };
         let arguments: Vec<_> = [owner].into_iter().chain(arguments.iter().map(String::as_str)).collect();
-        let (script, names) = (Script::new(script), self.prefix.names(key));
+        let script = Script::new(script);
+        let names = self.prefix.names(key);
         let keys = [names.lock(), names.fence()];
-        let asked =
-            self.servers.iter().map(|server| server.run::<(usize, u64)>(&script, &keys, &arguments, limit));
-        Votes::of(join_all(asked).await)
+        let requests =
+            self.servers.iter().map(|server| server.run::<(usize, u64)>(&script, &keys, &arguments, timeout));
+        Votes::of(join_all(requests).await)
     }
 }
 
-/// One server. A connection that broke is replaced, one that is silent is kept, so that requests stay in order.
+/// One server. A broken connection is replaced, but an unresponsive one is kept, so that requests stay in order.
 struct Server {
     client: Client,
     connection: Mutex<Option<MultiplexedConnection>>,
@@ -163,15 +168,15 @@ impl Server {
         Ok(self.connection.lock().get_or_insert(opened).clone())
     }
 
-    /// Runs `script`, and waits at most `limit` for the answer.
+    /// Runs `script`, and waits at most `timeout` for the response.
     async fn run<T: FromRedisValue>(
         &self,
         script: &Script,
         keys: &[&str],
         arguments: &[&str],
-        limit: Option<Duration>,
+        timeout: Option<Duration>,
     ) -> Result<T> {
-        let answer = async {
+        let response = async {
             let mut connection = self.connection().await?;
             let mut call = script.prepare_invoke();
             for key in keys {
@@ -185,9 +190,11 @@ impl Server {
                 unavailable(error)
             })
         };
-        match limit {
-            None => answer.await,
-            Some(limit) => time::timeout(limit, answer).await.map_err(|_| Error::no_response(limit))?,
+        match timeout {
+            None => response.await,
+            Some(timeout) => {
+                time::timeout(timeout, response).await.map_err(|_| Error::no_response(timeout))?
+            }
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Many tasks of each client, whose requests go out together.
+//! Clients with many tasks, whose requests are batched.
 
 use std::time::Duration;
 
@@ -6,48 +6,48 @@ use anyhow::{Result, ensure};
 use rand::RngExt;
 use test_cluster::Behaviour;
 
-use super::{REZP, Row};
+use super::{FaultSpec, REMOTE_EXCEPT_REDLOCK};
 use crate::lab::{Agent, BOTH, Lab, Load, PACE};
 
-pub(super) const ROWS: &[Row] =
-    &[Row::new(70, "many tasks of each client, on a bad network", REZP, bad_network)];
+pub(super) const FAULTS: &[FaultSpec] =
+    &[FaultSpec::new(70, "many tasks per client on a bad network", REMOTE_EXCEPT_REDLOCK, bad_network)];
 
-/// The keys of each client, for which two of its tasks contend. All clients share every fourth.
+/// The number of keys per client. Two of its tasks contend for each, and every fourth key is shared by all clients.
 const KEYS: usize = 24;
 
-/// Requests and replies are slow, then replies are lost too, then connections are cut.
+/// Delays requests and responses, then also drops responses, and finally resets connections.
 fn bad_network(lab: &Lab<'_>, load: &Load) -> Result<()> {
-    const ROUNDS: usize = 300;
-    const TIMES: usize = 15;
+    const CYCLES: usize = 300;
+    const REPETITIONS: usize = 15;
     for agent in &load.agents {
         for key in 0..KEYS {
             let owner = if key % 4 == 0 { 0 } else { agent.number };
             agent.contend(&format!("keys of {owner}/{key}"), 2, PACE)?;
         }
-        // A new key costs several requests. If all began at once, a busy server would answer none in time.
-        lab.cycles("rounds of many tasks", ROUNDS / 3)?;
+        // A new key costs several requests. If all clients started together, they would all time out on a busy server.
+        lab.wait_for_cycles("lock cycles of many tasks", CYCLES / 3)?;
     }
-    // Each key has its queue then.
-    lab.cycles("rounds of all tasks", ROUNDS)?;
+    // After this, every key has its queue.
+    lab.wait_for_cycles("lock cycles of all tasks", CYCLES)?;
 
-    let fault = lab.fault("requests and replies take 1 to 50 ms");
+    let fault = lab.begin_fault("requests and replies take 1 to 50 ms");
     slow_down(lab, load);
     let before = lab.servers.requests()?;
-    lab.cycles("rounds on a slow network", ROUNDS)?;
-    fault.fired(format!("{ROUNDS} rounds took {} requests", lab.servers.requests()? - before));
+    lab.wait_for_cycles("lock cycles on a slow network", CYCLES)?;
+    fault.fired(format!("{CYCLES} lock cycles took {} requests", lab.servers.requests()? - before));
     fault.end();
 
-    for is_cut in [false, true] {
-        let fault = lab.fault(if is_cut { "connections are cut" } else { "replies are lost" });
+    for is_reset in [false, true] {
+        let fault = lab.begin_fault(if is_reset { "connections are reset" } else { "replies are lost" });
         let connections = || load.agents.iter().map(Agent::connections).sum::<u64>();
         let before = connections();
-        for _ in 0..TIMES {
+        for _ in 0..REPETITIONS {
             slow_down(lab, load);
-            load.agents.iter().for_each(if is_cut { Agent::reset } else { Agent::lose_next_reply });
-            lab.let_pass(lab.about(Duration::from_millis(60)));
+            load.agents.iter().for_each(if is_reset { Agent::reset } else { Agent::lose_next_reply });
+            lab.sleep(lab.jittered(Duration::from_millis(60)));
         }
         ensure!(connections() > before, "no connection broke");
-        fault.fired(format!("{} connections broke and were made anew", connections() - before));
+        fault.fired(format!("{} connections were reopened", connections() - before));
         fault.end();
     }
     Ok(())
@@ -56,8 +56,8 @@ fn bad_network(lab: &Lab<'_>, load: &Load) -> Result<()> {
 fn slow_down(lab: &Lab<'_>, load: &Load) {
     for agent in &load.agents {
         for direction in BOTH {
-            let delay = Duration::from_millis(lab.dice.lock().random_range(1..=50));
-            agent.network(&[direction], Behaviour::Delay(delay));
+            let delay = Duration::from_millis(lab.rng.lock().random_range(1..=50));
+            agent.set_network(&[direction], Behaviour::Delay(delay));
         }
     }
 }

@@ -1,71 +1,76 @@
-//! Clocks that jump, or run at another rate.
+//! Clocks that jump or drift.
 
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use test_cluster::{Behaviour, Direction, Postgres, eventually};
 
-use super::{ALL, Expected, Postgres as OnPostgres, RQ, Redlock, Row, Setnx};
+use super::{ALL, Expected, FaultSpec, Postgres as OnPostgres, REDIS, Redlock, Setnx};
 use crate::{
-    event::{How, Invariant},
-    lab::{Agent, BOTH, Boot, LOCK, Lab, Load, PATIENCE, Special, redis_name},
-    shim::Shim,
+    event::{AcquireMode, Invariant},
+    lab::{Agent, AgentOptions, BOTH, HANG_TIMEOUT, LOCK, Lab, Load, ServerSetup, redis_name},
+    shim::ClockShim,
 };
 
-const RQP: &[super::Backend] = &[Setnx, Redlock, OnPostgres];
+const REDIS_POSTGRES: &[super::Backend] = &[Setnx, Redlock, OnPostgres];
 
-const JUMPED: Expected = Expected::Limit(
-    &[Invariant::Belief],
-    "the server counts leases by its wall clock, which jumped over their end; fenced writes never overlap",
+const CLOCK_JUMP: Expected = Expected::Limitation(
+    &[Invariant::Exclusion],
+    "the server expires leases by its wall clock, which jumped past their expiry; fenced writes never overlap",
 );
 
-pub(super) const ROWS: &[Row] = &[
-    Row::new(18, "server clocks jump a minute ahead", RQP, ahead)
-        .boot(Boot::Shimmed)
-        .overlapping()
+pub(super) const FAULTS: &[FaultSpec] = &[
+    FaultSpec::new(18, "server clocks jump a minute ahead", REDIS_POSTGRES, server_clocks_jump_forward)
+        .server_setup(ServerSetup::FakeClocks)
+        .allow_overlap()
         .quick(&[Setnx])
-        .limits(&[(Setnx, JUMPED), (OnPostgres, JUMPED)]),
-    Row::new(19, "server clocks jump three minutes back", RQP, back).boot(Boot::Shimmed),
-    Row::alone(20, "client's wall clock jumps an hour", ALL, client).quick(&[super::Local, Redlock]),
-    Row::new(54, "server clocks run 1 % fast", RQ, fast).boot(Boot::Shimmed).overlapping(),
+        .limitations(&[(Setnx, CLOCK_JUMP), (OnPostgres, CLOCK_JUMP)]),
+    FaultSpec::new(19, "server clocks jump three minutes back", REDIS_POSTGRES, server_clocks_jump_backward)
+        .server_setup(ServerSetup::FakeClocks),
+    FaultSpec::custom(20, "client's wall clock jumps an hour", ALL, client_clock_jumps)
+        .quick(&[super::Local, Redlock]),
+    FaultSpec::new(54, "server clocks run 1 % fast", REDIS, server_clocks_run_fast)
+        .server_setup(ServerSetup::FakeClocks)
+        .allow_overlap(),
 ];
 
-/// Sets the clocks of `count` servers off by so many minutes, and returns what shows it.
-fn jump(lab: &Lab<'_>, count: usize, minutes: i64) -> Result<String> {
-    if let Some(server) = lab.servers.of::<Postgres>() {
-        // The locks compare the clock with the ends of leases alone, so these are moved the other way.
-        let moved =
+/// Offsets the clocks of `count` servers by `minutes`, and returns the evidence.
+fn step_clocks(lab: &Lab<'_>, count: usize, minutes: i64) -> Result<String> {
+    if let Some(server) = lab.servers.downcast::<Postgres>() {
+        // The locks only compare the clock with expiry times, so moving those the other way has the same effect.
+        let update =
             format!("UPDATE lock_lease SET until = until - interval '{minutes} min' WHERE name <> ''");
-        return server.sql(&moved).map(|_| format!("all leases end {minutes} min earlier"));
+        return server.sql(&update).map(|_| format!("all leases expire {minutes} min earlier"));
     }
     for shim in &lab.servers.shims[..count] {
         shim.set(Duration::from_secs(60 * minutes.unsigned_abs()), minutes < 0, 1.0)?;
     }
-    Ok(format!("the first server says it is {:?}", lab.servers.redis(0).command(&["TIME"])?))
+    Ok(format!("the first server's time is {:?}", lab.servers.redis(0).command(&["TIME"])?))
 }
 
-/// The clock of one server, or of as many as the majority can do without, jumps while a lock is held.
-fn ahead(lab: &Lab<'_>, _: &Load) -> Result<()> {
-    let (holder, rival) = (lab.agent()?, lab.agent()?);
-    let jumped = lab.servers.majority().saturating_sub(1).max(1);
-    hold_by_all_votes(lab, &holder)?;
-    let fault = lab.fault(format!("{jumped} server clocks jump a minute ahead"));
-    fault.fired(jump(lab, jumped, 1)?);
-    if rival.acquire(LOCK, How::Try)?.is_ok() {
-        rival.release(LOCK)?.ok();
+/// The clock of the only server, or the clocks of the largest minority, jump forward while a lock is held.
+fn server_clocks_jump_forward(lab: &Lab<'_>, _: &Load) -> Result<()> {
+    let holder = lab.start_agent()?;
+    let contender = lab.start_agent()?;
+    let count = lab.servers.majority().saturating_sub(1).max(1);
+    hold_with_all_votes(lab, &holder)?;
+    let fault = lab.begin_fault(format!("{count} server clocks jump a minute ahead"));
+    fault.fired(step_clocks(lab, count, 1)?);
+    if contender.acquire(LOCK, AcquireMode::Try)?.is_ok() {
+        contender.release(LOCK)?.ok();
     }
     fault.end();
     if lab.backend == Redlock {
-        lab.let_pass(lab.ttl);
-        return lab.release_kept(&holder, LOCK);
+        lab.sleep(lab.ttl);
+        return lab.release_held(&holder, LOCK);
     }
     lab.expect_lost(&holder, LOCK);
     holder.release(LOCK)?.ok();
     Ok(())
 }
 
-/// Takes the lock with the votes of all servers: under contention a majority is enough, and may be just that.
-fn hold_by_all_votes(lab: &Lab<'_>, holder: &Agent) -> Result<()> {
+/// Acquires the lock with the votes of all servers. Under contention, an acquire may only get a bare majority.
+fn hold_with_all_votes(lab: &Lab<'_>, holder: &Agent) -> Result<()> {
     if lab.backend != Redlock {
         return holder.hold(LOCK);
     }
@@ -74,7 +79,7 @@ fn hold_by_all_votes(lab: &Lab<'_>, holder: &Agent) -> Result<()> {
         let held = lab.servers.redis(server).command(&["GET", &name])?.text();
         anyhow::Ok(held.trim_end_matches('+').to_owned())
     };
-    eventually("a hold by the votes of all servers", PATIENCE, || {
+    eventually("a lock with the votes of all servers", HANG_TIMEOUT, || {
         holder.hold(LOCK)?;
         let votes = (0..lab.servers.count()).map(vote).collect::<Result<Vec<_>>>()?;
         if votes.iter().all(|vote| *vote == votes[0]) {
@@ -85,19 +90,19 @@ fn hold_by_all_votes(lab: &Lab<'_>, holder: &Agent) -> Result<()> {
     })
 }
 
-/// A clock set back keeps the lock of a dead holder for longer on Redis, until it is right again, and no other: a
-/// release frees a lock whatever the clock says.
-fn back(lab: &Lab<'_>, _: &Load) -> Result<()> {
+/// On Redis, a clock that jumps backward prolongs a dead holder's lock until the clock is corrected. It affects no
+/// other lock, because a release doesn't depend on the clock.
+fn server_clocks_jump_backward(lab: &Lab<'_>, _: &Load) -> Result<()> {
     for is_dead in [true, false] {
-        let holder = lab.agent()?;
+        let holder = lab.start_agent()?;
         holder.hold(LOCK)?;
         if is_dead {
             holder.kill()?;
         }
-        let fault = lab.fault("a majority of server clocks jumps three minutes back");
-        fault.fired(jump(lab, lab.servers.majority(), -3)?);
+        let fault = lab.begin_fault("a majority of server clocks jumps three minutes back");
+        fault.fired(step_clocks(lab, lab.servers.majority(), -3)?);
         if is_dead {
-            jump(lab, lab.servers.majority(), 0)?;
+            step_clocks(lab, lab.servers.majority(), 0)?;
         }
         fault.end();
         if !is_dead {
@@ -105,46 +110,48 @@ fn back(lab: &Lab<'_>, _: &Load) -> Result<()> {
             let text = format!("a release works under a wrong clock: {released:?}");
             lab.expect(Invariant::Progress, released.is_ok(), text);
         }
-        lab.cycles("rounds after the jump", 3)?;
+        lab.wait_for_cycles("lock cycles after the jump", 3)?;
     }
     Ok(())
 }
 
-/// The wall clock of a holder's machine jumps to and fro: leases are not counted by it.
-fn client(lab: &Lab<'_>) -> Result<()> {
-    let shim = Shim::new()?;
+/// The holder's wall clock jumps forward and backward. This must have no effect, because clients don't use it to
+/// measure leases.
+fn client_clock_jumps(lab: &Lab<'_>) -> Result<()> {
+    let shim = ClockShim::new()?;
     let environment = shim.environment().to_vec();
-    // It comes first, since all clients of a local lock are in its process.
-    let victim = lab.special_agent(Special { environment, ..Special::default() })?;
+    // The victim is started first, because all clients of the in-process backend share the first agent's process.
+    let victim = lab.start_agent_with(AgentOptions { environment, ..AgentOptions::default() })?;
     let load = lab.load()?;
     for backwards in [false, true] {
         victim.hold(LOCK)?;
-        let fault = lab.fault(format!("the holder's wall clock jumps an hour, backwards: {backwards}"));
+        let fault = lab.begin_fault(format!("the holder's wall clock jumps an hour, backwards: {backwards}"));
         shim.set(Duration::from_secs(3600), backwards, 1.0)?;
         let variables = std::fs::read_to_string(format!("/proc/{}/environ", victim.process.pid()))?;
-        ensure!(variables.contains("LD_PRELOAD="), "the process has no other clock");
+        ensure!(variables.contains("LD_PRELOAD="), "the process did not load the clock shim");
         fault.fired("the process runs with LD_PRELOAD");
-        lab.let_pass(lab.ttl * 3 / 2);
+        lab.sleep(lab.ttl * 3 / 2);
         fault.end();
-        lab.expect(Invariant::Loss, victim.is_held(LOCK)?, "a holder is renewed under a wrong wall clock");
-        lab.release_kept(&victim, LOCK)?;
+        lab.expect(Invariant::Loss, victim.is_held(LOCK)?, "renewals work with a wrong wall clock");
+        lab.release_held(&victim, LOCK)?;
     }
     lab.finish(&load)
 }
 
-/// Server clocks run as fast as the drift allows, and a holder is not renewed: its belief ends before its lease.
-fn fast(lab: &Lab<'_>, _: &Load) -> Result<()> {
+/// The server clocks run fast by the maximum allowed drift, and a holder cannot renew. Its deadline must pass before
+/// its lease expires on the servers.
+fn server_clocks_run_fast(lab: &Lab<'_>, _: &Load) -> Result<()> {
     for shim in &lab.servers.shims {
         shim.set(Duration::ZERO, false, 1.01)?;
     }
     for _ in 0..2 {
-        let victim = lab.agent()?;
+        let victim = lab.start_agent()?;
         victim.hold(LOCK)?;
-        let fault = lab.fault("server clocks run 1 % fast, and a holder cannot renew");
-        victim.network(&[Direction::ToServer], Behaviour::Stall);
-        lab.cycles("rounds of the others", 3)?;
-        fault.fired("the holder's requests are held, and the others went on");
-        victim.network(&BOTH, Behaviour::Pass);
+        let fault = lab.begin_fault("server clocks run 1 % fast, and a holder cannot renew");
+        victim.set_network(&[Direction::ToServer], Behaviour::Stall);
+        lab.wait_for_cycles("lock cycles of the other clients", 3)?;
+        fault.fired("the holder's requests are held back, and the other clients continued");
+        victim.set_network(&BOTH, Behaviour::Pass);
         fault.end();
         victim.release(LOCK)?.ok();
     }

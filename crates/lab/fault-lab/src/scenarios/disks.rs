@@ -1,93 +1,107 @@
-//! Disks that take their time.
+//! Slow and stalled disks.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use test_cluster::{Persistence, Redis};
 
-use super::{EZ, Etcd, Expected, OLD_ETCD, Q, R, Row, Setnx};
+use super::{ETCD_ZK, Etcd, Expected, FaultSpec, OLD_ETCD, REDLOCK, SETNX, Setnx};
 use crate::{
-    event::{Answer, How, Invariant},
-    lab::{Boot, LOCK, Lab, Load, PATIENCE, Special},
+    event::{AcquireMode, Invariant, Response},
+    lab::{AgentOptions, HANG_TIMEOUT, LOCK, Lab, Load, ServerSetup},
     slow_disk::SlowDisk,
 };
 
-pub(super) const ROWS: &[Row] = &[
-    Row::new(21, "disks of a minority stuck", Q, of_a_minority).overlapping(),
-    Row::new(21, "the leader's disk stuck", EZ, of_the_leader)
-        .boot(Boot::Isolable)
-        .overlapping()
-        .limits(&[(Etcd, OLD_ETCD)]),
-    Row::alone(47, "killed while a log synced each second is stuck", R, unsynced)
-        .boot(Boot::Own)
-        .long_leases()
-        .overlapping()
-        .limits(&[(
-            Setnx,
-            Expected::Limit(
-                &[Invariant::Belief],
-                "appendfsync everysec answers before the disk has it: use always",
-            ),
-        )]),
+pub(super) const FAULTS: &[FaultSpec] = &[
+    FaultSpec::new(21, "disks of a minority stuck", REDLOCK, minority_disks_stall).allow_overlap(),
+    FaultSpec::new(21, "the leader's disk stuck", ETCD_ZK, leader_disk_stalls)
+        .server_setup(ServerSetup::Isolable)
+        .allow_overlap()
+        .limitations(&[(Etcd, OLD_ETCD)]),
+    FaultSpec::custom(
+        47,
+        "killed during a stalled sync with appendfsync everysec",
+        SETNX,
+        killed_before_sync,
+    )
+    .server_setup(ServerSetup::Custom)
+    .long_ttl()
+    .allow_overlap()
+    .limitations(&[(
+        Setnx,
+        Expected::Limitation(
+            &[Invariant::Exclusion],
+            "with appendfsync everysec, Redis responds before a write is on disk; use appendfsync always",
+        ),
+    )]),
 ];
 
-/// The disks of as many servers as the majority can do without take two seconds to sync, and Redis waits for them.
-fn of_a_minority(lab: &Lab<'_>, _: &Load) -> Result<()> {
-    let holder = lab.agent()?;
+/// Each sync takes two seconds on the largest minority of servers, and Redis blocks until it completes.
+fn minority_disks_stall(lab: &Lab<'_>, _: &Load) -> Result<()> {
+    let holder = lab.start_agent()?;
     holder.hold("kept")?;
     let minority = lab.servers.count() - lab.servers.majority();
-    let fault = lab.fault(format!("syncs of {minority} servers take two seconds"));
-    let slow =
-        |index| SlowDisk::begin(lab.servers.redis(index).pid().context("it runs")?, Duration::from_secs(2));
+    let fault = lab.begin_fault(format!("syncs of {minority} servers take two seconds"));
+    let slow = |index| {
+        SlowDisk::attach(
+            lab.servers.redis(index).pid().context("the server is not running")?,
+            Duration::from_secs(2),
+        )
+    };
     let disks = (0..minority).map(slow).collect::<Result<Vec<_>>>()?;
-    let proofs = disks.iter().map(|disk| disk.wait_until_stuck("redis")).collect::<Result<Vec<_>>>()?;
-    fault.fired(proofs.join("; "));
-    lab.cycles("rounds of the majority", 3)?;
-    lab.let_pass(lab.ttl * 2);
+    let evidence = disks.iter().map(|disk| disk.wait_until_stuck("redis")).collect::<Result<Vec<_>>>()?;
+    fault.fired(evidence.join("; "));
+    lab.wait_for_cycles("lock cycles of the majority", 3)?;
+    lab.sleep(lab.ttl * 2);
     drop(disks);
     fault.end();
-    lab.release_kept(&holder, "kept")
+    lab.release_held(&holder, "kept")
 }
 
-/// Each sync of the leader takes longer than a lease, with a holder that knows no other server.
-fn of_the_leader(lab: &Lab<'_>, _: &Load) -> Result<()> {
+/// Each sync on the leader takes longer than the TTL, and the holder is only connected to the leader.
+fn leader_disk_stalls(lab: &Lab<'_>, _: &Load) -> Result<()> {
     let leader = lab.servers.leader()?;
     let server = lab.servers.at(leader);
     let servers = Some(vec![server.address()]);
-    let (holder, other) = (lab.special_agent(Special { servers, ..Special::default() })?, lab.agent()?);
+    let holder = lab.start_agent_with(AgentOptions { servers, ..AgentOptions::default() })?;
+    let other = lab.start_agent()?;
     holder.hold(LOCK)?;
-    let fault = lab.fault(format!("each sync of server {leader}, which leads, takes four leases"));
-    let disk = SlowDisk::begin(server.pid().context("it runs")?, lab.ttl * 4)?;
-    // Only what is written is synced.
-    let writing = other.wait_for("other")?;
+    let fault = lab.begin_fault(format!("each sync of the leader, server {leader}, takes four TTLs"));
+    let disk = SlowDisk::attach(server.pid().context("the server is not running")?, lab.ttl * 4)?;
+    // It takes a write to trigger a sync.
+    let pending = other.start_acquire("other")?;
     fault.fired(disk.wait_until_stuck(if lab.backend == Etcd { "etcd" } else { "SyncThread" })?);
-    lab.let_pass(lab.ttl * 3);
+    lab.sleep(lab.ttl * 3);
     drop(disk);
     fault.end();
     holder.release(LOCK)?.ok();
-    lab.expect_served(&other, &writing, "other", lab.recovery() + PATIENCE)
+    lab.expect_served(&other, &pending, "other", lab.recovery_timeout() + HANG_TIMEOUT)
 }
 
-/// While a sync of the log is stuck, Redis answers from memory, and a kill takes that with it.
-fn unsynced(lab: &Lab<'_>) -> Result<()> {
+/// While a sync of the append-only file is stalled, Redis acknowledges writes that are only in memory. Killing it loses
+/// them.
+fn killed_before_sync(lab: &Lab<'_>) -> Result<()> {
     let redis = Redis::builder().persistence(Persistence::Aof).start()?;
-    let own = || Special { servers: Some(vec![redis.address()]), ..Special::default() };
-    let load = lab.load_with(own)?;
-    let (holder, other) = (lab.special_agent(own())?, lab.special_agent(own())?);
-    // Every two seconds Redis writes without waiting for the sync, and then a kill takes nothing with it.
-    const TRIES: usize = 8;
-    for _ in 0..TRIES {
-        let disk = SlowDisk::begin(redis.pid().context("Redis runs")?, Duration::from_secs(20))?;
-        let fault = lab.fault("a sync of the log takes 20 s, and the server is killed meanwhile");
-        let proof = disk.wait_until_stuck("bio_aof")?;
+    let options = || AgentOptions { servers: Some(vec![redis.address()]), ..AgentOptions::default() };
+    let load = lab.load_with(options)?;
+    let holder = lab.start_agent_with(options())?;
+    let other = lab.start_agent_with(options())?;
+    // Every two seconds, Redis writes without waiting for the sync. A kill right after that loses nothing.
+    const MAX_ATTEMPTS: usize = 8;
+    for _ in 0..MAX_ATTEMPTS {
+        let disk =
+            SlowDisk::attach(redis.pid().context("the server is not running")?, Duration::from_secs(20))?;
+        let fault = lab.begin_fault("a sync of the log takes 20 s, and the server is killed meanwhile");
+        let evidence = disk.wait_until_stuck("bio_aof")?;
         holder.hold(LOCK)?;
-        disk.kill_the_process()?;
+        disk.kill_process()?;
         redis.restart()?;
-        // Those who queue hear of it later than the holder.
-        let is_taken = other.acquire(LOCK, How::Try)?.is_ok_and(|answer| answer != Answer::Busy);
-        fault.fired(proof);
+        // Try to acquire now, because queued waiters would only detect the data loss after the holder does.
+        let is_acquired =
+            other.acquire(LOCK, AcquireMode::Try)?.is_ok_and(|response| response != Response::Busy);
+        fault.fired(evidence);
         fault.end();
-        if is_taken {
+        if is_acquired {
             other.release(LOCK)?.ok();
             lab.expect_lost(&holder, LOCK);
             lab.release_lost(&holder, LOCK)?;
@@ -95,5 +109,5 @@ fn unsynced(lab: &Lab<'_>) -> Result<()> {
         }
         holder.release(LOCK)?.ok();
     }
-    lab.finish_with(Some(&load), own)
+    lab.finish_with(Some(&load), options)
 }

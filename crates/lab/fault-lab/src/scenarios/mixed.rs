@@ -6,51 +6,54 @@ use anyhow::Result;
 use rand::RngExt;
 use test_cluster::{Minio, Redis, Server, eventually};
 
-use super::{Expected, R, REZP, Row, Setnx};
+use super::{Expected, FaultSpec, REMOTE_EXCEPT_REDLOCK, SETNX, Setnx};
 use crate::{
     backend::Backend::{Kube, S3},
     event::Invariant,
     gateway::{Gateway, RequestFault},
     lab::{
-        Boot, Lab, Special,
+        AgentOptions, Lab, ServerSetup,
         workload::{
-            BOUND,
             ClientFault::{Close, Evict, Kill, Pause, Reset, Stall},
-            Workload,
+            TIMEOUT, Workload,
         },
     },
 };
 
-const CONTROL: Expected = Expected::Limit(
-    &[Invariant::Belief, Invariant::Tokens, Invariant::Owner, Invariant::Runs],
+const CONTROL: Expected = Expected::Limitation(
+    &[Invariant::Exclusion, Invariant::Tokens, Invariant::Owner, Invariant::Runs],
     "this control disables mutual exclusion, and the checker must notice",
 );
 
-pub(super) const ROWS: &[Row] = &[
-    Row::alone(73, "mixed workload with client faults", REZP, client_faults).boot(Boot::Single).mixed(),
-    Row::alone(73, "mixed workload with HTTP faults", &[Kube, S3], http_faults).boot(Boot::Own).mixed(),
-    Row::alone(74, "control: a client uses another server", R, another_server)
-        .boot(Boot::Single)
+pub(super) const FAULTS: &[FaultSpec] = &[
+    FaultSpec::custom(73, "mixed workload with client faults", REMOTE_EXCEPT_REDLOCK, client_faults)
+        .server_setup(ServerSetup::Single)
+        .mixed(),
+    FaultSpec::custom(73, "mixed workload with HTTP faults", &[Kube, S3], http_faults)
+        .server_setup(ServerSetup::Custom)
+        .mixed(),
+    FaultSpec::custom(74, "control: a client uses another server", SETNX, another_server)
+        .server_setup(ServerSetup::Single)
         .mixed()
-        .limits(&[(Setnx, CONTROL)]),
-    Row::alone(74, "control: write conflicts are hidden", &[Kube, S3], hidden_conflicts)
-        .boot(Boot::Own)
+        .limitations(&[(Setnx, CONTROL)]),
+    FaultSpec::custom(74, "control: write conflicts are hidden", &[Kube, S3], hidden_conflicts)
+        .server_setup(ServerSetup::Custom)
         .mixed()
-        .limits(&[(Kube, CONTROL), (S3, CONTROL)]),
+        .limitations(&[(Kube, CONTROL), (S3, CONTROL)]),
 ];
 
 fn client_faults(lab: &Lab<'_>) -> Result<()> {
-    let mut workload = Workload::start(lab, Special::default())?;
-    let mut faults = vec![Kill, Close, Pause, Stall, Evict { at_once: false }];
-    faults.extend([Reset, Reset, Evict { at_once: true }].repeat(4));
+    let mut workload = Workload::start(lab, AgentOptions::default())?;
+    let mut faults = vec![Kill, Close, Pause, Stall, Evict { immediately: false }];
+    faults.extend([Reset, Reset, Evict { immediately: true }].repeat(4));
     workload.inject(faults, 10)?;
     workload.finish()
 }
 
 fn http_faults(lab: &Lab<'_>) -> Result<()> {
     let (_server, gateway) = start_http_server(lab)?;
-    let mut workload = Workload::start(lab, Special::at(gateway.address))?;
-    let fault = lab.fault("requests are dropped, delayed, duplicated and answered with errors");
+    let mut workload = Workload::start(lab, AgentOptions::at(gateway.address))?;
+    let fault = lab.begin_fault("requests are dropped, delayed, duplicated or get error responses");
     gateway.enable(
         0.3,
         &[
@@ -64,7 +67,7 @@ fn http_faults(lab: &Lab<'_>) -> Result<()> {
             RequestFault::ErrorBefore,
         ],
     );
-    let writes: usize = eventually("every kind of fault", BOUND.get(), || gateway.affected_writes())?;
+    let writes: usize = eventually("every kind of fault", TIMEOUT.get(), || gateway.affected_writes())?;
     fault.fired(format!("each kind of fault was among the first {writes} affected writes"));
     workload.inject(vec![Kill, Close, Pause, Stall], 5)?;
     fault.fired(format!("{} writes were affected in total", gateway.affected_writes()?));
@@ -75,9 +78,9 @@ fn http_faults(lab: &Lab<'_>) -> Result<()> {
 
 fn another_server(lab: &Lab<'_>) -> Result<()> {
     let other = Redis::start()?;
-    let mut workload = Workload::start(lab, Special::default())?;
-    let fault = lab.fault("a client uses another server");
-    workload.add_clients(1, &Special::at(other.address()))?;
+    let mut workload = Workload::start(lab, AgentOptions::default())?;
+    let fault = lab.begin_fault("a client uses another server");
+    workload.add_clients(1, &AgentOptions::at(other.address()))?;
     fault.fired(workload.wait_for_overlap()?);
     fault.end();
     Ok(())
@@ -85,8 +88,8 @@ fn another_server(lab: &Lab<'_>) -> Result<()> {
 
 fn hidden_conflicts(lab: &Lab<'_>) -> Result<()> {
     let (_server, gateway) = start_http_server(lab)?;
-    let workload = Workload::start(lab, Special::at(gateway.address))?;
-    let fault = lab.fault("writes whose condition failed are reported as successful");
+    let workload = Workload::start(lab, AgentOptions::at(gateway.address))?;
+    let fault = lab.begin_fault("writes whose condition failed are reported as successful");
     gateway.enable(1.0, &[RequestFault::HideConflict]);
     fault.fired(workload.wait_for_overlap()?);
     fault.end();
@@ -101,5 +104,5 @@ fn start_http_server(lab: &Lab<'_>) -> Result<(Box<dyn Server>, Gateway)> {
         let minio = Minio::start()?;
         (minio.address(), Box::new(minio))
     };
-    Ok((server, Gateway::start(address, lab.ttl * 2, lab.dice.lock().random())?))
+    Ok((server, Gateway::start(address, lab.ttl * 2, lab.rng.lock().random())?))
 }

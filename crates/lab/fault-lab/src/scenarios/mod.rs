@@ -1,4 +1,4 @@
-//! The catalogue of faults: which row applies to which lock, and what must come of it.
+//! The catalog of faults, with the backends that each applies to and the expected results.
 
 mod batches;
 mod clocks;
@@ -17,115 +17,113 @@ use anyhow::Result;
 use test_cluster::timing;
 
 use crate::{
-    backend::Backend,
+    backend::Backend::{self, Etcd, Local, Postgres, Redlock, Setnx, Sharded, Zk},
     checker::Rules,
-    event::{ENOUGH, MS, Nanos},
+    event::{MIN_CYCLES, MS, Nanos},
     expected::{Expected, OLD_ETCD},
-    lab::{Boot, Lab, Load},
+    lab::{Lab, Load, ServerSetup},
 };
 
-/// Breaks something, and leaves all whole.
+/// The function that injects a fault, and then repairs it.
 #[derive(Clone, Copy, Debug)]
-enum Scenario {
-    /// While the usual clients contend for a lock, whose end is looked at afterwards.
-    Loaded(fn(&Lab<'_>, &Load) -> Result<()>),
-    /// It has clients or servers of its own, and looks at their end.
-    Alone(fn(&Lab<'_>) -> Result<()>),
+enum Body {
+    /// Runs while the standard load contends for a lock. The final checks run afterward.
+    UnderLoad(fn(&Lab<'_>, &Load) -> Result<()>),
+    /// Starts its own clients or servers, and runs the final checks itself.
+    Custom(fn(&Lab<'_>) -> Result<()>),
 }
 
-/// One row of the catalogue.
+/// A fault in the catalog.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Row {
+pub(crate) struct FaultSpec {
     pub(crate) number: u32,
     pub(crate) name: &'static str,
-    pub(crate) on: &'static [Backend],
-    scenario: Scenario,
-    pub(crate) boot: Boot,
-    /// How many times as long as usual a lease lasts.
-    pub(crate) leases: u32,
-    /// How many leases longer than usual a waiter may wait.
-    pub(crate) patience: u32,
-    /// Pauses, clocks and lost memory may make work overlap, whatever the lock does.
-    pub(crate) is_calm: bool,
+    pub(crate) backends: &'static [Backend],
+    body: Body,
+    pub(crate) server_setup: ServerSetup,
+    /// The factor by which the backend's default TTL is multiplied.
+    pub(crate) ttl_factor: u32,
+    /// The number of additional TTLs that a waiter may take to acquire a free lock.
+    pub(crate) extra_wait: u32,
+    /// This is `false` for pauses, clock faults and data loss, under which no lock can prevent overlapping work.
+    pub(crate) forbids_overlap: bool,
     /// Whether it runs the mixed workload. That shares the machine with other tests, so it uses their time scale.
     pub(crate) is_mixed: bool,
+    /// The backends on which `--quick` runs this fault.
     quick: &'static [Backend],
-    /// What is not expected to hold, and of which lock.
-    limits: &'static [(Backend, Expected)],
+    /// The known limitations of individual backends under this fault.
+    limitations: &'static [(Backend, Expected)],
 }
 
-/// One row of the catalogue on one lock.
+/// One fault, applied to one backend.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Cell {
-    pub(crate) row: &'static Row,
+pub(crate) struct Scenario {
+    pub(crate) spec: &'static FaultSpec,
     pub(crate) backend: Backend,
     pub(crate) expected: Expected,
 }
 
-use Backend::{Etcd, Local, Postgres, Redlock, Setnx, Sharded, Zk};
-
-const R: &[Backend] = &[Setnx];
-const Q: &[Backend] = &[Redlock];
-const RQ: &[Backend] = &[Setnx, Redlock];
-const S: &[Backend] = &[Sharded];
-const EZ: &[Backend] = &[Etcd, Zk];
+const SETNX: &[Backend] = &[Setnx];
+const REDLOCK: &[Backend] = &[Redlock];
+const REDIS: &[Backend] = &[Setnx, Redlock];
+const SHARDED: &[Backend] = &[Sharded];
+const ETCD_ZK: &[Backend] = &[Etcd, Zk];
 const REMOTE: &[Backend] = &[Setnx, Redlock, Etcd, Zk, Postgres];
-const REZ: &[Backend] = &[Setnx, Etcd, Zk];
-const REZP: &[Backend] = &[Setnx, Etcd, Zk, Postgres];
+const SETNX_ETCD_ZK: &[Backend] = &[Setnx, Etcd, Zk];
+const REMOTE_EXCEPT_REDLOCK: &[Backend] = &[Setnx, Etcd, Zk, Postgres];
 const ALL: &[Backend] = &[Local, Setnx, Redlock, Etcd, Zk, Postgres];
 
-impl Row {
-    const fn of(number: u32, name: &'static str, on: &'static [Backend], scenario: Scenario) -> Self {
-        let (boot, quick, limits) = (Boot::Durable, &[], &[]);
+impl FaultSpec {
+    const fn with_body(number: u32, name: &'static str, backends: &'static [Backend], body: Body) -> Self {
         Self {
             number,
             name,
-            on,
-            scenario,
-            boot,
-            leases: 1,
-            patience: 0,
-            is_calm: true,
+            backends,
+            body,
+            server_setup: ServerSetup::Durable,
+            ttl_factor: 1,
+            extra_wait: 0,
+            forbids_overlap: true,
             is_mixed: false,
-            quick,
-            limits,
+            quick: &[],
+            limitations: &[],
         }
     }
 
     const fn new(
         number: u32,
         name: &'static str,
-        on: &'static [Backend],
-        play: fn(&Lab<'_>, &Load) -> Result<()>,
+        backends: &'static [Backend],
+        inject: fn(&Lab<'_>, &Load) -> Result<()>,
     ) -> Self {
-        Self::of(number, name, on, Scenario::Loaded(play))
+        Self::with_body(number, name, backends, Body::UnderLoad(inject))
     }
 
-    const fn alone(
+    const fn custom(
         number: u32,
         name: &'static str,
-        on: &'static [Backend],
-        play: fn(&Lab<'_>) -> Result<()>,
+        backends: &'static [Backend],
+        inject: fn(&Lab<'_>) -> Result<()>,
     ) -> Self {
-        Self::of(number, name, on, Scenario::Alone(play))
+        Self::with_body(number, name, backends, Body::Custom(inject))
     }
 
-    const fn boot(self, boot: Boot) -> Self {
-        Self { boot, ..self }
+    const fn server_setup(self, server_setup: ServerSetup) -> Self {
+        Self { server_setup, ..self }
     }
 
-    /// Leases are so much longer that what a server does for some seconds ends none.
-    const fn long_leases(self) -> Self {
-        Self { leases: 3, ..self }
+    /// Uses a TTL that is long enough to survive a server being busy for a few seconds.
+    const fn long_ttl(self) -> Self {
+        Self { ttl_factor: 3, ..self }
     }
 
-    const fn patient(self, patience: u32) -> Self {
-        Self { patience, ..self }
+    const fn extra_wait(self, extra_wait: u32) -> Self {
+        Self { extra_wait, ..self }
     }
 
-    /// Work may overlap under this fault, whatever a lock does; the checking store sorts it out.
-    const fn overlapping(self) -> Self {
-        Self { is_calm: false, ..self }
+    /// Allows critical sections to overlap, which no lock can prevent under this fault. Fencing protects the store.
+    const fn allow_overlap(self) -> Self {
+        Self { forbids_overlap: false, ..self }
     }
 
     const fn mixed(self) -> Self {
@@ -136,82 +134,85 @@ impl Row {
         Self { quick, ..self }
     }
 
-    const fn limits(self, limits: &'static [(Backend, Expected)]) -> Self {
-        Self { limits, ..self }
+    const fn limitations(self, limitations: &'static [(Backend, Expected)]) -> Self {
+        Self { limitations, ..self }
     }
 }
 
-/// The only row of a soak, which breaks everything by itself.
-pub(crate) const SOAK: &Row =
-    &Row::alone(0, "soak", REMOTE, |_| Ok(())).overlapping().limits(&[(Etcd, OLD_ETCD)]);
+/// The placeholder for the soak test, which injects its own faults.
+pub(crate) const SOAK: &FaultSpec =
+    &FaultSpec::custom(0, "soak", REMOTE, |_| Ok(())).allow_overlap().limitations(&[(Etcd, OLD_ETCD)]);
 
-impl Cell {
-    /// A row on one of its locks.
-    pub(crate) fn new(row: &'static Row, backend: Backend) -> Self {
-        let limit = row.limits.iter().find(|(limited, _)| *limited == backend);
-        Self { row, backend, expected: limit.map_or(Expected::Holds, |(_, expected)| *expected) }
+impl Scenario {
+    /// Creates the scenario for a fault and one of its backends.
+    pub(crate) fn new(spec: &'static FaultSpec, backend: Backend) -> Self {
+        let limitation = spec.limitations.iter().find(|(limited, _)| *limited == backend);
+        Self { spec, backend, expected: limitation.map_or(Expected::Holds, |(_, expected)| *expected) }
     }
 
-    /// What must hold of its locks.
+    /// Returns the checker's parameters for this scenario.
     pub(crate) fn rules(&self) -> Rules {
-        let scale: u32 = if self.row.is_mixed { timing::scale() } else { 1 };
-        let ttl = (self.backend.ttl() * self.row.leases * scale).as_nanos() as Nanos;
+        let scale: u32 = if self.spec.is_mixed { timing::scale() } else { 1 };
+        let ttl = (self.backend.ttl() * self.spec.ttl_factor * scale).as_nanos() as Nanos;
         Rules {
             ttl,
-            queues_by_token: self.backend.has_entries(),
-            is_calm: self.row.is_calm,
-            patience: 2_000 * MS + ttl * Nanos::from(self.row.patience),
-            // Of a soak, the figures tell whether anything was done.
-            // The mixed workload waits for its own lock cycles, and their absence is a violation.
-            enough: if self.row.number == SOAK.number || self.row.is_mixed { 0 } else { ENOUGH },
+            queues_by_token: self.backend.has_queue_entries(),
+            forbids_overlap: self.spec.forbids_overlap,
+            wait_margin: 2_000 * MS + ttl * Nanos::from(self.spec.extra_wait),
+            // In a soak test, the totals show whether any work was done. The mixed workload waits for its own lock
+            // cycles, and their absence is a violation.
+            min_cycles: if self.spec.number == SOAK.number || self.spec.is_mixed { 0 } else { MIN_CYCLES },
         }
     }
 
     /// Returns whether it is part of the quick run.
     pub(crate) fn is_quick(&self) -> bool {
-        self.row.quick.contains(&self.backend)
+        self.spec.quick.contains(&self.backend)
     }
 
-    /// Breaks what it is about.
-    pub(crate) fn play(&self, lab: &Lab<'_>) -> Result<()> {
-        match self.row.scenario {
-            Scenario::Alone(play) => play(lab),
-            Scenario::Loaded(play) => {
+    /// Runs the scenario's body, under the standard load if it needs that.
+    pub(crate) fn inject(&self, lab: &Lab<'_>) -> Result<()> {
+        match self.spec.body {
+            Body::Custom(inject) => inject(lab),
+            Body::UnderLoad(inject) => {
                 let load = lab.load()?;
-                play(lab, &load)?;
+                inject(lab, &load)?;
                 lab.finish(&load)
             }
         }
     }
 
-    /// Returns the command that repeats it.
+    /// Returns the command that reproduces this scenario.
     pub(crate) fn command(&self, seed: u64) -> String {
-        match self.row.number {
+        match self.spec.number {
             0 => format!("cargo xtask soak --backend {} --seed {seed}", self.backend),
             number => format!("cargo xtask faults --backend {} --fault {number} --seed {seed}", self.backend),
         }
     }
 }
 
-/// All cells, by row.
-pub(crate) fn all() -> Vec<Cell> {
+/// Returns all scenarios, sorted by fault number.
+pub(crate) fn all() -> Vec<Scenario> {
     let groups = [
-        processes::ROWS,
-        restarts::ROWS,
-        network::ROWS,
-        clocks::ROWS,
-        disks::ROWS,
-        waiters::ROWS,
-        batches::ROWS,
-        moves::ROWS,
-        versions::ROWS,
-        once::ROWS,
-        split_brain::ROWS,
-        mixed::ROWS,
+        processes::FAULTS,
+        restarts::FAULTS,
+        network::FAULTS,
+        clocks::FAULTS,
+        disks::FAULTS,
+        waiters::FAULTS,
+        batches::FAULTS,
+        moves::FAULTS,
+        versions::FAULTS,
+        once::FAULTS,
+        split_brain::FAULTS,
+        mixed::FAULTS,
     ];
-    let mut rows: Vec<_> = groups.into_iter().flatten().collect();
-    rows.sort_by_key(|row| row.number);
-    rows.into_iter().flat_map(|row| row.on.iter().map(|backend| Cell::new(row, *backend))).collect()
+    let mut specs: Vec<_> = groups.into_iter().flatten().collect();
+    specs.sort_by_key(|spec| spec.number);
+    specs
+        .into_iter()
+        .flat_map(|spec| spec.backends.iter().map(|backend| Scenario::new(spec, *backend)))
+        .collect()
 }
 
 #[cfg(test)]
@@ -222,17 +223,21 @@ mod tests {
     use crate::event::Invariant;
 
     #[test]
-    fn cells_are_unique_and_keep_fencing() {
+    fn scenarios_are_unique_and_always_require_fencing() {
         let mut seen = HashSet::new();
-        for cell in all() {
+        for scenario in all() {
             assert!(
-                seen.insert((cell.row.number, cell.backend)),
-                "row {} on {}",
-                cell.row.number,
-                cell.backend
+                seen.insert((scenario.spec.number, scenario.backend)),
+                "fault {} on {}",
+                scenario.spec.number,
+                scenario.backend
             );
-            if let Some((broken, why)) = cell.expected.limit() {
-                assert!(!broken.contains(&Invariant::Fencing) && !why.is_empty(), "row {}", cell.row.number);
+            if let Some((broken, reason)) = scenario.expected.limitation() {
+                assert!(
+                    !broken.contains(&Invariant::Fencing) && !reason.is_empty(),
+                    "fault {}",
+                    scenario.spec.number
+                );
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Machines whose clocks differ, which start the same jobs and die at each stage of a run.
+//! Machines with skewed clocks run the same scheduled jobs, and crash at each stage of a run.
 
 use std::{
     collections::HashSet,
@@ -10,126 +10,139 @@ use anyhow::{Context, Result};
 use rand::{RngExt, seq::SliceRandom};
 use test_cluster::eventually;
 
-use super::{REZ, Row};
+use super::{FaultSpec, SETNX_ETCD_ZK};
 use crate::{
     agent::{Command, Schedule},
-    event::{ENOUGH, Invariant, Stage, What},
-    lab::{Agent, Lab, PATIENCE, Pending, Special, Version},
-    shim::Shim,
+    event::{EventKind, Invariant, MIN_CYCLES, Stage},
+    lab::{Agent, AgentOptions, HANG_TIMEOUT, Lab, Pending, Version},
+    shim::ClockShim,
 };
 
-// A waiter that is told that its run is done was served too, but the checker sees only who does a run. On PostgreSQL
-// any waiter may be next, and where the second run of a job comes before the first, that is given up.
-pub(super) const ROWS: &[Row] =
-    &[Row::alone(71, "machines killed in runs that happen once", REZ, killed).long_leases().patient(1)];
+// The extra wait is needed because the checker only sees the waiters that execute a run, although one that finds its
+// run done has made progress too. PostgreSQL is left out because any waiter may be next there, and a run is abandoned
+// if a later run of its job overtakes it.
+pub(super) const FAULTS: &[FaultSpec] =
+    &[FaultSpec::custom(71, "machines killed during scheduled jobs", SETNX_ETCD_ZK, machines_crash)
+        .long_ttl()
+        .extra_wait(1)];
 
 const MACHINES: usize = 5;
-/// Each job has a run every hour.
+/// The number of jobs, each of which runs hourly.
 const JOBS: u32 = 100;
 const HOURS: u32 = 10;
-/// How long an hour of the machines takes. All their clocks run so fast, and leases last as long as ever.
+/// The real duration of an hour on the machines' clocks. Leases are not affected by this speedup.
 const HOUR: Duration = Duration::from_secs(6);
 const RATE: f64 = 3600.0 / HOUR.as_secs() as f64;
-/// How far clocks are off at most, in seconds.
-const OFF: f64 = 600.0;
-/// What a right clock shows when the schedules begin: `2026-12-18T00:00:00Z`.
+/// The maximum offset of a clock, in seconds.
+const MAX_SKEW: f64 = 600.0;
+/// The time on an accurate clock when the schedules start: `2026-12-18T00:00:00Z`.
 const MIDNIGHT: Duration = Duration::from_secs(1_797_552_000);
 
-/// The stages of a run at which machines die.
-const DEATHS: [(Stage, &str); 5] = [
+/// The stages of a run at which machines crash.
+const CRASH_STAGES: [(Stage, &str); 5] = [
     (Stage::Due, "before the acquire"),
-    (Stage::Waits, "while it waits"),
-    (Stage::Works, "at work"),
+    (Stage::Waiting, "while it waits"),
+    (Stage::Working, "during the work"),
     (Stage::Worked, "between work and record"),
     (Stage::Recorded, "between record and release"),
 ];
 
-/// A machine: its clock goes on when it is dead.
+/// A simulated machine. Its clock keeps running while its agent is dead.
 struct Machine {
-    clock: Shim,
+    clock: ClockShim,
     agent: Agent,
-    /// Its answer when all its runs are over.
-    ended: Option<Pending>,
+    /// The response that arrives when all of its runs have finished.
+    completion: Option<Pending>,
 }
 
 impl Machine {
-    fn start(lab: &Lab<'_>, clock: &Shim) -> Result<Agent> {
-        let (environment, version) = (clock.environment().to_vec(), Some(Version::Present));
-        lab.special_agent(Special { environment, version, ..Special::default() })
+    fn start(lab: &Lab<'_>, clock: &ClockShim) -> Result<Agent> {
+        let environment = clock.environment().to_vec();
+        let version = Some(Version::Current);
+        lab.start_agent_with(AgentOptions { environment, version, ..AgentOptions::default() })
     }
 
-    fn keep(&mut self, schedule: &Schedule) -> Result<()> {
-        self.ended = Some(self.agent.order(Command::Schedule(schedule.clone()))?);
+    fn start_schedule(&mut self, schedule: &Schedule) -> Result<()> {
+        self.completion = Some(self.agent.send(Command::Schedule(schedule.clone()))?);
         Ok(())
     }
 }
 
-/// Five machines, each with a clock of its own, start 100 jobs an hour for ten hours. The work takes a millisecond to
-/// three hours. One after another of four machines is killed at a stage of a run, and comes back a little later.
-fn killed(lab: &Lab<'_>) -> Result<()> {
-    let traps = tempfile::tempdir()?;
+/// Five machines with separate clocks start 100 jobs an hour for ten hours. A run takes between a millisecond and three
+/// hours. Four of the machines are killed in turn at some stage of a run, and are restarted shortly afterward.
+fn machines_crash(lab: &Lab<'_>) -> Result<()> {
+    let crash_points = tempfile::tempdir()?;
     let schedule = Schedule {
         jobs: JOBS,
         from: MIDNIGHT.as_secs(),
         until: MIDNIGHT.as_secs() + 3600 * u64::from(HOURS),
         rate: RATE,
-        seed: lab.dice.lock().random(),
-        traps: Some(traps.path().to_owned()),
+        seed: lab.rng.lock().random(),
+        crash_points: Some(crash_points.path().to_owned()),
     };
     let mut machines = Vec::new();
     for _ in 0..MACHINES {
-        let clock = Shim::new()?;
-        machines.push(Machine { agent: Machine::start(lab, &clock)?, clock, ended: None });
+        let clock = ClockShim::new()?;
+        machines.push(Machine { agent: Machine::start(lab, &clock)?, clock, completion: None });
     }
     let started = SystemTime::now();
     for (index, machine) in machines.iter().enumerate() {
-        // The first is the latest of all, and the second the earliest.
-        let off: f64 = [-OFF, OFF].get(index).copied().unwrap_or(lab.dice.lock().random_range(-OFF..=OFF));
-        // It is half past eleven in truth, so that all machines have their schedules in time.
-        let shown = UNIX_EPOCH + MIDNIGHT - Duration::from_secs_f64(1800.0 - off);
-        machine.clock.start(started, shown, RATE)?;
+        // The first machine's clock is the furthest behind, and the second one's is the furthest ahead.
+        let skew: f64 = [-MAX_SKEW, MAX_SKEW]
+            .get(index)
+            .copied()
+            .unwrap_or(lab.rng.lock().random_range(-MAX_SKEW..=MAX_SKEW));
+        // An accurate clock starts at 23:30, so that all machines receive their schedules in time.
+        let fake_time = UNIX_EPOCH + MIDNIGHT - Duration::from_secs_f64(1800.0 - skew);
+        machine.clock.start(started, fake_time, RATE)?;
     }
     let began = Instant::now();
-    // The latest machine lives on, so that no run has to be lost. The others come to each run before it.
+    // The machine that is furthest behind never crashes, so every run can be completed. The others reach each run
+    // before it does.
     for (index, machine) in machines.iter_mut().enumerate() {
-        let traps = schedule.traps.clone().filter(|_| index > 0);
-        machine.keep(&Schedule { traps, ..schedule.clone() })?;
+        let crash_points = schedule.crash_points.clone().filter(|_| index > 0);
+        machine.start_schedule(&Schedule { crash_points, ..schedule.clone() })?;
     }
-    lab.cycles("runs before the first death", ENOUGH)?;
+    lab.wait_for_cycles("runs before the first crash", MIN_CYCLES)?;
 
-    let mut deaths = Vec::new();
+    let mut crashes = Vec::new();
     while began.elapsed() < HOUR * (HOURS - 3) {
-        if deaths.is_empty() {
-            deaths = DEATHS.to_vec();
-            deaths.shuffle(&mut *lab.dice.lock());
+        if crashes.is_empty() {
+            crashes = CRASH_STAGES.to_vec();
+            crashes.shuffle(&mut *lab.rng.lock());
         }
-        let (stage, name) = deaths.pop().expect("it was filled");
-        let fault = lab.fault(format!("SIGKILL of a machine {name}"));
-        fs::write(traps.path().join(format!("{stage:?}")), "")?;
+        let (stage, name) = crashes.pop().expect("the list was just refilled");
+        let fault = lab.begin_fault(format!("SIGKILL of a machine {name}"));
+        fs::write(crash_points.path().join(format!("{stage:?}")), "")?;
         let mut victim = 0;
-        eventually("a machine to die", PATIENCE, || {
-            let has_ended = |machine: &Machine| machine.agent.process.has_ended();
-            victim = machines.iter().position(has_ended).context("all live")?;
+        eventually("a machine to die", HANG_TIMEOUT, || {
+            let has_exited = |machine: &Machine| machine.agent.process.has_exited();
+            victim = machines.iter().position(has_exited).context("all are still running")?;
             Ok(())
         })?;
         let machine = &mut machines[victim];
-        fault.fired(format!("process {} has ended", machine.agent.process.pid()));
-        lab.let_pass(lab.about(HOUR / 20));
+        fault.fired(format!("process {} has exited", machine.agent.process.pid()));
+        lab.sleep(lab.jittered(HOUR / 20));
         machine.agent = Machine::start(lab, &machine.clock)?;
-        machine.keep(&schedule)?;
+        machine.start_schedule(&schedule)?;
         fault.end();
     }
 
     for machine in &mut machines {
-        let ended = machine.ended.take().expect("it has a schedule").wait_for(HOUR * 10 + PATIENCE)?;
-        lab.expect(Invariant::Errors, ended.is_ok(), format!("a machine gets through its runs: {ended:?}"));
+        let completion =
+            machine.completion.take().expect("it has a schedule").wait_for(HOUR * 10 + HANG_TIMEOUT)?;
+        lab.expect(
+            Invariant::Errors,
+            completion.is_ok(),
+            format!("a machine completes its runs: {completion:?}"),
+        );
     }
     let mut due = HashSet::new();
-    lab.history.wait("each run to be wanted", 0, PATIENCE, |event| {
-        if let What::Run { run, .. } = event.what {
+    lab.history.wait("every run to become due", 0, HANG_TIMEOUT, |event| {
+        if let EventKind::Run { run, .. } = event.kind {
             due.insert(run);
         }
         (due.len() == (JOBS * HOURS) as usize).then_some(())
     })?;
-    lab.finish_with(None, Special::default)
+    lab.finish_with(None, AgentOptions::default)
 }

@@ -1,4 +1,4 @@
-//! Processes that end, or stand still and go on later: holders, their runtimes, servers.
+//! Holders, their runtimes and servers that are killed, or paused and later resumed.
 
 use anyhow::{Result, bail, ensure};
 use rustix::process::Signal;
@@ -7,157 +7,170 @@ use test_cluster::{
     process::{is_running, signal},
 };
 
-use super::{ALL, EZ, Etcd, Local, OLD_ETCD, REMOTE, Redlock, Row, Setnx, Zk};
+use super::{ALL, ETCD_ZK, Etcd, FaultSpec, Local, OLD_ETCD, REMOTE, Redlock, Setnx, Zk};
 use crate::{
-    agent::{Command, Gap},
-    event::{Answer, How, Invariant},
-    lab::{Agent, BOTH, LOCK, Lab, Load, Special},
+    agent::{Command, WritePause},
+    event::{AcquireMode, Invariant, Response},
+    lab::{Agent, AgentOptions, BOTH, LOCK, Lab, Load},
 };
 
-pub(super) const ROWS: &[Row] = &[
-    Row::new(1, "holder killed", REMOTE, holder).quick(REMOTE),
-    Row::new(2, "holder stopped past its lease", ALL, stopped)
-        .overlapping()
+pub(super) const FAULTS: &[FaultSpec] = &[
+    FaultSpec::new(1, "holder killed", REMOTE, holder_killed).quick(REMOTE),
+    FaultSpec::new(2, "holder stopped past its lease", ALL, holder_paused)
+        .allow_overlap()
         .quick(&[Local, Setnx, Redlock, Etcd]),
-    Row::new(3, "holder's runtime starved", ALL, starved).overlapping().quick(&[Local, Setnx, Redlock]),
-    Row::new(10, "no quorum for three leases", &[Redlock, Etcd, Zk], |lab, _| {
-        frozen(lab, lab.servers.majority())
+    FaultSpec::new(3, "holder's runtime starved", ALL, runtime_starved)
+        .allow_overlap()
+        .quick(&[Local, Setnx, Redlock]),
+    FaultSpec::new(10, "no quorum for three leases", &[Redlock, Etcd, Zk], |lab, _| {
+        servers_paused(lab, lab.servers.majority())
     })
     .quick(&[Redlock, Etcd]),
-    Row::new(22, "all servers stopped past the lease", REMOTE, |lab, _| frozen(lab, lab.servers.count())),
-    Row::new(58, "late write between the next holder's read and its write", REMOTE, late_write).overlapping(),
-    Row::new(60, "leader stopped past the lease", EZ, stopped_leader)
-        .long_leases()
-        .limits(&[(Etcd, OLD_ETCD)]),
+    FaultSpec::new(22, "all servers stopped past the lease", REMOTE, |lab, _| {
+        servers_paused(lab, lab.servers.count())
+    }),
+    FaultSpec::new(58, "late write between the next holder's read and its write", REMOTE, late_write)
+        .allow_overlap(),
+    FaultSpec::new(60, "leader stopped past the lease", ETCD_ZK, leader_paused)
+        .long_ttl()
+        .limitations(&[(Etcd, OLD_ETCD)]),
 ];
 
-/// A holder is killed while it works, and a process that it started may live on; those who wait go on once its lease is
-/// over.
-fn holder(lab: &Lab<'_>, _: &Load) -> Result<()> {
+/// A holder is killed during its work, and its child process survives. The waiters must continue once its lease
+/// expires.
+fn holder_killed(lab: &Lab<'_>, _: &Load) -> Result<()> {
     for _ in 0..2 {
-        let victim = lab.agent()?;
+        let victim = lab.start_agent()?;
         victim.hold(LOCK)?;
-        ensure!(victim.work(LOCK, Gap::None)?, "a holder can work");
-        let Ok(Answer::Count(child)) = victim.ask(Command::Spawn)? else { bail!("it started no process") };
-        // At any phase of its renewals.
-        lab.let_pass(lab.about(lab.ttl / 5));
-        let fault = lab.fault("SIGKILL of the holder");
+        ensure!(victim.work(LOCK, WritePause::None)?, "the holder could not write to the store");
+        let Ok(Response::Count(child)) = victim.call(Command::Spawn)? else {
+            bail!("the holder could not start a child process")
+        };
+        // Kill the holder at a random phase of its renewal cycle.
+        lab.sleep(lab.jittered(lab.ttl / 5));
+        let fault = lab.begin_fault("SIGKILL of the holder");
         victim.kill()?;
-        fault.fired(format!("process {} has ended", victim.process.pid()));
+        fault.fired(format!("process {} has exited", victim.process.pid()));
         fault.end();
-        lab.cycles("rounds after the holder's end", 3)?;
+        lab.wait_for_cycles("lock cycles after the holder was killed", 3)?;
         let child = u32::try_from(child)?;
-        ensure!(is_running(child), "the child has ended");
+        ensure!(is_running(child), "the child has exited");
         signal(child, Signal::KILL)?;
     }
     Ok(())
 }
 
-/// A holder is stopped between its look at the guard and its write, for two leases. Its write must be refused.
-fn stopped(lab: &Lab<'_>, _: &Load) -> Result<()> {
-    let victim = lab.agent()?;
+/// A holder is paused for about two TTLs between checking its guard and writing. The store must reject its write.
+fn holder_paused(lab: &Lab<'_>, _: &Load) -> Result<()> {
+    let victim = lab.start_agent()?;
     victim.hold(LOCK)?;
-    let fault = lab.fault("SIGSTOP of the holder between its look and its write");
-    let work = victim.order(Command::Work { lock: LOCK.to_owned(), gap: Gap::Stop })?;
-    victim.wait_until_stopped()?;
+    let fault = lab.begin_fault("SIGSTOP of the holder between its check and its write");
+    let work = victim.send(Command::Work { lock: LOCK.to_owned(), pause: WritePause::Stop })?;
+    victim.wait_until_paused()?;
     fault.fired(format!("process {} is in state T", victim.process.pid()));
-    lab.let_pass(lab.about(lab.ttl * 3 / 2));
-    victim.go_on()?;
+    lab.sleep(lab.jittered(lab.ttl * 3 / 2));
+    victim.resume()?;
     fault.end();
     let worked = work.wait()?;
-    // Nobody else runs while the one process of a local lock is stopped, so nothing is lost.
-    let is_good = worked == Ok(Answer::Accepted(lab.backend.is_local()));
-    lab.expect(Invariant::Fencing, is_good, format!("a write is refused if it is late: {worked:?}"));
-    told_at_once(lab, &victim)
+    // With the in-process backend, all clients are paused together, so the lock is not lost.
+    let is_expected = worked == Ok(Response::Accepted(lab.backend.is_local()));
+    lab.expect(Invariant::Fencing, is_expected, format!("a stale write is rejected: {worked:?}"));
+    expect_lost_after_pause(lab, &victim)
 }
 
-/// The first question after a pause tells the loss, of a lock that can be lost.
-fn told_at_once(lab: &Lab<'_>, victim: &Agent) -> Result<()> {
+/// Expects that the first check after a pause reports the loss, unless the backend cannot lose locks.
+fn expect_lost_after_pause(lab: &Lab<'_>, victim: &Agent) -> Result<()> {
     if lab.backend.is_local() {
-        return lab.release_kept(victim, LOCK);
+        return lab.release_held(victim, LOCK);
     }
-    lab.expect(Invariant::Loss, !victim.is_held(LOCK)?, "the first question after the pause tells the loss");
+    lab.expect(Invariant::Loss, !victim.is_held(LOCK)?, "the first check after the pause reports the loss");
     lab.release_lost(victim, LOCK)
 }
 
-/// Each thread of the holder's runtime is busy for two leases, so that nothing can be renewed.
-fn starved(lab: &Lab<'_>, _: &Load) -> Result<()> {
-    let victim = lab.agent()?;
+/// All threads of the holder's runtime are blocked for about two TTLs, so that it cannot renew.
+fn runtime_starved(lab: &Lab<'_>, _: &Load) -> Result<()> {
+    let victim = lab.start_agent()?;
     victim.hold(LOCK)?;
-    let fault = lab.fault("every thread of the holder's runtime is blocked");
-    let ms = lab.about(lab.ttl * 3 / 2).as_millis() as u64;
-    let held = victim.ask(Command::Starve { lock: LOCK.to_owned(), ms })?;
+    let fault = lab.begin_fault("every thread of the holder's runtime is blocked");
+    let ms = lab.jittered(lab.ttl * 3 / 2).as_millis() as u64;
+    let held = victim.call(Command::Starve { lock: LOCK.to_owned(), ms })?;
     fault.fired(format!("the threads slept for {ms} ms"));
     fault.end();
-    let is_told = held == Ok(Answer::Held(lab.backend.is_local()));
-    lab.expect(Invariant::Loss, is_told, format!("the first question after the block is answered {held:?}"));
-    told_at_once(lab, &victim)
+    let is_expected = held == Ok(Response::Held(lab.backend.is_local()));
+    lab.expect(Invariant::Loss, is_expected, format!("the first check after the block is correct: {held:?}"));
+    expect_lost_after_pause(lab, &victim)
 }
 
-/// So many servers stand still for two leases that the others are not enough; what they do when they go on must not
-/// revive a hold.
-fn frozen(lab: &Lab<'_>, count: usize) -> Result<()> {
-    let (holder, late) = (lab.agent()?, lab.agent()?);
+/// Pauses `count` servers for about two TTLs, which leaves no quorum. The requests that they execute when they resume
+/// must not revive a lock.
+fn servers_paused(lab: &Lab<'_>, count: usize) -> Result<()> {
+    let holder = lab.start_agent()?;
+    let newcomer = lab.start_agent()?;
     holder.hold("kept")?;
-    let first = if lab.backend.has_entries() { lab.servers.leader()? } else { 0 };
+    let first = if lab.backend.has_queue_entries() { lab.servers.leader()? } else { 0 };
     let servers: Vec<_> = (0..count).map(|number| (first + number) % lab.servers.count()).collect();
-    let fault = lab.fault(format!("SIGSTOP of servers {servers:?}"));
+    let fault = lab.begin_fault(format!("SIGSTOP of servers {servers:?}"));
     servers.iter().try_for_each(|index| lab.servers.at(*index).pause())?;
     fault.fired("they are in state T");
     lab.expect_lost(&holder, "kept");
-    lab.expect_unavailable(&late.acquire("other", How::Try)?);
-    lab.let_pass(lab.about(lab.ttl / 2));
+    lab.expect_unavailable(&newcomer.acquire("other", AcquireMode::Try)?);
+    lab.sleep(lab.jittered(lab.ttl / 2));
     servers.iter().try_for_each(|index| lab.servers.at(*index).resume())?;
     fault.end();
-    lab.cycles("rounds when the servers go on", 3)?;
+    lab.wait_for_cycles("lock cycles after the servers resume", 3)?;
     lab.release_lost(&holder, "kept")
 }
 
-/// A write that is late by a lease arrives after the next holder has read, and before it writes: the read must have
-/// shut the old token out.
+/// A write is delayed by a TTL, and arrives between the next holder's read and its write. The read must already have
+/// fenced off the old token.
 fn late_write(lab: &Lab<'_>, _: &Load) -> Result<()> {
-    let (first, second) = (lab.agent()?, lab.agent()?);
-    let work = |agent: &Agent| agent.order(Command::Work { lock: "shared".to_owned(), gap: Gap::Stop });
+    let first = lab.start_agent()?;
+    let second = lab.start_agent()?;
+    let work =
+        |agent: &Agent| agent.send(Command::Work { lock: "shared".to_owned(), pause: WritePause::Stop });
     first.hold("shared")?;
-    let fault = lab.fault("two holders stop between their reads and their writes, the first past its lease");
+    let fault =
+        lab.begin_fault("two holders stop between their reads and their writes, the first past its lease");
     let late = work(&first)?;
-    first.wait_until_stopped()?;
+    first.wait_until_paused()?;
     second.hold("shared")?;
     let next = work(&second)?;
-    second.wait_until_stopped()?;
+    second.wait_until_paused()?;
     fault.fired("both processes are in state T");
-    first.go_on()?;
+    first.resume()?;
     let late = late.wait()?;
-    second.go_on()?;
+    second.resume()?;
     let next = next.wait()?;
     fault.end();
-    let holds = late == Ok(Answer::Accepted(false)) && next == Ok(Answer::Accepted(true));
-    lab.expect(Invariant::Fencing, holds, format!("the late write alone is refused: {late:?}, {next:?}"));
+    let holds = late == Ok(Response::Accepted(false)) && next == Ok(Response::Accepted(true));
+    lab.expect(Invariant::Fencing, holds, format!("only the late write is rejected: {late:?}, {next:?}"));
     first.release("shared")?.ok();
     second.release("shared")?.ok();
     Ok(())
 }
 
-/// The leader stands still for more than a lease. When it goes on, the others have renewed what it takes for ended.
-fn stopped_leader(lab: &Lab<'_>, _: &Load) -> Result<()> {
+/// The leader is paused for more than a TTL. When it resumes, it considers leases expired that the other servers have
+/// renewed.
+fn leader_paused(lab: &Lab<'_>, _: &Load) -> Result<()> {
     let leader = lab.servers.leader()?;
     let other = lab.servers.addresses()[(leader + 1) % lab.servers.count()];
-    let holder = lab.special_agent(Special { servers: Some(vec![other]), ..Special::default() })?;
-    let rival = lab.agent()?;
+    let holder =
+        lab.start_agent_with(AgentOptions { servers: Some(vec![other]), ..AgentOptions::default() })?;
+    let contender = lab.start_agent()?;
     holder.hold("kept")?;
-    let fault = lab.fault(format!("SIGSTOP of server {leader}, which leads"));
+    let fault = lab.begin_fault(format!("SIGSTOP of the leader, server {leader}"));
     lab.servers.at(leader).pause()?;
-    lab.cycles("rounds under the next leader", 3)?;
-    fault.fired("it is in state T, and the others serve");
-    lab.let_pass(lab.ttl * 3 / 2);
-    ensure!(holder.is_held("kept")?, "a holder whose server follows another leader loses nothing");
-    let waiting = rival.wait_for("kept")?;
-    // It shall not hear of an end of its lease.
-    holder.network(&BOTH, Behaviour::Stall);
+    lab.wait_for_cycles("lock cycles under the next leader", 3)?;
+    fault.fired("it is in state T, and the other servers are available");
+    lab.sleep(lab.ttl * 3 / 2);
+    ensure!(holder.is_held("kept")?, "the holder lost its lock although its server follows the new leader");
+    let pending = contender.start_acquire("kept")?;
+    // The holder must not be notified if its lease is revoked.
+    holder.set_network(&BOTH, Behaviour::Stall);
     lab.servers.at(leader).resume()?;
-    lab.let_pass(lab.ttl);
-    holder.network(&BOTH, Behaviour::Pass);
+    lab.sleep(lab.ttl);
+    holder.set_network(&BOTH, Behaviour::Pass);
     fault.end();
     holder.release("kept")?.ok();
-    lab.expect_served(&rival, &waiting, "kept", lab.recovery())
+    lab.expect_served(&contender, &pending, "kept", lab.recovery_timeout())
 }

@@ -1,4 +1,4 @@
-//! Servers that come back, or are replaced, with all, some or none of their data.
+//! Servers that are restarted or replaced, with all, some or none of their data.
 
 use std::{
     path::Path,
@@ -11,74 +11,83 @@ use test_cluster::{
     Behaviour, Direction, EtcdCluster, Postgres, Proxy, Redis, Server, ZooKeeperCluster, eventually,
 };
 
-use super::{EZ, Etcd, Expected, Postgres as OnPostgres, Q, REMOTE, RQ, Redlock, Row, Setnx, Zk};
+use super::{
+    ETCD_ZK, Etcd, Expected, FaultSpec, Postgres as OnPostgres, REDIS, REDLOCK, REMOTE, Redlock, Setnx, Zk,
+};
 use crate::{
-    agent::{Command, Gap},
-    event::{How, Invariant},
-    lab::{Agent, Boot, LOCK, Lab, Load, PATIENCE, Special},
+    agent::{Command, WritePause},
+    event::{AcquireMode, Invariant},
+    lab::{Agent, AgentOptions, HANG_TIMEOUT, LOCK, Lab, Load, ServerSetup},
 };
 
-const BELIEF: &[Invariant] = &[Invariant::Belief];
+const EXCLUSION: &[Invariant] = &[Invariant::Exclusion];
 
-const FORGETS: Expected = Expected::Limit(
-    BELIEF,
-    "a Redis that forgot its keys gives them to the next who asks, until the holder's next renewal",
+const REDIS_DATA_LOSS: Expected = Expected::Limitation(
+    EXCLUSION,
+    "a Redis server that lost its data grants the lock again, and the holder only detects that when it renews",
 );
 
-/// Where tokens are the order of the queue, they are checked as that too.
-const BEGINS_ANEW: Expected = Expected::Limit(
-    &[Invariant::Belief, Invariant::Tokens, Invariant::Order],
-    "a cluster that forgot everything is another one: its tokens begin anew, and its locks are free",
+/// Tokens also determine the queue order on these backends, so that invariant is violated too.
+const CLUSTER_DATA_LOSS: Expected = Expected::Limitation(
+    &[Invariant::Exclusion, Invariant::Tokens, Invariant::Order],
+    "a cluster that lost all its data is a new cluster: its tokens start over, and its locks are free",
 );
 
-const LAGS: Expected = Expected::Limit(
-    BELIEF,
-    "replication is asynchronous: what is promoted may lack the hold, and the writes that it fenced",
+const REPLICATION_LAG: Expected = Expected::Limitation(
+    EXCLUSION,
+    "replication is asynchronous: the promoted replica may be missing the lock and the writes that it fenced",
+);
+
+const STALE_SNAPSHOT: Expected = Expected::Limitation(
+    EXCLUSION,
+    "a server trusts the data on its disk, so restoring a snapshot from before a vote revokes that vote",
 );
 
 const DELETED: &str =
-    "what an operator deletes is given to the next at once, before the holder's next renewal";
+    "a lock that an operator deletes is granted again immediately, before the holder's next renewal";
 
-pub(super) const ROWS: &[Row] = &[
-    Row::new(6, "one voter of three restarted empty", Q, |lab, _| voter(lab, false)).overlapping().quick(Q),
-    Row::new(7, "power lost: data of before", RQ, |lab, _| set_back(lab, true))
-        .overlapping()
-        .limits(&[(Setnx, FORGETS)]),
-    Row::new(12, "leader cut off from the other servers", EZ, leader_cut_off).boot(Boot::Isolable).quick(EZ),
-    Row::new(31, "memory full", RQ, memory_full).quick(&[Setnx]),
-    Row::alone(33, "failover to a replica that lags", &[Setnx, OnPostgres], failover)
-        .boot(Boot::Own)
-        .overlapping()
-        .limits(&[(Setnx, LAGS), (OnPostgres, LAGS)]),
-    Row::new(38, "hold deleted by an operator", RQ, deleted)
-        .overlapping()
+pub(super) const FAULTS: &[FaultSpec] = &[
+    FaultSpec::new(6, "one voter of three restarted empty", REDLOCK, |lab, _| voter_loses_data(lab, false))
+        .allow_overlap()
+        .quick(REDLOCK),
+    FaultSpec::new(7, "power loss: restarted with older data", REDIS, |lab, _| servers_lose_data(lab, true))
+        .allow_overlap()
+        .limitations(&[(Setnx, REDIS_DATA_LOSS)]),
+    FaultSpec::new(12, "leader partitioned from the other servers", ETCD_ZK, leader_partitioned)
+        .server_setup(ServerSetup::Isolable)
+        .quick(ETCD_ZK),
+    FaultSpec::new(31, "memory full", REDIS, memory_full).quick(&[Setnx]),
+    FaultSpec::custom(33, "failover to a replica that lags", &[Setnx, OnPostgres], failover)
+        .server_setup(ServerSetup::Custom)
+        .allow_overlap()
+        .limitations(&[(Setnx, REPLICATION_LAG), (OnPostgres, REPLICATION_LAG)]),
+    FaultSpec::new(38, "lock deleted by an operator", REDIS, lock_deleted)
+        .allow_overlap()
         .quick(&[Redlock])
-        .limits(&[
-            (Setnx, Expected::Limit(BELIEF, DELETED)),
-            // A deletion server by server may also hit a vote of the next holder.
-            (Redlock, Expected::Limit(&[Invariant::Belief, Invariant::Owner], DELETED)),
+        .limitations(&[
+            (Setnx, Expected::Limitation(EXCLUSION, DELETED)),
+            // Deleting the key on one server after another can also delete a vote of the next holder.
+            (Redlock, Expected::Limitation(&[Invariant::Exclusion, Invariant::Owner], DELETED)),
         ]),
-    Row::new(42, "servers restarted empty", &[Setnx, Redlock, Etcd, Zk], |lab, _| set_back(lab, false))
-        .overlapping()
-        .limits(&[(Setnx, FORGETS), (Etcd, BEGINS_ANEW), (Zk, BEGINS_ANEW)]),
+    FaultSpec::new(42, "servers restarted empty", &[Setnx, Redlock, Etcd, Zk], |lab, _| {
+        servers_lose_data(lab, false)
+    })
+    .allow_overlap()
+    .limitations(&[(Setnx, REDIS_DATA_LOSS), (Etcd, CLUSTER_DATA_LOSS), (Zk, CLUSTER_DATA_LOSS)]),
     // On a busy machine an election takes seconds.
-    Row {
-        leases: 6,
-        ..Row::new(43, "each server stopped and killed in turn, data kept", REMOTE, rolling)
+    FaultSpec {
+        ttl_factor: 6,
+        ..FaultSpec::new(43, "each server stopped and killed in turn, data kept", REMOTE, rolling_restart)
             .quick(&[Setnx, Etcd, Zk])
     },
-    Row::new(46, "one voter of three restarted from an older snapshot", Q, |lab, _| voter(lab, true))
-        .overlapping()
-        .limits(&[(
-            Redlock,
-            Expected::Limit(
-                BELIEF,
-                "what a server loads from its disk is believed: a snapshot older than a vote takes the vote back",
-            ),
-        )]),
+    FaultSpec::new(46, "one voter of three restarted from an older snapshot", REDLOCK, |lab, _| {
+        voter_loses_data(lab, true)
+    })
+    .allow_overlap()
+    .limitations(&[(Redlock, STALE_SNAPSHOT)]),
 ];
 
-/// Data as it is now, to be put back later: what a machine has on its disk when the power fails.
+/// A copy of a server's data. Restoring it simulates a power failure that loses all later writes.
 struct Snapshot<'a>(&'a Redis, tempfile::TempDir);
 
 impl<'a> Snapshot<'a> {
@@ -89,7 +98,7 @@ impl<'a> Snapshot<'a> {
     }
 
     /// Kills the server, and starts it with this data.
-    fn put_back(&self) -> Result<()> {
+    fn restore(&self) -> Result<()> {
         self.0.kill()?;
         std::fs::remove_dir_all(self.0.data())?;
         copy_all(self.1.path(), &self.0.data())?;
@@ -103,52 +112,59 @@ fn copy_all(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A holder whose servers forgot its hold must be told by its next renewal, and what it does late be refused.
-fn told_of_the_loss(lab: &Lab<'_>, holder: &Agent, lock: &str) -> Result<()> {
+/// Expects that a holder whose servers lost its lock detects that by its next renewal, and then cannot write.
+fn expect_loss_detected(lab: &Lab<'_>, holder: &Agent, lock: &str) -> Result<()> {
     lab.expect_lost(holder, lock);
-    lab.expect(Invariant::ActsLate, !holder.work(lock, Gap::None)?, "and works no more");
+    lab.expect(
+        Invariant::UseAfterLoss,
+        !holder.work(lock, WritePause::None)?,
+        "a former holder cannot write",
+    );
     lab.release_lost(holder, lock)
 }
 
-/// All servers come back without data, or with the data of before the acquire; of several Redis, as many as the
-/// majority can do without, which a hold with all votes outlives.
-fn set_back(lab: &Lab<'_>, to_snapshots: bool) -> Result<()> {
-    let (holder, rival): (Agent, Agent) = (lab.agent()?, lab.agent()?);
-    let is_outlived = lab.backend == Redlock;
-    let count = lab.servers.count() - if is_outlived { lab.servers.majority() } else { 0 };
+/// All servers restart without data, or with a snapshot from before the acquire. On Redlock, only the largest minority
+/// does, which a lock with all votes survives.
+fn servers_lose_data(lab: &Lab<'_>, to_snapshots: bool) -> Result<()> {
+    let holder = lab.start_agent()?;
+    let contender = lab.start_agent()?;
+    let lock_survives = lab.backend == Redlock;
+    let count = lab.servers.count() - if lock_survives { lab.servers.majority() } else { 0 };
     let snapshots =
         (0..if to_snapshots { count } else { 0 }).map(|index| Snapshot::take(lab.servers.redis(index)));
     let snapshots = snapshots.collect::<Result<Vec<_>>>()?;
     // A snapshot has the load's lock as held, so only another lock is free after it is restored.
-    let lock = if is_outlived || to_snapshots { "kept" } else { LOCK };
+    let lock = if lock_survives || to_snapshots { "kept" } else { LOCK };
     holder.hold(lock)?;
-    let data = if to_snapshots { "with the data of before" } else { "without data" };
-    let fault = lab.fault(format!("SIGKILL of {count} servers, and a restart {data}"));
+    let data = if to_snapshots { "with older data" } else { "without data" };
+    let fault = lab.begin_fault(format!("SIGKILL of {count} servers, and a restart {data}"));
     if to_snapshots {
-        snapshots.iter().try_for_each(Snapshot::put_back)?;
-    } else if is_outlived {
+        snapshots.iter().try_for_each(Snapshot::restore)?;
+    } else if lock_survives {
         (0..count).try_for_each(|index| lab.servers.redis(index).restart_without_data())?;
     } else {
         lab.servers.empty()?;
     }
     fault.fired(format!("process {:?} serves {data}", lab.servers.at(0).pid()));
-    if !is_outlived {
-        if to_snapshots && rival.acquire(lock, How::Try)?.is_ok() {
-            rival.release(lock)?.ok();
+    if !lock_survives {
+        if to_snapshots && contender.acquire(lock, AcquireMode::Try)?.is_ok() {
+            contender.release(lock)?.ok();
         }
         fault.end();
-        return told_of_the_loss(lab, &holder, lock);
+        return expect_loss_detected(lab, &holder, lock);
     }
-    lab.cycles("rounds of the majority", 3)?;
-    lab.let_pass(lab.ttl);
+    lab.wait_for_cycles("lock cycles of the majority", 3)?;
+    lab.sleep(lab.ttl);
     fault.end();
-    lab.release_kept(&holder, lock)
+    lab.release_held(&holder, lock)
 }
 
-/// A hold has three votes of five, and one of the three servers comes back without them: it must not vote again before
-/// every lease of before is over. With a snapshot of before the vote, which it takes for the truth, it does.
-fn voter(lab: &Lab<'_>, to_snapshot: bool) -> Result<()> {
-    let (victim, other, redis) = (lab.agent()?, lab.agent()?, lab.servers.redis(0));
+/// A lock has three of five votes, and one of those servers restarts without its data. It must not vote again until all
+/// earlier leases have expired. If it restarts from an older snapshot, it cannot detect the data loss, and does vote.
+fn voter_loses_data(lab: &Lab<'_>, to_snapshot: bool) -> Result<()> {
+    let victim = lab.start_agent()?;
+    let other = lab.start_agent()?;
+    let redis = lab.servers.redis(0);
     for proxy in &victim.process.proxies[lab.servers.majority()..] {
         proxy.reject_connections(true);
         proxy.reset_all();
@@ -157,208 +173,219 @@ fn voter(lab: &Lab<'_>, to_snapshot: bool) -> Result<()> {
         let snapshot = Snapshot::take(redis)?;
         let lock = if to_snapshot { "kept" } else { LOCK };
         victim.hold(lock)?;
-        let fault = lab.fault("SIGKILL of one of three voters, and a restart without its vote");
+        let fault = lab.begin_fault("SIGKILL of one of three voters, and a restart without its vote");
         if to_snapshot {
-            snapshot.put_back()?
+            snapshot.restore()?
         } else {
             redis.restart_without_data()?
         }
         fault.fired(format!("process {:?} serves older data, or none", redis.pid()));
-        if to_snapshot && other.acquire(lock, How::For(lab.ttl.as_millis() as u64))?.is_ok() {
+        if to_snapshot && other.acquire(lock, AcquireMode::For(lab.ttl.as_millis() as u64))?.is_ok() {
             other.release(lock)?.ok();
         }
         fault.end();
-        lab.let_pass(lab.ttl * 3 / 2);
+        lab.sleep(lab.ttl * 3 / 2);
         victim.release(lock)?.ok();
-        lab.cycles("rounds after the restart", 3)?;
+        lab.wait_for_cycles("lock cycles after the restart", 3)?;
     }
     Ok(())
 }
 
-/// Every server is stopped for a moment, and then killed and restarted with its data, one after another, the leader
-/// too: neither the holder nor who waits for it loses anything.
-fn rolling(lab: &Lab<'_>, _: &Load) -> Result<()> {
-    let (holder, waiter) = (lab.agent()?, lab.agent()?);
+/// Each server in turn, including the leader, is briefly paused, and then killed and restarted with its data. This must
+/// affect neither the holder nor its waiter.
+fn rolling_restart(lab: &Lab<'_>, _: &Load) -> Result<()> {
+    let holder = lab.start_agent()?;
+    let waiter = lab.start_agent()?;
     holder.hold("kept")?;
-    let waiting = waiter.wait_for("kept")?;
-    let others_serve =
-        || if lab.servers.count() > 1 { lab.cycles("rounds without the server", 3) } else { Ok(()) };
+    let pending = waiter.start_acquire("kept")?;
+    let others_serve = || {
+        if lab.servers.count() > 1 {
+            lab.wait_for_cycles("lock cycles without the server", 3)
+        } else {
+            Ok(())
+        }
+    };
     for (index, server) in lab.servers.servers().into_iter().enumerate() {
-        let fault = lab.fault(format!("SIGSTOP and SIGKILL of server {index}, and a restart with its data"));
+        let fault =
+            lab.begin_fault(format!("SIGSTOP and SIGKILL of server {index}, and a restart with its data"));
         let old = server.pid();
         server.pause()?;
         others_serve()?;
         server.resume()?;
-        lab.cycles("rounds when the server goes on", 3)?;
+        lab.wait_for_cycles("lock cycles after the server resumes", 3)?;
         server.kill()?;
         others_serve()?;
         server.restart()?;
         fault.fired(format!("process {old:?} was killed, {:?} serves", server.pid()));
         fault.end();
-        lab.cycles("rounds after the restart", 3)?;
+        lab.wait_for_cycles("lock cycles after the restart", 3)?;
     }
-    if let Some(cluster) = lab.servers.of::<EtcdCluster>() {
+    if let Some(cluster) = lab.servers.downcast::<EtcdCluster>() {
         change_members(lab, cluster)?;
     }
-    let verified = holder.ask(Command::Verify { lock: "kept".to_owned() })?;
-    lab.expect(Invariant::Owner, verified.is_ok(), format!("the servers still have the hold: {verified:?}"));
-    lab.release_kept(&holder, "kept")?;
-    lab.expect_served(&waiter, &waiting, "kept", lab.recovery())
+    let verified = holder.call(Command::Verify { lock: "kept".to_owned() })?;
+    lab.expect(Invariant::Owner, verified.is_ok(), format!("the servers still have the lock: {verified:?}"));
+    lab.release_held(&holder, "kept")?;
+    lab.expect_served(&waiter, &pending, "kept", lab.recovery_timeout())
 }
 
-/// A member joins, gets a vote, and leaves again.
+/// Adds a member to the cluster, promotes it to a voter, and removes it again.
 fn change_members(lab: &Lab<'_>, cluster: &EtcdCluster) -> Result<()> {
-    let fault = lab.fault("a member joins and leaves");
-    // etcd lets nobody in before its members have seen each other for some seconds.
-    let joined = eventually("a new member", PATIENCE, || cluster.add_learner())?;
-    let status: Value = serde_json::from_str(&joined.call("/v3/maintenance/status", "{}")?)?;
-    let id = status["header"]["member_id"].as_str().context("etcd tells no member")?.to_owned();
-    let at_leader = |what: &str| {
-        let path = format!("/v3/cluster/member/{what}");
+    let fault = lab.begin_fault("a member joins and leaves");
+    // etcd rejects new members until the existing ones have been connected for a few seconds.
+    let learner = eventually("a new member", HANG_TIMEOUT, || cluster.add_learner())?;
+    let status: Value = serde_json::from_str(&learner.call("/v3/maintenance/status", "{}")?)?;
+    let id = status["header"]["member_id"].as_str().context("etcd returned no member ID")?.to_owned();
+    let call_leader = |action: &str| {
+        let path = format!("/v3/cluster/member/{action}");
         cluster[cluster.leader()?].call(&path, &format!(r#"{{"ID": "{id}"}}"#))
     };
-    eventually("the vote of the new member", PATIENCE, || at_leader("promote"))?;
-    lab.cycles("rounds with four members", 5)?;
-    at_leader("remove")?;
+    eventually("the promotion of the new member", HANG_TIMEOUT, || call_leader("promote"))?;
+    lab.wait_for_cycles("lock cycles with four members", 5)?;
+    call_leader("remove")?;
     fault.fired(format!("member {id} was promoted and removed"));
     fault.end();
-    lab.cycles("rounds with three members", 5)
+    lab.wait_for_cycles("lock cycles with three members", 5)
 }
 
-/// The leader is cut off from the others, for more than a lease, with a holder that knows no other server.
-fn leader_cut_off(lab: &Lab<'_>, _: &Load) -> Result<()> {
+/// The leader is partitioned from the other servers for more than a TTL, and the holder is only connected to it.
+fn leader_partitioned(lab: &Lab<'_>, _: &Load) -> Result<()> {
     let leader = lab.servers.leader()?;
     let servers = Some(vec![lab.servers.at(leader).address()]);
-    let (holder, rival) = (lab.special_agent(Special { servers, ..Special::default() })?, lab.agent()?);
+    let holder = lab.start_agent_with(AgentOptions { servers, ..AgentOptions::default() })?;
+    let contender = lab.start_agent()?;
     holder.hold("kept")?;
-    let waiting = rival.wait_for("kept")?;
-    let fault = lab.fault(format!("server {leader}, which leads, is cut off from the others"));
+    let pending = contender.start_acquire("kept")?;
+    let fault = lab.begin_fault(format!("the leader, server {leader}, is partitioned from the others"));
     lab.servers.isolate(leader)?;
-    if let Some(ensemble) = lab.servers.of::<ZooKeeperCluster>() {
-        let is_deserted = || match ensemble.node(leader).mode() {
+    if let Some(ensemble) = lab.servers.downcast::<ZooKeeperCluster>() {
+        let has_stopped_serving = || match ensemble.node(leader).mode() {
             Ok(mode) => anyhow::bail!("it is {mode}"),
-            Err(error) => Ok(format!("server {leader} serves nobody: {error:#}")),
+            Err(error) => Ok(format!("server {leader} has stopped serving: {error:#}")),
         };
-        fault.fired(eventually("a leader that serves nobody", PATIENCE, is_deserted)?);
+        fault.fired(eventually("the leader to stop serving", HANG_TIMEOUT, has_stopped_serving)?);
         lab.expect_lost(&holder, "kept");
     } else {
-        let next = eventually("another leader", PATIENCE, || {
+        let next = eventually("another leader", HANG_TIMEOUT, || {
             let next = lab.servers.leader()?;
-            ensure!(next != leader, "server {next} leads");
+            ensure!(next != leader, "server {next} is still the leader");
             Ok(next)
         })?;
         fault.fired(format!("the others follow server {next}"));
-        lab.cycles("rounds under the next leader", 3)?;
-        // It still tells the next leader what its clients ask for, so the hold may stand, or not.
-        lab.let_pass(lab.ttl);
+        lab.wait_for_cycles("lock cycles under the next leader", 3)?;
+        // The old leader still forwards its clients' requests to the new one, so the lock may or may not survive.
+        lab.sleep(lab.ttl);
     }
-    lab.let_pass(lab.ttl);
+    lab.sleep(lab.ttl);
     lab.servers.rejoin(leader)?;
     fault.end();
     holder.release("kept")?.ok();
-    lab.expect_served(&rival, &waiting, "kept", lab.recovery() + lab.ttl)?;
+    lab.expect_served(&contender, &pending, "kept", lab.recovery_timeout() + lab.ttl)?;
     lab.expect_free("kept")
 }
 
-/// Redis has no memory for more keys: acquires fail, releases and renewals do not.
+/// Redis is out of memory. Acquires must fail, but releases and renewals must still work.
 fn memory_full(lab: &Lab<'_>, _: &Load) -> Result<()> {
-    let holder = lab.agent()?;
+    let holder = lab.start_agent()?;
     holder.hold("kept")?;
-    let fault = lab.fault("maxmemory is below what is used");
+    let fault = lab.begin_fault("maxmemory is below the current usage");
     let set = |value: &str| {
         let command = ["CONFIG", "SET", "maxmemory", value];
         (0..lab.servers.count()).try_for_each(|index| lab.servers.redis(index).command(&command).map(drop))
     };
     set("1")?;
-    let refused = holder.acquire("other", How::Try)?;
-    fault.fired(format!("an acquire answers {refused:?}"));
-    lab.expect_unavailable(&refused);
-    lab.let_pass(lab.ttl * 2);
-    lab.release_kept(&holder, "kept")?;
+    let outcome = holder.acquire("other", AcquireMode::Try)?;
+    fault.fired(format!("an acquire returned {outcome:?}"));
+    lab.expect_unavailable(&outcome);
+    lab.sleep(lab.ttl * 2);
+    lab.release_held(&holder, "kept")?;
     set("0")?;
     fault.end();
     Ok(())
 }
 
-/// The primary dies before its replica has the hold, and the replica takes over.
+/// The primary dies before the lock has been replicated, and the replica takes over.
 fn failover(lab: &Lab<'_>) -> Result<()> {
     if lab.backend == OnPostgres {
         let primary = Postgres::start()?;
-        let follow = || {
+        let start_replica = || {
             let standby = primary.standby()?;
             standby.sql("ALTER SYSTEM SET primary_conninfo = ''")?;
             standby.sql("SELECT pg_reload_conf()")?;
-            eventually("a standby that hears no more", PATIENCE, || {
+            eventually("the standby to stop replicating", HANG_TIMEOUT, || {
                 let receivers = standby.sql("SELECT count(*) FROM pg_stat_wal_receiver")?;
-                ensure!(receivers == "0", "it still listens");
+                ensure!(receivers == "0", "it is still receiving WAL");
                 Ok(())
             })?;
             Ok(standby)
         };
-        return replaced(lab, &primary, follow, Postgres::promote);
+        return fail_over_to_replica(lab, &primary, start_replica, Postgres::promote);
     }
     let master = Redis::start()?;
     let link = Proxy::start(master.address())?;
-    let follow = || {
+    let start_replica = || {
         let replica = Redis::builder().replica_of(link.port()).start()?;
         link.set(Direction::ToClient, Behaviour::Stall);
         Ok(replica)
     };
-    replaced(lab, &master, follow, |replica| {
+    fail_over_to_replica(lab, &master, start_replica, |replica| {
         link.reject_connections(true);
         link.reset_all();
         replica.command(&["REPLICAOF", "NO", "ONE"]).map(drop)
     })
 }
 
-/// Replaces `primary` by a server that lacks all since it began to `follow`.
-fn replaced<S: Server>(
+/// Replaces `primary` with a replica that is missing every write since `start_replica` returned.
+fn fail_over_to_replica<S: Server>(
     lab: &Lab<'_>,
     primary: &S,
-    follow: impl FnOnce() -> Result<S>,
+    start_replica: impl FnOnce() -> Result<S>,
     promote: impl FnOnce(&S) -> Result<()>,
 ) -> Result<()> {
-    // Not the load's lock, which the replica considers held until that lease has expired.
-    let lock: &str = "kept";
-    let of = |server: &S| Special { servers: Some(vec![server.address()]), ..Special::default() };
-    let load = lab.load_with(|| of(primary))?;
-    let (holder, rival) = (lab.special_agent(of(primary))?, lab.special_agent(of(primary))?);
-    let replica = follow()?;
+    // Don't use the load's lock, which the replica considers held until that lease has expired.
+    let lock = "kept";
+    let options_for =
+        |server: &S| AgentOptions { servers: Some(vec![server.address()]), ..AgentOptions::default() };
+    let load = lab.load_with(|| options_for(primary))?;
+    let holder = lab.start_agent_with(options_for(primary))?;
+    let contender = lab.start_agent_with(options_for(primary))?;
+    let replica = start_replica()?;
     holder.hold(lock)?;
-    let fault = lab.fault("the primary is killed, and a replica that lags is promoted");
+    let fault = lab.begin_fault("the primary is killed, and a replica that lags is promoted");
     primary.kill()?;
     promote(&replica)?;
-    for agent in load.agents.iter().chain([&holder, &rival]) {
+    for agent in load.agents.iter().chain([&holder, &contender]) {
         agent.process.proxies[0].retarget(replica.address());
         agent.reset();
     }
     fault.fired(format!("{} is the primary now", replica.address()));
-    if rival.acquire(lock, How::Try)?.is_ok() {
-        rival.release(lock)?.ok();
+    if contender.acquire(lock, AcquireMode::Try)?.is_ok() {
+        contender.release(lock)?.ok();
     }
     fault.end();
     lab.expect_lost(&holder, lock);
     lab.release_lost(&holder, lock)?;
-    lab.finish_with(Some(&load), || of(&replica))
+    lab.finish_with(Some(&load), || options_for(&replica))
 }
 
-/// An operator deletes what holds a lock.
-fn deleted(lab: &Lab<'_>, _: &Load) -> Result<()> {
-    let holder = lab.agent()?;
-    // Where the holder is told only by its next renewal, the next holder comes before.
-    let is_watched = lab.backend.has_entries();
+/// An operator deletes a held lock directly on the servers.
+fn lock_deleted(lab: &Lab<'_>, _: &Load) -> Result<()> {
+    let holder = lab.start_agent()?;
+    // If the holder only detects the loss at its next renewal, a contender acquires the lock before that.
+    let is_watched = lab.backend.has_queue_entries();
     let lock = if is_watched { "kept" } else { LOCK };
     holder.hold(lock)?;
-    let fault = lab.fault("an operator deletes the hold");
+    let fault = lab.begin_fault("an operator deletes the lock");
     lab.servers.delete(&lab.prefix, lock)?;
     let at = Instant::now();
-    fault.fired(format!("what held {lock:?} is gone"));
+    fault.fired(format!("the key of {lock:?} was deleted"));
     lab.expect_lost(&holder, lock);
-    let (took, bound) = (at.elapsed(), if is_watched { Duration::from_secs(1) } else { lab.ttl / 2 });
-    let text = format!("the holder is told within {bound:?}: {took:?}");
-    lab.expect(Invariant::Loss, took <= bound + Duration::from_millis(100), text);
+    let elapsed = at.elapsed();
+    let timeout = if is_watched { Duration::from_secs(1) } else { lab.ttl / 2 };
+    let text = format!("the holder detects the loss within {timeout:?}: {elapsed:?}");
+    lab.expect(Invariant::Loss, elapsed <= timeout + Duration::from_millis(100), text);
     fault.end();
     lab.release_lost(&holder, lock)?;
     holder.hold(lock)?;
-    lab.release_kept(&holder, lock)
+    lab.release_held(&holder, lock)
 }

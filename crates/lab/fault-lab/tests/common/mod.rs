@@ -1,9 +1,6 @@
 //! Runs one scenario of the lab as a test.
 
-use std::{
-    path::{Path, PathBuf},
-    process::{Command, Output},
-};
+use std::{path::Path, process::Command};
 
 use anyhow::{Result, ensure};
 use serde_json::json;
@@ -16,9 +13,9 @@ pub(crate) const CONTROL: u32 = 74;
 const SEED: u64 = 1;
 
 pub(crate) fn run(backend: &str, fault: u32) -> Result<()> {
-    let out: PathBuf = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("fault-{fault}-{backend}"));
+    let out = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("fault-{fault}-{backend}"));
     let options = json!({ "backend": [backend], "fault": [fault], "seed": SEED, "out": out });
-    let output: Output = Command::new(env!("CARGO_BIN_EXE_fault-lab")).arg(options.to_string()).output()?;
+    let output = Command::new(env!("CARGO_BIN_EXE_fault-lab")).arg(options.to_string()).output()?;
     let report = String::from_utf8(output.stdout)?;
     println!("{}{report}", String::from_utf8_lossy(&output.stderr));
     let command = format!("cargo xtask faults --backend {backend} --fault {fault} --seed {SEED}");

@@ -1,12 +1,12 @@
 //! The injected bugs, and the property that catches each of them.
 
-use planted_locks::Mistake;
+use planted_locks::LockBug;
 
 /// A bug that lock libraries have, or could have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Bug {
     /// A bug in the minimal lock, which doesn't use `Leased` from lock-core.
-    Minimal(Mistake),
+    Minimal(LockBug),
     CheckThenAct,
     ReleaseAlwaysSucceeds,
     OneOwnerForAllAttempts,
@@ -53,12 +53,12 @@ const fn case(bug: Bug, caught_by: &'static str, message: &'static str) -> Case 
 pub(crate) const CASES: &[Case] = &[
     case(Bug::CheckThenAct, "exclusion::clients_never_overlap", "two tasks held"),
     case(
-        Bug::Minimal(Mistake::TwoClaimsInABatch),
+        Bug::Minimal(LockBug::TwoClaimsInABatch),
         "many::concurrent_attempts_get_independent_results",
         "was granted to two attempts",
     ),
     case(
-        Bug::Minimal(Mistake::ReleaseWithoutOwner),
+        Bug::Minimal(LockBug::ReleaseWithoutOwner),
         "release::a_stale_release_frees_nothing",
         "must not affect the successor",
     ),
@@ -74,7 +74,7 @@ pub(crate) const CASES: &[Case] = &[
         "must be held, so an attempt must be rejected",
     ),
     case(
-        Bug::Minimal(Mistake::ReleaseTiedToFuture),
+        Bug::Minimal(LockBug::ReleaseTiedToFuture),
         "cancellation::a_release_dropped_at_any_poll_still_frees_the_key",
         "no trace",
     ),
@@ -113,7 +113,7 @@ pub(crate) const CASES: &[Case] = &[
     case(Bug::NoReauthentication, "maintenance::locks_survive_maintenance", "was lost"),
     case(Bug::OnlyFirstHundredRenewed, "many::one_locker_holds_a_thousand_keys", "must be held for longer"),
     case(
-        Bug::Minimal(Mistake::RenewalAfterRelease),
+        Bug::Minimal(LockBug::RenewalAfterRelease),
         "lease::nothing_is_renewed_after_a_release",
         "must not follow the release",
     ),
@@ -123,13 +123,13 @@ pub(crate) const CASES: &[Case] = &[
         "it must complete within",
     ),
     case(
-        Bug::Minimal(Mistake::DeadlineWithoutAnswer),
+        Bug::Minimal(LockBug::DeadlineWithoutResponse),
         "lease::a_loss_is_seen_by_the_deadline_when_servers_freeze",
         "was still considered held",
     ),
     case(Bug::RenewalRecreatesLock, "lease::a_renewal_does_not_recreate_a_deleted_lock", "must not create"),
     case(
-        Bug::Minimal(Mistake::ValidityFromReply),
+        Bug::Minimal(LockBug::ValidityFromReply),
         "lease::a_lease_starts_when_the_request_is_sent",
         "is considered valid for",
     ),
@@ -144,28 +144,28 @@ pub(crate) const CASES: &[Case] = &[
         "\\n\" must be free, but is held",
     ),
     case(
-        Bug::Minimal(Mistake::LossByTask),
+        Bug::Minimal(LockBug::LossByTask),
         "lease::a_starved_holder_sees_its_loss_on_the_first_check",
         "must see the loss on its first check",
     ),
-    case(Bug::Minimal(Mistake::LossRevived), "lease::a_loss_is_final", "must not be held again"),
+    case(Bug::Minimal(LockBug::LossRevived), "lease::a_loss_is_final", "must not be held again"),
     case(
-        Bug::Minimal(Mistake::LossNotTold),
+        Bug::Minimal(LockBug::LossNotSignaled),
         "run::run_stops_the_work_on_loss",
         "run of work whose lock is lost",
     ),
     case(
-        Bug::Minimal(Mistake::TryThatWaits),
+        Bug::Minimal(LockBug::TryThatWaits),
         "busy::try_lock_does_not_wait",
         "an attempt on a held key: it must complete",
     ),
     case(
-        Bug::Minimal(Mistake::WaitThatBlocksTheThread),
+        Bug::Minimal(LockBug::WaitThatBlocksTheThread),
         "timeouts::a_short_timeout_is_honored",
         "a wait of 200 ms: it must complete",
     ),
     case(
-        Bug::Minimal(Mistake::OptionsUnchecked),
+        Bug::Minimal(LockBug::OptionsUnchecked),
         "options::invalid_options_are_rejected",
         "must fail as InvalidInput",
     ),
