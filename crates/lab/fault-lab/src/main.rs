@@ -5,16 +5,16 @@
 mod agent;
 mod backend;
 mod checker;
+mod clock_shim;
 mod event;
 mod expected;
 mod gateway;
 mod history;
+mod injected_bugs;
 mod lab;
-mod planted;
 mod report;
 mod run;
 mod scenarios;
-mod shim;
 mod slow_disk;
 mod soak;
 mod spawner;
@@ -106,7 +106,7 @@ fn run(args: Args) -> Result<bool> {
     if let Some(tmpfs) = process::tmpfs_dir() {
         tempfile::env::override_temp_dir(tmpfs).expect("it is set once");
     }
-    let _clock = shim::prepare()?;
+    let _clock = clock_shim::prepare()?;
     if let Some(minutes) = args.minutes {
         return soak(&backends, Duration::try_from_secs_f64(minutes * 60.0)?, seed, &args.out);
     }

@@ -9,7 +9,7 @@ use crate::{
     backend::Backend,
     checker::{Faults, attempts},
     event::{MS, Nanos},
-    planted::BugCase,
+    injected_bugs::BugCase,
     run::{Outcome, Verdict},
     scenarios::Scenario,
 };

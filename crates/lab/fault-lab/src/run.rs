@@ -14,8 +14,8 @@ use crate::{
     checker::{self, Report},
     event::{Event, Invariant},
     expected::Expected,
+    injected_bugs::{BUG_CASES, BugCase},
     lab::{Lab, ServerSetup, Servers, Ticker},
-    planted::{BUG_CASES, BugCase},
     scenarios::{self, Scenario},
     store::{self, Store},
 };

@@ -7,7 +7,7 @@ use lock_core::{AnyLocker, Options, Result, backend::with_background};
 use lock_sharded::{MapSource, ShardedLocker};
 use tokio::runtime::Handle;
 
-use crate::{backend::Backend, planted};
+use crate::{backend::Backend, injected_bugs};
 
 use super::Setup;
 
@@ -25,7 +25,7 @@ pub(super) async fn connect(setup: &Setup) -> Result<AnyLocker> {
         let urls = &setup.urls;
         let scheme = match setup.backend {
             Backend::Minimal { bug, is_injected } => {
-                return planted::connect(bug, is_injected, urls, &options);
+                return injected_bugs::connect(bug, is_injected, urls, &options);
             }
             Backend::Sharded => {
                 return Ok(ShardedLocker::connect(MapSource::file(urls), options).await?.into());

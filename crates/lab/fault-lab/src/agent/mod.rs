@@ -2,9 +2,9 @@
 
 mod connect;
 mod contend;
-mod holding;
+mod held_lock;
+mod migration;
 mod mixed;
-mod moves;
 mod protocol;
 mod schedule;
 mod validity;
@@ -31,7 +31,7 @@ use crate::event::{AcquireMode, Event, EventKind, Response, now};
 pub(crate) use mixed::{KEYS, KEYS_WITHOUT_READERS};
 pub(crate) use protocol::{Command, Envelope, Halt, Pace, SETUP_VAR, Schedule, Setup, WritePause};
 
-use holding::{GuardCommand, HeldLock};
+use held_lock::{GuardCommand, HeldLock};
 
 /// The state that all tasks of an agent share.
 pub(crate) struct Agent {
@@ -159,7 +159,7 @@ impl Agent {
                 Err(error) => Err(error_parts(&error)),
             },
             Command::Move { lock, to, halt } => {
-                let moved = moves::move_slot(&self.setup, &lock, &to, halt).await;
+                let moved = migration::move_slot(&self.setup, &lock, &to, halt).await;
                 moved.map(|()| Response::Done).map_err(|error| error_parts(&error))
             }
             Command::Schedule(schedule) => {

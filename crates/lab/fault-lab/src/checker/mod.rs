@@ -2,9 +2,9 @@
 
 mod attempts;
 mod conflicts;
-mod effects;
 mod progress;
 mod runs;
+mod store_log;
 mod tokens;
 
 use crate::{
@@ -80,7 +80,7 @@ pub(crate) fn check(rules: &Rules, events: &[Event], log: &[Entry]) -> Report {
     let faults = Faults::from_events(events);
     let attempts = attempts(events);
     let mut report = Report { counts: count(&attempts, &faults, events), findings: Vec::new() };
-    effects::check(&attempts, log, rules.forbids_overlap, &mut report);
+    store_log::check(&attempts, log, rules.forbids_overlap, &mut report);
     progress::check(rules, &attempts, &faults, events, &mut report);
 
     let findings = &mut report.findings;

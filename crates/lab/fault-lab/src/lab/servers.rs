@@ -11,7 +11,7 @@ use test_cluster::{
     eventually, kube, minio, postgres, process::is_running, redis, tools::Version, zookeeper,
 };
 
-use crate::{backend::Backend, expected::Expected, shim::ClockShim};
+use crate::{backend::Backend, clock_shim::ClockShim, expected::Expected};
 
 use super::HANG_TIMEOUT;
 

@@ -7,9 +7,9 @@ use test_cluster::{Behaviour, Direction, Postgres, eventually};
 
 use super::{ALL, Expected, FaultSpec, Postgres as OnPostgres, REDIS, Redlock, Setnx};
 use crate::{
+    clock_shim::ClockShim,
     event::{AcquireMode, Invariant},
     lab::{Agent, AgentOptions, BOTH, HANG_TIMEOUT, LOCK, Lab, Load, ServerSetup, redis_name},
-    shim::ClockShim,
 };
 
 const REDIS_POSTGRES: &[super::Backend] = &[Setnx, Redlock, OnPostgres];

@@ -3,8 +3,8 @@
 mod batches;
 mod clocks;
 mod disks;
+mod migration;
 mod mixed;
-mod moves;
 mod network;
 mod once;
 mod processes;
@@ -201,7 +201,7 @@ pub(crate) fn all() -> Vec<Scenario> {
         disks::FAULTS,
         waiters::FAULTS,
         batches::FAULTS,
-        moves::FAULTS,
+        migration::FAULTS,
         versions::FAULTS,
         once::FAULTS,
         split_brain::FAULTS,

@@ -13,9 +13,9 @@ use test_cluster::eventually;
 use super::{FaultSpec, SETNX_ETCD_ZK};
 use crate::{
     agent::{Command, Schedule},
+    clock_shim::ClockShim,
     event::{EventKind, Invariant, MIN_CYCLES, Stage},
     lab::{Agent, AgentOptions, HANG_TIMEOUT, Lab, Pending, Version},
-    shim::ClockShim,
 };
 
 // The extra wait is needed because the checker only sees the waiters that execute a run, although one that finds its

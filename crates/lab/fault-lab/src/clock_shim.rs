@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context, Result, bail};
 use tempfile::{NamedTempFile, TempDir, TempPath};
 
-const SOURCE: &str = include_str!("shim.c");
+const SOURCE: &str = include_str!("clock_shim.c");
 
 /// The fake clock of one process. The process reads the settings from a file whenever it reads the time.
 #[derive(Debug)]
