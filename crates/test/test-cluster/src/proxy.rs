@@ -1,7 +1,7 @@
 //! A TCP proxy that breaks the network between a client and a server on demand.
 
-mod carrying;
 mod connection;
+mod forward;
 mod requests;
 mod shared;
 

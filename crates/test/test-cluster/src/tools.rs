@@ -1,6 +1,6 @@
 //! Finds the executables of servers: where a variable points, on PATH, or under `target/tools`.
 
-mod fetching;
+mod download;
 
 use std::{
     env,
@@ -13,8 +13,8 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 
-pub(crate) use self::fetching::find_or_fetch;
-pub use self::fetching::find_or_install;
+pub(crate) use self::download::find_or_fetch;
+pub use self::download::find_or_install;
 
 /// The Redis server.
 pub const REDIS_SERVER: Tool = Tool { name: "redis-server", env: "REDIS_SERVER_BIN" };

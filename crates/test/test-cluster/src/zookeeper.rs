@@ -4,7 +4,7 @@ mod builder;
 mod config;
 mod ensemble;
 mod installation;
-mod numbering;
+mod snapshot;
 
 use std::{env, net::SocketAddr, path::Path};
 
@@ -137,7 +137,7 @@ impl ZooKeeper {
         // It writes down all that it has when it starts.
         self.restart()?;
         self.kill()?;
-        numbering::set(&self.server.directory().join(DATA).join("version-2"), path, next)?;
+        snapshot::set(&self.server.directory().join(DATA).join("version-2"), path, next)?;
         self.restart()
     }
 
