@@ -1,4 +1,4 @@
-//! The same servers in containers, as `docker/compose.yaml` says.
+//! Runs test servers in containers, as defined in `docker/compose.yaml`.
 
 mod containers;
 mod engine;
@@ -16,7 +16,7 @@ pub use machine::Machine;
 /// The image that has systemd and cron.
 const MACHINE: &str = "machine";
 
-/// What the build of an image takes from the environment beside: how to reach a registry and Debian's packages.
+/// The environment variables that are passed to an image build, so that it can reach a registry and Debian's packages.
 const BUILD_VARIABLES: [&str; 4] = ["DEBIAN_MIRROR", "http_proxy", "https_proxy", "no_proxy"];
 
 /// Returns the images of the containers, which are stages of `docker/Dockerfile`.

@@ -1,4 +1,4 @@
-//! Real etcd servers: one alone, or a cluster.
+//! Real etcd servers, standalone or in a cluster.
 
 mod builder;
 mod gateway;
@@ -22,17 +22,17 @@ pub use member::Etcd;
 use member::Settings;
 
 /// How long a cluster may take to agree on a leader.
-const LEADER_BOUND: Scaled = Scaled::from_secs(20);
+const ELECTION_TIMEOUT: Scaled = Scaled::from_secs(20);
 
 /// The etcd server.
 pub const NEED: Need = Need {
     what: "etcd",
-    find: || needs::look_for(&tools::ETCD),
+    find: || needs::find_tool(&tools::ETCD),
     packages: Packages::System { debian: &["etcd-server"], brew: "etcd" },
     instead: "ETCD_BIN to the path of the etcd binary",
 };
 
-/// An etcd alone, or a cluster.
+/// A standalone etcd server or a cluster.
 pub const KIND: Kind = Kind {
     name: "etcd",
     about: "An etcd cluster with three nodes, or one",
@@ -63,7 +63,7 @@ fn leads(port: u16) -> Result<bool> {
     Ok(status.leader == status.member)
 }
 
-/// Several members of one etcd cluster, with quick settings: a silent leader is replaced within half a second.
+/// An etcd cluster with short timeouts: an unresponsive leader is replaced within half a second.
 ///
 /// It dereferences to the slice of its members. Dropping it kills them all and removes their data.
 ///
@@ -80,7 +80,7 @@ fn leads(port: u16) -> Result<bool> {
 #[derive(Debug)]
 pub struct EtcdCluster {
     members: Vec<Etcd>,
-    /// The names of the members and where they reach each other.
+    /// The members' names and peer URLs, in the format of `--initial-cluster`.
     peers: String,
     peer_proxies: Vec<Proxy>,
 }
@@ -102,7 +102,7 @@ impl Cluster for EtcdCluster {
         self.leader()
     }
 
-    /// It still hears the others: see [`peer_proxy`](Self::peer_proxy).
+    /// The member still receives messages from the others. See [`peer_proxy`](Self::peer_proxy).
     fn isolate(&self, server: usize) -> Result<()> {
         self.set_peer(server, Behaviour::Stall)
     }
@@ -118,7 +118,7 @@ impl EtcdCluster {
         Etcd::builder().start_cluster(members)
     }
 
-    /// Starts one member more, as a learner: it takes no part in votes and refuses most requests.
+    /// Adds a member as a learner, which doesn't vote and rejects most requests.
     pub fn add_learner(&self) -> Result<Etcd> {
         Etcd::builder().start_learner(self)
     }
@@ -136,28 +136,28 @@ impl EtcdCluster {
     /// Returns the proxy through which the others reach member `index`, if the cluster was built with
     /// [`proxied_peers`](EtcdBuilder::proxied_peers).
     ///
-    /// Members call each other to be told things. So a member whose proxy stalls is mute: it still hears the others
-    /// over the connections that it opened itself, and nothing that it says arrives.
+    /// A member receives messages over the connections that it opens to its peers. If its proxy stalls, it therefore
+    /// still receives their messages, but none of its own are delivered.
     pub fn peer_proxy(&self, index: usize) -> Option<&Proxy> {
         self.peer_proxies.get(index)
     }
 
     /// Returns the index of the leader that a majority agrees on; waits until there is one.
     pub fn leader(&self) -> Result<usize> {
-        eventually("a leader", LEADER_BOUND.get(), || {
-            let votes: Vec<_> = self.members.iter().filter_map(|member| member.status().ok()).collect();
-            // One that is dead may still be believed in by those that it led.
-            let leads = votes.iter().find(|vote| {
-                let supporters = votes.iter().filter(|other| other.leader == vote.member).count();
-                vote.leader == vote.member && supporters * 2 > self.len()
+        eventually("a leader", ELECTION_TIMEOUT.get(), || {
+            let statuses: Vec<_> = self.members.iter().filter_map(|member| member.status().ok()).collect();
+            // Followers may still report a leader that has died, so the leader must also report itself.
+            let elected = statuses.iter().find(|status| {
+                let supporters = statuses.iter().filter(|other| other.leader == status.member).count();
+                status.leader == status.member && supporters * 2 > self.len()
             });
-            let leader = leads.with_context(|| format!("the members say {votes:?}"))?.member;
+            let leader = elected.with_context(|| format!("the members report {statuses:?}"))?.member;
             let index = self.members.iter().position(|member| member.id() == Some(leader));
-            index.with_context(|| format!("{leader:x} is none of the members"))
+            index.with_context(|| format!("{leader:x} is not a member"))
         })
     }
 
-    /// Returns the index of some member that does not lead.
+    /// Returns the index of a member that is not the leader.
     pub fn follower(&self) -> Result<usize> {
         Ok((self.leader()? + 1) % self.len())
     }
@@ -165,25 +165,25 @@ impl EtcdCluster {
     /// Makes member `index` the leader.
     pub fn move_leader(&self, index: usize) -> Result<()> {
         let member = self[index].id().context("the member has never been ready")?;
-        eventually("the new leader", LEADER_BOUND.get(), || {
+        eventually("the new leader", ELECTION_TIMEOUT.get(), || {
             let leader = self.leader()?;
             if leader != index {
                 let target = format!(r#"{{"targetID": "{member}"}}"#);
                 self[leader].call("/v3/maintenance/transfer-leadership", &target)?;
             }
-            ensure!(self.leader()? == index, "another leads");
+            ensure!(self.leader()? == index, "another member is the leader");
             Ok(())
         })
     }
 
-    /// Kills all members and starts them again on their ports, having forgotten everything.
+    /// Kills all members, deletes their data, and restarts them on the same ports.
     pub fn restart_without_data(&self) -> Result<()> {
-        self.members.iter().try_for_each(Etcd::forget)?;
+        self.members.iter().try_for_each(Etcd::kill_and_remove_data)?;
         self.boot()?;
         self.members[0].settings.enable_password()
     }
 
-    /// Kills all members and starts them again on their ports and data.
+    /// Kills all members, and restarts them with the same ports and data.
     pub fn restart(&self) -> Result<()> {
         self.members.iter().try_for_each(Etcd::kill)?;
         self.boot()
@@ -196,7 +196,7 @@ impl EtcdCluster {
         Ok(())
     }
 
-    /// Starts all members at once, since one alone does not become ready.
+    /// Spawns all members before waiting for any, because a member only becomes ready once there is a quorum.
     fn boot(&self) -> Result<()> {
         self.members.iter().try_for_each(Etcd::spawn)?;
         self.members.iter().try_for_each(Etcd::wait_until_ready)

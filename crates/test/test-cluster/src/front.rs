@@ -1,4 +1,4 @@
-//! A front before a server that fails over: its clients stay connected to it and never hear of the change.
+//! A proxy that hides a failover from clients by keeping their connections open.
 
 use std::{
     io::{Read, Write},
@@ -12,10 +12,10 @@ use parking_lot::Mutex;
 
 use crate::ports;
 
-/// A port of its own that leads each client to the server that is the primary now, over one connection that it keeps.
+/// A proxy that forwards each client to the current primary. The client's connection stays open across a failover.
 ///
-/// Managed services of Redis have such a front. What a client had set up at the old server, such as a subscription, is
-/// gone without a word.
+/// Managed Redis services use such proxies. A client silently loses any state that it had on the old server, such as a
+/// subscription.
 #[derive(Debug)]
 pub struct Front {
     address: SocketAddr,
@@ -25,8 +25,8 @@ pub struct Front {
 #[derive(Debug)]
 struct State {
     target: SocketAddr,
-    /// How often the target was changed.
-    changes: u64,
+    /// Incremented whenever the target changes.
+    generation: u64,
     /// Connections to the target.
     servers: Vec<TcpStream>,
     clients: Vec<TcpStream>,
@@ -34,12 +34,12 @@ struct State {
 }
 
 impl Front {
-    /// Starts a front before `target`.
+    /// Starts a proxy in front of `target`.
     pub fn start(target: SocketAddr) -> Result<Front> {
-        let listener: TcpListener = ports::listen().context("cannot open a port for a front")?;
+        let listener: TcpListener = ports::listen().context("cannot open a port for a failover proxy")?;
         let address = listener.local_addr()?;
-        let (servers, clients) = Default::default();
-        let shared = Arc::new(Mutex::new(State { target, changes: 0, servers, clients, closed: false }));
+        let state = State { target, generation: 0, servers: Vec::new(), clients: Vec::new(), closed: false };
+        let shared = Arc::new(Mutex::new(state));
         thread::spawn({
             let shared = Arc::clone(&shared);
             move || {
@@ -60,11 +60,11 @@ impl Front {
         self.address
     }
 
-    /// Leads all clients to `target` from their next request on. A request that is under way is never answered.
+    /// Forwards all further requests to `target`. Requests that are in flight never get a response.
     pub fn switch(&self, target: SocketAddr) {
         let mut state = self.shared.lock();
         state.target = target;
-        state.changes += 1;
+        state.generation += 1;
         state.servers.drain(..).for_each(|server| close(&server));
     }
 }
@@ -76,56 +76,59 @@ impl Drop for Front {
         state.servers.drain(..).for_each(|server| close(&server));
         state.clients.drain(..).for_each(|client| close(&client));
         drop(state);
-        // The acceptor sees that it shall end when it has a connection in hand.
+        // Wake the acceptor thread, which only checks `closed` after it has accepted a connection.
         TcpStream::connect(self.address).ok();
     }
 }
 
-/// Carries requests until either side hangs up. All failures are that.
+/// Forwards requests until either side disconnects. Any error counts as a disconnect.
 fn serve(mut client: TcpStream, shared: &Arc<Mutex<State>>) {
     let Ok(clone) = client.try_clone() else { return };
     shared.lock().clients.push(clone);
-    let (mut connected, mut buffer) = (None, vec![0; 64 * 1024]);
+    let mut upstream = None;
+    let mut buffer = vec![0; 64 * 1024];
     while let Ok(length @ 1..) = client.read(&mut buffer) {
-        let changes = shared.lock().changes;
-        let server = match connected.take() {
-            Some((at, server)) if at == changes => Ok(server),
+        let generation = shared.lock().generation;
+        let server = match upstream.take() {
+            Some((connected_generation, server)) if connected_generation == generation => Ok(server),
             _ => connect(&client, shared),
         };
         let Ok(mut server) = server else { break };
         if server.write_all(&buffer[..length]).is_err() {
             break;
         }
-        connected = Some((changes, server));
+        upstream = Some((generation, server));
     }
     close(&client);
-    if let Some((_, server)) = connected {
+    if let Some((_, server)) = upstream {
         close(&server);
     }
 }
 
-/// Connects to the target, whose answers go to `client` from then on.
+/// Connects to the target, and starts forwarding its responses to `client`.
 fn connect(client: &TcpStream, shared: &Arc<Mutex<State>>) -> std::io::Result<TcpStream> {
-    let (target, changes) = {
+    let (target, generation) = {
         let state = shared.lock();
-        (state.target, state.changes)
+        (state.target, state.generation)
     };
     let server = TcpStream::connect(target)?;
     server.set_nodelay(true)?;
     client.set_nodelay(true)?;
     shared.lock().servers.push(server.try_clone()?);
-    let (mut answers, mut sink, shared) = (server.try_clone()?, client.try_clone()?, Arc::clone(shared));
+    let mut responses = server.try_clone()?;
+    let mut sink = client.try_clone()?;
+    let shared = Arc::clone(shared);
     thread::spawn(move || {
-        std::io::copy(&mut answers, &mut sink).ok();
-        // Only a server that hung up by itself ends the client's connection.
-        if shared.lock().changes == changes {
+        std::io::copy(&mut responses, &mut sink).ok();
+        // Disconnect the client if the server closed the connection, but not if `switch` did.
+        if shared.lock().generation == generation {
             close(&sink);
         }
     });
     Ok(server)
 }
 
-/// It fails only if the peer is gone.
+/// Ignores the result, because shutting down only fails if the peer has already disconnected.
 fn close(stream: &TcpStream) {
     stream.shutdown(Shutdown::Both).ok();
 }

@@ -1,4 +1,4 @@
-//! Servers that a person names by a variable, to be used by tests instead of servers of their own.
+//! External servers, which are specified in an environment variable so that tests don't start their own.
 
 use std::{
     env,
@@ -14,15 +14,15 @@ use crate::{
 
 const TIMEOUT: Scaled = Scaled::from_secs(5);
 
-/// Returns the URLs or addresses that `variable` names, separated by commas; `None` if it names none.
+/// Returns the comma-separated URLs or addresses in `variable`, or `None` if it is unset or empty.
 #[must_use]
 pub fn urls(variable: &str) -> Option<Vec<String>> {
     let urls = env::var(variable).ok().filter(|urls| !urls.is_empty())?;
     Some(urls.split(',').map(|url| url.trim().to_owned()).collect())
 }
 
-/// How the clients of one test reach servers that others may use too: through proxies, so that their connections can be
-/// counted, and under a prefix that nothing else uses.
+/// One test's access to servers that may be shared. Its clients connect through proxies, so that their connections can
+/// be counted, and use a unique prefix.
 #[derive(Debug)]
 pub struct Front {
     prefix: String,
@@ -31,21 +31,22 @@ pub struct Front {
 }
 
 impl Front {
-    /// Puts a proxy before each of `urls`, which may be addresses without a scheme.
+    /// Starts a proxy in front of each of `urls`, which may be addresses without a scheme.
     ///
     /// # Errors
     ///
-    /// One of them cannot be resolved, or speaks TLS, for which no proxy has the certificate. TLS to a `kube:` URL
+    /// Fails if a URL can't be resolved, or if it uses TLS, because the proxy has no certificate. TLS to a `kube:` URL
     /// is passed through, so its certificate must be valid for 127.0.0.1.
     pub fn of(urls: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Self> {
-        let (mut proxies, mut through) = (Vec::new(), Vec::new());
+        let mut proxies = Vec::new();
+        let mut proxied_urls = Vec::new();
         for url in urls {
-            let parts = Parts::of(url.as_ref())?;
+            let parts = UrlParts::parse(url.as_ref())?;
             let proxy = Proxy::start(parts.address()?)?;
-            through.push(format!("{}{}{}", parts.before, proxy.address(), parts.after));
+            proxied_urls.push(format!("{}{}{}", parts.before, proxy.address(), parts.after));
             proxies.push(proxy);
         }
-        Ok(Self { prefix: format!("test-{:016x}", rand::random::<u64>()), proxies, urls: through })
+        Ok(Self { prefix: format!("test-{:016x}", rand::random::<u64>()), proxies, urls: proxied_urls })
     }
 
     /// Returns the prefix for all names.
@@ -54,19 +55,19 @@ impl Front {
         &self.prefix
     }
 
-    /// Returns the prefix and the URLs in one text, for another process.
+    /// Encodes the prefix and the URLs as one string, to be passed to another process.
     #[must_use]
     pub fn address(&self) -> String {
         format!("{} {}", self.prefix, self.urls())
     }
 
-    /// Returns the prefix and the URLs in an [`address`](Self::address).
+    /// Splits an [`address`](Self::address) into the prefix and the URLs.
     #[must_use]
     pub fn parts(address: &str) -> (&str, &str) {
         address.split_once(' ').unwrap_or(("", address))
     }
 
-    /// Returns the same URLs with the proxies in the servers' place, separated by commas.
+    /// Returns the comma-separated URLs, with each server's address replaced by its proxy's.
     #[must_use]
     pub fn urls(&self) -> String {
         self.urls.join(",")
@@ -85,58 +86,59 @@ impl Front {
     }
 }
 
-/// Sends one command to the Redis at `url`, logged in if there is a password in it, and returns the answer.
+/// Sends one command to the Redis server at `url`, and returns the response. Authenticates first if the URL contains a
+/// password.
 pub fn redis(url: &str, command: &[&str]) -> Result<Value> {
-    let parts = Parts::of(url)?;
+    let parts = UrlParts::parse(url)?;
     let mut connection = Connection::open(parts.address()?, TIMEOUT.get())?;
-    let login = parts.before.rsplit('/').next().unwrap_or_default().trim_end_matches('@');
-    if let Some((user, password)) = login.split_once(':') {
+    let credentials = parts.before.rsplit('/').next().unwrap_or_default().trim_end_matches('@');
+    if let Some((user, password)) = credentials.split_once(':') {
         let user = if user.is_empty() { "default" } else { user };
-        let answer = connection.call(&["AUTH", user, password])?;
-        ensure!(!matches!(answer, Value::Error(_)), "Redis refused the password: {}", answer.text());
+        let response = connection.call(&["AUTH", user, password])?;
+        ensure!(!matches!(response, Value::Error(_)), "Redis rejected the password: {}", response.text());
     }
-    let answer = connection.call(command)?;
-    ensure!(!matches!(answer, Value::Error(_)), "Redis refused {}: {}", command[0], answer.text());
-    Ok(answer)
+    let response = connection.call(command)?;
+    ensure!(!matches!(response, Value::Error(_)), "Redis rejected {}: {}", command[0], response.text());
+    Ok(response)
 }
 
-/// A URL around the host and the port in it.
+/// A URL, split around its `host:port`.
 #[derive(Debug, PartialEq, Eq)]
-struct Parts<'a> {
+struct UrlParts<'a> {
     before: &'a str,
     host: &'a str,
     after: &'a str,
 }
 
-impl<'a> Parts<'a> {
-    fn of(url: &'a str) -> Result<Self> {
+impl<'a> UrlParts<'a> {
+    fn parse(url: &'a str) -> Result<Self> {
         // The host of an `s3://` URL is the bucket. The server is its endpoint.
         let server: usize = if url.starts_with("s3://") { url.find("endpoint=").unwrap_or(0) } else { 0 };
         let scheme = url[server..].find("://").map_or(0, |at| server + at + 3);
         ensure!(
             !matches!(&url[..scheme], "https://" | "rediss://"),
-            "servers for tests are reached without TLS, and {} names one with it",
+            "test servers must not use TLS, but the URL starts with {}",
             &url[..scheme]
         );
-        let ends: &[char] = if server > 0 { &['/', '&'] } else { &['/'] };
-        let end = url[scheme..].find(ends).map_or(url.len(), |at| scheme + at);
+        let delimiters: &[char] = if server > 0 { &['/', '&'] } else { &['/'] };
+        let end = url[scheme..].find(delimiters).map_or(url.len(), |at| scheme + at);
         let start = url[scheme..end].rfind('@').map_or(scheme, |at| scheme + at + 1);
         Ok(Self { before: &url[..start], host: &url[start..end], after: &url[end..] })
     }
 
     fn address(&self) -> Result<SocketAddr> {
         let resolved = self.host.to_socket_addrs();
-        let first = resolved.with_context(|| format!("{:?} is no host with a port", self.host))?.next();
+        let first = resolved.with_context(|| format!("{:?} is not a valid host and port", self.host))?.next();
         first.with_context(|| format!("{:?} has no address", self.host))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Parts;
+    use super::UrlParts;
 
     #[test]
-    fn the_host_is_found_in_every_kind_of_url() {
+    fn finds_the_host_in_every_kind_of_url() {
         for (url, before, host, after) in [
             ("redis://:p@ss@host:6379/0", "redis://:p@ss@", "host:6379", "/0"),
             ("http://host:2379", "http://", "host:2379", ""),
@@ -149,13 +151,13 @@ mod tests {
                 "&region=r",
             ),
         ] {
-            assert_eq!(Parts::of(url).unwrap(), Parts { before, host, after });
+            assert_eq!(UrlParts::parse(url).unwrap(), UrlParts { before, host, after });
         }
     }
 
     #[test]
-    fn tls_is_refused_without_a_word_of_the_password() {
-        let error = Parts::of("rediss://:secret@host:6379").unwrap_err().to_string();
+    fn tls_url_is_rejected_without_leaking_the_password() {
+        let error = UrlParts::parse("rediss://:secret@host:6379").unwrap_err().to_string();
         assert!(!error.contains("secret"), "{error}");
     }
 }

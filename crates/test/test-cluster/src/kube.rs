@@ -8,7 +8,7 @@ use std::{
     ffi::OsString,
     net::{SocketAddr, TcpStream},
     path::{Path, PathBuf},
-    process::{Command, Output},
+    process::Command,
     sync::Arc,
 };
 
@@ -19,7 +19,7 @@ use crate::{
     needs::{self, Need, Packages},
     ports,
     process::{self, Watched, wait_until_ready},
-    servers::one_process,
+    servers::impl_server,
     tools::{self, Tool},
 };
 
@@ -34,7 +34,7 @@ pub const KUBECTL: Tool = Tool { name: "kubectl", env: "KUBECTL_BIN" };
 
 const NEED: Need = Need {
     what: "Kubernetes",
-    find: || needs::look_for_all(&[API_SERVER, SCHEDULER, KUBECTL]),
+    find: || needs::find_tools(&[API_SERVER, SCHEDULER, KUBECTL]),
     packages: Packages::Conda(&["kubernetes-server=1.34.3", "kubernetes-client=1.34.3"]),
     instead: "KUBE_APISERVER_BIN, KUBE_SCHEDULER_BIN and KUBECTL_BIN to the paths of these programs",
 };
@@ -77,7 +77,7 @@ pub struct Kube {
     etcd: Arc<Etcd>,
 }
 
-one_process!(Kube);
+impl_server!(Kube);
 
 impl Kube {
     /// Starts a server, and waits until the namespace `default` exists.
@@ -88,7 +88,7 @@ impl Kube {
     /// Like [`start`](Self::start), but also accepts client certificates signed by the PEM certificate `client_ca`.
     pub fn start_with_client_ca(client_ca: Option<&str>) -> Result<Kube> {
         // Without the short election timeout of other tests, which costs CPU time.
-        let etcd: Arc<Etcd> = Arc::new(Etcd::builder().default_config().start()?);
+        let etcd = Arc::new(Etcd::builder().default_config().start()?);
         Self::start_on(&etcd, |directory| files::create(directory, client_ca))
     }
 
@@ -98,8 +98,9 @@ impl Kube {
     }
 
     fn start_on(etcd: &Arc<Etcd>, create_files: impl Fn(&Path) -> Result<()>) -> Result<Kube> {
-        ports::retry_if_taken(|| {
-            let (directory, port) = (process::directory("kube")?, ports::free()?);
+        ports::retry_on_conflict(|| {
+            let directory = process::directory("kube")?;
+            let port = ports::free()?;
             create_files(directory.path())?;
             let kubeconfig: PathBuf = files::write_kubeconfig(directory.path(), port)?;
             let mut flags: Vec<String> = files::flags(directory.path());
@@ -117,17 +118,16 @@ impl Kube {
                 .map(String::from),
             );
             let command_line: Vec<OsString> = isolated(&API_SERVER, directory.path(), &flags)?;
-            let server: Watched = Watched::new(directory, &command_line)?;
+            let server = Watched::new(directory, &command_line)?;
             // The server creates its certificate, which the gateway needs.
             server.serve(API_SERVER.name, port, |_| Ok(TcpStream::connect(ports::loopback(port))?))?;
-            let kube: Kube =
-                Kube { gateway: Gateway::start(&kubeconfig)?, server, port, etcd: Arc::clone(etcd) };
+            let kube = Kube { gateway: Gateway::start(&kubeconfig)?, server, port, etcd: Arc::clone(etcd) };
             kube.wait_until_ready()?;
             Ok(kube)
         })
     }
 
-    /// Returns the port for a client. It stays the same over restarts.
+    /// Returns the port for a client. It stays the same across restarts.
     pub fn port(&self) -> u16 {
         self.port
     }
@@ -165,7 +165,7 @@ impl Kube {
 
     /// Creates a namespace with a random name, and returns the name.
     pub fn create_namespace(&self) -> Result<String> {
-        let name: String = format!("test-{:016x}", rand::random::<u64>());
+        let name = format!("test-{:016x}", rand::random::<u64>());
         self.call("POST", "/api/v1/namespaces", &format!(r#"{{"metadata": {{"name": "{name}"}}}}"#))?;
         Ok(name)
     }
@@ -188,9 +188,8 @@ impl Kube {
     pub fn kubectl(&self, arguments: &[&str]) -> Result<String> {
         let mut flags: Vec<String> = vec![format!("--kubeconfig={}", self.kubeconfig().display())];
         flags.extend(arguments.iter().map(|&argument| argument.to_owned()));
-        let words: Vec<OsString> = isolated(&KUBECTL, self.server.directory(), &flags)?;
-        let output: Output =
-            Command::new(&words[0]).args(&words[1..]).output().context("cannot run kubectl")?;
+        let argv: Vec<OsString> = isolated(&KUBECTL, self.server.directory(), &flags)?;
+        let output = Command::new(&argv[0]).args(&argv[1..]).output().context("cannot run kubectl")?;
         ensure!(
             output.status.success(),
             "kubectl {arguments:?} failed: {}",
@@ -243,8 +242,7 @@ impl Cluster for Kube {
 /// Returns a command line that runs `tool` with an empty environment, so that it cannot find a real cluster.
 fn isolated(tool: &Tool, home: &Path, flags: &[String]) -> Result<Vec<OsString>> {
     // Collecting garbage less often saves CPU time.
-    let environment: [String; 4] =
-        ["env", "-i", "GOGC=400", &format!("HOME={}", home.display())].map(String::from);
+    let environment = ["env", "-i", "GOGC=400", &format!("HOME={}", home.display())].map(String::from);
     let command_line: Vec<OsString> = tools::find_or_install(tool, &KIND)?.command_line(flags);
     Ok(environment.into_iter().map(OsString::from).chain(command_line).collect())
 }

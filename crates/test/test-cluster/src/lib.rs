@@ -1,14 +1,14 @@
-//! Starts, kills, pauses and cuts off real servers for tests and examples.
+//! Starts, kills, pauses and partitions real servers for tests and examples.
 //!
-//! A [`Redis`] is a real `redis-server` on a free loopback port with throw-away data. It is gone when its
-//! handle is dropped, and also when the process that holds the handle is killed. A [`Proxy`] stands between
-//! a client and a server and breaks the network between them. Nothing here knows what a lock is.
+//! A [`Redis`] is a real `redis-server` on a free loopback port, with temporary data. It is removed when its handle is
+//! dropped, or when the process that owns the handle is killed. A [`Proxy`] injects network faults between a client and
+//! a server. This crate knows nothing about locks.
 //!
-//! [`servers`] describes all kinds alike, for tools that take any of them.
+//! [`servers`] defines a common interface, for tools that work with any kind of server.
 //!
-//! All calls block and are meant for the thread of a test. Those that wait do so with a bound and say, when
-//! it has passed, what they waited for and what they saw last; see [`eventually`]. So an error tells all that can be
-//! known: what was asked for, what the server said, and the end of its log if it did not start.
+//! All calls block, and are meant to run on the test's thread. Every wait has a timeout, whose error reports the
+//! expected condition and the last observed state (see [`eventually`]). Errors include the request, the server's
+//! response and, if the server failed to start, the end of its log.
 //!
 //! # Examples
 //!
@@ -67,7 +67,7 @@ pub use timing::{Scaled, scaled};
 pub use wait::eventually;
 pub use zookeeper::{ZooKeeper, ZooKeeperBuilder, ZooKeeperCluster};
 
-/// The servers that `cargo xtask` can download and start, and give to examples and people.
+/// The servers that `cargo xtask` can download and start, for examples and for manual use.
 pub const KINDS: &[&Kind] = &[
     &redis::VOLATILE,
     &etcd::KIND,

@@ -1,5 +1,5 @@
-//! Logins for the clients of tests, if `LOCK_TEST_LOGINS` is set: a user with the rights that docs/operations.md lists,
-//! and no others. Without the variable, everything here does nothing.
+//! Credentials for test clients. If `LOCK_TEST_LOGINS` is set, clients authenticate as a user who has exactly the
+//! permissions that docs/operations.md lists. Otherwise, these functions have no effect.
 
 use std::env;
 
@@ -7,46 +7,51 @@ use anyhow::{Result, bail, ensure};
 
 use crate::{RedisBuilder, given, resp::Value};
 
-/// The user, as the page has it.
+/// The user name, which matches docs/operations.md.
 pub const USER: &str = "clerk";
-/// The password of the user.
+/// The user's password.
 pub const PASSWORD: &str = "secret";
 
-const PAGE: &str = include_str!("../../../../docs/operations.md");
+const OPERATIONS_GUIDE: &str = include_str!("../../../../docs/operations.md");
 
-/// Returns the value of the variable: the kind of tokens that an etcd gives to those who log in, `simple` or `jwt`.
+/// Returns the value of `LOCK_TEST_LOGINS`, which is the type of auth token that etcd issues: `simple` or `jwt`.
 #[must_use]
 pub fn tokens() -> Option<String> {
     env::var("LOCK_TEST_LOGINS").ok().filter(|tokens| !tokens.is_empty())
 }
 
-/// Adds the user to a Redis, with the rights that the page lists below `heading`.
+/// Adds the user to a Redis server, with the permissions that docs/operations.md lists under `heading`.
 pub fn on_redis(redis: RedisBuilder, heading: &str) -> RedisBuilder {
     if tokens().is_some() { redis.config("user", redis_user(heading)) } else { redis }
 }
 
-/// Returns the user as a line of a configuration. The user's names begin as those of a [`Front`](given::Front).
+/// Returns the value of the `user` directive. It grants access to the prefixes that a [`Front`](given::Front)
+/// generates.
 fn redis_user(heading: &str) -> String {
-    let commands = PAGE.split(heading).nth(1).and_then(|rest| rest.split("```").nth(1)).unwrap_or_default();
-    let rights = commands.lines().filter_map(|line| line.strip_prefix("ACL SETUSER clerk "));
-    format!("{USER} {}", rights.collect::<Vec<_>>().join(" ").replace("lock:", "test-*:"))
+    let commands =
+        OPERATIONS_GUIDE.split(heading).nth(1).and_then(|rest| rest.split("```").nth(1)).unwrap_or_default();
+    let permissions = commands.lines().filter_map(|line| line.strip_prefix("ACL SETUSER clerk "));
+    format!("{USER} {}", permissions.collect::<Vec<_>>().join(" ").replace("lock:", "test-*:"))
 }
 
-/// Returns the URL of a Redis with the user in it.
+/// Adds the user's credentials to a Redis URL.
 #[must_use]
 pub fn in_url(url: &str) -> String {
-    let login = if tokens().is_some() { format!("://{USER}:{PASSWORD}@") } else { "://".to_owned() };
-    url.replacen("://", &login, 1)
+    let credentials = if tokens().is_some() { format!("://{USER}:{PASSWORD}@") } else { "://".to_owned() };
+    url.replacen("://", &credentials, 1)
 }
 
-/// Checks that the Redis at `url` has refused nothing but a look at its configuration, which may show passwords.
+/// Checks that the Redis server at `url` hasn't denied any command other than `CONFIG`. The user isn't allowed to read
+/// the configuration, because it may contain passwords.
 pub fn check_permissions(url: &str) -> Result<()> {
     if tokens().is_some() {
-        let Value::Array(refused) = given::redis(url, &["ACL", "LOG"])? else { bail!("the log is a list") };
-        for entry in refused {
-            let Value::Array(told) = entry else { bail!("an entry is a list") };
-            let told = told.iter().map(Value::text).collect::<Vec<_>>().join(" ");
-            ensure!(told.contains(" config"), "the page for operators lacks a right: {told}");
+        let Value::Array(denials) = given::redis(url, &["ACL", "LOG"])? else {
+            bail!("the ACL log is not an array")
+        };
+        for entry in denials {
+            let Value::Array(fields) = entry else { bail!("an ACL log entry is not an array") };
+            let fields = fields.iter().map(Value::text).collect::<Vec<_>>().join(" ");
+            ensure!(fields.contains(" config"), "docs/operations.md is missing a permission: {fields}");
         }
     }
     Ok(())
@@ -57,7 +62,7 @@ mod tests {
     use super::redis_user;
 
     #[test]
-    fn the_page_lists_rights_on_redis() {
+    fn operations_guide_lists_redis_permissions() {
         for heading in ["# Redis permissions", "# Redlock permissions"] {
             let user = redis_user(heading);
             assert!(user.starts_with("clerk on >secret ~test-*:* resetchannels &test-*:* +info "), "{user}");

@@ -16,7 +16,7 @@ use crate::{
     needs::{self, Need, Packages},
     ports,
     process::{self, DATA, Watched},
-    servers::one_process,
+    servers::impl_server,
     tools::{self, Executable, Tool},
 };
 
@@ -48,13 +48,13 @@ const SETTINGS: [(&str, &str); 6] = [
     ("MINIO_CI_CD", "on"),
 ];
 
-const RESPONSE_BOUND: Scaled = Scaled::from_secs(5);
+const RESPONSE_TIMEOUT: Scaled = Scaled::from_secs(5);
 
 const MINIO: Tool = Tool { name: "minio", env: "MINIO_BIN" };
 
 const NEED: Need = Need {
     what: "MinIO",
-    find: || needs::look_for_all(&[MINIO]),
+    find: || needs::find_tools(&[MINIO]),
     packages: Packages::Conda(&["minio-server=2025.01.20.14.49.07"]),
     instead: "MINIO_BIN to the path of the minio binary",
 };
@@ -83,7 +83,7 @@ pub struct Minio {
     port: u16,
 }
 
-one_process!(Minio);
+impl_server!(Minio);
 
 impl Cluster for Minio {
     fn servers(&self) -> Vec<&dyn Server> {
@@ -103,11 +103,11 @@ impl Minio {
     /// Starts a server on a free port, and waits until it is ready.
     pub fn start() -> Result<Minio> {
         let program: Executable = tools::find_or_install(&MINIO, &KIND)?;
-        ports::retry_if_taken(|| {
+        ports::retry_on_conflict(|| {
             let directory: TempDir = process::directory("minio")?;
             let port: u16 = ports::free()?;
-            let words: Vec<OsString> = command_line(&program, directory.path(), port);
-            let minio: Minio = Minio { server: Watched::new(directory, &words)?, port };
+            let argv: Vec<OsString> = command_line(&program, directory.path(), port);
+            let minio = Minio { server: Watched::new(directory, &argv)?, port };
             minio.restart()?;
             Ok(minio)
         })
@@ -153,25 +153,25 @@ pub fn url(port: u16) -> String {
 
 /// The server gets a clean environment, because `MINIO_*` variables could connect it to other services.
 fn command_line(program: &Executable, directory: &Path, port: u16) -> Vec<OsString> {
-    let mut home: OsString = OsString::from("HOME=");
+    let mut home = OsString::from("HOME=");
     home.push(directory);
-    let mut words: Vec<OsString> = vec!["env".into(), "-i".into(), "PATH=/usr/bin:/bin".into(), home];
-    words.extend(SETTINGS.map(|(name, value)| OsString::from(format!("{name}={value}"))));
-    words.extend(program.command_line(&[
+    let mut argv: Vec<OsString> = vec!["env".into(), "-i".into(), "PATH=/usr/bin:/bin".into(), home];
+    argv.extend(SETTINGS.map(|(name, value)| OsString::from(format!("{name}={value}"))));
+    argv.extend(program.command_line(&[
         "server",
         "--quiet",
         "--address",
         &ports::loopback(port).to_string(),
     ]));
-    words.push(directory.join(DATA).into());
-    words
+    argv.push(directory.join(DATA).into());
+    argv
 }
 
 fn check_health(port: u16) -> Result<()> {
-    let mut stream: TcpStream = TcpStream::connect(ports::loopback(port))?;
-    stream.set_read_timeout(Some(RESPONSE_BOUND.get()))?;
+    let mut stream = TcpStream::connect(ports::loopback(port))?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT.get()))?;
     stream.write_all(b"GET /minio/health/cluster HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n")?;
-    let mut status: String = String::new();
+    let mut status = String::new();
     BufReader::new(stream).read_line(&mut status)?;
     ensure!(status.split(' ').nth(1) == Some("200"), "its health check returned {status:?}");
     Ok(())

@@ -21,7 +21,7 @@ pub struct Need {
     pub find: fn() -> Lookup,
     /// The packages that contain it.
     pub packages: Packages,
-    /// The variable that a person can set instead, and to what. It follows the words "or set".
+    /// Which variable to set instead of installing it, and to what. In messages, this follows the words "or set".
     pub instead: &'static str,
 }
 
@@ -55,7 +55,7 @@ pub enum Lookup {
 /// Slows down the disk of a server, for fault injection. Linux only.
 pub const STRACE: Need = Need {
     what: "strace",
-    find: || look_for(&tools::STRACE),
+    find: || find_tool(&tools::STRACE),
     packages: Packages::System { debian: &["strace"], brew: "strace" },
     instead: "STRACE_BIN to the path of the strace binary",
 };
@@ -69,66 +69,64 @@ impl Need {
 }
 
 /// Looks for `tool`, and checks that it runs.
-pub(crate) fn look_for(tool: &Tool) -> Lookup {
+pub(crate) fn find_tool(tool: &Tool) -> Lookup {
     match tools::find(tool) {
-        Ok(found) => runs(&found, "--version"),
-        Err(error) => absent(error, &[tool.env]),
+        Ok(found) => check_runs(&found, "--version"),
+        Err(error) => not_found(error, &[tool.env]),
     }
 }
 
 /// Looks for all of `wanted`, without running them.
-pub(crate) fn look_for_all(wanted: &[Tool]) -> Lookup {
+pub(crate) fn find_tools(wanted: &[Tool]) -> Lookup {
     let mut paths: Vec<String> = Vec::new();
     for tool in wanted {
         match tools::find(tool) {
             Ok(found) => paths.push(found.path.display().to_string()),
-            Err(error) => return absent(error, &[tool.env]),
+            Err(error) => return not_found(error, &[tool.env]),
         }
     }
     Lookup::Found(paths.join(", "))
 }
 
 /// Checks that `found` runs. One of our own downloads that doesn't counts as missing, because it was interrupted.
-pub(crate) fn runs(found: &Executable, argument: &str) -> Lookup {
+pub(crate) fn check_runs(found: &Executable, argument: &str) -> Lookup {
     match output(&found.command_line(&[argument])) {
-        Ok(output) => Lookup::Found(format!("{}, {}", number(&output), found.path.display())),
+        Ok(output) => Lookup::Found(format!("{}, {}", version_or_first_line(&output), found.path.display())),
         Err(error) if found.path.starts_with(tools::tools_root()) => Lookup::Missing(error),
         Err(error) => Lookup::Broken(error),
     }
 }
 
 /// Classifies the `error` of a search in which `variables` take precedence.
-pub(crate) fn absent(error: Error, variables: &[&str]) -> Lookup {
-    let is_chosen = variables.iter().any(|name| env::var_os(name).is_some_and(|value| !value.is_empty()));
-    if is_chosen { Lookup::Broken(error) } else { Lookup::Missing(error) }
+pub(crate) fn not_found(error: Error, variables: &[&str]) -> Lookup {
+    let is_overridden = variables.iter().any(|name| env::var_os(name).is_some_and(|value| !value.is_empty()));
+    if is_overridden { Lookup::Broken(error) } else { Lookup::Missing(error) }
 }
 
-/// Runs a command that must succeed, and returns what it printed to both outputs.
-fn output(words: &[OsString]) -> Result<String> {
-    let program = words[0].display();
-    let Output { status, stdout, stderr } = Command::new(&words[0])
-        .args(&words[1..])
-        .output()
-        .with_context(|| format!("cannot run {program}"))?;
-    let output: String = String::from_utf8_lossy(&[stdout, stderr].concat()).trim().to_owned();
+/// Runs a command that must succeed, and returns its stdout followed by its stderr.
+fn output(argv: &[OsString]) -> Result<String> {
+    let program = argv[0].display();
+    let Output { status, stdout, stderr } =
+        Command::new(&argv[0]).args(&argv[1..]).output().with_context(|| format!("cannot run {program}"))?;
+    let output = String::from_utf8_lossy(&[stdout, stderr].concat()).trim().to_owned();
     ensure!(status.success(), "{program} failed: {output}");
     Ok(output)
 }
 
 /// Returns the version in `output`, or else its first line.
-fn number(output: &str) -> String {
+fn version_or_first_line(output: &str) -> String {
     let first_line = || output.lines().next().unwrap_or_default().to_owned();
     Version::find(output).map_or_else(first_line, |version| version.to_string())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Lookup, absent};
+    use super::{Lookup, not_found};
 
     #[test]
-    fn fetching_does_not_help_against_a_variable() {
-        let look = |variable| absent(anyhow::anyhow!("not found"), &[variable]);
-        assert!(matches!(look("PATH"), Lookup::Broken(_)));
-        assert!(matches!(look("NO_SUCH_VARIABLE"), Lookup::Missing(_)));
+    fn failed_lookup_is_broken_only_if_a_variable_overrides_the_path() {
+        let classify = |variable| not_found(anyhow::anyhow!("not found"), &[variable]);
+        assert!(matches!(classify("PATH"), Lookup::Broken(_)));
+        assert!(matches!(classify("NO_SUCH_VARIABLE"), Lookup::Missing(_)));
     }
 }

@@ -1,4 +1,4 @@
-//! PgBouncer before a PostgreSQL server, in transaction mode.
+//! PgBouncer in transaction mode, in front of a PostgreSQL server.
 
 use std::{ffi::OsString, fs, net::TcpStream};
 
@@ -8,12 +8,12 @@ use crate::{
     Postgres, ports,
     postgres::{programs, url},
     process::{self, Watched},
-    servers::one_process,
+    servers::impl_server,
     tools::PGBOUNCER,
 };
 
-/// A real `pgbouncer`, which gives a client another connection to the server for each transaction. What a client sets
-/// up for its session is lost, or found by others.
+/// A real `pgbouncer`, which may run each transaction on a different server connection. A client's session state is
+/// therefore lost, or leaks to other clients.
 ///
 /// Dropping the handle kills the process. The same happens when our process is killed.
 ///
@@ -32,20 +32,20 @@ pub struct PgBouncer {
     port: u16,
 }
 
-one_process!(PgBouncer);
+impl_server!(PgBouncer);
 
 impl PgBouncer {
-    /// Starts one before `postgres`, for all databases and users of it.
+    /// Starts PgBouncer in front of `postgres`, for all of its databases and users.
     pub fn start(postgres: &Postgres) -> Result<PgBouncer> {
         let program = programs::find(&PGBOUNCER)?;
-        ports::retry_if_taken(|| {
+        ports::retry_on_conflict(|| {
             let directory = process::directory("pgbouncer")?;
-            programs::give(directory.path())?;
+            programs::grant_access(directory.path())?;
             let port = ports::free()?;
             let settings = directory.path().join("pgbouncer.ini");
             fs::write(&settings, configuration(postgres.port(), port))?;
-            let words = programs::command_line(&program, &[OsString::from(settings)]);
-            let bouncer = PgBouncer { server: Watched::new(directory, &words)?, port };
+            let argv = programs::command_line(&program, &[OsString::from(settings)]);
+            let bouncer = PgBouncer { server: Watched::new(directory, &argv)?, port };
             bouncer.restart()?;
             Ok(bouncer)
         })
@@ -56,19 +56,19 @@ impl PgBouncer {
         url(self.port)
     }
 
-    /// Returns the port for a client. It stays the same over restarts.
+    /// Returns the port for a client. It stays the same across restarts.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// Kills PgBouncer, if it runs, starts it again on its port, and waits until it answers.
+    /// Kills PgBouncer if it is running, restarts it on the same port, and waits until it accepts connections.
     pub fn restart(&self) -> Result<()> {
         self.server.serve("pgbouncer", self.port, |_| Ok(TcpStream::connect(ports::loopback(self.port))?))?;
         Ok(())
     }
 }
 
-/// It asks the server who its users are, and the server lets all in.
+/// Returns the configuration file. PgBouncer looks up users on the server, which trusts all of them.
 fn configuration(server: u16, port: u16) -> String {
     format!(
         "[databases]

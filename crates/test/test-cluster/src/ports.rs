@@ -10,19 +10,19 @@ use std::{
 use anyhow::{Context, Result, bail};
 use parking_lot::{Mutex, MutexGuard};
 
-/// Below the ports that Linux and macOS lend to outgoing connections. A port from that range may be taken by
-/// any client while its server is down, and a killed server has to come back on the port it had.
+/// This is below the ephemeral port ranges of Linux and macOS. A killed server must restart on the same port, and any
+/// outgoing connection could take an ephemeral port while the server is down.
 const RANGE: Range<u16> = 15_000..22_500;
 
 /// The distance from a Redis port to its cluster bus port, which lies outside of [`RANGE`].
 const BUS_OFFSET: u16 = 10_000;
 
-/// The newest ports of this process are reserved from the choice on, since servers take seconds until they listen: no
-/// process that asks here gets a port while the UDP port of that number is open. The servers use TCP alone.
+/// Reserves the ports that this process chose most recently, because a server can take seconds to start listening.
+/// While a UDP socket is bound to a port, [`free`] skips that port in every process. The servers only use TCP.
 static RESERVED: Mutex<VecDeque<UdpSocket>> = Mutex::new(VecDeque::new());
 
-/// What a dozen clusters need. A process may open only so many files.
-const MOST: usize = 100;
+/// Enough for a dozen clusters, without exceeding the limit on open files.
+const MAX_RESERVED: usize = 100;
 
 /// The ports that this process has handed out most recently, which it doesn't hand out again.
 ///
@@ -31,9 +31,9 @@ const MOST: usize = 100;
 static USED: Mutex<VecDeque<u16>> = Mutex::new(VecDeque::new());
 
 /// How many ports [`USED`] holds. This is much less than [`RANGE`], so that long runs don't run out of ports.
-const REMEMBERED: usize = 3000;
+const MAX_USED: usize = 3000;
 
-const ATTEMPTS: u32 = 5;
+const MAX_ATTEMPTS: u32 = 5;
 
 pub(crate) fn loopback(port: u16) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, port).into()
@@ -43,13 +43,13 @@ pub(crate) fn loopback(port: u16) -> SocketAddr {
 pub(crate) fn free() -> Result<u16> {
     for _ in 0..1000 {
         let port = rand::random_range(RANGE);
-        // Before the look at the TCP port, which would keep the server of another process from listening there.
-        let Some(reserved) = unless_taken(UdpSocket::bind(loopback(port)))? else { continue };
+        // Reserve the port first, because probing the TCP port could stop another process's server from binding it.
+        let Some(reservation) = none_if_in_use(UdpSocket::bind(loopback(port)))? else { continue };
         if is_free(port)? && is_free(port + BUS_OFFSET)? && record_use(port) {
-            let mut all = RESERVED.lock();
-            all.push_back(reserved);
-            if all.len() > MOST {
-                all.pop_front();
+            let mut reservations = RESERVED.lock();
+            reservations.push_back(reservation);
+            if reservations.len() > MAX_RESERVED {
+                reservations.pop_front();
             }
             return Ok(port);
         }
@@ -60,7 +60,7 @@ pub(crate) fn free() -> Result<u16> {
 /// Listens on a port that the operating system chooses and that this process hasn't used recently.
 pub(crate) fn listen() -> Result<TcpListener> {
     for _ in 0..1000 {
-        let listener: TcpListener = TcpListener::bind(loopback(0))?;
+        let listener = TcpListener::bind(loopback(0))?;
         if record_use(listener.local_addr()?.port()) {
             return Ok(listener);
         }
@@ -74,38 +74,38 @@ fn record_use(port: u16) -> bool {
     if used.contains(&port) {
         return false;
     }
-    if used.len() == REMEMBERED {
+    if used.len() == MAX_USED {
         used.pop_front();
     }
     used.push_back(port);
     true
 }
 
-/// Starts a server by `start`, again on other ports if somebody else was faster to listen on the first.
-pub(crate) fn retry_if_taken<T>(mut start: impl FnMut() -> Result<T>) -> Result<T> {
+/// Calls `start`, and retries if another process bound one of its ports first. Each call must choose new ports.
+pub(crate) fn retry_on_conflict<T>(mut start: impl FnMut() -> Result<T>) -> Result<T> {
     let mut attempt = 1;
     loop {
         match start() {
-            Err(error) if attempt < ATTEMPTS && lost_its_port(&error) => attempt += 1,
+            Err(error) if attempt < MAX_ATTEMPTS && is_port_conflict(&error) => attempt += 1,
             result => return result,
         }
     }
 }
 
-/// A server that could not listen says so in its log, and its log is in the error. An engine says it in its own words.
-fn lost_its_port(error: &anyhow::Error) -> bool {
-    let said = format!("{error:#}").to_lowercase();
-    said.contains("address already in use") || said.contains("port is already allocated")
+/// A server that fails to bind logs the reason, and the error includes its log. The second message is Docker's.
+fn is_port_conflict(error: &anyhow::Error) -> bool {
+    let message = format!("{error:#}").to_lowercase();
+    message.contains("address already in use") || message.contains("port is already allocated")
 }
 
 fn is_free(port: u16) -> Result<bool> {
-    Ok(unless_taken(TcpListener::bind(loopback(port)))?.is_some())
+    Ok(none_if_in_use(TcpListener::bind(loopback(port)))?.is_some())
 }
 
-fn unless_taken<T>(bound: io::Result<T>) -> Result<Option<T>> {
-    match bound {
+fn none_if_in_use<T>(result: io::Result<T>) -> Result<Option<T>> {
+    match result {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => Ok(None),
-        bound => bound.map(Some).context("cannot look for a free port"),
+        result => result.map(Some).context("cannot check whether a port is free"),
     }
 }
 
@@ -119,7 +119,7 @@ mod tests {
     const PORTS: usize = 600;
 
     #[test]
-    fn a_port_is_chosen_once_though_nothing_listens_there_yet() {
+    fn a_port_is_not_reused_before_its_server_listens() {
         let ports: HashSet<u16> = (0..PORTS).map(|_| free().expect("a free port")).collect();
         assert_eq!(ports.len(), PORTS);
     }

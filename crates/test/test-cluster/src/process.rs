@@ -1,4 +1,4 @@
-//! Server processes, which never outlive the test, and their signals.
+//! Starts, inspects and signals server processes, which never outlive the test.
 
 mod watched;
 
@@ -16,41 +16,42 @@ use crate::{Scaled, eventually};
 
 pub(crate) use watched::Watched;
 
-/// The log of a server, inside the directory it was given.
+/// The name of the log file in a server's directory.
 pub(crate) const LOG: &str = "server.log";
 
-/// What a server writes goes here; all else in its directory survives `restart_without_data`.
+/// The subdirectory for a server's data. Everything else in its directory survives `restart_without_data`.
 pub(crate) const DATA: &str = "data";
 
 const SHOWN_LOG_LINES: usize = 30;
 
-/// A Java machine takes a second of processor time to start, and tests start several at once.
-const READY_BOUND: Scaled = Scaled::from_secs(60);
+/// A JVM needs a second of CPU time to start, and tests start several concurrently.
+const READY_TIMEOUT: Scaled = Scaled::from_secs(60);
 
-/// Names the directory below which servers keep their data, in place of that for temporary files.
+/// The environment variable that sets where servers store their data. The default is the temporary directory.
 pub const DATA_VARIABLE: &str = "TEST_SERVERS_DATA";
 
-/// What many servers write at once: each etcd reserves 64 MB for its log.
-const MEMORY_FOR_DATA: u64 = 4 << 30;
+/// Enough space for many concurrent servers. Each etcd server preallocates 64 MB for its log.
+const MIN_TMPFS_SPACE: u64 = 4 << 30;
 
-/// Returns a directory in memory, if there is a large one: servers that sync each write answer late on a busy disk.
+/// Returns a directory on tmpfs, if it has enough space. Servers that sync every write respond slowly on a busy disk.
 pub fn tmpfs_dir() -> Option<&'static Path> {
-    let memory = Path::new("/dev/shm");
-    let space = rustix::fs::statvfs(memory).ok()?;
-    (space.f_bavail * space.f_frsize >= MEMORY_FOR_DATA).then_some(memory)
+    let tmpfs = Path::new("/dev/shm");
+    let space = rustix::fs::statvfs(tmpfs).ok()?;
+    (space.f_bavail * space.f_frsize >= MIN_TMPFS_SPACE).then_some(tmpfs)
 }
 
-/// A directory for a server of one's own.
+/// Creates a temporary directory for a server.
 pub(crate) fn directory(name: &str) -> Result<TempDir> {
     Ok(tempfile::Builder::new().prefix(&format!("test-{name}-")).tempdir_in(directories())?)
 }
 
-/// Where the directories of servers are.
+/// Returns the parent of all server directories.
 pub(crate) fn directories() -> PathBuf {
     env::var_os(DATA_VARIABLE).map_or_else(tempfile::env::temp_dir, PathBuf::from)
 }
 
-/// Waits until `probe` finds process `pid` ready. If the process ends before, or is too slow, the error shows its log.
+/// Waits until `probe` reports that process `pid` is ready. If the process exits or the wait times out, the error
+/// includes its log.
 pub(crate) fn wait_until_ready<T>(
     name: &str,
     port: u16,
@@ -58,50 +59,52 @@ pub(crate) fn wait_until_ready<T>(
     directory: &Path,
     mut probe: impl FnMut(u32) -> Result<T>,
 ) -> Result<T> {
-    eventually(&format!("{name} to be ready"), READY_BOUND.get(), || match probe(pid) {
+    eventually(&format!("{name} to be ready"), READY_TIMEOUT.get(), || match probe(pid) {
         Err(status) if is_running(pid) => Err(status),
         result => Ok(result),
     })
-    .and_then(|outcome| outcome.with_context(|| format!("{name} ended while it was starting")))
+    .and_then(|outcome| outcome.with_context(|| format!("{name} exited during startup")))
     .with_context(|| {
         format!(
             "{name} did not start on port {port}. If the end of its log names a setting or a port, choose another one; \
-             if it names a library or a class, run `cargo xtask setup`. The log:\n{}\nwhat happened",
+             if it names a library or a class, run `cargo xtask setup`. The log:\n{}\ncause",
             log_tail(directory)
         )
     })
 }
 
-/// Returns whether a process with this id exists and has not ended; one that is merely not reaped yet has ended.
+/// Returns whether process `pid` exists and has not exited. A zombie counts as exited.
 pub fn is_running(pid: u32) -> bool {
     state(pid).is_some_and(|state| !matches!(state, 'Z' | 'X'))
 }
 
-/// Returns whether a process stands still, as after SIGSTOP.
+/// Returns whether a process is stopped, for example by SIGSTOP.
 pub fn is_stopped(pid: u32) -> bool {
     state(pid) == Some('T')
 }
 
 /// Sends a signal to a process.
 pub fn signal(pid: u32, signal: Signal) -> Result<()> {
-    let id =
-        i32::try_from(pid).ok().and_then(Pid::from_raw).with_context(|| format!("{pid} is no process id"))?;
+    let id = i32::try_from(pid)
+        .ok()
+        .and_then(Pid::from_raw)
+        .with_context(|| format!("{pid} is not a valid process ID"))?;
     kill_process(id, signal).with_context(|| format!("cannot send a signal to process {pid}"))
 }
 
-/// The processes that `pid` has started and that have not ended.
+/// Returns the running child processes of `pid`.
 pub(crate) fn children(pid: u32) -> Vec<u32> {
-    let listed = if cfg!(target_os = "linux") {
+    let listing = if cfg!(target_os = "linux") {
         fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).ok()
     } else {
-        let found = Command::new("pgrep").args(["-P", &pid.to_string()]).output();
-        found.ok().map(|found| String::from_utf8_lossy(&found.stdout).into_owned())
+        let output = Command::new("pgrep").args(["-P", &pid.to_string()]).output();
+        output.ok().map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
     };
-    let pids = listed.iter().flat_map(|pids| pids.split_whitespace()).flat_map(str::parse);
+    let pids = listing.iter().flat_map(|pids| pids.split_whitespace()).flat_map(str::parse);
     pids.filter(|pid| is_running(*pid)).collect()
 }
 
-/// The end of the log in `dir`, indented, for the error of a server that did not start.
+/// Returns the last lines of the log in `dir`, indented for use in an error message.
 pub(crate) fn log_tail(dir: &Path) -> String {
     let log = read_log(dir);
     let lines: Vec<&str> = log.lines().collect();
@@ -113,7 +116,7 @@ pub(crate) fn read_log(dir: &Path) -> String {
     fs::read(dir.join(LOG)).map(|log| String::from_utf8_lossy(&log).into_owned()).unwrap_or_default()
 }
 
-/// The letter for what the process does: R, S, D, T (stopped), Z (ended, not reaped).
+/// Returns the process state code, such as R, S, D, T (stopped) or Z (zombie).
 fn state(pid: u32) -> Option<char> {
     if cfg!(target_os = "linux") {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;

@@ -1,4 +1,4 @@
-//! A service of this workspace as a process of its own, to be ended in every way that a process can end.
+//! Runs a service from this workspace as a separate process, which tests can terminate, kill and pause.
 
 use std::{
     ffi::OsString,
@@ -12,10 +12,10 @@ use rustix::process::Signal;
 use crate::{
     eventually, ports,
     process::{self, LOG, Watched, is_running, signal},
-    servers::one_process,
+    servers::impl_server,
 };
 
-/// A program that listens on a free port, and says so when it is ready.
+/// A program that listens on a free port, and prints its URL when it is ready.
 ///
 /// Dropping the handle kills the process. The same happens when our process is killed.
 #[derive(Debug)]
@@ -24,59 +24,60 @@ pub struct Program {
     port: u16,
 }
 
-one_process!(Program);
+impl_server!(Program);
 
 impl Program {
-    /// Starts `program` with `variables` in its environment, and with `LISTEN_AT`: the address where it has to listen.
-    /// Waits until the program has written that address, as `http://…`.
+    /// Starts `program` with `variables` in its environment, and with `LISTEN_AT` set to the address that it must
+    /// listen on. Waits until the program has printed that address as `http://…`.
     pub fn start(program: impl AsRef<Path>, variables: &[(&str, String)]) -> Result<Program> {
-        ports::retry_if_taken(|| {
+        ports::retry_on_conflict(|| {
             let directory = process::directory("program")?;
             let port = ports::free()?;
             let listen_at = ("LISTEN_AT", ports::loopback(port).to_string());
-            let mut words = vec![OsString::from("env")];
-            words.extend(
+            let mut argv = vec![OsString::from("env")];
+            argv.extend(
                 [&listen_at]
                     .into_iter()
                     .chain(variables)
                     .map(|(name, value)| format!("{name}={value}").into()),
             );
-            words.push(program.as_ref().into());
-            let program = Program { server: Watched::new(directory, &words)?, port };
+            argv.push(program.as_ref().into());
+            let program = Program { server: Watched::new(directory, &argv)?, port };
             program.restart()?;
             Ok(program)
         })
     }
 
-    /// Returns the port where it listens. It stays the same over restarts.
+    /// Returns the port where it listens. It stays the same across restarts.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// Returns the file that has all that the program has written. The file goes away with this handle.
+    /// Returns the file that contains the program's output. It is removed when this handle is dropped.
     pub fn log_file(&self) -> PathBuf {
         self.server.directory().join(LOG)
     }
 
-    /// Tells the program by SIGTERM to end, and waits until it has. A program that does not handle the signal ignores
-    /// it, as its watchdog does.
-    pub fn terminate(&self, bound: Duration) -> Result<()> {
+    /// Sends SIGTERM and waits until the program exits. A program without a handler ignores the signal, because it
+    /// inherits that setting from its watchdog.
+    pub fn terminate(&self, timeout: Duration) -> Result<()> {
         let pid = self.server.pid().context("the program was killed")?;
         signal(pid, Signal::TERM)?;
-        eventually("the program to end", bound, || {
-            ensure!(!is_running(pid), "process {pid} still runs");
+        eventually("the program to exit", timeout, || {
+            ensure!(!is_running(pid), "process {pid} is still running");
             Ok(())
         })
     }
 
-    /// Starts the program again, and waits until it is ready. Kills it first if it runs.
+    /// Kills the program if it is running, restarts it, and waits until it is ready.
     pub fn restart(&self) -> Result<()> {
         self.kill()?;
-        let (before, told) = (self.log().len(), format!("http://{}", self.address()));
+        let log_start = self.log().len();
+        let url = format!("http://{}", self.address());
         self.server.serve("the program", self.port, |_| {
             ensure!(
-                self.log().get(before..).is_some_and(|log| log.contains(&told)),
-                "it has not written {told}"
+                self.log().get(log_start..).is_some_and(|log| log.contains(&url)),
+                "it has not written {url}"
             );
             Ok(())
         })

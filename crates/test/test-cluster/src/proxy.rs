@@ -27,28 +27,28 @@ pub enum Direction {
     ToClient,
 }
 
-/// What happens to bytes, and to the news that the sender closed its connection.
+/// How the proxy treats bytes. The same applies to the closing of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Behaviour {
-    /// They are handed on at once.
+    /// Forwards them immediately.
     #[default]
     Pass,
-    /// They are held, and handed on when another behaviour is set.
+    /// Buffers them until another behaviour is set.
     Stall,
-    /// They vanish, and nobody is told.
+    /// Discards them without notifying either side.
     Swallow,
-    /// They are handed on when this time has passed since they arrived, in order.
+    /// Forwards them in order, this long after they arrived.
     Delay(Duration),
 }
 
-/// A TCP proxy on a loopback port of its own, which stays the same over restarts of the server behind it.
+/// A TCP proxy on a loopback port, which stays the same across restarts of the server behind it.
 ///
-/// Behaviours hold for all connections, also for those opened later. Whoever wants to break one client alone
-/// gives it a proxy alone. Dropping the proxy resets its connections.
+/// A behaviour applies to all connections, including those opened later. To affect only one client, give it its own
+/// proxy. Dropping the proxy resets its connections.
 ///
 /// # Examples
 ///
-/// A server that acts, and whose answer is lost:
+/// The server executes a command, but its response is lost:
 ///
 /// ```
 /// use std::time::Duration;
@@ -94,40 +94,40 @@ impl Proxy {
         self.address.port()
     }
 
-    /// Sets what happens to bytes in one direction, including those that are held now.
+    /// Sets the behaviour for one direction. It also applies to bytes that are already buffered.
     pub fn set(&self, direction: Direction, behaviour: Behaviour) {
         self.shared.update(|state| state.behaviours[direction as usize] = behaviour);
     }
 
     /// Resets every open connection at both ends: the client reads "connection reset by peer".
     ///
-    /// Bytes that are held are lost. When this returns, the resets have been sent. A connection is open as soon
-    /// as the proxy has reached the server for it: see [`open_connections`](Self::open_connections).
+    /// Buffered bytes are lost. When this returns, the resets have been sent. A connection counts as
+    /// [open](Self::open_connections) once the proxy has connected to the server for it.
     pub fn reset_all(&self) {
         self.shared.reset_all();
     }
 
     /// Drops the next bytes that come from the server, on whichever connection, and resets that connection.
     ///
-    /// The server has acted and the client cannot know.
+    /// The server has then executed a request, but the client can't know that.
     pub fn drop_next_reply(&self) {
         self.shared.update(|state| state.drop_next_reply = true);
     }
 
-    /// Sets whether to reset new connections as soon as they are opened. Open ones are not touched.
+    /// Sets whether to reset new connections as soon as they are opened. Existing connections are not affected.
     ///
     /// The port stays bound, so a client sees "connection reset", not "connection refused".
-    pub fn reject_connections(&self, refuse: bool) {
-        self.shared.update(|state| state.refuse = refuse);
+    pub fn reject_connections(&self, reject: bool) {
+        self.shared.update(|state| state.reject_connections = reject);
     }
 
-    /// Lets nothing reach the client any more over connections that are open now, as if they were alive and nothing
-    /// happened. Later ones are not touched. Returns how many there were.
+    /// Discards all further responses on the currently open connections, so that they appear alive but idle. Returns
+    /// the number of these connections. Later connections are not affected.
     pub fn blackhole_responses(&self) -> usize {
-        self.shared.silence()
+        self.shared.blackhole_responses()
     }
 
-    /// Leads new connections to `target`. Open ones are not touched.
+    /// Forwards new connections to `target`. Existing connections are not affected.
     pub fn retarget(&self, target: SocketAddr) {
         self.shared.update(|state| state.target = target);
     }
@@ -142,12 +142,13 @@ impl Proxy {
         self.shared.read(|state| state.open.len())
     }
 
-    /// Returns how many bytes have arrived so far for this direction, including those held or swallowed.
+    /// Returns how many bytes have arrived so far in this direction, including buffered and discarded ones.
     pub fn bytes(&self, direction: Direction) -> u64 {
         self.shared.read(|state| state.traffic[direction as usize].bytes)
     }
 
-    /// Returns how many reads those bytes took: for small messages sent one at a time, how many messages.
+    /// Returns how many reads have returned data in this direction. For small messages that are sent one at a time,
+    /// this is the number of messages.
     pub fn chunks(&self, direction: Direction) -> u64 {
         self.shared.read(|state| state.traffic[direction as usize].chunks)
     }
@@ -163,8 +164,8 @@ impl Drop for Proxy {
     fn drop(&mut self) {
         self.shared.update(|state| state.closing = true);
         self.shared.reset_all();
-        // The acceptor sees that it shall close when it has a connection in hand. If it cannot get one, it is
-        // left behind rather than waited for.
+        // Wake the acceptor thread, which only checks `closing` after `accept` returns. If connecting fails, detach the
+        // thread instead of waiting for it.
         if TcpStream::connect(self.address).is_ok()
             && let Some(acceptor) = self.acceptor.take()
         {
@@ -184,7 +185,7 @@ fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
                 let shared = shared.clone();
                 thread::spawn(move || shared.serve(client));
             }
-            // The client is gone already, or there are no more descriptors, which may pass.
+            // Either the client has already disconnected, or we are out of file descriptors, which may be temporary.
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
             Err(_) => thread::sleep(Duration::from_millis(10)),
         }

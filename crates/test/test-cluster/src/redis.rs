@@ -1,4 +1,4 @@
-//! Real Redis servers: one alone, a replica, a cluster of one node, and a Sentinel.
+//! Real Redis servers: standalone servers, replicas, single-node clusters and Sentinels.
 
 mod builder;
 mod config;
@@ -15,7 +15,7 @@ use crate::{
     ports::loopback,
     process::{DATA, Watched},
     resp::{Connection, Value},
-    servers::{Container, one_process},
+    servers::{Container, impl_server},
     tools::{self, Version},
 };
 
@@ -24,18 +24,18 @@ pub use config::Persistence;
 use config::Settings;
 pub use sentinel::Sentinel;
 
-/// How long [`Redis::command`] waits for an answer.
+/// How long [`Redis::command`] waits for a response.
 const COMMAND_TIMEOUT: Scaled = Scaled::from_secs(5);
 
 /// The Redis server.
 pub const NEED: Need = Need {
     what: "Redis",
-    find: || needs::look_for(&tools::REDIS_SERVER),
+    find: || needs::find_tool(&tools::REDIS_SERVER),
     packages: Packages::System { debian: &["redis-server", "redis-tools"], brew: "redis" },
     instead: "REDIS_SERVER_BIN to the path of redis-server",
 };
 
-/// Redis servers that know nothing of each other, and keep nothing over a restart.
+/// Independent Redis servers without persistence.
 pub const VOLATILE: Kind = Kind {
     name: "redis",
     about: "A single Redis server",
@@ -48,13 +48,13 @@ pub const VOLATILE: Kind = Kind {
     url: |port| format!("redis://127.0.0.1:{port}/"),
     start: |count| start(count, Persistence::None),
     leads: |port| {
-        let answer = Connection::open(loopback(port), Duration::from_secs(2))?.call(&["PING"])?;
-        ensure!(answer.text() == "PONG", "it answers {:?} to PING", answer.text());
+        let response = Connection::open(loopback(port), Duration::from_secs(2))?.call(&["PING"])?;
+        ensure!(response.text() == "PONG", "unexpected response to PING: {:?}", response.text());
         Ok(false)
     },
 };
 
-/// The same, with all that they acknowledged kept. Redlock needs that for its votes.
+/// Independent Redis servers that persist every acknowledged write, which Redlock requires for its votes.
 pub const DURABLE: Kind = Kind {
     name: "redlock",
     about: "Five independent Redis servers",
@@ -71,7 +71,7 @@ fn start(count: usize, persistence: Persistence) -> Result<Box<dyn Cluster>> {
     Ok(Box::new(servers.collect::<Result<Vec<_>>>()?))
 }
 
-/// A real `redis-server` of one's own.
+/// A real `redis-server` process.
 ///
 /// Dropping it kills the server and removes its data. The same happens when this process is killed.
 ///
@@ -91,7 +91,7 @@ pub struct Redis {
     version: Version,
 }
 
-one_process!(Redis);
+impl_server!(Redis);
 
 impl Cluster for Vec<Redis> {
     fn servers(&self) -> Vec<&dyn Server> {
@@ -102,11 +102,12 @@ impl Cluster for Vec<Redis> {
         self.iter().try_for_each(Redis::restart_without_data)
     }
 
-    /// Redis counts what scripts call like what clients send. The locks call none of these in their scripts.
+    /// Redis includes the commands that scripts call in its statistics, so this only counts commands that the backends
+    /// never call from a script.
     fn requests(&self) -> Result<u64> {
-        const SENT: [&str; 7] =
+        const CLIENT_COMMANDS: [&str; 7] =
             ["eval", "evalsha", "fcall", "subscribe", "ssubscribe", "unsubscribe", "sunsubscribe"];
-        self.iter().flat_map(|redis| SENT.map(|command| redis.calls(command))).sum()
+        self.iter().flat_map(|redis| CLIENT_COMMANDS.map(|command| redis.calls(command))).sum()
     }
 }
 
@@ -116,7 +117,7 @@ impl Redis {
         Redis::builder().start()
     }
 
-    /// Makes a builder, for everything that can be chosen before the start.
+    /// Returns a builder for configuring a server.
     pub fn builder() -> RedisBuilder {
         RedisBuilder::default()
     }
@@ -126,7 +127,7 @@ impl Redis {
         self.settings.url()
     }
 
-    /// Returns the port for a client. It stays the same over restarts.
+    /// Returns the port for a client. It stays the same across restarts.
     pub fn port(&self) -> u16 {
         self.settings.port
     }
@@ -136,67 +137,67 @@ impl Redis {
         self.version
     }
 
-    /// Returns the directory in which it keeps its data.
+    /// Returns the data directory.
     pub fn data(&self) -> PathBuf {
         self.server.directory().join(DATA)
     }
 
-    /// Starts the server again on its port and data, and waits until it answers. Kills it first if it runs.
+    /// Kills the server if it is running, restarts it with the same port and data, and waits until it is ready.
     pub fn restart(&self) -> Result<()> {
         self.server.serve("redis-server", self.port(), |pid| startup::probe(&self.settings, pid))
     }
 
-    /// Starts the server again on its port, having forgotten everything. Kills it first if it runs.
+    /// Like [`restart`](Self::restart), but deletes the server's data first.
     pub fn restart_without_data(&self) -> Result<()> {
         self.kill()?;
         self.server.remove_data()?;
         self.restart()
     }
 
-    /// Makes the server the replica of `other`, and a primary again as soon as it has the data. Its clients stay
-    /// connected.
+    /// Makes the server a replica of `other`, and promotes it again once it has synced. Its clients stay connected.
     pub fn copy_data_from(&self, other: &Redis) -> Result<()> {
         self.command(&["REPLICAOF", "127.0.0.1", &other.port().to_string()])?;
         startup::wait_until_replicated(self)?;
         self.command(&["REPLICAOF", "NO", "ONE"]).map(drop)
     }
 
-    /// Sends one command on a connection of its own and returns the answer, waiting for it up to 5 s.
+    /// Sends one command on a new connection, and waits up to 5 seconds for the response.
     pub fn command<A: AsRef<[u8]>>(&self, arguments: &[A]) -> Result<Value> {
-        let answer = self.settings.connect(COMMAND_TIMEOUT.get())?.call(arguments)?;
-        accepted(arguments, answer)
+        let response = self.settings.connect(COMMAND_TIMEOUT.get())?.call(arguments)?;
+        check_response(arguments, response)
     }
 
-    /// Returns how often `command`, such as `evalsha`, was run, also from within scripts.
+    /// Returns how many times `command`, such as `evalsha`, has run, including calls from scripts.
     pub fn calls(&self, command: &str) -> Result<u64> {
         let stats = self.command(&["INFO", "commandstats"])?.text();
         let line = stats.lines().find_map(|line| line.strip_prefix(&format!("cmdstat_{command}:calls=")));
         Ok(line.and_then(|rest| rest.split(',').next()).map_or(Ok(0), str::parse)?)
     }
 
-    /// Returns all that the server keeps, by name: texts, the members of sorted sets, and fields as `<field>=<value>`.
+    /// Returns all stored data as pairs of key and value. A sorted set yields one pair per member, and a hash yields
+    /// one `<field>=<value>` per field.
     pub fn dump(&self) -> Result<Vec<(String, String)>> {
         let texts = |command: &[&str]| anyhow::Ok(self.command(command)?.texts());
-        let mut kept = Vec::new();
+        let mut entries = Vec::new();
         for name in texts(&["KEYS", "*"])? {
             let values = match self.command(&["TYPE", &name])?.text().as_str() {
                 "zset" => texts(&["ZRANGE", &name, "0", "-1"])?,
                 "hash" => texts(&["HGETALL", &name])?.chunks(2).map(|field| field.join("=")).collect(),
                 _ => texts(&["GET", &name])?,
             };
-            kept.extend(values.into_iter().map(|value| (name.clone(), value)));
+            entries.extend(values.into_iter().map(|value| (name.clone(), value)));
         }
-        Ok(kept)
+        Ok(entries)
     }
 
-    /// Opens a connection that is logged in, on which each answer may take up to `timeout`.
+    /// Opens an authenticated connection, which waits up to `timeout` for each response.
     pub fn connect(&self, timeout: Duration) -> Result<Connection> {
         self.settings.connect(timeout)
     }
 }
 
-fn accepted<A: AsRef<[u8]>>(arguments: &[A], answer: Value) -> Result<Value> {
-    let Value::Error(refusal) = answer else { return Ok(answer) };
-    let name = arguments.first().context("a command has a name")?;
-    bail!("Redis refused {}: {refusal}", String::from_utf8_lossy(name.as_ref()))
+fn check_response<A: AsRef<[u8]>>(arguments: &[A], response: Value) -> Result<Value> {
+    let Value::Error(message) = response else { return Ok(response) };
+    let name = arguments.first().context("the command is empty")?;
+    bail!("Redis rejected {}: {message}", String::from_utf8_lossy(name.as_ref()))
 }

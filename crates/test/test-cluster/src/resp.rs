@@ -1,4 +1,4 @@
-//! The Redis protocol, as far as a test needs it: send one command, read one reply.
+//! A minimal blocking client for the Redis protocol (RESP).
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 
-/// A reply of Redis.
+/// A reply from Redis.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
     /// No value.
@@ -21,7 +21,7 @@ pub enum Value {
     Bulk(Vec<u8>),
     /// Several replies.
     Array(Vec<Value>),
-    /// The server refused; the text begins with a code such as `ERR`.
+    /// An error message, which starts with a code such as `ERR`.
     Error(String),
 }
 
@@ -43,23 +43,23 @@ impl Value {
         }
     }
 
-    /// Returns the texts of several replies, also of those within one another; that of one reply alone.
+    /// Returns the [`text`](Self::text) of each element, flattening nested arrays. Any other reply yields one string.
     pub fn texts(&self) -> Vec<String> {
         match self {
             Value::Array(replies) => replies.iter().flat_map(Value::texts).collect(),
-            one => vec![one.text()],
+            reply => vec![reply.text()],
         }
     }
 }
 
-/// A connection that waits for each reply, but not for ever.
+/// A blocking connection with a timeout.
 #[derive(Debug)]
 pub struct Connection {
     stream: BufReader<TcpStream>,
 }
 
 impl Connection {
-    /// Connects to `address`. From then on `timeout` bounds each wait for the server.
+    /// Connects to `address`. `timeout` also applies to each later read and write.
     pub fn open(address: SocketAddr, timeout: Duration) -> Result<Connection> {
         let stream = TcpStream::connect_timeout(&address, timeout)
             .with_context(|| format!("cannot connect to {address}"))?;
@@ -73,8 +73,8 @@ impl Connection {
     ///
     /// # Errors
     ///
-    /// The connection broke, the reply did not come in time, or it was none of Redis. A connection that
-    /// failed must not be used again: a late reply would be taken for the next one.
+    /// Fails if the connection breaks, or if the reply times out or is not valid RESP. Don't reuse the connection after
+    /// an error, because a late reply would be mistaken for the next one.
     pub fn call<A: AsRef<[u8]>>(&mut self, arguments: &[A]) -> Result<Value> {
         let mut request = format!("*{}\r\n", arguments.len()).into_bytes();
         for argument in arguments.iter().map(AsRef::as_ref) {
@@ -104,13 +104,13 @@ impl Connection {
                 Ok(length) => Value::Array((0..length).map(|_| self.read()).collect::<Result<_>>()?),
                 Err(_) => Value::Nil,
             },
-            _ => bail!("this is no answer of Redis: {line:?}"),
+            _ => bail!("invalid Redis reply: {line:?}"),
         })
     }
 
     fn line(&mut self) -> Result<String> {
         let mut line = String::new();
-        let length = self.stream.read_line(&mut line).context("no answer from the server")?;
+        let length = self.stream.read_line(&mut line).context("cannot read the server's reply")?;
         if length == 0 {
             bail!("the server closed the connection");
         }
@@ -119,7 +119,7 @@ impl Connection {
 
     fn bulk(&mut self, length: usize) -> Result<Vec<u8>> {
         let mut bytes = vec![0; length + 2];
-        self.stream.read_exact(&mut bytes).context("the answer of the server broke off")?;
+        self.stream.read_exact(&mut bytes).context("the server's reply is incomplete")?;
         bytes.truncate(length);
         Ok(bytes)
     }

@@ -1,6 +1,6 @@
-//! One description of all servers: what tests and tools do to them, whatever they are.
+//! The common interface through which tests and tools control every kind of server.
 //!
-//! Each kind has its module, which implements [`Server`] and [`Cluster`] and names a [`Kind`]. `cargo xtask` iterates
+//! Each kind has a module that implements [`Server`] and [`Cluster`] and defines a [`Kind`]. `cargo xtask` iterates
 //! over [`KINDS`](crate::KINDS), and knows nothing else about them.
 
 use std::{
@@ -15,65 +15,65 @@ use anyhow::{Result, bail};
 
 use crate::needs::{Need, Packages};
 
-/// One running server. The methods of these names of its own type say when they fail.
+/// A running server. See each type's inherent methods of the same names for when they fail.
 pub trait Server: Any + Debug + Send + Sync {
-    /// Returns the address for a client, which stays the same over restarts.
+    /// Returns the address for a client, which stays the same across restarts.
     fn address(&self) -> SocketAddr;
-    /// Returns the process id; `None` after [`kill`](Self::kill).
+    /// Returns the process ID, or `None` after [`kill`](Self::kill).
     fn pid(&self) -> Option<u32>;
-    /// Kills it by SIGKILL.
+    /// Kills the server with SIGKILL.
     fn kill(&self) -> Result<()>;
-    /// Stops it by SIGSTOP: connections stay open and nobody answers.
+    /// Pauses the server with SIGSTOP. Its connections stay open, but it doesn't respond.
     fn pause(&self) -> Result<()>;
-    /// Lets it go on.
+    /// Resumes a paused server.
     fn resume(&self) -> Result<()>;
-    /// Starts it again on its port and data.
+    /// Restarts the server with the same port and data.
     fn restart(&self) -> Result<()>;
 }
 
-/// Servers that clients use as one: one alone, the members of a cluster, or several that know nothing of each other.
+/// Servers that clients use as one service: a standalone server, the members of a cluster, or independent servers.
 pub trait Cluster: Any + Debug + Send + Sync {
-    /// Returns all of them, in an order that stays.
+    /// Returns all servers, in a stable order.
     fn servers(&self) -> Vec<&dyn Server>;
 
-    /// Starts all again at once, having forgotten everything.
+    /// Deletes the data of all servers, and restarts them.
     fn empty(&self) -> Result<()>;
 
-    /// Counts the requests that clients have sent so far. A message within a stream is one, a command within a script
-    /// is none.
+    /// Counts the requests that clients have sent so far. Each message within a stream counts, but commands that a
+    /// script calls don't.
     fn requests(&self) -> Result<u64>;
 
-    /// Returns the URL for a client, if it doesn't follow from the port by [`Kind::url`].
+    /// Returns the URL for a client, if [`Kind::url`] can't derive it from the port.
     fn url(&self) -> Option<String> {
         None
     }
 
-    /// Returns the index of the server that leads the others.
+    /// Returns the index of the leader.
     fn leader(&self) -> Result<usize> {
-        bail!("none of these servers leads the others")
+        bail!("these servers have no leader")
     }
 
-    /// Cuts a server off from the others, but not from clients, if the cluster was built for that.
+    /// Partitions a server from its peers, but not from clients. The cluster must have been built with peer proxies.
     fn isolate(&self, _server: usize) -> Result<()> {
         bail!("these servers do not talk to each other")
     }
 
-    /// Ends that.
+    /// Heals the partition that [`isolate`](Self::isolate) created.
     fn rejoin(&self, _server: usize) -> Result<()> {
         Ok(())
     }
 
-    /// Returns one of the servers, which must be there.
+    /// Returns the server at `index`. Panics if there is none.
     fn at(&self, index: usize) -> &dyn Server {
         self.servers()[index]
     }
 
-    /// Returns how many there are.
+    /// Returns the number of servers.
     fn count(&self) -> usize {
         self.servers().len()
     }
 
-    /// Returns where clients reach them.
+    /// Returns the addresses that clients connect to.
     fn addresses(&self) -> Vec<SocketAddr> {
         self.servers().into_iter().map(Server::address).collect()
     }
@@ -92,7 +92,7 @@ pub struct Kind {
     pub needs: &'static [&'static Need],
     /// The packages that are tested on it.
     pub backends: &'static [&'static str],
-    /// How many servers are started by default. Where that is three, a person can choose one instead.
+    /// How many servers are started by default. If this is three, the user can choose one instead.
     pub nodes: usize,
     /// How to run it in containers. Without this, it runs on this machine even with `--docker`.
     pub container: Option<Container>,
@@ -100,9 +100,9 @@ pub struct Kind {
     pub environment: &'static [(&'static str, &'static str)],
     /// Returns the URL of the server on a port of this machine.
     pub url: fn(u16) -> String,
-    /// Starts so many that clients use as one.
+    /// Starts a cluster with the given number of servers.
     pub start: fn(usize) -> Result<Box<dyn Cluster>>,
-    /// Asks the server on a port of this machine whether it serves. Returns whether it leads others.
+    /// Returns whether the server on a local port is a leader. Fails if the server is not ready.
     pub leads: fn(u16) -> Result<bool>,
 }
 
@@ -148,8 +148,9 @@ pub fn ambient_variables() -> impl Iterator<Item = OsString> {
     })
 }
 
-/// What is the same for all servers that are one process, in a field `server`, on a `port()`.
-macro_rules! one_process {
+/// Implements [`Server`] and the matching inherent methods for a type that has a `server: Watched` field and the
+/// methods `port` and `restart`.
+macro_rules! impl_server {
     ($server:ident) => {
         impl $server {
             /// Returns the address for a client.
@@ -157,27 +158,27 @@ macro_rules! one_process {
                 $crate::ports::loopback(self.port())
             }
 
-            /// Returns the process id; `None` after [`kill`](Self::kill).
+            /// Returns the process ID, or `None` after [`kill`](Self::kill).
             pub fn pid(&self) -> Option<u32> {
                 self.server.pid()
             }
 
-            /// Returns all that the server has logged since its first start.
+            /// Returns everything that the server has logged since it was first started.
             pub fn log(&self) -> String {
                 self.server.log()
             }
 
-            /// Kills the server by SIGKILL, also a paused one. When this returns its processes are gone.
+            /// Kills the server with SIGKILL, even if it is paused, and waits until its processes have exited.
             pub fn kill(&self) -> Result<()> {
                 self.server.kill()
             }
 
-            /// Stops the server by SIGSTOP: connections stay open and nobody answers.
+            /// Pauses the server with SIGSTOP. Its connections stay open, but it doesn't respond.
             pub fn pause(&self) -> Result<()> {
                 self.server.pause()
             }
 
-            /// Lets a paused server go on.
+            /// Resumes a paused server.
             pub fn resume(&self) -> Result<()> {
                 self.server.resume()
             }
@@ -210,4 +211,4 @@ macro_rules! one_process {
         }
     };
 }
-pub(crate) use one_process;
+pub(crate) use impl_server;

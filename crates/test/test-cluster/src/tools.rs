@@ -1,4 +1,4 @@
-//! Finds the executables of servers: where a variable points, on PATH, or under `target/tools`.
+//! Finds server executables through an environment variable, on `PATH`, or under `target/tools`.
 
 mod download;
 
@@ -13,7 +13,7 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 
-pub(crate) use self::download::find_or_fetch;
+pub(crate) use self::download::find_or_download;
 pub use self::download::find_or_install;
 
 /// The Redis server.
@@ -22,31 +22,31 @@ pub const REDIS_SERVER: Tool = Tool { name: "redis-server", env: "REDIS_SERVER_B
 /// The etcd server.
 pub const ETCD: Tool = Tool { name: "etcd", env: "ETCD_BIN" };
 
-/// What runs ZooKeeper; [`Installation`](crate::zookeeper::Installation) looks in `JAVA_HOME` before.
+/// The Java runtime for ZooKeeper. [`Installation`](crate::zookeeper::Installation) checks `JAVA_HOME` first.
 pub const JAVA: Tool = Tool { name: "java", env: "JAVA_BIN" };
 
 /// The PostgreSQL server.
 pub const POSTGRES: Tool = Tool { name: "postgres", env: "POSTGRES_BIN" };
 
-/// What shares a few connections to PostgreSQL among many clients.
+/// The connection pooler for PostgreSQL.
 pub const PGBOUNCER: Tool = Tool { name: "pgbouncer", env: "PGBOUNCER_BIN" };
 
-/// What delays system calls of a server.
+/// The tracer that is used to delay a server's system calls.
 pub const STRACE: Tool = Tool { name: "strace", env: "STRACE_BIN" };
 
-/// An executable that tests need and the system may lack.
+/// An executable that tests need, and that may not be installed.
 #[derive(Clone, Copy, Debug)]
 pub struct Tool {
     /// The name of the executable.
     pub name: &'static str,
-    /// The environment variable that holds its path, if a person wants a certain one.
+    /// The environment variable that overrides its path.
     pub env: &'static str,
 }
 
 /// An executable that was found, and what it needs to run.
 #[derive(Clone, Debug)]
 pub struct Executable {
-    /// Where it is.
+    /// The path of the executable.
     pub path: PathBuf,
     /// The `LD_LIBRARY_PATH` for an executable under [`tools_root`], whose libraries may be there as well.
     pub library_path: Option<OsString>,
@@ -76,7 +76,7 @@ pub fn find(tool: &Tool) -> Result<Executable> {
 
     let on_path = env::var_os("PATH").unwrap_or_default();
     let unpacked = ["usr/bin", "usr/sbin", "bin"].map(|dir| tools_root().join(dir));
-    let dirs = dirs_of_conda().chain(env::split_paths(&on_path)).chain(unpacked).chain(dirs_of_postgres());
+    let dirs = conda_dirs().chain(env::split_paths(&on_path)).chain(unpacked).chain(postgres_dirs());
     let found = dirs.map(|dir| dir.join(name)).find(|path| is_executable(path));
     match found {
         Some(path) => Executable::at(path),
@@ -87,13 +87,13 @@ pub fn find(tool: &Tool) -> Result<Executable> {
     }
 }
 
-/// Finds or fetches a server, which people call `brand`, and refuses one that is older than `oldest`.
-pub(crate) fn server(tool: &Tool, brand: &str, oldest: Version) -> Result<(Executable, Version)> {
-    let executable = find_or_fetch(|| find(tool))?;
+/// Finds or downloads a server, and checks that it is at least `min_version`. `product` is its name in errors.
+pub(crate) fn server(tool: &Tool, product: &str, min_version: Version) -> Result<(Executable, Version)> {
+    let executable = find_or_download(|| find(tool))?;
     let version = executable.version()?;
     ensure!(
-        version >= oldest,
-        "{} is {brand} {version}, but {brand} {oldest} or newer is needed; set {} to a newer one",
+        version >= min_version,
+        "{} is {product} {version}, but {product} {min_version} or newer is needed; set {} to a newer one",
         executable.path.display(),
         tool.env,
     );
@@ -110,29 +110,30 @@ pub fn conda_root() -> PathBuf {
     workspace_root().join("target/tools/conda")
 }
 
-/// Returns the root of this workspace. Clones that share a target directory run one program, so cargo is asked at run
-/// time which clone it runs for.
+/// Returns the root of this workspace. Clones that share a target directory run the same binary, so the run-time value
+/// of `CARGO_MANIFEST_DIR` takes precedence over the compile-time one.
 pub fn workspace_root() -> PathBuf {
-    let built_in = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let running = env::var_os("CARGO_MANIFEST_DIR").map(PathBuf::from);
-    let mut directories = running.iter().flat_map(|package| package.ancestors()).chain(built_in.ancestors());
+    let compile_time_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let run_time_dir = env::var_os("CARGO_MANIFEST_DIR").map(PathBuf::from);
+    let mut directories =
+        run_time_dir.iter().flat_map(|package| package.ancestors()).chain(compile_time_dir.ancestors());
     let root = directories.find(|directory| directory.join("crates/test/test-cluster").is_dir());
     root.expect("this crate is in crates/").to_owned()
 }
 
-/// Points the links in `root` that lead to absolute paths to where these are below `root`, if they are.
+/// Redirects each absolute symlink under `root` to the corresponding path under `root`, if that path exists.
 ///
-/// Packages are made to be unpacked at the root of a system. Debian's Java does not run otherwise: its settings are
-/// links to `/etc`.
+/// Packages expect to be unpacked at `/`. Debian's Java doesn't run without this step, because its configuration files
+/// are symlinks into `/etc`.
 pub fn point_links_inward(root: &Path) -> Result<()> {
-    let mut left = vec![root.to_owned()];
-    while let Some(directory) = left.pop() {
+    let mut pending = vec![root.to_owned()];
+    while let Some(directory) = pending.pop() {
         for entry in
             fs::read_dir(&directory).with_context(|| format!("cannot read {}", directory.display()))?
         {
             let path = entry?.path();
             if !path.is_symlink() {
-                left.extend(path.is_dir().then_some(path));
+                pending.extend(path.is_dir().then_some(path));
                 continue;
             }
             let target = fs::read_link(&path)?;
@@ -156,30 +157,30 @@ impl Executable {
 
     /// Returns the command line that runs it with `arguments`, as one process.
     pub fn command_line<A: AsRef<OsStr>>(&self, arguments: &[A]) -> Vec<OsString> {
-        let mut words = Vec::new();
+        let mut argv = Vec::new();
         if let Some(library_path) = &self.library_path {
             let mut variable = OsString::from("LD_LIBRARY_PATH=");
             variable.push(library_path);
-            words.extend(["env".into(), variable]);
+            argv.extend(["env".into(), variable]);
         }
-        words.push(self.path.clone().into());
-        words.extend(arguments.iter().map(Into::into));
-        words
+        argv.push(self.path.clone().into());
+        argv.extend(arguments.iter().map(Into::into));
+        argv
     }
 
-    /// Asks it by `--version`.
+    /// Runs the executable with `--version`, and parses the output.
     pub fn version(&self) -> Result<Version> {
-        let words = self.command_line(&["--version"]);
-        let output = Command::new(&words[0])
-            .args(&words[1..])
+        let argv = self.command_line(&["--version"]);
+        let output = Command::new(&argv[0])
+            .args(&argv[1..])
             .output()
             .with_context(|| format!("cannot run {}", self.path.display()))?;
-        let printed = String::from_utf8_lossy(&output.stdout);
-        Version::find(&printed).with_context(|| {
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        Version::find(&stdout).with_context(|| {
             format!(
-                "`{} --version` printed no version; it said: {} {}",
+                "`{} --version` did not print a version; output: {} {}",
                 self.path.display(),
-                printed.trim(),
+                stdout.trim(),
                 String::from_utf8_lossy(&output.stderr).trim()
             )
         })
@@ -205,13 +206,13 @@ impl fmt::Display for Version {
 }
 
 /// Debian has a directory for each version of PostgreSQL, and none of them on `PATH`.
-fn dirs_of_postgres() -> impl Iterator<Item = PathBuf> {
+fn postgres_dirs() -> impl Iterator<Item = PathBuf> {
     let roots = [PathBuf::from("/"), tools_root()];
     let versions = roots.into_iter().flat_map(|root| fs::read_dir(root.join("usr/lib/postgresql")));
     versions.flatten().flatten().map(|version| version.path().join("bin"))
 }
 
-fn dirs_of_conda() -> impl Iterator<Item = PathBuf> {
+fn conda_dirs() -> impl Iterator<Item = PathBuf> {
     fs::read_dir(conda_root())
         .into_iter()
         .flatten()
@@ -223,7 +224,7 @@ fn is_executable(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
 }
 
-/// Every directory under `root` where a distribution puts libraries, then what the variable held before.
+/// Returns the distribution's library directories under `root`, followed by the inherited `LD_LIBRARY_PATH`.
 fn library_path(root: &Path) -> Result<OsString> {
     let mut dirs = Vec::new();
     for lib in ["usr/lib", "lib", "usr/lib64", "lib64"].map(|dir| root.join(dir)) {
@@ -232,8 +233,8 @@ fn library_path(root: &Path) -> Result<OsString> {
         dirs.extend(triplets.map(|entry| entry.path()));
         dirs.push(lib);
     }
-    let before = env::var_os("LD_LIBRARY_PATH").filter(|before| !before.is_empty());
-    dirs.extend(before.iter().flat_map(env::split_paths));
+    let inherited = env::var_os("LD_LIBRARY_PATH").filter(|inherited| !inherited.is_empty());
+    dirs.extend(inherited.iter().flat_map(env::split_paths));
     env::join_paths(dirs)
         .context("the path of this workspace contains a colon, which LD_LIBRARY_PATH cannot hold")
 }

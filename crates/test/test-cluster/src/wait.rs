@@ -1,4 +1,4 @@
-//! Waiting on a condition: bounded, and with something to say when the bound has passed.
+//! Polls a condition until it holds or a timeout expires.
 
 use std::{
     thread,
@@ -9,16 +9,16 @@ use anyhow::{Result, anyhow};
 
 use crate::timing::TIMED_OUT;
 
-const FIRST_PAUSE: Duration = Duration::from_millis(1);
-const LONGEST_PAUSE: Duration = Duration::from_millis(50);
+const MIN_INTERVAL: Duration = Duration::from_millis(1);
+const MAX_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Calls `probe` until it returns `Ok`, for at most `bound`.
+/// Calls `probe` until it returns `Ok`, for at most `timeout`.
 ///
-/// The error of a probe is its status: what it saw instead of what it was looking for.
+/// When `probe` fails, its error should describe the state that it observed.
 ///
 /// # Errors
 ///
-/// `bound` has passed. The error names `what` and carries the last status.
+/// Fails if `timeout` expires. The error includes `what` and the last error from `probe`.
 ///
 /// # Examples
 ///
@@ -37,19 +37,19 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 /// })
 /// # }
 /// ```
-pub fn eventually<T>(what: &str, bound: Duration, mut probe: impl FnMut() -> Result<T>) -> Result<T> {
+pub fn eventually<T>(what: &str, timeout: Duration, mut probe: impl FnMut() -> Result<T>) -> Result<T> {
     let start = Instant::now();
-    let mut pause = FIRST_PAUSE;
+    let mut interval = MIN_INTERVAL;
     loop {
-        // The clock is read before the probe, so that the last probe starts when the bound has passed, not before.
+        // Read the clock before probing, so that the last probe starts after the timeout has expired.
         let elapsed = start.elapsed();
         match probe() {
-            Ok(found) => return Ok(found),
-            Err(status) if elapsed >= bound => {
-                return Err(anyhow!("{TIMED_OUT} waited {bound:?} for {what}; last seen: {status:#}"));
+            Ok(value) => return Ok(value),
+            Err(status) if elapsed >= timeout => {
+                return Err(anyhow!("{TIMED_OUT} waited {timeout:?} for {what}; last seen: {status:#}"));
             }
-            Err(_) => thread::sleep(pause.min(bound.saturating_sub(start.elapsed()))),
+            Err(_) => thread::sleep(interval.min(timeout.saturating_sub(start.elapsed()))),
         }
-        pause = (pause * 2).min(LONGEST_PAUSE);
+        interval = (interval * 2).min(MAX_INTERVAL);
     }
 }

@@ -1,4 +1,4 @@
-//! Real ZooKeeper servers: one alone, and an ensemble whose members can be cut off from each other.
+//! Real ZooKeeper servers, standalone or in an ensemble whose members can be partitioned from each other.
 
 mod builder;
 mod config;
@@ -15,7 +15,7 @@ use crate::{
     needs::{self, Lookup, Need, Packages},
     ports::loopback,
     process::{DATA, Watched, is_running, log_tail, wait_until_ready},
-    servers::{Container, one_process},
+    servers::{Container, impl_server},
     tools::{self, Version},
 };
 
@@ -28,8 +28,8 @@ pub use installation::Installation;
 pub const JAVA: Need = Need {
     what: "Java",
     find: || match Installation::find_java() {
-        Ok(java) => needs::runs(&java, "-version"),
-        Err(error) => needs::absent(error, &["JAVA_HOME", tools::JAVA.env]),
+        Ok(java) => needs::check_runs(&java, "-version"),
+        Err(error) => needs::not_found(error, &["JAVA_HOME", tools::JAVA.env]),
     },
     packages: Packages::System { debian: &["default-jre-headless"], brew: "openjdk" },
     instead: "JAVA_HOME to the directory that contains bin/java",
@@ -43,7 +43,7 @@ pub const NEED: Need = Need {
             let first = env::split_paths(&classes).next().unwrap_or_default();
             Lookup::Found(first.display().to_string())
         }
-        Err(error) => needs::absent(error, &["ZOOKEEPER_HOME"]),
+        Err(error) => needs::not_found(error, &["ZOOKEEPER_HOME"]),
     },
     packages: Packages::System {
         debian: &["libzookeeper-java", "libslf4j-java", "libsnappy-java", "libdropwizard-metrics-java"],
@@ -52,7 +52,7 @@ pub const NEED: Need = Need {
     instead: "ZOOKEEPER_HOME to an installation of version 3.5.3 or later",
 };
 
-/// A ZooKeeper alone, or an ensemble.
+/// A standalone ZooKeeper server or an ensemble.
 pub const KIND: Kind = Kind {
     name: "zk",
     about: "A ZooKeeper cluster with three nodes, or one",
@@ -67,12 +67,12 @@ pub const KIND: Kind = Kind {
     leads: |port| Ok(mode(loopback(port))? == "leader"),
 };
 
-/// Containers, and a create that returns what it made.
-const OLDEST: Version = Version { major: 3, minor: 5, patch: 3 };
+/// Required for container nodes, and for a create request that returns the new node's metadata.
+const MIN_VERSION: Version = Version { major: 3, minor: 5, patch: 3 };
 
-/// A real ZooKeeper of one's own: alone, or a member of a [`ZooKeeperCluster`].
+/// A real ZooKeeper server, either standalone or a member of a [`ZooKeeperCluster`].
 ///
-/// Ticks take 100 ms and sessions may have any timeout from 200 ms on. Dropping it kills the server and removes its
+/// The tick time is 100 ms, and the minimum session timeout is 200 ms. Dropping it kills the server and removes its
 /// data. The same happens when this process is killed.
 ///
 /// # Examples
@@ -80,7 +80,7 @@ const OLDEST: Version = Version { major: 3, minor: 5, patch: 3 };
 /// ```
 /// # fn main() -> anyhow::Result<()> {
 /// let zookeeper = test_cluster::ZooKeeper::start()?;
-/// assert_eq!(zookeeper.ask("ruok")?, "imok");
+/// assert_eq!(zookeeper.command("ruok")?, "imok");
 /// assert_eq!(zookeeper.mode()?, "standalone");
 /// # Ok(()) }
 /// ```
@@ -90,31 +90,32 @@ pub struct ZooKeeper {
     settings: Settings,
 }
 
-one_process!(ZooKeeper);
+impl_server!(ZooKeeper);
 
 impl ZooKeeper {
-    /// Starts a server alone.
+    /// Starts a standalone server.
     pub fn start() -> Result<ZooKeeper> {
         ZooKeeper::builder().start()
     }
 
-    /// Makes a builder, for everything that can be chosen before the start.
+    /// Returns a builder for configuring a server or an ensemble.
     pub fn builder() -> ZooKeeperBuilder {
         ZooKeeperBuilder::default()
     }
 
-    /// Returns the port for a client. It stays the same over restarts.
+    /// Returns the port for a client. It stays the same across restarts.
     pub fn port(&self) -> u16 {
         self.settings.port
     }
 
-    /// Starts the server again on its port and data, and waits until it serves. Kills it first if it runs.
+    /// Kills the server if it is running, restarts it with the same port and data, and waits until it is ready.
     pub fn restart(&self) -> Result<()> {
         self.server.start()?;
-        self.wait_until_it_serves()
+        self.wait_until_ready()
     }
 
-    /// Starts the server again on its port and data, with a line added to its configuration file, which stays there.
+    /// Like [`restart`](Self::restart), but first adds a line to the configuration file, which also applies to later
+    /// restarts.
     pub fn restart_with(&self, name: &str, value: &str) -> Result<()> {
         let mut settings = self.settings.clone();
         settings.extra.push((name.to_owned(), value.to_owned()));
@@ -122,7 +123,7 @@ impl ZooKeeper {
         self.restart()
     }
 
-    /// Starts the server again on its port, having forgotten everything. Kills it first if it runs.
+    /// Like [`restart`](Self::restart), but deletes the server's data first.
     pub fn restart_without_data(&self) -> Result<()> {
         self.kill()?;
         self.server.remove_data()?;
@@ -130,23 +131,22 @@ impl ZooKeeper {
         self.restart()
     }
 
-    /// Starts the server again on its port and data, with one change in its data: the next child of `path` that is to
-    /// be numbered gets the number `next`, as if there had been so many before it. For a server alone, and without
-    /// clients: what they do meanwhile is forgotten.
+    /// Restarts the server so that the next sequential child of `path` gets the sequence number `next`. Only use this
+    /// on a standalone server without active clients, because concurrent writes are lost.
     pub fn restart_numbered(&self, path: &str, next: i32) -> Result<()> {
-        // It writes down all that it has when it starts.
+        // The server writes a complete snapshot when it starts.
         self.restart()?;
         self.kill()?;
-        snapshot::set(&self.server.directory().join(DATA).join("version-2"), path, next)?;
+        snapshot::set_next_sequence(&self.server.directory().join(DATA).join("version-2"), path, next)?;
         self.restart()
     }
 
-    /// Sends one of ZooKeeper's four-letter words, such as `srvr`, `cons` or `wchs`, and returns the whole answer.
-    pub fn command(&self, word: &str) -> Result<String> {
-        config::ask(self.address(), word).map_err(|error| match self.pid() {
+    /// Sends a four-letter command, such as `srvr`, `cons` or `wchs`, and returns the whole response.
+    pub fn command(&self, command: &str) -> Result<String> {
+        config::send_command(self.address(), command).map_err(|error| match self.pid() {
             Some(pid) if !is_running(pid) => {
                 let log = log_tail(self.server.directory());
-                error.context(format!("the server has ended by itself; the end of its log:\n{log}"))
+                error.context(format!("the server exited unexpectedly; the end of its log:\n{log}"))
             }
             _ => error,
         })
@@ -154,15 +154,16 @@ impl ZooKeeper {
 
     /// Returns how many packets the server has received.
     pub fn requests(&self) -> Result<u64> {
-        let answer = self.command("mntr")?;
-        let received = answer.lines().find_map(|line| line.strip_prefix("zk_packets_received"));
-        let received = received.with_context(|| format!("it counts no packets: {}", answer.trim()))?;
+        let response = self.command("mntr")?;
+        let received = response.lines().find_map(|line| line.strip_prefix("zk_packets_received"));
+        let received =
+            received.with_context(|| format!("no packet count in the response: {}", response.trim()))?;
         Ok(received.trim().parse::<f64>()? as u64)
     }
 
-    /// `leader`, `follower` or `standalone`.
+    /// Returns `leader`, `follower` or `standalone`.
     pub fn mode(&self) -> Result<String> {
-        read_mode(&self.command("srvr")?)
+        parse_mode(&self.command("srvr")?)
     }
 
     /// Returns the version of the server.
@@ -170,36 +171,39 @@ impl ZooKeeper {
         version(self.address())
     }
 
-    fn wait_until_it_serves(&self) -> Result<()> {
+    fn wait_until_ready(&self) -> Result<()> {
         let pid = self.pid().context("the server was killed while it was starting")?;
-        let (directory, port) = (self.server.directory(), self.port());
+        let directory = self.server.directory();
+        let port = self.port();
         wait_until_ready("ZooKeeper", port, pid, directory, |_| probe(&self.settings, directory))
     }
 }
 
 fn mode(address: SocketAddr) -> Result<String> {
-    read_mode(&config::ask(address, "srvr")?)
+    parse_mode(&config::send_command(address, "srvr")?)
 }
 
-fn read_mode(answer: &str) -> Result<String> {
-    let mode = config::field(answer, "Mode").with_context(|| format!("it answers: {}", answer.trim()))?;
+fn parse_mode(response: &str) -> Result<String> {
+    let mode = config::field(response, "Mode")
+        .with_context(|| format!("unexpected response: {}", response.trim()))?;
     Ok(mode.to_owned())
 }
 
 fn version(address: SocketAddr) -> Result<Version> {
-    let answer = config::ask(address, "srvr")?;
-    let version = config::field(&answer, "Zookeeper version").and_then(Version::find);
-    version.with_context(|| format!("it told no version: {}", answer.trim()))
+    let response = config::send_command(address, "srvr")?;
+    let version = config::field(&response, "Zookeeper version").and_then(Version::find);
+    version.with_context(|| format!("no version in the response: {}", response.trim()))
 }
 
-/// Succeeds when a server with its data in `directory`, and no other, serves clients.
+/// Succeeds if the server on the port stores its data in `directory` and is ready for clients.
 fn probe(settings: &Settings, directory: &Path) -> Result<()> {
     let address = settings.address();
-    let answer = config::ask(address, "conf")?;
-    let data = config::field(&answer, "dataDir").with_context(|| format!("it answers: {}", answer.trim()))?;
+    let response = config::send_command(address, "conf")?;
+    let data = config::field(&response, "dataDir")
+        .with_context(|| format!("unexpected response: {}", response.trim()))?;
     ensure!(data.contains(&*directory.to_string_lossy()), "a server with its data in {data} is on the port");
     mode(address)?;
     let version = version(address)?;
-    ensure!(version >= OLDEST, "it is ZooKeeper {version}, but {OLDEST} or newer is needed");
+    ensure!(version >= MIN_VERSION, "it is ZooKeeper {version}, but {MIN_VERSION} or newer is needed");
     Ok(())
 }

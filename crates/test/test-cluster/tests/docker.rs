@@ -1,4 +1,4 @@
-//! What servers in containers promise. They take a container engine.
+//! Tests the servers in containers. Requires a container engine.
 
 use std::{process::Command, time::Duration};
 
@@ -8,15 +8,15 @@ use test_cluster::{
     etcd, postgres, redis, resp, zookeeper,
 };
 
-fn running(project: &str) -> Result<usize> {
+fn container_count(project: &str) -> Result<usize> {
     let label = format!("label=com.docker.compose.project={project}");
-    let listed = Command::new("docker").args(["ps", "--all", "--quiet", "--filter", &label]).output()?;
-    ensure!(listed.status.success(), "docker ps fails");
-    Ok(String::from_utf8(listed.stdout)?.lines().count())
+    let output = Command::new("docker").args(["ps", "--all", "--quiet", "--filter", &label]).output()?;
+    ensure!(output.status.success(), "docker ps failed");
+    Ok(String::from_utf8(output.stdout)?.lines().count())
 }
 
 #[test]
-fn each_profile_serves_and_ends() -> Result<()> {
+fn each_profile_starts_and_is_removed_on_drop() -> Result<()> {
     let engine = Engine::find()?;
     images().into_iter().try_for_each(|image| engine.build(image))?;
     let profiles = [
@@ -40,17 +40,19 @@ fn each_profile_serves_and_ends() -> Result<()> {
             "{profile}"
         );
     }
-    let [master, replica, sentinel] = containers.ports("sentinel")[..] else { panic!("there are three") };
+    let [master, replica, sentinel] = containers.ports("sentinel")[..] else {
+        panic!("expected three ports")
+    };
     let mut sentinel = resp::Connection::open(([127, 0, 0, 1], sentinel).into(), Duration::from_secs(20))?;
-    let told = sentinel.call(&["SENTINEL", "get-master-addr-by-name", "mymaster"])?.texts();
+    let reported = sentinel.call(&["SENTINEL", "get-master-addr-by-name", "mymaster"])?.texts();
     // If the primary stalled for long enough, Sentinel has promoted the replica. Clients must be able to reach either.
     let published: [[String; 2]; 2] =
         [master, replica].map(|port| ["127.0.0.1".to_owned(), port.to_string()]);
-    ensure!(published.iter().any(|address| told == address), "{told:?} is not one of {published:?}");
+    ensure!(published.iter().any(|address| reported == address), "{reported:?} is not one of {published:?}");
 
     let project = containers.project().to_owned();
-    ensure!(running(&project)? > profiles.len());
+    ensure!(container_count(&project)? > profiles.len());
     drop(containers);
-    assert_eq!(running(&project)?, 0);
+    assert_eq!(container_count(&project)?, 0);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What only PostgreSQL and PgBouncer promise to tests.
+//! Tests the behavior that is specific to PostgreSQL and PgBouncer.
 
 use std::{thread, time::Duration};
 
@@ -6,29 +6,29 @@ use anyhow::{Result, ensure};
 use test_cluster::{PgBouncer, Postgres, eventually, postgres::sql};
 
 #[test]
-fn a_paused_server_finishes_nothing() -> Result<()> {
+fn pause_suspends_running_queries() -> Result<()> {
     let postgres = Postgres::start()?;
     postgres.sql("CREATE SEQUENCE steps")?;
     thread::scope(|scope| {
-        let work = "SELECT nextval('steps'), pg_sleep(0.001) FROM generate_series(1, 1000)";
-        let busy = scope.spawn(|| postgres.sql(work).map(drop));
-        eventually("the work to begin", Duration::from_secs(20), || {
+        let query = "SELECT nextval('steps'), pg_sleep(0.001) FROM generate_series(1, 1000)";
+        let client = scope.spawn(|| postgres.sql(query).map(drop));
+        eventually("the query to start", Duration::from_secs(20), || {
             let steps: u32 = postgres.sql("SELECT last_value FROM steps")?.parse()?;
-            ensure!(steps > 1, "nothing is done");
+            ensure!(steps > 1, "the sequence has not advanced");
             Ok(())
         })?;
         postgres.pause()?;
-        // why: work that went on would be over after little more than a second.
+        // why: if the query kept running, it would finish in little more than a second.
         thread::sleep(Duration::from_secs(2));
-        assert!(!busy.is_finished());
+        assert!(!client.is_finished());
         postgres.resume()?;
-        busy.join().expect("the work does not panic")
+        client.join().expect("the client does not panic")
     })
 }
 
-/// A client that takes an advisory lock for its session, and leaves, leaves the lock behind.
+/// A session-level advisory lock stays held after the client that acquired it has disconnected.
 #[test]
-fn pgbouncer_keeps_sessions_for_nobody() -> Result<()> {
+fn pgbouncer_session_outlives_its_client() -> Result<()> {
     let postgres = Postgres::start()?;
     let pooled = PgBouncer::start(&postgres)?;
     sql(&pooled.url(), "SELECT pg_advisory_lock(1)")?;

@@ -1,4 +1,4 @@
-//! What a Redis server of one's own promises.
+//! Tests the password handling and the startup errors of a Redis server.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ fn a_password_is_encoded_and_not_shown() -> Result<()> {
     let redis = Redis::builder().password(r#"p@ss "1\"#).start()?;
     assert_eq!(redis.url(), format!("redis://:p%40ss%20%221%5C@127.0.0.1:{}/", redis.port()));
     assert_eq!(redis.command(&["PING"])?.text(), "PONG");
-    let refusal = Connection::open(redis.address(), Duration::from_secs(5))?.call(&["PING"])?;
-    assert!(refusal.text().starts_with("NOAUTH"), "{refusal:?}");
+    let response = Connection::open(redis.address(), Duration::from_secs(5))?.call(&["PING"])?;
+    assert!(response.text().starts_with("NOAUTH"), "{response:?}");
     assert!(!format!("{redis:?}").contains("p@ss"), "a password is in {redis:?}");
     Ok(())
 }
@@ -19,5 +19,5 @@ fn a_password_is_encoded_and_not_shown() -> Result<()> {
 #[test]
 fn a_failed_start_shows_the_log() {
     let error = format!("{:#}", Redis::builder().config("no-such-setting", "1").start().unwrap_err());
-    assert!(error.contains("ended while it was starting") && error.contains("Bad directive"), "{error}");
+    assert!(error.contains("exited during startup") && error.contains("Bad directive"), "{error}");
 }

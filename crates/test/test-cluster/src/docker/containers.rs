@@ -1,4 +1,4 @@
-//! Servers in containers that are gone with their handle.
+//! Server containers that are removed when their handle is dropped.
 
 use std::{fs, process::Command, time::Duration};
 
@@ -7,30 +7,31 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use super::{
     Engine, directory,
     engine::output,
-    watchdog::{PROJECT, Watchdog},
+    watchdog::{PROJECT_LABEL, Watchdog},
 };
 use crate::{eventually, ports as free_ports};
 
-/// Eleven containers start at once on a busy machine, three of them with a Java machine each.
-const READY_BOUND: Duration = Duration::from_secs(120);
+/// Long enough for a busy machine to start eleven containers concurrently, three of which run a JVM.
+const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Containers that run by `docker/compose.yaml`, on free ports and in networks of their own.
+/// Running containers from `docker/compose.yaml`, on free ports and in their own networks.
 ///
 /// Dropping it removes them with their data. The same happens when this process is killed.
 #[derive(Debug)]
 pub struct Containers {
     engine: Engine,
     project: String,
-    /// Each profile with the variable of a port, and the port.
+    /// The profile, environment variable and number of each published port.
     ports: Vec<(String, String, u16)>,
     _watchdog: Watchdog,
 }
 
-/// Returns the ports that `docker/compose.yaml` publishes: the profile of each, and the variable that can choose it.
+/// Returns the profile of each port that `docker/compose.yaml` publishes, and the variable that overrides the port.
 pub fn ports() -> Result<Vec<(String, String)>> {
     let file = directory().join("compose.yaml");
     let text = fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
-    let (mut profile, mut ports) = (None, Vec::new());
+    let mut profile = None;
+    let mut ports = Vec::new();
     for line in text.lines().map(str::trim) {
         if let Some(name) = line.strip_prefix("profiles: [") {
             profile = name.strip_suffix(']');
@@ -44,14 +45,14 @@ pub fn ports() -> Result<Vec<(String, String)>> {
 }
 
 impl Containers {
-    /// Starts the servers of `profiles`, whose images must be [built](Engine::build), and waits until all serve.
+    /// Starts the servers of `profiles`, and waits until all are ready. Their images must be [built](Engine::build).
     pub fn start(profiles: &[&str]) -> Result<Containers> {
         let engine = Engine::find()?;
         let known = ports()?;
         for profile in profiles {
             ensure!(known.iter().any(|(name, _)| name == profile), "there is no profile {profile}");
         }
-        free_ports::retry_if_taken(|| {
+        free_ports::retry_on_conflict(|| {
             let project = format!("lock-test-{:08x}", rand::random::<u32>());
             let chosen = known.iter().filter(|(profile, _)| profiles.contains(&profile.as_str()));
             let ports = chosen
@@ -60,7 +61,7 @@ impl Containers {
             let watchdog = Watchdog::start(&project)?;
             let containers = Self { engine: engine.clone(), project, ports, _watchdog: watchdog };
             containers.up(profiles)?;
-            containers.wait_until_they_serve()?;
+            containers.wait_until_ready()?;
             Ok(containers)
         })
     }
@@ -71,32 +72,32 @@ impl Containers {
         command.args(["--project-name", &self.project]);
         command.args(profiles.iter().flat_map(|profile| ["--profile", profile]));
         output(command.args(["up", "--detach", "--no-build"]))
-            .context("the containers do not start")
+            .context("cannot start the containers")
             .map(drop)
     }
 
-    /// Returns the name that all containers and networks of this handle bear.
+    /// Returns the Compose project name, with which all containers and networks of this handle are labeled.
     #[must_use]
     pub fn project(&self) -> &str {
         &self.project
     }
 
-    /// Returns the ports of a profile's servers on this machine, in their order. Those of Sentinel come last.
+    /// Returns the host ports of a profile's servers, in order. Sentinel ports come last.
     #[must_use]
     pub fn ports(&self, profile: &str) -> Vec<u16> {
         self.ports.iter().filter(|(name, ..)| name == profile).map(|(.., port)| *port).collect()
     }
 
-    fn wait_until_they_serve(&self) -> Result<()> {
-        let project = format!("label={PROJECT}={}", self.project);
+    fn wait_until_ready(&self) -> Result<()> {
+        let project = format!("label={PROJECT_LABEL}={}", self.project);
         let ids = self.engine.docker(["ps", "--all", "--quiet", "--filter", &project])?;
         let format =
             "{{.Name}} {{.State.Status}} {{if .State.Health}}{{.State.Health.Status}}{{else}}healthy{{end}}";
         let inspect = ["inspect", "--format", format];
-        let waited = eventually("the servers in the containers to serve", READY_BOUND, || {
+        let result = eventually("the servers in the containers to be ready", READY_TIMEOUT, || {
             let states = self.engine.docker(inspect.into_iter().chain(ids.split_whitespace()))?;
-            if let Some(ended) = states.lines().find(|state| !state.contains(" running ")) {
-                return Ok(Err(anyhow!("one has ended: {ended}")));
+            if let Some(state) = states.lines().find(|state| !state.contains(" running ")) {
+                return Ok(Err(anyhow!("a container has exited: {state}")));
             }
             match states.lines().find(|state| !state.ends_with(" healthy")) {
                 Some(state) => bail!("{state}"),
@@ -104,10 +105,10 @@ impl Containers {
             }
         });
         let log = |id| {
-            let both = format!("docker logs --tail 15 {id} 2>&1");
-            format!("{id}\n{}", output(Command::new("/bin/sh").args(["-c", &both])).unwrap_or_default())
+            let script = format!("docker logs --tail 15 {id} 2>&1");
+            format!("{id}\n{}", output(Command::new("/bin/sh").args(["-c", &script])).unwrap_or_default())
         };
         let logs = || ids.split_whitespace().map(log).collect::<Vec<_>>().join("\n");
-        waited.and_then(|ended| ended).with_context(|| format!("the logs:\n{}\nwhat happened", logs()))
+        result.and_then(|outcome| outcome).with_context(|| format!("the logs:\n{}\ncause", logs()))
     }
 }

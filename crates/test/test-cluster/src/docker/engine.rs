@@ -1,4 +1,4 @@
-//! The engine that runs containers, by the commands that people type.
+//! Controls the container engine through the `docker` command line.
 
 use std::{
     env,
@@ -11,22 +11,22 @@ use anyhow::{Context, Result, bail};
 
 use super::{BUILD_VARIABLES, directory};
 
-/// An engine that answers, and its compose.
+/// A running container engine and its Compose command.
 #[derive(Clone, Debug)]
 pub struct Engine {
-    /// `docker compose`, or `docker-compose` where it is a program of its own.
+    /// `docker compose`, or `docker-compose` if Compose is installed as a standalone program.
     compose: &'static [&'static str],
 }
 
 impl Engine {
-    /// Looks for an engine that answers, and for compose.
+    /// Checks that the engine responds, and finds the Compose command.
     pub fn find() -> Result<Engine> {
         run("docker", ["version", "--format", "{{.Server.Version}}"])
             .context("no container engine answers: install Docker, or start it")?;
-        let is_there = |words: &&&[&str]| run(words[0], words[1..].iter().chain(&["version"])).is_ok();
-        const SPELLINGS: &[&[&str]] = &[&["docker", "compose"], &["docker-compose"]];
-        let compose = SPELLINGS.iter().find(is_there).context(
-            "the engine answers, but neither `docker compose` nor `docker-compose` runs: install Docker Compose",
+        let is_installed = |args: &&&[&str]| run(args[0], args[1..].iter().chain(&["version"])).is_ok();
+        const COMPOSE_COMMANDS: &[&[&str]] = &[&["docker", "compose"], &["docker-compose"]];
+        let compose = COMPOSE_COMMANDS.iter().find(is_installed).context(
+            "the engine responds, but neither `docker compose` nor `docker-compose` runs: install Docker Compose",
         )?;
         Ok(Self { compose })
     }
@@ -45,31 +45,31 @@ impl Engine {
         self.docker(["image", "inspect", image]).is_ok()
     }
 
-    /// Builds one of [`images`](super::images) as `docker/Dockerfile` says; what has not changed since is taken from
-    /// the engine's cache.
+    /// Builds one of the [`images`](super::images) from `docker/Dockerfile`. Unchanged layers come from the engine's
+    /// cache.
     pub fn build(&self, image: &str) -> Result<()> {
         let name = format!("lock-test-{image}");
-        let mut words = ["build", "--target", image, "--tag", &name].map(OsString::from).to_vec();
+        let mut args = ["build", "--target", image, "--tag", &name].map(OsString::from).to_vec();
         let base = format!("{}_IMAGE", image.to_uppercase());
         let variables = BUILD_VARIABLES.into_iter().chain([base.as_str()]);
         for variable in variables.filter(|name| env::var_os(name).is_some_and(|value| !value.is_empty())) {
-            // Without a value, it is the environment's.
-            words.extend(["--build-arg".into(), variable.into()]);
+            // A build argument without a value is read from the environment.
+            args.extend(["--build-arg".into(), variable.into()]);
         }
-        words.push(directory().into());
-        self.docker(words).map(drop).with_context(|| {
+        args.push(directory().into());
+        self.docker(args).map(drop).with_context(|| {
             format!(
-                "cannot build the image of {image}; `cargo xtask docker images` makes a base if there is none"
+                "cannot build the image of {image}; `cargo xtask docker images` creates a base image if there is none"
             )
         })
     }
 
-    /// Runs `docker` and returns what it wrote.
-    pub fn docker<W: AsRef<OsStr>>(&self, words: impl IntoIterator<Item = W>) -> Result<String> {
-        run("docker", words)
+    /// Runs `docker` and returns its stdout.
+    pub fn docker<A: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = A>) -> Result<String> {
+        run("docker", args)
     }
 
-    /// A call of compose on our file.
+    /// Returns a Compose command that uses `docker/compose.yaml`.
     pub(super) fn compose(&self) -> Command {
         let mut command = Command::new(self.compose[0]);
         command.args(&self.compose[1..]).arg("--file").arg(directory().join("compose.yaml"));
@@ -77,22 +77,22 @@ impl Engine {
     }
 }
 
-fn run<W: AsRef<OsStr>>(program: &str, words: impl IntoIterator<Item = W>) -> Result<String> {
-    output(Command::new(program).args(words))
+fn run<A: AsRef<OsStr>>(program: &str, args: impl IntoIterator<Item = A>) -> Result<String> {
+    output(Command::new(program).args(args))
 }
 
-/// Runs `command` to its end and returns what it wrote.
+/// Runs `command` to completion and returns its stdout.
 pub(super) fn output(command: &mut Command) -> Result<String> {
     const SHOWN_LINES: usize = 30;
     let program = command.get_program().display().to_string();
     let Output { status, stdout, stderr } =
         command.output().with_context(|| format!("cannot run {program}"))?;
     if !status.success() {
-        let said = [stdout, stderr].map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned());
-        let said = said.join("\n");
-        let lines: Vec<_> = said.lines().collect();
+        let output = [stdout, stderr].map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned());
+        let output = output.join("\n");
+        let lines: Vec<_> = output.lines().collect();
         let last = lines[lines.len().saturating_sub(SHOWN_LINES)..].join("\n").trim().to_owned();
-        bail!("{program} says: {last}");
+        bail!("{program} failed: {last}");
     }
     Ok(String::from_utf8_lossy(&stdout).trim().to_owned())
 }

@@ -1,4 +1,4 @@
-//! A machine with systemd and cron.
+//! A container that simulates a machine with systemd and cron.
 
 use std::{path::Path, time::Duration};
 
@@ -6,16 +6,16 @@ use anyhow::{Context, Result, ensure};
 
 use super::{
     Engine, MACHINE,
-    watchdog::{PROJECT, Watchdog},
+    watchdog::{PROJECT_LABEL, Watchdog},
 };
 use crate::eventually;
 
-const READY_BOUND: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// systemd makes groups of processes, which containers may only look at.
+/// systemd creates cgroups, but a container mounts the cgroup file system read-only.
 const BOOT: &str = "mount -o remount,rw /sys/fs/cgroup && exec /lib/systemd/systemd";
 
-/// A container in which systemd runs as on a machine of its own, with nothing but a loopback interface.
+/// A container that runs systemd as its init process. Its only network interface is loopback.
 ///
 /// Dropping it removes the container. The same happens when this process is killed.
 #[derive(Debug)]
@@ -26,21 +26,26 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Builds the image, and waits until systemd has started all that belongs to it.
+    /// Builds the image, starts the container, and waits until systemd has finished booting.
     pub fn start() -> Result<Self> {
         let engine = Engine::find()?;
         engine.build(MACHINE)?;
         let project = format!("lock-test-{:08x}", rand::random::<u32>());
         let watchdog = Watchdog::start(&project)?;
-        let (label, image) = (format!("{PROJECT}={project}"), format!("lock-test-{MACHINE}"));
-        let rights =
+        let label = format!("{PROJECT_LABEL}={project}");
+        let image = format!("lock-test-{MACHINE}");
+        let permissions =
             ["--cap-add", "SYS_ADMIN", "--security-opt", "apparmor=unconfined", "--cgroupns", "private"];
-        let places = ["--network", "none", "--tmpfs", "/run", "--tmpfs", "/run/lock"];
-        let words =
-            [&["run", "--detach", "--label", &label], &rights[..], &places, &[&image, "sh", "-c", BOOT]];
-        let id = engine.docker(words.concat()).context("the machine does not start")?;
+        let isolation = ["--network", "none", "--tmpfs", "/run", "--tmpfs", "/run/lock"];
+        let args = [
+            &["run", "--detach", "--label", &label],
+            &permissions[..],
+            &isolation,
+            &[&image, "sh", "-c", BOOT],
+        ];
+        let id = engine.docker(args.concat()).context("cannot start the systemd container")?;
         let machine = Self { engine, id, _watchdog: watchdog };
-        eventually("systemd to start", READY_BOUND, || {
+        eventually("systemd to start", READY_TIMEOUT, || {
             let state = machine.run("systemctl is-system-running || true")?;
             ensure!(["running", "degraded"].contains(&&*state), "it is {state}");
             Ok(())
@@ -48,13 +53,14 @@ impl Machine {
         Ok(machine)
     }
 
-    /// Copies a file of this machine to `path` in the container.
+    /// Copies a file from the host to `path` in the container.
     pub fn copy(&self, file: &Path, path: &str) -> Result<()> {
-        let (file, to) = (file.to_str().context("the path is no text")?, format!("{}:{path}", self.id));
+        let file = file.to_str().context("the path is not valid UTF-8")?;
+        let to = format!("{}:{path}", self.id);
         self.engine.docker(["cp", file, &to]).map(|_| ())
     }
 
-    /// Runs `script` by a shell, as root, and returns what it wrote.
+    /// Runs `script` in a root shell, and returns its stdout.
     pub fn run(&self, script: &str) -> Result<String> {
         self.engine.docker(["exec", &self.id, "sh", "-c", script])
     }

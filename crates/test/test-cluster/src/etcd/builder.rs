@@ -1,4 +1,4 @@
-//! What can be chosen about etcd servers before they start.
+//! Configures and starts etcd servers.
 
 use std::{
     ffi::OsString,
@@ -18,25 +18,25 @@ use crate::{
     tools::{self, ETCD, Executable, Version},
 };
 
-const OLDEST: Version = Version { major: 3, minor: 4, patch: 0 };
+const MIN_VERSION: Version = Version { major: 3, minor: 4, patch: 0 };
 
-/// Quick to notice a dead leader, and still ten times longer than a busy machine delays a heartbeat.
+/// Short enough to detect a dead leader quickly, but still ten times longer than a busy machine delays a heartbeat.
 const TIMERS: [(&str, Scaled); 2] =
     [("--heartbeat-interval", Scaled::from_millis(20)), ("--election-timeout", Scaled::from_millis(200))];
 
 impl Etcd {
-    /// Starts one server alone, with no password.
+    /// Starts a standalone server without a password.
     pub fn start() -> Result<Etcd> {
         Etcd::builder().start()
     }
 
-    /// Makes a builder, for everything that can be chosen before the start.
+    /// Returns a builder for configuring a server or a cluster.
     pub fn builder() -> EtcdBuilder {
         EtcdBuilder::default()
     }
 }
 
-/// Chooses how etcd runs; see [`Etcd::builder`].
+/// Configures etcd servers. Created by [`Etcd::builder`].
 #[derive(Clone, Debug, Default)]
 #[must_use = "nothing runs before `start`"]
 pub struct EtcdBuilder {
@@ -44,8 +44,8 @@ pub struct EtcdBuilder {
     tls: Option<Tls>,
     proxied_peers: bool,
     default_config: bool,
-    extra: Vec<OsString>,
-    of_members: Vec<(usize, OsString)>,
+    flags: Vec<OsString>,
+    member_flags: Vec<(usize, OsString)>,
 }
 
 #[derive(Clone, Debug)]
@@ -61,20 +61,21 @@ impl EtcdBuilder {
         self
     }
 
-    /// Speaks TLS to clients, with a certificate and its key in PEM files. [`Etcd::call`] uses a second port without.
+    /// Serves clients over TLS, with a certificate and its key in PEM files. [`Etcd::call`] uses a second, plaintext
+    /// port.
     pub fn tls(mut self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
         self.tls = Some(Tls { cert: cert.into(), key: key.into() });
         self
     }
 
-    /// Puts a [`Proxy`] before the peer port of each member: see [`EtcdCluster::peer_proxy`].
+    /// Puts a [`Proxy`] in front of each member's peer port. See [`EtcdCluster::peer_proxy`].
     pub fn proxied_peers(mut self) -> Self {
         self.proxied_peers = true;
         self
     }
 
-    /// Tells the server nothing but its ports and its folder, as most people do: without these flags, all servers that
-    /// are alone take each other's cluster for their own. A cluster learns its members besides.
+    /// Configures only the ports, the data directory and, for a cluster, the members, as most deployments do. With
+    /// these defaults, all standalone servers have the same cluster ID.
     pub fn default_config(mut self) -> Self {
         self.default_config = true;
         self
@@ -82,32 +83,32 @@ impl EtcdBuilder {
 
     /// Adds a flag to the command line, such as `--quota-backend-bytes=16777216`.
     pub fn flag(mut self, flag: impl Into<OsString>) -> Self {
-        self.extra.push(flag.into());
+        self.flags.push(flag.into());
         self
     }
 
-    /// Adds a flag to the command line of member `index` alone: a cluster that is being reconfigured one by one.
+    /// Adds a flag for member `index` only, to simulate a rolling configuration change.
     pub fn member_flag(mut self, index: usize, flag: impl Into<OsString>) -> Self {
-        self.of_members.push((index, flag.into()));
+        self.member_flags.push((index, flag.into()));
         self
     }
 
-    /// Starts one server alone and waits until it serves.
+    /// Starts a standalone server and waits until it is ready.
     pub fn start(self) -> Result<Etcd> {
         let mut members = self.start_cluster(1)?.members;
-        Ok(members.pop().expect("one was asked for"))
+        Ok(members.pop().expect("the cluster has one member"))
     }
 
     /// Starts a cluster and waits until its members agree on a leader.
     pub fn start_cluster(self, members: usize) -> Result<EtcdCluster> {
         let (executable, version) = executable()?;
-        let cluster = ports::retry_if_taken(|| {
+        let cluster = ports::retry_on_conflict(|| {
             let plans = self.plan(members)?;
             let peers = initial_cluster(&plans);
             let members = plans
                 .iter()
                 .map(|plan| {
-                    let server = self.watched(&executable, plan, &peers)?;
+                    let server = self.prepare_process(&executable, plan, &peers)?;
                     Ok(Etcd::new(server, plan.settings.clone(), version))
                 })
                 .collect::<Result<_>>()?;
@@ -121,23 +122,24 @@ impl EtcdBuilder {
         Ok(cluster)
     }
 
-    /// Starts a member that joins `cluster` as a learner, which takes no part in votes and refuses most requests.
+    /// Starts a member that joins `cluster` as a learner, which doesn't vote and rejects most requests.
     pub(super) fn start_learner(self, cluster: &EtcdCluster) -> Result<Etcd> {
         let (executable, version) = executable()?;
         let plan = Plan { name: "learner".to_owned(), ..self.plan(1)?.remove(0) };
         let learner = format!(r#"{{"peerURLs": ["{}"], "isLearner": true}}"#, plan.peer_url());
         cluster[0].call("/v3/cluster/member/add", &learner)?;
         let peers = format!("{},{}", cluster.peers, initial_cluster([&plan]));
-        let server = self.flag("--initial-cluster-state=existing").watched(&executable, &plan, &peers)?;
+        let server =
+            self.flag("--initial-cluster-state=existing").prepare_process(&executable, &plan, &peers)?;
         let learner = Etcd::new(server, plan.settings, version);
         learner.spawn()?;
         learner.wait_until_ready()?;
         Ok(learner)
     }
 
-    /// Chooses the ports of all members, which each must know of the others.
+    /// Chooses the ports of all members up front, because each member must know its peers' ports.
     fn plan(&self, members: usize) -> Result<Vec<Plan>> {
-        ensure!(members > 0, "a cluster has at least one member");
+        ensure!(members > 0, "a cluster must have at least one member");
         let plan = |index| {
             let port = ports::free()?;
             let plain_port = if self.tls.is_some() { ports::free()? } else { port };
@@ -151,7 +153,7 @@ impl EtcdBuilder {
         (0..members).map(plan).collect()
     }
 
-    fn watched(&self, executable: &Executable, plan: &Plan, peers: &str) -> Result<Watched> {
+    fn prepare_process(&self, executable: &Executable, plan: &Plan, peers: &str) -> Result<Watched> {
         let directory = process::directory("etcd")?;
         let data = directory.path().join(DATA);
         fs::create_dir(&data)?;
@@ -171,14 +173,14 @@ impl EtcdBuilder {
         ]
         .map(OsString::from)
         .into();
-        let is_alone = !peers.contains(',');
-        if !self.default_config || !is_alone {
-            let of_cluster = [
+        let is_standalone = !peers.contains(',');
+        if !self.default_config || !is_standalone {
+            let cluster_flags = [
                 format!("--name={name}"),
                 format!("--initial-advertise-peer-urls={}", plan.peer_url()),
                 format!("--initial-cluster={peers}"),
             ];
-            arguments.extend(of_cluster.map(OsString::from));
+            arguments.extend(cluster_flags.map(OsString::from));
         }
         if !self.default_config {
             arguments.extend(TIMERS.map(|(flag, time)| format!("{flag}={}", time.get().as_millis()).into()));
@@ -192,9 +194,9 @@ impl EtcdBuilder {
         if let Some(Tls { cert, key }) = &self.tls {
             arguments.extend([with_path("--cert-file=", cert), with_path("--key-file=", key)]);
         }
-        arguments.extend(self.extra.iter().cloned());
-        let own = self.of_members.iter().filter(|(member, _)| member == index);
-        arguments.extend(own.map(|(_, flag)| flag.clone()));
+        arguments.extend(self.flags.iter().cloned());
+        let own_flags = self.member_flags.iter().filter(|(member, _)| member == index);
+        arguments.extend(own_flags.map(|(_, flag)| flag.clone()));
         arguments
     }
 }
@@ -209,19 +211,19 @@ struct Plan {
 }
 
 impl Plan {
-    /// Returns where the other members reach it.
+    /// Returns the URL at which the other members reach this one.
     fn peer_url(&self) -> String {
         let port = self.peer_proxy.as_ref().map_or(self.peer_port, Proxy::port);
         format!("http://127.0.0.1:{port}")
     }
 }
 
-/// Names all members to each, as the flag `--initial-cluster` wants it.
+/// Formats the member list for `--initial-cluster`.
 fn initial_cluster<'a>(plans: impl IntoIterator<Item = &'a Plan>) -> String {
-    let named = plans.into_iter().map(|plan| format!("{}={}", plan.name, plan.peer_url()));
-    named.collect::<Vec<_>>().join(",")
+    let entries = plans.into_iter().map(|plan| format!("{}={}", plan.name, plan.peer_url()));
+    entries.collect::<Vec<_>>().join(",")
 }
 
 pub(super) fn executable() -> Result<(Executable, Version)> {
-    tools::server(&ETCD, "etcd", OLDEST)
+    tools::server(&ETCD, "etcd", MIN_VERSION)
 }

@@ -1,4 +1,4 @@
-//! The JSON gateway of an etcd server, as far as a test needs it: one request, one answer, a few fields of it.
+//! A minimal client for etcd's JSON gateway.
 
 use std::{
     io::{Read, Write},
@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 
-/// Sends `body` to `path` on a connection of its own and returns the body of the answer.
+/// Posts `body` to `path` on a new connection, and returns the response body.
 pub(super) fn post(
     address: SocketAddr,
     path: &str,
@@ -22,30 +22,37 @@ pub(super) fn post(
     exchange(address, &format!("POST {path}"), &head, body, timeout)
 }
 
-/// Fetches what is at `path`.
+/// Sends a `GET` request for `path`, and returns the response body.
 pub(super) fn get(address: SocketAddr, path: &str, timeout: Duration) -> Result<String> {
     exchange(address, &format!("GET {path}"), "", "", timeout)
 }
 
-fn exchange(address: SocketAddr, what: &str, head: &str, body: &str, timeout: Duration) -> Result<String> {
+fn exchange(
+    address: SocketAddr,
+    method_and_path: &str,
+    head: &str,
+    body: &str,
+    timeout: Duration,
+) -> Result<String> {
     let mut stream = TcpStream::connect_timeout(&address, timeout)
         .with_context(|| format!("cannot connect to {address}"))?;
     stream.set_read_timeout(Some(timeout))?;
     stream.set_write_timeout(Some(timeout))?;
-    // HTTP/1.0 is answered in one piece, to the end of the connection.
-    let request = format!("{what} HTTP/1.0\r\nHost: {address}\r\n{head}\r\n{body}");
+    // With HTTP/1.0, the response is not chunked and ends with the connection.
+    let request = format!("{method_and_path} HTTP/1.0\r\nHost: {address}\r\n{head}\r\n{body}");
     stream.write_all(request.as_bytes()).context("cannot send to etcd")?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).context("no answer from etcd")?;
-    let (head, body) = answer.split_once("\r\n\r\n").context("the answer of etcd broke off")?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).context("no response from etcd")?;
+    let (head, body) = response.split_once("\r\n\r\n").context("the response from etcd is incomplete")?;
     let status = head.split(' ').nth(1).unwrap_or_default();
     if status != "200" {
-        bail!("etcd refused {what} with {status}: {}", body.trim());
+        bail!("etcd rejected {method_and_path} with {status}: {}", body.trim());
     }
     Ok(body.to_owned())
 }
 
-/// The value of the first field `name` in `json`, if it is a text or a number; etcd writes 64-bit numbers as texts.
+/// Returns the first field `name` in `json`, which must be a string or a number. etcd encodes 64-bit numbers as
+/// strings.
 pub(super) fn field<'a>(json: &'a str, name: &str) -> Option<&'a str> {
     let value = json.split_once(&format!("\"{name}\":"))?.1.trim_start();
     match value.strip_prefix('"') {
@@ -54,7 +61,7 @@ pub(super) fn field<'a>(json: &'a str, name: &str) -> Option<&'a str> {
     }
 }
 
-/// `text` as a JSON string.
+/// Encodes `text` as a JSON string.
 pub(super) fn quoted(text: &str) -> String {
     let mut quoted = String::from("\"");
     for c in text.chars() {

@@ -1,4 +1,4 @@
-//! etcd's own proxy, which answers for a member in a way of its own.
+//! etcd's gRPC proxy, which responds differently from the member behind it.
 
 use std::{
     ffi::OsString,
@@ -14,7 +14,7 @@ use crate::{
     process::{self, DATA, Watched},
 };
 
-/// `etcd grpc-proxy` before one server. Dropping it kills it.
+/// An `etcd grpc-proxy` in front of one server. Dropping it kills the process.
 #[derive(Debug)]
 pub struct GrpcProxy {
     _process: Watched,
@@ -22,10 +22,10 @@ pub struct GrpcProxy {
 }
 
 impl GrpcProxy {
-    /// Starts one before `etcd`, and waits until it listens.
+    /// Starts a proxy in front of `etcd`, and waits until it listens.
     pub fn start(etcd: &Etcd) -> Result<GrpcProxy> {
         let (executable, _) = executable()?;
-        ports::retry_if_taken(|| {
+        ports::retry_on_conflict(|| {
             let port = ports::free()?;
             let directory = process::directory("etcd")?;
             fs::create_dir(directory.path().join(DATA))?;

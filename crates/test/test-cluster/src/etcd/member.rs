@@ -1,4 +1,4 @@
-//! One etcd server: what can be asked of it and done to it.
+//! Controls and queries a single etcd server.
 
 use std::{net::SocketAddr, sync::OnceLock, time::Duration};
 
@@ -10,16 +10,16 @@ use crate::{
     Scaled,
     ports::loopback,
     process::{Watched, wait_until_ready},
-    servers::one_process,
+    servers::impl_server,
     tools::Version,
 };
 
-/// How long a call of the gateway may take.
+/// The timeout of a request to the JSON gateway.
 const CALL_TIMEOUT: Scaled = Scaled::from_secs(5);
 const PROBE_TIMEOUT: Scaled = Scaled::from_secs(1);
-const LOGIN_TIMEOUT: Scaled = Scaled::from_secs(10);
+const AUTH_TIMEOUT: Scaled = Scaled::from_secs(10);
 
-/// A real etcd server of one's own: alone, or a member of an [`EtcdCluster`](super::EtcdCluster).
+/// A real etcd server, either standalone or a member of an [`EtcdCluster`](super::EtcdCluster).
 ///
 /// Dropping it kills the server and removes its data. The same happens when this process is killed.
 ///
@@ -28,7 +28,7 @@ const LOGIN_TIMEOUT: Scaled = Scaled::from_secs(10);
 /// ```
 /// # fn main() -> anyhow::Result<()> {
 /// let etcd = test_cluster::Etcd::start()?;
-/// // The gateway takes and gives keys and values in base64: this is "greeting" and "hello".
+/// // The gateway encodes keys and values in base64. These are "greeting" and "hello".
 /// etcd.call("/v3/kv/put", r#"{"key": "Z3JlZXRpbmc=", "value": "aGVsbG8="}"#)?;
 /// assert_eq!(etcd.keys("greet")?, ["greeting"]);
 /// # Ok(()) }
@@ -41,25 +41,25 @@ pub struct Etcd {
     id: OnceLock<u64>,
 }
 
-/// How one server is reached.
+/// The connection settings of one server.
 #[derive(Clone)]
 pub(super) struct Settings {
     pub(super) port: u16,
-    /// The port that speaks no TLS: the same one, unless there is TLS.
+    /// The plaintext port. It equals `port` unless TLS is enabled.
     pub(super) plain_port: u16,
     pub(super) tls: bool,
     pub(super) password: Option<String>,
 }
 
-/// What a server says of itself.
+/// The status that a server reports.
 #[derive(Debug)]
 pub(super) struct Status {
     pub(super) member: u64,
-    /// The member that it takes for the leader; 0 if none.
+    /// The ID of the member that it considers the leader, or 0 if there is none.
     pub(super) leader: u64,
 }
 
-one_process!(Etcd);
+impl_server!(Etcd);
 
 impl Etcd {
     pub(super) fn new(server: Watched, settings: Settings, version: Version) -> Self {
@@ -71,7 +71,7 @@ impl Etcd {
         self.settings.url()
     }
 
-    /// Returns the port for a client. It stays the same over restarts.
+    /// Returns the port for a client. It stays the same across restarts.
     pub fn port(&self) -> u16 {
         self.settings.port
     }
@@ -81,42 +81,42 @@ impl Etcd {
         self.version
     }
 
-    /// Starts the server again on its ports and data, and waits until it knows a leader. Kills it first if it runs.
+    /// Kills the server if it is running, restarts it with the same ports and data, and waits until it has a leader.
     pub fn restart(&self) -> Result<()> {
         self.kill()?;
         self.spawn()?;
         self.wait_until_ready()
     }
 
-    /// Starts a server that is alone again on its ports, having forgotten everything. Kills it first if it runs.
+    /// Kills a standalone server if it is running, deletes its data, and restarts it on the same ports.
     ///
-    /// A member of a cluster would not be let in again: see
+    /// A cluster member can't rejoin without its data. For a cluster, use
     /// [`EtcdCluster::restart_without_data`](super::EtcdCluster::restart_without_data).
     pub fn restart_without_data(&self) -> Result<()> {
-        self.forget()?;
+        self.kill_and_remove_data()?;
         self.spawn()?;
         self.wait_until_ready()?;
         self.settings.enable_password()
     }
 
-    /// Sends a request to the server's JSON gateway, as root if there is a password, and returns the answer.
+    /// Sends a request to the server's JSON gateway, as root if there is a password, and returns the response.
     ///
-    /// `path` and `body` are those of etcd's manual: `/v3/kv/range`, `/v3/lease/leases`.
+    /// See etcd's API reference for `body` and `path`, such as `/v3/kv/range` or `/v3/lease/leases`.
     pub fn call(&self, path: &str, body: &str) -> Result<String> {
         self.settings.call(path, body, CALL_TIMEOUT.get())
     }
 
-    /// Returns how many gRPC requests the server has begun to serve, each stream counted as one.
+    /// Returns how many gRPC requests the server has started to handle. A stream counts as one request.
     pub fn requests(&self) -> Result<u64> {
         self.metric("grpc_server_started_total{")
     }
 
-    /// Returns how many gRPC messages the server has received, those within streams too.
+    /// Returns how many gRPC messages the server has received, including those within streams.
     pub fn messages(&self) -> Result<u64> {
         self.metric("grpc_server_msg_received_total{")
     }
 
-    /// Returns how many logins the server was asked for.
+    /// Returns how many authentication requests the server has received.
     pub fn logins(&self) -> Result<u64> {
         self.metric("grpc_server_started_total{grpc_method=\"Authenticate\"")
     }
@@ -133,29 +133,29 @@ impl Etcd {
         lines.map(|line| Ok(line.rsplit(' ').next().unwrap_or_default().parse::<f64>()? as u64)).sum()
     }
 
-    /// Returns all keys that begin with `prefix`, the eldest first.
+    /// Returns all keys that start with `prefix`, oldest first.
     pub fn keys(&self, prefix: &str) -> Result<Vec<String>> {
         let mut end = prefix.as_bytes().to_vec();
-        *end.last_mut().context("a prefix is not empty")? += 1;
+        *end.last_mut().context("the prefix must not be empty")? += 1;
         let range = format!(
             r#"{{"key": "{}", "range_end": "{}", "sort_order": "ASCEND", "sort_target": "CREATE", "keys_only": true}}"#,
             BASE64.encode(prefix),
             BASE64.encode(end)
         );
-        let answer = self.call("/v3/kv/range", &range)?;
-        let keys = answer.split("\"key\":").skip(1).filter_map(|rest| rest.trim_start().split('"').nth(1));
+        let response = self.call("/v3/kv/range", &range)?;
+        let keys = response.split("\"key\":").skip(1).filter_map(|rest| rest.trim_start().split('"').nth(1));
         keys.map(|key| Ok(String::from_utf8(BASE64.decode(key)?)?)).collect()
     }
 
-    /// Returns the number of the lease that `key` depends on; 0 if it depends on none.
+    /// Returns the ID of the lease that `key` is attached to, or 0 if it has none.
     pub fn lease_of(&self, key: &str) -> Result<i64> {
-        let answer = self.call("/v3/kv/range", &format!(r#"{{"key": "{}"}}"#, BASE64.encode(key)))?;
-        ensure!(gateway::field(&answer, "key").is_some(), "there is no key {key}");
-        // A number that is zero is left out.
-        Ok(gateway::field(&answer, "lease").map_or(Ok(0), str::parse)?)
+        let response = self.call("/v3/kv/range", &format!(r#"{{"key": "{}"}}"#, BASE64.encode(key)))?;
+        ensure!(gateway::field(&response, "key").is_some(), "there is no key {key}");
+        // The gateway omits fields whose value is zero.
+        Ok(gateway::field(&response, "lease").map_or(Ok(0), str::parse)?)
     }
 
-    /// Ends `lease`, and deletes the keys that depend on it.
+    /// Revokes `lease`, which deletes the keys that are attached to it.
     pub fn revoke(&self, lease: i64) -> Result<()> {
         self.call("/v3/lease/revoke", &format!(r#"{{"ID": "{lease}"}}"#)).map(|_| ())
     }
@@ -169,12 +169,12 @@ impl Etcd {
         self.server.start().map(|_| ())
     }
 
-    pub(super) fn forget(&self) -> Result<()> {
+    pub(super) fn kill_and_remove_data(&self) -> Result<()> {
         self.kill()?;
         self.server.remove_data()
     }
 
-    /// The number by which members know it, once it has been ready.
+    /// Returns the member ID, or `None` if the server has never been ready.
     pub(super) fn id(&self) -> Option<u64> {
         self.id.get().copied()
     }
@@ -197,23 +197,23 @@ impl Settings {
         format!("{}://127.0.0.1:{}", if self.tls { "https" } else { "http" }, self.port)
     }
 
-    /// Succeeds when the server answers and knows a leader.
+    /// Succeeds if the server responds and has a leader.
     pub(super) fn ready(&self) -> Result<Status> {
         let status = self.status()?;
-        ensure!(status.leader != 0, "it knows no leader");
+        ensure!(status.leader != 0, "the server has no leader");
         Ok(status)
     }
 
     pub(super) fn status(&self) -> Result<Status> {
-        let answer =
+        let response =
             gateway::post(self.address(), "/v3/maintenance/status", None, "{}", PROBE_TIMEOUT.get())?;
-        let number = |name| gateway::field(&answer, name).and_then(|number| number.parse().ok());
-        let member = number("member_id").with_context(|| format!("this is no status of etcd: {answer}"))?;
-        // A number that is zero is left out.
+        let number = |name| gateway::field(&response, name).and_then(|number| number.parse().ok());
+        let member = number("member_id").with_context(|| format!("invalid etcd status: {response}"))?;
+        // The gateway omits fields whose value is zero.
         Ok(Status { member, leader: number("leader").unwrap_or(0) })
     }
 
-    /// Turns authentication on, by requests that need no password yet, if there is a password.
+    /// Enables authentication if a password is configured. These requests don't need credentials yet.
     pub(super) fn enable_password(&self) -> Result<()> {
         let Some(password) = &self.password else { return Ok(()) };
         let user = format!(r#"{{"name": "root", "password": {}}}"#, gateway::quoted(password));
@@ -223,7 +223,7 @@ impl Settings {
             ("/v3/auth/user/grant", r#"{"user": "root", "role": "root"}"#),
             ("/v3/auth/enable", "{}"),
         ] {
-            gateway::post(self.address(), path, None, body, LOGIN_TIMEOUT.get())
+            gateway::post(self.address(), path, None, body, AUTH_TIMEOUT.get())
                 .context("cannot turn authentication on")?;
         }
         Ok(())
@@ -231,9 +231,10 @@ impl Settings {
 
     pub(super) fn call(&self, path: &str, body: &str, timeout: Duration) -> Result<String> {
         let token = self.password.as_ref().map(|password| {
-            let login = format!(r#"{{"name": "root", "password": {}}}"#, gateway::quoted(password));
-            let answer = gateway::post(self.address(), "/v3/auth/authenticate", None, &login, timeout)?;
-            gateway::field(&answer, "token").map(str::to_owned).context("etcd gave no token")
+            let credentials = format!(r#"{{"name": "root", "password": {}}}"#, gateway::quoted(password));
+            let response =
+                gateway::post(self.address(), "/v3/auth/authenticate", None, &credentials, timeout)?;
+            gateway::field(&response, "token").map(str::to_owned).context("etcd did not return an auth token")
         });
         gateway::post(self.address(), path, token.transpose()?.as_deref(), body, timeout)
     }

@@ -18,7 +18,7 @@ impl Elector {
     /// Lease about ten times per second.
     pub fn start(kube: &Kube, namespace: &str, name: &str, lease_duration: Duration) -> Result<Elector> {
         let directory = process::directory("elector")?;
-        let flags: [String; 7] = [
+        let flags = [
             format!("--kubeconfig={}", kube.kubeconfig().display()),
             "--secure-port=0".to_owned(),
             format!("--leader-elect-resource-namespace={namespace}"),
@@ -28,7 +28,7 @@ impl Elector {
             "--leader-elect-retry-period=100ms".to_owned(),
         ];
         let command_line: Vec<OsString> = isolated(&SCHEDULER, directory.path(), &flags)?;
-        let elector: Elector = Elector { process: Watched::new(directory, &command_line)? };
+        let elector = Elector { process: Watched::new(directory, &command_line)? };
         elector.process.serve(SCHEDULER.name, 0, |_| {
             ensure!(elector.has_logged("attempting to acquire"), "it has not joined the election");
             Ok(())
@@ -41,7 +41,7 @@ impl Elector {
         self.has_logged("successfully acquired")
     }
 
-    fn has_logged(&self, words: &str) -> bool {
-        self.process.log().to_lowercase().contains(words)
+    fn has_logged(&self, text: &str) -> bool {
+        self.process.log().to_lowercase().contains(text)
     }
 }

@@ -22,7 +22,7 @@ const USERS: &str = "users.csv";
 /// Creates the files of a new cluster.
 pub(super) fn create(directory: &Path, client_ca: Option<&str>) -> Result<()> {
     // Tests check that no error contains the word "secret".
-    let token: String = format!("secret-{:032x}", rand::random::<u128>());
+    let token = format!("secret-{:032x}", rand::random::<u128>());
     fs::write(directory.join(USERS), format!("{token},admin,1,system:masters\n"))?;
     fs::write(directory.join(ADMIN_TOKEN), token)?;
     fs::write(directory.join(SIGNING_KEY), signing_key())?;
@@ -41,7 +41,7 @@ pub(super) fn copy(from: &Path, to: &Path) -> Result<()> {
 
 /// Returns the flags that pass the files to the API server.
 pub(super) fn flags(directory: &Path) -> Vec<String> {
-    let files: [(&str, &str); 5] = [
+    let files = [
         ("cert-dir", ""),
         ("token-auth-file", USERS),
         ("service-account-key-file", SIGNING_KEY),
@@ -58,7 +58,7 @@ pub(super) fn flags(directory: &Path) -> Vec<String> {
 /// Writes the administrator's kubeconfig for the server on `port`, and returns its path.
 pub(super) fn write_kubeconfig(directory: &Path, port: u16) -> Result<PathBuf> {
     let token: String = fs::read_to_string(directory.join(ADMIN_TOKEN))?;
-    let kubeconfig: String = format!(
+    let kubeconfig = format!(
         "apiVersion: v1
 kind: Config
 current-context: test

@@ -26,15 +26,16 @@ pub(super) struct Gateway {
 
 impl Gateway {
     pub(super) fn start(kubeconfig: &Path) -> Result<Gateway> {
-        let (directory, port) = (process::directory("kubectl")?, ports::free()?);
-        let flags: [String; 4] = [
+        let directory = process::directory("kubectl")?;
+        let port = ports::free()?;
+        let flags = [
             "proxy".to_owned(),
             "--address=127.0.0.1".to_owned(),
             format!("--port={port}"),
             format!("--kubeconfig={}", kubeconfig.display()),
         ];
         let command_line: Vec<OsString> = isolated(&KUBECTL, directory.path(), &flags)?;
-        let process: Watched = Watched::new(directory, &command_line)?;
+        let process = Watched::new(directory, &command_line)?;
         process.serve("kubectl proxy", port, |_| {
             ensure!(process.log().contains("Starting to serve"), "it is not listening yet");
             Ok(())
@@ -48,18 +49,17 @@ impl Gateway {
 
     /// Sends one request, and returns the status and the body of the response.
     pub(super) fn send(&self, method: &str, path: &str, body: &str) -> Result<(u16, String)> {
-        let mut stream: TcpStream =
-            TcpStream::connect(self.address()).context("cannot connect to kubectl proxy")?;
+        let mut stream = TcpStream::connect(self.address()).context("cannot connect to kubectl proxy")?;
         stream.set_read_timeout(Some(TIMEOUT.get()))?;
-        let format: &str = if method == "PATCH" { "merge-patch+json" } else { "json" };
+        let format = if method == "PATCH" { "merge-patch+json" } else { "json" };
         // With HTTP/1.0, the response is not chunked and ends with the connection.
-        let request: String = format!(
+        let request = format!(
             "{method} {path} HTTP/1.0\r\nHost: 127.0.0.1\r\nContent-Type: application/{format}\r\n\
              Content-Length: {}\r\n\r\n{body}",
             body.len()
         );
         stream.write_all(request.as_bytes())?;
-        let mut response: String = String::new();
+        let mut response = String::new();
         stream
             .read_to_string(&mut response)
             .with_context(|| format!("{TIMED_OUT} no response to {method} {path}"))?;

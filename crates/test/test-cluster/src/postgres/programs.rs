@@ -1,4 +1,4 @@
-//! The programs of PostgreSQL, and the user who runs them: as root they refuse to run.
+//! Finds and runs PostgreSQL's programs. They refuse to run as root, so root runs them as the user `nobody`.
 
 use std::{
     ffi::OsString,
@@ -6,7 +6,7 @@ use std::{
     hash::{DefaultHasher, Hash, Hasher},
     os::unix::fs::{MetadataExt, chown},
     path::{Path, PathBuf},
-    process::{Command, Output},
+    process::Command,
     time::SystemTime,
 };
 
@@ -18,10 +18,10 @@ use crate::{
     tools::{self, Executable, POSTGRES, Tool},
 };
 
-/// The number of the user `nobody`, and of the group.
+/// The user ID and group ID of `nobody`.
 const NOBODY: u32 = 65_534;
 
-/// The server, and what stands beside it.
+/// The server executable, and the other programs in its directory.
 #[derive(Clone, Debug)]
 pub(super) struct Programs {
     server: Executable,
@@ -56,25 +56,25 @@ impl Programs {
 
     /// Returns the path of the template, which belongs to one build of PostgreSQL and to one user.
     fn template(&self) -> Result<PathBuf> {
-        let mut hasher: DefaultHasher = DefaultHasher::new();
-        let built: SystemTime = self.server.path.metadata()?.modified()?;
-        (&self.server.path, built, rustix::process::geteuid().as_raw()).hash(&mut hasher);
+        let mut hasher = DefaultHasher::new();
+        let modified_at: SystemTime = self.server.path.metadata()?.modified()?;
+        (&self.server.path, modified_at, rustix::process::geteuid().as_raw()).hash(&mut hasher);
         Ok(tools::workspace_root().join(format!("target/postgres-templates/{:016x}", hasher.finish())))
     }
 
-    /// Runs `program` to its end, and returns what it printed.
+    /// Runs `program` to completion, and returns its stdout.
     pub(super) fn run(&self, program: &str, arguments: &[OsString]) -> Result<String> {
-        let words = self.command_line(program, arguments);
-        let output = Command::new(&words[0])
-            .args(&words[1..])
+        let argv = self.command_line(program, arguments);
+        let output = Command::new(&argv[0])
+            .args(&argv[1..])
             .current_dir("/")
             .output()
-            .with_context(|| format!("cannot run {}", words[0].display()))?;
+            .with_context(|| format!("cannot run {}", argv[0].display()))?;
         let advice =
             if is_root() { "; `nobody` runs it, since PostgreSQL refuses to run as root" } else { "" };
         ensure!(
             output.status.success(),
-            "the {program} beside {} failed{advice}; it said: {}",
+            "the {program} next to {} failed{advice}; stderr: {}",
             self.server.path.display(),
             String::from_utf8_lossy(&output.stderr).trim()
         );
@@ -90,19 +90,19 @@ impl Programs {
 
 /// Copies a directory with its owners and permissions, both of which PostgreSQL checks.
 fn copy(from: &Path, to: &Path) -> Result<()> {
-    let copied: Output = Command::new("cp").arg("-Rp").args([from, to]).output().context("cannot run cp")?;
+    let output = Command::new("cp").arg("-Rp").args([from, to]).output().context("cannot run cp")?;
     ensure!(
-        copied.status.success(),
+        output.status.success(),
         "cannot copy {}: {}",
         from.display(),
-        String::from_utf8_lossy(&copied.stderr).trim()
+        String::from_utf8_lossy(&output.stderr).trim()
     );
     Ok(())
 }
 
-/// Finds a program where it is, as a link on the PATH has no other programs beside it.
+/// Finds a program and resolves symlinks, because the other programs aren't next to a symlink on `PATH`.
 pub(crate) fn find(tool: &Tool) -> Result<Executable> {
-    let found = tools::find_or_fetch(|| tools::find(tool))?;
+    let found = tools::find_or_download(|| tools::find(tool))?;
     let path = found.path.canonicalize().with_context(|| format!("cannot find {}", found.path.display()))?;
     Ok(Executable { path, ..found })
 }
@@ -113,23 +113,23 @@ pub(crate) fn command_line(program: &Executable, arguments: &[OsString]) -> Vec<
     if !is_root() {
         return command_line;
     }
-    let mut change = vec!["setpriv".to_owned(), "--clear-groups".to_owned()];
-    change.extend([format!("--reuid={NOBODY}"), format!("--regid={NOBODY}")]);
-    if is_closed(&program.path) || is_closed(&process::directories()) {
-        // Without the first, the server would look at its own files as `nobody` may.
-        let rights =
+    let mut setpriv = vec!["setpriv".to_owned(), "--clear-groups".to_owned()];
+    setpriv.extend([format!("--reuid={NOBODY}"), format!("--regid={NOBODY}")]);
+    if is_inaccessible(&program.path) || is_inaccessible(&process::directories()) {
+        // Without the first flag, the server would check access to its own files with the permissions of `nobody`.
+        let capabilities =
             ["--securebits=+no_setuid_fixup", "--inh-caps=+dac_override", "--ambient-caps=+dac_override"];
-        change.extend(rights.map(str::to_owned));
+        setpriv.extend(capabilities.map(str::to_owned));
     }
-    let change = change.into_iter().map(OsString::from);
-    change.chain(command_line).collect()
+    let setpriv = setpriv.into_iter().map(OsString::from);
+    setpriv.chain(command_line).collect()
 }
 
 /// Lets the user who runs the programs write to `directory`.
-pub(crate) fn give(directory: &Path) -> Result<()> {
+pub(crate) fn grant_access(directory: &Path) -> Result<()> {
     if is_root() {
         chown(directory, Some(NOBODY), Some(NOBODY))
-            .with_context(|| format!("cannot give {} away", directory.display()))?;
+            .with_context(|| format!("cannot change the owner of {}", directory.display()))?;
     }
     Ok(())
 }
@@ -138,8 +138,9 @@ fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-/// Returns whether a directory above `path` is closed to `nobody`, as the home of root is.
-fn is_closed(path: &Path) -> bool {
-    let is_open = |directory: &Path| directory.metadata().is_ok_and(|found| found.mode() & 0o001 != 0);
-    !path.ancestors().skip(1).all(is_open)
+/// Returns whether `nobody` is denied access to an ancestor of `path`, such as root's home directory.
+fn is_inaccessible(path: &Path) -> bool {
+    let is_searchable =
+        |directory: &Path| directory.metadata().is_ok_and(|metadata| metadata.mode() & 0o001 != 0);
+    !path.ancestors().skip(1).all(is_searchable)
 }

@@ -1,4 +1,4 @@
-//! A server that dies with the process that started it, however that one ends.
+//! A server process that is killed when the process that started it exits for any reason.
 
 use std::{
     ffi::OsString,
@@ -17,10 +17,10 @@ use tempfile::TempDir;
 use super::{DATA, LOG, children, is_running, is_stopped, read_log, signal, wait_until_ready};
 use crate::{Scaled, eventually};
 
-/// Lives as long as the pipe on its stdin, which the system closes when our process ends for any reason.
+/// A script that runs until its stdin is closed, which the operating system does when our process exits.
 ///
-/// It ignores the signals of a terminal and of a process group that lost its leader: it has to survive us.
-/// It is the parent of the server, whose id can therefore not be given to another process before it is reaped.
+/// It must outlive our process, so it ignores the signals sent by a terminal or to an orphaned process group. It is the
+/// server's parent, so the server's process ID can't be reused until the script has reaped it.
 const WATCHDOG: &str = r#"
 trap '' HUP INT QUIT TERM PIPE
 directory=$1
@@ -33,9 +33,9 @@ stop() {
     wait "$server"
     server=
 }
-while read -r order; do
+while read -r action; do
     stop
-    if [ "$order" = start ]; then
+    if [ "$action" = start ]; then
         "$@" </dev/null >>"$log" 2>&1 &
         server=$!
     fi
@@ -45,7 +45,7 @@ stop
 rm -rf "$directory"
 "#;
 
-const SIGNAL_BOUND: Scaled = Scaled::from_secs(10);
+const SIGNAL_TIMEOUT: Scaled = Scaled::from_secs(10);
 
 /// A server process, its directory and its watchdog.
 #[derive(Debug)]
@@ -57,8 +57,8 @@ pub(crate) struct Watched {
 #[derive(Debug)]
 struct Watchdog {
     shell: Child,
-    orders: Option<ChildStdin>,
-    answers: BufReader<ChildStdout>,
+    commands: Option<ChildStdin>,
+    responses: BufReader<ChildStdout>,
     server: Option<u32>,
 }
 
@@ -75,41 +75,41 @@ impl Watched {
             .process_group(0)
             .spawn()
             .context("cannot run /bin/sh")?;
-        let orders = shell.stdin.take();
-        let answers = BufReader::new(shell.stdout.take().expect("stdout is piped"));
-        let watchdog = Watchdog { shell, orders, answers, server: None };
+        let commands = shell.stdin.take();
+        let responses = BufReader::new(shell.stdout.take().expect("stdout is piped"));
+        let watchdog = Watchdog { shell, commands, responses, server: None };
         Ok(Watched { watchdog: Mutex::new(watchdog), directory })
     }
 
-    /// Starts the server, after killing the one that runs, and waits until `probe` finds it ready.
+    /// Kills the server if it is running, starts it, and waits until `probe` reports that it is ready.
     pub(crate) fn serve<T>(&self, name: &str, port: u16, probe: impl FnMut(u32) -> Result<T>) -> Result<T> {
         let pid = self.start()?;
         wait_until_ready(name, port, pid, self.directory(), probe)
     }
 
-    /// Starts the server, after killing the one that runs. Returns its process id.
+    /// Kills the server if it is running, starts it, and returns its process ID.
     pub(crate) fn start(&self) -> Result<u32> {
         self.kill()?;
         let mut watchdog = self.watchdog.lock();
-        watchdog.order("start")?;
-        watchdog.server.context("the watchdog did not say which process it started")
+        watchdog.send("start")?;
+        watchdog.server.context("the watchdog did not report which process it started")
     }
 
-    /// Kills the server with the processes that it started, and reaps it.
+    /// Kills the server and its child processes, and reaps it.
     pub(crate) fn kill(&self) -> Result<()> {
         if let Some(pid) = self.pid().filter(|pid| !children(*pid).is_empty()) {
-            // While it stands still it neither starts a process nor hears of the end of one.
+            // A paused server can't spawn new children or react to their exit.
             self.pause()?;
-            eventually("the processes of a server to end", SIGNAL_BOUND.get(), || {
-                signal_all(pid, Signal::KILL)?;
-                ensure!(children(pid).is_empty(), "some still run");
+            eventually("the server's child processes to exit", SIGNAL_TIMEOUT.get(), || {
+                signal_children(pid, Signal::KILL)?;
+                ensure!(children(pid).is_empty(), "some are still running");
                 Ok(())
             })?;
         }
-        self.watchdog.lock().order("stop")
+        self.watchdog.lock().send("stop")
     }
 
-    /// Removes what the server wrote. The server must not run.
+    /// Removes the server's data. The server must not be running.
     pub(crate) fn remove_data(&self) -> Result<()> {
         let data = self.directory().join(DATA);
         fs::remove_dir_all(&data)
@@ -117,19 +117,19 @@ impl Watched {
             .with_context(|| format!("cannot empty {}", data.display()))
     }
 
-    /// Stops the server where it is; returns when it stands still.
+    /// Pauses the server and its children, and waits until the server has stopped.
     pub(crate) fn pause(&self) -> Result<()> {
-        // First, since it starts the others.
+        // Stop the parent first, so that it can't spawn more children.
         let pid = self.signal(Signal::STOP, |pid| {
             ensure!(is_stopped(pid), "process {pid} has not stopped");
             Ok(pid)
         })?;
-        signal_all(pid, Signal::STOP)
+        signal_children(pid, Signal::STOP)
     }
 
-    /// Lets a paused server go on.
+    /// Resumes a paused server.
     pub(crate) fn resume(&self) -> Result<()> {
-        self.pid().map_or(Ok(()), |pid| signal_all(pid, Signal::CONT))?;
+        self.pid().map_or(Ok(()), |pid| signal_children(pid, Signal::CONT))?;
         self.signal(Signal::CONT, |pid| {
             ensure!(!is_stopped(pid), "process {pid} is still stopped");
             Ok(())
@@ -148,38 +148,39 @@ impl Watched {
         self.directory.path()
     }
 
-    /// Locks the process until `seen` succeeds, so that nobody replaces the process meanwhile.
-    fn signal<T>(&self, number: Signal, seen: impl Fn(u32) -> Result<T>) -> Result<T> {
+    /// Sends a signal and waits until `check` succeeds. Holds the mutex throughout, so that no other thread replaces
+    /// the process.
+    fn signal<T>(&self, number: Signal, check: impl Fn(u32) -> Result<T>) -> Result<T> {
         let watchdog = self.watchdog.lock();
         let pid = watchdog.server.context("the server was killed; restart it first")?;
-        ensure!(is_running(pid), "the server (process {pid}) has ended by itself; see its log");
+        ensure!(is_running(pid), "the server (process {pid}) exited unexpectedly; see its log");
         signal(pid, number)?;
-        eventually("a signal to take effect", SIGNAL_BOUND.get(), || seen(pid))
+        eventually("a signal to take effect", SIGNAL_TIMEOUT.get(), || check(pid))
     }
 }
 
-/// Tells the processes that `pid` has started. One may end while the others are told.
-fn signal_all(pid: u32, number: Signal) -> Result<()> {
-    let tell =
+/// Signals the children of `pid`, ignoring any that exit in the meantime.
+fn signal_children(pid: u32, number: Signal) -> Result<()> {
+    let send =
         |child| signal(child, number).or_else(|error| if is_running(child) { Err(error) } else { Ok(()) });
-    children(pid).into_iter().try_for_each(tell)
+    children(pid).into_iter().try_for_each(send)
 }
 
 impl Watchdog {
-    fn order(&mut self, order: &str) -> Result<()> {
-        let mut answer = String::new();
-        let orders = self.orders.as_mut().expect("the pipe is open until drop");
-        writeln!(orders, "{order}")
-            .and_then(|()| self.answers.read_line(&mut answer))
-            .context("the watchdog of the server is gone")?;
-        self.server = answer.trim().parse().ok();
+    fn send(&mut self, command: &str) -> Result<()> {
+        let mut response = String::new();
+        let commands = self.commands.as_mut().expect("the pipe is open until drop");
+        writeln!(commands, "{command}")
+            .and_then(|()| self.responses.read_line(&mut response))
+            .context("the server's watchdog has exited")?;
+        self.server = response.trim().parse().ok();
         Ok(())
     }
 }
 
 impl Drop for Watchdog {
     fn drop(&mut self) {
-        self.orders = None;
+        self.commands = None;
         if let Err(error) = self.shell.wait() {
             eprintln!("cannot wait for the watchdog of a server: {error}");
         }

@@ -1,4 +1,4 @@
-//! The way of bytes through a connection: for each direction a thread that reads and one that writes.
+//! Forwards the bytes of a connection. Each direction has a reader thread and a writer thread.
 
 use std::{
     io::{ErrorKind, Read, Write},
@@ -16,10 +16,10 @@ use super::{
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-const BUFFER: usize = 64 * 1024;
+const BUFFER_SIZE: usize = 64 * 1024;
 
-/// What a peer did. The end of a connection is held, delayed and swallowed like bytes: a broken network
-/// carries no news of it either.
+/// The result of reading from a peer. A close or reset is stalled, delayed or discarded like bytes, because a broken
+/// network wouldn't deliver it either.
 enum Event {
     Bytes(Vec<u8>),
     Closed,
@@ -27,10 +27,10 @@ enum Event {
 }
 
 impl Shared {
-    /// Leads `client` to the target until both ends are done.
+    /// Connects `client` to the target, and forwards bytes until both directions are closed.
     pub(super) fn serve(&self, client: TcpStream) {
-        let (target, refuse) = self.read(|state| (state.target, state.refuse));
-        if refuse {
+        let (target, reject_connections) = self.read(|state| (state.target, state.reject_connections));
+        if reject_connections {
             return close_with_reset(client);
         }
         let Ok(server) = TcpStream::connect_timeout(&target, CONNECT_TIMEOUT) else {
@@ -39,14 +39,14 @@ impl Shared {
         let Ok(connection) = Connection::new(client, server) else { return };
         let Some(id) = self.register(&connection) else { return connection.reset() };
         connection.run(self);
-        // The sockets close with the last reference, and `reset_all` promises that they are closed.
+        // Dropping the last reference closes the sockets, and `reset_all` guarantees that they are closed.
         drop(connection);
         self.update(|state| drop(state.open.remove(&id)));
     }
 }
 
 impl Connection {
-    /// Carries bytes until both directions have ended.
+    /// Forwards bytes until both directions are closed.
     pub(super) fn run(&self, shared: &Shared) {
         thread::scope(|scope| {
             for direction in [Direction::ToServer, Direction::ToClient] {
@@ -57,13 +57,13 @@ impl Connection {
         });
     }
 
-    /// Reads as fast as the peer sends, whatever the behaviour is, so that arrival times are true.
+    /// Reads as fast as the peer sends, regardless of the behaviour, so that arrival times are accurate.
     fn receive(&self, direction: Direction, events: &Sender<(Instant, Event)>, shared: &Shared) {
         let mut source = match direction {
             Direction::ToServer => &self.client,
             Direction::ToClient => &self.server,
         };
-        let mut buffer = vec![0; BUFFER];
+        let mut buffer = vec![0; BUFFER_SIZE];
         let mut requests = Requests::default();
         loop {
             let event = match source.read(&mut buffer) {
@@ -91,18 +91,18 @@ impl Connection {
             Direction::ToServer => &self.server,
             Direction::ToClient => &self.client,
         };
-        for (arrived, event) in events {
-            match shared.admit(direction, arrived, self) {
-                Verdict::HandOn => {}
-                Verdict::Forget => continue,
+        for (arrived_at, event) in events {
+            match shared.admit(direction, arrived_at, self) {
+                Verdict::Forward => {}
+                Verdict::Discard => continue,
                 Verdict::Stop => return,
             }
             let delivered = match (event, direction) {
-                // What a client had sent before it was gone, the server still reads and answers.
+                // Don't reset if the client has disconnected: the server still handles the requests that it had sent.
                 (Event::Bytes(bytes), Direction::ToClient) => self.write(sink, &bytes) || !self.is_reset(),
                 (Event::Bytes(bytes), Direction::ToServer) => self.write(sink, &bytes),
                 (Event::Closed, _) | (Event::Reset, Direction::ToServer) => {
-                    // It fails only if the peer is gone, which the other direction notices.
+                    // This only fails if the peer has disconnected, which the other direction detects.
                     sink.shutdown(Shutdown::Write).ok();
                     true
                 }
@@ -114,12 +114,12 @@ impl Connection {
         }
     }
 
-    /// Returns whether all bytes were taken.
+    /// Returns whether all bytes were written.
     fn write(&self, mut sink: &TcpStream, mut bytes: &[u8]) -> bool {
         while !bytes.is_empty() {
             match sink.write(bytes) {
                 Ok(length) => bytes = &bytes[length..],
-                Err(error) if is_patience(error.kind()) && !self.is_reset() => {}
+                Err(error) if is_retryable(error.kind()) && !self.is_reset() => {}
                 Err(_) => return false,
             }
         }
@@ -127,6 +127,6 @@ impl Connection {
     }
 }
 
-fn is_patience(kind: ErrorKind) -> bool {
+fn is_retryable(kind: ErrorKind) -> bool {
     matches!(kind, ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted)
 }

@@ -32,13 +32,14 @@ impl Requests {
     /// Returns how many requests end within `bytes`, the next piece of the stream.
     pub(super) fn feed(&mut self, bytes: &[u8]) -> u64 {
         self.pending.extend_from_slice(bytes);
-        let (mut rest, mut requests): (&[u8], u64) = (&self.pending, 0);
+        let mut rest: &[u8] = &self.pending;
+        let mut requests: u64 = 0;
         while !rest.is_empty()
             && let Some(count) = self.protocol.read(&mut rest)
         {
             requests += count;
         }
-        let consumed: usize = self.pending.len() - rest.len();
+        let consumed = self.pending.len() - rest.len();
         self.pending.drain(..consumed);
         requests
     }
@@ -60,7 +61,7 @@ impl Protocol {
             Self::Postgres => {
                 // Startup messages have no type byte, so they begin with the high byte of their length.
                 let kind: u8 = *rest.first()?;
-                let start: usize = usize::from(kind != 0);
+                let start = usize::from(kind != 0);
                 let length: usize = number(rest.get(start..start + 4)?).max(4);
                 rest.split_off(..start + length)?;
                 // The Execute and Query messages each run a statement.
@@ -69,7 +70,7 @@ impl Protocol {
             Self::Grpc(streams) => {
                 let length: usize = number(rest.get(..3)?);
                 let (header, payload): (&[u8], &[u8]) = rest.split_off(..9 + length)?.split_at(9);
-                let is_data: bool = header[3] == 0;
+                let is_data = header[3] == 0;
                 Some(if is_data { grpc_messages(streams, number(&header[5..]), payload) } else { 0 })
             }
             Self::ZooKeeper => {
@@ -103,7 +104,8 @@ fn number(big_endian: &[u8]) -> usize {
 fn grpc_messages(streams: &mut HashMap<usize, Vec<u8>>, stream: usize, data: &[u8]) -> u64 {
     let mut bytes: Vec<u8> = streams.remove(&stream).unwrap_or_default();
     bytes.extend_from_slice(data);
-    let (mut rest, mut messages): (&[u8], u64) = (&bytes, 0);
+    let mut rest: &[u8] = &bytes;
+    let mut messages: u64 = 0;
     while let Some(after) = rest.get(1..5).and_then(|length| rest.get(5 + number(length)..)) {
         (rest, messages) = (after, messages + 1);
     }
@@ -129,7 +131,7 @@ impl RedisCommands {
                 let skipped = self.skip.min(bytes.len());
                 self.skip -= skipped;
                 bytes = &bytes[skipped..];
-                complete += u64::from(self.skip == 0 && self.argument_ended());
+                complete += u64::from(self.skip == 0 && self.finish_argument());
                 continue;
             }
             self.line.push(bytes[0]);
@@ -142,12 +144,12 @@ impl RedisCommands {
         complete
     }
 
-    fn argument_ended(&mut self) -> bool {
+    fn finish_argument(&mut self) -> bool {
         self.arguments = self.arguments.saturating_sub(1);
         self.arguments == 0
     }
 
-    /// Takes in a header line; any other line is a command by itself, such as `PING`.
+    /// Parses an array or bulk string header, and returns `false`. Any other line is an inline command, such as `PING`.
     fn is_inline_command(&mut self, line: &[u8]) -> bool {
         let (kind, number) = line.split_at(1);
         let number = str::from_utf8(number).ok().and_then(|number| number.trim_end().parse().ok());
@@ -183,7 +185,7 @@ mod tests {
         .concat();
         for stream in [redis, postgres, zookeeper, &grpc] {
             for piece in 1..=stream.len() {
-                let mut requests: Requests = Requests::default();
+                let mut requests = Requests::default();
                 let counted: u64 = stream.chunks(piece).map(|bytes| requests.feed(bytes)).sum();
                 assert_eq!(counted, 3, "{} in pieces of {piece} bytes", stream.escape_ascii());
             }

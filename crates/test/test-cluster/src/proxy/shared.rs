@@ -1,13 +1,13 @@
-//! What all connections of a proxy share: the behaviours, the counters and the list of themselves.
+//! The state that all connections of a proxy share: behaviours, counters and the set of open connections.
 
 use std::{collections::HashMap, net::SocketAddr, sync::Arc, time::Instant};
 
-use crate::Scaled;
 use parking_lot::{Condvar, Mutex};
 
 use super::{Behaviour, Direction, connection::Connection};
+use crate::Scaled;
 
-const RESET_BOUND: Scaled = Scaled::from_secs(5);
+const RESET_TIMEOUT: Scaled = Scaled::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct Shared {
@@ -20,7 +20,7 @@ pub(super) struct State {
     pub(super) target: SocketAddr,
     pub(super) behaviours: [Behaviour; 2],
     pub(super) drop_next_reply: bool,
-    pub(super) refuse: bool,
+    pub(super) reject_connections: bool,
     pub(super) closing: bool,
     pub(super) open: HashMap<u64, Arc<Connection>>,
     pub(super) opened: u64,
@@ -34,10 +34,10 @@ pub(super) struct Traffic {
     pub(super) chunks: u64,
 }
 
-/// What to do with something that arrived.
+/// What to do with an event that was read from a peer.
 pub(super) enum Verdict {
-    HandOn,
-    Forget,
+    Forward,
+    Discard,
     /// The connection is being reset.
     Stop,
 }
@@ -48,7 +48,7 @@ impl Shared {
             target,
             behaviours: Default::default(),
             drop_next_reply: false,
-            refuse: false,
+            reject_connections: false,
             closing: false,
             open: HashMap::new(),
             opened: 0,
@@ -67,29 +67,34 @@ impl Shared {
         self.changed.notify_all();
     }
 
-    /// Waits until something that arrived at the instant `arrived` may be handed on, or must not be.
-    pub(super) fn admit(&self, direction: Direction, arrived: Instant, connection: &Connection) -> Verdict {
+    /// Blocks while an event is stalled or delayed, and then returns what to do with it.
+    pub(super) fn admit(
+        &self,
+        direction: Direction,
+        arrived_at: Instant,
+        connection: &Connection,
+    ) -> Verdict {
         let mut state = self.state.lock();
         loop {
             if connection.is_reset() {
                 return Verdict::Stop;
             }
-            if direction == Direction::ToClient && connection.is_silent() {
-                return Verdict::Forget;
+            if direction == Direction::ToClient && connection.is_blackholed() {
+                return Verdict::Discard;
             }
             match state.behaviours[direction as usize] {
-                Behaviour::Pass => return Verdict::HandOn,
-                Behaviour::Swallow => return Verdict::Forget,
+                Behaviour::Pass => return Verdict::Forward,
+                Behaviour::Swallow => return Verdict::Discard,
                 Behaviour::Stall => self.changed.wait(&mut state),
-                Behaviour::Delay(delay) if arrived.elapsed() >= delay => return Verdict::HandOn,
+                Behaviour::Delay(delay) if arrived_at.elapsed() >= delay => return Verdict::Forward,
                 Behaviour::Delay(delay) => {
-                    self.changed.wait_until(&mut state, arrived + delay);
+                    self.changed.wait_until(&mut state, arrived_at + delay);
                 }
             }
         }
     }
 
-    /// Counts bytes that have arrived. Returns whether they are the reply that shall be dropped.
+    /// Counts bytes that have arrived. Returns whether to drop them because of `drop_next_reply`.
     pub(super) fn count(&self, direction: Direction, bytes: usize, requests: u64) -> bool {
         let mut state = self.state.lock();
         let traffic = &mut state.traffic[direction as usize];
@@ -103,9 +108,9 @@ impl Shared {
         self.update(|_| connection.reset());
     }
 
-    pub(super) fn silence(&self) -> usize {
+    pub(super) fn blackhole_responses(&self) -> usize {
         let state = self.state.lock();
-        state.open.values().for_each(|connection| connection.silence());
+        state.open.values().for_each(|connection| connection.blackhole_responses());
         state.open.len()
     }
 
@@ -114,7 +119,7 @@ impl Shared {
         self.update(|state| state.open.values().for_each(|connection| connection.reset()));
         let mut state = self.state.lock();
         let still_open = |state: &mut State| ids.iter().any(|id| state.open.contains_key(id));
-        self.changed.wait_while_for(&mut state, still_open, RESET_BOUND.get());
+        self.changed.wait_while_for(&mut state, still_open, RESET_TIMEOUT.get());
     }
 
     pub(super) fn register(&self, connection: &Arc<Connection>) -> Option<u64> {

@@ -1,4 +1,4 @@
-//! What can be chosen about a Redis server before it starts.
+//! Configures and starts a Redis server.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -17,7 +17,7 @@ use crate::{
     process::{self, Watched},
 };
 
-/// Chooses how a Redis server runs; see [`Redis::builder`].
+/// Configures a Redis server. Created by [`Redis::builder`].
 #[derive(Clone, Debug, Default)]
 #[must_use = "nothing runs before `start`"]
 pub struct RedisBuilder {
@@ -26,24 +26,25 @@ pub struct RedisBuilder {
 }
 
 impl RedisBuilder {
-    /// Requires `password` of the default user.
+    /// Sets the password of the default user.
     pub fn password(mut self, password: impl Into<String>) -> Self {
         self.settings.password = Some(password.into());
         self
     }
 
-    /// Keeps data over restarts; without this call nothing is kept.
+    /// Sets which data survives a restart. By default, none does.
     pub fn persistence(mut self, persistence: Persistence) -> Self {
         self.settings.persistence = persistence;
         self
     }
 
-    /// Tells the server nothing but its port and its folder, as most people do. What is chosen besides is still told.
+    /// Configures only the port and the data directory, as most deployments do. Other options set on this builder still
+    /// apply.
     pub fn default_config(self) -> Self {
         self.persistence(Persistence::ServerDefault)
     }
 
-    /// Speaks TLS on its port, with a certificate and its key, for clients that trust `ca`; all are PEM files.
+    /// Serves TLS with a certificate and its key, for clients that trust `ca`. All three are PEM files.
     ///
     /// Clients need no certificate. [`Redis::command`] uses a second port without TLS.
     pub fn tls(mut self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>, ca: impl Into<PathBuf>) -> Self {
@@ -51,13 +52,13 @@ impl RedisBuilder {
         self
     }
 
-    /// Adds a line to the configuration file; `value` is written as it would stand there.
+    /// Adds a line to the configuration file. `value` is written verbatim.
     pub fn config(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.settings.extra.push((name.into(), value.into()));
         self
     }
 
-    /// Sets variables of the server's environment.
+    /// Sets environment variables for the server.
     pub fn environment<N: AsRef<OsStr>, V: AsRef<OsStr>>(
         mut self,
         variables: impl IntoIterator<Item = (N, V)>,
@@ -72,7 +73,7 @@ impl RedisBuilder {
         self
     }
 
-    /// Runs a Redis Cluster of one node, which serves all slots. It takes Redis 2 s to declare itself ready.
+    /// Runs a single-node Redis Cluster that serves all hash slots. Redis takes 2 seconds to report that it is ready.
     pub fn cluster_mode(mut self) -> Self {
         self.settings.cluster = true;
         self
@@ -84,18 +85,18 @@ impl RedisBuilder {
         self
     }
 
-    /// Starts the server and waits until it answers, and until it has the data of its master if it is a replica.
+    /// Starts the server and waits until it is ready. For a replica, also waits until it has synced with its master.
     pub fn start(self) -> Result<Redis> {
         let (executable, version) = startup::executable()?;
-        ports::retry_if_taken(|| {
-            let (directory, port) = (process::directory("redis")?, ports::free()?);
+        ports::retry_on_conflict(|| {
+            let directory = process::directory("redis")?;
+            let port = ports::free()?;
             let plain_port = if self.settings.tls.is_some() { ports::free()? } else { port };
             let settings = Settings { port, plain_port, ..self.settings.clone() };
             let env = (!self.environment.is_empty()).then(|| OsString::from("env"));
-            let words = executable.command_line(&[settings.write(directory.path())?]);
-            let words: Vec<_> =
-                env.into_iter().chain(self.environment.iter().cloned()).chain(words).collect();
-            let redis = Redis { server: Watched::new(directory, &words)?, settings, version };
+            let argv = executable.command_line(&[settings.write(directory.path())?]);
+            let argv: Vec<_> = env.into_iter().chain(self.environment.iter().cloned()).chain(argv).collect();
+            let redis = Redis { server: Watched::new(directory, &argv)?, settings, version };
             redis.restart()?;
             if redis.settings.replica_of.is_some() {
                 startup::wait_until_replicated(&redis)?;

@@ -15,39 +15,41 @@ use crate::{
     resp::{Connection, Value},
 };
 
-/// What a Redis server keeps over a restart.
+/// Which data survives the restart of a Redis server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Persistence {
     /// Nothing.
     #[default]
     None,
-    /// What the append-only file has, which is synced every second.
+    /// The contents of the append-only file, which is synced every second.
     Aof,
-    /// All that was acknowledged: the append-only file is synced before each answer.
+    /// Every acknowledged write, because the append-only file is synced before each response.
     AofAlways,
-    /// What it keeps if nobody tells it anything: a snapshot now and then.
+    /// The latest periodic snapshot, which is the default of Redis.
     ServerDefault,
 }
 
 impl Persistence {
-    /// The lines of a configuration file that say so, for a server that a replica reaches at once.
+    /// Returns the configuration directives. Except with `ServerDefault`, they also let replicas sync without a delay.
     fn settings(self) -> &'static [(&'static str, &'static str)] {
         match self {
-            Self::None => &[NO_SNAPSHOTS, AT_ONCE, ("appendonly", "no")],
-            Self::Aof => &[NO_SNAPSHOTS, AT_ONCE, ("appendonly", "yes"), ("appendfsync", "everysec")],
-            Self::AofAlways => &[NO_SNAPSHOTS, AT_ONCE, ("appendonly", "yes"), ("appendfsync", "always")],
+            Self::None => &[NO_SNAPSHOTS, NO_SYNC_DELAY, ("appendonly", "no")],
+            Self::Aof => &[NO_SNAPSHOTS, NO_SYNC_DELAY, ("appendonly", "yes"), ("appendfsync", "everysec")],
+            Self::AofAlways => {
+                &[NO_SNAPSHOTS, NO_SYNC_DELAY, ("appendonly", "yes"), ("appendfsync", "always")]
+            }
             Self::ServerDefault => &[],
         }
     }
 }
 
 const NO_SNAPSHOTS: (&str, &str) = ("save", "");
-const AT_ONCE: (&str, &str) = ("repl-diskless-sync-delay", "0");
+const NO_SYNC_DELAY: (&str, &str) = ("repl-diskless-sync-delay", "0");
 
 #[derive(Clone, Default)]
 pub(super) struct Settings {
     pub(super) port: u16,
-    /// The port that speaks no TLS: the same one, unless there is TLS.
+    /// The plaintext port. It equals `port` unless TLS is enabled.
     pub(super) plain_port: u16,
     pub(super) password: Option<String>,
     pub(super) persistence: Persistence,
@@ -67,21 +69,21 @@ pub(super) struct Tls {
 impl Settings {
     pub(super) fn url(&self) -> String {
         let scheme = if self.tls.is_some() { "rediss" } else { "redis" };
-        let login = self.password.as_deref().map(|password| format!(":{}@", percent_encoded(password)));
-        format!("{scheme}://{}127.0.0.1:{}/", login.unwrap_or_default(), self.port)
+        let credentials = self.password.as_deref().map(|password| format!(":{}@", percent_encoded(password)));
+        format!("{scheme}://{}127.0.0.1:{}/", credentials.unwrap_or_default(), self.port)
     }
 
     /// Connects, with the password if there is one.
     pub(super) fn connect(&self, timeout: Duration) -> Result<Connection> {
         let mut connection = Connection::open(loopback(self.plain_port), timeout)?;
         if let Some(password) = &self.password {
-            let answer = connection.call(&["AUTH", password])?;
-            ensure!(!matches!(answer, Value::Error(_)), "Redis refused the password: {}", answer.text());
+            let response = connection.call(&["AUTH", password])?;
+            ensure!(!matches!(response, Value::Error(_)), "Redis rejected the password: {}", response.text());
         }
         Ok(connection)
     }
 
-    /// Writes the configuration file into `directory` and makes room for data. Returns the path of the file.
+    /// Creates the configuration file and the data directory in `directory`. Returns the path of the file.
     pub(super) fn write(&self, directory: &Path) -> Result<PathBuf> {
         let data = directory.join(DATA);
         fs::create_dir_all(&data)?;
@@ -130,11 +132,11 @@ impl fmt::Debug for Settings {
     }
 }
 
-/// One word of a configuration file.
-pub(super) fn quoted(word: impl AsRef<Path>) -> Result<String> {
-    let word = word.as_ref();
-    let text = word.to_str().with_context(|| format!("{} is not valid UTF-8", word.display()))?;
-    ensure!(!text.contains('\n'), "a configuration file of Redis cannot hold a word with a line break");
+/// Quotes `value` as one argument of a configuration directive.
+pub(super) fn quoted(value: impl AsRef<Path>) -> Result<String> {
+    let value = value.as_ref();
+    let text = value.to_str().with_context(|| format!("{} is not valid UTF-8", value.display()))?;
+    ensure!(!text.contains('\n'), "a Redis configuration value cannot contain a line break");
     Ok(format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\"")))
 }
 

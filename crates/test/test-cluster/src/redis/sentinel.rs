@@ -1,11 +1,11 @@
-//! A Sentinel that watches one master.
+//! A Redis Sentinel that monitors one master.
 
 use std::fs;
 
 use anyhow::{Result, bail, ensure};
 
 use super::{
-    COMMAND_TIMEOUT, Redis, accepted,
+    COMMAND_TIMEOUT, Redis, check_response,
     config::{Settings, quoted},
     startup,
 };
@@ -16,12 +16,12 @@ use crate::{
     timing,
 };
 
-/// A Sentinel asks a master for its replicas every 10 s.
-const REPLICAS_BOUND: Scaled = Scaled::from_secs(30);
+/// A Sentinel only polls a master for its replicas every 10 seconds.
+const DISCOVERY_TIMEOUT: Scaled = Scaled::from_secs(30);
 
-/// A `redis-server --sentinel` with quick settings: at time scale 1, it replaces a master after 300 ms.
+/// A `redis-server --sentinel` with short timeouts: at time scale 1, it replaces a master after 300 ms.
 ///
-/// Dropping it kills it, as does the end of this process.
+/// It is killed when the handle is dropped or this process exits.
 #[derive(Debug)]
 pub struct Sentinel {
     server: Watched,
@@ -29,12 +29,12 @@ pub struct Sentinel {
 }
 
 impl Sentinel {
-    /// Watches `master` under the name `name`, alone: its own vote is enough to replace the master.
+    /// Starts a Sentinel that monitors `master` as `name`, with a quorum of one.
     ///
-    /// When this returns, it knows the replicas that `master` has now.
+    /// Waits until it has discovered the current replicas of `master`.
     pub fn start(master: &Redis, name: &str) -> Result<Sentinel> {
         let (executable, _) = startup::executable()?;
-        ports::retry_if_taken(|| {
+        ports::retry_on_conflict(|| {
             let port = ports::free()?;
             let settings = Settings { port, plain_port: port, ..Settings::default() };
             let directory = process::directory("sentinel")?;
@@ -58,25 +58,25 @@ impl Sentinel {
         self.settings.port
     }
 
-    /// Sends one command on a connection of its own and returns the answer, waiting for it up to 5 s.
+    /// Sends one command on a new connection, and waits up to 5 seconds for the response.
     pub fn command<A: AsRef<[u8]>>(&self, arguments: &[A]) -> Result<Value> {
-        accepted(arguments, self.settings.connect(COMMAND_TIMEOUT.get())?.call(arguments)?)
+        check_response(arguments, self.settings.connect(COMMAND_TIMEOUT.get())?.call(arguments)?)
     }
 
-    /// Returns the port of the server that it holds to be the master `name`.
+    /// Returns the port of the server that the Sentinel considers the master of `name`.
     pub fn master_port(&self, name: &str) -> Result<u16> {
-        let answer = self.command(&["SENTINEL", "get-master-addr-by-name", name])?;
-        let Value::Array(address) = &answer else { bail!("it knows no master {name}") };
+        let response = self.command(&["SENTINEL", "get-master-addr-by-name", name])?;
+        let Value::Array(address) = &response else { bail!("the sentinel does not monitor {name}") };
         Ok(address.last().map(Value::text).unwrap_or_default().parse()?)
     }
 
     fn wait_for_replicas(&self, master: &Redis, name: &str) -> Result<()> {
         let info = master.command(&["INFO", "replication"])?.text();
         let expected: usize = startup::field(&info, "connected_slaves").unwrap_or("0").parse()?;
-        eventually("the sentinel to know the replicas of its master", REPLICAS_BOUND.get(), || {
-            let answer = self.command(&["SENTINEL", "replicas", name])?;
-            let known = if let Value::Array(replicas) = answer { replicas.len() } else { 0 };
-            ensure!(known >= expected, "it knows {known} of {expected}");
+        eventually("the sentinel to discover the replicas of its master", DISCOVERY_TIMEOUT.get(), || {
+            let response = self.command(&["SENTINEL", "replicas", name])?;
+            let known = if let Value::Array(replicas) = response { replicas.len() } else { 0 };
+            ensure!(known >= expected, "it has discovered {known} of {expected}");
             Ok(())
         })
     }

@@ -1,4 +1,4 @@
-//! From an executable on disk to a Redis that answers.
+//! Finds the Redis executable, and checks whether a starting server is ready.
 
 use anyhow::{Result, bail, ensure};
 
@@ -10,30 +10,30 @@ use crate::{
     tools::{self, Executable, REDIS_SERVER, Version},
 };
 
-const OLDEST: Version = Version { major: 5, minor: 0, patch: 0 };
+const MIN_VERSION: Version = Version { major: 5, minor: 0, patch: 0 };
 
-const READY_BOUND: Scaled = Scaled::from_secs(20);
+const READY_TIMEOUT: Scaled = Scaled::from_secs(20);
 const PROBE_TIMEOUT: Scaled = Scaled::from_secs(2);
 
-const SLOTS: u32 = 16_384;
+const HASH_SLOTS: u32 = 16_384;
 
 pub(super) fn executable() -> Result<(Executable, Version)> {
-    tools::server(&REDIS_SERVER, "Redis", OLDEST)
+    tools::server(&REDIS_SERVER, "Redis", MIN_VERSION)
 }
 
-/// Succeeds when process `pid`, and no other server on that port, has loaded its data and serves.
+/// Succeeds if the server on the port is process `pid`, has loaded its data, and is ready for clients.
 pub(super) fn probe(settings: &Settings, pid: u32) -> Result<()> {
     let mut connection = settings.connect(PROBE_TIMEOUT.get())?;
     let info = info(&mut connection)?;
-    let answering = field(&info, "process_id").unwrap_or("unknown");
-    ensure!(answering == pid.to_string(), "process {answering} answers on the port, not {pid}");
+    let actual_pid = field(&info, "process_id").unwrap_or("unknown");
+    ensure!(actual_pid == pid.to_string(), "process {actual_pid} is listening on the port, not {pid}");
     ensure!(field(&info, "loading").unwrap_or("0") == "0", "it is loading its data");
     if settings.cluster { serve_all_slots(&mut connection) } else { Ok(()) }
 }
 
-/// Waits until a replica has what its master has. Does nothing for other servers.
+/// Waits until a replica has synced with its master.
 pub(super) fn wait_until_replicated(redis: &Redis) -> Result<()> {
-    eventually("the replica to have the data of its master", READY_BOUND.get(), || {
+    eventually("the replica to sync with its master", READY_TIMEOUT.get(), || {
         let info = redis.command(&["INFO", "replication"])?.text();
         let link = field(&info, "master_link_status");
         ensure!(
@@ -45,13 +45,13 @@ pub(super) fn wait_until_replicated(redis: &Redis) -> Result<()> {
     })
 }
 
-/// Takes all slots if they are nobody's, and reports whether the cluster serves.
+/// Assigns all hash slots to this node if none are assigned yet, and checks that the cluster is ready.
 fn serve_all_slots(connection: &mut Connection) -> Result<()> {
     let info = connection.call(&["CLUSTER", "INFO"])?.text();
     if field(&info, "cluster_slots_assigned") == Some("0") {
         let mut command = vec!["CLUSTER".to_owned(), "ADDSLOTS".to_owned()];
-        command.extend((0..SLOTS).map(|slot| slot.to_string()));
-        super::accepted(&command, connection.call(&command)?)?;
+        command.extend((0..HASH_SLOTS).map(|slot| slot.to_string()));
+        super::check_response(&command, connection.call(&command)?)?;
     }
     let state = field(&info, "cluster_state");
     ensure!(state == Some("ok"), "the state of the cluster is {state:?}");
@@ -60,7 +60,7 @@ fn serve_all_slots(connection: &mut Connection) -> Result<()> {
 
 fn info(connection: &mut Connection) -> Result<String> {
     match connection.call(&["INFO"])? {
-        Value::Error(refusal) => bail!("it answers {refusal}"),
+        Value::Error(message) => bail!("INFO failed: {message}"),
         info => Ok(info.text()),
     }
 }

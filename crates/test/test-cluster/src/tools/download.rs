@@ -1,4 +1,4 @@
-//! Downloads the servers that tests lack, so that a plain `cargo test` works on a clean clone.
+//! Downloads missing servers, so that a plain `cargo test` works on a clean clone.
 
 use std::{env, process::Command};
 
@@ -8,11 +8,11 @@ use parking_lot::Mutex;
 use super::{Executable, Tool, find, workspace_root};
 use crate::{KINDS, Kind};
 
-/// Returns what `look` finds. If that is nothing, downloads all servers that aren't optional, and looks again.
-pub(crate) fn find_or_fetch<T>(look: impl Fn() -> Result<T>) -> Result<T> {
-    look().or_else(|_| {
+/// Calls `lookup`. If it fails, downloads all servers that aren't optional, and calls it again.
+pub(crate) fn find_or_download<T>(lookup: impl Fn() -> Result<T>) -> Result<T> {
+    lookup().or_else(|_| {
         set_up(KINDS.iter().filter(|kind| !kind.is_optional()).map(|kind| kind.name).collect());
-        look()
+        lookup()
     })
 }
 
@@ -32,9 +32,9 @@ fn set_up(servers: Vec<&'static str>) {
     // Other threads wait here until the download is complete.
     let mut tried = TRIED.lock();
     if !tried.contains(&servers) {
-        let mut setup: Command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+        let mut setup = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
         setup.args(["xtask", "setup", "--yes"]).args(&servers).current_dir(workspace_root());
-        // The caller looks again, and its error says what to do.
+        // If this fails, so does the caller's next lookup, whose error explains what to do.
         let _ = setup.status();
         tried.push(servers);
     }

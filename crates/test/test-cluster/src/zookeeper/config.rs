@@ -1,4 +1,4 @@
-//! The configuration file of a ZooKeeper server, and the four-letter words that it answers.
+//! Writes the configuration file of a ZooKeeper server, and sends four-letter commands to it.
 
 use std::{
     fmt::Write as _,
@@ -17,36 +17,39 @@ use crate::{
     timing,
 };
 
-const WORD_TIMEOUT: Scaled = Scaled::from_secs(5);
+const COMMAND_TIMEOUT: Scaled = Scaled::from_secs(5);
 
-/// Short ticks, so that elections and session expiry are quick, and any session timeout that a client asks for.
+/// Returns settings with short ticks, for quick elections and session expiry, that allow any session timeout that a
+/// client requests.
 fn short_timing() -> String {
-    let (init_ticks, sync_ticks): (u32, u32) = (100 * timing::scale(), 10 * timing::scale());
+    let init_ticks: u32 = 100 * timing::scale();
+    let sync_ticks: u32 = 10 * timing::scale();
     format!(
         "tickTime=100\ninitLimit={init_ticks}\nsyncLimit={sync_ticks}\nminSessionTimeout=200\n\
          maxSessionTimeout=90000000\nmaxClientCnxns=0\n"
     )
 }
 
-/// What the sample says that comes with every ZooKeeper.
-const SAMPLE: &str = "tickTime=2000\ninitLimit=10\nsyncLimit=5\n";
+/// The timing settings from ZooKeeper's sample configuration.
+const SAMPLE_TIMING: &str = "tickTime=2000\ninitLimit=10\nsyncLimit=5\n";
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Settings {
     pub(super) port: u16,
-    /// The number of this server, and where it reaches each member of its ensemble; empty for a server alone.
+    /// This server's ID within its ensemble.
     pub(super) id: usize,
+    /// The ports at which this server reaches each member. Empty for a standalone server.
     pub(super) members: Vec<Member>,
     pub(super) extra: Vec<(String, String)>,
-    /// The most memory for the server's objects, in MiB; little if it is not said.
+    /// The maximum heap size in MiB, if it differs from the small default.
     pub(super) heap: Option<u32>,
-    /// Whether nothing is told but ports and folder.
+    /// Whether to use ZooKeeper's defaults for everything but the ports and the data directory.
     pub(super) default_config: bool,
-    /// Whether containers that are empty stay for a minute, not for a second.
+    /// Whether empty container nodes are removed once a minute instead of once a second.
     pub(super) keeps_containers: bool,
 }
 
-/// The ports on which a member listens to the others, as one of them knows it.
+/// The ports at which one member reaches another.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Member {
     pub(super) peer_port: u16,
@@ -64,7 +67,7 @@ impl Settings {
         loopback(self.port)
     }
 
-    /// Writes the configuration file into `directory` and makes room for data. Returns the path of the file.
+    /// Creates the configuration file and the data directory in `directory`. Returns the path of the file.
     pub(super) fn write(&self, directory: &Path) -> Result<PathBuf> {
         let data = directory.join(DATA);
         fs::create_dir_all(&data)?;
@@ -78,7 +81,7 @@ impl Settings {
     }
 
     fn text(&self, data: &Path) -> Result<String> {
-        let timing: String = if self.default_config { SAMPLE.to_owned() } else { short_timing() };
+        let timing: String = if self.default_config { SAMPLE_TIMING.to_owned() } else { short_timing() };
         let mut text = format!("{timing}clientPortAddress=127.0.0.1\n");
         writeln!(text, "clientPort={}\ndataDir={}", self.port, data.display())?;
         for (id, Member { peer_port, election_port }) in (1..).zip(&self.members) {
@@ -91,20 +94,20 @@ impl Settings {
     }
 }
 
-/// Sends one of ZooKeeper's four-letter words, such as `srvr`, and returns the whole answer.
-pub(super) fn ask(address: SocketAddr, word: &str) -> Result<String> {
-    let mut answer = String::new();
-    let mut stream = TcpStream::connect_timeout(&address, WORD_TIMEOUT.get())
+/// Sends a four-letter command, such as `srvr`, and returns the whole response.
+pub(super) fn send_command(address: SocketAddr, command: &str) -> Result<String> {
+    let mut response = String::new();
+    let mut stream = TcpStream::connect_timeout(&address, COMMAND_TIMEOUT.get())
         .with_context(|| format!("cannot connect to {address}"))?;
-    stream.set_read_timeout(Some(WORD_TIMEOUT.get()))?;
+    stream.set_read_timeout(Some(COMMAND_TIMEOUT.get()))?;
     stream
-        .write_all(word.as_bytes())
+        .write_all(command.as_bytes())
         .and_then(|()| stream.shutdown(Shutdown::Write))
-        .and_then(|()| stream.read_to_string(&mut answer))
-        .with_context(|| format!("{address} does not answer {word}"))?;
-    Ok(answer)
+        .and_then(|()| stream.read_to_string(&mut response))
+        .with_context(|| format!("{address} did not respond to {command}"))?;
+    Ok(response)
 }
 
-pub(super) fn field<'a>(answer: &'a str, name: &str) -> Option<&'a str> {
-    answer.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix([':', '='])).map(str::trim)
+pub(super) fn field<'a>(response: &'a str, name: &str) -> Option<&'a str> {
+    response.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix([':', '='])).map(str::trim)
 }

@@ -1,4 +1,4 @@
-//! Several ZooKeepers that elect a leader.
+//! A ZooKeeper ensemble: finding its leader and partitioning its members.
 
 use std::thread;
 
@@ -7,9 +7,9 @@ use anyhow::{Result, bail};
 use super::ZooKeeper;
 use crate::{Behaviour, Cluster, Direction, Proxy, Scaled, Server, eventually, process::is_stopped};
 
-const ELECTION_BOUND: Scaled = Scaled::from_secs(60);
+const ELECTION_TIMEOUT: Scaled = Scaled::from_secs(60);
 
-/// An ensemble of real ZooKeepers on one machine.
+/// An ensemble of real ZooKeeper servers on one machine.
 ///
 /// # Examples
 ///
@@ -24,7 +24,7 @@ const ELECTION_BOUND: Scaled = Scaled::from_secs(60);
 #[derive(Debug)]
 pub struct ZooKeeperCluster {
     pub(super) nodes: Vec<ZooKeeper>,
-    /// What stands between two members: from, to, and the proxy.
+    /// The proxies between members, as `(from, to, proxy)`.
     pub(super) links: Vec<(usize, usize, Proxy)>,
 }
 
@@ -35,7 +35,7 @@ impl Cluster for ZooKeeperCluster {
 
     fn empty(&self) -> Result<()> {
         self.nodes.iter().try_for_each(ZooKeeper::kill)?;
-        // One alone would wait for a majority.
+        // Restart concurrently, because a member only becomes ready once there is a quorum.
         thread::scope(|scope| {
             let restarts: Vec<_> =
                 self.nodes.iter().map(|node| scope.spawn(|| node.restart_without_data())).collect();
@@ -68,34 +68,35 @@ impl ZooKeeperCluster {
         ZooKeeper::builder().start_cluster(size)
     }
 
-    /// Returns what a client connects to: all members, separated by commas.
+    /// Returns the addresses of all members, separated by commas.
     pub fn connect_string(&self) -> String {
         self.nodes.iter().map(|node| node.address().to_string()).collect::<Vec<_>>().join(",")
     }
 
-    /// Returns the members, in the order of their numbers.
+    /// Returns the members, ordered by ID.
     pub fn nodes(&self) -> &[ZooKeeper] {
         &self.nodes
     }
 
-    /// One member; the first is 0.
+    /// Returns the member at the zero-based `index`.
     ///
     /// # Panics
     ///
-    /// There is no such member.
+    /// Panics if there is no such member.
     pub fn node(&self, index: usize) -> &ZooKeeper {
         &self.nodes[index]
     }
 
-    /// Returns the member that leads, once one does and another follows it. Members that are killed or paused are not
-    /// asked. A standalone server counts as the leader.
+    /// Waits until there is a leader with a follower, and returns the leader's index. Killed and paused members are
+    /// skipped. A standalone server counts as the leader.
     pub fn leader(&self) -> Result<usize> {
         if self.nodes.len() == 1 {
             return Ok(0);
         }
-        let asked = |node: &ZooKeeper| node.pid().is_some_and(|pid| !is_stopped(pid));
-        eventually("a leader with a follower", ELECTION_BOUND.get(), || {
-            let modes: Vec<_> = self.nodes.iter().map(|node| asked(node).then(|| node.mode())).collect();
+        let can_respond = |node: &ZooKeeper| node.pid().is_some_and(|pid| !is_stopped(pid));
+        eventually("a leader with a follower", ELECTION_TIMEOUT.get(), || {
+            let modes: Vec<_> =
+                self.nodes.iter().map(|node| can_respond(node).then(|| node.mode())).collect();
             let find =
                 |wanted| modes.iter().position(|mode| matches!(mode, Some(Ok(mode)) if mode == wanted));
             match (find("leader"), find("follower")) {
@@ -105,11 +106,11 @@ impl ZooKeeperCluster {
         })
     }
 
-    /// Cuts a follower of a [proxied](super::ZooKeeperBuilder::proxied) ensemble off from its leader: nothing passes,
-    /// and nobody is told. Clients still reach it.
+    /// Partitions a follower of a [proxied](super::ZooKeeperBuilder::proxied) ensemble from its leader. Their
+    /// connections stall without being closed. Clients can still reach the follower.
     ///
-    /// What members say to each other in an election passes all the same, since they tell each other where to connect.
-    /// A leader that is cut off so may therefore be elected again, in vain, until it [rejoins](Self::rejoin).
+    /// Election traffic is not affected, because members exchange their real addresses for it. An isolated leader may
+    /// therefore be re-elected, although it can't lead until it [rejoins](Self::rejoin).
     pub fn isolate(&self, index: usize) {
         self.set_links_of(index, Behaviour::Stall);
     }
