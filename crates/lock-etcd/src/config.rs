@@ -1,4 +1,4 @@
-//! Which etcd to lock on, and how to reach it.
+//! The endpoints of a cluster, and the settings for connecting to them.
 
 use std::fmt;
 
@@ -45,14 +45,14 @@ impl Target {
     /// [`InvalidInput`](ErrorKind::InvalidInput) if the list is empty or an endpoint is malformed.
     pub fn new(endpoints: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Self> {
         let mut checked = Vec::new();
-        let is_between = |c: char| is_wrapping(c) || matches!(c, ',' | ';');
+        let is_separator = |c: char| is_wrapping(c) || matches!(c, ',' | ';');
         for list in endpoints {
-            for endpoint in list.as_ref().split(is_between).filter(|endpoint| !endpoint.is_empty()) {
+            for endpoint in list.as_ref().split(is_separator).filter(|endpoint| !endpoint.is_empty()) {
                 checked.push(check(endpoint)?);
             }
         }
         if checked.is_empty() {
-            return Err(not_an_endpoint("no endpoint was given"));
+            return Err(invalid_endpoint("no endpoint was given"));
         }
         Ok(Self { endpoints: checked, client: ConnectOptions::new(), user: None })
     }
@@ -91,18 +91,18 @@ impl Target {
     }
 }
 
-fn of_list(endpoints: &str) -> Result<Target> {
+fn parse_list(endpoints: &str) -> Result<Target> {
     Target::new([endpoints])
 }
 
-fn not_an_endpoint(problem: &str) -> Error {
+fn invalid_endpoint(problem: &str) -> Error {
     let message = format!(
         "invalid etcd endpoint: {problem}; expected host:port, http://host:port or https://host:port"
     );
     Error::new(ErrorKind::InvalidInput, message).without_effect()
 }
 
-/// Checks an endpoint. Errors repeat endpoints, so none may contain a password.
+/// Validates an endpoint. It must not contain a password, because errors quote endpoints.
 fn check(endpoint: &str) -> Result<String> {
     let (scheme, address) = endpoint.split_once("://").unwrap_or(("", endpoint));
     let (scheme, address) = (scheme.to_ascii_lowercase(), address.trim_end_matches('/'));
@@ -110,36 +110,36 @@ fn check(endpoint: &str) -> Result<String> {
         "" | "http" => {}
         "https" if cfg!(feature = "tls") => {}
         "https" => {
-            return Err(not_an_endpoint(
+            return Err(invalid_endpoint(
                 "https requires TLS, but this program was built without it; enable the `tls` feature of \
                  lock-etcd, lock-any or lockctl",
             ));
         }
-        _ => return Err(not_an_endpoint("the scheme must be http or https")),
+        _ => return Err(invalid_endpoint("the scheme must be http or https")),
     }
     if address.contains('@') {
-        return Err(not_an_endpoint("it contains credentials, which belong in Target::with_user"));
+        return Err(invalid_endpoint("it contains credentials, which belong in Target::with_user"));
     }
     if address.contains(['/', '?', '#']) {
-        return Err(not_an_endpoint("it cannot have a path or query"));
+        return Err(invalid_endpoint("it cannot have a path or query"));
     }
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     if host.contains(':') && !host.starts_with('[') {
-        return Err(not_an_endpoint("an IPv6 address must be in brackets, as in [::1]:2379"));
+        return Err(invalid_endpoint("an IPv6 address must be in brackets, as in [::1]:2379"));
     }
     if host.is_empty() {
-        return Err(not_an_endpoint("the host is missing"));
+        return Err(invalid_endpoint("the host is missing"));
     }
     if port.is_empty() || address.ends_with(']') {
-        return Err(not_an_endpoint("the port is missing (etcd's default is 2379)"));
+        return Err(invalid_endpoint("the port is missing (etcd's default is 2379)"));
     }
     if port.parse::<u16>().is_err() {
-        return Err(not_an_endpoint("the port must be a number from 1 to 65535"));
+        return Err(invalid_endpoint("the port must be a number from 1 to 65535"));
     }
     Ok(if scheme.is_empty() { address.to_owned() } else { format!("{scheme}://{address}") })
 }
 
-lock_core::target_from_text!(Target, of_list);
+lock_core::target_from_text!(Target, parse_list);
 
 impl<S: AsRef<str>> TryFrom<&[S]> for Target {
     type Error = Error;
@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_work_as_they_are_pasted() {
+    fn quotes_and_separators_are_accepted() {
         for pasted in [
             "a:1,http://[::1]:2",
             " a:1 ;\thttp://[::1]:2/\r\n",
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named() {
+    fn error_explains_why_an_endpoint_is_invalid() {
         for (bad, reason) in [
             (" ", "no endpoint was given"),
             ("host", "2379"),
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_endpoint_is_refused_and_not_repeated() {
+    fn error_does_not_quote_an_invalid_endpoint() {
         let none: [&str; 0] = [];
         assert_eq!(Target::new(none).unwrap_err().kind(), ErrorKind::InvalidInput);
         for bad in

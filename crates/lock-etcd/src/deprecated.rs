@@ -1,6 +1,6 @@
-//! Earlier names of types, for programs that still use them.
+//! Deprecated names, kept for backward compatibility.
 
-#[expect(deprecated, reason = "it is there for programs that use it")]
+#[expect(deprecated, reason = "re-exported for backward compatibility")]
 pub use lock_core::LeaseOptions;
 
 /// The earlier name of [`EtcdStore`](crate::EtcdStore).

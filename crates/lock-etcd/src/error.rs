@@ -1,29 +1,31 @@
-//! What an error of the client library means for a lock, in one place.
+//! Classifies the errors of the client library.
 
 use std::{sync::Arc, time::Duration};
 
 use etcd_client::Error as Client;
 use lock_core::{Error, ErrorKind, backend::Effect};
 
+/// Whether a failed request was executed, and whether retrying it on another endpoint can help.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
-    /// The request did not reach the server. Another endpoint may do better.
+pub(crate) enum ErrorClass {
+    /// The request did not reach the server. It may succeed on another endpoint.
     NotSent,
-    /// The request may have been executed, or may be later. Another endpoint may tell.
+    /// The request may have been executed, or may be executed later. A retry on another endpoint may reveal which.
     Unknown,
-    /// The request was refused and not executed. Every endpoint would refuse it.
-    Refused,
+    /// The request was rejected and not executed. Every endpoint would reject it.
+    Rejected,
 }
 
+/// The reason why one request failed.
 #[derive(Clone, Debug)]
 pub(crate) enum Failure {
     Client(Arc<Client>),
-    NoAnswer(Duration),
-    /// An error of this crate: the endpoint must not be used, its login is over, or the runtime has ended.
+    NoResponse(Duration),
+    /// An error from this crate: the endpoint is unsafe, the auth token has expired, or the runtime has shut down.
     Own(Error),
 }
 
-/// The status codes of gRPC, which the client library does not export under a name.
+/// The gRPC status codes, which the client library doesn't re-export.
 mod code {
     pub(super) const CANCELLED: i32 = 1;
     pub(super) const UNKNOWN: i32 = 2;
@@ -41,12 +43,12 @@ mod code {
     pub(super) const UNAUTHENTICATED: i32 = 16;
 }
 
-/// What etcd says of a login from before the last change of users or roles.
+/// etcd's message for an auth token that predates the last change to users or roles.
 const OLD_REVISION: &str = "revision of auth store is old";
 
 impl Failure {
-    pub(crate) fn fate(&self) -> Fate {
-        self.meaning().1
+    pub(crate) fn class(&self) -> ErrorClass {
+        self.classify().1
     }
 
     /// Returns whether the endpoint must not be used.
@@ -55,38 +57,40 @@ impl Failure {
     }
 
     /// Returns whether the server does not know the lease.
-    pub(crate) fn is_end_of_lease(&self) -> bool {
+    pub(crate) fn is_lease_not_found(&self) -> bool {
         match self.code_and_text() {
             Some((code, text)) => code == code::NOT_FOUND && text.contains("lease not found"),
-            // The client library makes this error itself, when the answer to a first beat says "0 seconds left".
+            // The client library creates this error itself if the first keep-alive response has a TTL of zero.
             None => matches!(self, Self::Client(client)
                 if matches!(&**client, Client::LeaseKeepAliveError(text) if text == "lease not found")),
         }
     }
 
-    /// Returns whether etcd's database is full, and takes only deletions.
+    /// Returns whether etcd's database is full, in which case it only accepts deletions.
     pub(crate) fn is_out_of_space(&self) -> bool {
-        let answer = self.code_and_text();
-        answer.is_some_and(|(code, text)| code == code::RESOURCE_EXHAUSTED && text.contains("space exceeded"))
+        let response = self.code_and_text();
+        response
+            .is_some_and(|(code, text)| code == code::RESOURCE_EXHAUSTED && text.contains("space exceeded"))
     }
 
-    /// Returns whether the server refuses the token of the login, which has expired or is older than the last change of
-    /// users and roles. A new login helps.
-    pub(crate) fn is_old_login(&self) -> bool {
+    /// Returns whether the server rejected the auth token, because it has expired or predates the last change to users
+    /// or roles. Authenticating again fixes this.
+    pub(crate) fn is_token_expired(&self) -> bool {
         self.code_and_text()
             .is_some_and(|(code, text)| code == code::UNAUTHENTICATED || text.contains(OLD_REVISION))
     }
 
-    /// Returns whether etcd refused a request that it may accept with less in it: a part may not be done, or all parts
-    /// together are too many.
-    pub(crate) fn is_of_some_parts(&self) -> bool {
+    /// Returns whether etcd may accept the items of a rejected batch individually, because only some of them caused the
+    /// error, or because the batch was too large.
+    pub(crate) fn may_succeed_unbatched(&self) -> bool {
         let codes = [code::PERMISSION_DENIED, code::NOT_FOUND, code::INVALID_ARGUMENT];
-        self.fate() == Fate::Refused && self.code_and_text().is_some_and(|(code, _)| codes.contains(&code))
+        self.class() == ErrorClass::Rejected
+            && self.code_and_text().is_some_and(|(code, _)| codes.contains(&code))
     }
 
-    /// Returns whether the user may not do what was asked.
+    /// Returns whether permission was denied.
     pub(crate) fn is_denied(&self) -> bool {
-        self.fate() == Fate::Refused
+        self.class() == ErrorClass::Rejected
             && self.code_and_text().is_some_and(|(code, _)| code == code::PERMISSION_DENIED)
     }
 
@@ -98,52 +102,56 @@ impl Failure {
         }
     }
 
-    /// Makes the failure of an endpoint that chooses the numbers of watches itself.
-    pub(crate) fn renumbered() -> Self {
+    /// Returns the failure for an endpoint that assigns watch IDs itself.
+    pub(crate) fn watch_ids_ignored() -> Self {
         let message = "this endpoint ignores the watch IDs of clients, as etcd's gRPC proxy and etcd before \
                        3.4 do; connect directly to the members of a supported cluster";
         Self::Own(Error::new(ErrorKind::UnsafeConfig, message))
     }
 
-    /// Makes the failure of a stream whose login is over. A new stream has the present login.
-    pub(crate) fn old_login() -> Self {
+    /// Returns the failure for a stream whose auth token has expired. A new stream uses the current token.
+    pub(crate) fn token_expired() -> Self {
         Self::Own(Error::new(ErrorKind::Auth, "the authentication token of a stream has expired"))
     }
 
-    /// Returns the error for the caller of an operation whose last request failed so. `effect` is the effect of the
+    /// Converts the failure of an operation's last request into the caller's error. `effect` is the effect of the
     /// earlier requests.
     pub(crate) fn into_error(self, server: &str, effect: Effect) -> Error {
-        let (kind, fate, message) = self.meaning();
+        let (kind, class, message) = self.classify();
         let error = match self {
-            Self::NoAnswer(limit) => Error::no_response(limit),
+            Self::NoResponse(timeout) => Error::no_response(timeout),
             Self::Client(cause) => Error::new(kind, message).with_source(cause),
             Self::Own(error) => error,
         };
         let error = error.with_server(server);
-        if effect == Effect::Possible || fate == Fate::Unknown { error } else { error.without_effect() }
+        if effect == Effect::Possible || class == ErrorClass::Unknown {
+            error
+        } else {
+            error.without_effect()
+        }
     }
 
-    fn meaning(&self) -> (ErrorKind, Fate, &'static str) {
+    fn classify(&self) -> (ErrorKind, ErrorClass, &'static str) {
+        use ErrorClass::{NotSent, Rejected, Unknown};
         use ErrorKind::{Auth, InvalidInput, Unavailable, Unexpected};
-        use Fate::{NotSent, Refused, Unknown};
         const BROKEN: &str = "the connection to etcd was interrupted; if this happens every time, check that \
                               etcd listens on this port and that both sides agree on TLS";
         let client = match self {
-            Self::NoAnswer(_) => return (Unavailable, Unknown, ""),
+            Self::NoResponse(_) => return (Unavailable, Unknown, ""),
             // Another endpoint may belong to the right cluster.
             Self::Own(error) if matches!(error.kind(), ErrorKind::UnsafeConfig | Unavailable) => {
                 return (error.kind(), NotSent, "");
             }
-            Self::Own(error) => return (error.kind(), Refused, ""),
+            Self::Own(error) => return (error.kind(), Rejected, ""),
             Self::Client(client) => client,
         };
         let status = match &**client {
             Client::GRpcStatus(status) => status,
             Client::InvalidArgs(_) | Client::InvalidUri(_) => {
-                return (InvalidInput, Refused, "the etcd client rejects an endpoint or an option");
+                return (InvalidInput, Rejected, "the etcd client rejects an endpoint or an option");
             }
             Client::TransportError(_) => {
-                return (InvalidInput, Refused, "the etcd client cannot use the TLS options");
+                return (InvalidInput, Rejected, "the etcd client cannot use the TLS options");
             }
             Client::IoError(_)
             | Client::WatchError(_)
@@ -169,7 +177,7 @@ impl Failure {
                  members",
             ),
             code::NOT_FOUND if text.contains("lease not found") => {
-                (Unavailable, Refused, "the session has expired, or its lease was revoked")
+                (Unavailable, Rejected, "the session has expired, or its lease was revoked")
             }
             code::UNAVAILABLE if text.starts_with("etcdserver:") => (
                 Unavailable,
@@ -177,64 +185,64 @@ impl Failure {
                 "the cluster has no leader or no quorum; check that a majority of its members are running",
             ),
             code::UNAUTHENTICATED => {
-                (Auth, Refused, "authentication failed: the token is invalid or has expired")
+                (Auth, Rejected, "authentication failed: the token is invalid or has expired")
             }
-            // The client library also uses these codes for a broken connection; only a text of etcd itself is a
-            // refusal.
+            // The client library also uses these codes for a broken connection. Only a message from etcd itself is a
+            // rejection.
             code::PERMISSION_DENIED | code::RESOURCE_EXHAUSTED if !text.starts_with("etcdserver:") => {
                 (Unavailable, Unknown, BROKEN)
             }
             code::PERMISSION_DENIED => (
                 Auth,
-                Refused,
+                Rejected,
                 "the user isn't allowed to read and write under the prefix; grant it a role with that \
                  permission",
             ),
             code::INVALID_ARGUMENT if text.contains("authentication failed") => {
-                (Auth, Refused, "authentication failed: wrong username or password")
+                (Auth, Rejected, "authentication failed: wrong username or password")
             }
             code::INVALID_ARGUMENT if text.contains("user name is empty") => (
                 Auth,
-                Refused,
+                Rejected,
                 "the server requires a username and password; use Target::with_user, or \
                  etcd:http://user:password@host:port",
             ),
-            // The next connection logs in anew.
+            // The next connection authenticates again.
             code::INVALID_ARGUMENT if text.contains(OLD_REVISION) => (
                 Unavailable,
                 NotSent,
                 "the authentication token keeps being invalidated by changes to users or roles; try again \
                  later",
             ),
-            // etcd looks at the form and the size of a request before it executes anything.
+            // etcd validates the structure and size of a request before it executes any of it.
             code::INVALID_ARGUMENT if text.starts_with("etcdserver:") => (
                 Unexpected,
-                Refused,
+                Rejected,
                 "the server rejected the request; check whether limits such as --max-txn-ops are too low",
             ),
             code::FAILED_PRECONDITION if text.contains("authentication is not enabled") => (
                 Auth,
-                Refused,
+                Rejected,
                 "a username was given, but the server doesn't use authentication; remove the credentials",
             ),
             code::RESOURCE_EXHAUSTED if text.contains("space exceeded") => (
                 Unavailable,
-                Refused,
+                Rejected,
                 "etcd's database is full, so it cannot grant new locks; compact and defragment it, then \
                  disarm the alarm",
             ),
             code::RESOURCE_EXHAUSTED => {
-                (Unavailable, Refused, "the server is overloaded and rejected the request; try again later")
+                (Unavailable, Rejected, "the server is overloaded and rejected the request; try again later")
             }
             code::DATA_LOSS if text.contains("corrupt") => (
                 Unavailable,
-                Refused,
+                Rejected,
                 "etcd rejects all requests because its members have inconsistent data; replace the member in \
                  the CORRUPT alarm, then disarm the alarm",
             ),
             code::UNIMPLEMENTED => (
                 Unexpected,
-                Refused,
+                Rejected,
                 "cannot connect to etcd: the server does not provide the etcd v3 API; check the port",
             ),
             code::UNAVAILABLE
@@ -260,10 +268,10 @@ mod tests {
     use tonic::{Code, Status};
 
     #[test]
-    fn each_error_has_its_meaning() {
+    fn grpc_errors_are_classified() {
+        use ErrorClass::{NotSent, Rejected, Unknown};
         use ErrorKind::{Auth, Unavailable, Unexpected};
-        use Fate::{NotSent, Refused, Unknown};
-        for (code, text, kind, fate) in [
+        for (code, text, kind, class) in [
             (Code::Unavailable, "tcp connect error", Unavailable, NotSent),
             (Code::Unavailable, "dns error", Unavailable, NotSent),
             (Code::Unavailable, "http2 error", Unavailable, Unknown),
@@ -273,21 +281,21 @@ mod tests {
             (Code::Unknown, "h2 protocol error", Unavailable, Unknown),
             (Code::Internal, "h2 protocol error", Unavailable, Unknown),
             (Code::DeadlineExceeded, "", Unavailable, Unknown),
-            (Code::Unauthenticated, "etcdserver: invalid auth token", Auth, Refused),
-            (Code::PermissionDenied, "etcdserver: permission denied", Auth, Refused),
+            (Code::Unauthenticated, "etcdserver: invalid auth token", Auth, Rejected),
+            (Code::PermissionDenied, "etcdserver: permission denied", Auth, Rejected),
             (
                 Code::InvalidArgument,
                 "etcdserver: authentication failed, invalid user ID or password",
                 Auth,
-                Refused,
+                Rejected,
             ),
-            (Code::InvalidArgument, "etcdserver: user name is empty", Auth, Refused),
+            (Code::InvalidArgument, "etcdserver: user name is empty", Auth, Rejected),
             (Code::InvalidArgument, "etcdserver: revision of auth store is old", Unavailable, NotSent),
-            (Code::InvalidArgument, "etcdserver: too many operations in txn request", Unexpected, Refused),
-            (Code::InvalidArgument, "etcdserver: request is too large", Unexpected, Refused),
-            (Code::FailedPrecondition, "etcdserver: authentication is not enabled", Auth, Refused),
-            (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded", Unavailable, Refused),
-            (Code::ResourceExhausted, "etcdserver: too many requests", Unavailable, Refused),
+            (Code::InvalidArgument, "etcdserver: too many operations in txn request", Unexpected, Rejected),
+            (Code::InvalidArgument, "etcdserver: request is too large", Unexpected, Rejected),
+            (Code::FailedPrecondition, "etcdserver: authentication is not enabled", Auth, Rejected),
+            (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded", Unavailable, Rejected),
+            (Code::ResourceExhausted, "etcdserver: too many requests", Unavailable, Rejected),
             (
                 Code::ResourceExhausted,
                 "h2 protocol error: stream error received: detected excessive load generating behavior",
@@ -301,31 +309,31 @@ mod tests {
                 Unavailable,
                 Unknown,
             ),
-            (Code::Unimplemented, "", Unexpected, Refused),
+            (Code::Unimplemented, "", Unexpected, Rejected),
             (Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted", Unexpected, Unknown),
-            (Code::NotFound, "etcdserver: requested lease not found", Unavailable, Refused),
+            (Code::NotFound, "etcdserver: requested lease not found", Unavailable, Rejected),
             (Code::Unavailable, "etcdserver: rpc not supported for learner", Unavailable, NotSent),
             (Code::FailedPrecondition, "etcdserver: rpc not supported for learner", Unavailable, NotSent),
-            (Code::DataLoss, "etcdserver: corrupt cluster", Unavailable, Refused),
+            (Code::DataLoss, "etcdserver: corrupt cluster", Unavailable, Rejected),
         ] {
             let failure = || Failure::from(Client::GRpcStatus(Status::new(code, text)));
-            assert_eq!(failure().fate(), fate, "{code:?} {text}");
+            assert_eq!(failure().class(), class, "{code:?} {text}");
             let error = failure().into_error("here", Effect::None);
             assert_eq!(
                 (error.kind(), error.effect() == Effect::None),
-                (kind, fate != Unknown),
+                (kind, class != Unknown),
                 "{code:?} {text}"
             );
             assert_eq!(failure().into_error("here", Effect::Possible).effect(), Effect::Possible);
-            assert_eq!(failure().is_end_of_lease(), code == Code::NotFound);
+            assert_eq!(failure().is_lease_not_found(), code == Code::NotFound);
         }
     }
 
     #[test]
-    fn what_a_server_has_too_much_of_is_not_sent_again_in_parts() {
-        let refused = |code, text| Failure::from(Client::GRpcStatus(Status::new(code, text)));
-        assert!(!refused(Code::ResourceExhausted, "etcdserver: too many requests").is_of_some_parts());
-        assert!(refused(Code::PermissionDenied, "etcdserver: permission denied").is_of_some_parts());
-        assert!(refused(Code::InvalidArgument, "etcdserver: too many operations").is_of_some_parts());
+    fn batch_is_not_split_if_the_server_is_overloaded() {
+        let rejected = |code, text| Failure::from(Client::GRpcStatus(Status::new(code, text)));
+        assert!(!rejected(Code::ResourceExhausted, "etcdserver: too many requests").may_succeed_unbatched());
+        assert!(rejected(Code::PermissionDenied, "etcdserver: permission denied").may_succeed_unbatched());
+        assert!(rejected(Code::InvalidArgument, "etcdserver: too many operations").may_succeed_unbatched());
     }
 }

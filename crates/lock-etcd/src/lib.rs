@@ -14,7 +14,7 @@ mod store;
 pub use etcd_client;
 pub use lock_core::{self, prelude::*};
 
-#[expect(deprecated, reason = "they are there for programs that use them")]
+#[expect(deprecated, reason = "re-exported for backward compatibility")]
 pub use crate::deprecated::{Etcd, LeaseOptions, Place};
 pub use crate::{
     config::Target,
@@ -95,8 +95,8 @@ impl EtcdLocker {
     /// use lock_etcd::{EtcdLocker, Result};
     ///
     /// async fn show(locks: &EtcdLocker) -> Result<()> {
-    ///     for (place, entry) in locks.queue("orders/42").await?.iter().enumerate() {
-    ///         println!("{place}: {}, with token {}", entry.owner, entry.fencing_token); // 0 is the holder
+    ///     for (position, entry) in locks.queue("orders/42").await?.iter().enumerate() {
+    ///         println!("{position}: {}, with token {}", entry.owner, entry.fencing_token); // 0 is the holder
     ///     }
     ///     Ok(())
     /// }

@@ -21,10 +21,10 @@ use lock_core::{
 
 use crate::{
     client::{
-        endpoints::{Reply, Server, Servers},
-        watch::within,
+        endpoints::{Endpoints, Reply, Server},
+        watch::request_with_timeout,
     },
-    error::{Failure, Fate},
+    error::{ErrorClass, Failure},
     protocol::txn,
     store::{EtcdStore, Session},
 };
@@ -32,7 +32,7 @@ use crate::{
 /// Every acquire reads the names of all held permits, which takes etcd a few milliseconds for this many.
 const MAX_PERMITS: usize = 1_000;
 
-/// The most tickets in one transaction. This leaves room for servers with a low `--max-txn-ops`.
+/// The maximum number of tickets in one transaction. This leaves room for servers with a low `--max-txn-ops`.
 const MAX_PER_TRANSACTION: usize = 24;
 
 impl TicketStore<Session> for EtcdStore {
@@ -47,7 +47,7 @@ impl TicketStore<Session> for EtcdStore {
     ) -> BoxFuture<'a, Result<Vec<PermitRecord>>> {
         Box::pin(async move {
             let range: Range = self.range(semaphore);
-            let reply: Reply<GetResponse> = self.servers.here().ask(|server| range.read(&server)).await;
+            let reply: Reply<GetResponse> = self.client.for_caller().send(|server| range.read(&server)).await;
             Ok(range.records(into_result(reply)?))
         })
     }
@@ -59,13 +59,13 @@ impl TicketStore<Session> for EtcdStore {
         mirror: &'a PermitMirror,
     ) -> BoxFuture<'a, Result<Infallible>> {
         Box::pin(async move {
-            let (servers, range) = (self.servers.background(), self.range(semaphore));
-            let name = servers.present_name();
+            let (endpoints, range) = (self.client.background(), self.range(semaphore));
+            let name = endpoints.current_name();
             let server =
-                servers.current().await.map_err(|failure| failure.into_error(&name, Effect::None))?;
+                endpoints.current().await.map_err(|failure| failure.into_error(&name, Effect::None))?;
             let followed: Result<(), Failure> = tokio::select! {
-                followed = range.follow(servers, &server, mirror) => followed,
-                () = servers.left(&server) => Ok(()),
+                followed = range.follow(endpoints, &server, mirror) => followed,
+                () = endpoints.failed_over(&server) => Ok(()),
             };
             let Err(failure) = followed else {
                 return Err(Error::new(
@@ -73,8 +73,8 @@ impl TicketStore<Session> for EtcdStore {
                     "the watch of the semaphore's queue was closed",
                 ));
             };
-            if failure.fate() != Fate::Refused {
-                servers.give_up(&server);
+            if failure.class() != ErrorClass::Rejected {
+                endpoints.fail_over(&server);
             }
             let is_denied: bool = failure.is_denied();
             Err(unsupported_if(is_denied, failure.into_error(&server.name, Effect::None)))
@@ -118,8 +118,8 @@ impl TicketStore<Session> for EtcdStore {
             for ids in tickets.chunks(MAX_PER_TRANSACTION) {
                 let deletions = ids.iter().map(|id| TxnOp::delete(self.ticket(semaphore, *id), None));
                 let remove: Txn = Txn::new().and_then(deletions.chain(fence.take()).collect::<Vec<TxnOp>>());
-                let reply: Reply<TxnResponse> = self.ask(|| remove.clone()).await;
-                if reply.result.as_ref().is_err_and(Failure::is_end_of_lease) {
+                let reply: Reply<TxnResponse> = self.transact(|| remove.clone()).await;
+                if reply.result.as_ref().is_err_and(Failure::is_lease_not_found) {
                     break;
                 }
                 into_result(reply)?;
@@ -150,8 +150,8 @@ impl EtcdStore {
                 .when([Compare::mod_revision(fence, CompareOp::Equal, revision)])
                 .and_then(names.iter().map(put).collect::<Vec<TxnOp>>())
                 .or_else([TxnOp::get(fence, None)]);
-            let reply: Reply<TxnResponse> = self.ask(|| add.clone()).await;
-            if reply.result.as_ref().is_err_and(Failure::is_end_of_lease) {
+            let reply: Reply<TxnResponse> = self.transact(|| add.clone()).await;
+            if reply.result.as_ref().is_err_and(Failure::is_lease_not_found) {
                 return Ok(TicketsAdded::SessionOver);
             }
             let delayed: Effect = reply.effect;
@@ -188,20 +188,26 @@ impl Range {
     /// closes the watch.
     ///
     /// The watch has no start revision, because etcd serves such watches only every 100 ms until they have caught up.
-    async fn follow(&self, servers: &Servers, server: &Server, mirror: &PermitMirror) -> Result<(), Failure> {
+    async fn follow(
+        &self,
+        endpoints: &Endpoints,
+        server: &Server,
+        mirror: &PermitMirror,
+    ) -> Result<(), Failure> {
         let open = || {
             let (mut client, (start, end)) = (server.watch.clone(), self.bounds());
             async move { client.watch(start, Some(WatchOptions::new().with_range(end))).await }
         };
-        let (_requests, mut responses) = servers.logged_in(&server.name, open).await?.split();
-        let mut next: Option<WatchResponse> = within(servers.request_timeout, responses.message()).await?;
-        // If the watch was rejected, this read either fails for the same reason or renews the expired login.
-        let found: GetResponse = servers.logged_in(&server.name, || self.read(server)).await?;
-        servers.identity.check_number(found.header())?;
+        let (_requests, mut responses) = endpoints.send_authenticated(&server.name, open).await?.split();
+        let mut next: Option<WatchResponse> =
+            request_with_timeout(endpoints.request_timeout, responses.message()).await?;
+        // If the watch was rejected, this read either fails for the same reason or replaces the expired auth token.
+        let found: GetResponse = endpoints.send_authenticated(&server.name, || self.read(server)).await?;
+        endpoints.identity.check_header(found.header())?;
         let revision: i64 = found.header().map_or(0, |header| header.revision());
         mirror.replace(self.records(found));
         while let Some(response) = next.filter(|response| !response.canceled()) {
-            servers.identity.check_number(response.header())?;
+            endpoints.identity.check_header(response.header())?;
             mirror.apply(response.events().iter().filter_map(|event| self.change(event, revision)).collect());
             next = responses.message().await?;
         }

@@ -1,4 +1,4 @@
-//! The suite that every backend must pass, on a cluster of three: its own, or that at `LOCK_TEST_ETCD`.
+//! Runs the conformance suite on a new three-member cluster, or on the one in `LOCK_TEST_ETCD`.
 
 use std::process::ExitCode;
 
@@ -17,33 +17,34 @@ use test_cluster::{
 use tokio::{runtime, task::block_in_place};
 
 struct EtcdFixture {
-    /// None, if it was given.
+    /// `None` for an external cluster.
     own: Option<EtcdCluster>,
     urls: Vec<String>,
-    /// Through which the suite's clients reach the members, so that they can be counted.
+    /// The proxies through which the suite's clients connect, so that their traffic can be counted.
     front: Front,
 }
 
-/// Who may do everything on servers with logins.
+/// The administrator on servers with authentication.
 const ROOT: &str = "root";
 
-/// Has logins that end every two seconds, if there are any. A costly hash would take the processors from all tests.
-fn with_logins(etcd: EtcdBuilder) -> EtcdBuilder {
+/// Enables authentication if the test run requests it. Tokens expire after two seconds, and the password hash is cheap
+/// so that it doesn't starve the other tests of CPU time.
+fn with_auth(etcd: EtcdBuilder) -> EtcdBuilder {
     let Some(tokens) = logins::tokens() else { return etcd };
     let etcd = etcd.password(ROOT).flag("--bcrypt-cost=4").flag("--auth-token-ttl=2");
-    // Any file will do as the key.
+    // Any file works as the signing key.
     let key = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
     let is_jwt = tokens == "jwt";
     if is_jwt { etcd.flag(format!("--auth-token=jwt,sign-method=HS256,priv-key={key},ttl=2s")) } else { etcd }
 }
 
 impl EtcdFixture {
-    /// Adds the user of the page for operators, if the clients log in.
+    /// Creates the user that the operations guide describes, if authentication is enabled.
     fn add_user(&self) -> Result<()> {
         if logins::tokens().is_none() {
             return Ok(());
         }
-        self.by_hand(async |mut operator| {
+        self.as_operator(async |mut operator| {
             let names = Permission::read_write(format!("{}/", self.front.prefix())).with_prefix();
             operator.role_add("locks").await?;
             operator.role_grant_permission("locks", names).await?;
@@ -53,33 +54,34 @@ impl EtcdFixture {
         })
     }
 
-    /// Does what an operator does by hand, in a runtime of its own: the suite counts the tasks in that of a property.
-    fn by_hand<T>(&self, work: impl AsyncFnOnce(Client) -> Result<T>) -> Result<T> {
+    /// Runs `work` with a plain client. It gets its own runtime, because the suite counts the tasks in each test's
+    /// runtime.
+    fn as_operator<T>(&self, work: impl AsyncFnOnce(Client) -> Result<T>) -> Result<T> {
         block_in_place(|| {
             let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
-            let login = logins::tokens().map(|_| ConnectOptions::new().with_user(ROOT, ROOT));
-            runtime.block_on(async { work(Client::connect(&self.urls[..1], login).await?).await })
+            let credentials = logins::tokens().map(|_| ConnectOptions::new().with_user(ROOT, ROOT));
+            runtime.block_on(async { work(Client::connect(&self.urls[..1], credentials).await?).await })
         })
     }
 
-    /// What the names of the places in the queue of `key` begin with.
+    /// Returns the common prefix of the entries in the queue of `key`.
     fn queue(&self, key: &Key) -> String {
         let encoded = key.percent_encoded(|byte| byte.is_ascii_graphic() && !matches!(byte, b'/' | b':'));
         format!("{}/{encoded}:", self.front.prefix())
     }
 
-    /// The places in the queue of `key`, the holder's first.
-    fn places(&self, key: &Key) -> Result<Vec<Vec<u8>>> {
+    /// Returns the entries in the queue of `key`, starting with the holder's.
+    fn entries(&self, key: &Key) -> Result<Vec<Vec<u8>>> {
         let queue = GetOptions::new().with_prefix().with_keys_only();
         let queue = queue.with_sort(SortTarget::Create, SortOrder::Ascend);
-        self.by_hand(async |mut operator| {
+        self.as_operator(async |mut operator| {
             let found = operator.get(self.queue(key), Some(queue)).await?;
             Ok(found.kvs().iter().map(|pair| pair.key().to_vec()).collect())
         })
     }
 
     fn own(&self) -> Result<&EtcdCluster> {
-        self.own.as_ref().context("the servers were given")
+        self.own.as_ref().context("the servers are external")
     }
 }
 
@@ -97,7 +99,7 @@ impl Fixture for EtcdFixture {
         let (own, urls) = match given::urls("LOCK_TEST_ETCD") {
             Some(urls) => (None, urls),
             None => {
-                let cluster = with_logins(Etcd::builder().default_config()).start_cluster(3)?;
+                let cluster = with_auth(Etcd::builder().default_config()).start_cluster(3)?;
                 let urls = cluster.iter().map(Etcd::url).collect();
                 (Some(cluster), urls)
             }
@@ -108,7 +110,7 @@ impl Fixture for EtcdFixture {
     }
 
     async fn traces(&self, key: &Key) -> Result<usize> {
-        Ok(self.places(key)?.len())
+        Ok(self.entries(key)?.len())
     }
 
     fn front(&self) -> Option<&Front> {
@@ -125,9 +127,9 @@ impl Fixture for EtcdFixture {
     }
 
     async fn lose(&self, key: &Key) -> Result<()> {
-        let places = self.places(key)?;
-        let first = places.first().context("nobody holds the key")?;
-        self.by_hand(async |mut operator| {
+        let entries = self.entries(key)?;
+        let first = entries.first().context("the key is not held")?;
+        self.as_operator(async |mut operator| {
             operator.delete(first.clone(), None).await?;
             Ok(())
         })
@@ -135,7 +137,7 @@ impl Fixture for EtcdFixture {
 
     async fn dump(&self) -> Result<Vec<(String, String)>> {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        self.by_hand(async |mut operator| {
+        self.as_operator(async |mut operator| {
             let found = operator.get("", Some(GetOptions::new().with_all_keys())).await?;
             Ok(found.kvs().iter().map(|pair| (text(pair.key()), text(pair.value()))).collect())
         })
@@ -143,7 +145,7 @@ impl Fixture for EtcdFixture {
 
     async fn set_format(&self, number: u32) -> Result<()> {
         let name = format!("{}//cluster.format", self.front.prefix());
-        self.by_hand(async |mut operator| {
+        self.as_operator(async |mut operator| {
             operator.put(name, number.to_string(), None).await?;
             Ok(())
         })
@@ -151,7 +153,7 @@ impl Fixture for EtcdFixture {
 
     async fn copy_hold(&self, key: &Key) -> Result<String> {
         let name = format!("{}{:032x}", self.queue(key), 7);
-        self.by_hand(async |mut operator| {
+        self.as_operator(async |mut operator| {
             operator.put(name.as_str(), "", None).await?;
             Ok(name)
         })

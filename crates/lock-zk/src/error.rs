@@ -1,4 +1,4 @@
-//! Translates the errors of the client library into their meaning for a lock.
+//! Classifies the errors of the client library.
 
 use std::time::Duration;
 
@@ -8,18 +8,18 @@ use lock_core::{
 };
 use zookeeper_client::Error as Zk;
 
-use crate::config::{Target, bad_address};
+use crate::config::{Target, invalid_address};
 
 /// Returns the error for a session that could not be opened. No lock can be affected.
 pub(crate) fn connect_error(error: Zk, target: &Target) -> Error {
     match error {
-        Zk::BadArguments(reason) => bad_address(reason),
+        Zk::BadArguments(reason) => invalid_address(reason),
         Zk::NoHosts if !cfg!(feature = "tls") && target.addresses.contains("tcp+tls://") => {
             let message: &str = "cannot connect to ZooKeeper: tcp+tls:// requires TLS, but this program was \
                                  built without it; enable the `tls` feature of lock-zk";
             Error::new(ErrorKind::Unavailable, message).without_effect()
         }
-        Zk::NoHosts if target.speaks_tls() => {
+        Zk::NoHosts if target.uses_tls() => {
             let message = "cannot connect to ZooKeeper over TLS; check that a server is running and has a \
                            quorum, that this port uses TLS, that its certificate is trusted, and whether it \
                            requires a client certificate (Tls::with_identity)";
@@ -31,27 +31,27 @@ pub(crate) fn connect_error(error: Zk, target: &Target) -> Error {
                            machine has reached maxClientCnxns";
             Error::new(ErrorKind::Unavailable, message).without_effect()
         }
-        error => classified(error, target).without_effect(),
+        error => classify(error, target).without_effect(),
     }
 }
 
-pub(crate) fn silence(limit: Duration) -> Error {
-    if limit < Options::MIN_TTL {
-        // With so short a limit, the servers need not be at fault.
-        return Error::no_response(limit).without_effect();
+pub(crate) fn connect_timeout(timeout: Duration) -> Error {
+    if timeout < Options::MIN_TTL {
+        // Such a short timeout can expire even if the servers are healthy.
+        return Error::no_response(timeout).without_effect();
     }
     let message = format!(
-        "cannot connect to ZooKeeper: timed out after {limit:?}; check that a server is reachable and that \
+        "cannot connect to ZooKeeper: timed out after {timeout:?}; check that a server is reachable and that \
          ZooKeeper listens on this port"
     );
     Error::new(ErrorKind::Unavailable, message).without_effect()
 }
 
-/// The error code of servers that keep local sessions, which cannot have ephemeral nodes.
-const ON_LOCAL_SESSION: i32 = -120;
+/// The error code for creating an ephemeral node in a local session, which servers don't allow.
+const EPHEMERAL_ON_LOCAL_SESSION: i32 = -120;
 
-pub(crate) fn of_request(error: Zk, target: &Target) -> Error {
-    classified(error, target).with_server(&target.addresses)
+pub(crate) fn request_error(error: Zk, target: &Target) -> Error {
+    classify(error, target).with_server(&target.addresses)
 }
 
 pub(crate) fn session_over(servers: &str) -> Error {
@@ -68,7 +68,7 @@ pub(crate) fn no_chroot(servers: &str) -> Error {
 }
 
 /// Returns the error for a waiter behind a node that no session owns.
-pub(crate) fn endless(path: &str) -> Error {
+pub(crate) fn not_ephemeral(path: &str) -> Error {
     let message = format!(
         "the queue node {path} is not ephemeral, so it would block the lock forever; if it was copied from \
          another ensemble, delete it"
@@ -76,7 +76,7 @@ pub(crate) fn endless(path: &str) -> Error {
     Error::new(ErrorKind::UnsafeConfig, message)
 }
 
-fn classified(error: Zk, target: &Target) -> Error {
+fn classify(error: Zk, target: &Target) -> Error {
     use Effect::{None as Nothing, Possible};
     use ErrorKind::{Auth, InvalidInput, Unavailable, Unexpected, UnsafeConfig, Unsupported};
     let (kind, effect, message) = match &error {
@@ -105,7 +105,7 @@ fn classified(error: Zk, target: &Target) -> Error {
             "the server rejected the ACL; check its entries, and note that the `auth` scheme requires \
              credentials",
         ),
-        Zk::UnexpectedErrorCode(ON_LOCAL_SESSION) => (
+        Zk::UnexpectedErrorCode(EPHEMERAL_ON_LOCAL_SESSION) => (
             UnsafeConfig,
             Nothing,
             "the servers use local sessions, which cannot hold locks; set localSessionsEnabled=false on each \
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_error_has_its_meaning() {
+    fn client_errors_are_classified() {
         for (error, kind, no_effect) in [
             (Zk::ConnectionLoss, ErrorKind::Unavailable, false),
             (Zk::Timeout, ErrorKind::Unavailable, false),
@@ -168,9 +168,9 @@ mod tests {
             (Zk::UnexpectedErrorCode(-99), ErrorKind::Unexpected, false),
             (Zk::NodeExists, ErrorKind::Unexpected, false),
         ] {
-            let shown = format!("{error:?}");
-            let meaning = of_request(error, &Target::new("here").unwrap());
-            assert_eq!((meaning.kind(), meaning.effect() == Effect::None), (kind, no_effect), "{shown}");
+            let case = format!("{error:?}");
+            let classified = request_error(error, &Target::new("here").unwrap());
+            assert_eq!((classified.kind(), classified.effect() == Effect::None), (kind, no_effect), "{case}");
         }
     }
 
@@ -182,8 +182,8 @@ mod tests {
             (Zk::BadArguments(&"invalid address"), ErrorKind::InvalidInput),
             (Zk::AuthFailed, ErrorKind::Auth),
         ] {
-            let meaning = connect_error(error, &Target::new("here").unwrap());
-            assert_eq!((meaning.kind(), meaning.effect() == Effect::None), (kind, true));
+            let classified = connect_error(error, &Target::new("here").unwrap());
+            assert_eq!((classified.kind(), classified.effect() == Effect::None), (kind, true));
         }
     }
 }

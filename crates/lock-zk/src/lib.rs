@@ -15,12 +15,9 @@ pub use lock_core::{self, prelude::*};
 
 #[cfg(feature = "tls")]
 pub use crate::config::tls::Tls;
-#[expect(deprecated, reason = "it is there for programs that use it")]
-pub use crate::deprecated::Node;
-#[expect(deprecated, reason = "they are there for programs that use them")]
-pub use crate::deprecated::{LeaseOptions, Zk};
-pub use crate::movable::TextNode;
-pub use crate::{config::Target, store::ZkStore};
+#[expect(deprecated, reason = "re-exported for backward compatibility")]
+pub use crate::deprecated::{LeaseOptions, Node, Zk};
+pub use crate::{config::Target, movable::TextNode, store::ZkStore};
 
 use lock_core::backend::Queued;
 

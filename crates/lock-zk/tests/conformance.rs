@@ -1,4 +1,4 @@
-//! The suite that every backend must pass, on a ZooKeeper: its own, or those at `LOCK_TEST_ZK`.
+//! Runs the conformance suite on a new server, or on the ensemble in `LOCK_TEST_ZK`.
 
 use std::process::ExitCode;
 
@@ -15,10 +15,10 @@ use tokio::{runtime, task::block_in_place};
 use zookeeper_client::{Acl, Acls, AuthId, Client, CreateMode, CreateOptions, Error, Permission};
 
 struct ZkFixture {
-    /// None, if it was given.
+    /// `None` for an external ensemble.
     own: Option<ZooKeeper>,
     servers: String,
-    /// Through which the suite's clients reach the servers, so that they can be counted.
+    /// The proxies through which the suite's clients connect, so that their traffic can be counted.
     front: Front,
 }
 
@@ -67,29 +67,29 @@ impl Fixture for ZkFixture {
 
     async fn lose(&self, key: &Key) -> Result<()> {
         let nodes = self.queue(key)?;
-        let first = nodes.iter().min_by_key(|node| node[33..].to_owned()).context("nobody holds it")?;
+        let first = nodes.iter().min_by_key(|node| node[33..].to_owned()).context("the key is not held")?;
         let node = format!("{}/{first}", self.path(key));
-        self.by_hand(async |operator| Ok(operator.delete(&node, None).await?))
+        self.as_operator(async |operator| Ok(operator.delete(&node, None).await?))
     }
 
     async fn dump(&self) -> Result<Vec<(String, String)>> {
-        self.by_hand(async |operator| {
-            let (mut kept, mut left) = (Vec::new(), vec![format!("/{}", self.front.prefix())]);
-            while let Some(path) = left.pop() {
+        self.as_operator(async |operator| {
+            let (mut nodes, mut pending) = (Vec::new(), vec![format!("/{}", self.front.prefix())]);
+            while let Some(path) = pending.pop() {
                 let (children, _) = operator.get_children(&path).await?;
-                left.extend(children.iter().map(|child| format!("{path}/{child}")));
-                kept.push((path.clone(), String::from_utf8(operator.get_data(&path).await?.0)?));
+                pending.extend(children.iter().map(|child| format!("{path}/{child}")));
+                nodes.push((path.clone(), String::from_utf8(operator.get_data(&path).await?.0)?));
             }
-            Ok(kept)
+            Ok(nodes)
         })
     }
 
     async fn set_format(&self, number: u32) -> Result<()> {
         let (path, text) = (format!("/{}", self.front.prefix()), format!("format {number}"));
-        self.by_hand(async |operator| {
+        self.as_operator(async |operator| {
             match operator.create(&path, text.as_bytes(), &PERSISTENT).await {
                 Err(Error::NodeExists) => operator.set_data(&path, text.as_bytes(), None).await.map(drop)?,
-                made => made.map(drop)?,
+                created => created.map(drop)?,
             }
             Ok(())
         })
@@ -97,7 +97,7 @@ impl Fixture for ZkFixture {
 
     async fn copy_hold(&self, key: &Key) -> Result<String> {
         let path = format!("{}/{:032x}-0000000000", self.path(key), 7);
-        self.by_hand(async |operator| {
+        self.as_operator(async |operator| {
             operator.mkdir(&path, &PERSISTENT).await?;
             Ok(path)
         })
@@ -131,44 +131,46 @@ impl Fixture for ZkFixture {
 }
 
 impl ZkFixture {
-    /// Does what the page for operators says, if the clients log in, and leaves nobody any other rights.
+    /// If authentication is enabled, sets the ACL that the operations guide describes, and removes all other
+    /// permissions.
     fn add_user(&self) -> Result<()> {
         if logins::tokens().is_none() {
             return Ok(());
         }
-        self.by_hand(async |operator| {
+        self.as_operator(async |operator| {
             let cdra = Permission::CREATE | Permission::DELETE | Permission::READ | Permission::ADMIN;
-            let (user, nobody) = (AuthId::authed(), AuthId::new("ip", "127.0.0.2"));
-            let rights = [Acl::new(cdra, user)];
-            let options = CreateMode::Persistent.with_acls(Acls::new(&rights));
+            let (user, unused_id) = (AuthId::authed(), AuthId::new("ip", "127.0.0.2"));
+            let acl = [Acl::new(cdra, user)];
+            let options = CreateMode::Persistent.with_acls(Acls::new(&acl));
             operator.create(&format!("/{}", self.front.prefix()), &[], &options).await?;
-            operator.set_acl("/", &[Acl::new(Permission::ADMIN, nobody)], None).await?;
+            operator.set_acl("/", &[Acl::new(Permission::ADMIN, unused_id)], None).await?;
             Ok(())
         })
     }
 
-    /// Where those who want `key` queue; the crate's own tests say the same of it.
+    /// Returns the path of the queue of `key`. The crate's unit tests check the same format.
     fn path(&self, key: &Key) -> String {
         let plain = |byte: u8| byte.is_ascii_graphic() && byte != b'/' && byte != b'.';
         format!("/{}/{}", self.front.prefix(), key.percent_encoded(plain))
     }
 
-    /// Does what an operator does by hand, in a runtime of its own: the suite counts the tasks in that of a property.
-    fn by_hand<T>(&self, work: impl AsyncFnOnce(Client) -> Result<T>) -> Result<T> {
+    /// Runs `work` with a plain client. It gets its own runtime, because the suite counts the tasks in each test's
+    /// runtime.
+    fn as_operator<T>(&self, work: impl AsyncFnOnce(Client) -> Result<T>) -> Result<T> {
         block_in_place(|| {
             let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
             let mut client = Client::connector();
             if logins::tokens().is_some() {
-                let login = format!("{}:{}", logins::USER, logins::PASSWORD);
-                client = client.with_auth("digest", login.as_bytes());
+                let credentials = format!("{}:{}", logins::USER, logins::PASSWORD);
+                client = client.with_auth("digest", credentials.as_bytes());
             }
             runtime.block_on(async { work(client.connect(&self.servers).await?).await })
         })
     }
 
-    /// The nodes of those who queue, as all servers agree.
+    /// Returns the nodes in the queue of `key`, after syncing with the leader.
     fn queue(&self, key: &Key) -> Result<Vec<String>> {
-        self.by_hand(async |operator| {
+        self.as_operator(async |operator| {
             operator.sync("/").await?;
             match operator.list_children(&self.path(key)).await {
                 Err(Error::NoNode) => Ok(Vec::new()),
@@ -178,7 +180,7 @@ impl ZkFixture {
     }
 
     fn own(&self) -> Result<&ZooKeeper> {
-        self.own.as_ref().context("the servers were given")
+        self.own.as_ref().context("the servers are external")
     }
 }
 

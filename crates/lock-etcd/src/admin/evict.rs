@@ -26,27 +26,27 @@ use crate::{
         slot::value,
         txn,
     },
-    store::{EtcdStore, beat},
+    store::{EtcdStore, renew_lease},
 };
 
 const KEPT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
-/// The most readers in one transaction, and the most concurrent requests for their leases.
-const MAX_AT_ONCE: usize = 100;
+/// The maximum number of readers in one transaction, and of concurrent requests for their leases.
+const CHUNK_SIZE: usize = 100;
 
 impl EtcdStore {
     /// Evicts `holder` and any other readers, and stores `eviction` in the same step.
-    pub(crate) async fn end_hold(
+    pub(crate) async fn evict_holders(
         &self,
         holder: &LockHolder,
-        how: Evict,
+        mode: Evict,
         eviction: &Eviction,
     ) -> Result<bool> {
-        let Some(entries) = self.entries_to_evict(holder, how).await? else {
+        let Some(entries) = self.entries_to_evict(holder, mode).await? else {
             // An earlier attempt may have succeeded.
             return Ok(self.eviction(&holder.key).await?.as_ref() == Some(eviction));
         };
-        let taken: Option<i64> = match how {
+        let eviction_lease: Option<i64> = match mode {
             Evict::AtOnce => None,
             Evict::ToldFirst => {
                 let Some(ttl) = self.longest_ttl(&entries).await? else { return Ok(false) };
@@ -55,46 +55,51 @@ impl EtcdStore {
             }
         };
         let evict = |entry: &KeyValue| {
-            let change: TxnOp = taken.map_or_else(
+            let change: TxnOp = eviction_lease.map_or_else(
                 || TxnOp::delete(entry.key(), None),
-                |taken| {
+                |eviction_lease| {
                     let value: Vec<u8> = if is_reader(entry) {
                         format!("{EVICTED_AS}{}", holder.fencing_token).into()
                     } else {
                         entry.value().into()
                     };
-                    TxnOp::put(entry.key(), value, Some(PutOptions::new().with_lease(taken)))
+                    TxnOp::put(entry.key(), value, Some(PutOptions::new().with_lease(eviction_lease)))
                 },
             );
             TxnOp::txn(Txn::new().when(is_unchanged(entry)).and_then([change]))
         };
         let mut batches =
-            entries.chunks(MAX_AT_ONCE).map(|batch| batch.iter().map(evict).collect::<Vec<TxnOp>>());
-        let note = self.grant_lease(whole_seconds(KEPT), Purpose::Note).await?.id();
+            entries.chunks(CHUNK_SIZE).map(|batch| batch.iter().map(evict).collect::<Vec<TxnOp>>());
+        let record_lease = self.grant_lease(whole_seconds(KEPT), Purpose::EvictionRecord).await?.id();
         let (record, text) = (self.prefix.eviction(&holder.key), eviction.to_text());
         let mut first: Vec<TxnOp> = batches.next().unwrap_or_default();
-        first.push(TxnOp::put(record.as_str(), text.as_str(), Some(PutOptions::new().with_lease(note))));
+        first.push(TxnOp::put(
+            record.as_str(),
+            text.as_str(),
+            Some(PutOptions::new().with_lease(record_lease)),
+        ));
         let last: &KeyValue = entries.last().expect("the holder's own entry is last");
-        // Many versions of etcd don't check permissions in nested transactions, so this one names the queue too.
-        let check = TxnOp::delete(format!("{}?", txn::text(last)), None);
+        // Many versions of etcd don't check permissions in nested transactions, so the outer one includes a key in the
+        // queue too.
+        let check = TxnOp::delete(format!("{}?", txn::name_of(last)), None);
         let transaction = Txn::new()
             .when(is_unchanged(last))
             .and_then(first)
             .or_else([TxnOp::get(record.as_str(), None), check]);
-        let reply = self.ask(|| transaction.clone()).await;
+        let reply = self.transact(|| transaction.clone()).await;
         let effect = reply.effect;
-        let answer = reply.into_result()?;
-        let recorded = txn::gets(&answer).first().and_then(|found| found.kvs().first().map(value));
-        // If a response was lost, the first copy of the request may have succeeded.
-        if answer.succeeded() || effect == Effect::Possible && recorded.as_ref() == Some(&text) {
+        let response = reply.into_result()?;
+        let recorded = txn::gets(&response).first().and_then(|found| found.kvs().first().map(value));
+        // If a response was lost, an earlier attempt may have succeeded.
+        if response.succeeded() || effect == Effect::Possible && recorded.as_ref() == Some(&text) {
             for batch in batches {
-                self.extend(taken).await;
-                self.ask(|| Txn::new().and_then(batch.clone())).await.into_result()?;
+                self.extend(eviction_lease).await;
+                self.transact(|| Txn::new().and_then(batch.clone())).await.into_result()?;
             }
-            self.extend(taken).await;
+            self.extend(eviction_lease).await;
             return Ok(true);
         }
-        for unused in taken.into_iter().chain([note]) {
+        for unused in eviction_lease.into_iter().chain([record_lease]) {
             self.revoke(unused).await;
         }
         Ok(false)
@@ -104,17 +109,19 @@ impl EtcdStore {
     ///
     /// The entry that `holder` describes comes last, so that an eviction of many readers can be repeated if it fails
     /// halfway.
-    async fn entries_to_evict(&self, holder: &LockHolder, how: Evict) -> Result<Option<Vec<KeyValue>>> {
+    async fn entries_to_evict(&self, holder: &LockHolder, mode: Evict) -> Result<Option<Vec<KeyValue>>> {
         let (mut entries, _) = self.holding(&holder.key).await?;
         let tokens = entries.iter().map(|entry| self.token_of(entry)).collect::<Result<Vec<_>>>()?;
         let matching = (0..entries.len()).filter(|index| tokens[*index] == holder.fencing_token);
         let Some(index) = matching.min_by_key(|index| is_evicted(&entries[*index])) else { return Ok(None) };
         let described: KeyValue = entries.remove(index);
-        match (how, is_evicted(&described)) {
+        match (mode, is_evicted(&described)) {
             (Evict::ToldFirst, true) => return Ok(None),
-            (Evict::ToldFirst, false) if !Purpose::Session.is_of(described.lease()) => return Err(not_told()),
+            (Evict::ToldFirst, false) if !Purpose::Session.matches(described.lease()) => {
+                return Err(cannot_notify_error());
+            }
             (Evict::ToldFirst, false) => entries.retain(|entry| !is_evicted(entry)),
-            // Readers that arrived after the first eviction are not meant.
+            // Readers that arrived after the first eviction are not affected.
             (Evict::AtOnce, true) => entries.retain(is_evicted),
             (Evict::AtOnce, false) => {}
         }
@@ -126,7 +133,7 @@ impl EtcdStore {
     async fn longest_ttl(&self, entries: &[KeyValue]) -> Result<Option<Duration>> {
         let leases: HashSet<i64> = entries.iter().map(KeyValue::lease).collect();
         let mut longest: Option<Duration> = None;
-        for leases in Vec::from_iter(leases).chunks(MAX_AT_ONCE) {
+        for leases in Vec::from_iter(leases).chunks(CHUNK_SIZE) {
             let times = try_join_all(leases.iter().map(|lease| self.lease_times(*lease))).await?;
             longest = longest.max(times.into_iter().flatten().map(|(_, ttl)| ttl).max());
         }
@@ -134,18 +141,18 @@ impl EtcdStore {
     }
 
     /// Renews the lease of evicted entries, because the requests since it was granted may have been slow.
-    async fn extend(&self, taken: Option<i64>) {
-        if let Some(taken) = taken {
-            let _ = self.servers.background().ask(|server| beat(server, taken)).await;
+    async fn extend(&self, eviction_lease: Option<i64>) {
+        if let Some(eviction_lease) = eviction_lease {
+            let _ = self.client.background().send(|server| renew_lease(server, eviction_lease)).await;
         }
     }
 }
 
 fn is_unchanged(entry: &KeyValue) -> [Compare; 2] {
-    txn::is_held(&txn::text(entry), entry.create_revision(), entry.lease())
+    txn::is_held(&txn::name_of(entry), entry.create_revision(), entry.lease())
 }
 
-fn not_told() -> Error {
+fn cannot_notify_error() -> Error {
     let message = "the holder runs an earlier version that cannot be notified before an eviction; use \
                    `Evict::AtOnce` or `lockctl break --now`, after which it and the next holder may briefly \
                    overlap";

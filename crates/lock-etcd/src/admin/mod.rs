@@ -24,8 +24,8 @@ use crate::{
     store::{EtcdStore, entry::token},
 };
 
-/// How many entries etcd reads for a page. That takes it some milliseconds.
-const MOST_ENTRIES: i64 = 1_000;
+/// The number of entries that are read for one page. Reading this many takes etcd a few milliseconds.
+const PAGE_SIZE: i64 = 1_000;
 
 /// Starts the value of an evicted reader's entry. It is followed by the token that the eviction was aimed at, so that
 /// the lock keeps that token while the evicted readers leave.
@@ -34,18 +34,18 @@ pub(crate) const EVICTED_AS: &str = "evicted:";
 impl InspectAsync for EtcdStore {
     async fn holder(&self, key: &Key) -> Result<Option<LockHolder>> {
         let Some((mut holder, lease)) = self.read_holder(key.clone()).await? else { return Ok(None) };
-        // Who may not ask that is told the rest.
-        holder.free_in = self.lease_times(lease).await.ok().flatten().map(|(left, _)| left);
+        // A user who isn't allowed to query the lease still gets the other fields.
+        holder.free_in = self.lease_times(lease).await.ok().flatten().map(|(remaining, _)| remaining);
         self.count_tickets(slice::from_mut(&mut holder)).await;
         Ok(Some(holder))
     }
 
     async fn holders(&self, after: Option<&str>) -> Result<HolderPage> {
-        let [early, late] = self.prefix.queues();
-        let start = after.unwrap_or(&early.0);
-        let (end, then) = if *start < *early.1 { (early.1, Some(late.0)) } else { (late.1, None) };
+        let [lower, upper] = self.prefix.queues();
+        let start = after.unwrap_or(&lower.0);
+        let (end, next_range) = if *start < *lower.1 { (lower.1, Some(upper.0)) } else { (upper.1, None) };
         let mut page: HolderPage = self.page(start, end).await?;
-        page.next = page.next.or(then);
+        page.next = page.next.or(next_range);
         Ok(page)
     }
 
@@ -56,8 +56,8 @@ impl InspectAsync for EtcdStore {
         }
     }
 
-    async fn evict(&self, holder: &LockHolder, how: Evict, eviction: &Eviction) -> Result<bool> {
-        self.end_hold(holder, how, eviction).await
+    async fn evict(&self, holder: &LockHolder, mode: Evict, eviction: &Eviction) -> Result<bool> {
+        self.evict_holders(holder, mode, eviction).await
     }
 
     async fn eviction(&self, key: &Key) -> Result<Option<Eviction>> {
@@ -67,8 +67,9 @@ impl InspectAsync for EtcdStore {
 }
 
 impl EtcdStore {
-    /// Returns the value of a new entry: what a holder says of itself now, or nothing.
-    pub(crate) fn introduction(&self) -> String {
+    /// Returns the value of a new entry: the holder's identity with the current time, or an empty string if the locker
+    /// has no name.
+    pub(crate) fn holder_info(&self) -> String {
         self.name.clone().map_or_else(String::new, |mut identity| {
             identity.since = SystemTime::now();
             identity.to_text()
@@ -84,27 +85,27 @@ impl EtcdStore {
         Ok(evicted_as.map_or_else(|| token(entry.create_revision()), FencingToken::new))
     }
 
-    /// Returns how long a lease lasts from now, and how long it lasts from each renewal; `None` if it is over.
+    /// Returns the remaining time and the TTL of a lease, or `None` if it has expired.
     pub(crate) async fn lease_times(&self, lease: i64) -> Result<Option<(Duration, Duration)>> {
-        let asking = self
-            .servers
-            .here()
-            .ask(|server| async move { server.lease.clone().time_to_live(lease, None).await });
-        let told = asking.await.into_result()?;
+        let request = self
+            .client
+            .for_caller()
+            .send(|server| async move { server.lease.clone().time_to_live(lease, None).await });
+        let response = request.await.into_result()?;
         // etcd rounds down, so a lease with a TTL of zero can still be renewed.
-        Ok((told.ttl() >= 0).then(|| (seconds(told.ttl()), seconds(told.granted_ttl()))))
+        Ok((response.ttl() >= 0).then(|| (seconds(response.ttl()), seconds(response.granted_ttl()))))
     }
 
     async fn page(&self, start: &str, end: String) -> Result<HolderPage> {
-        let mut found = self.get(start, GetOptions::new().with_range(end).with_limit(MOST_ENTRIES)).await?;
+        let mut found = self.get(start, GetOptions::new().with_range(end).with_limit(PAGE_SIZE)).await?;
         let mut entries: Vec<KeyValue> = found.take_kvs();
         let last: Option<Vec<u8>> = entries.last().filter(|_| found.more()).map(|last| last.key().to_vec());
         let mut holders = Vec::new();
-        for entries in entries.chunk_by_mut(|one, other| queue_of(one.key()) == queue_of(other.key())) {
+        for entries in entries.chunk_by_mut(|a, b| queue_of(a.key()) == queue_of(b.key())) {
             let queue = String::from_utf8_lossy(queue_of(entries[0].key()));
             let Some(key) = self.prefix.key_of(&queue) else { continue };
-            let is_cut_off: bool = last.as_deref() == entries.last().map(KeyValue::key);
-            let holder: Option<(LockHolder, i64)> = if is_cut_off {
+            let is_truncated: bool = last.as_deref() == entries.last().map(KeyValue::key);
+            let holder: Option<(LockHolder, i64)> = if is_truncated {
                 self.read_holder(key).await?
             } else {
                 entries.sort_by_key(KeyValue::create_revision);
@@ -114,7 +115,7 @@ impl EtcdStore {
             holders.extend(holder.map(|(holder, _)| holder));
         }
         self.count_tickets(&mut holders).await;
-        Ok(HolderPage::new(holders, last.as_deref().map(behind)))
+        Ok(HolderPage::new(holders, last.as_deref().map(next_page_start)))
     }
 
     /// Adds the tickets of each semaphore to the waiters of its permits. Skips a queue that can't be read.
@@ -142,9 +143,9 @@ impl EtcdStore {
     /// Returns the entries that hold `key`, oldest first, and the number of waiters.
     pub(crate) async fn holding(&self, key: &Key) -> Result<(Vec<KeyValue>, usize)> {
         let queue: String = self.prefix.queue(key);
-        let mut found = self.get(&queue, txn::eldest_first().with_limit(1)).await?;
+        let mut found = self.get(&queue, txn::oldest_first().with_limit(1)).await?;
         if found.more() && found.kvs().iter().any(is_reader) {
-            found = self.get(&queue, txn::eldest_first()).await?;
+            found = self.get(&queue, txn::oldest_first()).await?;
         }
         let mut entries: Vec<KeyValue> = found.take_kvs();
         entries.truncate(count_holders(&entries));
@@ -159,16 +160,16 @@ impl EtcdStore {
 
     /// Describes the oldest of `holding`, and returns its lease. Evicted readers only count if there are no others.
     fn describe(&self, key: Key, holding: &[KeyValue], waiting: usize) -> Result<Option<(LockHolder, i64)>> {
-        let Some(eldest) = holding.iter().min_by_key(|entry| is_evicted(entry)) else { return Ok(None) };
-        let id = txn::text(eldest)[self.prefix.queue(&key).len()..].to_owned();
-        let mut holder = LockHolder::new(key, self.token_of(eldest)?, id);
+        let Some(oldest) = holding.iter().min_by_key(|entry| is_evicted(entry)) else { return Ok(None) };
+        let id = txn::name_of(oldest)[self.prefix.queue(&key).len()..].to_owned();
+        let mut holder = LockHolder::new(key, self.token_of(oldest)?, id);
         holder.waiting = Some(waiting);
-        holder.is_evicted = is_evicted(eldest);
+        holder.is_evicted = is_evicted(oldest);
         let readers: usize = holding.iter().filter(|entry| is_evicted(entry) == holder.is_evicted).count();
-        holder.readers = is_reader(eldest).then_some(readers);
-        holder.identity = Identity::parse(&value(eldest)).filter(|_| !holder.is_evicted);
+        holder.readers = is_reader(oldest).then_some(readers);
+        holder.identity = Identity::parse(&value(oldest)).filter(|_| !holder.is_evicted);
         holder.since = holder.identity.as_ref().map(|identity| identity.since);
-        Ok(Some((holder, eldest.lease())))
+        Ok(Some((holder, oldest.lease())))
     }
 }
 
@@ -177,7 +178,7 @@ pub(crate) fn is_reader(entry: &KeyValue) -> bool {
 }
 
 pub(crate) fn is_evicted(entry: &KeyValue) -> bool {
-    Purpose::Eviction.is_of(entry.lease())
+    Purpose::Eviction.matches(entry.lease())
 }
 
 /// Returns how many entries at the front of a queue hold the lock: one writer, or all readers before the first writer.
@@ -189,9 +190,11 @@ fn queue_of(name: &[u8]) -> &[u8] {
     name.iter().position(|byte| *byte == b':').map_or(name, |end| &name[..=end])
 }
 
-/// Returns where the names begin that are neither up to `name` nor in the same queue. Other programs may have names
-/// that are no text; names of ours are ASCII, and so never begin with all that is before such a byte.
-fn behind(name: &[u8]) -> String {
+/// Returns the first name that sorts after both `name` and its queue.
+///
+/// Other applications may use names that aren't valid text. Ours are ASCII, so all of them that share the part before a
+/// non-ASCII byte sort before `name`, and can be skipped.
+fn next_page_start(name: &[u8]) -> String {
     let queue = queue_of(name);
     let ascii = queue.iter().take_while(|byte| byte.is_ascii()).count();
     let mut start: String = queue[..ascii].iter().copied().map(char::from).collect();
@@ -207,8 +210,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_page_leaves_out_what_was_seen_and_no_queue() {
-        for (last, next, is_behind) in [
+    fn next_page_starts_after_the_last_queue_and_skips_no_other() {
+        for (last, next, is_on_next_page) in [
             (&b"lock/a:0123"[..], "lock/a:4567", false),
             (b"lock/a:0123", "lock/a;:0123", true),
             (b"lock/a:0123", "lock/ab:0123", true),
@@ -216,9 +219,9 @@ mod tests {
             (b"lock/a\xff", "lock/ab:0123", false),
             (b"lock/a\xff", "lock/b:0123", true),
         ] {
-            let start = behind(last);
-            assert!(start.as_bytes() > last, "{start:?} is behind {last:?}");
-            assert_eq!(*next >= *start, is_behind, "{next} from {start:?}");
+            let start = next_page_start(last);
+            assert!(start.as_bytes() > last, "{start:?} must sort after {last:?}");
+            assert_eq!(*next >= *start, is_on_next_page, "{next} from {start:?}");
         }
     }
 }

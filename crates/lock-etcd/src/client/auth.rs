@@ -1,9 +1,9 @@
-//! The login of a user, which all lockers of the process with the same endpoints share.
+//! Authentication. All lockers of a process with the same endpoints and credentials share one auth token.
 //!
-//! etcd makes logins costly on purpose: by default, each takes a processor of the server a tenth of a second. The token
-//! of a login is good at all members, so a locker that moves to another member takes the token along. But each member
-//! forgets a token that was not used there for five minutes. So the token is used at all members now and then:
-//! otherwise all processes would log in at once when a member ends, and lose locks meanwhile.
+//! etcd makes authentication expensive on purpose: by default, it costs the server 100 ms of CPU time. A token is valid
+//! on all members, so a locker continues to use it after a failover. However, each member expires a token that it
+//! hasn't seen for five minutes, so the client periodically uses the token on all members. Otherwise, all processes
+//! would authenticate at the same time when a member fails, and lose their locks in the meantime.
 
 use std::{
     sync::{Arc, Weak},
@@ -27,121 +27,129 @@ use tower::{ServiceExt, util::BoxCloneSyncService};
 
 use crate::{
     config::{Target, User},
-    error::{Failure, Fate},
+    error::{ErrorClass, Failure},
 };
 
-/// After how long without an answer the next member is asked as well. The one before may be dead, or only busy.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// How long to wait for a response before also trying the next member. The previous one may be down, or just busy.
+const HEDGE_DELAY: Duration = Duration::from_secs(1);
 
-/// After how long without any answer a login is given up.
-const LONGEST_LOGIN: Duration = Duration::from_secs(15);
+/// How long to wait for a response from any member.
+const AUTH_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How often the token is used at all members.
-const USE_INTERVAL: Duration = Duration::from_secs(120);
+/// How often the token is used on all members, so that it doesn't expire.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(120);
 
-static LOGINS: Mutex<Vec<Weak<Login>>> = Mutex::new(Vec::new());
+static AUTHENTICATORS: Mutex<Vec<Weak<Authenticator>>> = Mutex::new(Vec::new());
 
-pub(crate) struct Login {
+/// Obtains and caches the auth token of one user.
+pub(crate) struct Authenticator {
     runtime: runtime::Id,
     endpoints: Vec<String>,
     user: User,
     token: Mutex<Option<HeaderValue>>,
-    /// When the token was last used at all members.
-    used: Mutex<BootInstant>,
+    /// When the token was last used on all members.
+    last_refresh: Mutex<BootInstant>,
     attempt: SharedAttempt<Result<HeaderValue, Failure>>,
 }
 
-impl Login {
-    /// Returns the login that lockers with this target share, if there is a user. `runtime` drives it.
-    pub(crate) fn of(target: &Target, runtime: &Handle) -> Option<Arc<Self>> {
+impl Authenticator {
+    /// Returns the authenticator that all lockers with this target share, or `None` if the target has no credentials.
+    /// Its requests run on `runtime`.
+    pub(crate) fn shared(target: &Target, runtime: &Handle) -> Option<Arc<Self>> {
         let user = target.user.as_ref()?;
-        let mut logins = LOGINS.lock();
-        logins.retain(|login| login.strong_count() > 0);
-        let is_same = |login: &Arc<Self>| {
-            login.runtime == runtime.id() && login.endpoints == target.endpoints && login.user == *user
+        let mut authenticators = AUTHENTICATORS.lock();
+        authenticators.retain(|auth| auth.strong_count() > 0);
+        let is_same = |auth: &Arc<Self>| {
+            auth.runtime == runtime.id() && auth.endpoints == target.endpoints && auth.user == *user
         };
-        if let Some(login) = logins.iter().filter_map(Weak::upgrade).find(is_same) {
-            return Some(login);
+        if let Some(auth) = authenticators.iter().filter_map(Weak::upgrade).find(is_same) {
+            return Some(auth);
         }
-        let login = Arc::new(Self {
+        let auth = Arc::new(Self {
             runtime: runtime.id(),
             endpoints: target.endpoints.clone(),
             user: user.clone(),
             token: Mutex::default(),
-            used: Mutex::new(BootInstant::now()),
+            last_refresh: Mutex::new(BootInstant::now()),
             attempt: SharedAttempt::new(runtime.clone()),
         });
-        logins.push(Arc::downgrade(&login));
-        Some(login)
+        authenticators.push(Arc::downgrade(&auth));
+        Some(auth)
     }
 
-    /// Returns whether the token is to be used at all members `now`, and notes that this is done.
+    /// Returns whether a refresh is due at `now`. If so, restarts the interval.
     pub(crate) fn is_due(&self, now: BootInstant) -> bool {
-        let mut used = self.used.lock();
-        let is_due = now.since(*used) >= USE_INTERVAL;
+        let mut last_refresh = self.last_refresh.lock();
+        let is_due = now.since(*last_refresh) >= REFRESH_INTERVAL;
         if is_due {
-            *used = now;
+            *last_refresh = now;
         }
         is_due
     }
 
-    /// Returns the present token, unless that is the one that a server has `refused`. Otherwise logs in, first at the
-    /// endpoint `near`.
+    /// Returns the cached token. If there is none, or a server has `rejected` it, authenticates first, starting with
+    /// the `preferred` endpoint.
     pub(crate) async fn token(
         self: &Arc<Self>,
-        refused: Option<&HeaderValue>,
-        near: &str,
+        rejected: Option<&HeaderValue>,
+        preferred: &str,
         options: &ConnectOptions,
     ) -> Result<HeaderValue, Failure> {
-        let present = || self.token.lock().clone().filter(|token| Some(token) != refused).map(Ok);
-        let begin = || {
-            let (login, near, options) = (Arc::clone(self), near.to_owned(), options.clone());
+        let current = || self.token.lock().clone().filter(|token| Some(token) != rejected).map(Ok);
+        let start = || {
+            let (auth, preferred, options) = (Arc::clone(self), preferred.to_owned(), options.clone());
             async move {
-                let token = time::timeout(LONGEST_LOGIN, login.log_in(&near, &options)).await;
-                let token = token.unwrap_or(Err(Failure::NoAnswer(LONGEST_LOGIN)));
+                let token = time::timeout(AUTH_TIMEOUT, auth.authenticate(&preferred, &options)).await;
+                let token = token.unwrap_or(Err(Failure::NoResponse(AUTH_TIMEOUT)));
                 if let Ok(token) = &token {
-                    *login.token.lock() = Some(token.clone());
+                    *auth.token.lock() = Some(token.clone());
                 }
                 Ok(token)
             }
         };
-        let token = self.attempt.run(present, begin).await.unwrap_or_else(|ended| Err(Failure::Own(ended)));
-        token.map_err(|failure| match failure.fate() {
-            // A login has no effect on any lock.
-            Fate::Unknown => Failure::Own(failure.into_error(near, Effect::None).without_effect()),
+        let token = self.attempt.run(current, start).await.unwrap_or_else(|error| Err(Failure::Own(error)));
+        token.map_err(|failure| match failure.class() {
+            // Authentication has no effect on any lock.
+            ErrorClass::Unknown => Failure::Own(failure.into_error(preferred, Effect::None).without_effect()),
             _ => failure,
         })
     }
 
-    /// Cuts off no login that a member may still answer: the member would have worked in vain.
-    async fn log_in(&self, near: &str, options: &ConnectOptions) -> Result<HeaderValue, Failure> {
+    /// Tries one member after another. Slow requests are not cancelled, because that would waste the member's work.
+    async fn authenticate(&self, preferred: &str, options: &ConnectOptions) -> Result<HeaderValue, Failure> {
         let mut endpoints: Vec<_> = self.endpoints.iter().collect();
-        endpoints.sort_by_key(|endpoint| **endpoint != near);
-        let (mut endpoints, mut asked) = (endpoints.into_iter(), FuturesUnordered::new());
-        let mut last = None;
+        endpoints.sort_by_key(|endpoint| **endpoint != preferred);
+        let (mut endpoints, mut in_flight) = (endpoints.into_iter(), FuturesUnordered::new());
+        let mut last_failure = None;
         loop {
-            asked.extend(endpoints.next().map(|endpoint| self.log_in_at(endpoint, options)));
-            match time::timeout(PATIENCE, asked.next()).await {
-                Ok(Some(Err(failure))) if failure.fate() != Fate::Refused => last = Some(failure),
-                Ok(Some(answer)) => return answer,
-                Ok(None) => return Err(last.expect("a target has an endpoint")),
+            in_flight.extend(endpoints.next().map(|endpoint| self.authenticate_at(endpoint, options)));
+            match time::timeout(HEDGE_DELAY, in_flight.next()).await {
+                Ok(Some(Err(failure))) if failure.class() != ErrorClass::Rejected => {
+                    last_failure = Some(failure)
+                }
+                Ok(Some(response)) => return response,
+                Ok(None) => return Err(last_failure.expect("a target has an endpoint")),
                 Err(_) => {}
             }
         }
     }
 
-    async fn log_in_at(&self, endpoint: &str, options: &ConnectOptions) -> Result<HeaderValue, Failure> {
+    async fn authenticate_at(
+        &self,
+        endpoint: &str,
+        options: &ConnectOptions,
+    ) -> Result<HeaderValue, Failure> {
         let client = Client::connect([endpoint], Some(options.clone())).await?;
         let User { name, password } = self.user.clone();
-        let answer = client.auth_client().authenticate(name, password).await?;
-        answer.token().parse().map_err(|_| {
+        let response = client.auth_client().authenticate(name, password).await?;
+        response.token().parse().map_err(|_| {
             etcd_client::Error::Internal("the authentication token is not a valid header value".into()).into()
         })
     }
 }
 
-/// Makes connections whose requests have the present token of a login.
-pub(crate) struct WithToken(pub(crate) Arc<Login>);
+/// Builds channels that add the current auth token to each request.
+pub(crate) struct WithToken(pub(crate) Arc<Authenticator>);
 
 impl BalancedChannelBuilder for WithToken {
     type Error = etcd_client::Error;
@@ -171,40 +179,40 @@ mod tests {
     use super::*;
     use crate::store::EtcdStore;
 
-    const BOUND: Duration = Duration::from_secs(60);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-    /// Asks a member with the present token, and does not log in anew.
-    async fn knows_token(member: &Etcd, login: &Arc<Login>) -> Result<()> {
-        let channel = WithToken(Arc::clone(login));
+    /// Sends a request with the cached token to `member`, without authenticating again.
+    async fn check_token(member: &Etcd, auth: &Arc<Authenticator>) -> Result<()> {
+        let channel = WithToken(Arc::clone(auth));
         let client = Client::connect_with_balanced_channel([member.url()], None, channel).await?;
-        time::timeout(BOUND, client.kv_client().get("lock", None)).await??;
+        time::timeout(TEST_TIMEOUT, client.kv_client().get("lock", None)).await??;
         Ok(())
     }
 
-    /// A restarted member has forgotten the token, as one has where it was not used for long.
+    /// A restart makes a member lose the token, which simulates its expiry.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn all_members_know_the_token_again_when_its_use_is_due() -> Result<()> {
+    async fn refresh_makes_the_token_valid_on_all_members() -> Result<()> {
         let etcd = Etcd::builder().password("secret").start_cluster(3)?;
         let before = BootInstant::now();
         let target = Target::new([etcd.urls()])?.with_user("root", "secret");
         let store = EtcdStore::new(target, &Options::default())?;
         store.check_endpoints().await?;
-        let servers = store.servers.background();
-        let login = servers.login.as_ref().expect("there is a user");
-        let begun = time::Instant::now();
-        while knows_token(&etcd[2], login).await.is_ok() {
-            ensure!(begun.elapsed() < BOUND, "a restart does not make the member forget");
-            // why: a member notes every 100 ms what it has applied, and applies the rest again, logins too
+        let endpoints = store.client.background();
+        let auth = endpoints.auth.as_ref().expect("there is a user");
+        let started = time::Instant::now();
+        while check_token(&etcd[2], auth).await.is_ok() {
+            ensure!(started.elapsed() < TEST_TIMEOUT, "the token is still valid after a restart");
+            // why: a member saves its progress every 100 ms, and replays later entries, including new tokens
             time::sleep(Duration::from_millis(300)).await;
             etcd[2].restart()?;
         }
 
-        assert!(servers.use_login(before).is_none(), "it is not due yet");
-        let due = BootInstant::now().after(USE_INTERVAL);
-        servers.use_login(due).expect("it is due").await?;
-        assert!(servers.use_login(due).is_none(), "it was done");
+        assert!(endpoints.refresh_token_if_due(before).is_none(), "the refresh is not due yet");
+        let due = BootInstant::now().after(REFRESH_INTERVAL);
+        endpoints.refresh_token_if_due(due).expect("the refresh is due").await?;
+        assert!(endpoints.refresh_token_if_due(due).is_none(), "the refresh has already run");
         for member in etcd.iter() {
-            knows_token(member, login).await?;
+            check_token(member, auth).await?;
         }
         Ok(())
     }

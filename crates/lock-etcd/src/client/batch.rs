@@ -1,12 +1,12 @@
-//! Transactions of many claims in a single request.
+//! Batches the transactions of many claims into one request.
 //!
-//! A batch is a transaction without conditions, whose operations are the transactions of the claims. etcd checks the
-//! conditions of all of them before it executes the first, and gives all changes the same revision. So each must
-//! concern another queue; see [`Batches`].
+//! A batch is an unconditional transaction in which those of the claims are nested. etcd evaluates all of their
+//! conditions before it executes the first, and gives all changes the same revision. Each must therefore be for a
+//! different queue; see [`Batches`].
 //!
-//! In many versions, etcd checks neither the rights of a user nor the room in the database for a transaction that is
-//! part of another. It does check the operations for the case that the conditions fail, which never happens without
-//! conditions. So a batch names there what its parts read and write.
+//! Many versions of etcd check neither permissions nor the space quota for nested transactions. They do check the outer
+//! transaction's `else` branch, which never runs because there are no conditions. A batch uses that branch to declare
+//! what its items read and write.
 
 use std::{
     collections::HashMap,
@@ -26,24 +26,24 @@ use parking_lot::Mutex;
 use tokio::{runtime::Handle, time};
 
 use crate::{
-    client::endpoints::{Reply, Servers},
-    protocol::{names::queue_of, txn::Answered},
+    client::endpoints::{Endpoints, Reply},
+    protocol::{names::queue_of, txn::Executed},
 };
 
-/// A transaction that concerns a single queue, and may go out with others.
-pub(crate) struct Part {
+/// A transaction on a single queue, which can be batched with others.
+pub(crate) struct BatchItem {
     pub(crate) entry: String,
-    /// Makes the transaction for the name of the entry. The client library consumes what it sends, and to copy a
-    /// transaction costs as much as to make it, so it is made only then.
-    pub(crate) make: Box<dyn Fn(&str) -> Txn + Send + Sync>,
+    /// Builds the transaction from the entry's name. This is deferred until it is sent, because the client library
+    /// consumes a transaction, and cloning one costs as much as building it.
+    pub(crate) build: Box<dyn Fn(&str) -> Txn + Send + Sync>,
     pub(crate) writes: bool,
     /// Set before the transaction is sent.
     pub(crate) is_sent: Option<Arc<AtomicBool>>,
 }
 
-impl Part {
+impl BatchItem {
     pub(crate) fn transaction(&self) -> Txn {
-        (self.make)(&self.entry)
+        (self.build)(&self.entry)
     }
 
     pub(crate) fn set_sent(&self) {
@@ -51,21 +51,21 @@ impl Part {
     }
 }
 
-/// How many transactions go out alone.
-const MOST_ALONE: usize = 4;
+/// The maximum number of unbatched transactions in flight.
+const MAX_UNBATCHED: usize = 4;
 
-/// For how long a key that was denied to the user stays out of batches, since etcd refuses a batch as a whole.
+/// How long a key is excluded from batches after access to it was denied, because etcd would reject the whole batch.
 const DENIED_FOR: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(crate) struct DeniedKeys(Mutex<HashMap<Key, Instant>>);
 
 impl DeniedKeys {
-    pub(crate) fn has(&self, key: &Key) -> bool {
+    pub(crate) fn contains(&self, key: &Key) -> bool {
         self.0.lock().get(key).is_some_and(is_recent)
     }
 
-    pub(crate) fn note(&self, key: &Key) {
+    pub(crate) fn insert(&self, key: &Key) {
         let mut keys = self.0.lock();
         keys.retain(|_, denied| is_recent(denied));
         keys.insert(key.clone(), Instant::now());
@@ -76,67 +76,70 @@ fn is_recent(denied: &Instant) -> bool {
     denied.elapsed() < DENIED_FOR
 }
 
-/// Makes batches that `servers` are asked for. `unused` is a name that no key has, and that each user of locks may
-/// write.
+/// Creates the batcher for `endpoints`. `unused_name` must not exist in etcd, and every locker must be allowed to write
+/// it.
 pub(crate) fn batches(
-    servers: &Arc<Servers>,
+    endpoints: &Arc<Endpoints>,
     runtime: &Handle,
-    limit: Duration,
-    unused: String,
-) -> Arc<Batches<Arc<Part>, Reply<Answered>>> {
-    let (servers, unused) = (Arc::clone(servers), Arc::<str>::from(unused));
-    Batches::new(runtime.clone(), MOST_ALONE, move |parts: Vec<Arc<Part>>| {
-        let (servers, unused) = (Arc::clone(&servers), Arc::clone(&unused));
-        parts.iter().for_each(|part| part.set_sent());
+    timeout: Duration,
+    unused_name: String,
+) -> Arc<Batches<Arc<BatchItem>, Reply<Executed>>> {
+    let (endpoints, unused_name) = (Arc::clone(endpoints), Arc::<str>::from(unused_name));
+    Batches::new(runtime.clone(), MAX_UNBATCHED, move |items: Vec<Arc<BatchItem>>| {
+        let (endpoints, unused_name) = (Arc::clone(&endpoints), Arc::clone(&unused_name));
+        items.iter().for_each(|item| item.set_sent());
         Box::pin(async move {
-            match &*parts {
-                [part] => Some(vec![send_one(&servers, || part.transaction()).await]),
-                parts => send(&servers, parts, &unused, limit).await,
+            match &*items {
+                [item] => Some(vec![send_one(&endpoints, || item.transaction()).await]),
+                items => send(&endpoints, items, &unused_name, timeout).await,
             }
         })
     })
 }
 
-fn together(parts: &[Arc<Part>], unused: &str) -> Txn {
-    let mut never = Vec::with_capacity(parts.len() + 1);
-    if parts.iter().any(|part| part.writes) {
-        never.push(TxnOp::put(unused, "", None));
+fn combine(items: &[Arc<BatchItem>], unused_name: &str) -> Txn {
+    let mut permission_checks = Vec::with_capacity(items.len() + 1);
+    if items.iter().any(|item| item.writes) {
+        permission_checks.push(TxnOp::put(unused_name, "", None));
     }
-    // To delete keys and be told what they were takes the right to read and to write.
-    let told = || DeleteOptions::new().with_prefix().with_prev_key();
-    never.extend(parts.iter().map(|part| TxnOp::delete(queue_of(&part.entry), Some(told()))));
-    let parts: Vec<_> = parts.iter().map(|part| TxnOp::txn(part.transaction())).collect();
-    Txn::new().and_then(parts).or_else(never)
+    // A deletion that returns the previous values requires both read and write permission.
+    let options = || DeleteOptions::new().with_prefix().with_prev_key();
+    permission_checks.extend(items.iter().map(|item| TxnOp::delete(queue_of(&item.entry), Some(options()))));
+    let items: Vec<_> = items.iter().map(|item| TxnOp::txn(item.transaction())).collect();
+    Txn::new().and_then(items).or_else(permission_checks)
 }
 
-pub(crate) async fn send_one(servers: &Arc<Servers>, transaction: impl Fn() -> Txn) -> Reply<Answered> {
-    servers.transact(transaction).await.map(Answered::from)
+pub(crate) async fn send_one(endpoints: &Arc<Endpoints>, transaction: impl Fn() -> Txn) -> Reply<Executed> {
+    endpoints.transact(transaction).await.map(Executed::from)
 }
 
-/// Sends a batch. If etcd refuses it, a single part may be the cause, so each is to go out alone.
+/// Sends a batch. Returns `None` if the items must be sent individually, because etcd may have rejected the batch for
+/// just one of them.
 async fn send(
-    servers: &Arc<Servers>,
-    parts: &[Arc<Part>],
-    unused: &str,
-    limit: Duration,
-) -> Option<Vec<Reply<Answered>>> {
-    // The callers wait no longer than this, and the next batch should not wait for servers that do not answer.
-    let sending = time::timeout(limit, send_one(servers, || together(parts, unused)));
-    let reply = sending.await.unwrap_or_else(|_| Reply::no_response(limit, servers.present_name()));
+    endpoints: &Arc<Endpoints>,
+    items: &[Arc<BatchItem>],
+    unused_name: &str,
+    timeout: Duration,
+) -> Option<Vec<Reply<Executed>>> {
+    // The callers time out after this long, and unresponsive servers should not delay the next batch.
+    let request = time::timeout(timeout, send_one(endpoints, || combine(items, unused_name)));
+    let reply = request.await.unwrap_or_else(|_| Reply::no_response(timeout, endpoints.current_name()));
     match &reply.result {
-        Ok(Answered { answer, revision }) => {
-            let answers = answer.op_responses().into_iter().filter_map(|response| match response {
-                TxnOpResponse::Txn(answer) => Some(reply.with(Ok(Answered { answer, revision: *revision }))),
+        Ok(Executed { response, revision }) => {
+            let responses = response.op_responses().into_iter().filter_map(|operation| match operation {
+                TxnOpResponse::Txn(response) => {
+                    Some(reply.with(Ok(Executed { response, revision: *revision })))
+                }
                 _ => None,
             });
-            Some(answers.collect())
+            Some(responses.collect())
         }
-        // To send each part again would be no help, and would double the load of a server that has too much.
-        Err(failure) if !failure.is_of_some_parts() => {
-            Some(parts.iter().map(|_| reply.with(Err(failure.clone()))).collect())
+        // Retrying each item wouldn't help, and would double the load on an overloaded server.
+        Err(failure) if !failure.may_succeed_unbatched() => {
+            Some(items.iter().map(|_| reply.with(Err(failure.clone()))).collect())
         }
         Err(_) if reply.effect == Effect::None => None,
-        // The refusal is of a single part, and an earlier copy of the others may be executed.
-        Err(_) => Some(parts.iter().map(|_| Reply::no_response(limit, servers.present_name())).collect()),
+        // Only one item was rejected, and a delayed request may still execute the others.
+        Err(_) => Some(items.iter().map(|_| Reply::no_response(timeout, endpoints.current_name())).collect()),
     }
 }

@@ -1,4 +1,4 @@
-//! One client for one endpoint at a time. When the endpoint fails, the client of the next endpoint takes over.
+//! Connections and failover. The client uses one endpoint at a time, and switches to the next when that one fails.
 
 use std::{
     future::{self, Future},
@@ -30,59 +30,58 @@ use tokio::{
 
 use crate::{
     client::{
-        auth::{Login, WithToken},
-        cluster_id::Identity,
+        auth::{Authenticator, WithToken},
+        cluster_id::ClusterIdentity,
         version,
     },
     config::Target,
-    error::{Failure, Fate},
+    error::{ErrorClass, Failure},
 };
 
-const LONGEST_RETRY_DELAY: Duration = Duration::from_millis(100);
+const MAX_INITIAL_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// After how long without an answer a server is pinged. So a waiter hears of a dead server, however seldom the session
-/// is renewed. etcd wants five seconds between the pings of a client to which it sends nothing else, and hangs up at
-/// the third ping that comes sooner.
+/// How long a connection can go without a response before the server is pinged. This lets a waiter detect a dead server
+/// even if its session is rarely renewed. While etcd sends nothing else to a client, it requires five seconds between
+/// pings, and closes the connection at the third violation.
 const PING_INTERVAL: Duration = Duration::from_secs(6);
 
-/// How often a request is sent whose login is refused.
-const MOST_LOGINS: usize = 3;
+/// The maximum number of attempts for a request whose auth token is rejected.
+const MAX_AUTH_ATTEMPTS: usize = 3;
 
-/// After how long the network is asked whether an idle connection still stands, since etcd's pings do not go over idle
-/// connections. Firewalls forget connections after some minutes.
+/// The TCP keepalive time. Firewalls drop idle connections after a few minutes, and gRPC pings aren't sent on them.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(60);
 
-/// The endpoints of the cluster. One library client for all endpoints would go on choosing dead endpoints, because its
-/// balancer does.
-pub(crate) struct Servers {
+/// The endpoints of the cluster. Each gets its own client, because the library's load balancer would continue to pick
+/// dead endpoints.
+pub(crate) struct Endpoints {
     endpoints: Vec<Arc<str>>,
     options: ConnectOptions,
-    pub(crate) login: Option<Arc<Login>>,
+    pub(crate) auth: Option<Arc<Authenticator>>,
     pub(crate) request_timeout: Duration,
-    /// Counts the endpoints that were given up. The present endpoint follows from the count.
-    visit: watch::Sender<u64>,
+    /// The number of failovers so far, which determines the current endpoint.
+    generation: watch::Sender<u64>,
     server: Mutex<Option<Arc<Server>>>,
-    dialing: SharedAttempt<Result<Arc<Server>, Failure>>,
-    pub(crate) identity: Arc<Identity>,
+    connect_attempt: SharedAttempt<Result<Arc<Server>, Failure>>,
+    pub(crate) identity: Arc<ClusterIdentity>,
 }
 
-/// The clients of an endpoint. To clone a client costs some allocations.
+/// The clients for one endpoint. Cloning a client costs a few allocations.
 pub(crate) struct Server {
     pub(crate) name: Arc<str>,
     pub(crate) kv: KvClient,
     pub(crate) lease: LeaseClient,
     pub(crate) watch: WatchClient,
-    visit: u64,
+    generation: u64,
 }
 
-/// An answer of a server, with a header that names the server's cluster.
-pub(crate) trait Headed {
+/// A response with a header that identifies the server's cluster.
+pub(crate) trait HasHeader {
     fn header(&self) -> Option<&ResponseHeader>;
 }
 
-macro_rules! answers {
-    ($($answer:ident),*) => {$(
-        impl Headed for etcd_client::$answer {
+macro_rules! impl_has_header {
+    ($($response:ident),*) => {$(
+        impl HasHeader for etcd_client::$response {
             fn header(&self) -> Option<&ResponseHeader> {
                 self.header()
             }
@@ -90,7 +89,7 @@ macro_rules! answers {
     )*};
 }
 
-answers!(
+impl_has_header!(
     DeleteResponse,
     GetResponse,
     LeaseGrantResponse,
@@ -100,16 +99,17 @@ answers!(
     TxnResponse
 );
 
+/// The outcome of a request, after any retries on other endpoints.
 pub(crate) struct Reply<T> {
     pub(crate) result: Result<T, Failure>,
-    /// Whether a server that did not answer may still execute the request.
+    /// Whether a server that didn't respond may still execute the request.
     pub(crate) effect: Effect,
     server: Arc<str>,
 }
 
 impl<T> Reply<T> {
-    pub(crate) fn no_response(limit: Duration, server: Arc<str>) -> Self {
-        Self { result: Err(Failure::NoAnswer(limit)), effect: Effect::Possible, server }
+    pub(crate) fn no_response(timeout: Duration, server: Arc<str>) -> Self {
+        Self { result: Err(Failure::NoResponse(timeout)), effect: Effect::Possible, server }
     }
 
     pub(crate) fn with<U>(&self, result: Result<U, Failure>) -> Reply<U> {
@@ -125,11 +125,11 @@ impl<T> Reply<T> {
     }
 }
 
-impl Servers {
+impl Endpoints {
     pub(crate) fn new(
         target: Target,
-        login: Option<Arc<Login>>,
-        identity: Arc<Identity>,
+        auth: Option<Arc<Authenticator>>,
+        identity: Arc<ClusterIdentity>,
         timing: &LeaseTiming,
         runtime: &Handle,
     ) -> Self {
@@ -143,69 +143,70 @@ impl Servers {
             .with_require_leader(true)
             .with_auto_token_refresh(true);
         let endpoints = target.endpoints.into_iter().map(Arc::from).collect();
-        let dialing = SharedAttempt::new(runtime.clone());
-        let (visit, server) = Default::default();
-        Self { endpoints, options, login, request_timeout, visit, server, dialing, identity }
+        let connect_attempt = SharedAttempt::new(runtime.clone());
+        let (generation, server) = Default::default();
+        Self { endpoints, options, auth, request_timeout, generation, server, connect_attempt, identity }
     }
 
-    /// Returns the pause between the first attempts after a failure.
+    /// Returns the initial delay between retries.
     pub(crate) fn retry_delay(&self) -> Duration {
-        (self.request_timeout / 8).min(LONGEST_RETRY_DELAY)
+        (self.request_timeout / 8).min(MAX_INITIAL_RETRY_DELAY)
     }
 
-    /// Returns the pause between attempts that fail again and again.
-    pub(crate) fn longest_delay(&self) -> Duration {
+    /// Returns the delay between retries after repeated failures.
+    pub(crate) fn max_retry_delay(&self) -> Duration {
         self.request_timeout.max(Duration::from_secs(1))
     }
 
-    pub(crate) async fn left(&self, server: &Server) {
-        let mut visits = self.visit.subscribe();
+    /// Waits until the client has switched away from `server`.
+    pub(crate) async fn failed_over(&self, server: &Server) {
+        let mut generations = self.generation.subscribe();
         // The wait cannot fail, because `self` has the sender.
-        let _ = visits.wait_for(|present| *present != server.visit).await;
+        let _ = generations.wait_for(|current| *current != server.generation).await;
     }
 
     pub(crate) fn count(&self) -> usize {
         self.endpoints.len()
     }
 
-    pub(crate) fn present_name(&self) -> Arc<str> {
-        Arc::clone(self.endpoint(*self.visit.borrow()))
+    pub(crate) fn current_name(&self) -> Arc<str> {
+        Arc::clone(self.endpoint(*self.generation.borrow()))
     }
 
-    fn endpoint(&self, visit: u64) -> &Arc<str> {
+    fn endpoint(&self, generation: u64) -> &Arc<str> {
         let count = u64::try_from(self.endpoints.len()).expect("a few");
-        &self.endpoints[usize::try_from(visit % count).expect("less than the count")]
+        &self.endpoints[usize::try_from(generation % count).expect("less than the count")]
     }
 
-    /// Returns the present server, and connects first if there is none. If that fails, gives up the endpoint.
+    /// Returns the current server, and connects first if necessary. If that fails, switches to the next endpoint.
     pub(crate) async fn current(self: &Arc<Self>) -> Result<Arc<Server>, Failure> {
-        let servers = Arc::clone(self);
-        let present = || self.server.lock().clone().map(Ok);
-        self.dialing
-            .run(present, || async move { Ok(servers.dial().await) })
+        let endpoints = Arc::clone(self);
+        let current = || self.server.lock().clone().map(Ok);
+        self.connect_attempt
+            .run(current, || async move { Ok(endpoints.dial().await) })
             .await
-            .unwrap_or_else(|ended| Err(Failure::Own(ended)))
+            .unwrap_or_else(|error| Err(Failure::Own(error)))
     }
 
     async fn dial(&self) -> Result<Arc<Server>, Failure> {
-        let visit = *self.visit.borrow();
-        let name = Arc::clone(self.endpoint(visit));
-        let dialing = self.connect(&name);
-        let client = match dialing.await {
+        let generation = *self.generation.borrow();
+        let name = Arc::clone(self.endpoint(generation));
+        let client = match self.connect(&name).await {
             Ok(client) => client,
             Err(failure) => {
-                self.leave(visit);
+                self.advance_generation(generation);
                 return Err(failure);
             }
         };
         // The default limit of 4 MiB is too low for a page of long keys, or for a lock with very many readers.
         let kv: KvClient = client.kv_client().max_decoding_message_size(usize::MAX);
         let (lease, watch) = (client.lease_client(), client.watch_client());
-        let server = Arc::new(Server { name, kv, lease, watch, visit });
-        let mut present = self.server.lock();
-        // A server that was given up meanwhile must not become the present server: nobody could give it up again.
-        if *self.visit.borrow() == visit {
-            *present = Some(Arc::clone(&server));
+        let server = Arc::new(Server { name, kv, lease, watch, generation });
+        let mut current = self.server.lock();
+        // After a concurrent failover, this server must not become the current one. Its generation is outdated, so
+        // `fail_over` could never replace it.
+        if *self.generation.borrow() == generation {
+            *current = Some(Arc::clone(&server));
         }
         Ok(server)
     }
@@ -217,71 +218,73 @@ impl Servers {
         let check = async || {
             match client.clone().status().await.map_err(Failure::from) {
                 // Some versions only show their status to root. All are 3.4 or later, but not all have the lease fix.
-                Err(failure) if failure.fate() == Fate::Refused => {}
+                Err(failure) if failure.class() == ErrorClass::Rejected => {}
                 status => {
                     let status = status?;
                     if !self.identity.is_inspect_only {
                         version::check(status.version())?;
                         version::warn_if_unsafe(status.version(), name, &self.identity.version_warning);
                     }
-                    self.identity.check_number(status.header())?;
+                    self.identity.check_header(status.header())?;
                 }
             }
-            self.identity.recognise(&client, async |id| self.is_elsewhere(&id, name).await).await
+            self.identity.verify(&client, async |id| self.is_elsewhere(&id, name).await).await
         };
-        match self.logged_in(name, check).await {
-            // A user without the right to look is granted nothing, and the client checks every answer all the same.
-            Err(failure) if failure.fate() == Fate::Refused => Ok(client),
+        match self.send_authenticated(name, check).await {
+            // A user without read permission can't acquire any lock, and the header of every response is still checked.
+            Err(failure) if failure.class() == ErrorClass::Rejected => Ok(client),
             checked => checked.map(|()| client),
         }
     }
 
-    /// Makes the client of an endpoint, and logs in if there is a user and no token yet.
+    /// Creates the client for an endpoint, and authenticates if there are credentials but no token yet.
     async fn client(&self, name: &str) -> Result<Client, Failure> {
         let options = Some(self.options.clone());
-        match &self.login {
-            Some(login) => {
-                login.token(None, name, &self.options).await?;
-                let channel = WithToken(Arc::clone(login));
+        match &self.auth {
+            Some(auth) => {
+                auth.token(None, name, &self.options).await?;
+                let channel = WithToken(Arc::clone(auth));
                 Ok(Client::connect_with_balanced_channel([name], options, channel).await?)
             }
-            None => self.limited(Client::connect([name], options)).await,
+            None => self.with_endpoint_timeout(Client::connect([name], options)).await,
         }
     }
 
-    /// Logs in if there is a user and no token yet. Fails only if the servers refuse the user.
-    pub(crate) async fn log_in(&self) -> Result<()> {
-        let Some(login) = &self.login else { return Ok(()) };
-        let name = self.present_name();
-        match login.token(None, &name, &self.options).await {
-            Err(failure) if failure.fate() == Fate::Refused => Err(failure.into_error(&name, Effect::None)),
+    /// Authenticates if there are credentials but no token yet. Fails only if the servers reject the credentials.
+    pub(crate) async fn authenticate(&self) -> Result<()> {
+        let Some(auth) = &self.auth else { return Ok(()) };
+        let name = self.current_name();
+        match auth.token(None, &name, &self.options).await {
+            Err(failure) if failure.class() == ErrorClass::Rejected => {
+                Err(failure.into_error(&name, Effect::None))
+            }
             _ => Ok(()),
         }
     }
 
-    /// Uses the token of the login at all members if that is due at the instant `now`. Nobody need wait for the end: a
-    /// member that does not answer must not delay a renewal.
-    pub(crate) fn use_login(self: &Arc<Self>, now: BootInstant) -> Option<JoinHandle<()>> {
-        self.login.as_ref().filter(|login| login.is_due(now))?;
-        let servers = Arc::clone(self);
+    /// Uses the auth token on all members if that is due at `now`. This runs in its own task, because an unresponsive
+    /// member must not delay a renewal.
+    pub(crate) fn refresh_token_if_due(self: &Arc<Self>, now: BootInstant) -> Option<JoinHandle<()>> {
+        self.auth.as_ref().filter(|auth| auth.is_due(now))?;
+        let endpoints = Arc::clone(self);
         Some(tokio::spawn(async move {
-            let uses = servers.endpoints.iter().map(async |name| {
-                let client = servers.client(name).await?;
-                // One member answers this alone. One that has forgotten the token gets a new login now, while no lock
-                // depends on it.
-                servers.logged_in(name, || servers.identity.read(&client, true)).await
+            let refreshes = endpoints.endpoints.iter().map(async |name| {
+                let client = endpoints.client(name).await?;
+                // The member serves this read locally. If it has expired the token, the client authenticates again now,
+                // while no lock depends on it.
+                endpoints.send_authenticated(name, || endpoints.identity.read(&client, true)).await
             });
-            for used in join_all(uses).await {
-                if let Err(failure) = used {
+            for result in join_all(refreshes).await {
+                if let Err(failure) = result {
                     tracing::debug!(?failure, "cannot refresh the authentication token on a member");
                 }
             }
         }))
     }
 
-    /// Returns whether an endpoint other than `but` leads to the cluster `id`.
-    async fn is_elsewhere(&self, id: &str, but: &str) -> Result<bool, Failure> {
-        let others = self.endpoints.iter().filter(|name| ***name != *but).map(async |name| {
+    /// Returns whether an endpoint other than `except` belongs to the cluster `id`.
+    async fn is_elsewhere(&self, id: &str, except: &str) -> Result<bool, Failure> {
+        let others = self.endpoints.iter().filter(|name| ***name != *except).map(async |name| {
             let read = async { self.identity.read(&self.client(name).await?, false).await };
             let read = time::timeout(self.request_timeout / 4, read).await;
             read.ok().and_then(Result::ok).ok_or_else(|| {
@@ -295,13 +298,13 @@ impl Servers {
         Ok(try_join_all(others).await?.into_iter().any(|other| other.id.as_deref() == Some(id)))
     }
 
-    /// Connects to all endpoints at once, and fails if they belong to different clusters. Endpoints that do not answer
-    /// within `limit` are checked at their first use.
-    pub(crate) async fn check_all(&self, limit: Duration) -> Result<()> {
+    /// Connects to all endpoints concurrently, and fails if they belong to different clusters. An endpoint that doesn't
+    /// respond within `timeout` is checked when it is first used.
+    pub(crate) async fn check_all(&self, timeout: Duration) -> Result<()> {
         let connect = async |name: Arc<str>| (self.connect(&name).await, name);
-        let mut connecting: FuturesUnordered<_> = self.endpoints.iter().cloned().map(connect).collect();
-        let unsafe_one = async {
-            while let Some((connected, name)) = connecting.next().await {
+        let mut attempts: FuturesUnordered<_> = self.endpoints.iter().cloned().map(connect).collect();
+        let check = async {
+            while let Some((connected, name)) = attempts.next().await {
                 match connected {
                     Err(failure) if failure.is_unsafe() => {
                         return Err(failure.into_error(&name, Effect::None).without_effect());
@@ -311,131 +314,137 @@ impl Servers {
             }
             Ok(())
         };
-        time::timeout(limit, unsafe_one).await.unwrap_or(Ok(()))
+        time::timeout(timeout, check).await.unwrap_or(Ok(()))
     }
 
-    /// Gives up `server`, unless that was done before. All streams and requests then use the next endpoint.
-    pub(crate) fn give_up(&self, server: &Server) {
-        self.leave(server.visit);
+    /// Switches all streams and requests to the next endpoint, if `server` is still the current one.
+    pub(crate) fn fail_over(&self, server: &Server) {
+        self.advance_generation(server.generation);
     }
 
-    fn leave(&self, visit: u64) {
+    fn advance_generation(&self, generation: u64) {
         let mut server = self.server.lock();
-        let left = self.visit.send_if_modified(|present| {
-            let left = *present == visit;
-            *present += u64::from(left);
-            left
+        let is_current = self.generation.send_if_modified(|current| {
+            let is_current = *current == generation;
+            *current += u64::from(is_current);
+            is_current
         });
-        if left {
+        if is_current {
             *server = None;
         }
     }
 
     /// Bounds a request so that time is left for another endpoint within the request timeout.
-    async fn limited<T, E: Into<Failure>>(
+    async fn with_endpoint_timeout<T, E: Into<Failure>>(
         &self,
         request: impl Future<Output = Result<T, E>>,
     ) -> Result<T, Failure> {
-        let limit = self.request_timeout.mul_f64(0.6);
-        let deadline = Instant::now() + limit;
-        let (mut request, mut end) = (pin!(request), pin!(time::sleep_until(deadline)));
-        let mut clock = Handle::current().id();
-        let limited = future::poll_fn(|context| {
-            // When a caller gives up, another runtime hears the rest of the request. That of the caller may have ended,
-            // and its clock with it.
-            if let Ok(here) = Handle::try_current()
-                && here.id() != clock
+        let timeout = self.request_timeout.mul_f64(0.6);
+        let deadline = Instant::now() + timeout;
+        let (mut request, mut sleep) = (pin!(request), pin!(time::sleep_until(deadline)));
+        let mut timer_runtime = Handle::current().id();
+        let response = future::poll_fn(|context| {
+            // If the caller is cancelled, the request continues on another runtime. The caller's runtime may have shut
+            // down, together with its timers.
+            if let Ok(runtime) = Handle::try_current()
+                && runtime.id() != timer_runtime
             {
-                clock = here.id();
-                end.set(time::sleep_until(deadline));
+                timer_runtime = runtime.id();
+                sleep.set(time::sleep_until(deadline));
             }
             if let Poll::Ready(result) = request.as_mut().poll(context) {
                 return Poll::Ready(result.map_err(Into::into));
             }
-            end.as_mut().poll(context).map(|()| Err(Failure::NoAnswer(limit)))
+            sleep.as_mut().poll(context).map(|()| Err(Failure::NoResponse(timeout)))
         });
-        limited.await
+        response.await
     }
 
-    /// Sends a request to the endpoint `name`, within the [limit](Self::limited). If the server refuses the login, logs
-    /// in anew and sends the request again. The limit is not that of the login, which takes a busy server long.
-    pub(crate) async fn logged_in<T, E, F>(&self, name: &str, request: impl Fn() -> F) -> Result<T, Failure>
+    /// Sends a request to the endpoint `name`, with a [timeout](Self::with_endpoint_timeout). If the server rejects the
+    /// token, authenticates again and retries. The timeout doesn't apply to authentication, which is slow on a busy
+    /// server.
+    pub(crate) async fn send_authenticated<T, E, F>(
+        &self,
+        name: &str,
+        request: impl Fn() -> F,
+    ) -> Result<T, Failure>
     where
         E: Into<Failure>,
         F: Future<Output = Result<T, E>>,
     {
-        // Boxed, since the library's future takes kilobytes, which each request in a batch would carry along too.
+        // Boxed because the library's future is several kilobytes large, which batched requests would pay for too.
         let request = || Box::pin(request());
-        let Some(login) = &self.login else { return self.limited(request()).await };
-        let (mut refused, mut tries) = (None, MOST_LOGINS);
+        let Some(auth) = &self.auth else { return self.with_endpoint_timeout(request()).await };
+        let (mut rejected, mut attempts_left) = (None, MAX_AUTH_ATTEMPTS);
         loop {
-            tries -= 1;
-            let token = login.token(refused.as_ref(), name, &self.options).await?;
-            match self.limited(request()).await {
-                Err(failure) if tries > 0 && failure.is_old_login() => refused = Some(token),
+            attempts_left -= 1;
+            let token = auth.token(rejected.as_ref(), name, &self.options).await?;
+            match self.with_endpoint_timeout(request()).await {
+                Err(failure) if attempts_left > 0 && failure.is_token_expired() => rejected = Some(token),
                 result => return result,
             }
         }
     }
 
-    /// Sends a request that may be executed twice, to one endpoint after another until an endpoint answers.
-    pub(crate) async fn ask<T, F>(self: &Arc<Self>, request: impl Fn(Arc<Server>) -> F) -> Reply<T>
+    /// Sends a request to one endpoint after another until one responds. It must be safe to execute more than once.
+    pub(crate) async fn send<T, F>(self: &Arc<Self>, request: impl Fn(Arc<Server>) -> F) -> Reply<T>
     where
-        T: Headed,
+        T: HasHeader,
         F: Future<Output = Result<T, etcd_client::Error>>,
     {
-        self.ask_until(request, |_| Ok(())).await
+        self.send_until(request, |_| Ok(())).await
     }
 
-    /// Sends a transaction that may be executed twice. It is made anew for each endpoint.
+    /// Like [`send`](Self::send), for a transaction. It is rebuilt for each attempt.
     pub(crate) async fn transact(self: &Arc<Self>, transaction: impl Fn() -> Txn) -> Reply<TxnResponse> {
-        self.ask(|server| {
+        self.send(|server| {
             let transaction = transaction();
             async move { server.kv.clone().txn(transaction).await }
         })
         .await
     }
 
-    /// Sends such a request until an answer passes the `check`.
-    pub(crate) async fn ask_until<T, F>(
+    /// Like [`send`](Self::send), but a response counts as a failure unless it passes `check`.
+    pub(crate) async fn send_until<T, F>(
         self: &Arc<Self>,
         request: impl Fn(Arc<Server>) -> F,
         check: impl Fn(&T) -> Result<(), Failure>,
     ) -> Reply<T>
     where
-        T: Headed,
+        T: HasHeader,
         F: Future<Output = Result<T, etcd_client::Error>>,
     {
         let mut effect = Effect::None;
-        let mut tries = self.endpoints.len().max(2);
+        let mut attempts_left = self.endpoints.len().max(2);
         loop {
-            tries -= 1;
-            let name = self.present_name();
+            attempts_left -= 1;
+            let name = self.current_name();
             let (result, name) = match self.current().await {
                 Ok(server) => {
-                    let result = self.logged_in(&server.name, || request(Arc::clone(&server))).await;
-                    // The answer has woken the task that drives the connection. It waits on this thread, where no other
-                    // thread takes it, and the caller may compute from now on.
+                    let result = self.send_authenticated(&server.name, || request(Arc::clone(&server))).await;
+                    // The response has woken the task that drives the connection. That task is now in this thread's
+                    // LIFO slot, where other threads can't steal it, so let it run before the caller can block the
+                    // thread.
                     task::yield_now().await;
-                    let result = result.and_then(|answer| {
-                        self.identity.check_number(answer.header())?;
-                        check(&answer).map(|()| answer)
+                    let result = result.and_then(|response| {
+                        self.identity.check_header(response.header())?;
+                        check(&response).map(|()| response)
                     });
                     if let Err(failure) = &result {
-                        if failure.fate() != Fate::Refused {
-                            self.give_up(&server);
+                        if failure.class() != ErrorClass::Rejected {
+                            self.fail_over(&server);
                         }
-                        if failure.fate() == Fate::Unknown {
+                        if failure.class() == ErrorClass::Unknown {
                             effect = Effect::Possible;
                         }
                     }
                     (result, Arc::clone(&server.name))
                 }
-                // A login has no effect on any lock.
+                // Connecting and authenticating have no effect on any lock.
                 Err(failure) => (Err(failure), name),
             };
             match result {
-                Err(failure) if tries > 0 && failure.fate() != Fate::Refused => {
+                Err(failure) if attempts_left > 0 && failure.class() != ErrorClass::Rejected => {
                     tracing::debug!(server = &*name, ?failure, "retrying the request on the next endpoint");
                 }
                 result => return Reply { result, effect, server: name },

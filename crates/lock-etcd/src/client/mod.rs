@@ -1,4 +1,4 @@
-//! Which threads drive the connection that a request goes over, and which requests go together.
+//! The etcd client. It picks the connection for each request, and decides whether to batch it.
 
 pub(crate) mod auth;
 pub(crate) mod batch;
@@ -18,117 +18,123 @@ use tokio::runtime::Handle;
 
 use crate::{
     client::{
-        auth::Login,
-        batch::{DeniedKeys, Part},
-        cluster_id::Identity,
-        endpoints::{Reply, Servers},
+        auth::Authenticator,
+        batch::{BatchItem, DeniedKeys},
+        cluster_id::ClusterIdentity,
+        endpoints::{Endpoints, Reply},
     },
     config::Target,
     error::Failure,
-    protocol::txn::{self, Answered},
+    protocol::txn::{self, Executed},
 };
 
 /// The endpoints of the cluster, reached from the background runtime and from the caller's runtime.
-pub(crate) struct Lanes {
+pub(crate) struct EtcdClient {
     /// The caller's runtime has its own connection, because waking another thread twice would cost an uncontended
     /// acquire a tenth of its time.
-    servers: PerRuntime<Arc<Servers>>,
-    /// Claims that enter queues, and first deletions of entries.
-    batches: Arc<Batches<Arc<Part>, Reply<Answered>>>,
+    endpoints: PerRuntime<Arc<Endpoints>>,
+    /// Batches the creation of entries, and the first attempt to delete each.
+    batches: Arc<Batches<Arc<BatchItem>, Reply<Executed>>>,
     denied: DeniedKeys,
 }
 
-impl Lanes {
-    /// `unused` is a name that no key has.
+impl EtcdClient {
+    /// `unused_name` must not exist in etcd.
     pub(crate) fn new(
         target: Target,
-        identity: Identity,
+        identity: ClusterIdentity,
         timing: &LeaseTiming,
         background: &Handle,
-        unused: String,
+        unused_name: String,
     ) -> Self {
-        let (identity, login) = (Arc::new(identity), Login::of(&target, background));
-        let servers: PerRuntime<Arc<Servers>> = PerRuntime::new(background).map(|runtime| {
-            Arc::new(Servers::new(target.clone(), login.clone(), Arc::clone(&identity), timing, runtime))
+        let (identity, auth) = (Arc::new(identity), Authenticator::shared(&target, background));
+        let endpoints: PerRuntime<Arc<Endpoints>> = PerRuntime::new(background).map(|runtime| {
+            Arc::new(Endpoints::new(target.clone(), auth.clone(), Arc::clone(&identity), timing, runtime))
         });
-        let batches = batch::batches(servers.background(), background, timing.request_timeout(), unused);
-        Self { servers, batches, denied: DeniedKeys::default() }
+        let batches =
+            batch::batches(endpoints.background(), background, timing.request_timeout(), unused_name);
+        Self { endpoints, batches, denied: DeniedKeys::default() }
     }
 
     /// Returns the endpoints for sessions, notifications and cleanup, which must not wait for application threads.
-    pub(crate) fn background(&self) -> &Arc<Servers> {
-        self.servers.background()
+    pub(crate) fn background(&self) -> &Arc<Endpoints> {
+        self.endpoints.background()
     }
 
-    /// Returns the endpoints for a request that is sent here and now.
-    pub(crate) fn here(&self) -> &Arc<Servers> {
-        self.servers.caller_if_current().unwrap_or(self.background())
+    /// Returns the endpoints for a request from the current task.
+    pub(crate) fn for_caller(&self) -> &Arc<Endpoints> {
+        self.endpoints.caller_if_current().unwrap_or(self.background())
     }
 
-    pub(crate) async fn ask(&self, transaction: impl Fn() -> Txn) -> Reply<TxnResponse> {
-        self.here().transact(transaction).await
+    pub(crate) async fn transact(&self, transaction: impl Fn() -> Txn) -> Reply<TxnResponse> {
+        self.for_caller().transact(transaction).await
     }
 
-    /// Sends a transaction, in one request with those of other queues unless little else is under way.
-    pub(crate) async fn ask_with_others(&self, key: &Key, part: Part) -> Reply<Answered> {
-        let part = Arc::new(part);
-        let alone = async {
-            part.set_sent();
-            batch::send_one(self.here(), || part.transaction()).await
+    /// Sends a transaction. It is batched with those for other queues, unless few requests are in flight.
+    pub(crate) async fn transact_batched(&self, key: &Key, item: BatchItem) -> Reply<Executed> {
+        let item = Arc::new(item);
+        let unbatched = async {
+            item.set_sent();
+            batch::send_one(self.for_caller(), || item.transaction()).await
         };
-        self.with_others(key, || Arc::clone(&part), |answered| answered, alone).await
+        self.batched(key, || Arc::clone(&item), |executed| executed, unbatched).await
     }
 
-    /// Deletes an entry in the same way, and returns whether it was there. Alone, that takes no transaction, which
-    /// would cost the server more.
-    pub(crate) async fn delete_with_others(&self, key: &Key, name: &str) -> Reply<bool> {
-        let part = || {
-            let make = Box::new(txn::delete);
-            Arc::new(Part { entry: name.to_owned(), make, writes: false, is_sent: None })
+    /// Deletes an entry, possibly in a batch, and returns whether it existed. An unbatched deletion doesn't use a
+    /// transaction, which would cost the server more.
+    pub(crate) async fn delete_batched(&self, key: &Key, name: &str) -> Reply<bool> {
+        let item = || {
+            let build = Box::new(txn::delete);
+            Arc::new(BatchItem { entry: name.to_owned(), build, writes: false, is_sent: None })
         };
-        self.with_others(key, part, |left| txn::left(&left.answer), self.delete_alone(name)).await
+        self.batched(key, item, |executed| txn::was_deleted(&executed.response), self.delete_unbatched(name))
+            .await
     }
 
-    async fn with_others<T>(
+    async fn batched<T>(
         &self,
         key: &Key,
-        part: impl FnOnce() -> Arc<Part>,
-        read: impl FnOnce(Answered) -> T,
-        alone: impl Future<Output = Reply<T>>,
+        item: impl FnOnce() -> Arc<BatchItem>,
+        parse: impl FnOnce(Executed) -> T,
+        unbatched: impl Future<Output = Reply<T>>,
     ) -> Reply<T> {
-        let _alone = if self.denied.has(key) {
+        let _in_flight = if self.denied.contains(key) {
             None
         } else {
-            match self.batches.submit(Some(key.as_str()), part).await {
-                Ok(reply) => return reply.map(read),
-                Err(alone) => Some(alone),
+            match self.batches.submit(Some(key.as_str()), item).await {
+                Ok(reply) => return reply.map(parse),
+                Err(in_flight) => Some(in_flight),
             }
         };
-        let reply = alone.await;
+        let reply = unbatched.await;
         if reply.result.as_ref().is_err_and(Failure::is_denied) {
-            self.denied.note(key);
+            self.denied.insert(key);
         }
         reply
     }
 
-    /// Asks one server, whose answer will do if it is not older than `since`, because a deleted entry stays deleted. If
-    /// the answer is older, asks a majority.
-    pub(crate) async fn look(&self, since: i64, transaction: impl Fn(bool) -> Txn) -> Result<TxnResponse> {
-        let answer = self.ask(|| transaction(true)).await.into_result()?;
-        // After a move to another endpoint, the answer may be older than what the endpoint before told.
-        if txn::revision(&answer) >= since {
-            return Ok(answer);
+    /// Reads the state at revision `since` or later, which is sufficient because a deleted entry stays deleted. Tries a
+    /// serializable read first, and falls back to a quorum read if the member is lagging.
+    pub(crate) async fn read_since(
+        &self,
+        since: i64,
+        transaction: impl Fn(bool) -> Txn,
+    ) -> Result<TxnResponse> {
+        let response = self.transact(|| transaction(true)).await.into_result()?;
+        // After a failover, the response may be older than one from the previous endpoint.
+        if txn::revision(&response) >= since {
+            return Ok(response);
         }
-        self.ask(|| transaction(false)).await.into_result()
+        self.transact(|| transaction(false)).await.into_result()
     }
 
-    /// Deletes an entry by a request that is no transaction, and returns whether it was there. If the database is
-    /// full, etcd before 3.4.20 and 3.5.7 refuses all transactions.
-    pub(crate) async fn delete_alone(&self, name: &str) -> Reply<bool> {
-        let deleting = self.here().ask(|server| {
+    /// Deletes an entry without a transaction, and returns whether it existed. If the database is full, etcd before
+    /// 3.4.20 and 3.5.7 rejects all transactions.
+    pub(crate) async fn delete_unbatched(&self, name: &str) -> Reply<bool> {
+        let request = self.for_caller().send(|server| {
             let name = name.to_owned();
             async move { server.kv.clone().delete(name, None).await }
         });
-        deleting.await.map(|answer| answer.deleted() > 0)
+        request.await.map(|response| response.deleted() > 0)
     }
 }

@@ -1,4 +1,4 @@
-//! Which versions of etcd serve locks.
+//! Checks that the server's version is supported.
 
 use std::sync::Once;
 
@@ -6,22 +6,22 @@ use lock_core::{Error, ErrorKind};
 
 use crate::error::Failure;
 
-/// The oldest version that gives each watch the number that was asked for.
-const OLDEST: (u64, u64) = (3, 4);
+/// The oldest version that lets the client choose the ID of a watch.
+const MIN_VERSION: (u64, u64) = (3, 4);
 
 /// The first patch release of each series in which a lease cannot expire while it is being renewed.
 const LEASE_FIXES: [(&str, u64); 3] = [("3.4.", 42), ("3.5.", 28), ("3.6.", 9)];
 
-/// Refuses versions that choose the numbers of watches themselves: a waiter would be told of another key.
+/// Rejects versions that assign watch IDs themselves, because a waiter would be notified about the wrong key.
 pub(crate) fn check(version: &str) -> Result<(), Failure> {
     let mut numbers = version.split('.').map_while(|number| number.parse::<u64>().ok());
     if let (Some(major), Some(minor)) = (numbers.next(), numbers.next())
-        && (major, minor) < OLDEST
+        && (major, minor) < MIN_VERSION
     {
         let message = format!(
             "etcd {version} is not supported, because two clients could hold the same lock; use etcd {}.{} \
              or newer",
-            OLDEST.0, OLDEST.1
+            MIN_VERSION.0, MIN_VERSION.1
         );
         return Err(Failure::Own(Error::new(ErrorKind::UnsafeConfig, message)));
     }
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_before_3_4_are_refused_by_name() {
+    fn versions_before_3_4_are_rejected() {
         for old in ["3.3.25", "3.0.0", "2.3.8"] {
             let Err(Failure::Own(error)) = check(old) else { panic!("{old} is accepted") };
             assert_eq!(error.kind(), ErrorKind::UnsafeConfig);

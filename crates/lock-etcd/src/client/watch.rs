@@ -1,11 +1,10 @@
-//! All watches of a session, over one stream.
+//! Multiplexes all watches of a session over one stream.
 //!
-//! No watch names a start revision, because the server would put such a watch with those that it serves only every 100
-//! ms. Instead, the client looks at the key of each watch after the watch was created, for the first time or again
-//! after the stream broke.
+//! No watch specifies a start revision, because etcd would treat it as unsynced, and serves such watches only every 100
+//! ms. Instead, the client reads the key after its watch has been created, or recreated on a new stream.
 //!
-//! The server may put a watch there all the same, if something is committed just when the watch is created. So a waiter
-//! whose turn may be near has its key watched twice: seldom are both watches slow.
+//! A watch can still become unsynced if a write is committed just as it is created. A waiter near the front of the
+//! queue therefore watches its key twice, because it is unlikely that both watches are slow.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -29,104 +28,102 @@ use tokio::{
 };
 
 use crate::{
-    client::endpoints::{Server, Servers},
-    error::{Failure, Fate},
+    client::endpoints::{Endpoints, Server},
+    error::{ErrorClass, Failure},
     protocol::txn,
 };
 
-/// The most keys in a look, since a transaction may have 128 operations.
-const MOST_LOOKS: usize = 100;
+/// The maximum number of keys in one read. A transaction is limited to 128 operations.
+const MAX_KEYS_PER_READ: usize = 100;
 
-/// The server is told of ended watches in batches: after so many, after so long, or together with the next new watch.
-const MOST_ENDED: usize = 64;
-const LONGEST_ENDED: Duration = Duration::from_millis(50);
+/// Cancellations are sent in batches: at this count, after [`MAX_CANCEL_DELAY`], or together with the next new watch.
+const MAX_PENDING_CANCELS: usize = 64;
+const MAX_CANCEL_DELAY: Duration = Duration::from_millis(50);
 
-/// The session's side, which orders keys to be watched.
+/// A session's handle to the task that serves its watches.
 pub(crate) struct Watches {
-    orders: mpsc::UnboundedSender<Order>,
-    last_number: AtomicI64,
+    commands: mpsc::UnboundedSender<Command>,
+    last_id: AtomicI64,
 }
 
-pub(crate) type Orders = mpsc::UnboundedReceiver<Order>;
+pub(crate) type Commands = mpsc::UnboundedReceiver<Command>;
 
-pub(crate) enum Order {
-    Begin(i64, Watched),
-    End(i64, bool),
+pub(crate) enum Command {
+    Create(i64, Watched),
+    Cancel(i64, bool),
 }
 
-/// A key to watch, and the sender for the revision at which the key was seen to be gone, or for the reason why the key
-/// cannot be watched.
+/// A key to watch. `gone` receives the revision at which the key was found to be gone, or the error that prevents
+/// watching it.
 pub(crate) struct Watched {
     key: String,
-    /// A key that was made at this revision or later is another entry with the same name. A deletion before this
-    /// revision was that of an earlier entry.
+    /// A key that was created at this revision or later is a different entry with the same name. A deletion before this
+    /// revision belongs to an earlier entry.
     before: i64,
-    /// The lease without which the key counts as gone, if it is the entry of an own hold.
+    /// For a lock that this session holds, the lease that the entry must have. With any other lease, it counts as gone.
     lease: Option<i64>,
     twice: bool,
     gone: oneshot::Sender<Result<i64>>,
 }
 
-/// Returns the numbers by which the server knows the watches of one key: an even number, and with `twice` also the odd
-/// number after it.
-fn numbers(number: i64, twice: bool) -> RangeInclusive<i64> {
-    number..=number + i64::from(twice)
+/// Returns the IDs of the server's watches for one key: the even `id`, and with `twice` also the next one.
+fn watch_ids(id: i64, twice: bool) -> RangeInclusive<i64> {
+    id..=id + i64::from(twice)
 }
 
-/// The watch of a key. The watch ends when this value is dropped.
+/// A watch on one key. Dropping it cancels the watch.
 pub(crate) struct Watch<'a> {
     gone: oneshot::Receiver<Result<i64>>,
     watches: &'a Watches,
-    number: i64,
+    id: i64,
     twice: bool,
 }
 
 impl Watches {
-    pub(crate) fn new() -> (Self, Orders) {
-        let (sender, orders) = mpsc::unbounded_channel();
-        (Self { orders: sender, last_number: AtomicI64::new(0) }, orders)
+    pub(crate) fn new() -> (Self, Commands) {
+        let (sender, commands) = mpsc::unbounded_channel();
+        (Self { commands: sender, last_id: AtomicI64::new(0) }, commands)
     }
 
-    /// Has `key` watched, which was made before the revision `before`. Set `twice` if the caller must hear of the end
-    /// at once.
+    /// Watches `key`, which was created before the revision `before`. Set `twice` if the caller must be notified of the
+    /// deletion without delay.
     pub(crate) fn watch(&self, key: &str, before: i64, twice: bool) -> Watch<'_> {
-        self.begin(key, before, None, twice)
+        self.start(key, before, None, twice)
     }
 
-    /// Has the entry `key` of an own hold watched, which was made at the revision `created`. The entry also counts as
-    /// gone once it is bound to another lease.
+    /// Watches the entry of a lock that this session holds, whose create revision is `created`. The entry also counts
+    /// as gone once it is attached to another lease.
     pub(crate) fn watch_held(&self, key: &str, created: i64, lease: i64) -> Watch<'_> {
-        self.begin(key, created + 1, Some(lease), false)
+        self.start(key, created + 1, Some(lease), false)
     }
 
-    fn begin(&self, key: &str, before: i64, lease: Option<i64>, twice: bool) -> Watch<'_> {
+    fn start(&self, key: &str, before: i64, lease: Option<i64>, twice: bool) -> Watch<'_> {
         let (sender, gone) = oneshot::channel();
-        let number = self.last_number.fetch_add(2, Ordering::Relaxed) + 2;
-        self.order(Order::Begin(number, Watched { key: key.to_owned(), before, lease, twice, gone: sender }));
-        Watch { gone, watches: self, number, twice }
+        let id = self.last_id.fetch_add(2, Ordering::Relaxed) + 2;
+        self.submit(Command::Create(id, Watched { key: key.to_owned(), before, lease, twice, gone: sender }));
+        Watch { gone, watches: self, id, twice }
     }
 
-    fn order(&self, order: Order) {
-        // Once the runtime has ended, nobody takes orders, and nothing is worth watching.
-        let _ = self.orders.send(order);
+    fn submit(&self, command: Command) {
+        // This only fails after the runtime has shut down, when watches are no longer needed.
+        let _ = self.commands.send(command);
     }
 }
 
 impl Watched {
-    /// Returns the requests for the watches of this key, of which `number` is the first.
-    fn requests(&self, number: i64) -> impl Iterator<Item = WatchRequest> {
+    /// Returns the requests that create the watches for this key, starting at `id`.
+    fn requests(&self, id: i64) -> impl Iterator<Item = WatchRequest> {
         // A write to an entry may be an eviction, which only the holder needs to see.
         let filters = if self.lease.is_some() { vec![] } else { vec![WatchFilterType::NoPut] };
-        let options = move |number| WatchOptions::new().with_watch_id(number).with_filters(filters.clone());
+        let options = move |id| WatchOptions::new().with_watch_id(id).with_filters(filters.clone());
         let key = self.key.clone();
-        numbers(number, self.twice)
-            .map(move |number| WatchRequest::Begin(number, key.clone(), options(number)))
+        watch_ids(id, self.twice).map(move |id| WatchRequest::Create(id, key.clone(), options(id)))
     }
 }
 
 impl Watch<'_> {
-    /// Waits until the key is gone, and returns the revision at which that was seen. Fails if the key may not be
-    /// watched.
+    /// Waits until the key is gone, and returns the revision at which that was observed. Fails if the user isn't
+    /// allowed to watch the key.
     pub(crate) async fn gone(mut self) -> Result<i64> {
         match (&mut self.gone).await {
             Ok(gone) => gone,
@@ -137,248 +134,257 @@ impl Watch<'_> {
 
 impl Drop for Watch<'_> {
     fn drop(&mut self) {
-        self.watches.order(Order::End(self.number, self.twice));
+        self.watches.submit(Command::Cancel(self.id, self.twice));
     }
 }
 
-/// Serves the watches until the session goes, over one stream after another.
-pub(crate) async fn serve(orders: Orders, servers: Arc<Servers>) {
-    let (watched, asked, unproven, denied, ended) = Default::default();
-    let mut stream = Stream { orders, watched, asked, unproven, denied, ended };
-    let (mut delay, mut unsafe_ones) = (servers.retry_delay(), 0);
+/// Serves the watches until the session is dropped, and reopens the stream whenever it fails.
+pub(crate) async fn serve(commands: Commands, endpoints: Arc<Endpoints>) {
+    let (watched, unconfirmed, unchecked, denied, pending_cancels) = Default::default();
+    let mut stream = Stream { commands, watched, unconfirmed, unchecked, denied, pending_cancels };
+    let (mut delay, mut unsafe_endpoints) = (endpoints.retry_delay(), 0);
     // The first watch opens the stream.
     while stream.wait_for_watches().await {
-        let (begun, name) = (Instant::now(), servers.present_name());
-        let failure = match servers.current().await {
-            Ok(server) => match stream.serve_at(&server, &servers).await {
+        let (started, name) = (Instant::now(), endpoints.current_name());
+        let failure = match endpoints.current().await {
+            Ok(server) => match stream.serve_at(&server, &endpoints).await {
                 Ok(SessionGone) => return,
                 Err(failure) => {
-                    if failure.fate() != Fate::Refused {
-                        servers.give_up(&server);
+                    if failure.class() != ErrorClass::Rejected {
+                        endpoints.fail_over(&server);
                     }
                     failure
                 }
             },
             Err(failure) => failure,
         };
-        // Another endpoint may do. If none does, no waiter must wait for ever.
-        unsafe_ones = if failure.is_unsafe() { unsafe_ones + 1 } else { 0 };
-        if unsafe_ones >= servers.count() {
-            stream.tell_all(&failure.clone().into_error(&name, Effect::None));
+        // Another endpoint may be usable. If none is, fail the waiters so that they don't wait forever.
+        unsafe_endpoints = if failure.is_unsafe() { unsafe_endpoints + 1 } else { 0 };
+        if unsafe_endpoints >= endpoints.count() {
+            stream.fail_all(&failure.clone().into_error(&name, Effect::None));
         }
-        // A refused watch will be refused again: the right may come back, but not within milliseconds.
-        let lasted = begun.elapsed();
-        delay = if lasted > servers.longest_delay() { servers.retry_delay() } else { delay * 2 };
-        delay = delay.min(servers.longest_delay());
+        // Back off, because a denied watch will be denied again. The permission may be restored, but not within
+        // milliseconds.
+        let elapsed = started.elapsed();
+        delay = if elapsed > endpoints.max_retry_delay() { endpoints.retry_delay() } else { delay * 2 };
+        delay = delay.min(endpoints.max_retry_delay());
         tracing::debug!(?failure, ?delay, "restoring the watches of a session");
-        time::sleep(delay.saturating_sub(lasted)).await;
+        time::sleep(delay.saturating_sub(elapsed)).await;
     }
 }
 
 struct SessionGone;
 
 struct Stream {
-    orders: Orders,
+    commands: Commands,
     watched: HashMap<i64, Watched>,
-    /// The watches that the server has not answered yet, in the order of asking, because a refusal has no number.
-    asked: VecDeque<i64>,
-    /// Watches whose keys have not been looked at since they were created, or since something was written there.
-    unproven: Vec<i64>,
-    /// Watches that were refused to the user. If a look at their keys is allowed, the stream has an old login.
+    /// The watches that the server hasn't confirmed yet. They are in request order, because a rejection has no watch
+    /// ID.
+    unconfirmed: VecDeque<i64>,
+    /// The watches whose keys haven't been read since the watch was created, or since the key was written.
+    unchecked: Vec<i64>,
+    /// The watches that were denied. If reading their keys is allowed, the stream's auth token has expired.
     denied: Vec<i64>,
-    /// Watches that nobody needs any more, and that the server still has to be told of.
-    ended: Vec<i64>,
+    /// The watches that were dropped, but not yet cancelled on the server.
+    pending_cancels: Vec<i64>,
 }
 
-struct AnswerStream<'a> {
+struct ResponseStream<'a> {
     server: &'a Server,
-    servers: &'a Servers,
+    endpoints: &'a Endpoints,
     stream: WatchResponseStream,
 }
 
 impl Stream {
-    /// Waits until there are watches. Returns `false` if the session has gone.
+    /// Waits until there are watches. Returns `false` if the session was dropped.
     async fn wait_for_watches(&mut self) -> bool {
         while self.watched.is_empty() {
-            match self.orders.recv().await {
-                Some(order) => drop(self.take(order)),
+            match self.commands.recv().await {
+                Some(command) => drop(self.on_command(command)),
                 None => return false,
             }
         }
         true
     }
 
-    /// Notes an order, and returns the requests that must be sent at once.
-    fn take(&mut self, order: Order) -> Vec<WatchRequest> {
-        match order {
-            Order::Begin(number, watched) => {
-                let begin = watched.requests(number).collect();
-                self.watched.insert(number, watched);
-                begin
+    /// Applies a command, and returns the requests that must be sent immediately.
+    fn on_command(&mut self, command: Command) -> Vec<WatchRequest> {
+        match command {
+            Command::Create(id, watched) => {
+                let creates = watched.requests(id).collect();
+                self.watched.insert(id, watched);
+                creates
             }
-            Order::End(number, twice) => {
-                self.watched.remove(&number);
-                self.ended.extend(numbers(number, twice));
+            Command::Cancel(id, twice) => {
+                self.watched.remove(&id);
+                self.pending_cancels.extend(watch_ids(id, twice));
                 Vec::new()
             }
         }
     }
 
-    async fn serve_at(&mut self, server: &Server, servers: &Servers) -> Result<SessionGone, Failure> {
-        let limit = servers.request_timeout;
-        let mut left = std::pin::pin!(servers.left(server));
-        self.unproven.clear();
+    async fn serve_at(&mut self, server: &Server, endpoints: &Endpoints) -> Result<SessionGone, Failure> {
+        let timeout = endpoints.request_timeout;
+        let mut failed_over = std::pin::pin!(endpoints.failed_over(server));
+        self.unchecked.clear();
         self.denied.clear();
-        self.ended.clear();
-        let watches = self.watched.iter().flat_map(|(number, watched)| watched.requests(*number));
-        let mut begin: Vec<_> = watches.collect();
-        let Some(WatchRequest::Begin(number, key, options)) = begin.pop() else {
-            unreachable!("a stream is opened for somebody")
+        self.pending_cancels.clear();
+        let watches = self.watched.iter().flat_map(|(id, watched)| watched.requests(*id));
+        let mut creates: Vec<_> = watches.collect();
+        let Some(WatchRequest::Create(id, key, options)) = creates.pop() else {
+            unreachable!("a stream is only opened if there is a watch")
         };
-        self.asked = VecDeque::from([number]);
+        self.unconfirmed = VecDeque::from([id]);
         let open = || {
             let (mut client, key, options) = (server.watch.clone(), key.clone(), options.clone());
             async move { client.watch(key, Some(options)).await }
         };
-        let (mut requests, stream) = servers.logged_in(&server.name, open).await?.split();
-        let mut answers = AnswerStream { server, servers, stream };
-        for request in begin {
-            self.send(request, &mut requests, &mut answers).await?;
+        let (mut requests, stream) = endpoints.send_authenticated(&server.name, open).await?.split();
+        let mut responses = ResponseStream { server, endpoints, stream };
+        for request in creates {
+            self.send(request, &mut requests, &mut responses).await?;
         }
-        let mut end_at = Instant::now();
+        let mut flush_at = Instant::now();
         loop {
-            let (none_ended, mut must_end) = (self.ended.is_empty(), false);
+            let (had_no_cancels, mut must_flush) = (self.pending_cancels.is_empty(), false);
             tokio::select! {
-                answer = answers.stream.message() => self.hear_all(answer?, &mut answers)?,
-                order = self.orders.recv() => {
-                    let Some(order) = order else { return Ok(SessionGone) };
-                    for request in self.take(order) {
-                        self.send(request, &mut requests, &mut answers).await?;
-                        must_end = true;
+                response = responses.stream.message() => self.drain_responses(response?, &mut responses)?,
+                command = self.commands.recv() => {
+                    let Some(command) = command else { return Ok(SessionGone) };
+                    for request in self.on_command(command) {
+                        self.send(request, &mut requests, &mut responses).await?;
+                        must_flush = true;
                     }
                 }
-                () = time::sleep_until(end_at), if !self.ended.is_empty() => must_end = true,
-                () = &mut left => return Err(Failure::NoAnswer(limit)),
+                () = time::sleep_until(flush_at), if !self.pending_cancels.is_empty() => must_flush = true,
+                () = &mut failed_over => return Err(Failure::NoResponse(timeout)),
             }
-            if none_ended {
-                end_at = Instant::now() + LONGEST_ENDED;
+            if had_no_cancels {
+                flush_at = Instant::now() + MAX_CANCEL_DELAY;
             }
-            if must_end || self.ended.len() >= MOST_ENDED {
-                for number in mem::take(&mut self.ended) {
-                    self.send(WatchRequest::End(number), &mut requests, &mut answers).await?;
+            if must_flush || self.pending_cancels.len() >= MAX_PENDING_CANCELS {
+                for id in mem::take(&mut self.pending_cancels) {
+                    self.send(WatchRequest::Cancel(id), &mut requests, &mut responses).await?;
                 }
             }
-            while !self.unproven.is_empty() {
-                self.prove(&answers).await?;
+            while !self.unchecked.is_empty() {
+                self.check_keys(&responses).await?;
             }
-            if mem::take(&mut self.denied).iter().any(|number| self.watched.contains_key(number)) {
-                return Err(Failure::old_login());
+            if mem::take(&mut self.denied).iter().any(|id| self.watched.contains_key(id)) {
+                return Err(Failure::token_expired());
             }
         }
     }
 
-    /// Sends a request, and hears answers meanwhile: a server whose answers nobody reads does not read either.
+    /// Sends a request, and handles responses in the meantime. The server stops reading if its responses aren't read.
     async fn send(
         &mut self,
         request: WatchRequest,
         requests: &mut WatchRequestSender,
-        answers: &mut AnswerStream<'_>,
+        responses: &mut ResponseStream<'_>,
     ) -> Result<(), Failure> {
-        if let WatchRequest::Begin(number, ..) = request {
-            self.asked.push_back(number);
+        if let WatchRequest::Create(id, ..) = request {
+            self.unconfirmed.push_back(id);
         }
-        let mut sending = std::pin::pin!(within(answers.servers.request_timeout, request.send(requests)));
+        let mut send =
+            std::pin::pin!(request_with_timeout(responses.endpoints.request_timeout, request.send(requests)));
         loop {
             tokio::select! {
                 biased;
-                sent = &mut sending => return sent,
-                answer = answers.stream.message() => self.hear_all(answer?, answers)?,
+                sent = &mut send => return sent,
+                response = responses.stream.message() => self.drain_responses(response?, responses)?,
             }
         }
     }
 
-    /// Hears an answer and all answers that have arrived behind it, so that many looks become one.
-    fn hear_all(
+    /// Handles `first` and all other responses that have already arrived, so that their keys can be checked in one
+    /// read.
+    fn drain_responses(
         &mut self,
         first: Option<WatchResponse>,
-        answers: &mut AnswerStream<'_>,
+        responses: &mut ResponseStream<'_>,
     ) -> Result<(), Failure> {
         let mut next = Some(first);
-        while let Some(answer) = next {
-            self.hear(&answer.ok_or_else(closed)?, answers)?;
-            next = answers.stream.message().now_or_never().transpose()?;
+        while let Some(response) = next {
+            self.on_response(&response.ok_or_else(closed)?, responses)?;
+            next = responses.stream.message().now_or_never().transpose()?;
         }
         Ok(())
     }
 
-    fn hear(&mut self, answer: &WatchResponse, answers: &AnswerStream<'_>) -> Result<(), Failure> {
-        answers.servers.identity.check_number(answer.header())?;
-        let asked = if answer.created() { self.asked.pop_front() } else { None };
-        let id = if answer.canceled() { asked.unwrap_or(answer.watch_id()) } else { answer.watch_id() };
-        if asked.is_some_and(|asked| asked != id) {
-            return Err(Failure::renumbered());
+    fn on_response(
+        &mut self,
+        response: &WatchResponse,
+        responses: &ResponseStream<'_>,
+    ) -> Result<(), Failure> {
+        responses.endpoints.identity.check_header(response.header())?;
+        let requested = if response.created() { self.unconfirmed.pop_front() } else { None };
+        let watch_id =
+            if response.canceled() { requested.unwrap_or(response.watch_id()) } else { response.watch_id() };
+        if requested.is_some_and(|requested| requested != watch_id) {
+            return Err(Failure::watch_ids_ignored());
         }
-        let number = id & !1;
-        // An answer about a watch that nobody needs any more is ignored.
-        let Some(watched) = self.watched.get(&number) else { return Ok(()) };
-        if answer.canceled() {
-            if !is_denied(answer.cancel_reason()) {
-                return Err(etcd_client::Error::WatchError(answer.cancel_reason().to_owned()).into());
+        let id = watch_id & !1;
+        // Ignore responses for watches that were dropped.
+        let Some(watched) = self.watched.get(&id) else { return Ok(()) };
+        if response.canceled() {
+            if !is_denied(response.cancel_reason()) {
+                return Err(etcd_client::Error::WatchError(response.cancel_reason().to_owned()).into());
             }
-            self.denied.push(number);
-            self.unproven.push(number);
-        } else if answer.events().iter().any(|event| is_deletion(event, watched.before)) {
-            self.tell(number, Ok(answer.header().map_or(0, |header| header.revision())));
-        } else if answer.created() && id == *numbers(number, watched.twice).end()
-            || answer.events().iter().any(|event| event.event_type() == EventType::Put)
+            self.denied.push(id);
+            self.unchecked.push(id);
+        } else if response.events().iter().any(|event| is_deletion(event, watched.before)) {
+            self.notify(id, Ok(response.header().map_or(0, |header| header.revision())));
+        } else if response.created() && watch_id == *watch_ids(id, watched.twice).end()
+            || response.events().iter().any(|event| event.event_type() == EventType::Put)
         {
-            self.unproven.push(number);
+            self.unchecked.push(id);
         }
         Ok(())
     }
 
-    fn tell(&mut self, number: i64, gone: Result<i64>) {
-        if let Some(watched) = self.watched.remove(&number) {
-            // The waiter may have given up just now.
+    fn notify(&mut self, id: i64, gone: Result<i64>) {
+        if let Some(watched) = self.watched.remove(&id) {
+            // The waiter may just have been cancelled.
             let _ = watched.gone.send(gone);
         }
     }
 
-    fn tell_all(&mut self, error: &Error) {
+    fn fail_all(&mut self, error: &Error) {
         for (_, watched) in self.watched.drain() {
             let _ = watched.gone.send(Err(error.clone()));
         }
     }
 
-    /// Looks at keys whose watches may have missed a deletion. A server that is cut off from the others hears of no
-    /// deletions and does not say so. Such a server cannot answer this look, and is given up.
-    async fn prove(&mut self, answers: &AnswerStream<'_>) -> Result<(), Failure> {
-        let server = answers.server;
-        let mut batch = self.unproven.split_off(self.unproven.len().saturating_sub(MOST_LOOKS));
-        batch.retain(|number| self.watched.contains_key(number));
-        let look = txn::look_at_all(batch.iter().map(|number| &*self.watched[number].key));
-        let look = async || server.kv.clone().txn(look.clone()).await;
-        let answer = match answers.servers.logged_in(&server.name, look).await {
-            Err(failure) if failure.fate() == Fate::Refused => {
+    /// Reads the keys whose watches may have missed a deletion. A partitioned member misses deletions without reporting
+    /// an error. It can't serve this quorum read, which causes a failover.
+    async fn check_keys(&mut self, responses: &ResponseStream<'_>) -> Result<(), Failure> {
+        let server = responses.server;
+        let mut batch = self.unchecked.split_off(self.unchecked.len().saturating_sub(MAX_KEYS_PER_READ));
+        batch.retain(|id| self.watched.contains_key(id));
+        let read = txn::read_all(batch.iter().map(|id| &*self.watched[id].key));
+        let read = async || server.kv.clone().txn(read.clone()).await;
+        let response = match responses.endpoints.send_authenticated(&server.name, read).await {
+            Err(failure) if failure.class() == ErrorClass::Rejected => {
                 let error = failure.into_error(&server.name, Effect::None);
-                batch.into_iter().for_each(|number| self.tell(number, Err(error.clone())));
+                batch.into_iter().for_each(|id| self.notify(id, Err(error.clone())));
                 return Ok(());
             }
-            answer => answer?,
+            response => response?,
         };
-        let revision = txn::revision(&answer);
-        for (number, found) in batch.into_iter().zip(txn::gets(&answer)) {
-            let Some(watched) = self.watched.get(&number) else { continue };
-            let is_kept = watched.lease.is_none_or(|lease| txn::is_bound_to(&found, lease));
-            if !is_kept || !txn::is_older(&found, watched.before) {
-                self.tell(number, Ok(revision));
-            } else if txn::is_endless(&found) {
+        let revision = txn::revision(&response);
+        for (id, found) in batch.into_iter().zip(txn::gets(&response)) {
+            let Some(watched) = self.watched.get(&id) else { continue };
+            let has_lease = watched.lease.is_none_or(|lease| txn::is_attached_to(&found, lease));
+            if !has_lease || !txn::is_older(&found, watched.before) {
+                self.notify(id, Ok(revision));
+            } else if txn::has_no_lease(&found) {
                 let message = format!(
                     "the queue entry {:?} has no lease, so it would block the lock forever; if it was copied \
                      from another cluster, delete it",
                     watched.key
                 );
-                self.tell(number, Err(Error::new(ErrorKind::UnsafeConfig, message)));
+                self.notify(id, Err(Error::new(ErrorKind::UnsafeConfig, message)));
             }
         }
         Ok(())
@@ -386,37 +392,38 @@ impl Stream {
 }
 
 enum WatchRequest {
-    Begin(i64, String, WatchOptions),
-    End(i64),
+    Create(i64, String, WatchOptions),
+    Cancel(i64),
 }
 
 impl WatchRequest {
     async fn send(self, requests: &mut WatchRequestSender) -> Result<(), etcd_client::Error> {
         match self {
-            Self::Begin(_, key, options) => requests.watch(key, Some(options)).await,
-            Self::End(number) => requests.cancel(number).await,
+            Self::Create(_, key, options) => requests.watch(key, Some(options)).await,
+            Self::Cancel(id) => requests.cancel(id).await,
         }
     }
 }
 
-pub(crate) async fn within<T>(
-    limit: Duration,
+pub(crate) async fn request_with_timeout<T>(
+    timeout: Duration,
     request: impl Future<Output = Result<T, etcd_client::Error>>,
 ) -> Result<T, Failure> {
-    Ok(time::timeout(limit, request).await.map_err(|_| Failure::NoAnswer(limit))??)
+    Ok(time::timeout(timeout, request).await.map_err(|_| Failure::NoResponse(timeout))??)
 }
 
 fn closed() -> Failure {
     etcd_client::Error::WatchError("the stream was closed".to_owned()).into()
 }
 
-/// Returns whether an event is the deletion of an entry that was still there at the revision `since`. A server that
-/// lags behind tells a new watch of deletions before that, of earlier entries with the same name.
+/// Returns whether `event` is the deletion of an entry that still existed at the revision `since`. A lagging member
+/// also sends older deletions to a new watch, which belong to earlier entries with the same name.
 fn is_deletion(event: &Event, since: i64) -> bool {
     event.event_type() == EventType::Delete && event.kv().is_some_and(|kv| kv.mod_revision() >= since)
 }
 
-/// Returns whether a watch was refused to the user, or to a login that is over. Some versions give one reason for both.
+/// Returns whether a watch was rejected because of missing permissions or an expired token. Some versions report the
+/// same reason for both.
 fn is_denied(reason: &str) -> bool {
     ["permission denied", "invalid auth token", "revision of auth store is old"]
         .iter()

@@ -1,4 +1,4 @@
-//! Slots on etcd: a marker as a key, and copies of holds as keys without a lease.
+//! Shard migration. A slot's marker is a key, and the copy of a held lock is an entry without a lease.
 
 use std::iter;
 
@@ -24,8 +24,8 @@ use crate::{
     },
 };
 
-/// The most copies in one transaction, which may have 128 operations.
-const MOST_COPIES: usize = 100;
+/// A transaction is limited to 128 operations.
+const MAX_COPIES_PER_TRANSACTION: usize = 100;
 
 impl EtcdLocker {
     /// Connects like [`connect`](Self::connect), but to one shard of a sharded lock space. A key is granted only while
@@ -50,11 +50,11 @@ impl EtcdLocker {
     }
 }
 
-/// Reads the token of a hold in a lock space with slots, and the label if the hold is a copy. The value of the entry is
-/// `epoch:<epoch of its token>`, `token:<its token>`, or `copy:<from>:<move>:<its token>`.
-fn read_label(entry: &KeyValue) -> Result<(FencingToken, Option<CopyLabel>)> {
+/// Parses the value of an entry in a sharded lock space into its fencing token and, for a copy, its label. The value is
+/// `epoch:<epoch>`, `token:<token>` or `copy:<source>:<migration>:<token>`.
+fn parse_value(entry: &KeyValue) -> Result<(FencingToken, Option<CopyLabel>)> {
     let text = value(entry);
-    let read = || {
+    let parse = || {
         if let Some(epoch) = text.strip_prefix("epoch:") {
             return Some((
                 Epoch::new(epoch.parse().ok()?)?.token(token(entry.create_revision())).ok()?,
@@ -65,16 +65,16 @@ fn read_label(entry: &KeyValue) -> Result<(FencingToken, Option<CopyLabel>)> {
         let copy = if label == "token" { None } else { Some(CopyLabel::parse(label)?) };
         Some((FencingToken::new(number.parse().ok()?), copy))
     };
-    read().ok_or_else(|| foreign(&format!("a queue entry has the unknown value {text:?}")))
+    parse().ok_or_else(|| foreign_data_error(&format!("a queue entry has the unknown value {text:?}")))
 }
 
-/// Returns the token of a hold in a lock space with slots.
+/// Returns the fencing token of an entry in a sharded lock space.
 pub(crate) fn token_of(entry: &KeyValue) -> Result<FencingToken> {
-    Ok(read_label(entry)?.0)
+    Ok(parse_value(entry)?.0)
 }
 
-/// Makes the error for something that is not ours.
-fn foreign(what: &str) -> Error {
+/// Returns the error for data that this crate didn't write.
+fn foreign_data_error(what: &str) -> Error {
     Error::new(
         ErrorKind::UnsafeConfig,
         format!("{what}; check whether another application uses the same prefix"),
@@ -103,21 +103,21 @@ impl EtcdStore {
         true
     }
 
-    fn read_hold(&self, slot: Slot, entry: &KeyValue) -> Result<SlotHold> {
-        let name = txn::text(entry);
-        let (token, copy) = read_label(entry)?;
-        let read = || {
+    fn parse_hold(&self, slot: Slot, entry: &KeyValue) -> Result<SlotHold> {
+        let name = txn::name_of(entry);
+        let (token, copy) = parse_value(entry)?;
+        let parse = || {
             let (key, owner) = name.strip_prefix(&self.prefix.slot(slot))?.rsplit_once(':')?;
             let (key, owner) = (Key::from_percent_encoded(key)?, OwnerId::parse(owner)?);
             Some(SlotHold { key, owner, token, copy })
         };
-        read().ok_or_else(|| foreign(&format!("{name:?} is not the name of a queue entry")))
+        parse().ok_or_else(|| foreign_data_error(&format!("{name:?} is not the name of a queue entry")))
     }
 }
 
 impl SlotStore for EtcdStore {
     async fn identity(&self) -> Result<String> {
-        let found = self.get(&self.servers.background().identity.name, GetOptions::new()).await?;
+        let found = self.get(&self.client.background().identity.name, GetOptions::new()).await?;
         let id = found.kvs().first().map(value);
         let id = id.ok_or_else(|| {
             Error::new(
@@ -131,11 +131,11 @@ impl SlotStore for EtcdStore {
     async fn markers(&self) -> Result<Vec<(Slot, Marker)>> {
         let names = self.prefix.markers();
         let found = self.get(&names, GetOptions::new().with_prefix()).await?;
-        let read = |entry: &KeyValue| {
-            let number = usize::from_str_radix(&txn::text(entry)[names.len()..], 16).ok();
+        let parse = |entry: &KeyValue| {
+            let number = usize::from_str_radix(&txn::name_of(entry)[names.len()..], 16).ok();
             number.and_then(Slot::new).map(|slot| Ok((slot, value(entry).parse()?)))
         };
-        found.kvs().iter().filter_map(read).collect()
+        found.kvs().iter().filter_map(parse).collect()
     }
 
     async fn marker(&self, slot: Slot) -> Result<Option<Marker>> {
@@ -150,17 +150,17 @@ impl SlotStore for EtcdStore {
             to.to_string(),
             None,
         )]);
-        Ok(self.ask(|| change.clone()).await.into_result()?.succeeded())
+        Ok(self.transact(|| change.clone()).await.into_result()?.succeeded())
     }
 
     async fn holds(&self, slot: Slot, key: Option<&Key>) -> Result<Vec<SlotHold>> {
         let names = key.map_or_else(|| self.prefix.slot(slot), |key| self.prefix.queue(key));
-        let found = self.get(&names, txn::eldest_first()).await?;
+        let found = self.get(&names, txn::oldest_first()).await?;
         let mut queues = std::collections::HashSet::new();
         let mut holds = Vec::new();
         for entry in found.kvs() {
-            let is_first = queues.insert(queue_of(&txn::text(entry)).to_owned());
-            let hold = self.read_hold(slot, entry)?;
+            let is_first = queues.insert(queue_of(&txn::name_of(entry)).to_owned());
+            let hold = self.parse_hold(slot, entry)?;
             if is_first || hold.copy.is_some() {
                 holds.push(hold);
             }
@@ -174,10 +174,10 @@ impl SlotStore for EtcdStore {
             let value = copy_value(copy).expect("a copy has a label");
             TxnOp::put(names::entry(&self.prefix.queue(&copy.key), copy.owner), value, None)
         };
-        for some in copies.chunks(MOST_COPIES) {
-            let puts: Vec<_> = some.iter().map(put).collect();
+        for chunk in copies.chunks(MAX_COPIES_PER_TRANSACTION) {
+            let puts: Vec<_> = chunk.iter().map(put).collect();
             let puts = Txn::new().when([is_marked(&marker, Some(preparing))]).and_then(puts);
-            if !self.ask(|| puts.clone()).await.into_result()?.succeeded() {
+            if !self.transact(|| puts.clone()).await.into_result()?.succeeded() {
                 return Ok(false);
             }
         }
@@ -190,7 +190,7 @@ impl SlotStore for EtcdStore {
         let drop = Txn::new()
             .when([Compare::value(name.as_str(), CompareOp::Equal, value)])
             .and_then([TxnOp::delete(name, None)]);
-        self.ask(|| drop.clone()).await.into_result().map(|_| ())
+        self.transact(|| drop.clone()).await.into_result().map(|_| ())
     }
 }
 
@@ -205,8 +205,7 @@ impl MovableQueue for EtcdStore {
         let name = names::entry(&self.prefix.queue(claim.key()), claim.owner());
         let slot = Slot::of(claim.key());
         let marker = self.prefix.marker(slot);
-        // The lease that the entry must have, so that no late copy of this request gives the entry back to an older
-        // session.
+        // The lease that the entry must have, so that a delayed request can't attach it to an older session again.
         let mut from_lease = 0;
         loop {
             let put = PutOptions::new().with_lease(session.lease);
@@ -225,11 +224,11 @@ impl MovableQueue for EtcdStore {
                     TxnOp::get(marker.as_str(), None),
                 ]);
             let adopted = |created| Entry::adopted(name.clone(), created);
-            let reply = self.ask(|| adopt.clone()).await;
+            let reply = self.transact(|| adopt.clone()).await;
             if reply.result.as_ref().is_err_and(Failure::is_out_of_space) {
-                // etcd may notice that its database is full only after it has changed the entry.
-                let look = || txn::look_at_all(iter::once(&*name));
-                let found = self.ask(look).await.into_result();
+                // etcd may detect that its database is full only after it has changed the entry.
+                let read = || txn::read_all(iter::once(&*name));
+                let found = self.transact(read).await.into_result();
                 let found = found.map_err(|error| error.with_effect(Effect::Possible))?;
                 let entries = txn::gets(&found).into_iter().flat_map(|mut get| get.take_kvs());
                 if let Some(entry) = entries.into_iter().find(|entry| entry.lease() == session.lease) {
@@ -237,9 +236,9 @@ impl MovableQueue for EtcdStore {
                 }
             }
             let effect = reply.effect;
-            let answer = reply.into_result()?;
+            let response = reply.into_result()?;
             let found: Vec<_> =
-                txn::gets(&answer).into_iter().map(|mut get| get.take_kvs().into_iter().next()).collect();
+                txn::gets(&response).into_iter().map(|mut get| get.take_kvs().into_iter().next()).collect();
             match found.as_slice() {
                 [Some(entry)] => return Ok(Some(adopted(entry.create_revision()))),
                 [Some(entry), _] if entry.lease() == session.lease => {

@@ -1,4 +1,4 @@
-//! The format of what is stored and sent.
+//! The key names, lease IDs and transactions that represent locks in etcd.
 
 pub(crate) mod lease_id;
 pub(crate) mod names;

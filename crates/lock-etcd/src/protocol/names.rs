@@ -6,11 +6,11 @@ use lock_core::{
     movable::Slot,
 };
 
-/// The prefix of all names, checked.
+/// The validated prefix of all names.
 #[derive(Clone, Debug)]
 pub(crate) struct Prefix {
     text: String,
-    /// Whether the queues of a slot are together, so that they can be found.
+    /// Whether queues are grouped by shard slot, so that a migration can list them.
     pub(crate) by_slot: bool,
 }
 
@@ -35,8 +35,8 @@ impl Prefix {
         Err(Error::new(ErrorKind::InvalidInput, message).without_effect())
     }
 
-    /// Returns the beginning of the names of all entries for `key`: `<prefix>/<key>:`, or `<prefix>/<slot>/<key>:` if
-    /// the queues of a slot are together.
+    /// Returns the common prefix of all entries for `key`: `<prefix>/<key>:`, or `<prefix>/<slot>/<key>:` if queues are
+    /// grouped by slot.
     pub(crate) fn queue(&self, key: &Key) -> String {
         let encoded = encoded(key);
         if self.by_slot {
@@ -70,33 +70,31 @@ impl Prefix {
         format!("{}/{id}/", self.permits(permit))
     }
 
-    /// Returns the name of the key with which a session fences off its own late requests. The name is in no queue,
-    /// since no lock has an empty key.
+    /// Returns the name of the key that a session uses to invalidate its delayed requests. It isn't part of any queue,
+    /// because a lock's key can't be empty.
     pub(crate) fn fence(&self, lease: i64) -> String {
         format!("{}//{lease:x}", self.text)
     }
 
-    /// Returns the name of the key that contains the id of the cluster. The name is in no queue either, and no fence
-    /// has it.
+    /// Returns the name of the key that stores the cluster ID. It can't collide with a queue or a fence.
     pub(crate) fn identity(&self) -> String {
         format!("{}//cluster", self.text)
     }
 
-    /// Returns the name of the record of the last run under `key`: `<prefix>//run/<key>`. No queue, fence or marker has
-    /// such a name.
+    /// Returns the name of the run history of `key`: `<prefix>//run/<key>`. It can't collide with a queue, a fence or a
+    /// marker.
     pub(crate) fn record(&self, key: &Key) -> String {
         format!("{}//run/{}", self.text, encoded(key))
     }
 
-    /// Returns the name of the text of the last eviction from `key`: `<prefix>//evicted/<key>`.
+    /// Returns the name of the last eviction record of `key`: `<prefix>//evicted/<key>`.
     pub(crate) fn eviction(&self, key: &Key) -> String {
         format!("{}//evicted/{}", self.text, encoded(key))
     }
 
-    /// Returns the ranges of names, the end of each not included, in which all queues are: they leave out what begins
-    /// with two slashes, of which there may be much.
+    /// Returns the half-open ranges that contain all queues. They skip `<prefix>//`, which may contain many keys.
     pub(crate) fn queues(&self) -> [(String, String); 2] {
-        // `0` follows the slash in the order of names.
+        // `0` follows the slash in ASCII.
         let Self { text, .. } = self;
         [(format!("{text}/"), format!("{text}//")), (format!("{text}/0"), format!("{text}0"))]
     }
@@ -108,25 +106,24 @@ impl Prefix {
         (!self.by_slot).then(|| (start.clone(), start + "\x7f"))
     }
 
-    /// Returns the key of a queue; `None` if the name is not that of a queue of ours.
+    /// Returns the key of a queue, or `None` if `queue` is not the name of a queue under this prefix.
     pub(crate) fn key_of(&self, queue: &str) -> Option<Key> {
         let name = queue.strip_prefix(&self.text)?.strip_prefix('/')?.strip_suffix(END_OF_KEY)?;
         let encoded = if self.by_slot { name.split_once('/')?.1 } else { name };
         Key::from_percent_encoded(encoded).filter(|key| self.queue(key) == queue)
     }
 
-    /// Puts the queues of a slot together, so that they can be found.
+    /// Groups queues by shard slot, so that a migration can list them.
     pub(crate) fn by_slot(self) -> Self {
         Self { by_slot: true, ..self }
     }
 
-    /// Returns the beginning of the names of all queues of a slot: `<prefix>/<slot>/`.
+    /// Returns the common prefix of all queues in a slot: `<prefix>/<slot>/`.
     pub(crate) fn slot(&self, slot: Slot) -> String {
         format!("{}/{:02x}/", self.text, slot.index())
     }
 
-    /// Returns the beginning of the names of all markers. No fence has such a name: a fence has no slash behind the
-    /// first two.
+    /// Returns the common prefix of all markers. It can't collide with a fence, whose name has no slash after `//`.
     pub(crate) fn markers(&self) -> String {
         format!("{}//slot/", self.text)
     }
@@ -178,8 +175,8 @@ mod tests {
     }
 
     #[test]
-    fn names_are_readable_and_stay_as_they_are() {
-        // Changing these would let two versions of a program hold one lock at once.
+    fn names_are_readable_and_stable() {
+        // Changing these would let two versions of an application hold the same lock at the same time.
         assert_eq!(queue("lock", "orders/42"), "lock/orders%2F42:");
         assert_eq!(queue("shop/locks", "a:b\r\n%é"), "shop/locks/a%3Ab%0D%0A%25%C3%A9:");
         assert_eq!(queue_of("lock/a:0123"), "lock/a:");
@@ -210,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_prefixes_are_refused() {
+    fn invalid_prefixes_are_rejected() {
         for bad in ["", "a:b", "a b", "a\n", "é", &"x".repeat(257)] {
             assert_eq!(Prefix::new(bad).unwrap_err().kind(), ErrorKind::InvalidInput, "{bad:?}");
         }

@@ -1,4 +1,4 @@
-//! Whether the slot of a key is open: a condition of each entry, and a part of each look by a waiter.
+//! Checks that a key's shard slot is open, both when an entry is created and whenever a waiter reads its position.
 
 use etcd_client::{Compare, CompareOp, GetOptions, GetResponse, KeyValue, TxnOp};
 use lock_core::{
@@ -9,21 +9,23 @@ use lock_core::{
 
 use crate::protocol::names::Prefix;
 
+/// The condition that a slot is open in the expected epoch.
 #[derive(Clone, Debug)]
 pub(crate) struct OpenSlot {
     name: String,
     expected: ExpectedSlot,
 }
 
+/// The marker that a read returned instead of the expected one, if any.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Found(Option<String>);
+pub(crate) struct StoredMarker(Option<String>);
 
 impl OpenSlot {
     pub(crate) fn new(prefix: &Prefix, expected: ExpectedSlot) -> Self {
         Self { name: prefix.marker(expected.slot()), expected }
     }
 
-    /// Returns the value of an entry, which tells the epoch of the entry's token.
+    /// Returns the value for an entry, which contains the epoch of its fencing token.
     pub(crate) fn value(&self) -> String {
         format!("epoch:{}", self.expected.epoch())
     }
@@ -32,27 +34,27 @@ impl OpenSlot {
         Compare::value(self.name.as_str(), CompareOp::Equal, self.expected.marker().to_string())
     }
 
-    pub(crate) fn look(&self, local: bool) -> TxnOp {
-        TxnOp::get(self.name.as_str(), local.then(|| GetOptions::new().with_serializable()))
+    pub(crate) fn read(&self, serializable: bool) -> TxnOp {
+        TxnOp::get(self.name.as_str(), serializable.then(|| GetOptions::new().with_serializable()))
     }
 
-    pub(crate) fn check(&self, found: Option<&GetResponse>) -> Result<(), Found> {
+    pub(crate) fn check(&self, found: Option<&GetResponse>) -> Result<(), StoredMarker> {
         let text = found.and_then(|found| found.kvs().first()).map(value);
         if text.as_ref().is_some_and(|text| *text == self.expected.marker().to_string()) {
             return Ok(());
         }
-        Err(Found(text))
+        Err(StoredMarker(text))
     }
 
-    /// Makes the error of a waiter that found the slot not open. An entry behind another is void then, and an entry
-    /// that became first may have done so too late.
-    pub(crate) fn void(&self, found: &Found) -> Error {
+    /// Returns the error for a waiter whose slot is no longer open. Its entry is invalid even if it is now first,
+    /// because it may have reached the front too late.
+    pub(crate) fn not_open_error(&self, found: &StoredMarker) -> Error {
         let slot = self.expected.slot();
         found.marker().map_or_else(|error| error, |marker| NotOpen { slot, marker }.error(Effect::Possible))
     }
 }
 
-impl Found {
+impl StoredMarker {
     pub(crate) fn marker(&self) -> Result<Option<Marker>> {
         self.0.as_deref().map(str::parse).transpose()
     }

@@ -1,4 +1,4 @@
-//! The transactions of the lock, and what their answers say.
+//! Builds the transactions of the lock protocol, and parses their responses.
 
 use etcd_client::{
     Compare, CompareOp, DeleteOptions, GetOptions, GetResponse, KeyValue, PutOptions, SortOrder, SortTarget,
@@ -12,42 +12,43 @@ use lock_core::{
 
 use crate::protocol::{
     names::{end_of_conflicts, is_reader, queue_of},
-    slot::{Found, OpenSlot},
+    slot::{OpenSlot, StoredMarker},
 };
 
 /// A create revision that no key has.
 const NEVER_CREATED: i64 = -1;
 
+/// The response to a transaction, which may have been part of a batch, and the revision at which it was executed.
 #[derive(Debug)]
-pub(crate) struct Answered {
-    pub(crate) answer: TxnResponse,
+pub(crate) struct Executed {
+    pub(crate) response: TxnResponse,
     pub(crate) revision: i64,
 }
 
-impl From<TxnResponse> for Answered {
-    fn from(answer: TxnResponse) -> Self {
-        Self { revision: revision(&answer), answer }
+impl From<TxnResponse> for Executed {
+    fn from(response: TxnResponse) -> Self {
+        Self { revision: revision(&response), response }
     }
 }
 
 #[derive(Debug)]
 pub(crate) enum EnterReply {
-    /// The claim has a new entry since the revision `created`, with `before` conflicting entries before its own.
+    /// The entry was created at the revision `created`, with `before` conflicting entries ahead of it.
     New { created: i64, position: Position, before: i64 },
-    /// The claim had its entry already: an earlier copy of the request was executed.
-    Before { created: i64 },
-    /// Requests of the session must name this fence now.
+    /// The entry already exists, because an earlier attempt was executed.
+    Existing { created: i64 },
+    /// The session's fence has changed. Requests must now specify this revision.
     Fenced(i64),
     /// The claim does not wait, and the queue has a conflicting entry.
     Busy,
     /// The slot of the key is not open as the claim expects.
-    NotOpen(Found),
+    NotOpen(StoredMarker),
 }
 
-/// Puts an entry with this value at the end of its queue. Without `wait`, this only happens if no entry
-/// conflicts with it. The same step deletes the ticket whose name starts with `ticket`.
+/// Appends an entry to its queue. Without `wait`, this only happens if no entry conflicts with it. The same transaction
+/// deletes the ticket whose name starts with `ticket`.
 ///
-/// The fence stops copies of the request that arrive after an undo; see [`leave_and_fence`].
+/// The fence makes the request fail if it arrives after the claim's cleanup; see [`delete_and_fence`].
 pub(crate) fn enter(
     (entry, value): (&str, &str),
     fence: (&str, i64),
@@ -66,7 +67,7 @@ pub(crate) fn enter(
     }
     if wait {
         // This finds the predecessor, after the new entry if that is a writer. The count shows whether there are more.
-        then.push(TxnOp::get(queue, Some(youngest_conflicts(entry))));
+        then.push(TxnOp::get(queue, Some(newest_conflicts(entry))));
     } else {
         // Every existing key has a create revision above 0, so only an empty range fulfils this.
         conditions
@@ -76,12 +77,12 @@ pub(crate) fn enter(
     conditions.extend(slot.map(OpenSlot::condition));
     let keys_only = || Some(GetOptions::new().with_keys_only());
     let mut otherwise = vec![TxnOp::get(entry, keys_only()), TxnOp::get(fence.0, keys_only())];
-    otherwise.extend(slot.map(|slot| slot.look(false)));
+    otherwise.extend(slot.map(|slot| slot.read(false)));
     Txn::new().when(conditions).and_then(then).or_else(otherwise)
 }
 
-/// Asks for the two youngest entries that conflict with `entry`. A writer's own entry counts as one of them.
-fn youngest_conflicts(entry: &str) -> GetOptions {
+/// Selects the two newest entries that conflict with `entry`. A writer's own entry counts as one of them.
+fn newest_conflicts(entry: &str) -> GetOptions {
     GetOptions::new()
         .with_range(end_of_conflicts(entry))
         .with_sort(SortTarget::Create, SortOrder::Descend)
@@ -89,23 +90,29 @@ fn youngest_conflicts(entry: &str) -> GetOptions {
         .with_keys_only()
 }
 
-pub(crate) fn entered(answered: &Answered, entry: &str, fence: i64, slot: Option<&OpenSlot>) -> EnterReply {
-    let Answered { answer, revision } = answered;
-    let gets = gets(answer);
-    if answer.succeeded() {
+/// Parses the response to [`enter`].
+pub(crate) fn parse_enter(
+    executed: &Executed,
+    entry: &str,
+    fence: i64,
+    slot: Option<&OpenSlot>,
+) -> EnterReply {
+    let Executed { response, revision } = executed;
+    let gets = gets(response);
+    if response.succeeded() {
         let is_listed: bool = !is_reader(entry);
         let before = gets.first().map_or(0, |queue| queue.count() - i64::from(is_listed));
         let predecessor = gets.first().and_then(|queue| {
             let predecessor: &KeyValue = queue.kvs().get(usize::from(is_listed))?;
-            Some(Predecessor { name: text(predecessor), is_first: before == 1 })
+            Some(Predecessor { name: name_of(predecessor), is_first: before == 1 })
         });
         let position = predecessor.map_or(Position::First, Position::Behind);
         return EnterReply::New { created: *revision, position, before };
     }
     let found = |index: usize| gets.get(index).and_then(|get: &GetResponse| get.kvs().first());
     match (found(0), found(1).map_or(0, KeyValue::mod_revision)) {
-        (Some(entry), _) => EnterReply::Before { created: entry.create_revision() },
-        (None, present) if present != fence => EnterReply::Fenced(present),
+        (Some(entry), _) => EnterReply::Existing { created: entry.create_revision() },
+        (None, current) if current != fence => EnterReply::Fenced(current),
         (None, _) => {
             let checked = slot.map_or(Ok(()), |slot| slot.check(gets.get(2)));
             checked.map_or_else(EnterReply::NotOpen, |()| EnterReply::Busy)
@@ -113,40 +120,42 @@ pub(crate) fn entered(answered: &Answered, entry: &str, fence: i64, slot: Option
     }
 }
 
-/// Deletes an entry that was certainly made, and whose request has no late copies.
-pub(crate) fn leave(entry: &str, created: i64) -> Txn {
+/// Deletes an entry if its create revision is `created`. No delayed request to create it may be in flight.
+pub(crate) fn delete_if_created_at(entry: &str, created: i64) -> Txn {
     Txn::new()
         .when([Compare::create_revision(entry, CompareOp::Equal, created)])
         .and_then([TxnOp::delete(entry, None)])
 }
 
-/// Deletes an entry whose request may have late copies. None of them is executed after this: all have an older fence,
-/// and a lease that is over takes no keys. With `spares_copies`, an entry without a lease stays, because it is the copy
-/// of a hold that has come back.
-pub(crate) fn leave_and_fence(entry: &str, fence: &str, lease: i64, spares_copies: bool) -> Txn {
+/// Deletes an entry that a delayed request could create again. All such requests fail afterward, because they specify
+/// an older fence revision, or because their lease has expired.
+///
+/// With `preserves_copies`, an entry without a lease is not deleted, because it is the copy of a lock that was migrated
+/// back to this cluster.
+pub(crate) fn delete_and_fence(entry: &str, fence: &str, lease: i64, preserves_copies: bool) -> Txn {
     let fence = TxnOp::put(fence, "", Some(PutOptions::new().with_lease(lease)));
-    let leave = [TxnOp::delete(entry, None), fence.clone()];
-    if !spares_copies {
-        return Txn::new().and_then(leave);
+    let operations = [TxnOp::delete(entry, None), fence.clone()];
+    if !preserves_copies {
+        return Txn::new().and_then(operations);
     }
-    Txn::new().when([Compare::lease(entry, CompareOp::Greater, 0)]).and_then(leave).or_else([fence])
+    Txn::new().when([Compare::lease(entry, CompareOp::Greater, 0)]).and_then(operations).or_else([fence])
 }
 
-/// Deletes an entry if it is there. A full database takes this request too, from etcd 3.4.20 and 3.5.7 on.
+/// Deletes an entry if it exists. Since etcd 3.4.20 and 3.5.7, this also works when the database is full.
 pub(crate) fn delete(entry: &str) -> Txn {
     Txn::new().and_then([TxnOp::delete(entry, None)])
 }
 
-pub(crate) fn left(answer: &TxnResponse) -> bool {
-    let deleted = answer.op_responses().into_iter().find_map(|response| match response {
+pub(crate) fn was_deleted(response: &TxnResponse) -> bool {
+    let deleted = response.op_responses().into_iter().find_map(|operation| match operation {
         TxnOpResponse::Delete(delete) => Some(delete.deleted() > 0),
         _ => None,
     });
-    answer.succeeded() && deleted == Some(true)
+    response.succeeded() && deleted == Some(true)
 }
 
-/// The conditions of a hold: the entry is there as it was made at `created`, and still bound to the lease of its
-/// session. Who ends a hold binds its entry to another lease first.
+/// Returns the conditions under which a lock is held: its entry has the create revision `created`, and is still
+/// attached to the session's lease. An eviction starts by attaching the entry to another lease.
 pub(crate) fn is_held(entry: &str, created: i64, lease: i64) -> [Compare; 2] {
     [
         Compare::create_revision(entry, CompareOp::Equal, created),
@@ -154,30 +163,31 @@ pub(crate) fn is_held(entry: &str, created: i64, lease: i64) -> [Compare; 2] {
     ]
 }
 
-/// Succeeds if the entry is still held. The deletion makes the transaction a write, in which a majority takes part. It
-/// is of a name that nothing has: a late copy of this question may arrive when another claim uses the entry's name
-/// again.
+/// Succeeds if the entry is still held.
+///
+/// The deletion turns the transaction into a write, which requires a quorum. It targets a name that doesn't exist,
+/// because this request may be delayed until another claim has reused the entry's name.
 pub(crate) fn verify(entry: &str, created: i64, lease: i64) -> Txn {
     Txn::new().when(is_held(entry, created, lease)).or_else([TxnOp::delete(format!("{entry}?"), None)])
 }
 
-/// Keeps `text` as the `record` of the last run if this [is held](is_held). So a late copy of this request does
-/// nothing. An empty text leaves no record.
+/// Stores `text` as the run history if the lock [is held](is_held), so a delayed request has no effect. An empty text
+/// deletes the record.
 pub(crate) fn write_record(record: &str, held: [Compare; 2], text: &str) -> Txn {
     let write = if text.is_empty() { TxnOp::delete(record, None) } else { TxnOp::put(record, text, None) };
     Txn::new().when(held).and_then([write])
 }
 
-/// Replaces the value of an entry if it [is held](is_held). So a delayed copy of this request does nothing.
+/// Replaces the value of an entry if it [is held](is_held), so a delayed request has no effect.
 pub(crate) fn rewrite(entry: &str, created: i64, lease: i64, value: &str) -> Txn {
     let put: TxnOp = TxnOp::put(entry, value, Some(PutOptions::new().with_lease(lease)));
     Txn::new().when(is_held(entry, created, lease)).and_then([put])
 }
 
-/// Looks at `key`. The server refuses a user without the right to write at `never_made`, a name that no key has.
-pub(crate) fn look_as_writer(key: &str, never_made: &str) -> Txn {
+/// Reads `key`, but fails unless the user is allowed to write `unused_name`, which must not exist.
+pub(crate) fn read_as_writer(key: &str, unused_name: &str) -> Txn {
     let otherwise = [TxnOp::get(key, None)];
-    leave(never_made, NEVER_CREATED).or_else(otherwise)
+    delete_if_created_at(unused_name, NEVER_CREATED).or_else(otherwise)
 }
 
 pub(crate) fn write_once(key: &str, value: &str) -> Txn {
@@ -187,83 +197,86 @@ pub(crate) fn write_once(key: &str, value: &str) -> Txn {
         .or_else([TxnOp::get(key, None)])
 }
 
-pub(crate) fn look(entry: &str, slot: Option<&OpenSlot>, local: bool) -> Txn {
+pub(crate) fn read_entry(entry: &str, slot: Option<&OpenSlot>, serializable: bool) -> Txn {
     Txn::new().and_then(
-        slot.map(|slot| slot.look(local)).into_iter().chain([get(entry, local)]).collect::<Vec<_>>(),
+        slot.map(|slot| slot.read(serializable))
+            .into_iter()
+            .chain([get(entry, serializable)])
+            .collect::<Vec<_>>(),
     )
 }
 
-/// Looks whether the entry exists, and which conflicting entries are directly before it.
-pub(crate) fn look_ahead(entry: &str, created: i64, slot: Option<&OpenSlot>, local: bool) -> Txn {
-    let mut before = youngest_conflicts(entry).with_max_create_revision(created - 1);
-    if local {
+/// Reads the entry and the conflicting entries directly ahead of it.
+pub(crate) fn read_position(entry: &str, created: i64, slot: Option<&OpenSlot>, serializable: bool) -> Txn {
+    let mut before = newest_conflicts(entry).with_max_create_revision(created - 1);
+    if serializable {
         before = before.with_serializable();
     }
-    let looks = [get(entry, local), TxnOp::get(queue_of(entry), Some(before))];
-    Txn::new().and_then(slot.map(|slot| slot.look(local)).into_iter().chain(looks).collect::<Vec<_>>())
+    let reads = [get(entry, serializable), TxnOp::get(queue_of(entry), Some(before))];
+    Txn::new().and_then(slot.map(|slot| slot.read(serializable)).into_iter().chain(reads).collect::<Vec<_>>())
 }
 
-/// Returns the position of the entry that was made at `created`, as such a look found it. If the slot is not open any
-/// more, the entry is void.
-pub(crate) fn position(answer: &TxnResponse, created: i64, slot: Option<&OpenSlot>) -> Result<Position> {
-    let mut found = gets(answer);
+/// Parses the response to [`read_entry`] or [`read_position`] for the entry whose create revision is `created`. Fails
+/// if the slot is no longer open, which invalidates the entry.
+pub(crate) fn position(response: &TxnResponse, created: i64, slot: Option<&OpenSlot>) -> Result<Position> {
+    let mut found = gets(response);
     if let Some(slot) = slot {
-        slot.check(Some(&found.remove(0))).map_err(|found| slot.void(&found))?;
+        slot.check(Some(&found.remove(0))).map_err(|found| slot.not_open_error(&found))?;
     }
-    let is_there = found.first().is_some_and(|own| is_older(own, created + 1));
-    Ok(match (is_there, found.get(1).map(GetResponse::kvs)) {
+    let exists = found.first().is_some_and(|own| is_older(own, created + 1));
+    Ok(match (exists, found.get(1).map(GetResponse::kvs)) {
         (false, _) => Position::Gone,
         (true, None | Some([])) => Position::First,
         (true, Some(before @ [predecessor, ..])) => {
-            Position::Behind(Predecessor { name: text(predecessor), is_first: before.len() == 1 })
+            Position::Behind(Predecessor { name: name_of(predecessor), is_first: before.len() == 1 })
         }
     })
 }
 
-/// Looks at all `keys`. A server that is cut off from the others cannot answer.
-pub(crate) fn look_at_all<'a>(keys: impl Iterator<Item = &'a str>) -> Txn {
+/// Reads all `keys` with a quorum, so a partitioned member can't respond.
+pub(crate) fn read_all<'a>(keys: impl Iterator<Item = &'a str>) -> Txn {
     Txn::new().and_then(keys.map(|key| TxnOp::get(key, None)).collect::<Vec<_>>())
 }
 
-/// Asks for all entries of a queue, the eldest first.
-pub(crate) fn eldest_first() -> GetOptions {
+/// Selects all entries of a queue, oldest first.
+pub(crate) fn oldest_first() -> GetOptions {
     GetOptions::new().with_prefix().with_sort(SortTarget::Create, SortOrder::Ascend)
 }
 
-fn get(key: &str, local: bool) -> TxnOp {
+fn get(key: &str, serializable: bool) -> TxnOp {
     let options = GetOptions::new().with_keys_only();
-    TxnOp::get(key, Some(if local { options.with_serializable() } else { options }))
+    TxnOp::get(key, Some(if serializable { options.with_serializable() } else { options }))
 }
 
-pub(crate) fn gets(answer: &TxnResponse) -> Vec<GetResponse> {
-    let gets = answer.op_responses().into_iter().filter_map(|response| match response {
+pub(crate) fn gets(response: &TxnResponse) -> Vec<GetResponse> {
+    let gets = response.op_responses().into_iter().filter_map(|operation| match operation {
         TxnOpResponse::Get(get) => Some(get),
         _ => None,
     });
     gets.collect()
 }
 
-/// Returns whether the found key was made before the revision `before`. A younger key is another entry with the same
+/// Returns whether the key was created before the revision `before`. A newer key is a different entry with the same
 /// name.
 pub(crate) fn is_older(found: &GetResponse, before: i64) -> bool {
     found.kvs().first().is_some_and(|found| found.create_revision() < before)
 }
 
-/// Returns whether the found entry has no lease, so that nothing will end it. The copy of a hold that moves does not
-/// count: it has no lease for a while, and its value says so.
-pub(crate) fn is_endless(found: &GetResponse) -> bool {
+/// Returns whether the entry has no lease, and would therefore never expire. This excludes the copy of a migrating
+/// lock, which is recognized by its value and only temporarily has no lease.
+pub(crate) fn has_no_lease(found: &GetResponse) -> bool {
     found.kvs().first().is_some_and(|found| found.lease() == 0 && !found.value().starts_with(b"copy:"))
 }
 
-pub(crate) fn is_bound_to(found: &GetResponse, lease: i64) -> bool {
+pub(crate) fn is_attached_to(found: &GetResponse, lease: i64) -> bool {
     found.kvs().first().is_some_and(|found| found.lease() == lease)
 }
 
-pub(crate) fn revision(answer: &TxnResponse) -> i64 {
-    answer.header().map_or(0, |header| header.revision())
+pub(crate) fn revision(response: &TxnResponse) -> i64 {
+    response.header().map_or(0, |header| header.revision())
 }
 
-pub(crate) fn text(entry: &KeyValue) -> String {
+pub(crate) fn name_of(entry: &KeyValue) -> String {
     String::from_utf8_lossy(entry.key()).into_owned()
 }
 
@@ -276,7 +289,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_late_question_about_a_hold_deletes_no_entry_that_has_its_name_again() -> Result<()> {
+    async fn delayed_verify_does_not_delete_an_entry_that_reuses_the_name() -> Result<()> {
         let etcd = Etcd::start()?;
         let mut client = Client::connect([etcd.url()], None).await?;
         let name = format!("lock/orders:{:032x}", 7);
@@ -286,7 +299,7 @@ mod tests {
         client.delete(name.as_str(), None).await?;
         client.put(name.as_str(), "", None).await?;
         ensure!(!client.txn(verify(&name, created, 0)).await?.succeeded(), "this entry is another claim's");
-        ensure!(client.get(name, None).await?.count() == 1, "and stays");
+        ensure!(client.get(name, None).await?.count() == 1, "the other claim's entry was deleted");
         Ok(())
     }
 
@@ -304,21 +317,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_late_record_changes_nothing_though_another_entry_has_the_name_of_its_holder() -> Result<()> {
+    async fn delayed_record_write_fails_if_the_entry_name_was_reused() -> Result<()> {
         let etcd = Etcd::start()?;
         let mut client = Client::connect([etcd.url()], None).await?;
         let (record, name) = ("lock//run/orders", format!("lock/orders:{:032x}", 7));
         let mut holds = Vec::new();
         for run in ["1", "2"] {
             client.delete(name.as_str(), None).await?;
-            let made = client.put(name.as_str(), "", None).await?;
-            holds.push(made.header().map_or(0, |header| header.revision()));
+            let put = client.put(name.as_str(), "", None).await?;
+            holds.push(put.header().map_or(0, |header| header.revision()));
             let held = is_held(&name, *holds.last().unwrap(), 0);
             ensure!(client.txn(write_record(record, held, run)).await?.succeeded());
         }
-        let late = write_record(record, is_held(&name, holds[0], 0), "1");
-        ensure!(!client.txn(late).await?.succeeded(), "it is late");
-        ensure!(client.get(record, None).await?.kvs()[0].value() == b"2", "the record is the last");
+        let delayed = write_record(record, is_held(&name, holds[0], 0), "1");
+        ensure!(!client.txn(delayed).await?.succeeded(), "the delayed write succeeded");
+        ensure!(client.get(record, None).await?.kvs()[0].value() == b"2", "the record was overwritten");
         Ok(())
     }
 }

@@ -1,10 +1,9 @@
-//! Attempts to enter a queue, which outlast callers that give up.
+//! Acquires a lock by adding an entry to its queue.
 //!
-//! Callers that give up early are the normal case, and the request is mostly answered soon after. So a request that was
-//! sent goes on in the background, and the undo waits for the outcome: there may be nothing to undo, and otherwise a
-//! plain deletion will do. Only if no answer comes does the undo change the fence, which costs the other claims of the
-//! session a further request each. A request that still waits for others to go with is dropped, and leaves nothing to
-//! undo.
+//! Callers are often cancelled shortly before the response arrives. A request that has been sent therefore continues in
+//! the background, and the cleanup waits for its outcome: either there is nothing to clean up, or a plain deletion is
+//! sufficient. The cleanup only changes the fence if no response arrives, because that costs each of the session's
+//! other claims an extra request. A request that is still waiting for its batch is dropped, and needs no cleanup.
 
 use std::sync::{
     Arc,
@@ -18,7 +17,7 @@ use lock_core::{
 use tokio::runtime::Handle;
 
 use crate::{
-    client::{Lanes, batch::Part},
+    client::{EtcdClient, batch::BatchItem},
     error::Failure,
     protocol::{
         slot::OpenSlot,
@@ -26,16 +25,16 @@ use crate::{
     },
     store::{
         entry::{Attempt, Entry, token},
-        name_pool::EntryNames,
+        name_pool::NamePool,
     },
 };
 
-/// With at least so many entries before a waiter, even a slow watch catches up before the waiter's turn comes.
-const FAR: i64 = 20;
+/// With at least this many entries ahead of a waiter, even a slow watch catches up before the waiter reaches the front.
+const NEAR_FRONT: i64 = 20;
 
 type Outcome = Result<Entered<Entry>>;
 
-/// The key that fences off late copies of a session's requests.
+/// The key that a session changes to invalidate its delayed requests.
 pub(crate) struct Fence {
     pub(crate) name: String,
     pub(crate) lease: i64,
@@ -43,54 +42,55 @@ pub(crate) struct Fence {
     pub(crate) revision: AtomicI64,
 }
 
-/// An attempt that goes on in `runtime` when this value is dropped before the end.
-pub(crate) struct Entering<'a> {
-    names: &'a EntryNames,
+/// An acquire in progress. If it is dropped after its request was sent, it continues on `runtime`.
+pub(crate) struct PendingAcquire<'a> {
+    names: &'a NamePool,
     owner: OwnerId,
     runtime: &'a Handle,
     attempt: Arc<Attempt>,
-    sending: Option<BoxFuture<'static, Outcome>>,
+    request: Option<BoxFuture<'static, Outcome>>,
 }
 
-impl<'a> Entering<'a> {
+impl<'a> PendingAcquire<'a> {
     pub(crate) fn new(
-        names: &'a EntryNames,
+        names: &'a NamePool,
         owner: OwnerId,
         runtime: &'a Handle,
-        begin: impl FnOnce(Arc<Attempt>) -> BoxFuture<'static, Outcome>,
+        start: impl FnOnce(Arc<Attempt>) -> BoxFuture<'static, Outcome>,
     ) -> Self {
         let attempt = Arc::<Attempt>::default();
-        let sending = Some(begin(Arc::clone(&attempt)));
-        Self { names, owner, runtime, attempt, sending }
+        let request = Some(start(Arc::clone(&attempt)));
+        Self { names, owner, runtime, attempt, request }
     }
 
     pub(crate) async fn outcome(mut self) -> Outcome {
-        let outcome = self.sending.as_mut().expect("it is taken at the end only").await;
-        self.sending = None;
+        let outcome =
+            self.request.as_mut().expect("the request is only taken after completion or on drop").await;
+        self.request = None;
         outcome
     }
 }
 
-impl Drop for Entering<'_> {
+impl Drop for PendingAcquire<'_> {
     fn drop(&mut self) {
-        let Some(sending) = self.sending.take() else { return };
+        let Some(request) = self.request.take() else { return };
         let attempt = Arc::clone(&self.attempt);
-        attempt.is_given_up.store(true, Ordering::Release);
+        attempt.is_cancelled.store(true, Ordering::Release);
         if !attempt.is_sent.load(Ordering::Acquire) {
-            drop(sending);
-            // It may have been sent until then, and only now is it certain that it will not be.
+            drop(request);
+            // The request may have been sent just before the drop. Only now is the flag final.
             if !attempt.is_sent.load(Ordering::Acquire) {
                 let _ = attempt.outcome.set(Ok(Entered::Busy(Effect::None)));
-                self.names.given_up(self.owner, attempt);
+                self.names.mark_cancelled(self.owner, attempt);
             }
             return;
         }
-        self.names.given_up(self.owner, Arc::clone(&attempt));
-        self.runtime.spawn(async move { attempt.outcome.set(sending.await) });
-        // The caller's thread may compute from now on. The task that it woke last waits where no other thread takes it,
-        // and may be the one that drives the connection, until another task comes.
-        if let Ok(here) = Handle::try_current() {
-            here.spawn(async {});
+        self.names.mark_cancelled(self.owner, Arc::clone(&attempt));
+        self.runtime.spawn(async move { attempt.outcome.set(request.await) });
+        // The caller may block its thread from now on. The task that it woke last may be the one that drives the
+        // connection, and other threads can't steal it from the LIFO slot. Spawning another task displaces it.
+        if let Ok(runtime) = Handle::try_current() {
+            runtime.spawn(async {});
         }
     }
 }
@@ -98,7 +98,7 @@ impl Drop for Entering<'_> {
 /// Puts the entry `name` with this `value` into its queue for `claim`. `ticket` is the start of the name of the claim's
 /// ticket.
 pub(crate) async fn enter(
-    servers: Arc<Lanes>,
+    client: Arc<EtcdClient>,
     fence: Arc<Fence>,
     (name, value): (String, String),
     claim: Claim,
@@ -106,12 +106,12 @@ pub(crate) async fn enter(
     ticket: Option<String>,
     attempt: Arc<Attempt>,
 ) -> Outcome {
-    // An earlier request of this claim expected the slot in an older epoch. That epoch never comes back, so a late
-    // copy of that request fails.
-    let mut copies = Effect::None;
+    // Any earlier request for this claim expected the slot in an older epoch. Epochs never repeat, so such a request
+    // fails if it is delayed.
+    let mut delayed_requests = Effect::None;
     let (created, position, is_near) = loop {
         let revision = fence.revision.load(Ordering::Acquire);
-        let make = {
+        let build = {
             let (fence, value, waits, slot) =
                 (Arc::clone(&fence), value.clone(), claim.waits(), slot.clone());
             let ticket: Option<String> = ticket.clone();
@@ -120,48 +120,52 @@ pub(crate) async fn enter(
                 txn::enter((name, &value), (&fence.name, revision), fence.lease, waits, slot, ticket)
             })
         };
-        let enter =
-            Part { entry: name.clone(), make, writes: true, is_sent: Some(Arc::clone(&attempt.is_sent)) };
-        let reply = servers.ask_with_others(claim.key(), enter).await;
-        if reply.result.as_ref().is_err_and(Failure::is_end_of_lease) {
+        let enter = BatchItem {
+            entry: name.clone(),
+            build,
+            writes: true,
+            is_sent: Some(Arc::clone(&attempt.is_sent)),
+        };
+        let reply = client.transact_batched(claim.key(), enter).await;
+        if reply.result.as_ref().is_err_and(Failure::is_lease_not_found) {
             return Ok(Entered::SessionOver);
         }
-        copies = copies.and(reply.effect);
+        delayed_requests = delayed_requests.and(reply.effect);
         if reply.result.as_ref().is_err_and(Failure::is_out_of_space) {
-            // etcd may notice that its database is full only after it has made the entry.
-            let deleted = servers.delete_alone(&name).await.into_result();
+            // etcd may detect that its database is full only after it has created the entry.
+            let deleted = client.delete_unbatched(&name).await.into_result();
             deleted.map_err(|error| error.with_effect(Effect::Possible))?;
         }
-        match txn::entered(&reply.into_result()?, &name, revision, slot.as_ref()) {
-            EnterReply::Fenced(present) => {
-                fence.revision.store(present, Ordering::Release);
-                // Late copies of this request have the old fence, so they fail too.
-                copies = Effect::None;
-                // The fence may be that of this claim's undo, after which nothing must be sent.
-                if attempt.is_given_up.load(Ordering::Acquire) {
+        match txn::parse_enter(&reply.into_result()?, &name, revision, slot.as_ref()) {
+            EnterReply::Fenced(current) => {
+                fence.revision.store(current, Ordering::Release);
+                // Delayed duplicates of this request have the old fence revision, so they fail too.
+                delayed_requests = Effect::None;
+                // This claim's own cleanup may have changed the fence, and nothing must be sent after that.
+                if attempt.is_cancelled.load(Ordering::Acquire) {
                     return Ok(Entered::Busy(Effect::None));
                 }
             }
-            EnterReply::New { created, position, before } => break (created, position, before < FAR),
-            // A claim that does not wait got the first entry, or none.
-            EnterReply::Before { created } if !claim.waits() => break (created, Position::First, true),
-            EnterReply::Before { created } => {
-                let look = |local| txn::look_ahead(&name, created, slot.as_ref(), local);
-                let found = servers.look(created, look).await.map_err(entered)?;
+            EnterReply::New { created, position, before } => break (created, position, before < NEAR_FRONT),
+            // A claim that doesn't wait only gets an entry if that is first.
+            EnterReply::Existing { created } if !claim.waits() => break (created, Position::First, true),
+            EnterReply::Existing { created } => {
+                let read = |serializable| txn::read_position(&name, created, slot.as_ref(), serializable);
+                let found = client.read_since(created, read).await.map_err(unreadable_queue_error)?;
                 break (created, txn::position(&found, created, slot.as_ref())?, true);
             }
-            EnterReply::Busy => return Ok(Entered::Busy(copies)),
+            EnterReply::Busy => return Ok(Entered::Busy(delayed_requests)),
             EnterReply::NotOpen(found) => {
-                return Ok(Entered::NotOpen { marker: found.marker()?, effect: copies });
+                return Ok(Entered::NotOpen { marker: found.marker()?, effect: delayed_requests });
             }
         }
     };
-    let is_left = AtomicBool::new(slot.is_some());
-    let entry = Entry { name, created, copies, is_near, is_left, slot };
+    let needs_condition = AtomicBool::new(slot.is_some());
+    let entry = Entry { name, created, delayed_requests, is_near, needs_condition, slot };
     Ok(Entered::Queued { entry, token: token(created), position })
 }
 
-fn entered(error: Error) -> Error {
+fn unreadable_queue_error(error: Error) -> Error {
     let message = "joined the lock's queue, but cannot read it";
     Error::new(error.kind(), message).with_source(error)
 }

@@ -1,4 +1,4 @@
-//! An entry in the queue of a key, and an attempt to make one.
+//! An entry in the queue of a key, and an attempt to create one.
 
 use std::sync::{Arc, atomic::AtomicBool};
 
@@ -15,30 +15,31 @@ use crate::protocol::slot::OpenSlot;
 pub struct Entry {
     pub(crate) name: String,
     pub(crate) created: i64,
-    /// Whether late copies of the request for the entry are possible.
-    pub(crate) copies: Effect,
-    /// Whether the turn may come before a watch that the server serves slowly tells of it.
+    /// Whether a request to create the entry may still be in flight.
+    pub(crate) delayed_requests: Effect,
+    /// Whether the entry may reach the front of the queue before a slow watch has caught up.
     pub(crate) is_near: bool,
-    /// Whether a deletion was already sent, or every deletion needs a condition.
-    pub(crate) is_left: AtomicBool,
-    /// The slot that must still be open when the waiter's turn comes. `None` without slots, and for a hold that was
-    /// taken over.
+    /// Whether a deletion must check the create revision. This is set once a deletion may have been sent, and from the
+    /// start in a sharded lock space.
+    pub(crate) needs_condition: AtomicBool,
+    /// The slot that must still be open when the waiter reaches the front. This is `None` without sharding, and for an
+    /// adopted lock.
     pub(crate) slot: Option<OpenSlot>,
 }
 
-/// What is known of an attempt whose caller may give up.
+/// The state of an acquire whose caller may be cancelled.
 #[derive(Default)]
 pub(crate) struct Attempt {
-    pub(crate) is_given_up: AtomicBool,
+    pub(crate) is_cancelled: AtomicBool,
     pub(crate) is_sent: Arc<AtomicBool>,
-    /// Set only if the caller has given up.
+    /// Only set if the caller was cancelled.
     pub(crate) outcome: SetOnce<Result<Entered<Entry>>>,
 }
 
 impl Entry {
     pub(crate) fn adopted(name: String, created: i64) -> Self {
-        let is_left = AtomicBool::new(true);
-        Self { name, created, copies: Effect::None, is_near: false, is_left, slot: None }
+        let needs_condition = AtomicBool::new(true);
+        Self { name, created, delayed_requests: Effect::None, is_near: false, needs_condition, slot: None }
     }
 }
 

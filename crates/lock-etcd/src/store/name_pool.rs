@@ -1,8 +1,8 @@
-//! Which names of entries a session may use again.
+//! The entry names that a session can safely reuse.
 //!
-//! etcd keeps every name until its history is compacted, and each look at a queue passes over all names that were ever
-//! in that queue. So a session uses names again. A name qualifies if the first request to delete its entry certainly
-//! did so: then no copy of that request, and none of the request for the entry, is under way.
+//! etcd retains every name until its history is compacted, and each read of a queue scans all names that were ever in
+//! it. A session therefore reuses names. A name only becomes free when the first deletion of its entry is confirmed,
+//! and no delayed request to create or delete that entry can be in flight.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -18,29 +18,29 @@ use crate::{
 };
 
 #[derive(Default)]
-pub(crate) struct EntryNames(Mutex<NamesState>);
+pub(crate) struct NamePool(Mutex<PoolState>);
 
 #[derive(Default)]
-struct NamesState {
+struct PoolState {
     /// Names that can be used again.
     free: Vec<String>,
     /// The names of claims that may or may not have an entry.
-    entering: HashMap<OwnerId, String>,
-    /// The attempts of claims whose callers gave up.
-    given_up: HashMap<OwnerId, Arc<Attempt>>,
-    /// The claims that are being undone with a change of the fence. A late copy of that undo may delete their names.
+    pending: HashMap<OwnerId, String>,
+    /// The attempts of claims whose callers were cancelled.
+    cancelled: HashMap<OwnerId, Arc<Attempt>>,
+    /// The claims whose cleanup changes the fence. A delayed cleanup request may still delete their names.
     fenced: HashSet<OwnerId>,
 }
 
-impl EntryNames {
+impl NamePool {
     /// How many free names are searched for a name of the same queue.
-    const MOST_LOOKED_AT: usize = 128;
+    const MAX_SEARCHED: usize = 128;
 
     /// Returns a name that starts with `stem`. Only the owner part of a free name is reused, because the stem
     /// determines the queue and the mode.
     pub(crate) fn take(&self, stem: &str, owner: OwnerId) -> String {
-        let NamesState { free, entering, .. } = &mut *self.0.lock();
-        let recent = free.len().saturating_sub(Self::MOST_LOOKED_AT);
+        let PoolState { free, pending, .. } = &mut *self.0.lock();
+        let recent = free.len().saturating_sub(Self::MAX_SEARCHED);
         let name = match free[recent..].iter().rposition(|name| stem_of(name) == stem) {
             Some(found) => free.swap_remove(recent + found),
             None => free.pop().map_or_else(
@@ -48,41 +48,42 @@ impl EntryNames {
                 |other| format!("{stem}{}", &other[stem_of(&other).len()..]),
             ),
         };
-        entering.insert(owner, name.clone());
+        pending.insert(owner, name.clone());
         name
     }
 
     /// Returns the name that was taken for the claim `owner`, unless the claim is settled.
-    pub(crate) fn entering(&self, owner: OwnerId) -> Option<String> {
-        self.0.lock().entering.get(&owner).cloned()
+    pub(crate) fn pending_name(&self, owner: OwnerId) -> Option<String> {
+        self.0.lock().pending.get(&owner).cloned()
     }
 
-    /// Forgets the claim `owner`, because its entry is known, or because the claim has no entry and never will. Returns
-    /// the name that was taken for the claim, unless a late copy of an undo may delete it.
-    pub(crate) fn settled(&self, owner: OwnerId) -> Option<String> {
+    /// Stops tracking the claim `owner`, because its entry is known, or because it has no entry and never will. Returns
+    /// the claim's name, unless a delayed cleanup request may delete it.
+    pub(crate) fn settle(&self, owner: OwnerId) -> Option<String> {
         let mut state = self.0.lock();
-        state.given_up.remove(&owner);
-        let (name, is_fenced) = (state.entering.remove(&owner), state.fenced.remove(&owner));
+        state.cancelled.remove(&owner);
+        let (name, is_fenced) = (state.pending.remove(&owner), state.fenced.remove(&owner));
         name.filter(|_| !is_fenced)
     }
 
-    /// Notes that `attempt` goes on without the caller of the claim `owner`.
-    pub(crate) fn given_up(&self, owner: OwnerId, attempt: Arc<Attempt>) {
-        self.0.lock().given_up.insert(owner, attempt);
+    /// Records that `attempt` continues after the caller of the claim `owner` was cancelled.
+    pub(crate) fn mark_cancelled(&self, owner: OwnerId, attempt: Arc<Attempt>) {
+        self.0.lock().cancelled.insert(owner, attempt);
     }
 
-    /// Returns the attempt of the claim `owner` if its caller gave up, and its outcome tells what is left to undo.
-    pub(crate) fn attempt(&self, owner: OwnerId) -> Option<Arc<Attempt>> {
+    /// Returns the attempt of a cancelled claim, whose outcome determines what to clean up. Returns `None` once the
+    /// claim is fenced.
+    pub(crate) fn cancelled_attempt(&self, owner: OwnerId) -> Option<Arc<Attempt>> {
         let state = self.0.lock();
-        state.given_up.get(&owner).filter(|_| !state.fenced.contains(&owner)).cloned()
+        state.cancelled.get(&owner).filter(|_| !state.fenced.contains(&owner)).cloned()
     }
 
-    /// Notes that the claim `owner` is undone with a change of the fence, whatever becomes of its attempt.
-    pub(crate) fn fenced(&self, owner: OwnerId) {
+    /// Records that the cleanup of the claim `owner` changes the fence, regardless of the outcome of its attempt.
+    pub(crate) fn mark_fenced(&self, owner: OwnerId) {
         self.0.lock().fenced.insert(owner);
     }
 
-    pub(crate) fn give_back(&self, name: String) {
+    pub(crate) fn recycle(&self, name: String) {
         self.0.lock().free.push(name);
     }
 }
@@ -92,12 +93,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_claim_that_was_undone_with_a_fence_leaves_nothing() {
-        let (names, owner) = (EntryNames::default(), OwnerId::parse(&"7".repeat(32)).unwrap());
+    fn fenced_claim_leaves_no_state_and_its_name_is_not_reused() {
+        let (names, owner) = (NamePool::default(), OwnerId::parse(&"7".repeat(32)).unwrap());
         names.take("queue/", owner);
-        names.fenced(owner);
-        assert_eq!(names.settled(owner), None, "a late copy of the undo may delete the name");
-        let NamesState { free, entering, given_up, fenced } = &*names.0.lock();
-        assert!(free.is_empty() && entering.is_empty() && given_up.is_empty() && fenced.is_empty());
+        names.mark_fenced(owner);
+        assert_eq!(names.settle(owner), None, "a delayed cleanup may delete the name");
+        let PoolState { free, pending, cancelled, fenced } = &*names.0.lock();
+        assert!(free.is_empty() && pending.is_empty() && cancelled.is_empty() && fenced.is_empty());
     }
 }

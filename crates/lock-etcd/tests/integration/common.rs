@@ -1,9 +1,9 @@
-//! What these tests have in common.
+//! Helpers for the integration tests.
 
 pub(crate) use std::{
     future::Future,
     pin::{Pin, pin},
-    task::{Context as Polled, Poll, Waker},
+    task::{Context as TaskContext, Poll, Waker},
     thread,
     time::Duration,
 };
@@ -23,22 +23,22 @@ pub(crate) use test_cluster::{
 };
 pub(crate) use tokio::{runtime, time};
 
-/// As short as etcd keeps a lease by default.
+/// The shortest TTL that etcd grants by default.
 pub(crate) const TTL: Scaled = Scaled::from_secs(2);
 
-/// A lease so long that neither a renewal nor its end falls into the test.
-pub(crate) fn long() -> Options {
+/// Returns options whose lease is neither renewed nor expires during a test.
+pub(crate) fn long_ttl() -> Options {
     Options::default().with_ttl(Duration::from_secs(600))
 }
 
-/// Long leases, and requests that give up within a test. A silent endpoint takes more than half of that time. The rest
-/// must do for a busy machine, on which the tests share one background thread.
-pub(crate) fn impatient() -> Options {
-    long().with_request_timeout(scaled(Duration::from_secs(6)))
+/// Returns options with a long TTL, whose requests time out during a test. An unresponsive endpoint uses up more than
+/// half of the timeout. The rest must be enough for a busy machine, where all tests share one background thread.
+pub(crate) fn short_timeout() -> Options {
+    long_ttl().with_request_timeout(scaled(Duration::from_secs(6)))
 }
 
-/// A lease, and requests, that outlast what a busy machine needs.
-pub(crate) fn patient() -> Options {
+/// Returns options whose TTL and request timeout are long enough for a busy machine.
+pub(crate) fn generous_timeouts() -> Options {
     Options::default()
         .with_ttl(scaled(Duration::from_secs(30)))
         .with_request_timeout(scaled(Duration::from_secs(5)))
@@ -48,12 +48,12 @@ pub(crate) async fn connect(endpoints: impl ToString, options: Options) -> lock_
     EtcdLocker::connect(endpoints.to_string(), options).await
 }
 
-/// A cluster in which a member that a busy machine holds up for a second causes no election.
-pub(crate) fn steady() -> EtcdBuilder {
+/// Configures a cluster that doesn't start an election if a member stalls for a second.
+pub(crate) fn stable_cluster() -> EtcdBuilder {
     Etcd::builder().flag("--election-timeout=1500")
 }
 
-/// An etcd, a proxy before it, and a locker behind the proxy.
+/// Starts a server, and connects a locker to it through a proxy.
 pub(crate) async fn proxied(options: Options) -> Result<(Etcd, Proxy, EtcdLocker)> {
     let etcd = Etcd::start()?;
     let proxy = Proxy::start(etcd.address())?;
@@ -61,24 +61,24 @@ pub(crate) async fn proxied(options: Options) -> Result<(Etcd, Proxy, EtcdLocker
     Ok((etcd, proxy, locks))
 }
 
-/// Asks until the answer is yes.
+/// Retries `probe` until it succeeds.
 pub(crate) async fn until<F: Future<Output = Result<()>>>(what: &str, probe: impl FnMut() -> F) {
     eventually(what, HANG_TIMEOUT.get(), probe).await;
 }
 
-/// Waits until a lock can be had, and gives it back.
-pub(crate) async fn usable(locks: &EtcdLocker, key: &str) {
+/// Waits until `key` can be acquired, and releases it.
+pub(crate) async fn assert_usable(locks: &EtcdLocker, key: &str) {
     until("a lock", || async { Ok(locks.lock(key).await?.release().await?) }).await;
 }
 
 /// Starts to wait for `key`, and returns once there are `before` entries before its own.
 pub(crate) async fn waiter(locks: &EtcdLocker, key: &str, before: usize) -> Waiter {
     let waiter = wait(locks, key);
-    queue_is(locks, key, before + 1).await;
+    wait_for_queue_len(locks, key, before + 1).await;
     waiter
 }
 
-pub(crate) async fn queue_is(locks: &EtcdLocker, key: &str, length: usize) {
+pub(crate) async fn wait_for_queue_len(locks: &EtcdLocker, key: &str, length: usize) {
     until("the queue", || async {
         let queue = locks.queue(key).await?;
         ensure!(queue.len() == length, "the queue of {key} is {queue:?}, not of length {length}");
@@ -87,28 +87,28 @@ pub(crate) async fn queue_is(locks: &EtcdLocker, key: &str, length: usize) {
     .await;
 }
 
-/// Waits until so many watches are there.
-pub(crate) async fn watched(etcd: &Etcd, watches: u64) {
+/// Waits until the server has this number of watches.
+pub(crate) async fn wait_for_watches(etcd: &Etcd, watches: u64) {
     becomes("watches", watches, || etcd.watches()).await;
 }
 
-/// Ends the session of the first in the queue of `key`, as an operator would.
+/// Revokes the session of the first entry in the queue of `key`, as an operator would.
 pub(crate) async fn revoke(etcd: &Etcd, locks: &EtcdLocker, key: &str) -> Result<()> {
-    etcd.revoke(locks.queue(key).await?.first().context("nobody is there")?.lease)
+    etcd.revoke(locks.queue(key).await?.first().context("the queue is empty")?.lease)
 }
 
-/// Says that the database is full, by `ACTIVATE`, or that there is space again, by `DEACTIVATE`.
+/// Raises (`ACTIVATE`) or clears (`DEACTIVATE`) the alarm for a full database.
 pub(crate) fn set_no_space(etcd: &Etcd, action: &str) -> Result<()> {
     let body = format!(r#"{{"action": "{action}", "memberID": "1", "alarm": "NOSPACE"}}"#);
     etcd.call("/v3/maintenance/alarm", &body).map(|_| ())
 }
 
-/// Does `work`, of which all first requests come before any answer.
-pub(crate) async fn at_once<T>(etcd: &Etcd, work: impl Future<Output = T>) -> Result<T> {
+/// Runs `work` so that all of its initial requests are sent before any response arrives.
+pub(crate) async fn run_concurrently<T>(etcd: &Etcd, work: impl Future<Output = T>) -> Result<T> {
     lock_conformance::run_concurrently(|| etcd.pause(), || etcd.resume(), work).await
 }
 
-/// Polls `future` once, without a waker that would have it polled again.
+/// Polls `future` once, with a waker that does nothing.
 pub(crate) fn poll_once<F: Future>(future: Pin<&mut F>) -> Poll<F::Output> {
-    future.poll(&mut Polled::from_waker(Waker::noop()))
+    future.poll(&mut TaskContext::from_waker(Waker::noop()))
 }

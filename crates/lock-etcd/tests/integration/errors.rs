@@ -1,4 +1,4 @@
-//! What is no etcd, or refuses the user, is named; and logins, rights and certificates work as the page says.
+//! Errors for unusable endpoints, and the documented behavior of credentials, permissions and certificates.
 
 use std::{
     fs,
@@ -12,13 +12,13 @@ use test_cluster::{etcd::GrpcProxy, scaled, tools::Version};
 
 use crate::common::*;
 
-/// The error of connecting to `target`, which must come soon, and not repeat the password.
-async fn refused(target: Target, kind: ErrorKind, words: &str) {
-    let connected = soon("the refusal", EtcdLocker::connect(target, patient())).await;
-    assert_eq!(assert_rejected(connected, kind, words).effect(), Effect::None);
+/// Asserts that connecting to `target` fails quickly, with an error that doesn't contain the password.
+async fn assert_connect_fails(target: Target, kind: ErrorKind, message: &str) {
+    let connected = soon("the rejection", EtcdLocker::connect(target, generous_timeouts())).await;
+    assert_eq!(assert_rejected(connected, kind, message).effect(), Effect::None);
 }
 
-/// Starts a web server that knows nothing.
+/// Starts an HTTP server that rejects every request.
 fn web_server() -> Result<SocketAddr> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;
@@ -33,63 +33,63 @@ fn web_server() -> Result<SocketAddr> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_no_server_is_named() -> Result<()> {
-    // The port of a client, which nobody can listen at.
-    let silent = TcpListener::bind("127.0.0.1:0")?;
-    let client = TcpStream::connect(silent.local_addr()?)?;
+async fn unusable_endpoints_get_specific_errors() -> Result<()> {
+    // No server can listen on the local port of a client socket.
+    let unresponsive = TcpListener::bind("127.0.0.1:0")?;
+    let client = TcpStream::connect(unresponsive.local_addr()?)?;
     let cluster = EtcdCluster::start(1)?;
     let (learner, proxy) = (cluster.add_learner()?, GrpcProxy::start(&cluster[0])?);
-    for (address, kind, words) in [
+    for (address, kind, message) in [
         (client.local_addr()?, ErrorKind::Unavailable, "cannot connect to etcd"),
-        (silent.local_addr()?, ErrorKind::Unavailable, "within"),
+        (unresponsive.local_addr()?, ErrorKind::Unavailable, "within"),
         (web_server()?, ErrorKind::Unavailable, "that etcd listens on this port"),
         (proxy.address(), ErrorKind::Unavailable, "gRPC proxy"),
         (learner.address(), ErrorKind::Unavailable, "learner"),
     ] {
-        refused(Target::new([address.to_string()])?, kind, words).await;
+        assert_connect_fails(Target::new([address.to_string()])?, kind, message).await;
     }
-    // It is passed over if there are others.
-    usable(&connect([learner.url(), cluster.urls()].join(","), patient()).await?, "a").await;
-    let locks = connect(cluster.urls(), patient()).await?;
+    // The learner is skipped if there are other endpoints.
+    assert_usable(&connect([learner.url(), cluster.urls()].join(","), generous_timeouts()).await?, "a").await;
+    let locks = connect(cluster.urls(), generous_timeouts()).await?;
     let corrupt = r#"{"action": "ACTIVATE", "memberID": "1", "alarm": "CORRUPT"}"#;
     cluster[0].call("/v3/maintenance/alarm", corrupt)?;
     assert_rejected(locks.try_lock("a").await, ErrorKind::Unavailable, "CORRUPT");
     Ok(())
 }
 
-/// It ignores the watch ids of clients, as etcd 3.3 does.
+/// The gRPC proxy ignores the watch IDs of clients, as etcd 3.3 does.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiter_is_never_told_of_another_key() -> Result<()> {
-    let (etcd, way, locks) = proxied(long()).await?;
-    let holder = connect(etcd.url(), long()).await?;
+async fn waiter_fails_if_the_endpoint_ignores_watch_ids() -> Result<()> {
+    let (etcd, relay, locks) = proxied(long_ttl()).await?;
+    let holder = connect(etcd.url(), long_ttl()).await?;
     let held = [holder.lock("a").await?, holder.lock("b").await?];
     let waiting = [waiter(&locks, "a", 1).await, waiter(&locks, "b", 1).await];
     let proxy = GrpcProxy::start(&etcd)?;
-    way.retarget(proxy.address());
-    way.reset_all();
+    relay.retarget(proxy.address());
+    relay.reset_all();
     for waiting in waiting {
-        assert_rejected(soon("the refusal", waiting).await?, ErrorKind::UnsafeConfig, "gRPC proxy");
+        assert_rejected(soon("the rejection", waiting).await?, ErrorKind::UnsafeConfig, "gRPC proxy");
     }
     drop(held);
     Ok(())
 }
 
-/// As a tool leaves it that copies keys and no leases.
+/// A tool that copies keys without their leases creates such an entry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_endless_entry_of_a_slot_is_named() -> Result<()> {
+async fn sharded_entry_without_a_lease_is_reported() -> Result<()> {
     use lock_core::{
         Key,
         movable::{Epoch, Marker, MovableBackend, Slot, SlotStore},
     };
 
     let etcd = Etcd::start()?;
-    let locks = EtcdLocker::connect_movable(etcd.url(), patient()).await?;
+    let locks = EtcdLocker::connect_movable(etcd.url(), generous_timeouts()).await?;
     let (slot, epoch) = (Slot::of(&Key::new("a")?), Epoch::default());
     locks.backend().slots().change_marker(slot, None, &Marker::Open { epoch }).await?;
     let copied = format!("lock/{:02x}/a:{:032x}", slot.index(), 7);
     let mut operator = lock_etcd::etcd_client::Client::connect([etcd.url()], None).await?;
     operator.put(&*copied, format!("epoch:{epoch}"), None).await?;
-    assert_rejected(soon("the refusal", locks.lock("a")).await, ErrorKind::UnsafeConfig, &copied);
+    assert_rejected(soon("the rejection", locks.lock("a")).await, ErrorKind::UnsafeConfig, &copied);
     etcd.delete(&copied)?;
     Ok(soon("the lock", locks.lock("a")).await?.release().await?)
 }
@@ -99,72 +99,74 @@ fn as_user(endpoints: impl ToString, user: &str) -> Result<Target> {
 }
 
 #[tokio::test]
-async fn a_login_that_does_not_fit_is_named() -> Result<()> {
-    let (closed, open) = (Etcd::builder().password("secret").start()?, Etcd::start()?);
-    let target = Target::try_from(closed.url())?;
+async fn wrong_missing_or_unneeded_credentials_are_reported() -> Result<()> {
+    let (with_auth, without_auth) = (Etcd::builder().password("secret").start()?, Etcd::start()?);
+    let target = Target::try_from(with_auth.url())?;
     let wrong = target.clone().with_user("root", "another secret");
-    refused(wrong, ErrorKind::Auth, "wrong username or password").await;
-    refused(target, ErrorKind::Auth, "requires a username and password").await;
-    refused(as_user(open.url(), "root")?, ErrorKind::Auth, "doesn't use authentication").await;
+    assert_connect_fails(wrong, ErrorKind::Auth, "wrong username or password").await;
+    assert_connect_fails(target, ErrorKind::Auth, "requires a username and password").await;
+    assert_connect_fails(as_user(without_auth.url(), "root")?, ErrorKind::Auth, "doesn't use authentication")
+        .await;
     Ok(())
 }
 
-/// `lock/` and what follows everything that begins so, as the gateway wants it.
-const BELOW_PREFIX: &str = r#""key": "bG9jay8=", "range_end": "bG9jazA=""#;
+/// The range of all keys under `lock/`, in base64 for the JSON gateway.
+const PREFIX_RANGE: &str = r#""key": "bG9jay8=", "range_end": "bG9jazA=""#;
 
-fn grant_rights(etcd: &Etcd, kind: &str, names: &str) -> Result<()> {
+fn grant_permission(etcd: &Etcd, kind: &str, names: &str) -> Result<()> {
     let permission = format!(r#"{{"name": "locks", "perm": {{"permType": "{kind}", {names}}}}}"#);
     etcd.call("/v3/auth/role/grant", &permission).map(|_| ())
 }
 
-fn take_rights(etcd: &Etcd) -> Result<()> {
-    etcd.call("/v3/auth/role/revoke", &format!(r#"{{"role": "locks", {BELOW_PREFIX}}}"#)).map(|_| ())
+fn revoke_permission(etcd: &Etcd) -> Result<()> {
+    etcd.call("/v3/auth/role/revoke", &format!(r#"{{"role": "locks", {PREFIX_RANGE}}}"#)).map(|_| ())
 }
 
-/// An etcd with the user `app`, who may read and write below the prefix.
-fn etcd_with_rights() -> Result<Etcd> {
+/// Starts a server with the user `app`, who is allowed to read and write under the prefix.
+fn etcd_with_app_user() -> Result<Etcd> {
     let etcd = Etcd::builder().password("secret").start()?;
     etcd.call("/v3/auth/role/add", r#"{"name": "locks"}"#)?;
-    grant_rights(&etcd, "READWRITE", BELOW_PREFIX)?;
+    grant_permission(&etcd, "READWRITE", PREFIX_RANGE)?;
     etcd.call("/v3/auth/user/add", r#"{"name": "app", "password": "secret"}"#)?;
     etcd.call("/v3/auth/user/grant", r#"{"user": "app", "role": "locks"}"#)?;
     Ok(etcd)
 }
 
-async fn locker_of_app(address: impl ToString) -> Result<EtcdLocker> {
-    // A login alone takes a busy machine a while: etcd makes it costly on purpose.
-    Ok(EtcdLocker::connect(as_user(address, "app")?, patient()).await?)
+async fn connect_as_app(address: impl ToString) -> Result<EtcdLocker> {
+    // Authentication is expensive on purpose, so it takes a while on a busy machine.
+    Ok(EtcdLocker::connect(as_user(address, "app")?, generous_timeouts()).await?)
 }
 
-/// etcd looks at no rights where a transaction is part of another, as it is when many claims go in one request.
+/// etcd doesn't check permissions in nested transactions, which batches use.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_claims_need_rights_too() -> Result<()> {
-    let etcd = etcd_with_rights()?;
-    let locks = &locker_of_app(etcd.address()).await?;
+async fn batched_claims_require_permission() -> Result<()> {
+    let etcd = etcd_with_app_user()?;
+    let locks = &connect_as_app(etcd.address()).await?;
     let _guard = locks.lock("a").await?;
-    let way = Proxy::start(etcd.address())?;
-    let other = locker_of_app(way.address()).await?;
+    let relay = Proxy::start(etcd.address())?;
+    let other = connect_as_app(relay.address()).await?;
     let waiting = waiter(&other, "a", 1).await;
-    take_rights(&etcd)?;
-    for refused in
+    revoke_permission(&etcd)?;
+    for rejected in
         join_all((0..100).map(async |number| locks.try_lock(&format!("orders/{number}")).await)).await
     {
-        assert_rejected(refused, ErrorKind::Auth, "under the prefix");
+        assert_rejected(rejected, ErrorKind::Auth, "under the prefix");
     }
-    // The watch of a waiter was granted before; the next one is not.
-    way.reset_all();
-    assert_rejected(soon("the refusal", waiting).await?, ErrorKind::Auth, "under the prefix");
-    grant_rights(&etcd, "READ", BELOW_PREFIX)?;
-    refused(as_user(etcd.address(), "app")?, ErrorKind::Auth, "allowed to read and write").await;
+    // The waiter's existing watch stays valid, but the one after the reconnect is denied.
+    relay.reset_all();
+    assert_rejected(soon("the rejection", waiting).await?, ErrorKind::Auth, "under the prefix");
+    grant_permission(&etcd, "READ", PREFIX_RANGE)?;
+    assert_connect_fails(as_user(etcd.address(), "app")?, ErrorKind::Auth, "allowed to read and write").await;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_inspector_writes_nothing_and_needs_only_read_permission() -> Result<()> {
-    let etcd = etcd_with_rights()?;
+    let etcd = etcd_with_app_user()?;
     let inspect = async || {
         anyhow::Ok(
-            EtcdLocker::connect(as_user(etcd.address(), "app")?, patient().with_inspect_only(true)).await?,
+            EtcdLocker::connect(as_user(etcd.address(), "app")?, generous_timeouts().with_inspect_only(true))
+                .await?,
         )
     };
     let locks: EtcdLocker = inspect().await?;
@@ -172,9 +174,9 @@ async fn an_inspector_writes_nothing_and_needs_only_read_permission() -> Result<
     assert_eq!(etcd.keys("lock/")?, [""; 0]);
     ensure!(!etcd.call("/v3/lease/leases", "{}")?.contains("ID"), "no session was opened");
 
-    let root: EtcdLocker = EtcdLocker::connect(as_user(etcd.address(), "root")?, patient()).await?;
+    let root: EtcdLocker = EtcdLocker::connect(as_user(etcd.address(), "root")?, generous_timeouts()).await?;
     let guard: LockGuard = root.lock("a").await?;
-    grant_rights(&etcd, "READ", BELOW_PREFIX)?;
+    grant_permission(&etcd, "READ", PREFIX_RANGE)?;
     let locks: EtcdLocker = inspect().await?;
     let holder: LockHolder = locks.holder("a").await?.context("the lock is held")?;
     assert_rejected(
@@ -185,19 +187,20 @@ async fn an_inspector_writes_nothing_and_needs_only_read_permission() -> Result<
     Ok(guard.release().await?)
 }
 
-/// etcd refuses a request as a whole if one part of it may not be done.
+/// etcd rejects a whole request if any part of it is denied.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_forbidden_key_takes_no_batches_apart() -> Result<()> {
-    let etcd = etcd_with_rights()?;
-    take_rights(&etcd)?;
+async fn denied_key_is_excluded_from_later_batches() -> Result<()> {
+    let etcd = etcd_with_app_user()?;
+    revoke_permission(&etcd)?;
     // `lock/` to `lock/x`
-    grant_rights(&etcd, "READWRITE", r#""key": "bG9jay8=", "range_end": "bG9jay94""#)?;
-    let locks = &locker_of_app(etcd.address()).await?;
+    grant_permission(&etcd, "READWRITE", r#""key": "bG9jay8=", "range_end": "bG9jay94""#)?;
+    let locks = &connect_as_app(etcd.address()).await?;
     let mut requests = 0;
     for _ in 0..2 {
         let before = etcd.requests()?;
         let keys = iter::once("x".to_owned()).chain((0..200).map(|number| format!("orders/{number}")));
-        let mut locked = at_once(&etcd, join_all(keys.map(async |key| locks.lock(&key).await))).await?;
+        let mut locked =
+            run_concurrently(&etcd, join_all(keys.map(async |key| locks.lock(&key).await))).await?;
         requests = etcd.requests()? - before;
         assert_rejected(locked.remove(0), ErrorKind::Auth, "under the prefix");
         for guard in locked {
@@ -212,16 +215,16 @@ async fn a_forbidden_key_takes_no_batches_apart() -> Result<()> {
 async fn a_release_without_the_lease_fix_causes_one_warning() -> Result<()> {
     log::capture();
     let etcd = Etcd::start()?;
-    connect(etcd.url(), long()).await?.lock("a").await?.release().await?;
-    let warned = log::warnings_containing(&etcd.address().to_string()).concat();
+    connect(etcd.url(), long_ttl()).await?.lock("a").await?.release().await?;
+    let warnings = log::warnings_containing(&etcd.address().to_string()).concat();
     // Both changes are in the same releases.
-    let expected = usize::from(!renews_with_rights_only(&etcd));
-    assert_eq!(warned.matches("can expire a lease").count(), expected, "{warned}");
+    let expected = usize::from(!renewal_requires_permission(&etcd));
+    assert_eq!(warnings.matches("can expire a lease").count(), expected, "{warnings}");
     Ok(())
 }
 
-/// Versions that look at the rights of who renews a lease: see the table in the crate's page.
-fn renews_with_rights_only(etcd: &Etcd) -> bool {
+/// Returns whether this version checks permissions when it renews a lease. See the table in the README.
+fn renewal_requires_permission(etcd: &Etcd) -> bool {
     let Version { major, minor, patch } = etcd.version();
     let since = match (major, minor) {
         (3, 4) => 42,
@@ -233,18 +236,18 @@ fn renews_with_rights_only(etcd: &Etcd) -> bool {
 }
 
 /// Waits until each session has been renewed, and expects that none is lost.
-async fn renewed(guards: &[LockGuard]) {
-    let mut least: Vec<_> = guards.iter().map(LockGuard::remaining).collect();
+async fn wait_for_renewals(guards: &[LockGuard]) {
+    let mut min_remaining: Vec<_> = guards.iter().map(LockGuard::remaining).collect();
     becomes("sessions that were renewed", (guards.len(), 0), || {
         let mut is_renewed = 0;
-        for (guard, least) in guards.iter().zip(&mut least) {
+        for (guard, min_remaining) in guards.iter().zip(&mut min_remaining) {
             let remaining = guard.remaining();
-            // Once it was, it counts for good.
-            if remaining > *least {
-                *least = Duration::ZERO;
+            // Zero marks a session that has been renewed at least once.
+            if remaining > *min_remaining {
+                *min_remaining = Duration::ZERO;
             }
-            is_renewed += usize::from(least.is_zero());
-            *least = remaining.min(*least);
+            is_renewed += usize::from(min_remaining.is_zero());
+            *min_remaining = remaining.min(*min_remaining);
         }
         Ok((is_renewed, guards.iter().filter(|guard| !guard.is_held()).count()))
     })
@@ -252,102 +255,102 @@ async fn renewed(guards: &[LockGuard]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_rights_etcd_decides_on_renewals() -> Result<()> {
-    let etcd = etcd_with_rights()?;
-    let guard = locker_of_app(etcd.address()).await?.lock("a").await?;
-    take_rights(&etcd)?;
-    if renews_with_rights_only(&etcd) {
+async fn renewal_without_permission_depends_on_the_server_version() -> Result<()> {
+    let etcd = etcd_with_app_user()?;
+    let guard = connect_as_app(etcd.address()).await?.lock("a").await?;
+    revoke_permission(&etcd)?;
+    if renewal_requires_permission(&etcd) {
         soon("the loss", guard.lost()).await;
     } else {
-        renewed(&[guard]).await;
+        wait_for_renewals(&[guard]).await;
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lost_rights_cost_no_logins() -> Result<()> {
-    let etcd = etcd_with_rights()?;
+async fn revoked_permission_does_not_cause_repeated_authentication() -> Result<()> {
+    let etcd = etcd_with_app_user()?;
     let proxy = Proxy::start(etcd.address())?;
-    let locks = locker_of_app(proxy.address()).await?;
+    let locks = connect_as_app(proxy.address()).await?;
     let guard = locks.lock("a").await?;
-    watched(&etcd, 1).await;
-    take_rights(&etcd)?;
+    wait_for_watches(&etcd, 1).await;
+    revoke_permission(&etcd)?;
     let before = proxy.connections();
     proxy.reset_all();
     becomes("the next connection", true, || Ok(proxy.connections() > before)).await;
-    // why: only time shows that it is not repeated
+    // why: only waiting shows that the client doesn't authenticate repeatedly
     time::sleep(scaled(Duration::from_secs(2))).await;
     let logins = proxy.connections() - before;
     ensure!(logins <= 2, "{logins} logins in 2 s");
-    grant_rights(&etcd, "READWRITE", BELOW_PREFIX)?;
+    grant_permission(&etcd, "READWRITE", PREFIX_RANGE)?;
     etcd.delete(&etcd.keys("lock/a:")?[0])?;
     soon("the loss", guard.lost()).await;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_expired_login_ends_no_wait() -> Result<()> {
-    let etcd = etcd_with_rights()?;
+async fn waiter_survives_an_expired_auth_token() -> Result<()> {
+    let etcd = etcd_with_app_user()?;
     let proxy = Proxy::start(etcd.address())?;
-    let (one, other) = (locker_of_app(etcd.address()).await?, locker_of_app(proxy.address()).await?);
-    // The stream of watches stands, with the login of now.
+    let (first, other) = (connect_as_app(etcd.address()).await?, connect_as_app(proxy.address()).await?);
+    // Open the watch stream with the current token.
     let held = other.lock("b").await?;
-    watched(&etcd, 1).await;
-    // What ends all logins of the user, as time does.
+    wait_for_watches(&etcd, 1).await;
+    // Changing the password invalidates the user's tokens, which simulates their expiry.
     etcd.call("/v3/auth/user/changepw", r#"{"name": "app", "password": "secret"}"#)?;
     let before = proxy.connections();
-    assert_handoff(&one, &other, "a").await;
+    assert_handoff(&first, &other, "a").await;
     assert_eq!(proxy.connections(), before + 1, "the server is healthy, and there is one login");
     Ok(held.release().await?)
 }
 
-/// Renews soon, and gives a busy machine time to check a password.
-fn busy() -> Options {
+/// Returns options that renew early, but leave a busy machine enough time to check a password.
+fn frequent_renewals() -> Options {
     Options::default()
         .with_ttl(scaled(Duration::from_secs(10)))
         .with_request_timeout(scaled(Duration::from_secs(3)))
 }
 
-/// With etcd's own cost of a login, a tenth of a second of a processor.
+/// This uses etcd's default bcrypt cost, which is 100 ms of CPU time per authentication.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_member_costs_no_logins() -> Result<()> {
-    let etcd = steady().password("secret").flag("--bcrypt-cost=10").start_cluster(3)?;
+async fn failover_reuses_the_auth_token() -> Result<()> {
+    let etcd = stable_cluster().password("secret").flag("--bcrypt-cost=10").start_cluster(3)?;
     let mut guards = Vec::new();
     for job in 0..80 {
-        let locks = EtcdLocker::connect(as_user(etcd.urls(), "root")?, busy()).await?;
+        let locks = EtcdLocker::connect(as_user(etcd.urls(), "root")?, frequent_renewals()).await?;
         guards.push(locks.lock(&format!("job/{job}")).await?);
     }
     let logins = || etcd.iter().skip(1).map(Etcd::logins).sum::<Result<u64>>();
     let before = logins()?;
     etcd[0].kill()?;
-    renewed(&guards).await;
-    assert_eq!(logins()?, before, "the token of the first login is good at all members");
+    wait_for_renewals(&guards).await;
+    assert_eq!(logins()?, before, "the first token is valid on all members");
     Ok(())
 }
 
-/// A change of users ends all logins: etcd says that the revision of its users is old. So does a restart.
+/// Adding a user invalidates all tokens, because their auth revision becomes outdated. A restart invalidates them too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_user_fails_nobody() -> Result<()> {
+async fn requests_succeed_after_auth_tokens_are_invalidated() -> Result<()> {
     let key = tempfile::NamedTempFile::new()?;
     fs::write(&key, "a key for tests, which is long enough for HS256")?;
     let token = format!("--auth-token=jwt,sign-method=HS256,priv-key={},ttl=600s", key.path().display());
     for etcd in [Etcd::builder().flag(token), Etcd::builder()] {
         let etcd = etcd.password("secret").start()?;
-        let locks = EtcdLocker::connect(as_user(etcd.url(), "root")?, busy()).await?;
+        let locks = EtcdLocker::connect(as_user(etcd.url(), "root")?, frequent_renewals()).await?;
         let options = ConnectOptions::new().with_user("root", "secret");
         let by_options = Target::new([etcd.url()])?.with_client_options(options);
-        let by_options = EtcdLocker::connect(by_options, busy()).await?;
+        let by_options = EtcdLocker::connect(by_options, frequent_renewals()).await?;
         let held = [locks.lock("held").await?];
         let waiting = waiter(&locks, "held", 1).await;
         for number in 0..3 {
             etcd.call("/v3/auth/user/add", &format!(r#"{{"name": "user{number}", "password": "pw"}}"#))?;
-            let tried =
+            let result =
                 join_all((0..20).map(async |key| locks.try_lock(&format!("orders/{key}")).await)).await;
-            for guard in tried {
-                guard?.expect("it is free").release().await?;
+            for guard in result {
+                guard?.expect("the key is free").release().await?;
             }
             by_options.lock("orders").await?.release().await?;
-            renewed(&held).await;
+            wait_for_renewals(&held).await;
         }
         etcd.restart()?;
         held[0].verify().await?;
@@ -357,28 +360,28 @@ async fn a_new_user_fails_nobody() -> Result<()> {
     Ok(())
 }
 
-/// A login that is cut off and sent again has a busy server check the password twice.
+/// Cancelling and retrying the authentication would make a busy server check the password twice.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_login_may_outlast_a_request() -> Result<()> {
+async fn authentication_may_exceed_the_request_timeout() -> Result<()> {
     let etcd = Etcd::builder().password("secret").start()?;
-    let (way, before) = (Proxy::start(etcd.address())?, etcd.logins()?);
-    way.set(ToClient, Stall);
-    // Not scaled, because it must stay below the client's fixed limit for a login.
+    let (relay, before) = (Proxy::start(etcd.address())?, etcd.logins()?);
+    relay.set(ToClient, Stall);
+    // Not scaled, because it must stay below the client's fixed authentication timeout.
     let request_timeout: Duration = Duration::from_secs(5);
-    let options: Options = patient().with_request_timeout(request_timeout);
-    let connecting = tokio::spawn(EtcdLocker::connect(as_user(way.address(), "root")?, options));
+    let options: Options = generous_timeouts().with_request_timeout(request_timeout);
+    let connecting = tokio::spawn(EtcdLocker::connect(as_user(relay.address(), "root")?, options));
     becomes("logins", before + 1, || etcd.logins()).await;
-    // why: the answer is to come later than that of any request may
+    // why: the response must arrive after the request timeout
     time::sleep(request_timeout).await;
-    way.set(ToClient, Pass);
-    usable(&connecting.await??, "a").await;
+    relay.set(ToClient, Pass);
+    assert_usable(&connecting.await??, "a").await;
     assert_eq!(etcd.logins()?, before + 1);
     Ok(())
 }
 
 #[cfg(feature = "tls")]
 #[tokio::test]
-async fn tls_works_if_both_sides_want_it() -> Result<()> {
+async fn tls_works_only_if_both_sides_use_it() -> Result<()> {
     use lock_etcd::etcd_client::{Certificate, TlsOptions};
 
     let files = tempfile::tempdir()?;
@@ -387,19 +390,20 @@ async fn tls_works_if_both_sides_want_it() -> Result<()> {
     let (cert_file, key_file) = (files.path().join("cert.pem"), files.path().join("key.pem"));
     fs::write(&cert_file, ours.cert.pem())?;
     fs::write(&key_file, ours.signing_key.serialize_pem())?;
-    let (etcd, without) = (Etcd::builder().tls(&cert_file, &key_file).start()?, Etcd::start()?);
-    let trusting = |pem: &str| TlsOptions::new().ca_certificate(Certificate::from_pem(pem));
+    let (etcd, plaintext) = (Etcd::builder().tls(&cert_file, &key_file).start()?, Etcd::start()?);
+    let with_ca = |pem: &str| TlsOptions::new().ca_certificate(Certificate::from_pem(pem));
 
     let target = Target::try_from(etcd.url())?;
-    let locks = EtcdLocker::connect(target.clone().with_tls(trusting(&ours.cert.pem())), patient()).await?;
+    let locks =
+        EtcdLocker::connect(target.clone().with_tls(with_ca(&ours.cert.pem())), generous_timeouts()).await?;
     locks.lock("a").await?.release().await?;
-    let eager = Target::new([format!("https://127.0.0.1:{}", without.port())])?;
+    let tls_to_plaintext = Target::new([format!("https://127.0.0.1:{}", plaintext.port())])?;
     for target in [
         Target::new([format!("http://127.0.0.1:{}", etcd.port())])?,
-        target.with_tls(trusting(&other)),
-        eager.with_tls(trusting(&other)),
+        target.with_tls(with_ca(&other)),
+        tls_to_plaintext.with_tls(with_ca(&other)),
     ] {
-        refused(target, ErrorKind::Unavailable, "TLS").await;
+        assert_connect_fails(target, ErrorKind::Unavailable, "TLS").await;
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! What the lock promises beside the suite, on real servers that die, freeze, disagree, refuse and answer late.
+//! Guarantees that the conformance suite doesn't cover, tested on real servers that crash, pause, disagree, reject
+//! requests or respond late.
 
 mod batches;
 mod common;

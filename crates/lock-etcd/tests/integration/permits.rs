@@ -16,9 +16,10 @@ async fn waiter(etcd: &Etcd, locks: &EtcdLocker, before: usize) -> JoinHandle<lo
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_ticket_is_added_again_and_ends_with_the_grant() -> Result<()> {
+async fn lost_ticket_is_added_again_and_deleted_by_the_grant() -> Result<()> {
     let etcd = Etcd::start()?;
-    let (holder, other) = (connect(etcd.url(), long()).await?, connect(etcd.url(), patient()).await?);
+    let (holder, other) =
+        (connect(etcd.url(), long_ttl()).await?, connect(etcd.url(), generous_timeouts()).await?);
     // This is how versions without tickets hold a permit.
     let (guard, _other) = (holder.lock("gpu#permit0").await?, holder.lock("gpu#permit1").await?);
     let session = other.lock("session").await?;
@@ -43,21 +44,21 @@ async fn a_lost_ticket_is_added_again_and_ends_with_the_grant() -> Result<()> {
 async fn a_delayed_request_creates_no_ticket() -> Result<()> {
     let etcd = Etcd::start()?;
     let proxy = Proxy::start(etcd.address())?;
-    let holder = connect(etcd.url(), long()).await?;
+    let holder = connect(etcd.url(), long_ttl()).await?;
     let _guards = (holder.lock("gpu#permit0").await?, holder.lock("gpu#permit1").await?);
-    let locks = connect(format!("{},{}", proxy.address(), etcd.address()), impatient()).await?;
+    let locks = connect(format!("{},{}", proxy.address(), etcd.address()), short_timeout()).await?;
     let first = waiter(&etcd, &locks, 0).await;
     // One watch for each held permit, and one for the queue.
-    watched(&etcd, 3).await;
+    wait_for_watches(&etcd, 3).await;
     proxy.set(ToServer, Stall);
-    // The second endpoint stores this ticket, while a copy of the request is on its way to the first.
+    // The second endpoint stores this ticket, while the request to the first is delayed.
     let second = waiter(&etcd, &locks, 1).await;
     first.abort();
     second.abort();
     becomes("tickets", 0, || Ok(etcd.keys(TICKETS)?.len())).await;
     assert_eq!(etcd.keys("lock//")?.len(), 3, "the cluster ID, the format version and the fence");
     proxy.set(ToServer, Pass);
-    becomes("the delayed copy to be delivered", true, || Ok(proxy.open_connections() < 2)).await;
+    becomes("the delayed request to be delivered", true, || Ok(proxy.open_connections() < 2)).await;
     assert_eq!(etcd.keys(TICKETS)?, [""; 0]);
     Ok(())
 }

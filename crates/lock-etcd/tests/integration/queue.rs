@@ -1,4 +1,4 @@
-//! The queue: what each step costs, who holds a key, what becomes of those who are evicted, and records.
+//! The queue: request counts, listing holders, evictions and the run history.
 
 use std::collections::{HashMap, HashSet};
 
@@ -16,12 +16,13 @@ use crate::common::*;
 async fn each_step_costs_one_request() -> Result<()> {
     const WAITERS: usize = 100;
     let etcd = Etcd::start()?;
-    // So many requests at once take a busy machine a while.
-    let locks = connect(etcd.url(), long().with_request_timeout(HANG_TIMEOUT.get())).await?;
-    // The stream of watches is opened for the first hold that lasts, and stays open.
-    let lasting = locks.lock("lasting").await?;
-    watched(&etcd, 1).await;
-    // A hold that is older than a moment is watched, which is one request more; on a busy machine some are so old.
+    // This many concurrent requests take a while on a busy machine.
+    let locks = connect(etcd.url(), long_ttl().with_request_timeout(HANG_TIMEOUT.get())).await?;
+    // The watch stream is opened for the first lock that is held for some time, and then stays open.
+    let long_held = locks.lock("lasting").await?;
+    wait_for_watches(&etcd, 1).await;
+    // A lock that is held for more than a moment is watched, which costs another request. That can happen on a busy
+    // machine, so use the minimum.
     let mut cheapest = u64::MAX;
     for _ in 0..10 {
         let before = etcd.requests()?;
@@ -30,26 +31,26 @@ async fn each_step_costs_one_request() -> Result<()> {
         guard.release().await?;
         cheapest = cheapest.min(etcd.requests()? - before);
     }
-    assert_eq!(cheapest, 3, "an acquire, a refused try and a release");
+    assert_eq!(cheapest, 3, "an acquire, a failed try_lock and a release");
     let waiters: Vec<_> = (0..WAITERS).map(|_| wait(&locks, "lasting")).collect();
-    queue_is(&locks, "lasting", WAITERS + 1).await;
+    wait_for_queue_len(&locks, "lasting", WAITERS + 1).await;
     let before = etcd.requests()?;
-    lasting.release().await?;
-    // Each turn has a limit of its own, since all together take a busy machine long.
+    long_held.release().await?;
+    // Each handoff has its own timeout, because all of them together are slow on a busy machine.
     let mut waiters: FuturesUnordered<_> = waiters.into_iter().collect();
-    while let Some(guard) = soon("the next turn", waiters.next()).await {
+    while let Some(guard) = soon("the next handoff", waiters.next()).await {
         guard??.release().await?;
     }
-    // Each looks when its watch stands, when it is told, and releases.
+    // Each waiter reads once when its watch is created and once when it is notified, and then releases.
     let requests = usize::try_from(etcd.requests()? - before)?;
-    ensure!(requests <= 4 * WAITERS + 1, "{requests} requests for {WAITERS} hand-overs");
+    ensure!(requests <= 4 * WAITERS + 1, "{requests} requests for {WAITERS} handoffs");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_and_names_are_not_left() -> Result<()> {
+async fn watches_are_cancelled_and_names_are_reused() -> Result<()> {
     let etcd = Etcd::start()?;
-    let locks = connect(etcd.url(), long()).await?;
+    let locks = connect(etcd.url(), long_ttl()).await?;
     let mut names = HashSet::new();
     for _ in 0..20 {
         let guard = locks.lock("a").await?;
@@ -60,35 +61,35 @@ async fn watches_and_names_are_not_left() -> Result<()> {
     assert_eq!(
         names.len(),
         1,
-        "etcd keeps each name until its history is compacted, and looks pass over them"
+        "etcd keeps each name until its history is compacted, and reads scan all of them"
     );
     let guard = locks.lock("a").await?;
-    watched(&etcd, 1).await;
+    wait_for_watches(&etcd, 1).await;
     let waiting = wait(&locks, "a");
-    // That of the holder; two of the waiter for the end of that hold, and soon one for its own place.
-    watched(&etcd, 4).await;
+    // The holder has one watch. The waiter has two on the holder's entry, and soon one on its own.
+    wait_for_watches(&etcd, 4).await;
     guard.release().await?;
     let guard = served(waiting).await;
-    watched(&etcd, 1).await;
+    wait_for_watches(&etcd, 1).await;
     guard.release().await?;
-    watched(&etcd, 0).await;
+    wait_for_watches(&etcd, 0).await;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_queues_again_is_behind() -> Result<()> {
-    let (etcd, proxy, other) = proxied(long()).await?;
-    let one = connect(etcd.url(), long()).await?;
-    // The stream of watches stands.
-    assert_handoff(&one, &other, "a").await;
+async fn waiter_ignores_a_newer_entry_with_its_predecessors_name() -> Result<()> {
+    let (etcd, proxy, other) = proxied(long_ttl()).await?;
+    let first = connect(etcd.url(), long_ttl()).await?;
+    // Open the watch stream.
+    assert_handoff(&first, &other, "a").await;
     for _ in 0..3 {
-        let guard = one.lock("a").await?;
+        let guard = first.lock("a").await?;
         proxy.set(ToServer, Delay(scaled(Duration::from_millis(300))));
-        // Its entry is made long before its watch is.
+        // The waiter's entry is created long before its watch.
         let waiting = waiter(&other, "a", 1).await;
         guard.release().await?;
-        // The predecessor queues again under its name.
-        let again = waiter(&one, "a", 1).await;
+        // The predecessor joins the queue again with the same entry name.
+        let again = waiter(&first, "a", 1).await;
         proxy.set(ToServer, Pass);
         served(waiting).await.release().await?;
         served(again).await.release().await?;
@@ -97,7 +98,7 @@ async fn who_queues_again_is_behind() -> Result<()> {
 }
 
 async fn holder(locks: &EtcdLocker) -> Result<LockHolder> {
-    locks.holder("a").await?.context("nobody holds it")
+    locks.holder("a").await?.context("the key is not held")
 }
 
 fn ann() -> Identity {
@@ -105,42 +106,42 @@ fn ann() -> Identity {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_evicted_may_release_early() -> Result<()> {
+async fn evicted_holder_can_release_early() -> Result<()> {
     let etcd = Etcd::start()?;
-    let (holding, other) = (connect(etcd.url(), long()).await?, connect(etcd.url(), long()).await?);
-    // It hears of its eviction without asking, once its watch stands, or when it asks.
-    for asks in [true, false] {
+    let (holding, other) = (connect(etcd.url(), long_ttl()).await?, connect(etcd.url(), long_ttl()).await?);
+    // The holder detects the eviction either through `verify` or through its watch.
+    for verifies in [true, false] {
         let guard = holding.lock("a").await?;
         let waiting = waiter(&other, "a", 1).await;
         ensure!(other.evict(&holder(&other).await?, Evict::ToldFirst, ann()).await?);
-        if asks {
+        if verifies {
             assert_rejected(guard.verify().await, ErrorKind::Lost, "");
         }
         soon("the loss", guard.lost()).await;
-        let kept = holder(&other).await?;
+        let evicted = holder(&other).await?;
         assert_eq!(
-            (kept.fencing_token, kept.identity.as_ref()),
+            (evicted.fencing_token, evicted.identity.as_ref()),
             (guard.fencing_token(), None),
-            "nobody holds the key"
+            "an evicted entry has no identity"
         );
-        ensure!(!other.evict(&kept, Evict::ToldFirst, ann()).await?, "that would be for nothing");
+        ensure!(!other.evict(&evicted, Evict::ToldFirst, ann()).await?, "the holder is already evicted");
         ensure!(!waiting.is_finished());
         drop(guard);
         served(waiting).await.release().await?;
-        queue_is(&other, "a", 0).await;
+        wait_for_queue_len(&other, "a", 0).await;
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_cannot_be_told_is_evicted_at_once() -> Result<()> {
+async fn holder_of_an_earlier_version_can_only_be_evicted_immediately() -> Result<()> {
     let etcd = Etcd::start()?;
-    let (locks, mut earlier) =
-        (connect(etcd.url(), long()).await?, Client::connect([etcd.url()], None).await?);
-    // Earlier versions chose any number for a lease.
-    let lease = earlier.lease_grant(600, Some(LeaseGrantOptions::new().with_id(0x1234_5678))).await?.id();
+    let (locks, mut old_client) =
+        (connect(etcd.url(), long_ttl()).await?, Client::connect([etcd.url()], None).await?);
+    // Earlier versions used arbitrary lease IDs.
+    let lease = old_client.lease_grant(600, Some(LeaseGrantOptions::new().with_id(0x1234_5678))).await?.id();
     let entry = format!("lock/a:{:032x}", 7);
-    earlier.put(entry.as_str(), "", Some(PutOptions::new().with_lease(lease))).await?;
+    old_client.put(entry.as_str(), "", Some(PutOptions::new().with_lease(lease))).await?;
     let waiting = waiter(&locks, "a", 1).await;
     let seen = holder(&locks).await?;
     assert_rejected(locks.evict(&seen, Evict::ToldFirst, ann()).await, ErrorKind::Unsupported, "--now");
@@ -150,26 +151,26 @@ async fn who_cannot_be_told_is_evicted_at_once() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unanswered_eviction_takes_place_once() -> Result<()> {
-    let (etcd, proxy, operator) = proxied(patient()).await?;
-    let locks = connect(etcd.url(), long()).await?;
-    for how in [Evict::ToldFirst, Evict::AtOnce] {
+async fn eviction_with_a_lost_response_takes_effect_once() -> Result<()> {
+    let (etcd, proxy, operator) = proxied(generous_timeouts()).await?;
+    let locks = connect(etcd.url(), long_ttl()).await?;
+    for mode in [Evict::ToldFirst, Evict::AtOnce] {
         let guard = locks.lock("a").await?;
         let seen = holder(&locks).await?;
         proxy.set(ToClient, Delay(scaled(Duration::from_millis(300))));
-        let evicting = eventually("an answer", HANG_TIMEOUT.get(), || operator.evict(&seen, how, ann()));
-        let losing = async {
+        let evict = eventually("a response", HANG_TIMEOUT.get(), || operator.evict(&seen, mode, ann()));
+        let drop_response = async {
             soon("the loss", guard.lost()).await;
-            // The answer is still on its way.
+            // The response is still in flight.
             proxy.reset_all();
             proxy.set(ToClient, Pass);
         };
-        let (evicted, ()) = tokio::join!(evicting, losing);
-        ensure!(evicted, "{how:?}: the hold was ended, and whoever did it must know");
+        let (evicted, ()) = tokio::join!(evict, drop_response);
+        ensure!(evicted, "{mode:?}: the eviction took effect, so it must report success");
         drop(guard);
-        queue_is(&locks, "a", 0).await;
+        wait_for_queue_len(&locks, "a", 0).await;
         let next = locks.lock("a").await?;
-        ensure!(!operator.evict(&seen, how, ann()).await?, "another holds the key by now");
+        ensure!(!operator.evict(&seen, mode, ann()).await?, "the key has a new holder");
         next.verify().await?;
         next.release().await?;
     }
@@ -177,18 +178,18 @@ async fn an_unanswered_eviction_takes_place_once() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_waiters_hide_no_holder() -> Result<()> {
+async fn listing_finds_the_holder_of_a_queue_longer_than_a_page() -> Result<()> {
     const WAITERS: u128 = 1_100;
     let etcd = Etcd::start()?;
     let (locks, mut client) =
-        (connect(etcd.url(), patient()).await?, Client::connect([etcd.url()], None).await?);
-    // Names sort against the order of making, and others use the prefix too.
+        (connect(etcd.url(), generous_timeouts()).await?, Client::connect([etcd.url()], None).await?);
+    // The names sort in reverse order of creation, and other applications use the prefix too.
     let entries = (0..WAITERS).map(|number| format!("lock/m:{:032x}", WAITERS - number));
     let keys = (0..1_500).map(|number| format!("lock/{number}:{number:032x}"));
     let others = ["lock/-:1", "lock/m", "lock/shop/a:1", "lock/~"].map(str::to_owned);
     let names: Vec<_> = entries.chain(keys).chain(others).collect();
-    for some in names.chunks(100) {
-        let puts: Vec<_> = some.iter().map(|name| TxnOp::put(name.as_str(), "", None)).collect();
+    for chunk in names.chunks(100) {
+        let puts: Vec<_> = chunk.iter().map(|name| TxnOp::put(name.as_str(), "", None)).collect();
         client.txn(Txn::new().and_then(puts)).await?;
     }
     client.put(b"lock/m\xff".as_slice(), "", None).await?;
@@ -203,29 +204,33 @@ async fn many_waiters_hide_no_holder() -> Result<()> {
             break;
         }
     }
-    let told = seen.get("m").map(|holder| (holder.fencing_token, holder.waiting));
-    assert_eq!(told, Some((first, usize::try_from(WAITERS - 1).ok())));
+    let reported = seen.get("m").map(|holder| (holder.fencing_token, holder.waiting));
+    assert_eq!(reported, Some((first, usize::try_from(WAITERS - 1).ok())));
     let missing: Vec<_> = (0..1_500).filter(|number| !seen.contains_key(&number.to_string())).collect();
-    assert_eq!((missing, seen.len()), (vec![], 1_502), "and `-`, and no key of others");
+    assert_eq!(
+        (missing, seen.len()),
+        (vec![], 1_502),
+        "the listing includes `m` and `-`, but no foreign keys"
+    );
     Ok(())
 }
 
-/// It outlives the session that wrote it. Its lock is kept for as long as a full database takes, so nobody else does
-/// the run.
+/// The lock stays held while the database is full, so that no other client runs the job. The record outlives the
+/// session that wrote it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_record_waits_for_space() -> Result<()> {
+async fn run_history_write_is_retried_while_the_database_is_full() -> Result<()> {
     log::capture();
     let etcd = Etcd::start()?;
-    let locks = connect(etcd.url(), long()).await?;
-    let Once::Mine(run) = locks.once("a", &Run::named("1")).await? else { panic!("nobody has done it") };
+    let locks = connect(etcd.url(), long_ttl()).await?;
+    let Once::Mine(run) = locks.once("a", &Run::named("1")).await? else { panic!("the job has not run yet") };
     set_no_space(&etcd, "ACTIVATE")?;
     let recording = tokio::spawn(run.done());
     becomes("a warning", true, || {
-        let warned = log::warnings_containing(&etcd.address().to_string()).concat();
-        Ok(warned.contains("cannot write the run history") && warned.contains("database is full"))
+        let warnings = log::warnings_containing(&etcd.address().to_string()).concat();
+        Ok(warnings.contains("cannot write the run history") && warnings.contains("database is full"))
     })
     .await;
-    ensure!(!recording.is_finished(), "it goes on trying");
+    ensure!(!recording.is_finished(), "the write is still being retried");
     set_no_space(&etcd, "DEACTIVATE")?;
     soon("the record", recording).await??;
     let guard = locks.lock("a").await?;

@@ -1,4 +1,4 @@
-//! Members and clusters that disagree: on how long a lease lasts, on who they are, on the time.
+//! Members and clusters that disagree about TTLs, their identity or the time.
 
 use std::sync::{
     Arc,
@@ -10,11 +10,11 @@ use tokio::sync::Notify;
 
 use crate::common::*;
 
-/// A member keeps no lease for less than one and a half of its own election timeouts: the first 8 s, the others 2 s. A
-/// holder whose renewals stop knows no other member, and its lease ends where it is kept for the least time: also when
-/// a leader that keeps leases for long is followed by one that does not, before any renewal could tell.
+/// A member's minimum TTL is 1.5 times its election timeout: 8 seconds for the first member here, and 2 seconds for the
+/// others. The holder only knows the first, but its lease can expire after the shorter time. That includes a change to
+/// a leader with a lower minimum before any renewal could report it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn shorter_leases_make_no_two_holders() -> Result<()> {
+async fn mutual_exclusion_holds_with_different_minimum_ttls() -> Result<()> {
     for leader in [1, 0] {
         let cluster = Etcd::builder().member_flag(0, "--election-timeout=5000").start_cluster(3)?;
         cluster.move_leader(leader)?;
@@ -30,64 +30,65 @@ async fn shorter_leases_make_no_two_holders() -> Result<()> {
             cluster[0].kill()?;
         }
         // Until the others have elected another leader, no session can be opened.
-        let rival =
-            eventually("a session", HANG_TIMEOUT.get(), || connect(cluster[1].url(), patient())).await;
-        let next = soon("the end of the lease", rival.lock("a")).await?;
-        ensure!(!guard.is_held(), "two believe that they hold the key");
+        let contender =
+            eventually("a session", HANG_TIMEOUT.get(), || connect(cluster[1].url(), generous_timeouts()))
+                .await;
+        let next = soon("the lease to expire", contender.lock("a")).await?;
+        ensure!(!guard.is_held(), "two clients consider the lock held");
         next.release().await?;
     }
     Ok(())
 }
 
-/// A member that lags behind tells a new watch of deletions before it: of earlier entries with the holder's name.
+/// A lagging member sends older deletions to a new watch. They belong to earlier entries with the holder's name.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lagging_member_makes_no_two_holders() -> Result<()> {
+async fn waiter_ignores_old_deletions_from_a_lagging_member() -> Result<()> {
     let cluster = Etcd::builder().flag("--election-timeout=5000").start_cluster(3)?;
     until("a leader", || async { cluster.move_leader(0) }).await;
-    let holder = connect(cluster[0].url(), patient()).await?;
+    let holder = connect(cluster[0].url(), generous_timeouts()).await?;
     let urls = [cluster[1].url(), cluster[0].url()].join(",");
     for _ in 0..3 {
-        let rival = eventually("a session", HANG_TIMEOUT.get(), || connect(&urls, impatient())).await;
-        rival.lock("b").await?.release().await?;
+        let contender = eventually("a session", HANG_TIMEOUT.get(), || connect(&urls, short_timeout())).await;
+        contender.lock("b").await?.release().await?;
         cluster[1].pause()?;
         for _ in 0..50 {
             holder.lock("a").await?.release().await?;
         }
         let guard = holder.lock("a").await?;
-        let mut waiting = waiter(&rival, "a", 1).await;
+        let mut waiting = waiter(&contender, "a", 1).await;
         cluster[1].resume()?;
-        // why: only time shows that the waiter goes on waiting
+        // why: only time shows that the waiter continues to wait
         let early = time::timeout(scaled(Duration::from_secs(1)), &mut waiting).await;
-        ensure!(early.is_err(), "two hold the key, one with {}", guard.fencing_token());
+        ensure!(early.is_err(), "two clients hold the key, one with {}", guard.fencing_token());
         guard.release().await?;
         served(waiting).await.release().await?;
     }
     Ok(())
 }
 
-/// Two etcds, each a cluster of its own. As they come, etcd itself has the same number for both.
-fn two_clusters(are_alike: bool) -> Result<(Etcd, Etcd)> {
-    let start = || if are_alike { Etcd::builder().default_config().start() } else { Etcd::start() };
+/// Starts two standalone servers. With the default configuration, their response headers have the same cluster ID.
+fn two_clusters(same_header_id: bool) -> Result<(Etcd, Etcd)> {
+    let start = || if same_header_id { Etcd::builder().default_config().start() } else { Etcd::start() };
     Ok((start()?, start()?))
 }
 
-async fn is_refused(locks: &EtcdLocker) {
-    until("the refusal", || async {
+async fn assert_wrong_cluster(locks: &EtcdLocker) {
+    until("the rejection", || async {
         let error = locks.try_lock("a").await.expect_err("the locker belongs to another cluster");
-        let is_named = error.to_string().contains("another cluster");
-        ensure!(is_named || error.kind() == ErrorKind::UnsafeConfig, "{error:?}");
+        let mentions_cluster = error.to_string().contains("another cluster");
+        ensure!(mentions_cluster || error.kind() == ErrorKind::UnsafeConfig, "{error:?}");
         Ok(())
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn endpoints_of_two_clusters_are_refused() -> Result<()> {
-    for are_alike in [false, true] {
-        let (one, other) = two_clusters(are_alike)?;
-        for urls in [[one.url(), other.url()], [other.url(), one.url()]] {
+async fn endpoints_of_two_clusters_are_rejected() -> Result<()> {
+    for same_header_id in [false, true] {
+        let (first, second) = two_clusters(same_header_id)?;
+        for urls in [[first.url(), second.url()], [second.url(), first.url()]] {
             assert_rejected(
-                connect(urls.join(","), patient()).await,
+                connect(urls.join(","), generous_timeouts()).await,
                 ErrorKind::UnsafeConfig,
                 "different clusters",
             );
@@ -96,84 +97,85 @@ async fn endpoints_of_two_clusters_are_refused() -> Result<()> {
     Ok(())
 }
 
-/// The way of one client to the first cluster breaks, and others go on there.
+/// One client loses its connection to the first cluster, while others continue to use it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_that_comes_later_grants_nothing() -> Result<()> {
-    for are_alike in [false, true] {
-        let (one, other) = two_clusters(are_alike)?;
-        let proxy = Proxy::start(one.address())?;
-        other.kill()?;
-        let locks = connect(format!("http://{},{}", proxy.address(), other.url()), patient()).await?;
-        other.restart()?;
-        let _guard = connect(one.url(), patient()).await?.lock("a").await?;
+async fn failover_to_another_cluster_is_rejected() -> Result<()> {
+    for same_header_id in [false, true] {
+        let (first, second) = two_clusters(same_header_id)?;
+        let proxy = Proxy::start(first.address())?;
+        second.kill()?;
+        let locks =
+            connect(format!("http://{},{}", proxy.address(), second.url()), generous_timeouts()).await?;
+        second.restart()?;
+        let _guard = connect(first.url(), generous_timeouts()).await?.lock("a").await?;
         proxy.reject_connections(true);
         proxy.reset_all();
-        is_refused(&locks).await;
-        ensure!(other.keys("lock/")?.is_empty(), "something was written there");
+        assert_wrong_cluster(&locks).await;
+        ensure!(second.keys("lock/")?.is_empty(), "something was written there");
         proxy.reject_connections(false);
-        usable(&locks, "b").await;
+        assert_usable(&locks, "b").await;
     }
     Ok(())
 }
 
-/// The connection is broken and leads elsewhere afterwards, as a name or a load balancer may.
+/// The client reaches another cluster when it reconnects, which can happen with DNS or a load balancer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_endpoint_that_changes_clusters_is_refused() -> Result<()> {
-    for are_alike in [false, true] {
-        let (one, other) = two_clusters(are_alike)?;
-        let proxy = Proxy::start(one.address())?;
-        let rival = connect(other.url(), patient()).await?;
-        let locks = connect(proxy.address(), patient()).await?;
+async fn endpoint_that_changes_clusters_is_rejected() -> Result<()> {
+    for same_header_id in [false, true] {
+        let (first, second) = two_clusters(same_header_id)?;
+        let proxy = Proxy::start(first.address())?;
+        let contender = connect(second.url(), generous_timeouts()).await?;
+        let locks = connect(proxy.address(), generous_timeouts()).await?;
         locks.lock("a").await?.release().await?;
-        proxy.retarget(other.address());
+        proxy.retarget(second.address());
         proxy.reset_all();
-        is_refused(&locks).await;
-        drop(rival);
+        assert_wrong_cluster(&locks).await;
+        drop(contender);
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_without_data_serves_old_clients() -> Result<()> {
-    let cluster = steady().start_cluster(3)?;
-    let lockers = try_join_all((0..2).map(|_| connect(cluster.urls(), patient()))).await?;
+async fn clients_recover_after_data_loss() -> Result<()> {
+    let cluster = stable_cluster().start_cluster(3)?;
+    let lockers = try_join_all((0..2).map(|_| connect(cluster.urls(), generous_timeouts()))).await?;
     let guard = lockers[0].lock("a").await?;
     cluster.restart_without_data()?;
     // A new client may be the first there.
-    usable(&connect(cluster.urls(), patient()).await?, "b").await;
+    assert_usable(&connect(cluster.urls(), generous_timeouts()).await?, "b").await;
     soon("the loss", guard.lost()).await;
-    usable(&lockers[0], "a").await;
-    usable(&lockers[1], "a").await;
+    assert_usable(&lockers[0], "a").await;
+    assert_usable(&lockers[1], "a").await;
     Ok(())
 }
 
-/// An operator deletes all that is below the prefix, and a new client is the next to write there.
+/// An operator deletes everything under the prefix, and a new client is the next to write there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_without_id_serves_old_clients() -> Result<()> {
-    let (etcd, proxy, locks) = proxied(long()).await?;
+async fn clients_recover_after_the_cluster_id_is_deleted() -> Result<()> {
+    let (etcd, proxy, locks) = proxied(long_ttl()).await?;
     let guard = locks.lock("a").await?;
     etcd.delete("lock//cluster")?;
-    let newer = connect(etcd.url(), patient()).await?;
+    let newer = connect(etcd.url(), generous_timeouts()).await?;
     proxy.reset_all();
     ensure!(newer.try_lock("a").await?.is_none());
-    usable(&locks, "b").await;
+    assert_usable(&locks, "b").await;
     guard.verify().await?;
     Ok(guard.release().await?)
 }
 
-/// However long the lease is, and whether it leads.
+/// The failover is quick even with a long TTL, for both a follower and the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_frozen_member_is_left_soon() -> Result<()> {
-    let cluster = steady().start_cluster(3)?;
+async fn client_fails_over_from_a_paused_member() -> Result<()> {
+    let cluster = stable_cluster().start_cluster(3)?;
     for frozen in [cluster.follower()?, cluster.leader()?] {
-        // A locker begins with the first endpoint.
+        // A locker starts with the first endpoint.
         let urls: Vec<_> = (0..3).map(|step| cluster[(frozen + step) % 3].url()).collect();
-        let locks = connect(urls.join(","), long()).await?;
+        let locks = connect(urls.join(","), long_ttl()).await?;
         let guard = locks.lock("held").await?;
         cluster[frozen].pause()?;
-        usable(&locks, "a").await;
-        usable(
-            &eventually("a first lock", HANG_TIMEOUT.get(), || connect(urls.join(","), long())).await,
+        assert_usable(&locks, "a").await;
+        assert_usable(
+            &eventually("a first lock", HANG_TIMEOUT.get(), || connect(urls.join(","), long_ttl())).await,
             "a",
         )
         .await;
@@ -185,28 +187,28 @@ async fn a_frozen_member_is_left_soon() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_without_leader_is_not_pinged_much() -> Result<()> {
+async fn slow_member_is_not_pinged_too_often() -> Result<()> {
     let cluster = Etcd::builder().flag("--election-timeout=3000").proxied_peers().start_cluster(3)?;
     let (leader, follower) = (cluster.leader()?, cluster.follower()?);
     let proxy = Proxy::start(cluster[follower].address())?;
-    let often = long().with_renew_every(Duration::from_millis(20));
-    let guard = connect(proxy.address(), often).await?.lock("a").await?;
+    let frequent_renewals = long_ttl().with_renew_every(Duration::from_millis(20));
+    let guard = connect(proxy.address(), frequent_renewals).await?.lock("a").await?;
     let before = proxy.connections();
-    let link = cluster.peer_proxy(leader).context("peers speak through proxies")?;
+    let link = cluster.peer_proxy(leader).context("peers connect through proxies")?;
     // Not scaled, because the election timeout above and etcd's limit on pings are fixed.
     link.set(ToServer, Delay(Duration::from_millis(300)));
     link.set(ToClient, Delay(Duration::from_millis(300)));
     for _ in 0..5 {
         guard.verify().await?;
     }
-    assert_eq!(proxy.connections(), before, "the server hung up");
+    assert_eq!(proxy.connections(), before, "the server closed the connection");
     Ok(guard.release().await?)
 }
 
-/// A runtime that stands still is what a stopped process is to its locks. Its lease is kept alive meanwhile, as a new
-/// leader does when it gives all leases their full time.
+/// A runtime that isn't driven simulates a stopped process. Its lease is renewed externally in the meantime, which
+/// simulates new leaders that reset the TTL of all leases.
 #[test]
-fn a_stopped_process_keeps_no_lost_session() -> Result<()> {
+fn resumed_process_does_not_renew_a_lost_session() -> Result<()> {
     let etcd = Etcd::start()?;
     let stopped = runtime::Builder::new_current_thread().enable_all().build()?;
     let connecting = connect(etcd.url(), options_with_ttl(3 * TTL.get()));
@@ -214,10 +216,10 @@ fn a_stopped_process_keeps_no_lost_session() -> Result<()> {
     let guard = stopped.block_on(holder.lock("a"))?;
     let lease = stopped.block_on(holder.queue("a"))?[0].lease;
 
-    let over = AtomicBool::new(false);
+    let is_done = AtomicBool::new(false);
     thread::scope(|scope| -> Result<()> {
-        let kept = scope.spawn(|| -> Result<()> {
-            while !over.load(Ordering::Relaxed) {
+        let renewer = scope.spawn(|| -> Result<()> {
+            while !is_done.load(Ordering::Relaxed) {
                 etcd.call("/v3/lease/keepalive", &format!(r#"{{"ID": "{lease}"}}"#))?;
                 // why: as often as a leader could change
                 thread::sleep(TTL.get() / 10);
@@ -226,21 +228,21 @@ fn a_stopped_process_keeps_no_lost_session() -> Result<()> {
         });
         // why: only the clock takes the process past its deadline
         thread::sleep(guard.remaining() + TTL.get() / 2);
-        over.store(true, Ordering::Relaxed);
-        kept.join().expect("keeping a lease alive does not panic")
+        is_done.store(true, Ordering::Relaxed);
+        renewer.join().expect("keeping a lease alive does not panic")
     })?;
 
     let running = Arc::new(Notify::new());
-    let end = Arc::clone(&running);
-    let background = thread::spawn(move || stopped.block_on(end.notified()));
-    let rivals = runtime::Builder::new_current_thread().enable_all().build()?;
-    let next = rivals.block_on(async {
-        let rival = connect(etcd.url(), patient()).await?;
-        soon("the key of a lost session", rival.lock("a")).await
+    let shutdown = Arc::clone(&running);
+    let background = thread::spawn(move || stopped.block_on(shutdown.notified()));
+    let contender_runtime = runtime::Builder::new_current_thread().enable_all().build()?;
+    let next = contender_runtime.block_on(async {
+        let contender = connect(etcd.url(), generous_timeouts()).await?;
+        soon("the key of a lost session", contender.lock("a")).await
     })?;
     ensure!(!guard.is_held());
-    rivals.block_on(next.release())?;
+    contender_runtime.block_on(next.release())?;
     running.notify_one();
-    background.join().expect("the runtime ends");
+    background.join().expect("the runtime shuts down");
     Ok(())
 }

@@ -7,7 +7,7 @@ use crate::common::*;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reused_name_has_the_mode_of_its_new_claim() -> Result<()> {
     let etcd = Etcd::start()?;
-    let locks = connect(etcd.url(), long()).await?;
+    let locks = connect(etcd.url(), long_ttl()).await?;
     let mut owners: Vec<String> = Vec::new();
     for is_shared in [false, true, false, true] {
         let guard = if is_shared { locks.lock_shared("a").await? } else { locks.lock("a").await? };
@@ -27,13 +27,13 @@ async fn a_reused_name_has_the_mode_of_its_new_claim() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_writer_waits_for_readers_before_its_predecessor() -> Result<()> {
     let etcd = Etcd::start()?;
-    let locks = connect(etcd.url(), long()).await?;
+    let locks = connect(etcd.url(), long_ttl()).await?;
     let (first, second) = (locks.lock_shared("a").await?, locks.lock_shared("a").await?);
     let writer = waiter(&locks, "a", 2).await;
     // Each entry has its own watch, and the writer watches its predecessor twice.
-    watched(&etcd, 5).await;
+    wait_for_watches(&etcd, 5).await;
     second.release().await?;
-    watched(&etcd, 4).await;
+    wait_for_watches(&etcd, 4).await;
     ensure!(!writer.is_finished(), "the first reader still holds the lock");
     first.release().await?;
     Ok(served(writer).await.release().await?)
@@ -44,7 +44,7 @@ async fn an_eviction_of_many_readers_keeps_its_token_while_they_leave() -> Resul
     // More than etcd's limit of 128 operations per transaction.
     const READERS: usize = 130;
     let etcd = Etcd::start()?;
-    let locks = connect(etcd.url(), long().with_request_timeout(HANG_TIMEOUT.get())).await?;
+    let locks = connect(etcd.url(), long_ttl().with_request_timeout(HANG_TIMEOUT.get())).await?;
     let oldest = locks.lock_shared("a").await?;
     let others = try_join_all((1..READERS).map(|_| locks.lock_shared("a"))).await?;
     let holder: LockHolder = locks.holder("a").await?.context("the readers hold the lock")?;
@@ -53,7 +53,7 @@ async fn an_eviction_of_many_readers_keeps_its_token_while_they_leave() -> Resul
     ensure!(locks.evict(&holder, Evict::ToldFirst, Identity::here("ann")).await?);
     soon("the losses", join_all(others.iter().chain([&oldest]).map(LockGuard::lost))).await;
     drop(oldest);
-    queue_is(&locks, "a", READERS - 1).await;
+    wait_for_queue_len(&locks, "a", READERS - 1).await;
     let left: LockHolder = locks.holder("a").await?.context("the key stays locked")?;
     assert_eq!((left.is_evicted, left.fencing_token), (true, holder.fencing_token));
 

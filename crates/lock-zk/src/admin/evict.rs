@@ -1,15 +1,15 @@
-//! How somebody else than the holder ends a hold.
+//! Breaking a lock.
 //!
-//! *At once*, the holder's node is deleted, and the holder and the next waiter hear of that.
+//! [`Evict::AtOnce`] deletes the holder's node. The holder and the next waiter see that through their watches.
 //!
-//! If the holder is to be *told first*, another node takes the place of the holder's node, with the same number. No
-//! client drives the session of that node, so whatever becomes of the client that evicts, the servers delete the node
-//! after the timeout of the session, and the next waiter has its turn. That timeout is no shorter than the holder's, so
-//! a holder that is cut off from the servers has given up by then.
+//! [`Evict::ToldFirst`] replaces the holder's node with a placeholder that has the same sequence number. Nothing renews
+//! the placeholder's session, so the next waiter gets the lock when it expires, even if the evicting client has
+//! crashed. Its timeout is at least as long as the holder's, so a partitioned holder considers its lock lost by then.
 //!
-//! Who waits directly behind a holder takes the deletion of the holder's node for its own turn, without another look.
-//! So the node is first written to, in the same transaction. A watch fires only once: the waiter hears of the change,
-//! looks at the queue, and finds the other node before its own. The holder looks too, and finds its node gone.
+//! The waiter directly behind a holder assumes that it has the lock when the holder's node is deleted, without listing
+//! the queue. The transaction therefore writes to the node first. A watch only fires once, so the waiter is notified of
+//! the write instead, lists the queue, and finds the placeholder ahead of it. The holder checks its node too, and finds
+//! it gone.
 //!
 //! The holder can derive the name of this placeholder from its own, and deletes it when it releases the lock.
 //!
@@ -27,25 +27,25 @@ use rand::seq::SliceRandom;
 use zookeeper_client::{Client, CreateMode, Error as ZkError, MultiWriter, Stat};
 
 use crate::{
-    admin::{HeldNode, ttl_in, with_ttl},
+    admin::{HeldNode, parse_ttl, with_ttl},
     client::connection::Connection,
-    protocol::names::{self, EVICTED},
+    protocol::names::{self, EVICTION_PREFIX},
     store::ZkStore,
 };
 
-/// How many texts an eviction looks at, to delete the old ones.
-const MOST_FORGOTTEN: usize = 10;
+/// The maximum number of records that one eviction checks for expiry.
+const MAX_PRUNED: usize = 10;
 
 /// The largest number of nodes under the prefix that an eviction lists to find old records.
 const MAX_LISTED: i32 = 1_000;
 
 const KEPT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
-/// What an operator has asked for.
+/// The parameters of one eviction.
 #[derive(Clone, Copy)]
 struct Request<'a> {
     queue: &'a str,
-    how: Evict,
+    mode: Evict,
     eviction: &'a Eviction,
     /// The path of the eviction's record, until it has been written.
     record: Option<&'a str>,
@@ -53,30 +53,30 @@ struct Request<'a> {
 
 impl ZkStore {
     /// Evicts `holder` and any other readers. `eviction` is stored in the same transaction as the first of them.
-    pub(crate) async fn end_hold(
+    pub(crate) async fn evict_holders(
         &self,
         holder: &LockHolder,
-        how: Evict,
+        mode: Evict,
         eviction: &Eviction,
     ) -> Result<bool> {
-        let (connection, client) = self.asked().await?;
+        let (connection, client) = self.admin_connection().await?;
         let (queue, record) = (self.prefix.queue(&holder.key), self.prefix.eviction(&holder.key));
-        let nodes: Vec<HeldNode> = self.nodes_to_evict(&connection, &client, &queue, &holder.id, how).await?;
+        let nodes: Vec<HeldNode> =
+            self.nodes_to_evict(&connection, &client, &queue, &holder.id, mode).await?;
         if nodes.is_empty() {
-            // An earlier try may have ended it.
+            // An earlier attempt may have succeeded.
             return Ok(
                 self.last_eviction(&connection, &client, &holder.key).await?.as_ref() == Some(eviction)
             );
         }
-        let request: Request<'_> = Request { queue: &queue, how, eviction, record: Some(&record) };
-        let evicting = async {
-            match how {
+        let request: Request<'_> = Request { queue: &queue, mode, eviction, record: Some(&record) };
+        let evict = async {
+            match mode {
                 Evict::AtOnce => self.evict_nodes(&connection, &nodes, request).await,
                 Evict::ToldFirst => self.replace_all(&holder.key, &nodes, request).await,
             }
         };
-        let (evicted, cleaned) =
-            tokio::join!(evicting, self.forget_old_evictions(&connection, &client, &record));
+        let (evicted, cleaned) = tokio::join!(evict, self.prune_evictions(&connection, &client, &record));
         if let Err(error) = cleaned {
             tracing::warn!(%error, "cannot delete old eviction records");
         }
@@ -97,14 +97,14 @@ impl ZkStore {
         client: &Client,
         queue: &str,
         id: &str,
-        how: Evict,
+        mode: Evict,
     ) -> Result<Vec<HeldNode>> {
         let (holding, _) = self.holding(connection, client, queue).await?;
         let nodes: Vec<Option<HeldNode>> =
             try_join_all(holding.into_iter().map(|name| self.read_node(connection, client, queue, name)))
                 .await?;
         let mut nodes: Vec<HeldNode> =
-            nodes.into_iter().flatten().filter(|node| how == Evict::AtOnce || !node.is_evicted()).collect();
+            nodes.into_iter().flatten().filter(|node| mode == Evict::AtOnce || !node.is_evicted()).collect();
         let placeholder: String = names::placeholder(id);
         let Some(index) = nodes.iter().position(|node| [id, &placeholder].contains(&node.name.as_str()))
         else {
@@ -133,27 +133,28 @@ impl ZkStore {
 
     /// Replaces `nodes` with placeholders, in a new session that outlasts the sessions of their holders.
     async fn replace(&self, nodes: &[HeldNode], request: Request<'_>) -> Result<bool> {
-        // Without the timeout of a holder's session, the longest that the servers grant will do.
-        let needed: Option<Duration> = nodes.iter().filter_map(|node| ttl_in(&node.data)).max();
-        let are_known: bool = nodes.iter().all(|node| ttl_in(&node.data).is_some());
-        let taken = self.ensemble.open_for(needed.filter(|_| are_known).unwrap_or(Options::MAX_TTL)).await?;
-        if needed.is_some_and(|needed| taken.granted() < needed) {
-            self.ensemble.close(taken);
+        // If the session timeout of any holder is unknown, use the longest that the servers allow.
+        let needed: Option<Duration> = nodes.iter().filter_map(|node| parse_ttl(&node.data)).max();
+        let are_known: bool = nodes.iter().all(|node| parse_ttl(&node.data).is_some());
+        let connection =
+            self.ensemble.open_with_ttl(needed.filter(|_| are_known).unwrap_or(Options::MAX_TTL)).await?;
+        if needed.is_some_and(|needed| connection.granted() < needed) {
+            self.ensemble.close(connection);
             let message = "this server's maximum session timeout is shorter than the holder's; set the same \
                            maxSessionTimeout on all servers, or use `Evict::AtOnce` or `lockctl break --now`";
             return Err(Error::new(ErrorKind::UnsafeConfig, message).without_effect());
         }
         let replaced = tokio::select! {
             biased;
-            replaced = self.evict_nodes(&taken, nodes, request) => replaced,
-            () = taken.drive() => Err(self.failed(ZkError::ConnectionLoss)),
+            replaced = self.evict_nodes(&connection, nodes, request) => replaced,
+            () = connection.drive() => Err(self.classify(ZkError::ConnectionLoss)),
         };
-        let may_be_taken = match &replaced {
+        let may_have_placeholders = match &replaced {
             Ok(is_replaced) => *is_replaced,
             Err(error) => error.effect() == Effect::Possible,
         };
-        if !may_be_taken {
-            self.ensemble.close(taken);
+        if !may_have_placeholders {
+            self.ensemble.close(connection);
         }
         replaced.map_err(|error| match (error.kind(), error.effect()) {
             (ErrorKind::Auth, Effect::None) => {
@@ -177,7 +178,7 @@ impl ZkStore {
         let ttl: Duration = connection.granted();
         if let (Some(record), [first, rest @ ..]) = (request.record, nodes) {
             let evict = |changes: &mut MultiWriter<'_>| self.add_eviction(changes, first, request, ttl);
-            if !self.put_text(connection, record, &request.eviction.to_text(), evict).await? {
+            if !self.replace_node(connection, record, &request.eviction.to_text(), evict).await? {
                 return Ok(false);
             }
             nodes = rest;
@@ -186,7 +187,7 @@ impl ZkStore {
             let node: &HeldNode = &nodes[index];
             match connection.multi(|changes| self.add_eviction(changes, node, request, ttl)).await {
                 Ok(None | Some((_, ZkError::NoNode))) => Ok(()),
-                Ok(Some((_, error))) | Err(error) => Err(incomplete(self.failed(error))),
+                Ok(Some((_, error))) | Err(error) => Err(incomplete(self.classify(error))),
             }
         };
         if let Some(last) = nodes.len().checked_sub(1) {
@@ -205,12 +206,12 @@ impl ZkStore {
         ttl: Duration,
     ) -> Result<(), ZkError> {
         let path: String = format!("{}/{}", request.queue, node.name.as_str());
-        if request.how == Evict::AtOnce {
+        if request.mode == Evict::AtOnce {
             return changes.add_delete(&path, None);
         }
         let mut eviction: Eviction = request.eviction.clone();
         eviction.fencing_token = self.token_of(node).unwrap_or(eviction.fencing_token);
-        // Where slots can move, the data tells the epoch of the token.
+        // In a sharded lock space, the data must still contain the epoch of the token.
         let data: String =
             if self.prefix.is_by_slot() { node.data.clone() } else { with_ttl(eviction.to_text(), ttl) };
         let placeholder: String = format!("{}/{}", request.queue, names::placeholder(node.name.as_str()));
@@ -223,48 +224,54 @@ impl ZkStore {
         )
     }
 
-    /// Returns the last eviction from `key`, unless it was long ago.
+    /// Returns the last eviction from `key`, unless its record has expired.
     pub(crate) async fn last_eviction(
         &self,
         connection: &Connection,
         client: &Client,
         key: &Key,
     ) -> Result<Option<Eviction>> {
-        match connection.answer(client.get_data(&self.prefix.eviction(key))).await {
-            Ok((text, stat)) if !is_old(stat.ctime) => Ok(Eviction::parse(&String::from_utf8_lossy(&text))),
+        match connection.response(client.get_data(&self.prefix.eviction(key))).await {
+            Ok((text, stat)) if !is_expired(stat.ctime) => {
+                Ok(Eviction::parse(&String::from_utf8_lossy(&text)))
+            }
             Ok(_) | Err(ZkError::NoNode) => Ok(None),
-            Err(error) => Err(self.failed(error)),
+            Err(error) => Err(self.classify(error)),
         }
     }
 
     /// Deletes a few expired eviction records other than `own`, because ZooKeeper has no TTL nodes by default. Finding
     /// them lists every node under the prefix, so this is skipped while there are many.
-    async fn forget_old_evictions(&self, connection: &Connection, client: &Client, own: &str) -> Result<()> {
+    async fn prune_evictions(&self, connection: &Connection, client: &Client, own: &str) -> Result<()> {
         let prefix: &str = self.prefix.path();
         let stat: Option<Stat> =
-            connection.answer(client.check_stat(prefix)).await.map_err(|error| self.failed(error))?;
+            connection.response(client.check_stat(prefix)).await.map_err(|error| self.classify(error))?;
         if stat.is_none_or(|stat| stat.num_children > MAX_LISTED) {
             return Ok(());
         }
         let children: Vec<String> = self.list(connection, client, prefix).await?;
         let mut records: Vec<String> = children
             .iter()
-            .filter(|name| name.starts_with(EVICTED))
+            .filter(|name| name.starts_with(EVICTION_PREFIX))
             .map(|name| format!("{prefix}/{name}"))
             .collect();
         records.retain(|record| record != own);
         records.shuffle(&mut rand::rng());
-        records.truncate(MOST_FORGOTTEN);
+        records.truncate(MAX_PRUNED);
         let deleted = records.iter().map(|record| async move {
-            if connection.answer(client.check_stat(record)).await?.is_none_or(|stat| !is_old(stat.ctime)) {
+            if connection
+                .response(client.check_stat(record))
+                .await?
+                .is_none_or(|stat| !is_expired(stat.ctime))
+            {
                 return Ok(());
             }
-            match connection.answer(client.delete(record, None)).await {
+            match connection.response(client.delete(record, None)).await {
                 Err(ZkError::NoNode) => Ok(()),
                 deleted => deleted,
             }
         });
-        try_join_all(deleted).await.map(drop).map_err(|error| self.failed(error))
+        try_join_all(deleted).await.map(drop).map_err(|error| self.classify(error))
     }
 }
 
@@ -274,8 +281,8 @@ fn incomplete(error: Error) -> Error {
     Error::new(error.kind(), message).with_source(error)
 }
 
-/// Returns whether a node that was made at this time, in milliseconds, counts no more.
-fn is_old(made: i64) -> bool {
-    let made = UNIX_EPOCH + Duration::from_millis(u64::try_from(made).unwrap_or_default());
-    SystemTime::now().duration_since(made).is_ok_and(|age| age > KEPT)
+/// Returns whether an eviction record has expired. `created` is in milliseconds since the Unix epoch.
+fn is_expired(created: i64) -> bool {
+    let created = UNIX_EPOCH + Duration::from_millis(u64::try_from(created).unwrap_or_default());
+    SystemTime::now().duration_since(created).is_ok_and(|age| age > KEPT)
 }

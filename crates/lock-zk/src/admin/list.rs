@@ -25,7 +25,7 @@ const MAX_READS: usize = 2;
 impl ZkStore {
     /// Returns the holders of the keys that start with `prefix`, from the cursor `after` on.
     pub(crate) async fn page(&self, prefix: &str, after: Option<&str>) -> Result<HolderPage> {
-        let (connection, client) = self.asked().await?;
+        let (connection, client) = self.admin_connection().await?;
         let (id, last) = after.and_then(|after| after.split_once(':')).unwrap_or_default();
         let stored: Option<Arc<Listing>> = self.listing.lock().clone().filter(|listing| listing.id == id);
         let listing: Arc<Listing> = match stored {

@@ -17,12 +17,12 @@ use zookeeper_client::{Client, Error as ZkError, Stat};
 
 use crate::{
     client::{connection::Connection, session::Session},
-    protocol::{names::EntryName, permit_names::is_ticket, slot::foreign},
+    protocol::{names::EntryName, permit_names::is_ticket, slot::foreign_node_error},
     store::ZkStore,
 };
 
-/// What the data of a node tells after who made it: the session timeout, in milliseconds.
-const TTL: &str = "ttl ";
+/// Precedes the session timeout in a node's data. The timeout is in milliseconds, and follows the holder's identity.
+const TTL_PREFIX: &str = "ttl ";
 
 /// A node whose claim holds a key, or the placeholder of such a node.
 pub(crate) struct HeldNode {
@@ -33,7 +33,7 @@ pub(crate) struct HeldNode {
 
 impl InspectAsync for ZkStore {
     async fn holder(&self, key: &Key) -> Result<Option<LockHolder>> {
-        let (connection, client) = self.asked().await?;
+        let (connection, client) = self.admin_connection().await?;
         let mut holder: Option<LockHolder> =
             self.holder_in(&connection, &client, &self.prefix.queue(key), usize::MAX).await?;
         self.count_tickets(holder.as_mut_slice()).await;
@@ -50,19 +50,20 @@ impl InspectAsync for ZkStore {
         Ok(page)
     }
 
-    async fn evict(&self, holder: &LockHolder, how: Evict, eviction: &Eviction) -> Result<bool> {
-        self.end_hold(holder, how, eviction).await
+    async fn evict(&self, holder: &LockHolder, mode: Evict, eviction: &Eviction) -> Result<bool> {
+        self.evict_holders(holder, mode, eviction).await
     }
 
     async fn eviction(&self, key: &Key) -> Result<Option<Eviction>> {
-        let (connection, client) = self.asked().await?;
+        let (connection, client) = self.admin_connection().await?;
         self.last_eviction(&connection, &client, key).await
     }
 }
 
 impl ZkStore {
-    /// Returns the data of a new node without a slot: what a holder says of itself now, or nothing.
-    pub(crate) fn introduction(&self, session: &Session) -> Vec<u8> {
+    /// Returns the data of a new, unsharded node: the holder's identity with the current time and the session timeout.
+    /// It is empty if the locker has no name.
+    pub(crate) fn holder_info(&self, session: &Session) -> Vec<u8> {
         self.name.clone().map_or_else(Vec::new, |mut identity| {
             identity.since = SystemTime::now();
             with_ttl(identity.to_text(), session.granted()).into_bytes()
@@ -80,7 +81,7 @@ impl ZkStore {
         for child in self.list(connection, client, queue).await? {
             entries.extend(EntryName::parse(&child)?);
         }
-        entries.sort_unstable_by(|one, other| other.lead_over(one).cmp(&0));
+        entries.sort_unstable_by(|a, b| b.lead_over(a).cmp(&0));
         let (total, readers) = (entries.len(), entries.iter().take_while(|entry| entry.is_shared()).count());
         entries.truncate(readers.max(1));
         let waiting: usize = total - entries.len();
@@ -95,12 +96,12 @@ impl ZkStore {
         queue: &str,
         name: EntryName,
     ) -> Result<Option<HeldNode>> {
-        match connection.answer(client.get_data(&format!("{queue}/{}", name.as_str()))).await {
+        match connection.response(client.get_data(&format!("{queue}/{}", name.as_str()))).await {
             Ok((data, stat)) => {
                 Ok(Some(HeldNode { name, data: String::from_utf8_lossy(&data).into_owned(), stat }))
             }
             Err(ZkError::NoNode) => Ok(None),
-            Err(error) => Err(self.failed(error)),
+            Err(error) => Err(self.classify(error)),
         }
     }
 
@@ -132,7 +133,9 @@ impl ZkStore {
                 (count, waiting) = (evicted.len(), waiting + live.len());
             }
             let key: Option<Key> = queue.rsplit('/').next().and_then(Key::from_percent_encoded);
-            let (Some(key), Some(token)) = (key, self.token_of(&node)) else { return Err(foreign(queue)) };
+            let (Some(key), Some(token)) = (key, self.token_of(&node)) else {
+                return Err(foreign_node_error(queue));
+            };
             let mut eviction: Option<Eviction> = Eviction::parse(&node.data);
             if node.is_evicted() && self.prefix.is_by_slot() {
                 eviction = self.last_eviction(connection, client, &key).await?;
@@ -141,7 +144,7 @@ impl ZkStore {
             let mut holder: LockHolder = LockHolder::new(key, token, node.name.as_str());
             holder.since =
                 u64::try_from(node.stat.mtime).ok().map(|at| UNIX_EPOCH + Duration::from_millis(at));
-            holder.free_in = ttl_in(&node.data);
+            holder.free_in = parse_ttl(&node.data);
             if node.is_evicted() {
                 // No client renews the session of a placeholder.
                 let age: Duration = holder.since.and_then(|since| since.elapsed().ok()).unwrap_or_default();
@@ -177,16 +180,16 @@ impl ZkStore {
         join_all(reads).await;
     }
 
-    /// Lists the children of a semaphore's node. Unlike `asked`, this saves the request that renews the session,
-    /// because the caller has just sent it.
+    /// Lists the children of a semaphore's node. Unlike `admin_connection`, this doesn't renew the session, because the
+    /// caller has just done that.
     async fn read_semaphore(&self, path: &str) -> Option<Vec<String>> {
-        let session: Arc<Session> = self.asking.get(&self.ensemble).await.ok()?;
+        let session: Arc<Session> = self.admin_session.get(&self.ensemble).await.ok()?;
         let connection: Arc<Connection> = session.connection().await.ok()?;
         let client: Arc<Client> = connection.client().ok()?;
         self.list(&connection, &client, path).await.ok()
     }
 
-    /// Returns the token of a hold; `None` if the node is not ours.
+    /// Returns the fencing token of a node, or `None` if this crate didn't create it.
     pub(crate) fn token_of(&self, node: &HeldNode) -> Option<FencingToken> {
         if self.prefix.is_by_slot() {
             return crate::movable::token_of(&node.name, &node.data, node.stat.czxid);
@@ -203,13 +206,13 @@ impl HeldNode {
 }
 
 pub(crate) fn with_ttl(data: String, timeout: Duration) -> String {
-    format!("{data}{TTL}{}\n", timeout.as_millis())
+    format!("{data}{TTL_PREFIX}{}\n", timeout.as_millis())
 }
 
-/// Returns the timeout of the session of a node, if its data tells.
-pub(crate) fn ttl_in(data: &str) -> Option<Duration> {
-    let told = data.lines().find_map(|line| line.strip_prefix(TTL));
-    told?.parse().ok().map(Duration::from_millis)
+/// Returns the session timeout that is stored in a node's data, if any.
+pub(crate) fn parse_ttl(data: &str) -> Option<Duration> {
+    let millis = data.lines().find_map(|line| line.strip_prefix(TTL_PREFIX));
+    millis?.parse().ok().map(Duration::from_millis)
 }
 
 #[cfg(test)]
@@ -217,10 +220,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_data_of_a_node_tells_who_and_for_how_long() {
-        let me = Identity::here("billing").with_reason("ttl 7");
-        let data = with_ttl(me.to_text(), Duration::from_secs(4));
-        assert_eq!((Identity::parse(&data), ttl_in(&data)), (Some(me), Some(Duration::from_secs(4))));
-        assert_eq!(ttl_in(""), None);
+    fn node_data_contains_identity_and_ttl() {
+        let identity = Identity::here("billing").with_reason("ttl 7");
+        let data = with_ttl(identity.to_text(), Duration::from_secs(4));
+        assert_eq!(
+            (Identity::parse(&data), parse_ttl(&data)),
+            (Some(identity), Some(Duration::from_secs(4)))
+        );
+        assert_eq!(parse_ttl(""), None);
     }
 }

@@ -1,4 +1,4 @@
-//! The session in which operators and movers ask their questions: it carries no locks.
+//! The session for inspection, evictions and migrations. It holds no locks.
 
 use std::sync::Arc;
 
@@ -7,18 +7,18 @@ use tokio::sync::Mutex;
 
 use crate::client::{Ensemble, session::Session};
 
-/// A session that the first question opens. Each question renews the session.
+/// A session that is opened on first use, and renewed by each operation.
 #[derive(Default)]
-pub(crate) struct AskingSession(Mutex<Option<Arc<Session>>>);
+pub(crate) struct AdminSession(Mutex<Option<Arc<Session>>>);
 
-impl AskingSession {
+impl AdminSession {
     pub(crate) async fn get(&self, ensemble: &Arc<Ensemble>) -> Result<Arc<Session>> {
-        let mut kept = self.0.lock().await;
-        match &*kept {
-            Some(session) if session.is_certain() => Ok(Arc::clone(session)),
+        let mut cached = self.0.lock().await;
+        match &*cached {
+            Some(session) if session.is_valid() => Ok(Arc::clone(session)),
             _ => {
                 let opened = Arc::new(Session::open(ensemble).await?);
-                *kept = Some(Arc::clone(&opened));
+                *cached = Some(Arc::clone(&opened));
                 Ok(opened)
             }
         }

@@ -1,12 +1,12 @@
-//! Nodes of many queues that a single request makes and deletes.
+//! Batches the creation and deletion of nodes in many queues into one request.
 //!
-//! The servers vote once for all changes of a batch, and make all or none of them. If a change is impossible, each
-//! goes out alone.
+//! A batch is one transaction, so the servers apply either all of its changes or none. If one change fails, each is
+//! retried individually.
 //!
-//! A batch also sets the empty data of each queue that gets a node. The answer to that tells the number of the
-//! transaction, which some versions do not tell for a new node, such as 3.8.0, and how many nodes the queue has. So
-//! only a claim that is not alone in its queue needs a read, which would wait behind all later batches. A user who may
-//! not write to the queues reads for each claim.
+//! A batch also writes empty data to each queue that gets a new node. The response to that write contains the queue's
+//! number of children and the zxid, which some versions, such as 3.8.0, don't return for a new node. A claim therefore
+//! only needs a read, which would wait behind all later batches, if its queue has other nodes. A user without write
+//! permission on the queues needs a read for every claim.
 
 use std::sync::{
     Arc,
@@ -25,8 +25,8 @@ pub(crate) struct Change {
 }
 
 pub(crate) enum NodeChange {
-    /// Make a node with this data at the end of `queue`, whose path begins with `stem`.
-    Make {
+    /// Appends a node to `queue`. Its path starts with `stem`.
+    Create {
         stem: String,
         data: Vec<u8>,
         queue: String,
@@ -34,40 +34,41 @@ pub(crate) enum NodeChange {
     Delete(String),
 }
 
-/// A node that was made, and what the servers showed right after.
-pub(crate) struct Made {
+/// A new node, and the state of its queue immediately afterward.
+pub(crate) struct CreatedNode {
     pub(crate) path: String,
-    pub(crate) seen: Result<Seen, ZkError>,
+    pub(crate) snapshot: Result<Snapshot, ZkError>,
 }
 
-pub(crate) struct Seen {
-    pub(crate) transaction: i64,
+pub(crate) struct Snapshot {
+    pub(crate) zxid: i64,
     pub(crate) children: Vec<String>,
-    /// Whether the slot of the key was open then.
+    /// Whether the key's shard slot was open.
     pub(crate) is_open: bool,
 }
 
-pub(crate) type Changed = Result<Option<Made>, ZkError>;
+pub(crate) type ChangeResult = Result<Option<CreatedNode>, ZkError>;
 
-/// How many changes go out alone.
-const MOST_ALONE: usize = 4;
+/// The maximum number of unbatched changes in flight.
+const MAX_UNBATCHED: usize = 4;
 
-pub(crate) fn batches(ensemble: &Arc<Ensemble>) -> Arc<Batches<Change, Changed>> {
+pub(crate) fn batches(ensemble: &Arc<Ensemble>) -> Arc<Batches<Change, ChangeResult>> {
     let (runtime, ensemble) = (ensemble.runtime(), Arc::clone(ensemble));
     let may_write = Arc::new(AtomicBool::new(true));
-    Batches::new(runtime, MOST_ALONE, move |changes| {
+    Batches::new(runtime, MAX_UNBATCHED, move |changes| {
         send_eagerly(send(Arc::clone(&ensemble), Arc::clone(&may_write), changes))
     })
 }
 
-/// Makes votes that many undos share. A vote begins after all undos that share it.
-pub(crate) fn votes(runtime: Handle) -> Arc<Batches<Arc<Connection>, Result<(), ZkError>>> {
+/// Creates the batcher that lets many cleanups share one quorum check. The check starts after all of them have
+/// requested it.
+pub(crate) fn quorum_checks(runtime: Handle) -> Arc<Batches<Arc<Connection>, Result<(), ZkError>>> {
     Batches::new(runtime, 1, |connections: Vec<Arc<Connection>>| {
         Box::pin(async move {
             let connection = &connections[0];
-            let is_one = connections.iter().all(|other| Arc::ptr_eq(other, connection));
-            let voted = if is_one { Some(connection.vote().await) } else { None };
-            voted.map(|voted| vec![voted; connections.len()])
+            let is_same_connection = connections.iter().all(|other| Arc::ptr_eq(other, connection));
+            let result = if is_same_connection { Some(connection.check_quorum().await) } else { None };
+            result.map(|result| vec![result; connections.len()])
         })
     })
 }
@@ -85,7 +86,7 @@ fn add_all(
         is_write.push(false);
         match &change.node {
             NodeChange::Delete(path) => writer.add_delete(path, None)?,
-            NodeChange::Make { stem, data, queue } => {
+            NodeChange::Create { stem, data, queue } => {
                 writer.add_create(stem, data, &ephemeral)?;
                 if writes {
                     is_write.push(true);
@@ -97,83 +98,83 @@ fn add_all(
     Ok(is_write)
 }
 
-/// Something about a new node: the answer to its batch has told it, or a read is under way.
-enum Fact<T, F> {
-    Told(T),
-    Asked(F),
+/// A property of a new node, which is either known from the batch's response or still being read.
+enum Lookup<T, F> {
+    Known(T),
+    Pending(F),
 }
 
 async fn send(
     ensemble: Arc<Ensemble>,
     may_write: Arc<AtomicBool>,
     changes: Vec<Change>,
-) -> Option<Vec<Changed>> {
+) -> Option<Vec<ChangeResult>> {
     let connection = Arc::clone(&changes[0].connection);
-    // The session has moved to another connection meanwhile.
+    // The session has moved to another connection in the meantime.
     if changes.iter().any(|change| !Arc::ptr_eq(&change.connection, &connection)) {
         return None;
     }
     let count = changes.len();
-    let failed = |error: ZkError| Some((0..count).map(|_| Err(error.clone())).collect());
+    let fail_all = |error: ZkError| Some((0..count).map(|_| Err(error.clone())).collect());
     let client = match connection.client() {
         Ok(client) => client,
-        Err(error) => return failed(error),
+        Err(error) => return fail_all(error),
     };
     let (mut writer, writes) = (client.new_multi_writer(), may_write.load(Ordering::Relaxed));
     let is_write = add_all(&mut writer, &changes, ensemble.acls(), writes).ok()?;
-    // Without the writes, the queues are listed at once: the server executes the requests of a connection in order.
+    // Without the writes, the listings are pipelined. The server executes the requests of a connection in order.
     let list = |change: &Change| match &change.node {
-        NodeChange::Make { queue, .. } if !writes => Some(client.list_children(queue)),
+        NodeChange::Create { queue, .. } if !writes => Some(client.list_children(queue)),
         _ => None,
     };
     let (written, listed) =
         connection.send(|| (writer.commit(), changes.iter().map(list).collect::<Vec<_>>()));
-    let mut results = match connection.answer(async { Ok(written.await) }).await {
+    let mut results = match connection.response(async { Ok(written.await) }).await {
         Ok(Ok(results)) => results.into_iter(),
         Ok(Err(MultiWriteError::OperationFailed { index, source })) => {
             let is_denied = source == ZkError::NoAuth && is_write.get(index) == Some(&true);
             may_write.fetch_and(!is_denied, Ordering::Relaxed);
             return None;
         }
-        Ok(Err(MultiWriteError::RequestFailed { source })) | Err(source) => return failed(source),
+        Ok(Err(MultiWriteError::RequestFailed { source })) | Err(source) => return fail_all(source),
     };
-    let look = |(change, listed): (&Change, Option<_>)| {
-        let (MultiWriteResult::Create { path, stat }, NodeChange::Make { queue, .. }) =
+    let start_reads = |(change, listed): (&Change, Option<_>)| {
+        let (MultiWriteResult::Create { path, stat }, NodeChange::Create { queue, .. }) =
             (results.next()?, &change.node)
         else {
             return None;
         };
-        let (transaction, is_alone) = match writes.then(|| results.next()).flatten() {
+        let (zxid, is_only_node) = match writes.then(|| results.next()).flatten() {
             Some(MultiWriteResult::SetData { stat }) => (Some(stat.mzxid), stat.num_children == 1),
             _ => ((!stat.is_invalid()).then_some(stat.czxid), false),
         };
-        let transaction = transaction.map_or_else(|| Fact::Asked(client.check_stat(&path)), Fact::Told);
-        let children = if is_alone {
-            Fact::Told(vec![path[queue.len() + 1..].to_owned()])
+        let zxid = zxid.map_or_else(|| Lookup::Pending(client.check_stat(&path)), Lookup::Known);
+        let children = if is_only_node {
+            Lookup::Known(vec![path[queue.len() + 1..].to_owned()])
         } else {
-            Fact::Asked(listed.unwrap_or_else(|| client.list_children(queue)))
+            Lookup::Pending(listed.unwrap_or_else(|| client.list_children(queue)))
         };
-        Some((path, transaction, children))
+        Some((path, zxid, children))
     };
-    let looked: Vec<_> = connection.send(|| changes.iter().zip(listed).map(look).collect());
-    let mut answers = Vec::with_capacity(count);
-    for made in looked {
-        let Some((path, transaction, children)) = made else {
-            answers.push(Ok(None));
+    let reads: Vec<_> = connection.send(|| changes.iter().zip(listed).map(start_reads).collect());
+    let mut responses = Vec::with_capacity(count);
+    for created in reads {
+        let Some((path, zxid, children)) = created else {
+            responses.push(Ok(None));
             continue;
         };
-        let seen = async {
-            let transaction = match transaction {
-                Fact::Told(told) => told,
-                Fact::Asked(asked) => connection.answer(asked).await?.ok_or(ZkError::NoNode)?.czxid,
+        let snapshot = async {
+            let zxid = match zxid {
+                Lookup::Known(value) => value,
+                Lookup::Pending(read) => connection.response(read).await?.ok_or(ZkError::NoNode)?.czxid,
             };
             let children = match children {
-                Fact::Told(told) => told,
-                Fact::Asked(asked) => connection.answer(asked).await?,
+                Lookup::Known(value) => value,
+                Lookup::Pending(read) => connection.response(read).await?,
             };
-            Ok(Seen { transaction, children, is_open: true })
+            Ok(Snapshot { zxid, children, is_open: true })
         };
-        answers.push(Ok(Some(Made { path, seen: seen.await })));
+        responses.push(Ok(Some(CreatedNode { path, snapshot: snapshot.await })));
     }
-    Some(answers)
+    Some(responses)
 }

@@ -1,21 +1,21 @@
-//! One connection of a session with one server.
+//! One connection between a session and a server.
 //!
-//! By itself the client library moves a session from server to server, and does not tell for how long the new server
-//! keeps the session. So a client of the library serves for one connection only, and `Ensemble` moves the session:
+//! By default, the client library moves a session to another server by itself, and doesn't report the timeout that the
+//! new server grants. Each library client is therefore used for only one connection, and `Ensemble` moves the session:
 //!
-//! 1. [`Connection::open`] polls the library until the client is connected. Meanwhile `Spawned` stands in for the
-//!    runtime, and keeps the one task that the library spawns for the client.
-//! 2. From then on only this task sends and receives, and `Driver` owns the task. The session's task polls the driver
-//!    in [`Connection::drive`]; callers poll the driver once for each [`Connection::send`], on their own threads.
-//! 3. When the connection breaks, the library opens a socket to connect again, and needs another poll to send anything
-//!    over that socket. The driver never polls again, so the server that the library chose never hears of the session.
-//! 4. [`Connection::close`] drops the client. The library's task then ends the session at the server, and is over. A
-//!    connection that is dropped instead sends nothing.
+//! 1. [`Connection::open`] polls the library until the client is connected. During that time, `TaskCapture` replaces
+//!    the runtime, and captures the one task that the library spawns for the client.
+//! 2. From then on, that task does all I/O, and `Driver` owns it. The session's task polls the driver in
+//!    [`Connection::drive`]. Callers also poll it on their own threads, once per [`Connection::send`].
+//! 3. When the connection breaks, the library opens a new socket, but needs another poll to send anything on it. The
+//!    driver never polls again, so the server that the library chose never learns about the session.
+//! 4. [`Connection::close`] drops the client. The library's task then closes the session on the server, and exits.
+//!    Dropping a connection sends nothing.
 //!
-//! The task must outlive all futures that wait for a watch, since they panic when the task is dropped. They borrow the
-//! connection, which owns the task. The watch in an [`Unfired`] may live longer, and is never polled again.
+//! The task must outlive all futures that wait for a watch, because they panic if it is dropped. They borrow the
+//! connection, which owns the task. A [`PendingWatch`] may live longer, but is never polled again.
 //!
-//! All this was read in the source of the library, so `Cargo.toml` pins the version.
+//! All of this depends on the library's internals, so `Cargo.toml` pins its version.
 
 use std::{
     fmt,
@@ -36,39 +36,39 @@ use zookeeper_client::{
 
 use crate::client::driver::Driver;
 
-/// The version with which a check accepts every version of a node.
+/// Matches any version of a node in a version check.
 pub(crate) const ANY_VERSION: i32 = -1;
 
-/// A connection on which the server has confirmed the session. Dropping the connection ends neither the session nor its
+/// A connection on which the server has confirmed the session. Dropping it doesn't close the session or delete its
 /// entries.
 pub(crate) struct Connection {
-    /// `None` once the session is to be ended.
+    /// `None` once the session is being closed.
     client: Mutex<Option<Arc<Client>>>,
     session: SessionInfo,
     granted: Duration,
     driver: Driver,
     broken: watch::Sender<bool>,
-    /// When the first vote since the last answer to a vote was requested.
-    unanswered: Mutex<Option<BootInstant>>,
+    /// When the first quorum check since the last successful one was sent.
+    unresponsive_since: Mutex<Option<BootInstant>>,
 }
 
 impl Connection {
     pub(crate) async fn open(connector: Connector, address: String, secure: bool) -> Result<Self, ZkError> {
-        let spawned = Spawned::default();
+        let capture = TaskCapture::default();
         let mut connecting = pin!(connect(connector, &address, secure));
         let client = poll_fn(|context| {
-            let _scope = spawns_core::enter(&spawned);
+            let _scope = spawns_core::enter(&capture);
             connecting.as_mut().poll(context)
         });
         let client = client.await?;
-        let driver = spawned.0.into_inner().expect("the client library spawns a task for a client");
+        let driver = capture.0.into_inner().expect("the client library spawns a task for a client");
         Ok(Self {
             session: client.session().clone(),
             granted: client.session_timeout(),
             driver: Driver::new(driver.future, client.state_watcher()),
             client: Mutex::new(Some(Arc::new(client))),
             broken: watch::Sender::new(false),
-            unanswered: Mutex::default(),
+            unresponsive_since: Mutex::default(),
         })
     }
 
@@ -76,7 +76,7 @@ impl Connection {
         &self.session
     }
 
-    /// Returns for how long the server keeps the session without hearing from the client.
+    /// Returns the session timeout that the server has granted.
     pub(crate) fn granted(&self) -> Duration {
         self.granted
     }
@@ -86,15 +86,16 @@ impl Connection {
         tokio::select! {
             biased;
             () = self.broken() => {}
-            () = poll_fn(|context| self.driver.poll(context)) => self.give_up(),
+            () = poll_fn(|context| self.driver.poll(context)) => self.mark_broken(),
         }
     }
 
-    pub(crate) async fn driving<T>(&self, request: impl RequestFuture<T>) -> Result<T, ZkError> {
-        unless(self.drive(), request).await
+    /// Drives the connection until `request` completes.
+    pub(crate) async fn drive_until<T>(&self, request: impl RequestFuture<T>) -> Result<T, ZkError> {
+        until_disconnected(self.drive(), request).await
     }
 
-    pub(crate) fn give_up(&self) {
+    pub(crate) fn mark_broken(&self) {
         self.broken.send_replace(true);
     }
 
@@ -107,37 +108,36 @@ impl Connection {
         self.client.lock().clone().ok_or(ZkError::ClientClosed)
     }
 
-    /// Makes requests, and sends them from the calling thread. Sends nothing if the connection was given up.
-    pub(crate) fn send<T>(&self, make: impl FnOnce() -> T) -> T {
-        if *self.broken.borrow() { make() } else { self.driver.send(make) }
+    /// Calls `build` to create requests, and sends them from the calling thread. Sends nothing if the connection is
+    /// marked as broken.
+    pub(crate) fn send<T>(&self, build: impl FnOnce() -> T) -> T {
+        if *self.broken.borrow() { build() } else { self.driver.send(build) }
     }
 
-    /// Waits for the answer to a request, as long as the connection stands. The call that made the request sends it.
-    pub(crate) async fn answer<T>(&self, request: impl RequestFuture<T>) -> Result<T, ZkError> {
-        unless(self.broken(), request).await
+    /// Waits for the response to a request, or fails when the connection breaks. The request is sent by the call that
+    /// created it.
+    pub(crate) async fn response<T>(&self, request: impl RequestFuture<T>) -> Result<T, ZkError> {
+        until_disconnected(self.broken(), request).await
     }
 
-    /// Puts a trivial check to the vote of the servers.
+    /// Sends a trivial version check, which requires a quorum.
     ///
-    /// Any outcome will do, since the servers have agreed on each. Once the outcome is known, the server that answers
-    /// has executed everything that was agreed on before. A read would not do: a follower that was cut off goes on
-    /// answering reads.
-    pub(crate) async fn vote(&self) -> Result<(), ZkError> {
-        self.unanswered.lock().get_or_insert_with(BootInstant::now);
+    /// Its outcome doesn't matter, because a failure is committed too. Once the server responds, it has applied every
+    /// earlier transaction. A read is not sufficient, because a partitioned follower continues to serve reads.
+    pub(crate) async fn check_quorum(&self) -> Result<(), ZkError> {
+        self.unresponsive_since.lock().get_or_insert_with(BootInstant::now);
         self.check("/", ANY_VERSION).await?;
-        *self.unanswered.lock() = None;
+        *self.unresponsive_since.lock() = None;
         Ok(())
     }
 
-    /// Puts to the vote whether the node at `path` has this version. Returns the error that the servers agreed on, if
-    /// any.
+    /// Checks with a quorum whether the node at `path` has this version. Returns the committed error, if any.
     pub(crate) async fn check(&self, path: &str, version: i32) -> Result<Option<ZkError>, ZkError> {
         let checked = self.multi(|check| check.add_check_version(path, version)).await?;
-        Ok(checked.map(|(_, wrong)| wrong))
+        Ok(checked.map(|(_, error)| error))
     }
 
-    /// Puts changes to the vote that are made together or not at all. If the servers agreed that a change is
-    /// impossible, returns the index of that change and the reason.
+    /// Commits changes atomically. If the servers reject one of them, returns its index and the reason.
     pub(crate) async fn multi(
         &self,
         add: impl FnOnce(&mut MultiWriter<'_>) -> Result<(), ZkError>,
@@ -145,23 +145,24 @@ impl Connection {
         let client = self.client()?;
         let mut changes = client.new_multi_writer();
         add(&mut changes)?;
-        match self.answer(async { Ok(changes.commit().await) }).await? {
+        match self.response(async { Ok(changes.commit().await) }).await? {
             Ok(_) => Ok(None),
             Err(MultiWriteError::OperationFailed { index, source }) => Ok(Some((index, source))),
             Err(MultiWriteError::RequestFailed { source }) => Err(source),
         }
     }
 
-    /// Returns since when votes have had no answer over this connection.
-    pub(crate) fn unanswered(&self) -> Option<BootInstant> {
-        *self.unanswered.lock()
+    /// Returns the time since which quorum checks on this connection have had no response.
+    pub(crate) fn unresponsive_since(&self) -> Option<BootInstant> {
+        *self.unresponsive_since.lock()
     }
 
+    /// Waits until the node at `path` doesn't exist.
     pub(crate) async fn deleted(&self, path: &str) -> Result<(), ZkError> {
         let client = self.client()?;
         loop {
             // Boxed, because each hold has a watch, and a future reserves room for everything that it ever awaits.
-            let (node, watch) = Box::pin(self.answer(client.check_and_watch_stat(path))).await?;
+            let (node, watch) = Box::pin(self.response(client.check_and_watch_stat(path))).await?;
             let changed = Box::pin(watch.changed());
             if node.is_none() || self.fired(changed).await? == EventType::NodeDeleted {
                 return Ok(());
@@ -169,63 +170,66 @@ impl Connection {
         }
     }
 
-    /// Waits until the node at `path` is deleted while the node at `own` exists. Unless the node at `path` `may_stay`,
-    /// a session must own that node, and so end it.
+    /// Waits until the node at `path` is deleted while the node at `own` exists. Unless `allow_persistent` is set, the
+    /// former must be ephemeral, so that it is eventually deleted.
     ///
-    /// The server reports deletions in their order, if the watches are requested in that order too. Two tasks, one for
-    /// each watch, could still see the reports in the other order, so one task waits for both. If both nodes are
-    /// deleted at once, `path` first, the result is true, and out of date at once.
+    /// The server reports deletions in order, provided that the watches were requested in that order too. Two separate
+    /// tasks could still observe the notifications in reverse, so one task waits for both. If both nodes are deleted
+    /// together, `path` first, the result is correct but immediately out of date.
     pub(crate) async fn deleted_before(
         &self,
         path: &str,
         own: &str,
-        may_stay: bool,
-    ) -> Result<Awaited, ZkError> {
+        allow_persistent: bool,
+    ) -> Result<WaitOutcome, ZkError> {
         let client = self.client()?;
-        let asked = (client.check_and_watch_stat(own), client.check_and_watch_stat(path));
-        let (own, own_watch) = self.answer(asked.0).await?;
-        let (other, other_watch) = self.answer(asked.1).await?;
-        let (Some(_), Some(other)) = (own, other) else { return Ok(Awaited::Unclear) };
-        if other.ephemeral_owner == 0 && !may_stay {
-            return Ok(Awaited::Endless);
+        let requests = (client.check_and_watch_stat(own), client.check_and_watch_stat(path));
+        let (own, own_watch) = self.response(requests.0).await?;
+        let (other, other_watch) = self.response(requests.1).await?;
+        let (Some(_), Some(other)) = (own, other) else { return Ok(WaitOutcome::Unknown) };
+        if other.ephemeral_owner == 0 && !allow_persistent {
+            return Ok(WaitOutcome::NotEphemeral);
         }
         let mut changed = Box::pin(own_watch.changed());
         let event = tokio::select! {
             biased;
-            _ = &mut changed => return Ok(Awaited::Unclear),
+            _ = &mut changed => return Ok(WaitOutcome::Unknown),
             event = self.fired(Box::pin(other_watch.changed())) => event?,
         };
-        let was_there = event == EventType::NodeDeleted && (&mut changed).now_or_never().is_none();
-        Ok(if was_there { Awaited::Deleted(Unfired { _changed: changed }) } else { Awaited::Unclear })
+        let is_in_order = event == EventType::NodeDeleted && (&mut changed).now_or_never().is_none();
+        Ok(if is_in_order {
+            WaitOutcome::Deleted(PendingWatch { _changed: changed })
+        } else {
+            WaitOutcome::Unknown
+        })
     }
 
     async fn fired(&self, changed: impl Future<Output = WatchedEvent>) -> Result<EventType, ZkError> {
-        match self.answer(async { Ok(changed.await.event_type) }).await? {
+        match self.response(async { Ok(changed.await.event_type) }).await? {
             EventType::Session => Err(ZkError::ConnectionLoss),
             event => Ok(event),
         }
     }
 
-    /// Ends the session at the servers, if the connection still stands. No other task may drive the connection.
+    /// Closes the session on the servers, if the connection is still open. No other task may drive the connection.
     pub(crate) async fn close(&self) {
         self.client.lock().take();
         poll_fn(|context| self.driver.poll(context)).await;
     }
 }
 
-/// How the wait for the node of another claim ended.
-pub(crate) enum Awaited {
-    /// The node was deleted, and the own node existed all the while. This is the watch of the own node.
-    Deleted(Unfired),
+/// The outcome of waiting for another claim's node.
+pub(crate) enum WaitOutcome {
+    /// The node was deleted while the waiter's own node still existed. Contains the watch on the latter.
+    Deleted(PendingWatch),
     /// Anything else may have happened to either node.
-    Unclear,
+    Unknown,
     /// No session owns the node, so nothing will delete it.
-    Endless,
+    NotEphemeral,
 }
 
-/// A watch that has not fired yet. The watch is kept or dropped, never awaited: the wait would panic if the connection
-/// ended.
-pub(crate) struct Unfired {
+/// A watch that has not fired yet. It must never be awaited, because that would panic once the connection is dropped.
+pub(crate) struct PendingWatch {
     _changed: Pin<Box<dyn Future<Output = WatchedEvent> + Send>>,
 }
 
@@ -239,12 +243,15 @@ pub(crate) trait RequestFuture<T>: Future<Output = Result<T, ZkError>> {}
 
 impl<T, F: Future<Output = Result<T, ZkError>>> RequestFuture<T> for F {}
 
-/// Waits for the answer to a request, unless the connection ends first.
-async fn unless<T>(end: impl Future<Output = ()>, request: impl RequestFuture<T>) -> Result<T, ZkError> {
+/// Waits for the response to a request, unless `disconnected` completes first.
+async fn until_disconnected<T>(
+    disconnected: impl Future<Output = ()>,
+    request: impl RequestFuture<T>,
+) -> Result<T, ZkError> {
     tokio::select! {
         biased;
-        answer = request => answer,
-        () = end => Err(ZkError::ConnectionLoss),
+        response = request => response,
+        () = disconnected => Err(ZkError::ConnectionLoss),
     }
 }
 
@@ -257,11 +264,11 @@ async fn connect(connector: Connector, address: &str, secure: bool) -> Result<Cl
     connector.connect(address).await
 }
 
-/// Keeps the task that the client library spawns while it connects.
+/// Captures the task that the client library spawns while it connects.
 #[derive(Default)]
-struct Spawned(Mutex<Option<Task>>);
+struct TaskCapture(Mutex<Option<Task>>);
 
-impl Spawn for Spawned {
+impl Spawn for TaskCapture {
     fn spawn(&self, task: Task) {
         *self.0.lock() = Some(task);
     }

@@ -1,4 +1,4 @@
-//! The servers of an ensemble: opens sessions with them, and moves sessions from server to server.
+//! The ZooKeeper client. It opens sessions, and moves them to another server when their connection fails.
 
 pub(crate) mod admin_session;
 pub(crate) mod batch;
@@ -27,6 +27,7 @@ use crate::{
     error,
 };
 
+/// The servers of an ensemble, and the settings for connecting to them.
 pub(crate) struct Ensemble {
     target: Target,
     acl: Option<Vec<Acl>>,
@@ -35,21 +36,21 @@ pub(crate) struct Ensemble {
     runtime: Option<Handle>,
 }
 
-/// The session timeout divided by this number is how long a server may be silent before another is asked. If the second
-/// server is silent too, the third is still reached before the holders have to give up.
-const PATIENCE: u32 = 5;
+/// A server may be unresponsive for this fraction of the session timeout before the client tries another. If that one
+/// is unresponsive too, there is still time to reach a third before the locks are lost.
+const CONNECTION_TIMEOUT_DIVISOR: u32 = 5;
 
-/// The request timeout divided by this number is the head start of each server over the next.
-const HEAD_STARTS: u32 = 8;
+/// Connection attempts to successive servers are staggered by this fraction of the request timeout.
+const STAGGER_DIVISOR: u32 = 8;
 
-/// The pause between two tries to reach a server.
+/// The delay between two attempts to reach a server.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 impl Ensemble {
     pub(crate) fn new(target: Target, timing: LeaseTiming, runtime: Option<Handle>) -> Result<Self> {
         #[cfg(feature = "tls")]
         if target.tls.is_some() {
-            crate::config::tls::choose_cryptography();
+            crate::config::tls::install_crypto_provider();
         }
         Ok(Self { acl: target.acl.as_deref().map(acl::parse).transpose()?, target, timing, runtime })
     }
@@ -58,7 +59,7 @@ impl Ensemble {
         self.runtime.clone().unwrap_or_else(Handle::current)
     }
 
-    /// Ends an empty session, in a task.
+    /// Closes an empty session in the background.
     pub(crate) fn close(&self, connection: Connection) {
         self.runtime().spawn(async move { connection.close().await });
     }
@@ -75,7 +76,7 @@ impl Ensemble {
         &self.target.addresses
     }
 
-    /// Returns the path above all others; empty if there is none.
+    /// Returns the chroot, or an empty string if there is none.
     pub(crate) fn chroot(&self) -> &str {
         &self.target.chroot
     }
@@ -88,20 +89,22 @@ impl Ensemble {
         }
     }
 
-    /// Returns how long a server may be silent before the client gives the connection up, for a session of this
-    /// timeout.
+    /// Returns how long a server may be unresponsive before the client abandons the connection, for a session whose
+    /// timeout is `granted`.
     ///
-    /// Until then every acquire in the session fails. So the patience is limited as that for requests, however long the
-    /// session timeout is.
-    pub(crate) fn patience(&self, granted: Duration) -> Duration {
+    /// Every acquire in the session fails until then, so this is capped like the request timeout, even for very long
+    /// sessions.
+    pub(crate) fn connection_timeout(&self, granted: Duration) -> Duration {
         let timing = self.timing.shortened_to(LeaseTiming::relayed(granted));
-        timing.request_timeout().max((granted / PATIENCE).min(Options::MAX_DEFAULT_REQUEST_TIMEOUT))
+        timing
+            .request_timeout()
+            .max((granted / CONNECTION_TIMEOUT_DIVISOR).min(Options::MAX_DEFAULT_REQUEST_TIMEOUT))
     }
 
-    fn connector(&self, asked: Duration) -> Connector {
+    fn connector(&self, requested: Duration) -> Connector {
         let mut connector = Client::connector()
-            .with_session_timeout(asked)
-            .with_connection_timeout(self.patience(asked))
+            .with_session_timeout(requested)
+            .with_connection_timeout(self.connection_timeout(requested))
             .with_fail_eagerly();
         for (scheme, credentials) in &self.target.auth {
             connector = connector.with_auth(scheme, credentials);
@@ -113,10 +116,11 @@ impl Ensemble {
         connector
     }
 
-    /// Opens an empty session. If the caller does not wait any more by then, closes the session.
-    async fn open_at(&self, server: &str, asked: Duration) -> Result<Connection, ZkError> {
+    /// Opens an empty session. If the caller is cancelled in the meantime, the session is closed again.
+    async fn open_at(&self, server: &str, requested: Duration) -> Result<Connection, ZkError> {
         let (sender, opened) = oneshot::channel();
-        let connecting = Connection::open(self.connector(asked), server.to_owned(), self.target.speaks_tls());
+        let connecting =
+            Connection::open(self.connector(requested), server.to_owned(), self.target.uses_tls());
         self.runtime().spawn(async move {
             if let Err(Ok(unwanted)) = sender.send(connecting.await) {
                 unwanted.close().await;
@@ -132,57 +136,57 @@ impl Ensemble {
         granted: Duration,
     ) -> Result<Connection, ZkError> {
         let connector = self.connector(granted).with_session(session.clone());
-        Connection::open(connector, server.to_owned(), self.target.speaks_tls()).await
+        Connection::open(connector, server.to_owned(), self.target.uses_tls()).await
     }
 
-    /// Asks all servers, in a random order. Each server has a head start over the next.
-    fn ask_all<'a, F: Future>(
+    /// Runs `attempt` for all servers concurrently, with staggered starts in a random order.
+    fn try_all_servers<'a, F: Future>(
         &'a self,
-        ask: impl Fn(&'a str) -> F,
+        attempt: impl Fn(&'a str) -> F,
     ) -> FuturesUnordered<impl Future<Output = F::Output>> {
         let mut servers: Vec<_> = self.target.servers.iter().collect();
         servers.shuffle(&mut rand::rng());
-        let head_start = self.timing.request_timeout() / HEAD_STARTS;
-        let asked = (0..).zip(servers).map(|(number, server)| {
-            let answer = ask(server);
+        let stagger = self.timing.request_timeout() / STAGGER_DIVISOR;
+        let attempts = (0..).zip(servers).map(|(index, server)| {
+            let response = attempt(server);
             async move {
-                time::sleep(head_start * number).await;
-                answer.await
+                time::sleep(stagger * index).await;
+                response.await
             }
         });
-        asked.collect()
+        attempts.collect()
     }
 
     /// Opens a session, within the request timeout.
     pub(crate) async fn open(&self) -> Result<Connection> {
-        self.open_for(self.timing.ttl()).await
+        self.open_with_ttl(self.timing.ttl()).await
     }
 
-    /// Opens a session that the servers keep for this time, or as near to it as they allow.
-    pub(crate) async fn open_for(&self, asked: Duration) -> Result<Connection> {
-        let limit = self.timing.request_timeout();
-        let end = Instant::now() + limit;
-        let opened = time::timeout_at(end, self.open_anywhere(asked)).await;
+    /// Opens a session whose timeout is as close to `requested` as the servers allow.
+    pub(crate) async fn open_with_ttl(&self, requested: Duration) -> Result<Connection> {
+        let timeout = self.timing.request_timeout();
+        let deadline = Instant::now() + timeout;
+        let opened = time::timeout_at(deadline, self.open_anywhere(requested)).await;
         // The client library gives up soon after the limit. On a busy machine, its error may arrive before the timeout
         // fires.
-        let opened = opened.ok().filter(|opened| opened.is_ok() || Instant::now() < end);
-        let opened = opened.unwrap_or_else(|| Err(error::silence(limit)));
+        let opened = opened.ok().filter(|opened| opened.is_ok() || Instant::now() < deadline);
+        let opened = opened.unwrap_or_else(|| Err(error::connect_timeout(timeout)));
         opened.map_err(|error| error.with_server(self.addresses()))
     }
 
-    async fn open_anywhere(&self, asked: Duration) -> Result<Connection> {
-        let mut answers = self.ask_all(async |server| {
-            let opened = self.open_at(server, asked).await?;
-            if self.patience(opened.granted()) >= self.patience(asked) {
+    async fn open_anywhere(&self, requested: Duration) -> Result<Connection> {
+        let mut responses = self.try_all_servers(async |server| {
+            let opened = self.open_at(server, requested).await?;
+            if self.connection_timeout(opened.granted()) >= self.connection_timeout(requested) {
                 return Ok(opened);
             }
-            // The client library was told to be as patient as a longer session allows.
-            let patient = self.reopen_at(server, opened.session(), opened.granted()).await?;
-            if patient.granted() == opened.granted() { Ok(patient) } else { Err(ZkError::NoHosts) }
+            // The connection timeout was chosen for a longer session, so reconnect with a shorter one.
+            let reopened = self.reopen_at(server, opened.session(), opened.granted()).await?;
+            if reopened.granted() == opened.granted() { Ok(reopened) } else { Err(ZkError::NoHosts) }
         });
         let mut failure = ZkError::NoHosts;
-        while let Some(answer) = answers.next().await {
-            match answer {
+        while let Some(response) = responses.next().await {
+            match response {
                 Ok(opened) => return Ok(opened),
                 Err(ZkError::NoHosts) => {}
                 Err(error) => failure = error,
@@ -191,33 +195,35 @@ impl Ensemble {
         Err(error::connect_error(failure, &self.target))
     }
 
-    /// Moves a session to a server that keeps the session for no less than was granted, as soon as there is such a
-    /// server. Returns `None` if the session is over, or if nobody can know any more for how long the servers keep it.
+    /// Moves a session to a server that grants a timeout of at least `granted`, and waits until there is such a server.
+    /// Returns `None` if the session has expired, or if its timeout on the servers can no longer be determined.
     ///
-    /// The request that moves a session also sets the timeout of the session, within the bounds of the server that
-    /// executes the request, and the answer may be lost. So each server is first asked for an empty session, which
-    /// shows what it grants.
+    /// The request that moves a session also sets its timeout, within the limits of the server that executes it, and
+    /// the response may be lost. Each server is therefore probed first with an empty session, which shows what it
+    /// grants.
     pub(crate) async fn move_session(&self, session: &SessionInfo, granted: Duration) -> Option<Connection> {
-        let warned_of = Mutex::default();
+        let warned = Mutex::default();
         loop {
-            let (server, probe) = self.find(granted, &warned_of).await;
-            let mut moving = pin!(self.reopen_at(server, session, granted));
+            let (server, probe) = self.find_server(granted, &warned).await;
+            let mut reopen = pin!(self.reopen_at(server, session, granted));
             let moved = tokio::select! {
-                moved = &mut moving => moved,
-                () = probe.drive() => moving.await,
+                moved = &mut reopen => moved,
+                () = probe.drive() => reopen.await,
             };
-            // A request without an answer may have been executed, or may be executed later. That is harmless if the
-            // process that granted the empty session still runs, since it also executes this request.
-            let is_known = moved.is_ok() || probe.driving(probe.vote()).await.is_ok();
+            // A request without a response may have been executed, or may be executed later. That is harmless if the
+            // server process that granted the probe is still running, because it also executes this request.
+            let is_known = moved.is_ok() || probe.drive_until(probe.check_quorum()).await.is_ok();
             self.close(probe);
             match moved {
-                // Reads after this vote see everything that was agreed on before.
-                Ok(moved) if moved.granted() >= granted => match moved.driving(moved.vote()).await {
-                    Ok(()) => return Some(moved),
-                    Err(error) => {
-                        tracing::debug!(server, %error, "cannot confirm a moved session")
+                // Reads after this quorum check see every earlier transaction.
+                Ok(moved) if moved.granted() >= granted => {
+                    match moved.drive_until(moved.check_quorum()).await {
+                        Ok(()) => return Some(moved),
+                        Err(error) => {
+                            tracing::debug!(server, %error, "cannot confirm a moved session")
+                        }
                     }
-                },
+                }
                 Err(error) if is_known && error != ZkError::SessionExpired => {
                     tracing::debug!(server, %error, "cannot move a session to this server");
                 }
@@ -234,20 +240,20 @@ impl Ensemble {
         }
     }
 
-    /// Finds a server that grants a session of at least this timeout, and returns that session too. Asks until a server
-    /// is found, and warns once about each server that grants less.
-    async fn find<'a>(
+    /// Finds a server that grants a timeout of at least `granted`, and returns it together with the probe session.
+    /// Retries until there is one, and warns once about each server that grants less.
+    async fn find_server<'a>(
         &'a self,
         granted: Duration,
-        warned_of: &Mutex<HashSet<&'a str>>,
+        warned: &Mutex<HashSet<&'a str>>,
     ) -> (&'a str, Connection) {
-        let mut answers = self.ask_all(async |server| {
+        let mut responses = self.try_all_servers(async |server| {
             loop {
                 match self.open_at(server, granted).await {
                     Ok(opened) if opened.granted() >= granted => return (server, opened),
                     Ok(opened) => {
                         let granted = opened.granted();
-                        if warned_of.lock().insert(server) {
+                        if warned.lock().insert(server) {
                             tracing::warn!(
                                 server,
                                 ?granted,
@@ -262,37 +268,38 @@ impl Ensemble {
                 time::sleep(RETRY_DELAY).await;
             }
         });
-        answers.next().await.expect("an ensemble has servers, and each is asked until it answers")
+        responses.next().await.expect("an ensemble has servers, and each is retried until it responds")
     }
 
-    /// Refuses servers that do not know each other's sessions. Servers that do not answer soon are not checked.
+    /// Fails if the servers don't know each other's sessions. Servers that don't respond quickly are skipped.
     pub(crate) async fn check(&self) -> Result<()> {
         if self.target.servers.len() < 2 {
             return Ok(());
         }
-        let limit = self.timing.request_timeout() / 2;
-        let answers = self.ask_all(async |server| {
-            let opened = time::timeout(limit, self.open_at(server, self.timing.ttl())).await;
+        let timeout = self.timing.request_timeout() / 2;
+        let responses = self.try_all_servers(async |server| {
+            let opened = time::timeout(timeout, self.open_at(server, self.timing.ttl())).await;
             Some((server, opened.ok()?.ok()?))
         });
-        let answers: Vec<_> = answers.collect().await;
-        let mut sessions = answers.into_iter().flatten();
-        let Some((witness, shown)) = sessions.next() else { return Ok(()) };
-        let mut stranger = None;
+        let responses: Vec<_> = responses.collect().await;
+        let mut sessions = responses.into_iter().flatten();
+        let Some((witness, witness_session)) = sessions.next() else { return Ok(()) };
+        let mut outsider = None;
         for (server, session) in sessions {
             let known = self.reopen_at(witness, session.session(), session.granted());
-            let known = time::timeout(limit, known).await;
+            let known = time::timeout(timeout, known).await;
             if let Ok(Err(ZkError::SessionExpired)) = known {
-                stranger = Some(server);
+                outsider = Some(server);
             }
             self.close(if let Ok(Ok(known)) = known { known } else { session });
         }
         // A witness that has lost its majority does not know the new sessions of the other servers.
-        let is_sound = time::timeout(limit, shown.driving(shown.vote())).await;
-        self.close(shown);
-        let (Some(stranger), Ok(Ok(()))) = (stranger, is_sound) else { return Ok(()) };
+        let has_quorum =
+            time::timeout(timeout, witness_session.drive_until(witness_session.check_quorum())).await;
+        self.close(witness_session);
+        let (Some(outsider), Ok(Ok(()))) = (outsider, has_quorum) else { return Ok(()) };
         let message = format!(
-            "{witness} does not know the sessions of {stranger}, so they belong to different ensembles or \
+            "{witness} does not know the sessions of {outsider}, so they belong to different ensembles or \
              use local sessions, and could both grant the same lock; list the servers of one ensemble, with \
              localSessionsEnabled=false"
         );

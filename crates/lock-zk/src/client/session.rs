@@ -1,4 +1,4 @@
-//! A session, which outlives the connections that carry it.
+//! A session, which outlives its individual connections.
 
 use std::{
     fmt,
@@ -22,7 +22,7 @@ use zookeeper_client::Error as ZkError;
 use crate::{
     client::{
         Ensemble,
-        batch::{self, Change, Changed, NodeChange},
+        batch::{self, Change, ChangeResult, NodeChange},
         connection::Connection,
         tickets::SessionTickets,
     },
@@ -33,24 +33,23 @@ use crate::{
 pub struct Session {
     ensemble: Arc<Ensemble>,
     granted: Duration,
-    /// Until when the servers certainly keep the session, by the last vote.
+    /// How long the session is guaranteed to exist, as of the last quorum check.
     validity: Arc<Validity>,
-    carrier: watch::Receiver<Carrier>,
-    /// Nodes that claims make, and nodes that are deleted when locks are released. A request is of one session, and so
-    /// is a batch.
-    batches: Arc<Batches<Change, Changed>>,
-    votes: Arc<Batches<Arc<Connection>, Result<(), ZkError>>>,
+    state: watch::Receiver<ConnectionState>,
+    /// Batches the creation and deletion of nodes. Each session has its own, because a request belongs to one session.
+    batches: Arc<Batches<Change, ChangeResult>>,
+    quorum_checks: Arc<Batches<Arc<Connection>, Result<(), ZkError>>>,
     pub(crate) tickets: SessionTickets,
-    /// The task that drives connections. The task ends when this value is dropped.
+    /// The task that drives the connections. It is aborted when the session is dropped.
     task: Mutex<JoinSet<()>>,
 }
 
 #[derive(Clone)]
-enum Carrier {
-    Connection(Arc<Connection>),
-    Awaited,
-    /// No connection, ever again. The last connection, if there is one, can still end the session at the servers.
-    None(Option<Arc<Connection>>),
+enum ConnectionState {
+    Connected(Arc<Connection>),
+    Reconnecting,
+    /// The session will never reconnect. Its last connection, if any, can still close it on the servers.
+    Closed(Option<Arc<Connection>>),
 }
 
 impl Session {
@@ -59,136 +58,139 @@ impl Session {
         let connection = Arc::new(ensemble.open().await?);
         let granted = connection.granted();
         let validity = Arc::new(Validity::until(sent.after(LeaseTiming::relayed(granted))));
-        let (sender, carrier) = watch::channel(Carrier::Connection(Arc::clone(&connection)));
+        let (sender, state) = watch::channel(ConnectionState::Connected(Arc::clone(&connection)));
         let mut task = JoinSet::new();
         task.spawn_on(
-            carry(Arc::clone(ensemble), connection, Arc::clone(&validity), sender),
+            drive_session(Arc::clone(ensemble), connection, Arc::clone(&validity), sender),
             &ensemble.runtime(),
         );
         Ok(Self {
             ensemble: Arc::clone(ensemble),
             granted,
             validity,
-            carrier,
+            state,
             batches: batch::batches(ensemble),
-            votes: batch::votes(ensemble.runtime()),
+            quorum_checks: batch::quorum_checks(ensemble.runtime()),
             tickets: SessionTickets::default(),
             task: Mutex::new(task),
         })
     }
 
-    pub(crate) fn certain(&self) -> Duration {
+    /// Returns how long the client can rely on the session after sending a successful renewal.
+    pub(crate) fn effective_ttl(&self) -> Duration {
         LeaseTiming::relayed(self.granted)
     }
 
-    /// Returns for how long the servers keep the session without hearing from the client.
+    /// Returns the session timeout that the servers have granted.
     pub(crate) fn granted(&self) -> Duration {
         self.granted
     }
 
-    pub(crate) fn is_certain(&self) -> bool {
+    pub(crate) fn is_valid(&self) -> bool {
         self.validity.is_valid()
     }
 
-    /// Returns the connection that carries the session. Waits while another connection is being opened.
+    /// Returns the session's current connection. Waits if the session is reconnecting.
     pub(crate) async fn connection(&self) -> Result<Arc<Connection>> {
-        let mut carrier = self.carrier.clone();
-        let carried = carrier.wait_for(|carrier| !matches!(carrier, Carrier::Awaited)).await;
-        let carried = carried.map(|carrier| carrier.clone());
-        match carried {
-            Ok(Carrier::None(_)) => Err(error::session_over(self.ensemble.addresses())),
-            // If the runtime has ended, the task ended with it, and could not report that.
-            Ok(Carrier::Connection(connection)) if self.carrier.has_changed().is_ok() => Ok(connection),
+        let mut state = self.state.clone();
+        let current = state.wait_for(|state| !matches!(state, ConnectionState::Reconnecting)).await;
+        let current = current.map(|state| state.clone());
+        match current {
+            Ok(ConnectionState::Closed(_)) => Err(error::session_over(self.ensemble.addresses())),
+            // If the runtime has shut down, the task was dropped without updating the state.
+            Ok(ConnectionState::Connected(connection)) if self.state.has_changed().is_ok() => Ok(connection),
             _ => Err(runtime_ended()),
         }
     }
 
-    /// Changes a queue in one request with changes of other queues, unless little else is under way.
-    pub(crate) async fn change_with_others(
+    /// Changes a queue in a batch with changes to other queues, unless few requests are in flight.
+    pub(crate) async fn change_batched(
         &self,
         connection: &Arc<Connection>,
         key: &Key,
         node: impl FnOnce() -> NodeChange,
-    ) -> Result<Changed, Unbatched<'_, Change, Changed>> {
+    ) -> Result<ChangeResult, Unbatched<'_, Change, ChangeResult>> {
         self.batches
             .submit(Some(key.as_str()), || Change { connection: Arc::clone(connection), node: node() })
             .await
     }
 
-    /// Waits for a vote that begins now or later, which others may share.
-    pub(crate) async fn vote_with_others(&self, connection: &Arc<Connection>) -> Result<(), ZkError> {
-        match self.votes.submit(None, || Arc::clone(connection)).await {
-            Ok(voted) => voted,
-            Err(_alone) => connection.vote().await,
+    /// Waits for a quorum check that starts after this call. Other callers may share it.
+    pub(crate) async fn check_quorum_batched(&self, connection: &Arc<Connection>) -> Result<(), ZkError> {
+        match self.quorum_checks.submit(None, || Arc::clone(connection)).await {
+            Ok(result) => result,
+            Err(_in_flight) => connection.check_quorum().await,
         }
     }
 
-    /// Asks for a vote.
+    /// Renews the session with a quorum check.
     ///
-    /// Gives the connection up if votes have had no answer for too long. The server may have lost its leader, though it
-    /// still answers the client library.
+    /// Abandons the connection if quorum checks have had no response for too long. The server may have lost its leader,
+    /// even though it still responds to the client library.
     pub(crate) async fn keep_alive(&self) -> Result<Renewal> {
         let connection = match self.connection().await {
-            Err(_) if matches!(&*self.carrier.borrow(), Carrier::None(_)) => return Ok(Renewal::NotOwner),
+            Err(_) if matches!(&*self.state.borrow(), ConnectionState::Closed(_)) => {
+                return Ok(Renewal::NotOwner);
+            }
             connection => connection?,
         };
         let sent = BootInstant::now();
-        let patience = self.ensemble.patience(self.granted);
-        if connection.unanswered().is_some_and(|since| sent.since(since) > patience) {
-            connection.give_up();
+        let connection_timeout = self.ensemble.connection_timeout(self.granted);
+        if connection.unresponsive_since().is_some_and(|since| sent.since(since) > connection_timeout) {
+            connection.mark_broken();
         }
-        let voted = connection.vote().await;
-        voted.map_err(|error| error::of_request(error, self.ensemble.target()))?;
-        self.validity.extend(sent.after(self.certain()));
-        Ok(Renewal::Extended(self.certain()))
+        let result = connection.check_quorum().await;
+        result.map_err(|error| error::request_error(error, self.ensemble.target()))?;
+        self.validity.extend(sent.after(self.effective_ttl()));
+        Ok(Renewal::Extended(self.effective_ttl()))
     }
 
-    pub(crate) fn over(&self) -> BoxFuture<'static, ()> {
-        let mut carrier = self.carrier.clone();
+    pub(crate) fn ended(&self) -> BoxFuture<'static, ()> {
+        let mut state = self.state.clone();
         Box::pin(async move {
-            if carrier.wait_for(|carrier| matches!(carrier, Carrier::None(_))).await.is_err() {
+            if state.wait_for(|state| matches!(state, ConnectionState::Closed(_))).await.is_err() {
                 pending().await
             }
         })
     }
 
     pub(crate) async fn close(&self) {
-        // Two tasks must not drive a connection at once.
+        // Two tasks must not drive a connection concurrently.
         self.task.lock().await.shutdown().await;
-        let carrier = self.carrier.borrow().clone();
-        if let Carrier::Connection(connection) | Carrier::None(Some(connection)) = carrier {
+        let state = self.state.borrow().clone();
+        if let ConnectionState::Connected(connection) | ConnectionState::Closed(Some(connection)) = state {
             connection.close().await;
         }
     }
 }
 
-/// Drives a session over one connection after another, until the session is over.
+/// Drives the session's connection, and reconnects whenever it breaks, until the session is lost.
 ///
-/// A session that is no longer certain is not driven any more: the servers hear nothing from the client, and end the
-/// session.
-async fn carry(
+/// A session that is past its deadline is no longer driven. The servers then receive nothing from the client, and
+/// expire it.
+async fn drive_session(
     ensemble: Arc<Ensemble>,
     mut connection: Arc<Connection>,
     validity: Arc<Validity>,
-    carrier: watch::Sender<Carrier>,
+    state: watch::Sender<ConnectionState>,
 ) {
     let granted = connection.granted();
-    let left = loop {
+    let last_connection = loop {
         while_valid(&validity, connection.drive()).await;
         if !validity.is_valid() {
-            // Nobody drives the connection any more, and requests would wait for their answers for ever.
-            connection.give_up();
+            // Nothing drives the connection from now on, so requests would wait forever.
+            connection.mark_broken();
             break Some(connection);
         }
         tracing::debug!(?connection, "the connection was interrupted; moving its session to a new one");
-        carrier.send_replace(Carrier::Awaited);
+        state.send_replace(ConnectionState::Reconnecting);
         let moved = while_valid(&validity, ensemble.move_session(connection.session(), granted)).await;
         let Some(moved) = moved.flatten() else { break None };
         connection = Arc::new(moved);
-        carrier.send_replace(Carrier::Connection(Arc::clone(&connection)));
+        state.send_replace(ConnectionState::Connected(Arc::clone(&connection)));
     };
     validity.end(LossReason::SessionEnded);
-    carrier.send_replace(Carrier::None(left));
+    state.send_replace(ConnectionState::Closed(last_connection));
 }
 
 /// Polls `work` as long as `validity` lasts. Reads the clock before each poll, since timers may fire late after the
@@ -202,7 +204,7 @@ async fn while_valid<T>(validity: &Validity, work: impl Future<Output = T>) -> O
     tokio::select! {
         biased;
         () = validity.ended() => None,
-        done = work => done,
+        output = work => output,
     }
 }
 

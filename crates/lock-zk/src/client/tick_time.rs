@@ -12,13 +12,13 @@ const LONG_TTL: Duration = Duration::from_secs(30);
 /// Logs a warning if the TTL seems to be shorter than four ticks.
 ///
 /// The protocol doesn't report the length of a tick, but the minimum session timeout is two ticks by default. The TTL
-/// is therefore too short if a server grants more than requested when it is asked for half of it.
+/// is therefore too short if a server rounds up a request for half of it.
 pub(crate) async fn warn_if_ttl_is_short(ensemble: &Ensemble) {
     let ttl: Duration = ensemble.timing().ttl();
     if ttl >= LONG_TTL {
         return;
     }
-    let probe = match ensemble.open_for(ttl / 2).await {
+    let probe = match ensemble.open_with_ttl(ttl / 2).await {
         Ok(probe) => probe,
         Err(error) => return tracing::debug!(%error, "cannot check the minimum session timeout"),
     };

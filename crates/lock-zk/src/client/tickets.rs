@@ -13,7 +13,7 @@ use crate::client::connection::Connection;
 
 /// How many bytes the paths of a session's tickets may have together. Like the paths of its entries, they go into the
 /// transaction that closes the session, which must not become too large.
-const MAX_PATHS: usize = 1 << 18;
+const MAX_PATH_BYTES: usize = 1 << 18;
 
 /// The tickets that may exist in one session.
 #[derive(Default)]
@@ -41,7 +41,7 @@ impl SessionTickets {
     pub(crate) fn start_delete(&self, connection: &Arc<Connection>, id: OwnerId) {
         let (Some(State::At(path)), Ok(client)) = (self.take(id), connection.client()) else { return };
         let (deleted, connection) = (connection.send(|| client.delete(&path, None)), Arc::clone(connection));
-        self.set(id, State::Deleting(Box::pin(async move { connection.answer(deleted).await })));
+        self.set(id, State::Deleting(Box::pin(async move { connection.response(deleted).await })));
     }
 
     /// Returns the state of a ticket, and leaves it unknown until the caller's request has a response.
@@ -59,7 +59,7 @@ impl SessionTickets {
     pub(crate) fn insert(&self, ids: &[OwnerId], len: usize) -> Result<bool> {
         let mut tickets = self.0.lock();
         let new: usize = ids.iter().filter(|id| !tickets.states.contains_key(id)).count();
-        if tickets.bytes + new * len > MAX_PATHS {
+        if tickets.bytes + new * len > MAX_PATH_BYTES {
             let message: &str = "too many tasks of this locker are waiting for permits to fit into one ZooKeeper \
                                  session; use shorter semaphore names, or spread the tasks over several lockers";
             return Err(Error::new(ErrorKind::Unsupported, message).without_effect());

@@ -3,13 +3,13 @@
 use lock_core::{Error, ErrorKind, Result};
 use zookeeper_client::{Acl, AuthId, Permission};
 
-/// Reads entries such as `world:anyone:r,auth::cdrw`: a scheme, an identity, and letters for the permissions.
+/// Parses entries such as `world:anyone:r,auth::cdrw`: a scheme, an identity, and letters for the permissions.
 pub(crate) fn parse(entries: &str) -> Result<Vec<Acl>> {
     entries.split(',').map(|entry| parse_entry(entry.trim())).collect()
 }
 
 fn parse_entry(entry: &str) -> Result<Acl> {
-    let refuse = |problem: &str| {
+    let reject = |problem: &str| {
         let message = format!(
             "invalid ACL: {problem}; expected scheme:identity:permissions, where the permissions are letters \
              from cdrwa"
@@ -18,10 +18,10 @@ fn parse_entry(entry: &str) -> Result<Acl> {
     };
     // The identity may contain colons, as a digest does.
     let (Some((scheme, _)), Some((_, letters))) = (entry.split_once(':'), entry.rsplit_once(':')) else {
-        return refuse("an entry has no colon");
+        return reject("an entry has no colon");
     };
     let Some(identity) = entry.get(scheme.len() + 1..entry.len() - letters.len() - 1) else {
-        return refuse("an entry has only one colon");
+        return reject("an entry has only one colon");
     };
     let mut permissions = Permission::NONE;
     for letter in letters.chars() {
@@ -32,11 +32,11 @@ fn parse_entry(entry: &str) -> Result<Acl> {
                 'r' => Permission::READ,
                 'w' => Permission::WRITE,
                 'a' => Permission::ADMIN,
-                _ => return refuse("an entry has an unknown permission"),
+                _ => return reject("an entry has an unknown permission"),
             };
     }
     if scheme.is_empty() || permissions == Permission::NONE {
-        return refuse("an entry has no scheme or no permission");
+        return reject("an entry has no scheme or no permission");
     }
     Ok(Acl::new(permissions, AuthId::new(scheme, identity)))
 }
@@ -46,11 +46,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_are_read_as_they_are_written() {
-        let read = parse("world:anyone:r, digest:ann:4wq/Zg=:cdrwa,auth::cd").unwrap();
-        let shown: Vec<_> = read.iter().map(|acl| (acl.scheme(), acl.id(), acl.permission())).collect();
+    fn valid_entries_are_parsed() {
+        let parsed = parse("world:anyone:r, digest:ann:4wq/Zg=:cdrwa,auth::cd").unwrap();
+        let fields: Vec<_> = parsed.iter().map(|acl| (acl.scheme(), acl.id(), acl.permission())).collect();
         assert_eq!(
-            shown,
+            fields,
             [
                 ("world", "anyone", Permission::READ),
                 ("digest", "ann:4wq/Zg=", Permission::ALL),
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_acl_is_refused() {
+    fn invalid_entries_are_rejected() {
         for bad in ["", "world", "world:r", "world:anyone:", "world:anyone:x", ":anyone:r", "world:anyone:r,"]
         {
             assert_eq!(parse(bad).unwrap_err().kind(), ErrorKind::InvalidInput, "{bad:?}");

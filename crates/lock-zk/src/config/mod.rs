@@ -1,4 +1,4 @@
-//! The ensemble to lock on, and the login.
+//! The connection string, credentials and other settings of an ensemble.
 
 pub(crate) mod acl;
 #[cfg(feature = "tls")]
@@ -24,7 +24,7 @@ use lock_core::{Error, ErrorKind, Result, backend::is_wrapping};
 /// ```
 #[derive(Clone)]
 pub struct Target {
-    /// All addresses in one text, for errors.
+    /// The normalized connection string, for error messages.
     pub(crate) addresses: String,
     /// Each address with the chroot.
     pub(crate) servers: Vec<String>,
@@ -45,11 +45,11 @@ impl Target {
     /// not accepted in the string, because connection errors quote it.
     pub fn new(addresses: &str) -> Result<Self> {
         if addresses.contains('@') {
-            return Err(user_in_address());
+            return Err(credentials_in_address());
         }
         let addresses = addresses.trim_matches(is_wrapping);
         // The error doesn't quote the text, because any part of a malformed one can be a password.
-        let (servers, chroot) = parse(addresses).map_err(bad_address)?;
+        let (servers, chroot) = parse(addresses).map_err(invalid_address)?;
         Ok(Self {
             addresses: format!("{}{chroot}", servers.join(",")),
             servers: servers.iter().map(|server| format!("{server}{chroot}")).collect(),
@@ -92,7 +92,7 @@ impl Target {
         self
     }
 
-    pub(crate) fn speaks_tls(&self) -> bool {
+    pub(crate) fn uses_tls(&self) -> bool {
         #[cfg(feature = "tls")]
         return self.tls.is_some();
         #[cfg(not(feature = "tls"))]
@@ -108,15 +108,15 @@ impl Target {
     }
 }
 
-/// Returns the error for an address that may contain a user and a password. The error does not show the address.
-fn user_in_address() -> Error {
+/// Returns the error for a connection string that may contain credentials. The error doesn't quote it.
+fn credentials_in_address() -> Error {
     let message = "invalid ZooKeeper connection string: it contains `@`; pass credentials to \
                    Target::with_digest or Target::with_auth";
     Error::new(ErrorKind::InvalidInput, message).without_effect()
 }
 
-/// Returns the error for a text that is not the address of an ensemble.
-pub(crate) fn bad_address(reason: &str) -> Error {
+/// Returns the error for a malformed connection string.
+pub(crate) fn invalid_address(reason: &str) -> Error {
     let message = format!(
         "invalid ZooKeeper connection string: {reason}; expected host[:port][,host[:port]…][/chroot]"
     );
@@ -141,10 +141,10 @@ fn parse(addresses: &str) -> std::result::Result<(Vec<String>, String), &'static
     Ok((servers, chroot.trim_end_matches(is_wrapping).to_owned()))
 }
 
-/// The characters that separate servers, besides blanks and line ends.
+/// The characters that separate servers, in addition to whitespace.
 const SEPARATORS: [char; 2] = [',', ';'];
 
-/// Returns the address in the form that the client library reads.
+/// Returns the address in the format that the client library expects.
 fn parse_server(server: &str) -> std::result::Result<String, &'static str> {
     let (scheme, address) = match server.split_once("://") {
         None => (String::new(), server),
@@ -189,9 +189,9 @@ lock_core::target_from_text!(Target, Self::new);
 impl fmt::Debug for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let schemes: Vec<_> = self.auth.iter().map(|(scheme, _)| scheme).collect();
-        let mut shown = f.debug_struct("Target");
-        shown.field("servers", &self.addresses).field("auth", &schemes).field("acl", &self.acl);
-        shown.finish_non_exhaustive()
+        let mut debug = f.debug_struct("Target");
+        debug.field("servers", &self.addresses).field("auth", &schemes).field("acl", &self.acl);
+        debug.finish_non_exhaustive()
     }
 }
 
@@ -200,8 +200,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn debug_keeps_secrets() {
-        let shown = format!("{:?}", Target::new("zk").unwrap().with_digest("ann", "secret"));
-        assert!(shown.contains("digest") && !shown.contains("secret"), "{shown}");
+    fn debug_output_omits_credentials() {
+        let debug = format!("{:?}", Target::new("zk").unwrap().with_digest("ann", "secret"));
+        assert!(debug.contains("digest") && !debug.contains("secret"), "{debug}");
     }
 }

@@ -1,4 +1,4 @@
-//! TLS, configured by PEM texts.
+//! TLS settings, from certificates and keys in PEM format.
 
 use std::fmt;
 
@@ -14,7 +14,7 @@ use zookeeper_client::TlsOptions;
 /// use lock_zk::{Target, Tls};
 ///
 /// let authority = std::fs::read_to_string("/etc/zk/ca.pem").unwrap();
-/// let target = Target::new("zk1:2281,zk2:2281,zk3:2281")?.with_tls(Tls::trusting(&authority)?);
+/// let target = Target::new("zk1:2281,zk2:2281,zk3:2281")?.with_tls(Tls::from_ca(&authority)?);
 /// # Ok::<(), lock_zk::Error>(())
 /// ```
 #[derive(Clone, Default)]
@@ -40,17 +40,17 @@ impl Tls {
     }
 }
 
-// The text of the library's error is left out, since it may show a part of a key.
+// The library's error is omitted, because it may contain part of a private key.
 fn not_pem(_: zookeeper_client::Error) -> Error {
     Error::new(ErrorKind::InvalidInput, "invalid TLS certificate or key: expected PEM format")
         .without_effect()
 }
 
-/// Chooses a provider of cryptography, unless the program has chosen one.
+/// Installs a default crypto provider, unless the application already has.
 ///
-/// The client library leaves the choice to rustls, which panics if no provider was chosen and more than one is built
-/// in. All crates of the program together decide which providers are built in.
-pub(crate) fn choose_cryptography() {
+/// The client library leaves the choice to rustls, which panics if there is no default and more than one provider is
+/// enabled. Any crate in the application can enable another provider.
+pub(crate) fn install_crypto_provider() {
     if CryptoProvider::get_default().is_none() {
         // An error means that another thread was first.
         let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();

@@ -1,4 +1,4 @@
-//! The markers of slots, as a server tells them: the names of nodes.
+//! Reads the markers of shard slots, which are stored as the names of nodes.
 
 use lock_core::{
     Error, Result,
@@ -9,26 +9,26 @@ use zookeeper_client::{Client, Error as ZkError};
 
 use crate::{
     client::connection::Connection,
-    protocol::slot::{BETWEEN_WORDS, foreign},
+    protocol::slot::{FIELD_SEPARATOR, foreign_node_error},
     store::ZkStore,
 };
 
 impl ZkStore {
     pub(crate) async fn read_markers(&self, connection: &Connection) -> Result<Vec<(Slot, Marker)>> {
-        let client = connection.client().map_err(|error| self.failed(error))?;
+        let client = connection.client().map_err(|error| self.classify(error))?;
         let names = self.list(connection, &client, &self.prefix.markers()).await?;
-        let read = |name: &String| {
-            let (slot, words) = name.split_once(BETWEEN_WORDS)?;
+        let parse = |name: &String| {
+            let (slot, fields) = name.split_once(FIELD_SEPARATOR)?;
             let slot = usize::from_str_radix(slot, 16).ok().and_then(Slot::new)?;
-            Some(words.replace(BETWEEN_WORDS, " ").parse().map(|marker| (slot, marker)))
+            Some(fields.replace(FIELD_SEPARATOR, " ").parse().map(|marker| (slot, marker)))
         };
-        names.iter().map(|name| read(name).unwrap_or_else(|| Err(foreign(name)))).collect()
+        names.iter().map(|name| parse(name).unwrap_or_else(|| Err(foreign_node_error(name)))).collect()
     }
 
     pub(crate) async fn read_marker(&self, connection: &Connection, slot: Slot) -> Result<Option<Marker>> {
         let markers = self.read_markers(connection).await?;
-        markers.iter().for_each(|(of, marker)| self.epochs.record(*of, Some(marker)));
-        Ok(markers.into_iter().find(|(of, _)| *of == slot).map(|(_, marker)| marker))
+        markers.iter().for_each(|(marked, marker)| self.epochs.record(*marked, Some(marker)));
+        Ok(markers.into_iter().find(|(marked, _)| *marked == slot).map(|(_, marker)| marker))
     }
 
     /// Returns the error for a claim whose slot is not open.
@@ -40,16 +40,16 @@ impl ZkStore {
         }
     }
 
-    /// Returns the names of the nodes below `path`; none if there is no node at `path`.
+    /// Lists the children of `path`. A missing node has none.
     pub(crate) async fn list(
         &self,
         connection: &Connection,
         client: &Client,
         path: &str,
     ) -> Result<Vec<String>> {
-        match connection.answer(client.list_children(path)).await {
+        match connection.response(client.list_children(path)).await {
             Err(ZkError::NoNode) => Ok(Vec::new()),
-            names => names.map_err(|error| self.failed(error)),
+            names => names.map_err(|error| self.classify(error)),
         }
     }
 }

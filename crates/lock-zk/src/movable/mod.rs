@@ -1,4 +1,4 @@
-//! Slots on ZooKeeper: a marker as the name of a node, and copies of holds as nodes that no session owns.
+//! Shard migration. A slot's marker is the name of a node, and the copy of a held lock is a persistent node.
 
 pub(crate) mod markers;
 mod text_node;
@@ -19,14 +19,14 @@ use crate::{
         connection::{ANY_VERSION, Connection},
         session::Session,
     },
-    protocol::{names::EntryName, slot::foreign},
+    protocol::{copy_names, names::EntryName, slot::foreign_node_error},
     store::QueueEntry,
 };
 
 pub use self::text_node::TextNode;
 
-/// How many requests of a census, or for copies, are under way at once.
-const AT_ONCE: usize = 128;
+/// The maximum number of concurrent requests while listing or copying the locks of a slot.
+const MAX_IN_FLIGHT: usize = 128;
 
 impl ZkLocker {
     /// Connects like [`connect`](Self::connect), but to one shard of a sharded lock space. A key is granted only while
@@ -63,18 +63,19 @@ impl ZkStore {
         true
     }
 
-    /// Returns the transaction that sealed `slot`; `None` if the slot is not sealed.
-    async fn sealed_by(&self, connection: &Connection, client: &Client, slot: Slot) -> Result<Option<i64>> {
-        let is_seal = |(of, marker): &(Slot, Marker)| *of == slot && matches!(marker, Marker::Sealed { .. });
+    /// Returns the zxid of the transaction that sealed `slot`, or `None` if it is not sealed.
+    async fn seal_zxid(&self, connection: &Connection, client: &Client, slot: Slot) -> Result<Option<i64>> {
+        let is_seal =
+            |(marked, marker): &(Slot, Marker)| *marked == slot && matches!(marker, Marker::Sealed { .. });
         let Some((_, seal)) = self.read_markers(connection).await?.into_iter().find(is_seal) else {
             return Ok(None);
         };
-        let node = connection.answer(client.check_stat(&self.prefix.marker(slot, &seal))).await;
-        Ok(node.map_err(|error| self.failed(error))?.map(|node| node.czxid))
+        let node = connection.response(client.check_stat(&self.prefix.marker(slot, &seal))).await;
+        Ok(node.map_err(|error| self.classify(error))?.map(|node| node.czxid))
     }
 
-    /// Returns the possible holds of a queue. An entry that was made after the slot was `sealed` is no hold, since its
-    /// claim finds the slot sealed.
+    /// Returns the entries of a queue that may hold its lock. An entry that was created after the slot was `sealed`
+    /// can't, because its claim finds the slot sealed.
     async fn holds_in(
         &self,
         connection: &Connection,
@@ -83,38 +84,38 @@ impl ZkStore {
         sealed: Option<i64>,
     ) -> Result<Vec<SlotHold>> {
         let name = queue.rsplit('/').next().unwrap_or_default();
-        let key = Key::from_percent_encoded(name).ok_or_else(|| foreign(queue))?;
+        let key = Key::from_percent_encoded(name).ok_or_else(|| foreign_node_error(queue))?;
         loop {
             let mut entries = Vec::new();
             for child in self.list(connection, client, queue).await? {
                 entries.extend(EntryName::parse(&child)?);
             }
-            let (numbered, others): (Vec<_>, Vec<_>) =
-                entries.into_iter().partition(EntryName::keeps_its_name);
-            let hold = |other: &EntryName| {
-                let (owner, token, copy) = other.told().ok_or_else(|| foreign(other.as_str()))?;
+            let (numbered, migrated): (Vec<_>, Vec<_>) =
+                entries.into_iter().partition(EntryName::has_stable_name);
+            let hold = |entry: &EntryName| {
+                let (owner, token, copy) =
+                    entry.parse_migrated().ok_or_else(|| foreign_node_error(entry.as_str()))?;
                 Ok(SlotHold { key: key.clone(), owner, token, copy })
             };
-            let first =
-                numbered.into_iter().reduce(|one, other| if one.lead_over(&other) > 0 { one } else { other });
-            let Some(first) = first.filter(|_| others.is_empty()) else {
-                return others.iter().map(hold).collect();
+            let first = numbered.into_iter().reduce(|a, b| if a.lead_over(&b) > 0 { a } else { b });
+            let Some(first) = first.filter(|_| migrated.is_empty()) else {
+                return migrated.iter().map(hold).collect();
             };
             let path = format!("{queue}/{}", first.as_str());
-            match connection.answer(client.get_data(&path)).await {
+            match connection.response(client.get_data(&path)).await {
                 Ok((_, node)) if sealed.is_some_and(|sealed| node.czxid > sealed) => return Ok(Vec::new()),
                 Ok((data, node)) => {
                     let token = token_of(&first, &String::from_utf8_lossy(&data), node.czxid);
-                    let (owner, token) = first.owner().zip(token).ok_or_else(|| foreign(&path))?;
+                    let (owner, token) = first.owner().zip(token).ok_or_else(|| foreign_node_error(&path))?;
                     return Ok(vec![SlotHold { key, owner, token, copy: None }]);
                 }
                 Err(ZkError::NoNode) => {}
-                Err(error) => return Err(self.failed(error)),
+                Err(error) => return Err(self.classify(error)),
             }
         }
     }
 
-    /// Makes a copy, unless the copy exists. Returns `false` if the slot does not prepare.
+    /// Creates a copy unless it already exists. Returns `false` if the slot is no longer in the `preparing` state.
     async fn put_copy(
         &self,
         connection: &Connection,
@@ -122,96 +123,96 @@ impl ZkStore {
         preparing: &str,
         copy: &SlotHold,
     ) -> Result<bool> {
-        let Some(name) = crate::protocol::copy_names::copy(copy) else { return Ok(true) };
+        let Some(name) = copy_names::copy(copy) else { return Ok(true) };
         let (queue, persistent) =
             (self.prefix.queue(&copy.key), CreateMode::Persistent.with_acls(self.ensemble.acls()));
         loop {
-            if !self.make_queue(connection, client, &queue).await? {
+            if !self.create_queue(connection, client, &queue).await? {
                 return Ok(false);
             }
             let put = connection.multi(|changes| {
                 changes.add_check_version(preparing, ANY_VERSION)?;
                 changes.add_create(&format!("{queue}/{name}"), &[], &persistent)
             });
-            match put.await.map_err(|error| self.failed(error))? {
+            match put.await.map_err(|error| self.classify(error))? {
                 None | Some((1, ZkError::NodeExists)) => return Ok(true),
                 Some((0, ZkError::NoNode)) => return Ok(false),
                 // The servers may remove an empty queue at any time.
                 Some((_, ZkError::NoNode)) => {}
-                Some((_, error)) => return Err(self.failed(error)),
+                Some((_, error)) => return Err(self.classify(error)),
             }
         }
     }
 }
 
-/// Returns the token of a hold, which the transaction `made` brought into its queue; `None` if the node is not ours.
-pub(crate) fn token_of(name: &EntryName, data: &str, made: i64) -> Option<FencingToken> {
-    if !name.keeps_its_name() {
-        return Some(name.told()?.1);
+/// Returns the fencing token of a node, or `None` if this crate didn't create it.
+pub(crate) fn token_of(name: &EntryName, data: &str, czxid: i64) -> Option<FencingToken> {
+    if !name.has_stable_name() {
+        return Some(name.parse_migrated()?.1);
     }
     let epoch = data.strip_prefix("epoch:")?.parse().ok()?;
-    Epoch::new(epoch)?.token(FencingToken::new(u64::try_from(made).ok()?)).ok()
+    Epoch::new(epoch)?.token(FencingToken::new(u64::try_from(czxid).ok()?)).ok()
 }
 
 impl SlotStore for ZkStore {
     async fn identity(&self) -> Result<String> {
-        let (connection, client) = self.asked().await?;
+        let (connection, client) = self.admin_connection().await?;
         let path = self.prefix.identity();
         loop {
-            match connection.answer(client.get_data(&path)).await {
+            match connection.response(client.get_data(&path)).await {
                 Ok((id, _)) => {
                     let id = String::from_utf8_lossy(&id).into_owned();
                     return Ok(format!("ZooKeeper ensemble {id}, prefix {}", self.prefix.slots()));
                 }
                 Err(ZkError::NoNode) => {}
-                Err(error) => return Err(self.failed(error)),
+                Err(error) => return Err(self.classify(error)),
             }
             let persistent = CreateMode::Persistent.with_acls(self.ensemble.acls());
             let id = format!("{:032x}", rand::random::<u128>());
-            match connection.answer(client.create(&path, id.as_bytes(), &persistent)).await {
+            match connection.response(client.create(&path, id.as_bytes(), &persistent)).await {
                 Ok(_) | Err(ZkError::NodeExists) => {}
-                Err(ZkError::NoNode) => self.make_directories(&connection, &client).await?,
-                Err(error) => return Err(self.failed(error)),
+                Err(ZkError::NoNode) => self.create_shard_roots(&connection, &client).await?,
+                Err(error) => return Err(self.classify(error)),
             }
         }
     }
 
     async fn markers(&self) -> Result<Vec<(Slot, Marker)>> {
-        let (connection, _) = self.asked().await?;
+        let (connection, _) = self.admin_connection().await?;
         self.read_markers(&connection).await
     }
 
     async fn marker(&self, slot: Slot) -> Result<Option<Marker>> {
         let markers = self.markers().await?;
-        Ok(markers.into_iter().find(|(of, _)| *of == slot).map(|(_, marker)| marker))
+        Ok(markers.into_iter().find(|(marked, _)| *marked == slot).map(|(_, marker)| marker))
     }
 
     async fn change_marker(&self, slot: Slot, from: Option<&Marker>, to: &Marker) -> Result<bool> {
-        let (connection, client) = self.asked().await?;
+        let (connection, client) = self.admin_connection().await?;
         let persistent = CreateMode::Persistent.with_acls(self.ensemble.acls());
         loop {
             let changed = connection.multi(|changes| {
                 match from {
                     Some(from) => changes.add_delete(&self.prefix.marker(slot, from), None)?,
-                    // The node of the slot is made with the first marker, and never deleted.
+                    // The slot's node is created together with its first marker, and never deleted.
                     None => changes.add_create(&self.prefix.slot(slot), &[], &persistent)?,
                 }
                 changes.add_create(&self.prefix.marker(slot, to), &[], &persistent)
             });
-            match changed.await.map_err(|error| self.failed(error))? {
+            match changed.await.map_err(|error| self.classify(error))? {
                 None => return Ok(true),
                 Some((_, ZkError::NoNode)) if from.is_none() => {
-                    self.make_directories(&connection, &client).await?
+                    self.create_shard_roots(&connection, &client).await?
                 }
                 Some((_, ZkError::NoNode | ZkError::NodeExists)) => return Ok(false),
-                Some((_, error)) => return Err(self.failed(error)),
+                Some((_, error)) => return Err(self.classify(error)),
             }
         }
     }
 
     async fn holds(&self, slot: Slot, key: Option<&Key>) -> Result<Vec<SlotHold>> {
-        let (connection, client) = self.asked().await?;
-        let sealed = self.sealed_by(&connection, &client, slot).await?;
+        let (connection, client) = self.admin_connection().await?;
+        let sealed = self.seal_zxid(&connection, &client, slot).await?;
         if let Some(key) = key {
             return self.holds_in(&connection, &client, &self.prefix.queue(key), sealed).await;
         }
@@ -222,41 +223,41 @@ impl SlotStore for ZkStore {
             .map(|queue| async move {
                 self.holds_in(connection, client, &format!("{slot}/{queue}"), sealed).await
             })
-            .buffer_unordered(AT_ONCE);
+            .buffer_unordered(MAX_IN_FLIGHT);
         holds.try_concat().await
     }
 
     async fn put_copies(&self, slot: Slot, preparing: &Marker, copies: &[SlotHold]) -> Result<bool> {
-        let (connection, client) = self.asked().await?;
+        let (connection, client) = self.admin_connection().await?;
         let preparing = &self.prefix.marker(slot, preparing);
-        let is_preparing = connection.answer(client.check_stat(preparing)).await;
-        if is_preparing.map_err(|error| self.failed(error))?.is_none() {
+        let is_preparing = connection.response(client.check_stat(preparing)).await;
+        if is_preparing.map_err(|error| self.classify(error))?.is_none() {
             return Ok(false);
         }
         let (connection, client) = (&connection, &client);
         let put = stream::iter(copies.to_vec())
             .map(|copy| async move { self.put_copy(connection, client, preparing, &copy).await })
-            .buffer_unordered(AT_ONCE);
-        put.try_fold(true, async |all, one| Ok(all && one)).await
+            .buffer_unordered(MAX_IN_FLIGHT);
+        put.try_fold(true, async |all, is_stored| Ok(all && is_stored)).await
     }
 
     async fn drop_copy(&self, _: Slot, copy: &SlotHold) -> Result<()> {
-        let Some(name) = crate::protocol::copy_names::copy(copy) else { return Ok(()) };
-        let (connection, client) = self.asked().await?;
+        let Some(name) = copy_names::copy(copy) else { return Ok(()) };
+        let (connection, client) = self.admin_connection().await?;
         let path = format!("{}/{name}", self.prefix.queue(&copy.key));
-        match connection.answer(client.delete(&path, None)).await {
+        match connection.response(client.delete(&path, None)).await {
             Ok(()) | Err(ZkError::NoNode) => Ok(()),
-            Err(error) => Err(self.failed(error)),
+            Err(error) => Err(self.classify(error)),
         }
     }
 }
 
 impl ZkStore {
-    /// Makes the nodes under which all slots and markers are.
-    async fn make_directories(&self, connection: &Connection, client: &Client) -> Result<()> {
+    /// Creates the parent nodes of all slots and markers.
+    async fn create_shard_roots(&self, connection: &Connection, client: &Client) -> Result<()> {
         let persistent = CreateMode::Persistent.with_acls(self.ensemble.acls());
         for directory in [self.prefix.slots(), self.prefix.markers()] {
-            self.make(connection, client, &directory, &persistent).await?;
+            self.create_with_parents(connection, client, &directory, &persistent).await?;
         }
         Ok(())
     }
@@ -278,20 +279,17 @@ impl MovableQueue for ZkStore {
         let (queue, open) =
             (self.prefix.queue(claim.key()), self.prefix.marker(slot, &Marker::Open { epoch }));
         let connection = session.connection().await?;
-        let client = connection.client().map_err(|error| self.failed(error))?;
+        let client = connection.client().map_err(|error| self.classify(error))?;
         let ephemeral = CreateMode::Ephemeral.with_acls(self.ensemble.acls());
-        // The name contains the session, so that a late copy of this request cannot take the hold back into an older
-        // session.
-        let name = EntryName::held(owner, connection.session().id().0, token);
+        // The name contains the session ID, so that a delayed request can't move the lock back into an older session.
+        let name = EntryName::adopted(owner, connection.session().id().0, token);
         let entry = QueueEntry::new(queue, name, None);
         loop {
-            connection.vote().await.map_err(|error| self.failed(error))?;
+            connection.check_quorum().await.map_err(|error| self.classify(error))?;
             let nodes = self.list(&connection, &client, &entry.queue).await?;
-            let Some(found) =
-                nodes.iter().find(|node| crate::protocol::copy_names::is_from_elsewhere(node, owner))
-            else {
-                let is_open = connection.answer(client.check_stat(&open)).await;
-                return match is_open.map_err(|error| self.failed(error))? {
+            let Some(found) = nodes.iter().find(|node| copy_names::is_migrated(node, owner)) else {
+                let is_open = connection.response(client.check_stat(&open)).await;
+                return match is_open.map_err(|error| self.classify(error))? {
                     Some(_) => Ok(None),
                     None => Err(self.not_open(&connection, slot, Effect::None).await),
                 };
@@ -304,14 +302,14 @@ impl MovableQueue for ZkStore {
                 changes.add_delete(&format!("{}/{found}", entry.queue), None)?;
                 changes.add_create(&entry.path(), &[], &ephemeral)
             });
-            match adopted.await.map_err(|error| self.failed(error))? {
+            match adopted.await.map_err(|error| self.classify(error))? {
                 None => return Ok(Some(entry)),
                 Some((0, ZkError::NoNode)) => {
                     return Err(self.not_open(&connection, slot, Effect::None).await);
                 }
-                // The hold was released, or taken over into another session.
+                // The lock was released, or adopted by another session.
                 Some((1, ZkError::NoNode)) => {}
-                Some((_, error)) => return Err(self.failed(error)),
+                Some((_, error)) => return Err(self.classify(error)),
             }
         }
     }

@@ -1,4 +1,4 @@
-//! A node in which a program keeps a text, next to its locks.
+//! A node in which an application stores text next to its locks.
 
 use std::{fmt, future::Future};
 
@@ -52,15 +52,15 @@ impl TextNode {
     /// Cancel safe.
     pub async fn read(&self) -> Result<Option<Vec<u8>>> {
         let connection = self.ensemble.open().await?;
-        let reading = async {
-            connection.vote().await?;
+        let request = async {
+            connection.check_quorum().await?;
             match connection.client()?.get_data(&self.path).await {
                 Ok((text, _)) => Ok(Some(text)),
                 Err(ZkError::NoNode) => Ok(None),
                 Err(error) => Err(error),
             }
         };
-        let read = self.bounded(&connection, reading).await;
+        let read = self.execute(&connection, request).await;
         self.ensemble.close(connection);
         read
     }
@@ -76,8 +76,8 @@ impl TextNode {
     /// Not cancel safe: the text may or may not have been written.
     pub async fn write(&self, text: &[u8]) -> Result<()> {
         let connection = self.ensemble.open().await?;
-        let writing = async { self.put(&*connection.client()?, text).await };
-        let written = self.bounded(&connection, writing).await;
+        let request = async { self.put(&*connection.client()?, text).await };
+        let written = self.execute(&connection, request).await;
         self.ensemble.close(connection);
         written
     }
@@ -93,7 +93,7 @@ impl TextNode {
                 Ok(_) => return Ok(()),
                 Err(ZkError::NodeExists) => {}
                 Err(ZkError::NoNode) => match self.path.rsplit_once('/') {
-                    Some((above, _)) if !above.is_empty() => client.mkdir(above, &persistent).await?,
+                    Some((parent, _)) if !parent.is_empty() => client.mkdir(parent, &persistent).await?,
                     _ => return Err(ZkError::NoNode),
                 },
                 Err(error) => return Err(error),
@@ -101,15 +101,15 @@ impl TextNode {
         }
     }
 
-    async fn bounded<T>(
+    async fn execute<T>(
         &self,
         connection: &Connection,
-        work: impl Future<Output = Result<T, ZkError>> + Send,
+        request: impl Future<Output = Result<T, ZkError>> + Send,
     ) -> Result<T> {
-        let limit = self.ensemble.timing().request_timeout();
-        let done = time::timeout(limit, connection.driving(work)).await;
-        let done = done.map_err(|_| Error::no_response(limit))?;
-        done.map_err(|error| error::of_request(error, self.ensemble.target()))
+        let timeout = self.ensemble.timing().request_timeout();
+        let response = time::timeout(timeout, connection.drive_until(request)).await;
+        let response = response.map_err(|_| Error::no_response(timeout))?;
+        response.map_err(|error| error::request_error(error, self.ensemble.target()))
     }
 }
 

@@ -1,14 +1,14 @@
 //! Remembers the entries that kept this locker from acquiring a permit.
 //!
-//! The holders of earlier versions and the placeholders of evicted holders have no marker, so their permits look free.
-//! A locker that finds such an entry counts the permit as held for as long as the entry exists. It doesn't create a
-//! marker for other clients, because if it then crashed, it would block every permit that it had marked.
+//! The holders of earlier versions and the placeholders of evicted holders have no marker, so their permits appear
+//! free. A locker that finds such an entry counts the permit as held for as long as the entry exists. It doesn't create
+//! a marker for other clients, because if it then crashed, it would block every permit that it had marked.
 
 use std::collections::BTreeMap;
 
 use tokio::sync::watch;
 
-/// The most entries to remember. Forgetting one only costs another attempt.
+/// The maximum number of entries to remember. Dropping one only costs another attempt.
 const MAX_BLOCKERS: usize = 4_096;
 
 /// The path of an entry, by the node of its semaphore and its permit index.

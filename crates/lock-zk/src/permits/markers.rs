@@ -12,11 +12,10 @@ use lock_core::{
 };
 use zookeeper_client::{Client, CreateMode, Error as ZkError};
 
-use crate::protocol::permit_names::Child;
 use crate::{
     admin::HeldNode,
     client::{connection::Connection, session::Session},
-    protocol::names,
+    protocol::{names, permit_names::Child},
     store::{QueueEntry, ZkStore},
 };
 
@@ -57,13 +56,13 @@ impl ZkStore {
     }
 
     async fn mark(&self, connection: &Connection, marker: &str) -> Result<()> {
-        let client: Arc<Client> = connection.client().map_err(|error| self.failed(error))?;
+        let client: Arc<Client> = connection.client().map_err(|error| self.classify(error))?;
         let ephemeral = CreateMode::Ephemeral.with_acls(self.ensemble.acls());
         let (parent, _) = marker.rsplit_once('/').expect("a marker is under the node of its semaphore");
         loop {
-            match connection.answer(connection.send(|| client.create(marker, &[], &ephemeral))).await {
-                Err(ZkError::NoNode) => self.make_queue(connection, &client, parent).await?,
-                created => return created.map(drop).map_err(|error| self.failed(error)),
+            match connection.response(connection.send(|| client.create(marker, &[], &ephemeral))).await {
+                Err(ZkError::NoNode) => self.create_queue(connection, &client, parent).await?,
+                created => return created.map(drop).map_err(|error| self.classify(error)),
             };
         }
     }

@@ -34,7 +34,7 @@ impl TicketStore<Session> for ZkStore {
         Box::pin(async move {
             let connection: Arc<Connection> = session.connection().await?;
             let read = self.read_permits(&connection, &self.prefix.semaphore(semaphore.name())).await;
-            read.map_err(|error| unsupported_if_denied(self.failed(error)))
+            read.map_err(|error| unsupported_if_denied(self.classify(error)))
         })
     }
 
@@ -49,7 +49,7 @@ impl TicketStore<Session> for ZkStore {
             let connection: Arc<Connection> = session.connection().await?;
             let watched =
                 self.watch_permits(&connection, &self.prefix.semaphore(semaphore.name()), mirror).await;
-            watched.map_err(|error| unsupported_if_denied(self.failed(error)))
+            watched.map_err(|error| unsupported_if_denied(self.classify(error)))
         })
     }
 

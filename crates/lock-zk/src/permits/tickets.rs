@@ -10,11 +10,8 @@ use lock_core::{
 use zookeeper_client::{Client, CreateMode, Error as ZkError};
 
 use crate::{
-    client::tickets::State,
+    client::{connection::Connection, session::Session, tickets::State},
     protocol::permit_names::{Child, ticket_stem},
-};
-use crate::{
-    client::{connection::Connection, session::Session},
     store::ZkStore,
 };
 
@@ -30,7 +27,7 @@ impl ZkStore {
         semaphore: &Semaphore,
         ids: &[OwnerId],
     ) -> Result<()> {
-        let client: Arc<Client> = connection.client().map_err(|error| self.failed(error))?;
+        let client: Arc<Client> = connection.client().map_err(|error| self.classify(error))?;
         let parent: String = self.prefix.semaphore(semaphore.name());
         let mut missing: Vec<(OwnerId, String)> =
             ids.iter().map(|id| (*id, ticket_stem(&parent, *id, semaphore.count()))).collect();
@@ -43,7 +40,7 @@ impl ZkStore {
         loop {
             let created = connection.send(|| {
                 join_all(
-                    missing.iter().map(|(_, stem)| connection.answer(client.create(stem, &[], &ephemeral))),
+                    missing.iter().map(|(_, stem)| connection.response(client.create(stem, &[], &ephemeral))),
                 )
             });
             let responses: Vec<_> = created.await;
@@ -51,13 +48,13 @@ impl ZkStore {
                 match response {
                     Ok((_, sequence)) => session.tickets.set(id, State::At(format!("{stem}{sequence}"))),
                     Err(ZkError::NoNode) => missing.push((id, stem)),
-                    Err(error) => return Err(self.failed(error)),
+                    Err(error) => return Err(self.classify(error)),
                 }
             }
             if missing.is_empty() {
                 return Ok(());
             }
-            self.make_queue(connection, &client, &parent).await?;
+            self.create_queue(connection, &client, &parent).await?;
         }
     }
 
@@ -85,14 +82,14 @@ impl ZkStore {
         for response in responses {
             match response.await {
                 Ok(()) | Err(ZkError::NoNode) => {}
-                Err(error) => return Err(self.failed(error)),
+                Err(error) => return Err(self.classify(error)),
             }
         }
         Ok(())
     }
 
-    /// Returns the paths of the tickets with these IDs. As in `find_and_delete`, the vote ensures that every earlier
-    /// request of the session has either taken effect or never will.
+    /// Returns the paths of the tickets with these IDs. As in `find_and_delete`, the quorum check ensures that every
+    /// earlier request of the session has either taken effect or never will.
     async fn find_tickets(
         &self,
         session: &Session,
@@ -100,8 +97,8 @@ impl ZkStore {
         parent: &str,
         ids: &[OwnerId],
     ) -> Result<Vec<String>> {
-        session.vote_with_others(connection).await.map_err(|error| self.failed(error))?;
-        let client: Arc<Client> = connection.client().map_err(|error| self.failed(error))?;
+        session.check_quorum_batched(connection).await.map_err(|error| self.classify(error))?;
+        let client: Arc<Client> = connection.client().map_err(|error| self.classify(error))?;
         let mut names: Vec<String> = self.list(connection, &client, parent).await?;
         names
             .retain(|name| matches!(Child::parse(name), Some(Child::Ticket { id, .. }) if ids.contains(&id)));

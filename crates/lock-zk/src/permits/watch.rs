@@ -14,8 +14,7 @@ use zookeeper_client::{
     AddWatchMode, Client, Error as ZkError, EventType, PersistentWatcher, Stat, WatchedEvent,
 };
 
-use crate::protocol::permit_names::Child;
-use crate::{client::connection::Connection, store::ZkStore};
+use crate::{client::connection::Connection, protocol::permit_names::Child, store::ZkStore};
 
 impl ZkStore {
     /// Returns the records of the semaphore whose node is `parent`, including every change from before the call.
@@ -26,14 +25,15 @@ impl ZkStore {
     ) -> Result<Vec<PermitRecord>, ZkError> {
         let client: Arc<Client> = connection.client()?;
         let (synced, listed) = connection.send(|| (client.sync(parent), client.list_children(parent)));
-        connection.answer(synced).await?;
-        let children: Vec<(String, Child)> = parsed(connection.answer(listed).await)?;
-        let mut trying: HashSet<OwnerId> = HashSet::new();
+        connection.response(synced).await?;
+        let children: Vec<(String, Child)> = parse_children(connection.response(listed).await)?;
+        let mut offered: HashSet<OwnerId> = HashSet::new();
         let mut blockers: Vec<(usize, String)> = self.blockers.of(parent);
         for (_, child) in &children {
             let Child::Marker { index, owner, ticket } = *child else { continue };
-            trying.extend(ticket);
-            let is_marked = |(of, path): &(usize, String)| *of == index && path.contains(&owner.to_string());
+            offered.extend(ticket);
+            let is_marked =
+                |(blocked, path): &(usize, String)| *blocked == index && path.contains(&owner.to_string());
             if let Some(position) = blockers.iter().position(is_marked) {
                 self.blockers.remove(parent, index, &blockers.swap_remove(position).1);
             }
@@ -41,11 +41,12 @@ impl ZkStore {
         // A caller must not occupy one permit with its marker and another with its ticket.
         let mut records: Vec<PermitRecord> = children
             .into_iter()
-            .filter(|(_, child)| !matches!(child, Child::Ticket { id, .. } if trying.contains(id)))
+            .filter(|(_, child)| !matches!(child, Child::Ticket { id, .. } if offered.contains(id)))
             .map(|(name, child)| child.record(name))
             .collect();
         let nodes: Vec<Option<Stat>> =
-            try_join_all(blockers.iter().map(|(_, path)| connection.answer(client.check_stat(path)))).await?;
+            try_join_all(blockers.iter().map(|(_, path)| connection.response(client.check_stat(path))))
+                .await?;
         for ((index, path), node) in blockers.into_iter().zip(nodes) {
             match node {
                 Some(_) => records.push(held(index, path)),
@@ -65,8 +66,8 @@ impl ZkStore {
         let client: Arc<Client> = connection.client()?;
         let (watched, listed) = connection
             .send(|| (client.watch(parent, AddWatchMode::PersistentRecursive), client.list_children(parent)));
-        let mut watcher: PersistentWatcher = connection.answer(watched).await?;
-        let children: Vec<(String, Child)> = parsed(connection.answer(listed).await)?;
+        let mut watcher: PersistentWatcher = connection.response(watched).await?;
+        let children: Vec<(String, Child)> = parse_children(connection.response(listed).await)?;
         mirror.replace(children.into_iter().map(|(name, child)| child.record(name)).collect());
         let (mut additions, mut deletions) = (self.blockers.additions(), FuturesUnordered::new());
         let mut blockers: HashSet<String> = HashSet::new();
@@ -87,7 +88,7 @@ impl ZkStore {
                     self.blockers.remove(parent, index, &path);
                     mirror.apply(vec![PermitChange::Removed(path)]);
                 }
-                event = connection.answer(watcher.changed().map(Ok)) => {
+                event = connection.response(watcher.changed().map(Ok)) => {
                     mirror.apply(change(parent, &event?)?.into_iter().collect());
                 }
             }
@@ -117,7 +118,7 @@ impl ZkStore {
         let response: Result<Vec<String>, ZkError> = async {
             let client: Arc<Client> = probe.client()?;
             let mut response = pin!(client.list_ephemerals("/"));
-            let driven = probe.driving(response.as_mut().map(Ok)).await;
+            let driven = probe.drive_until(response.as_mut().map(Ok)).await;
             // The response can arrive together with the end of the connection.
             driven.unwrap_or_else(|error| response.now_or_never().unwrap_or(Err(error)))
         }
@@ -126,12 +127,12 @@ impl ZkStore {
         match response {
             Ok(_) => Ok(true),
             Err(ZkError::Unimplemented) => Ok(false),
-            Err(error) => Err(self.failed(error)),
+            Err(error) => Err(self.classify(error)),
         }
     }
 }
 
-fn parsed(listed: Result<Vec<String>, ZkError>) -> Result<Vec<(String, Child)>, ZkError> {
+fn parse_children(listed: Result<Vec<String>, ZkError>) -> Result<Vec<(String, Child)>, ZkError> {
     match listed {
         Err(ZkError::NoNode) => Ok(Vec::new()),
         names => names.map(Child::parse_all),

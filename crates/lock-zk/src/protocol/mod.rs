@@ -1,4 +1,4 @@
-//! The format of what is stored and sent.
+//! The names and data of the nodes that represent locks in ZooKeeper.
 
 pub(crate) mod copy_names;
 pub(crate) mod names;

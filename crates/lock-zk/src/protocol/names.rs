@@ -1,4 +1,4 @@
-//! The names of nodes, and the order in which nodes queue.
+//! The names of nodes, and their order in a queue.
 
 use lock_core::{
     Error, ErrorKind, Key, Result,
@@ -6,56 +6,56 @@ use lock_core::{
     movable::Slot,
 };
 
-/// The path above all locks, checked.
+/// The validated path under which all locks are stored.
 #[derive(Clone, Debug)]
 pub(crate) struct Prefix {
     path: String,
-    /// Whether the queues of a slot are together, so that a mover can find them.
+    /// Whether queues are grouped by shard slot, so that a migration can list them.
     by_slot: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct EntryName {
     name: String,
-    /// `None` for a hold that came from another cluster. Such a hold is before all nodes with a number.
+    /// `None` for a migrated lock, which is ahead of all sequential nodes.
     sequence: Option<i32>,
 }
 
-/// The number of hex digits of an owner id, with which the name of each node of ours begins.
+/// The number of hex digits in an owner ID, which starts the name of every entry.
 pub(crate) const ID_LEN: usize = 32;
 
-/// What follows the owner id in the name of a node that came from another cluster.
-pub(crate) const FROM_ELSEWHERE: char = '=';
+/// Follows the owner ID in the name of a migrated lock.
+pub(crate) const MIGRATED_MARK: char = '=';
 
 /// What precedes the sequence number in the name of a reader's node. Earlier versions parse it as the sign of the
 /// number, so their writers wait for readers. They would ignore a node with any other mark.
 const SHARED: &str = "-+";
 
 /// What replaces the start of the owner ID in the name of an evicted holder's placeholder.
-const NOBODY: &str = "000000000000";
+const PLACEHOLDER_PREFIX: &str = "000000000000";
 
-/// The number at which servers stop counting: each further node gets this number or a negative number, so such nodes
-/// have no order. A queue reaches this number only if it has never been empty since it was made.
-const LAST: i32 = i32::MAX;
+/// The sequence number at which servers stop counting. Every further node gets this number or a negative one, so such
+/// nodes can't be ordered. A queue only gets this far if it has never been empty since it was created.
+const MAX_SEQUENCE: i32 = i32::MAX;
 
 impl Prefix {
     const MAX_LEN: usize = 256;
 
     pub(crate) fn new(prefix: &str) -> Result<Self> {
-        let refuse = |reason: String| Err(Error::new(ErrorKind::InvalidInput, reason).without_effect());
+        let reject = |reason: String| Err(Error::new(ErrorKind::InvalidInput, reason).without_effect());
         let parts: Vec<&str> = prefix.split('/').collect();
         if prefix.len() > Self::MAX_LEN || !prefix.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return refuse(format!("the prefix must be 1 to {} visible ASCII characters", Self::MAX_LEN));
+            return reject(format!("the prefix must be 1 to {} visible ASCII characters", Self::MAX_LEN));
         }
         if parts.iter().any(|part| matches!(*part, "" | "." | "..")) {
-            return refuse(
+            return reject(
                 "the prefix must be a path without a leading or trailing slash, and without empty, `.` or \
                  `..` segments"
                     .to_owned(),
             );
         }
         if parts[0] == "zookeeper" {
-            return refuse("the prefix must not be under /zookeeper, which is reserved".to_owned());
+            return reject("the prefix must not be under /zookeeper, which is reserved".to_owned());
         }
         Ok(Self { path: format!("/{prefix}"), by_slot: false })
     }
@@ -64,8 +64,8 @@ impl Prefix {
         &self.path
     }
 
-    /// Returns the node under which the claims on `key` queue: `/<prefix>/<key>`, or `/<prefix>/.slots/<slot>/<key>` if
-    /// the queues of a slot are together. No key can add a slash.
+    /// Returns the path of the queue for `key`: `/<prefix>/<key>`, or `/<prefix>/.slots/<slot>/<key>` if queues are
+    /// grouped by slot. Slashes in the key are encoded.
     pub(crate) fn queue(&self, key: &Key) -> String {
         let encoded = key.percent_encoded(is_plain);
         if self.by_slot {
@@ -74,9 +74,9 @@ impl Prefix {
         format!("{}/{encoded}", self.path)
     }
 
-    /// Returns the length in bytes of a writer's path in the queue of `key`. A reader's path is one byte longer, and
-    /// the path of a hold from another cluster may be somewhat longer.
-    pub(crate) fn len_of_entry(&self, key: &Key) -> usize {
+    /// Returns the length in bytes of a writer's path in the queue of `key`. A reader's path is one byte longer, and a
+    /// migrated lock's may be somewhat longer.
+    pub(crate) fn entry_path_len(&self, key: &Key) -> usize {
         let encoded = key
             .as_str()
             .bytes()
@@ -92,18 +92,18 @@ pub(crate) fn encoded(key: &Key) -> String {
     key.percent_encoded(is_plain)
 }
 
-/// Returns whether a byte of a key stands for itself in the name of a node.
+/// Returns whether a byte of a key appears unencoded in the name of a node.
 fn is_plain(byte: u8) -> bool {
     byte.is_ascii_graphic() && !matches!(byte, b'/' | b'.')
 }
 
-/// Names that begin with a dot, as the name of no key does.
+/// Paths for metadata. Their names start with a dot, which an encoded key never does.
 impl Prefix {
     pub(crate) fn by_slot(self) -> Self {
         Self { by_slot: true, ..self }
     }
 
-    /// Returns whether the queues of a slot are together, so that a mover can find them.
+    /// Returns whether queues are grouped by shard slot.
     pub(crate) fn is_by_slot(&self) -> bool {
         self.by_slot
     }
@@ -121,78 +121,77 @@ impl Prefix {
         format!("{}/.markers", self.path)
     }
 
-    /// Returns the node that keeps the record of the last run under `key`.
+    /// Returns the node that stores the run history of `key`.
     ///
-    /// Records have no node above them but the prefix: the first user would make that node, and keep others out who may
-    /// use the prefix.
+    /// It is a direct child of the prefix. A separate parent node would get the ACL of the first user, and exclude
+    /// others who are allowed to use the prefix.
     pub(crate) fn record(&self, key: &Key) -> String {
         format!("{}/.run:{}", self.path, key.percent_encoded(is_plain))
     }
 
-    /// Returns the node that keeps the text of the last eviction from `key`.
+    /// Returns the node that stores the last eviction record of `key`.
     pub(crate) fn eviction(&self, key: &Key) -> String {
-        format!("{}/{EVICTED}{}", self.path, key.percent_encoded(is_plain))
+        format!("{}/{EVICTION_PREFIX}{}", self.path, key.percent_encoded(is_plain))
     }
 }
 
-/// What the names of the nodes begin with that keep the texts of evictions.
-pub(crate) const EVICTED: &str = ".evicted:";
+/// Starts the name of every eviction record.
+pub(crate) const EVICTION_PREFIX: &str = ".evicted:";
 
-/// Returns the data for the node of the prefix: the format of everything below. Earlier versions did not write the
-/// format.
+/// Returns the data for the prefix node: the format version of everything under it. Earlier versions didn't write it.
 pub(crate) fn format() -> String {
-    format!("{TELLS_FORMAT}{FORMAT}")
+    format!("{FORMAT_PREFIX}{FORMAT}")
 }
 
-/// Refuses a prefix whose node has this data if a later version keeps its locks there.
+/// Fails if the data of the prefix node shows that the locks are stored in a newer format.
 pub(crate) fn check_format(data: &[u8]) -> Result<()> {
     let data = String::from_utf8_lossy(data);
-    // A node that an operator made may contain anything.
-    data.strip_prefix(TELLS_FORMAT).map_or(Ok(()), backend::check_format)
+    // A node that an operator created may contain anything.
+    data.strip_prefix(FORMAT_PREFIX).map_or(Ok(()), backend::check_format)
 }
 
-const TELLS_FORMAT: &str = "format ";
+const FORMAT_PREFIX: &str = "format ";
 
 /// Returns the path of the node of `claim` under `queue`, without the sequence number that the server appends.
 pub(crate) fn stem(queue: &str, claim: &Claim) -> String {
     format!("{queue}/{}{}", claim.owner(), if claim.is_shared() { SHARED } else { "-" })
 }
 
-/// Returns the name of the node that takes the place of `node` after an eviction.
+/// Returns the name of the node that replaces `node` after an eviction.
 pub(crate) fn placeholder(node: &str) -> String {
-    format!("{NOBODY}{}", node.get(NOBODY.len()..).unwrap_or_default())
+    format!("{PLACEHOLDER_PREFIX}{}", node.get(PLACEHOLDER_PREFIX.len()..).unwrap_or_default())
 }
 
-/// Returns whether requests of `owner` left this node in a queue. Copies of holds do not count, since others put them
-/// there.
-pub(crate) fn is_left_by(node: &str, owner: OwnerId) -> bool {
+/// Returns whether a request of `owner` created this node. Copies don't count, because the mover creates them.
+pub(crate) fn is_created_by(node: &str, owner: OwnerId) -> bool {
     !is_copy(node) && node.starts_with(&owner.to_string())
 }
 
-/// Returns whether a node of ours is the copy of a hold from another cluster. A copy lives until somebody deletes it.
+/// Returns whether an entry is the copy of a lock from another cluster. A copy is persistent, so it exists until it is
+/// deleted.
 pub(crate) fn is_copy(node: &str) -> bool {
     node.get(ID_LEN..).is_some_and(|rest| rest.starts_with("=copy:"))
 }
 
 impl EntryName {
-    /// Reads the name of a node. Returns `None` if the node is not ours, or if its number has no order.
+    /// Parses the name of a node. Returns `None` if it is not an entry, or if its sequence number has overflowed.
     ///
     /// # Errors
     ///
-    /// The name is like those of our nodes, but its number cannot be compared.
+    /// Fails if the name has the form of an entry, but its sequence number can't be parsed.
     pub(crate) fn parse(name: &str) -> Result<Option<Self>> {
         let Some((id, rest)) = name.split_at_checked(ID_LEN) else { return Ok(None) };
         if !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Ok(None);
         }
-        if rest.starts_with(FROM_ELSEWHERE) {
-            return Ok(Some(Self::from_elsewhere(name.to_owned())));
+        if rest.starts_with(MIGRATED_MARK) {
+            return Ok(Some(Self::migrated(name.to_owned())));
         }
         let Some(number) = rest.strip_prefix(SHARED).or_else(|| rest.strip_prefix('-')) else {
             return Ok(None);
         };
         match number.parse() {
-            Ok(sequence) if (0..LAST).contains(&sequence) => {
+            Ok(sequence) if (0..MAX_SEQUENCE).contains(&sequence) => {
                 Ok(Some(Self { name: name.to_owned(), sequence: Some(sequence) }))
             }
             Ok(_) => Ok(None),
@@ -203,8 +202,8 @@ impl EntryName {
         }
     }
 
-    /// Makes the name of a hold from another cluster, which has no number.
-    pub(crate) fn from_elsewhere(name: String) -> Self {
+    /// Wraps the name of a migrated lock, which has no sequence number.
+    pub(crate) fn migrated(name: String) -> Self {
         Self { name, sequence: None }
     }
 
@@ -217,18 +216,18 @@ impl EntryName {
     }
 
     pub(crate) fn is_placeholder(&self) -> bool {
-        self.name.starts_with(NOBODY)
+        self.name.starts_with(PLACEHOLDER_PREFIX)
     }
 
-    /// Returns whether the deletion of this node ends the claim behind it. A hold that came from another cluster gets
-    /// another name when it is taken over.
-    pub(crate) fn keeps_its_name(&self) -> bool {
+    /// Returns whether the deletion of this node means that its claim has left the queue. That isn't true of a migrated
+    /// lock, which is renamed when it is adopted.
+    pub(crate) fn has_stable_name(&self) -> bool {
         self.sequence.is_some()
     }
 
     /// Returns how far the node is ahead of `other` in the queue; negative if the node is behind.
     ///
-    /// A queue that is deleted and made again starts at zero, but then contains no older node.
+    /// A queue that is deleted and recreated starts at zero again, but then contains no older nodes.
     pub(crate) fn lead_over(&self, other: &Self) -> i32 {
         match (self.sequence, other.sequence) {
             (Some(own), Some(other)) => other - own,
@@ -249,8 +248,9 @@ mod tests {
     }
 
     #[test]
-    fn the_order_is_that_of_the_numbers() {
-        for (earlier, later) in [(0, 1), (9, 10), (0, LAST - 1), (LAST - 2, LAST - 1)] {
+    fn entries_are_ordered_by_sequence_number() {
+        for (earlier, later) in [(0, 1), (9, 10), (0, MAX_SEQUENCE - 1), (MAX_SEQUENCE - 2, MAX_SEQUENCE - 1)]
+        {
             assert!(entry(earlier).lead_over(&entry(later)) > 0, "{earlier} before {later}");
             assert!(entry(later).lead_over(&entry(earlier)) < 0, "{later} behind {earlier}");
         }
@@ -258,11 +258,11 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_read_as_servers_write_them() {
+    fn sequence_numbers_are_parsed_in_the_server_format() {
         let id = "0123456789abcdef0123456789abcdef";
         for (suffix, sequence) in [
             ("0000000000", Some(0)),
-            ("2147483646", Some(LAST - 1)),
+            ("2147483646", Some(MAX_SEQUENCE - 1)),
             ("2147483647", None),
             ("-2147483648", None),
             ("-000000001", None),
@@ -270,8 +270,9 @@ mod tests {
             ("+-000000001", None),
         ] {
             let name = format!("{id}-{suffix}");
-            let read = sequence.map(|sequence| EntryName { name: name.clone(), sequence: Some(sequence) });
-            assert_eq!(EntryName::parse(&name).unwrap(), read);
+            let expected =
+                sequence.map(|sequence| EntryName { name: name.clone(), sequence: Some(sequence) });
+            assert_eq!(EntryName::parse(&name).unwrap(), expected);
         }
         let error = EntryName::parse(&format!("{id}-0000000002147483648")).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unexpected);
@@ -288,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_of_others_are_passed_over() {
+    fn foreign_nodes_are_ignored() {
         for name in
             ["", "lock-0000000001", "é", &"x".repeat(40), "0123456789abcdef0123456789abcdef_0000000001"]
         {
@@ -297,8 +298,8 @@ mod tests {
     }
 
     #[test]
-    fn queues_are_readable_and_stay_as_they_are() {
-        // If these names changed, two versions of a program could hold one lock at once.
+    fn paths_are_readable_and_stable() {
+        // Changing these would let two versions of an application hold the same lock at the same time.
         let queue = |key: &str| Prefix::new("shop/lock").unwrap().queue(&Key::new(key).unwrap());
         assert_eq!(queue("orders:42"), "/shop/lock/orders:42");
         assert_eq!(queue("../a/\0\u{e9}%"), "/shop/lock/%2E%2E%2Fa%2F%00%C3%A9%25");
@@ -308,20 +309,20 @@ mod tests {
     }
 
     #[test]
-    fn the_length_of_a_path_is_known_before_it_is_made() {
+    fn entry_path_len_matches_the_actual_path() {
         let prefix = Prefix::new("shop/lock").unwrap();
         for by_slot in [false, true] {
             let prefix = Prefix { by_slot, ..prefix.clone() };
             for key in ["orders:42", "orders/42", "../a/\0\u{e9}%"] {
                 let key = Key::new(key).unwrap();
                 let path = format!("{}/{}", prefix.queue(&key), entry(7).as_str());
-                assert_eq!(prefix.len_of_entry(&key), path.len(), "{path}");
+                assert_eq!(prefix.entry_path_len(&key), path.len(), "{path}");
             }
         }
     }
 
     #[test]
-    fn bad_prefixes_are_refused() {
+    fn invalid_prefixes_are_rejected() {
         for bad in
             ["", "/", "/a", "a/", "a//b", ".", "a/..", "a b", "a\0", "é", "zookeeper/x", &"x".repeat(257)]
         {

@@ -7,7 +7,7 @@ use lock_core::{
 
 use crate::protocol::names::{self, Prefix};
 
-/// The most permits in one semaphore. Every acquire lists a node for each held permit.
+/// The maximum number of permits in one semaphore. Every acquire lists a node for each held permit.
 pub(crate) const MAX_PERMITS: usize = 1_000;
 
 /// The most bytes by which the path of a marker is longer than the path of its entry.
@@ -46,8 +46,7 @@ impl Child {
         let mut children: Vec<(String, Self)> =
             names.into_iter().filter_map(|name| Self::parse(&name).map(|child| (name, child))).collect();
         // The names break ties, which occur once the server has run out of sequence numbers.
-        children
-            .sort_unstable_by(|one, other| (one.1.sequence(), &one.0).cmp(&(other.1.sequence(), &other.0)));
+        children.sort_unstable_by(|a, b| (a.1.sequence(), &a.0).cmp(&(b.1.sequence(), &b.0)));
         children
     }
 

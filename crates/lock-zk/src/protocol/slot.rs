@@ -1,5 +1,4 @@
-//! Checks whether the slot of a key is open: before an entry is made, and again once the queue shows the entry as the
-//! first.
+//! Checks that a key's shard slot is open, both before an entry is created and when it reaches the front of its queue.
 
 use lock_core::{
     Error, ErrorKind, Result,
@@ -9,8 +8,8 @@ use zookeeper_client::{Client, Error as ZkError};
 
 use crate::protocol::names::Prefix;
 
-/// Separates the words of a marker in the name of a node. Elsewhere spaces separate them.
-pub(crate) const BETWEEN_WORDS: &str = ":";
+/// Separates the fields of a marker in the name of a node. Its usual text form uses spaces.
+pub(crate) const FIELD_SEPARATOR: &str = ":";
 
 /// The slot that an entry depends on, and the epoch in which the slot was seen open.
 #[derive(Debug)]
@@ -33,26 +32,26 @@ impl OpenSlot {
         format!("epoch:{}", self.expected.epoch()).into_bytes()
     }
 
-    /// Asks whether the slot is still open. The call itself sends the request.
-    pub(crate) fn look<'a>(
+    /// Checks whether the slot is still open. The request is sent by this call, not by the returned future.
+    pub(crate) fn check_open<'a>(
         &self,
         client: &'a Client,
     ) -> impl Future<Output = Result<bool, ZkError>> + Send + use<'a> {
-        let looked = client.check_stat(&self.marker);
-        async move { Ok(looked.await?.is_some()) }
+        let request = client.check_stat(&self.marker);
+        async move { Ok(request.await?.is_some()) }
     }
 }
 
 impl Prefix {
-    /// Returns the node that exists as long as `slot` has this marker: `<prefix>/.markers/<slot>:<word>:<word>…`.
+    /// Returns the node that exists as long as `slot` has this marker: `<prefix>/.markers/<slot>:<field>:<field>…`.
     pub(crate) fn marker(&self, slot: Slot, marker: &Marker) -> String {
-        let words = marker.to_string().replace(' ', BETWEEN_WORDS);
-        format!("{}/{:02x}{BETWEEN_WORDS}{words}", self.markers(), slot.index())
+        let fields = marker.to_string().replace(' ', FIELD_SEPARATOR);
+        format!("{}/{:02x}{FIELD_SEPARATOR}{fields}", self.markers(), slot.index())
     }
 }
 
-/// Returns the error for a node that is not ours.
-pub(crate) fn foreign(what: &str) -> Error {
+/// Returns the error for a node that this crate didn't create.
+pub(crate) fn foreign_node_error(what: &str) -> Error {
     let message =
         format!("{what:?} is not a lock node; check whether another application uses the same prefix");
     Error::new(ErrorKind::UnsafeConfig, message)

@@ -1,4 +1,7 @@
-//! The requests of the lock: to enter a queue, to wait for the node before the own node, and to leave.
+//! The lock algorithm. Each key has a queue of ephemeral sequential nodes.
+//!
+//! A claim appends a node to the queue, and waits until no conflicting node is ahead of it. The zxid that created the
+//! node is the fencing token. Releasing the lock deletes the node.
 
 pub(crate) mod create_nodes;
 pub(crate) mod recent_queues;
@@ -23,9 +26,9 @@ use zookeeper_client::{Client, CreateMode, Error as ZkError};
 use crate::{
     client::{
         Ensemble,
-        admin_session::AskingSession,
-        batch::{Made, NodeChange, Seen},
-        connection::{ANY_VERSION, Awaited, Connection, Unfired},
+        admin_session::AdminSession,
+        batch::{CreatedNode, NodeChange, Snapshot},
+        connection::{ANY_VERSION, Connection, PendingWatch, WaitOutcome},
         session::Session,
         tick_time,
     },
@@ -44,11 +47,11 @@ use crate::{
 pub struct ZkStore {
     pub(crate) ensemble: Arc<Ensemble>,
     pub(crate) prefix: Prefix,
-    /// In which epochs slots are open, if the locker has slots.
+    /// The epochs in which slots were seen open, if the locker is sharded.
     pub(crate) epochs: Arc<OpenEpochs>,
     recent: RecentQueues,
-    pub(crate) asking: AskingSession,
-    /// What the entries tell of this process, if the locker has a name.
+    pub(crate) admin_session: AdminSession,
+    /// The identity that is stored in each entry, if the locker has a name.
     pub(crate) name: Option<Identity>,
     /// The latest listing of holders that has not reached its last page.
     pub(crate) listing: Mutex<Option<Arc<Listing>>>,
@@ -68,28 +71,29 @@ pub(crate) struct Listing {
 pub struct QueueEntry {
     pub(crate) queue: String,
     pub(crate) name: EntryName,
-    /// The slot that must be open when the entry gets its turn. `None` if the locker has no slots, and for a hold that
-    /// was taken over.
+    /// The slot that must be open when the entry reaches the front. This is `None` without sharding, and for an adopted
+    /// lock.
     slot: Option<OpenSlot>,
-    /// The watch of a waiter, left to fire when the node is deleted: to remove the watch would cost a request.
-    watch: Mutex<Option<Unfired>>,
+    /// The waiter's watch on its own node. It stays until the node is deleted, because removing it would cost a
+    /// request.
+    watch: Mutex<Option<PendingWatch>>,
     /// The name of the conflicting node directly ahead of the predecessor, as of the last listing.
     pub(crate) ahead_of_predecessor: Mutex<Option<String>>,
     /// The path of a permit's marker, until a request to delete it has been sent.
     pub(crate) marker: Mutex<Option<String>>,
 }
 
-/// How many bytes the paths of a session's nodes may have together.
+/// The maximum total length of the paths of a session's nodes.
 ///
-/// When a session ends, servers from 3.6 on write all these paths into one transaction, however long. A server that
-/// reads a transaction of more than twice `jute.maxbuffer` ends, and never starts again. `jute.maxbuffer` is a MiB by
-/// default; this limit leaves room for operators who have set a quarter of a MiB.
-const MOST_PATHS: usize = 1 << 19;
+/// Since 3.6, servers write all of these paths into the transaction that closes the session, regardless of its size. A
+/// server that reads a transaction larger than twice `jute.maxbuffer` crashes, and can't restart. That setting is 1 MiB
+/// by default, and this limit is still safe with 256 KiB.
+const MAX_PATH_BYTES: usize = 1 << 19;
 
-/// The bytes that hold the length of a path in that transaction.
-const LEN_OF_PATH: usize = 4;
+/// The size of each path's length prefix in that transaction.
+const LENGTH_PREFIX_BYTES: usize = 4;
 
-/// The pause before a watch is set again.
+/// The delay before a watch is set again.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 impl ZkStore {
@@ -102,7 +106,7 @@ impl ZkStore {
             ensemble,
             prefix,
             epochs: Arc::default(),
-            asking: AskingSession::default(),
+            admin_session: AdminSession::default(),
             name: options.identity(),
             listing: Mutex::default(),
             blockers: Blockers::default(),
@@ -117,48 +121,48 @@ impl ZkStore {
             tick_time::warn_if_ttl_is_short(&self.ensemble).await;
             return Ok(());
         }
-        let session: Arc<Session> = self.asking.get(&self.ensemble).await?;
+        let session: Arc<Session> = self.admin_session.get(&self.ensemble).await?;
         self.check_format(&session).await
     }
 
-    /// Refuses an ensemble whose locks are kept in a later format.
+    /// Fails if the ensemble's locks are stored in a newer format.
     async fn check_format(&self, session: &Session) -> Result<()> {
-        let limit: Duration = self.ensemble.timing().request_timeout();
-        // A session that is over by then is not driven any more, and answers nothing.
-        let checked = time::timeout(limit, self.read_format(session)).await;
-        checked.unwrap_or_else(|_| Err(Error::no_response(limit).without_effect()))
+        let timeout: Duration = self.ensemble.timing().request_timeout();
+        // A session that is lost in the meantime is no longer driven, so no response would arrive.
+        let checked = time::timeout(timeout, self.read_format(session)).await;
+        checked.unwrap_or_else(|_| Err(Error::no_response(timeout).without_effect()))
     }
 
     async fn read_format(&self, session: &Session) -> Result<()> {
         let connection = session.connection().await?;
-        let client = connection.client().map_err(|error| self.failed(error))?;
-        match connection.answer(client.get_data(self.prefix.path())).await {
+        let client = connection.client().map_err(|error| self.classify(error))?;
+        match connection.response(client.get_data(self.prefix.path())).await {
             Ok((data, _)) => {
                 names::check_format(&data).map_err(|error| error.with_server(self.ensemble.addresses()))
             }
-            // A wrong chroot would look like an ensemble without locks. Other lockers notice it when they acquire.
+            // A wrong chroot would appear to be an ensemble without locks. Other lockers detect it when they acquire.
             Err(ZkError::NoNode) if self.is_inspect_only => {
-                match connection.answer(client.check_stat("/")).await {
+                match connection.response(client.check_stat("/")).await {
                     Ok(None) => Err(error::no_chroot(self.ensemble.addresses())),
                     Ok(Some(_)) | Err(ZkError::NoAuth) => Ok(()),
-                    Err(error) => Err(self.failed(error).without_effect()),
+                    Err(error) => Err(self.classify(error).without_effect()),
                 }
             }
             Err(ZkError::NoNode | ZkError::NoAuth) => Ok(()),
-            Err(error) => Err(self.failed(error).without_effect()),
+            Err(error) => Err(self.classify(error).without_effect()),
         }
     }
 
-    pub(crate) fn failed(&self, error: ZkError) -> Error {
-        error::of_request(error, self.ensemble.target())
+    pub(crate) fn classify(&self, error: ZkError) -> Error {
+        error::request_error(error, self.ensemble.target())
     }
 
-    /// Returns a connection that shows everything that was agreed on before the call.
-    pub(crate) async fn asked(&self) -> Result<(Arc<Connection>, Arc<Client>)> {
-        let session = self.asking.get(&self.ensemble).await?;
+    /// Returns a connection of the admin session, on which reads see every transaction from before the call.
+    pub(crate) async fn admin_connection(&self) -> Result<(Arc<Connection>, Arc<Client>)> {
+        let session = self.admin_session.get(&self.ensemble).await?;
         session.keep_alive().await?;
         let connection = session.connection().await?;
-        let client = connection.client().map_err(|error| self.failed(error))?;
+        let client = connection.client().map_err(|error| self.classify(error))?;
         Ok((connection, client))
     }
 
@@ -171,28 +175,29 @@ impl ZkStore {
     ) -> Result<Entered<QueueEntry>> {
         let queue = self.prefix.queue(claim.key());
         let slot = claim.slot();
-        // Copies of holds are put into the queue until the slot opens. A claim that enters before may miss a copy, so
-        // the slot must have been seen open first.
+        // A migration adds copies of held locks to the queue until the slot opens. A claim that joins earlier could
+        // miss one, so the slot must have been seen open first.
         if let Some(expected) = slot.filter(|expected| !expected.was_seen()) {
-            return self.entered_nothing(connection, expected).await;
+            return self.slot_not_open(connection, expected).await;
         }
         let open = slot.map(|expected| OpenSlot::new(&self.prefix, expected));
-        let made = match self.create_and_list(session, connection, claim, &queue, open.as_ref()).await? {
-            Some(made) => Some(self.entry(connection, &queue, made, open).await?),
+        let created = match self.create_and_list(session, connection, claim, &queue, open.as_ref()).await? {
+            Some(created) => Some(self.entry_for(connection, &queue, created, open).await?),
             None => None,
         };
-        let is_open = made.as_ref().is_some_and(|(_, _, seen)| seen.is_open);
+        let is_open = created.as_ref().is_some_and(|(_, _, snapshot)| snapshot.is_open);
         if let Some(expected) = slot.filter(|_| !is_open) {
-            if let Some((entry, ..)) = made {
+            if let Some((entry, ..)) = created {
                 self.delete(connection, &entry.path()).await.map_err(|error| {
                     let message =
                         "joined a queue in a slot that was migrated, and cannot leave it immediately";
                     Error::new(error.kind(), message).with_source(error)
                 })?;
             }
-            return self.entered_nothing(connection, expected).await;
+            return self.slot_not_open(connection, expected).await;
         }
-        let (entry, token, Seen { children, .. }) = made.expect("only the node of a slot is not made here");
+        let (entry, token, Snapshot { children, .. }) =
+            created.expect("a node is created unless its slot is missing");
         let position = entry.locate(&children)?;
         if claim.waits() || position == Position::First {
             return Ok(Entered::Queued { entry, token, position });
@@ -200,14 +205,14 @@ impl ZkStore {
         if let (Position::Behind(blocker), Some(permit)) = (&position, self.prefix.permit(claim.key())) {
             self.blockers.add(permit, format!("{queue}/{}", blocker.name));
         }
-        // A refused try deletes its node at once: waiters behind the node would hear late of a later deletion.
-        let left = self.delete(connection, &entry.path()).await;
-        Ok(Entered::Busy(if left.is_ok() { Effect::None } else { Effect::Possible }))
+        // A failed `try_lock` deletes its node immediately, because a later cleanup would delay the waiters behind it.
+        let deleted = self.delete(connection, &entry.path()).await;
+        Ok(Entered::Busy(if deleted.is_ok() { Effect::None } else { Effect::Possible }))
     }
 
     fn entry_data(&self, session: &Session, slot: Option<&OpenSlot>) -> Vec<u8> {
-        // Earlier versions read no more than the label of a slot.
-        slot.map_or_else(|| self.introduction(session), OpenSlot::data)
+        // Earlier versions can't parse anything after the epoch in a sharded entry.
+        slot.map_or_else(|| self.holder_info(session), OpenSlot::data)
     }
 
     /// Writes to the node of a waiter that has acquired the lock, so that its modification time is the time of the
@@ -223,14 +228,14 @@ impl ZkStore {
         let (written, connection) =
             (connection.send(|| client.set_data(&path, &data, None)), Arc::clone(connection));
         self.ensemble.runtime().spawn(async move {
-            if let Err(error) = connection.answer(written).await {
+            if let Err(error) = connection.response(written).await {
                 tracing::debug!(%error, "cannot record the time of a grant; the lock's age will include the wait");
             }
         });
     }
 
-    /// Makes a node at the end of the queue, lists the queue, and looks whether the slot is still open. Returns `None`
-    /// if the slot has no node for its queues, since the slot was never open here.
+    /// Appends a node to the queue, lists the queue, and checks that the slot is still open. Returns `None` if the
+    /// slot's node doesn't exist, because the slot was never open here.
     async fn create_and_list(
         &self,
         session: &Session,
@@ -238,59 +243,58 @@ impl ZkStore {
         claim: &Claim,
         queue: &str,
         slot: Option<&OpenSlot>,
-    ) -> Result<Option<Made>> {
-        let client = connection.client().map_err(|error| self.failed(error))?;
+    ) -> Result<Option<CreatedNode>> {
+        let client = connection.client().map_err(|error| self.classify(error))?;
         let stem = names::stem(queue, claim);
         let data: Vec<u8> = self.entry_data(session, slot);
-        let mut _alone = None;
+        let mut _in_flight = None;
         if slot.is_none() && self.recent.contains(queue) {
             let node =
-                || NodeChange::Make { stem: stem.clone(), data: data.clone(), queue: queue.to_owned() };
-            match session.change_with_others(connection, claim.key(), node).await {
+                || NodeChange::Create { stem: stem.clone(), data: data.clone(), queue: queue.to_owned() };
+            match session.change_batched(connection, claim.key(), node).await {
                 Ok(changed) => {
                     self.recent.add(queue);
-                    return changed.map_err(|error| self.failed(error));
+                    return changed.map_err(|error| self.classify(error));
                 }
-                Err(alone) => _alone = Some(alone),
+                Err(in_flight) => _in_flight = Some(in_flight),
             }
         }
         let ephemeral = CreateMode::EphemeralSequential.with_acls(self.ensemble.acls());
         loop {
-            // All requests are sent before any answer is awaited; the server executes the requests of a connection in
-            // order.
-            let (created, listed, looked) = connection.send(|| {
-                let looked = || slot.map(|slot| slot.look(&client));
-                (client.create(&stem, &data, &ephemeral), client.list_children(queue), looked())
+            // The requests are pipelined. The server executes the requests of a connection in order.
+            let (created, listed, slot_check) = connection.send(|| {
+                let slot_check = || slot.map(|slot| slot.check_open(&client));
+                (client.create(&stem, &data, &ephemeral), client.list_children(queue), slot_check())
             });
-            let (node, sequence) = match connection.answer(created).await {
+            let (node, sequence) = match connection.response(created).await {
                 Ok(created) => created,
-                Err(ZkError::NoNode) if self.make_queue(connection, &client, queue).await? => continue,
+                Err(ZkError::NoNode) if self.create_queue(connection, &client, queue).await? => continue,
                 Err(ZkError::NoNode) => return Ok(None),
-                Err(error) => return Err(self.failed(error)),
+                Err(error) => return Err(self.classify(error)),
             };
             self.recent.add(queue);
-            let seen = async {
-                let children = connection.answer(listed).await?;
-                let is_open = match looked {
-                    Some(looked) => connection.answer(looked).await?,
+            let snapshot = async {
+                let children = connection.response(listed).await?;
+                let is_open = match slot_check {
+                    Some(slot_check) => connection.response(slot_check).await?,
                     None => true,
                 };
-                Ok(Seen { transaction: node.czxid, children, is_open })
+                Ok(Snapshot { zxid: node.czxid, children, is_open })
             };
-            return Ok(Some(Made { path: format!("{stem}{sequence}"), seen: seen.await }));
+            return Ok(Some(CreatedNode { path: format!("{stem}{sequence}"), snapshot: snapshot.await }));
         }
     }
 
-    /// Returns the entry for a node that was made, with its token and all nodes of the queue. A node that is of no use
-    /// is deleted.
-    async fn entry(
+    /// Returns the entry for a new node, together with its fencing token and the state of its queue. If the node is
+    /// unusable, deletes it.
+    async fn entry_for(
         &self,
         connection: &Connection,
         queue: &str,
-        made: Made,
+        created: CreatedNode,
         slot: Option<OpenSlot>,
-    ) -> Result<(QueueEntry, FencingToken, Seen)> {
-        let Made { path, seen } = made;
+    ) -> Result<(QueueEntry, FencingToken, Snapshot)> {
+        let CreatedNode { path, snapshot } = created;
         let Some(name) = EntryName::parse(&path[queue.len() + 1..])? else {
             let deleted = self.delete(connection, &path).await;
             let message = "this lock's queue has run out of sequence numbers; it works again after it has \
@@ -298,26 +302,27 @@ impl ZkStore {
             let error = Error::new(ErrorKind::Unavailable, message);
             return Err(if deleted.is_ok() { error.without_effect() } else { error });
         };
-        let seen = match seen {
-            Ok(seen) => seen,
+        let snapshot = match snapshot {
+            Ok(snapshot) => snapshot,
             Err(error) => {
-                // A user without the right to list the queue cannot find the node later to undo the claim.
+                // A user who isn't allowed to list the queue couldn't find the node later to clean it up.
                 let deleted = self.delete(connection, &path).await;
-                let error = self.failed(error);
+                let error = self.classify(error);
                 let message = "joined the lock's queue, but cannot read it";
                 let error = Error::new(error.kind(), message).with_source(error);
                 return Err(if deleted.is_ok() { error.without_effect() } else { error });
             }
         };
-        let token = u64::try_from(seen.transaction).map_err(|error| {
+        let token = u64::try_from(snapshot.zxid).map_err(|error| {
             let message = "the server did not return the node's transaction ID; use ZooKeeper 3.5.3 or newer";
             Error::new(ErrorKind::Unsupported, message).with_source(error)
         })?;
-        Ok((QueueEntry::new(queue.to_owned(), name, slot), FencingToken::new(token), seen))
+        Ok((QueueEntry::new(queue.to_owned(), name, slot), FencingToken::new(token), snapshot))
     }
 
-    /// Answers a claim that has no entry, with what is found in place of the open slot.
-    async fn entered_nothing(
+    /// Returns the outcome for a claim that has no entry because its slot isn't open, including the slot's actual
+    /// marker.
+    async fn slot_not_open(
         &self,
         connection: &Connection,
         expected: ExpectedSlot,
@@ -327,25 +332,25 @@ impl ZkStore {
     }
 
     pub(crate) async fn delete(&self, connection: &Connection, path: &str) -> Result<Released> {
-        let client = connection.client().map_err(|error| self.failed(error))?;
-        match connection.answer(connection.send(|| client.delete(path, None))).await {
+        let client = connection.client().map_err(|error| self.classify(error))?;
+        match connection.response(connection.send(|| client.delete(path, None))).await {
             Ok(()) => Ok(Released::Freed),
             Err(ZkError::NoNode) => Ok(Released::NotOwner),
-            Err(error) => Err(self.failed(error)),
+            Err(error) => Err(self.classify(error)),
         }
     }
 
-    /// Deletes the node of a claim for `key`, in one request with changes of other queues if there are any.
-    async fn delete_with_others(
+    /// Deletes the node of a claim for `key`, possibly in a batch with changes to other queues.
+    async fn delete_batched(
         &self,
         session: &Session,
         connection: &Arc<Connection>,
         key: &Key,
         path: String,
     ) -> Result<Released> {
-        match session.change_with_others(connection, key, || NodeChange::Delete(path.clone())).await {
-            Ok(deleted) => deleted.map(|_| Released::Freed).map_err(|error| self.failed(error)),
-            Err(_alone) => self.delete(connection, &path).await,
+        match session.change_batched(connection, key, || NodeChange::Delete(path.clone())).await {
+            Ok(deleted) => deleted.map(|_| Released::Freed).map_err(|error| self.classify(error)),
+            Err(_in_flight) => self.delete(connection, &path).await,
         }
     }
 
@@ -359,8 +364,7 @@ impl ZkStore {
         entry: Option<&QueueEntry>,
     ) -> Result<Released> {
         let Some(entry) = entry else { return self.find_and_delete(session, connection, claim).await };
-        let released: Released =
-            self.delete_with_others(session, connection, claim.key(), entry.path()).await?;
+        let released: Released = self.delete_batched(session, connection, claim.key(), entry.path()).await?;
         if released == Released::NotOwner {
             let placeholder: String = format!("{}/{}", entry.queue, names::placeholder(entry.name.as_str()));
             self.delete(connection, &placeholder).await?;
@@ -368,12 +372,13 @@ impl ZkStore {
         Ok(released)
     }
 
-    /// Deletes every node that `claim` left.
+    /// Deletes every node that `claim` created.
     ///
-    /// A create may have been executed by a server other than the present one. Only after a vote does the present
-    /// server show all that came of the create. (A `sync` would not do: a leader answers a `sync` before what is still
-    /// being voted on.) The create cannot be executed later: servers refuse requests from a connection that the session
-    /// has left, and requests that were not sent over that connection are never sent.
+    /// Another server may have executed the create, so the current one is only guaranteed to show it after a quorum
+    /// check. A `sync` is not sufficient, because the leader responds to it before pending proposals are committed.
+    ///
+    /// The create can't be executed later. Servers reject requests from a connection that the session has left, and
+    /// requests that were still queued for that connection are never sent.
     async fn find_and_delete(
         &self,
         session: &Session,
@@ -381,16 +386,16 @@ impl ZkStore {
         claim: &Claim,
     ) -> Result<Released> {
         let queue = self.prefix.queue(claim.key());
-        session.vote_with_others(connection).await.map_err(|error| self.failed(error))?;
-        let client = connection.client().map_err(|error| self.failed(error))?;
-        let children = match connection.answer(client.list_children(&queue)).await {
+        session.check_quorum_batched(connection).await.map_err(|error| self.classify(error))?;
+        let client = connection.client().map_err(|error| self.classify(error))?;
+        let children = match connection.response(client.list_children(&queue)).await {
             Err(ZkError::NoNode) => return Ok(Released::NotOwner),
-            children => children.map_err(|error| self.failed(error))?,
+            children => children.map_err(|error| self.classify(error))?,
         };
         let mut released = Released::NotOwner;
-        for child in children.iter().filter(|child| names::is_left_by(child, claim.owner())) {
+        for child in children.iter().filter(|child| names::is_created_by(child, claim.owner())) {
             let path = format!("{queue}/{child}");
-            released = self.delete_with_others(session, connection, claim.key(), path).await?;
+            released = self.delete_batched(session, connection, claim.key(), path).await?;
         }
         Ok(released)
     }
@@ -425,7 +430,7 @@ impl QueueEntry {
         }
         *self.ahead_of_predecessor.lock() = entries.get(1).map(|entry| entry.as_str().to_owned());
         Ok(entries.first().map_or(Position::First, |nearest| {
-            let is_first = entries.len() == 1 && nearest.keeps_its_name();
+            let is_first = entries.len() == 1 && nearest.has_stable_name();
             Position::Behind(Predecessor { name: nearest.as_str().to_owned(), is_first })
         }))
     }
@@ -435,7 +440,7 @@ impl QueueStore for ZkStore {
     type Session = Session;
     type Entry = QueueEntry;
 
-    const MOST_IN_A_SESSION: usize = MOST_PATHS;
+    const MOST_IN_A_SESSION: usize = MAX_PATH_BYTES;
 
     const KEEPS_RECORDS: bool = true;
 
@@ -443,7 +448,8 @@ impl QueueStore for ZkStore {
 
     fn weight(&self, key: &Key) -> usize {
         // The claim may be a reader, whose path is one byte longer.
-        let entry: usize = self.ensemble.chroot().len() + self.prefix.len_of_entry(key) + 1 + LEN_OF_PATH;
+        let entry: usize =
+            self.ensemble.chroot().len() + self.prefix.entry_path_len(key) + 1 + LENGTH_PREFIX_BYTES;
         if key.permit().is_some() { 2 * entry + MARKER_EXTRA_LEN } else { entry }
     }
 
@@ -453,8 +459,8 @@ impl QueueStore for ZkStore {
             session.close().await;
             return Err(error);
         }
-        let certain = session.certain();
-        Ok((session, certain))
+        let effective_ttl = session.effective_ttl();
+        Ok((session, effective_ttl))
     }
 
     async fn keep_alive(&self, session: &Session) -> Result<Renewal> {
@@ -466,7 +472,7 @@ impl QueueStore for ZkStore {
     }
 
     fn over(&self, session: &Session) -> BoxFuture<'static, ()> {
-        session.over()
+        session.ended()
     }
 
     async fn enter(&self, session: &Session, claim: &Claim) -> Result<Entered<QueueEntry>> {
@@ -490,51 +496,55 @@ impl QueueStore for ZkStore {
     ) -> Result<Position> {
         let connection = session.connection().await?;
         let path = format!("{}/{}", entry.queue, predecessor.name);
-        let may_stay = names::is_copy(&predecessor.name);
+        let allow_persistent = names::is_copy(&predecessor.name);
         let own: String = entry.path();
-        let mut turn = pin!(maybe_done(connection.deleted_before(&path, &own, may_stay)));
+        let mut predecessor_gone = pin!(maybe_done(connection.deleted_before(&path, &own, allow_persistent)));
         // Boxed so that locks that don't wait don't pay for the size of this future.
         let is_second: bool = predecessor.is_first
-            || Box::pin(self.reaches_second_place(&connection, entry, predecessor, turn.as_mut())).await;
-        turn.as_mut().await;
-        let awaited: Result<Awaited, ZkError> = turn.take_output().expect("the wait has just completed");
-        let unfired = match awaited.map_err(|error| self.failed(error))? {
-            Awaited::Deleted(unfired) => Some(unfired),
-            Awaited::Unclear => None,
-            Awaited::Endless => return Err(error::endless(&path)),
+            || Box::pin(self.becomes_second(&connection, entry, predecessor, predecessor_gone.as_mut()))
+                .await;
+        predecessor_gone.as_mut().await;
+        let outcome: Result<WaitOutcome, ZkError> =
+            predecessor_gone.take_output().expect("the wait has just completed");
+        let own_watch = match outcome.map_err(|error| self.classify(error))? {
+            WaitOutcome::Deleted(own_watch) => Some(own_watch),
+            WaitOutcome::Unknown => None,
+            WaitOutcome::NotEphemeral => return Err(error::not_ephemeral(&path)),
         };
-        let looking = async {
-            let client = connection.client().map_err(|error| self.failed(error))?;
-            // If the deleted predecessor was the first, the entry is the first now, and there is nothing to ask.
-            let position = if unfired.is_some() && is_second {
+        let read_position = async {
+            let client = connection.client().map_err(|error| self.classify(error))?;
+            // If the deleted predecessor was first, the entry is first now, and no listing is needed.
+            let position = if own_watch.is_some() && is_second {
                 Position::First
             } else {
-                match connection.answer(client.list_children(&entry.queue)).await {
+                match connection.response(client.list_children(&entry.queue)).await {
                     Err(ZkError::NoNode) => Position::Gone,
-                    children => entry.locate(&children.map_err(|error| self.failed(error))?)?,
+                    children => entry.locate(&children.map_err(|error| self.classify(error))?)?,
                 }
             };
-            // A slot opens only once in an epoch. So a slot that is open now was also open when the entry became the
-            // first.
+            // A slot only opens once per epoch. If it is open now, it was also open when the entry reached the front.
             let is_first = position == Position::First;
             if let Some(slot) = entry.slot.as_ref().filter(|_| is_first)
-                && !connection.answer(slot.look(&client)).await.map_err(|error| self.failed(error))?
+                && !connection
+                    .response(slot.check_open(&client))
+                    .await
+                    .map_err(|error| self.classify(error))?
             {
                 return Err(self.not_open(&connection, slot.slot(), Effect::Possible).await);
             }
             if is_first && self.name.is_some() {
                 self.record_grant(session, &connection, &client, entry);
             }
-            *entry.watch.lock() = unfired;
+            *entry.watch.lock() = own_watch;
             Ok(position)
         };
-        let limit = self.ensemble.timing().request_timeout();
-        time::timeout(limit, looking).await.map_err(|_| Error::no_response(limit))?
+        let timeout = self.ensemble.timing().request_timeout();
+        time::timeout(timeout, read_position).await.map_err(|_| Error::no_response(timeout))?
     }
 
     async fn gone(&self, session: &Session, entry: &QueueEntry) {
         let path = entry.path();
-        // Boxed, because this future is large and soon over, and each hold has a watch.
+        // Boxed because this future is large and short-lived, and every held lock has a watch.
         while let Ok(connection) = Box::pin(session.connection()).await {
             match connection.deleted(&path).await {
                 Ok(()) => return entry.abandon_marker(&connection),
@@ -556,19 +566,19 @@ impl QueueStore for ZkStore {
             *entry.marker.lock() = None;
         }
         // The entry goes first, so that it is gone when a waiter sees the marker disappear.
-        let left =
+        let deleted =
             join(self.leave_queue(session, &connection, claim, entry), self.unmark(&connection, &marker));
-        let (released, unmarked) = Box::pin(left).await;
+        let (released, unmarked) = Box::pin(deleted).await;
         released.and_then(|released| unmarked.map(|()| released))
     }
 
     async fn verify(&self, session: &Session, entry: &QueueEntry) -> Result<bool> {
         let connection = session.connection().await?;
-        // A check is put to the vote of the servers, unlike a read, and fires no watch, unlike a write.
+        // Unlike a read, a version check requires a quorum. Unlike a write, it doesn't fire any watches.
         match connection.check(&entry.path(), ANY_VERSION).await {
             Ok(None) => Ok(true),
             Ok(Some(ZkError::NoNode)) => Ok(false),
-            Ok(Some(error)) | Err(error) => Err(self.failed(error)),
+            Ok(Some(error)) | Err(error) => Err(self.classify(error)),
         }
     }
 

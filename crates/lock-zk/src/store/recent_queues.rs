@@ -1,7 +1,7 @@
-//! Which queues were used lately, and so most likely exist.
+//! Tracks the queues that were used recently, and therefore probably exist.
 //!
-//! Servers remove queues that are empty, and a key that is new has no queue yet. A batch with a node for a missing
-//! queue fails as a whole. So only nodes of queues that were used lately go in batches.
+//! Servers remove empty queues, and a new key has no queue yet. Creating a node in a missing queue would make the whole
+//! batch fail, so only nodes in recently used queues are batched.
 
 use std::{
     collections::HashSet,

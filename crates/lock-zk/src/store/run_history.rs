@@ -1,4 +1,4 @@
-//! The record of the last run under a key: a node of its own, which outlives the queue of the key.
+//! Stores the run history of a key in a separate node, which outlives the key's queue.
 
 use lock_core::{Key, Result};
 use zookeeper_client::{CreateMode, Error as ZkError, MultiWriter};
@@ -9,9 +9,9 @@ use crate::{
 };
 
 impl ZkStore {
-    /// Puts `text` in the place of the record of `key`, if the node at `held` exists. Returns whether it does.
+    /// Replaces the run history of `key` with `text` if the node at `held` exists, and returns whether it did.
     ///
-    /// The name of `held` is never used again, so a copy of the request that comes after the release changes nothing.
+    /// The name `held` is never reused, so a request that is delayed until after the release has no effect.
     pub(crate) async fn put_record(
         &self,
         connection: &Connection,
@@ -20,12 +20,12 @@ impl ZkStore {
         text: &str,
     ) -> Result<bool> {
         let is_held = |changes: &mut MultiWriter<'_>| changes.add_check_version(held, ANY_VERSION);
-        self.put_text(connection, &self.prefix.record(key), text, is_held).await
+        self.replace_node(connection, &self.prefix.record(key), text, is_held).await
     }
 
-    /// Puts `text` in the place of what `node` keeps, in one step with the changes that `first` adds. Returns `false`,
-    /// and changes nothing, if there is no node for the first of them.
-    pub(crate) async fn put_text(
+    /// Replaces the data of `node` with `text`, in one transaction with the changes that `first` adds. Returns `false`
+    /// and changes nothing if the first of those refers to a missing node.
+    pub(crate) async fn replace_node(
         &self,
         connection: &Connection,
         node: &str,
@@ -33,36 +33,36 @@ impl ZkStore {
         first: impl Fn(&mut MultiWriter<'_>) -> Result<(), ZkError>,
     ) -> Result<bool> {
         let persistent = CreateMode::Persistent.with_acls(self.ensemble.acls());
-        let mut is_there = true;
+        let mut exists = true;
         loop {
-            // The node is replaced, since users need no right to write into nodes.
+            // The node is deleted and recreated, so that users don't need write permission.
             let put = connection.multi(|changes| {
                 first(changes)?;
-                if is_there {
+                if exists {
                     changes.add_delete(node, None)?;
                 }
                 if text.is_empty() { Ok(()) } else { changes.add_create(node, text.as_bytes(), &persistent) }
             });
-            match put.await.map_err(|error| self.failed(error))? {
+            match put.await.map_err(|error| self.classify(error))? {
                 None => return Ok(true),
                 Some((0, ZkError::NoNode)) => return Ok(false),
-                Some((_, ZkError::NoNode | ZkError::NodeExists)) => is_there = !is_there,
-                Some((_, error)) => return Err(self.failed(error)),
+                Some((_, ZkError::NoNode | ZkError::NodeExists)) => exists = !exists,
+                Some((_, error)) => return Err(self.classify(error)),
             }
         }
     }
 
     pub(crate) async fn get_record(&self, connection: &Connection, key: &Key) -> Result<Option<String>> {
         let record = self.prefix.record(key);
-        // The server of this session may lag behind that of the holder before. After a vote, whatever its outcome, the
-        // server shows all that was agreed on before. `Connection::vote` would not do: if the caller dropped this
-        // future, that vote would count as unanswered, and the connection would be given up.
-        connection.check(&record, ANY_VERSION).await.map_err(|error| self.failed(error))?;
-        let client = connection.client().map_err(|error| self.failed(error))?;
-        match connection.answer(client.get_data(&record)).await {
+        // This session's server may lag behind the previous holder's. After a version check, whatever its outcome, it
+        // shows every earlier transaction. `Connection::check_quorum` can't be used here: if the caller dropped this
+        // future, the connection would count as unresponsive, and be abandoned.
+        connection.check(&record, ANY_VERSION).await.map_err(|error| self.classify(error))?;
+        let client = connection.client().map_err(|error| self.classify(error))?;
+        match connection.response(client.get_data(&record)).await {
             Ok((text, _)) => Ok(Some(String::from_utf8_lossy(&text).into_owned())),
             Err(ZkError::NoNode) => Ok(None),
-            Err(error) => Err(self.failed(error)),
+            Err(error) => Err(self.classify(error)),
         }
     }
 }

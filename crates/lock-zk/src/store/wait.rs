@@ -1,9 +1,9 @@
-//! How a waiter finds out, before its turn, that only its predecessor is ahead of it.
+//! Waits for a lock by watching the node directly ahead in its queue.
 //!
-//! A waiter that knows this acquires the lock as soon as it is notified of the predecessor's deletion. Any other waiter
-//! must then list the queue, because the predecessor may have left without holding the lock, and that adds a round trip
-//! to the handoff. A waiter therefore also watches the node ahead of its predecessor, and lists the queue when that
-//! node is gone. This usually happens while the predecessor holds the lock. Model W12 checks these rules.
+//! A waiter that knows that it is second acquires the lock as soon as it is notified of the predecessor's deletion. Any
+//! other waiter must then list the queue, because the predecessor may have left without holding the lock, and that adds
+//! a round trip to the handoff. A waiter therefore also watches the node ahead of its predecessor, and lists the queue
+//! when that node is gone. This usually happens while the predecessor holds the lock. Model W12 checks these rules.
 
 use lock_core::backend::{Position, Predecessor};
 use tokio::time;
@@ -15,16 +15,16 @@ use crate::{
 
 impl ZkStore {
     /// Returns `true` once a listing shows that no node other than `predecessor` is ahead of `entry`. Returns `false`
-    /// if `turn` completes first or a request fails, which only means that the caller has to list the queue itself.
+    /// if `predecessor_gone` completes first or a request fails, which only means that the caller has to list the queue
+    /// itself.
     ///
-    /// `turn` is the wait for the predecessor. It doesn't interrupt a listing, whose response arrives sooner than that
-    /// of a new one would.
-    pub(crate) async fn reaches_second_place(
+    /// `predecessor_gone` doesn't interrupt a listing, whose response arrives sooner than that of a new one would.
+    pub(crate) async fn becomes_second(
         &self,
         connection: &Connection,
         entry: &QueueEntry,
         predecessor: &Predecessor,
-        mut turn: impl Future<Output = ()> + Unpin,
+        mut predecessor_gone: impl Future<Output = ()> + Unpin,
     ) -> bool {
         let Ok(client) = connection.client() else { return false };
         loop {
@@ -35,19 +35,19 @@ impl ZkStore {
             };
             tokio::select! {
                 biased;
-                () = &mut turn => return false,
+                () = &mut predecessor_gone => return false,
                 moved_up = moved_up => if moved_up.is_err() { return false },
             }
-            let listing = connection.answer(client.list_children(&entry.queue));
+            let listing = connection.response(client.list_children(&entry.queue));
             let Ok(Ok(children)) = time::timeout(self.ensemble.timing().request_timeout(), listing).await
             else {
                 return false;
             };
             match entry.locate(&children) {
                 Ok(Position::First) => return true,
-                Ok(Position::Behind(now)) if now.name == predecessor.name => {
+                Ok(Position::Behind(current)) if current.name == predecessor.name => {
                     if entry.ahead_of_predecessor.lock().is_none() {
-                        return now.is_first;
+                        return current.is_first;
                     }
                 }
                 _ => return false,

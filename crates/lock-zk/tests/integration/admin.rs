@@ -17,7 +17,7 @@ async fn operators_see_and_break_locks() -> Result<()> {
 }
 
 async fn inspector(servers: &str) -> lock_zk::Result<ZkLocker> {
-    let options: Options = Options::default().with_ttl(LONG).with_request_timeout(HANG_TIMEOUT.get());
+    let options: Options = Options::default().with_ttl(LONG_TTL).with_request_timeout(HANG_TIMEOUT.get());
     ZkLocker::connect(servers, options.with_inspect_only(true)).await
 }
 
@@ -33,37 +33,38 @@ async fn inspecting_creates_no_node(zookeeper: &ZooKeeper) -> Result<()> {
 async fn only_the_first_page_fetches_all_keys(zookeeper: &ZooKeeper) -> Result<()> {
     const KEYS: usize = 1_001;
     const KEY_LEN: usize = 200;
-    let locks: ZkLocker = locker(zookeeper.address(), LONG).await?;
+    let locks: ZkLocker = locker(zookeeper.address(), LONG_TTL).await?;
     let keys: Vec<String> = (0..KEYS).map(|number| format!("a/{number:0KEY_LEN$}")).collect();
     let _guards: Vec<LockGuard> = try_join_all(keys.iter().map(|key| locks.lock(key))).await?;
     let proxy: Proxy = Proxy::start(zookeeper.address())?;
     let address: String = proxy.address().to_string();
-    let (near, far) = (inspector(&zookeeper.address().to_string()).await?, inspector(&address).await?);
+    let (direct, via_proxy) =
+        (inspector(&zookeeper.address().to_string()).await?, inspector(&address).await?);
     let all_keys: u64 = u64::try_from(KEYS * KEY_LEN)?;
 
     // The cursor of another locker works too, but requires fetching the keys again.
-    let mut page: HolderPage = near.holders_with_prefix("a/", None).await?;
+    let mut page: HolderPage = direct.holders_with_prefix("a/", None).await?;
     let mut listed: HashSet<String> = HashSet::new();
     let mut fetches: Vec<bool> = Vec::new();
     loop {
         listed.extend(page.holders.iter().map(|holder| holder.key.as_str().to_owned()));
         let Some(next) = page.next else { break };
         let before: u64 = proxy.bytes(ToClient);
-        page = far.holders_with_prefix("a/", Some(&next)).await?;
+        page = via_proxy.holders_with_prefix("a/", Some(&next)).await?;
         fetches.push(proxy.bytes(ToClient) - before > all_keys);
     }
     assert_eq!(fetches, [true, false, false]);
     assert_eq!(listed, keys.iter().cloned().collect());
 
     let before: u64 = proxy.bytes(ToClient);
-    let holder: LockHolder = far.holder(&keys[7]).await?.context("it is held")?;
-    ensure!(far.evict(&holder, Evict::AtOnce, Identity::here("ann")).await?);
+    let holder: LockHolder = via_proxy.holder(&keys[7]).await?.context("it is held")?;
+    ensure!(via_proxy.evict(&holder, Evict::AtOnce, Identity::here("ann")).await?);
     ensure!(proxy.bytes(ToClient) - before < all_keys, "breaking one lock fetched all keys");
     Ok(())
 }
 
 async fn evicted_readers_keep_the_key_until_each_has_released(zookeeper: &ZooKeeper) -> Result<()> {
-    let locks: ZkLocker = locker(zookeeper.address(), LONG).await?;
+    let locks: ZkLocker = locker(zookeeper.address(), LONG_TTL).await?;
     let holder = async || locks.holder(KEY).await?.context("it is held");
     let readers: [LockGuard; 2] = [locks.lock_shared(KEY).await?, locks.lock_shared(KEY).await?];
     ensure!(locks.evict(&holder().await?, Evict::ToldFirst, Identity::here("ann")).await?);
@@ -73,13 +74,13 @@ async fn evicted_readers_keep_the_key_until_each_has_released(zookeeper: &ZooKee
 
     let reader: ZkLocker = locks.clone();
     let later = tokio::spawn(async move { reader.lock_shared(KEY).await });
-    queue_of(&operator(zookeeper).await?, 3).await;
+    wait_for_queue_len(&operator(zookeeper).await?, 3).await;
     let seen: LockHolder = holder().await?;
     assert_eq!((seen.is_evicted, seen.readers, seen.waiting), (true, Some(2), Some(1)));
     let [first, _second]: [LockGuard; 2] = readers;
     assert_rejected(first.release().await, ErrorKind::Lost, "");
     // A lock that is already known to be lost is cleaned up in the background.
-    queue_of(&operator(zookeeper).await?, 2).await;
+    wait_for_queue_len(&operator(zookeeper).await?, 2).await;
     let seen: LockHolder = holder().await?;
     assert_eq!((seen.is_evicted, seen.readers, seen.waiting), (true, Some(1), Some(1)));
     ensure!(!later.is_finished(), "the second reader may still be using the lock");

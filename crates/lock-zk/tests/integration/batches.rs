@@ -1,4 +1,4 @@
-//! Many claims at once go in few requests, and fail or succeed each by itself; and what each step costs.
+//! Request counts. Concurrent claims are batched into few requests, but succeed or fail individually.
 
 use std::{mem::ManuallyDrop, time::Instant};
 
@@ -20,97 +20,106 @@ async fn release_all(guards: Vec<LockGuard>) -> Result<()> {
     Ok(try_join_all(guards.into_iter().map(LockGuard::release)).await.map(drop)?)
 }
 
-/// Does `work`, of which all first requests come before any answer. Returns how many changes the servers agreed on.
-async fn votes<T>(zookeeper: &ZooKeeper, work: impl Future<Output = Result<T>>) -> Result<(T, i64)> {
+/// Runs `work` so that all of its initial requests are sent before any response arrives. Returns its output and the
+/// number of committed transactions.
+async fn count_transactions<T>(
+    zookeeper: &ZooKeeper,
+    work: impl Future<Output = Result<T>>,
+) -> Result<(T, i64)> {
     let operator = operator(zookeeper).await?;
     let changes = async || {
         let counted = CreateMode::EphemeralSequential.with_acls(Acls::anyone_all());
         anyhow::Ok(operator.create("/counted-", &[], &counted).await?.0.czxid)
     };
     let before = changes().await?;
-    let done =
+    let output =
         lock_conformance::run_concurrently(|| zookeeper.pause(), || zookeeper.resume(), work).await??;
-    Ok((done, changes().await? - before))
+    Ok((output, changes().await? - before))
 }
 
-/// Starts a server that keeps the queues of all keys, and a client that has used them lately.
+/// Starts a server that doesn't remove empty queues, and a client that has recently used all keys.
 async fn known_queues() -> Result<(ZooKeeper, ZkLocker)> {
     let zookeeper = ZooKeeper::builder().keeps_containers().start()?;
-    let locks = locker(zookeeper.address(), LONG).await?;
+    let locks = locker(zookeeper.address(), LONG_TTL).await?;
     release_all(lock_all(&locks).await?).await?;
     Ok((zookeeper, locks))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_locks_cost_few_votes() -> Result<()> {
+async fn many_locks_cost_few_transactions() -> Result<()> {
     let (zookeeper, locks) = known_queues().await?;
-    let most = i64::try_from(CLAIMS / 4)?;
-    let (guards, acquires) = votes(&zookeeper, lock_all(&locks)).await?;
-    let ((), releases) = votes(&zookeeper, release_all(guards)).await?;
-    ensure!(acquires < most && releases < most, "{acquires} votes to acquire, {releases} to release");
-    // The servers make all nodes of a request or none, and a new key has no queue yet.
+    let limit = i64::try_from(CLAIMS / 4)?;
+    let (guards, acquires) = count_transactions(&zookeeper, lock_all(&locks)).await?;
+    let ((), releases) = count_transactions(&zookeeper, release_all(guards)).await?;
+    ensure!(
+        acquires < limit && releases < limit,
+        "{acquires} transactions to acquire, {releases} to release"
+    );
+    // A batch is atomic, and a new key has no queue yet.
     let mixed =
         keys().enumerate().map(|(number, key)| if number % 50 == 9 { format!("new{key}") } else { key });
     let mixed = async { Ok(try_join_all(mixed.map(async |key| locks.lock(&key).await)).await?) };
-    let (guards, acquires) = votes(&zookeeper, mixed).await?;
-    ensure!(acquires < 2 * most, "{acquires} votes, with a few new keys");
+    let (guards, acquires) = count_transactions(&zookeeper, mixed).await?;
+    ensure!(acquires < 2 * limit, "{acquires} transactions, with a few new keys");
     release_all(guards).await?;
-    // Long keys fill the first session but for the room of half of the locks. Each session has its own batches.
+    // Long keys fill the first session until only half of the locks fit. Each session has its own batches.
     let long =
         try_join_all((0..43).map(async |number| locks.lock(&format!("{number:/>4096}")).await)).await?;
     let mut guards = lock_all(&locks).await?;
     let (first, second) = (guards.split_off(CLAIMS / 2), guards);
-    let mixed = first.into_iter().zip(second).flat_map(|(one, other)| [one, other]).collect();
-    let ((), releases) = votes(&zookeeper, release_all(mixed)).await?;
-    ensure!(releases < 2 * most, "{releases} votes, for two sessions");
+    let mixed = first.into_iter().zip(second).flat_map(|(a, b)| [a, b]).collect();
+    let ((), releases) = count_transactions(&zookeeper, release_all(mixed)).await?;
+    ensure!(releases < 2 * limit, "{releases} transactions, for two sessions");
     release_all(long).await
 }
 
-/// The answer to a batch tells tokens and whether a claim is alone. Without the right to write, reads tell both.
+/// The response to a batch contains the tokens, and shows whether a queue has other nodes. Without write permission,
+/// both come from reads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_batch_tells_tokens_and_rivals() -> Result<()> {
-    for rights in ["world:anyone:cdrw", "world:anyone:cdr"] {
+async fn batched_acquires_get_correct_tokens_and_detect_holders() -> Result<()> {
+    for acl in ["world:anyone:cdrw", "world:anyone:cdr"] {
         let zookeeper = ZooKeeper::builder().keeps_containers().start()?;
-        let target = Target::new(&zookeeper.address().to_string())?.with_acl(rights);
-        let locks = ZkLocker::connect(target, Options::default().with_ttl(LONG)).await?;
+        let target = Target::new(&zookeeper.address().to_string())?.with_acl(acl);
+        let locks = ZkLocker::connect(target, Options::default().with_ttl(LONG_TTL)).await?;
         for _ in 0..2 {
-            release_all(votes(&zookeeper, lock_all(&locks)).await?.0).await?;
+            release_all(count_transactions(&zookeeper, lock_all(&locks)).await?.0).await?;
         }
-        let (rival, operator) = (locker(zookeeper.address(), LONG).await?, operator(&zookeeper).await?);
-        let _held = rival.lock("orders150").await?;
-        let tries = async { Ok(try_join_all(keys().map(async |key| locks.try_lock(&key).await)).await?) };
-        let (tried, count) = votes(&zookeeper, tries).await?;
-        ensure!(count < i64::try_from(CLAIMS / 4)?, "{count} votes with {rights}");
-        for (key, guard) in keys().zip(tried) {
-            assert_eq!(guard.is_none(), key == "orders150", "{key} with {rights}");
+        let (contender, operator) =
+            (locker(zookeeper.address(), LONG_TTL).await?, operator(&zookeeper).await?);
+        let _held = contender.lock("orders150").await?;
+        let attempts = async { Ok(try_join_all(keys().map(async |key| locks.try_lock(&key).await)).await?) };
+        let (guards, count) = count_transactions(&zookeeper, attempts).await?;
+        ensure!(count < i64::try_from(CLAIMS / 4)?, "{count} transactions with {acl}");
+        for (key, guard) in keys().zip(guards) {
+            assert_eq!(guard.is_none(), key == "orders150", "{key} with {acl}");
             let Some(guard) = guard else { continue };
             let nodes = operator.list_children(&format!("/lock/{key}")).await?;
             let (_, node) = operator.get_data(&format!("/lock/{key}/{}", nodes[0])).await?;
-            assert_eq!(guard.fencing_token().get(), u64::try_from(node.czxid)?, "{key} with {rights}");
+            assert_eq!(guard.fencing_token().get(), u64::try_from(node.czxid)?, "{key} with {acl}");
         }
     }
     Ok(())
 }
 
-/// The connection of the old session stands, and the answers to what was sent over it come when nobody hears them.
+/// The old session's connection stays open, and its responses arrive when nothing drives it anymore.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn batches_go_on_after_a_sleep() -> Result<()> {
+async fn batching_continues_after_a_system_suspend() -> Result<()> {
     let ttl = scaled(Duration::from_secs(6));
     let (zookeeper, _other) = known_queues().await?;
     let proxy = Proxy::start(zookeeper.address())?;
-    // A runtime must not be dropped here, also if the test fails.
-    let apart = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let apart = ManuallyDrop::new(apart);
-    let locks = with_background(apart.handle().clone(), locker(proxy.address(), ttl)).await?;
+    // A runtime must not be dropped in async code, even if the test fails.
+    let background = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let background = ManuallyDrop::new(background);
+    let locks = with_background(background.handle().clone(), locker(proxy.address(), ttl)).await?;
     release_all(lock_all(&locks).await?).await?;
     let lost = locks.lock(KEY).await?;
     proxy.set(ToClient, Stall);
     let mut locked = pin!(lock_all(&locks));
-    // why: the batches are sent in the background, and no answer comes
+    // why: the batches are sent in the background, and no response arrives
     ensure!(time::timeout(scaled(Duration::from_millis(200)), &mut locked).await.is_err());
-    // why: the thread stands still as that of a machine that sleeps
-    apart.spawn(async move { thread::sleep(2 * ttl) });
-    ensure!(locked.await.is_err(), "no answer comes");
+    // why: blocking the thread simulates a suspended machine
+    background.spawn(async move { thread::sleep(2 * ttl) });
+    ensure!(locked.await.is_err(), "no response arrives");
     lost.lost().await;
     proxy.set(ToClient, Pass);
     for key in keys().take(20) {
@@ -120,23 +129,24 @@ async fn batches_go_on_after_a_sleep() -> Result<()> {
     Ok(())
 }
 
-/// How many requests the server has received over the one connection that has a session.
-fn received_of_the_only_session(zookeeper: &ZooKeeper) -> Result<u64> {
-    let answer = zookeeper.command("cons")?;
-    let mut sessions = answer.lines().filter(|line| line.contains("sid="));
+/// Returns the number of requests that the server has received on the only connection with a session.
+fn requests_received(zookeeper: &ZooKeeper) -> Result<u64> {
+    let response = zookeeper.command("cons")?;
+    let mut sessions = response.lines().filter(|line| line.contains("sid="));
     let (session, other) = (sessions.next().context("no session")?, sessions.next());
-    ensure!(other.is_none(), "more than one session: {answer}");
+    ensure!(other.is_none(), "more than one session: {response}");
     let received = session.split_once("recved=").and_then(|(_, rest)| rest.split(',').next());
     Ok(received.context("no count")?.parse()?)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_acquire_is_two_requests_at_once() -> Result<()> {
-    let (zookeeper, proxy, locks) = proxied(LONG).await?;
-    let received = || received_of_the_only_session(&zookeeper);
-    keep_queue(&operator(&zookeeper).await?).await?;
+async fn acquire_is_two_pipelined_requests() -> Result<()> {
+    let (zookeeper, proxy, locks) = proxied(LONG_TTL).await?;
+    let received = || requests_received(&zookeeper);
+    create_permanent_queue(&operator(&zookeeper).await?).await?;
     becomes("the operator to be gone", true, || Ok(received().is_ok())).await;
-    // A hold that is older than a moment is watched, which is one request more; on a busy machine some are so old.
+    // A lock that is held for more than a moment is watched, which costs another request. That can happen on a busy
+    // machine, so use the minimum.
     let mut cheapest = (u64::MAX, u64::MAX);
     for _ in 0..10 {
         let before = received()?;
@@ -155,27 +165,27 @@ async fn an_acquire_is_two_requests_at_once() -> Result<()> {
         fastest = fastest.min(start.elapsed());
         guard.release().await?;
     }
-    ensure!(fastest < 2 * delay, "{TIMED_OUT} two round trips take so long");
+    ensure!(fastest < 2 * delay, "{TIMED_OUT} the acquire took as long as two round trips");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiter_asks_nothing_at_its_turn() -> Result<()> {
-    let (zookeeper, proxy, waiter) = proxied(LONG).await?;
-    let holder = locker(zookeeper.address(), LONG).await?;
-    keep_queue(&operator(&zookeeper).await?).await?;
+async fn waiter_sends_no_request_during_a_handoff() -> Result<()> {
+    let (zookeeper, proxy, waiter) = proxied(LONG_TTL).await?;
+    let holder = locker(zookeeper.address(), LONG_TTL).await?;
+    create_permanent_queue(&operator(&zookeeper).await?).await?;
     let mut fewest = u64::MAX;
     for _ in 0..5 {
         let guard = holder.lock(KEY).await?;
         let waiting = wait(&waiter, KEY);
-        watches(&zookeeper, 2).await;
+        wait_for_watches(&zookeeper, 2).await;
         let before = proxy.chunks(ToServer);
         guard.release().await?;
         let guard = served(waiting).await;
-        // A ping of the client may have come between.
+        // The client may have sent a ping in between.
         fewest = fewest.min(proxy.chunks(ToServer) - before);
         guard.release().await?;
     }
-    assert_eq!(fewest, 0, "requests of the waiter at a hand-over");
+    assert_eq!(fewest, 0, "requests of the waiter during a handoff");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What these tests have in common.
+//! Helpers for the integration tests.
 
 use std::fmt::Display;
 pub(crate) use std::{future::poll_fn, pin::pin, task::Poll, thread, time::Duration};
@@ -18,26 +18,26 @@ pub(crate) use test_cluster::{
 pub(crate) use tokio::{runtime, time};
 pub(crate) use zookeeper_client::{Acl, Acls, AuthId, Client, CreateMode, Permission};
 
-/// A timeout that no test lives to see.
-pub(crate) const LONG: Duration = Duration::from_secs(3600);
+/// A TTL that never expires during a test.
+pub(crate) const LONG_TTL: Duration = Duration::from_secs(3600);
 
 pub(crate) const KEY: &str = "orders";
 
-/// Where those who want [`KEY`] queue.
+/// The path of the queue of [`KEY`].
 pub(crate) const QUEUE: &str = "/lock/orders";
 
-/// Nodes that stay, with all rights for all.
+/// Returns the options for a persistent node with an open ACL.
 pub(crate) fn persistent() -> zookeeper_client::CreateOptions<'static> {
     CreateMode::Persistent.with_acls(Acls::anyone_all())
 }
 
 pub(crate) async fn locker(servers: impl Display, ttl: Duration) -> Result<ZkLocker> {
-    // Requests may take long without a session being shorter for it.
-    let lease = Options::default().with_ttl(ttl).with_request_timeout((ttl / 5).min(HANG_TIMEOUT.get()));
-    Ok(ZkLocker::connect(&servers.to_string(), lease).await?)
+    // Allow slow requests, as far as that doesn't shorten the session.
+    let options = Options::default().with_ttl(ttl).with_request_timeout((ttl / 5).min(HANG_TIMEOUT.get()));
+    Ok(ZkLocker::connect(&servers.to_string(), options).await?)
 }
 
-/// A server, a proxy before it, and a locker behind the proxy.
+/// Starts a server, and connects a locker to it through a proxy.
 pub(crate) async fn proxied(ttl: Duration) -> Result<(ZooKeeper, Proxy, ZkLocker)> {
     let zookeeper = ZooKeeper::start()?;
     let proxy = Proxy::start(zookeeper.address())?;
@@ -45,12 +45,12 @@ pub(crate) async fn proxied(ttl: Duration) -> Result<(ZooKeeper, Proxy, ZkLocker
     Ok((zookeeper, proxy, locks))
 }
 
-/// A client for what an operator does by hand.
+/// Connects a plain client, as an operator would.
 pub(crate) async fn operator(zookeeper: &ZooKeeper) -> Result<Client> {
     Ok(Client::connect(&zookeeper.address().to_string()).await?)
 }
 
-/// The nodes of [`QUEUE`], first come first.
+/// Returns the nodes of [`QUEUE`], oldest first.
 pub(crate) async fn queue(operator: &Client) -> Result<Vec<String>> {
     let mut nodes = match operator.list_children(QUEUE).await {
         Err(zookeeper_client::Error::NoNode) => Vec::new(),
@@ -61,7 +61,7 @@ pub(crate) async fn queue(operator: &Client) -> Result<Vec<String>> {
     Ok(nodes.into_iter().map(|node| format!("{QUEUE}/{node}")).collect())
 }
 
-pub(crate) async fn queue_of(operator: &Client, len: usize) -> Vec<String> {
+pub(crate) async fn wait_for_queue_len(operator: &Client, len: usize) -> Vec<String> {
     eventually("a queue", HANG_TIMEOUT.get(), || async {
         let nodes = queue(operator).await?;
         if nodes.len() == len { Ok(nodes) } else { Err(anyhow!("{} nodes instead of {len}", nodes.len())) }
@@ -69,26 +69,26 @@ pub(crate) async fn queue_of(operator: &Client, len: usize) -> Vec<String> {
     .await
 }
 
-/// Makes [`QUEUE`] and keeps it, which is otherwise removed as soon as it is empty.
-pub(crate) async fn keep_queue(operator: &Client) -> Result<()> {
+/// Creates [`QUEUE`] with a dummy child, because the server would remove it as soon as it is empty.
+pub(crate) async fn create_permanent_queue(operator: &Client) -> Result<()> {
     Ok(operator.mkdir(&format!("{QUEUE}/kept"), &persistent()).await?)
 }
 
-/// Waits until the servers confirm a hold.
-pub(crate) async fn verified(guard: &LockGuard) {
+/// Waits until the servers confirm that the lock is held.
+pub(crate) async fn assert_verified(guard: &LockGuard) {
     eventually("a verified hold", HANG_TIMEOUT.get(), || guard.verify()).await;
 }
 
-/// Waits until a lock can be had.
+/// Retries until `key` is acquired.
 pub(crate) async fn lock(locks: &ZkLocker, key: &str) -> LockGuard {
     eventually("a lock", HANG_TIMEOUT.get(), || locks.lock(key)).await
 }
 
-/// Waits until `count` watches or more are set, by whomever.
-pub(crate) async fn watches(zookeeper: &ZooKeeper, count: usize) {
+/// Waits until the server has at least `count` watches, from any clients.
+pub(crate) async fn wait_for_watches(zookeeper: &ZooKeeper, count: usize) {
     becomes("watches", true, || {
-        let answer = zookeeper.command("wchs")?;
-        let total = answer.lines().find_map(|line| line.strip_prefix("Total watches:"));
+        let response = zookeeper.command("wchs")?;
+        let total = response.lines().find_map(|line| line.strip_prefix("Total watches:"));
         Ok(total.context("no count")?.trim().parse::<usize>()? >= count)
     })
     .await;

@@ -1,4 +1,4 @@
-//! Waiters that start further back than second place.
+//! Handoffs to waiters that start behind the second position in the queue.
 
 use lock_conformance::Waiter;
 use test_cluster::scaled;
@@ -6,21 +6,21 @@ use test_cluster::scaled;
 use crate::common::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiter_from_further_back_sends_nothing_at_its_turn() -> Result<()> {
-    let (zookeeper, proxy, far) = proxied(LONG).await?;
-    let (direct, operator) = (locker(zookeeper.address(), LONG).await?, operator(&zookeeper).await?);
+async fn waiter_from_further_back_sends_no_request_during_its_handoff() -> Result<()> {
+    let (zookeeper, proxy, via_proxy) = proxied(LONG_TTL).await?;
+    let (direct, operator) = (locker(zookeeper.address(), LONG_TTL).await?, operator(&zookeeper).await?);
     // A ping or a busy machine can add a request, so one handoff without any is proof.
     eventually("a handoff without a request", HANG_TIMEOUT.get(), || async {
         let first: LockGuard = direct.lock(KEY).await?;
         let second: Waiter = wait(&direct, KEY);
-        queue_of(&operator, 2).await;
+        wait_for_queue_len(&operator, 2).await;
         let third: Waiter = wait(&direct, KEY);
-        queue_of(&operator, 3).await;
-        let last: Waiter = wait(&far, KEY);
-        queue_of(&operator, 4).await;
+        wait_for_queue_len(&operator, 3).await;
+        let last: Waiter = wait(&via_proxy, KEY);
+        wait_for_queue_len(&operator, 4).await;
         // The last waiter is still not second after this, and has to watch another node.
         second.abort();
-        queue_of(&operator, 3).await;
+        wait_for_queue_len(&operator, 3).await;
         first.release().await?;
         let third: LockGuard = served(third).await;
         // why: the waiter must have listed the queue, which nothing reports
@@ -30,7 +30,7 @@ async fn a_waiter_from_further_back_sends_nothing_at_its_turn() -> Result<()> {
         let last: LockGuard = served(last).await;
         let sent: u64 = proxy.chunks(ToServer) - before;
         last.release().await?;
-        ensure!(sent == 0, "the waiter sent {sent} requests at its turn");
+        ensure!(sent == 0, "the waiter sent {sent} requests during its handoff");
         Ok(())
     })
     .await;
@@ -38,25 +38,25 @@ async fn a_waiter_from_further_back_sends_nothing_at_its_turn() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_waiters_that_leave_make_no_holder() -> Result<()> {
-    let (zookeeper, proxy, far) = proxied(LONG).await?;
-    let (direct, operator) = (locker(zookeeper.address(), LONG).await?, operator(&zookeeper).await?);
+async fn waiter_keeps_waiting_when_two_waiters_ahead_of_it_leave() -> Result<()> {
+    let (zookeeper, proxy, via_proxy) = proxied(LONG_TTL).await?;
+    let (direct, operator) = (locker(zookeeper.address(), LONG_TTL).await?, operator(&zookeeper).await?);
     let guard: LockGuard = direct.lock(KEY).await?;
     let second: Waiter = wait(&direct, KEY);
-    queue_of(&operator, 2).await;
+    wait_for_queue_len(&operator, 2).await;
     let third: Waiter = wait(&direct, KEY);
-    queue_of(&operator, 3).await;
-    let mut last: Waiter = wait(&far, KEY);
+    wait_for_queue_len(&operator, 3).await;
+    let mut last: Waiter = wait(&via_proxy, KEY);
     // Each session watches three nodes.
-    watches(&zookeeper, 6).await;
+    wait_for_watches(&zookeeper, 6).await;
 
     // The last waiter is notified of both deletions before its listing is executed. That listing shows a single node
     // ahead of it, but not the one whose deletion it was waiting for.
     proxy.set(ToServer, Stall);
     second.abort();
-    queue_of(&operator, 3).await;
+    wait_for_queue_len(&operator, 3).await;
     third.abort();
-    queue_of(&operator, 2).await;
+    wait_for_queue_len(&operator, 2).await;
     proxy.set(ToServer, Pass);
     // why: only time shows that the waiter keeps waiting
     let early = time::timeout(scaled(Duration::from_millis(500)), &mut last).await;

@@ -1,4 +1,4 @@
-//! What lock-zk promises beside the suite, on real ZooKeepers.
+//! Guarantees that the conformance suite doesn't cover, tested on real ZooKeeper servers.
 
 mod admin;
 mod batches;

@@ -18,11 +18,11 @@ use crate::common::*;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; `cargo xtask test-all --full` runs it"]
 async fn permit_queues_survive_other_clients_and_failures() -> Result<()> {
-    let (zookeeper, proxy, locks) = proxied(LONG).await?;
-    let (other, operator) = (locker(zookeeper.address(), LONG).await?, operator(&zookeeper).await?);
+    let (zookeeper, proxy, locks) = proxied(LONG_TTL).await?;
+    let (other, operator) = (locker(zookeeper.address(), LONG_TTL).await?, operator(&zookeeper).await?);
     holders_without_a_marker_are_waited_for(&locks, &operator).await?;
     an_eviction_frees_the_permit_of_an_unresponsive_holder(&locks, &proxy, &other).await?;
-    a_deleted_entry_takes_its_marker_along(&locks, &operator).await?;
+    holder_deletes_the_marker_of_its_deleted_entry(&locks, &operator).await?;
     a_ticket_survives_a_lost_response(&locks, &proxy, &other, &operator).await?;
     a_denied_queue_is_skipped(&locks, &other, &operator).await?;
     old_servers_wait_for_each_permit(&zookeeper, &other, &operator).await?;
@@ -112,7 +112,7 @@ async fn an_eviction_frees_the_permit_of_an_unresponsive_holder(
 }
 
 /// Earlier versions evict a holder without deleting its marker.
-async fn a_deleted_entry_takes_its_marker_along(locks: &ZkLocker, operator: &Client) -> Result<()> {
+async fn holder_deletes_the_marker_of_its_deleted_entry(locks: &ZkLocker, operator: &Client) -> Result<()> {
     let _lost: Permit = locks.permits("lost", 1).acquire().await?;
     let entry: String = operator.list_children("/lock/lost#permit0").await?.remove(0);
     operator.delete(&format!("/lock/lost#permit0/{entry}"), None).await?;
@@ -131,13 +131,13 @@ async fn a_ticket_survives_a_lost_response(
     let first = acquire(locks, "reset", 2);
     tickets(operator, "reset", 1).await;
     // The second ticket is only sent once the first has its response, which arrives before that of this request.
-    verified(&own).await;
+    assert_verified(&own).await;
     proxy.set(ToClient, Stall);
     let second = acquire(locks, "reset", 2);
     tickets(operator, "reset", 2).await;
     proxy.reset_all();
     proxy.set(ToClient, Pass);
-    verified(&own).await;
+    assert_verified(&own).await;
     held.release().await?;
     let first: Permit = soon("the first permit", first).await??;
     tickets(operator, "reset", 1).await;
@@ -175,7 +175,7 @@ async fn old_servers_wait_for_each_permit(
             connections.spawn(forward_as_version_3_5(client, server));
         }
     });
-    let locks: ZkLocker = locker(address, LONG).await?;
+    let locks: ZkLocker = locker(address, LONG_TTL).await?;
     let held: Permit = other.permits("3-5", 1).acquire().await?;
     let waiting = acquire(&locks, "3-5", 1);
     eventually("a waiter on the permit's own key", HANG_TIMEOUT.get(), || async {
@@ -218,7 +218,7 @@ async fn forward_as_version_3_5(mut client: TcpStream, server: SocketAddr) -> io
         }
     };
     tokio::select! {
-        ended = requests => ended,
-        ended = io::copy(&mut from_server, &mut to_client) => ended.map(drop),
+        result = requests => result,
+        result = io::copy(&mut from_server, &mut to_client) => result.map(drop),
     }
 }

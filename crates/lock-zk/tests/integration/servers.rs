@@ -1,4 +1,4 @@
-//! Servers that disagree on what is agreed, or on how long sessions last, or that have no numbers left.
+//! Servers that lag, disagree about session timeouts, or run out of sequence numbers.
 
 use std::time::Instant;
 
@@ -6,65 +6,68 @@ use test_cluster::{Scaled, scaled, timing::TIMED_OUT};
 
 use crate::common::*;
 
-/// The sessions of holders last so long.
+/// The session timeout of holders.
 const TTL: Scaled = Scaled::from_secs(6);
 
-/// The shortest session that servers allow after a change.
-const SHORTER: &str = "1000";
+/// The value of `maxSessionTimeout` after a reconfiguration, in milliseconds.
+const REDUCED_MAX_TIMEOUT: &str = "1000";
 
-/// Waits until `rival` has the key, and fails if the holder believes in it by then.
-async fn assert_no_two_believe(guard: &LockGuard, rival: &ZkLocker) -> Result<()> {
+/// Waits until `contender` acquires the key, and fails if `guard` still considers it held at that time.
+async fn assert_no_overlap(guard: &LockGuard, contender: &ZkLocker) -> Result<()> {
     let start = Instant::now();
     loop {
-        let next = rival.try_lock(KEY).await;
-        let (held, left) = (guard.is_held(), guard.remaining());
+        let next = contender.try_lock(KEY).await;
+        let (held, remaining) = (guard.is_held(), guard.remaining());
         match next {
             Ok(Some(next)) => {
-                ensure!(!held, "two believe in one lock, the first for {left:?} more");
+                ensure!(!held, "two clients consider the lock held, the first for {remaining:?} more");
                 ensure!(next.fencing_token() > guard.fencing_token());
                 return Ok(());
             }
             Ok(None) => {}
             Err(error) => ensure!(error.is_transient(), "{error}"),
         }
-        ensure!(start.elapsed() < HANG_TIMEOUT.get(), "{TIMED_OUT} nobody gets the key");
+        ensure!(start.elapsed() < HANG_TIMEOUT.get(), "{TIMED_OUT} the contender never acquired the key");
         // why: a bounded poll of a condition
         time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-/// So patient a follower goes on answering its clients long after the leader has ended their sessions. It keeps no lock
-/// alive, and tells no old record.
+/// With this `syncLimit`, a follower continues to respond to its clients long after the leader has expired their
+/// sessions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_cut_off_misleads_nobody() -> Result<()> {
+async fn partitioned_follower_does_not_renew_locks_or_serve_stale_history() -> Result<()> {
     let ensemble = ZooKeeper::builder().proxied().config("syncLimit", "200").start_cluster(3)?;
     let leader = ensemble.leader()?;
     let (leader, follower) = (ensemble.node(leader), (leader + 1) % 3);
-    let there = ensemble.node(follower).address();
-    let holder =
-        eventually("a session", HANG_TIMEOUT.get(), || locker(there, scaled(Duration::from_secs(4)))).await;
-    let reader = eventually("a session", HANG_TIMEOUT.get(), || locker(there, LONG)).await;
-    let (writer, by_hand) = (locker(leader.address(), LONG).await?, operator(ensemble.node(follower)).await?);
+    let follower_address = ensemble.node(follower).address();
+    let holder = eventually("a session", HANG_TIMEOUT.get(), || {
+        locker(follower_address, scaled(Duration::from_secs(4)))
+    })
+    .await;
+    let reader = eventually("a session", HANG_TIMEOUT.get(), || locker(follower_address, LONG_TTL)).await;
+    let (writer, plain_client) =
+        (locker(leader.address(), LONG_TTL).await?, operator(ensemble.node(follower)).await?);
     do_run(&writer, "jobs", "1").await;
     assert_eq!(reader.last_run("jobs").await?.map(|last| last.run).as_deref(), Some("1"));
     let guard = lock(&holder, KEY).await;
     ensemble.isolate(follower);
     do_run(&writer, "jobs", "2").await;
-    let (old, _) = by_hand.get_data("/lock/.run:jobs").await?;
+    let (old, _) = plain_client.get_data("/lock/.run:jobs").await?;
     ensure!(old.starts_with(b"run 1\n"), "the follower has to lag for this test");
     let read = reader.last_run("jobs").await;
     ensure!(read.is_err(), "the follower cannot know what the others agreed on: {read:?}");
-    assert_no_two_believe(&guard, &writer).await?;
+    assert_no_overlap(&guard, &writer).await?;
     ensemble.rejoin(follower);
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn frozen_servers_are_left_soon() -> Result<()> {
+async fn client_fails_over_from_a_paused_server() -> Result<()> {
     let ensemble = ZooKeeperCluster::start(3)?;
-    // However long the session is, and with a blank before each address but the first.
+    // The failover is quick even with a long TTL. This also tests spaces between the addresses.
     let servers = ensemble.connect_string().replace(',', ", ");
-    let locks = ZkLocker::connect(&servers, Options::default().with_ttl(LONG)).await?;
+    let locks = ZkLocker::connect(&servers, Options::default().with_ttl(LONG_TTL)).await?;
     let guard = locks.lock("held").await?;
     for node in ensemble.nodes() {
         node.pause()?;
@@ -74,80 +77,81 @@ async fn frozen_servers_are_left_soon() -> Result<()> {
         })
         .await;
         node.resume()?;
-        // The server makes a session only by a vote. Until then the others have no majority without another.
+        // Opening a session requires a quorum, so this shows that the server has rejoined. Until then, pausing another
+        // one would leave no majority.
         eventually("a session with the server", HANG_TIMEOUT.get(), || operator(node)).await;
     }
-    verified(&guard).await;
+    assert_verified(&guard).await;
     Ok(guard.release().await?)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn shorter_sessions_make_no_two_holders() -> Result<()> {
+async fn mutual_exclusion_holds_after_max_session_timeout_is_reduced() -> Result<()> {
     let (zookeeper, proxy, holder) = proxied(TTL.get()).await?;
-    let rival = locker(zookeeper.address(), TTL.get()).await?;
+    let contender = locker(zookeeper.address(), TTL.get()).await?;
     let guard = holder.lock(KEY).await?;
-    zookeeper.restart_with("maxSessionTimeout", SHORTER)?;
+    zookeeper.restart_with("maxSessionTimeout", REDUCED_MAX_TIMEOUT)?;
     eventually("the hold to be verified or lost", HANG_TIMEOUT.get(), || async {
         if guard.is_held() { guard.verify().await } else { Ok(()) }
     })
     .await;
     proxy.reject_connections(true);
     proxy.reset_all();
-    assert_no_two_believe(&guard, &rival).await
+    assert_no_overlap(&guard, &contender).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_session_stays_where_it_lasts() -> Result<()> {
+async fn session_avoids_a_server_with_a_shorter_timeout() -> Result<()> {
     let ensemble = ZooKeeperCluster::start(3)?;
     let changed = (ensemble.leader()? + 1) % 3;
     let nodes = [changed, (changed + 1) % 3].map(|node| ensemble.node(node));
     let proxies = [Proxy::start(nodes[0].address())?, Proxy::start(nodes[1].address())?];
     let holder = locker(format!("{},{}", proxies[0].address(), proxies[1].address()), TTL.get()).await?;
-    let rival = locker(nodes[1].address(), TTL.get()).await?;
+    let contender = locker(nodes[1].address(), TTL.get()).await?;
     let guard = lock(&holder, KEY).await;
-    nodes[0].restart_with("maxSessionTimeout", SHORTER)?;
+    nodes[0].restart_with("maxSessionTimeout", REDUCED_MAX_TIMEOUT)?;
     ensemble.leader()?;
     for _ in 0..6 {
         proxies.iter().for_each(Proxy::reset_all);
-        verified(&guard).await;
+        assert_verified(&guard).await;
     }
     proxies.iter().for_each(|proxy| proxy.reject_connections(true));
     proxies.iter().for_each(Proxy::reset_all);
-    assert_no_two_believe(&guard, &rival).await
+    assert_no_overlap(&guard, &contender).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn shorter_sessions_are_warned_of_once() -> Result<()> {
+async fn reduced_session_timeout_causes_one_warning() -> Result<()> {
     log::capture();
-    let (zookeeper, proxy, locks) = proxied(LONG).await?;
+    let (zookeeper, proxy, locks) = proxied(LONG_TTL).await?;
     let guard = locks.lock(KEY).await?;
-    zookeeper.restart_with("maxSessionTimeout", SHORTER)?;
+    zookeeper.restart_with("maxSessionTimeout", REDUCED_MAX_TIMEOUT)?;
     let before = proxy.connections();
-    becomes("a server that is asked often", true, || Ok(proxy.connections() - before > 10)).await;
+    becomes("repeated connection attempts", true, || Ok(proxy.connections() - before > 10)).await;
     ensure!(guard.is_held(), "the session is still to be moved: {:?}", guard.loss_reason());
-    let mut warned = log::warnings_containing(&proxy.address().to_string());
-    warned.retain(|line| line.contains("grants a shorter session timeout"));
-    assert_eq!(warned.len(), 1, "{warned:?}");
+    let mut logged = log::warnings_containing(&proxy.address().to_string());
+    logged.retain(|line| line.contains("grants a shorter session timeout"));
+    assert_eq!(logged.len(), 1, "{logged:?}");
     Ok(())
 }
 
-/// As patient as the session that was asked for allows, the holder would find out too late. As patient as the one that
-/// was granted allows, it has seconds to spare for its move to another server.
+/// With a connection timeout based on the requested TTL, the holder would detect the failure too late. Based on the
+/// granted TTL, it has several seconds to move to another server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_granted_time_counts() -> Result<()> {
-    let asked = Options::default().with_ttl(scaled(Duration::from_secs(60)));
+async fn connection_timeout_follows_the_granted_session_timeout() -> Result<()> {
+    let options = Options::default().with_ttl(scaled(Duration::from_secs(60)));
     let ensemble = ZooKeeper::builder().config("maxSessionTimeout", "12000").start_cluster(3)?;
     for round in 0..3 {
         let locks = eventually("a session with a follower", HANG_TIMEOUT.get(), || async {
-            let locks = ZkLocker::connect(&ensemble.connect_string(), asked.clone()).await?;
+            let locks = ZkLocker::connect(&ensemble.connect_string(), options.clone()).await?;
             let leader = ensemble.node(ensemble.leader()?).command("cons")?;
-            ensure!(!leader.contains("to=12000"), "it is with the leader");
+            ensure!(!leader.contains("to=12000"), "the session is connected to the leader");
             Ok(locks)
         })
         .await;
         let guard = lock(&locks, KEY).await;
         let has_session =
-            |node: &&ZooKeeper| node.command("cons").is_ok_and(|told| told.contains("to=12000"));
+            |node: &&ZooKeeper| node.command("cons").is_ok_and(|response| response.contains("to=12000"));
         let connected = ensemble.nodes().iter().find(has_session).context("some server has the session")?;
         connected.pause()?;
         let verified = time::timeout(HANG_TIMEOUT.get(), async {
@@ -165,66 +169,70 @@ async fn the_granted_time_counts() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn late_sessions_do_not_heap_up() -> Result<()> {
+async fn timed_out_connects_do_not_accumulate_sessions() -> Result<()> {
     const CONNECTS: usize = 4;
     let zookeeper = ZooKeeper::start()?;
-    let (proxy, late) = (Proxy::start(zookeeper.address())?, scaled(Duration::from_secs(1)));
-    proxy.set(ToClient, Delay(late));
-    let options = Options::default().with_ttl(scaled(Duration::from_secs(60))).with_request_timeout(late / 2);
+    let (proxy, delay) = (Proxy::start(zookeeper.address())?, scaled(Duration::from_secs(1)));
+    proxy.set(ToClient, Delay(delay));
+    let options =
+        Options::default().with_ttl(scaled(Duration::from_secs(60))).with_request_timeout(delay / 2);
     for _ in 0..CONNECTS {
-        ZkLocker::connect(&proxy.address().to_string(), options.clone()).await.expect_err("it is late");
+        ZkLocker::connect(&proxy.address().to_string(), options.clone())
+            .await
+            .expect_err("connecting times out");
     }
-    // why: those that opened late have been told so by then
-    time::sleep(late).await;
+    // why: the delayed responses must have arrived
+    time::sleep(delay).await;
     let dump = zookeeper.command("dump")?;
     let sessions = dump.lines().filter(|line| line.trim_start().starts_with("0x")).count();
-    ensure!(sessions <= CONNECTS, "{sessions} sessions after {CONNECTS} who gave up:\n{dump}");
+    ensure!(sessions <= CONNECTS, "{sessions} sessions after {CONNECTS} timeouts:\n{dump}");
     Ok(())
 }
 
 #[test]
-fn a_lost_session_is_kept_no_longer() -> Result<()> {
+fn session_is_not_renewed_after_its_deadline() -> Result<()> {
     let zookeeper = ZooKeeper::start()?;
-    let rivals = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let rival = rivals.block_on(locker(zookeeper.address(), LONG))?;
+    let contender_runtime = runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let contender = contender_runtime.block_on(locker(zookeeper.address(), LONG_TTL))?;
     let starved = runtime::Builder::new_current_thread().enable_all().build()?;
     let (locks, guard) = starved.block_on(with_background(starved.handle().clone(), async {
         let locks = locker(zookeeper.address(), TTL.get()).await?;
         let guard = locks.lock(KEY).await?;
         anyhow::Ok((locks, guard))
     }))?;
-    // why: past the deadline at two thirds, and before the server ends the session
+    // why: past the deadline at two thirds of the TTL, but before the server expires the session
     thread::sleep(TTL.get() * 3 / 4);
     ensure!(!guard.is_held());
-    let (end, ended) = tokio::sync::oneshot::channel::<()>();
-    let go_on = thread::spawn(move || {
-        let _ = starved.block_on(ended);
+    let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
+    let resumed = thread::spawn(move || {
+        let _ = starved.block_on(stopped);
         drop((locks, guard));
     });
-    // The guard of the lost lock still lives.
-    let next = rivals.block_on(soon("the key of a session that was lost", rival.lock(KEY)))?;
+    // The guard of the lost lock has not been dropped.
+    let next = contender_runtime.block_on(soon("the key of a session that was lost", contender.lock(KEY)))?;
     ensure!(next.is_held());
-    drop(end);
-    go_on.join().expect("it only waits");
+    drop(stop);
+    resumed.join().expect("the thread does not panic");
     Ok(())
 }
 
-/// At the end of its numbers a server gives the last one to each node, or numbers below zero: there is no order.
+/// After the last sequence number, a server repeats it or uses negative numbers, so nodes can't be ordered.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_queue_without_numbers_is_refused() -> Result<()> {
+async fn acquire_fails_when_sequence_numbers_are_exhausted() -> Result<()> {
     let zookeeper = ZooKeeper::start()?;
-    keep_queue(&operator(&zookeeper).await?).await?;
+    create_permanent_queue(&operator(&zookeeper).await?).await?;
     zookeeper.restart_numbered(QUEUE, i32::MAX - 4)?;
-    let (one, other) = (locker(zookeeper.address(), LONG).await?, locker(zookeeper.address(), LONG).await?);
+    let (first, second) =
+        (locker(zookeeper.address(), LONG_TTL).await?, locker(zookeeper.address(), LONG_TTL).await?);
     let mut last = 0;
     for _ in 0..2 {
-        let guard = one.lock(KEY).await?;
-        ensure!(other.try_lock(KEY).await.ok().flatten().is_none(), "two hold one lock");
+        let guard = first.lock(KEY).await?;
+        ensure!(second.try_lock(KEY).await.ok().flatten().is_none(), "two clients hold the same lock");
         ensure!(guard.fencing_token().get() > last);
         last = guard.fencing_token().get();
         guard.release().await?;
     }
-    for locks in [&one, &other].repeat(10) {
+    for locks in [&first, &second].repeat(10) {
         assert_rejected(locks.lock(KEY).await, ErrorKind::Unavailable, "numbers");
     }
     let operator = operator(&zookeeper).await?;
@@ -236,16 +244,16 @@ async fn a_queue_without_numbers_is_refused() -> Result<()> {
         Ok(())
     })
     .await;
-    let guard = one.lock(KEY).await?;
-    ensure!(other.try_lock(KEY).await?.is_none());
-    ensure!(guard.fencing_token().get() > last, "tokens go on");
+    let guard = first.lock(KEY).await?;
+    ensure!(second.try_lock(KEY).await?.is_none());
+    ensure!(guard.fencing_token().get() > last, "tokens continue to increase");
     Ok(guard.release().await?)
 }
 
-/// The end of a session is one transaction with the paths of all its nodes. Servers write one that they cannot read.
+/// ZooKeeper logs all of a session's paths in one transaction when it expires, and can't restart if that is too large.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_long_keys_take_no_server_along() -> Result<()> {
-    // The longest key there is; in the name of a node it takes three times as much.
+async fn server_restarts_after_a_session_with_many_long_keys_expires() -> Result<()> {
+    // This is the longest valid key, and encoding triples its length.
     let long_key = |number: usize| format!("{number:/>4096}");
     let zookeeper = ZooKeeper::builder().default_config().start()?;
     let proxy = Proxy::start(zookeeper.address())?;
@@ -258,9 +266,9 @@ async fn many_long_keys_take_no_server_along() -> Result<()> {
     proxy.reset_all();
     join_all(guards.iter().map(|guard| soon("the loss", guard.lost()))).await;
     becomes("nodes of sessions", Some("0".to_owned()), || {
-        let answer = zookeeper.command("mntr")?;
-        let left = answer.lines().find_map(|line| line.strip_prefix("zk_ephemerals_count"));
-        Ok(left.map(|left| left.trim().to_owned()))
+        let response = zookeeper.command("mntr")?;
+        let remaining = response.lines().find_map(|line| line.strip_prefix("zk_ephemerals_count"));
+        Ok(remaining.map(|remaining| remaining.trim().to_owned()))
     })
     .await;
     zookeeper.restart()?;

@@ -1,4 +1,4 @@
-//! TLS, spoken with what ends it right before a real ZooKeeper.
+//! TLS connections, through a proxy that terminates TLS in front of a real server.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -15,7 +15,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::common::*;
 
-/// Who issues certificates.
+/// A certificate authority.
 struct Authority {
     certificate: Certificate,
     issuer: Issuer<'static, KeyPair>,
@@ -34,13 +34,13 @@ impl Authority {
         Ok((CertificateParams::new([name.to_owned()])?.signed_by(&key, &self.issuer)?, key))
     }
 
-    /// What a server for 127.0.0.1 needs to be trusted by those who trust this one; clients may have to show a
-    /// certificate of it too.
-    fn server(&self, wants_identity: bool) -> Result<ServerConfig> {
+    /// Returns a server configuration with a certificate for 127.0.0.1 from this authority. It can also require a
+    /// client certificate from the same authority.
+    fn server(&self, requires_client_cert: bool) -> Result<ServerConfig> {
         let provider = Arc::new(ring::default_provider());
         let config = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()?;
-        let config = if wants_identity {
+        let config = if requires_client_cert {
             let mut roots = RootCertStore::empty();
             roots.add(self.certificate.der().clone())?;
             let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
@@ -54,8 +54,8 @@ impl Authority {
     }
 }
 
-/// Ends TLS on a port of its own, and hands on what was said to `server`.
-async fn ends_tls(config: ServerConfig, server: SocketAddr) -> Result<SocketAddr> {
+/// Starts a proxy that terminates TLS and forwards to `server`, and returns its address.
+async fn start_tls_proxy(config: ServerConfig, server: SocketAddr) -> Result<SocketAddr> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?;
     let acceptor = TlsAcceptor::from(Arc::new(config));
@@ -79,16 +79,16 @@ async fn tls_works_if_both_sides_are_trusted() -> Result<()> {
         let target = Target::new(address)?.with_tls(tls.clone());
         soon("connecting", ZkLocker::connect(target, Options::default())).await
     };
-    let (trusting, mistrusting) =
+    let (right_ca, wrong_ca) =
         (Tls::from_ca(&authority.certificate.pem())?, Tls::from_ca(&Authority::new()?.certificate.pem())?);
-    let address = ends_tls(authority.server(false)?, zookeeper.address()).await?.to_string();
-    assert_handoff(&*connect(&address, &trusting).await?, &*connect(&address, &trusting).await?, KEY).await;
-    assert_rejected(connect(&address, &mistrusting).await, ErrorKind::Unavailable, "certificate is trusted");
+    let address = start_tls_proxy(authority.server(false)?, zookeeper.address()).await?.to_string();
+    assert_handoff(&*connect(&address, &right_ca).await?, &*connect(&address, &right_ca).await?, KEY).await;
+    assert_rejected(connect(&address, &wrong_ca).await, ErrorKind::Unavailable, "certificate is trusted");
 
-    // Another server wants a certificate of the client.
-    let address = ends_tls(authority.server(true)?, zookeeper.address()).await?.to_string();
-    assert_rejected(connect(&address, &trusting).await, ErrorKind::Unavailable, "with_identity");
+    // This server requires a client certificate.
+    let address = start_tls_proxy(authority.server(true)?, zookeeper.address()).await?.to_string();
+    assert_rejected(connect(&address, &right_ca).await, ErrorKind::Unavailable, "with_identity");
     let (certificate, key) = authority.issue("ann")?;
-    let ann = trusting.with_identity(&certificate.pem(), &key.serialize_pem())?;
+    let ann = right_ca.with_identity(&certificate.pem(), &key.serialize_pem())?;
     Ok(connect(&address, &ann).await?.lock(KEY).await?.release().await?)
 }
