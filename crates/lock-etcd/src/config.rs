@@ -105,7 +105,8 @@ fn invalid_endpoint(problem: &str) -> Error {
 /// Validates an endpoint. It must not contain a password, because errors quote endpoints.
 fn check(endpoint: &str) -> Result<String> {
     let (scheme, address) = endpoint.split_once("://").unwrap_or(("", endpoint));
-    let (scheme, address) = (scheme.to_ascii_lowercase(), address.trim_end_matches('/'));
+    let scheme = scheme.to_ascii_lowercase();
+    let address = address.trim_end_matches('/');
     match scheme.as_str() {
         "" | "http" => {}
         "https" if cfg!(feature = "tls") => {}

@@ -46,7 +46,7 @@ impl TicketStore<Session> for EtcdStore {
         semaphore: &'a Semaphore,
     ) -> BoxFuture<'a, Result<Vec<PermitRecord>>> {
         Box::pin(async move {
-            let range: Range = self.range(semaphore);
+            let range = self.range(semaphore);
             let reply: Reply<GetResponse> = self.client.for_caller().send(|server| range.read(&server)).await;
             Ok(range.records(into_result(reply)?))
         })
@@ -59,7 +59,8 @@ impl TicketStore<Session> for EtcdStore {
         mirror: &'a PermitMirror,
     ) -> BoxFuture<'a, Result<Infallible>> {
         Box::pin(async move {
-            let (endpoints, range) = (self.client.background(), self.range(semaphore));
+            let endpoints = self.client.background();
+            let range = self.range(semaphore);
             let name = endpoints.current_name();
             let server =
                 endpoints.current().await.map_err(|failure| failure.into_error(&name, Effect::None))?;
@@ -76,7 +77,7 @@ impl TicketStore<Session> for EtcdStore {
             if failure.class() != ErrorClass::Rejected {
                 endpoints.fail_over(&server);
             }
-            let is_denied: bool = failure.is_denied();
+            let is_denied = failure.is_denied();
             Err(unsupported_if(is_denied, failure.into_error(&server.name, Effect::None)))
         })
     }
@@ -91,7 +92,7 @@ impl TicketStore<Session> for EtcdStore {
             let mut names: Vec<String> = tickets.iter().map(|id| self.ticket(semaphore, *id)).collect();
             // A read orders the tickets of one revision by name, and a watch must report the same order.
             names.sort_unstable();
-            let mut delayed: Effect = Effect::None;
+            let mut delayed = Effect::None;
             for names in names.chunks(MAX_PER_TRANSACTION) {
                 match self.put_tickets(session, names).await {
                     Ok(TicketsAdded::Queued(effect)) => delayed = delayed.and(effect),
@@ -112,12 +113,12 @@ impl TicketStore<Session> for EtcdStore {
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             // The fence changes with the first deletions, so that no delayed request can undo any of them.
-            let put: PutOptions = PutOptions::new().with_lease(session.lease);
+            let put = PutOptions::new().with_lease(session.lease);
             let mut fence: Option<TxnOp> =
                 (delayed == Effect::Possible).then(|| TxnOp::put(session.fence.name.as_str(), "", Some(put)));
             for ids in tickets.chunks(MAX_PER_TRANSACTION) {
                 let deletions = ids.iter().map(|id| TxnOp::delete(self.ticket(semaphore, *id), None));
-                let remove: Txn = Txn::new().and_then(deletions.chain(fence.take()).collect::<Vec<TxnOp>>());
+                let remove = Txn::new().and_then(deletions.chain(fence.take()).collect::<Vec<TxnOp>>());
                 let reply: Reply<TxnResponse> = self.transact(|| remove.clone()).await;
                 if reply.result.as_ref().is_err_and(Failure::is_lease_not_found) {
                     break;
@@ -146,7 +147,7 @@ impl EtcdStore {
             |name: &String| TxnOp::put(name.as_str(), "", Some(PutOptions::new().with_lease(session.lease)));
         loop {
             let revision: i64 = session.fence.revision.load(Ordering::Acquire);
-            let add: Txn = Txn::new()
+            let add = Txn::new()
                 .when([Compare::mod_revision(fence, CompareOp::Equal, revision)])
                 .and_then(names.iter().map(put).collect::<Vec<TxnOp>>())
                 .or_else([TxnOp::get(fence, None)]);
@@ -180,7 +181,8 @@ impl Range {
     }
 
     fn read(&self, server: &Server) -> impl Future<Output = Result<GetResponse, etcd_client::Error>> + use<> {
-        let (mut client, (start, end)) = (server.kv.clone(), self.bounds());
+        let mut client = server.kv.clone();
+        let (start, end) = self.bounds();
         async move { client.get(start, Some(GetOptions::new().with_range(end).with_keys_only())).await }
     }
 
@@ -195,7 +197,8 @@ impl Range {
         mirror: &PermitMirror,
     ) -> Result<(), Failure> {
         let open = || {
-            let (mut client, (start, end)) = (server.watch.clone(), self.bounds());
+            let mut client = server.watch.clone();
+            let (start, end) = self.bounds();
             async move { client.watch(start, Some(WatchOptions::new().with_range(end))).await }
         };
         let (_requests, mut responses) = endpoints.send_authenticated(&server.name, open).await?.split();
@@ -249,7 +252,7 @@ impl Range {
 }
 
 fn into_result<T>(reply: Reply<T>) -> Result<T> {
-    let is_denied: bool = reply.result.as_ref().is_err_and(Failure::is_denied);
+    let is_denied = reply.result.as_ref().is_err_and(Failure::is_denied);
     reply.into_result().map_err(|error| unsupported_if(is_denied, error))
 }
 
@@ -260,6 +263,6 @@ fn unsupported_if(is_denied: bool, error: Error) -> Error {
     }
     let message = "a semaphore with more than 64 permits needs a queue, but etcd denied access to it; grant the user \
                    read and write permission under the prefix";
-    let effect: Effect = error.effect();
+    let effect = error.effect();
     Error::new(ErrorKind::Unsupported, message).with_source(error).with_effect(effect)
 }

@@ -119,7 +119,8 @@ impl Fixture for EtcdFixture {
 
     async fn connect(address: &str, options: &Options) -> lock_core::Result<AnyLocker> {
         let (prefix, endpoints) = Front::parts(address);
-        let (mut target, options) = (Target::new([endpoints])?, options.clone().with_prefix(prefix));
+        let mut target = Target::new([endpoints])?;
+        let options = options.clone().with_prefix(prefix);
         if logins::tokens().is_some() {
             target = target.with_user(logins::USER, logins::PASSWORD);
         }

@@ -15,7 +15,7 @@ pub(crate) fn connect_error(error: Zk, target: &Target) -> Error {
     match error {
         Zk::BadArguments(reason) => invalid_address(reason),
         Zk::NoHosts if !cfg!(feature = "tls") && target.addresses.contains("tcp+tls://") => {
-            let message: &str = "cannot connect to ZooKeeper: tcp+tls:// requires TLS, but this program was \
+            let message = "cannot connect to ZooKeeper: tcp+tls:// requires TLS, but this program was \
                                  built without it; enable the `tls` feature of lock-zk";
             Error::new(ErrorKind::Unavailable, message).without_effect()
         }
@@ -63,7 +63,7 @@ pub(crate) fn session_over(servers: &str) -> Error {
 }
 
 pub(crate) fn no_chroot(servers: &str) -> Error {
-    let message: &str = "the chroot in the connection string does not exist; create it first";
+    let message = "the chroot in the connection string does not exist; create it first";
     Error::new(ErrorKind::UnsafeConfig, message).with_server(servers).without_effect()
 }
 

@@ -58,7 +58,8 @@ impl Fixture for ZkFixture {
 
     async fn connect(address: &str, options: &Options) -> lock_core::Result<AnyLocker> {
         let (prefix, servers) = Front::parts(address);
-        let (mut target, options) = (Target::new(servers)?, options.clone().with_prefix(prefix));
+        let mut target = Target::new(servers)?;
+        let options = options.clone().with_prefix(prefix);
         if logins::tokens().is_some() {
             target = target.with_digest(logins::USER, logins::PASSWORD);
         }
@@ -74,7 +75,8 @@ impl Fixture for ZkFixture {
 
     async fn dump(&self) -> Result<Vec<(String, String)>> {
         self.as_operator(async |operator| {
-            let (mut nodes, mut pending) = (Vec::new(), vec![format!("/{}", self.front.prefix())]);
+            let mut nodes = Vec::new();
+            let mut pending = vec![format!("/{}", self.front.prefix())];
             while let Some(path) = pending.pop() {
                 let (children, _) = operator.get_children(&path).await?;
                 pending.extend(children.iter().map(|child| format!("{path}/{child}")));
@@ -85,7 +87,8 @@ impl Fixture for ZkFixture {
     }
 
     async fn set_format(&self, number: u32) -> Result<()> {
-        let (path, text) = (format!("/{}", self.front.prefix()), format!("format {number}"));
+        let path = format!("/{}", self.front.prefix());
+        let text = format!("format {number}");
         self.as_operator(async |operator| {
             match operator.create(&path, text.as_bytes(), &PERSISTENT).await {
                 Err(Error::NodeExists) => operator.set_data(&path, text.as_bytes(), None).await.map(drop)?,
@@ -139,7 +142,8 @@ impl ZkFixture {
         }
         self.as_operator(async |operator| {
             let cdra = Permission::CREATE | Permission::DELETE | Permission::READ | Permission::ADMIN;
-            let (user, unused_id) = (AuthId::authed(), AuthId::new("ip", "127.0.0.2"));
+            let user = AuthId::authed();
+            let unused_id = AuthId::new("ip", "127.0.0.2");
             let acl = [Acl::new(cdra, user)];
             let options = CreateMode::Persistent.with_acls(Acls::new(&acl));
             operator.create(&format!("/{}", self.front.prefix()), &[], &options).await?;

@@ -71,7 +71,8 @@ impl EtcdStore {
         let mut batches =
             entries.chunks(CHUNK_SIZE).map(|batch| batch.iter().map(evict).collect::<Vec<TxnOp>>());
         let record_lease = self.grant_lease(whole_seconds(KEPT), Purpose::EvictionRecord).await?.id();
-        let (record, text) = (self.prefix.eviction(&holder.key), eviction.to_text());
+        let record = self.prefix.eviction(&holder.key);
+        let text = eviction.to_text();
         let mut first: Vec<TxnOp> = batches.next().unwrap_or_default();
         first.push(TxnOp::put(
             record.as_str(),

@@ -44,7 +44,7 @@ impl InspectAsync for EtcdStore {
         let [lower, upper] = self.prefix.queues();
         let start = after.unwrap_or(&lower.0);
         let (end, next_range) = if *start < *lower.1 { (lower.1, Some(upper.0)) } else { (upper.1, None) };
-        let mut page: HolderPage = self.page(start, end).await?;
+        let mut page = self.page(start, end).await?;
         page.next = page.next.or(next_range);
         Ok(page)
     }
@@ -104,7 +104,7 @@ impl EtcdStore {
         for entries in entries.chunk_by_mut(|a, b| queue_of(a.key()) == queue_of(b.key())) {
             let queue = String::from_utf8_lossy(queue_of(entries[0].key()));
             let Some(key) = self.prefix.key_of(&queue) else { continue };
-            let is_truncated: bool = last.as_deref() == entries.last().map(KeyValue::key);
+            let is_truncated = last.as_deref() == entries.last().map(KeyValue::key);
             let holder: Option<(LockHolder, i64)> = if is_truncated {
                 self.read_holder(key).await?
             } else {
@@ -129,9 +129,9 @@ impl EtcdStore {
         let mut reads = Vec::new();
         for ((start, end), permits) in semaphores {
             reads.push(async move {
-                let options: GetOptions = GetOptions::new().with_range(end).with_count_only();
+                let options = GetOptions::new().with_range(end).with_count_only();
                 let Ok(found) = self.get(&start, options).await else { return };
-                let tickets: usize = usize::try_from(found.count()).unwrap_or_default();
+                let tickets = usize::try_from(found.count()).unwrap_or_default();
                 for permit in permits {
                     permit.waiting = permit.waiting.map(|waiting: usize| waiting + tickets);
                 }
@@ -149,7 +149,7 @@ impl EtcdStore {
         }
         let mut entries: Vec<KeyValue> = found.take_kvs();
         entries.truncate(count_holders(&entries));
-        let waiting: usize = usize::try_from(found.count()).unwrap_or_default().saturating_sub(entries.len());
+        let waiting = usize::try_from(found.count()).unwrap_or_default().saturating_sub(entries.len());
         Ok((entries, waiting))
     }
 
@@ -165,7 +165,7 @@ impl EtcdStore {
         let mut holder = LockHolder::new(key, self.token_of(oldest)?, id);
         holder.waiting = Some(waiting);
         holder.is_evicted = is_evicted(oldest);
-        let readers: usize = holding.iter().filter(|entry| is_evicted(entry) == holder.is_evicted).count();
+        let readers = holding.iter().filter(|entry| is_evicted(entry) == holder.is_evicted).count();
         holder.readers = is_reader(oldest).then_some(readers);
         holder.identity = Identity::parse(&value(oldest)).filter(|_| !holder.is_evicted);
         holder.since = holder.identity.as_ref().map(|identity| identity.since);

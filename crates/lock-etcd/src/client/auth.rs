@@ -97,7 +97,9 @@ impl Authenticator {
     ) -> Result<HeaderValue, Failure> {
         let current = || self.token.lock().clone().filter(|token| Some(token) != rejected).map(Ok);
         let start = || {
-            let (auth, preferred, options) = (Arc::clone(self), preferred.to_owned(), options.clone());
+            let auth = Arc::clone(self);
+            let preferred = preferred.to_owned();
+            let options = options.clone();
             async move {
                 let token = time::timeout(AUTH_TIMEOUT, auth.authenticate(&preferred, &options)).await;
                 let token = token.unwrap_or(Err(Failure::NoResponse(AUTH_TIMEOUT)));
@@ -119,7 +121,8 @@ impl Authenticator {
     async fn authenticate(&self, preferred: &str, options: &ConnectOptions) -> Result<HeaderValue, Failure> {
         let mut endpoints: Vec<_> = self.endpoints.iter().collect();
         endpoints.sort_by_key(|endpoint| **endpoint != preferred);
-        let (mut endpoints, mut in_flight) = (endpoints.into_iter(), FuturesUnordered::new());
+        let mut endpoints = endpoints.into_iter();
+        let mut in_flight = FuturesUnordered::new();
         let mut last_failure = None;
         loop {
             in_flight.extend(endpoints.next().map(|endpoint| self.authenticate_at(endpoint, options)));

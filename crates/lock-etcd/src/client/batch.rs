@@ -84,9 +84,11 @@ pub(crate) fn batches(
     timeout: Duration,
     unused_name: String,
 ) -> Arc<Batches<Arc<BatchItem>, Reply<Executed>>> {
-    let (endpoints, unused_name) = (Arc::clone(endpoints), Arc::<str>::from(unused_name));
+    let endpoints = Arc::clone(endpoints);
+    let unused_name = Arc::<str>::from(unused_name);
     Batches::new(runtime.clone(), MAX_UNBATCHED, move |items: Vec<Arc<BatchItem>>| {
-        let (endpoints, unused_name) = (Arc::clone(&endpoints), Arc::clone(&unused_name));
+        let endpoints = Arc::clone(&endpoints);
+        let unused_name = Arc::clone(&unused_name);
         items.iter().for_each(|item| item.set_sent());
         Box::pin(async move {
             match &*items {

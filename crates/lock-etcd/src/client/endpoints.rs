@@ -199,8 +199,9 @@ impl Endpoints {
             }
         };
         // The default limit of 4 MiB is too low for a page of long keys, or for a lock with very many readers.
-        let kv: KvClient = client.kv_client().max_decoding_message_size(usize::MAX);
-        let (lease, watch) = (client.lease_client(), client.watch_client());
+        let kv = client.kv_client().max_decoding_message_size(usize::MAX);
+        let lease = client.lease_client();
+        let watch = client.watch_client();
         let server = Arc::new(Server { name, kv, lease, watch, generation });
         let mut current = self.server.lock();
         // After a concurrent failover, this server must not become the current one. Its generation is outdated, so
@@ -341,7 +342,8 @@ impl Endpoints {
     ) -> Result<T, Failure> {
         let timeout = self.request_timeout.mul_f64(0.6);
         let deadline = Instant::now() + timeout;
-        let (mut request, mut sleep) = (pin!(request), pin!(time::sleep_until(deadline)));
+        let mut request = pin!(request);
+        let mut sleep = pin!(time::sleep_until(deadline));
         let mut timer_runtime = Handle::current().id();
         let response = future::poll_fn(|context| {
             // If the caller is cancelled, the request continues on another runtime. The caller's runtime may have shut
@@ -375,7 +377,8 @@ impl Endpoints {
         // Boxed because the library's future is several kilobytes large, which batched requests would pay for too.
         let request = || Box::pin(request());
         let Some(auth) = &self.auth else { return self.with_endpoint_timeout(request()).await };
-        let (mut rejected, mut attempts_left) = (None, MAX_AUTH_ATTEMPTS);
+        let mut rejected = None;
+        let mut attempts_left = MAX_AUTH_ATTEMPTS;
         loop {
             attempts_left -= 1;
             let token = auth.token(rejected.as_ref(), name, &self.options).await?;

@@ -47,8 +47,9 @@ impl EtcdClient {
         background: &Handle,
         unused_name: String,
     ) -> Self {
-        let (identity, auth) = (Arc::new(identity), Authenticator::shared(&target, background));
-        let endpoints: PerRuntime<Arc<Endpoints>> = PerRuntime::new(background).map(|runtime| {
+        let identity = Arc::new(identity);
+        let auth = Authenticator::shared(&target, background);
+        let endpoints = PerRuntime::new(background).map(|runtime| {
             Arc::new(Endpoints::new(target.clone(), auth.clone(), Arc::clone(&identity), timing, runtime))
         });
         let batches =

@@ -142,10 +142,12 @@ impl Drop for Watch<'_> {
 pub(crate) async fn serve(commands: Commands, endpoints: Arc<Endpoints>) {
     let (watched, unconfirmed, unchecked, denied, pending_cancels) = Default::default();
     let mut stream = Stream { commands, watched, unconfirmed, unchecked, denied, pending_cancels };
-    let (mut delay, mut unsafe_endpoints) = (endpoints.retry_delay(), 0);
+    let mut delay = endpoints.retry_delay();
+    let mut unsafe_endpoints = 0;
     // The first watch opens the stream.
     while stream.wait_for_watches().await {
-        let (started, name) = (Instant::now(), endpoints.current_name());
+        let started = Instant::now();
+        let name = endpoints.current_name();
         let failure = match endpoints.current().await {
             Ok(server) => match stream.serve_at(&server, &endpoints).await {
                 Ok(SessionGone) => return,
@@ -236,7 +238,9 @@ impl Stream {
         };
         self.unconfirmed = VecDeque::from([id]);
         let open = || {
-            let (mut client, key, options) = (server.watch.clone(), key.clone(), options.clone());
+            let mut client = server.watch.clone();
+            let key = key.clone();
+            let options = options.clone();
             async move { client.watch(key, Some(options)).await }
         };
         let (mut requests, stream) = endpoints.send_authenticated(&server.name, open).await?.split();
@@ -246,7 +250,8 @@ impl Stream {
         }
         let mut flush_at = Instant::now();
         loop {
-            let (had_no_cancels, mut must_flush) = (self.pending_cancels.is_empty(), false);
+            let had_no_cancels = self.pending_cancels.is_empty();
+            let mut must_flush = false;
             tokio::select! {
                 response = responses.stream.message() => self.drain_responses(response?, &mut responses)?,
                 command = self.commands.recv() => {

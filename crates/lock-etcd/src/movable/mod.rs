@@ -108,7 +108,8 @@ impl EtcdStore {
         let (token, copy) = parse_value(entry)?;
         let parse = || {
             let (key, owner) = name.strip_prefix(&self.prefix.slot(slot))?.rsplit_once(':')?;
-            let (key, owner) = (Key::from_percent_encoded(key)?, OwnerId::parse(owner)?);
+            let key = Key::from_percent_encoded(key)?;
+            let owner = OwnerId::parse(owner)?;
             Some(SlotHold { key, owner, token, copy })
         };
         parse().ok_or_else(|| foreign_data_error(&format!("{name:?} is not the name of a queue entry")))

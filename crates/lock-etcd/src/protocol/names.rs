@@ -101,7 +101,7 @@ impl Prefix {
 
     /// Returns the range that contains the queues of all keys that start with `start`, if they are stored together.
     pub(crate) fn queues_from(&self, start: &str) -> Option<(String, String)> {
-        let start: String = format!("{}/{}", self.text, encoded(&Key::new(start).ok()?));
+        let start = format!("{}/{}", self.text, encoded(&Key::new(start).ok()?));
         // An encoded key consists of visible ASCII characters, which all sort before DEL.
         (!self.by_slot).then(|| (start.clone(), start + "\x7f"))
     }
@@ -185,7 +185,8 @@ mod tests {
         let key = Key::new("orders/42").unwrap();
         assert_eq!(prefix.record(&key), "lock//run/orders%2F42");
         assert_eq!(prefix.eviction(&key), "lock//evicted/orders%2F42");
-        let (permit, id) = (Key::new("a/7#permit10").unwrap(), "7".repeat(32));
+        let permit = Key::new("a/7#permit10").unwrap();
+        let id = "7".repeat(32);
         assert_eq!(prefix.ticket(&permit, OwnerId::parse(&id).unwrap()), format!("lock/a%2F7#permit/{id}/"));
         assert_eq!((stem_of("lock/~:0123"), stem_of("lock/a:~0123")), ("lock/~:", "lock/a:~"));
     }
@@ -199,7 +200,8 @@ mod tests {
                 let (queue, other) = (queue(prefix, key), queue(other_prefix, other_key));
                 assert!(!other.starts_with(&queue), "{other} is in {queue}");
             }
-            let (prefix, key) = (Prefix::new(prefix).unwrap(), Key::new(key).unwrap());
+            let prefix = Prefix::new(prefix).unwrap();
+            let key = Key::new(key).unwrap();
             for other in [prefix.fence(7), prefix.record(&key), prefix.eviction(&key)] {
                 assert!(!other.starts_with(&prefix.queue(&key)));
             }

@@ -100,7 +100,7 @@ pub(crate) fn parse_enter(
     let Executed { response, revision } = executed;
     let gets = gets(response);
     if response.succeeded() {
-        let is_listed: bool = !is_reader(entry);
+        let is_listed = !is_reader(entry);
         let before = gets.first().map_or(0, |queue| queue.count() - i64::from(is_listed));
         let predecessor = gets.first().and_then(|queue| {
             let predecessor: &KeyValue = queue.kvs().get(usize::from(is_listed))?;
@@ -180,7 +180,7 @@ pub(crate) fn write_record(record: &str, held: [Compare; 2], text: &str) -> Txn 
 
 /// Replaces the value of an entry if it [is held](is_held), so a delayed request has no effect.
 pub(crate) fn rewrite(entry: &str, created: i64, lease: i64, value: &str) -> Txn {
-    let put: TxnOp = TxnOp::put(entry, value, Some(PutOptions::new().with_lease(lease)));
+    let put = TxnOp::put(entry, value, Some(PutOptions::new().with_lease(lease)));
     Txn::new().when(is_held(entry, created, lease)).and_then([put])
 }
 
@@ -308,7 +308,7 @@ mod tests {
         let etcd = Etcd::start()?;
         let mut client = Client::connect([etcd.url()], None).await?;
         for (key, mark, wait) in [("a", "", true), ("b", "", false), ("c", "~", true), ("d", "~", false)] {
-            let name: String = format!("lock/{key}:{mark}{:032x}", 7);
+            let name = format!("lock/{key}:{mark}{:032x}", 7);
             let request: Txn = enter((&name, ""), ("lock//fence", 0), 0, wait, None, None);
             ensure!(client.txn(request.clone()).await?.succeeded(), "{name} was not created");
             ensure!(!client.txn(request).await?.succeeded(), "{name} was written twice");
@@ -320,7 +320,8 @@ mod tests {
     async fn delayed_record_write_fails_if_the_entry_name_was_reused() -> Result<()> {
         let etcd = Etcd::start()?;
         let mut client = Client::connect([etcd.url()], None).await?;
-        let (record, name) = ("lock//run/orders", format!("lock/orders:{:032x}", 7));
+        let record = "lock//run/orders";
+        let name = format!("lock/orders:{:032x}", 7);
         let mut holds = Vec::new();
         for run in ["1", "2"] {
             client.delete(name.as_str(), None).await?;

@@ -112,11 +112,14 @@ pub(crate) async fn enter(
     let (created, position, is_near) = loop {
         let revision = fence.revision.load(Ordering::Acquire);
         let build = {
-            let (fence, value, waits, slot) =
-                (Arc::clone(&fence), value.clone(), claim.waits(), slot.clone());
+            let fence = Arc::clone(&fence);
+            let value = value.clone();
+            let waits = claim.waits();
+            let slot = slot.clone();
             let ticket: Option<String> = ticket.clone();
             Box::new(move |name: &str| {
-                let (slot, ticket) = (slot.as_ref(), ticket.as_deref());
+                let slot = slot.as_ref();
+                let ticket = ticket.as_deref();
                 txn::enter((name, &value), (&fence.name, revision), fence.lease, waits, slot, ticket)
             })
         };

@@ -93,7 +93,8 @@ pub struct QueueEntry {
 impl EtcdStore {
     pub(crate) fn new(target: Target, options: &Options) -> Result<Self> {
         let timing = options.check()?;
-        let (prefix, runtime) = (Prefix::new(options.prefix())?, background_runtime()?);
+        let prefix = Prefix::new(options.prefix())?;
+        let runtime = background_runtime()?;
         let identity = ClusterIdentity::new(prefix.identity(), options.is_inspect_only());
         let client = Arc::new(EtcdClient::new(target, identity, &timing, &runtime, prefix.fence(0)));
         Ok(Self { client, prefix, timing, name: options.identity(), runtime })
@@ -113,7 +114,7 @@ impl EtcdStore {
         let identity: &ClusterIdentity = &self.client.background().identity;
         if identity.is_inspect_only {
             // No session will be opened, so only this reports wrong endpoints or credentials.
-            let timeout: Duration = self.timing.request_timeout();
+            let timeout = self.timing.request_timeout();
             let response = time::timeout(timeout, self.get(&identity.name, GetOptions::new())).await;
             response.unwrap_or_else(|_| Err(Error::no_response(timeout))).map_err(Error::without_effect)?;
         }
@@ -188,7 +189,7 @@ impl EtcdStore {
         if self.name.is_none() || entry.slot.is_some() {
             return;
         }
-        let rewrite: Txn = txn::rewrite(&entry.name, entry.created, session.lease, &self.holder_info());
+        let rewrite = txn::rewrite(&entry.name, entry.created, session.lease, &self.holder_info());
         let endpoints = Arc::clone(self.client.background());
         self.runtime.spawn(async move {
             if let Err(error) = endpoints.transact(|| rewrite.clone()).await.into_result() {
@@ -200,11 +201,13 @@ impl EtcdStore {
     /// Opens a session. Sets `is_granted` when only the first renewal is left to do.
     async fn grant_session(&self, is_granted: &AtomicBool) -> Result<(Session, Duration)> {
         let granted = self.grant_lease(whole_seconds(self.timing.ttl()), Purpose::Session).await?;
-        let (lease, ttl) = (granted.id(), seconds(granted.ttl()));
+        let lease = granted.id();
+        let ttl = seconds(granted.ttl());
         // etcd grants a lease to any user, even without permission to read and write under the prefix. If this read and
         // the renewal both succeed after the grant, the lease belongs to the known cluster.
         let endpoints = self.client.background();
-        let (identity, fence) = (&endpoints.identity, self.prefix.fence(lease));
+        let identity = &endpoints.identity;
+        let fence = self.prefix.fence(lease);
         let read = |server: Arc<Server>| {
             let read = txn::read_as_writer(&identity.name, &fence);
             async move { server.kv.clone().txn(read).await }
@@ -301,8 +304,9 @@ impl QueueStore for EtcdStore {
         let enter = |name, slot: Option<OpenSlot>| {
             // Earlier versions can't parse anything after the epoch in a sharded entry.
             let value = slot.as_ref().map_or_else(|| self.holder_info(), OpenSlot::value);
-            let (client, fence, claim) =
-                (Arc::clone(&self.client), Arc::clone(&session.fence), claim.clone());
+            let client = Arc::clone(&self.client);
+            let fence = Arc::clone(&session.fence);
+            let claim = claim.clone();
             let owner = claim.owner();
             let ticket: Option<String> = claim.ticket().map(|id| self.prefix.ticket(claim.key(), id));
             let start = |attempt| {
@@ -356,7 +360,7 @@ impl QueueStore for EtcdStore {
             };
             self.client.read_since(since, read).await?
         };
-        let position: Position = txn::position(&response, entry.created, entry.slot.as_ref())?;
+        let position = txn::position(&response, entry.created, entry.slot.as_ref())?;
         if position == Position::First {
             self.record_grant(session, entry);
         }

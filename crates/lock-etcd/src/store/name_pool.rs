@@ -62,7 +62,8 @@ impl NamePool {
     pub(crate) fn settle(&self, owner: OwnerId) -> Option<String> {
         let mut state = self.0.lock();
         state.cancelled.remove(&owner);
-        let (name, is_fenced) = (state.pending.remove(&owner), state.fenced.remove(&owner));
+        let name = state.pending.remove(&owner);
+        let is_fenced = state.fenced.remove(&owner);
         name.filter(|_| !is_fenced)
     }
 
@@ -94,7 +95,8 @@ mod tests {
 
     #[test]
     fn fenced_claim_leaves_no_state_and_its_name_is_not_reused() {
-        let (names, owner) = (NamePool::default(), OwnerId::parse(&"7".repeat(32)).unwrap());
+        let names = NamePool::default();
+        let owner = OwnerId::parse(&"7".repeat(32)).unwrap();
         names.take("queue/", owner);
         names.mark_fenced(owner);
         assert_eq!(names.settle(owner), None, "a delayed cleanup may delete the name");

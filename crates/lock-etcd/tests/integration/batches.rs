@@ -25,7 +25,8 @@ async fn many_locks_cost_few_requests() -> Result<()> {
         run_concurrently(&etcd, lock_all(&locks)).await?.into_iter().collect::<Result<Vec<_>, _>>()?;
     let held = etcd.requests()?;
     run_concurrently(&etcd, try_join_all(guards.into_iter().map(LockGuard::release))).await??;
-    let (acquires, releases) = (held - before, etcd.requests()? - held);
+    let acquires = held - before;
+    let releases = etcd.requests()? - held;
     ensure!(
         acquires < MAX_REQUESTS && releases < MAX_REQUESTS,
         "{acquires} requests to acquire, {releases} to release"

@@ -38,7 +38,8 @@ async fn unusable_endpoints_get_specific_errors() -> Result<()> {
     let unresponsive = TcpListener::bind("127.0.0.1:0")?;
     let client = TcpStream::connect(unresponsive.local_addr()?)?;
     let cluster = EtcdCluster::start(1)?;
-    let (learner, proxy) = (cluster.add_learner()?, GrpcProxy::start(&cluster[0])?);
+    let learner = cluster.add_learner()?;
+    let proxy = GrpcProxy::start(&cluster[0])?;
     for (address, kind, message) in [
         (client.local_addr()?, ErrorKind::Unavailable, "cannot connect to etcd"),
         (unresponsive.local_addr()?, ErrorKind::Unavailable, "within"),
@@ -84,7 +85,8 @@ async fn sharded_entry_without_a_lease_is_reported() -> Result<()> {
 
     let etcd = Etcd::start()?;
     let locks = EtcdLocker::connect_movable(etcd.url(), generous_timeouts()).await?;
-    let (slot, epoch) = (Slot::of(&Key::new("a")?), Epoch::default());
+    let slot = Slot::of(&Key::new("a")?);
+    let epoch = Epoch::default();
     locks.backend().slots().change_marker(slot, None, &Marker::Open { epoch }).await?;
     let copied = format!("lock/{:02x}/a:{:032x}", slot.index(), 7);
     let mut operator = lock_etcd::etcd_client::Client::connect([etcd.url()], None).await?;
@@ -100,7 +102,8 @@ fn as_user(endpoints: impl ToString, user: &str) -> Result<Target> {
 
 #[tokio::test]
 async fn wrong_missing_or_unneeded_credentials_are_reported() -> Result<()> {
-    let (with_auth, without_auth) = (Etcd::builder().password("secret").start()?, Etcd::start()?);
+    let with_auth = Etcd::builder().password("secret").start()?;
+    let without_auth = Etcd::start()?;
     let target = Target::try_from(with_auth.url())?;
     let wrong = target.clone().with_user("root", "another secret");
     assert_connect_fails(wrong, ErrorKind::Auth, "wrong username or password").await;
@@ -174,7 +177,7 @@ async fn an_inspector_writes_nothing_and_needs_only_read_permission() -> Result<
     assert_eq!(etcd.keys("lock/")?, [""; 0]);
     ensure!(!etcd.call("/v3/lease/leases", "{}")?.contains("ID"), "no session was opened");
 
-    let root: EtcdLocker = EtcdLocker::connect(as_user(etcd.address(), "root")?, generous_timeouts()).await?;
+    let root = EtcdLocker::connect(as_user(etcd.address(), "root")?, generous_timeouts()).await?;
     let guard: LockGuard = root.lock("a").await?;
     grant_permission(&etcd, "READ", PREFIX_RANGE)?;
     let locks: EtcdLocker = inspect().await?;
@@ -292,7 +295,8 @@ async fn revoked_permission_does_not_cause_repeated_authentication() -> Result<(
 async fn waiter_survives_an_expired_auth_token() -> Result<()> {
     let etcd = etcd_with_app_user()?;
     let proxy = Proxy::start(etcd.address())?;
-    let (first, other) = (connect_as_app(etcd.address()).await?, connect_as_app(proxy.address()).await?);
+    let first = connect_as_app(etcd.address()).await?;
+    let other = connect_as_app(proxy.address()).await?;
     // Open the watch stream with the current token.
     let held = other.lock("b").await?;
     wait_for_watches(&etcd, 1).await;
@@ -364,10 +368,11 @@ async fn requests_succeed_after_auth_tokens_are_invalidated() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn authentication_may_exceed_the_request_timeout() -> Result<()> {
     let etcd = Etcd::builder().password("secret").start()?;
-    let (relay, before) = (Proxy::start(etcd.address())?, etcd.logins()?);
+    let relay = Proxy::start(etcd.address())?;
+    let before = etcd.logins()?;
     relay.set(ToClient, Stall);
     // Not scaled, because it must stay below the client's fixed authentication timeout.
-    let request_timeout: Duration = Duration::from_secs(5);
+    let request_timeout = Duration::from_secs(5);
     let options: Options = generous_timeouts().with_request_timeout(request_timeout);
     let connecting = tokio::spawn(EtcdLocker::connect(as_user(relay.address(), "root")?, options));
     becomes("logins", before + 1, || etcd.logins()).await;
@@ -386,11 +391,14 @@ async fn tls_works_only_if_both_sides_use_it() -> Result<()> {
 
     let files = tempfile::tempdir()?;
     let issue = || rcgen::generate_simple_self_signed(["localhost".to_owned(), "127.0.0.1".to_owned()]);
-    let (ours, other) = (issue()?, issue()?.cert.pem());
-    let (cert_file, key_file) = (files.path().join("cert.pem"), files.path().join("key.pem"));
+    let ours = issue()?;
+    let other = issue()?.cert.pem();
+    let cert_file = files.path().join("cert.pem");
+    let key_file = files.path().join("key.pem");
     fs::write(&cert_file, ours.cert.pem())?;
     fs::write(&key_file, ours.signing_key.serialize_pem())?;
-    let (etcd, plaintext) = (Etcd::builder().tls(&cert_file, &key_file).start()?, Etcd::start()?);
+    let etcd = Etcd::builder().tls(&cert_file, &key_file).start()?;
+    let plaintext = Etcd::start()?;
     let with_ca = |pem: &str| TlsOptions::new().ca_certificate(Certificate::from_pem(pem));
 
     let target = Target::try_from(etcd.url())?;

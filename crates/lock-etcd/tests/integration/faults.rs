@@ -19,8 +19,8 @@ use crate::common::*;
 async fn holder_loses_and_waiter_requeues_after_a_revocation_or_deletion() -> Result<()> {
     let etcd = Etcd::start()?;
     for options in [long_ttl(), generous_timeouts().with_renew_every(TTL.get() / 4)] {
-        let (holder, other) =
-            (connect(etcd.url(), options.clone()).await?, connect(etcd.url(), options).await?);
+        let holder = connect(etcd.url(), options.clone()).await?;
+        let other = connect(etcd.url(), options).await?;
         let guard = holder.lock("a").await?;
         for revokes_session in [true, false] {
             let waiting = waiter(&other, "a", 1).await;
@@ -113,7 +113,8 @@ async fn acquire_with_a_lost_response_is_cleaned_up() -> Result<()> {
 async fn delayed_acquire_has_no_effect() -> Result<()> {
     let etcd = Etcd::start()?;
     let check = async |key: &str| {
-        let (proxy, queue) = (Proxy::start(etcd.address())?, format!("lock/{key}:"));
+        let proxy = Proxy::start(etcd.address())?;
+        let queue = format!("lock/{key}:");
         let locks = connect(format!("{},{}", proxy.address(), etcd.address()), short_timeout()).await?;
         becomes("the caller's and the background connection", 2, || Ok(proxy.open_connections())).await;
         proxy.set(ToServer, Stall);
@@ -266,7 +267,8 @@ async fn blocked_thread_does_not_delay_a_release() -> Result<()> {
         // The server lists the waiter before the waiter has read the response. That response arrives in this runtime,
         // which the computation may block, so make some round trips over the same connection first.
         assert_usable(&locks, "c").await;
-        let (is_done, locks) = (Arc::new(AtomicBool::new(false)), locks.clone());
+        let is_done = Arc::new(AtomicBool::new(false));
+        let locks = locks.clone();
         let blocking_task = tokio::spawn({
             let is_done = Arc::clone(&is_done);
             async move {

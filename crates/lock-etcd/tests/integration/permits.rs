@@ -18,10 +18,11 @@ async fn waiter(etcd: &Etcd, locks: &EtcdLocker, before: usize) -> JoinHandle<lo
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_ticket_is_added_again_and_deleted_by_the_grant() -> Result<()> {
     let etcd = Etcd::start()?;
-    let (holder, other) =
-        (connect(etcd.url(), long_ttl()).await?, connect(etcd.url(), generous_timeouts()).await?);
+    let holder = connect(etcd.url(), long_ttl()).await?;
+    let other = connect(etcd.url(), generous_timeouts()).await?;
     // This is how versions without tickets hold a permit.
-    let (guard, _other) = (holder.lock("gpu#permit0").await?, holder.lock("gpu#permit1").await?);
+    let guard = holder.lock("gpu#permit0").await?;
+    let _other = holder.lock("gpu#permit1").await?;
     let session = other.lock("session").await?;
     let waiting = waiter(&etcd, &other, 0).await;
     let listed = holder.holders_with_prefix("gpu", None).await?.holders;

@@ -108,7 +108,8 @@ fn ann() -> Identity {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn evicted_holder_can_release_early() -> Result<()> {
     let etcd = Etcd::start()?;
-    let (holding, other) = (connect(etcd.url(), long_ttl()).await?, connect(etcd.url(), long_ttl()).await?);
+    let holding = connect(etcd.url(), long_ttl()).await?;
+    let other = connect(etcd.url(), long_ttl()).await?;
     // The holder detects the eviction either through `verify` or through its watch.
     for verifies in [true, false] {
         let guard = holding.lock("a").await?;
@@ -136,8 +137,8 @@ async fn evicted_holder_can_release_early() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn holder_of_an_earlier_version_can_only_be_evicted_immediately() -> Result<()> {
     let etcd = Etcd::start()?;
-    let (locks, mut old_client) =
-        (connect(etcd.url(), long_ttl()).await?, Client::connect([etcd.url()], None).await?);
+    let locks = connect(etcd.url(), long_ttl()).await?;
+    let mut old_client = Client::connect([etcd.url()], None).await?;
     // Earlier versions used arbitrary lease IDs.
     let lease = old_client.lease_grant(600, Some(LeaseGrantOptions::new().with_id(0x1234_5678))).await?.id();
     let entry = format!("lock/a:{:032x}", 7);
@@ -181,8 +182,8 @@ async fn eviction_with_a_lost_response_takes_effect_once() -> Result<()> {
 async fn listing_finds_the_holder_of_a_queue_longer_than_a_page() -> Result<()> {
     const WAITERS: u128 = 1_100;
     let etcd = Etcd::start()?;
-    let (locks, mut client) =
-        (connect(etcd.url(), generous_timeouts()).await?, Client::connect([etcd.url()], None).await?);
+    let locks = connect(etcd.url(), generous_timeouts()).await?;
+    let mut client = Client::connect([etcd.url()], None).await?;
     // The names sort in reverse order of creation, and other applications use the prefix too.
     let entries = (0..WAITERS).map(|number| format!("lock/m:{:032x}", WAITERS - number));
     let keys = (0..1_500).map(|number| format!("lock/{number}:{number:032x}"));
@@ -194,7 +195,8 @@ async fn listing_finds_the_holder_of_a_queue_longer_than_a_page() -> Result<()> 
     }
     client.put(b"lock/m\xff".as_slice(), "", None).await?;
     let first = locks.queue("m").await?[0].fencing_token;
-    let (mut after, mut seen) = (None::<String>, HashMap::new());
+    let mut after = None::<String>;
+    let mut seen = HashMap::new();
     loop {
         let page = locks.holders(after.as_deref()).await?;
         seen.extend(page.holders.into_iter().map(|holder| (holder.key.to_string(), holder)));

@@ -189,7 +189,8 @@ async fn client_fails_over_from_a_paused_member() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_member_is_not_pinged_too_often() -> Result<()> {
     let cluster = Etcd::builder().flag("--election-timeout=3000").proxied_peers().start_cluster(3)?;
-    let (leader, follower) = (cluster.leader()?, cluster.follower()?);
+    let leader = cluster.leader()?;
+    let follower = cluster.follower()?;
     let proxy = Proxy::start(cluster[follower].address())?;
     let frequent_renewals = long_ttl().with_renew_every(Duration::from_millis(20));
     let guard = connect(proxy.address(), frequent_renewals).await?.lock("a").await?;

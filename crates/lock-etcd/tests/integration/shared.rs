@@ -28,7 +28,8 @@ async fn a_reused_name_has_the_mode_of_its_new_claim() -> Result<()> {
 async fn a_writer_waits_for_readers_before_its_predecessor() -> Result<()> {
     let etcd = Etcd::start()?;
     let locks = connect(etcd.url(), long_ttl()).await?;
-    let (first, second) = (locks.lock_shared("a").await?, locks.lock_shared("a").await?);
+    let first = locks.lock_shared("a").await?;
+    let second = locks.lock_shared("a").await?;
     let writer = waiter(&locks, "a", 2).await;
     // Each entry has its own watch, and the writer watches its predecessor twice.
     wait_for_watches(&etcd, 5).await;

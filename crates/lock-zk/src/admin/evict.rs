@@ -60,7 +60,8 @@ impl ZkStore {
         eviction: &Eviction,
     ) -> Result<bool> {
         let (connection, client) = self.admin_connection().await?;
-        let (queue, record) = (self.prefix.queue(&holder.key), self.prefix.eviction(&holder.key));
+        let queue = self.prefix.queue(&holder.key);
+        let record = self.prefix.eviction(&holder.key);
         let nodes: Vec<HeldNode> =
             self.nodes_to_evict(&connection, &client, &queue, &holder.id, mode).await?;
         if nodes.is_empty() {
@@ -69,7 +70,7 @@ impl ZkStore {
                 self.last_eviction(&connection, &client, &holder.key).await?.as_ref() == Some(eviction)
             );
         }
-        let request: Request<'_> = Request { queue: &queue, mode, eviction, record: Some(&record) };
+        let request = Request { queue: &queue, mode, eviction, record: Some(&record) };
         let evict = async {
             match mode {
                 Evict::AtOnce => self.evict_nodes(&connection, &nodes, request).await,
@@ -135,7 +136,7 @@ impl ZkStore {
     async fn replace(&self, nodes: &[HeldNode], request: Request<'_>) -> Result<bool> {
         // If the session timeout of any holder is unknown, use the longest that the servers allow.
         let needed: Option<Duration> = nodes.iter().filter_map(|node| parse_ttl(&node.data)).max();
-        let are_known: bool = nodes.iter().all(|node| parse_ttl(&node.data).is_some());
+        let are_known = nodes.iter().all(|node| parse_ttl(&node.data).is_some());
         let connection =
             self.ensemble.open_with_ttl(needed.filter(|_| are_known).unwrap_or(Options::MAX_TTL)).await?;
         if needed.is_some_and(|needed| connection.granted() < needed) {
@@ -175,7 +176,7 @@ impl ZkStore {
         mut nodes: &[HeldNode],
         request: Request<'_>,
     ) -> Result<bool> {
-        let ttl: Duration = connection.granted();
+        let ttl = connection.granted();
         if let (Some(record), [first, rest @ ..]) = (request.record, nodes) {
             let evict = |changes: &mut MultiWriter<'_>| self.add_eviction(changes, first, request, ttl);
             if !self.replace_node(connection, record, &request.eviction.to_text(), evict).await? {
@@ -205,16 +206,16 @@ impl ZkStore {
         request: Request<'_>,
         ttl: Duration,
     ) -> Result<(), ZkError> {
-        let path: String = format!("{}/{}", request.queue, node.name.as_str());
+        let path = format!("{}/{}", request.queue, node.name.as_str());
         if request.mode == Evict::AtOnce {
             return changes.add_delete(&path, None);
         }
-        let mut eviction: Eviction = request.eviction.clone();
+        let mut eviction = request.eviction.clone();
         eviction.fencing_token = self.token_of(node).unwrap_or(eviction.fencing_token);
         // In a sharded lock space, the data must still contain the epoch of the token.
         let data: String =
             if self.prefix.is_by_slot() { node.data.clone() } else { with_ttl(eviction.to_text(), ttl) };
-        let placeholder: String = format!("{}/{}", request.queue, names::placeholder(node.name.as_str()));
+        let placeholder = format!("{}/{}", request.queue, names::placeholder(node.name.as_str()));
         changes.add_set_data(&path, node.data.as_bytes(), None)?;
         changes.add_delete(&path, None)?;
         changes.add_create(
@@ -277,7 +278,7 @@ impl ZkStore {
 
 /// Returns the error for a failure after the first reader has been evicted.
 fn incomplete(error: Error) -> Error {
-    let message: &str = "only some of the readers were evicted; break the lock again to evict the others";
+    let message = "only some of the readers were evicted; break the lock again to evict the others";
     Error::new(error.kind(), message).with_source(error)
 }
 

@@ -45,7 +45,7 @@ impl InspectAsync for ZkStore {
     }
 
     async fn holders_with_prefix(&self, prefix: &str, after: Option<&str>) -> Result<HolderPage> {
-        let mut page: HolderPage = self.page(prefix, after).await?;
+        let mut page = self.page(prefix, after).await?;
         self.count_tickets(&mut page.holders).await;
         Ok(page)
     }
@@ -82,9 +82,10 @@ impl ZkStore {
             entries.extend(EntryName::parse(&child)?);
         }
         entries.sort_unstable_by(|a, b| b.lead_over(a).cmp(&0));
-        let (total, readers) = (entries.len(), entries.iter().take_while(|entry| entry.is_shared()).count());
+        let total = entries.len();
+        let readers = entries.iter().take_while(|entry| entry.is_shared()).count();
         entries.truncate(readers.max(1));
-        let waiting: usize = total - entries.len();
+        let waiting = total - entries.len();
         Ok((entries, waiting))
     }
 
@@ -128,7 +129,7 @@ impl ZkStore {
             // A reader that arrived after an eviction waits for the placeholders, but an earlier one holds the lock.
             let nodes: Option<Vec<HeldNode>> = nodes.into_iter().collect();
             let Some(node) = nodes.into_iter().flatten().min_by_key(|node| node.stat.czxid) else { continue };
-            let mut count: usize = live.len();
+            let mut count = live.len();
             if node.name.is_placeholder() {
                 (count, waiting) = (evicted.len(), waiting + live.len());
             }
@@ -136,12 +137,12 @@ impl ZkStore {
             let (Some(key), Some(token)) = (key, self.token_of(&node)) else {
                 return Err(foreign_node_error(queue));
             };
-            let mut eviction: Option<Eviction> = Eviction::parse(&node.data);
+            let mut eviction = Eviction::parse(&node.data);
             if node.is_evicted() && self.prefix.is_by_slot() {
                 eviction = self.last_eviction(connection, client, &key).await?;
             }
             let token: FencingToken = eviction.map_or(token, |eviction| eviction.fencing_token);
-            let mut holder: LockHolder = LockHolder::new(key, token, node.name.as_str());
+            let mut holder = LockHolder::new(key, token, node.name.as_str());
             holder.since =
                 u64::try_from(node.stat.mtime).ok().map(|at| UNIX_EPOCH + Duration::from_millis(at));
             holder.free_in = parse_ttl(&node.data);
@@ -171,7 +172,7 @@ impl ZkStore {
         for (semaphore, permits) in semaphores {
             reads.push(async move {
                 let Some(children) = self.read_semaphore(&semaphore).await else { return };
-                let tickets: usize = children.iter().filter(|child| is_ticket(child)).count();
+                let tickets = children.iter().filter(|child| is_ticket(child)).count();
                 for permit in permits {
                     permit.waiting = permit.waiting.map(|waiting: usize| waiting + tickets);
                 }
@@ -183,9 +184,9 @@ impl ZkStore {
     /// Lists the children of a semaphore's node. Unlike `admin_connection`, this doesn't renew the session, because the
     /// caller has just done that.
     async fn read_semaphore(&self, path: &str) -> Option<Vec<String>> {
-        let session: Arc<Session> = self.admin_session.get(&self.ensemble).await.ok()?;
-        let connection: Arc<Connection> = session.connection().await.ok()?;
-        let client: Arc<Client> = connection.client().ok()?;
+        let session = self.admin_session.get(&self.ensemble).await.ok()?;
+        let connection = session.connection().await.ok()?;
+        let client = connection.client().ok()?;
         self.list(&connection, &client, path).await.ok()
     }
 

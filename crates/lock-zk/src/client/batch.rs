@@ -53,7 +53,8 @@ pub(crate) type ChangeResult = Result<Option<CreatedNode>, ZkError>;
 const MAX_UNBATCHED: usize = 4;
 
 pub(crate) fn batches(ensemble: &Arc<Ensemble>) -> Arc<Batches<Change, ChangeResult>> {
-    let (runtime, ensemble) = (ensemble.runtime(), Arc::clone(ensemble));
+    let runtime = ensemble.runtime();
+    let ensemble = Arc::clone(ensemble);
     let may_write = Arc::new(AtomicBool::new(true));
     Batches::new(runtime, MAX_UNBATCHED, move |changes| {
         send_eagerly(send(Arc::clone(&ensemble), Arc::clone(&may_write), changes))
@@ -120,7 +121,8 @@ async fn send(
         Ok(client) => client,
         Err(error) => return fail_all(error),
     };
-    let (mut writer, writes) = (client.new_multi_writer(), may_write.load(Ordering::Relaxed));
+    let mut writer = client.new_multi_writer();
+    let writes = may_write.load(Ordering::Relaxed);
     let is_write = add_all(&mut writer, &changes, ensemble.acls(), writes).ok()?;
     // Without the writes, the listings are pipelined. The server executes the requests of a connection in order.
     let list = |change: &Change| match &change.node {

@@ -14,7 +14,7 @@ const LONG_TTL: Duration = Duration::from_secs(30);
 /// The protocol doesn't report the length of a tick, but the minimum session timeout is two ticks by default. The TTL
 /// is therefore too short if a server rounds up a request for half of it.
 pub(crate) async fn warn_if_ttl_is_short(ensemble: &Ensemble) {
-    let ttl: Duration = ensemble.timing().ttl();
+    let ttl = ensemble.timing().ttl();
     if ttl >= LONG_TTL {
         return;
     }

@@ -40,7 +40,8 @@ impl SessionTickets {
     /// doesn't have to wait for the response.
     pub(crate) fn start_delete(&self, connection: &Arc<Connection>, id: OwnerId) {
         let (Some(State::At(path)), Ok(client)) = (self.take(id), connection.client()) else { return };
-        let (deleted, connection) = (connection.send(|| client.delete(&path, None)), Arc::clone(connection));
+        let deleted = connection.send(|| client.delete(&path, None));
+        let connection = Arc::clone(connection);
         self.set(id, State::Deleting(Box::pin(async move { connection.response(deleted).await })));
     }
 
@@ -58,9 +59,9 @@ impl SessionTickets {
     /// Adds tickets of `len` bytes each, in the unknown state. Returns whether any of them was already there.
     pub(crate) fn insert(&self, ids: &[OwnerId], len: usize) -> Result<bool> {
         let mut tickets = self.0.lock();
-        let new: usize = ids.iter().filter(|id| !tickets.states.contains_key(id)).count();
+        let new = ids.iter().filter(|id| !tickets.states.contains_key(id)).count();
         if tickets.bytes + new * len > MAX_PATH_BYTES {
-            let message: &str = "too many tasks of this locker are waiting for permits to fit into one ZooKeeper \
+            let message = "too many tasks of this locker are waiting for permits to fit into one ZooKeeper \
                                  session; use shorter semaphore names, or spread the tasks over several lockers";
             return Err(Error::new(ErrorKind::Unsupported, message).without_effect());
         }
@@ -71,7 +72,7 @@ impl SessionTickets {
 
     pub(crate) fn forget(&self, ids: &[OwnerId], len: usize) {
         let mut tickets = self.0.lock();
-        let removed: usize = ids.iter().filter(|id| tickets.states.remove(id).is_some()).count();
+        let removed = ids.iter().filter(|id| tickets.states.remove(id).is_some()).count();
         tickets.bytes -= removed * len;
     }
 }

@@ -124,8 +124,8 @@ impl ZkStore {
         copy: &SlotHold,
     ) -> Result<bool> {
         let Some(name) = copy_names::copy(copy) else { return Ok(true) };
-        let (queue, persistent) =
-            (self.prefix.queue(&copy.key), CreateMode::Persistent.with_acls(self.ensemble.acls()));
+        let queue = self.prefix.queue(&copy.key);
+        let persistent = CreateMode::Persistent.with_acls(self.ensemble.acls());
         loop {
             if !self.create_queue(connection, client, &queue).await? {
                 return Ok(false);
@@ -275,9 +275,10 @@ impl MovableQueue for ZkStore {
         epoch: Epoch,
         token: FencingToken,
     ) -> Result<Option<QueueEntry>> {
-        let (slot, owner) = (Slot::of(claim.key()), claim.owner());
-        let (queue, open) =
-            (self.prefix.queue(claim.key()), self.prefix.marker(slot, &Marker::Open { epoch }));
+        let slot = Slot::of(claim.key());
+        let owner = claim.owner();
+        let queue = self.prefix.queue(claim.key());
+        let open = self.prefix.marker(slot, &Marker::Open { epoch });
         let connection = session.connection().await?;
         let client = connection.client().map_err(|error| self.classify(error))?;
         let ephemeral = CreateMode::Ephemeral.with_acls(self.ensemble.acls());

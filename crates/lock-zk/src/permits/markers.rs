@@ -43,7 +43,7 @@ impl ZkStore {
                 Ok(Entered::Queued { entry, token, position })
             }
             Ok(Entered::Busy(Effect::None)) => {
-                let is_clean: bool = self.unmark(connection, &marker).await.is_ok();
+                let is_clean = self.unmark(connection, &marker).await.is_ok();
                 Ok(Entered::Busy(if is_clean { Effect::None } else { Effect::Possible }))
             }
             Err(error) if error.effect() == Effect::None => match self.unmark(connection, &marker).await {
@@ -56,7 +56,7 @@ impl ZkStore {
     }
 
     async fn mark(&self, connection: &Connection, marker: &str) -> Result<()> {
-        let client: Arc<Client> = connection.client().map_err(|error| self.classify(error))?;
+        let client = connection.client().map_err(|error| self.classify(error))?;
         let ephemeral = CreateMode::Ephemeral.with_acls(self.ensemble.acls());
         let (parent, _) = marker.rsplit_once('/').expect("a marker is under the node of its semaphore");
         loop {

@@ -32,7 +32,7 @@ impl TicketStore<Session> for ZkStore {
         semaphore: &'a Semaphore,
     ) -> BoxFuture<'a, Result<Vec<PermitRecord>>> {
         Box::pin(async move {
-            let connection: Arc<Connection> = session.connection().await?;
+            let connection = session.connection().await?;
             let read = self.read_permits(&connection, &self.prefix.semaphore(semaphore.name())).await;
             read.map_err(|error| unsupported_if_denied(self.classify(error)))
         })
@@ -46,7 +46,7 @@ impl TicketStore<Session> for ZkStore {
     ) -> BoxFuture<'a, Result<Infallible>> {
         Box::pin(async move {
             self.check_persistent_watches().await?;
-            let connection: Arc<Connection> = session.connection().await?;
+            let connection = session.connection().await?;
             let watched =
                 self.watch_permits(&connection, &self.prefix.semaphore(semaphore.name()), mirror).await;
             watched.map_err(|error| unsupported_if_denied(self.classify(error)))
@@ -60,7 +60,7 @@ impl TicketStore<Session> for ZkStore {
         tickets: &'a [OwnerId],
     ) -> BoxFuture<'a, Result<TicketsAdded>> {
         Box::pin(async move {
-            let connection: Arc<Connection> = match session.connection().await {
+            let connection = match session.connection().await {
                 Ok(connection) => connection,
                 Err(error) if error.kind() == ErrorKind::Closed => return Err(error),
                 Err(_) => return Ok(TicketsAdded::SessionOver),
@@ -97,7 +97,7 @@ fn unsupported_if_denied(error: Error) -> Error {
     if error.kind() != ErrorKind::Auth {
         return error;
     }
-    let message: &str = "permission denied for the queue of a semaphore with more than 64 permits; check the \
+    let message = "permission denied for the queue of a semaphore with more than 64 permits; check the \
                          credentials, and give all of its clients `cdr` on each other's nodes (`Target::with_acl`)";
     Error::new(ErrorKind::Unsupported, message).with_source(error)
 }

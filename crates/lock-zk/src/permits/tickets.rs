@@ -27,11 +27,11 @@ impl ZkStore {
         semaphore: &Semaphore,
         ids: &[OwnerId],
     ) -> Result<()> {
-        let client: Arc<Client> = connection.client().map_err(|error| self.classify(error))?;
+        let client = connection.client().map_err(|error| self.classify(error))?;
         let parent: String = self.prefix.semaphore(semaphore.name());
         let mut missing: Vec<(OwnerId, String)> =
             ids.iter().map(|id| (*id, ticket_stem(&parent, *id, semaphore.count()))).collect();
-        let is_repeat: bool = session.tickets.insert(ids, self.ticket_len(&parent))?;
+        let is_repeat = session.tickets.insert(ids, self.ticket_len(&parent))?;
         if is_repeat {
             let found: Vec<String> = self.find_tickets(session, connection, &parent, ids).await?;
             missing.retain(|(_, stem)| !found.iter().any(|path| path.starts_with(stem)));
@@ -64,9 +64,11 @@ impl ZkStore {
         semaphore: &Semaphore,
         ids: &[OwnerId],
     ) -> Result<()> {
-        let connection: Arc<Connection> = session.connection().await?;
+        let connection = session.connection().await?;
         let parent: String = self.prefix.semaphore(semaphore.name());
-        let (mut paths, mut unknown, mut responses) = (Vec::new(), Vec::new(), Vec::new());
+        let mut paths = Vec::new();
+        let mut unknown = Vec::new();
+        let mut responses = Vec::new();
         for id in ids {
             match session.tickets.take(*id) {
                 Some(State::At(path)) => paths.push(path),
@@ -98,7 +100,7 @@ impl ZkStore {
         ids: &[OwnerId],
     ) -> Result<Vec<String>> {
         session.check_quorum_batched(connection).await.map_err(|error| self.classify(error))?;
-        let client: Arc<Client> = connection.client().map_err(|error| self.classify(error))?;
+        let client = connection.client().map_err(|error| self.classify(error))?;
         let mut names: Vec<String> = self.list(connection, &client, parent).await?;
         names
             .retain(|name| matches!(Child::parse(name), Some(Child::Ticket { id, .. }) if ids.contains(&id)));

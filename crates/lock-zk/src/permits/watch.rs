@@ -23,7 +23,7 @@ impl ZkStore {
         connection: &Connection,
         parent: &str,
     ) -> Result<Vec<PermitRecord>, ZkError> {
-        let client: Arc<Client> = connection.client()?;
+        let client = connection.client()?;
         let (synced, listed) = connection.send(|| (client.sync(parent), client.list_children(parent)));
         connection.response(synced).await?;
         let children: Vec<(String, Child)> = parse_children(connection.response(listed).await)?;
@@ -63,13 +63,14 @@ impl ZkStore {
         parent: &str,
         mirror: &PermitMirror,
     ) -> Result<Infallible, ZkError> {
-        let client: Arc<Client> = connection.client()?;
+        let client = connection.client()?;
         let (watched, listed) = connection
             .send(|| (client.watch(parent, AddWatchMode::PersistentRecursive), client.list_children(parent)));
         let mut watcher: PersistentWatcher = connection.response(watched).await?;
         let children: Vec<(String, Child)> = parse_children(connection.response(listed).await)?;
         mirror.replace(children.into_iter().map(|(name, child)| child.record(name)).collect());
-        let (mut additions, mut deletions) = (self.blockers.additions(), FuturesUnordered::new());
+        let mut additions = self.blockers.additions();
+        let mut deletions = FuturesUnordered::new();
         let mut blockers: HashSet<String> = HashSet::new();
         loop {
             tokio::select! {
@@ -103,7 +104,7 @@ impl ZkStore {
         match self.has_persistent_watches.get_or_try_init(|| self.probe_version()).await {
             Ok(true) => {}
             Ok(false) => {
-                let message: &str = "waiting for a semaphore with more than 64 permits requires ZooKeeper 3.6 or \
+                let message = "waiting for a semaphore with more than 64 permits requires ZooKeeper 3.6 or \
                                      newer; upgrade the servers, or use fewer permits";
                 return Err(Error::new(ErrorKind::Unsupported, message).without_effect());
             }

@@ -280,10 +280,10 @@ mod tests {
 
     #[test]
     fn earlier_versions_read_the_number_of_a_reader() {
-        let reader: String = format!("{:032x}{SHARED}{:010}", u128::MAX, 7);
+        let reader = format!("{:032x}{SHARED}{:010}", u128::MAX, 7);
         // This is how they parse it.
         assert_eq!(reader[ID_LEN..].strip_prefix('-').map(str::parse), Some(Ok(7_i32)));
-        let evicted: EntryName = EntryName::parse(&placeholder(&reader)).unwrap().unwrap();
+        let evicted = EntryName::parse(&placeholder(&reader)).unwrap().unwrap();
         assert!(evicted.is_shared() && evicted.is_placeholder() && !entry(7).is_shared());
         assert_eq!(evicted.lead_over(&entry(7)), 0);
     }
@@ -303,7 +303,8 @@ mod tests {
         let queue = |key: &str| Prefix::new("shop/lock").unwrap().queue(&Key::new(key).unwrap());
         assert_eq!(queue("orders:42"), "/shop/lock/orders:42");
         assert_eq!(queue("../a/\0\u{e9}%"), "/shop/lock/%2E%2E%2Fa%2F%00%C3%A9%25");
-        let (prefix, key) = (Prefix::new("shop/lock").unwrap(), Key::new("orders/42").unwrap());
+        let prefix = Prefix::new("shop/lock").unwrap();
+        let key = Key::new("orders/42").unwrap();
         assert_eq!(prefix.record(&key), "/shop/lock/.run:orders%2F42");
         assert_eq!(prefix.eviction(&key), "/shop/lock/.evicted:orders%2F42");
     }

@@ -121,13 +121,13 @@ impl ZkStore {
             tick_time::warn_if_ttl_is_short(&self.ensemble).await;
             return Ok(());
         }
-        let session: Arc<Session> = self.admin_session.get(&self.ensemble).await?;
+        let session = self.admin_session.get(&self.ensemble).await?;
         self.check_format(&session).await
     }
 
     /// Fails if the ensemble's locks are stored in a newer format.
     async fn check_format(&self, session: &Session) -> Result<()> {
-        let timeout: Duration = self.ensemble.timing().request_timeout();
+        let timeout = self.ensemble.timing().request_timeout();
         // A session that is lost in the meantime is no longer driven, so no response would arrive.
         let checked = time::timeout(timeout, self.read_format(session)).await;
         checked.unwrap_or_else(|_| Err(Error::no_response(timeout).without_effect()))
@@ -224,9 +224,10 @@ impl ZkStore {
         client: &Client,
         entry: &QueueEntry,
     ) {
-        let (path, data) = (entry.path(), self.entry_data(session, entry.slot.as_ref()));
-        let (written, connection) =
-            (connection.send(|| client.set_data(&path, &data, None)), Arc::clone(connection));
+        let path = entry.path();
+        let data = self.entry_data(session, entry.slot.as_ref());
+        let written = connection.send(|| client.set_data(&path, &data, None));
+        let connection = Arc::clone(connection);
         self.ensemble.runtime().spawn(async move {
             if let Err(error) = connection.response(written).await {
                 tracing::debug!(%error, "cannot record the time of a grant; the lock's age will include the wait");
@@ -364,9 +365,9 @@ impl ZkStore {
         entry: Option<&QueueEntry>,
     ) -> Result<Released> {
         let Some(entry) = entry else { return self.find_and_delete(session, connection, claim).await };
-        let released: Released = self.delete_batched(session, connection, claim.key(), entry.path()).await?;
+        let released = self.delete_batched(session, connection, claim.key(), entry.path()).await?;
         if released == Released::NotOwner {
-            let placeholder: String = format!("{}/{}", entry.queue, names::placeholder(entry.name.as_str()));
+            let placeholder = format!("{}/{}", entry.queue, names::placeholder(entry.name.as_str()));
             self.delete(connection, &placeholder).await?;
         }
         Ok(released)
@@ -421,7 +422,7 @@ impl QueueEntry {
         if !entries.contains(&self.name) {
             return Ok(Position::Gone);
         }
-        let is_shared: bool = self.name.is_shared();
+        let is_shared = self.name.is_shared();
         let conflicts = |entry: &EntryName| !is_shared || !entry.is_shared() || entry.is_placeholder();
         entries.retain(|entry| entry.lead_over(&self.name) > 0 && conflicts(entry));
         if entries.len() > 1 {
@@ -500,7 +501,7 @@ impl QueueStore for ZkStore {
         let own: String = entry.path();
         let mut predecessor_gone = pin!(maybe_done(connection.deleted_before(&path, &own, allow_persistent)));
         // Boxed so that locks that don't wait don't pay for the size of this future.
-        let is_second: bool = predecessor.is_first
+        let is_second = predecessor.is_first
             || Box::pin(self.becomes_second(&connection, entry, predecessor, predecessor_gone.as_mut()))
                 .await;
         predecessor_gone.as_mut().await;

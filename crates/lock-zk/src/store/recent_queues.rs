@@ -37,7 +37,8 @@ impl RecentQueues {
     }
 
     pub(crate) fn contains(&self, queue: &str) -> bool {
-        let (hash, used) = (self.hasher.hash_one(queue), self.used());
+        let hash = self.hasher.hash_one(queue);
+        let used = self.used();
         used.now.contains(&hash) || used.before.contains(&hash)
     }
 

@@ -10,14 +10,14 @@ use crate::common::*;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; `cargo xtask test-all --full` runs it"]
 async fn operators_see_and_break_locks() -> Result<()> {
-    let zookeeper: ZooKeeper = ZooKeeper::builder().keeps_containers().start()?;
+    let zookeeper = ZooKeeper::builder().keeps_containers().start()?;
     inspecting_creates_no_node(&zookeeper).await?;
     only_the_first_page_fetches_all_keys(&zookeeper).await?;
     evicted_readers_keep_the_key_until_each_has_released(&zookeeper).await
 }
 
 async fn inspector(servers: &str) -> lock_zk::Result<ZkLocker> {
-    let options: Options = Options::default().with_ttl(LONG_TTL).with_request_timeout(HANG_TIMEOUT.get());
+    let options = Options::default().with_ttl(LONG_TTL).with_request_timeout(HANG_TIMEOUT.get());
     ZkLocker::connect(servers, options.with_inspect_only(true)).await
 }
 
@@ -25,7 +25,7 @@ async fn inspecting_creates_no_node(zookeeper: &ZooKeeper) -> Result<()> {
     let locks: ZkLocker = inspector(&zookeeper.address().to_string()).await?;
     assert_eq!((locks.holder(KEY).await?, locks.holders(None).await?.holders), (None, Vec::new()));
     assert_eq!(operator(zookeeper).await?.list_children("/").await?, ["zookeeper"]);
-    let missing: String = format!("{}/missing", zookeeper.address());
+    let missing = format!("{}/missing", zookeeper.address());
     assert_rejected(inspector(&missing).await, ErrorKind::UnsafeConfig, "chroot");
     Ok(())
 }
@@ -36,14 +36,14 @@ async fn only_the_first_page_fetches_all_keys(zookeeper: &ZooKeeper) -> Result<(
     let locks: ZkLocker = locker(zookeeper.address(), LONG_TTL).await?;
     let keys: Vec<String> = (0..KEYS).map(|number| format!("a/{number:0KEY_LEN$}")).collect();
     let _guards: Vec<LockGuard> = try_join_all(keys.iter().map(|key| locks.lock(key))).await?;
-    let proxy: Proxy = Proxy::start(zookeeper.address())?;
-    let address: String = proxy.address().to_string();
-    let (direct, via_proxy) =
-        (inspector(&zookeeper.address().to_string()).await?, inspector(&address).await?);
-    let all_keys: u64 = u64::try_from(KEYS * KEY_LEN)?;
+    let proxy = Proxy::start(zookeeper.address())?;
+    let address = proxy.address().to_string();
+    let direct = inspector(&zookeeper.address().to_string()).await?;
+    let via_proxy = inspector(&address).await?;
+    let all_keys = u64::try_from(KEYS * KEY_LEN)?;
 
     // The cursor of another locker works too, but requires fetching the keys again.
-    let mut page: HolderPage = direct.holders_with_prefix("a/", None).await?;
+    let mut page = direct.holders_with_prefix("a/", None).await?;
     let mut listed: HashSet<String> = HashSet::new();
     let mut fetches: Vec<bool> = Vec::new();
     loop {

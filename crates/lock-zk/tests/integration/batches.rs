@@ -66,7 +66,8 @@ async fn many_locks_cost_few_transactions() -> Result<()> {
     let long =
         try_join_all((0..43).map(async |number| locks.lock(&format!("{number:/>4096}")).await)).await?;
     let mut guards = lock_all(&locks).await?;
-    let (first, second) = (guards.split_off(CLAIMS / 2), guards);
+    let first = guards.split_off(CLAIMS / 2);
+    let second = guards;
     let mixed = first.into_iter().zip(second).flat_map(|(a, b)| [a, b]).collect();
     let ((), releases) = count_transactions(&zookeeper, release_all(mixed)).await?;
     ensure!(releases < 2 * limit, "{releases} transactions, for two sessions");
@@ -84,8 +85,8 @@ async fn batched_acquires_get_correct_tokens_and_detect_holders() -> Result<()> 
         for _ in 0..2 {
             release_all(count_transactions(&zookeeper, lock_all(&locks)).await?.0).await?;
         }
-        let (contender, operator) =
-            (locker(zookeeper.address(), LONG_TTL).await?, operator(&zookeeper).await?);
+        let contender = locker(zookeeper.address(), LONG_TTL).await?;
+        let operator = operator(&zookeeper).await?;
         let _held = contender.lock("orders150").await?;
         let attempts = async { Ok(try_join_all(keys().map(async |key| locks.try_lock(&key).await)).await?) };
         let (guards, count) = count_transactions(&zookeeper, attempts).await?;
@@ -133,7 +134,8 @@ async fn batching_continues_after_a_system_suspend() -> Result<()> {
 fn requests_received(zookeeper: &ZooKeeper) -> Result<u64> {
     let response = zookeeper.command("cons")?;
     let mut sessions = response.lines().filter(|line| line.contains("sid="));
-    let (session, other) = (sessions.next().context("no session")?, sessions.next());
+    let session = sessions.next().context("no session")?;
+    let other = sessions.next();
     ensure!(other.is_none(), "more than one session: {response}");
     let received = session.split_once("recved=").and_then(|(_, rest)| rest.split(',').next());
     Ok(received.context("no count")?.parse()?)

@@ -34,7 +34,8 @@ async fn assert_connect_fails_with(
 async fn connect_error_identifies_an_unusable_server() -> Result<()> {
     // No server can listen on the local port of a client socket.
     let unresponsive = TcpListener::bind("127.0.0.1:0")?;
-    let (client, redis) = (TcpStream::connect(unresponsive.local_addr()?)?, Redis::start()?);
+    let client = TcpStream::connect(unresponsive.local_addr()?)?;
+    let redis = Redis::start()?;
     for server in [client.local_addr()?, unresponsive.local_addr()?, redis.address()] {
         let message = format!("{server}");
         assert_connect_fails(&*message, ErrorKind::Unavailable, &message).await;
@@ -98,7 +99,8 @@ async fn error_explains_why_a_connection_string_is_invalid() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn equivalent_connection_strings_share_their_locks() -> Result<()> {
     let zookeeper = ZooKeeper::start()?;
-    let (port, operator) = (zookeeper.port(), operator(&zookeeper).await?);
+    let port = zookeeper.port();
+    let operator = operator(&zookeeper).await?;
     let chroot = format!("127.0.0.1:{port}/app");
     let reference = ZkLocker::connect(&*chroot, Options::default()).await?;
     let missing = "the chroot in the connection string does not exist";
@@ -145,7 +147,8 @@ async fn unsupported_server_settings_are_reported() -> Result<()> {
     assert_rejected(soon("a lock", locks.lock(KEY)).await, ErrorKind::UnsafeConfig, "localSessionsEnabled");
 
     // Two standalone servers don't share their locks.
-    let (first, second) = (ZooKeeper::start()?, ZooKeeper::start()?);
+    let first = ZooKeeper::start()?;
+    let second = ZooKeeper::start()?;
     for servers in [[&first, &second], [&second, &first]] {
         let servers = servers.map(|server| server.address().to_string()).join(",");
         // The check skips a server that needs more than half of this timeout to open its first session.

@@ -8,7 +8,8 @@ use crate::common::*;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiter_from_further_back_sends_no_request_during_its_handoff() -> Result<()> {
     let (zookeeper, proxy, via_proxy) = proxied(LONG_TTL).await?;
-    let (direct, operator) = (locker(zookeeper.address(), LONG_TTL).await?, operator(&zookeeper).await?);
+    let direct = locker(zookeeper.address(), LONG_TTL).await?;
+    let operator = operator(&zookeeper).await?;
     // A ping or a busy machine can add a request, so one handoff without any is proof.
     eventually("a handoff without a request", HANG_TIMEOUT.get(), || async {
         let first: LockGuard = direct.lock(KEY).await?;
@@ -40,7 +41,8 @@ async fn waiter_from_further_back_sends_no_request_during_its_handoff() -> Resul
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiter_keeps_waiting_when_two_waiters_ahead_of_it_leave() -> Result<()> {
     let (zookeeper, proxy, via_proxy) = proxied(LONG_TTL).await?;
-    let (direct, operator) = (locker(zookeeper.address(), LONG_TTL).await?, operator(&zookeeper).await?);
+    let direct = locker(zookeeper.address(), LONG_TTL).await?;
+    let operator = operator(&zookeeper).await?;
     let guard: LockGuard = direct.lock(KEY).await?;
     let second: Waiter = wait(&direct, KEY);
     wait_for_queue_len(&operator, 2).await;

@@ -15,9 +15,10 @@ async fn assert_lost(guard: LockGuard) {
 async fn expired_session_is_detected() -> Result<()> {
     let zookeeper = ZooKeeper::start()?;
     // The TTL is so long that the loss can't be caused by the deadline.
-    let (locks, other) =
-        (locker(zookeeper.address(), LONG_TTL).await?, locker(zookeeper.address(), LONG_TTL).await?);
-    let (guard, same_session) = (locks.lock("a").await?, locks.lock(KEY).await?);
+    let locks = locker(zookeeper.address(), LONG_TTL).await?;
+    let other = locker(zookeeper.address(), LONG_TTL).await?;
+    let guard = locks.lock("a").await?;
+    let same_session = locks.lock(KEY).await?;
     let waiting = wait(&other, KEY);
     wait_for_watches(&zookeeper, 4).await;
     zookeeper.restart_without_data()?;
@@ -33,7 +34,8 @@ async fn expired_session_is_detected() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiter_requeues_if_its_node_is_deleted() -> Result<()> {
     let zookeeper = ZooKeeper::start()?;
-    let (locks, operator) = (locker(zookeeper.address(), LONG_TTL).await?, operator(&zookeeper).await?);
+    let locks = locker(zookeeper.address(), LONG_TTL).await?;
+    let operator = operator(&zookeeper).await?;
     let guard = locks.lock(KEY).await?;
     let second = wait(&locks, KEY);
     let nodes = wait_for_queue_len(&operator, 2).await;
@@ -55,7 +57,8 @@ async fn waiter_requeues_if_its_node_is_deleted() -> Result<()> {
     let guard = served(second).await;
 
     // Delete the whole queue from the back, so that no waiter acquires the lock in between.
-    let (token, waiting) = (guard.fencing_token(), wait(&locks, KEY));
+    let token = guard.fencing_token();
+    let waiting = wait(&locks, KEY);
     for node in wait_for_queue_len(&operator, 2).await.iter().rev() {
         operator.delete(node, None).await?;
         if operator.delete(QUEUE, None).await.is_ok() {
@@ -73,13 +76,14 @@ async fn waiter_requeues_if_its_node_is_deleted() -> Result<()> {
 async fn waiter_requeues_if_its_node_is_deleted_with_its_predecessor() -> Result<()> {
     const KEYS: usize = 50;
     let zookeeper = ZooKeeper::start()?;
-    let (holder, waiter) =
-        (locker(zookeeper.address(), LONG_TTL).await?, locker(zookeeper.address(), LONG_TTL).await?);
+    let holder = locker(zookeeper.address(), LONG_TTL).await?;
+    let waiter = locker(zookeeper.address(), LONG_TTL).await?;
     let operator = operator(&zookeeper).await?;
     let mut waiting = Vec::new();
     for key in 0..KEYS {
         let key = format!("orders-{key}");
-        let (guard, queue) = (holder.lock(&key).await?, format!("/lock/{key}"));
+        let guard = holder.lock(&key).await?;
+        let queue = format!("/lock/{key}");
         let first = operator.list_children(&queue).await?.remove(0);
         waiting.push((guard, queue, first, wait(&waiter, &key)));
     }
@@ -167,8 +171,8 @@ async fn empty_queues_are_removed() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cleanup_is_retried_until_permission_is_restored() -> Result<()> {
     let zookeeper = ZooKeeper::start()?;
-    let (locks, other) =
-        (locker(zookeeper.address(), LONG_TTL).await?, locker(zookeeper.address(), LONG_TTL).await?);
+    let locks = locker(zookeeper.address(), LONG_TTL).await?;
+    let other = locker(zookeeper.address(), LONG_TTL).await?;
     let operator = operator(&zookeeper).await?;
     let guard = locks.lock(KEY).await?;
     let no_deletes = [Acl::new(Permission::READ | Permission::ADMIN, AuthId::anyone())];
@@ -189,7 +193,8 @@ async fn many_long_paths_survive_a_reset() -> Result<()> {
     const HOLDS: usize = 1_200;
     let zookeeper = ZooKeeper::start()?;
     let proxy = Proxy::start(zookeeper.address())?;
-    let (chroot, operator) = (format!("/{}", "c".repeat(150)), operator(&zookeeper).await?);
+    let chroot = format!("/{}", "c".repeat(150));
+    let operator = operator(&zookeeper).await?;
     operator.create(&chroot, &[], &persistent()).await?;
     let locks = locker(format!("{}{chroot}", proxy.address()), LONG_TTL).await?;
     let mut guards = Vec::new();

@@ -19,7 +19,8 @@ use crate::common::*;
 #[ignore = "slow; `cargo xtask test-all --full` runs it"]
 async fn permit_queues_survive_other_clients_and_failures() -> Result<()> {
     let (zookeeper, proxy, locks) = proxied(LONG_TTL).await?;
-    let (other, operator) = (locker(zookeeper.address(), LONG_TTL).await?, operator(&zookeeper).await?);
+    let other = locker(zookeeper.address(), LONG_TTL).await?;
+    let operator = operator(&zookeeper).await?;
     holders_without_a_marker_are_waited_for(&locks, &operator).await?;
     an_eviction_frees_the_permit_of_an_unresponsive_holder(&locks, &proxy, &other).await?;
     holder_deletes_the_marker_of_its_deleted_entry(&locks, &operator).await?;
@@ -71,7 +72,7 @@ async fn holders_without_a_marker_are_waited_for(locks: &ZkLocker, operator: &Cl
     let entry = |index: usize| format!("{}/{:032x}-0000000000", queues[index], u128::MAX);
     for queue in &queues {
         operator.mkdir(queue, &persistent()).await?;
-        let stem: String = format!("{queue}/{:032x}-", u128::MAX);
+        let stem = format!("{queue}/{:032x}-", u128::MAX);
         operator.create(&stem, &[], &CreateMode::EphemeralSequential.with_acls(Acls::anyone_all())).await?;
     }
     let permits: Permits<_> = locks.permits("old", COUNT);
@@ -166,8 +167,9 @@ async fn old_servers_wait_for_each_permit(
     other: &ZkLocker,
     operator: &Client,
 ) -> Result<()> {
-    let listener: TcpListener = TcpListener::bind("127.0.0.1:0").await?;
-    let (address, server) = (listener.local_addr()?, zookeeper.address());
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let address = listener.local_addr()?;
+    let server = zookeeper.address();
     let mut proxy: JoinSet<()> = JoinSet::new();
     proxy.spawn(async move {
         let mut connections: JoinSet<io::Result<()>> = JoinSet::new();
@@ -200,10 +202,10 @@ async fn old_servers_wait_for_each_permit(
 /// Changes the requests that were added in 3.6 into one that no server knows.
 async fn forward_as_version_3_5(mut client: TcpStream, server: SocketAddr) -> io::Result<()> {
     const ADDED_IN_3_6: RangeInclusive<i32> = 103..=106;
-    let mut server: TcpStream = TcpStream::connect(server).await?;
+    let mut server = TcpStream::connect(server).await?;
     server.set_nodelay(true).and(client.set_nodelay(true))?;
-    let ((mut from_client, mut to_client), (mut from_server, mut to_server)) =
-        (client.split(), server.split());
+    let (mut from_client, mut to_client) = client.split();
+    let (mut from_server, mut to_server) = server.split();
     let requests = async {
         loop {
             let len: u32 = from_client.read_u32().await?;

@@ -17,7 +17,8 @@ async fn assert_no_overlap(guard: &LockGuard, contender: &ZkLocker) -> Result<()
     let start = Instant::now();
     loop {
         let next = contender.try_lock(KEY).await;
-        let (held, remaining) = (guard.is_held(), guard.remaining());
+        let held = guard.is_held();
+        let remaining = guard.remaining();
         match next {
             Ok(Some(next)) => {
                 ensure!(!held, "two clients consider the lock held, the first for {remaining:?} more");
@@ -46,8 +47,8 @@ async fn partitioned_follower_does_not_renew_locks_or_serve_stale_history() -> R
     })
     .await;
     let reader = eventually("a session", HANG_TIMEOUT.get(), || locker(follower_address, LONG_TTL)).await;
-    let (writer, plain_client) =
-        (locker(leader.address(), LONG_TTL).await?, operator(ensemble.node(follower)).await?);
+    let writer = locker(leader.address(), LONG_TTL).await?;
+    let plain_client = operator(ensemble.node(follower)).await?;
     do_run(&writer, "jobs", "1").await;
     assert_eq!(reader.last_run("jobs").await?.map(|last| last.run).as_deref(), Some("1"));
     let guard = lock(&holder, KEY).await;
@@ -172,7 +173,8 @@ async fn connection_timeout_follows_the_granted_session_timeout() -> Result<()> 
 async fn timed_out_connects_do_not_accumulate_sessions() -> Result<()> {
     const CONNECTS: usize = 4;
     let zookeeper = ZooKeeper::start()?;
-    let (proxy, delay) = (Proxy::start(zookeeper.address())?, scaled(Duration::from_secs(1)));
+    let proxy = Proxy::start(zookeeper.address())?;
+    let delay = scaled(Duration::from_secs(1));
     proxy.set(ToClient, Delay(delay));
     let options =
         Options::default().with_ttl(scaled(Duration::from_secs(60))).with_request_timeout(delay / 2);
@@ -222,8 +224,8 @@ async fn acquire_fails_when_sequence_numbers_are_exhausted() -> Result<()> {
     let zookeeper = ZooKeeper::start()?;
     create_permanent_queue(&operator(&zookeeper).await?).await?;
     zookeeper.restart_numbered(QUEUE, i32::MAX - 4)?;
-    let (first, second) =
-        (locker(zookeeper.address(), LONG_TTL).await?, locker(zookeeper.address(), LONG_TTL).await?);
+    let first = locker(zookeeper.address(), LONG_TTL).await?;
+    let second = locker(zookeeper.address(), LONG_TTL).await?;
     let mut last = 0;
     for _ in 0..2 {
         let guard = first.lock(KEY).await?;

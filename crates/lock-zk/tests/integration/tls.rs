@@ -74,13 +74,14 @@ async fn start_tls_proxy(config: ServerConfig, server: SocketAddr) -> Result<Soc
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; `cargo xtask test-all --full` runs it"]
 async fn tls_works_if_both_sides_are_trusted() -> Result<()> {
-    let (zookeeper, authority) = (ZooKeeper::start()?, Authority::new()?);
+    let zookeeper = ZooKeeper::start()?;
+    let authority = Authority::new()?;
     let connect = async |address, tls: &Tls| {
         let target = Target::new(address)?.with_tls(tls.clone());
         soon("connecting", ZkLocker::connect(target, Options::default())).await
     };
-    let (right_ca, wrong_ca) =
-        (Tls::from_ca(&authority.certificate.pem())?, Tls::from_ca(&Authority::new()?.certificate.pem())?);
+    let right_ca = Tls::from_ca(&authority.certificate.pem())?;
+    let wrong_ca = Tls::from_ca(&Authority::new()?.certificate.pem())?;
     let address = start_tls_proxy(authority.server(false)?, zookeeper.address()).await?.to_string();
     assert_handoff(&*connect(&address, &right_ca).await?, &*connect(&address, &right_ca).await?, KEY).await;
     assert_rejected(connect(&address, &wrong_ca).await, ErrorKind::Unavailable, "certificate is trusted");
