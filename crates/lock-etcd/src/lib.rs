@@ -6,6 +6,7 @@ mod client;
 mod config;
 mod deprecated;
 mod error;
+mod locker;
 mod movable;
 mod permits;
 mod protocol;
@@ -18,93 +19,6 @@ pub use lock_core::{self, prelude::*};
 pub use crate::deprecated::{Etcd, LeaseOptions, Place};
 pub use crate::{
     config::Target,
+    locker::EtcdLocker,
     store::{EtcdStore, QueueEntry},
 };
-
-use lock_core::backend::Queued;
-
-/// Distributed locks on etcd. Cloning is cheap, and clones share their connections and their session.
-///
-/// Dereferences to [`Locker`], which provides `with_lock`, `lock`, `try_lock` and the other locking methods.
-///
-/// # Examples
-///
-/// See [`connect`](Self::connect).
-#[derive(Clone, Debug)]
-pub struct EtcdLocker(Locker<Queued<EtcdStore>>);
-
-impl EtcdLocker {
-    /// Connects to `target`, which is an endpoint such as `http://127.0.0.1:2379`, several endpoints (in a slice, or
-    /// separated by commas), or a [`Target`] with credentials, TLS or other client options.
-    ///
-    /// This opens a session immediately, so a wrong endpoint or password is reported here. A background thread that all
-    /// lockers of the process share keeps the session alive and releases dropped guards, even while the application's
-    /// own threads are busy. An [inspect-only](Options::with_inspect_only) locker sends one read instead.
-    ///
-    /// # Errors
-    ///
-    /// - [`ErrorKind::InvalidInput`]: the endpoints or the options are invalid. Nothing was sent.
-    /// - [`ErrorKind::Unavailable`]: no server responded within the request timeout, or none uses the client's
-    ///   protocol. Authentication can take up to one TTL.
-    /// - [`ErrorKind::UnsafeConfig`]: the endpoints belong to different clusters. An endpoint that doesn't respond now
-    ///   is checked when it is first used.
-    /// - [`ErrorKind::Auth`]: the credentials are missing or wrong, or the server doesn't use authentication.
-    /// - [`ErrorKind::Closed`]: not called within a tokio runtime.
-    /// - [`ErrorKind::Unexpected`]: the server is not etcd.
-    ///
-    /// # Cancel safety
-    ///
-    /// Cancel safe. If the server has already opened a session, that session expires by itself.
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// use lock_etcd::{EtcdLocker, Options};
-    ///
-    /// # async fn example() -> lock_etcd::Result<()> {
-    /// let locks = EtcdLocker::connect("http://127.0.0.1:2379", Options::default()).await?;
-    /// let guard = locks.lock("orders/42").await?;
-    /// println!("acquired with fencing token {}", guard.fencing_token());
-    /// guard.release().await
-    /// # }
-    /// ```
-    pub async fn connect<T>(target: T, options: Options) -> Result<Self>
-    where
-        T: TryInto<Target>,
-        Error: From<T::Error>,
-    {
-        let store = EtcdStore::new(target.try_into()?, &options)?;
-        store.check_endpoints().await?;
-        Ok(Self(Locker::new(Queued::connect(store, &options).await?)))
-    }
-
-    /// Returns the holders of `key`, followed by the waiters in order. The result may be out of date by the time you
-    /// use it.
-    ///
-    /// # Errors
-    ///
-    /// As [`Locker::try_lock`].
-    ///
-    /// # Cancel safety
-    ///
-    /// Cancel safe.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// use lock_etcd::{EtcdLocker, Result};
-    ///
-    /// async fn show(locks: &EtcdLocker) -> Result<()> {
-    ///     for (position, entry) in locks.queue("orders/42").await?.iter().enumerate() {
-    ///         println!("{position}: {}, with token {}", entry.owner, entry.fencing_token); // 0 is the holder
-    ///     }
-    ///     Ok(())
-    /// }
-    /// ```
-    pub async fn queue(&self, key: &str) -> Result<Vec<QueueEntry>> {
-        let key = Key::new(key)?;
-        self.0.backend().store().queue(&key).await.map_err(|error| error.with_key(&key))
-    }
-}
-
-lock_core::deref_to_locker!(EtcdLocker, Queued<EtcdStore>, new);

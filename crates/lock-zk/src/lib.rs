@@ -6,6 +6,7 @@ mod client;
 mod config;
 mod deprecated;
 mod error;
+mod locker;
 mod movable;
 mod permits;
 mod protocol;
@@ -17,77 +18,4 @@ pub use lock_core::{self, prelude::*};
 pub use crate::config::tls::Tls;
 #[expect(deprecated, reason = "re-exported for backward compatibility")]
 pub use crate::deprecated::{LeaseOptions, Node, Zk};
-pub use crate::{config::Target, movable::TextNode, store::ZkStore};
-
-use lock_core::backend::Queued;
-
-/// Distributed locks on a ZooKeeper ensemble. Cloning is cheap, and clones share their sessions.
-///
-/// Dereferences to [`Locker`], which provides `with_lock`, `lock`, `try_lock` and the other locking methods.
-///
-/// # Examples
-///
-/// ```no_run
-/// use std::time::Duration;
-///
-/// use lock_zk::{Options, ZkLocker};
-///
-/// # async fn example() -> lock_zk::Result<()> {
-/// let options = Options::default().with_ttl(Duration::from_secs(20)).with_prefix("shop/locks");
-/// let locks = ZkLocker::connect("zk1:2181,zk2:2181,zk3:2181", options).await?;
-/// match locks.try_lock_for("orders/42", Duration::from_secs(5)).await? {
-///     Some(guard) => guard.release().await?,
-///     None => println!("timed out waiting for the lock"),
-/// }
-/// # Ok(()) }
-/// ```
-#[derive(Clone, Debug)]
-pub struct ZkLocker(Locker<Queued<ZkStore>>);
-
-impl ZkLocker {
-    /// Connects to `target`, which is a connection string such as `zk1:2181,zk2:2181,zk3:2181/shop`, or a [`Target`]
-    /// with credentials or TLS.
-    ///
-    /// This opens a session immediately. If `target` lists several servers, it also checks that those that respond know
-    /// each other's sessions. A background thread that all lockers of the process share keeps sessions alive and
-    /// releases dropped guards.
-    ///
-    /// With [`Options::with_inspect_only`], it checks only the format version, and that the chroot exists.
-    ///
-    /// # Errors
-    ///
-    /// - [`ErrorKind::InvalidInput`]: the connection string or the options are invalid.
-    /// - [`ErrorKind::Unavailable`]: no server opened a session within the request timeout.
-    /// - [`ErrorKind::Auth`]: the servers rejected the credentials.
-    /// - [`ErrorKind::UnsafeConfig`]: the servers belong to different ensembles, or use local sessions.
-    /// - [`ErrorKind::Closed`]: not called within a tokio runtime.
-    ///
-    /// # Cancel safety
-    ///
-    /// Cancel safe.
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// use lock_zk::{Options, ZkLocker};
-    ///
-    /// # async fn example() -> lock_zk::Result<()> {
-    /// let locks = ZkLocker::connect("127.0.0.1:2181", Options::default()).await?;
-    /// let guard = locks.lock("orders/42").await?;
-    /// println!("acquired with fencing token {}", guard.fencing_token());
-    /// guard.release().await?;
-    /// # Ok(()) }
-    /// ```
-    pub async fn connect<T>(target: T, options: Options) -> Result<Self>
-    where
-        T: TryInto<Target>,
-        Error: From<T::Error>,
-    {
-        let store = ZkStore::new(target.try_into()?, &options)?;
-        let queued = Queued::connect(store, &options).await?;
-        queued.store().check_servers().await?;
-        Ok(Self(Locker::new(queued)))
-    }
-}
-
-lock_core::deref_to_locker!(ZkLocker, Queued<ZkStore>, new);
+pub use crate::{config::Target, locker::ZkLocker, movable::TextNode, store::ZkStore};

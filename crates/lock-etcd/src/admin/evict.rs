@@ -26,7 +26,7 @@ use crate::{
         slot::value,
         txn,
     },
-    store::{EtcdStore, renew_lease},
+    store::{EtcdStore, renew::renew_lease},
 };
 
 const KEPT: Duration = Duration::from_secs(30 * 24 * 60 * 60);

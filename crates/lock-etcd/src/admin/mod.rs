@@ -1,12 +1,8 @@
 //! Listing locks. The oldest entry of a queue is its holder, together with the readers that directly follow a reader.
 
-pub(crate) mod evict;
+mod evict;
 
-use std::{
-    collections::HashMap,
-    slice,
-    time::{Duration, SystemTime},
-};
+use std::{collections::HashMap, slice, time::Duration};
 
 use etcd_client::{GetOptions, KeyValue};
 use futures_util::future::join_all;
@@ -67,15 +63,6 @@ impl InspectAsync for EtcdStore {
 }
 
 impl EtcdStore {
-    /// Returns the value of a new entry: the holder's identity with the current time, or an empty string if the locker
-    /// has no name.
-    pub(crate) fn holder_info(&self) -> String {
-        self.name.clone().map_or_else(String::new, |mut identity| {
-            identity.since = SystemTime::now();
-            identity.to_text()
-        })
-    }
-
     pub(crate) fn token_of(&self, entry: &KeyValue) -> Result<FencingToken> {
         if self.prefix.by_slot {
             return crate::movable::token_of(entry);

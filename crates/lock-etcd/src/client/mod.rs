@@ -1,10 +1,10 @@
 //! The etcd client. It picks the connection for each request, and decides whether to batch it.
 
-pub(crate) mod auth;
+mod auth;
 pub(crate) mod batch;
 pub(crate) mod cluster_id;
 pub(crate) mod endpoints;
-pub(crate) mod version;
+mod version;
 pub(crate) mod watch;
 
 use std::sync::Arc;

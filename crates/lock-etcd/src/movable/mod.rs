@@ -4,14 +4,12 @@ use std::iter;
 
 use etcd_client::{Compare, CompareOp, GetOptions, KeyValue, PutOptions, Txn, TxnOp};
 use lock_core::{
-    Error, ErrorKind, FencingToken, Key, Locker, Options, Result,
-    backend::{Claim, Effect, OwnerId, Queued},
+    Error, ErrorKind, FencingToken, Key, Result,
+    backend::{Claim, Effect, OwnerId},
     movable::{CopyLabel, Epoch, Marker, MovableQueue, NotOpen, Slot, SlotHold, SlotStore},
 };
 
 use crate::{
-    EtcdLocker, EtcdStore,
-    config::Target,
     error::Failure,
     protocol::{
         names::{self, queue_of},
@@ -19,36 +17,13 @@ use crate::{
         txn,
     },
     store::{
-        Session,
+        EtcdStore, Session,
         entry::{Entry, token},
     },
 };
 
 /// A transaction is limited to 128 operations.
 const MAX_COPIES_PER_TRANSACTION: usize = 100;
-
-impl EtcdLocker {
-    /// Connects like [`connect`](Self::connect), but to one shard of a sharded lock space. A key is granted only while
-    /// its shard slot is open here. Applications use `lock-sharded` instead of calling this.
-    ///
-    /// # Errors
-    ///
-    /// As [`connect`](Self::connect).
-    ///
-    /// # Cancel safety
-    ///
-    /// As [`connect`](Self::connect).
-    pub async fn connect_movable<T>(target: T, options: Options) -> Result<Self>
-    where
-        T: TryInto<Target>,
-        Error: From<T::Error>,
-    {
-        let mut store = EtcdStore::new(target.try_into()?, &options)?;
-        store.prefix = store.prefix.by_slot();
-        store.check_endpoints().await?;
-        Ok(Self(Locker::new(Queued::connect_movable(store, &options).await?)))
-    }
-}
 
 /// Parses the value of an entry in a sharded lock space into its fencing token and, for a copy, its label. The value is
 /// `epoch:<epoch>`, `token:<token>` or `copy:<source>:<migration>:<token>`.

@@ -5,9 +5,12 @@
 //! sufficient. The cleanup only changes the fence if no response arrives, because that costs each of the session's
 //! other claims an extra request. A request that is still waiting for its batch is dropped, and needs no cleanup.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicI64, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::SystemTime,
 };
 
 use lock_core::{
@@ -20,10 +23,12 @@ use crate::{
     client::{EtcdClient, batch::BatchItem},
     error::Failure,
     protocol::{
+        names,
         slot::OpenSlot,
         txn::{self, EnterReply},
     },
     store::{
+        EtcdStore, Fence, Session,
         entry::{Attempt, Entry, token},
         name_pool::NamePool,
     },
@@ -34,16 +39,62 @@ const NEAR_FRONT: i64 = 20;
 
 type Outcome = Result<Entered<Entry>>;
 
-/// The key that a session changes to invalidate its delayed requests.
-pub(crate) struct Fence {
-    pub(crate) name: String,
-    pub(crate) lease: i64,
-    /// The revision of the key's last known change.
-    pub(crate) revision: AtomicI64,
+impl EtcdStore {
+    /// Adds `claim` to the queue of its key.
+    pub(super) async fn enter_queue(&self, session: &Session, claim: &Claim) -> Result<Entered<Entry>> {
+        let stem: String = self.prefix.stem(claim);
+        let enter = |name, slot: Option<OpenSlot>| {
+            // Earlier versions can't parse anything after the epoch in a sharded entry.
+            let value = slot.as_ref().map_or_else(|| self.holder_info(), OpenSlot::value);
+            let client = Arc::clone(&self.client);
+            let fence = Arc::clone(&session.fence);
+            let claim = claim.clone();
+            let owner = claim.owner();
+            let ticket: Option<String> = claim.ticket().map(|id| self.prefix.ticket(claim.key(), id));
+            let start = |attempt| {
+                Box::pin(create_entry(client, fence, (name, value), claim, slot, ticket, attempt))
+                    as BoxFuture<_>
+            };
+            PendingAcquire::new(&session.names, owner, &self.runtime, start).outcome()
+        };
+        if let Some(slot) = claim.slot() {
+            // A migrating lock is identified by its owner ID on every cluster.
+            let slot = OpenSlot::new(&self.prefix, slot);
+            return enter(names::entry(&stem, claim.owner()), Some(slot)).await;
+        }
+        let name = session.names.take(&stem, claim.owner());
+        let entered = enter(name, None).await;
+        let is_settled = match &entered {
+            Ok(Entered::Queued { .. } | Entered::SessionOver | Entered::Busy(Effect::None)) => true,
+            Err(error) => error.effect() == Effect::None,
+            // The cleanup needs the name.
+            _ => false,
+        };
+        if is_settled {
+            // If the caller wasn't polled for a long time, a cleanup may already have taken the name.
+            match (&entered, session.names.settle(claim.owner())) {
+                (Ok(Entered::Busy(_)), Some(name)) => session.names.recycle(name),
+                (Ok(Entered::Queued { entry, .. }), None) => {
+                    entry.needs_condition.store(true, Ordering::Relaxed)
+                }
+                _ => {}
+            }
+        }
+        entered
+    }
+
+    /// Returns the value of a new entry: the holder's identity with the current time, or an empty string if the locker
+    /// has no name.
+    pub(super) fn holder_info(&self) -> String {
+        self.name.clone().map_or_else(String::new, |mut identity| {
+            identity.since = SystemTime::now();
+            identity.to_text()
+        })
+    }
 }
 
 /// An acquire in progress. If it is dropped after its request was sent, it continues on `runtime`.
-pub(crate) struct PendingAcquire<'a> {
+struct PendingAcquire<'a> {
     names: &'a NamePool,
     owner: OwnerId,
     runtime: &'a Handle,
@@ -52,7 +103,7 @@ pub(crate) struct PendingAcquire<'a> {
 }
 
 impl<'a> PendingAcquire<'a> {
-    pub(crate) fn new(
+    fn new(
         names: &'a NamePool,
         owner: OwnerId,
         runtime: &'a Handle,
@@ -63,7 +114,7 @@ impl<'a> PendingAcquire<'a> {
         Self { names, owner, runtime, attempt, request }
     }
 
-    pub(crate) async fn outcome(mut self) -> Outcome {
+    async fn outcome(mut self) -> Outcome {
         let outcome =
             self.request.as_mut().expect("the request is only taken after completion or on drop").await;
         self.request = None;
@@ -97,7 +148,7 @@ impl Drop for PendingAcquire<'_> {
 
 /// Puts the entry `name` with this `value` into its queue for `claim`. `ticket` is the start of the name of the claim's
 /// ticket.
-pub(crate) async fn enter(
+async fn create_entry(
     client: Arc<EtcdClient>,
     fence: Arc<Fence>,
     (name, value): (String, String),

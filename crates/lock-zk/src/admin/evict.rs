@@ -27,9 +27,12 @@ use rand::seq::SliceRandom;
 use zookeeper_client::{Client, CreateMode, Error as ZkError, MultiWriter, Stat};
 
 use crate::{
-    admin::{HeldNode, parse_ttl, with_ttl},
+    admin::HeldNode,
     client::connection::Connection,
-    protocol::names::{self, EVICTION_PREFIX},
+    protocol::{
+        names::{self, EVICTION_PREFIX},
+        node_data::{parse_ttl, with_ttl},
+    },
     store::ZkStore,
 };
 

@@ -1,12 +1,11 @@
 //! Finds out who holds a lock: the first node of its queue, or all readers ahead of the first writer.
 
-pub(crate) mod evict;
-pub(crate) mod list;
+mod evict;
+mod list;
 
 use std::{
     collections::HashMap,
-    sync::Arc,
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{Duration, UNIX_EPOCH},
 };
 
 use futures_util::future::{join_all, try_join_all};
@@ -16,13 +15,10 @@ use lock_core::{
 use zookeeper_client::{Client, Error as ZkError, Stat};
 
 use crate::{
-    client::{connection::Connection, session::Session},
-    protocol::{names::EntryName, permit_names::is_ticket, slot::foreign_node_error},
+    client::connection::Connection,
+    protocol::{names::EntryName, node_data::parse_ttl, permit_names::is_ticket, slot::foreign_node_error},
     store::ZkStore,
 };
-
-/// Precedes the session timeout in a node's data. The timeout is in milliseconds, and follows the holder's identity.
-const TTL_PREFIX: &str = "ttl ";
 
 /// A node whose claim holds a key, or the placeholder of such a node.
 pub(crate) struct HeldNode {
@@ -61,15 +57,6 @@ impl InspectAsync for ZkStore {
 }
 
 impl ZkStore {
-    /// Returns the data of a new, unsharded node: the holder's identity with the current time and the session timeout.
-    /// It is empty if the locker has no name.
-    pub(crate) fn holder_info(&self, session: &Session) -> Vec<u8> {
-        self.name.clone().map_or_else(Vec::new, |mut identity| {
-            identity.since = SystemTime::now();
-            with_ttl(identity.to_text(), session.granted()).into_bytes()
-        })
-    }
-
     /// Returns the first node of `queue`, or all nodes ahead of the first writer, and the number of nodes behind them.
     pub(crate) async fn holding(
         &self,
@@ -203,31 +190,5 @@ impl HeldNode {
     /// Returns whether this is the placeholder of an evicted holder. Earlier versions gave placeholders random names.
     pub(crate) fn is_evicted(&self) -> bool {
         self.name.is_placeholder() || Eviction::parse(&self.data).is_some()
-    }
-}
-
-pub(crate) fn with_ttl(data: String, timeout: Duration) -> String {
-    format!("{data}{TTL_PREFIX}{}\n", timeout.as_millis())
-}
-
-/// Returns the session timeout that is stored in a node's data, if any.
-pub(crate) fn parse_ttl(data: &str) -> Option<Duration> {
-    let millis = data.lines().find_map(|line| line.strip_prefix(TTL_PREFIX));
-    millis?.parse().ok().map(Duration::from_millis)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn node_data_contains_identity_and_ttl() {
-        let identity = Identity::here("billing").with_reason("ttl 7");
-        let data = with_ttl(identity.to_text(), Duration::from_secs(4));
-        assert_eq!(
-            (Identity::parse(&data), parse_ttl(&data)),
-            (Some(identity), Some(Duration::from_secs(4)))
-        );
-        assert_eq!(parse_ttl(""), None);
     }
 }

@@ -3,7 +3,7 @@
 pub(crate) mod admin_session;
 pub(crate) mod batch;
 pub(crate) mod connection;
-pub(crate) mod driver;
+mod driver;
 pub(crate) mod session;
 pub(crate) mod tick_time;
 pub(crate) mod tickets;

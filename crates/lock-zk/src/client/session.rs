@@ -11,7 +11,7 @@ use std::{
 
 use lock_core::{
     Key, LossReason, Result,
-    backend::{Batches, BootInstant, BoxFuture, LeaseTiming, Renewal, Unbatched, Validity, runtime_ended},
+    backend::{Batches, BootInstant, BoxFuture, LeaseTiming, Unbatched, Validity, runtime_ended},
 };
 use tokio::{
     sync::{Mutex, watch},
@@ -31,10 +31,10 @@ use crate::{
 
 /// A ZooKeeper session. If it is dropped, it expires on the servers after its timeout.
 pub struct Session {
-    ensemble: Arc<Ensemble>,
+    pub(crate) ensemble: Arc<Ensemble>,
     granted: Duration,
     /// How long the session is guaranteed to exist, as of the last quorum check.
-    validity: Arc<Validity>,
+    pub(crate) validity: Arc<Validity>,
     state: watch::Receiver<ConnectionState>,
     /// Batches the creation and deletion of nodes. Each session has its own, because a request belongs to one session.
     batches: Arc<Batches<Change, ChangeResult>>,
@@ -90,6 +90,11 @@ impl Session {
         self.validity.is_valid()
     }
 
+    /// Returns whether the session will never reconnect.
+    pub(crate) fn is_closed(&self) -> bool {
+        matches!(&*self.state.borrow(), ConnectionState::Closed(_))
+    }
+
     /// Returns the session's current connection. Waits if the session is reconnecting.
     pub(crate) async fn connection(&self) -> Result<Arc<Connection>> {
         let mut state = self.state.clone();
@@ -121,28 +126,6 @@ impl Session {
             Ok(result) => result,
             Err(_in_flight) => connection.check_quorum().await,
         }
-    }
-
-    /// Renews the session with a quorum check.
-    ///
-    /// Abandons the connection if quorum checks have had no response for too long. The server may have lost its leader,
-    /// even though it still responds to the client library.
-    pub(crate) async fn keep_alive(&self) -> Result<Renewal> {
-        let connection = match self.connection().await {
-            Err(_) if matches!(&*self.state.borrow(), ConnectionState::Closed(_)) => {
-                return Ok(Renewal::NotOwner);
-            }
-            connection => connection?,
-        };
-        let sent = BootInstant::now();
-        let connection_timeout = self.ensemble.connection_timeout(self.granted);
-        if connection.unresponsive_since().is_some_and(|since| sent.since(since) > connection_timeout) {
-            connection.mark_broken();
-        }
-        let result = connection.check_quorum().await;
-        result.map_err(|error| error::request_error(error, self.ensemble.target()))?;
-        self.validity.extend(sent.after(self.effective_ttl()));
-        Ok(Renewal::Extended(self.effective_ttl()))
     }
 
     pub(crate) fn ended(&self) -> BoxFuture<'static, ()> {

@@ -5,7 +5,6 @@ use lock_core::{
     backend::Effect,
     movable::{Marker, NotOpen, Slot},
 };
-use zookeeper_client::{Client, Error as ZkError};
 
 use crate::{
     client::connection::Connection,
@@ -37,19 +36,6 @@ impl ZkStore {
             Ok(marker) => NotOpen { slot, marker }.error(effect),
             Err(error) if effect == Effect::None => error.without_effect(),
             Err(error) => error,
-        }
-    }
-
-    /// Lists the children of `path`. A missing node has none.
-    pub(crate) async fn list(
-        &self,
-        connection: &Connection,
-        client: &Client,
-        path: &str,
-    ) -> Result<Vec<String>> {
-        match connection.response(client.list_children(path)).await {
-            Err(ZkError::NoNode) => Ok(Vec::new()),
-            names => names.map_err(|error| self.classify(error)),
         }
     }
 }

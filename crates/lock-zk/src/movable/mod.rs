@@ -1,56 +1,31 @@
 //! Shard migration. A slot's marker is the name of a node, and the copy of a held lock is a persistent node.
 
-pub(crate) mod markers;
+mod markers;
 mod text_node;
 
 use std::sync::Arc;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use lock_core::{
-    Error, FencingToken, Key, Locker, Options, Result,
-    backend::{Claim, Effect, Queued},
+    FencingToken, Key, Result,
+    backend::{Claim, Effect},
     movable::{Epoch, Marker, MovableQueue, OpenEpochs, Slot, SlotHold, SlotStore},
 };
 use zookeeper_client::{Client, CreateMode, Error as ZkError};
 
 use crate::{
-    Target, ZkLocker, ZkStore,
     client::{
         connection::{ANY_VERSION, Connection},
         session::Session,
     },
     protocol::{copy_names, names::EntryName, slot::foreign_node_error},
-    store::QueueEntry,
+    store::{ZkStore, entry::QueueEntry},
 };
 
 pub use self::text_node::TextNode;
 
 /// The maximum number of concurrent requests while listing or copying the locks of a slot.
 const MAX_IN_FLIGHT: usize = 128;
-
-impl ZkLocker {
-    /// Connects like [`connect`](Self::connect), but to one shard of a sharded lock space. A key is granted only while
-    /// its shard slot is open here. Applications use `lock-sharded` instead of calling this.
-    ///
-    /// # Errors
-    ///
-    /// As [`connect`](Self::connect).
-    ///
-    /// # Cancel safety
-    ///
-    /// As [`connect`](Self::connect).
-    pub async fn connect_movable<T>(target: T, options: Options) -> Result<Self>
-    where
-        T: TryInto<Target>,
-        Error: From<T::Error>,
-    {
-        let mut store = ZkStore::new(target.try_into()?, &options)?;
-        store.prefix = store.prefix.by_slot();
-        let queued = Queued::connect_movable(store, &options).await?;
-        queued.store().check_servers().await?;
-        Ok(Self(Locker::new(queued)))
-    }
-}
 
 impl ZkStore {
     /// Returns whether a key in `slot` may just have been denied because a migration has copied a held lock here.

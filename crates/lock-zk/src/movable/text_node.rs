@@ -7,8 +7,8 @@ use tokio::time;
 use zookeeper_client::{Client, CreateMode, Error as ZkError};
 
 use crate::{
-    Target,
     client::{Ensemble, connection::Connection},
+    config::Target,
     error,
 };
 

@@ -16,7 +16,7 @@ use crate::{
     admin::HeldNode,
     client::{connection::Connection, session::Session},
     protocol::{names, permit_names::Child},
-    store::{QueueEntry, ZkStore},
+    store::{ZkStore, entry::QueueEntry},
 };
 
 impl ZkStore {

@@ -9,17 +9,14 @@ mod markers;
 mod tickets;
 mod watch;
 
-use std::{convert::Infallible, sync::Arc};
+use std::convert::Infallible;
 
 use lock_core::{
     Error, ErrorKind, Result,
     backend::{BoxFuture, Effect, OwnerId, PermitMirror, PermitRecord, Semaphore, TicketStore, TicketsAdded},
 };
 
-use crate::{
-    client::{connection::Connection, session::Session},
-    store::ZkStore,
-};
+use crate::{client::session::Session, store::ZkStore};
 
 impl TicketStore<Session> for ZkStore {
     fn max_permits(&self) -> usize {

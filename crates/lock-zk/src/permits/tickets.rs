@@ -7,7 +7,7 @@ use lock_core::{
     Result,
     backend::{OwnerId, Semaphore},
 };
-use zookeeper_client::{Client, CreateMode, Error as ZkError};
+use zookeeper_client::{CreateMode, Error as ZkError};
 
 use crate::{
     client::{connection::Connection, session::Session, tickets::State},

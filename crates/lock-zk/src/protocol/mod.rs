@@ -2,5 +2,6 @@
 
 pub(crate) mod copy_names;
 pub(crate) mod names;
+pub(crate) mod node_data;
 pub(crate) mod permit_names;
 pub(crate) mod slot;

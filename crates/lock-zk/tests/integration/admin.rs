@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use lock_zk::lock_core::{Evict, HolderPage, Identity, LockHolder};
+use lock_zk::lock_core::{Evict, Identity, LockHolder};
 
 use crate::common::*;
 

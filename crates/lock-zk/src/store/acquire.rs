@@ -1,0 +1,181 @@
+//! Acquires a lock by adding a node to its queue.
+
+use std::{sync::Arc, time::SystemTime};
+
+use lock_core::{
+    Error, ErrorKind, FencingToken, Result,
+    backend::{Claim, Effect, Entered, Position},
+    movable::ExpectedSlot,
+};
+use zookeeper_client::{CreateMode, Error as ZkError};
+
+use crate::{
+    client::{
+        batch::{CreatedNode, NodeChange, Snapshot},
+        connection::Connection,
+        session::Session,
+    },
+    protocol::{
+        names::{self, EntryName},
+        node_data::with_ttl,
+        slot::OpenSlot,
+    },
+    store::{ZkStore, entry::QueueEntry},
+};
+
+impl ZkStore {
+    /// Adds `claim` to the queue of its key.
+    pub(crate) async fn enter_queue(
+        &self,
+        session: &Session,
+        connection: &Arc<Connection>,
+        claim: &Claim,
+    ) -> Result<Entered<QueueEntry>> {
+        let queue = self.prefix.queue(claim.key());
+        let slot = claim.slot();
+        // A migration adds copies of held locks to the queue until the slot opens. A claim that joins earlier could
+        // miss one, so the slot must have been seen open first.
+        if let Some(expected) = slot.filter(|expected| !expected.was_seen()) {
+            return self.slot_not_open(connection, expected).await;
+        }
+        let open = slot.map(|expected| OpenSlot::new(&self.prefix, expected));
+        let created = match self.create_and_list(session, connection, claim, &queue, open.as_ref()).await? {
+            Some(created) => Some(self.entry_for(connection, &queue, created, open).await?),
+            None => None,
+        };
+        let is_open = created.as_ref().is_some_and(|(_, _, snapshot)| snapshot.is_open);
+        if let Some(expected) = slot.filter(|_| !is_open) {
+            if let Some((entry, ..)) = created {
+                self.delete(connection, &entry.path()).await.map_err(|error| {
+                    let message =
+                        "joined a queue in a slot that was migrated, and cannot leave it immediately";
+                    Error::new(error.kind(), message).with_source(error)
+                })?;
+            }
+            return self.slot_not_open(connection, expected).await;
+        }
+        let (entry, token, Snapshot { children, .. }) =
+            created.expect("a node is created unless its slot is missing");
+        let position = entry.locate(&children)?;
+        if claim.waits() || position == Position::First {
+            return Ok(Entered::Queued { entry, token, position });
+        }
+        if let (Position::Behind(blocker), Some(permit)) = (&position, self.prefix.permit(claim.key())) {
+            self.blockers.add(permit, format!("{queue}/{}", blocker.name));
+        }
+        // A failed `try_lock` deletes its node immediately, because a later cleanup would delay the waiters behind it.
+        let deleted = self.delete(connection, &entry.path()).await;
+        Ok(Entered::Busy(if deleted.is_ok() { Effect::None } else { Effect::Possible }))
+    }
+
+    /// Appends a node to the queue, lists the queue, and checks that the slot is still open. Returns `None` if the
+    /// slot's node doesn't exist, because the slot was never open here.
+    async fn create_and_list(
+        &self,
+        session: &Session,
+        connection: &Arc<Connection>,
+        claim: &Claim,
+        queue: &str,
+        slot: Option<&OpenSlot>,
+    ) -> Result<Option<CreatedNode>> {
+        let client = connection.client().map_err(|error| self.classify(error))?;
+        let stem = names::stem(queue, claim);
+        let data: Vec<u8> = self.entry_data(session, slot);
+        let mut _in_flight = None;
+        if slot.is_none() && self.recent.contains(queue) {
+            let node =
+                || NodeChange::Create { stem: stem.clone(), data: data.clone(), queue: queue.to_owned() };
+            match session.change_batched(connection, claim.key(), node).await {
+                Ok(changed) => {
+                    self.recent.add(queue);
+                    return changed.map_err(|error| self.classify(error));
+                }
+                Err(in_flight) => _in_flight = Some(in_flight),
+            }
+        }
+        let ephemeral = CreateMode::EphemeralSequential.with_acls(self.ensemble.acls());
+        loop {
+            // The requests are pipelined. The server executes the requests of a connection in order.
+            let (created, listed, slot_check) = connection.send(|| {
+                let slot_check = || slot.map(|slot| slot.check_open(&client));
+                (client.create(&stem, &data, &ephemeral), client.list_children(queue), slot_check())
+            });
+            let (node, sequence) = match connection.response(created).await {
+                Ok(created) => created,
+                Err(ZkError::NoNode) if self.create_queue(connection, &client, queue).await? => continue,
+                Err(ZkError::NoNode) => return Ok(None),
+                Err(error) => return Err(self.classify(error)),
+            };
+            self.recent.add(queue);
+            let snapshot = async {
+                let children = connection.response(listed).await?;
+                let is_open = match slot_check {
+                    Some(slot_check) => connection.response(slot_check).await?,
+                    None => true,
+                };
+                Ok(Snapshot { zxid: node.czxid, children, is_open })
+            };
+            return Ok(Some(CreatedNode { path: format!("{stem}{sequence}"), snapshot: snapshot.await }));
+        }
+    }
+
+    /// Returns the entry for a new node, together with its fencing token and the state of its queue. If the node is
+    /// unusable, deletes it.
+    async fn entry_for(
+        &self,
+        connection: &Connection,
+        queue: &str,
+        created: CreatedNode,
+        slot: Option<OpenSlot>,
+    ) -> Result<(QueueEntry, FencingToken, Snapshot)> {
+        let CreatedNode { path, snapshot } = created;
+        let Some(name) = EntryName::parse(&path[queue.len() + 1..])? else {
+            let deleted = self.delete(connection, &path).await;
+            let message = "this lock's queue has run out of sequence numbers; it works again after it has \
+                           been empty, because ZooKeeper then deletes it";
+            let error = Error::new(ErrorKind::Unavailable, message);
+            return Err(if deleted.is_ok() { error.without_effect() } else { error });
+        };
+        let snapshot = match snapshot {
+            Ok(snapshot) => snapshot,
+            Err(error) => {
+                // A user who isn't allowed to list the queue couldn't find the node later to clean it up.
+                let deleted = self.delete(connection, &path).await;
+                let error = self.classify(error);
+                let message = "joined the lock's queue, but cannot read it";
+                let error = Error::new(error.kind(), message).with_source(error);
+                return Err(if deleted.is_ok() { error.without_effect() } else { error });
+            }
+        };
+        let token = u64::try_from(snapshot.zxid).map_err(|error| {
+            let message = "the server did not return the node's transaction ID; use ZooKeeper 3.5.3 or newer";
+            Error::new(ErrorKind::Unsupported, message).with_source(error)
+        })?;
+        Ok((QueueEntry::new(queue.to_owned(), name, slot), FencingToken::new(token), snapshot))
+    }
+
+    /// Returns the outcome for a claim that has no entry because its slot isn't open, including the slot's actual
+    /// marker.
+    async fn slot_not_open(
+        &self,
+        connection: &Connection,
+        expected: ExpectedSlot,
+    ) -> Result<Entered<QueueEntry>> {
+        let marker = self.read_marker(connection, expected.slot()).await.map_err(Error::without_effect)?;
+        Ok(Entered::NotOpen { marker, effect: Effect::None })
+    }
+
+    pub(super) fn entry_data(&self, session: &Session, slot: Option<&OpenSlot>) -> Vec<u8> {
+        // Earlier versions can't parse anything after the epoch in a sharded entry.
+        slot.map_or_else(|| self.holder_info(session), OpenSlot::data)
+    }
+
+    /// Returns the data of a new, unsharded node: the holder's identity with the current time and the session timeout.
+    /// It is empty if the locker has no name.
+    fn holder_info(&self, session: &Session) -> Vec<u8> {
+        self.name.clone().map_or_else(Vec::new, |mut identity| {
+            identity.since = SystemTime::now();
+            with_ttl(identity.to_text(), session.granted()).into_bytes()
+        })
+    }
+}
