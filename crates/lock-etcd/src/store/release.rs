@@ -2,92 +2,147 @@
 
 use std::sync::atomic::Ordering;
 
+use etcd_client::TxnResponse;
 use lock_core::{
     Error, ErrorKind, Key, Result,
-    backend::{Claim, Effect, Entered, Released},
+    backend::{Claim, Effect, Entered, OwnerId, Released},
 };
 use tokio::time;
 
 use crate::{
+    client::endpoints::Reply,
     error::Failure,
     protocol::{names, txn},
-    store::{EtcdStore, Session, entry::Entry},
+    store::{
+        EtcdStore, Session,
+        entry::{Attempt, Entry},
+    },
 };
 
+/// What is known about the entry of a claim.
+enum EntryState<'a> {
+    Created(&'a Entry),
+    /// There is no entry, and no request that could create one.
+    NeverCreated,
+    Unknown,
+}
+
+/// How to delete an entry so that no delayed request can recreate it, or delete the entry of another claim.
+#[derive(Clone, Copy)]
+enum Delete<'a> {
+    /// The claim has no entry, and never will.
+    NotNeeded,
+    /// The first deletion of an entry without delayed requests needs no condition. No other claim can get its name
+    /// until this deletion is confirmed and has no duplicate in flight.
+    Unconditional { name: &'a str },
+    /// A repeated deletion checks the create revision, because another claim may have the name by then. So does every
+    /// deletion in a sharded lock space, where a lock that was migrated away and back has the same name as before.
+    IfCreatedAt { name: &'a str, revision: i64 },
+    /// A delayed request could still create the entry, so the same transaction changes the session's fence.
+    ///
+    /// A request only creates an entry if it specifies the fence's current revision, so all delayed requests then fail.
+    /// The session's other claims fail too, learn the new revision, and retry. The create revision isn't checked,
+    /// because the name is never reused. `entry` is `None` if its creation was never confirmed.
+    WithFence { entry: Option<&'a Entry> },
+}
+
 impl EtcdStore {
-    pub(crate) async fn leave_queue(
+    /// Deletes the entry of `claim`. `entry` is `None` if the caller doesn't know whether one was created.
+    pub(super) async fn leave_queue(
         &self,
         session: &Session,
         claim: &Claim,
         entry: Option<&Entry>,
     ) -> Result<Released> {
         let owner = claim.owner();
-        let attempt = entry.is_none().then(|| session.names.cancelled_attempt(owner)).flatten();
-        let mut entry = entry;
-        if let Some(attempt) = &attempt {
-            // A server that answers does so soon. If it does not, the fence stops what may still come.
-            let timeout = self.timing.request_timeout() / 4;
-            match time::timeout(timeout, attempt.outcome.wait()).await {
-                Ok(Ok(Entered::Queued { entry: made, .. })) => {
-                    // An earlier undo, of a caller that was not polled for long, may have a late copy.
-                    made.needs_condition
-                        .fetch_or(session.names.pending_name(owner).is_none(), Ordering::Relaxed);
-                    entry = Some(made);
-                }
-                Ok(outcome) if created_nothing(outcome) => {
-                    // After a refusal that is no error, no deletion of the name is under way either.
-                    if let (Some(name), Ok(Entered::Busy(_))) = (session.names.settle(owner), outcome) {
-                        session.names.recycle(name);
-                    }
-                    return Ok(Released::NotOwner);
-                }
-                _ => {}
-            }
+        let cancelled = if entry.is_none() { session.names.cancelled_attempt(owner) } else { None };
+        let state = match &cancelled {
+            Some(attempt) => self.await_cancelled_acquire(session, owner, attempt).await,
+            None => entry.map_or(EntryState::Unknown, EntryState::Created),
+        };
+        let plan = plan_delete(state);
+        let released = self.execute(session, claim, plan).await?;
+        // An unconditional deletion doesn't settle the claim, because an acquire that completes has already done that.
+        if cancelled.is_some() && matches!(plan, Delete::Unconditional { .. }) {
+            session.names.settle(owner);
         }
-        if let Some(Entry { name, delayed_requests: Effect::None, needs_condition, .. }) = entry
-            && !needs_condition.swap(true, Ordering::Relaxed)
-        {
-            let left = self.delete_unconditionally(claim.key(), name, session).await?;
-            if attempt.is_some() {
-                session.names.settle(owner);
+        Ok(released)
+    }
+
+    /// Waits briefly for an acquire that continued in the background. If it created nothing, settles its claim.
+    async fn await_cancelled_acquire<'a>(
+        &self,
+        session: &Session,
+        owner: OwnerId,
+        attempt: &'a Attempt,
+    ) -> EntryState<'a> {
+        // A healthy server responds quickly. Otherwise, the fence will invalidate the request.
+        let timeout = self.timing.request_timeout() / 4;
+        match time::timeout(timeout, attempt.outcome.wait()).await {
+            Ok(Ok(Entered::Queued { entry, .. })) => {
+                // If the caller wasn't polled for a long time, an earlier cleanup may have a request in flight.
+                let is_settled = session.names.pending_name(owner).is_none();
+                entry.needs_condition.fetch_or(is_settled, Ordering::Relaxed);
+                EntryState::Created(entry)
             }
-            return Ok(left);
-        }
-        let reply = match entry {
-            Some(Entry { name, created, delayed_requests: Effect::None, .. }) => {
-                self.transact(|| txn::delete_if_created_at(name, *created)).await
-            }
-            _ => {
-                session.names.mark_fenced(owner);
-                let name =
-                    entry.map(|entry| entry.name.clone()).or_else(|| session.names.pending_name(owner));
-                let name = name.unwrap_or_else(|| names::entry(&self.prefix.stem(claim), owner));
-                let preserves_copies = claim.slot().is_some();
-                let leave =
-                    || txn::delete_and_fence(&name, &session.fence.name, session.lease, preserves_copies);
-                let fenced = self.transact(leave).await;
-                if !preserves_copies && fenced.result.as_ref().is_err_and(Failure::is_out_of_space) {
-                    // A full database still deletes, so the entry goes at once. The fence is changed when there is
-                    // space again.
-                    if self.client.delete_unbatched(&name).await.into_result()? {
-                        return Err(unfenced_release_error());
-                    }
+            Ok(outcome) if created_nothing(outcome) => {
+                // Unlike an error, `Busy` guarantees that no deletion of the name is in flight either.
+                if let (Some(name), Ok(Entered::Busy(_))) = (session.names.settle(owner), outcome) {
+                    session.names.recycle(name);
                 }
-                fenced
+                EntryState::NeverCreated
             }
+            _ => EntryState::Unknown,
+        }
+    }
+
+    async fn execute(&self, session: &Session, claim: &Claim, plan: Delete<'_>) -> Result<Released> {
+        let reply = match plan {
+            Delete::NotNeeded => return Ok(Released::NotOwner),
+            Delete::Unconditional { name } => {
+                return self.delete_unconditionally(claim.key(), name, session).await;
+            }
+            Delete::IfCreatedAt { name, revision } => {
+                self.transact(|| txn::delete_if_created_at(name, revision)).await
+            }
+            Delete::WithFence { entry } => self.delete_with_fence(session, claim, entry).await?,
         };
         if reply.result.as_ref().is_err_and(Failure::is_lease_not_found) {
             return Ok(Released::NotOwner);
         }
         let effect = reply.effect;
-        let left = txn::was_deleted(&reply.into_result()?);
-        session.names.settle(owner);
-        match (left, effect) {
+        let was_deleted = txn::was_deleted(&reply.into_result()?);
+        session.names.settle(claim.owner());
+        let is_unconfirmed = matches!(plan, Delete::WithFence { entry: None });
+        match (was_deleted, effect) {
             (true, _) => Ok(Released::Freed),
             (false, Effect::None) => Ok(Released::NotOwner),
-            (false, Effect::Possible) if entry.is_none() => Ok(Released::NotOwner),
+            (false, Effect::Possible) if is_unconfirmed => Ok(Released::NotOwner),
             (false, Effect::Possible) => Err(unknown_release_error()),
         }
+    }
+
+    async fn delete_with_fence(
+        &self,
+        session: &Session,
+        claim: &Claim,
+        entry: Option<&Entry>,
+    ) -> Result<Reply<TxnResponse>> {
+        let owner = claim.owner();
+        session.names.mark_fenced(owner);
+        let name = entry.map(|entry| entry.name.clone()).or_else(|| session.names.pending_name(owner));
+        let name = name.unwrap_or_else(|| names::entry(&self.prefix.stem(claim), owner));
+        let preserves_copies = claim.slot().is_some();
+        let delete = || txn::delete_and_fence(&name, &session.fence.name, session.lease, preserves_copies);
+        let reply = self.transact(delete).await;
+        if !preserves_copies && reply.result.as_ref().is_err_and(Failure::is_out_of_space) {
+            // A full database still accepts deletions, so delete the entry now. A retry changes the fence once there is
+            // space again.
+            if self.client.delete_unbatched(&name).await.into_result()? {
+                return Err(unfenced_release_error());
+            }
+        }
+        Ok(reply)
     }
 
     /// Deletes an entry for the first time, and recycles its name if no duplicate of the request can be in flight.
@@ -109,6 +164,23 @@ impl EtcdStore {
             (false, Effect::None) => Ok(Released::NotOwner),
             (false, Effect::Possible) => Err(unknown_release_error()),
         }
+    }
+}
+
+/// Chooses how to delete an entry. Returns [`Delete::Unconditional`] at most once for each entry.
+fn plan_delete(state: EntryState<'_>) -> Delete<'_> {
+    match state {
+        EntryState::NeverCreated => Delete::NotNeeded,
+        EntryState::Created(entry) if entry.delayed_requests == Effect::None => {
+            let needs_condition = entry.needs_condition.swap(true, Ordering::Relaxed);
+            if needs_condition {
+                Delete::IfCreatedAt { name: &entry.name, revision: entry.created }
+            } else {
+                Delete::Unconditional { name: &entry.name }
+            }
+        }
+        EntryState::Created(entry) => Delete::WithFence { entry: Some(entry) },
+        EntryState::Unknown => Delete::WithFence { entry: None },
     }
 }
 
