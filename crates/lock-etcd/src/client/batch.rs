@@ -9,20 +9,18 @@
 //! what its items read and write.
 
 use std::{
-    collections::HashMap,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use etcd_client::{DeleteOptions, Txn, TxnOp, TxnOpResponse};
 use lock_core::{
     Key,
-    backend::{Batches, Effect},
+    backend::{Batches, BootInstant, Effect, ExpiringMap},
 };
-use parking_lot::Mutex;
 use tokio::{runtime::Handle, time};
 
 use crate::{
@@ -58,22 +56,16 @@ const MAX_UNBATCHED: usize = 4;
 const DENIED_FOR: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub(crate) struct DeniedKeys(Mutex<HashMap<Key, Instant>>);
+pub(crate) struct DeniedKeys(ExpiringMap<Key, ()>);
 
 impl DeniedKeys {
     pub(crate) fn contains(&self, key: &Key) -> bool {
-        self.0.lock().get(key).is_some_and(is_recent)
+        self.0.contains_unexpired(key)
     }
 
     pub(crate) fn insert(&self, key: &Key) {
-        let mut keys = self.0.lock();
-        keys.retain(|_, denied| is_recent(denied));
-        keys.insert(key.clone(), Instant::now());
+        self.0.insert(key.clone(), (), BootInstant::now().after(DENIED_FOR));
     }
-}
-
-fn is_recent(denied: &Instant) -> bool {
-    denied.elapsed() < DENIED_FOR
 }
 
 /// Creates the batcher for `endpoints`. `unused_name` must not exist in etcd, and every locker must be allowed to write
