@@ -16,7 +16,7 @@ use etcd_client::{Compare, KeyValue, PutOptions, Txn, TxnOp};
 use futures_util::future::try_join_all;
 use lock_core::{
     Error, ErrorKind, Evict, Eviction, LockHolder, Result,
-    backend::{Effect, InspectAsync},
+    backend::{EVICTION_RETENTION, Effect, InspectAsync},
 };
 
 use crate::{
@@ -28,8 +28,6 @@ use crate::{
     },
     store::{EtcdStore, renew::renew_lease},
 };
-
-const KEPT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// The maximum number of readers in one transaction, and of concurrent requests for their leases.
 const CHUNK_SIZE: usize = 100;
@@ -70,7 +68,8 @@ impl EtcdStore {
         };
         let mut batches =
             entries.chunks(CHUNK_SIZE).map(|batch| batch.iter().map(evict).collect::<Vec<TxnOp>>());
-        let record_lease = self.grant_lease(whole_seconds(KEPT), Purpose::EvictionRecord).await?.id();
+        let record_lease =
+            self.grant_lease(whole_seconds(EVICTION_RETENTION), Purpose::EvictionRecord).await?.id();
         let record = self.prefix.eviction(&holder.key);
         let text = eviction.to_text();
         let mut first: Vec<TxnOp> = batches.next().unwrap_or_default();

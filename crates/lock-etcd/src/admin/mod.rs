@@ -2,12 +2,12 @@
 
 mod evict;
 
-use std::{collections::HashMap, slice, time::Duration};
+use std::{slice, time::Duration};
 
 use etcd_client::{GetOptions, KeyValue};
-use futures_util::future::join_all;
 use lock_core::{
-    Evict, Eviction, FencingToken, HolderPage, Identity, Key, LockHolder, Result, backend::InspectAsync,
+    Evict, Eviction, FencingToken, HolderPage, Identity, Key, LockHolder, Result,
+    backend::{InspectAsync, add_ticket_counts},
 };
 
 use crate::{
@@ -107,24 +107,11 @@ impl EtcdStore {
 
     /// Adds the tickets of each semaphore to the waiters of its permits. Skips a queue that can't be read.
     async fn count_tickets(&self, holders: &mut [LockHolder]) {
-        let mut semaphores: HashMap<(String, String), Vec<&mut LockHolder>> = HashMap::new();
-        for holder in holders {
-            if let Some(range) = self.prefix.tickets(&holder.key) {
-                semaphores.entry(range).or_default().push(holder);
-            }
-        }
-        let mut reads = Vec::new();
-        for ((start, end), permits) in semaphores {
-            reads.push(async move {
-                let options = GetOptions::new().with_range(end).with_count_only();
-                let Ok(found) = self.get(&start, options).await else { return };
-                let tickets = usize::try_from(found.count()).unwrap_or_default();
-                for permit in permits {
-                    permit.waiting = permit.waiting.map(|waiting: usize| waiting + tickets);
-                }
-            });
-        }
-        join_all(reads).await;
+        let count = |(start, end): (String, String)| async move {
+            let found = self.get(&start, GetOptions::new().with_range(end).with_count_only()).await.ok()?;
+            usize::try_from(found.count()).ok()
+        };
+        add_ticket_counts(holders, |key| self.prefix.tickets(key), count).await;
     }
 
     /// Returns the entries that hold `key`, oldest first, and the number of waiters.

@@ -28,7 +28,7 @@ use lock_core::{
     Error, FencingToken, Key, Options, Result,
     backend::{
         BoxFuture, Claim, Entered, Inspect, LeaseTiming, Position, Predecessor, QueueStore, Released,
-        Renewal, TicketStore, background_runtime,
+        Renewal, TicketStore, background_runtime, with_timeout,
     },
 };
 use tokio::{runtime::Handle, time};
@@ -112,8 +112,8 @@ impl EtcdStore {
         if identity.is_inspect_only {
             // No session will be opened, so only this reports wrong endpoints or credentials.
             let timeout = self.timing.request_timeout();
-            let response = time::timeout(timeout, self.get(&identity.name, GetOptions::new())).await;
-            response.unwrap_or_else(|_| Err(Error::no_response(timeout))).map_err(Error::without_effect)?;
+            let request = self.get(&identity.name, GetOptions::new());
+            with_timeout(timeout, request).await.map_err(Error::without_effect)?;
         }
         Ok(())
     }
@@ -121,8 +121,7 @@ impl EtcdStore {
     pub(crate) async fn queue(&self, key: &Key) -> Result<Vec<QueueEntry>> {
         let queue = self.prefix.queue(key);
         let request = self.get(&queue, txn::oldest_first().with_keys_only());
-        let timeout = self.timing.request_timeout();
-        let found = time::timeout(timeout, request).await.map_err(|_| Error::no_response(timeout))??;
+        let found = with_timeout(self.timing.request_timeout(), request).await?;
         let entry = |entry: &etcd_client::KeyValue| {
             let name: String = txn::name_of(entry);
             QueueEntry {

@@ -21,7 +21,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use futures_util::future::try_join_all;
 use lock_core::{
     Error, ErrorKind, Evict, Eviction, Key, LockHolder, Options, Result,
-    backend::{Effect, QueueStore},
+    backend::{EVICTION_RETENTION, Effect, QueueStore},
 };
 use rand::seq::SliceRandom;
 use zookeeper_client::{Client, CreateMode, Error as ZkError, MultiWriter, Stat};
@@ -41,8 +41,6 @@ const MAX_PRUNED: usize = 10;
 
 /// The largest number of nodes under the prefix that an eviction lists to find old records.
 const MAX_LISTED: i32 = 1_000;
-
-const KEPT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// The parameters of one eviction.
 #[derive(Clone, Copy)]
@@ -288,5 +286,5 @@ fn incomplete(error: Error) -> Error {
 /// Returns whether an eviction record has expired. `created` is in milliseconds since the Unix epoch.
 fn is_expired(created: i64) -> bool {
     let created = UNIX_EPOCH + Duration::from_millis(u64::try_from(created).unwrap_or_default());
-    SystemTime::now().duration_since(created).is_ok_and(|age| age > KEPT)
+    SystemTime::now().duration_since(created).is_ok_and(|age| age > EVICTION_RETENTION)
 }

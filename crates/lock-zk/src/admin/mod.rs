@@ -3,14 +3,12 @@
 mod evict;
 mod list;
 
-use std::{
-    collections::HashMap,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::time::{Duration, UNIX_EPOCH};
 
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::try_join_all;
 use lock_core::{
-    Evict, Eviction, FencingToken, HolderPage, Identity, Key, LockHolder, Result, backend::InspectAsync,
+    Evict, Eviction, FencingToken, HolderPage, Identity, Key, LockHolder, Result,
+    backend::{InspectAsync, add_ticket_counts},
 };
 use zookeeper_client::{Client, Error as ZkError, Stat};
 
@@ -149,23 +147,12 @@ impl ZkStore {
 
     /// Adds the tickets of each semaphore to the waiters of its permits. Skips a queue that can't be read.
     async fn count_tickets(&self, holders: &mut [LockHolder]) {
-        let mut semaphores: HashMap<String, Vec<&mut LockHolder>> = HashMap::new();
-        for holder in holders {
-            if let Some((semaphore, _)) = self.prefix.permit(&holder.key) {
-                semaphores.entry(semaphore).or_default().push(holder);
-            }
-        }
-        let mut reads = Vec::new();
-        for (semaphore, permits) in semaphores {
-            reads.push(async move {
-                let Some(children) = self.read_semaphore(&semaphore).await else { return };
-                let tickets = children.iter().filter(|child| is_ticket(child)).count();
-                for permit in permits {
-                    permit.waiting = permit.waiting.map(|waiting: usize| waiting + tickets);
-                }
-            });
-        }
-        join_all(reads).await;
+        let semaphore_of = |key: &Key| self.prefix.permit(key).map(|(semaphore, _)| semaphore);
+        let count = |semaphore: String| async move {
+            let children = self.read_semaphore(&semaphore).await?;
+            Some(children.iter().filter(|child| is_ticket(child)).count())
+        };
+        add_ticket_counts(holders, semaphore_of, count).await;
     }
 
     /// Lists the children of a semaphore's node. Unlike `admin_connection`, this doesn't renew the session, because the

@@ -2,8 +2,8 @@
 
 use std::{fmt, future::Future};
 
-use lock_core::{Error, ErrorKind, Options, Result};
-use tokio::time;
+use futures_util::TryFutureExt;
+use lock_core::{Error, ErrorKind, Options, Result, backend::with_timeout};
 use zookeeper_client::{Client, CreateMode, Error as ZkError};
 
 use crate::{
@@ -106,10 +106,10 @@ impl TextNode {
         connection: &Connection,
         request: impl Future<Output = Result<T, ZkError>> + Send,
     ) -> Result<T> {
-        let timeout = self.ensemble.timing().request_timeout();
-        let response = time::timeout(timeout, connection.drive_until(request)).await;
-        let response = response.map_err(|_| Error::no_response(timeout))?;
-        response.map_err(|error| error::request_error(error, self.ensemble.target()))
+        let response = connection
+            .drive_until(request)
+            .map_err(|error| error::request_error(error, self.ensemble.target()));
+        with_timeout(self.ensemble.timing().request_timeout(), response).await
     }
 }
 

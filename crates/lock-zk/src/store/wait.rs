@@ -9,8 +9,8 @@ use std::{future::pending, pin::pin, sync::Arc, time::Duration};
 
 use futures_util::future::maybe_done;
 use lock_core::{
-    Error, Result,
-    backend::{Effect, Position, Predecessor},
+    Result,
+    backend::{Effect, Position, Predecessor, with_timeout},
 };
 use tokio::time;
 use zookeeper_client::{Client, Error as ZkError};
@@ -80,8 +80,7 @@ impl ZkStore {
             *entry.watch.lock() = own_watch;
             Ok(position)
         };
-        let timeout = self.ensemble.timing().request_timeout();
-        time::timeout(timeout, read_position).await.map_err(|_| Error::no_response(timeout))?
+        with_timeout(self.ensemble.timing().request_timeout(), read_position).await
     }
 
     /// Returns `true` once a listing shows that no node other than `predecessor` is ahead of `entry`. Returns `false`
