@@ -24,7 +24,7 @@ use lock_core::{
     backend::{EVICTION_RETENTION, Effect, QueueStore},
 };
 use rand::seq::SliceRandom;
-use zookeeper_client::{Client, CreateMode, Error as ZkError, MultiWriter, Stat};
+use zookeeper_client::{Client, CreateMode, Error as ZkError, MultiWriter};
 
 use crate::{
     admin::HeldNode,
@@ -233,21 +233,15 @@ impl ZkStore {
         client: &Client,
         key: &Key,
     ) -> Result<Option<Eviction>> {
-        match connection.response(client.get_data(&self.prefix.eviction(key))).await {
-            Ok((text, stat)) if !is_expired(stat.ctime) => {
-                Ok(Eviction::parse(&String::from_utf8_lossy(&text)))
-            }
-            Ok(_) | Err(ZkError::NoNode) => Ok(None),
-            Err(error) => Err(self.classify(error)),
-        }
+        let record = self.get(connection, client, &self.prefix.eviction(key)).await?;
+        Ok(record.filter(|(_, stat)| !is_expired(stat.ctime)).and_then(|(text, _)| Eviction::parse(&text)))
     }
 
     /// Deletes a few expired eviction records other than `own`, because ZooKeeper has no TTL nodes by default. Finding
     /// them lists every node under the prefix, so this is skipped while there are many.
     async fn prune_evictions(&self, connection: &Connection, client: &Client, own: &str) -> Result<()> {
         let prefix: &str = self.prefix.path();
-        let stat: Option<Stat> =
-            connection.response(client.check_stat(prefix)).await.map_err(|error| self.classify(error))?;
+        let stat = self.stat(connection, client, prefix).await?;
         if stat.is_none_or(|stat| stat.num_children > MAX_LISTED) {
             return Ok(());
         }

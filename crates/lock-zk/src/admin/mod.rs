@@ -10,7 +10,7 @@ use lock_core::{
     Evict, Eviction, FencingToken, HolderPage, Identity, Key, LockHolder, Result,
     backend::{InspectAsync, add_ticket_counts},
 };
-use zookeeper_client::{Client, Error as ZkError, Stat};
+use zookeeper_client::{Client, Stat};
 
 use crate::{
     client::connection::Connection,
@@ -82,13 +82,8 @@ impl ZkStore {
         queue: &str,
         name: EntryName,
     ) -> Result<Option<HeldNode>> {
-        match connection.response(client.get_data(&format!("{queue}/{}", name.as_str()))).await {
-            Ok((data, stat)) => {
-                Ok(Some(HeldNode { name, data: String::from_utf8_lossy(&data).into_owned(), stat }))
-            }
-            Err(ZkError::NoNode) => Ok(None),
-            Err(error) => Err(self.classify(error)),
-        }
+        let node = self.get(connection, client, &format!("{queue}/{}", name.as_str())).await?;
+        Ok(node.map(|(data, stat)| HeldNode { name, data, stat }))
     }
 
     /// Returns the holder of the key of `queue`, or its oldest reader. Starts again if that client releases the lock

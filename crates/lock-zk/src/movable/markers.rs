@@ -14,7 +14,7 @@ use crate::{
 
 impl ZkStore {
     pub(crate) async fn read_markers(&self, connection: &Connection) -> Result<Vec<(Slot, Marker)>> {
-        let client = connection.client().map_err(|error| self.classify(error))?;
+        let client = self.client(connection)?;
         let names = self.list(connection, &client, &self.prefix.markers()).await?;
         let parse = |name: &String| {
             let (slot, fields) = name.split_once(FIELD_SEPARATOR)?;

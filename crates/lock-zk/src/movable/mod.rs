@@ -45,8 +45,8 @@ impl ZkStore {
         let Some((_, seal)) = self.read_markers(connection).await?.into_iter().find(is_seal) else {
             return Ok(None);
         };
-        let node = connection.response(client.check_stat(&self.prefix.marker(slot, &seal))).await;
-        Ok(node.map_err(|error| self.classify(error))?.map(|node| node.czxid))
+        let node = self.stat(connection, client, &self.prefix.marker(slot, &seal)).await?;
+        Ok(node.map(|node| node.czxid))
     }
 
     /// Returns the entries of a queue that may hold its lock. An entry that was created after the slot was `sealed`
@@ -77,16 +77,13 @@ impl ZkStore {
                 return migrated.iter().map(hold).collect();
             };
             let path = format!("{queue}/{}", first.as_str());
-            match connection.response(client.get_data(&path)).await {
-                Ok((_, node)) if sealed.is_some_and(|sealed| node.czxid > sealed) => return Ok(Vec::new()),
-                Ok((data, node)) => {
-                    let token = token_of(&first, &String::from_utf8_lossy(&data), node.czxid);
-                    let (owner, token) = first.owner().zip(token).ok_or_else(|| foreign_node_error(&path))?;
-                    return Ok(vec![SlotHold { key, owner, token, copy: None }]);
-                }
-                Err(ZkError::NoNode) => {}
-                Err(error) => return Err(self.classify(error)),
+            let Some((data, node)) = self.get(connection, client, &path).await? else { continue };
+            if sealed.is_some_and(|sealed| node.czxid > sealed) {
+                return Ok(Vec::new());
             }
+            let token = token_of(&first, &data, node.czxid);
+            let (owner, token) = first.owner().zip(token).ok_or_else(|| foreign_node_error(&path))?;
+            return Ok(vec![SlotHold { key, owner, token, copy: None }]);
         }
     }
 
@@ -134,13 +131,8 @@ impl SlotStore for ZkStore {
         let (connection, client) = self.admin_connection().await?;
         let path = self.prefix.identity();
         loop {
-            match connection.response(client.get_data(&path)).await {
-                Ok((id, _)) => {
-                    let id = String::from_utf8_lossy(&id).into_owned();
-                    return Ok(format!("ZooKeeper ensemble {id}, prefix {}", self.prefix.slots()));
-                }
-                Err(ZkError::NoNode) => {}
-                Err(error) => return Err(self.classify(error)),
+            if let Some((id, _)) = self.get(&connection, &client, &path).await? {
+                return Ok(format!("ZooKeeper ensemble {id}, prefix {}", self.prefix.slots()));
             }
             let persistent = CreateMode::Persistent.with_acls(self.ensemble.acls());
             let id = format!("{:032x}", rand::random::<u128>());
@@ -205,8 +197,7 @@ impl SlotStore for ZkStore {
     async fn put_copies(&self, slot: Slot, preparing: &Marker, copies: &[SlotHold]) -> Result<bool> {
         let (connection, client) = self.admin_connection().await?;
         let preparing = &self.prefix.marker(slot, preparing);
-        let is_preparing = connection.response(client.check_stat(preparing)).await;
-        if is_preparing.map_err(|error| self.classify(error))?.is_none() {
+        if self.stat(&connection, &client, preparing).await?.is_none() {
             return Ok(false);
         }
         let (connection, client) = (&connection, &client);
@@ -255,7 +246,7 @@ impl MovableQueue for ZkStore {
         let queue = self.prefix.queue(claim.key());
         let open = self.prefix.marker(slot, &Marker::Open { epoch });
         let connection = session.connection().await?;
-        let client = connection.client().map_err(|error| self.classify(error))?;
+        let client = self.client(&connection)?;
         let ephemeral = CreateMode::Ephemeral.with_acls(self.ensemble.acls());
         // The name contains the session ID, so that a delayed request can't move the lock back into an older session.
         let name = EntryName::adopted(owner, connection.session().id().0, token);
@@ -264,8 +255,7 @@ impl MovableQueue for ZkStore {
             connection.check_quorum().await.map_err(|error| self.classify(error))?;
             let nodes = self.list(&connection, &client, &entry.queue).await?;
             let Some(found) = nodes.iter().find(|node| copy_names::is_migrated(node, owner)) else {
-                let is_open = connection.response(client.check_stat(&open)).await;
-                return match is_open.map_err(|error| self.classify(error))? {
+                return match self.stat(&connection, &client, &open).await? {
                     Some(_) => Ok(None),
                     None => Err(self.not_open(&connection, slot, Effect::None).await),
                 };

@@ -56,7 +56,7 @@ impl ZkStore {
     }
 
     async fn mark(&self, connection: &Connection, marker: &str) -> Result<()> {
-        let client = connection.client().map_err(|error| self.classify(error))?;
+        let client = self.client(connection)?;
         let ephemeral = CreateMode::Ephemeral.with_acls(self.ensemble.acls());
         let (parent, _) = marker.rsplit_once('/').expect("a marker is under the node of its semaphore");
         loop {

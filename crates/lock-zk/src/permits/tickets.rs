@@ -27,7 +27,7 @@ impl ZkStore {
         semaphore: &Semaphore,
         ids: &[OwnerId],
     ) -> Result<()> {
-        let client = connection.client().map_err(|error| self.classify(error))?;
+        let client = self.client(connection)?;
         let parent: String = self.prefix.semaphore(semaphore.name());
         let mut missing: Vec<(OwnerId, String)> =
             ids.iter().map(|id| (*id, ticket_stem(&parent, *id, semaphore.count()))).collect();
@@ -100,7 +100,7 @@ impl ZkStore {
         ids: &[OwnerId],
     ) -> Result<Vec<String>> {
         session.check_quorum_batched(connection).await.map_err(|error| self.classify(error))?;
-        let client = connection.client().map_err(|error| self.classify(error))?;
+        let client = self.client(connection)?;
         let mut names: Vec<String> = self.list(connection, &client, parent).await?;
         names
             .retain(|name| matches!(Child::parse(name), Some(Child::Ticket { id, .. }) if ids.contains(&id)));

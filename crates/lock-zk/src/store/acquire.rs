@@ -78,7 +78,7 @@ impl ZkStore {
         queue: &str,
         slot: Option<&OpenSlot>,
     ) -> Result<Option<CreatedNode>> {
-        let client = connection.client().map_err(|error| self.classify(error))?;
+        let client = self.client(connection)?;
         let stem = names::stem(queue, claim);
         let data: Vec<u8> = self.entry_data(session, slot);
         let mut _in_flight = None;

@@ -9,6 +9,7 @@ pub(crate) mod entry;
 mod recent_queues;
 mod release;
 mod renew;
+mod requests;
 mod run_history;
 mod wait;
 
@@ -118,7 +119,7 @@ impl ZkStore {
 
     async fn read_format(&self, session: &Session) -> Result<()> {
         let connection = session.connection().await?;
-        let client = connection.client().map_err(|error| self.classify(error))?;
+        let client = self.client(&connection)?;
         match connection.response(client.get_data(self.prefix.path())).await {
             Ok((data, _)) => {
                 names::check_format(&data).map_err(|error| error.with_server(self.ensemble.addresses()))
@@ -136,29 +137,12 @@ impl ZkStore {
         }
     }
 
-    pub(crate) fn classify(&self, error: ZkError) -> Error {
-        error::request_error(error, self.ensemble.target())
-    }
-
-    /// Lists the children of `path`. A missing node has none.
-    pub(crate) async fn list(
-        &self,
-        connection: &Connection,
-        client: &Client,
-        path: &str,
-    ) -> Result<Vec<String>> {
-        match connection.response(client.list_children(path)).await {
-            Err(ZkError::NoNode) => Ok(Vec::new()),
-            names => names.map_err(|error| self.classify(error)),
-        }
-    }
-
     /// Returns a connection of the admin session, on which reads see every transaction from before the call.
     pub(crate) async fn admin_connection(&self) -> Result<(Arc<Connection>, Arc<Client>)> {
         let session = self.admin_session.get(&self.ensemble).await?;
         session.keep_alive().await?;
         let connection = session.connection().await?;
-        let client = connection.client().map_err(|error| self.classify(error))?;
+        let client = self.client(&connection)?;
         Ok((connection, client))
     }
 }

@@ -6,7 +6,6 @@ use lock_core::{
     Key, Result,
     backend::{Claim, Released},
 };
-use zookeeper_client::Error as ZkError;
 
 use crate::{
     client::{batch::NodeChange, connection::Connection, session::Session},
@@ -48,11 +47,8 @@ impl ZkStore {
     ) -> Result<Released> {
         let queue = self.prefix.queue(claim.key());
         session.check_quorum_batched(connection).await.map_err(|error| self.classify(error))?;
-        let client = connection.client().map_err(|error| self.classify(error))?;
-        let children = match connection.response(client.list_children(&queue)).await {
-            Err(ZkError::NoNode) => return Ok(Released::NotOwner),
-            children => children.map_err(|error| self.classify(error))?,
-        };
+        let client = self.client(connection)?;
+        let children = self.list(connection, &client, &queue).await?;
         let mut released = Released::NotOwner;
         for child in children.iter().filter(|child| names::is_created_by(child, claim.owner())) {
             let path = format!("{queue}/{child}");
@@ -72,15 +68,6 @@ impl ZkStore {
         match session.change_batched(connection, key, || NodeChange::Delete(path.clone())).await {
             Ok(deleted) => deleted.map(|_| Released::Freed).map_err(|error| self.classify(error)),
             Err(_in_flight) => self.delete(connection, &path).await,
-        }
-    }
-
-    pub(crate) async fn delete(&self, connection: &Connection, path: &str) -> Result<Released> {
-        let client = connection.client().map_err(|error| self.classify(error))?;
-        match connection.response(connection.send(|| client.delete(path, None))).await {
-            Ok(()) => Ok(Released::Freed),
-            Err(ZkError::NoNode) => Ok(Released::NotOwner),
-            Err(error) => Err(self.classify(error)),
         }
     }
 }

@@ -58,11 +58,7 @@ impl ZkStore {
         // shows every earlier transaction. `Connection::check_quorum` can't be used here: if the caller dropped this
         // future, the connection would count as unresponsive, and be abandoned.
         connection.check(&record, ANY_VERSION).await.map_err(|error| self.classify(error))?;
-        let client = connection.client().map_err(|error| self.classify(error))?;
-        match connection.response(client.get_data(&record)).await {
-            Ok((text, _)) => Ok(Some(String::from_utf8_lossy(&text).into_owned())),
-            Err(ZkError::NoNode) => Ok(None),
-            Err(error) => Err(self.classify(error)),
-        }
+        let client = self.client(connection)?;
+        Ok(self.get(connection, &client, &record).await?.map(|(text, _)| text))
     }
 }

@@ -54,15 +54,12 @@ impl ZkStore {
             WaitOutcome::NotEphemeral => return Err(error::not_ephemeral(&path)),
         };
         let read_position = async {
-            let client = connection.client().map_err(|error| self.classify(error))?;
+            let client = self.client(&connection)?;
             // If the deleted predecessor was first, the entry is first now, and no listing is needed.
             let position = if own_watch.is_some() && is_second {
                 Position::First
             } else {
-                match connection.response(client.list_children(&entry.queue)).await {
-                    Err(ZkError::NoNode) => Position::Gone,
-                    children => entry.locate(&children.map_err(|error| self.classify(error))?)?,
-                }
+                entry.locate(&self.list(&connection, &client, &entry.queue).await?)?
             };
             // A slot only opens once per epoch. If it is open now, it was also open when the entry reached the front.
             let is_first = position == Position::First;
