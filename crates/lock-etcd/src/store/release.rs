@@ -86,7 +86,7 @@ impl EtcdStore {
                 EntryState::Created(entry)
             }
             Ok(outcome) if created_nothing(outcome) => {
-                // Unlike an error, `Busy` guarantees that no deletion of the name is in flight either.
+                // After a `Busy` response, no deletion of the name is in flight either.
                 if let (Some(name), Ok(Entered::Busy(_))) = (session.names.settle(owner), outcome) {
                     session.names.recycle(name);
                 }

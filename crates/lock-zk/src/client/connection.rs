@@ -161,7 +161,7 @@ impl Connection {
     pub(crate) async fn deleted(&self, path: &str) -> Result<(), ZkError> {
         let client = self.client()?;
         loop {
-            // Boxed, because each hold has a watch, and a future reserves room for everything that it ever awaits.
+            // Boxed because every held lock has a watch, and a future reserves space for everything that it awaits.
             let (node, watch) = Box::pin(self.response(client.check_and_watch_stat(path))).await?;
             let changed = Box::pin(watch.changed());
             if node.is_none() || self.fired(changed).await? == EventType::NodeDeleted {

@@ -167,8 +167,8 @@ impl Ensemble {
         let timeout = self.timing.request_timeout();
         let deadline = Instant::now() + timeout;
         let opened = time::timeout_at(deadline, self.open_anywhere(requested)).await;
-        // The client library gives up soon after the limit. On a busy machine, its error may arrive before the timeout
-        // fires.
+        // The client library's own timeout expires shortly after this one. On a busy machine, its error may arrive
+        // first.
         let opened = opened.ok().filter(|opened| opened.is_ok() || Instant::now() < deadline);
         let opened = opened.unwrap_or_else(|| Err(error::connect_timeout(timeout)));
         opened.map_err(|error| error.with_server(self.addresses()))

@@ -1,4 +1,4 @@
-//! Waits for a lock by watching the node directly ahead in its queue.
+//! Waits for a lock by watching the node directly ahead in its queue, and detects the loss of a claim's own node.
 //!
 //! A waiter that knows that it is second acquires the lock as soon as it is notified of the predecessor's deletion. Any
 //! other waiter must then list the queue, because the predecessor may have left without holding the lock, and that adds
