@@ -37,7 +37,7 @@ pub trait Register: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// The request failed. Only use [`without_effect`](lock_core::Error::without_effect) if no copy of it has been or
+    /// The request failed. Only use [`without_effect`](lock_core::backend#errors) if no copy of it has been or
     /// will be applied.
     fn write(
         &self,

@@ -35,6 +35,7 @@ impl SetnxLocker {
     /// # Cancel safety
     ///
     /// Cancel safe.
+    #[doc(hidden)]
     pub async fn connect_movable<T>(target: T, options: Options) -> Result<Self>
     where
         T: TryInto<Target>,
