@@ -41,8 +41,8 @@ const SKIPPED_TESTS: &str = "skipped tests";
 /// other packages and the features make most dependencies the same as in [`artifacts::ALL`], so they aren't rebuilt.
 const WITHOUT_TLS: &str = "test -p lock-etcd -p lock-postgres -p lock-zk -p lock-bench -p lockctl -p shop \
     --no-default-features --features lock-core/movable,lock-core/serde,lockctl/s3,tokio/test-util \
-    --lib --test integration -- what_is_missing_is_named a_build_without_tls_says_what_is_missing \
-    what_is_no_server_is_named";
+    --lib --test integration -- error_explains_why_an_endpoint_is_invalid \
+    a_build_without_tls_reports_the_missing_feature connect_error_identifies_an_unusable_server";
 
 /// The same for `lock-redis`. It reuses the simulation's build, because `lock-bench` enables TLS in the Redis client.
 const REDIS_WITHOUT_TLS: &str =
