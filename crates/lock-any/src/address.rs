@@ -172,7 +172,7 @@ impl Address {
             }
             #[cfg(feature = "etcd")]
             "etcd" => {
-                let (login, endpoints) = crate::login::take(rest.trim_start_matches('/'), password)?;
+                let (login, endpoints) = crate::credentials::take(rest.trim_start_matches('/'), password)?;
                 let target = lock_etcd::Target::new([endpoints])?;
                 Ok(Self::Etcd(match login {
                     Some(login) => target.with_user(login.user, login.password),
@@ -181,7 +181,7 @@ impl Address {
             }
             #[cfg(feature = "zk")]
             "zk" | "zookeeper" => {
-                let (login, servers) = crate::login::take(rest.trim_start_matches('/'), password)?;
+                let (login, servers) = crate::credentials::take(rest.trim_start_matches('/'), password)?;
                 let target = lock_zk::Target::new(&servers)?;
                 Ok(Self::Zk(match login {
                     Some(login) => target.with_digest(&login.user, &login.password),
@@ -340,12 +340,12 @@ fn bucket(url: &str, password: Option<&str>) -> Result<lock_object::Target> {
              s3://ACCESS_KEY_ID@bucket",
         ));
     }
-    lock_object::Target::new(&crate::login::put(url, password)?)
+    lock_object::Target::new(&crate::credentials::put(url, password)?)
 }
 
 #[cfg(any(feature = "setnx", feature = "redlock"))]
 fn with(address: &str, password: Option<&str>) -> Result<String> {
-    password.map_or_else(|| Ok(address.to_owned()), |password| crate::login::put(address, password))
+    password.map_or_else(|| Ok(address.to_owned()), |password| crate::credentials::put(address, password))
 }
 
 /// Splits a list wherever another address begins, not at each comma, since a password may have a comma.

@@ -3,7 +3,7 @@
 
 mod address;
 #[allow(dead_code, reason = "each kind of server needs a part of it")]
-mod login;
+mod credentials;
 mod schemes;
 mod text;
 
