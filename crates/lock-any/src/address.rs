@@ -1,4 +1,4 @@
-//! One grammar for the addresses of all kinds of servers.
+//! Parses the URLs of all backends, and connects to the backend that a URL selects.
 
 use std::{fmt, str::FromStr};
 
@@ -8,7 +8,7 @@ use crate::schemes::{self, Scheme};
 
 macro_rules! scheme {
     ($start:literal, $feature:literal, $examples:expr) => {
-        Scheme { start: $start, feature: $feature, is_built: cfg!(feature = $feature), examples: $examples }
+        Scheme { start: $start, feature: $feature, is_enabled: cfg!(feature = $feature), examples: $examples }
     };
 }
 
@@ -33,7 +33,7 @@ const SCHEMES: &[Scheme] = &[
 // For the help of `lockctl`: it may change with any version.
 #[doc(hidden)]
 pub fn server_examples() -> impl Iterator<Item = &'static str> {
-    SCHEMES.iter().filter(|scheme| scheme.is_built).flat_map(|scheme| scheme.examples).copied()
+    SCHEMES.iter().filter(|scheme| scheme.is_enabled).flat_map(|scheme| scheme.examples).copied()
 }
 
 /// A parsed URL that selects a backend, its servers and the credentials. Parsing doesn't connect to anything.
@@ -75,7 +75,7 @@ pub fn server_examples() -> impl Iterator<Item = &'static str> {
 #[non_exhaustive]
 #[allow(
     clippy::large_enum_variant,
-    reason = "a program has few addresses, and with some features their sizes differ"
+    reason = "an application has few addresses, and the variants differ in size with some features"
 )]
 pub enum Address {
     /// A single Redis server.
@@ -115,7 +115,7 @@ impl Address {
     /// [`ErrorKind::InvalidInput`] if the URL is malformed. [`ErrorKind::Unsupported`] if the scheme is missing or
     /// unknown, or if the Cargo feature for its backend is not enabled.
     pub fn new(text: &str) -> Result<Self> {
-        Self::read(text, None)
+        Self::parse(text, None)
     }
 
     /// Parses a URL and adds `password` to it, so that you can store the password separately. With Redlock, all servers
@@ -126,84 +126,88 @@ impl Address {
     /// The same as for [`new`](Self::new). Also returns [`ErrorKind::InvalidInput`] if the URL already has a password,
     /// or if it has no username and the backend requires one.
     pub fn with_password(text: &str, password: &str) -> Result<Self> {
-        Self::read(text, Some(password))
+        Self::parse(text, Some(password))
     }
 
-    fn read(pasted: &str, password: Option<&str>) -> Result<Self> {
-        let text: &str = pasted.trim_matches(is_wrapping);
+    fn parse(input: &str, password: Option<&str>) -> Result<Self> {
+        let text = input.trim_matches(is_wrapping);
         if schemes::is_postgres(text) {
             #[cfg(feature = "postgres")]
-            return lock_postgres::Target::from_address(pasted, password).map(Self::Postgres);
+            return lock_postgres::Target::from_address(input, password).map(Self::Postgres);
             #[cfg(not(feature = "postgres"))]
             return Err(schemes::unknown(SCHEMES, Some("postgres")));
         }
-        let address: Self = Self::read_url(text, password)?;
+        let address = Self::parse_url(text, password)?;
         // In `zk://host?password=secret`, the password would become part of the host name, which messages show.
-        let shown: String = address.to_string().to_ascii_lowercase();
-        if !shown.starts_with("file:") && ["password=", "pass=", "pwd="].iter().any(|key| shown.contains(key))
+        let displayed = address.to_string().to_ascii_lowercase();
+        if !displayed.starts_with("file:")
+            && ["password=", "pass=", "pwd="].iter().any(|key| displayed.contains(key))
         {
-            return Err(refused(
+            return Err(invalid_input(
                 "the password is in the wrong place; put it before the host, as in user:password@host",
             ));
         }
         Ok(address)
     }
 
-    #[allow(unused_variables, reason = "a lock of one process needs no login")]
-    fn read_url(text: &str, password: Option<&str>) -> Result<Self> {
+    #[allow(unused_variables, reason = "the in-process backend doesn't use a password")]
+    fn parse_url(text: &str, password: Option<&str>) -> Result<Self> {
         let Some((scheme, rest)) = text.split_once(':') else { return Err(schemes::unknown(SCHEMES, None)) };
         let scheme = scheme.to_ascii_lowercase();
         match &*scheme {
             #[cfg(feature = "setnx")]
             "redis" | "rediss" | "valkey" | "valkeys" | "unix" | "redis+unix" | "valkey+unix" => {
                 if rest.contains("://") {
-                    return Err(refused(
+                    return Err(invalid_input(
                         "expected one Redis URL, but got a list of URLs; for Redlock on independent servers, \
                          use redlock:redis://a,redis://b,redis://c",
                     ));
                 }
-                Ok(Self::Redis((&with(text, password)?).try_into()?))
+                Ok(Self::Redis((&with_optional_password(text, password)?).try_into()?))
             }
             #[cfg(feature = "redlock")]
             "redlock" => {
-                let servers =
-                    each_redis(rest)?.into_iter().map(|server| (&with(server, password)?).try_into());
+                let servers = split_redis_urls(rest)?
+                    .into_iter()
+                    .map(|server| (&with_optional_password(server, password)?).try_into());
                 Ok(Self::Redlock(servers.collect::<Result<_>>()?))
             }
             #[cfg(feature = "etcd")]
             "etcd" => {
-                let (login, endpoints) = crate::credentials::take(rest.trim_start_matches('/'), password)?;
+                let (credentials, endpoints) =
+                    crate::credentials::split_credentials(rest.trim_start_matches('/'), password)?;
                 let target = lock_etcd::Target::new([endpoints])?;
-                Ok(Self::Etcd(match login {
-                    Some(login) => target.with_user(login.user, login.password),
+                Ok(Self::Etcd(match credentials {
+                    Some(credentials) => target.with_user(credentials.user, credentials.password),
                     None => target,
                 }))
             }
             #[cfg(feature = "zk")]
             "zk" | "zookeeper" => {
-                let (login, servers) = crate::credentials::take(rest.trim_start_matches('/'), password)?;
+                let (credentials, servers) =
+                    crate::credentials::split_credentials(rest.trim_start_matches('/'), password)?;
                 let target = lock_zk::Target::new(&servers)?;
-                Ok(Self::Zk(match login {
-                    Some(login) => target.with_digest(&login.user, &login.password),
+                Ok(Self::Zk(match credentials {
+                    Some(credentials) => target.with_digest(&credentials.user, &credentials.password),
                     None => target,
                 }))
             }
             #[cfg(feature = "kube")]
-            "kube" if password.is_some() => Err(refused(
+            "kube" if password.is_some() => Err(invalid_input(
                 "Kubernetes doesn't use a password; remove it, and pass a token with token-file= in the URL",
             )),
             #[cfg(feature = "kube")]
             "kube" => text.parse().map(Self::Kube),
             #[cfg(feature = "s3")]
-            "s3" => bucket(text, password).map(Self::S3),
+            "s3" => parse_s3_url(text, password).map(Self::S3),
             #[cfg(feature = "file")]
-            "file" if password.is_some() => Err(refused("file locks don't use a password; remove it")),
+            "file" if password.is_some() => Err(invalid_input("file locks don't use a password; remove it")),
             #[cfg(feature = "file")]
-            "file" => directory(rest).map(Self::File),
+            "file" => parse_directory(rest).map(Self::File),
             #[cfg(feature = "local")]
             "local" if rest.is_empty() => Ok(Self::Local),
             #[cfg(feature = "local")]
-            "local" => Err(refused(
+            "local" => Err(invalid_input(
                 "the URL local: takes no host or path, because its locks exist only in this process",
             )),
             _ => Err(schemes::unknown(SCHEMES, Some(&scheme))),
@@ -257,7 +261,7 @@ impl Address {
     // For `lockctl --verbose`: it may change with any version.
     #[doc(hidden)]
     pub async fn connect_and_locate(self, options: Options) -> Result<(AnyLocker, String)> {
-        let location: String = match &self {
+        let location = match &self {
             #[cfg(feature = "kube")]
             Self::Kube(target) => {
                 let locks = lock_kube::KubeLocker::connect(target.clone(), options).await?;
@@ -310,21 +314,21 @@ impl fmt::Display for Address {
     }
 }
 
-/// Reads the path of a directory, with or without the two slashes of a URL before it.
+/// Parses the path of a `file:` URL, with or without a leading `//`.
 ///
-/// A path that depends on the working directory would be another lock for each program.
+/// Relative paths are rejected, because processes with different working directories wouldn't share the same locks.
 #[cfg(feature = "file")]
-fn directory(text: &str) -> Result<std::path::PathBuf> {
+fn parse_directory(text: &str) -> Result<std::path::PathBuf> {
     use std::{ffi::OsString, os::unix::ffi::OsStringExt, path::PathBuf};
 
     let path = text.strip_prefix("//localhost").or(text.strip_prefix("//"));
     let path = path.filter(|path| path.starts_with('/')).unwrap_or(text);
     if !path.starts_with('/') || path.starts_with("//") {
-        return Err(refused(
+        return Err(invalid_input(
             "a file: URL requires the absolute path of a local directory, as in file:/run/lock/billing",
         ));
     }
-    // Earlier versions took `my%20jobs` as a name. Where they have made that directory, their locks are in it.
+    // Earlier versions didn't decode a name such as `my%20jobs`. If they created that directory, their locks are in it.
     let literal = PathBuf::from(path);
     let decoded = || OsString::from_vec(percent_encoding::percent_decode_str(path).collect()).into();
     Ok(if literal.is_dir() { literal } else { decoded() })
@@ -332,44 +336,48 @@ fn directory(text: &str) -> Result<std::path::PathBuf> {
 
 /// Parses an `s3://` URL. A separate password is the secret for the access key ID in the URL.
 #[cfg(feature = "s3")]
-fn bucket(url: &str, password: Option<&str>) -> Result<lock_object::Target> {
+fn parse_s3_url(url: &str, password: Option<&str>) -> Result<lock_object::Target> {
     let Some(password) = password else { return lock_object::Target::new(url) };
     if !url.contains("://") || !url.contains('@') {
-        return Err(refused(
+        return Err(invalid_input(
             "a secret access key was given, but the URL has no access key ID; write it as \
              s3://ACCESS_KEY_ID@bucket",
         ));
     }
-    lock_object::Target::new(&crate::credentials::put(url, password)?)
+    lock_object::Target::new(&crate::credentials::insert_password(url, password)?)
 }
 
 #[cfg(any(feature = "setnx", feature = "redlock"))]
-fn with(address: &str, password: Option<&str>) -> Result<String> {
-    password.map_or_else(|| Ok(address.to_owned()), |password| crate::credentials::put(address, password))
+fn with_optional_password(address: &str, password: Option<&str>) -> Result<String> {
+    password.map_or_else(
+        || Ok(address.to_owned()),
+        |password| crate::credentials::insert_password(address, password),
+    )
 }
 
-/// Splits a list wherever another address begins, not at each comma, since a password may have a comma.
+/// Splits a list at the start of each URL. It can't be split at commas, because a password can contain one.
 #[cfg(feature = "redlock")]
-fn each_redis(list: &str) -> Result<Vec<&str>> {
-    let is_between = |c: char| is_wrapping(c) || matches!(c, ',' | ';');
+fn split_redis_urls(list: &str) -> Result<Vec<&str>> {
+    let is_separator = |c: char| is_wrapping(c) || matches!(c, ',' | ';');
     let starts =
-        list.match_indices("://").map(|(at, _)| list[..at].trim_end_matches(|c| !is_between(c)).len());
+        list.match_indices("://").map(|(at, _)| list[..at].trim_end_matches(|c| !is_separator(c)).len());
     let starts: Vec<_> = starts.collect();
     let ends = starts.iter().skip(1).copied().chain([list.len()]);
     let servers: Vec<_> =
-        starts.iter().zip(ends).map(|(start, end)| list[*start..end].trim_matches(is_between)).collect();
-    let is_whole = starts.first().is_some_and(|first| list[..*first].chars().all(is_between));
-    let is_one = |server: &&str| !server.rsplit('@').next().unwrap_or_default().contains(is_between);
-    if !is_whole || !servers.iter().all(is_one) {
-        return Err(refused(
+        starts.iter().zip(ends).map(|(start, end)| list[*start..end].trim_matches(is_separator)).collect();
+    let starts_with_url = starts.first().is_some_and(|first| list[..*first].chars().all(is_separator));
+    let is_single_server =
+        |server: &&str| !server.rsplit('@').next().unwrap_or_default().contains(is_separator);
+    if !starts_with_url || !servers.iter().all(is_single_server) {
+        return Err(invalid_input(
             "each Redlock server needs a complete URL, as in redlock:redis://a,redis://b,redis://c",
         ));
     }
     Ok(servers)
 }
 
-#[allow(dead_code, reason = "some kinds refuse by themselves what cannot be")]
-fn refused(message: &str) -> Error {
+#[allow(dead_code, reason = "some backends do all of their own validation")]
+fn invalid_input(message: &str) -> Error {
     Error::new(ErrorKind::InvalidInput, message).without_effect()
 }
 
@@ -395,8 +403,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_read_as_they_are_pasted() {
-        for (pasted, read) in [
+    fn pasted_urls_are_parsed_and_normalized() {
+        for (input, expected) in [
             ("redis://a", "redis://a:6379"),
             ("\"Redis://ann:secret@ss/word@a:1/2\"\r\n", "redis://a:1/2"),
             ("redis://ann:secret@[::1]", "redis://[::1]:6379"),
@@ -426,29 +434,37 @@ mod tests {
                 "postgres://a:1,b:2/shop?schema=locks",
             ),
         ] {
-            let address = Address::new(pasted).unwrap_or_else(|error| panic!("{pasted}: {error}"));
-            assert_eq!(address.to_string(), read);
+            let address = Address::new(input).unwrap_or_else(|error| panic!("{input}: {error}"));
+            assert_eq!(address.to_string(), expected);
             assert!(!format!("{address:?}").contains("secret"), "{address:?}");
-            assert_eq!(Address::new(read).unwrap().to_string(), read, "what is shown can be pasted");
+            assert_eq!(
+                Address::new(expected).unwrap().to_string(),
+                expected,
+                "the displayed URL must round-trip"
+            );
         }
     }
 
     #[test]
     #[cfg(feature = "tls")]
-    fn an_address_with_tls_is_shown_with_tls() {
-        for (pasted, read) in [
+    fn display_preserves_tls() {
+        for (input, expected) in [
             ("rediss://ann:secret@a/2", "rediss://a:6379/2"),
             ("rediss://a/#insecure", "rediss://a:6379#insecure"),
             ("redlock:rediss://a,redis://b/1", "redlock:rediss://a:6379,redis://b:6379/1"),
         ] {
-            assert_eq!(Address::new(pasted).unwrap().to_string(), read);
-            assert_eq!(Address::new(read).unwrap().to_string(), read, "what is shown can be pasted");
+            assert_eq!(Address::new(input).unwrap().to_string(), expected);
+            assert_eq!(
+                Address::new(expected).unwrap().to_string(),
+                expected,
+                "the displayed URL must round-trip"
+            );
         }
     }
 
     #[test]
-    fn what_is_wrong_is_named_and_no_password_is_repeated() {
-        for (pasted, cause) in [
+    fn errors_state_the_cause_without_leaking_the_password() {
+        for (input, cause) in [
             (" ", "has no scheme"),
             ("secret", "has no scheme"),
             ("secret@host:6379", "has no scheme"),
@@ -476,8 +492,8 @@ mod tests {
             ("unix:///run/redis.sock&pass=secret", "wrong place"),
             ("zk://ann:secret@a,ann:secret@b", "more than once"),
         ] {
-            let error = Address::new(pasted).err().unwrap_or_else(|| panic!("{pasted} is read"));
-            assert!(error.to_string().contains(cause), "{pasted}: {error}");
+            let error = Address::new(input).err().unwrap_or_else(|| panic!("{input} was accepted"));
+            assert!(error.to_string().contains(cause), "{input}: {error}");
             assert!(!format!("{error:?}").contains("secret"), "{error:?}");
         }
     }
@@ -488,7 +504,7 @@ mod tests {
             assert!(Address::with_password(text, "secret").is_ok(), "{text}");
         }
         for text in ["postgres://ann:one@a", "postgres://a?password=one", "host=a password=one"] {
-            let error: Error = Address::with_password(text, "secret").unwrap_err();
+            let error = Address::with_password(text, "secret").unwrap_err();
             assert!(error.to_string().contains("two passwords"), "{text}: {error}");
         }
     }
@@ -496,9 +512,9 @@ mod tests {
     #[test]
     #[cfg(all(feature = "kube", feature = "s3"))]
     fn kube_and_s3_urls_never_show_a_secret() {
-        let bucket: &str = "s3://jobs/locks?endpoint=http://127.0.0.1:9000";
-        let proxy: &str = "kube:http://127.0.0.1:8001/jobs";
-        for (pasted, password, read) in [
+        let bucket = "s3://jobs/locks?endpoint=http://127.0.0.1:9000";
+        let proxy = "kube:http://127.0.0.1:8001/jobs";
+        for (input, password, expected) in [
             (" 'KUBE:'\n", None, Ok("kube:")),
             ("kube://jobs", None, Ok("kube:jobs")),
             (proxy, None, Ok(proxy)),
@@ -511,49 +527,53 @@ mod tests {
             ("kube:https://127.0.0.1/jobs?token=hush", None, Err("token-file")),
             ("https://ann:hush@127.0.0.1:6443", None, Err("with kube:")),
         ] {
-            let found: Result<Address> = Address::read(pasted, password);
-            assert!(!format!("{found:?}").contains("hush"), "{found:?}");
-            match (found, read) {
-                (Ok(address), Ok(read)) => assert_eq!(address.to_string(), read),
-                (Err(error), Err(cause)) => assert!(error.to_string().contains(cause), "{pasted}: {error}"),
-                (found, _) => panic!("{pasted}: {found:?}"),
+            let result = Address::parse(input, password);
+            assert!(!format!("{result:?}").contains("hush"), "{result:?}");
+            match (result, expected) {
+                (Ok(address), Ok(expected)) => assert_eq!(address.to_string(), expected),
+                (Err(error), Err(cause)) => assert!(error.to_string().contains(cause), "{input}: {error}"),
+                (result, _) => panic!("{input}: {result:?}"),
             }
         }
     }
 
     #[test]
     #[cfg(feature = "file")]
-    fn a_directory_has_its_whole_path() {
-        for (pasted, read) in [
+    fn file_url_requires_an_absolute_path() {
+        for (input, expected) in [
             ("file:/run/lock/billing", "file:/run/lock/billing"),
             (" 'FILE:///run/lock/my jobs'\n", "file:/run/lock/my jobs"),
             ("file://localhost/run/lock/my%20jobs", "file:/run/lock/my jobs"),
             ("file:/run/100%/%25/%FF", "file:/run/100%25/%25/%FF"),
         ] {
-            let address = Address::new(pasted).unwrap();
-            assert_eq!(address.to_string(), read);
-            assert_eq!(Address::new(read).unwrap().to_string(), read, "what is shown can be pasted");
+            let address = Address::new(input).unwrap();
+            assert_eq!(address.to_string(), expected);
+            assert_eq!(
+                Address::new(expected).unwrap().to_string(),
+                expected,
+                "the displayed URL must round-trip"
+            );
         }
-        for pasted in
+        for input in
             ["file:", "file:locks", "file:~/locks", "file:./locks", "file://run/lock", "file:////run"]
         {
-            let error = Address::new(pasted).err().unwrap_or_else(|| panic!("{pasted} is read"));
-            assert!(error.to_string().contains("file:/run/lock/billing"), "{pasted}: {error}");
+            let error = Address::new(input).err().unwrap_or_else(|| panic!("{input} was accepted"));
+            assert!(error.to_string().contains("file:/run/lock/billing"), "{input}: {error}");
         }
         assert!(Address::with_password("file:/run/lock/billing", "secret").is_err());
     }
 
     #[test]
     #[cfg(feature = "file")]
-    fn a_directory_that_an_earlier_version_made_stays_in_use() {
+    fn existing_directory_with_an_undecoded_name_is_still_used() {
         let parent = tempfile::tempdir().unwrap();
         let literal = parent.path().join("my%20jobs");
-        let read = || match Address::new(&format!("file://{}", literal.display())) {
+        let parse = || match Address::new(&format!("file://{}", literal.display())) {
             Ok(Address::File(directory)) => directory,
-            other => panic!("{other:?} is no directory"),
+            other => panic!("{other:?} is not a directory"),
         };
-        assert_eq!(read(), parent.path().join("my jobs"));
+        assert_eq!(parse(), parent.path().join("my jobs"));
         std::fs::create_dir(&literal).unwrap();
-        assert_eq!(read(), literal);
+        assert_eq!(parse(), literal);
     }
 }

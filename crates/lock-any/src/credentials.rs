@@ -1,69 +1,85 @@
-//! Users and passwords, in an address or beside it.
+//! Usernames and passwords, which are either part of a URL or passed separately.
 
 use lock_core::{Error, ErrorKind, Result};
-use percent_encoding::{NON_ALPHANUMERIC, PercentEncode, percent_decode_str, utf8_percent_encode};
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
-pub(crate) struct Login {
+pub(crate) struct Credentials {
     pub(crate) user: String,
     pub(crate) password: String,
 }
 
-/// Takes the login out of a list of servers, and adds the password `beside` the address, if there is one. Only the
-/// first server may have a login: `[scheme://][user[:password]@]server[,server…]`
-pub(crate) fn take(servers: &str, beside: Option<&str>) -> Result<(Option<Login>, String)> {
+/// Splits a server list into its credentials and the list without them. The password can also be passed separately.
+/// Only the first server can have credentials: `[scheme://][user[:password]@]server[,server…]`
+pub(crate) fn split_credentials(
+    servers: &str,
+    separate_password: Option<&str>,
+) -> Result<(Option<Credentials>, String)> {
     let Some((before, after)) = servers.rsplit_once('@') else {
-        let refusal = "a password was given, but the URL has no username; add user@ before the first server";
-        return if beside.is_some() { Err(refused(refusal)) } else { Ok((None, servers.to_owned())) };
+        let message = "a password was given, but the URL has no username; add user@ before the first server";
+        return if separate_password.is_some() {
+            Err(invalid_input(message))
+        } else {
+            Ok((None, servers.to_owned()))
+        };
     };
     let is_scheme =
         |word: &str| !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || c == '+');
-    let (scheme, login) = match before.split_once("://") {
-        Some((scheme, login)) if is_scheme(scheme) => (format!("{scheme}://"), login),
+    let (scheme, userinfo) = match before.split_once("://") {
+        Some((scheme, userinfo)) if is_scheme(scheme) => (format!("{scheme}://"), userinfo),
         _ => (String::new(), before),
     };
-    // A second login would be read as a part of the password, together with the servers before the login.
-    if login.split_once('@').is_some_and(|(_, rest)| rest.contains([',', ';', ' ']) || rest.contains("://")) {
-        let refusal = "the credentials appear more than once; put them only before the first server, and \
+    // A second set of credentials, and the servers before it, would otherwise be parsed as part of the password.
+    if userinfo
+        .split_once('@')
+        .is_some_and(|(_, rest)| rest.contains([',', ';', ' ']) || rest.contains("://"))
+    {
+        let message = "the credentials appear more than once; put them only before the first server, and \
                        write an @ in a password as %40";
-        return Err(refused(refusal));
+        return Err(invalid_input(message));
     }
-    let (user, password) = one_password(login, beside)?;
+    let (user, password) = split_userinfo(userinfo, separate_password)?;
     let Some(password) = password.filter(|_| !user.is_empty()) else {
-        return Err(refused("the credentials need both a username and a password, as in user:password@host"));
+        return Err(invalid_input(
+            "the credentials need both a username and a password, as in user:password@host",
+        ));
     };
-    Ok((Some(Login { user: decoded(user), password }), format!("{scheme}{after}")))
+    Ok((Some(Credentials { user: decode(user), password }), format!("{scheme}{after}")))
 }
 
-pub(crate) fn put(address: &str, password: &str) -> Result<String> {
-    let encoded: PercentEncode<'_> = utf8_percent_encode(password, NON_ALPHANUMERIC);
-    let (scheme, rest) = address
+/// Returns `url` with the percent-encoded `password` added to it.
+pub(crate) fn insert_password(url: &str, password: &str) -> Result<String> {
+    let encoded = utf8_percent_encode(password, NON_ALPHANUMERIC);
+    let (scheme, rest) = url
         .split_once("://")
-        .ok_or_else(|| refused("invalid Redis URL: the scheme must be followed by `://`"))?;
+        .ok_or_else(|| invalid_input("invalid Redis URL: the scheme must be followed by `://`"))?;
     if scheme.to_ascii_lowercase().contains("unix") {
         let separator = if rest.contains('?') { '&' } else { '?' };
-        return Ok(format!("{address}{separator}pass={encoded}"));
+        return Ok(format!("{url}{separator}pass={encoded}"));
     }
-    let (login, server) = rest.rsplit_once('@').unwrap_or(("", rest));
-    let (user, _) = one_password(login, Some(password))?;
+    let (userinfo, server) = rest.rsplit_once('@').unwrap_or(("", rest));
+    let (user, _) = split_userinfo(userinfo, Some(password))?;
     Ok(format!("{scheme}://{user}:{encoded}@{server}"))
 }
 
-/// Splits a login into user and password. The password may stand in the login or `beside` the address, but not in both.
-fn one_password<'a>(login: &'a str, beside: Option<&str>) -> Result<(&'a str, Option<String>)> {
-    let (user, within) = login.split_once(':').unwrap_or((login, ""));
-    match (within, beside) {
-        ("", beside) => Ok((user, beside.map(str::to_owned))),
-        (within, None) => Ok((user, Some(decoded(within)))),
-        (_, Some(_)) => Err(refused("there are two passwords; remove the one in the URL")),
+/// Splits `user[:password]`. The password can be in `userinfo` or passed separately, but not both.
+fn split_userinfo<'a>(
+    userinfo: &'a str,
+    separate_password: Option<&str>,
+) -> Result<(&'a str, Option<String>)> {
+    let (user, inline) = userinfo.split_once(':').unwrap_or((userinfo, ""));
+    match (inline, separate_password) {
+        ("", separate_password) => Ok((user, separate_password.map(str::to_owned))),
+        (inline, None) => Ok((user, Some(decode(inline)))),
+        (_, Some(_)) => Err(invalid_input("there are two passwords; remove the one in the URL")),
     }
 }
 
-fn refused(message: &str) -> Error {
+fn invalid_input(message: &str) -> Error {
     Error::new(ErrorKind::InvalidInput, message).without_effect()
 }
 
-/// Decodes percent escapes. A `%` that doesn't start an escape stands for itself, as in Redis URLs.
-fn decoded(text: &str) -> String {
+/// Decodes percent escapes. A `%` that doesn't start an escape is left as it is, as in Redis URLs.
+fn decode(text: &str) -> String {
     percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
@@ -72,22 +88,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_login_is_taken_out_of_the_first_server() {
-        for (servers, beside, login, rest) in [
+    fn credentials_are_split_from_the_first_server() {
+        for (servers, separate_password, credentials, rest) in [
             ("http://a:1,http://b:2", None, None, "http://a:1,http://b:2"),
             ("http://ann:s3cret@a:1,b:2", None, Some(("ann", "s3cret")), "http://a:1,b:2"),
             ("ann:p/w,@%2C%@a:1", None, Some(("ann", "p/w,@,%")), "a:1"),
             ("ann@a", Some("a b%20"), Some(("ann", "a b%20")), "a"),
         ] {
-            let (found, without) = take(servers, beside).unwrap();
-            let found = found.as_ref().map(|login| (&*login.user, &*login.password));
-            assert_eq!((found, &*without), (login, rest), "{servers}");
+            let (actual, stripped) = split_credentials(servers, separate_password).unwrap();
+            let actual = actual.as_ref().map(|credentials| (&*credentials.user, &*credentials.password));
+            assert_eq!((actual, &*stripped), (credentials, rest), "{servers}");
         }
     }
 
     #[test]
-    fn what_is_half_a_login_or_two_is_named() {
-        for (servers, beside, cause) in [
+    fn incomplete_or_duplicate_credentials_are_rejected() {
+        for (servers, separate_password, cause) in [
             ("ann@a", None, "a username and a password"),
             (":secret@a", None, "a username and a password"),
             ("a", Some("secret"), "has no username"),
@@ -95,21 +111,21 @@ mod tests {
             ("http://ann:secret@a,http://ann:secret@b", None, "more than once"),
             ("ann:secret@a, ann:secret@b", None, "more than once"),
         ] {
-            let error = take(servers, beside).err().expect(cause);
+            let error = split_credentials(servers, separate_password).err().expect(cause);
             assert!(error.to_string().contains(cause), "{error}");
             assert!(!error.to_string().contains("secret"), "{error}");
         }
     }
 
     #[test]
-    fn a_password_beside_an_address_of_redis_goes_into_it() {
-        for (address, with) in [
+    fn separate_password_is_inserted_into_a_redis_url() {
+        for (url, expected) in [
             ("redis://a/2", "redis://:s%2F%40@a/2"),
             ("redis://ann@a:1", "redis://ann:s%2F%40@a:1"),
             ("unix:///run/redis?db=1", "unix:///run/redis?db=1&pass=s%2F%40"),
         ] {
-            assert_eq!(put(address, "s/@").unwrap(), with);
+            assert_eq!(insert_password(url, "s/@").unwrap(), expected);
         }
-        assert!(put("redis://ann:secret@a", "other").is_err());
+        assert!(insert_password("redis://ann:secret@a", "other").is_err());
     }
 }

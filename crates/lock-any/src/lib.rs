@@ -2,7 +2,7 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod address;
-#[allow(dead_code, reason = "each kind of server needs a part of it")]
+#[allow(dead_code, reason = "each backend feature uses only a part of this module")]
 mod credentials;
 mod schemes;
 mod text;

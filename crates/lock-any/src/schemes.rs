@@ -1,4 +1,4 @@
-//! How addresses begin, and the error for any other beginning.
+//! URL schemes, and the error for an unsupported one.
 
 use lock_core::{Error, ErrorKind};
 
@@ -8,15 +8,15 @@ pub(crate) struct Scheme {
     pub(crate) start: &'static str,
     /// The Cargo feature that enables it.
     pub(crate) feature: &'static str,
-    pub(crate) is_built: bool,
+    pub(crate) is_enabled: bool,
     /// Sample URLs for a program's help. Only servers have them.
     pub(crate) examples: &'static [&'static str],
 }
 
 /// Returns whether `text` is meant for PostgreSQL: a URL with one of its schemes, or `key=value` pairs.
 pub(crate) fn is_postgres(text: &str) -> bool {
-    let text: String = text.to_ascii_lowercase();
-    let scheme: &str = text.trim_start_matches("jdbc:").split([':', '+']).next().unwrap_or_default();
+    let text = text.to_ascii_lowercase();
+    let scheme = text.trim_start_matches("jdbc:").split([':', '+']).next().unwrap_or_default();
     let is_key = |key: &str| key.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c.is_whitespace());
     // `NAME=redis://host` is a line from an environment file.
     let is_url = |value: &str| value.split_once("://").is_some_and(|(scheme, _)| !scheme.contains('='));
@@ -24,15 +24,15 @@ pub(crate) fn is_postgres(text: &str) -> bool {
         || text.split_once('=').is_some_and(|(key, value)| is_key(key) && !is_url(value))
 }
 
-/// Makes the error for an address whose scheme is missing or cannot be served.
+/// Creates the error for a URL whose scheme is missing, unknown or disabled in this build.
 pub(crate) fn unknown(schemes: &[Scheme], scheme: Option<&str>) -> Error {
-    // The text before the first colon may be part of a login, so only a text that looks like a scheme is repeated.
-    let is_word = |word: &&str| word.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c));
-    let scheme: &str = scheme.filter(is_word).unwrap_or_default();
-    let known = schemes.iter().filter(|known| known.is_built).map(|known| known.start);
+    // The text before the first colon may be part of the credentials, so only quote it if it looks like a scheme.
+    let is_valid_scheme = |text: &&str| text.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c));
+    let scheme = scheme.filter(is_valid_scheme).unwrap_or_default();
+    let known = schemes.iter().filter(|known| known.is_enabled).map(|known| known.start);
     let known = known.collect::<Vec<_>>().join(" or ");
     let missing =
-        schemes.iter().find(|known| !known.is_built && known.start.split(':').next() == Some(scheme));
+        schemes.iter().find(|known| !known.is_enabled && known.start.split(':').next() == Some(scheme));
     let message = match (missing, scheme) {
         (Some(Scheme { start, feature, .. }), _) => {
             format!(

@@ -1,16 +1,16 @@
-//! Text as editors save it.
+//! Decodes text files in the encodings that editors commonly use.
 
-/// Reads text in UTF-8 or UTF-16, with or without a byte-order mark. Returns `None` if it is in neither.
+/// Decodes UTF-8 or UTF-16, with or without a byte-order mark. Returns `None` if `bytes` is neither.
 ///
-/// Without a mark, a zero byte beside the first character tells UTF-16 and its byte order, if the text begins with an
-/// ASCII character.
-// For the crates that read files with addresses and passwords: it may change with any version.
+/// Without a mark, UTF-16 and its byte order are detected from the zero byte of the first character, which must be
+/// ASCII.
+// For the crates that read URLs and passwords from files: it may change with any version.
 #[doc(hidden)]
 #[must_use]
 pub fn text_of(bytes: &[u8]) -> Option<String> {
-    let utf16 = |bytes: &[u8], read: fn([u8; 2]) -> u16| {
+    let utf16 = |bytes: &[u8], from_bytes: fn([u8; 2]) -> u16| {
         let units: Vec<_> =
-            bytes.chunks(2).map(|pair| Some(read(pair.try_into().ok()?))).collect::<Option<_>>()?;
+            bytes.chunks(2).map(|pair| Some(from_bytes(pair.try_into().ok()?))).collect::<Option<_>>()?;
         String::from_utf16(&units).ok()
     };
     match bytes {

@@ -1,4 +1,4 @@
-// The InterProcessMutex of Apache Curator, driven as the bench drives others: threads that lock and release.
+// Benchmarks Apache Curator's InterProcessMutex with threads that repeatedly lock and unlock.
 
 import java.lang.management.ManagementFactory;
 import java.util.ArrayList;
@@ -11,14 +11,14 @@ import org.apache.curator.framework.recipes.locks.InterProcessMutex;
 import org.apache.curator.retry.RetryOneTime;
 
 public class Curator {
-    /** Words: address, tasks, clients, whether all want one key, how long each holds in ms. */
-    public static void main(String[] words) throws Exception {
-        int tasks = Integer.parseInt(words[1]);
-        boolean oneKey = Boolean.parseBoolean(words[3]);
-        long hold = Long.parseLong(words[4]);
+    /** Arguments: address, tasks, clients, whether all tasks share one key, and the hold time in milliseconds. */
+    public static void main(String[] args) throws Exception {
+        int tasks = Integer.parseInt(args[1]);
+        boolean oneKey = Boolean.parseBoolean(args[3]);
+        long hold = Long.parseLong(args[4]);
         List<CuratorFramework> clients = new ArrayList<>();
-        for (int i = 0; i < Integer.parseInt(words[2]); i++) {
-            CuratorFramework client = CuratorFrameworkFactory.newClient(words[0], 30_000, 10_000, new RetryOneTime(100));
+        for (int i = 0; i < Integer.parseInt(args[2]); i++) {
+            CuratorFramework client = CuratorFrameworkFactory.newClient(args[0], 30_000, 10_000, new RetryOneTime(100));
             client.start();
             client.blockUntilConnected();
             clients.add(client);
@@ -29,14 +29,14 @@ public class Curator {
             long time = Long.parseLong(lines.nextLine().trim()) * 1_000_000;
             long start = System.nanoTime() + time / 8;
             long end = start + time;
-            List<StringBuilder> turns = new ArrayList<>();
+            List<StringBuilder> timings = new ArrayList<>();
             List<Thread> threads = new ArrayList<>();
             for (int i = 0; i < tasks; i++) {
                 String path = "/curator/key-" + (oneKey ? 0 : i);
                 InterProcessMutex mutex = new InterProcessMutex(clients.get(i % clients.size()), path);
-                StringBuilder noted = new StringBuilder();
-                turns.add(noted);
-                Thread thread = new Thread(() -> goOn(mutex, hold, end, noted));
+                StringBuilder output = new StringBuilder();
+                timings.add(output);
+                Thread thread = new Thread(() -> runTask(mutex, hold, end, output));
                 threads.add(thread);
                 thread.start();
             }
@@ -48,8 +48,8 @@ public class Curator {
                 thread.join();
             }
             StringBuilder record = new StringBuilder("{\"turns\":[");
-            for (int i = 0; i < turns.size(); i++) {
-                record.append(i == 0 ? "[" : ",[").append(turns.get(i)).append("]");
+            for (int i = 0; i < timings.size(); i++) {
+                record.append(i == 0 ? "[" : ",[").append(timings.get(i)).append("]");
             }
             record.append("],\"start\":").append(start).append(",\"end\":").append(end);
             record.append(",\"cpu\":{\"secs\":").append(cpu / 1_000_000_000);
@@ -59,30 +59,31 @@ public class Curator {
         clients.forEach(CuratorFramework::close);
     }
 
-    private static void goOn(InterProcessMutex mutex, long hold, long end, StringBuilder noted) {
+    private static void runTask(InterProcessMutex mutex, long hold, long end, StringBuilder output) {
         try {
-            long asked;
-            while ((asked = System.nanoTime()) < end) {
+            long acquireStarted;
+            while ((acquireStarted = System.nanoTime()) < end) {
                 mutex.acquire();
                 long acquired = System.nanoTime();
                 if (hold > 0 && acquired < end) {
                     Thread.sleep(hold);
                 }
-                long leaving = System.nanoTime();
+                long releaseStarted = System.nanoTime();
                 mutex.release();
-                noted.append(noted.length() == 0 ? "[" : ",[").append(asked).append(',').append(acquired).append(',');
-                noted.append(leaving).append(',').append(System.nanoTime()).append(']');
+                output.append(output.length() == 0 ? "[" : ",[");
+                output.append(acquireStarted).append(',').append(acquired).append(',');
+                output.append(releaseStarted).append(',').append(System.nanoTime()).append(']');
             }
-        } catch (Exception failed) {
-            failed.printStackTrace();
+        } catch (Exception error) {
+            error.printStackTrace();
             System.exit(1);
         }
     }
 
     private static void sleepUntil(long instant) throws InterruptedException {
-        long left = instant - System.nanoTime();
-        if (left > 0) {
-            Thread.sleep(left / 1_000_000, (int) (left % 1_000_000));
+        long remaining = instant - System.nanoTime();
+        if (remaining > 0) {
+            Thread.sleep(remaining / 1_000_000, (int) (remaining % 1_000_000));
         }
     }
 

@@ -1,4 +1,4 @@
-// The Mutex of etcd's own Go library, driven as the bench drives others: goroutines that lock and release.
+// Benchmarks the Mutex of etcd's Go client with goroutines that repeatedly lock and unlock.
 package main
 
 import (
@@ -17,7 +17,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-type orders struct {
+type config struct {
 	Urls    []string `json:"urls"`
 	Tasks   int      `json:"tasks"`
 	Clients int      `json:"clients"`
@@ -26,7 +26,7 @@ type orders struct {
 }
 
 type record struct {
-	Turns     [][][4]int64     `json:"turns"`
+	Timings   [][][4]int64     `json:"turns"`
 	Start     int64            `json:"start"`
 	End       int64            `json:"end"`
 	Cpu       map[string]int64 `json:"cpu"`
@@ -35,13 +35,13 @@ type record struct {
 }
 
 func main() {
-	var told orders
-	check(json.Unmarshal([]byte(os.Args[1]), &told))
-	sessions := make([]*concurrency.Session, told.Clients)
+	var cfg config
+	check(json.Unmarshal([]byte(os.Args[1]), &cfg))
+	sessions := make([]*concurrency.Session, cfg.Clients)
 	for i := range sessions {
-		client, err := clientv3.New(clientv3.Config{Endpoints: told.Urls[:1], DialTimeout: 10 * time.Second})
+		client, err := clientv3.New(clientv3.Config{Endpoints: cfg.Urls[:1], DialTimeout: 10 * time.Second})
 		check(err)
-		// The holder of a key is the session.
+		// The mutex identifies its holder by the session.
 		sessions[i], err = concurrency.NewSession(client, concurrency.WithTTL(30))
 		check(err)
 	}
@@ -50,36 +50,36 @@ func main() {
 	for lines.Scan() {
 		ms, err := strconv.ParseInt(lines.Text(), 10, 64)
 		check(err)
-		written, err := json.Marshal(drive(told, sessions, ms*1_000_000))
+		encoded, err := json.Marshal(drive(cfg, sessions, ms*1_000_000))
 		check(err)
-		fmt.Println(string(written))
+		fmt.Println(string(encoded))
 	}
 }
 
-func drive(told orders, sessions []*concurrency.Session, length int64) record {
+func drive(cfg config, sessions []*concurrency.Session, length int64) record {
 	start := now() + length/8
 	end := start + length
-	turns := make([][][4]int64, told.Tasks)
+	timings := make([][][4]int64, cfg.Tasks)
 	var running sync.WaitGroup
-	for i := range turns {
+	for i := range timings {
 		key := i
-		if told.OneKey {
+		if cfg.OneKey {
 			key = 0
 		}
 		mutex := concurrency.NewMutex(sessions[i%len(sessions)], fmt.Sprintf("go/key-%d", key))
-		turns[i] = [][4]int64{}
+		timings[i] = [][4]int64{}
 		running.Add(1)
 		go func(i int) {
 			defer running.Done()
-			for asked := now(); asked < end; asked = now() {
+			for acquireStarted := now(); acquireStarted < end; acquireStarted = now() {
 				check(mutex.Lock(context.Background()))
 				acquired := now()
-				if told.HoldMs > 0 && acquired < end {
-					time.Sleep(time.Duration(told.HoldMs) * time.Millisecond)
+				if cfg.HoldMs > 0 && acquired < end {
+					time.Sleep(time.Duration(cfg.HoldMs) * time.Millisecond)
 				}
-				leaving := now()
+				releaseStarted := now()
 				check(mutex.Unlock(context.Background()))
-				turns[i] = append(turns[i], [4]int64{asked, acquired, leaving, now()})
+				timings[i] = append(timings[i], [4]int64{acquireStarted, acquired, releaseStarted, now()})
 			}
 		}(i)
 	}
@@ -89,10 +89,10 @@ func drive(told orders, sessions []*concurrency.Session, length int64) record {
 	used := cpu() - before
 	running.Wait()
 	parts := map[string]int64{"secs": used / 1e9, "nanos": used % 1e9}
-	return record{turns, start, end, parts, 1, told.OneKey}
+	return record{timings, start, end, parts, 1, cfg.OneKey}
 }
 
-// The clock that all processes of a machine share.
+// now reads the system-wide monotonic clock, in nanoseconds.
 func now() int64 {
 	var time unix.Timespec
 	check(unix.ClockGettime(unix.CLOCK_MONOTONIC, &time))

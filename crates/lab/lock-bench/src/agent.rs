@@ -1,4 +1,4 @@
-//! A client in a process of its own: what it costs can be told from the rest, and it can be killed.
+//! Runs a client in a child process, so that it can be killed and its resource use can be measured in isolation.
 
 use std::{
     io::{self, BufRead, BufReader, Lines, Write},
@@ -20,18 +20,18 @@ use crate::{
     setup::Setup,
 };
 
-/// Locks that are acquired at the same time.
-const AT_ONCE: usize = 64;
+/// The number of locks that [`hold`] acquires concurrently.
+const CONCURRENCY: usize = 64;
 
-/// A key that no other part of a case uses.
-pub(crate) const SPARE: usize = 10_000_000;
+/// The index of a key that no other part of a case uses.
+pub(crate) const SPARE_KEY: usize = 10_000_000;
 
-/// The keys of agents that hold come after this one.
-const HELD: usize = 100_000;
+/// The keys of [`Task::Hold`] have indexes above this one.
+const HELD_KEYS_START: usize = 100_000;
 
-/// What an agent is for.
+/// The servers that an agent connects to, and the task that it runs.
 #[derive(Deserialize, Serialize)]
-pub(crate) struct Orders {
+pub(crate) struct AgentConfig {
     pub(crate) setup: Setup,
     pub(crate) urls: Vec<String>,
     pub(crate) ttl: Duration,
@@ -40,83 +40,83 @@ pub(crate) struct Orders {
 
 #[derive(Deserialize, Serialize)]
 pub(crate) enum Task {
-    /// Locks and releases one key, as often as told.
+    /// Repeatedly locks and unlocks one key that all agents share.
     Contend,
-    /// Holds so many keys, others than an agent that holds another number: the leases of one that was killed go on.
+    /// Holds this many keys. Each count has its own range of keys, because a killed agent's leases outlive it.
     Hold(usize),
-    /// Waits for so many keys.
+    /// Waits for this many keys.
     Wait(usize),
 }
 
-/// What it says when it is ready.
+/// The message that an agent prints once it has set up its task.
 #[derive(Deserialize, Serialize)]
 pub(crate) struct Ready {
-    /// How long that took.
+    /// How long the setup took.
     pub(crate) seconds: f64,
-    /// The memory that it had when it was connected.
+    /// The agent's memory use right after connecting, in bytes.
     pub(crate) base: u64,
-    /// The memory that it has now.
+    /// Its memory use after the setup, in bytes.
     pub(crate) memory: u64,
-    /// How many tasks it has now.
+    /// The number of live tokio tasks after the setup.
     pub(crate) tasks: usize,
 }
 
-/// What it says after it was told to go on for a time.
+/// The message that an agent prints after each run.
 #[derive(Deserialize, Serialize)]
-pub(crate) struct Went {
-    /// One key after the other, or the contended one.
+pub(crate) struct RunResult {
+    /// The timings of the key that the agent locked repeatedly, if any, and its CPU time.
     pub(crate) record: Record,
     /// How many of the locks that it held were lost.
     pub(crate) lost: usize,
 }
 
-/// An agent, seen from the bench. Dropped, it is killed.
+/// A handle to an agent process. Dropping it kills the process.
 pub(crate) struct Agent {
     process: Child,
     commands: ChildStdin,
-    replies: Lines<BufReader<ChildStdout>>,
+    responses: Lines<BufReader<ChildStdout>>,
 }
 
 impl Agent {
-    /// Starts one, and waits until it is ready.
-    pub(crate) fn start(orders: &Orders) -> Result<(Self, Ready)> {
+    /// Starts an agent and waits until it is ready.
+    pub(crate) fn start(config: &AgentConfig) -> Result<(Self, Ready)> {
         let program = std::env::current_exe().context("cannot find this program")?;
         let mut process = Command::new(program)
-            .args(["agent", &serde_json::to_string(orders)?])
+            .args(["agent", &serde_json::to_string(config)?])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .context("cannot run this program again")?;
         let commands = process.stdin.take().context("it is piped")?;
-        let replies = BufReader::new(process.stdout.take().context("it is piped")?).lines();
-        let mut agent = Self { process, commands, replies };
-        let ready = agent.reply()?;
+        let responses = BufReader::new(process.stdout.take().context("it is piped")?).lines();
+        let mut agent = Self { process, commands, responses };
+        let ready = agent.read_response()?;
         Ok((agent, ready))
     }
 
-    /// Tells it to go on for `time`.
-    pub(crate) fn begin(&mut self, time: Duration) -> Result<()> {
-        writeln!(self.commands, "{}", time.as_millis()).context("the client process exited")
+    /// Starts a run that lasts for `duration`, without waiting for it.
+    pub(crate) fn start_run(&mut self, duration: Duration) -> Result<()> {
+        writeln!(self.commands, "{}", duration.as_millis()).context("the client process exited")
     }
 
-    /// Waits for what came of it.
-    pub(crate) fn went(&mut self) -> Result<Went> {
-        self.reply()
+    /// Waits for the current run to finish, and returns its result.
+    pub(crate) fn finish_run(&mut self) -> Result<RunResult> {
+        self.read_response()
     }
 
-    /// Returns the memory that it has now, in bytes.
+    /// Returns the agent's current memory use, in bytes.
     pub(crate) fn memory(&self) -> Result<u64> {
-        memory(&self.process.id().to_string())
+        anonymous_rss(&self.process.id().to_string())
     }
 
-    /// Ends it without a word.
+    /// Kills the agent without giving it a chance to release its locks.
     pub(crate) fn kill(&mut self) -> Result<()> {
         self.process.kill().context("cannot kill the agent")?;
         self.process.wait().context("cannot wait for the agent").map(drop)
     }
 
-    fn reply<T: DeserializeOwned>(&mut self) -> Result<T> {
-        match self.replies.next() {
+    fn read_response<T: DeserializeOwned>(&mut self) -> Result<T> {
+        match self.responses.next() {
             Some(line) => Ok(serde_json::from_str(&line?)?),
             None => bail!("the client process exited: {}", self.process.wait()?),
         }
@@ -125,69 +125,76 @@ impl Agent {
 
 impl Drop for Agent {
     fn drop(&mut self) {
-        // It fails if it has ended.
+        // This fails if the process has already exited.
         let _ = self.kill();
     }
 }
 
-/// Is an agent, until nobody tells it to go on any more.
-pub(crate) fn serve(orders: &str) -> Result<()> {
-    let Orders { setup, urls, ttl, task } = serde_json::from_str(orders)?;
+/// The entry point of an agent process. Performs one run for each duration on stdin, until stdin is closed.
+pub(crate) fn serve(config: &str) -> Result<()> {
+    let AgentConfig { setup, urls, ttl, task } = serde_json::from_str(config)?;
     let runtime = Runtime::new()?;
     let locker = runtime.block_on(locks::ours(setup, &urls, ttl))?;
-    let (base, started) = (memory("self")?, Instant::now());
+    let base = anonymous_rss("self")?;
+    let started = Instant::now();
     let mut guards = Vec::new();
-    let mut waiting = JoinSet::new();
+    let mut waiters = JoinSet::new();
     match task {
         Task::Contend => {}
-        Task::Hold(count) => guards = runtime.block_on(hold(&locker, first_of(count), count))?,
+        Task::Hold(count) => guards = runtime.block_on(hold(&locker, first_held_key(count), count))?,
         Task::Wait(count) => {
-            for number in 0..count {
+            for index in 0..count {
                 let locker = locker.clone();
-                waiting.spawn_on(async move { locker.lock(load::name(number)).await }, runtime.handle());
+                waiters.spawn_on(async move { locker.lock(load::key_name(index)).await }, runtime.handle());
             }
         }
     }
     let tasks = runtime.metrics().num_alive_tasks();
-    say(&Ready { seconds: started.elapsed().as_secs_f64(), base, memory: memory("self")?, tasks })?;
+    respond(&Ready {
+        seconds: started.elapsed().as_secs_f64(),
+        base,
+        memory: anonymous_rss("self")?,
+        tasks,
+    })?;
     let client = vec![Arc::new((*locker).clone())];
     for line in io::stdin().lines() {
-        let time = Duration::from_millis(line?.trim().parse()?);
-        let first = if matches!(task, Task::Contend) { 0 } else { SPARE };
-        let shape = Shape { tasks: 1, contended: true, batch: 1, first };
+        let duration = Duration::from_millis(line?.trim().parse()?);
+        let first_key = if matches!(task, Task::Contend) { 0 } else { SPARE_KEY };
+        let shape = Shape { tasks: 1, contended: true, batch: 1, first_key };
         let record = if matches!(task, Task::Wait(_)) {
-            let (start, cpu) = (clock::now(), clock::cpu());
-            std::thread::sleep(time);
+            let start = clock::now();
+            let cpu = clock::cpu();
+            std::thread::sleep(duration);
             let cpu = clock::cpu() - cpu;
-            Record { turns: Vec::new(), start, end: clock::now(), cpu, batch: 1, contended: false }
+            Record { timings: Vec::new(), start, end: clock::now(), cpu, batch: 1, contended: false }
         } else {
-            runtime.block_on(load::drive(client.clone(), shape, time))?
+            runtime.block_on(load::drive(client.clone(), shape, duration))?
         };
         let lost = guards.iter().filter(|guard| !guard.is_held()).count();
-        say(&Went { record, lost })?;
+        respond(&RunResult { record, lost })?;
     }
     Ok(())
 }
 
-fn say(what: &impl Serialize) -> Result<()> {
-    println!("{}", serde_json::to_string(what)?);
+fn respond(response: &impl Serialize) -> Result<()> {
+    println!("{}", serde_json::to_string(response)?);
     Ok(())
 }
 
-/// Returns the number of the first key of an agent that holds `count` of them.
-pub(crate) fn first_of(count: usize) -> usize {
-    HELD + 10 * count
+/// Returns the index of the first key of an agent that holds `count` keys.
+pub(crate) fn first_held_key(count: usize) -> usize {
+    HELD_KEYS_START + 10 * count
 }
 
-/// Acquires the keys of `count` numbers from `first` on.
-pub(crate) async fn hold(locker: &AnyLocker, first: usize, count: usize) -> Result<Vec<LockGuard>> {
+/// Acquires `count` consecutive keys, starting at the index `first_key`.
+pub(crate) async fn hold(locker: &AnyLocker, first_key: usize, count: usize) -> Result<Vec<LockGuard>> {
     let mut tasks = JoinSet::new();
-    for start in first..first + AT_ONCE.min(count) {
+    for start in first_key..first_key + CONCURRENCY.min(count) {
         let locker = locker.clone();
         tasks.spawn(async move {
             let mut guards = Vec::new();
-            for number in (start..first + count).step_by(AT_ONCE) {
-                guards.push(locker.lock(load::name(number)).await?);
+            for index in (start..first_key + count).step_by(CONCURRENCY) {
+                guards.push(locker.lock(load::key_name(index)).await?);
             }
             anyhow::Ok(guards)
         });
@@ -199,8 +206,8 @@ pub(crate) async fn hold(locker: &AnyLocker, first: usize, count: usize) -> Resu
     Ok(all)
 }
 
-/// The memory of a process that is on no disk, in bytes.
-fn memory(process: &str) -> Result<u64> {
+/// Returns the resident memory of a process that is not backed by a file, in bytes.
+fn anonymous_rss(process: &str) -> Result<u64> {
     let status = std::fs::read_to_string(format!("/proc/{process}/status"));
     let status = status.context("cannot read the memory use of a process on this system")?;
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));

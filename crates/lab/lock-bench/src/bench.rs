@@ -1,4 +1,4 @@
-//! Runs the cases: rounds in which every subject has its turn.
+//! Runs the benchmark cases in rounds. Each round measures every subject once.
 
 use std::{
     thread::available_parallelism,
@@ -11,48 +11,49 @@ use test_cluster::proxy::{Behaviour, Direction, Proxy};
 use tokio::runtime::Runtime;
 
 use crate::{
-    agent::{Agent, Orders, Task},
+    agent::{Agent, AgentConfig, Task},
     clock,
     load::Shape,
     locks,
-    overhead::{Place, WAYS},
-    plan::{Cell, Plan},
-    results::{Absent, Burden, Case, Clients, Failure, Load, Report, Series, compare},
+    overhead::{ACQUIRE_METHODS, Testbed},
+    plan::{Plan, Scenario},
+    results::{Case, Clients, Failure, Load, Measurement, Report, Series, Skipped, compare},
     sample::{Record, Sample},
     setup::{Backend, Servers, Setup},
     sharing,
-    subject::{Demand, Role, Subject},
+    subject::{Concurrency, Role, Subject},
     trips,
 };
 
-/// Where programs of their own contend: one case, since each of their turns takes seconds.
-const SLOW_CONTENDERS: usize = 16;
+/// The only number of contenders with which external programs are measured, because each of their runs takes seconds.
+const EXTERNAL_CONTENDERS: usize = 16;
 
-/// So many contenders, each with a client of its own, take seconds to connect.
-const MANY: usize = 1000;
+/// This many contenders, each with its own client, take seconds to connect.
+const MANY_CONTENDERS: usize = 1000;
 
-/// So many times longer their turns are than those of few, since it takes a while until all wait.
-const LONGER: u32 = 5;
+/// How many times longer a run with [`MANY_CONTENDERS`] lasts, because it takes a while until they are all queued.
+const MANY_CONTENDERS_TIME_FACTOR: u32 = 5;
 
-/// Pairs between two looks at the clock, where a look costs as much as a lock.
+/// The number of cycles between two clock reads for in-process locks, where reading the clock costs as much as a lock.
 const BATCH: u32 = 256;
 
-/// How long held locks and idle waiters are looked at: longer than a third of a lease, after which all are renewed.
-const LOOK: Duration = Duration::from_secs(4);
+/// How long held locks and idle waiters are observed. This exceeds a third of the TTL, so every lease is renewed.
+const OBSERVATION_TIME: Duration = Duration::from_secs(4);
 
-/// Measures what `plan` says.
+/// Runs all measurements in `plan`.
 pub(crate) fn run(plan: &Plan, command: String) -> Result<Report> {
-    let (began, started) = (SystemTime::now(), Instant::now());
+    let start_time = SystemTime::now();
+    let started = Instant::now();
     let runtime = Runtime::new().context("cannot start a runtime")?;
     let mut report = Report {
         command,
-        started: humantime::format_rfc3339_seconds(began).to_string(),
+        started: humantime::format_rfc3339_seconds(start_time).to_string(),
         machine: machine(),
         ..Report::default()
     };
     let setups = plan.setups();
     let style = ProgressStyle::with_template("{bar:30} {percent:>3} % {elapsed} {wide_msg}");
-    let steps: usize = setups.iter().map(|setup| plan.rounds() * plan.grid(*setup).len()).sum();
+    let steps: usize = setups.iter().map(|setup| plan.rounds() * plan.scenarios(*setup).len()).sum();
     let bar = ProgressBar::new(steps as u64).with_style(style.expect("the template is a constant"));
     bar.enable_steady_tick(Duration::from_millis(200));
     for setup in setups {
@@ -61,8 +62,8 @@ pub(crate) fn run(plan: &Plan, command: String) -> Result<Report> {
             report.failures.push(Failure::new(setup, &error));
         }
     }
-    report.absent.sort_unstable();
-    report.absent.dedup();
+    report.skipped.sort_unstable();
+    report.skipped.dedup();
     bar.finish_and_clear();
     report.seconds = started.elapsed().as_secs_f64();
     Ok(report)
@@ -79,23 +80,23 @@ fn run_setup(
     let servers = Servers::start(setup)?;
     report.versions.extend(servers.version()?.map(|(name, version)| (name.to_owned(), version)));
     let urls = servers.urls()?;
-    let (subjects, absent) = locks::subjects(setup, &urls);
-    report.absent.extend(absent);
-    let far = plan.grid(setup).iter().any(|cell| cell.proxied.is_some());
-    let far = far.then(|| Far::start(setup, &urls)).transpose()?;
-    let bench = Bench { plan, setup, servers: &servers, urls: &urls, subjects, far, bar };
+    let (subjects, skipped) = locks::subjects(setup, &urls);
+    report.skipped.extend(skipped);
+    let needs_proxies = plan.scenarios(setup).iter().any(|scenario| scenario.proxy_delay.is_some());
+    let proxied = needs_proxies.then(|| Proxied::start(setup, &urls)).transpose()?;
+    let bench = Bench { plan, setup, servers: &servers, urls: &urls, subjects, proxied, bar };
     report.loads.extend(bench.loads(runtime));
     if setup.backend != Backend::Local {
-        bench.burdens(runtime, report);
+        bench.run_other_cases(runtime, report);
     }
     Ok(())
 }
 
-/// The processor and how many of it there are, as far as the system tells.
+/// Describes this machine by its core count and, if the system reports it, its CPU model.
 fn machine() -> String {
     let cores = available_parallelism().map_or(1, usize::from);
-    let told = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let name = told.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
+    let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let name = cpuinfo.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
     format!("{cores} cores, {}", name.map_or(std::env::consts::ARCH, |(_, name)| name))
 }
 
@@ -105,31 +106,32 @@ struct Bench<'a> {
     servers: &'a Servers,
     urls: &'a [String],
     subjects: Vec<Subject>,
-    far: Option<Far>,
+    proxied: Option<Proxied>,
     bar: &'a ProgressBar,
 }
 
-/// The same subjects, whose requests go through a proxy in front of each server.
-struct Far {
+/// A second set of subjects, whose requests go through a proxy in front of each server.
+struct Proxied {
     proxies: Vec<Proxy>,
     urls: Vec<String>,
     subjects: Vec<Subject>,
 }
 
-impl Far {
+impl Proxied {
     fn start(setup: Setup, urls: &[String]) -> Result<Self> {
-        let (mut proxies, mut far) = (Vec::new(), Vec::new());
+        let mut proxies = Vec::new();
+        let mut proxy_urls = Vec::new();
         for url in urls {
             let address = url.trim_end_matches('/').rsplit(['/', '@']).next().unwrap_or(url);
             let target = address.parse().with_context(|| format!("{url} does not end with an address"))?;
             let proxy = Proxy::start(target)?;
-            far.push(url.replace(address, &proxy.address().to_string()));
+            proxy_urls.push(url.replace(address, &proxy.address().to_string()));
             proxies.push(proxy);
         }
-        Ok(Self { proxies, subjects: locks::subjects(setup, &far).0, urls: far })
+        Ok(Self { proxies, subjects: locks::subjects(setup, &proxy_urls).0, urls: proxy_urls })
     }
 
-    /// Delays each request by `delay` from now on; answers come back without.
+    /// Delays each request by `delay` from now on. Responses are not delayed.
     fn delay(&self, delay: Duration) {
         let behaviour = if delay.is_zero() { Behaviour::Pass } else { Behaviour::Delay(delay) };
         self.proxies.iter().for_each(|proxy| proxy.set(Direction::ToServer, behaviour));
@@ -138,33 +140,33 @@ impl Far {
 
 impl Bench<'_> {
     fn loads(&self, runtime: &Runtime) -> Vec<Load> {
-        let grid = self.plan.grid(self.setup).into_iter();
-        let mut cells: Vec<(Cell, Vec<Series>, Vec<Failure>)> =
-            grid.map(|cell| (cell, Vec::new(), Vec::new())).collect();
+        let scenarios = self.plan.scenarios(self.setup).into_iter();
+        let mut scenarios: Vec<(Scenario, Vec<Series>, Vec<Failure>)> =
+            scenarios.map(|scenario| (scenario, Vec::new(), Vec::new())).collect();
         for round in 1..=self.plan.rounds() {
-            for (cell, series, failures) in &mut cells {
-                let Cell { case, tasks, proxied, .. } = *cell;
-                let subjects = match (&self.far, proxied) {
-                    (Some(far), Some(delay)) => {
-                        far.delay(delay);
-                        &far.subjects
+            for (scenario, series, failures) in &mut scenarios {
+                let Scenario { case, tasks, proxy_delay, .. } = *scenario;
+                let subjects = match (&self.proxied, proxy_delay) {
+                    (Some(proxied), Some(delay)) => {
+                        proxied.delay(delay);
+                        &proxied.subjects
                     }
                     _ => &self.subjects,
                 };
                 let message = format!("{}: {case:?}, {tasks} tasks, round {round}", self.setup);
                 self.bar.set_message(message.to_lowercase());
-                for subject in subjects.iter().filter(|subject| self.takes_part(subject, cell, round)) {
+                for subject in subjects.iter().filter(|subject| self.should_run(subject, scenario, round)) {
                     let &Subject { name, role, .. } = subject;
                     if failures.iter().any(|failure| failure.name == name) {
                         continue;
                     }
-                    let sample: Result<Sample> = self.sample(runtime, subject, cell);
+                    let sample = self.sample(runtime, subject, scenario);
                     self.servers.await_disconnects();
-                    match (sample, series.iter_mut().find(|one| one.name == name)) {
-                        (Ok(sample), Some(one)) => one.samples.push(sample),
+                    match (sample, series.iter_mut().find(|existing| existing.name == name)) {
+                        (Ok(sample), Some(existing)) => existing.samples.push(sample),
                         (Ok(sample), None) => series.push(Series { name, role, samples: vec![sample] }),
                         (Err(error), _) => {
-                            series.retain(|one| one.name != name);
+                            series.retain(|existing| existing.name != name);
                             failures.push(Failure::new(name, &error));
                         }
                     }
@@ -172,147 +174,156 @@ impl Bench<'_> {
                 self.bar.inc(1);
             }
         }
-        let series_of = |wanted: Cell| {
-            cells.iter().find(|(cell, ..)| *cell == wanted).map_or(&[][..], |(_, series, _)| series)
+        let series_of = |wanted: Scenario| {
+            scenarios
+                .iter()
+                .find(|(scenario, ..)| *scenario == wanted)
+                .map_or(&[][..], |(_, series, _)| series)
         };
-        let load = |(cell, series, failures): &(Cell, Vec<Series>, Vec<Failure>)| {
-            let Cell { case, clients, tasks, proxied } = *cell;
+        let load = |(scenario, series, failures): &(Scenario, Vec<Series>, Vec<Failure>)| {
+            let Scenario { case, clients, tasks, proxy_delay } = *scenario;
             let baseline: &[Series] = match case {
-                Case::Handover if tasks > 1 => series_of(Cell { tasks: 1, ..*cell }),
-                Case::Frozen => series_of(Cell { case: Case::Uncontended, ..*cell }),
+                Case::Handover if tasks > 1 => series_of(Scenario { tasks: 1, ..*scenario }),
+                Case::Frozen => series_of(Scenario { case: Case::Uncontended, ..*scenario }),
                 _ => &[],
             };
-            let alone: Option<Vec<f64>> =
-                baseline.iter().find(|one| one.role == Role::Ours).map(Series::pair_medians);
+            let uncontended: Option<Vec<f64>> =
+                baseline.iter().find(|series| series.role == Role::Ours).map(Series::cycle_medians);
             let one_task: &[Series] = if case == Case::Handover { baseline } else { &[] };
-            let rows = compare(series, alone.as_deref(), one_task);
-            let delay_ms = proxied.map(|delay| delay.as_millis() as u64);
+            let rows = compare(series, uncontended.as_deref(), one_task);
+            let delay_ms = proxy_delay.map(|delay| delay.as_millis() as u64);
             Load { setup: self.setup, case, tasks, clients, delay_ms, rows, failures: failures.clone() }
         };
-        cells.iter().map(load).filter(|load| !load.rows.is_empty() || !load.failures.is_empty()).collect()
+        scenarios.iter().map(load).filter(|load| !load.rows.is_empty() || !load.failures.is_empty()).collect()
     }
 
-    fn burdens(&self, runtime: &Runtime, report: &mut Report) {
-        let (plan, setup) = (self.plan, self.setup);
-        let place = Place { setup, servers: self.servers, urls: self.urls, runtime };
-        let wanted = |case, sizes: &[usize]| if plan.wants(case) { sizes.to_vec() } else { Vec::new() };
-        let mut add = |case: &str, burden: Result<Burden>| match burden {
-            Ok(burden) => report.burdens.push(burden),
+    fn run_other_cases(&self, runtime: &Runtime, report: &mut Report) {
+        let &Self { plan, setup, .. } = self;
+        let testbed = Testbed { setup, servers: self.servers, urls: self.urls, runtime };
+        let sizes_for = |case, sizes: &[usize]| if plan.includes(case) { sizes.to_vec() } else { Vec::new() };
+        let mut add = |case: &str, measurement: Result<Measurement>| match measurement {
+            Ok(measurement) => report.measurements.push(measurement),
             Err(error) => report.failures.push(Failure::new(format!("{setup}, {case}"), &error)),
         };
-        if plan.wants(Case::Recovery) {
-            add("recovery", place.recovery(plan.kills()));
+        if plan.includes(Case::Recovery) {
+            add("recovery", testbed.recovery(plan.kills()));
         }
-        if plan.wants(Case::Trips) {
-            let measure = |far: Far| {
-                far.delay(trips::ROUND_TRIP);
-                Place { urls: &far.urls, ..place }.trips()
+        if plan.includes(Case::Trips) {
+            let measure = |proxied: Proxied| {
+                proxied.delay(trips::ROUND_TRIP);
+                Testbed { urls: &proxied.urls, ..testbed }.trips()
             };
-            add("trips", Far::start(setup, self.urls).and_then(measure));
+            add("trips", Proxied::start(setup, self.urls).and_then(measure));
         }
         // Redlock has no permit queue.
-        if plan.wants(Case::Permits) && setup.backend != Backend::Redlock {
-            let measure = |far: Far| {
-                far.delay(sharing::ROUND_TRIP);
-                Place { urls: &far.urls, ..place }.permits(plan.permits())
+        if plan.includes(Case::Permits) && setup.backend != Backend::Redlock {
+            let measure = |proxied: Proxied| {
+                proxied.delay(sharing::ROUND_TRIP);
+                Testbed { urls: &proxied.urls, ..testbed }.permits(plan.permits())
             };
-            add("permits", Far::start(setup, self.urls).and_then(measure));
+            add("permits", Proxied::start(setup, self.urls).and_then(measure));
         }
-        if plan.wants(Case::Readers) && matches!(setup.backend, Backend::Setnx | Backend::Postgres) {
-            add("readers", place.readers(plan.contest()));
+        if plan.includes(Case::Readers) && matches!(setup.backend, Backend::Setnx | Backend::Postgres) {
+            add("readers", testbed.readers(plan.contest()));
         }
-        let mut borne = |burden: Result<Burden>| match burden {
-            Ok(burden) => report.burdens.push(burden),
-            // The rest is measured all the same.
+        let mut add_or_skip = |measurement: Result<Measurement>| match measurement {
+            Ok(measurement) => report.measurements.push(measurement),
+            // Continue with the remaining measurements.
             Err(error) => {
                 let reason = format!("too much load for this machine: {error:#}");
-                report.absent.push(Absent { name: setup.to_string(), reason });
+                report.skipped.push(Skipped { name: setup.to_string(), reason });
             }
         };
-        for way in WAYS.iter().filter(|_| plan.wants(Case::Contest)) {
-            borne(place.contest(way, plan.contest()));
+        for method in ACQUIRE_METHODS.iter().filter(|_| plan.includes(Case::Contest)) {
+            add_or_skip(testbed.contest(method, plan.contest()));
         }
-        for count in wanted(Case::Idle, plan.idle()) {
+        for count in sizes_for(Case::Idle, plan.idle()) {
             self.bar.set_message(format!("{setup}, {count} idle waiters"));
-            borne(place.idle(count, LOOK));
+            add_or_skip(testbed.idle(count, OBSERVATION_TIME));
         }
-        // The last, since servers that bear no more go on with what they were left.
-        for count in wanted(Case::Held, plan.held()) {
+        // This case runs last, because overloaded servers stay busy with its leftover requests.
+        for count in sizes_for(Case::Held, plan.held()) {
             self.bar.set_message(format!("{setup}, holding {count} locks"));
-            borne(place.held(count, LOOK));
+            add_or_skip(testbed.held(count, OBSERVATION_TIME));
         }
     }
 
-    /// The floor does not wait, some libraries take one client for one holder, and processes are ours alone.
-    fn takes_part(&self, subject: &Subject, cell: &Cell, round: usize) -> bool {
-        let Cell { case, clients, tasks, .. } = *cell;
+    /// Returns whether `subject` is measured in this scenario and round. The bare protocol can't wait, some libraries
+    /// treat a client as a single holder, and only our own locks can run in agent processes.
+    fn should_run(&self, subject: &Subject, scenario: &Scenario, round: usize) -> bool {
+        let Scenario { case, clients, tasks, .. } = *scenario;
         let contended = case == Case::Handover;
-        if round > self.plan.slow_rounds() && (subject.is_slow || contended && tasks >= MANY) {
+        if round > self.plan.slow_rounds() && (subject.is_external || contended && tasks >= MANY_CONTENDERS) {
             return false;
         }
-        if subject.is_slow {
-            return !contended || clients == Clients::Each && tasks == SLOW_CONTENDERS;
+        if subject.is_external {
+            return !contended || clients == Clients::Each && tasks == EXTERNAL_CONTENDERS;
         }
         match clients {
-            // The others wait for the answers of all servers.
+            // The other subjects wait for every server to respond.
             _ if case == Case::Frozen => subject.role == Role::Ours,
             _ if !contended => true,
-            Clients::Shared => tasks == 1 || subject.waits() && subject.shares_a_client,
+            Clients::Shared => tasks == 1 || subject.waits() && subject.can_share_client,
             Clients::Each => tasks == 1 || subject.waits(),
             Clients::Processes => subject.role == Role::Ours,
         }
     }
 
-    fn sample(&self, runtime: &Runtime, subject: &Subject, cell: &Cell) -> Result<Sample> {
-        let Cell { case, clients, tasks, .. } = *cell;
+    fn sample(&self, runtime: &Runtime, subject: &Subject, scenario: &Scenario) -> Result<Sample> {
+        let Scenario { case, clients, tasks, .. } = *scenario;
         if clients == Clients::Processes {
-            return self.sample_of_processes(tasks);
+            return self.sample_processes(tasks);
         }
         let count = if clients == Clients::Each { tasks } else { 1 };
         let contended = case == Case::Handover;
-        let time = self.plan.slice(contended) * if contended && tasks >= MANY { LONGER } else { 1 };
+        let duration = self.plan.slice(contended)
+            * if contended && tasks >= MANY_CONTENDERS { MANY_CONTENDERS_TIME_FACTOR } else { 1 };
         let batch = if self.setup.backend == Backend::Local && !contended { BATCH } else { 1 };
-        // Some are gone while they wait, and what they leave must not be in the way of the next subject.
-        let first = if contended { clock::now() as usize } else { 0 };
-        let shape = Shape { tasks, contended, batch, first };
-        let connected = runtime.block_on((subject.connect)(Demand { clients: count, tasks }))?;
-        // Our scripts call SET, and peers send it.
-        let sets = matches!(subject.role, Role::Floor | Role::Peer);
-        let before = self.servers.requests(sets)?;
+        // Use a fresh key, so that whatever cancelled waiters leave behind doesn't block the next subject.
+        let first_key = if contended { clock::now() as usize } else { 0 };
+        let shape = Shape { tasks, contended, batch, first_key };
+        let connected = runtime.block_on((subject.connect)(Concurrency { clients: count, tasks }))?;
+        // Our scripts call SET internally, whereas these subjects send it as a request.
+        let count_sets = matches!(subject.role, Role::BareProtocol | Role::OtherLibrary);
+        let before = self.servers.requests(count_sets)?;
         let frozen = (case == Case::Frozen).then(|| self.servers.freeze_one()).transpose()?;
-        let driven = runtime.block_on((connected.drive)(shape, time));
+        let result = runtime.block_on((connected.drive)(shape, duration));
         drop(frozen);
-        let record = driven?;
-        let (after, connections) = (self.servers.requests(sets)?, self.servers.connections(time)?);
+        let record = result?;
+        let after = self.servers.requests(count_sets)?;
+        let connections = self.servers.connections(duration)?;
         runtime.block_on(connected.close);
-        // What a program sends while it gets warm is counted by the servers too.
-        let requests = before.zip(after).filter(|_| !subject.is_slow);
-        Ok(Sample { connections, ..counted(&record, subject.role, requests)? })
+        // The servers also count the requests that an external program sends during its warm-up.
+        let requests = before.zip(after).filter(|_| !subject.is_external);
+        Ok(Sample { connections, ..checked_sample(&record, subject.role, requests)? })
     }
 
-    /// Has our lock contended for by processes.
-    fn sample_of_processes(&self, count: usize) -> Result<Sample> {
+    /// Measures our lock with `count` processes competing for one key.
+    fn sample_processes(&self, count: usize) -> Result<Sample> {
         let urls = self.urls.to_vec();
-        let orders = Orders { setup: self.setup, urls, ttl: locks::TTL, task: Task::Contend };
-        let started = (0..count).map(|_| Ok(Agent::start(&orders)?.0));
+        let config = AgentConfig { setup: self.setup, urls, ttl: locks::TTL, task: Task::Contend };
+        let started = (0..count).map(|_| Ok(Agent::start(&config)?.0));
         let mut agents = started.collect::<Result<Vec<_>>>()?;
         let before = self.servers.requests(false)?;
-        agents.iter_mut().try_for_each(|agent| agent.begin(self.plan.slice(true)))?;
-        let went = agents.iter_mut().map(|agent| Ok(agent.went()?.record)).collect::<Result<Vec<_>>>()?;
+        agents.iter_mut().try_for_each(|agent| agent.start_run(self.plan.slice(true)))?;
+        let records =
+            agents.iter_mut().map(|agent| Ok(agent.finish_run()?.record)).collect::<Result<Vec<_>>>()?;
         let after = self.servers.requests(false)?;
-        let record = Record::merged(went).context("there is at least one process")?;
-        counted(&record, Role::Ours, before.zip(after))
+        let record = Record::merged(records).context("there is at least one process")?;
+        checked_sample(&record, Role::Ours, before.zip(after))
     }
 }
 
-fn counted(record: &Record, role: Role, requests: Option<(u64, u64)>) -> Result<Sample> {
+/// Summarizes `record`, and fails if our lock violated mutual exclusion. `requests` has the servers' request counts
+/// before and after the run.
+fn checked_sample(record: &Record, role: Role, requests: Option<(u64, u64)>) -> Result<Sample> {
     let mut sample = record.sample();
     if sample.overlaps > 0 && role == Role::Ours {
         bail!("two clients held the same key concurrently, {} times", sample.overlaps);
     }
-    // Those outside the time that counts were sent as well.
-    let all: usize = record.turns.iter().map(Vec::len).sum();
-    let part = sample.pairs as f64 / (all as f64 * f64::from(record.batch)).max(1.0);
-    sample.requests = requests.map(|(before, after)| ((after - before) as f64 * part) as u64);
+    // The servers also counted the cycles outside the measured interval, so scale their count down.
+    let all: usize = record.timings.iter().map(Vec::len).sum();
+    let measured_fraction = sample.cycles as f64 / (all as f64 * f64::from(record.batch)).max(1.0);
+    sample.requests = requests.map(|(before, after)| ((after - before) as f64 * measured_fraction) as u64);
     Ok(sample)
 }

@@ -1,10 +1,10 @@
-//! Drives a person's own servers with a person's own load, within bounds, and says which lock to take.
+//! The `choose` command, which runs a bounded workload on the user's own servers and recommends a backend.
 
-pub(crate) mod advice;
-pub(crate) mod cleanup;
+mod advice;
+mod cleanup;
 pub(crate) mod command;
-pub(crate) mod drive;
-pub(crate) mod login;
+mod drive;
+mod login;
 
 use std::{fmt::Write as _, time::Duration};
 
@@ -15,31 +15,30 @@ use lock_any::{Address, Options};
 use tokio::time::timeout;
 
 use self::{
-    advice::{Advice, Measured, Needs},
-    cleanup::Remains,
-    drive::{Drive, Driven},
+    advice::{Advice, Measured, Requirements},
+    cleanup::CleanupOutcome,
+    drive::{Stats, Workload},
     login::Login,
 };
-use crate::{setup::Backend, table::time};
+use crate::{setup::Backend, table::format_micros};
 
-/// How long the end of a client is waited for.
-const PATIENCE: Duration = Duration::from_secs(15);
+/// How long to wait for a locker to close.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Servers of one kind, as a person named them.
+/// A backend to evaluate, with the servers that the user specified for it.
 #[derive(Clone, Debug)]
-pub(crate) struct Given {
-    /// The lock that runs on them.
+pub(crate) struct Candidate {
     pub(crate) backend: Backend,
-    /// Where the lock connects.
+    /// The parsed URL that the locker connects to.
     pub(crate) address: Address,
-    /// The addresses of the single servers.
+    /// The URLs of the individual servers, for the cleanup.
     pub(crate) urls: Vec<String>,
-    /// Who logs in there, if that does not stand in the addresses.
-    pub(crate) login: Option<Login>,
+    /// The credentials, if they are not part of `urls`.
+    pub(crate) credentials: Option<Login>,
 }
 
-impl Given {
-    /// Reads the address of servers.
+impl Candidate {
+    /// Parses a `lock-any` URL.
     pub(crate) fn new(text: &str) -> Result<Self> {
         let address = Address::new(text)?;
         let text = text.trim_matches(|c: char| c.is_whitespace() || matches!(c, '"' | '\''));
@@ -53,99 +52,104 @@ impl Given {
             _ => bail!("cannot measure {address}, because it is not a server backend"),
         };
         if is_one_url {
-            return Ok(Self { backend, address, urls: vec![text.to_owned()], login: None });
+            return Ok(Self { backend, address, urls: vec![text.to_owned()], credentials: None });
         }
-        let (servers, login) = match backend {
-            // Each may have a login of its own, which its client reads.
+        let (servers, credentials) = match backend {
+            // Each server can have its own credentials, which the Redis client reads from its URL.
             Backend::Redlock => (servers.to_owned(), None),
             _ => Login::take_out(servers.trim_start_matches('/'))?,
         };
         let urls = servers.split(',').map(|server| server.trim().to_owned()).collect();
-        Ok(Self { backend, address, urls, login })
+        Ok(Self { backend, address, urls, credentials })
     }
 }
 
-/// What `choose` found of one kind of servers.
+/// The result of evaluating one candidate.
 pub(crate) struct Finding {
-    /// The lock that ran on them.
     pub(crate) backend: Backend,
-    /// What the load came to, or why it could not begin.
-    pub(crate) driven: Result<Driven>,
+    /// The workload's statistics, or the error that prevented it from starting.
+    pub(crate) stats: Result<Stats>,
     /// Whether anything was left behind.
-    pub(crate) remains: Remains,
+    pub(crate) cleanup: CleanupOutcome,
 }
 
-/// Checks the load before anything is sent.
-pub(crate) fn check(load: &Drive) -> Result<()> {
-    ensure!(load.rate > 0.0, "--rate and --max-rate must be greater than 0");
-    ensure!(load.keys > 0, "--keys must be at least 1");
-    ensure!((0.0..=1.0).contains(&load.hot), "--contention must be a percentage from 0 to 100");
-    ensure!(!load.time.is_zero(), "--max-seconds must be at least 1");
-    let holders = load.busiest() * load.hold.as_secs_f64();
+/// Validates the workload before any request is sent.
+pub(crate) fn validate(workload: &Workload) -> Result<()> {
+    ensure!(workload.rate > 0.0, "--rate and --max-rate must be greater than 0");
+    ensure!(workload.keys > 0, "--keys must be at least 1");
+    ensure!((0.0..=1.0).contains(&workload.hot_fraction), "--contention must be a percentage from 0 to 100");
+    ensure!(!workload.duration.is_zero(), "--max-seconds must be at least 1");
+    let holders = workload.busiest_key_rate() * workload.hold.as_secs_f64();
     ensure!(
         holders < 1.0,
         "no backend can handle this workload: the busiest key is locked {:.0} times per second for {:?} each, which \
         would require {holders:.1} concurrent holders; reduce --hold or use more keys",
-        load.busiest(),
-        load.hold
+        workload.busiest_key_rate(),
+        workload.hold
     );
     Ok(())
 }
 
-/// Drives each of the servers in turn.
-pub(crate) async fn measure(given: &[Given], load: &Drive, bar: &ProgressBar) -> Vec<Finding> {
-    let mut found = Vec::new();
-    for Given { backend, address, urls, login } in given {
-        let login = login.as_ref();
+/// Runs the workload on each candidate in turn, and cleans up after it.
+pub(crate) async fn measure(
+    candidates: &[Candidate],
+    workload: &Workload,
+    bar: &ProgressBar,
+) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for Candidate { backend, address, urls, credentials } in candidates {
+        let credentials = credentials.as_ref();
         let prefix = format!("choose-{:016x}", rand::random::<u64>());
         bar.set_message(format!("{}: connecting", backend.package()));
         let options = Options::default().with_prefix(&prefix);
-        let driven = match address.clone().connect(options).await {
+        let stats = match address.clone().connect(options).await {
             Ok(locker) => {
-                let driven = drive::drive(&locker, load, |sofar| {
-                    bar.set_message(format!("{}: {sofar}", backend.package()));
+                let stats = drive::drive(&locker, workload, |progress| {
+                    bar.set_message(format!("{}: {progress}", backend.package()));
                 });
-                let driven = driven.await;
-                // A server that has died cannot be told good-bye.
-                let _ = timeout(PATIENCE, locker.close()).await;
-                Ok(driven)
+                let stats = stats.await;
+                // Closing can't complete if a server has died.
+                let _ = timeout(CLOSE_TIMEOUT, locker.close()).await;
+                Ok(stats)
             }
             Err(error) => Err(error.into()),
         };
         bar.set_message(format!("{}: cleaning up", backend.package()));
-        let remains = cleanup::remove(*backend, urls, login, &prefix).await;
-        found.push(Finding { backend: *backend, driven, remains });
+        let cleanup = cleanup::remove(*backend, urls, credentials, &prefix).await;
+        findings.push(Finding { backend: *backend, stats, cleanup });
         bar.inc(1);
     }
-    found
+    findings
 }
 
-/// Returns a table of what was found, and the advice with its reasons.
-pub(crate) fn render(found: &[Finding], needs: &Needs) -> String {
+/// Formats the findings as a table, followed by the recommendation and its reasons.
+pub(crate) fn render(findings: &[Finding], requirements: &Requirements) -> String {
     let mut table = Table::new();
     table.load_style(presets::UTF8_FULL_CONDENSED);
     table.set_header(["", "keeps up", "locks/s", "p50", "p99", "failed", "guarantees mutual exclusion"]);
     let mut notes = String::new();
-    for Finding { backend, driven, remains } in found {
-        let (name, promise) = backend.promise();
-        let figures = match driven {
-            Ok(driven) => {
-                let at = |quantile| time(driven.latency.value_at_quantile(quantile) as f64 / 1e3);
-                if let Some(reason) = &driven.stopped {
+    for Finding { backend, stats, cleanup } in findings {
+        let (name, guarantee) = backend.guarantee();
+        let columns = match stats {
+            Ok(stats) => {
+                let latency_at =
+                    |quantile| format_micros(stats.latency.value_at_quantile(quantile) as f64 / 1e3);
+                if let Some(reason) = &stats.stop_reason {
                     _ = writeln!(notes, "{name}: stopped early: {reason}");
                 }
-                let carries = if driven.carries() { "yes" } else { "no" }.to_owned();
-                let (rate, failed) = (format!("{:.0}", driven.rate()), driven.failed.to_string());
-                [carries, rate, at(0.5), at(0.99), failed]
+                let keeps_up = if stats.keeps_up() { "yes" } else { "no" }.to_owned();
+                let rate = format!("{:.0}", stats.rate());
+                let failed = stats.failed.to_string();
+                [keeps_up, rate, latency_at(0.5), latency_at(0.99), failed]
             }
             Err(error) => {
                 _ = writeln!(notes, "{name}: not measured: {error:#}");
                 ["no", "", "", "", ""].map(str::to_owned)
             }
         };
-        table.add_row([name.to_owned()].into_iter().chain(figures).chain([promise.to_owned()]));
-        _ = writeln!(notes, "{name}: {remains}");
+        table.add_row([name.to_owned()].into_iter().chain(columns).chain([guarantee.to_owned()]));
+        _ = writeln!(notes, "{name}: {cleanup}");
     }
-    let measured: Vec<_> = found.iter().map(Measured::of).collect();
-    format!("{table}\n{notes}\n{}", Advice::on(needs, &measured))
+    let measured: Vec<_> = findings.iter().map(Measured::of).collect();
+    format!("{table}\n{notes}\n{}", Advice::new(requirements, &measured))
 }

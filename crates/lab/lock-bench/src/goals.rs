@@ -1,4 +1,4 @@
-//! What each lock is meant to reach beside its best peer, and the lines that say whether a run did.
+//! Each backend's throughput goal relative to the fastest other library, and whether a run met it.
 
 use crate::{
     results::{Case, Load, Row},
@@ -6,14 +6,14 @@ use crate::{
     subject::Role,
 };
 
-/// The heads of the columns of a [`line()`].
-pub(crate) const HEADS: [&str; 7] =
+/// The column headers of the goals table.
+pub(crate) const HEADERS: [&str; 7] =
     ["", "ours", "fastest other library", "ours ÷ other", "goal", "bare protocol", "our scripts only"];
 
-/// Returns the least ratio to the best peer that a load is meant to have, if it has a goal.
+/// Returns the minimum ratio of our throughput to that of the fastest other library, if this load has a goal.
 fn goal(load: &Load) -> Option<f64> {
     use Backend::{Etcd, Postgres, Redlock, Setnx, Zk};
-    // Without a delay, proxies show only what they cost themselves.
+    // Proxies without a delay only measure the overhead of the proxies themselves.
     if !matches!(load.case, Case::Uncontended | Case::Keys) || load.delay_ms == Some(0) {
         return None;
     }
@@ -28,22 +28,24 @@ fn goal(load: &Load) -> Option<f64> {
     }
 }
 
-/// Returns the cells that follow the name of a load with a goal: pairs a second, and the ratio to the best peer. Only
-/// batches get beyond the bare protocol, or beyond the same scripts.
-pub(crate) fn line(load: &Load) -> Option<[String; 6]> {
+/// Returns the columns that follow the load's name in the goals table, or `None` if it has no goal. Our lock can only
+/// beat the bare protocol, or our scripts without a locker, by batching requests.
+pub(crate) fn summary_row(load: &Load) -> Option<[String; 6]> {
     let goal = goal(load)?;
-    let of = |role| load.rows.iter().filter(move |row| row.role == role);
+    let rows_with = |role| load.rows.iter().filter(move |row| row.role == role);
     let rate = |row: Option<&Row>| row.map_or_else(String::new, |row| format!("{:.0}", row.rate.median));
-    let ratios = of(Role::Peer).filter_map(|peer| Some((peer, peer.ours_to_this?.median)));
-    let [peer, ratio, outcome] = match ratios.min_by(|one, other| one.1.total_cmp(&other.1)) {
-        Some((peer, ratio)) => {
+    let ratios =
+        rows_with(Role::OtherLibrary).filter_map(|library| Some((library, library.ours_to_this?.median)));
+    let [library, ratio, outcome] = match ratios.min_by(|a, b| a.1.total_cmp(&b.1)) {
+        Some((library, ratio)) => {
             let outcome = if ratio < goal { "missed" } else { "met" };
-            [format!("{} {}", peer.name, rate(Some(peer))), format!("{ratio:.2}"), outcome.to_owned()]
+            [format!("{} {}", library.name, rate(Some(library))), format!("{ratio:.2}"), outcome.to_owned()]
         }
         None => [String::new(), String::new(), "no other library".to_owned()],
     };
-    // The subject that failed may have been ours, or the best peer.
-    let outcome: &str = if load.failures.is_empty() { &outcome } else { "unknown, a measurement failed" };
-    let [ours, bare, scripts] = [Role::Ours, Role::Floor, Role::Raw].map(|role| rate(of(role).next()));
-    Some([ours, peer, ratio, format!("{goal}: {outcome}"), bare, scripts])
+    // The subject that failed may have been ours, or the fastest other library.
+    let outcome = if load.failures.is_empty() { &outcome } else { "unknown, a measurement failed" };
+    let [ours, bare, scripts] =
+        [Role::Ours, Role::BareProtocol, Role::ScriptsOnly].map(|role| rate(rows_with(role).next()));
+    Some([ours, library, ratio, format!("{goal}: {outcome}"), bare, scripts])
 }

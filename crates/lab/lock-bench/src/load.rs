@@ -1,4 +1,4 @@
-//! Drives a lock with a load, and notes when each thing happened.
+//! Runs lock/unlock cycles in a closed loop, and records their timestamps.
 
 use std::{
     collections::HashMap,
@@ -18,20 +18,20 @@ use tokio::{
 
 use crate::{
     clock,
-    sample::{Record, Turn},
+    sample::{Record, Timing},
 };
 
-/// More turns than these are not kept, lest a fast lock fill the memory.
-const MOST_TURNS: usize = 2_000_000;
+/// The maximum number of timings that a task records, so that a fast lock doesn't exhaust memory.
+const MAX_TIMINGS: usize = 2_000_000;
 
-/// What part of the time is spent before anything counts.
-const WARM_UP: u32 = 8;
+/// The warm-up before a measurement lasts for the measurement's duration divided by this.
+const WARM_UP_DIVISOR: u32 = 8;
 
-/// Who still waits this long after the end waits no more: a thousand contenders would take minutes to have one turn
-/// each, and one for etcd's lock RPC was seen to wait for ever.
-const LONGEST_REST: Duration = Duration::from_secs(2);
+/// Waiters give up this long after the end of the measurement. A thousand contenders would need minutes to get the
+/// lock once each, and etcd's lock RPC has been seen to wait forever.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A lock as a load sees it. Keys live for ever, so that each implementation takes them in the form cheapest for it.
+/// The interface of a benchmarked lock. Keys are `'static`, so each implementation can use its cheapest key type.
 pub(crate) trait Lock: Send + Sync + 'static {
     type Held<'a>: Send
     where
@@ -39,7 +39,7 @@ pub(crate) trait Lock: Send + Sync + 'static {
 
     fn acquire(&self, key: &'static str) -> impl Future<Output = Result<Self::Held<'_>>> + Send;
 
-    /// Waits until the release is known to have happened, if the library offers that.
+    /// Releases the lock, and waits for confirmation if the library supports that.
     fn release(&self, held: Self::Held<'_>) -> impl Future<Output = Result<()>> + Send;
 
     fn close(&self) -> impl Future<Output = ()> + Send {
@@ -47,7 +47,7 @@ pub(crate) trait Lock: Send + Sync + 'static {
     }
 }
 
-/// A lock of this workspace, called as its users would.
+/// Our own locks, called through their public API.
 impl<B: WaitingBackend> Lock for Locker<B> {
     type Held<'a> = LockGuard;
 
@@ -64,25 +64,25 @@ impl<B: WaitingBackend> Lock for Locker<B> {
     }
 }
 
-/// Who asks for what.
+/// The tasks of a run, and the keys that they lock.
 #[derive(Clone, Copy)]
 pub(crate) struct Shape {
-    /// How many tasks lock and release, again and again; they are spread over the clients.
+    /// The number of tasks that repeatedly lock and unlock. They are spread evenly over the clients.
     pub(crate) tasks: usize,
-    /// Whether all want one key, and hand it over to each other; else each has its own.
+    /// Whether all tasks compete for one key. Otherwise each task has its own.
     pub(crate) contended: bool,
-    /// How many pairs go between two looks at the clock; one, unless a look costs as much as a lock.
+    /// The number of cycles between two clock reads. This is 1 unless reading the clock costs as much as a lock.
     pub(crate) batch: u32,
-    /// The number of the first key.
-    pub(crate) first: usize,
+    /// The index of the first key.
+    pub(crate) first_key: usize,
 }
 
-/// Lets the tasks of `shape` go on for `time`, and returns what they noted. The first error of any of them ends all.
-pub(crate) async fn drive<L: Lock>(clients: Vec<Arc<L>>, shape: Shape, time: Duration) -> Result<Record> {
-    let nanoseconds = |time: Duration| time.as_nanos() as u64;
-    let start = clock::now() + nanoseconds(time / WARM_UP);
-    let end = start + nanoseconds(time);
-    // A thread, since tasks that never wait may leave the runtime no time for its timers.
+/// Runs the tasks of `shape` for `duration`, and returns their timings. The first error cancels all tasks.
+pub(crate) async fn drive<L: Lock>(clients: Vec<Arc<L>>, shape: Shape, duration: Duration) -> Result<Record> {
+    let nanoseconds = |duration: Duration| duration.as_nanos() as u64;
+    let start = clock::now() + nanoseconds(duration / WARM_UP_DIVISOR);
+    let end = start + nanoseconds(duration);
+    // Use a thread, because tasks that never yield can starve the runtime's timers.
     let meter = thread::spawn(move || {
         thread::sleep(until(start));
         let before = clock::cpu();
@@ -90,62 +90,62 @@ pub(crate) async fn drive<L: Lock>(clients: Vec<Arc<L>>, shape: Shape, time: Dur
         clock::cpu().saturating_sub(before)
     });
     let mut tasks = JoinSet::new();
-    for number in 0..shape.tasks {
-        let client = Arc::clone(&clients[number % clients.len()]);
-        let key = name(shape.first + if shape.contended { 0 } else { number });
-        tasks.spawn(go_on(client, key, shape, end));
+    for index in 0..shape.tasks {
+        let client = Arc::clone(&clients[index % clients.len()]);
+        let key = key_name(shape.first_key + if shape.contended { 0 } else { index });
+        tasks.spawn(run_task(client, key, shape, end));
     }
-    let mut turns = Vec::with_capacity(shape.tasks);
-    while let Some(ended) = tasks.join_next().await {
-        turns.push(ended??);
+    let mut timings = Vec::with_capacity(shape.tasks);
+    while let Some(result) = tasks.join_next().await {
+        timings.push(result??);
     }
     let cpu = meter.join().expect("a thread that sleeps does not panic");
-    Ok(Record { turns, start, end, cpu, batch: shape.batch, contended: shape.contended })
+    Ok(Record { timings, start, end, cpu, batch: shape.batch, contended: shape.contended })
 }
 
 fn until(instant: u64) -> Duration {
     Duration::from_nanos(instant.saturating_sub(clock::now()))
 }
 
-async fn go_on<L: Lock>(lock: Arc<L>, key: &'static str, shape: Shape, end: u64) -> Result<Vec<Turn>> {
-    let mut turns = Vec::new();
+async fn run_task<L: Lock>(lock: Arc<L>, key: &'static str, shape: Shape, end: u64) -> Result<Vec<Timing>> {
+    let mut timings = Vec::new();
     loop {
-        let asked = clock::now();
-        if asked >= end {
-            return Ok(turns);
+        let acquire_started = clock::now();
+        if acquire_started >= end {
+            return Ok(timings);
         }
         let mut held = if shape.contended {
-            let waited = timeout(until(end) + LONGEST_REST, lock.acquire(key)).await;
-            let Ok(held) = waited else { return Ok(turns) };
+            let result = timeout(until(end) + DRAIN_TIMEOUT, lock.acquire(key)).await;
+            let Ok(held) = result else { return Ok(timings) };
             held?
         } else {
             lock.acquire(key).await?
         };
         let acquired = clock::now();
         if shape.contended {
-            // The others of this thread ask meanwhile, or else one that never waits would go on alone.
+            // Let the other tasks on this thread join the queue. Otherwise a task that never waits keeps the thread.
             yield_now().await;
         }
-        let leaving = if shape.batch == 1 { clock::now() } else { acquired };
+        let release_started = if shape.batch == 1 { clock::now() } else { acquired };
         for _ in 1..shape.batch {
             lock.release(held).await?;
             held = lock.acquire(key).await?;
         }
         lock.release(held).await?;
-        if turns.len() < MOST_TURNS {
-            turns.push(Turn { asked, acquired, leaving, left: clock::now() });
+        if timings.len() < MAX_TIMINGS {
+            timings.push(Timing { acquire_started, acquired, release_started, released: clock::now() });
         }
         if shape.batch > 1 {
-            // What never waits would let nobody else go on.
+            // A lock that never waits would starve the other tasks.
             yield_now().await;
         }
     }
 }
 
-/// Returns the name of the key of this number, the same each time.
-pub(crate) fn name(number: usize) -> &'static str {
+/// Returns the interned name of the key with this index.
+pub(crate) fn key_name(index: usize) -> &'static str {
     static NAMES: LazyLock<Mutex<HashMap<usize, &'static str>>> = LazyLock::new(Mutex::default);
-    NAMES.lock().entry(number).or_insert_with(|| format!("key-{number}").leak())
+    NAMES.lock().entry(index).or_insert_with(|| format!("key-{index}").leak())
 }
 
 #[cfg(test)]
@@ -157,13 +157,13 @@ mod tests {
     use super::{Shape, drive};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn all_tasks_have_their_turns() {
+    async fn every_task_gets_the_lock() {
         let clients = vec![Arc::new((*LocalLocker::new()).clone())];
         for (contended, batch) in [(true, 1), (false, 64)] {
-            let shape = Shape { tasks: 4, contended, batch, first: 0 };
+            let shape = Shape { tasks: 4, contended, batch, first_key: 0 };
             let sample = drive(clients.clone(), shape, Duration::from_millis(50)).await.unwrap().sample();
-            assert_eq!((sample.overlaps, sample.handover.is_empty()), (0, !contended));
-            assert!(sample.shares.iter().all(|turns| *turns > 0), "{:?}", sample.shares);
+            assert_eq!((sample.overlaps, sample.handoff.is_empty()), (0, !contended));
+            assert!(sample.cycles_per_task.iter().all(|cycles| *cycles > 0), "{:?}", sample.cycles_per_task);
         }
     }
 }

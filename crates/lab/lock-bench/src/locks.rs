@@ -1,4 +1,4 @@
-//! The locks that are measured, ours and others, each behind the same trait.
+//! Adapters that put our locks, the bare protocols and other libraries behind the [`Lock`] trait.
 
 mod etcd;
 mod local;
@@ -15,52 +15,52 @@ use lock_local::AnyLocker;
 
 use crate::{
     load::Lock,
-    results::Absent,
+    results::Skipped,
     setup::{Backend, Setup},
     subject::{Role, Subject},
 };
 
-/// Long enough that no lease ends while a load makes its client late.
+/// Long enough that no lease expires when heavy load delays a client.
 pub(crate) const TTL: Duration = Duration::from_secs(30);
 
-/// Connects the lock of this workspace to the servers of `setup`.
+/// Connects our own locker to the servers of `setup`.
 pub(crate) async fn ours(setup: Setup, urls: &[String], ttl: Duration) -> Result<AnyLocker> {
     let (scheme, urls) = match setup.backend {
         Backend::Local => ("local:", urls),
         Backend::Setnx | Backend::Postgres => ("", urls),
         Backend::Redlock => ("redlock:", urls),
         Backend::Etcd => ("etcd:", urls),
-        // Its clients use one server, which has to be the leader.
+        // A ZooKeeper client uses a single server, which must be the leader.
         Backend::Zk => ("zk:", &urls[..1]),
     };
     let address = Address::new(&format!("{scheme}{}", urls.join(",")))?;
     Ok(address.connect(Options::default().with_ttl(ttl)).await?)
 }
 
-/// Returns what can be measured on the servers of `setup`, and the peers that are not here.
-pub(crate) fn subjects(setup: Setup, urls: &[String]) -> (Vec<Subject>, Vec<Absent>) {
+/// Returns the subjects that can run on the servers of `setup`, and the other libraries that are not installed.
+pub(crate) fn subjects(setup: Setup, urls: &[String]) -> (Vec<Subject>, Vec<Skipped>) {
     let connect = move |urls: Vec<String>| async move { Ok((*ours(setup, &urls, TTL).await?).clone()) };
-    let ours = on(urls, setup.backend.package(), Role::Ours, connect);
+    let ours = subject_for(urls, setup.backend.package(), Role::Ours, connect);
     let (mut subjects, program) = match setup.backend {
-        // Without the box around each call, which would be a part of what is measured here.
+        // Avoid `AnyLocker`, whose boxing of each call would be a noticeable part of an in-process lock's cost.
         Backend::Local => return (local::subjects(), Vec::new()),
         Backend::Setnx | Backend::Redlock => (redis::subjects(setup, urls), None),
         Backend::Etcd => (etcd::subjects(urls), Some(programs::go_mutex(urls))),
-        Backend::Zk => (vec![zk::floor(urls)], Some(programs::curator(urls))),
+        Backend::Zk => (vec![zk::bare_protocol(urls)], Some(programs::curator(urls))),
         Backend::Postgres => (postgres::subjects(&urls[0]), None),
     };
     subjects.insert(1, ours);
-    let mut absent = Vec::new();
+    let mut skipped = Vec::new();
     match program {
         Some(Ok(program)) => subjects.push(program),
-        Some(Err(reason)) => absent.push(reason),
+        Some(Err(reason)) => skipped.push(reason),
         None => {}
     }
-    (subjects, absent)
+    (subjects, skipped)
 }
 
-/// Makes a subject whose clients `connect` to `urls`.
-fn on<L: Lock, F: Future<Output = Result<L>> + Send + 'static>(
+/// Creates a subject whose clients `connect` to `urls`.
+fn subject_for<L: Lock, F: Future<Output = Result<L>> + Send + 'static>(
     urls: &[String],
     name: &'static str,
     role: Role,

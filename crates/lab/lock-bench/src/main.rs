@@ -1,10 +1,13 @@
-//! Measures the locks of this workspace beside the floor of their protocols and beside other libraries.
-//! `cargo xtask bench` and `cargo xtask choose` build and run it.
+//! Benchmarks our backends against their bare protocols and other libraries. `cargo xtask bench` and
+//! `cargo xtask choose` build and run this program.
 //!
-//! A *setup* is a kind of server: one Redis, five, etcd, ZooKeeper, or none. A *subject* is a lock on it: ours, a
-//! peer, or the floor, which is the fewest requests that the protocol needs. A *case* drives all subjects of a setup
-//! with one load, in turns, round after round, so that what disturbs one disturbs all; what is compared are ratios
-//! within rounds.
+//! - A *setup* is a backend and its number of servers, such as Redlock on five Redis servers.
+//! - A *subject* is a lock implementation for a setup: ours, another library, or the bare protocol, which sends the
+//!   fewest requests that have the same effect.
+//! - A *case* is a kind of measurement, such as the handoff of a contended key.
+//!
+//! Each round runs all subjects of a setup one after another under the same load. Subjects are compared by their
+//! ratios within a round, so that noise affects them all alike.
 
 mod agent;
 mod bench;
@@ -66,8 +69,9 @@ struct Run {
 
 impl Run {
     fn run(&self) -> Result<()> {
-        let called = self.called.clone().unwrap_or_else(|| std::env::args().collect::<Vec<_>>().join(" "));
-        let report = bench::run(&self.plan, called)?;
+        let command_line =
+            self.called.clone().unwrap_or_else(|| std::env::args().collect::<Vec<_>>().join(" "));
+        let report = bench::run(&self.plan, command_line)?;
         let text = table::render(&report);
         println!("{text}");
         let text = text.replace('&', "&amp;").replace('<', "&lt;");
@@ -79,19 +83,19 @@ impl Run {
                 fs::write(file, text).with_context(|| format!("cannot write {}", file.display()))?;
             }
         }
-        let failures: usize = report.failure_count();
+        let failures = report.failure_count();
         ensure!(failures == 0, "{failures} of the measurements failed; the report above shows the errors");
         Ok(())
     }
 }
 
 fn main() -> ExitCode {
-    let done = match Cli::parse().command {
+    let result = match Cli::parse().command {
         Command::Run(run) => run.run(),
         Command::Choose(choose) => choose.run(),
         Command::Agent { orders } => agent::serve(&orders),
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("error: {error:#}");

@@ -1,4 +1,4 @@
-//! The figures of a run, as they are written to JSON and shown.
+//! The results of a benchmark, from which both the JSON report and the tables are generated.
 
 use std::collections::BTreeMap;
 
@@ -6,26 +6,28 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 
 use crate::{
-    sample::{Sample, durations},
+    sample::{Sample, duration_histogram},
     setup::Setup,
     subject::Role,
 };
 
-/// All that a run found.
+/// All results of a benchmark.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Report {
-    /// How it was called.
+    /// The command line.
     pub(crate) command: String,
-    /// When it began, in UTC.
+    /// The start time, in UTC.
     pub(crate) started: String,
     pub(crate) seconds: f64,
     pub(crate) machine: String,
     /// The versions of the servers.
     pub(crate) versions: BTreeMap<String, String>,
     /// What was not measured, and why.
-    pub(crate) absent: Vec<Absent>,
+    #[serde(rename = "absent")]
+    pub(crate) skipped: Vec<Skipped>,
     pub(crate) loads: Vec<Load>,
-    pub(crate) burdens: Vec<Burden>,
+    #[serde(rename = "burdens")]
+    pub(crate) measurements: Vec<Measurement>,
     /// Failures outside of the loads, such as a server that did not start.
     pub(crate) failures: Vec<Failure>,
 }
@@ -37,7 +39,7 @@ impl Report {
     }
 }
 
-/// A measurement that ended with an error.
+/// A measurement that failed.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Failure {
     pub(crate) name: String,
@@ -50,19 +52,21 @@ impl Failure {
     }
 }
 
-/// What was measured beside the loads: locks that are held, callers that wait, dead holders and contests.
+/// The result of a case that only measures our own lock, such as `held`, `idle`, `recovery` or `contest`.
 #[derive(Debug, Serialize)]
-pub(crate) struct Burden {
+pub(crate) struct Measurement {
     pub(crate) setup: Setup,
-    /// Such as `1000 held`.
-    pub(crate) what: String,
-    /// Each with what it counts.
-    pub(crate) figures: BTreeMap<&'static str, f64>,
+    /// For example, `1000 locks held by one client`.
+    #[serde(rename = "what")]
+    pub(crate) description: String,
+    /// The measured values, by name.
+    #[serde(rename = "figures")]
+    pub(crate) metrics: BTreeMap<&'static str, f64>,
 }
 
-/// The peer or the case that was not measured, and what would bring it.
+/// A library or case that was not measured, and why.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub(crate) struct Absent {
+pub(crate) struct Skipped {
     pub(crate) name: String,
     pub(crate) reason: String,
 }
@@ -94,7 +98,7 @@ pub(crate) enum Case {
     Readers,
 }
 
-/// Where contenders live.
+/// How tasks are assigned to clients.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Clients {
@@ -106,51 +110,56 @@ pub(crate) enum Clients {
     Processes,
 }
 
-/// One load on the subjects of a setup.
+/// The results of all subjects of a setup in one scenario.
 #[derive(Debug, Serialize)]
 pub(crate) struct Load {
     pub(crate) setup: Setup,
     pub(crate) case: Case,
     pub(crate) tasks: usize,
     pub(crate) clients: Clients,
-    /// By how many milliseconds proxies before the servers delay each request; none without proxies.
+    /// The delay that proxies added to each request, or `None` if clients connected directly.
     pub(crate) delay_ms: Option<u64>,
     pub(crate) rows: Vec<Row>,
     /// The subjects that failed under this load. They are not in `rows`.
     pub(crate) failures: Vec<Failure>,
 }
 
-/// What was measured of one subject.
+/// The results of one subject.
 #[derive(Debug, Serialize)]
 pub(crate) struct Row {
     pub(crate) name: &'static str,
     pub(crate) role: Role,
-    /// Pairs of acquire and release a second.
+    /// Lock/unlock cycles per second.
     pub(crate) rate: Quartiles,
-    /// Its rate by that of the floor.
-    pub(crate) to_floor: Option<Quartiles>,
-    /// The rate of ours by its rate.
+    /// This subject's rate divided by the bare protocol's.
+    #[serde(rename = "to_floor")]
+    pub(crate) to_bare: Option<Quartiles>,
+    /// Our lock's rate divided by this subject's.
     pub(crate) ours_to_this: Option<Quartiles>,
-    /// From the call to acquire to the guard.
+    /// The latency of an acquire.
     pub(crate) acquire: Latency,
-    /// An acquire and its release.
-    pub(crate) pair: Latency,
-    /// From the call to release to the next guard.
-    pub(crate) handover: Option<Latency>,
-    /// The median of a hand-over by that of an acquire and release of ours that nobody contends for; while a server is
-    /// frozen, that of an acquire and release by the same with all servers.
-    pub(crate) to_alone: Option<Quartiles>,
-    /// Under contention, its rate divided by its own rate with a single task.
+    /// The latency of an acquire plus its release.
+    #[serde(rename = "pair")]
+    pub(crate) cycle: Latency,
+    /// The time from the start of a release until the next waiter has the lock.
+    #[serde(rename = "handover")]
+    pub(crate) handoff: Option<Latency>,
+    /// The median handoff divided by our lock's median uncontended cycle. In the `frozen` case, it is the median cycle
+    /// divided by the median cycle with all servers running.
+    #[serde(rename = "to_alone")]
+    pub(crate) to_uncontended: Option<Quartiles>,
+    /// Under contention, this subject's rate divided by its own rate with a single task.
     pub(crate) to_one_task: Option<Quartiles>,
-    /// How many times the turns of the contender that had fewest fit into those of the one that had most.
-    pub(crate) spread: Option<f64>,
-    /// What the servers received for each pair.
+    /// The most acquisitions by any task divided by the fewest.
+    #[serde(rename = "spread")]
+    pub(crate) unfairness: Option<f64>,
+    /// The number of requests that the servers received per cycle.
     pub(crate) requests: Option<f64>,
-    /// How many connections were used at most, on PostgreSQL, where each is a process.
+    /// The peak number of connections used. It is only measured on PostgreSQL, where each one is a server process.
     pub(crate) connections: Option<u64>,
-    /// What the client computed for each pair, in microseconds.
+    /// The client's CPU time per cycle, in microseconds.
     pub(crate) cpu_us: f64,
-    /// How often two held a key at once.
+    /// How many times two tasks held a key concurrently.
     pub(crate) overlaps: u64,
 }
 
@@ -164,7 +173,7 @@ pub(crate) struct Latency {
 }
 
 impl Latency {
-    /// Reads it from a histogram of nanoseconds, if anything is in it.
+    /// Summarizes a histogram of nanoseconds. Returns `None` if it is empty.
     pub(crate) fn of(histogram: &Histogram<u64>) -> Option<Self> {
         let at = |quantile| histogram.value_at_quantile(quantile) as f64 / 1e3;
         let max = histogram.max() as f64 / 1e3;
@@ -172,7 +181,7 @@ impl Latency {
     }
 }
 
-/// The middle of several figures, and the quarter of them on each side.
+/// The 25th, 50th and 75th percentiles of a set of values.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub(crate) struct Quartiles {
     pub(crate) low: f64,
@@ -181,27 +190,27 @@ pub(crate) struct Quartiles {
 }
 
 impl Quartiles {
-    /// Returns those of `figures`, of which there may be any number but none; between two figures, it interpolates.
-    pub(crate) fn of(figures: &[f64]) -> Option<Self> {
-        let mut sorted: Vec<_> = figures.iter().copied().filter(|figure| figure.is_finite()).collect();
+    /// Returns the linearly interpolated quartiles of the finite `values`, or `None` if there are none.
+    pub(crate) fn of(values: &[f64]) -> Option<Self> {
+        let mut sorted: Vec<_> = values.iter().copied().filter(|value| value.is_finite()).collect();
         sorted.sort_by(f64::total_cmp);
         let last = sorted.len().checked_sub(1)?;
-        let at = |part: f64| {
-            let place = part * last as f64;
-            let (below, above) = (sorted[place.floor() as usize], sorted[place.ceil() as usize]);
-            below + (above - below) * place.fract()
+        let at = |quantile: f64| {
+            let position = quantile * last as f64;
+            let (below, above) = (sorted[position.floor() as usize], sorted[position.ceil() as usize]);
+            below + (above - below) * position.fract()
         };
         Some(Self { low: at(0.25), median: at(0.5), high: at(0.75) })
     }
 
-    /// Returns the quartiles of the ratios of each round. What disturbs a round disturbs both, and so not its ratio.
-    fn of_ratios(figures: &[f64], base: &[f64]) -> Option<Self> {
-        let ratios: Vec<_> = figures.iter().zip(base).map(|(figure, base)| figure / base).collect();
+    /// Returns the quartiles of the per-round ratios. Noise in a round affects both values, so it cancels out.
+    fn of_ratios(values: &[f64], base: &[f64]) -> Option<Self> {
+        let ratios: Vec<_> = values.iter().zip(base).map(|(value, base)| value / base).collect();
         Self::of(&ratios)
     }
 }
 
-/// The samples of one subject, one of each round.
+/// The samples of one subject, one per round.
 pub(crate) struct Series {
     pub(crate) name: &'static str,
     pub(crate) role: Role,
@@ -209,70 +218,71 @@ pub(crate) struct Series {
 }
 
 impl Series {
-    fn each(&self, of: impl Fn(&Sample) -> f64) -> Vec<f64> {
-        self.samples.iter().map(of).collect()
+    fn per_round(&self, select: impl Fn(&Sample) -> f64) -> Vec<f64> {
+        self.samples.iter().map(select).collect()
     }
 
     fn rates(&self) -> Vec<f64> {
-        self.each(|sample| sample.pairs as f64 / sample.seconds)
+        self.per_round(|sample| sample.cycles as f64 / sample.seconds)
     }
 
-    fn latency(&self, of: impl Fn(&Sample) -> &Histogram<u64>) -> Option<Latency> {
-        let mut all = durations();
-        self.samples.iter().for_each(|sample| all.add(of(sample)).expect("all have the same bounds"));
+    fn latency(&self, select: impl Fn(&Sample) -> &Histogram<u64>) -> Option<Latency> {
+        let mut all = duration_histogram();
+        self.samples.iter().for_each(|sample| all.add(select(sample)).expect("all have the same bounds"));
         Latency::of(&all)
     }
 
-    /// The medians of an acquire and its release, one of each round, in nanoseconds.
-    pub(crate) fn pair_medians(&self) -> Vec<f64> {
-        self.each(|sample| sample.pair.value_at_quantile(0.5) as f64)
+    /// Returns each round's median cycle latency, in nanoseconds.
+    pub(crate) fn cycle_medians(&self) -> Vec<f64> {
+        self.per_round(|sample| sample.cycle.value_at_quantile(0.5) as f64)
     }
 }
 
-/// Compares the subjects of one load with each other, and hand-overs, or pairs where there are none, with `alone`, what
-/// each round found for a key that nobody contends for. Each subject's rate is also compared with its own in
-/// `one_task`. A subject that never got the lock has no row.
-pub(crate) fn compare(series: &[Series], alone: Option<&[f64]>, one_task: &[Series]) -> Vec<Row> {
-    let rates_of = |role| series.iter().find(|one| one.role == role).map(Series::rates);
-    let (floor, ours) = (rates_of(Role::Floor), rates_of(Role::Ours));
-    let row = |one: &Series| {
-        let rates = one.rates();
-        let pairs: u64 = one.samples.iter().map(|sample| sample.pairs).sum();
-        let anybody_waited = one.samples.iter().any(|sample| !sample.handover.is_empty());
-        let compared = one.each(|sample| match (anybody_waited, &sample.handover) {
-            (true, handover) if handover.is_empty() => f64::NAN,
-            (true, handover) => handover.value_at_quantile(0.5) as f64,
-            (false, _) => sample.pair.value_at_quantile(0.5) as f64,
+/// Compares the subjects of one scenario with each other. A subject that never got the lock has no row.
+///
+/// `uncontended` has each round's median uncontended cycle. It is the baseline for handoffs, or for cycles if there
+/// were no handoffs. Each subject's rate is also compared with its own rate in `one_task`.
+pub(crate) fn compare(series: &[Series], uncontended: Option<&[f64]>, one_task: &[Series]) -> Vec<Row> {
+    let rates_of = |role| series.iter().find(|subject| subject.role == role).map(Series::rates);
+    let (bare, ours) = (rates_of(Role::BareProtocol), rates_of(Role::Ours));
+    let row = |subject: &Series| {
+        let rates = subject.rates();
+        let cycles: u64 = subject.samples.iter().map(|sample| sample.cycles).sum();
+        let has_handoffs = subject.samples.iter().any(|sample| !sample.handoff.is_empty());
+        let compared = subject.per_round(|sample| match (has_handoffs, &sample.handoff) {
+            (true, handoff) if handoff.is_empty() => f64::NAN,
+            (true, handoff) => handoff.value_at_quantile(0.5) as f64,
+            (false, _) => sample.cycle.value_at_quantile(0.5) as f64,
         });
-        let mut shares = vec![0; one.samples.first()?.shares.len()];
-        for sample in &one.samples {
-            shares.iter_mut().zip(&sample.shares).for_each(|(sum, share)| *sum += share);
+        let mut cycles_per_task = vec![0; subject.samples.first()?.cycles_per_task.len()];
+        for sample in &subject.samples {
+            cycles_per_task.iter_mut().zip(&sample.cycles_per_task).for_each(|(sum, cycles)| *sum += cycles);
         }
-        let (least, most) = (*shares.iter().min()?, *shares.iter().max()?);
-        let requests: Option<u64> = one.samples.iter().map(|sample| sample.requests).sum();
-        let is_compared = one.role != Role::Ours;
+        let (min, max) = (*cycles_per_task.iter().min()?, *cycles_per_task.iter().max()?);
+        let requests: Option<u64> = subject.samples.iter().map(|sample| sample.requests).sum();
+        let is_compared = subject.role != Role::Ours;
         Some(Row {
-            name: one.name,
-            role: one.role,
+            name: subject.name,
+            role: subject.role,
             rate: Quartiles::of(&rates)?,
-            to_floor: floor.as_ref().and_then(|floor| Quartiles::of_ratios(&rates, floor)),
+            to_bare: bare.as_ref().and_then(|bare| Quartiles::of_ratios(&rates, bare)),
             ours_to_this: ours
                 .as_ref()
                 .filter(|_| is_compared)
                 .and_then(|ours| Quartiles::of_ratios(ours, &rates)),
-            acquire: one.latency(|sample| &sample.acquire)?,
-            pair: one.latency(|sample| &sample.pair)?,
-            handover: one.latency(|sample| &sample.handover),
-            to_alone: alone.and_then(|alone| Quartiles::of_ratios(&compared, alone)),
+            acquire: subject.latency(|sample| &sample.acquire)?,
+            cycle: subject.latency(|sample| &sample.cycle)?,
+            handoff: subject.latency(|sample| &sample.handoff),
+            to_uncontended: uncontended.and_then(|uncontended| Quartiles::of_ratios(&compared, uncontended)),
             to_one_task: one_task
                 .iter()
-                .find(|single| single.name == one.name)
+                .find(|single| single.name == subject.name)
                 .and_then(|single| Quartiles::of_ratios(&rates, &single.rates())),
-            spread: (shares.len() > 1).then(|| most as f64 / least as f64),
-            requests: requests.map(|requests| requests as f64 / pairs as f64),
-            connections: one.samples.iter().filter_map(|sample| sample.connections).max(),
-            cpu_us: one.samples.iter().map(|sample| sample.cpu).sum::<f64>() * 1e6 / pairs as f64,
-            overlaps: one.samples.iter().map(|sample| sample.overlaps).sum(),
+            unfairness: (cycles_per_task.len() > 1).then(|| max as f64 / min as f64),
+            requests: requests.map(|requests| requests as f64 / cycles as f64),
+            connections: subject.samples.iter().filter_map(|sample| sample.connections).max(),
+            cpu_us: subject.samples.iter().map(|sample| sample.cpu).sum::<f64>() * 1e6 / cycles as f64,
+            overlaps: subject.samples.iter().map(|sample| sample.overlaps).sum(),
         })
     };
     series.iter().filter_map(row).collect()
@@ -282,57 +292,54 @@ pub(crate) fn compare(series: &[Series], alone: Option<&[f64]>, one_task: &[Seri
 mod tests {
     use super::{Quartiles, Series, compare};
     use crate::{
-        sample::{Sample, durations},
+        sample::{Sample, duration_histogram},
         subject::Role,
     };
 
-    fn series(name: &'static str, role: Role, pairs: &[u64]) -> Series {
-        let sample = |pairs: &u64| {
-            let mut pair = durations();
-            pair.record_n(1_000_000_000 / pairs.max(&1), *pairs).unwrap();
-            let (acquire, handover, shares) =
-                (pair.clone(), pair.clone(), vec![pairs / 3, pairs - pairs / 3]);
-            let requests = Some(2 * pairs);
-            let (seconds, overlaps, cpu) = (1.0, 0, 0.5);
+    fn series(name: &'static str, role: Role, cycles: &[u64]) -> Series {
+        let sample = |cycles: &u64| {
+            let mut cycle = duration_histogram();
+            cycle.record_n(1_000_000_000 / cycles.max(&1), *cycles).unwrap();
             Sample {
-                seconds,
-                pairs: *pairs,
-                acquire,
-                pair,
-                handover,
-                shares,
-                overlaps,
-                cpu,
-                requests,
+                seconds: 1.0,
+                cycles: *cycles,
+                acquire: cycle.clone(),
+                handoff: cycle.clone(),
+                cycle,
+                cycles_per_task: vec![cycles / 3, cycles - cycles / 3],
+                overlaps: 0,
+                cpu: 0.5,
+                requests: Some(2 * cycles),
                 connections: None,
             }
         };
-        Series { name, role, samples: pairs.iter().map(sample).collect() }
+        Series { name, role, samples: cycles.iter().map(sample).collect() }
     }
 
     #[test]
-    fn ratios_are_those_within_rounds() {
+    fn ratios_are_computed_within_each_round() {
         let all = [
-            series("least", Role::Floor, &[1000, 100, 1000]),
+            series("least", Role::BareProtocol, &[1000, 100, 1000]),
             series("ours", Role::Ours, &[900, 90, 900]),
-            series("other", Role::Peer, &[450, 45, 450]),
-            series("starved", Role::Peer, &[0]),
+            series("other", Role::OtherLibrary, &[450, 45, 450]),
+            series("starved", Role::OtherLibrary, &[0]),
         ];
-        let one_task: [Series; 1] = [series("ours", Role::Ours, &[1800, 180, 1800])];
+        let one_task = [series("ours", Role::Ours, &[1800, 180, 1800])];
         let rows = compare(&all, Some(&[1e6, 1e7, 1e6]), &one_task);
-        let near = |found: Option<Quartiles>, wanted: f64| (found.unwrap().median - wanted).abs() < 0.02;
-        assert!(near(rows[1].to_floor, 0.9) && near(rows[2].to_floor, 0.45));
+        let near =
+            |actual: Option<Quartiles>, expected: f64| (actual.unwrap().median - expected).abs() < 0.02;
+        assert!(near(rows[1].to_bare, 0.9) && near(rows[2].to_bare, 0.45));
         assert!(near(rows[2].ours_to_this, 2.0) && rows[1].ours_to_this.is_none());
-        assert!(near(rows[1].to_alone, 1.11));
+        assert!(near(rows[1].to_uncontended, 1.11));
         assert!(near(rows[1].to_one_task, 0.5) && rows[2].to_one_task.is_none());
-        assert_eq!((rows[1].requests, rows[1].spread.map(f64::round)), (Some(2.0), Some(2.0)));
-        assert_eq!(rows.len(), 3, "whoever never got the lock has no row");
+        assert_eq!((rows[1].requests, rows[1].unfairness.map(f64::round)), (Some(2.0), Some(2.0)));
+        assert_eq!(rows.len(), 3, "a subject that never got the lock has no row");
     }
 
     #[test]
-    fn quartiles_interpolate_and_know_no_order() {
-        let found = Quartiles::of(&[4.0, 1.0, 3.0, 2.0, f64::INFINITY]).unwrap();
-        assert_eq!(found, Quartiles { low: 1.75, median: 2.5, high: 3.25 });
+    fn quartiles_interpolate_unsorted_values() {
+        let actual = Quartiles::of(&[4.0, 1.0, 3.0, 2.0, f64::INFINITY]).unwrap();
+        assert_eq!(actual, Quartiles { low: 1.75, median: 2.5, high: 3.25 });
         assert_eq!(Quartiles::of(&[]), None);
     }
 }

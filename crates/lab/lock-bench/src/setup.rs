@@ -1,4 +1,4 @@
-//! The servers that a bench starts, and how it counts what they receive.
+//! Starts the servers for a benchmark, and reads their request counts and resource use.
 
 use std::{fmt, time::Duration};
 
@@ -9,10 +9,10 @@ use test_cluster::{
     Etcd, EtcdCluster, Persistence, Postgres, Redis, ZooKeeper, ZooKeeperCluster, eventually,
 };
 
-/// MiB for the objects of a ZooKeeper: 100,000 locks of one client take more than a test's server has.
-const HEAP: u32 = 1024;
+/// ZooKeeper's heap size. 100,000 locks need more than a test server has by default.
+const ZK_HEAP_MIB: u32 = 1024;
 
-/// What a person chooses by name.
+/// A backend, as the user selects it with `--backend`.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Serialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Backend {
@@ -30,7 +30,7 @@ pub(crate) enum Backend {
     Postgres,
 }
 
-/// A lock, and on how many servers it is measured.
+/// A backend, and the number of servers on which it is measured.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Serialize)]
 pub(crate) struct Setup {
     pub(crate) backend: Backend,
@@ -49,9 +49,8 @@ impl Backend {
         sizes.iter().map(move |servers| Setup { backend: self, servers: *servers })
     }
 
-    /// Returns the name of its crate, and says in a few words when no two holders believe at one instant that they
-    /// hold one key.
-    pub(crate) fn promise(self) -> (&'static str, &'static str) {
+    /// Returns the backend's crate name, and a summary of when it guarantees mutual exclusion.
+    pub(crate) fn guarantee(self) -> (&'static str, &'static str) {
         match self {
             Self::Local => ("lock-local", "always, within one process"),
             Self::Setnx => ("lock-setnx", "unless there is a failover, eviction, clock jump or data loss"),
@@ -66,13 +65,13 @@ impl Backend {
     }
 
     pub(crate) fn package(self) -> &'static str {
-        self.promise().0
+        self.guarantee().0
     }
 }
 
 impl Setup {
-    /// Returns how many requests our lock sends for a pair that nobody contends for.
-    pub(crate) fn requests_of_a_pair(self) -> u64 {
+    /// Returns the number of requests that our lock sends for one uncontended cycle.
+    pub(crate) fn requests_per_cycle(self) -> u64 {
         match self.backend {
             Backend::Local => 0,
             Backend::Setnx | Backend::Etcd | Backend::Postgres => 2,
@@ -106,9 +105,9 @@ pub(crate) enum Servers {
 }
 
 impl Servers {
-    /// Starts those of `setup`. It blocks.
+    /// Starts the servers of `setup`, and blocks until they are ready.
     pub(crate) fn start(setup: Setup) -> Result<Self> {
-        // A vote counts only if its server does not forget it.
+        // A Redlock vote is only valid if the server persists it.
         let voter = || Redis::builder().persistence(Persistence::AofAlways).start();
         let started = match (setup.backend, setup.servers) {
             (Backend::Local, _) => Ok(Self::None),
@@ -116,11 +115,11 @@ impl Servers {
             (Backend::Redlock, count) => (0..count).map(|_| voter()).collect::<Result<_>>().map(Self::Redis),
             (Backend::Etcd, count) => EtcdCluster::start(count).map(Self::Etcd),
             (Backend::Zk, 1) => {
-                let server = ZooKeeper::builder().heap(HEAP).keeps_containers().start();
+                let server = ZooKeeper::builder().heap(ZK_HEAP_MIB).keeps_containers().start();
                 server.map(|server| Self::ZooKeeper(Box::new(server)))
             }
             (Backend::Zk, count) => {
-                let cluster = ZooKeeper::builder().heap(HEAP).keeps_containers().start_cluster(count);
+                let cluster = ZooKeeper::builder().heap(ZK_HEAP_MIB).keeps_containers().start_cluster(count);
                 cluster.map(|cluster| Self::ZooKeepers(Box::new(cluster)))
             }
             (Backend::Postgres, _) => Postgres::durable().map(Self::Postgres),
@@ -128,23 +127,23 @@ impl Servers {
         started.with_context(|| format!("cannot start the servers for {setup}"))
     }
 
-    /// Returns where they are. The leader of a cluster comes first, and clients that use one server use it, lest the
-    /// way over a follower be taken for a cost of the lock.
+    /// Returns the servers' URLs. A cluster's leader comes first, and clients that need only one server use it, so that
+    /// the extra hop through a follower isn't counted as a cost of the lock.
     pub(crate) fn urls(&self) -> Result<Vec<String>> {
         Ok(match self {
             Self::None => Vec::new(),
             Self::Redis(servers) => servers.iter().map(Redis::url).collect(),
-            Self::Etcd(cluster) => led(cluster.iter().map(Etcd::url).collect(), cluster.leader()?),
+            Self::Etcd(cluster) => leader_first(cluster.iter().map(Etcd::url).collect(), cluster.leader()?),
             Self::ZooKeeper(server) => vec![server.address().to_string()],
             Self::ZooKeepers(cluster) => {
                 let addresses = cluster.nodes().iter().map(|node| node.address().to_string());
-                led(addresses.collect(), cluster.leader()?)
+                leader_first(addresses.collect(), cluster.leader()?)
             }
             Self::Postgres(server) => vec![format!("postgres://postgres@{}", server.address())],
         })
     }
 
-    /// Returns the name and the version of the software, if there is any.
+    /// Returns the product name and version of the servers, if there are any.
     pub(crate) fn version(&self) -> Result<Option<(&'static str, String)>> {
         Ok(match self {
             Self::None => None,
@@ -156,39 +155,41 @@ impl Servers {
         })
     }
 
-    /// Returns how many requests they have received so far. A message within a stream is one, a command within a script
-    /// of Redis is none; `sets` says whether a client sends SET by itself.
-    pub(crate) fn requests(&self, sets: bool) -> Result<Option<u64>> {
+    /// Returns how many requests the servers have received so far. Each message in a stream counts, but a command that
+    /// a Redis script calls doesn't. Set `count_sets` if the client sends SET directly.
+    pub(crate) fn requests(&self, count_sets: bool) -> Result<Option<u64>> {
         let sum = |counts: Result<Vec<u64>>| counts.map(|counts| Some(counts.iter().sum()));
         match self {
             Self::None | Self::Postgres(_) => Ok(None),
             Self::Redis(servers) => sum(servers
                 .iter()
-                .map(|server| commands(&server.command(&["INFO", "commandstats"])?.text(), sets))
+                .map(|server| {
+                    count_redis_requests(&server.command(&["INFO", "commandstats"])?.text(), count_sets)
+                })
                 .collect()),
             Self::Etcd(cluster) => sum(cluster.iter().map(Etcd::messages).collect()),
-            Self::ZooKeeper(server) => packets(server).map(Some),
-            Self::ZooKeepers(cluster) => sum(cluster.nodes().iter().map(packets).collect()),
+            Self::ZooKeeper(server) => count_zk_packets(server).map(Some),
+            Self::ZooKeepers(cluster) => sum(cluster.nodes().iter().map(count_zk_packets).collect()),
         }
     }
 
-    /// Returns how many connections to PostgreSQL have carried a statement in the last `time`.
-    pub(crate) fn connections(&self, time: Duration) -> Result<Option<u64>> {
+    /// Returns how many connections to PostgreSQL have run a statement within the last `window`.
+    pub(crate) fn connections(&self, window: Duration) -> Result<Option<u64>> {
         let Self::Postgres(server) = self else { return Ok(None) };
         let used = server.sql(&format!(
             "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend' \
              AND pid <> pg_backend_pid() AND query_start > now() - interval '{} ms'",
-            time.as_millis()
+            window.as_millis()
         ))?;
         Ok(Some(used.parse()?))
     }
 
-    /// Gives PostgreSQL time to close the connections of the last turn, so that the next turn finds them free.
+    /// Gives PostgreSQL time to close the connections of the last run, so that they are available to the next.
     pub(crate) fn await_disconnects(&self) {
         let Self::Postgres(server) = self else { return };
-        // A connection that stays open is not the next subject's fault, so that subject still gets its turn.
+        // A connection that stays open is not the next subject's fault, so that subject still runs.
         let _ = eventually("the clients to disconnect", Duration::from_secs(5), || {
-            let open: String = server.sql(
+            let open = server.sql(
                 "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend' \
                  AND pid <> pg_backend_pid()",
             )?;
@@ -197,14 +198,14 @@ impl Servers {
         });
     }
 
-    /// Returns for how many seconds their processors have worked so far, if they tell it.
+    /// Returns the servers' total CPU time so far in seconds, if they report it.
     pub(crate) fn cpu(&self) -> Result<Option<f64>> {
         let Self::Redis(servers) = self else { return Ok(None) };
         let mut sum = 0.0;
         for server in servers {
-            let told = server.command(&["INFO", "cpu"])?.text();
-            for part in ["used_cpu_user:", "used_cpu_sys:"] {
-                let seconds = told.lines().find_map(|line| line.strip_prefix(part));
+            let info = server.command(&["INFO", "cpu"])?.text();
+            for field in ["used_cpu_user:", "used_cpu_sys:"] {
+                let seconds = info.lines().find_map(|line| line.strip_prefix(field));
                 sum += seconds.context("Redis did not report its CPU time")?.trim().parse::<f64>()?;
             }
         }
@@ -212,7 +213,7 @@ impl Servers {
     }
 }
 
-/// A server that answers nobody until this is dropped.
+/// Keeps a server paused until this is dropped.
 pub(crate) struct Frozen<'a>(&'a Redis);
 
 impl Servers {
@@ -227,20 +228,20 @@ impl Servers {
 
 impl Drop for Frozen<'_> {
     fn drop(&mut self) {
-        // It fails if the server has ended, and then there is nothing to do.
+        // This fails if the server has exited, in which case there is nothing to resume.
         let _ = self.0.resume();
     }
 }
 
-fn led(mut urls: Vec<String>, leader: usize) -> Vec<String> {
+fn leader_first(mut urls: Vec<String>, leader: usize) -> Vec<String> {
     urls.swap(0, leader);
     urls
 }
 
-/// Redis counts what scripts call like what clients send. The locks call nothing in their scripts that they also send,
-/// but for SET.
-fn commands(statistics: &str, sets: bool) -> Result<u64> {
-    const SENT: [&str; 7] =
+/// Sums the client requests in `INFO commandstats`, which also includes the commands that scripts call. The two can be
+/// distinguished by name, because SET is the only command that is used in both ways.
+fn count_redis_requests(statistics: &str, count_sets: bool) -> Result<u64> {
+    const CLIENT_COMMANDS: [&str; 7] =
         ["eval", "evalsha", "fcall", "subscribe", "ssubscribe", "unsubscribe", "sunsubscribe"];
     let mut sum = 0;
     for line in statistics.lines() {
@@ -248,7 +249,7 @@ fn commands(statistics: &str, sets: bool) -> Result<u64> {
         else {
             continue;
         };
-        if SENT.contains(&name) || sets && name == "set" {
+        if CLIENT_COMMANDS.contains(&name) || count_sets && name == "set" {
             let calls = rest.split(',').next().unwrap_or_default();
             sum += calls
                 .parse::<u64>()
@@ -258,23 +259,23 @@ fn commands(statistics: &str, sets: bool) -> Result<u64> {
     Ok(sum)
 }
 
-fn packets(server: &ZooKeeper) -> Result<u64> {
-    let answer = server.command("mntr")?;
-    let received = answer.lines().find_map(|line| line.strip_prefix("zk_packets_received"));
+fn count_zk_packets(server: &ZooKeeper) -> Result<u64> {
+    let response = server.command("mntr")?;
+    let received = response.lines().find_map(|line| line.strip_prefix("zk_packets_received"));
     let received =
-        received.with_context(|| format!("ZooKeeper did not report a packet count: {}", answer.trim()))?;
+        received.with_context(|| format!("ZooKeeper did not report a packet count: {}", response.trim()))?;
     Ok(received.trim().parse::<f64>()? as u64)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::commands;
+    use super::count_redis_requests;
 
     #[test]
-    fn what_scripts_call_is_no_request() {
+    fn commands_called_by_scripts_are_not_counted_as_requests() {
         let statistics = "# Commandstats\r\ncmdstat_evalsha:calls=20,usec=1\r\ncmdstat_set:calls=12,usec=3\r\n\
                           cmdstat_get:calls=40,usec=3\r\n";
-        assert_eq!(commands(statistics, false).unwrap(), 20);
-        assert_eq!(commands(statistics, true).unwrap(), 32);
+        assert_eq!(count_redis_requests(statistics, false).unwrap(), 20);
+        assert_eq!(count_redis_requests(statistics, true).unwrap(), 32);
     }
 }

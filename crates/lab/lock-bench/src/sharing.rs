@@ -11,7 +11,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-use crate::{agent::SPARE, load, locks, overhead::Place, results::Burden};
+use crate::{agent::SPARE_KEY, load, locks, overhead::Testbed, results::Measurement};
 
 /// The network delay of the `permits` case.
 pub(crate) const ROUND_TRIP: Duration = Duration::from_millis(100);
@@ -29,7 +29,7 @@ enum Access {
 
 impl Access {
     async fn acquire(self, locks: &AnyLocker) -> lock_local::Result<LockGuard> {
-        let key: &str = load::name(SPARE);
+        let key = load::key_name(SPARE_KEY);
         match self {
             Self::Permit => Ok(locks.permits(key, PERMITS).acquire().await?.into_guard()),
             Self::Shared => locks.lock_shared(key).await,
@@ -45,10 +45,12 @@ impl Access {
         hold: Duration,
         measured: Range<Instant>,
     ) -> Result<(Duration, u32)> {
-        let (mut held, mut cycles): (Duration, u32) = (Duration::ZERO, 0);
+        let mut held = Duration::ZERO;
+        let mut cycles = 0;
         while Instant::now() < measured.end {
             let Ok(guard) = time::timeout_at(measured.end, self.acquire(&locks)).await else { break };
-            let (guard, acquired): (LockGuard, Instant) = (guard?, Instant::now());
+            let guard = guard?;
+            let acquired = Instant::now();
             time::sleep(hold).await;
             held += Instant::now().min(measured.end).saturating_duration_since(acquired.max(measured.start));
             cycles += u32::from(measured.contains(&acquired));
@@ -64,49 +66,57 @@ struct Usage {
     cycles_per_second: f64,
 }
 
-impl Place<'_> {
+impl Testbed<'_> {
     /// Lets twice as many clients as there are permits compete for a semaphore. The caller adds the [`ROUND_TRIP`].
-    pub(crate) fn permits(&self, time: Duration) -> Result<Burden> {
-        let (clients, hold): (usize, Duration) = (2 * PERMITS, Duration::from_secs(2));
-        let usage: Usage = self.runtime.block_on(self.usage(Access::Permit, clients, hold, time))?;
-        let what: String = format!(
+    pub(crate) fn permits(&self, duration: Duration) -> Result<Measurement> {
+        let clients = 2 * PERMITS;
+        let hold = Duration::from_secs(2);
+        let usage = self.runtime.block_on(self.usage(Access::Permit, clients, hold, duration))?;
+        let description = format!(
             "{clients} clients that each hold one of {PERMITS} permits for {hold:?}, {ROUND_TRIP:?} away"
         );
-        Ok(self.burden(what, [("mean busy permits", Some(usage.mean_holders))]))
+        Ok(self.measurement(description, [("mean busy permits", Some(usage.mean_holders))]))
     }
 
     /// Compares readers that use a shared lock with the same readers using an exclusive lock.
-    pub(crate) fn readers(&self, time: Duration) -> Result<Burden> {
-        let hold: Duration = Duration::from_millis(10);
+    pub(crate) fn readers(&self, duration: Duration) -> Result<Measurement> {
+        let hold = Duration::from_millis(10);
         let rate = |access: Access| {
             self.runtime
-                .block_on(self.usage(access, READERS, hold, time))
+                .block_on(self.usage(access, READERS, hold, duration))
                 .map(|usage| usage.cycles_per_second)
         };
-        let (shared, exclusive): (f64, f64) = (rate(Access::Shared)?, rate(Access::Exclusive)?);
-        let figures: [(&str, Option<f64>); 3] = [
+        let shared = rate(Access::Shared)?;
+        let exclusive = rate(Access::Exclusive)?;
+        let metrics = [
             ("cycles/s with lock", Some(exclusive)),
             ("cycles/s with lock_shared", Some(shared)),
             ("shared to exclusive", Some(shared / exclusive)),
         ];
-        Ok(self.burden(format!("{READERS} readers that each hold one key for {hold:?}"), figures))
+        Ok(self.measurement(format!("{READERS} readers that each hold one key for {hold:?}"), metrics))
     }
 
-    /// Measures `clients` separate lockers for `time`, after a warm-up.
-    async fn usage(&self, access: Access, clients: usize, hold: Duration, time: Duration) -> Result<Usage> {
+    /// Measures `clients` separate lockers for `duration`, after a warm-up.
+    async fn usage(
+        &self,
+        access: Access,
+        clients: usize,
+        hold: Duration,
+        duration: Duration,
+    ) -> Result<Usage> {
         let lockers: Vec<AnyLocker> =
             try_join_all((0..clients).map(|_| locks::ours(self.setup, self.urls, locks::TTL))).await?;
-        let start: Instant = Instant::now() + time / 4;
+        let start = Instant::now() + duration / 4;
         let tasks: JoinSet<Result<(Duration, u32)>> =
-            lockers.iter().map(|locks| access.repeat(locks.clone(), hold, start..start + time)).collect();
+            lockers.iter().map(|locks| access.repeat(locks.clone(), hold, start..start + duration)).collect();
         let totals: Result<Vec<(Duration, u32)>> = tasks.join_all().await.into_iter().collect();
         join_all(lockers.iter().map(|locks| locks.close())).await;
         let (held, cycles): (Vec<Duration>, Vec<u32>) = totals?.into_iter().unzip();
         let cycles: u32 = cycles.iter().sum();
-        ensure!(cycles > 0, "no client acquired the lock within {time:?}");
+        ensure!(cycles > 0, "no client acquired the lock within {duration:?}");
         Ok(Usage {
-            mean_holders: held.iter().sum::<Duration>().div_duration_f64(time),
-            cycles_per_second: f64::from(cycles) / time.as_secs_f64(),
+            mean_holders: held.iter().sum::<Duration>().div_duration_f64(duration),
+            cycles_per_second: f64::from(cycles) / duration.as_secs_f64(),
         })
     }
 }

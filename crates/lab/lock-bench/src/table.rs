@@ -1,4 +1,4 @@
-//! The figures as text: a table for each load, a line for each other case, and a line for each goal.
+//! Formats a report as text: a table for each scenario, a line for each other case, and a table of goals.
 
 use std::fmt::Write as _;
 
@@ -6,7 +6,7 @@ use comfy_table::{Table, presets};
 
 use crate::{
     goals,
-    results::{Burden, Case, Clients, Failure, Latency, Load, Quartiles, Report, Row},
+    results::{Case, Clients, Failure, Latency, Load, Measurement, Quartiles, Report, Row},
 };
 
 /// Explains the columns of the tables.
@@ -16,7 +16,7 @@ requests that have the same effect. Ratios are medians over the rounds, with qua
 Requests and client CPU time are per cycle. A handoff is the time from a release until the next waiter
 has the lock. Unfairness is the most acquisitions by any task divided by the fewest.";
 
-/// Returns all figures of `report`.
+/// Formats the whole report.
 pub(crate) fn render(report: &Report) -> String {
     let mut text = String::new();
     if !report.loads.is_empty() {
@@ -25,26 +25,26 @@ pub(crate) fn render(report: &Report) -> String {
     for load in &report.loads {
         _ = writeln!(text, "\n{}\n{}", title(load), table(load));
     }
-    for Burden { setup, what, figures } in &report.burdens {
-        let digits = |figure: f64| if figure < 10.0 { 2 } else { 1 };
-        let figures: Vec<String> = figures
+    for Measurement { setup, description, metrics } in &report.measurements {
+        let digits = |value: f64| if value < 10.0 { 2 } else { 1 };
+        let metrics: Vec<String> = metrics
             .iter()
-            .map(|(name, figure)| format!("{figure:.*} {}", digits(*figure), unit(name)))
+            .map(|(name, value)| format!("{value:.*} {}", digits(*value), unit(name)))
             .collect();
-        _ = writeln!(text, "{setup}, {what}: {}", figures.join("; "));
+        _ = writeln!(text, "{setup}, {description}: {}", metrics.join("; "));
     }
     let mut summary = Table::new();
-    summary.load_style(presets::UTF8_FULL_CONDENSED).set_header(goals::HEADS);
+    summary.load_style(presets::UTF8_FULL_CONDENSED).set_header(goals::HEADERS);
     for load in &report.loads {
-        let far = load.delay_ms.map_or_else(String::new, |ms| format!(", {ms} ms delay"));
-        let name = format!("{}, concurrency {}{far}", load.setup, load.tasks);
-        summary.add_rows(goals::line(load).map(|line| [name].into_iter().chain(line)));
+        let delay = load.delay_ms.map_or_else(String::new, |ms| format!(", {ms} ms delay"));
+        let name = format!("{}, concurrency {}{delay}", load.setup, load.tasks);
+        summary.add_rows(goals::summary_row(load).map(|row| [name].into_iter().chain(row)));
     }
     if !summary.is_empty() {
         _ = writeln!(text, "\nThroughput goals (lock/unlock cycles per second)\n{summary}");
     }
-    for absent in &report.absent {
-        _ = writeln!(text, "not measured: {}: {}", absent.name, absent.reason);
+    for skipped in &report.skipped {
+        _ = writeln!(text, "not measured: {}: {}", skipped.name, skipped.reason);
     }
     for Failure { name, error } in &report.failures {
         _ = writeln!(text, "failed: {name}: {error}");
@@ -52,7 +52,7 @@ pub(crate) fn render(report: &Report) -> String {
     text
 }
 
-/// Returns the words that follow a figure in the text report. The names themselves are fields of the JSON report.
+/// Returns the label that follows a metric in the text report. The names themselves are fields of the JSON report.
 fn unit(name: &str) -> &str {
     match name {
         "requests/s to keep them" => "requests/s to renew them",
@@ -73,21 +73,21 @@ fn unit(name: &str) -> &str {
 
 fn title(load: &Load) -> String {
     let Load { setup, tasks, .. } = load;
-    let of = match load.clients {
+    let clients = match load.clients {
         Clients::Shared => "sharing one client",
         Clients::Each => "one client per task",
         Clients::Processes => "one process per task",
     };
-    let far = load
+    let delay = load
         .delay_ms
         .map_or_else(String::new, |ms| format!(", through a proxy that delays requests by {ms} ms"));
     match load.case {
         Case::Frozen => format!("{setup}: one task, one server unresponsive"),
         Case::Handover if *tasks > 1 => {
-            format!("{setup}: {tasks} tasks competing for one key, {of}{far}")
+            format!("{setup}: {tasks} tasks competing for one key, {clients}{delay}")
         }
-        _ if *tasks == 1 => format!("{setup}: one task{far}"),
-        _ => format!("{setup}: {tasks} tasks on separate keys, {of}{far}"),
+        _ if *tasks == 1 => format!("{setup}: one task{delay}"),
+        _ => format!("{setup}: {tasks} tasks on separate keys, {clients}{delay}"),
     }
 }
 
@@ -102,38 +102,45 @@ fn table(load: &Load) -> Table {
     }
     header.extend(load.rows.iter().find_map(|row| row.connections).map(|_| "connections"));
     table.set_header(header);
-    table.add_rows(load.rows.iter().map(|row| cells(row, load)));
+    table.add_rows(load.rows.iter().map(|row| columns(row, load)));
     for Failure { name, error } in &load.failures {
         table.add_row([name.clone(), format!("failed: {error}")]);
     }
     table
 }
 
-fn cells(row: &Row, load: &Load) -> Vec<String> {
+fn columns(row: &Row, load: &Load) -> Vec<String> {
     let ratio = |ratio: Option<Quartiles>| {
         ratio.map_or_else(String::new, |Quartiles { low, median, high }| {
             format!("{median:.2} ({low:.2}–{high:.2})")
         })
     };
-    let number = |number: Option<f64>, digits| number.map_or_else(String::new, |it| format!("{it:.digits$}"));
-    let mut cells = vec![row.name.to_owned(), format!("{:.0}", row.rate.median)];
-    cells.extend([row.to_floor, row.ours_to_this].map(ratio));
-    cells.extend([row.pair.p50, row.pair.p99, row.pair.p999].map(time));
-    // Where proxies run in the client's process, what it computed would be theirs too.
-    let cpu = if load.delay_ms.is_none() { time(row.cpu_us) } else { String::new() };
-    cells.extend([number(row.requests, 2), cpu]);
+    let number =
+        |number: Option<f64>, digits| number.map_or_else(String::new, |value| format!("{value:.digits$}"));
+    let mut columns = vec![row.name.to_owned(), format!("{:.0}", row.rate.median)];
+    columns.extend([row.to_bare, row.ours_to_this].map(ratio));
+    columns.extend([row.cycle.p50, row.cycle.p99, row.cycle.p999].map(format_micros));
+    // The proxies run in the client's process, so its CPU time would include theirs.
+    let cpu = if load.delay_ms.is_none() { format_micros(row.cpu_us) } else { String::new() };
+    columns.extend([number(row.requests, 2), cpu]);
     if load.case == Case::Handover {
-        let at =
-            |of: fn(&Latency) -> f64| row.handover.as_ref().map_or_else(String::new, |all| time(of(all)));
-        cells.extend([at(|all| all.p50), at(|all| all.p99), ratio(row.to_alone), number(row.spread, 2)]);
-        cells.push(ratio(row.to_one_task));
+        let percentile = |select: fn(&Latency) -> f64| {
+            row.handoff.as_ref().map_or_else(String::new, |latency| format_micros(select(latency)))
+        };
+        columns.extend([
+            percentile(|latency| latency.p50),
+            percentile(|latency| latency.p99),
+            ratio(row.to_uncontended),
+            number(row.unfairness, 2),
+        ]);
+        columns.push(ratio(row.to_one_task));
     }
-    cells.extend(row.connections.map(|count| count.to_string()));
-    cells
+    columns.extend(row.connections.map(|count| count.to_string()));
+    columns
 }
 
-/// A time in microseconds as people say it.
-pub(crate) fn time(us: f64) -> String {
+/// Formats a number of microseconds with a suitable unit.
+pub(crate) fn format_micros(us: f64) -> String {
     match us {
         us if us < 1.0 => format!("{:.0} ns", us * 1e3),
         us if us < 10.0 => format!("{us:.1} µs"),

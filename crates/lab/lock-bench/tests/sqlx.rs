@@ -1,4 +1,4 @@
-//! The line for `sqlx` in the README of `lock-postgres`. It is tested here, where `sqlx` is built anyway.
+//! The `sqlx` example in the README of `lock-postgres`. It is tested here because this crate already builds `sqlx`.
 
 use anyhow::Result;
 use lock_postgres::{Options, PostgresLocker};
@@ -6,7 +6,7 @@ use sqlx::PgPool;
 use test_cluster::Postgres;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pool_of_sqlx_is_fenced() -> Result<()> {
+async fn lock_fence_works_with_a_sqlx_pool() -> Result<()> {
     let postgres = Postgres::start()?;
     let locks = PostgresLocker::connect(postgres.url(), Options::default()).await?;
     let pool = PgPool::connect(&postgres.url()).await?;
@@ -17,11 +17,11 @@ async fn a_pool_of_sqlx_is_fenced() -> Result<()> {
     let mut transaction = pool.begin().await?;
     fence().execute(&mut *transaction).await?;
     guard.release().await?;
-    assert!(locks.try_lock("orders/42").await?.is_none(), "the transaction goes on");
+    assert!(locks.try_lock("orders/42").await?.is_none(), "the transaction is still open");
     transaction.commit().await?;
 
-    let _next = locks.try_lock("orders/42").await?.expect("the transaction has ended");
-    let error = fence().execute(&mut *pool.begin().await?).await.expect_err("the hold is over");
+    let _next = locks.try_lock("orders/42").await?.expect("the transaction has committed");
+    let error = fence().execute(&mut *pool.begin().await?).await.expect_err("the token is stale");
     assert_eq!(error.as_database_error().and_then(|error| error.code()).as_deref(), Some("LOST0"));
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What a load left on the servers: looked for under its own prefix, removed, and looked for again.
+//! Deletes what a workload left under its prefix on the servers, and verifies that nothing remains.
 
 use std::{fmt, time::Duration};
 
@@ -13,30 +13,29 @@ use zookeeper_client::Error as ZkError;
 use super::login::Login;
 use crate::setup::Backend;
 
-/// How long a server may take to tell.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// The time limit for cleaning up one backend.
+const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What is left under the prefix of a run.
+/// The outcome of cleaning up after a workload.
 #[derive(Debug)]
-pub(crate) enum Remains {
-    /// A list of the prefix was empty, after so many of the lock's own counters were removed.
-    Nothing(usize),
-    /// Nobody could look.
-    Unknown {
-        /// What all names begin with.
+pub(crate) enum CleanupOutcome {
+    /// The prefix is empty after deleting this many entries, such as the backend's counters.
+    Done(usize),
+    /// The servers could not be checked, so entries may remain.
+    Failed {
+        /// The prefix of all remaining entries.
         prefix: String,
-        /// Why not.
         reason: String,
     },
 }
 
-impl fmt::Display for Remains {
+impl fmt::Display for CleanupOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Nothing(removed) => {
+            Self::Done(removed) => {
                 write!(f, "cleaned up: removed {removed} test entries, and none remain")
             }
-            Self::Unknown { prefix, reason } => write!(
+            Self::Failed { prefix, reason } => write!(
                 f,
                 "cleanup failed: {reason}; the test's locks will expire, but if the server still has its data, delete \
                 the counters whose names start with {prefix}"
@@ -45,56 +44,64 @@ impl fmt::Display for Remains {
     }
 }
 
-/// Removes all that `prefix` names on the servers, and looks whether it is gone.
+/// Deletes everything under `prefix` on the servers, and verifies that it is gone.
 pub(crate) async fn remove(
     backend: Backend,
     urls: &[String],
-    login: Option<&Login>,
+    credentials: Option<&Login>,
     prefix: &str,
-) -> Remains {
-    let removed = timeout(PATIENCE, removed(backend, urls, login, prefix)).await;
-    match removed.unwrap_or_else(|_| Err(anyhow!("no response within {PATIENCE:?}"))) {
-        Ok(count) => Remains::Nothing(count),
-        Err(error) => Remains::Unknown { prefix: prefix.to_owned(), reason: error.root_cause().to_string() },
+) -> CleanupOutcome {
+    let result = timeout(TIMEOUT, delete_until_empty(backend, urls, credentials, prefix)).await;
+    match result.unwrap_or_else(|_| Err(anyhow!("no response within {TIMEOUT:?}"))) {
+        Ok(count) => CleanupOutcome::Done(count),
+        Err(error) => {
+            CleanupOutcome::Failed { prefix: prefix.to_owned(), reason: error.root_cause().to_string() }
+        }
     }
 }
 
-/// Goes on until a list is empty: a request that was under way may still arrive.
-async fn removed(backend: Backend, urls: &[String], login: Option<&Login>, prefix: &str) -> Result<usize> {
-    let mut sum = 0;
+/// Repeats the deletion until it finds nothing, because a request that was in flight may still create an entry.
+async fn delete_until_empty(
+    backend: Backend,
+    urls: &[String],
+    credentials: Option<&Login>,
+    prefix: &str,
+) -> Result<usize> {
+    let mut total = 0;
     loop {
-        let mut unseen = None;
+        let mut last_error = None;
         let count = match backend {
             Backend::Local => 0,
             Backend::Setnx | Backend::Redlock => {
                 let mut count = 0;
                 for url in urls {
-                    match from_redis(url, prefix).await {
+                    match delete_from_redis(url, prefix).await {
                         Ok(removed) => count += removed,
-                        // One that is gone is no reason to leave anything on the others.
-                        Err(error) => unseen = Some(error),
+                        // If one server is down, still clean up the others.
+                        Err(error) => last_error = Some(error),
                     }
                 }
                 count
             }
-            Backend::Postgres => from_postgres(&urls[0], prefix).await?,
-            Backend::Etcd => from_etcd(urls, login, prefix).await?,
-            Backend::Zk => from_zookeeper(urls, login, prefix).await?,
+            Backend::Postgres => delete_from_postgres(&urls[0], prefix).await?,
+            Backend::Etcd => delete_from_etcd(urls, credentials, prefix).await?,
+            Backend::Zk => delete_from_zookeeper(urls, credentials, prefix).await?,
         };
-        sum += count;
+        total += count;
         if count == 0 {
-            return unseen.map_or(Ok(sum), Err);
+            return last_error.map_or(Ok(total), Err);
         }
         sleep(Duration::from_millis(50)).await;
     }
 }
 
-async fn from_redis(url: &str, prefix: &str) -> Result<usize> {
+async fn delete_from_redis(url: &str, prefix: &str) -> Result<usize> {
     let client = redis::Client::open(url)?;
     let address = client.get_connection_info().addr();
     let mut connection =
         client.get_multiplexed_async_connection().await.map_err(|error| anyhow!("{address}: {error}"))?;
-    let (mut cursor, mut count) = (0_u64, 0);
+    let mut cursor = 0_u64;
+    let mut count = 0;
     loop {
         let (next, names): (u64, Vec<String>) = cmd("SCAN")
             .arg(cursor)
@@ -114,10 +121,10 @@ async fn from_redis(url: &str, prefix: &str) -> Result<usize> {
     }
 }
 
-async fn from_postgres(url: &str, prefix: &str) -> Result<usize> {
+async fn delete_from_postgres(url: &str, prefix: &str) -> Result<usize> {
     let schema = lock_postgres::Target::url(url)?.schema().replace('"', "\"\"");
     let (server, parameters) = url.split_once('?').unwrap_or((url, ""));
-    // Two parameters are those of the lock alone.
+    // Remove the two parameters that `lock-postgres` understands but `tokio-postgres` doesn't.
     let is_known =
         |parameter: &&str| !["schema=", "sslrootcert="].iter().any(|own| parameter.starts_with(own));
     let parameters: Vec<_> = parameters.split('&').filter(is_known).collect();
@@ -128,23 +135,24 @@ async fn from_postgres(url: &str, prefix: &str) -> Result<usize> {
     Ok(usize::try_from(client.execute(&delete, &[&format!("{prefix}:")]).await?)?)
 }
 
-async fn from_etcd(urls: &[String], login: Option<&Login>, prefix: &str) -> Result<usize> {
-    let user = |login: &Login| ConnectOptions::new().with_user(&*login.user, &*login.password);
-    let mut client = etcd_client::Client::connect(urls, login.map(user)).await?;
-    let answer = client.delete(prefix, Some(DeleteOptions::new().with_prefix())).await?;
-    Ok(usize::try_from(answer.deleted())?)
+async fn delete_from_etcd(urls: &[String], credentials: Option<&Login>, prefix: &str) -> Result<usize> {
+    let user =
+        |credentials: &Login| ConnectOptions::new().with_user(&*credentials.user, &*credentials.password);
+    let mut client = etcd_client::Client::connect(urls, credentials.map(user)).await?;
+    let response = client.delete(prefix, Some(DeleteOptions::new().with_prefix())).await?;
+    Ok(usize::try_from(response.deleted())?)
 }
 
-async fn from_zookeeper(urls: &[String], login: Option<&Login>, prefix: &str) -> Result<usize> {
+async fn delete_from_zookeeper(urls: &[String], credentials: Option<&Login>, prefix: &str) -> Result<usize> {
     let mut connector = zookeeper_client::Client::connector();
-    if let Some(Login { user, password }) = login {
+    if let Some(Login { user, password }) = credentials {
         connector = connector.with_auth("digest", format!("{user}:{password}").as_bytes());
     }
     let client = connector.connect(&urls.join(",")).await?;
-    delete_below(&client, format!("/{prefix}")).await
+    delete_recursively(&client, format!("/{prefix}")).await
 }
 
-fn delete_below(client: &zookeeper_client::Client, path: String) -> BoxFuture<'_, Result<usize>> {
+fn delete_recursively(client: &zookeeper_client::Client, path: String) -> BoxFuture<'_, Result<usize>> {
     Box::pin(async move {
         let children = match client.list_children(&path).await {
             Err(ZkError::NoNode) => return Ok(0),
@@ -152,10 +160,10 @@ fn delete_below(client: &zookeeper_client::Client, path: String) -> BoxFuture<'_
         };
         let mut count = 1;
         for child in children {
-            count += delete_below(client, format!("{path}/{child}")).await?;
+            count += delete_recursively(client, format!("{path}/{child}")).await?;
         }
         match client.delete(&path, None).await {
-            // Somebody else did, or something came meanwhile: the next look sees it.
+            // The node is already deleted, or it has a new child, which the next pass will find.
             Ok(()) | Err(ZkError::NoNode | ZkError::NotEmpty) => Ok(count),
             Err(error) => Err(error.into()),
         }

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::runtime::Runtime;
 
-use super::{Finding, Given, advice::Needs, check, drive::Drive, measure, render};
+use super::{Candidate, Finding, advice::Requirements, drive::Workload, measure, render, validate};
 
 /// The servers to test, the workload and its limits, and requirements that can't be measured.
 #[derive(clap::Args, Debug)]
@@ -60,75 +60,86 @@ pub(crate) struct Args {
 }
 
 impl Args {
-    fn given(&self) -> Result<Vec<Given>> {
+    fn candidates(&self) -> Result<Vec<Candidate>> {
         let redlock = (!self.redlock.is_empty()).then(|| format!("redlock:{}", self.redlock.join(",")));
-        let by_kind = [self.redis.clone(), redlock, one_login("etcd", &self.etcd), one_login("zk", &self.zk)];
+        let from_backend_flags =
+            [self.redis.clone(), redlock, cluster_url("etcd", &self.etcd), cluster_url("zk", &self.zk)];
         self.at
             .iter()
             .cloned()
-            .chain(by_kind.into_iter().flatten())
-            .map(|address| Given::new(&address))
+            .chain(from_backend_flags.into_iter().flatten())
+            .map(|address| Candidate::new(&address))
             .collect()
     }
 
-    /// Drives, and prints what was found and what to take.
+    /// Runs the workload, and prints the findings and the recommendation.
     pub(crate) fn run(&self) -> Result<()> {
-        let given = self.given()?;
+        let candidates = self.candidates()?;
         ensure!(
-            self.one_process || !given.is_empty(),
+            self.one_process || !candidates.is_empty(),
             "no servers specified; pass one with --at, for example --at redis://127.0.0.1:6379, or start local servers \
              with `cargo xtask cluster up`"
         );
-        let load = Drive {
+        let workload = Workload {
             rate: self.rate.min(self.max_rate),
             hold: self.hold,
             keys: self.keys,
-            hot: self.contention / 100.0,
-            time: Duration::from_secs(self.max_seconds),
-            most_errors: self.max_errors / 100.0,
+            hot_fraction: self.contention / 100.0,
+            duration: Duration::from_secs(self.max_seconds),
+            max_error_rate: self.max_errors / 100.0,
         };
-        check(&load)?;
-        if load.rate < self.rate {
-            println!("--rate {} exceeds --max-rate, so the test runs at {} locks/s", self.rate, load.rate);
+        validate(&workload)?;
+        if workload.rate < self.rate {
+            println!(
+                "--rate {} exceeds --max-rate, so the test runs at {} locks/s",
+                self.rate, workload.rate
+            );
         }
-        let bar = ProgressBar::new(given.len() as u64);
+        let bar = ProgressBar::new(candidates.len() as u64);
         let style = ProgressStyle::with_template("{spinner} {pos}/{len} {elapsed} {wide_msg}");
         bar.set_style(style.expect("the template is a constant"));
         bar.enable_steady_tick(Duration::from_millis(200));
         let runtime = Runtime::new()?;
-        let found = runtime.block_on(measure(&given, &load, &bar));
+        let findings = runtime.block_on(measure(&candidates, &workload, &bar));
         bar.finish_and_clear();
-        let (one_process, any_fault, contest) = (self.one_process, self.any_fault, self.contest);
-        println!("{}", render(&found, &Needs { one_process, any_fault, contest, rate: self.rate }));
-        let failed: Vec<_> =
-            found.iter().filter(|found| found.has_failed()).map(|found| found.backend.package()).collect();
+        let &Self { one_process, any_fault, contest, .. } = self;
+        println!("{}", render(&findings, &Requirements { one_process, any_fault, contest, rate: self.rate }));
+        let failed: Vec<_> = findings
+            .iter()
+            .filter(|finding| finding.has_failed())
+            .map(|finding| finding.backend.package())
+            .collect();
         ensure!(failed.is_empty(), "the servers for {} failed during the test; see above", failed.join(", "));
         Ok(())
     }
 }
 
 impl Finding {
-    /// Whether the servers failed, which is more than to be too slow.
+    /// Returns whether the servers failed, as opposed to just being too slow.
     pub(super) fn has_failed(&self) -> bool {
-        self.driven.as_ref().map_or(true, |driven| driven.stopped.is_some() && driven.failed > 0)
+        self.stats.as_ref().map_or(true, |stats| stats.stop_reason.is_some() && stats.failed > 0)
     }
 }
 
-/// Returns the address of these servers, with their login before the first. Here a login may stand before any of them,
-/// or before all.
-fn one_login(kind: &str, urls: &[String]) -> Option<String> {
-    let apart = |url: &str| {
+/// Joins `urls` into one `lock-any` URL. The flags accept credentials before any or all of the servers, but `lock-any`
+/// only accepts them before the first, so they are moved there.
+fn cluster_url(backend: &str, urls: &[String]) -> Option<String> {
+    let split_credentials = |url: &str| {
         let (scheme, rest) = url.split_at(url.find("://").map_or(0, |end| end + 3));
-        let (login, server) =
-            rest.rsplit_once('@').map_or((None, rest), |(login, server)| (Some(login), server));
-        (login.map(str::to_owned), format!("{scheme}{server}"))
+        let (credentials, server) =
+            rest.rsplit_once('@').map_or((None, rest), |(credentials, server)| (Some(credentials), server));
+        (credentials.map(str::to_owned), format!("{scheme}{server}"))
     };
-    let (logins, servers): (Vec<_>, Vec<_>) = urls.iter().map(|url| apart(url)).unzip();
+    let (all_credentials, servers): (Vec<_>, Vec<_>) = urls.iter().map(|url| split_credentials(url)).unzip();
     let (first, others) = servers.split_first()?;
     let (scheme, server) = first.split_at(first.find("://").map_or(0, |end| end + 3));
-    let login = logins.into_iter().flatten().next().map_or_else(String::new, |login| login + "@");
+    let credentials = all_credentials
+        .into_iter()
+        .flatten()
+        .next()
+        .map_or_else(String::new, |credentials| credentials + "@");
     let others: String = others.iter().map(|server| format!(",{server}")).collect();
-    Some(format!("{kind}:{scheme}{login}{server}{others}"))
+    Some(format!("{backend}:{scheme}{credentials}{server}{others}"))
 }
 
 #[cfg(test)]
@@ -145,9 +156,9 @@ mod tests {
     }
 
     #[test]
-    fn servers_are_named_by_address_or_by_kind() {
+    fn servers_can_be_specified_by_url_or_by_backend_flag() {
         let ann = Some(("ann", "s,1"));
-        for (words, backend, urls, login) in [
+        for (args, backend, urls, credentials) in [
             ("--at redis://a", Backend::Setnx, vec!["redis://a"], None),
             ("--redis redis://:x@a", Backend::Setnx, vec!["redis://:x@a"], None),
             ("--at redlock:redis://a,redis://b", Backend::Redlock, vec!["redis://a", "redis://b"], None),
@@ -168,14 +179,17 @@ mod tests {
             ("--at zk://a,b/shop", Backend::Zk, vec!["a", "b/shop"], None),
             ("--zk a:2181,ann:s%2C1@b:2181/shop", Backend::Zk, vec!["a:2181", "b:2181/shop"], ann),
         ] {
-            let program = Program::parse_from(["choose"].into_iter().chain(words.split(' ')));
-            let given = program.args.given().unwrap_or_else(|error| panic!("{words}: {error}"));
-            let [given] = &*given else { panic!("{words}: {given:?}") };
-            let found = given.login.as_ref().map(|login| (&*login.user, &*login.password));
+            let program = Program::parse_from(["choose"].into_iter().chain(args.split(' ')));
+            let candidates = program.args.candidates().unwrap_or_else(|error| panic!("{args}: {error}"));
+            let [candidate] = &*candidates else { panic!("{args}: {candidates:?}") };
+            let actual = candidate
+                .credentials
+                .as_ref()
+                .map(|credentials| (&*credentials.user, &*credentials.password));
             assert_eq!(
-                (given.backend, &*given.urls, found),
-                (backend, &*urls.iter().map(|url| (*url).to_owned()).collect::<Vec<_>>(), login),
-                "{words}"
+                (candidate.backend, &*candidate.urls, actual),
+                (backend, &*urls.iter().map(|url| (*url).to_owned()).collect::<Vec<_>>(), credentials),
+                "{args}"
             );
         }
     }

@@ -1,4 +1,4 @@
-//! A load whose callers do not wait for each other: they come when they come, as in a service.
+//! An open-loop workload. As in a real service, callers arrive at a fixed rate even if earlier ones are still waiting.
 
 use std::{
     fmt,
@@ -14,158 +14,171 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout},
 };
 
-use crate::{load::name, sample::durations};
+use crate::{load::key_name, sample::duration_histogram};
 
-/// Whoever waits longer than this for a lock has failed.
-const LONGEST_WAIT: Duration = Duration::from_secs(5);
+/// A caller that waits longer than this for a lock counts as failed.
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// So many failures are no accident.
-const FEW: u64 = 5;
+/// Fewer failures than this may be a coincidence, so they never stop a run.
+const MIN_FAILURES_TO_STOP: u64 = 5;
 
-/// So many seconds' worth of callers may be under way; if there are more, they come faster than they are served.
+/// How many seconds' worth of callers can be in flight. Beyond that, they are arriving faster than they are served.
 const BACKLOG_SECONDS: f64 = 2.0;
 
-/// A load, and its bounds.
+/// A workload and its limits.
 #[derive(Clone, Debug)]
-pub(crate) struct Drive {
-    /// Locks a second, within the bound.
+pub(crate) struct Workload {
+    /// Locks per second, capped at `--max-rate`.
     pub(crate) rate: f64,
-    /// How long each is held.
+    /// How long each lock is held.
     pub(crate) hold: Duration,
-    /// How many keys there are.
+    /// The number of distinct keys.
     pub(crate) keys: usize,
-    /// Which part of all acquires wants one and the same key; the others want any.
-    pub(crate) hot: f64,
-    /// How long it goes on.
-    pub(crate) time: Duration,
-    /// It stops when a larger part than this fails.
-    pub(crate) most_errors: f64,
+    /// The fraction of acquires that use the single hot key. The rest use random keys.
+    pub(crate) hot_fraction: f64,
+    /// How long new callers keep arriving.
+    pub(crate) duration: Duration,
+    /// The run stops early if more than this fraction of the callers fails.
+    pub(crate) max_error_rate: f64,
 }
 
-impl Drive {
-    /// Returns how often a second the busiest key is wanted.
-    pub(crate) fn busiest(&self) -> f64 {
-        self.rate * (self.hot + (1.0 - self.hot) / self.keys as f64)
+impl Workload {
+    /// Returns how many times per second the busiest key is locked.
+    pub(crate) fn busiest_key_rate(&self) -> f64 {
+        self.rate * (self.hot_fraction + (1.0 - self.hot_fraction) / self.keys as f64)
     }
 
     fn key(&self) -> &'static str {
         let mut random = rand::rng();
-        name(if random.random::<f64>() < self.hot { 0 } else { random.random_range(0..self.keys) })
+        key_name(if random.random::<f64>() < self.hot_fraction {
+            0
+        } else {
+            random.random_range(0..self.keys)
+        })
     }
 
-    fn most_under_way(&self) -> usize {
-        const LEAST: usize = 64;
-        ((self.rate * BACKLOG_SECONDS) as usize).max(LEAST)
+    fn max_in_flight(&self) -> usize {
+        const MIN: usize = 64;
+        ((self.rate * BACKLOG_SECONDS) as usize).max(MIN)
     }
 }
 
-/// What a load came to.
+/// The statistics of one run of a workload.
 #[derive(Clone, Debug)]
-pub(crate) struct Driven {
-    /// How many callers came.
-    pub(crate) came: u64,
-    /// How many had the lock and gave it back.
-    pub(crate) served: u64,
-    /// How many had an error, or waited too long.
+pub(crate) struct Stats {
+    /// The number of callers that arrived.
+    pub(crate) started: u64,
+    /// The number of callers that acquired and released their lock.
+    pub(crate) succeeded: u64,
+    /// The number of callers that got an error or timed out.
     pub(crate) failed: u64,
-    /// From when a caller came to the guard, in nanoseconds.
+    /// The time from a caller's scheduled arrival until it had the lock, in nanoseconds.
     pub(crate) latency: Histogram<u64>,
-    /// How long it went on.
-    pub(crate) took: Duration,
-    /// Why it ended early.
-    pub(crate) stopped: Option<String>,
+    /// How long the run took.
+    pub(crate) elapsed: Duration,
+    /// Why the run stopped early, if it did.
+    pub(crate) stop_reason: Option<String>,
 }
 
-impl Driven {
-    /// Whether all that came were served, but for the few failures that the load allows.
-    pub(crate) fn carries(&self) -> bool {
-        self.stopped.is_none() && self.served > 0
+impl Stats {
+    /// Returns whether all callers were served, apart from the few failures that the workload allows.
+    pub(crate) fn keeps_up(&self) -> bool {
+        self.stop_reason.is_none() && self.succeeded > 0
     }
 
-    /// Returns how many were served a second.
+    /// Returns the number of successful callers per second.
     pub(crate) fn rate(&self) -> f64 {
-        self.served as f64 / self.took.as_secs_f64()
+        self.succeeded as f64 / self.elapsed.as_secs_f64()
     }
 
-    fn note(&mut self, outcome: Outcome, most_errors: f64) {
+    fn record(&mut self, outcome: Outcome, max_error_rate: f64) {
         match outcome {
             Ok(waited) => {
-                self.served += 1;
+                self.succeeded += 1;
                 self.latency.saturating_record(u64::try_from(waited.as_nanos()).unwrap_or(u64::MAX).max(1));
             }
             Err(reason) => {
                 self.failed += 1;
-                let ended = self.served + self.failed;
-                if self.stopped.is_none()
-                    && self.failed >= FEW
-                    && self.failed as f64 > most_errors * ended as f64
+                let finished = self.succeeded + self.failed;
+                if self.stop_reason.is_none()
+                    && self.failed >= MIN_FAILURES_TO_STOP
+                    && self.failed as f64 > max_error_rate * finished as f64
                 {
-                    self.stopped = Some(format!("{} of {ended} failed; last error: {reason}", self.failed));
+                    self.stop_reason =
+                        Some(format!("{} of {finished} failed; last error: {reason}", self.failed));
                 }
             }
         }
     }
 }
 
-impl fmt::Display for Driven {
+impl fmt::Display for Stats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} started, {} succeeded, {} failed", self.came, self.served, self.failed)
+        write!(f, "{} started, {} succeeded, {} failed", self.started, self.succeeded, self.failed)
     }
 }
 
 /// How long a caller waited, or why it failed.
 type Outcome = Result<Duration, Arc<str>>;
 
-/// Puts `load` on `locker`, and tells `show` now and then how it goes. It stops early when too many fail, or when more
-/// come than are served.
-pub(crate) async fn drive(locker: &AnyLocker, load: &Drive, show: impl Fn(&Driven)) -> Driven {
-    let mut driven =
-        Driven { came: 0, served: 0, failed: 0, latency: durations(), took: Duration::ZERO, stopped: None };
-    let (start, mut callers) = (Instant::now(), JoinSet::new());
-    let end = start + load.time;
-    let between = Duration::from_secs_f64(1.0 / load.rate);
-    let mut next = start;
-    while next < end && driven.stopped.is_none() {
+/// Runs `workload` on `locker`, and calls `on_progress` periodically. Stops early if too many callers fail, or if they
+/// arrive faster than they are served.
+pub(crate) async fn drive(locker: &AnyLocker, workload: &Workload, on_progress: impl Fn(&Stats)) -> Stats {
+    let mut stats = Stats {
+        started: 0,
+        succeeded: 0,
+        failed: 0,
+        latency: duration_histogram(),
+        elapsed: Duration::ZERO,
+        stop_reason: None,
+    };
+    let start = Instant::now();
+    let mut callers = JoinSet::new();
+    let end = start + workload.duration;
+    let interval = Duration::from_secs_f64(1.0 / workload.rate);
+    let mut next_arrival = start;
+    while next_arrival < end && stats.stop_reason.is_none() {
         tokio::select! {
-            Some(ended) = callers.join_next() => {
-                driven.note(ended.expect("no caller panics"), load.most_errors);
+            Some(outcome) = callers.join_next() => {
+                stats.record(outcome.expect("no caller panics"), workload.max_error_rate);
                 continue;
             }
-            () = sleep_until(next) => {}
+            () = sleep_until(next_arrival) => {}
         }
-        if callers.len() >= load.most_under_way() {
+        if callers.len() >= workload.max_in_flight() {
             let reason = format!(
                 "the backend cannot keep up: {} callers are waiting, a backlog of at least {BACKLOG_SECONDS} s",
                 callers.len()
             );
-            driven.stopped = Some(reason);
+            stats.stop_reason = Some(reason);
             break;
         }
-        callers.spawn(call(locker.clone(), load.key(), load.hold, next));
-        driven.came += 1;
-        if driven.came.is_multiple_of(64) {
-            show(&driven);
+        callers.spawn(lock_once(locker.clone(), workload.key(), workload.hold, next_arrival));
+        stats.started += 1;
+        if stats.started.is_multiple_of(64) {
+            on_progress(&stats);
         }
-        next += between;
+        next_arrival += interval;
     }
-    let last = Instant::now() + if driven.stopped.is_some() { Duration::ZERO } else { LONGEST_WAIT };
-    while let Ok(Some(ended)) = tokio::time::timeout_at(last, callers.join_next()).await {
-        driven.note(ended.expect("no caller panics"), load.most_errors);
+    let deadline =
+        Instant::now() + if stats.stop_reason.is_some() { Duration::ZERO } else { ACQUIRE_TIMEOUT };
+    while let Ok(Some(outcome)) = tokio::time::timeout_at(deadline, callers.join_next()).await {
+        stats.record(outcome.expect("no caller panics"), workload.max_error_rate);
     }
-    driven.took = start.elapsed();
-    // Whoever still waits is dropped, and what it asked for is undone.
+    stats.elapsed = start.elapsed();
+    // Cancel the callers that are still waiting. The locker cleans up their acquires.
     callers.shutdown().await;
-    driven
+    stats
 }
 
-async fn call(locker: AnyLocker, key: &'static str, hold: Duration, came: Instant) -> Outcome {
-    static TOO_LONG: LazyLock<Arc<str>> = LazyLock::new(|| "timed out after waiting 5 s for a lock".into());
-    let failed = |error: lock_local::Error| -> Arc<str> { error.to_string().into() };
-    let guard = timeout(LONGEST_WAIT, locker.lock(key)).await;
-    let guard = guard.map_err(|_| Arc::clone(&TOO_LONG))?.map_err(failed)?;
-    let waited = came.elapsed();
+async fn lock_once(locker: AnyLocker, key: &'static str, hold: Duration, arrival: Instant) -> Outcome {
+    static TIMED_OUT: LazyLock<Arc<str>> = LazyLock::new(|| "timed out after waiting 5 s for a lock".into());
+    let to_message = |error: lock_local::Error| -> Arc<str> { error.to_string().into() };
+    let guard = timeout(ACQUIRE_TIMEOUT, locker.lock(key)).await;
+    let guard = guard.map_err(|_| Arc::clone(&TIMED_OUT))?.map_err(to_message)?;
+    let waited = arrival.elapsed();
     sleep(hold).await;
-    guard.release().await.map_err(failed)?;
+    guard.release().await.map_err(to_message)?;
     Ok(waited)
 }
 
@@ -175,40 +188,41 @@ mod tests {
 
     use lock_local::LocalLocker;
 
-    use super::{Drive, drive};
+    use super::{Workload, drive};
 
-    fn load(rate: f64, hold: u64) -> Drive {
-        let (hold, time) = (Duration::from_millis(hold), Duration::from_millis(300));
-        Drive { rate, hold, keys: 10, hot: 0.0, time, most_errors: 0.01 }
+    fn workload(rate: f64, hold: u64) -> Workload {
+        let hold = Duration::from_millis(hold);
+        let duration = Duration::from_millis(300);
+        Workload { rate, hold, keys: 10, hot_fraction: 0.0, duration, max_error_rate: 0.01 }
     }
 
     #[tokio::test]
-    async fn a_load_that_is_carried_serves_all_who_come() {
-        let driven = drive(&LocalLocker::new().into(), &load(1000.0, 0), |_| {}).await;
-        assert!(driven.carries(), "{driven}");
-        assert_eq!(driven.served, driven.came);
-        assert!((290..=300).contains(&driven.came), "{driven}");
+    async fn every_caller_succeeds_if_the_backend_keeps_up() {
+        let stats = drive(&LocalLocker::new().into(), &workload(1000.0, 0), |_| {}).await;
+        assert!(stats.keeps_up(), "{stats}");
+        assert_eq!(stats.succeeded, stats.started);
+        assert!((290..=300).contains(&stats.started), "{stats}");
     }
 
     #[tokio::test]
-    async fn a_load_that_is_too_much_stops_and_says_so() {
-        let load = Drive { keys: 1, time: Duration::from_secs(20), ..load(2000.0, 50) };
-        let driven = drive(&LocalLocker::new().into(), &load, |_| {}).await;
-        assert!(driven.stopped.unwrap().contains("cannot keep up"));
+    async fn overload_stops_the_run_with_a_reason() {
+        let workload = Workload { keys: 1, duration: Duration::from_secs(20), ..workload(2000.0, 50) };
+        let stats = drive(&LocalLocker::new().into(), &workload, |_| {}).await;
+        assert!(stats.stop_reason.unwrap().contains("cannot keep up"));
     }
 
     #[tokio::test]
-    async fn failures_beyond_the_bound_stop_it() {
+    async fn too_many_failures_stop_the_run() {
         let locks = LocalLocker::new();
         locks.close().await;
-        let driven = drive(&locks.into(), &load(1000.0, 0), |_| {}).await;
-        assert!(!driven.carries() && driven.failed < 100, "{driven}");
-        assert!(driven.stopped.unwrap().contains("failed; last error: "));
+        let stats = drive(&locks.into(), &workload(1000.0, 0), |_| {}).await;
+        assert!(!stats.keeps_up() && stats.failed < 100, "{stats}");
+        assert!(stats.stop_reason.unwrap().contains("failed; last error: "));
     }
 
     #[test]
     fn the_busiest_key_is_the_hot_one() {
-        let load = Drive { hot: 0.5, ..load(1000.0, 0) };
-        assert!((load.busiest() - 550.0).abs() < 1e-9);
+        let workload = Workload { hot_fraction: 0.5, ..workload(1000.0, 0) };
+        assert!((workload.busiest_key_rate() - 550.0).abs() < 1e-9);
     }
 }

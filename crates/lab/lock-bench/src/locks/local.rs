@@ -1,4 +1,4 @@
-//! Locks in one process.
+//! In-process locks.
 
 use anyhow::Result;
 use keyed_lock::r#async::{Guard, KeyedLock};
@@ -13,10 +13,10 @@ use crate::{
 
 pub(super) fn subjects() -> Vec<Subject> {
     vec![
-        Subject::new("tokio Mutex, no keys", Role::Floor, async || Ok(Mutex::new(()))),
+        Subject::new("tokio Mutex, no keys", Role::BareProtocol, async || Ok(Mutex::new(()))),
         Subject::new("lock-local", Role::Ours, async || Ok((*LocalLocker::new()).clone())),
-        Subject::new("lockable", Role::Peer, async || Ok(LockableHashMap::<&'static str, ()>::new())),
-        Subject::new("keyed-lock", Role::Peer, async || Ok(KeyedLock::<&'static str>::new())),
+        Subject::new("lockable", Role::OtherLibrary, async || Ok(LockableHashMap::<&'static str, ()>::new())),
+        Subject::new("keyed-lock", Role::OtherLibrary, async || Ok(KeyedLock::<&'static str>::new())),
     ]
 }
 

@@ -1,4 +1,4 @@
-//! What a lock in a table of PostgreSQL writes at least, and the advisory locks that PostgreSQL has itself.
+//! PostgreSQL's advisory locks, and the bare protocol: the fewest writes that a lock in a table needs.
 
 use std::collections::HashMap;
 
@@ -17,14 +17,14 @@ use crate::{
     subject::{Role, Subject},
 };
 
-const TABLE: &str =
+const CREATE_TABLE: &str =
     "CREATE TABLE IF NOT EXISTS floor (key text PRIMARY KEY, held bool) WITH (fillfactor = 50)";
 
-/// How many connections a subject has at most. Others wait for one, as for one of a pool.
-const MOST_CONNECTIONS: usize = 100;
+/// The size limit of a subject's pool. Additional tasks wait for a free connection.
+const MAX_CONNECTIONS: usize = 100;
 
-/// One commit on the disk, and one that need not wait for it.
-const FLOOR: [&str; 2] = [
+/// The acquire commits synchronously. The release doesn't need to wait for the disk.
+const BARE_PROTOCOL: [&str; 2] = [
     "INSERT INTO floor VALUES ($1, true) ON CONFLICT (key) DO UPDATE SET held = true WHERE NOT floor.held",
     "UPDATE floor SET held = false WHERE key = $1 RETURNING set_config('synchronous_commit', 'off', true)",
 ];
@@ -34,43 +34,44 @@ const ADVISORY: [&str; 2] = [
     "SELECT pg_advisory_unlock(hashtextextended($1, 0))",
 ];
 
-/// Each turn gets a new pool, because the idle pools of all subjects together would exceed the server's connection
-/// limit. A pool opens its connections before the turn starts, so that connecting is not measured.
+/// Each run gets a new pool, because the idle pools of all subjects together would exceed the server's connection
+/// limit. A pool opens its connections before the run starts, so that connecting is not measured.
 pub(super) fn subjects(url: &str) -> Vec<Subject> {
     let subject = |name: &'static str, role: Role, statements: [&'static str; 2]| {
-        let url: String = url.to_owned();
-        Subject::with_pool(name, role, move |tasks| Connections::open(url.clone(), statements, tasks))
+        let url = url.to_owned();
+        Subject::with_pool(name, role, move |tasks| StatementPool::open(url.clone(), statements, tasks))
     };
-    let url: String = url.to_owned();
+    let url = url.to_owned();
     vec![
-        subject("update a row, and back", Role::Floor, FLOOR),
-        subject("pg_advisory_lock", Role::Peer, ADVISORY),
-        Subject::with_pool("sqlx, PgAdvisoryLock", Role::Peer, move |tasks| Pooled::open(url.clone(), tasks)),
+        subject("update a row, and back", Role::BareProtocol, BARE_PROTOCOL),
+        subject("pg_advisory_lock", Role::OtherLibrary, ADVISORY),
+        Subject::with_pool("sqlx, PgAdvisoryLock", Role::OtherLibrary, move |tasks| {
+            SqlxLocks::open(url.clone(), tasks)
+        }),
     ]
 }
 
-/// A connection for each holder and each waiter, and the two statements that lock and unlock.
-struct Connections {
+/// A lock that consists of a lock and an unlock statement. Each holder and each waiter occupies a connection.
+struct StatementPool {
     url: String,
     statements: [&'static str; 2],
     idle: Mutex<Vec<Connection>>,
-    room: Semaphore,
+    permits: Semaphore,
 }
 
 type Connection = (Client, [Statement; 2]);
 
-impl Connections {
+impl StatementPool {
     async fn open(url: String, statements: [&'static str; 2], tasks: usize) -> Result<Self> {
-        let pool: Self =
-            Self { url, statements, idle: Mutex::default(), room: Semaphore::new(MOST_CONNECTIONS) };
-        for _ in 0..tasks.min(MOST_CONNECTIONS) {
-            let connection: Connection = pool.connect().await?;
+        let pool = Self { url, statements, idle: Mutex::default(), permits: Semaphore::new(MAX_CONNECTIONS) };
+        for _ in 0..tasks.min(MAX_CONNECTIONS) {
+            let connection = pool.connect().await?;
             pool.idle.lock().push(connection);
         }
         Ok(pool)
     }
 
-    async fn take(&self) -> Result<Connection> {
+    async fn check_out(&self) -> Result<Connection> {
         let idle: Option<Connection> = self.idle.lock().pop();
         match idle {
             Some(connection) => Ok(connection),
@@ -81,52 +82,52 @@ impl Connections {
     async fn connect(&self) -> Result<Connection> {
         let (client, connection) = tokio_postgres::connect(&self.url, NoTls).await?;
         tokio::spawn(connection);
-        client.batch_execute(TABLE).await?;
+        client.batch_execute(CREATE_TABLE).await?;
         let [lock, unlock] = self.statements;
         let prepared = [client.prepare(lock).await?, client.prepare(unlock).await?];
         Ok((client, prepared))
     }
 }
 
-impl Lock for Connections {
+impl Lock for StatementPool {
     type Held<'a> = (&'static str, Connection, SemaphorePermit<'a>);
 
     async fn acquire(&self, key: &'static str) -> Result<Self::Held<'_>> {
-        let room = self.room.acquire().await?;
-        let (client, prepared) = self.take().await?;
+        let permit = self.permits.acquire().await?;
+        let (client, prepared) = self.check_out().await?;
         let locked = client.execute(&prepared[0], &[&key]).await?;
         ensure!(locked == 1, "the floor does not wait, and {key} was taken");
-        Ok((key, (client, prepared), room))
+        Ok((key, (client, prepared), permit))
     }
 
-    async fn release(&self, (key, (client, prepared), _room): Self::Held<'_>) -> Result<()> {
+    async fn release(&self, (key, (client, prepared), _permit): Self::Held<'_>) -> Result<()> {
         client.execute(&prepared[1], &[&key]).await?;
         self.idle.lock().push((client, prepared));
         Ok(())
     }
 }
 
-/// The same locks as programs with a pool take them.
-struct Pooled {
+/// Advisory locks as an application with a sqlx pool uses them.
+struct SqlxLocks {
     pool: PgPool,
-    /// A guard borrows its lock, which computes a number from its name once.
+    /// Cached and leaked, because a guard borrows its lock and creating a lock hashes its name.
     locks: Mutex<HashMap<&'static str, &'static PgAdvisoryLock>>,
 }
 
-impl Pooled {
+impl SqlxLocks {
     async fn open(url: String, tasks: usize) -> Result<Self> {
-        let size: u32 = tasks.min(MOST_CONNECTIONS) as u32;
+        let size = tasks.min(MAX_CONNECTIONS) as u32;
         // `connect` returns once the pool has its minimum number of connections.
-        let pool: PgPool = PgPoolOptions::new()
+        let pool = PgPoolOptions::new()
             .min_connections(size)
-            .max_connections(MOST_CONNECTIONS as u32)
+            .max_connections(MAX_CONNECTIONS as u32)
             .connect(&url)
             .await?;
         Ok(Self { pool, locks: Mutex::default() })
     }
 }
 
-impl Lock for Pooled {
+impl Lock for SqlxLocks {
     type Held<'a> = PgAdvisoryLockGuard<'static, PoolConnection<Postgres>>;
 
     async fn acquire(&self, key: &'static str) -> Result<Self::Held<'_>> {

@@ -1,4 +1,4 @@
-//! Peers in other languages: a small program each, which is told what to do and notes when things happened.
+//! Libraries in other languages. Each runs in a small program that reads durations from stdin and prints its timings.
 
 use std::{
     future::ready,
@@ -16,79 +16,86 @@ use test_cluster::{tools, zookeeper::Installation};
 
 use crate::{
     load::Shape,
-    results::Absent,
+    results::Skipped,
     sample::Record,
-    subject::{Connected, Demand, Role, Subject},
+    subject::{Concurrency, Connected, Role, Subject},
 };
 
-/// A program gets warm first: languages that compile while they run are slow at the beginning.
+/// The length of a first run that is discarded, because JIT-compiled languages start slowly.
 const WARM_UP: Duration = Duration::from_secs(1);
 
-const PEERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/peers");
+const SOURCE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/peers");
 
-/// The Mutex of etcd's own library.
-pub(super) fn go_mutex(urls: &[String]) -> Result<Subject, Absent> {
+/// Returns the subject for the `Mutex` of etcd's Go client.
+pub(super) fn go_mutex(urls: &[String]) -> Result<Subject, Skipped> {
     let name = "etcd's Go Mutex";
     // Where `cargo xtask bench --peers` builds it.
     let program = tools::workspace_root().join("target/bench/etcd_mutex");
     if !program.exists() {
         let reason = "not built; install the Debian packages golang-go and golang-etcd-server-dev, then run \
                       `cargo xtask bench --peers`";
-        return Err(Absent { name: name.to_owned(), reason: reason.to_owned() });
+        return Err(Skipped { name: name.to_owned(), reason: reason.to_owned() });
     }
     let url = urls[0].clone();
     Ok(subject(name, vec![program.display().to_string()], move |Shape { tasks, contended, .. }, clients| {
-        let told =
+        let config =
             json!({"urls": [url], "tasks": tasks, "clients": clients, "one_key": contended, "hold_ms": 0});
-        vec![told.to_string()]
+        vec![config.to_string()]
     }))
 }
 
-pub(super) fn curator(urls: &[String]) -> Result<Subject, Absent> {
-    let absent = |reason: String| Absent { name: "Curator".to_owned(), reason };
+pub(super) fn curator(urls: &[String]) -> Result<Subject, Skipped> {
+    let skipped = |reason: String| Skipped { name: "Curator".to_owned(), reason };
     let jars = [tools::tools_root().join("usr/share/java"), PathBuf::from("/usr/share/java")];
     let jars = jars.into_iter().find(|jars| jars.join("curator-recipes.jar").exists()).ok_or_else(|| {
-        absent("not installed; install the Debian package libcurator-recipes-java".to_owned())
+        skipped("not installed; install the Debian package libcurator-recipes-java".to_owned())
     })?;
-    let java = Installation::find().map_err(|error| absent(format!("{error:#}")))?;
-    let named = ["curator-recipes", "curator-framework", "curator-client", "guava", "failureaccess"];
-    let own = named.map(|name| jars.join(format!("{name}.jar")).display().to_string()).join(":");
-    let words = vec![
+    let java = Installation::find().map_err(|error| skipped(format!("{error:#}")))?;
+    let jar_names = ["curator-recipes", "curator-framework", "curator-client", "guava", "failureaccess"];
+    let curator_jars = jar_names.map(|name| jars.join(format!("{name}.jar")).display().to_string()).join(":");
+    let argv = vec![
         java.java().display().to_string(),
-        // Else the tables are lost among what it tells of its connections.
+        // Otherwise its connection logs drown out the tables.
         "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn".to_owned(),
         "-cp".to_owned(),
-        format!("{own}:{}", java.class_path().display()),
-        Path::new(PEERS).join("Curator.java").display().to_string(),
+        format!("{curator_jars}:{}", java.class_path().display()),
+        Path::new(SOURCE_DIR).join("Curator.java").display().to_string(),
     ];
     let url = urls[0].clone();
-    Ok(subject("Curator", words, move |Shape { tasks, contended, .. }, clients| {
+    Ok(subject("Curator", argv, move |Shape { tasks, contended, .. }, clients| {
         format!("{url} {tasks} {clients} {contended} 0").split(' ').map(str::to_owned).collect()
     }))
 }
 
-/// Makes a subject of a program that is called by `words`, and by what `tell` tells it of its load and its clients.
+/// Creates a subject that runs `argv`, followed by the arguments that `load_args` returns for a shape and client count.
 fn subject(
     name: &'static str,
-    words: Vec<String>,
-    tell: impl Fn(Shape, usize) -> Vec<String> + Send + Sync + 'static,
+    argv: Vec<String>,
+    load_args: impl Fn(Shape, usize) -> Vec<String> + Send + Sync + 'static,
 ) -> Subject {
-    let tell = Arc::new(tell);
-    let connect = move |Demand { clients, .. }| {
-        let (words, tell) = (words.clone(), Arc::clone(&tell));
-        let drive = move |shape, time| {
-            let words = [&*words, &*tell(shape, clients)].concat();
-            async move { tokio::task::spawn_blocking(move || run(&words, time)).await? }.boxed()
+    let load_args = Arc::new(load_args);
+    let connect = move |Concurrency { clients, .. }| {
+        let (argv, load_args) = (argv.clone(), Arc::clone(&load_args));
+        let drive = move |shape, duration| {
+            let argv = [&*argv, &*load_args(shape, clients)].concat();
+            async move { tokio::task::spawn_blocking(move || run(&argv, duration)).await? }.boxed()
         };
         let connected = Connected { drive: Box::new(drive), close: ready(()).boxed() };
         ready(Ok(connected)).boxed()
     };
-    Subject { name, role: Role::Peer, shares_a_client: true, is_slow: true, connect: Box::new(connect) }
+    Subject {
+        name,
+        role: Role::OtherLibrary,
+        can_share_client: true,
+        is_external: true,
+        connect: Box::new(connect),
+    }
 }
 
-fn run(words: &[String], time: Duration) -> Result<Record> {
-    let mut command = Command::new(&words[0]);
-    let mut child = Killed(command.args(&words[1..]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
+fn run(argv: &[String], duration: Duration) -> Result<Record> {
+    let mut command = Command::new(&argv[0]);
+    let mut child =
+        KillOnDrop(command.args(&argv[1..]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
     let mut commands = child.0.stdin.take().context("it is piped")?;
     let mut lines = BufReader::new(child.0.stdout.take().context("it is piped")?).lines();
     let mut next =
@@ -97,16 +104,16 @@ fn run(words: &[String], time: Duration) -> Result<Record> {
     ensure!(ready == "ready", "expected the process to print \"ready\", but got {ready:?}");
     writeln!(commands, "{}", WARM_UP.as_millis())?;
     next()?;
-    writeln!(commands, "{}", time.as_millis())?;
+    writeln!(commands, "{}", duration.as_millis())?;
     Ok(serde_json::from_str(&next()?)?)
 }
 
-/// A process that goes when this does.
-struct Killed(Child);
+/// A child process that is killed when this is dropped.
+struct KillOnDrop(Child);
 
-impl Drop for Killed {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
-        // They fail if it has ended.
+        // These fail if the process has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -116,18 +123,18 @@ impl Drop for Killed {
 mod tests {
     use super::*;
 
-    /// The real peers are not installed everywhere.
+    /// Uses a shell script, because the real libraries are not installed everywhere.
     #[test]
-    fn a_program_tells_its_turns() -> Result<()> {
+    fn timings_are_read_from_an_external_program() -> Result<()> {
         let record = json!({
             "turns": [[[1, 2, 3, 4]]], "start": 0, "end": 9, "cpu": Duration::ZERO, "batch": 1, "contended": false,
         });
         let script = format!("echo ready; while read time; do echo '{record}'; done");
-        let peer = subject("peer", vec!["sh".into(), "-c".into(), script], |_, _| Vec::new());
+        let program = subject("peer", vec!["sh".into(), "-c".into(), script], |_, _| Vec::new());
         let runtime = tokio::runtime::Runtime::new()?;
-        let connected = runtime.block_on((peer.connect)(Demand { clients: 1, tasks: 1 }))?;
-        let shape = Shape { tasks: 1, contended: false, batch: 1, first: 0 };
-        assert_eq!(runtime.block_on((connected.drive)(shape, WARM_UP))?.sample().pairs, 1);
+        let connected = runtime.block_on((program.connect)(Concurrency { clients: 1, tasks: 1 }))?;
+        let shape = Shape { tasks: 1, contended: false, batch: 1, first_key: 0 };
+        assert_eq!(runtime.block_on((connected.drive)(shape, WARM_UP))?.sample().cycles, 1);
         Ok(())
     }
 }

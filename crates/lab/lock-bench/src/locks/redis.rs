@@ -1,8 +1,7 @@
-//! Locks on one Redis, and on several: the fewest requests that do it, the requests of our locks sent by nothing but
-//! the client library, and rslock.
+//! The subjects on one or several Redis servers: the bare protocol, our scripts without a locker, and rslock.
 //!
-//! What the same requests take beyond the fewest is what the scripts do on the servers: tokens, and a memory of votes.
-//! What ours takes beyond the same requests is its own.
+//! The difference between the first two is the server-side cost of our scripts, which maintain fencing tokens and
+//! Redlock's metadata. The difference between our scripts and our lock is the cost of the locker itself.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -17,14 +16,14 @@ use redis::{
 };
 use rslock::LockManager;
 
-use super::{TTL, on, ours};
+use super::{TTL, ours, subject_for};
 use crate::{
     load::Lock,
     setup::{Backend, Setup},
     subject::{Role, Subject},
 };
 
-/// Deletes a key if it has this value: what every lock on Redis releases by.
+/// Deletes a key if it has the given value. This is the standard way to release a lock on Redis.
 const COMPARE_AND_DELETE: &str =
     "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
 
@@ -39,53 +38,55 @@ macro_rules! scripts {
     };
 }
 
-/// Where lockers of the default prefix have a Redlock server remember things.
-const MEMORY: &str = "lock:{redlock}#memory";
+/// The key of a Redlock server's metadata under the default prefix.
+const REDLOCK_METADATA_KEY: &str = "lock:{redlock}#memory";
 
 /// What stands before each script that gives a vote.
 const TRUSTING: &str = include_str!("../../../../lock-redis/scripts/require_handshake.lua");
 
 pub(super) fn subjects(setup: Setup, urls: &[String]) -> Vec<Subject> {
-    let least = move |urls: Vec<String>| async move { Requests::connect(&urls, None).await };
-    let same = move |urls: Vec<String>| async move {
-        // A server of Redlock has no vote before a locker has set it up.
+    let bare_protocol = move |urls: Vec<String>| async move { RawClient::connect(&urls, None).await };
+    let scripts_only = move |urls: Vec<String>| async move {
+        // A Redlock server can't vote until a locker has initialized it.
         ours(setup, &urls, TTL).await?.close().await;
-        Requests::connect(&urls, Some(setup.backend)).await
+        RawClient::connect(&urls, Some(setup.backend)).await
     };
     vec![
-        on(urls, "SET NX, compare and delete", Role::Floor, least),
-        on(urls, "the same scripts, bare", Role::Raw, same),
-        on(urls, "rslock", Role::Peer, |urls| async { Ok(LockManager::new(urls)) }),
+        subject_for(urls, "SET NX, compare and delete", Role::BareProtocol, bare_protocol),
+        subject_for(urls, "the same scripts, bare", Role::ScriptsOnly, scripts_only),
+        subject_for(urls, "rslock", Role::OtherLibrary, |urls| async { Ok(LockManager::new(urls)) }),
     ]
 }
 
-/// Requests that are written by hand, to all servers at once.
-struct Requests {
+/// Sends handwritten requests to all servers concurrently.
+struct RawClient {
     connections: Vec<MultiplexedConnection>,
-    /// Whose requests they are; none for the fewest.
-    of: Option<Backend>,
-    /// The digests of what the servers have loaded.
+    /// The backend whose scripts are called, or `None` for the bare protocol.
+    backend: Option<Backend>,
+    /// The digests of the loaded scripts.
     acquire: String,
     release: String,
-    owners: AtomicU64,
+    next_owner: AtomicU64,
 }
 
-impl Requests {
-    async fn connect(urls: &[String], of: Option<Backend>) -> Result<Self> {
-        let [queue, acquire, release] = match of {
+impl RawClient {
+    async fn connect(urls: &[String], backend: Option<Backend>) -> Result<Self> {
+        let [queue, acquire, release] = match backend {
             None => ["", "", COMPARE_AND_DELETE],
             Some(Backend::Redlock) => scripts!("lock-redlock"),
             Some(_) => scripts!("lock-setnx"),
         };
         let mut acquire = acquire.to_owned();
-        if of == Some(Backend::Redlock) {
-            acquire
-                .insert_str(0, &TRUSTING.replace("JUDGED", &format!("'HMGET', '{MEMORY}', 'run', 'line'")));
+        if backend == Some(Backend::Redlock) {
+            acquire.insert_str(
+                0,
+                &TRUSTING.replace("JUDGED", &format!("'HMGET', '{REDLOCK_METADATA_KEY}', 'run', 'line'")),
+            );
         }
         let scripts =
             [&*acquire, release].map(|text| Script::new(&text.replace("-- include queue.lua\n", queue)));
-        // As those of our locks: requests are not held back to be sent together, and tasks need not wait for each
-        // other.
+        // Use the same settings as our lockers: Nagle's algorithm doesn't delay requests, and the buffer is large
+        // enough that tasks don't wait for each other.
         let config = AsyncConnectionConfig::new().set_response_timeout(None).set_pipeline_buffer_size(1024);
         let mut connections = Vec::with_capacity(urls.len());
         for url in urls {
@@ -99,29 +100,33 @@ impl Requests {
             connections.push(connection);
         }
         let [acquire, release] = scripts.map(|script| script.get_hash().to_owned());
-        Ok(Self { connections, of, acquire, release, owners: AtomicU64::new(rand::random()) })
+        Ok(Self { connections, backend, acquire, release, next_owner: AtomicU64::new(rand::random()) })
     }
 
-    async fn ask(&self, request: &Cmd) -> Result<Vec<Value>> {
-        let asked = self.connections.iter().map(async |it| request.query_async(&mut it.clone()).await);
-        Ok(try_join_all(asked).await?)
+    async fn broadcast(&self, request: &Cmd) -> Result<Vec<Value>> {
+        let requests = self
+            .connections
+            .iter()
+            .map(async |connection| request.query_async(&mut connection.clone()).await);
+        Ok(try_join_all(requests).await?)
     }
 }
 
-fn call(digest: &str, keys: &[&str], arguments: &[&str]) -> Cmd {
-    let mut call = cmd("EVALSHA");
-    call.arg(digest).arg(keys.len()).arg(keys).arg(arguments);
-    call
+fn evalsha(digest: &str, keys: &[&str], arguments: &[&str]) -> Cmd {
+    let mut command = cmd("EVALSHA");
+    command.arg(digest).arg(keys.len()).arg(keys).arg(arguments);
+    command
 }
 
-impl Lock for Requests {
+impl Lock for RawClient {
     type Held<'a> = (&'static str, String);
 
     async fn acquire(&self, key: &'static str) -> Result<Self::Held<'_>> {
-        let owner = format!("{:032x}", self.owners.fetch_add(1, Ordering::Relaxed));
-        let (ttl, fence, queue) =
-            (TTL.as_millis().to_string(), format!("{key}#fence"), format!("{key}#queue"));
-        let request = match self.of {
+        let owner = format!("{:032x}", self.next_owner.fetch_add(1, Ordering::Relaxed));
+        let ttl = TTL.as_millis().to_string();
+        let fence = format!("{key}#fence");
+        let queue = format!("{key}#queue");
+        let request = match self.backend {
             None => {
                 let mut set = cmd("SET");
                 set.arg(key).arg(&owner).arg("NX").arg("PX").arg(&ttl);
@@ -129,24 +134,28 @@ impl Lock for Requests {
             }
             Some(Backend::Redlock) => {
                 let token = SystemTime::now().duration_since(UNIX_EPOCH)?.as_micros().to_string();
-                call(&self.acquire, &[key, MEMORY, &queue], &[&owner, &ttl, "go", &fence, &token])
+                evalsha(
+                    &self.acquire,
+                    &[key, REDLOCK_METADATA_KEY, &queue],
+                    &[&owner, &ttl, "go", &fence, &token],
+                )
             }
-            Some(_) => call(&self.acquire, &[key, &fence, &queue], &[&owner, &ttl, "", "!"]),
+            Some(_) => evalsha(&self.acquire, &[key, &fence, &queue], &[&owner, &ttl, "", "!"]),
         };
-        let granted = |answer: &Value| match (self.of, answer) {
-            (None, answer) => *answer != Value::Nil,
-            // A refusal is a list, and no token.
-            (_, answer) => !matches!(answer, Value::Array(_)),
+        let is_granted = |response: &Value| match (self.backend, response) {
+            (None, response) => *response != Value::Nil,
+            // If the key is busy, the script returns an array instead of a token.
+            (_, response) => !matches!(response, Value::Array(_)),
         };
-        let answers = self.ask(&request).await?;
-        ensure!(answers.iter().all(granted), "it does not wait, and {key} was taken: {answers:?}");
+        let responses = self.broadcast(&request).await?;
+        ensure!(responses.iter().all(is_granted), "it does not wait, and {key} was taken: {responses:?}");
         Ok((key, owner))
     }
 
     async fn release(&self, (key, owner): Self::Held<'_>) -> Result<()> {
         let queue = format!("{key}#queue");
-        let keys = if self.of.is_some() { &[key, &*queue][..] } else { &[key] };
-        self.ask(&call(&self.release, keys, &[&owner])).await.map(drop)
+        let keys = if self.backend.is_some() { &[key, &*queue][..] } else { &[key] };
+        self.broadcast(&evalsha(&self.release, keys, &[&owner])).await.map(drop)
     }
 }
 

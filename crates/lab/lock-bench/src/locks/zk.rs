@@ -1,19 +1,19 @@
-//! What a lock on ZooKeeper sends at least: two requests in the time of one to acquire, and one to release.
+//! The bare protocol on ZooKeeper: two pipelined requests to acquire, and one to release.
 
 use anyhow::{Result, ensure};
 use zookeeper_client::{Acls, Client, CreateMode, Error as ZkError};
 
-use super::{TTL, on};
+use super::{TTL, subject_for};
 use crate::{
     load::Lock,
     subject::{Role, Subject},
 };
 
-pub(super) fn floor(urls: &[String]) -> Subject {
+pub(super) fn bare_protocol(urls: &[String]) -> Subject {
     let connect = |urls: Vec<String>| async move {
         Ok(Client::connector().with_session_timeout(TTL).connect(&urls[0]).await?)
     };
-    on(urls, "create and list, delete", Role::Floor, connect)
+    subject_for(urls, "create and list, delete", Role::BareProtocol, connect)
 }
 
 impl Lock for Client {
@@ -21,10 +21,10 @@ impl Lock for Client {
 
     async fn acquire(&self, key: &'static str) -> Result<String> {
         let queue = format!("/floor/{key}");
-        let stem = format!("{queue}/n-");
+        let prefix = format!("{queue}/n-");
         let ephemeral = CreateMode::EphemeralSequential.with_acls(Acls::anyone_all());
         loop {
-            let (created, listed) = (self.create(&stem, &[], &ephemeral), self.list_children(&queue));
+            let (created, children) = (self.create(&prefix, &[], &ephemeral), self.list_children(&queue));
             let (_, sequence) = match created.await {
                 Err(ZkError::NoNode) => {
                     let container = CreateMode::Container.with_acls(Acls::anyone_all());
@@ -33,8 +33,8 @@ impl Lock for Client {
                 }
                 created => created?,
             };
-            ensure!(listed.await?.len() == 1, "the floor does not wait, and {key} was taken");
-            return Ok(format!("{stem}{sequence}"));
+            ensure!(children.await?.len() == 1, "the floor does not wait, and {key} was taken");
+            return Ok(format!("{prefix}{sequence}"));
         }
     }
 
