@@ -27,22 +27,8 @@ use crate::{
 const COMPARE_AND_DELETE: &str =
     "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
 
-/// The scripts of a lock: its queue, which the others include, and those that acquire and release.
-macro_rules! scripts {
-    ($lock:literal) => {
-        [
-            include_str!(concat!("../../../../", $lock, "/scripts/queue.lua")),
-            include_str!(concat!("../../../../", $lock, "/scripts/acquire.lua")),
-            include_str!(concat!("../../../../", $lock, "/scripts/release.lua")),
-        ]
-    };
-}
-
 /// The key of a Redlock server's metadata under the default prefix.
 const REDLOCK_METADATA_KEY: &str = "lock:{redlock}#memory";
-
-/// What stands before each script that gives a vote.
-const TRUSTING: &str = include_str!("../../../../lock-redis/scripts/require_handshake.lua");
 
 pub(super) fn subjects(setup: Setup, urls: &[String]) -> Vec<Subject> {
     let bare_protocol = move |urls: Vec<String>| async move { RawClient::connect(&urls, None).await };
@@ -71,20 +57,13 @@ struct RawClient {
 
 impl RawClient {
     async fn connect(urls: &[String], backend: Option<Backend>) -> Result<Self> {
-        let [queue, acquire, release] = match backend {
-            None => ["", "", COMPARE_AND_DELETE],
-            Some(Backend::Redlock) => scripts!("lock-redlock"),
-            Some(_) => scripts!("lock-setnx"),
+        let sources = match backend {
+            // The bare protocol acquires with SET, so it has no acquire script.
+            None => [String::new(), COMPARE_AND_DELETE.to_owned()],
+            Some(Backend::Redlock) => lock_redlock::script_sources(REDLOCK_METADATA_KEY),
+            Some(_) => lock_setnx::script_sources(),
         };
-        let mut acquire = acquire.to_owned();
-        if backend == Some(Backend::Redlock) {
-            acquire.insert_str(
-                0,
-                &TRUSTING.replace("JUDGED", &format!("'HMGET', '{REDLOCK_METADATA_KEY}', 'run', 'line'")),
-            );
-        }
-        let scripts =
-            [&*acquire, release].map(|text| Script::new(&text.replace("-- include queue.lua\n", queue)));
+        let scripts = sources.map(|source| Script::new(&source));
         // Use the same settings as our lockers: Nagle's algorithm doesn't delay requests, and the buffer is large
         // enough that tasks don't wait for each other.
         let config = AsyncConnectionConfig::new().set_response_timeout(None).set_pipeline_buffer_size(1024);
