@@ -1,16 +1,30 @@
 //! Usernames and passwords, which are either part of a URL or passed separately.
 
+use std::fmt;
+
 use lock_core::{Error, ErrorKind, Result};
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
-pub(crate) struct Credentials {
-    pub(crate) user: String,
-    pub(crate) password: String,
+/// A percent-decoded username and password. `Debug` doesn't show the password.
+// For `lock-bench`: it may change with any version.
+#[doc(hidden)]
+#[derive(Clone)]
+pub struct Credentials {
+    pub user: String,
+    pub password: String,
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credentials").field("user", &self.user).finish_non_exhaustive()
+    }
 }
 
 /// Splits a server list into its credentials and the list without them. The password can also be passed separately.
 /// Only the first server can have credentials: `[scheme://][user[:password]@]server[,server…]`
-pub(crate) fn split_credentials(
+// For `lock-bench`: it may change with any version.
+#[doc(hidden)]
+pub fn split_credentials(
     servers: &str,
     separate_password: Option<&str>,
 ) -> Result<(Option<Credentials>, String)> {
@@ -111,7 +125,7 @@ mod tests {
             ("http://ann:secret@a,http://ann:secret@b", None, "more than once"),
             ("ann:secret@a, ann:secret@b", None, "more than once"),
         ] {
-            let error = split_credentials(servers, separate_password).err().expect(cause);
+            let error = split_credentials(servers, separate_password).expect_err(cause);
             assert!(error.to_string().contains(cause), "{error}");
             assert!(!error.to_string().contains("secret"), "{error}");
         }

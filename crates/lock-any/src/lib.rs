@@ -2,7 +2,7 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod address;
-#[allow(dead_code, reason = "each backend feature uses only a part of this module")]
+#[allow(dead_code, reason = "only some backends insert a password into a URL")]
 mod credentials;
 mod schemes;
 mod text;
@@ -11,5 +11,6 @@ pub use lock_core::{self, prelude::*};
 
 pub use crate::{
     address::{Address, server_examples},
+    credentials::{Credentials, split_credentials},
     text::text_of,
 };

@@ -4,21 +4,19 @@ mod advice;
 mod cleanup;
 pub(crate) mod command;
 mod drive;
-mod login;
 
 use std::{fmt::Write as _, time::Duration};
 
 use anyhow::{Result, bail, ensure};
 use comfy_table::{Table, presets};
 use indicatif::ProgressBar;
-use lock_any::{Address, Options};
+use lock_any::{Address, Credentials, Options, split_credentials};
 use tokio::time::timeout;
 
 use self::{
     advice::{Advice, Measured, Requirements},
     cleanup::CleanupOutcome,
     drive::{Stats, Workload},
-    login::Login,
 };
 use crate::{setup::Backend, table::format_micros};
 
@@ -34,7 +32,7 @@ pub(crate) struct Candidate {
     /// The URLs of the individual servers, for the cleanup.
     pub(crate) urls: Vec<String>,
     /// The credentials, if they are not part of `urls`.
-    pub(crate) credentials: Option<Login>,
+    pub(crate) credentials: Option<Credentials>,
 }
 
 impl Candidate {
@@ -54,10 +52,10 @@ impl Candidate {
         if is_one_url {
             return Ok(Self { backend, address, urls: vec![text.to_owned()], credentials: None });
         }
-        let (servers, credentials) = match backend {
+        let (credentials, servers) = match backend {
             // Each server can have its own credentials, which the Redis client reads from its URL.
-            Backend::Redlock => (servers.to_owned(), None),
-            _ => Login::take_out(servers.trim_start_matches('/'))?,
+            Backend::Redlock => (None, servers.to_owned()),
+            _ => split_credentials(servers.trim_start_matches('/'), None)?,
         };
         let urls = servers.split(',').map(|server| server.trim().to_owned()).collect();
         Ok(Self { backend, address, urls, credentials })
@@ -152,4 +150,31 @@ pub(crate) fn render(findings: &[Finding], requirements: &Requirements) -> Strin
     }
     let measured: Vec<_> = findings.iter().map(Measured::of).collect();
     format!("{table}\n{notes}\n{}", Advice::new(requirements, &measured))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Candidate;
+
+    #[test]
+    fn credentials_are_split_from_the_url() {
+        for (url, server, expected) in [
+            ("etcd:http://ann:a%2Cb%40c@db:2379", "http://db:2379", Some(("ann", "a,b@c"))),
+            ("zk:ann:a%2Cb@c@db:2181/shop", "db:2181/shop", Some(("ann", "a,b@c"))),
+            ("zk:db:2181", "db:2181", None),
+        ] {
+            let Candidate { urls, credentials, .. } = Candidate::new(url).unwrap();
+            let actual = credentials.as_ref().map(|credentials| (&*credentials.user, &*credentials.password));
+            assert_eq!(urls, [server], "{url}");
+            assert_eq!(actual, expected, "{url}");
+        }
+    }
+
+    #[test]
+    fn password_is_required_and_hidden_from_debug() {
+        let error = Candidate::new("etcd:http://ann@db:2379").unwrap_err().to_string();
+        assert!(error.contains("both a username and a password"), "{error}");
+        let candidate = Candidate::new("zk:ann:secret@db").unwrap();
+        assert!(!format!("{candidate:?}").contains("secret"));
+    }
 }

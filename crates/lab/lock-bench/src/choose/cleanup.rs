@@ -5,12 +5,12 @@ use std::{fmt, time::Duration};
 use anyhow::{Result, anyhow};
 use etcd_client::{ConnectOptions, DeleteOptions};
 use futures_util::future::BoxFuture;
+use lock_any::Credentials;
 use lock_postgres::tokio_postgres::{self, NoTls};
 use redis::cmd;
 use tokio::time::{sleep, timeout};
 use zookeeper_client::Error as ZkError;
 
-use super::login::Login;
 use crate::setup::Backend;
 
 /// The time limit for cleaning up one backend.
@@ -48,7 +48,7 @@ impl fmt::Display for CleanupOutcome {
 pub(crate) async fn remove(
     backend: Backend,
     urls: &[String],
-    credentials: Option<&Login>,
+    credentials: Option<&Credentials>,
     prefix: &str,
 ) -> CleanupOutcome {
     let result = timeout(TIMEOUT, delete_until_empty(backend, urls, credentials, prefix)).await;
@@ -64,7 +64,7 @@ pub(crate) async fn remove(
 async fn delete_until_empty(
     backend: Backend,
     urls: &[String],
-    credentials: Option<&Login>,
+    credentials: Option<&Credentials>,
     prefix: &str,
 ) -> Result<usize> {
     let mut total = 0;
@@ -135,17 +135,22 @@ async fn delete_from_postgres(url: &str, prefix: &str) -> Result<usize> {
     Ok(usize::try_from(client.execute(&delete, &[&format!("{prefix}:")]).await?)?)
 }
 
-async fn delete_from_etcd(urls: &[String], credentials: Option<&Login>, prefix: &str) -> Result<usize> {
-    let user =
-        |credentials: &Login| ConnectOptions::new().with_user(&*credentials.user, &*credentials.password);
+async fn delete_from_etcd(urls: &[String], credentials: Option<&Credentials>, prefix: &str) -> Result<usize> {
+    let user = |credentials: &Credentials| {
+        ConnectOptions::new().with_user(&*credentials.user, &*credentials.password)
+    };
     let mut client = etcd_client::Client::connect(urls, credentials.map(user)).await?;
     let response = client.delete(prefix, Some(DeleteOptions::new().with_prefix())).await?;
     Ok(usize::try_from(response.deleted())?)
 }
 
-async fn delete_from_zookeeper(urls: &[String], credentials: Option<&Login>, prefix: &str) -> Result<usize> {
+async fn delete_from_zookeeper(
+    urls: &[String],
+    credentials: Option<&Credentials>,
+    prefix: &str,
+) -> Result<usize> {
     let mut connector = zookeeper_client::Client::connector();
-    if let Some(Login { user, password }) = credentials {
+    if let Some(Credentials { user, password }) = credentials {
         connector = connector.with_auth("digest", format!("{user}:{password}").as_bytes());
     }
     let client = connector.connect(&urls.join(",")).await?;

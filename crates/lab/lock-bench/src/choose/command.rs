@@ -124,13 +124,13 @@ impl Finding {
 /// Joins `urls` into one `lock-any` URL. The flags accept credentials before any or all of the servers, but `lock-any`
 /// only accepts them before the first, so they are moved there.
 fn cluster_url(backend: &str, urls: &[String]) -> Option<String> {
-    let split_credentials = |url: &str| {
+    let split_userinfo = |url: &str| {
         let (scheme, rest) = url.split_at(url.find("://").map_or(0, |end| end + 3));
         let (credentials, server) =
             rest.rsplit_once('@').map_or((None, rest), |(credentials, server)| (Some(credentials), server));
         (credentials.map(str::to_owned), format!("{scheme}{server}"))
     };
-    let (all_credentials, servers): (Vec<_>, Vec<_>) = urls.iter().map(|url| split_credentials(url)).unzip();
+    let (all_credentials, servers): (Vec<_>, Vec<_>) = urls.iter().map(|url| split_userinfo(url)).unzip();
     let (first, others) = servers.split_first()?;
     let (scheme, server) = first.split_at(first.find("://").map_or(0, |end| end + 3));
     let credentials = all_credentials
