@@ -79,6 +79,7 @@ impl EtcdLocker {
     /// # Cancel safety
     ///
     /// As [`connect`](Self::connect).
+    #[doc(hidden)]
     pub async fn connect_movable<T>(target: T, options: Options) -> Result<Self>
     where
         T: TryInto<Target>,

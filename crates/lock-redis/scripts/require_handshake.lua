@@ -21,7 +21,7 @@ if not redis.REDIS_VERSION_NUM then
 end
 if expected[1] then
   -- `Script::require_handshake` replaces the placeholder with the command that reads the validated IDs.
-  local validated = redis.call(JUDGED)
+  local validated = redis.call(READ_VALIDATED)
   if type(validated) == 'table' then
     validated = string.format('%s %s ', tostring(validated[1]), tostring(validated[2]))
   end

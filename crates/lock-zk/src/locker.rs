@@ -88,6 +88,7 @@ impl ZkLocker {
     /// # Cancel safety
     ///
     /// As [`connect`](Self::connect).
+    #[doc(hidden)]
     pub async fn connect_movable<T>(target: T, options: Options) -> Result<Self>
     where
         T: TryInto<Target>,

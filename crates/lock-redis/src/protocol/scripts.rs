@@ -62,8 +62,8 @@ impl Script {
     #[must_use]
     pub fn require_handshake(&self, read_validated: &[&str]) -> Self {
         let command: Vec<_> = read_validated.iter().map(|part| lua_string(part)).collect();
-        let precondition =
-            include_str!("../../scripts/require_handshake.lua").replace("JUDGED", &command.join(", "));
+        let precondition = include_str!("../../scripts/require_handshake.lua")
+            .replace("READ_VALIDATED", &command.join(", "));
         let precondition_len = precondition.len();
         Self { precondition_len, ..Self::new(precondition + &self.text).preloaded() }
     }
