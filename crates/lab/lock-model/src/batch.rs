@@ -165,7 +165,7 @@ impl Model for Batch {
             let holds = |task: &&Task, key| task.phase == Phase::Holds && task.key == key;
             (0..2).all(|key| state.tasks.iter().filter(|task| holds(task, key)).count() <= 1)
         });
-        rules.always("tokens grow", |_, state| !state.token_went_back);
+        rules.always("tokens increase", |_, state| !state.token_went_back);
         rules.always("what was given back is not taken", |_, state| !state.rose_again);
         rules.sometimes("all have held", |_, state| state.have_held == [true; 4]);
         rules.sometimes("a batch makes two entries", |_, state| {
@@ -272,7 +272,7 @@ pub(crate) fn entries() -> Vec<Entry> {
     vec![
         entry("W9", "etcd: requests of two tasks in a batch, which is late or repeated").holds(batch).long(),
         entry("W10", "the same, with two requests for one key in a batch")
-            .refutes(&["no two holders", "tokens grow"], Batch { keeps_keys_apart: false, ..batch }),
+            .refutes(&["no two holders", "tokens increase"], Batch { keeps_keys_apart: false, ..batch }),
         entry("W11", "as W9, with every answer in time").holds(Batch { repeats: 0, ..batch }),
     ]
 }

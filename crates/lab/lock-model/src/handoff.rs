@@ -179,7 +179,7 @@ impl Model for Handoff {
             };
             state.clients.iter().filter(holds).count() < 2
         });
-        rules.always("tokens grow", |_, state| !state.has_old_token);
+        rules.always("tokens increase", |_, state| !state.has_old_token);
         // Otherwise the claim could be granted the key again, and its renewals would hide that it was evicted.
         rules.always("no holder is queued", |_, state| {
             !state.queue.iter().any(|&claim| {

@@ -18,7 +18,7 @@ mod once;
 mod queue;
 mod register;
 mod slots;
-mod terms;
+mod session_ttl;
 mod votes;
 
 pub use self::{
@@ -34,7 +34,7 @@ pub fn catalogue() -> Vec<Entry> {
         queue::entries(),
         batch::entries(),
         notifications::entries(),
-        terms::entries(),
+        session_ttl::entries(),
         register::entries(),
         slots::entries(),
         votes::entries(),

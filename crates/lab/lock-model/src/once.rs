@@ -172,8 +172,8 @@ impl Model for Once {
     }
 
     fn rules(&self, rules: &mut Rules<Self>) {
-        rules.always("what is recorded is not given again", |_, state| !state.given_again);
-        rules.always("only a death or a loss repeats a run", |_, state| !state.done_again);
+        rules.always("no recorded run is repeated", |_, state| !state.given_again);
+        rules.always("only a crash or a lost lock repeats a run", |_, state| !state.done_again);
         rules.sometimes("a run that was done goes to the next", |_, state| {
             let is_unrecorded = |run: usize| state.work[run - 1] == Work::Unrecorded;
             state.machines.iter().any(|machine| machine.phase == Phase::Given && is_unrecorded(machine.run))
@@ -242,7 +242,7 @@ impl State {
 pub(crate) fn entries() -> Vec<Entry> {
     let rules = Once { has_record: true, checks_hold: true, reads_again: true };
     let alone = Once { has_record: false, checks_hold: false, reads_again: false };
-    let given_again = &["what is recorded is not given again"];
+    let given_again = &["no recorded run is repeated"];
     vec![
         entry("J1", "three machines that each want two runs of a job, a lock and a record").holds(rules),
         entry("J2", "the same, if a run is recorded without a look at who holds the lock")
@@ -250,6 +250,6 @@ pub(crate) fn entries() -> Vec<Entry> {
         entry("J3", "the same, if nobody reads the record again under the lock")
             .refutes(given_again, Once { reads_again: false, ..rules }),
         entry("J4", "a lock alone, without a record")
-            .refutes(&["only a death or a loss repeats a run"], alone),
+            .refutes(&["only a crash or a lost lock repeats a run"], alone),
     ]
 }

@@ -161,7 +161,7 @@ impl Model for Queue {
         rules.always("no two holders", |_, state| {
             state.clients.iter().filter(|client| client.phase == Phase::Holds).count() <= 1
         });
-        rules.always("tokens grow", |_, state| !state.token_went_back);
+        rules.always("tokens increase", |_, state| !state.token_went_back);
         rules.sometimes("each has held", |model, state| {
             (0..CLIENTS).all(|client| model.attempts[client] == 0 || state.have_held[client])
         });

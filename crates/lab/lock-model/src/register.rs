@@ -132,7 +132,7 @@ impl Model for Register {
         rules.always("no two holders", |_, state| {
             state.clients.iter().filter(|client| client.valid > 0).count() <= 1
         });
-        rules.always("tokens grow", |_, state| !state.has_token_decreased);
+        rules.always("tokens increase", |_, state| !state.has_token_decreased);
         rules.always("a cleanup is final", |_, state| {
             holder(state.record).is_none_or(|holder| state.clients[holder].phase != Phase::Done)
         });
@@ -277,7 +277,7 @@ pub(crate) fn entries() -> Vec<Entry> {
         entry("R1", "two clients with different TTLs, which renew twice").holds(two(None)),
         entry("R2", "a cleanup only reads").refutes(leftover, two(Some(Bug::CleanupOnlyReads))),
         entry("R3", "a release deletes the record")
-            .refutes(&["a cleanup is final", "tokens grow"], two(Some(Bug::ReleaseDeletes))),
+            .refutes(&["a cleanup is final", "tokens increase"], two(Some(Bug::ReleaseDeletes))),
         entry("R4", "a rejected acquire counts as having had no effect")
             .refutes(leftover, two(Some(Bug::RejectionIsTrusted))),
         entry("R5", "a read counts as a renewal").refutes(overlap, two(Some(Bug::ReadRenews))),

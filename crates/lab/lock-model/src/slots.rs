@@ -351,7 +351,7 @@ impl Model for Slots {
 
     fn rules(&self, rules: &mut Rules<Self>) {
         rules.always("no two holders", |_, state| !state.clients.iter().all(Client::believes));
-        rules.always("tokens grow", |_, state| !state.token_went_back);
+        rules.always("tokens increase", |_, state| !state.token_went_back);
         rules.always("no adopted hold is freed", |_, state| !state.freed_adopted);
         rules.sometimes("a hold is adopted", |_, state| {
             state.clients.iter().any(Client::holds_away_from_its_origin)

@@ -28,7 +28,7 @@ pub(crate) fn entries() -> Vec<Entry> {
             .holds(with(wipes, ONE)),
         entry("S7", "the same with two movers").holds(with(wipes, TWO)).long(),
         entry("S8", "a cluster restarts with older data")
-            .refutes(&["no two holders", "tokens grow"], with(Faults { restores: 1, ..none }, ONE)),
+            .refutes(&["no two holders", "tokens increase"], with(Faults { restores: 1, ..none }, ONE)),
         entry("S9", "ZooKeeper: a waiter looks at its queue, and then at the marker; two moves")
             .holds(Slots { looks: Looks::QueueThenMarker, ..again }),
         entry("S10", "the same, if it looks at the marker first")
@@ -42,7 +42,7 @@ pub(crate) fn entries() -> Vec<Entry> {
 fn refuted(aborts: Slots, wipes: Slots, again: Slots) -> Vec<Entry> {
     let without = |part, model| Slots { leaves_out: Some(part), ..model };
     let losses = Slots { faults: Faults { losses: 1, ..ONE.faults }, ..ONE };
-    let (holders, tokens, stuck) = (&["no two holders"], &["tokens grow"], &["no key is stuck"]);
+    let (holders, tokens, stuck) = (&["no two holders"], &["tokens increase"], &["no key is stuck"]);
     vec![
         entry("S11", "servers check that the slot is open, not its epoch")
             .refutes(tokens, without(Part::Epochs, aborts)),
