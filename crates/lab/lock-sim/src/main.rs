@@ -13,9 +13,9 @@ mod machine;
 mod network;
 mod operator;
 mod order;
-mod planted;
+mod bugs;
 mod process;
-mod program;
+mod worker;
 mod queue;
 mod redis;
 mod reservations;
@@ -37,7 +37,7 @@ use clap::{Parser, ValueEnum, value_parser};
 use crate::{
     events::Event,
     locks::Lock,
-    planted::{Finder, Planted},
+    bugs::{Finder, Planted},
     search::Search,
 };
 
@@ -84,12 +84,12 @@ impl Arguments {
     /// Returns the mistakes to plant.
     fn mistakes(&self) -> Result<BTreeMap<String, Planted>> {
         if let Some(name) = &self.plant {
-            let named = planted::all()?.remove_entry(name);
+            let named = bugs::all()?.remove_entry(name);
             return Ok([named
                 .with_context(|| format!("crates/lab/lock-sim/planted.toml has no bug named {name:?}"))?]
             .into());
         }
-        let mut all = if self.planted { planted::all()? } else { BTreeMap::new() };
+        let mut all = if self.planted { bugs::all()? } else { BTreeMap::new() };
         let is_chosen = |finder: &Finder| {
             self.locks.is_empty() || matches!(finder, Finder::Lock(lock) if self.locks.contains(lock))
         };
@@ -129,9 +129,9 @@ fn main() -> Result<ExitCode> {
     let arguments = Arguments::parse();
     let mistakes = arguments.mistakes()?;
     let is_well = if !mistakes.values().all(Planted::is_built_in) {
-        planted::run_copy()?
+        bugs::run_copy()?
     } else if arguments.story || arguments.report || arguments.only.is_some() {
-        mistakes.into_values().for_each(planted::plant);
+        mistakes.into_values().for_each(bugs::plant);
         run(arguments)?
     } else if arguments.planted {
         let found = mistakes.iter().map(|(name, planted)| finds(name, planted, &arguments));
@@ -197,7 +197,7 @@ fn finds(name: &str, planted: &Planted, arguments: &Arguments) -> Result<bool> {
     let lock = match &planted.finder {
         Finder::Lock(lock) => *lock,
         Finder::Test(test) => {
-            let failure = planted::failure_of(test, name)?;
+            let failure = bugs::failure_of(test, name)?;
             match &failure {
                 Some(failure) => println!("{failure}\n{name}: found by `cargo test {test}`"),
                 None => println!("{name}: NOT FOUND by `cargo test {test}`"),

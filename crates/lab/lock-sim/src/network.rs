@@ -5,7 +5,7 @@
 //! again, as TCP does by sending again. A reset ends what a client hears, or the answers that follow would be taken for
 //! those of other requests.
 
-pub(crate) mod breaks;
+pub(crate) mod faults;
 pub(crate) mod connection;
 
 use std::{

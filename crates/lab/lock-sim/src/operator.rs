@@ -8,7 +8,7 @@ use tokio::time;
 use crate::{
     checker,
     events::{self, Source},
-    program::Worker,
+    worker::Worker,
     trace::tell,
     verdict::fail,
     workload::{KEYS, PERMITS, Workload},

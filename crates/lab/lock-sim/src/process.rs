@@ -22,7 +22,7 @@ use crate::{
     locks::Setting,
     machine::{self, Clocks},
     network, operator,
-    program::{self, Worker},
+    worker::{self, Worker},
     rng::Dice,
     trace::tell,
     verdict::{count, fail},
@@ -83,7 +83,7 @@ impl Driven {
         self.runtime.block_on(async {
             tokio::select! {
                 biased;
-                () = program::computes(), if may_compute => {}
+                () = worker::computes(), if may_compute => {}
                 () = time::sleep(Duration::from_millis(step)) => {}
             }
         });
@@ -253,7 +253,7 @@ async fn shut_down(process: usize, locks: AnyLocker, mut workers: JoinSet<()>, s
     checker::with(|checker| checker.lockers.remove(&process));
     workers.abort_all();
     // The background thread can now acquire locks for workers that will never take them.
-    program::stall(stall).await;
+    worker::stall(stall).await;
     workers.shutdown().await;
     drop(checker::take_all(process));
     locks.close().await;

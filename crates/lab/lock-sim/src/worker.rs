@@ -14,7 +14,7 @@ use crate::{
     checker,
     events::{self, Source},
     locks::Setting,
-    network::{self, breaks::Harm},
+    network::{self, faults::Harm},
     rng::Dice,
     trace::tell,
     verdict::{count, fail},
