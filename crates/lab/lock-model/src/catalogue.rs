@@ -1,4 +1,4 @@
-//! A model as an entry of the list of all, with what is expected of it.
+//! An entry in the list of models: a model and its expected result.
 
 use std::fmt::{self, Formatter};
 
@@ -6,36 +6,37 @@ use anyhow::{Result, ensure};
 
 use crate::check::{Explore, Progress, Report};
 
-/// A model at stated bounds, and what is expected of it.
+/// A model with fixed bounds, and its expected result.
 pub struct Entry {
-    /// A short name, under which its traces are kept.
+    /// A short name, under which its traces are saved.
     pub id: &'static str,
-    /// What is modelled, in a line.
+    /// A one-line description of the model.
     pub title: &'static str,
-    /// Rules that must be refuted.
-    pub broken: &'static [&'static str],
-    /// Rules that must hold in every state. If there are none, the checker may stop at the refutation.
-    pub kept: Vec<&'static str>,
-    /// Whether it takes minutes.
-    pub is_long: bool,
+    /// The rules that must have a counterexample.
+    pub violated: &'static [&'static str],
+    /// The rules that must hold in every state. If there are none, the checker can stop once it has the
+    /// counterexamples.
+    pub satisfied: Vec<&'static str>,
+    /// Whether checking the model takes minutes.
+    pub is_slow: bool,
     model: Box<dyn Explore>,
 }
 
-/// The name of a model, and what it is about.
-pub(crate) struct Titled(&'static str, &'static str);
+/// The ID and title of an entry that has no model yet.
+pub(crate) struct EntryBuilder(&'static str, &'static str);
 
-pub(crate) fn entry(id: &'static str, title: &'static str) -> Titled {
-    Titled(id, title)
+pub(crate) fn entry(id: &'static str, title: &'static str) -> EntryBuilder {
+    EntryBuilder(id, title)
 }
 
-impl Titled {
+impl EntryBuilder {
     pub(crate) fn holds(self, model: impl Explore + 'static) -> Entry {
-        self.refutes(&[], model).and_no_more()
+        self.violates(&[], model).and_satisfies_the_rest()
     }
 
-    pub(crate) fn refutes(self, broken: &'static [&'static str], model: impl Explore + 'static) -> Entry {
+    pub(crate) fn violates(self, violated: &'static [&'static str], model: impl Explore + 'static) -> Entry {
         let Self(id, title) = self;
-        Entry { id, title, broken, kept: Vec::new(), is_long: false, model: Box::new(model) }
+        Entry { id, title, violated, satisfied: Vec::new(), is_slow: false, model: Box::new(model) }
     }
 }
 
@@ -46,15 +47,15 @@ impl fmt::Debug for Entry {
 }
 
 impl Entry {
-    /// All rules hold but the broken ones.
-    pub(crate) fn and_no_more(mut self) -> Self {
-        self.kept = self.model.rules();
-        self.kept.retain(|rule| !self.broken.contains(rule));
+    /// Also requires every rule that isn't listed as violated to hold.
+    pub(crate) fn and_satisfies_the_rest(mut self) -> Self {
+        self.satisfied = self.model.rules();
+        self.satisfied.retain(|rule| !self.violated.contains(rule));
         self
     }
 
-    pub(crate) fn long(mut self) -> Self {
-        self.is_long = true;
+    pub(crate) fn slow(mut self) -> Self {
+        self.is_slow = true;
         self
     }
 
@@ -62,22 +63,27 @@ impl Entry {
     ///
     /// # Errors
     ///
-    /// A rule that must hold is refuted, one that must be refuted is not, or something that should be possible was not
-    /// seen, so that the model says too little.
+    /// Fails if a rule that must hold is violated, or if an expected counterexample isn't found. Also fails if a state
+    /// that should be possible is never reached, which means that the model is too restrictive.
     pub fn check(&self, progress: Progress<'_>) -> Result<Report> {
-        let Self { id, broken, kept, .. } = self;
-        let report = self.model.explore(broken, kept, progress);
-        for rule in kept {
-            let way = report.refuted.get(rule).map(|way| way.join("\n"));
+        let Self { id, violated, satisfied, .. } = self;
+        let report = self.model.explore(violated, satisfied, progress);
+        for rule in satisfied {
+            let trace = report.counterexamples.get(rule).map(|trace| trace.join("\n"));
             ensure!(
-                way.is_none(),
+                trace.is_none(),
                 "{id}: {rule:?} should hold, but has a counterexample:\n{}",
-                way.unwrap_or_default()
+                trace.unwrap_or_default()
             );
         }
-        let missed: Vec<_> = broken.iter().filter(|rule| !report.refuted.contains_key(*rule)).collect();
+        let missed: Vec<_> =
+            violated.iter().filter(|rule| !report.counterexamples.contains_key(*rule)).collect();
         ensure!(missed.is_empty(), "{id}: expected a counterexample for {missed:?}, but found none");
-        ensure!(kept.is_empty() || report.unseen.is_empty(), "{id}: never reached: {:?}", report.unseen);
+        ensure!(
+            satisfied.is_empty() || report.unreached.is_empty(),
+            "{id}: never reached: {:?}",
+            report.unreached
+        );
         Ok(report)
     }
 }

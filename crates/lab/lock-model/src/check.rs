@@ -1,4 +1,4 @@
-//! Walks through a model, breadth first, and says what it found.
+//! The model checker: a breadth-first search of all states.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
@@ -8,35 +8,35 @@ use std::{
 
 use crate::model::{Kind, Model, Rules, Steps};
 
-/// Is told from time to time how many states were seen.
+/// A callback that periodically receives the number of states found so far.
 pub type Progress<'a> = &'a dyn Fn(usize);
 
-/// What was found in a model.
+/// The result of checking a model.
 #[derive(Debug)]
 pub struct Report {
-    /// How many different states there are.
+    /// The number of distinct states.
     pub states: usize,
-    /// How many steps the longest of the shortest ways to a state has, the first state included.
+    /// The number of states on the shortest path to the most distant state, including the initial state.
     pub depth: usize,
-    /// How long it took.
+    /// How long the search took.
     pub time: Duration,
-    /// The rules that do not hold, each with a shortest way to where it is broken.
-    pub refuted: BTreeMap<&'static str, Vec<String>>,
-    /// What should be possible, and was not seen.
-    pub unseen: Vec<&'static str>,
+    /// The violated rules, each with its shortest counterexample.
+    pub counterexamples: BTreeMap<&'static str, Vec<String>>,
+    /// The conditions that should be possible, but were never reached.
+    pub unreached: Vec<&'static str>,
 }
 
-/// What is asked of a model, whatever its types are.
+/// A type-erased model.
 pub(crate) trait Explore: Send + Sync {
-    /// The rules that may be refuted.
+    /// Returns the names of the rules that can have a counterexample.
     fn rules(&self) -> Vec<&'static str>;
-    /// Visits all states. It ends before that if one of the `kept` rules is refuted, or all that are `broken` and none
-    /// is to be kept.
-    fn explore(&self, broken: &[&str], kept: &[&str], progress: Progress<'_>) -> Report;
+    /// Visits all states. Stops early if a rule in `satisfied` has a counterexample, or if `satisfied` is empty and
+    /// every rule in `violated` has one.
+    fn explore(&self, violated: &[&str], satisfied: &[&str], progress: Progress<'_>) -> Report;
 }
 
-/// From which state each was reached first, and by which of its steps.
-type Ways = Vec<(usize, usize)>;
+/// For each state, the state from which it was first reached and the number of that step.
+type Parents = Vec<(usize, usize)>;
 
 impl<M: Model> Explore for M {
     fn rules(&self) -> Vec<&'static str> {
@@ -44,22 +44,24 @@ impl<M: Model> Explore for M {
         rules.map(|rule| rule.name).collect()
     }
 
-    fn explore(&self, broken: &[&str], kept: &[&str], progress: Progress<'_>) -> Report {
+    fn explore(&self, violated: &[&str], satisfied: &[&str], progress: Progress<'_>) -> Report {
         let started = Instant::now();
         let rules = Rules::of(self);
         let goal = rules.iter().find(|rule| {
-            rule.kind == Kind::Reachable && (broken.contains(&rule.name) || kept.contains(&rule.name))
+            rule.kind == Kind::Reachable && (violated.contains(&rule.name) || satisfied.contains(&rule.name))
         });
-        let (mut refuted, mut seen) = (BTreeMap::new(), BTreeSet::new());
-        let (mut reached, mut edges) = (Vec::new(), Vec::new());
-        let mut ways: Ways = vec![(0, 0)];
-        let mut numbers = HashMap::from([(key(self, self.first()), 0)]);
-        let mut left = VecDeque::from([(0_usize, self.first())]);
-        while let Some((number, state)) = left.pop_front() {
+        let mut counterexamples = BTreeMap::new();
+        let mut seen = BTreeSet::new();
+        let mut reached = Vec::new();
+        let mut edges = Vec::new();
+        let mut parents: Parents = vec![(0, 0)];
+        let mut numbers = HashMap::from([(fingerprint(self, self.initial_state()), 0)]);
+        let mut frontier = VecDeque::from([(0_usize, self.initial_state())]);
+        while let Some((number, state)) = frontier.pop_front() {
             for rule in &rules {
                 match (rule.kind, (rule.is_true)(self, &state)) {
                     (Kind::Always, false) => {
-                        refuted.entry(rule.name).or_insert(number);
+                        counterexamples.entry(rule.name).or_insert(number);
                     }
                     (Kind::Sometimes, true) => {
                         seen.insert(rule.name);
@@ -68,53 +70,56 @@ impl<M: Model> Explore for M {
                     _ => {}
                 }
             }
-            let is_refuted = |rule: &&str| refuted.contains_key(rule);
-            if kept.iter().any(is_refuted) || kept.is_empty() && broken.iter().all(is_refuted) {
+            let is_violated = |rule: &&str| counterexamples.contains_key(rule);
+            if satisfied.iter().any(is_violated) || satisfied.is_empty() && violated.iter().all(is_violated) {
                 break;
             }
             if number.is_multiple_of(10_000) {
-                progress(ways.len());
+                progress(parents.len());
             }
             for step in Steps::of(self, &state, None) {
-                let next = ways.len();
-                let to = *numbers.entry(key(self, step.after.clone())).or_insert(next);
+                let next = parents.len();
+                let to = *numbers.entry(fingerprint(self, step.after.clone())).or_insert(next);
                 if to == next {
-                    ways.push((number, step.number));
-                    left.push_back((next, step.after));
+                    parents.push((number, step.number));
+                    frontier.push_back((next, step.after));
                 }
                 if goal.is_some() && !step.is_fault {
                     edges.push((to, number));
                 }
             }
         }
-        if let Some(goal) = goal.filter(|_| left.is_empty())
-            && let Some(stuck) = stuck(ways.len(), edges, reached)
+        if let Some(goal) = goal.filter(|_| frontier.is_empty())
+            && let Some(stuck) = find_stuck_state(parents.len(), edges, reached)
         {
-            refuted.insert(goal.name, stuck);
+            counterexamples.insert(goal.name, stuck);
         }
-        let is_unseen = |name: &&str| !seen.contains(name);
-        let hoped = rules.iter().filter(|rule| rule.kind == Kind::Sometimes).map(|rule| rule.name);
+        let is_unreached = |name: &&str| !seen.contains(name);
+        let expected = rules.iter().filter(|rule| rule.kind == Kind::Sometimes).map(|rule| rule.name);
         Report {
-            states: ways.len(),
-            depth: way(&ways, ways.len() - 1).len() + 1,
-            refuted: refuted.into_iter().map(|(name, state)| (name, tell(self, way(&ways, state)))).collect(),
-            unseen: hoped.filter(is_unseen).collect(),
+            states: parents.len(),
+            depth: path(&parents, parents.len() - 1).len() + 1,
+            counterexamples: counterexamples
+                .into_iter()
+                .map(|(name, state)| (name, describe(self, path(&parents, state))))
+                .collect(),
+            unreached: expected.filter(is_unreached).collect(),
             time: started.elapsed(),
         }
     }
 }
 
-/// What tells a state from all others.
-fn key<M: Model>(model: &M, mut state: M::State) -> u64 {
-    model.unify(&mut state);
+/// Returns the hash that identifies a state.
+fn fingerprint<M: Model>(model: &M, mut state: M::State) -> u64 {
+    model.canonicalize(&mut state);
     BuildHasherDefault::<DefaultHasher>::default().hash_one(state)
 }
 
-/// The numbers of the steps that lead to a state.
-fn way(ways: &Ways, mut state: usize) -> Vec<usize> {
+/// Returns the numbers of the steps that lead to a state.
+fn path(parents: &Parents, mut state: usize) -> Vec<usize> {
     let mut steps = Vec::new();
     while state != 0 {
-        let (from, step) = ways[state];
+        let (from, step) = parents[state];
         steps.push(step);
         state = from;
     }
@@ -122,19 +127,19 @@ fn way(ways: &Ways, mut state: usize) -> Vec<usize> {
     steps
 }
 
-fn tell<M: Model>(model: &M, way: Vec<usize>) -> Vec<String> {
-    let mut state = model.first();
-    let mut told = Vec::new();
-    for number in way {
+fn describe<M: Model>(model: &M, path: Vec<usize>) -> Vec<String> {
+    let mut state = model.initial_state();
+    let mut lines = Vec::new();
+    for number in path {
         let step = Steps::of(model, &state, Some(number)).swap_remove(0);
-        told.push(step.told);
+        lines.push(step.description);
         state = step.after;
     }
-    told
+    lines
 }
 
-/// Returns the first state from which no way leads to one that was `reached`. The edges lead backwards.
-fn stuck(states: usize, mut edges: Vec<(usize, usize)>, mut reached: Vec<usize>) -> Option<usize> {
+/// Returns the first state that has no path to any state in `reached`. The edges point backward.
+fn find_stuck_state(states: usize, mut edges: Vec<(usize, usize)>, mut reached: Vec<usize>) -> Option<usize> {
     edges.sort_unstable();
     let mut is_live = vec![false; states];
     while let Some(state) = reached.pop() {

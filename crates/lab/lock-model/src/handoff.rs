@@ -71,7 +71,7 @@ enum Eviction {
     Safe(u8),
 }
 
-/// Stands for an owner ID.
+/// Represents an owner ID.
 #[derive(Clone, Copy, Hash, PartialEq, Eq, PartialOrd, Ord)]
 struct Claim {
     client: usize,
@@ -97,7 +97,7 @@ struct Client {
 enum Phase {
     #[default]
     Idle,
-    Asking {
+    Acquiring {
         first: u8,
         last: u8,
     },
@@ -129,7 +129,7 @@ impl Display for Claim {
 impl Model for Handoff {
     type State = State;
 
-    fn first(&self) -> State {
+    fn initial_state(&self) -> State {
         State::default()
     }
 
@@ -148,7 +148,7 @@ impl Model for Handoff {
                     },
                     |next| next.acquire(claim),
                 ),
-                _ => self.ending_steps(state, claim, request, steps),
+                _ => self.release_steps(state, claim, request, steps),
             }
         }
         if let (Some(Lease { claim, token, .. }), None) = (state.lease, state.eviction) {
@@ -161,9 +161,9 @@ impl Model for Handoff {
             });
         }
         if state.time < HORIZON {
-            let now: u8 = state.time + 1;
-            let expires: bool = state.lease.is_some_and(|lease| lease.until == now);
-            let expiry: &str = if expires { ", and the lease expires" } else { "" };
+            let now = state.time + 1;
+            let expires = state.lease.is_some_and(|lease| lease.until == now);
+            let expiry = if expires { ", and the lease expires" } else { "" };
             step!(steps, "time passes: it is {now}{expiry}", |next| {
                 next.time = now;
                 next.lease.take_if(|_| expires);
@@ -205,8 +205,8 @@ impl Model for Handoff {
         });
     }
 
-    /// Forgets the notifications that no attempt can accept any more, except that of the current lease.
-    fn unify(&self, state: &mut State) {
+    /// Discards the notifications that no attempt can accept any more, except the one for the current lease.
+    fn canonicalize(&self, state: &mut State) {
         if *self != Self::IgnoresOwner {
             let mut notifications: Vec<(Claim, u8)> = mem::take(&mut state.notifications);
             notifications.retain(|(claim, token)| {
@@ -219,27 +219,28 @@ impl Model for Handoff {
 
 impl Handoff {
     fn client_steps(self, state: &State, client: usize, steps: &mut Steps<'_, State>) {
-        let (name, now): (&str, u8) = (NAMES[client], state.time);
+        let name = NAMES[client];
+        let now = state.time;
         let Client { attempt, phase } = state.clients[client];
-        let claim: Claim = Claim { client, attempt };
+        let claim = Claim { client, attempt };
         match phase {
             Phase::Idle if attempt < ATTEMPTS => {
-                let attempt: u8 = attempt + 1;
+                let attempt = attempt + 1;
                 step!(steps, "{name} starts attempt {attempt} and sends an acquire", |next| {
                     next.clients[client].attempt = attempt;
-                    let phase: Phase = Phase::Asking { first: now, last: now };
+                    let phase = Phase::Acquiring { first: now, last: now };
                     next.send(Claim { client, attempt }, Request::Acquire, phase);
                 });
             }
             Phase::Idle => {}
-            Phase::Asking { .. } => {
+            Phase::Acquiring { .. } => {
                 step!(steps, "{name} gives up", |next| next.send(claim, Request::Cleanup, Phase::Idle));
             }
             Phase::Queued { first, newest } => {
                 step!(steps, "{name} sends its acquire again", |next| {
-                    next.send(claim, Request::Acquire, Phase::Asking { first, last: now });
+                    next.send(claim, Request::Acquire, Phase::Acquiring { first, last: now });
                 });
-                let cleanup: Request =
+                let cleanup =
                     if self == Self::OnlyLeavesQueue { Request::LeaveQueue } else { Request::Cleanup };
                 step!(steps, "{name} gives up", |next| next.send(claim, cleanup, Phase::Idle));
                 let until = TTL + if self == Self::CountsFromNotification { now } else { first };
@@ -261,7 +262,7 @@ impl Handoff {
                     });
                 }
                 for &(owner, token) in &state.notifications {
-                    let is_own: bool = owner == claim || self == Self::IgnoresOwner && owner.client == client;
+                    let is_own = owner == claim || self == Self::IgnoresOwner && owner.client == client;
                     if is_own && (token > newest || self == Self::IgnoresOrder) {
                         step!(
                             steps,
@@ -285,34 +286,36 @@ impl Handoff {
     }
 
     /// Adds the ways in which the server can execute a release or a cleanup.
-    fn ending_steps(self, state: &State, claim: Claim, request: Request, steps: &mut Steps<'_, State>) {
-        let what: &str = if request == Request::Release { "release" } else { "cleanup" };
+    fn release_steps(self, state: &State, claim: Claim, request: Request, steps: &mut Steps<'_, State>) {
+        let operation = if request == Request::Release { "release" } else { "cleanup" };
         if request == Request::LeaveQueue || state.lease.is_none_or(|lease| lease.claim != claim) {
-            step!(steps, "the {what} of {claim} arrives, and frees nothing", |next| next.forget(claim));
+            step!(steps, "the {operation} of {claim} arrives, and frees nothing", |next| next
+                .remove_claim(claim));
             return;
         }
-        step!(steps, "the {what} of {claim} frees the key", |next| {
-            next.forget(claim);
+        step!(steps, "the {operation} of {claim} frees the key", |next| {
+            next.remove_claim(claim);
             next.lease = None;
         });
         let Some(&waiter) = state.queue.iter().find(|waiter| **waiter != claim) else { return };
-        let (token, until): (u8, u8) = (state.counter + 1, state.time + TTL);
-        let hand_over = |next: &mut State| {
-            next.forget(claim);
+        let token = state.counter + 1;
+        let until = state.time + TTL;
+        let hand_off = |next: &mut State| {
+            next.remove_claim(claim);
             next.grant(waiter, token);
             next.notifications.push((waiter, token));
         };
         step!(
             steps,
-            "the {what} of {claim} grants the key to {waiter}: token {token}, until {until}",
-            hand_over
+            "the {operation} of {claim} grants the key to {waiter}: token {token}, until {until}",
+            hand_off
         );
         if self == Self::TakesGrantBack {
             step!(
                 steps,
-                "the {what} of {claim} publishes token {token} for {waiter}, and takes it back",
+                "the {operation} of {claim} publishes token {token} for {waiter}, and takes it back",
                 |next| {
-                    hand_over(next);
+                    hand_off(next);
                     next.lease = None;
                 }
             );
@@ -370,7 +373,7 @@ impl State {
             None => self.queue.push(claim),
         }
         if self.is_current(claim)
-            && let Phase::Asking { first, last } = self.clients[claim.client].phase
+            && let Phase::Acquiring { first, last } = self.clients[claim.client].phase
         {
             match token {
                 Some(token) if self.time < last + TTL => self.hold(claim.client, token, last + TTL, false),
@@ -382,7 +385,7 @@ impl State {
     }
 
     /// Removes a claim from the queue. The server rejects its delayed requests from now on.
-    fn forget(&mut self, claim: Claim) {
+    fn remove_claim(&mut self, claim: Claim) {
         self.queue.retain(|waiter| *waiter != claim);
         self.requests.retain(|(sender, _)| *sender != claim);
     }
@@ -393,15 +396,15 @@ pub(crate) fn entries() -> Vec<Entry> {
     vec![
         entry("H1", "a release grants the key to the first waiter").holds(Handoff::Correct),
         entry("H2", "the waiter accepts a grant that is older than its last response")
-            .refutes(&["no holder is queued"], Handoff::IgnoresOrder),
+            .violates(&["no holder is queued"], Handoff::IgnoresOrder),
         entry("H3", "the waiter counts the lease from the notification")
-            .refutes(two_holders, Handoff::CountsFromNotification),
-        entry("H4", "the notification has no owner ID").refutes(two_holders, Handoff::IgnoresOwner),
-        entry("H5", "a published grant is taken back").refutes(two_holders, Handoff::TakesGrantBack),
+            .violates(two_holders, Handoff::CountsFromNotification),
+        entry("H4", "the notification has no owner ID").violates(two_holders, Handoff::IgnoresOwner),
+        entry("H5", "a published grant is taken back").violates(two_holders, Handoff::TakesGrantBack),
         entry("H6", "a waiter's cleanup only removes it from the queue")
-            .refutes(&["no lease outlives its cleanup"], Handoff::OnlyLeavesQueue),
+            .violates(&["no lease outlives its cleanup"], Handoff::OnlyLeavesQueue),
         entry("H7", "notifications can be false, and the waiter confirms them").holds(Handoff::Confirms),
         entry("H8", "notifications can be false, and the waiter trusts them")
-            .refutes(two_holders, Handoff::TrustsFalseGrants),
+            .violates(two_holders, Handoff::TrustsFalseGrants),
     ]
 }

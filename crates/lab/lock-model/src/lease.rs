@@ -1,8 +1,8 @@
-//! A lock with a lease, and the store that it guards: where fencing must be checked (A0–A6).
+//! Models a lease and the store that it protects, to show where fencing tokens must be checked (A0–A6).
 //!
-//! The lock service is perfect here: it never fails, and its clock is the clients' clock. Each client acquires, reads
-//! a number from the store, writes the number plus one, and releases. The store is another machine: what is sent to it
-//! is executed at any later time.
+//! The lock service is perfect here: it never fails, and it shares a clock with its clients. Each client acquires the
+//! lock, reads a number from the store, writes the number plus one, and releases the lock. The store is on another
+//! machine, so it can execute a request at any later time.
 
 use crate::{
     catalogue::{Entry, entry},
@@ -10,15 +10,15 @@ use crate::{
 };
 
 const TTL: u8 = 2;
-/// Time stands still then: all that is left happens after every lease is over.
+/// The clock stops here. All remaining steps happen after every lease has expired.
 const HORIZON: u8 = 6;
 
-/// What the store does with the token of a request.
+/// The requests whose tokens the store checks.
 #[derive(Clone, Copy, PartialEq)]
 enum Check {
     Nothing,
     Writes,
-    /// Reads too, which makes the store remember the token of a holder from its first contact on.
+    /// Reads and writes, so the store records a holder's token with its first request.
     All,
 }
 
@@ -26,8 +26,8 @@ struct Lease {
     clients: u8,
     /// How often each client acquires.
     rounds: u8,
-    /// Whether a client looks at its clock before each request, and sends nothing after its deadline.
-    looks: bool,
+    /// Whether a client checks its clock before each request, and sends nothing after its deadline.
+    checks_deadline: bool,
     /// Whether a request is executed in the instant in which it is sent.
     is_instant: bool,
     check: Check,
@@ -42,7 +42,7 @@ struct State {
     clients: Vec<Client>,
     store: Store,
     in_flight: Vec<Request>,
-    /// Whether two believed at one time.
+    /// Whether two clients have considered the lock held at the same time.
     overlap: bool,
 }
 
@@ -62,11 +62,11 @@ struct Hold {
 #[derive(Clone, Copy, Hash, PartialEq)]
 enum Work {
     Acquired,
-    /// It awaits an answer of the store.
-    Asked,
+    /// The client is waiting for a response from the store.
+    Requested,
     Read(u8),
     Done,
-    Refused,
+    Rejected,
 }
 
 #[derive(Clone, Default, Hash, PartialEq)]
@@ -78,12 +78,12 @@ struct Store {
     written: u8,
     stale_write: bool,
     lost_update: bool,
-    refused: bool,
+    has_rejected: bool,
 }
 
 #[derive(Clone, Copy, Hash, PartialEq, Eq, PartialOrd, Ord)]
 struct Request {
-    /// A write puts the next number in the place of this one; without it, the request is a read.
+    /// The value that a write increments, or `None` for a read.
     replaces: Option<u8>,
     client: usize,
     token: u8,
@@ -92,7 +92,7 @@ struct Request {
 impl Model for Lease {
     type State = State;
 
-    fn first(&self) -> State {
+    fn initial_state(&self) -> State {
         let client = Client { rounds: self.rounds, hold: None };
         State { clients: vec![client; usize::from(self.clients)], ..State::default() }
     }
@@ -103,7 +103,8 @@ impl Model for Lease {
             let name = NAMES[index];
             let Some(Hold { token, until, work }) = client.hold else {
                 if client.rounds > 0 && state.holder.is_none_or(|(_, until)| until <= now) {
-                    let (token, until) = (state.counter + 1, now + TTL);
+                    let token = state.counter + 1;
+                    let until = now + TTL;
                     step!(steps, "{name} acquires: token {token}, holds until {until}", |next| {
                         next.acquire(index);
                     });
@@ -112,17 +113,18 @@ impl Model for Lease {
             };
             let in_time = now < until;
             let late = if in_time { "" } else { ", not knowing that time has passed" };
-            let mut send = |what: &str, replaces| {
+            let mut send = |operation: &str, replaces| {
                 let request = Request { replaces, client: index, token };
-                let answer = || if self.is_instant { self.answer(state, request) } else { String::new() };
+                let response =
+                    || if self.is_instant { self.describe_response(state, request) } else { String::new() };
                 steps.add(
-                    |_| format!("{name} sends a {what}, with token {token}{late}{}", answer()),
+                    |_| format!("{name} sends a {operation}, with token {token}{late}{}", response()),
                     |next| self.send(next, request),
                 );
             };
             match work {
-                Work::Acquired if in_time || !self.looks => send("read", None),
-                Work::Read(value) if in_time || !self.looks => {
+                Work::Acquired if in_time || !self.checks_deadline => send("read", None),
+                Work::Read(value) if in_time || !self.checks_deadline => {
                     send(&format!("write of {}", value + 1), Some(value));
                 }
                 Work::Done if in_time => {
@@ -132,16 +134,22 @@ impl Model for Lease {
                 }
                 _ => {}
             }
-            if !in_time || work == Work::Refused {
-                step!(steps, "{name} ends its work, since its lock is lost", |next| {
+            if !in_time || work == Work::Rejected {
+                step!(steps, "{name} stops its work, because its lock is lost", |next| {
                     next.clients[index].hold = None;
                 });
             }
         }
         for request in state.in_flight.iter().copied() {
-            let what = if request.replaces.is_some() { "write" } else { "read" };
+            let operation = if request.replaces.is_some() { "write" } else { "read" };
             steps.add(
-                |_| format!("{}'s {what} arrives{}", NAMES[request.client], self.answer(state, request)),
+                |_| {
+                    format!(
+                        "{}'s {operation} arrives{}",
+                        NAMES[request.client],
+                        self.describe_response(state, request)
+                    )
+                },
                 |next| self.execute(next, request),
             );
         }
@@ -157,12 +165,12 @@ impl Model for Lease {
         rules.sometimes("every round writes", |model, state| {
             state.store.value == model.clients * model.rounds
         });
-        rules.sometimes("a lease ends before its work", |_, state| {
+        rules.sometimes("a lease expires before the work is done", |_, state| {
             let mut holds = state.clients.iter().filter_map(|client| client.hold);
             holds.any(|hold| hold.until <= state.time && matches!(hold.work, Work::Read(_)))
         });
-        rules.sometimes("a late request is refused", |model, state| {
-            state.store.refused || model.check == Check::Nothing
+        rules.sometimes("a delayed request is rejected", |model, state| {
+            state.store.has_rejected || model.check == Check::Nothing
         });
     }
 }
@@ -170,8 +178,8 @@ impl Model for Lease {
 impl State {
     fn acquire(&mut self, index: usize) {
         let until = self.time + TTL;
-        let believed = |client: &Client| client.hold.is_some_and(|hold| self.time < hold.until);
-        self.overlap |= self.clients.iter().any(believed);
+        let is_holder = |client: &Client| client.hold.is_some_and(|hold| self.time < hold.until);
+        self.overlap |= self.clients.iter().any(is_holder);
         self.counter += 1;
         self.holder = Some((index, until));
         let client = &mut self.clients[index];
@@ -182,12 +190,12 @@ impl State {
 
 impl Lease {
     fn send(&self, state: &mut State, request: Request) {
-        state.clients[request.client].hold.as_mut().expect("only holders send").work = Work::Asked;
+        state.clients[request.client].hold.as_mut().expect("only holders send").work = Work::Requested;
         if self.is_instant {
             return self.execute(state, request);
         }
         state.in_flight.push(request);
-        // What is in flight has no order.
+        // Requests in flight have no order.
         state.in_flight.sort_unstable();
     }
 
@@ -195,7 +203,7 @@ impl Lease {
         self.check == Check::All || self.check == Check::Writes && request.replaces.is_some()
     }
 
-    fn refuses(&self, store: &Store, request: Request) -> bool {
+    fn rejects(&self, store: &Store, request: Request) -> bool {
         self.checks(request) && request.token < store.seen
     }
 
@@ -203,13 +211,13 @@ impl Lease {
         state.in_flight.retain(|other| *other != request);
         let Request { replaces, client, token } = request;
         let store = &mut state.store;
-        let is_refused = self.refuses(store, request);
-        store.refused |= is_refused;
-        if self.checks(request) && !is_refused {
+        let is_rejected = self.rejects(store, request);
+        store.has_rejected |= is_rejected;
+        if self.checks(request) && !is_rejected {
             store.seen = token;
         }
         let work = match replaces {
-            _ if is_refused => Work::Refused,
+            _ if is_rejected => Work::Rejected,
             None => Work::Read(store.value),
             Some(read) => {
                 store.stale_write |= token < store.written;
@@ -219,7 +227,7 @@ impl Lease {
                 Work::Done
             }
         };
-        // Nobody waits for the answer to a request of an earlier round.
+        // The client ignores the response to a request from an earlier round.
         if let Some(hold) = &mut state.clients[client].hold
             && hold.token == token
         {
@@ -227,11 +235,11 @@ impl Lease {
         }
     }
 
-    /// Tells what the store makes of a request.
-    fn answer(&self, State { store, .. }: &State, request: Request) -> String {
+    /// Describes the store's response to a request.
+    fn describe_response(&self, State { store, .. }: &State, request: Request) -> String {
         match request.replaces {
-            _ if self.refuses(store, request) => {
-                format!(": refused, since the store has seen token {}", store.seen)
+            _ if self.rejects(store, request) => {
+                format!(": rejected, because the store has seen token {}", store.seen)
             }
             None => format!(": it reads {}", store.value),
             Some(read) => format!(": {} becomes {}", store.value, read + 1),
@@ -240,24 +248,25 @@ impl Lease {
 }
 
 pub(crate) fn entries() -> Vec<Entry> {
-    let two = |looks, check| Lease { clients: 2, rounds: 2, looks, is_instant: false, check };
-    let instant = |looks| Lease { is_instant: true, ..two(looks, Check::Nothing) };
+    let two =
+        |checks_deadline, check| Lease { clients: 2, rounds: 2, checks_deadline, is_instant: false, check };
+    let instant = |checks_deadline| Lease { is_instant: true, ..two(checks_deadline, Check::Nothing) };
     let three = Lease { clients: 3, ..two(false, Check::All) };
     let both = &["no stale write", "no lost update"];
     vec![
-        entry("A0", "to look at the clock, to send and to be executed is one instant").holds(instant(true)),
-        entry("A1", "the client looks and sends in one instant, and the network takes time")
-            .refutes(both, two(true, Check::Nothing))
-            .and_no_more(),
-        entry("A2", "the client stops between look and request, and the network takes no time")
-            .refutes(both, instant(false))
-            .and_no_more(),
+        entry("A0", "clients never pause, and requests take no time").holds(instant(true)),
+        entry("A1", "clients never pause, but requests can be delayed")
+            .violates(both, two(true, Check::Nothing))
+            .and_satisfies_the_rest(),
+        entry("A2", "requests take no time, but clients can pause before sending them")
+            .violates(both, instant(false))
+            .and_satisfies_the_rest(),
         entry("A3", "like A1, with a store that checks the tokens of writes only")
-            .refutes(&["no lost update"], two(true, Check::Writes))
-            .and_no_more(),
+            .violates(&["no lost update"], two(true, Check::Writes))
+            .and_satisfies_the_rest(),
         entry("A4", "like A1, with a store that checks the tokens of reads and writes")
             .holds(two(true, Check::All)),
-        entry("A5", "the same, with clients that stop anywhere").holds(two(false, Check::All)),
-        entry("A6", "the same, with three clients").holds(three).long(),
+        entry("A5", "the same, with clients that pause anywhere").holds(two(false, Check::All)),
+        entry("A6", "the same, with three clients").holds(three).slow(),
     ]
 }

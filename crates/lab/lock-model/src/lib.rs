@@ -1,9 +1,9 @@
 //! Models of the protocols of this workspace, for a checker that tries every order of events.
 //!
-//! A model is a small program that says what may happen next: a request is executed now or later or never, a clock
-//! goes on, a process stops, a server forgets. The checker follows every possibility up to the stated bounds, so
-//! "holds" means: in none of these states is the rule broken. What a model refutes, it refutes with a trace, which
-//! is kept, and replayed by the tests. `docs/models.md` tells what each model shows.
+//! A model is a small program that lists what can happen next: a request is executed now, later or never, a clock
+//! advances, a process pauses, or a server loses its data. The checker explores every possibility within the model's
+//! bounds, so a rule "holds" if none of these states violates it. The counterexample to a rule is called a trace.
+//! Traces are saved, and the checker must find them again. `docs/models.md` explains what each model shows.
 
 mod catalogue;
 mod check;
@@ -17,8 +17,8 @@ mod notifications;
 mod once;
 mod queue;
 mod register;
-mod slots;
 mod session_ttl;
+mod slots;
 mod votes;
 
 pub use self::{
@@ -26,7 +26,7 @@ pub use self::{
     check::{Progress, Report},
 };
 
-/// Returns all models, in the order in which the documentation tells of them.
+/// Returns all models, in the order of the documentation.
 pub fn catalogue() -> Vec<Entry> {
     let families = [
         lease::entries(),

@@ -1,4 +1,4 @@
-//! Runs models by hand: all of them, or those that are named; shows progress and ends with a table.
+//! Checks the selected models, shows the progress, and prints a table of the results.
 
 use std::{process::ExitCode, time::Duration};
 
@@ -48,7 +48,7 @@ fn run(command: Command) -> Result<()> {
     let mut entries = catalogue();
     entries.retain(|entry| match &command {
         Command::All => true,
-        Command::Quick => !entry.is_long,
+        Command::Quick => !entry.is_slow,
         Command::Only { names } => is_named(entry, names),
         Command::Keep { names } => names.is_empty() || is_named(entry, names),
     });
@@ -62,12 +62,12 @@ fn run(command: Command) -> Result<()> {
         let result = entry.check(&|states| bar.set_position(states as u64));
         bar.finish_and_clear();
         let result = result.and_then(|report| {
-            for (rule, trace) in entry.broken.iter().map(|rule| (rule, &report.refuted[rule])) {
+            for (rule, trace) in entry.violated.iter().map(|rule| (rule, &report.counterexamples[rule])) {
                 if matches!(command, Command::Keep { .. }) {
-                    traces::keep(entry.id, rule, trace)?;
+                    traces::save(entry.id, rule, trace)?;
                 }
                 ensure!(
-                    traces::kept(entry.id, rule)? == *trace,
+                    traces::load(entry.id, rule)? == *trace,
                     "the counterexample for {rule:?} differs from the saved trace; update it with `lock-model keep`"
                 );
             }
@@ -88,17 +88,19 @@ fn run(command: Command) -> Result<()> {
 }
 
 fn row(entry: &Entry, result: &Result<Report>) -> String {
-    let Entry { id, title, broken, kept, .. } = entry;
-    let expected = match (broken, &**kept) {
+    let Entry { id, title, violated, satisfied, .. } = entry;
+    let expected = match (violated, &**satisfied) {
         ([], _) => "all properties hold".to_owned(),
-        (broken, []) => format!("violates *{}*", broken.join("*, *")),
-        (broken, kept) => format!("violates *{}*; satisfies *{}*", broken.join("*, *"), kept.join("*, *")),
+        (violated, []) => format!("violates *{}*", violated.join("*, *")),
+        (violated, satisfied) => {
+            format!("violates *{}*; satisfies *{}*", violated.join("*, *"), satisfied.join("*, *"))
+        }
     };
-    let Ok(Report { states, depth, time, refuted, .. }) = result else {
+    let Ok(Report { states, depth, time, counterexamples, .. }) = result else {
         return format!("| {id} | {title} | {expected} | **not as expected** | | | |\n");
     };
-    let steps: Vec<_> = broken.iter().map(|rule| refuted[rule].len().to_string()).collect();
-    let found = match broken {
+    let steps: Vec<_> = violated.iter().map(|rule| counterexamples[rule].len().to_string()).collect();
+    let found = match violated {
         [] => "no violation".to_owned(),
         _ => format!("counterexample in {} steps", steps.join(" and ")),
     };

@@ -1,26 +1,26 @@
-//! What a model is: a first state, all that may happen in a state, and what has to be true.
+//! The definition of a model: an initial state, the possible steps from each state, and the rules to check.
 
 use std::hash::Hash;
 
-/// The clients of a model, as traces name them.
+/// The names of the clients in traces.
 pub(crate) const NAMES: [&str; 4] = ["A", "B", "C", "D"];
 
-/// Describes a protocol to the checker, and its steps to people.
+/// A protocol that the checker can explore, with a readable description of each step.
 pub(crate) trait Model: Send + Sync + Sized + 'static {
     type State: Clone + Hash + PartialEq;
 
-    fn first(&self) -> Self::State;
+    fn initial_state(&self) -> Self::State;
 
-    /// Adds all that may happen in `state`.
+    /// Adds every step that is possible in `state`.
     fn steps(&self, state: &Self::State, steps: &mut Steps<'_, Self::State>);
 
     fn rules(&self, rules: &mut Rules<Self>);
 
-    /// Makes states alike that differ in nothing that matters, such as in the order of equal servers.
-    fn unify(&self, _state: &mut Self::State) {}
+    /// Maps equivalent states to the same value, such as states that only differ in the order of identical servers.
+    fn canonicalize(&self, _state: &mut Self::State) {}
 }
 
-/// What has to be true of the states of a model.
+/// The properties that the states of a model must satisfy.
 pub(crate) struct Rules<M: Model>(Vec<Rule<M>>);
 
 pub(crate) struct Rule<M: Model> {
@@ -32,9 +32,9 @@ pub(crate) struct Rule<M: Model> {
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Kind {
     Always,
-    /// In some state; else the model says too little.
+    /// True in at least one state. Otherwise, the model is too restrictive.
     Sometimes,
-    /// From each state, a way without further faults leads to one in which it is true.
+    /// Every state has a path without further faults to a state in which the rule is true.
     Reachable,
 }
 
@@ -58,57 +58,57 @@ impl<M: Model> Rules<M> {
     }
 }
 
-/// Adds what may happen in any case told by the same words: `step!(steps, "{name} releases", |next| …)`.
+/// Adds a step whose description doesn't depend on its result: `step!(steps, "{name} releases", |next| …)`.
 macro_rules! step {
-    ($steps:ident, $words:literal, $change:expr $(,)?) => {
-        $steps.add(|_| format!($words), $change)
+    ($steps:ident, $description:literal, $change:expr $(,)?) => {
+        $steps.add(|_| format!($description), $change)
     };
 }
 
-/// The same for a fault.
+/// Like `step!`, but marks the step as a fault.
 macro_rules! fault {
-    ($steps:ident, $words:literal, $change:expr $(,)?) => {
-        $steps.add_fault(true, |_| format!($words), $change)
+    ($steps:ident, $description:literal, $change:expr $(,)?) => {
+        $steps.add_fault(true, |_| format!($description), $change)
     };
 }
 
 pub(crate) use {fault, step};
 
-/// Collects what may happen in a state.
+/// Collects the steps that are possible in a state.
 pub(crate) struct Steps<'a, S> {
     before: &'a S,
     wanted: Option<usize>,
     count: usize,
-    found: Vec<Step<S>>,
+    collected: Vec<Step<S>>,
 }
 
 pub(crate) struct Step<S> {
     pub(crate) number: usize,
-    /// What happens, as one line; no two steps from one state read alike.
-    pub(crate) told: String,
+    /// The step's line in a trace. It is unique among the steps from one state.
+    pub(crate) description: String,
     pub(crate) is_fault: bool,
     pub(crate) after: S,
 }
 
 impl<'a, S: Clone + PartialEq> Steps<'a, S> {
-    /// Returns all that may happen, without a word; or the one that is `wanted`, told.
+    /// Returns all possible steps without descriptions, or only the `wanted` step with its description.
     pub(crate) fn of<M: Model<State = S>>(model: &M, before: &'a S, wanted: Option<usize>) -> Vec<Step<S>> {
-        let mut steps = Self { before, wanted, count: 0, found: Vec::new() };
+        let mut steps = Self { before, wanted, count: 0, collected: Vec::new() };
         model.steps(before, &mut steps);
-        steps.found
+        steps.collected
     }
 
-    /// Adds what may happen: how it is told, given the state after it, and what it changes. If that is nothing, it is
-    /// no step.
-    pub(crate) fn add(&mut self, tell: impl FnOnce(&S) -> String, change: impl FnOnce(&mut S)) {
-        self.add_fault(false, tell, change);
+    /// Adds a step that applies `change`. `describe` receives the resulting state. A step that changes nothing is
+    /// ignored.
+    pub(crate) fn add(&mut self, describe: impl FnOnce(&S) -> String, change: impl FnOnce(&mut S)) {
+        self.add_fault(false, describe, change);
     }
 
-    /// The same for what may be a fault, which is not needed to reach anything.
+    /// Like [`add`](Self::add), but can mark the step as a fault. Reachability rules must hold without such steps.
     pub(crate) fn add_fault(
         &mut self,
         is_fault: bool,
-        tell: impl FnOnce(&S) -> String,
+        describe: impl FnOnce(&S) -> String,
         change: impl FnOnce(&mut S),
     ) {
         let number = self.count;
@@ -119,8 +119,8 @@ impl<'a, S: Clone + PartialEq> Steps<'a, S> {
         let mut after = self.before.clone();
         change(&mut after);
         if after != *self.before {
-            let told = if self.wanted.is_some() { tell(&after) } else { String::new() };
-            self.found.push(Step { number, told, is_fault, after });
+            let description = if self.wanted.is_some() { describe(&after) } else { String::new() };
+            self.collected.push(Step { number, description, is_fault, after });
         }
     }
 }

@@ -1,5 +1,5 @@
-//! When a waiter on etcd or ZooKeeper may take the deletion of its predecessor as its turn, without reading the queue
-//! again (W).
+//! Models when a waiter on etcd or ZooKeeper can conclude from its predecessor's deletion that it holds the lock,
+//! without reading the queue again (W).
 //!
 //! Four clients are already in the queue. A waiter can read the queue at any time, and its notifications can be delayed
 //! for any length of time. A waiter's entry can be deleted without its knowledge, as by an operator. That is excluded
@@ -28,7 +28,7 @@ struct Notifications {
     delivery: Delivery,
     /// Whether a waiter reads the queue when the entry ahead of its predecessor is gone. Otherwise, it assumes that
     /// only the predecessor is left.
-    reads_in_second_place: bool,
+    reads_when_second: bool,
     /// Whether an eviction writes to an entry before it replaces it with a placeholder.
     writes_before_evicting: bool,
 }
@@ -37,7 +37,7 @@ struct Notifications {
 struct State {
     queue: Vec<Node>,
     clients: [Client; CLIENTS],
-    /// Whether a client that started further back has acquired the lock from a notification alone.
+    /// Whether a client that started further back has acquired the lock from a notification, without a read.
     has_skipped_read: bool,
 }
 
@@ -58,10 +58,10 @@ struct Client {
 #[derive(Clone, Copy, Default, Hash, PartialEq)]
 enum Phase {
     #[default]
-    Reads,
+    Reading,
     HasRead(Ahead),
-    Watches(Ahead),
-    Holds,
+    Watching(Ahead),
+    Holding,
     Left,
 }
 
@@ -99,7 +99,7 @@ impl State {
             return Phase::Left;
         };
         let mut ahead = self.queue[..index].iter().rev().copied();
-        ahead.next().map_or(Phase::Holds, |predecessor| {
+        ahead.next().map_or(Phase::Holding, |predecessor| {
             Phase::HasRead(Ahead { predecessor, next: ahead.next(), is_only: index == 1 })
         })
     }
@@ -128,15 +128,16 @@ impl State {
 impl Model for Notifications {
     type State = State;
 
-    fn first(&self) -> State {
+    fn initial_state(&self) -> State {
         State { queue: (0..CLIENTS).map(Node::of).collect(), ..State::default() }
     }
 
     fn steps(&self, state: &State, steps: &mut Steps<'_, State>) {
         for (index, client) in state.clients.iter().enumerate() {
-            let (name, own): (&str, Node) = (NAMES[index], Node::of(index));
+            let name = NAMES[index];
+            let own = Node::of(index);
             match client.phase {
-                Phase::Reads => match state.read(index) {
+                Phase::Reading => match state.read(index) {
                     Phase::Left => step!(steps, "{name} finds its entry gone", |next| next.leave(index)),
                     phase => steps.add(
                         |_| format!("{name} reads the queue, and {}", describe(phase)),
@@ -147,14 +148,14 @@ impl Model for Notifications {
                     step!(steps, "{name} watches its entry and its predecessor", |next| {
                         let watched: Vec<Node> = vec![own, ahead.predecessor];
                         next.clients[index] = if watched.iter().all(|node| state.queue.contains(node)) {
-                            Client { phase: Phase::Watches(ahead), watched, in_flight: Vec::new() }
+                            Client { phase: Phase::Watching(ahead), watched, in_flight: Vec::new() }
                         } else {
                             Client::default()
                         };
                     });
                 }
-                Phase::Watches(ahead) => self.watch(state, steps, index, ahead),
-                Phase::Holds => step!(steps, "{name} releases", |next| next.leave(index)),
+                Phase::Watching(ahead) => self.watch(state, steps, index, ahead),
+                Phase::Holding => step!(steps, "{name} releases", |next| next.leave(index)),
                 Phase::Left => {}
             }
             if state.queue.iter().skip(1).any(|node| *node == own) {
@@ -174,9 +175,9 @@ impl Model for Notifications {
 
     fn rules(&self, rules: &mut Rules<Self>) {
         rules.always("no two holders", |_, state| {
-            state.clients.iter().filter(|client| client.phase == Phase::Holds).count() <= 1
+            state.clients.iter().filter(|client| client.phase == Phase::Holding).count() <= 1
         });
-        rules.sometimes("a waiter from further back needs no read at its turn", |_, state| {
+        rules.sometimes("a waiter from further back gets the lock without a read", |_, state| {
             state.has_skipped_read
         });
         rules.reachable("no key is stuck", |_, state| state.queue.is_empty());
@@ -186,14 +187,14 @@ impl Model for Notifications {
 impl Notifications {
     /// Adds the steps of a waiter that has set its watches.
     fn watch(self, state: &State, steps: &mut Steps<'_, State>, index: usize, ahead: Ahead) {
-        let name: &str = NAMES[index];
+        let name = NAMES[index];
         let learn = |next: &mut State| {
-            next.clients[index].phase = Phase::Watches(Ahead { is_only: true, ..ahead });
+            next.clients[index].phase = Phase::Watching(Ahead { is_only: true, ..ahead });
         };
-        if self.reads_in_second_place {
-            let is_only: bool = match state.read(index) {
+        if self.reads_when_second {
+            let is_only = match state.read(index) {
                 Phase::HasRead(now) => now.is_only && now.predecessor == ahead.predecessor,
-                phase => phase == Phase::Holds,
+                phase => phase == Phase::Holding,
             };
             if is_only {
                 step!(steps, "{name} reads the queue, and at most its predecessor is ahead", learn);
@@ -203,16 +204,16 @@ impl Notifications {
         }
         let receivable: usize = if self.delivery == Delivery::Unordered { usize::MAX } else { 1 };
         for (position, (node, change)) in state.clients[index].in_flight.iter().enumerate().take(receivable) {
-            let (owner, verb): (&str, &str) =
-                (NAMES[node.client], if *change == Change::Deleted { "deleted" } else { "written" });
+            let owner = NAMES[node.client];
+            let verb = if *change == Change::Deleted { "deleted" } else { "written" };
             if (*node, *change) == (ahead.predecessor, Change::Deleted) && ahead.is_only {
                 step!(steps, "{name} is notified that the entry of {owner} was deleted, and holds", |next| {
-                    next.clients[index].restart(Phase::Holds);
+                    next.clients[index].restart(Phase::Holding);
                     next.has_skipped_read |= ahead.next.is_some();
                 });
             } else {
                 step!(steps, "{name} is notified that the entry of {owner} was {verb}", |next| {
-                    next.clients[index].restart(Phase::Reads);
+                    next.clients[index].restart(Phase::Reading);
                 });
             }
             if self.delivery == Delivery::Lossy {
@@ -234,20 +235,20 @@ fn describe(phase: Phase) -> String {
 }
 
 const ZOOKEEPER: Notifications =
-    Notifications { delivery: Delivery::Ordered, reads_in_second_place: true, writes_before_evicting: true };
+    Notifications { delivery: Delivery::Ordered, reads_when_second: true, writes_before_evicting: true };
 
 pub(crate) fn entries() -> Vec<Entry> {
     let holders: &[&str] = &["no two holders"];
     vec![
-        entry("W12", "ZooKeeper: a waiter in second place holds when its predecessor is deleted")
+        entry("W12", "ZooKeeper: a waiter that is second holds when its predecessor is deleted")
             .holds(ZOOKEEPER),
         entry("W13", "a waiter assumes that it is second when the entry ahead of its predecessor is gone")
-            .refutes(holders, Notifications { reads_in_second_place: false, ..ZOOKEEPER }),
+            .violates(holders, Notifications { reads_when_second: false, ..ZOOKEEPER }),
         entry("W14", "an eviction replaces an entry without writing to it first")
-            .refutes(holders, Notifications { writes_before_evicting: false, ..ZOOKEEPER }),
+            .violates(holders, Notifications { writes_before_evicting: false, ..ZOOKEEPER }),
         entry("W15", "W12 with two watches that are not ordered, as on etcd")
-            .refutes(holders, Notifications { delivery: Delivery::Unordered, ..ZOOKEEPER }),
+            .violates(holders, Notifications { delivery: Delivery::Unordered, ..ZOOKEEPER }),
         entry("W16", "W12 with one watch that can omit a deletion")
-            .refutes(holders, Notifications { delivery: Delivery::Lossy, ..ZOOKEEPER }),
+            .violates(holders, Notifications { delivery: Delivery::Lossy, ..ZOOKEEPER }),
     ]
 }

@@ -1,4 +1,4 @@
-//! A job that is to be run once: machines that share a lock, and a record of the last run that is done (J).
+//! Models a scheduled job that must run once. Several machines share a lock and a record of the last completed run (J).
 //!
 //! Each machine wants run 1, and then run 2. The lock is perfect here, and a machine works only while it holds the
 //! lock; but the lock may be lost at any time, and a machine may die at any time. The request that records a run is
@@ -11,8 +11,8 @@ use crate::{
 
 const RUNS: usize = 2;
 const MACHINES: usize = 3;
-/// One machine lives on, so that there is a next.
-const DEATHS: usize = 2;
+/// One machine survives, so that it can take over.
+const MAX_CRASHES: usize = 2;
 
 #[derive(Clone, Copy)]
 struct Once {
@@ -30,13 +30,13 @@ struct State {
     /// The last run that is recorded; 0 if there is none.
     record: usize,
     machines: [Machine; MACHINES],
-    /// What became of each run.
+    /// The status of each run.
     work: [Work; RUNS],
-    /// The runs of which a machine heard that they are recorded.
+    /// The runs for which a machine received confirmation that they are recorded.
     acknowledged: [bool; RUNS],
-    /// The runs that a machine tried to record under a lock that it has no more.
-    late: [bool; RUNS],
-    given_again: bool,
+    /// The runs that a machine tried to record under a lock that it no longer holds.
+    delayed: [bool; RUNS],
+    assigned_again: bool,
     done_again: bool,
 }
 
@@ -52,18 +52,18 @@ struct Machine {
 enum Phase {
     #[default]
     Idle,
-    Waits,
-    Holds,
-    /// The run is the machine's to do.
-    Given,
+    Waiting,
+    Holding,
+    /// The machine is responsible for the run.
+    Assigned,
     /// The run is done, and the request to record it was sent.
-    Worked,
+    Recording,
 }
 
 #[derive(Clone, Copy, Default, Hash, PartialEq)]
 enum Work {
     #[default]
-    Undone,
+    Pending,
     DoneBy(usize),
     /// The machine died, or lost the lock, before the run was recorded.
     Unrecorded,
@@ -73,34 +73,37 @@ enum Work {
 impl Model for Once {
     type State = State;
 
-    fn first(&self) -> State {
+    fn initial_state(&self) -> State {
         State { machines: [Machine { run: 1, ..Machine::default() }; MACHINES], ..State::default() }
     }
 
     fn steps(&self, state: &State, steps: &mut Steps<'_, State>) {
         let dead = state.machines.iter().filter(|machine| machine.is_dead).count();
         for (index, &Machine { run, phase, is_dead }) in state.machines.iter().enumerate() {
-            let (name, holds, is_recorded) = (NAMES[index], state.holder == Some(index), state.record >= run);
-            // Whoever is dead hears no answer.
-            for is_answered in [false, true].into_iter().filter(|is_answered| !(*is_answered && is_dead)) {
-                if phase != Phase::Worked {
+            let name = NAMES[index];
+            let holds = state.holder == Some(index);
+            let is_recorded = state.record >= run;
+            // A crashed machine receives no response.
+            for has_response in [false, true].into_iter().filter(|has_response| !(*has_response && is_dead)) {
+                if phase != Phase::Recording {
                     break;
                 }
-                let then = if is_answered { "and the lock is released" } else { "and the answer is lost" };
-                let tell = |_: &State| match self.has_record {
-                    true => format!("{name}'s record arrives: run {run} is the last, {then}"),
+                let outcome =
+                    if has_response { "and the lock is released" } else { "and the response is lost" };
+                let describe = |_: &State| match self.has_record {
+                    true => format!("{name}'s record arrives: run {run} is the last, {outcome}"),
                     false => format!("{name} releases the lock"),
                 };
-                steps.add(tell, |next| {
-                    if self.record(next, run, holds) && is_answered {
-                        (next.acknowledged[run - 1], next.late[run - 1]) = (true, true);
-                        next.go_on(index);
+                steps.add(describe, |next| {
+                    if self.record(next, run, holds) && has_response {
+                        (next.acknowledged[run - 1], next.delayed[run - 1]) = (true, true);
+                        next.finish_run(index);
                     }
                 });
             }
             if is_dead {
                 if holds {
-                    step!(steps, "the lock of {name}, which is dead, ends", |next| {
+                    step!(steps, "the lock of the crashed machine {name} expires", |next| {
                         next.holder = None;
                         next.stop(index);
                     });
@@ -110,38 +113,38 @@ impl Model for Once {
             match phase {
                 Phase::Idle if run > RUNS => continue,
                 Phase::Idle if is_recorded => {
-                    step!(steps, "{name} looks: run {run} is recorded", |next| {
+                    step!(steps, "{name} reads that run {run} is recorded", |next| {
                         next.machines[index].run += 1;
                     })
                 }
                 Phase::Idle => {
-                    step!(steps, "{name} looks: run {run} is not recorded", |next| {
-                        next.machines[index].phase = Phase::Waits;
+                    step!(steps, "{name} reads that run {run} is not recorded", |next| {
+                        next.machines[index].phase = Phase::Waiting;
                     })
                 }
-                Phase::Waits if state.holder.is_none() && self.reads_again => {
-                    step!(steps, "{name} has the lock", |next| {
-                        (next.holder, next.machines[index].phase) = (Some(index), Phase::Holds);
+                Phase::Waiting if state.holder.is_none() && self.reads_again => {
+                    step!(steps, "{name} acquires the lock", |next| {
+                        (next.holder, next.machines[index].phase) = (Some(index), Phase::Holding);
                     })
                 }
-                Phase::Waits if state.holder.is_none() => {
-                    step!(steps, "{name} has the lock, and is given run {run}", |next| {
+                Phase::Waiting if state.holder.is_none() => {
+                    step!(steps, "{name} acquires the lock, and is assigned run {run}", |next| {
                         next.holder = Some(index);
-                        next.give(index);
+                        next.assign(index);
                     })
                 }
-                Phase::Holds if holds && is_recorded => {
+                Phase::Holding if holds && is_recorded => {
                     step!(steps, "{name} reads that run {run} is recorded, and releases the lock", |next| {
-                        next.go_on(index)
+                        next.finish_run(index)
                     })
                 }
-                Phase::Holds if holds => {
-                    step!(steps, "{name} reads that run {run} is not recorded, and is given it", |next| {
-                        next.give(index);
+                Phase::Holding if holds => {
+                    step!(steps, "{name} reads that run {run} is not recorded, and is assigned it", |next| {
+                        next.assign(index);
                     })
                 }
-                Phase::Given if holds => step!(steps, "{name} does run {run}", |next| {
-                    next.machines[index].phase = Phase::Worked;
+                Phase::Assigned if holds => step!(steps, "{name} does run {run}", |next| {
+                    next.machines[index].phase = Phase::Recording;
                     next.done_again |= matches!(next.work[run - 1], Work::DoneBy(_) | Work::Recorded);
                     next.work[run - 1] = Work::DoneBy(index);
                 }),
@@ -150,21 +153,21 @@ impl Model for Once {
             if holds {
                 let lose = |next: &mut State| {
                     next.holder = None;
-                    next.leave_work(index);
+                    next.abandon_work(index);
                 };
                 fault!(steps, "{name} loses the lock", lose);
-            } else if !matches!(phase, Phase::Idle | Phase::Waits) {
-                step!(steps, "{name} hears that its lock is lost", |next| next.stop(index));
+            } else if !matches!(phase, Phase::Idle | Phase::Waiting) {
+                step!(steps, "{name} learns that its lock is lost", |next| next.stop(index));
             }
-            if dead < DEATHS {
-                let die = |next: &mut State| {
+            if dead < MAX_CRASHES {
+                let crash = |next: &mut State| {
                     next.machines[index].is_dead = true;
-                    next.leave_work(index);
+                    next.abandon_work(index);
                 };
-                fault!(steps, "{name} dies", die);
+                fault!(steps, "{name} crashes", crash);
             }
         }
-        for run in (1..=RUNS).filter(|run| state.late[run - 1]) {
+        for run in (1..=RUNS).filter(|run| state.delayed[run - 1]) {
             step!(steps, "an old record arrives: run {run} is the last", |next| {
                 _ = self.record(next, run, false);
             });
@@ -172,20 +175,23 @@ impl Model for Once {
     }
 
     fn rules(&self, rules: &mut Rules<Self>) {
-        rules.always("no recorded run is repeated", |_, state| !state.given_again);
+        rules.always("no recorded run is repeated", |_, state| !state.assigned_again);
         rules.always("only a crash or a lost lock repeats a run", |_, state| !state.done_again);
-        rules.sometimes("a run that was done goes to the next", |_, state| {
+        rules.sometimes("an unrecorded run is assigned again", |_, state| {
             let is_unrecorded = |run: usize| state.work[run - 1] == Work::Unrecorded;
-            state.machines.iter().any(|machine| machine.phase == Phase::Given && is_unrecorded(machine.run))
+            state
+                .machines
+                .iter()
+                .any(|machine| machine.phase == Phase::Assigned && is_unrecorded(machine.run))
         });
-        rules.sometimes("the answer to a record is lost", |model, state| {
-            let is_unheard =
-                |machine: &Machine| machine.phase == Phase::Worked && state.record >= machine.run;
-            !model.has_record || state.machines.iter().any(is_unheard)
+        rules.sometimes("the response to a record is lost", |model, state| {
+            let is_unacknowledged =
+                |machine: &Machine| machine.phase == Phase::Recording && state.record >= machine.run;
+            !model.has_record || state.machines.iter().any(is_unacknowledged)
         });
-        rules.reachable("no run is forgotten", |_, state| {
-            let is_through = |machine: &Machine| machine.is_dead || machine.run > RUNS;
-            state.machines.iter().all(is_through) && !state.work.contains(&Work::Undone)
+        rules.reachable("no run is skipped", |_, state| {
+            let is_finished = |machine: &Machine| machine.is_dead || machine.run > RUNS;
+            state.machines.iter().all(is_finished) && !state.work.contains(&Work::Pending)
         });
     }
 }
@@ -198,7 +204,7 @@ impl Once {
         }
         if self.has_record {
             state.record = run;
-            // Work that was lost stays lost: another may have been given the run before.
+            // An abandoned run stays unrecorded, because it may already have been assigned to another machine.
             if holds {
                 state.work[run - 1] = Work::Recorded;
             }
@@ -208,30 +214,30 @@ impl Once {
 }
 
 impl State {
-    fn give(&mut self, index: usize) {
+    fn assign(&mut self, index: usize) {
         let machine = &mut self.machines[index];
-        machine.phase = Phase::Given;
-        self.given_again |= self.acknowledged[machine.run - 1];
+        machine.phase = Phase::Assigned;
+        self.assigned_again |= self.acknowledged[machine.run - 1];
     }
 
-    /// A machine that knows its run to be done releases the lock, and wants the next run.
-    fn go_on(&mut self, index: usize) {
+    /// Releases the lock of a machine that knows that its run is done, and advances it to the next run.
+    fn finish_run(&mut self, index: usize) {
         self.holder = self.holder.filter(|holder| *holder != index);
         let machine = &mut self.machines[index];
         machine.phase = Phase::Idle;
         machine.run += 1;
     }
 
-    /// Whoever does not hold the lock any more may still have a request under way.
+    /// Resets a machine that no longer holds the lock. It may still have a request in flight.
     fn stop(&mut self, index: usize) {
         let machine = &mut self.machines[index];
-        if std::mem::replace(&mut machine.phase, Phase::Idle) == Phase::Worked {
-            self.late[machine.run - 1] = true;
+        if std::mem::replace(&mut machine.phase, Phase::Idle) == Phase::Recording {
+            self.delayed[machine.run - 1] = true;
         }
     }
 
-    /// A machine dies or loses the lock, perhaps between its work and the record.
-    fn leave_work(&mut self, index: usize) {
+    /// Handles a crash or a lost lock, which can happen between doing a run and recording it.
+    fn abandon_work(&mut self, index: usize) {
         let work = &mut self.work[self.machines[index].run - 1];
         if *work == Work::DoneBy(index) {
             *work = Work::Unrecorded;
@@ -241,15 +247,15 @@ impl State {
 
 pub(crate) fn entries() -> Vec<Entry> {
     let rules = Once { has_record: true, checks_hold: true, reads_again: true };
-    let alone = Once { has_record: false, checks_hold: false, reads_again: false };
-    let given_again = &["no recorded run is repeated"];
+    let lock_only = Once { has_record: false, checks_hold: false, reads_again: false };
+    let assigned_again = &["no recorded run is repeated"];
     vec![
         entry("J1", "three machines that each want two runs of a job, a lock and a record").holds(rules),
-        entry("J2", "the same, if a run is recorded without a look at who holds the lock")
-            .refutes(given_again, Once { checks_hold: false, ..rules }),
-        entry("J3", "the same, if nobody reads the record again under the lock")
-            .refutes(given_again, Once { reads_again: false, ..rules }),
-        entry("J4", "a lock alone, without a record")
-            .refutes(&["only a crash or a lost lock repeats a run"], alone),
+        entry("J2", "the same, if a run is recorded without checking who holds the lock")
+            .violates(assigned_again, Once { checks_hold: false, ..rules }),
+        entry("J3", "the same, if the record isn't read again under the lock")
+            .violates(assigned_again, Once { reads_again: false, ..rules }),
+        entry("J4", "a lock without a record")
+            .violates(&["only a crash or a lost lock repeats a run"], lock_only),
     ]
 }

@@ -1,8 +1,8 @@
-//! Queues in sessions, as on etcd and ZooKeeper (W): entries that vanish while one waits, replies that are lost, and
-//! what is executed after its sender gave up.
+//! Models queues whose entries belong to sessions, as on etcd and ZooKeeper (W). An entry can disappear while its
+//! client waits, a response can be lost, and a request can be executed after its sender has given up.
 //!
-//! There is no clock: a session may end at any time at which its client does not believe. A client whose session ended
-//! while it waited does not know until it looks.
+//! There is no clock: a session can expire whenever its client doesn't consider the lock held. If it expires while the
+//! client waits, the client only finds out when it reads the queue.
 
 use crate::{
     catalogue::{Entry, entry},
@@ -12,54 +12,54 @@ use crate::{
 const CLIENTS: usize = 3;
 const ATTEMPTS: [&str; 2] = ["first", "second"];
 
-/// How a waiter learns that it holds.
+/// How a waiter decides that it holds the lock.
 #[derive(Clone, Copy, PartialEq)]
-enum Look {
-    /// Its own entry is there, and first.
+enum GrantCheck {
+    /// Its own entry exists and is first.
     OwnFirst,
-    /// Nothing is before the number of its entry.
+    /// No entry has a lower number than its own.
     NothingBefore,
-    /// Its own entry is there, and the one that was before it when it entered is gone.
+    /// Its own entry exists, and its original predecessor is gone.
     PredecessorGone,
 }
 
-/// What keeps an acquire from being executed after its undo.
+/// What prevents an acquire from being executed after its cleanup.
 #[derive(Clone, Copy, PartialEq)]
-enum Guard {
+enum Barrier {
     Nothing,
-    /// The undo changes a value of the session that the acquire compares (etcd).
+    /// The cleanup changes a per-session value that the acquire compares (etcd).
     Fence,
     /// Requests are executed in the order in which they were sent (ZooKeeper).
     Order,
-    /// They are, but the undo looks for the entry at a server that may lag.
-    OrderAndStaleLook,
+    /// Like `Order`, but the cleanup searches for the entry on a server that may lag.
+    OrderAndStaleRead,
 }
 
 #[derive(Clone, Copy)]
 struct Queue {
-    look: Look,
-    guard: Guard,
+    check: GrantCheck,
+    barrier: Barrier,
     attempts: [usize; CLIENTS],
-    /// How often a session ends, at most.
+    /// The maximum number of session expiries.
     expiries: u8,
-    /// How often a reply is lost, at most.
+    /// The maximum number of lost responses.
     losses: u8,
 }
 
 #[derive(Clone, Default, Hash, PartialEq)]
 struct State {
-    entries: Vec<Place>,
+    entries: Vec<QueueEntry>,
     number: u8,
     clients: [Client; CLIENTS],
     expiries: u8,
     losses: u8,
     newest: u8,
-    token_went_back: bool,
+    has_token_decreased: bool,
     have_held: [bool; CLIENTS],
 }
 
 #[derive(Clone, Copy, Hash, PartialEq)]
-struct Place {
+struct QueueEntry {
     client: usize,
     attempt: usize,
     number: u8,
@@ -67,21 +67,21 @@ struct Place {
 
 #[derive(Clone, Copy, Default, Hash, PartialEq)]
 struct Client {
-    made: usize,
+    attempts_started: usize,
     /// The session that it thinks it has, and the one that the servers know.
     session: u8,
-    alive: u8,
+    server_session: u8,
     fence: u8,
     phase: Phase,
-    /// What is under way of each attempt: an acquire, with its session and its fence, and what ends it.
+    /// The in-flight requests of each attempt: an acquire with its session and fence, and a release or cleanup.
     acquires: [Option<(u8, u8)>; 2],
-    ends: [Option<End>; 2],
+    removals: [Option<Removal>; 2],
 }
 
 #[derive(Clone, Copy, Hash, PartialEq)]
-enum End {
+enum Removal {
     Release,
-    Undo,
+    Cleanup,
 }
 
 #[derive(Clone, Copy, Default, Hash, PartialEq)]
@@ -91,67 +91,81 @@ enum Phase {
     Entering {
         floor: u8,
     },
-    Waits {
+    Waiting {
         number: u8,
-        before: Option<u8>,
+        predecessor: Option<u8>,
         floor: u8,
     },
-    Holds,
+    Holding,
 }
 
 impl Model for Queue {
     type State = State;
 
-    fn first(&self) -> State {
+    fn initial_state(&self) -> State {
         State { expiries: self.expiries, losses: self.losses, ..State::default() }
     }
 
     fn steps(&self, state: &State, steps: &mut Steps<'_, State>) {
-        for (index, it) in state.clients.iter().enumerate() {
+        for (index, client_state) in state.clients.iter().enumerate() {
             let name = NAMES[index];
-            let leave = |next: &mut State, end| {
+            let leave = |next: &mut State, removal| {
                 next.clients[index].phase = Phase::Idle;
-                next.clients[index].ends[it.made - 1] = Some(end);
+                next.clients[index].removals[client_state.attempts_started - 1] = Some(removal);
             };
-            match it.phase {
-                Phase::Idle if it.session != it.alive => {
-                    step!(steps, "{name} notices, and opens a session", |next| {
-                        next.clients[index].session = it.alive;
+            match client_state.phase {
+                Phase::Idle if client_state.session != client_state.server_session => {
+                    step!(steps, "{name} detects the expiry, and opens a new session", |next| {
+                        next.clients[index].session = client_state.server_session;
                     })
                 }
-                Phase::Idle if it.made < self.attempts[index] => steps.add(
-                    |_| format!("{name} sends the acquire of its {} attempt", ATTEMPTS[it.made]),
+                Phase::Idle if client_state.attempts_started < self.attempts[index] => steps.add(
+                    |_| {
+                        format!(
+                            "{name} sends the acquire of its {} attempt",
+                            ATTEMPTS[client_state.attempts_started]
+                        )
+                    },
                     |next| {
                         let client = &mut next.clients[index];
-                        client.acquires[it.made] = Some((it.session, it.fence));
-                        client.made += 1;
+                        client.acquires[client_state.attempts_started] =
+                            Some((client_state.session, client_state.fence));
+                        client.attempts_started += 1;
                         client.phase = Phase::Entering { floor: state.newest };
                     },
                 ),
                 Phase::Idle => {}
-                Phase::Entering { .. } | Phase::Waits { .. } => {
-                    if let Phase::Waits { number, .. } = it.phase {
+                Phase::Entering { .. } | Phase::Waiting { .. } => {
+                    if let Phase::Waiting { number, .. } = client_state.phase {
                         steps.add(
                             |next| match next.clients[index].phase {
-                                Phase::Holds => format!("{name} looks, and holds: token {number}"),
-                                _ => format!("{name} looks, finds its entry gone, and leaves"),
+                                Phase::Holding => {
+                                    format!("{name} reads the queue, and holds: token {number}")
+                                }
+                                _ => format!("{name} reads the queue, finds its entry gone, and leaves"),
                             },
-                            |next| self.look(next, index),
+                            |next| self.check(next, index),
                         );
                     }
-                    step!(steps, "{name} gives up, and sends an undo", |next| leave(next, End::Undo));
+                    step!(steps, "{name} gives up, and sends a cleanup", |next| leave(
+                        next,
+                        Removal::Cleanup
+                    ));
                 }
-                Phase::Holds => step!(steps, "{name} releases", |next| leave(next, End::Release)),
+                Phase::Holding => step!(steps, "{name} releases", |next| leave(next, Removal::Release)),
             }
             for attempt in 0..2 {
-                self.executions(state, steps, (index, attempt));
+                self.server_steps(state, steps, (index, attempt));
             }
-            if state.expiries > 0 && it.phase != Phase::Holds && it.session == it.alive {
-                fault!(steps, "the session of {name} ends, with its entries", |next| {
+            if state.expiries > 0
+                && client_state.phase != Phase::Holding
+                && client_state.session == client_state.server_session
+            {
+                fault!(steps, "the session of {name} expires, and its entries are deleted", |next| {
                     next.expiries -= 1;
-                    next.clients[index].alive += 1;
+                    next.clients[index].server_session += 1;
                     next.clients[index].fence = 0;
-                    next.entries.retain(|place| place.client != index);
+                    next.entries.retain(|entry| entry.client != index);
                 });
             }
         }
@@ -159,21 +173,21 @@ impl Model for Queue {
 
     fn rules(&self, rules: &mut Rules<Self>) {
         rules.always("no two holders", |_, state| {
-            state.clients.iter().filter(|client| client.phase == Phase::Holds).count() <= 1
+            state.clients.iter().filter(|client| client.phase == Phase::Holding).count() <= 1
         });
-        rules.always("tokens increase", |_, state| !state.token_went_back);
-        rules.sometimes("each has held", |model, state| {
+        rules.always("tokens increase", |_, state| !state.has_token_decreased);
+        rules.sometimes("every client gets the lock", |model, state| {
             (0..CLIENTS).all(|client| model.attempts[client] == 0 || state.have_held[client])
         });
-        rules.sometimes("a session ends while its client waits", |model, state| {
-            let is_void = |client: &Client| {
-                client.session != client.alive && matches!(client.phase, Phase::Waits { .. })
+        rules.sometimes("a session expires while its client waits", |model, state| {
+            let has_expired = |client: &Client| {
+                client.session != client.server_session && matches!(client.phase, Phase::Waiting { .. })
             };
-            model.expiries == 0 || state.clients.iter().any(is_void)
+            model.expiries == 0 || state.clients.iter().any(has_expired)
         });
-        rules.sometimes("one whose entry vanished holds in the end", |model, state| {
-            let is_back = |client: &Client| client.alive > 0 && client.phase == Phase::Holds;
-            model.expiries == 0 || state.clients.iter().any(is_back)
+        rules.sometimes("a client gets the lock after its session expired", |model, state| {
+            let has_recovered = |client: &Client| client.server_session > 0 && client.phase == Phase::Holding;
+            model.expiries == 0 || state.clients.iter().any(has_recovered)
         });
         rules.reachable("no key is stuck", |_, state| {
             state.clients.iter().all(|client| client.phase == Phase::Idle) && state.entries.is_empty()
@@ -182,47 +196,50 @@ impl Model for Queue {
 }
 
 impl Queue {
-    /// The requests of an attempt are executed.
-    fn executions(&self, state: &State, steps: &mut Steps<'_, State>, (index, attempt): (usize, usize)) {
-        let (name, of, it) = (NAMES[index], ATTEMPTS[attempt], &state.clients[index]);
+    /// Adds the steps in which the servers execute the requests of an attempt.
+    fn server_steps(&self, state: &State, steps: &mut Steps<'_, State>, (index, attempt): (usize, usize)) {
+        let name = NAMES[index];
+        let ordinal = ATTEMPTS[attempt];
+        let client_state = &state.clients[index];
         for is_lost in [false, true].into_iter().filter(|is_lost| !is_lost || state.losses > 0) {
-            let Some(request) = it.acquires[attempt] else { break };
-            let tell = |next: &State| {
-                let mut places = next.entries.iter();
-                let place = places.find(|place| (place.client, place.attempt) == (index, attempt));
+            let Some(request) = client_state.acquires[attempt] else { break };
+            let describe = |next: &State| {
+                let mut entries = next.entries.iter();
+                let entry = entries.find(|entry| (entry.client, entry.attempt) == (index, attempt));
                 let effect =
-                    place.map_or_else(|| "refused".to_owned(), |place| format!("entry {}", place.number));
-                let answer = match is_lost {
-                    true => ", and the reply is lost",
-                    false if it.phase != next.clients[index].phase => "",
-                    false => ", and nobody waits for the reply",
+                    entry.map_or_else(|| "rejected".to_owned(), |entry| format!("entry {}", entry.number));
+                let response = match is_lost {
+                    true => ", and the response is lost",
+                    false if client_state.phase != next.clients[index].phase => "",
+                    false => ", and the client no longer waits for the response",
                 };
-                format!("the acquire of {name}'s {of} attempt is executed: {effect}{answer}")
+                format!("the acquire of {name}'s {ordinal} attempt is executed: {effect}{response}")
             };
-            steps.add_fault(is_lost, tell, |next| self.enter(next, (index, attempt), request, is_lost));
+            steps.add_fault(is_lost, describe, |next| self.enter(next, (index, attempt), request, is_lost));
         }
         for is_stale in [false, true] {
-            let Some(end) = it.ends[attempt].filter(|_| !is_stale || self.guard == Guard::OrderAndStaleLook)
+            let Some(removal) = client_state.removals[attempt]
+                .filter(|_| !is_stale || self.barrier == Barrier::OrderAndStaleRead)
             else {
                 break;
             };
-            let tell = |next: &State| {
-                let what = if end == End::Undo { "undo" } else { "release" };
-                let stale = if is_stale { ", at a server that lags" } else { "" };
+            let describe = |next: &State| {
+                let operation = if removal == Removal::Cleanup { "cleanup" } else { "release" };
+                let stale = if is_stale { ", on a lagging server" } else { "" };
                 let is_gone = state.entries != next.entries;
-                let effect = if is_gone { "its entry is gone" } else { "nothing is there" };
-                format!("the {what} of {name}'s {of} attempt is executed{stale}: {effect}")
+                let effect = if is_gone { "its entry is gone" } else { "it finds no entry" };
+                format!("the {operation} of {name}'s {ordinal} attempt is executed{stale}: {effect}")
             };
-            steps.add_fault(is_stale, tell, |next| {
+            steps.add_fault(is_stale, describe, |next| {
                 let client = &mut next.clients[index];
-                client.ends[attempt] = None;
-                if matches!(self.guard, Guard::Order | Guard::OrderAndStaleLook) {
-                    // Whatever was sent before was executed before, or never is.
+                client.removals[attempt] = None;
+                if matches!(self.barrier, Barrier::Order | Barrier::OrderAndStaleRead) {
+                    // An earlier request has either been executed already or never will be.
                     client.acquires[attempt] = None;
                 }
                 if !is_stale {
-                    client.fence += u8::from(end == End::Undo && self.guard == Guard::Fence);
-                    next.entries.retain(|place| (place.client, place.attempt) != (index, attempt));
+                    client.fence += u8::from(removal == Removal::Cleanup && self.barrier == Barrier::Fence);
+                    next.entries.retain(|entry| (entry.client, entry.attempt) != (index, attempt));
                 }
             });
         }
@@ -236,66 +253,74 @@ impl Queue {
         is_lost: bool,
     ) {
         state.losses -= u8::from(is_lost);
-        let it = &mut state.clients[client];
-        it.acquires[attempt] = None;
-        let is_valid = session == it.alive && (self.guard != Guard::Fence || fence == it.fence);
-        let before = state.entries.last().map(|place| place.number);
+        let client_state = &mut state.clients[client];
+        client_state.acquires[attempt] = None;
+        let is_valid = session == client_state.server_session
+            && (self.barrier != Barrier::Fence || fence == client_state.fence);
+        let predecessor = state.entries.last().map(|entry| entry.number);
         if is_valid {
             state.number += 1;
-            state.entries.push(Place { client, attempt, number: state.number });
+            state.entries.push(QueueEntry { client, attempt, number: state.number });
         }
-        if let Phase::Entering { floor } = it.phase
-            && it.made == attempt + 1
+        if let Phase::Entering { floor } = client_state.phase
+            && client_state.attempts_started == attempt + 1
             && !is_lost
         {
             let number = state.number;
-            it.phase = if is_valid { Phase::Waits { number, before, floor } } else { Phase::Idle };
+            client_state.phase =
+                if is_valid { Phase::Waiting { number, predecessor, floor } } else { Phase::Idle };
         }
     }
 
-    fn look(&self, state: &mut State, client: usize) {
-        let it = &mut state.clients[client];
-        let Phase::Waits { number, before, floor } = it.phase else { return };
-        let (first, is_there) =
-            (state.entries.first(), |wanted| state.entries.iter().any(|place| Some(place.number) == wanted));
-        let holds = match self.look {
-            Look::OwnFirst => first.is_some_and(|first| first.number == number),
-            Look::NothingBefore => first.is_none_or(|first| first.number >= number),
-            Look::PredecessorGone => is_there(Some(number)) && !is_there(before),
+    fn check(&self, state: &mut State, client: usize) {
+        let client_state = &mut state.clients[client];
+        let Phase::Waiting { number, predecessor, floor } = client_state.phase else { return };
+        let first = state.entries.first();
+        let exists = |wanted| state.entries.iter().any(|entry| Some(entry.number) == wanted);
+        let holds = match self.check {
+            GrantCheck::OwnFirst => first.is_some_and(|first| first.number == number),
+            GrantCheck::NothingBefore => first.is_none_or(|first| first.number >= number),
+            GrantCheck::PredecessorGone => exists(Some(number)) && !exists(predecessor),
         };
         if holds {
-            it.phase = Phase::Holds;
-            state.token_went_back |= number <= floor;
+            client_state.phase = Phase::Holding;
+            state.has_token_decreased |= number <= floor;
             state.newest = state.newest.max(number);
             state.have_held[client] = true;
-        } else if !is_there(Some(number)) {
-            // Its session ended: it queues again, at the end.
-            it.phase = Phase::Idle;
+        } else if !exists(Some(number)) {
+            // The session has expired, so the client has to join the queue again at the back.
+            client_state.phase = Phase::Idle;
         }
     }
 }
 
-const THREE: Queue =
-    Queue { look: Look::OwnFirst, guard: Guard::Fence, attempts: [2, 1, 1], expiries: 1, losses: 1 };
+const THREE: Queue = Queue {
+    check: GrantCheck::OwnFirst,
+    barrier: Barrier::Fence,
+    attempts: [2, 1, 1],
+    expiries: 1,
+    losses: 1,
+};
 
 pub(crate) fn entries() -> Vec<Entry> {
-    let guarded = |guard| Queue { guard, attempts: [2, 1, 0], ..THREE };
-    let looking = |look| Queue { look, losses: 0, ..THREE };
-    let (holders, stuck) = (&["no two holders"], &["no key is stuck"]);
+    let with_barrier = |barrier| Queue { barrier, attempts: [2, 1, 0], ..THREE };
+    let with_check = |check| Queue { check, losses: 0, ..THREE };
+    let holders = &["no two holders"];
+    let stuck = &["no key is stuck"];
     vec![
-        entry("W1", "etcd: sessions that end while one waits, lost replies, an undo with a fence")
-            .holds(guarded(Guard::Fence)),
-        entry("W2", "ZooKeeper: the same, an undo that is ordered after its acquire")
-            .holds(guarded(Guard::Order)),
-        entry("W3", "W1 with three clients").holds(THREE).long(),
-        entry("W4", "W2 with three clients").holds(Queue { guard: Guard::Order, ..THREE }).long(),
-        entry("W5", "a waiter holds when nothing is before its number, its own entry or not")
-            .refutes(holders, looking(Look::NothingBefore)),
+        entry("W1", "etcd: waiters' sessions expire, lost responses, a cleanup with a fence")
+            .holds(with_barrier(Barrier::Fence)),
+        entry("W2", "ZooKeeper: the same, a cleanup that is ordered after its acquire")
+            .holds(with_barrier(Barrier::Order)),
+        entry("W3", "W1 with three clients").holds(THREE).slow(),
+        entry("W4", "W2 with three clients").holds(Queue { barrier: Barrier::Order, ..THREE }).slow(),
+        entry("W5", "a waiter holds when no entry has a lower number, even if its own is gone")
+            .violates(holders, with_check(GrantCheck::NothingBefore)),
         entry("W6", "a waiter holds when its predecessor is gone")
-            .refutes(holders, looking(Look::PredecessorGone)),
-        entry("W7", "an undo that nothing keeps its acquire from overtaking")
-            .refutes(stuck, guarded(Guard::Nothing)),
-        entry("W8", "an ordered undo that looks for the entry at a server that lags")
-            .refutes(stuck, guarded(Guard::OrderAndStaleLook)),
+            .violates(holders, with_check(GrantCheck::PredecessorGone)),
+        entry("W7", "an acquire can be executed after its cleanup")
+            .violates(stuck, with_barrier(Barrier::Nothing)),
+        entry("W8", "an ordered cleanup that searches for the entry on a lagging server")
+            .violates(stuck, with_barrier(Barrier::OrderAndStaleRead)),
     ]
 }

@@ -1,7 +1,7 @@
 //! A lock on one record with compare-and-swap, as on Kubernetes and object storage (R1–R7).
 //!
 //! Each of two clients makes one attempt to acquire the key. A write that was sent can be delivered at any later time,
-//! any number of times, or never, and its sender can be told at any time that it was rejected. Reads are atomic, but a
+//! any number of times, or never, and its sender can receive a rejection at any time. Reads are atomic, but a
 //! client can pause for any time before it acts on one. Clocks run at the same rate, and are never compared.
 
 use crate::{
@@ -96,7 +96,7 @@ fn holder(record: Option<Record>) -> Option<usize> {
 impl Model for Register {
     type State = State;
 
-    fn first(&self) -> State {
+    fn initial_state(&self) -> State {
         State { clients: vec![Client::default(); TTLS.len()], ..State::default() }
     }
 
@@ -108,14 +108,14 @@ impl Model for Register {
             }
         }
         for write in state.sent.iter().copied().filter(|write| write.only_if == state.record) {
-            let name: &str = NAMES[write.client];
-            let what: String = match write.kind {
+            let name = NAMES[write.client];
+            let operation = match write.kind {
                 Kind::Acquire => "acquire".to_owned(),
                 Kind::Renewal(number) => format!("renewal {number}"),
                 Kind::Cleanup => "cleanup".to_owned(),
                 Kind::Release => "release".to_owned(),
             };
-            step!(steps, "{name}'s {what} is applied", |next| next.apply(write));
+            step!(steps, "{name}'s {operation} is applied", |next| next.apply(write));
         }
         step!(steps, "time passes", |next| {
             for client in &mut next.clients {
@@ -152,19 +152,20 @@ impl Register {
     }
 
     fn response_steps(&self, write: Write, is_applied: bool, steps: &mut Steps<'_, State>) {
-        let (index, name): (usize, &str) = (write.client, NAMES[write.client]);
+        let index = write.client;
+        let name = NAMES[write.client];
         if is_applied {
             step!(steps, "{name} learns that its write was applied", |next| {
-                let client: &mut Client = &mut next.clients[index];
+                let client = &mut next.clients[index];
                 client.awaited = None;
                 if matches!(write.kind, Kind::Renewal(_)) && client.valid > 0 {
                     client.valid = client.offered;
                 }
-                next.show(index, write.new);
+                next.observe(index, write.new);
             });
         }
         step!(steps, "{name} gets a rejection, or no response", |next| {
-            let client: &mut Client = &mut next.clients[index];
+            let client = &mut next.clients[index];
             client.awaited = None;
             if self.has(Bug::RejectionIsTrusted) && write.kind == Kind::Acquire && is_applied {
                 client.phase = Phase::Done;
@@ -173,15 +174,15 @@ impl Register {
     }
 
     fn client_steps(&self, state: &State, index: usize, steps: &mut Steps<'_, State>) {
-        let (client, name): (Client, &str) = (state.clients[index], NAMES[index]);
+        let client = state.clients[index];
+        let name = NAMES[index];
         if client.phase == Phase::Done {
             return;
         }
-        let shown: String =
-            holder(state.record).map_or("free".to_owned(), |by| format!("held by {}", NAMES[by]));
-        step!(steps, "{name} reads that the key is {shown}", |next| {
-            next.show(index, state.record);
-            let client: &mut Client = &mut next.clients[index];
+        let status = holder(state.record).map_or("free".to_owned(), |by| format!("held by {}", NAMES[by]));
+        step!(steps, "{name} reads that the key is {status}", |next| {
+            next.observe(index, state.record);
+            let client = &mut next.clients[index];
             if self.has(Bug::ReadRenews) && client.valid > 0 && holder(state.record) == Some(index) {
                 client.valid = TTLS[index];
             }
@@ -190,9 +191,9 @@ impl Register {
             }
         });
         let Some((seen, age)) = client.seen else { return };
-        let is_mine: bool = holder(seen) == Some(index);
-        let mut send = |what: &str, kind: Kind| {
-            step!(steps, "{name} sends {what}", |next| self.send(next, index, kind, seen));
+        let is_mine = holder(seen) == Some(index);
+        let mut send = |operation: &str, kind: Kind| {
+            step!(steps, "{name} sends {operation}", |next| self.send(next, index, kind, seen));
         };
         match client.phase {
             Phase::Waiting => {
@@ -206,7 +207,7 @@ impl Register {
                     send("a renewal", Kind::Renewal(client.renewals + 1));
                 }
                 step!(steps, "{name} starts to clean up", |next| {
-                    let client: &mut Client = &mut next.clients[index];
+                    let client = &mut next.clients[index];
                     (client.phase, client.valid, client.offered, client.renewals) =
                         (Phase::CleaningUp, 0, 0, 0);
                 });
@@ -220,8 +221,8 @@ impl Register {
     }
 
     fn send(&self, state: &mut State, index: usize, kind: Kind, only_if: Option<Record>) {
-        let client: &mut Client = &mut state.clients[index];
-        let mut new: Record = Record {
+        let client = &mut state.clients[index];
+        let mut new = Record {
             holder: matches!(kind, Kind::Acquire | Kind::Renewal(_)).then_some(index),
             token: only_if.map_or(0, |record| record.token),
             nonce: (!self.has(Bug::NoNonce)).then_some((index, kind)),
@@ -236,8 +237,8 @@ impl Register {
             Kind::Renewal(number) => (client.renewals, client.offered) = (number, TTLS[index]),
             Kind::Cleanup | Kind::Release => {}
         }
-        let deletes: bool = kind == Kind::Release && self.has(Bug::ReleaseDeletes);
-        let write: Write = Write { client: index, kind, only_if, new: (!deletes).then_some(new) };
+        let deletes = kind == Kind::Release && self.has(Bug::ReleaseDeletes);
+        let write = Write { client: index, kind, only_if, new: (!deletes).then_some(new) };
         client.awaited = Some((write, false));
         if let Err(position) = state.sent.binary_search(&write) {
             state.sent.insert(position, write);
@@ -254,8 +255,8 @@ impl State {
     }
 
     /// Gives a client a response that shows `record`.
-    fn show(&mut self, index: usize, record: Option<Record>) {
-        let client: &mut Client = &mut self.clients[index];
+    fn observe(&mut self, index: usize, record: Option<Record>) {
+        let client = &mut self.clients[index];
         client.seen = client.seen.filter(|(seen, _)| *seen == record).or(Some((record, 0)));
         client.unsettled = client.unsettled.filter(|base| *base == record);
         if let Some(record) = record
@@ -272,16 +273,17 @@ impl State {
 
 pub(crate) fn entries() -> Vec<Entry> {
     let two = |bug: Option<Bug>| Register { bug };
-    let (overlap, leftover): (&[&str], &[&str]) = (&["no two holders"], &["a cleanup is final"]);
+    let overlap = &["no two holders"];
+    let leftover = &["a cleanup is final"];
     vec![
         entry("R1", "two clients with different TTLs, which renew twice").holds(two(None)),
-        entry("R2", "a cleanup only reads").refutes(leftover, two(Some(Bug::CleanupOnlyReads))),
+        entry("R2", "a cleanup only reads").violates(leftover, two(Some(Bug::CleanupOnlyReads))),
         entry("R3", "a release deletes the record")
-            .refutes(&["a cleanup is final", "tokens increase"], two(Some(Bug::ReleaseDeletes))),
+            .violates(&["a cleanup is final", "tokens increase"], two(Some(Bug::ReleaseDeletes))),
         entry("R4", "a rejected acquire counts as having had no effect")
-            .refutes(leftover, two(Some(Bug::RejectionIsTrusted))),
-        entry("R5", "a read counts as a renewal").refutes(overlap, two(Some(Bug::ReadRenews))),
-        entry("R6", "writes have no nonce").refutes(overlap, two(Some(Bug::NoNonce))),
-        entry("R7", "a waiter uses its own TTL").refutes(overlap, two(Some(Bug::OwnTtl))),
+            .violates(leftover, two(Some(Bug::RejectionIsTrusted))),
+        entry("R5", "a read counts as a renewal").violates(overlap, two(Some(Bug::ReadRenews))),
+        entry("R6", "writes have no nonce").violates(overlap, two(Some(Bug::NoNonce))),
+        entry("R7", "a waiter uses its own TTL").violates(overlap, two(Some(Bug::OwnTtl))),
     ]
 }

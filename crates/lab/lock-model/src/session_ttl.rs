@@ -1,53 +1,53 @@
-//! Sessions and leases that servers come to keep for less than they told (T).
+//! Models servers that expire a session or lease sooner than the TTL that they granted (T).
 //!
-//! `A` holds by virtue of a session, and `B` has the key as soon as the servers end that session.
+//! `A` holds the lock through a session, and `B` acquires it as soon as the servers expire that session.
 
 use crate::{
     catalogue::{Entry, entry},
     model::{Model, Rules, Steps, step},
 };
 
-/// What the servers know of the session of `A`, and for how long `A` believes.
+/// The session of `A` on the servers, and how much longer `A` considers the lock held.
 #[derive(Clone, Copy, Hash, PartialEq)]
 struct Session {
-    /// For how long it is kept without a word of its client, and for how long still.
-    term: u8,
-    left: u8,
-    belief: u8,
+    /// How long the session lasts without a request from its client.
+    ttl: u8,
+    remaining: u8,
+    validity: u8,
 }
 
 impl Session {
     fn has_two_holders(self) -> bool {
-        self.belief > 0 && self.left == 0
+        self.validity > 0 && self.remaining == 0
     }
 
     fn tick(&mut self) {
-        self.left = self.left.saturating_sub(1);
-        self.belief = self.belief.saturating_sub(1);
+        self.remaining = self.remaining.saturating_sub(1);
+        self.validity = self.validity.saturating_sub(1);
     }
 
-    fn tell_tick(self) -> String {
-        let ends = if self.left == 1 { ": the servers end A's session, and B has the key" } else { "" };
-        format!("time passes{ends}")
+    fn describe_tick(self) -> String {
+        let expiry = if self.remaining == 1 { ": A's session expires, and B acquires the key" } else { "" };
+        format!("time passes{expiry}")
     }
 
-    /// It begins anew, if it has not ended.
-    fn keep(&mut self, term: u8) {
-        if self.left > 0 {
-            (self.term, self.left) = (term, term);
+    /// Restarts the session's timer with a new TTL, unless it has expired.
+    fn renew(&mut self, ttl: u8) {
+        if self.remaining > 0 {
+            (self.ttl, self.remaining) = (ttl, ttl);
         }
     }
 }
 
-/// Each member of etcd keeps a lease for no less than its own least, and what counts is the present leader's.
+/// Each etcd member has its own minimum TTL, and the current leader's minimum applies.
 struct Etcd {
-    /// Whether a client believes for no longer than it asked for, whatever it is told.
-    believes_what_it_asked: bool,
+    /// Whether the client caps the granted TTL at the requested one.
+    caps_ttl: bool,
 }
 
-const ASKED: u8 = 2;
-/// For how long the first leader keeps a lease for which less was asked.
-const LEAST: u8 = 3;
+const REQUESTED_TTL: u8 = 2;
+/// The first leader's minimum TTL.
+const MIN_TTL: u8 = 3;
 
 #[derive(Clone, Copy, Hash, PartialEq)]
 struct Lease {
@@ -58,78 +58,82 @@ struct Lease {
 impl Model for Etcd {
     type State = Lease;
 
-    fn first(&self) -> Lease {
+    fn initial_state(&self) -> Lease {
         Lease {
             leader_is_first: true,
-            session: Session { term: LEAST, left: LEAST, belief: self.belief(LEAST) },
+            session: Session { ttl: MIN_TTL, remaining: MIN_TTL, validity: self.validity(MIN_TTL) },
         }
     }
 
     fn steps(&self, state: &Lease, steps: &mut Steps<'_, Lease>) {
-        steps.add(|_| state.session.tell_tick(), |next| next.session.tick());
-        if state.session.belief > 0 && state.session.left > 0 {
-            let told = if state.leader_is_first { LEAST } else { ASKED };
-            let belief = self.belief(told);
-            step!(steps, "A's keep-alive is answered: kept for {told}; A holds for {belief}", |next| {
-                next.session = Session { term: told, left: told, belief };
+        steps.add(|_| state.session.describe_tick(), |next| next.session.tick());
+        if state.session.validity > 0 && state.session.remaining > 0 {
+            let granted = if state.leader_is_first { MIN_TTL } else { REQUESTED_TTL };
+            let validity = self.validity(granted);
+            step!(steps, "A's keep-alive succeeds with TTL {granted}; A holds for {validity}", |next| {
+                next.session = Session { ttl: granted, remaining: granted, validity };
             });
         }
         if state.leader_is_first {
-            step!(steps, "another leader is elected, and keeps A's lease for {ASKED}", |next| {
-                next.leader_is_first = false;
-                next.session.keep(ASKED);
-            });
+            step!(
+                steps,
+                "another leader is elected, and renews A's lease with TTL {REQUESTED_TTL}",
+                |next| {
+                    next.leader_is_first = false;
+                    next.session.renew(REQUESTED_TTL);
+                }
+            );
         }
     }
 
     fn rules(&self, rules: &mut Rules<Self>) {
         rules.always("no two holders", |_, state| !state.session.has_two_holders());
-        rules.sometimes("the new leader is asked", |_, state| {
-            !state.leader_is_first && state.session.belief == ASKED
+        rules.sometimes("the new leader receives a keep-alive", |_, state| {
+            !state.leader_is_first && state.session.validity == REQUESTED_TTL
         });
-        rules.sometimes("a lease ends", |_, state| state.session.left == 0);
+        rules.sometimes("a lease expires", |_, state| state.session.remaining == 0);
     }
 }
 
 impl Etcd {
-    fn belief(&self, told: u8) -> u8 {
-        if self.believes_what_it_asked { told.min(ASKED) } else { told }
+    fn validity(&self, granted: u8) -> u8 {
+        if self.caps_ttl { granted.min(REQUESTED_TTL) } else { granted }
     }
 }
 
-/// On ZooKeeper each move of a session to another connection sets its timeout anew, within the bounds of the process
-/// that executes it. The process at the address may end at any time, and another come that keeps sessions for less.
+/// On ZooKeeper, moving a session to another connection sets its timeout again, within the limits of the server
+/// process. That process can exit at any time, and be replaced by one with a lower limit.
 #[derive(Clone, Copy)]
 struct ZooKeeper {
-    way: Way,
-    /// Whether the end of a process breaks its connections before another serves at its address.
-    tells_ends: bool,
+    strategy: Strategy,
+    /// Whether the connections of an exited process break before its replacement starts to serve.
+    exit_breaks_connections: bool,
 }
 
-/// For how long the first process keeps a session; two thirds of that are believed after each vote.
+/// The first process's session timeout. The client relies on two thirds of it after each quorum check.
 const LONG: u8 = 3;
-const BELIEF: u8 = 2;
-/// For how long the next one does.
+const VALIDITY: u8 = 2;
+/// The session timeout of its replacement.
 const SHORT: u8 = 1;
 
 /// How a client moves its session when its connection broke.
 #[derive(Clone, Copy, PartialEq)]
-enum Way {
-    /// At once.
-    Blindly,
-    /// It first opens another session, which tells for how long the process keeps sessions. If the answer to the move
-    /// is lost, it asks over that other session whether the process is still there, and gives up if it is not.
+enum Strategy {
+    /// It moves the session without any check.
+    Immediate,
+    /// It first opens a probe session to learn the process's timeout. If the response to the move is lost, it uses the
+    /// probe to check that the process is still running, and gives up otherwise.
     Probing,
-    /// It also gives up as soon as the connection of that other session breaks.
+    /// It also gives up as soon as the probe's connection breaks.
     ProbingAndWatching,
 }
 
 #[derive(Clone, Copy, Hash, PartialEq)]
-struct Moving {
+struct ZkState {
     process: Process,
     session: Session,
     phase: Phase,
-    /// A move that may still be executed.
+    /// Whether a request to move the session is in flight.
     is_moving: bool,
     was_moved: bool,
 }
@@ -144,77 +148,81 @@ enum Process {
 #[derive(Clone, Copy, Hash, PartialEq)]
 enum Phase {
     Connected,
-    Cut,
+    Disconnected,
     Probed,
-    Moves,
-    Over,
+    Moving,
+    Lost,
 }
 
 impl Model for ZooKeeper {
-    type State = Moving;
+    type State = ZkState;
 
-    fn first(&self) -> Moving {
-        Moving {
+    fn initial_state(&self) -> ZkState {
+        ZkState {
             process: Process::First,
-            session: Session { term: LONG, left: LONG, belief: BELIEF },
+            session: Session { ttl: LONG, remaining: LONG, validity: VALIDITY },
             phase: Phase::Connected,
             is_moving: false,
             was_moved: false,
         }
     }
 
-    fn steps(&self, state: &Moving, steps: &mut Steps<'_, Moving>) {
-        let Moving { process, session, phase, .. } = *state;
-        steps.add(|_| session.tell_tick(), |next| next.session.tick());
+    fn steps(&self, state: &ZkState, steps: &mut Steps<'_, ZkState>) {
+        let ZkState { process, session, phase, .. } = *state;
+        steps.add(|_| session.describe_tick(), |next| next.session.tick());
         match phase {
-            // Whoever believes no longer asks for nothing.
-            _ if session.belief == 0 => {}
+            // A client that has lost its lock sends no more requests.
+            _ if session.validity == 0 => {}
             Phase::Connected => {
                 step!(steps, "A's connection breaks", |next| {
-                    next.phase = Phase::Cut;
+                    next.phase = Phase::Disconnected;
                 });
-                if process == Process::First && session.left > 0 {
-                    step!(steps, "A's session has a vote: A holds for {BELIEF}", |next| {
-                        next.session = Session { left: session.term, belief: BELIEF, ..session };
+                if process == Process::First && session.remaining > 0 {
+                    step!(steps, "A's session passes a quorum check: A holds for {VALIDITY}", |next| {
+                        next.session = Session { remaining: session.ttl, validity: VALIDITY, ..session };
                     });
                 }
             }
-            Phase::Cut if self.way != Way::Blindly => {
+            Phase::Disconnected if self.strategy != Strategy::Immediate => {
                 if process == Process::First {
-                    step!(steps, "A opens another session, which is kept for {LONG}", |next| {
+                    step!(steps, "A opens a probe session with timeout {LONG}", |next| {
                         next.phase = Phase::Probed;
                     });
                 }
             }
-            Phase::Cut | Phase::Probed => {
-                step!(steps, "A asks for its session to be moved to a new connection", |next| {
-                    (next.phase, next.is_moving) = (Phase::Moves, true);
+            Phase::Disconnected | Phase::Probed => {
+                step!(steps, "A sends a request to move its session to a new connection", |next| {
+                    (next.phase, next.is_moving) = (Phase::Moving, true);
                 })
             }
-            Phase::Moves => {
-                let loses = self.way != Way::Blindly && process != Process::First;
-                let then = if loses { ", and gives its session up" } else { "" };
-                step!(steps, "A waits no longer{then}", |next| {
-                    if loses { next.lose() } else { (next.phase, next.is_moving) = (Phase::Cut, false) }
+            Phase::Moving => {
+                let loses = self.strategy != Strategy::Immediate && process != Process::First;
+                let suffix = if loses { ", and gives its session up" } else { "" };
+                step!(steps, "A stops waiting{suffix}", |next| {
+                    if loses {
+                        next.lose()
+                    } else {
+                        (next.phase, next.is_moving) = (Phase::Disconnected, false)
+                    }
                 });
             }
-            Phase::Over => {}
+            Phase::Lost => {}
         }
-        if state.is_moving && session.left > 0 && process != Process::None {
-            let term = if process == Process::First { LONG } else { SHORT };
-            for is_answered in [true, false] {
-                let tell = |next: &Moving| {
-                    let answer = match next.phase {
-                        _ if !is_answered => ", and the answer is lost",
-                        Phase::Over => ", and A gives it up",
+        if state.is_moving && session.remaining > 0 && process != Process::None {
+            let ttl = if process == Process::First { LONG } else { SHORT };
+            for has_response in [true, false] {
+                let describe = |next: &ZkState| {
+                    let response = match next.phase {
+                        _ if !has_response => ", and the response is lost",
+                        Phase::Lost => ", and A gives it up",
                         _ => "",
                     };
-                    format!("the move is executed: A's session is kept for {term}{answer}")
+                    format!("the move is executed: A's session has timeout {ttl}{response}")
                 };
-                steps.add(tell, |next| {
+                steps.add(describe, |next| {
                     next.is_moving = false;
-                    next.session.keep(term);
-                    if is_answered && phase == Phase::Moves {
+                    next.session.renew(ttl);
+                    if has_response && phase == Phase::Moving {
                         match process {
                             Process::First => (next.phase, next.was_moved) = (Phase::Connected, true),
                             _ => next.lose(),
@@ -227,23 +235,25 @@ impl Model for ZooKeeper {
             Process::First => steps.add(
                 |next| {
                     match next.phase {
-                        Phase::Over if phase != Phase::Over => "the process ends, and A gives its session up",
-                        _ => "the process ends",
+                        Phase::Lost if phase != Phase::Lost => {
+                            "the process exits, and A gives its session up"
+                        }
+                        _ => "the process exits",
                     }
                     .to_owned()
                 },
                 |next| {
                     next.process = Process::None;
                     match phase {
-                        _ if !self.tells_ends => {}
-                        Phase::Connected | Phase::Probed => next.phase = Phase::Cut,
-                        Phase::Moves if self.way == Way::ProbingAndWatching => next.lose(),
+                        _ if !self.exit_breaks_connections => {}
+                        Phase::Connected | Phase::Probed => next.phase = Phase::Disconnected,
+                        Phase::Moving if self.strategy == Strategy::ProbingAndWatching => next.lose(),
                         _ => {}
                     }
                 },
             ),
             Process::None => {
-                step!(steps, "another comes in its place, which keeps sessions for {SHORT}", |next| {
+                step!(steps, "a new process replaces it, with session timeout {SHORT}", |next| {
                     next.process = Process::Next;
                 })
             }
@@ -254,35 +264,34 @@ impl Model for ZooKeeper {
     fn rules(&self, rules: &mut Rules<Self>) {
         rules.always("no two holders", |_, state| !state.session.has_two_holders());
         rules.sometimes("a session is moved", |_, state| state.was_moved);
-        rules.sometimes("a session ends", |_, state| state.session.left == 0);
+        rules.sometimes("a session expires", |_, state| state.session.remaining == 0);
     }
 }
 
-impl Moving {
+impl ZkState {
     fn lose(&mut self) {
-        (self.phase, self.session.belief, self.is_moving) = (Phase::Over, 0, false);
+        (self.phase, self.session.validity, self.is_moving) = (Phase::Lost, 0, false);
     }
 }
 
 pub(crate) fn entries() -> Vec<Entry> {
-    let etcd = |believes_what_it_asked| Etcd { believes_what_it_asked };
-    let zookeeper = |way| ZooKeeper { way, tells_ends: true };
-    let in_silence = ZooKeeper { way: Way::ProbingAndWatching, tells_ends: false };
+    let etcd = |caps_ttl| Etcd { caps_ttl };
+    let zookeeper = |strategy| ZooKeeper { strategy, exit_breaks_connections: true };
+    let undetected_exit =
+        ZooKeeper { strategy: Strategy::ProbingAndWatching, exit_breaks_connections: false };
     let holders = &["no two holders"];
-    let asked_before = "the client asks before the move for how long the process keeps sessions, and again if there \
-                        is no answer";
+    let probing_title = "the client probes the session timeout before the move, and again if there \
+                        is no response";
     vec![
-        entry(
-            "T1",
-            "etcd: a client holds for as long as a leader says, and the next leader keeps leases for less",
-        )
-        .refutes(holders, etcd(false)),
-        entry("T2", "the same, and it holds for no longer than it asked for").holds(etcd(true)),
-        entry("T3", "ZooKeeper: a session is moved, and the answer says for how long it is kept")
-            .refutes(holders, zookeeper(Way::Blindly)),
-        entry("T4", asked_before).refutes(holders, zookeeper(Way::Probing)),
-        entry("T5", "the same, and the session is given up as soon as that process ends")
-            .holds(zookeeper(Way::ProbingAndWatching)),
-        entry("T6", "the same, where a process may end in silence").refutes(holders, in_silence),
+        entry("T1", "etcd: a client relies on the granted TTL, and the next leader has a lower minimum")
+            .violates(holders, etcd(false)),
+        entry("T2", "the same, but the client caps the TTL at the requested one").holds(etcd(true)),
+        entry("T3", "ZooKeeper: a session is moved, and the response has its new timeout")
+            .violates(holders, zookeeper(Strategy::Immediate)),
+        entry("T4", probing_title).violates(holders, zookeeper(Strategy::Probing)),
+        entry("T5", "the same, and the session is given up as soon as that process exits")
+            .holds(zookeeper(Strategy::ProbingAndWatching)),
+        entry("T6", "the same, where a process can exit without breaking its connections")
+            .violates(holders, undetected_exit),
     ]
 }

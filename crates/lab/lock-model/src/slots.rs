@@ -1,8 +1,8 @@
-//! A slot that moves between two clusters while a key of it is held and awaited (S).
+//! Models the migration of a slot between two clusters while one of its keys has a holder and a waiter (S).
 //!
-//! There is no clock: a lease may end at any time at which nobody believes in it. A client believes by virtue of its
-//! place on one cluster, or, while it does not know whether its adoption was executed, of both. What movers and clients
-//! read may be as old as you like when they act on it: each read and each change is a step of its own.
+//! There is no clock: a lease can expire whenever no holder relies on it. A holder relies on its entry on one cluster,
+//! or on both clusters while it doesn't know whether its adoption was executed. Each read and each write is a separate
+//! step, so movers and clients can act on arbitrarily stale data.
 
 mod clients;
 mod entries;
@@ -18,72 +18,72 @@ use crate::model::{Model, NAMES, Rules, Steps, fault};
 
 /// A rule of the protocol. Without it, the protocol fails.
 #[derive(Clone, Copy, PartialEq)]
-enum Part {
-    /// The servers compare the epoch that a request names with that of the marker; that it is open is not enough.
+enum Safeguard {
+    /// The servers compare the request's epoch with the marker's. It isn't enough that the slot is open.
     Epochs,
-    /// Who becomes first in a queue holds only if the same look shows the slot open.
-    MarkerInLook,
+    /// A waiter that becomes first only holds the lock if the same read shows that the slot is open.
+    MarkerInSameRead,
     /// A copy can be adopted only once the slot is open on the new cluster.
     AdoptionWhenOpen,
-    /// While its adoption is unknown, a client believes no longer than both leases last.
+    /// While the outcome of its adoption is unknown, a client only considers the lock held as long as both leases last.
     BothLeases,
-    /// A copy is freed only while the old cluster is sealed for the move.
+    /// A copy is freed only while the old cluster is sealed for the migration.
     DrainWhenSealed,
-    /// Who drains reads the marker of the old cluster after its holds.
+    /// A drain reads the old cluster's locks before its marker.
     DrainReadsMarkerLast,
     /// A copy is freed only if it was not adopted.
     DrainSparesAdopted,
-    /// Holds are copied only while the new cluster prepares.
+    /// Locks are copied only while the new cluster is in the state `preparing`.
     CopyWhilePreparing,
-    /// Holds are listed after the old cluster was sealed.
-    CensusAfterSeal,
-    /// Who listed the holds reads the marker of the old cluster again before it goes on.
-    ConfirmedCensus,
-    /// A move whose slot was opened in a later epoch without it is ended by whoever finds it.
+    /// The held locks are listed after the old cluster was sealed.
+    ListAfterSeal,
+    /// After listing the locks, the mover reads the old cluster's marker again before it continues.
+    ConfirmList,
+    /// A mover finishes any migration that was overtaken by a reopening of its slot in a later epoch.
     OvertakenCancelled,
-    /// To give up a move, it is cancelled on the new cluster before the old one is opened again.
+    /// To abort a migration, it is cancelled on the new cluster before the old one is reopened.
     CancelFirst,
-    /// What a cancelled move has left is cleared before the next.
+    /// The copies from a cancelled migration are deleted before the next one.
     CopiesCleared,
-    /// Only who planned a move prepares it, and only once.
+    /// Only the mover that planned a migration prepares it, and only once.
     PreparedOnce,
-    /// The old cluster is cleaned only when no copy waits for its drain.
+    /// The old cluster is cleaned up only after all copies have been drained.
     CleanAfterDrain,
-    /// Who opens a slot again after a loss of data first cancels what is being prepared elsewhere.
+    /// Before a slot is reopened after data loss, any `preparing` marker on another cluster is cancelled.
     ReopenLast,
     /// A slot that is opened again on a cluster gets an epoch that it never had.
     NewEpoch,
 }
 
-/// How a client that stands in a queue learns that it is the first of a slot that is open.
+/// How a waiter learns that it is first in the queue and that the slot is open.
 #[derive(Clone, Copy, PartialEq)]
-enum Looks {
-    /// By one look at both; and its request is refused where the slot is not open.
-    AtBoth,
-    /// By two looks. Its request was sent after it had seen the slot open, and is executed whatever the marker says;
-    /// copies go before all who stand in the queue.
+enum ReadOrder {
+    /// It reads the queue and the marker in one step. Its acquire is rejected if the slot isn't open.
+    Atomic,
+    /// It reads the queue and then the marker. It sends its acquire after seeing the slot open, and the server executes
+    /// it regardless of the marker. Copies are inserted ahead of all waiters.
     QueueThenMarker,
-    /// The same, the other way round.
+    /// Like `QueueThenMarker`, with the reads in the opposite order.
     MarkerThenQueue,
 }
 
 #[derive(Clone, Copy)]
 struct Slots {
-    leaves_out: Option<Part>,
-    looks: Looks,
-    /// How many moves are planned, at most.
+    omitted: Option<Safeguard>,
+    read_order: ReadOrder,
+    /// The maximum number of migrations.
     moves: usize,
     /// How many movers there are.
     movers: usize,
     faults: Faults,
 }
 
-/// How often each may happen, still.
+/// How many more times each fault can happen.
 #[derive(Clone, Copy, Default, Hash, PartialEq)]
 struct Faults {
-    /// A move is given up.
+    /// A migration is aborted.
     aborts: u8,
-    /// A reply is lost.
+    /// A response is lost.
     losses: u8,
     /// A cluster restarts without its data.
     wipes: u8,
@@ -117,22 +117,22 @@ enum Marker {
 }
 
 #[derive(Clone, Copy, Hash, PartialEq)]
-struct Place {
+struct QueueEntry {
     owner: usize,
     token: u8,
-    /// The move that made this copy, until it is adopted.
+    /// The migration that created this copy. It is cleared when the copy is adopted.
     copy_of: Option<usize>,
 }
 
 #[derive(Clone, Default, Hash, PartialEq)]
 struct Cluster {
     marker: Marker,
-    /// The first may hold.
-    queue: Vec<Place>,
+    /// Only the first entry can hold the lock.
+    queue: Vec<QueueEntry>,
     counter: u8,
 }
 
-/// A move that was planned.
+/// A planned migration.
 #[derive(Clone, Copy, Hash, PartialEq)]
 struct Plan {
     from: usize,
@@ -142,19 +142,19 @@ struct Plan {
 #[derive(Clone, Default, Hash, PartialEq)]
 struct State {
     clusters: [Cluster; 2],
-    /// The ids of moves are their places here, from 1 on.
+    /// The ID of a migration is its position in this list, starting at 1.
     plans: Vec<Plan>,
     movers: [Option<Mover>; 2],
     drain: Option<Drain>,
     clients: [Client; 2],
     /// An adoption whose client has given up: the owner, the cluster, the epoch.
-    late_adoption: Option<(usize, usize, u8)>,
-    /// What a cluster was like when its disk was copied.
+    delayed_adoption: Option<(usize, usize, u8)>,
+    /// A cluster's state at the time of its backup.
     snapshot: Option<(usize, Cluster)>,
     faults: Faults,
     /// The largest token of a hold so far.
     newest: u8,
-    token_went_back: bool,
+    has_token_decreased: bool,
     freed_adopted: bool,
     was_moved: bool,
 }
@@ -176,32 +176,32 @@ impl Marker {
     }
 
     fn is_sealed_for(self, id: usize) -> bool {
-        matches!(self, Self::Sealed { id: of, .. } if of == id)
+        matches!(self, Self::Sealed { id: sealed_for, .. } if sealed_for == id)
     }
 
-    fn tell(self) -> String {
+    fn describe(self) -> String {
         match self {
             Self::Absent => "no marker".to_owned(),
             Self::Open { epoch } => format!("open {epoch}"),
-            Self::Sealed { epoch, next, id } => format!("sealed {epoch} for move {id} to epoch {next}"),
-            Self::Preparing { epoch, id } => format!("preparing {epoch} for move {id}"),
-            Self::Cancelled { epoch, id } => format!("cancelled {epoch} of move {id}"),
+            Self::Sealed { epoch, next, id } => format!("sealed {epoch} for migration {id} to epoch {next}"),
+            Self::Preparing { epoch, id } => format!("preparing {epoch} for migration {id}"),
+            Self::Cancelled { epoch, id } => format!("cancelled {epoch} of migration {id}"),
             Self::Moved { epoch } => format!("moved {epoch}"),
         }
     }
 }
 
-impl Place {
-    fn tell_token(self) -> String {
+impl QueueEntry {
+    fn display_token(self) -> String {
         format!("{}.{}", self.token / 8, self.token % 8)
     }
 }
 
 impl Cluster {
-    const ROOM: usize = 3;
+    const CAPACITY: usize = 3;
 
-    fn find(&self, owner: usize) -> Option<&Place> {
-        self.queue.iter().find(|place| place.owner == owner)
+    fn find(&self, owner: usize) -> Option<&QueueEntry> {
+        self.queue.iter().find(|entry| entry.owner == owner)
     }
 
     fn is_first(&self, owner: usize) -> bool {
@@ -209,15 +209,15 @@ impl Cluster {
     }
 
     fn remove(&mut self, owner: usize) {
-        self.queue.retain(|place| place.owner != owner);
+        self.queue.retain(|entry| entry.owner != owner);
     }
 
     fn has_copies(&self) -> bool {
-        self.queue.iter().any(|place| place.copy_of.is_some())
+        self.queue.iter().any(|entry| entry.copy_of.is_some())
     }
 }
 
-fn whose(owner: usize) -> String {
+fn owner_name(owner: usize) -> String {
     format!("client {}'s attempt {}", owner / 8 + 1, owner % 8)
 }
 
@@ -226,15 +226,15 @@ impl State {
         self.clusters[at].marker
     }
 
-    fn is_believed(&self, at: usize, owner: usize, model: &Slots) -> bool {
+    fn is_relied_on(&self, at: usize, owner: usize, model: &Slots) -> bool {
         self.clients.iter().any(|client| client.relies_on(at, owner, model))
     }
 
-    fn is_at_rest(&self) -> bool {
+    fn is_stable(&self) -> bool {
         let open = self.clusters.iter().filter(|cluster| cluster.marker.is_open()).count();
         let is_moving = |cluster: &Cluster| match cluster.marker {
             Marker::Sealed { .. } | Marker::Preparing { .. } => true,
-            // What a cancelled move has left is cleared when it matters.
+            // The copies from a cancelled migration are deleted later, when they matter.
             _ => cluster.marker.is_open() && cluster.has_copies(),
         };
         open == 1 && !self.clusters.iter().any(is_moving)
@@ -242,33 +242,44 @@ impl State {
 }
 
 impl Slots {
-    fn heeds(&self, part: Part) -> bool {
-        self.leaves_out != Some(part)
+    fn follows(&self, safeguard: Safeguard) -> bool {
+        self.omitted != Some(safeguard)
     }
 
-    /// What happens at a cluster without clients and movers.
+    /// Adds the steps of a cluster that involve neither a client nor a mover.
     fn cluster(&self, state: &State, at: usize, steps: &mut Steps<'_, State>) {
-        let (cluster, other, name) = (&state.clusters[at], &state.clusters[1 - at], NAMES[at]);
+        let cluster = &state.clusters[at];
+        let other = &state.clusters[1 - at];
+        let name = NAMES[at];
         let was_wiped = self.faults.wipes > state.faults.wipes;
-        for place in &cluster.queue {
-            let owner = place.owner;
+        for entry in &cluster.queue {
+            let owner = entry.owner;
             let remove = |next: &mut State| next.clusters[at].remove(owner);
-            if place.copy_of.is_none() {
-                // Its lease ends, or its owner deletes it.
+            if entry.copy_of.is_none() {
+                // Its lease expires, or its owner deletes it.
                 let is_awaited = state.clients.iter().any(|client| client.waits(at, owner));
-                if !is_awaited && !state.is_believed(at, owner, self) {
-                    let token = || place.tell_token();
+                if !is_awaited && !state.is_relied_on(at, owner, self) {
+                    let token = || entry.display_token();
                     steps.add(
-                        |_| format!("the entry of {} (token {}) on {name} ends", whose(owner), token()),
+                        |_| {
+                            format!(
+                                "the entry of {} (token {}) on {name} is removed",
+                                owner_name(owner),
+                                token()
+                            )
+                        },
                         remove,
                     );
                 }
-            } else if other.marker == Marker::Absent && was_wiped && !state.is_believed(1 - at, owner, self) {
+            } else if other.marker == Marker::Absent && was_wiped && !state.is_relied_on(1 - at, owner, self)
+            {
                 // The longest TTL has passed since the data of its original was lost.
                 steps.add(
                     |_| {
-                        let whose = whose(owner);
-                        format!("when its lease is over, an operator frees the copy of {whose} on {name}")
+                        let owner_name = owner_name(owner);
+                        format!(
+                            "after its lease expires, an operator frees the copy of {owner_name} on {name}"
+                        )
                     },
                     remove,
                 );
@@ -280,30 +291,32 @@ impl Slots {
             });
         }
         if state.faults.restores > 0 && state.snapshot.is_none() {
-            fault!(steps, "the disk of {name} is copied", |next| {
+            fault!(steps, "{name} is backed up", |next| {
                 next.snapshot = Some((at, cluster.clone()));
             });
         }
-        // The operator waits for the longest TTL: nobody believes any more, and nothing is left anywhere else.
-        let is_over = !state.clients.iter().any(Client::believes);
-        if cluster.marker != Marker::Absent || !was_wiped || !is_over || other.marker.is_open() {
+        // The operator waits for the longest TTL. After that, no client considers the lock held, and nothing is left on
+        // any other cluster.
+        let has_no_holder = !state.clients.iter().any(Client::is_holder);
+        if cluster.marker != Marker::Absent || !was_wiped || !has_no_holder || other.marker.is_open() {
             return;
         }
-        if let (Marker::Preparing { epoch, id }, true) = (other.marker, self.heeds(Part::ReopenLast)) {
-            let (marker, place) = (Marker::Cancelled { epoch, id }, NAMES[1 - at]);
+        if let (Marker::Preparing { epoch, id }, true) = (other.marker, self.follows(Safeguard::ReopenLast)) {
+            let marker = Marker::Cancelled { epoch, id };
+            let other_name = NAMES[1 - at];
             return steps.add(
                 |_| {
-                    let says = marker.tell();
-                    format!("when every lease is over, an operator cancels the move: {place} says: {says}")
+                    let status = marker.describe();
+                    format!("after all leases expire, an operator cancels the migration: {other_name} is now {status}")
                 },
                 |next| next.clusters[1 - at].marker = marker,
             );
         }
         let planned = state.plans.iter().map(|plan| plan.next).max().unwrap_or_default();
         let last = planned.max(cluster.marker.epoch()).max(other.marker.epoch());
-        let marker = Marker::Open { epoch: last + u8::from(self.heeds(Part::NewEpoch)) };
+        let marker = Marker::Open { epoch: last + u8::from(self.follows(Safeguard::NewEpoch)) };
         steps.add(
-            |_| format!("when every lease is over, an operator reopens {name}: {}", marker.tell()),
+            |_| format!("after all leases expire, an operator reopens {name}: {}", marker.describe()),
             |next| next.clusters[at].marker = marker,
         );
     }
@@ -312,7 +325,7 @@ impl Slots {
 impl Model for Slots {
     type State = State;
 
-    fn first(&self) -> State {
+    fn initial_state(&self) -> State {
         let open = Cluster { marker: Marker::Open { epoch: 0 }, ..Cluster::default() };
         let clusters = [open, Cluster::default()];
         State { clusters, clients: [0, 1].map(Client::new), faults: self.faults, ..State::default() }
@@ -323,16 +336,17 @@ impl Model for Slots {
         (0..self.movers).for_each(|index| self.mover(state, index, steps));
         self.drain(state, steps);
         (0..2).for_each(|at| self.cluster(state, at, steps));
-        if let Some((owner, at, epoch)) = state.late_adoption {
+        if let Some((owner, at, epoch)) = state.delayed_adoption {
             steps.add(
                 |next| {
                     let is_adopted = state.clusters != next.clusters;
                     let effect = if is_adopted { "it gets a lease" } else { "it does nothing" };
-                    let (whose, at) = (whose(owner), NAMES[at]);
-                    format!("the adoption that {whose} no longer waits for reaches {at}: {effect}")
+                    let owner_name = owner_name(owner);
+                    let at = NAMES[at];
+                    format!("the adoption that {owner_name} no longer waits for reaches {at}: {effect}")
                 },
                 |next| {
-                    next.late_adoption = None;
+                    next.delayed_adoption = None;
                     self.adopt(next, owner, at, epoch);
                 },
             );
@@ -340,7 +354,7 @@ impl Model for Slots {
         if let Some((at, old)) = state.snapshot.as_ref().filter(|_| state.faults.restores > 0) {
             steps.add_fault(
                 true,
-                |_| format!("{} restarts with the copy of its disk: {}", NAMES[*at], old.marker.tell()),
+                |_| format!("{} is restored from its backup: {}", NAMES[*at], old.marker.describe()),
                 |next| {
                     next.faults.restores -= 1;
                     (next.snapshot, next.clusters[*at]) = (None, old.clone());
@@ -350,24 +364,22 @@ impl Model for Slots {
     }
 
     fn rules(&self, rules: &mut Rules<Self>) {
-        rules.always("no two holders", |_, state| !state.clients.iter().all(Client::believes));
-        rules.always("tokens increase", |_, state| !state.token_went_back);
+        rules.always("no two holders", |_, state| !state.clients.iter().all(Client::is_holder));
+        rules.always("tokens increase", |_, state| !state.has_token_decreased);
         rules.always("no adopted hold is freed", |_, state| !state.freed_adopted);
-        rules.sometimes("a hold is adopted", |_, state| {
-            state.clients.iter().any(Client::holds_away_from_its_origin)
-        });
-        rules.sometimes("a move is done", |_, state| state.was_moved && state.is_at_rest());
-        rules.sometimes("the last move is done", |model, state| {
+        rules.sometimes("a hold is adopted", |_, state| state.clients.iter().any(Client::has_adopted));
+        rules.sometimes("a migration completes", |_, state| state.was_moved && state.is_stable());
+        rules.sometimes("the last migration completes", |model, state| {
             let last = state.plans.get(model.moves - 1).map(|plan| Marker::Open { epoch: plan.next });
-            state.is_at_rest() && state.clusters.iter().any(|cluster| Some(cluster.marker) == last)
+            state.is_stable() && state.clusters.iter().any(|cluster| Some(cluster.marker) == last)
         });
-        rules.sometimes("a move is given up", |model, state| {
+        rules.sometimes("a migration is aborted", |model, state| {
             let is_cancelled = |cluster: &Cluster| matches!(cluster.marker, Marker::Cancelled { .. });
-            model.faults.aborts == 0 || state.is_at_rest() && state.clusters.iter().any(is_cancelled)
+            model.faults.aborts == 0 || state.is_stable() && state.clusters.iter().any(is_cancelled)
         });
         rules.reachable("no key is stuck", |_, state| {
             let is_free = |cluster: &Cluster| !cluster.marker.is_open() || cluster.queue.is_empty();
-            state.is_at_rest() && state.clusters.iter().all(is_free)
+            state.is_stable() && state.clusters.iter().all(is_free)
         });
     }
 }

@@ -1,33 +1,36 @@
-//! The traces that are kept: one file for each rule that a model refutes, with a step in each line.
+//! The saved traces: one file for each rule that a model violates, with one step per line.
 
 use std::{fs, path::PathBuf};
 
 use anyhow::{Context, Result};
 
-/// Reads the steps by which model `id` refutes `rule`.
+/// Reads the steps with which model `id` violates `rule`.
 ///
 /// # Errors
 ///
-/// They were not kept: `cargo run --release -p lock-model -- keep` writes them.
-pub fn kept(id: &str, rule: &str) -> Result<Vec<String>> {
+/// Fails if the trace wasn't saved. `cargo run --release -p lock-model -- keep` saves it.
+pub fn load(id: &str, rule: &str) -> Result<Vec<String>> {
     let path = path(id, rule);
     let text = fs::read_to_string(&path).with_context(|| {
         format!("cannot read the saved trace {}; run `lock-model keep {id}`", path.display())
     })?;
-    Ok(text.lines().map(|line| line.split_once(". ").map_or(line, |(_, told)| told).to_owned()).collect())
+    Ok(text
+        .lines()
+        .map(|line| line.split_once(". ").map_or(line, |(_, description)| description).to_owned())
+        .collect())
 }
 
-/// Writes steps to where [`kept`] finds them.
+/// Writes the steps to the file that [`load`] reads.
 ///
 /// # Errors
 ///
 /// The file cannot be written.
-pub fn keep(id: &str, rule: &str, steps: &[String]) -> Result<()> {
+pub fn save(id: &str, rule: &str, steps: &[String]) -> Result<()> {
     let path = path(id, rule);
     fs::write(&path, numbered(steps)).with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Returns steps as people read them.
+/// Formats the steps as a numbered list.
 #[must_use]
 pub fn numbered(steps: &[String]) -> String {
     steps.iter().zip(1..).map(|(line, number)| format!("{number:>2}. {line}\n")).collect()

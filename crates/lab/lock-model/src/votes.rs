@@ -1,11 +1,11 @@
-//! A slot that is sealed on three servers that know nothing of each other, and claims whose votes are under way (V).
+//! Models sealing a slot on three independent servers while vote requests are in flight (V).
 //!
-//! The marker is a register on which a majority agrees, and a server gives its vote as long as it has not heard of the
-//! seal. So a claim may count its majority long after the seal was agreed on, and whoever lists the holds must list
-//! that one too. Two claims want one key. Requests and answers are late or lost; a claimant asks again.
+//! The marker is a register on which a majority agrees, and a server keeps voting until it learns of the seal. A claim
+//! can therefore reach its majority long after the seal was agreed on, and the scan for held locks must still list it.
+//! Two claims compete for one key. Requests and responses can be delayed or lost, and clients retry.
 //!
-//! There is one seal, which is never undone, and no copy. A vote lasts as long as its claim; that a lease ends is an
-//! end of the claim. No round of the mover lasts as long as the wait of a server that lost its data.
+//! There is one seal, which is never reverted, and no copy. A vote lasts as long as its claim, and an expired lease
+//! finishes the claim. Every round of the mover is shorter than the time that a server waits after data loss.
 
 use crate::{
     catalogue::{Entry, entry},
@@ -16,124 +16,124 @@ const MAJORITY: usize = 2;
 
 #[derive(Clone, Copy)]
 struct Votes {
-    leaves_out: Option<Part>,
+    omitted: Option<Safeguard>,
     restarts: u8,
 }
 
-/// What may be left out, to see that it is needed.
+/// A rule of the protocol, which a model can omit to show that it is needed.
 #[derive(Clone, Copy, PartialEq)]
-enum Part {
-    /// The census tells a server of the seal before it asks for its votes.
-    Teaching,
-    /// A server that did not answer may have voted for anybody.
-    Unheard,
-    /// If two may have a majority, the servers are asked once more.
-    AskingAgain,
-    /// A server without its data learns the marker from a majority of the others, which are both, and not from one.
+enum Safeguard {
+    /// The scan informs a server of the seal before it reads the server's votes.
+    SealBeforeScan,
+    /// An unresponsive server may have voted for any claim.
+    CountUnresponsive,
+    /// If two claims may have a majority, the scan is repeated.
+    Rescan,
+    /// After data loss, a server recovers the marker from a majority of the others. Here that means both.
     Majority,
 }
 
 #[derive(Clone, Copy, Default, Hash, PartialEq)]
 struct State {
     servers: [Server; 3],
-    /// Which claims were given up, given back or lost.
-    is_over: [bool; 2],
-    /// Which had a vote when a server restarted.
-    is_old: [bool; 2],
+    /// Which claims were cancelled, released or lost.
+    is_finished: [bool; 2],
+    /// Which claims had a vote when a server restarted.
+    predates_restart: [bool; 2],
     /// A majority has accepted the seal.
     agreed: bool,
-    /// Whom the census lists.
+    /// The claims that the scan has listed.
     listed: Option<[bool; 2]>,
     restarts: u8,
     /// A claim counted its majority after the seal was agreed on.
     was_late: bool,
-    asked_again: bool,
+    has_rescanned: bool,
     recovered: bool,
 }
 
 #[derive(Clone, Copy, Default, Hash, PartialEq, Eq, PartialOrd, Ord)]
 struct Server {
     sealed: bool,
-    /// It has accepted the seal, as the mover knows, since it was restored last.
+    /// Whether the mover knows that the server has accepted the seal since its last recovery.
     accepted: bool,
     vote: Option<usize>,
-    /// It has lost its data, and does nothing but ask the others.
-    forgot: bool,
-    /// What it was told then, once every lease of before is over.
+    /// While this is set, the server does nothing but query the others.
+    has_lost_data: bool,
+    /// Whether the other servers reported a seal, once all earlier leases had expired.
     learned: Option<bool>,
-    /// What each claim has of it.
-    answers: [Answer; 2],
-    /// The census has told it of the seal.
-    told: bool,
-    /// What the census has heard of it.
-    heard: Option<Option<usize>>,
+    /// The response that each claim has from this server.
+    responses: [Response; 2],
+    /// Whether the scan has informed the server of the seal.
+    is_sealed_by_scan: bool,
+    /// The vote that the server reported to the scan.
+    scanned: Option<Option<usize>>,
 }
 
 /// What a claim knows of its request to a server.
 #[derive(Clone, Copy, Default, Hash, PartialEq, Eq, PartialOrd, Ord)]
-enum Answer {
-    /// Nothing: it may ask again.
+enum Response {
+    /// There is no response yet, so the claim can retry.
     #[default]
     Awaited,
     /// It has the vote.
     Counted,
-    /// It has no vote, and gets none.
-    Undone,
+    /// The claim has no vote, and can't get one any more.
+    CleanedUp,
 }
 
 impl Model for Votes {
     type State = State;
 
-    fn first(&self) -> State {
+    fn initial_state(&self) -> State {
         State { restarts: self.restarts, ..State::default() }
     }
 
     fn steps(&self, state: &State, steps: &mut Steps<'_, State>) {
-        for (claim, is_over) in state.is_over.into_iter().enumerate() {
+        for (claim, is_finished) in state.is_finished.into_iter().enumerate() {
             let name = NAMES[claim];
-            let what = if state.holds(claim) {
-                "releases, is lost or crashes: it holds no longer"
-            } else {
-                "gives up"
-            };
-            step!(steps, "{name} {what}", |next| {
-                next.is_over[claim] = true;
+            let text = if state.holds(claim) { "releases the lock, loses it or crashes" } else { "gives up" };
+            step!(steps, "{name} {text}", |next| {
+                next.is_finished[claim] = true;
             });
             for (index, server) in state.servers.iter().enumerate() {
                 let number = index + 1;
                 let may_vote =
-                    !server.sealed && !server.forgot && server.vote.is_none_or(|vote| vote == claim);
-                for is_heard in [true, false] {
-                    if server.answers[claim] != Answer::Awaited || !may_vote {
+                    !server.sealed && !server.has_lost_data && server.vote.is_none_or(|vote| vote == claim);
+                for has_response in [true, false] {
+                    if server.responses[claim] != Response::Awaited || !may_vote {
                         break;
                     }
-                    let then = if is_heard { "who counts it" } else { "and the answer is lost" };
-                    step!(steps, "server {number} gives its vote to {name}, {then}", |next| {
+                    let outcome = if has_response { "who counts it" } else { "and the response is lost" };
+                    step!(steps, "server {number} gives its vote to {name}, {outcome}", |next| {
                         next.servers[index].vote = Some(claim);
-                        if is_heard {
-                            next.servers[index].answers[claim] = Answer::Counted;
+                        if has_response {
+                            next.servers[index].responses[claim] = Response::Counted;
                             next.was_late |= state.agreed && next.holds(claim) && !state.holds(claim);
                         }
                     });
                 }
-                if is_over {
+                if is_finished {
                     step!(
                         steps,
-                        "server {number} has no vote of {name} any more, and gives it none",
+                        "server {number} drops any vote for {name}, and rejects its later requests",
                         |next| {
-                            let it = &mut next.servers[index];
-                            it.vote = it.vote.filter(|vote| *vote != claim);
-                            it.answers[claim] = Answer::Undone;
+                            let server = &mut next.servers[index];
+                            server.vote = server.vote.filter(|vote| *vote != claim);
+                            server.responses[claim] = Response::CleanedUp;
                         },
                     );
                 }
             }
         }
         for (index, server) in state.servers.iter().enumerate() {
-            if server.forgot { self.recovery(state, index, steps) } else { self.mover(state, index, steps) }
+            if server.has_lost_data {
+                self.recovery(state, index, steps)
+            } else {
+                self.mover(state, index, steps)
+            }
         }
-        if state.heard().count() >= MAJORITY && state.listed.is_none() {
-            self.census(state, steps);
+        if state.scanned().count() >= MAJORITY && state.listed.is_none() {
+            self.scan_steps(state, steps);
         }
     }
 
@@ -142,118 +142,129 @@ impl Model for Votes {
             state.listed.is_none_or(|listed| (0..2).all(|claim| listed[claim] || !state.holds(claim)))
         });
         rules.sometimes("a claim counts its majority after the seal", |_, state| state.was_late);
-        rules.sometimes("a census has to be repeated", |_, state| state.asked_again);
+        rules.sometimes("a scan has to be repeated", |_, state| state.has_rescanned);
         rules.sometimes("a server votes after its restart", |model, state| {
-            model.restarts == 0 || state.recovered && state.servers.iter().all(|it| it.vote.is_some())
+            model.restarts == 0 || state.recovered && state.servers.iter().all(|server| server.vote.is_some())
         });
     }
 
-    /// Servers that are alike are one.
-    fn unify(&self, state: &mut State) {
+    /// The order of the servers doesn't matter.
+    fn canonicalize(&self, state: &mut State) {
         state.servers.sort_unstable();
     }
 }
 
 impl State {
     fn holds(&self, claim: usize) -> bool {
-        let counted = |server: &&Server| server.answers[claim] == Answer::Counted;
-        !self.is_over[claim] && self.servers.iter().filter(counted).count() >= MAJORITY
+        let counted = |server: &&Server| server.responses[claim] == Response::Counted;
+        !self.is_finished[claim] && self.servers.iter().filter(counted).count() >= MAJORITY
     }
 
-    fn heard(&self) -> impl Iterator<Item = Option<usize>> {
-        self.servers.iter().filter_map(|server| server.heard)
+    fn scanned(&self) -> impl Iterator<Item = Option<usize>> {
+        self.servers.iter().filter_map(|server| server.scanned)
     }
 
-    /// Whether a claim from before the restart of `server` is over, or has a majority without it.
-    fn is_over_or_goes_on(&self, claim: usize, server: usize) -> bool {
-        let counts =
-            |(other, it): &(usize, &Server)| *other != server && it.answers[claim] == Answer::Counted;
+    /// Returns whether a claim from before the restart of `server` has finished, or has a majority without it.
+    fn is_independent_of(&self, claim: usize, server: usize) -> bool {
+        let counts = |(other, voter): &(usize, &Server)| {
+            *other != server && voter.responses[claim] == Response::Counted
+        };
         let without_it = self.servers.iter().enumerate().filter(counts).count();
-        self.is_over[claim] || !self.is_old[claim] || without_it >= MAJORITY
+        self.is_finished[claim] || !self.predates_restart[claim] || without_it >= MAJORITY
     }
 }
 
 impl Votes {
-    fn heeds(&self, part: Part) -> bool {
-        self.leaves_out != Some(part)
+    fn follows(&self, safeguard: Safeguard) -> bool {
+        self.omitted != Some(safeguard)
     }
 
-    /// A server without its data asks the others, and then votes again.
+    /// Adds the steps in which a server that lost its data queries the others, and then votes again.
     fn recovery(&self, state: &State, index: usize, steps: &mut Steps<'_, State>) {
         let number = index + 1;
-        let is_over = (0..2).all(|claim| state.is_over_or_goes_on(claim, index));
-        for (from, other) in state.servers.iter().enumerate().filter(|(_, other)| is_over && !other.forgot) {
+        let is_finished = (0..2).all(|claim| state.is_independent_of(claim, index));
+        for (from, other) in
+            state.servers.iter().enumerate().filter(|(_, other)| is_finished && !other.has_lost_data)
+        {
             let any = state.servers.iter().any(|other| other.sealed);
-            let sealed = if self.heeds(Part::Majority) { any } else { other.sealed };
+            let sealed = if self.follows(Safeguard::Majority) { any } else { other.sealed };
             steps.add(
-                |_| format!("when every lease of before is over, server {number} asks server {}", from + 1),
+                |_| format!("after all earlier leases expire, server {number} queries server {}", from + 1),
                 |next| next.servers[index].learned = Some(sealed),
             );
         }
         if let Some(sealed) = state.servers[index].learned {
-            let what = if sealed { "sealed" } else { "open" };
-            step!(steps, "server {number} gets its vote back: the slot is {what}", |next| {
-                let it = &mut next.servers[index];
-                (it.learned, it.sealed, it.accepted, it.forgot) = (None, sealed, sealed, false);
-                // A claim that goes on has a majority of the others, and may ask it once more.
-                for answer in it.answers.iter_mut().filter(|answer| **answer == Answer::Counted) {
-                    *answer = Answer::Awaited;
+            let text = if sealed { "sealed" } else { "open" };
+            step!(steps, "server {number} can vote again: the slot is {text}", |next| {
+                let server = &mut next.servers[index];
+                (server.learned, server.sealed, server.accepted, server.has_lost_data) =
+                    (None, sealed, sealed, false);
+                // A surviving claim has a majority of the other servers, and can request this vote again.
+                for response in server.responses.iter_mut().filter(|response| **response == Response::Counted)
+                {
+                    *response = Response::Awaited;
                 }
                 next.recovered = true;
             });
         }
     }
 
-    /// What the mover and the census do at a server, and how that fails.
+    /// Adds the steps of the mover and its scan on one server, and that server's restart.
     fn mover(&self, state: &State, index: usize, steps: &mut Steps<'_, State>) {
-        let (server, number) = (state.servers[index], index + 1);
-        step!(steps, "server {number} hears of the seal, and accepts it", |next| {
+        let server = state.servers[index];
+        let number = index + 1;
+        step!(steps, "server {number} learns of the seal, and accepts it", |next| {
             (next.servers[index].sealed, next.servers[index].accepted) = (true, true);
             next.agreed |= next.servers.iter().filter(|server| server.accepted).count() >= MAJORITY;
         });
         if state.restarts > 0 {
             step!(steps, "server {number} restarts without its data", |next| {
                 next.restarts -= 1;
-                let counted = |claim: usize| move |it: &Server| it.answers[claim] == Answer::Counted;
-                next.is_old = [0, 1].map(|claim| state.servers.iter().any(counted(claim)));
-                let Server { accepted, answers, heard, .. } = server;
-                next.servers[index] = Server { forgot: true, accepted, answers, heard, ..Server::default() };
+                let counted =
+                    |claim: usize| move |server: &Server| server.responses[claim] == Response::Counted;
+                next.predates_restart = [0, 1].map(|claim| state.servers.iter().any(counted(claim)));
+                let Server { accepted, responses, scanned, .. } = server;
+                next.servers[index] =
+                    Server { has_lost_data: true, accepted, responses, scanned, ..Server::default() };
             });
         }
-        if !state.agreed || state.listed.is_some() || server.heard.is_some() {
+        if !state.agreed || state.listed.is_some() || server.scanned.is_some() {
             return;
         }
-        if self.heeds(Part::Teaching) && !server.told {
-            step!(steps, "the census tells server {number} of the seal", |next| {
-                (next.servers[index].sealed, next.servers[index].told) = (true, true);
+        if self.follows(Safeguard::SealBeforeScan) && !server.is_sealed_by_scan {
+            step!(steps, "the scan informs server {number} of the seal", |next| {
+                (next.servers[index].sealed, next.servers[index].is_sealed_by_scan) = (true, true);
             });
         } else {
             let vote = server.vote.map_or("no vote", |claim| NAMES[claim]);
-            step!(steps, "the census asks server {number}: {vote}", |next| {
-                next.servers[index].heard = Some(server.vote);
+            step!(steps, "the scan queries server {number}: {vote}", |next| {
+                next.servers[index].scanned = Some(server.vote);
             });
         }
     }
 
-    /// The census has heard enough to list the holds, or begins anew.
-    fn census(&self, state: &State, steps: &mut Steps<'_, State>) {
-        let unheard = if self.heeds(Part::Unheard) { 3 - state.heard().count() } else { 0 };
+    /// Adds the step in which a scan with enough responses lists the held locks or starts again.
+    fn scan_steps(&self, state: &State, steps: &mut Steps<'_, State>) {
+        let unresponsive =
+            if self.follows(Safeguard::CountUnresponsive) { 3 - state.scanned().count() } else { 0 };
         let may_hold = |claim: &usize| {
-            let votes = state.heard().filter(|vote| *vote == Some(*claim)).count();
-            votes > 0 && votes + unheard >= MAJORITY
+            let votes = state.scanned().filter(|vote| *vote == Some(*claim)).count();
+            votes > 0 && votes + unresponsive >= MAJORITY
         };
         let holders: Vec<_> = (0..2).filter(may_hold).collect();
-        if holders.len() > 1 && self.heeds(Part::AskingAgain) {
-            return step!(steps, "two may hold: the census begins anew", |next| {
-                next.servers.iter_mut().for_each(|server| (server.told, server.heard) = (false, None));
-                next.asked_again = true;
+        if holders.len() > 1 && self.follows(Safeguard::Rescan) {
+            return step!(steps, "two claims may hold the lock, so the scan restarts", |next| {
+                next.servers
+                    .iter_mut()
+                    .for_each(|server| (server.is_sealed_by_scan, server.scanned) = (false, None));
+                next.has_rescanned = true;
             });
         }
         let holder = holders.first().copied();
         steps.add(
             |_| match holder {
-                None => "the census lists no hold".to_owned(),
-                Some(claim) => format!("the census lists the hold of {}", NAMES[claim]),
+                None => "the scan lists no lock".to_owned(),
+                Some(claim) => format!("the scan lists the lock of {}", NAMES[claim]),
             },
             |next| next.listed = Some([0, 1].map(|claim| holder == Some(claim))),
         );
@@ -263,19 +274,20 @@ impl Votes {
 const LISTED: &str = "every hold is listed";
 
 pub(crate) fn entries() -> Vec<Entry> {
-    let votes = |restarts| Votes { leaves_out: None, restarts };
-    let without = |part| Votes { leaves_out: Some(part), restarts: 0 };
-    let from_one = Votes { restarts: 1, ..without(Part::Majority) };
+    let votes = |restarts| Votes { omitted: None, restarts };
+    let without = |safeguard| Votes { omitted: Some(safeguard), restarts: 0 };
+    let from_one = Votes { restarts: 1, ..without(Safeguard::Majority) };
     vec![
-        entry("V1", "votes of three servers, a seal, and a census that first tells each server of it")
+        entry("V1", "votes of three servers, a seal, and a scan that first informs each server of it")
             .holds(votes(0)),
-        entry("V2", "the same, and a server restarts without its data").holds(votes(1)).long(),
-        entry("V3", "like V1, if the census only listens").refutes(&[LISTED], without(Part::Teaching)),
-        entry("V4", "like V1, if only holds with a majority of known votes are listed")
-            .refutes(&[LISTED], without(Part::Unheard)),
-        entry("V5", "like V1, if of two that may hold the first is taken")
-            .refutes(&[LISTED], without(Part::AskingAgain)),
+        entry("V2", "the same, and a server restarts without its data").holds(votes(1)).slow(),
+        entry("V3", "like V1, if the scan only reads")
+            .violates(&[LISTED], without(Safeguard::SealBeforeScan)),
+        entry("V4", "like V1, if only locks with a majority of known votes are listed")
+            .violates(&[LISTED], without(Safeguard::CountUnresponsive)),
+        entry("V5", "like V1, if the first of two possible holders is listed")
+            .violates(&[LISTED], without(Safeguard::Rescan)),
         entry("V6", "like V2, if the restarted server learns the marker from one other")
-            .refutes(&[LISTED], from_one),
+            .violates(&[LISTED], from_one),
     ]
 }

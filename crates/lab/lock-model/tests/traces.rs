@@ -1,4 +1,4 @@
-//! The documentation shows kept traces, and names models that are there.
+//! Checks that the documentation matches the saved traces and the list of models.
 
 use std::{fs, path::Path};
 
@@ -6,25 +6,27 @@ use lock_model::{catalogue, traces};
 
 fn documentation() -> String {
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs");
-    fs::read_to_string(docs.join("models.md")).expect("docs/models.md tells what the models show")
+    fs::read_to_string(docs.join("models.md")).expect("docs/models.md is readable")
 }
 
 #[test]
-fn shown_traces_are_kept_ones() {
+fn documented_traces_match_the_saved_ones() {
     let text = documentation();
     let shown: Vec<_> = text.split("<!-- trace: ").skip(1).collect();
     assert!(!shown.is_empty(), "no trace is shown");
-    for part in shown {
-        let (title, rest) = part.split_once(" -->\n```text\n").expect("a block of text follows the mark");
-        let (id, rule) = title.split_once(' ').expect("the mark names model and rule");
-        let trace = traces::numbered(&traces::kept(id, rule).expect("the trace is kept"));
-        assert_eq!(rest.split("```").next(), Some(&*trace), "{title}: copy the kept trace");
+    for section in shown {
+        let (title, rest) =
+            section.split_once(" -->\n```text\n").expect("a block of text follows the marker");
+        let (id, rule) = title.split_once(' ').expect("the marker has a model and a rule");
+        let trace = traces::numbered(&traces::load(id, rule).expect("the trace is saved"));
+        assert_eq!(rest.split("```").next(), Some(&*trace), "{title}: copy the saved trace");
     }
 }
 
 #[test]
-fn named_models_are_there() {
-    let (text, entries) = (documentation(), catalogue());
+fn documented_models_exist() {
+    let text = documentation();
+    let entries = catalogue();
     let is_id = |word: &&str| {
         let number = word.strip_prefix(|first: char| first.is_ascii_uppercase()).unwrap_or_default();
         !number.is_empty() && number.bytes().all(|digit| digit.is_ascii_digit())

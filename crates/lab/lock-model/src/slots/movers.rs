@@ -1,91 +1,91 @@
-//! Those who move the slot: any number, each of which may act on what it read long ago; and those who drain.
+//! The movers, which migrate the slot and can act on stale reads, and the drain, which frees unused copies.
 
-use super::{Cluster, Looks, Marker, Part, Place, Plan, Slots, State, whose};
+use super::{Cluster, Marker, Plan, QueueEntry, ReadOrder, Safeguard, Slots, State, owner_name};
 use crate::model::{NAMES, Steps, fault, step};
 
 #[derive(Clone, Copy, Hash, PartialEq)]
 pub(super) struct Mover {
     id: usize,
-    gives_up: bool,
-    /// It has planned the move, and has not prepared it yet.
+    aborts: bool,
+    /// Whether this mover planned the migration and hasn't prepared it yet.
     may_prepare: bool,
-    todo: Todo,
+    action: Action,
 }
 
 /// What a mover does next.
 #[derive(Clone, Copy, Hash, PartialEq)]
-enum Todo {
+enum Action {
     /// Reads the markers of the old and the new cluster, in any order.
-    Look([Option<Marker>; 2]),
+    ReadMarkers([Option<Marker>; 2]),
     Prepare(Marker),
-    /// With what was listed before, if that was too early.
+    /// Seals the old cluster. `listed` is set if the locks were listed too early.
     Seal {
-        present: Marker,
-        listed: Option<Option<Place>>,
+        current: Marker,
+        listed: Option<Option<QueueEntry>>,
     },
-    EarlyCensus(Marker),
-    Census,
-    /// Reads the marker of the old cluster once more: had it lost its data, nothing was listed.
-    Confirm(Option<Place>),
-    Copy(Option<Place>),
+    ListLocksEarly(Marker),
+    ListLocks,
+    /// Reads the old cluster's marker again, because the list would be empty if the cluster had lost its data.
+    Confirm(Option<QueueEntry>),
+    Copy(Option<QueueEntry>),
     Open,
-    /// Looks whether copies are left on the new cluster.
+    /// Checks whether the new cluster still has copies.
     Drain,
-    /// Looks whether holds are left on the old one.
-    Left,
+    /// Checks whether the old cluster still has locks.
+    CheckOldCluster,
     Clean(Marker),
     Cancel(Marker),
     Reopen(Marker),
     Clear,
 }
 
-const LOOK: Todo = Todo::Look([None; 2]);
+const READ_MARKERS: Action = Action::ReadMarkers([None; 2]);
 
-/// Somebody who frees a copy: it read the copy, then looks at two things of the old cluster.
+/// A process that frees a copy. After finding the copy, it reads the old cluster's locks and its marker.
 #[derive(Clone, Copy, Hash, PartialEq)]
 pub(super) struct Drain {
     at: usize,
     owner: usize,
     id: usize,
-    looks: u8,
+    reads: u8,
 }
 
 impl Slots {
     pub(super) fn mover(&self, state: &State, index: usize, steps: &mut Steps<'_, State>) {
         let name = ["mover 1", "mover 2"][index];
-        let Some(mover) = state.movers[index] else { return self.begin(state, index, name, steps) };
+        let Some(mover) = state.movers[index] else { return self.start(state, index, name, steps) };
         let Plan { from, next: epoch } = state.plans[mover.id - 1];
-        let places = [from, 1 - from];
+        let clusters = [from, 1 - from];
         fault!(steps, "{name} is killed", |next| {
             next.movers[index] = None;
         });
-        let Todo::Look(seen) = mover.todo else {
-            let tell = |next: &State| format!("{name} {}", tell(state, next, mover.todo, places));
-            return steps.add(tell, |next| {
+        let Action::ReadMarkers(seen) = mover.action else {
+            let describe = |next: &State| format!("{name} {}", describe(state, next, mover.action, clusters));
+            return steps.add(describe, |next| {
                 let mut mover = mover;
-                let todo = self.work(next, &mut mover, places, epoch);
-                next.movers[index] = todo.map(|todo| Mover { todo, ..mover });
+                let action = self.execute(next, &mut mover, clusters, epoch);
+                next.movers[index] = action.map(|action| Mover { action, ..mover });
             });
         };
-        for (which, at) in places.into_iter().enumerate().filter(|(which, _)| seen[*which].is_none()) {
+        for (which, at) in clusters.into_iter().enumerate().filter(|(which, _)| seen[*which].is_none()) {
             let marker = state.marker(at);
             steps.add(
-                |_| format!("{name} reads {}: {}", NAMES[at], marker.tell()),
+                |_| format!("{name} reads {}: {}", NAMES[at], marker.describe()),
                 |next| {
                     let mut seen = seen;
                     seen[which] = Some(marker);
-                    let todo = match seen {
+                    let action = match seen {
                         [Some(old), Some(new)] => self.decide(mover, epoch, old, new),
-                        _ => Some(Todo::Look(seen)),
+                        _ => Some(Action::ReadMarkers(seen)),
                     };
-                    next.movers[index] = todo.map(|todo| Mover { todo, ..mover });
+                    next.movers[index] = action.map(|action| Mover { action, ..mover });
                 },
             );
         }
     }
 
-    /// A mover goes on with the move that is under way, by what the markers say, or plans one.
-    fn begin(&self, state: &State, index: usize, name: &str, steps: &mut Steps<'_, State>) {
+    /// Adds the steps in which a mover resumes the migration that the markers show, or plans a new one.
+    fn start(&self, state: &State, index: usize, name: &str, steps: &mut Steps<'_, State>) {
         let markers = || state.clusters.iter().map(|cluster| cluster.marker);
         let sealed = markers().find_map(|marker| match marker {
             Marker::Sealed { id, .. } => Some(id),
@@ -96,16 +96,15 @@ impl Slots {
             _ => None,
         });
         if let Some(id) = sealed.or(prepared) {
-            let may_prepare = !self.heeds(Part::PreparedOnce);
-            for gives_up in [false, true].into_iter().filter(|gives_up| !gives_up || state.faults.aborts > 0)
-            {
-                let what = if gives_up { "is told to give up" } else { "goes on with" };
+            let may_prepare = !self.follows(Safeguard::PreparedOnce);
+            for aborts in [false, true].into_iter().filter(|aborts| !aborts || state.faults.aborts > 0) {
+                let text = if aborts { "starts to abort" } else { "resumes" };
                 steps.add_fault(
-                    gives_up,
-                    |_| format!("{name} {what} move {id}"),
+                    aborts,
+                    |_| format!("{name} {text} migration {id}"),
                     |next| {
-                        next.faults.aborts -= u8::from(gives_up);
-                        next.movers[index] = Some(Mover { id, gives_up, may_prepare, todo: LOOK });
+                        next.faults.aborts -= u8::from(aborts);
+                        next.movers[index] = Some(Mover { id, aborts, may_prepare, action: READ_MARKERS });
                     },
                 );
             }
@@ -114,153 +113,173 @@ impl Slots {
             let next = markers().map(Marker::epoch).max().unwrap_or_default() + 1;
             let id = state.plans.len() + 1;
             let [old, new] = [NAMES[from], NAMES[1 - from]];
-            step!(steps, "{name} plans move {id} from {old} to {new}, to epoch {next}", |state| {
+            step!(steps, "{name} plans migration {id} from {old} to {new}, to epoch {next}", |state| {
                 state.plans.push(Plan { from, next });
-                state.movers[index] = Some(Mover { id, gives_up: false, may_prepare: true, todo: LOOK });
+                state.movers[index] =
+                    Some(Mover { id, aborts: false, may_prepare: true, action: READ_MARKERS });
             });
         }
     }
 
-    /// Does what is next, and returns what follows.
-    fn work(&self, state: &mut State, mover: &mut Mover, [from, to]: [usize; 2], next: u8) -> Option<Todo> {
+    /// Executes the mover's action, and returns the next one.
+    fn execute(
+        &self,
+        state: &mut State,
+        mover: &mut Mover,
+        [from, to]: [usize; 2],
+        next: u8,
+    ) -> Option<Action> {
         let id = mover.id;
         let preparing = Marker::Preparing { epoch: next, id };
-        let census = state.clusters[from].queue.first().map(|place| Place { copy_of: None, ..*place });
-        Some(match mover.todo {
-            Todo::Look(_) => LOOK,
-            Todo::Prepare(present) => {
-                if let (Marker::Cancelled { id, .. }, true) = (present, self.heeds(Part::CopiesCleared)) {
+        let holder = state.clusters[from].queue.first().map(|entry| QueueEntry { copy_of: None, ..*entry });
+        Some(match mover.action {
+            Action::ReadMarkers(_) => READ_MARKERS,
+            Action::Prepare(current) => {
+                if let (Marker::Cancelled { id, .. }, true) =
+                    (current, self.follows(Safeguard::CopiesCleared))
+                {
                     state.clusters[to].clear(id);
                 }
-                state.clusters[to].change_marker(present, preparing);
-                mover.may_prepare = !self.heeds(Part::PreparedOnce);
-                LOOK
+                state.clusters[to].change_marker(current, preparing);
+                mover.may_prepare = !self.follows(Safeguard::PreparedOnce);
+                READ_MARKERS
             }
-            Todo::EarlyCensus(present) => Todo::Seal { present, listed: Some(census) },
-            Todo::Seal { present, listed } => {
-                let sealed = Marker::Sealed { epoch: present.epoch(), next, id };
-                state.clusters[from].change_marker(present, sealed);
-                listed.map_or(LOOK, Todo::Copy)
+            Action::ListLocksEarly(current) => Action::Seal { current, listed: Some(holder) },
+            Action::Seal { current, listed } => {
+                let sealed = Marker::Sealed { epoch: current.epoch(), next, id };
+                state.clusters[from].change_marker(current, sealed);
+                listed.map_or(READ_MARKERS, Action::Copy)
             }
-            Todo::Census if self.heeds(Part::ConfirmedCensus) => Todo::Confirm(census),
-            Todo::Census => Todo::Copy(census),
-            Todo::Confirm(found) if state.marker(from).is_sealed_for(id) => Todo::Copy(found),
-            Todo::Confirm(_) => LOOK,
-            Todo::Copy(_) if state.marker(to) != preparing && self.heeds(Part::CopyWhilePreparing) => LOOK,
-            Todo::Copy(found) => {
+            Action::ListLocks if self.follows(Safeguard::ConfirmList) => Action::Confirm(holder),
+            Action::ListLocks => Action::Copy(holder),
+            Action::Confirm(found) if state.marker(from).is_sealed_for(id) => Action::Copy(found),
+            Action::Confirm(_) => READ_MARKERS,
+            Action::Copy(_)
+                if state.marker(to) != preparing && self.follows(Safeguard::CopyWhilePreparing) =>
+            {
+                READ_MARKERS
+            }
+            Action::Copy(found) => {
                 let cluster = &mut state.clusters[to];
-                if let Some(place) = found
-                    && cluster.find(place.owner).is_none()
-                    && cluster.queue.len() < Cluster::ROOM
+                if let Some(entry) = found
+                    && cluster.find(entry.owner).is_none()
+                    && cluster.queue.len() < Cluster::CAPACITY
                 {
-                    let first = if self.looks == Looks::AtBoth { cluster.queue.len() } else { 0 };
-                    cluster.queue.insert(first, Place { copy_of: Some(id), ..place });
+                    let first = if self.read_order == ReadOrder::Atomic { cluster.queue.len() } else { 0 };
+                    cluster.queue.insert(first, QueueEntry { copy_of: Some(id), ..entry });
                 }
-                Todo::Open
+                Action::Open
             }
-            Todo::Open => {
+            Action::Open => {
                 state.clusters[to].change_marker(preparing, Marker::Open { epoch: next });
-                LOOK
+                READ_MARKERS
             }
-            Todo::Drain if state.clusters[to].has_copies() && self.heeds(Part::CleanAfterDrain) => LOOK,
-            Todo::Drain => Todo::Left,
-            Todo::Left if census.is_some() => LOOK,
-            Todo::Left => Todo::Clean(state.marker(from)),
-            Todo::Clean(present) => {
-                if present.is_sealed_for(id) && state.marker(from) == present {
+            Action::Drain if state.clusters[to].has_copies() && self.follows(Safeguard::CleanAfterDrain) => {
+                READ_MARKERS
+            }
+            Action::Drain => Action::CheckOldCluster,
+            Action::CheckOldCluster if holder.is_some() => READ_MARKERS,
+            Action::CheckOldCluster => Action::Clean(state.marker(from)),
+            Action::Clean(current) => {
+                if current.is_sealed_for(id) && state.marker(from) == current {
                     state.was_moved = true;
-                    state.clusters[from].marker = Marker::Moved { epoch: present.epoch() };
+                    state.clusters[from].marker = Marker::Moved { epoch: current.epoch() };
                 }
                 return None;
             }
-            Todo::Cancel(present) => {
-                state.clusters[to].change_marker(present, Marker::Cancelled { epoch: next, id });
-                LOOK
+            Action::Cancel(current) => {
+                state.clusters[to].change_marker(current, Marker::Cancelled { epoch: next, id });
+                READ_MARKERS
             }
-            Todo::Reopen(present) => {
-                if present.is_sealed_for(id) || present.is_open() && present.epoch() < next {
-                    let epoch = if self.heeds(Part::NewEpoch) { next + 1 } else { present.epoch() };
-                    state.clusters[from].change_marker(present, Marker::Open { epoch });
+            Action::Reopen(current) => {
+                if current.is_sealed_for(id) || current.is_open() && current.epoch() < next {
+                    let epoch = if self.follows(Safeguard::NewEpoch) { next + 1 } else { current.epoch() };
+                    state.clusters[from].change_marker(current, Marker::Open { epoch });
                 }
-                if self.heeds(Part::CancelFirst) { Todo::Clear } else { LOOK }
+                if self.follows(Safeguard::CancelFirst) { Action::Clear } else { READ_MARKERS }
             }
-            Todo::Clear => {
+            Action::Clear => {
                 state.clusters[to].clear(id);
                 return None;
             }
         })
     }
 
-    /// Chooses the next step by what the markers said; none if they do not fit the move.
-    fn decide(&self, mover: Mover, next: u8, old: Marker, new: Marker) -> Option<Todo> {
-        let Mover { id, gives_up, may_prepare, .. } = mover;
+    /// Chooses the next action from the markers. Returns `None` if they don't match the migration.
+    fn decide(&self, mover: Mover, next: u8, old: Marker, new: Marker) -> Option<Action> {
+        let Mover { id, aborts, may_prepare, .. } = mover;
         let is_sealed = old.is_sealed_for(id);
         let is_open = old.is_open() && old.epoch() < next;
         let is_preparing = new == Marker::Preparing { epoch: next, id };
-        let at_rest = matches!(new, Marker::Absent | Marker::Cancelled { .. } | Marker::Moved { .. });
-        let can_prepare = at_rest && new.epoch() < next && is_open && may_prepare;
-        // A slot that was opened again without this move, after its data was lost.
+        let is_idle = matches!(new, Marker::Absent | Marker::Cancelled { .. } | Marker::Moved { .. });
+        let can_prepare = is_idle && new.epoch() < next && is_open && may_prepare;
+        // The slot was reopened after data loss, independently of this migration.
         let is_overtaken = old.is_open() && old.epoch() > next;
-        let cancels_overtaken = self.heeds(Part::OvertakenCancelled);
+        let cancels_overtaken = self.follows(Safeguard::OvertakenCancelled);
         match new {
-            _ if gives_up && (is_preparing || can_prepare) => {
-                let reopens = !self.heeds(Part::CancelFirst) && is_sealed;
-                Some(if reopens { Todo::Reopen(old) } else { Todo::Cancel(new) })
+            _ if aborts && (is_preparing || can_prepare) => {
+                let reopens = !self.follows(Safeguard::CancelFirst) && is_sealed;
+                Some(if reopens { Action::Reopen(old) } else { Action::Cancel(new) })
             }
-            _ if is_preparing && is_overtaken && cancels_overtaken => Some(Todo::Cancel(new)),
-            Marker::Cancelled { id: of, .. } if of == id => Some(Todo::Reopen(old)),
+            _ if is_preparing && is_overtaken && cancels_overtaken => Some(Action::Cancel(new)),
+            Marker::Cancelled { id: migration, .. } if migration == id => Some(Action::Reopen(old)),
             Marker::Open { epoch } if is_sealed && (epoch == next || epoch > next && cancels_overtaken) => {
-                Some(Todo::Drain)
+                Some(Action::Drain)
             }
-            _ if is_preparing && is_sealed => Some(Todo::Census),
-            _ if is_preparing && is_open && !self.heeds(Part::CensusAfterSeal) => {
-                Some(Todo::EarlyCensus(old))
+            _ if is_preparing && is_sealed => Some(Action::ListLocks),
+            _ if is_preparing && is_open && !self.follows(Safeguard::ListAfterSeal) => {
+                Some(Action::ListLocksEarly(old))
             }
-            _ if is_preparing && is_open => Some(Todo::Seal { present: old, listed: None }),
-            _ if can_prepare => Some(Todo::Prepare(new)),
+            _ if is_preparing && is_open => Some(Action::Seal { current: old, listed: None }),
+            _ if can_prepare => Some(Action::Prepare(new)),
             _ => None,
         }
     }
 
-    /// Somebody finds a copy at the head of an open slot, looks whether its original is gone, and frees it.
+    /// Adds the steps of a drain, which finds a copy in an open slot, checks that its original is gone, and frees it.
     pub(super) fn drain(&self, state: &State, steps: &mut Steps<'_, State>) {
         let Some(drain) = state.drain else {
-            for (at, cluster) in state.clusters.iter().enumerate().filter(|(_, it)| it.marker.is_open()) {
-                for Place { owner, copy_of, .. } in cluster.queue.iter().copied() {
+            for (at, cluster) in
+                state.clusters.iter().enumerate().filter(|(_, cluster)| cluster.marker.is_open())
+            {
+                for QueueEntry { owner, copy_of, .. } in cluster.queue.iter().copied() {
                     let Some(id) = copy_of else { continue };
                     steps.add(
-                        |_| format!("somebody finds the copy of {} on {}", whose(owner), NAMES[at]),
-                        |next| next.drain = Some(Drain { at, owner, id, looks: 0 }),
+                        |_| format!("a drain finds the copy of {} on {}", owner_name(owner), NAMES[at]),
+                        |next| next.drain = Some(Drain { at, owner, id, reads: 0 }),
                     );
                 }
             }
             return;
         };
-        let Drain { at, owner, id, looks } = drain;
-        if looks < 2 {
-            let looks_at_holds = (looks == 0) == self.heeds(Part::DrainReadsMarkerLast);
-            let goes_on = if looks_at_holds {
+        let Drain { at, owner, id, reads } = drain;
+        if reads < 2 {
+            let reads_locks = (reads == 0) == self.follows(Safeguard::DrainReadsMarkerLast);
+            let continues = if reads_locks {
                 state.clusters[1 - at].find(owner).is_none()
             } else {
-                state.marker(1 - at).is_sealed_for(id) || !self.heeds(Part::DrainWhenSealed)
+                state.marker(1 - at).is_sealed_for(id) || !self.follows(Safeguard::DrainWhenSealed)
             };
-            let tell = |_: &State| match (looks, goes_on) {
+            let describe = |_: &State| match (reads, continues) {
                 (0, _) => {
-                    let (other, then) = (NAMES[1 - at], if goes_on { "goes on" } else { "stops" });
-                    format!(
-                        "it looks at {other} whether the copy's original stands, a first time, and {then}"
-                    )
+                    let other = NAMES[1 - at];
+                    let outcome = if continues { "continues" } else { "stops" };
+                    format!("the drain does its first read of {other}, and {outcome}")
                 }
-                (_, true) => "it looks a second time, and finds it gone".to_owned(),
-                (_, false) => "it looks a second time, and stops".to_owned(),
+                (_, true) => {
+                    "the drain does its second read, and concludes that the original is gone".to_owned()
+                }
+                (_, false) => "the drain does its second read, and stops".to_owned(),
             };
-            steps.add(tell, |next| next.drain = goes_on.then_some(Drain { looks: looks + 1, ..drain }));
+            steps.add(describe, |next| next.drain = continues.then_some(Drain { reads: reads + 1, ..drain }));
         } else {
-            let found = state.clusters[at].find(owner).map(|place| place.copy_of);
-            let frees = found.is_some_and(|of| of == Some(id) || !self.heeds(Part::DrainSparesAdopted));
-            let what = if frees { "it deletes the copy" } else { "there is no such copy any more" };
+            let found = state.clusters[at].find(owner).map(|entry| entry.copy_of);
+            let frees = found.is_some_and(|migration| {
+                migration == Some(id) || !self.follows(Safeguard::DrainSparesAdopted)
+            });
+            let text = if frees { "the drain deletes the copy" } else { "there is no such copy any more" };
             steps.add(
-                |_| what.to_owned(),
+                |_| text.to_owned(),
                 |next| {
                     next.drain = None;
                     if frees {
@@ -270,7 +289,7 @@ impl Slots {
                 },
             );
         }
-        step!(steps, "it stops there", |next| {
+        step!(steps, "the drain stops", |next| {
             next.drain = None;
         });
     }
@@ -283,44 +302,44 @@ impl Cluster {
         }
     }
 
-    /// Deletes the copies that a move has left.
+    /// Deletes the copies that a migration has left.
     fn clear(&mut self, id: usize) {
-        self.queue.retain(|place| place.copy_of != Some(id));
+        self.queue.retain(|entry| entry.copy_of != Some(id));
     }
 }
 
-/// Tells what a mover did.
-fn tell(before: &State, after: &State, todo: Todo, [from, to]: [usize; 2]) -> String {
+/// Describes a mover's action.
+fn describe(before: &State, after: &State, action: Action, [from, to]: [usize; 2]) -> String {
     let changed = (0..2).find(|at| before.marker(*at) != after.marker(*at));
     let changed = changed.map_or_else(
         || "it changes nothing".to_owned(),
-        |at| format!("{} says: {}", NAMES[at], after.marker(at).tell()),
+        |at| format!("{} is now {}", NAMES[at], after.marker(at).describe()),
     );
-    let hold = |found: Option<&Place>| {
+    let hold = |found: Option<&QueueEntry>| {
         found.map_or_else(
-            || "no hold".to_owned(),
-            |place| format!("{} (token {})", whose(place.owner), place.tell_token()),
+            || "no lock".to_owned(),
+            |entry| format!("{} (token {})", owner_name(entry.owner), entry.display_token()),
         )
     };
     let [old, new] = [NAMES[from], NAMES[to]];
-    match todo {
-        Todo::Look(_) => "looks".to_owned(),
-        Todo::Prepare(_) => format!("prepares {new}: {changed}"),
-        Todo::Seal { .. } => format!("seals {old}: {changed}"),
-        Todo::EarlyCensus(_) | Todo::Census => {
-            format!("lists the holds of {old}: {}", hold(before.clusters[from].queue.first()))
+    match action {
+        Action::ReadMarkers(_) => "reads the markers".to_owned(),
+        Action::Prepare(_) => format!("prepares {new}: {changed}"),
+        Action::Seal { .. } => format!("seals {old}: {changed}"),
+        Action::ListLocksEarly(_) | Action::ListLocks => {
+            format!("lists the locks on {old}: {}", hold(before.clusters[from].queue.first()))
         }
-        Todo::Confirm(_) => format!("reads {old} again: {}", before.marker(from).tell()),
-        Todo::Copy(found) if before.clusters == after.clusters => {
+        Action::Confirm(_) => format!("reads {old} again: {}", before.marker(from).describe()),
+        Action::Copy(found) if before.clusters == after.clusters => {
             format!("copies nothing to {new} ({})", hold(found.as_ref()))
         }
-        Todo::Copy(found) => format!("copies to {new}: {}", hold(found.as_ref())),
-        Todo::Open => format!("opens {new}: {changed}"),
-        Todo::Drain => format!("looks for copies on {new}"),
-        Todo::Left => format!("looks for holds left on {old}"),
-        Todo::Clean(_) => format!("cleans {old}: {changed}"),
-        Todo::Cancel(_) => format!("cancels the move on {new}: {changed}"),
-        Todo::Reopen(_) => format!("opens {old} again: {changed}"),
-        Todo::Clear => format!("clears the copies on {new}"),
+        Action::Copy(found) => format!("copies to {new}: {}", hold(found.as_ref())),
+        Action::Open => format!("opens {new}: {changed}"),
+        Action::Drain => format!("checks for copies on {new}"),
+        Action::CheckOldCluster => format!("checks for locks left on {old}"),
+        Action::Clean(_) => format!("cleans {old}: {changed}"),
+        Action::Cancel(_) => format!("cancels the migration on {new}: {changed}"),
+        Action::Reopen(_) => format!("reopens {old}: {changed}"),
+        Action::Clear => format!("clears the copies on {new}"),
     }
 }
