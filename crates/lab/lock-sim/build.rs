@@ -1,4 +1,4 @@
-//! Lets the crate `getrandom` find the simulation's function of that name, for which it looks while the program runs.
+//! Exports the simulation's `getrandom` function, which the `getrandom` crate looks up at run time.
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");

@@ -1,8 +1,8 @@
-//! Mistakes planted in the locks, one at a time. A search that finds none of them proves nothing.
+//! Injects bugs into the locks, one at a time, to prove that the search can find them.
 //!
-//! `planted.toml` lists them. One in a script is planted by the simulated server. Those in Rust are all built into a
-//! copy of the workspace, each behind a switch, so the shipped code knows nothing of them and one build serves all.
-//! Races that the simulation cannot see are in the list too, each with the test that finds it.
+//! `planted.toml` lists the bugs. The simulated server injects those in Lua scripts. Those in Rust are all compiled
+//! into a copy of the workspace, each behind a switch, so the shipped code is unaffected and one build is enough. The
+//! list also has races that the simulation can't find, each with a test that does.
 
 use std::{
     collections::BTreeMap,
@@ -16,39 +16,39 @@ use serde::Deserialize;
 
 use crate::{locks::Lock, redis::scripts};
 
-/// Whether this program is that of the copy.
+/// Whether this binary was built from the copy of the workspace.
 const IS_COPY: bool = option_env!("LOCK_SIM_COPY").is_some();
 
-/// A mistake: a text of the locks, and what stands there instead.
+/// A bug that is injected by replacing the source text `right` with `wrong`.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Planted {
+pub(crate) struct Bug {
     #[serde(flatten)]
     pub(crate) finder: Finder,
     #[serde(default)]
     rare: bool,
-    /// A seed that has failed by this mistake, with which the search begins.
+    /// A seed that has found this bug. The search starts with it.
     pub(crate) seed: Option<u64>,
-    /// The mistakes of which this is a part, if it is none by itself.
+    /// The bugs that include this change, if it isn't a bug by itself.
     #[serde(default)]
     pub(crate) part_of: Vec<String>,
-    /// A file of Rust below `crates/`; `None` for the scripts.
+    /// A Rust file relative to `crates/`, or `None` for the Lua scripts.
     pub(crate) file: Option<PathBuf>,
     right: String,
     wrong: String,
 }
 
-/// What must find a mistake.
+/// The check that must find a bug.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Finder {
     /// A search with this lock.
     Lock(Lock),
-    /// A single test of one of the [`TESTED`] packages, by the arguments of `cargo test`.
+    /// A single test in one of the [`TESTED`] packages, given as arguments for `cargo test`.
     Test(String),
 }
 
-/// The packages whose tests find mistakes. Cargo gets all of them each time, so that it builds their libraries once.
+/// The packages whose tests find bugs. All are passed to Cargo each time, so that it builds their libraries only once.
 const TESTED: [&str; 10] = [
     "lock-core",
     "lock-etcd",
@@ -62,13 +62,13 @@ const TESTED: [&str; 10] = [
     "lock-zk",
 ];
 
-impl Planted {
-    /// Returns whether a search finds the mistake within seconds, and without another build.
+impl Bug {
+    /// Returns whether a search finds the bug within seconds, and without another build.
     pub(crate) fn is_quick(&self) -> bool {
         !self.rare && self.file.is_none()
     }
 
-    /// Returns whether this program can have the mistake.
+    /// Returns whether this binary can inject the bug.
     pub(crate) fn is_built_in(&self) -> bool {
         IS_COPY || self.file.is_none()
     }
@@ -78,25 +78,27 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..")
 }
 
-/// Returns all mistakes by their names.
-pub(crate) fn all() -> Result<BTreeMap<String, Planted>> {
+/// Returns all bugs by name.
+pub(crate) fn all() -> Result<BTreeMap<String, Bug>> {
     let list = Path::new(env!("CARGO_MANIFEST_DIR")).join("planted.toml");
     let read = || anyhow::Ok(toml::from_str(&fs::read_to_string(&list)?)?);
     read().with_context(|| format!("cannot read {}", list.display()))
 }
 
-/// Plants a mistake in all scripts that follow. One in Rust finds its name among the program's arguments by itself.
-pub(crate) fn plant(planted: Planted) {
-    if planted.file.is_none() {
-        scripts::plant(planted.right, planted.wrong);
+/// Injects a bug into all scripts that are loaded from now on. A bug in Rust enables itself when its name is among the
+/// command-line arguments.
+pub(crate) fn inject(bug: Bug) {
+    if bug.file.is_none() {
+        scripts::inject(bug.right, bug.wrong);
     }
 }
 
-/// Returns the text of a file with all its mistakes, each behind its switch.
-fn with_mistakes(file: &Path, mut text: String, all: &BTreeMap<String, Planted>) -> Result<String> {
-    for (name, planted) in all.iter().filter(|(_, one)| one.file.as_deref() == Some(file)) {
-        let Planted { right, wrong, part_of, .. } = planted;
-        let (count, file) = (text.matches(right).count(), file.display());
+/// Returns the text of a file with all its bugs, each behind its switch.
+fn with_bugs(file: &Path, mut text: String, all: &BTreeMap<String, Bug>) -> Result<String> {
+    for (name, bug) in all.iter().filter(|(_, bug)| bug.file.as_deref() == Some(file)) {
+        let Bug { right, wrong, part_of, .. } = bug;
+        let count = text.matches(right).count();
+        let file = file.display();
         ensure!(
             count == 1,
             "{name}: {right:?} must occur once in {file}, but occurs {count} times; update planted.toml"
@@ -114,48 +116,49 @@ fn with_mistakes(file: &Path, mut text: String, all: &BTreeMap<String, Planted>)
     Ok(text)
 }
 
-/// Builds the program with the mistakes in Rust, and has it do what this one was asked for. Returns whether that went
-/// well.
+/// Builds the simulator with the Rust bugs, and runs it with the same arguments. Returns whether it succeeded.
 pub(crate) fn run_copy() -> Result<bool> {
-    let (root, all) = (root(), all()?);
+    let root = root();
+    let all = all()?;
     let copy = env::current_exe()?.ancestors().nth(2).context("no directory for builds")?.join("planted");
-    let mut listing = Command::new("git");
-    let listed = listing.args(["ls-files", "-coz", "--exclude-standard"]).current_dir(&root).output();
-    let listed = listed.context("cannot run git")?;
-    ensure!(listed.status.success(), "git lists no files in {}", root.display());
-    for name in str::from_utf8(&listed.stdout)?.split_terminator('\0').map(Path::new) {
+    let mut git = Command::new("git");
+    let output = git.args(["ls-files", "-coz", "--exclude-standard"]).current_dir(&root).output();
+    let output = output.context("cannot run git")?;
+    ensure!(output.status.success(), "git lists no files in {}", root.display());
+    for name in str::from_utf8(&output.stdout)?.split_terminator('\0').map(Path::new) {
         // Git lists a deleted file until the next commit.
         let Ok(mut content) = fs::read(root.join(name)) else { continue };
         if let Some(file) =
             name.strip_prefix("crates").ok().filter(|_| name.extension() == Some("rs".as_ref()))
         {
-            content = with_mistakes(file, String::from_utf8(content)?, &all)?.into_bytes();
+            content = with_bugs(file, String::from_utf8(content)?, &all)?.into_bytes();
         }
-        // Cargo builds anew whatever was written.
-        let to = copy.join(name);
-        if fs::read(&to).ok().as_ref() != Some(&content) {
-            fs::create_dir_all(to.parent().context("a file without a directory")?)?;
-            fs::write(&to, content).with_context(|| format!("cannot write {}", to.display()))?;
+        // Only write files that changed, because Cargo rebuilds any file that was written.
+        let destination = copy.join(name);
+        if fs::read(&destination).ok().as_ref() != Some(&content) {
+            fs::create_dir_all(destination.parent().context("a file without a directory")?)?;
+            fs::write(&destination, content)
+                .with_context(|| format!("cannot write {}", destination.display()))?;
         }
-        // Builds run some of the files.
-        fs::set_permissions(&to, fs::metadata(root.join(name))?.permissions())?;
+        // The build executes some of the files.
+        fs::set_permissions(&destination, fs::metadata(root.join(name))?.permissions())?;
     }
     println!("Building a copy with injected bugs in {}; the first build takes minutes", copy.display());
     let mut cargo = cargo("run", &copy);
     cargo.args(["--release", "--package", "lock-sim", "--"]).args(env::args_os().skip(1));
-    let ended = cargo.env("LOCK_SIM_COPY", "1").status();
-    Ok(ended.context("cannot run cargo")?.success())
+    let status = cargo.env("LOCK_SIM_COPY", "1").status();
+    Ok(status.context("cannot run cargo")?.success())
 }
 
-/// Returns how a `test` of the copy fails by the mistake `name`, if it does. It must pass without the mistake.
+/// Returns the output of `test` if it fails with the bug `name`. The test must pass without the bug.
 pub(crate) fn failure_of(test: &str, name: &str) -> Result<Option<String>> {
-    // The switch finds its name among the arguments, and the test program takes that for a filter which fits no test.
+    // The switch finds its name among the arguments. The test harness treats it as a filter that matches no test.
     let run = |switch: Option<&str>| {
         let mut cargo = cargo("test", &root());
         cargo.args(TESTED.map(|package| format!("--package={package}"))).args(test.split(' '));
-        let told = cargo.arg("--").args(switch).output().context("cannot run cargo")?;
-        let printed = String::from_utf8_lossy(&[told.stdout, told.stderr].concat()).into_owned();
-        anyhow::Ok((told.status, printed))
+        let output = cargo.arg("--").args(switch).output().context("cannot run cargo")?;
+        let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        anyhow::Ok((output.status, printed))
     };
     // Several packages can have a test of this name, and all of them have to pass.
     let (status, without) = run(None)?;
@@ -192,26 +195,22 @@ mod tests {
 
     /// Finds outdated entries immediately, and not only in the weekly search.
     #[test]
-    fn each_mistake_has_its_place() -> Result<()> {
+    fn every_injected_bug_matches_the_source() -> Result<()> {
         let all = all()?;
         let tests = sources(&TESTED, "rs")? + &sources(&["test/lock-conformance/src/register"], "rs")?;
-        for (name, planted) in &all {
+        for (name, bug) in &all {
             ensure!(
-                planted.part_of.iter().all(|whole| all.contains_key(whole)),
+                bug.part_of.iter().all(|parent| all.contains_key(parent)),
                 "{name} is part of an unknown bug"
             );
-            if let Some(file) = &planted.file {
-                with_mistakes(file, fs::read_to_string(root().join("crates").join(file))?, &all)?;
+            if let Some(file) = &bug.file {
+                with_bugs(file, fs::read_to_string(root().join("crates").join(file))?, &all)?;
             }
-            match &planted.finder {
-                Finder::Lock(lock) if planted.file.is_none() => {
+            match &bug.finder {
+                Finder::Lock(lock) if bug.file.is_none() => {
                     let backend = if *lock == Lock::Redlock { "lock-redlock" } else { "lock-setnx" };
                     let scripts = sources(&["lock-redis", backend], "lua")?;
-                    ensure!(
-                        scripts.contains(&planted.right),
-                        "{name}: no script contains {:?}",
-                        planted.right
-                    );
+                    ensure!(scripts.contains(&bug.right), "{name}: no script contains {:?}", bug.right);
                 }
                 Finder::Lock(_) => {}
                 Finder::Test(arguments) => {

@@ -1,4 +1,4 @@
-//! Who believes that they hold what, and what must never be.
+//! Tracks which processes consider which locks held, and checks the invariants between them.
 
 pub(crate) mod offers;
 pub(crate) mod readers;
@@ -16,16 +16,16 @@ use tokio::sync::Notify;
 use crate::{
     machine::{self, Clocks},
     network,
-    trace::tell,
+    trace::log,
     verdict::{count, fail},
-    workload::{Access, KEYS, PERMITS, Patience, Request},
+    workload::{Access, KEYS, PERMITS, Request, Wait},
 };
 
 thread_local! {
     static CHECKER: RefCell<Checker> = RefCell::default();
 }
 
-/// What the programs do, and what was found.
+/// The state of all workers and their locks.
 #[derive(Default)]
 pub(crate) struct Checker {
     holds: BTreeMap<u64, Hold>,
@@ -33,33 +33,33 @@ pub(crate) struct Checker {
     newest: BTreeMap<&'static str, Newest>,
     /// The keys that a client considered held at the last check, and in which mode.
     held: BTreeMap<&'static str, Access>,
-    /// What each worker is acquiring and [since when](ask), by process and number.
+    /// What each worker is acquiring and [since when](record_request), by process and worker number.
     pub(crate) requests: BTreeMap<(usize, u32), (Request, u64)>,
     /// For each key that readers hold, who is waiting for it.
     pub(crate) blocked_since: BTreeMap<&'static str, Blockage>,
     /// For each free permit, since when it has been offered to a ticket, in microseconds.
     pub(crate) offered_since: BTreeMap<&'static str, u64>,
-    /// What each worker does, by process and number.
+    /// The current activity of each busy worker, by process and worker number.
     pub(crate) busy: BTreeMap<(usize, u32), String>,
-    /// For each key without a holder, since when somebody waits for it, in microseconds.
+    /// For each free key, since when it has had a waiter, in microseconds.
     pub(crate) free_since: BTreeMap<&'static str, u64>,
-    /// For each process that waits for a key without a place at one Redis, since when.
-    pub(crate) unplaced_since: BTreeMap<(usize, &'static str), u64>,
-    /// The present locker of each process.
+    /// For each waiter that a single Redis server hasn't queued, since when it has been missing from the queue.
+    pub(crate) unqueued_since: BTreeMap<(usize, &'static str), u64>,
+    /// The current locker of each process.
     pub(crate) lockers: BTreeMap<usize, AnyLocker>,
-    /// How many milliseconds the present program is about to compute, and what ends its turn.
-    pub(crate) computes: Option<u64>,
-    pub(crate) root: Option<Waker>,
-    /// For how many milliseconds the background of the present program is about to stand still.
-    pub(crate) starves: Option<u64>,
-    /// The processes that close their lockers.
+    /// For how many milliseconds the running application thread is about to block. `root_waker` interrupts its runtime.
+    pub(crate) application_stall: Option<u64>,
+    pub(crate) root_waker: Option<Waker>,
+    /// For how many milliseconds the running process's background thread is about to be paused.
+    pub(crate) background_stall: Option<u64>,
+    /// The processes that are closing their lockers.
     pub(crate) closing: BTreeSet<usize>,
     /// Asks the processes to shut down gracefully.
     pub(crate) shutdown: Arc<Notify>,
-    /// When the last fault ended, in microseconds. Since then the programs do nothing unusual.
+    /// When the last fault ended, in microseconds. The workers have injected no faults since then either.
     pub(crate) calm_since: Option<u64>,
-    /// Whether no program may begin anything.
-    pub(crate) is_over: bool,
+    /// Whether workers must not start new requests.
+    pub(crate) is_draining: bool,
 }
 
 /// An uninterrupted wait for a key that readers hold.
@@ -92,31 +92,31 @@ struct Hold {
     key: &'static str,
     process: usize,
     guard: LockGuard,
-    /// When it was [requested](ask), in microseconds.
-    asked: u64,
+    /// When it was [requested](record_request), in microseconds.
+    requested_at: u64,
     /// When it was acquired, in microseconds.
     since: u64,
     /// A server that has no vote for the hold, and since when, in microseconds.
-    lacks: Option<(usize, u64)>,
+    missing_vote: Option<(usize, u64)>,
 }
 
 impl Checker {
-    /// Returns which process waits for what without a limit, once for each of its workers.
+    /// Returns the process and the requested access of each worker that waits without a timeout.
     fn waiters(&self) -> impl Iterator<Item = (usize, &Access)> {
-        let waiting = self.requests.iter().filter(|(_, (request, _))| request.patience == Patience::Forever);
+        let waiting = self.requests.iter().filter(|(_, (request, _))| request.wait == Wait::Forever);
         waiting.map(|((process, _), (request, _))| (*process, &request.access))
     }
 }
 
-pub(crate) fn with<T>(act: impl FnOnce(&mut Checker) -> T) -> T {
-    CHECKER.with_borrow_mut(act)
+pub(crate) fn with<T>(f: impl FnOnce(&mut Checker) -> T) -> T {
+    CHECKER.with_borrow_mut(f)
 }
 
 pub(crate) fn is_calm() -> bool {
     with(|checker| checker.calm_since.is_some())
 }
 
-/// Returns whether there has been no fault for so many milliseconds.
+/// Returns whether there has been no fault for `time` milliseconds.
 pub(crate) fn is_calm_for(time: u64) -> bool {
     let now = network::with(|network| network.now);
     with(|checker| checker.calm_since.is_some_and(|since| now - since > time * 1000))
@@ -124,26 +124,28 @@ pub(crate) fn is_calm_for(time: u64) -> bool {
 
 /// Records a request, and returns since when its process has been waiting for the same access, in microseconds. The
 /// callers of one locker share a position in the queue.
-pub(crate) fn ask(worker: (usize, u32), request: Request) -> u64 {
+pub(crate) fn record_request(worker: (usize, u32), request: Request) -> u64 {
     let now = network::with(|network| network.now);
     with(|checker| {
-        let alike = checker
+        let same_access = checker
             .requests
             .iter()
             .find(|((process, _), (other, _))| *process == worker.0 && other.access == request.access);
-        let since = alike.map_or(now, |(_, (_, since))| *since);
+        let since = same_access.map_or(now, |(_, (_, since))| *since);
         checker.requests.insert(worker, (request, since));
         since
     })
 }
 
-/// Notes that a process has a guard now, and returns the number of the hold.
-pub(crate) fn hold(key: &'static str, process: usize, guard: LockGuard, asked: u64) -> u64 {
-    // Each look at a clock moves it, and must not depend on who reads the story.
-    let (token, left) = (guard.fencing_token().get(), guard.remaining());
-    let (is_shared, since): (bool, u64) = (guard.is_shared(), network::with(|network| network.now));
-    let holds: &str = if is_shared { "shares" } else { "holds" };
-    tell(|| format!("p{process} {holds} {key} with token {token}, for {left:?}"));
+/// Records that a process has acquired `guard`, and returns an ID for [`take`].
+pub(crate) fn hold(key: &'static str, process: usize, guard: LockGuard, requested_at: u64) -> u64 {
+    // Reading a clock advances it, so the number of reads must not depend on whether tracing is enabled.
+    let token = guard.fencing_token().get();
+    let remaining = guard.remaining();
+    let is_shared = guard.is_shared();
+    let since = network::with(|network| network.now);
+    let holds = if is_shared { "shares" } else { "holds" };
+    log(|| format!("p{process} {holds} {key} with token {token}, for {remaining:?}"));
     count("holds");
     if is_shared {
         count("shared holds");
@@ -153,10 +155,12 @@ pub(crate) fn hold(key: &'static str, process: usize, guard: LockGuard, asked: u
     network::with(|network| network.granted.push((network.now, token)));
     let (number, newest) = with(|checker| {
         checker.next += 1;
-        checker.holds.insert(checker.next, Hold { key, process, guard, asked, since, lacks: None });
+        checker
+            .holds
+            .insert(checker.next, Hold { key, process, guard, requested_at, since, missing_vote: None });
         let newest = checker.newest.entry(key).or_default();
         // Readers don't conflict with each other, so their tokens have no order.
-        let before: u64 = if is_shared { newest.exclusive } else { newest.any };
+        let before = if is_shared { newest.exclusive } else { newest.any };
         newest.any = newest.any.max(token);
         if !is_shared {
             newest.exclusive = newest.exclusive.max(token);
@@ -173,15 +177,15 @@ pub(crate) fn is_holder(process: usize) -> bool {
     with(|checker| checker.holds.values().any(|hold| hold.process == process))
 }
 
-/// Takes a hold back from the checker, to end it.
+/// Removes a guard from the checker, so that its worker can release it.
 pub(crate) fn take(number: u64) -> Option<LockGuard> {
     let hold = with(|checker| checker.holds.remove(&number))?;
-    let left = hold.guard.remaining();
-    tell(|| format!("p{} lets go of {}, with {left:?} left", hold.process, hold.key));
+    let remaining = hold.guard.remaining();
+    log(|| format!("p{} gives up {}, with {remaining:?} left", hold.process, hold.key));
     Some(hold.guard)
 }
 
-/// Takes all that a process has: its workers are gone.
+/// Removes all guards and requests of a process whose workers are gone.
 pub(crate) fn take_all(process: usize) -> Vec<LockGuard> {
     with(|checker| {
         checker.busy.retain(|(other, _), _| *other != process);
@@ -196,27 +200,29 @@ pub(crate) fn take_all(process: usize) -> Vec<LockGuard> {
     })
 }
 
-/// Looks at all holds, each by the clock of its process.
-pub(crate) fn look(clocks: &[Clocks]) {
-    let found = with(|checker| {
+/// Checks that held locks don't conflict and that the servers back them. Each guard uses its process's clock.
+pub(crate) fn check_holders(clocks: &[Clocks]) {
+    let violation = with(|checker| {
         let mut holders = BTreeMap::<&str, &Hold>::new();
         checker.held.clear();
         checker.holds.values().find_map(|hold| {
             machine::set(clocks[hold.process]);
-            let (left, token) = (hold.guard.remaining().as_millis() as u64, hold.guard.fencing_token().get());
-            if left == 0 {
+            let remaining = hold.guard.remaining().as_millis() as u64;
+            let token = hold.guard.fencing_token().get();
+            if remaining == 0 {
                 return None;
             }
-            let (process, key) = (hold.process, hold.key);
-            let is_shared: bool = hold.guard.is_shared();
+            let process = hold.process;
+            let key = hold.key;
+            let is_shared = hold.guard.is_shared();
             let may_overlap = network::with(|network| network.evictions.may_overlap(key, token));
             if !may_overlap
                 && let Some(other) =
                     holders.insert(key, hold).filter(|other| !(is_shared && other.guard.is_shared()))
             {
-                let (others, token) = (other.guard.fencing_token().get(), token);
+                let other_token = other.guard.fencing_token().get();
                 return Some(format!(
-                    "two holders of {key}: p{} with {others}, p{process} with {token}",
+                    "two holders of {key}: p{} with {other_token}, p{process} with {token}",
                     other.process
                 ));
             }
@@ -225,20 +231,20 @@ pub(crate) fn look(clocks: &[Clocks]) {
                     .held
                     .insert(key, if is_shared { Access::Shared(key) } else { Access::Exclusive(key) });
             }
-            let kept = network::with(|network| network.doubt(key, token, left))?;
+            let stored = network::with(|network| network.validity_violation(key, token, remaining))?;
             Some(format!(
-                "belief: p{process} counts on {key} with token {token} for {left} ms; \
-                 the servers have {kept}"
+                "validity: p{process} relies on {key} with token {token} for {remaining} ms; \
+                 the servers have {stored}"
             ))
         })
     });
-    if let Some(found) = found {
-        fail(found);
+    if let Some(violation) = violation {
+        fail(violation);
     }
 }
 
-/// Looks whether a key is free for longer than `limit` microseconds while somebody waits for it.
-pub(crate) fn look_for_waiters(limit: u64) {
+/// Fails if a key with a waiter stays free for longer than `limit` microseconds.
+pub(crate) fn check_waiters(limit: u64) {
     let now = network::with(|network| network.now);
     let waited_for: Vec<_> =
         with(|checker| checker.waiters().flat_map(|(_, access)| access.keys()).copied().collect());
@@ -253,38 +259,38 @@ pub(crate) fn look_for_waiters(limit: u64) {
         });
         if let Some(since) = since.filter(|since| now - since > limit) {
             let free = (now - since) / 1000;
-            fail(format!("waiter: {key} is free for {free} ms, and nobody of those who wait gets it"));
+            fail(format!("waiter: {key} is free for {free} ms, and no waiter gets it"));
         }
     }
 }
 
-/// Looks whether a process waits for longer than `limit` microseconds, and one Redis knows nothing of it. Others would
-/// overtake it, and nobody tells it of its turn.
-pub(crate) fn look_for_places(limit: u64) {
+/// Fails if a process waits for longer than `limit` microseconds without being queued on the single Redis server. Other
+/// waiters would overtake it, and it would never be notified.
+pub(crate) fn check_queued(limit: u64) {
     let now = network::with(|network| network.now);
     with(|checker| {
         let waiters = checker.waiters().filter_map(|(process, access)| match *access {
             Access::Exclusive(key) | Access::Shared(key) => Some((process, key)),
             Access::Permit(_) => None,
         });
-        let unplaced =
-            waiters.filter(|(process, key)| !network::with(|network| network.knows(*process, key)));
-        let since = |waiter| (waiter, checker.unplaced_since.get(&waiter).copied().unwrap_or(now));
-        checker.unplaced_since = unplaced.map(since).collect();
+        let unqueued =
+            waiters.filter(|(process, key)| !network::with(|network| network.has_claim_of(*process, key)));
+        let since = |waiter| (waiter, checker.unqueued_since.get(&waiter).copied().unwrap_or(now));
+        checker.unqueued_since = unqueued.map(since).collect();
         for ((process, key), since) in
-            checker.unplaced_since.iter().filter(|(_, since)| now - **since > limit)
+            checker.unqueued_since.iter().filter(|(_, since)| now - **since > limit)
         {
             fail(format!(
-                "place: p{process} waits for {key}, and has had no place for {} ms",
+                "queue: p{process} waits for {key}, and has not been queued for {} ms",
                 (now - since) / 1000
             ));
         }
     });
 }
 
-/// Looks whether a hold on Redlock lacks the vote of a healthy server for longer than `limit` microseconds: it would be
-/// lost with the next server that fails.
-pub(crate) fn look_for_votes(clocks: &[Clocks], limit: u64) {
+/// Fails if a Redlock holder is missing the vote of a healthy server for longer than `limit` microseconds. The next
+/// server failure would cost it the lock.
+pub(crate) fn check_votes(clocks: &[Clocks], limit: u64) {
     let now = network::with(|network| network.now);
     with(|checker| {
         let Some(calm) = checker.calm_since else { return };
@@ -292,11 +298,11 @@ pub(crate) fn look_for_votes(clocks: &[Clocks], limit: u64) {
             machine::set(clocks[hold.process]);
             let is_held = hold.guard.is_held();
             let idle = network::with(|network| network.idle_voter(hold.key)).filter(|_| is_held);
-            hold.lacks =
-                idle.map(|idle| hold.lacks.filter(|(server, _)| *server == idle).unwrap_or((idle, now)));
-            if let Some((server, _)) = hold.lacks.filter(|(_, since)| now - calm.max(*since) > limit) {
+            hold.missing_vote = idle
+                .map(|idle| hold.missing_vote.filter(|(server, _)| *server == idle).unwrap_or((idle, now)));
+            if let Some((server, _)) = hold.missing_vote.filter(|(_, since)| now - calm.max(*since) > limit) {
                 fail(format!(
-                    "votes: the hold of p{} on {} never gets that of s{server}",
+                    "votes: the lock of p{} on {} never gets the vote of s{server}",
                     hold.process, hold.key
                 ));
             }

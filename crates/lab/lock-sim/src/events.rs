@@ -1,6 +1,6 @@
-//! Everything that a run does to the locks, by name: faults, and what the programs do.
+//! Assigns an ID to every fault and worker action in a run.
 //!
-//! A run can leave out events. So a failure shrinks to the few that it needs.
+//! A run can skip events, which is how a failure is reduced to the few events that cause it.
 
 use std::{
     cell::RefCell,
@@ -15,18 +15,18 @@ thread_local! {
     static EVENTS: RefCell<Events> = RefCell::default();
 }
 
-/// What makes events, each in an order of its own.
+/// A source of events. Each source numbers its events independently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Source {
     /// The schedule of faults.
     Faults,
-    /// The requests of a connection, each of which may meet a fault.
+    /// The requests on a connection, each of which can trigger a fault.
     Requests(u32),
-    /// A worker of a program.
+    /// A worker task.
     Worker(u32),
 }
 
-/// An event: its source, and its number there.
+/// An event's source, and its sequence number within that source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Event(Source, u32);
 
@@ -37,7 +37,7 @@ struct Events {
     happened: Vec<Event>,
 }
 
-/// Leaves out all events but these.
+/// Skips all events except these.
 pub(crate) fn allow_only(events: BTreeSet<Event>) {
     EVENTS.with_borrow_mut(|all| all.only = Some(events));
 }
@@ -56,7 +56,7 @@ pub(crate) fn happens(source: Source) -> bool {
     })
 }
 
-/// Returns what has happened.
+/// Returns the events that have happened so far.
 pub(crate) fn happened() -> Vec<Event> {
     EVENTS.with_borrow(|all| all.happened.clone())
 }
@@ -76,18 +76,18 @@ impl FromStr for Event {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let read = || {
+        let parse = || {
             let (kind, rest) = text.split_at_checked(1)?;
-            let (of, number) = rest.split_once('.').unwrap_or(("0", rest));
-            let of = of.parse().ok()?;
+            let (id, number) = rest.split_once('.').unwrap_or(("0", rest));
+            let id = id.parse().ok()?;
             let source = match kind {
                 "f" => Source::Faults,
-                "c" => Source::Requests(of),
-                "w" => Source::Worker(of),
+                "c" => Source::Requests(id),
+                "w" => Source::Worker(id),
                 _ => return None,
             };
             Some(Self(source, number.parse().ok()?))
         };
-        read().with_context(|| format!("{text:?} is no event, such as f3 or w1.20"))
+        parse().with_context(|| format!("{text:?} is not an event ID such as f3 or w1.20"))
     }
 }

@@ -3,7 +3,7 @@
 use lock_core::Evict;
 
 use crate::{
-    keys::{self, Kept},
+    keys::{self, StoredLease},
     redis::{data::Data, reply::Bytes},
     verdict::count,
 };
@@ -16,22 +16,29 @@ pub(crate) struct Evictions(Vec<Evicted>);
 struct Evicted {
     server: usize,
     lock: Bytes,
-    lease: Kept,
-    how: Evict,
+    lease: StoredLease,
+    mode: Evict,
     /// By the server's clock, in microseconds.
     at: u64,
 }
 
 impl Evictions {
     /// Records an eviction if the operator's command has changed the owner of `lock`, which had `lease` before.
-    pub(crate) fn record(&mut self, server: usize, data: &mut Data, lock: &Bytes, lease: Kept, how: Evict) {
+    pub(crate) fn record(
+        &mut self,
+        server: usize,
+        data: &mut Data,
+        lock: &Bytes,
+        lease: StoredLease,
+        mode: Evict,
+    ) {
         if keys::holder(data, lock, None).is_none_or(|after| after.owner != lease.owner) {
-            count(if how == Evict::AtOnce { "immediate evictions" } else { "safe evictions" });
-            self.0.push(Evicted { server, lock: lock.clone(), lease, how, at: data.now });
+            count(if mode == Evict::AtOnce { "immediate evictions" } else { "safe evictions" });
+            self.0.push(Evicted { server, lock: lock.clone(), lease, mode, at: data.now });
         }
     }
 
-    fn of(&self, key: &str, token: u64) -> impl Iterator<Item = &Evicted> {
+    fn matching(&self, key: &str, token: u64) -> impl Iterator<Item = &Evicted> {
         self.0
             .iter()
             .filter(move |evicted| evicted.lease.token == token && keys::is_lock_of(&evicted.lock, key))
@@ -39,22 +46,23 @@ impl Evictions {
 
     /// Returns whether the lock was evicted in either way, so that its holder can lose it without a fault.
     pub(crate) fn contains(&self, key: &str, token: u64) -> bool {
-        self.of(key, token).next().is_some()
+        self.matching(key, token).next().is_some()
     }
 
     /// Returns whether the lock was evicted with [`Evict::AtOnce`], so that it can overlap with later ones.
     pub(crate) fn may_overlap(&self, key: &str, token: u64) -> bool {
-        self.of(key, token).any(|evicted| evicted.how == Evict::AtOnce)
+        self.matching(key, token).any(|evicted| evicted.mode == Evict::AtOnce)
     }
 
     /// Returns what would be left of the leases that [`Evict::AtOnce`] has removed from `server`, whose clock shows
     /// `now`. Their holders can rely on them for that long, but must not be able to renew them.
-    pub(crate) fn remainders(&self, server: usize, key: &str, now: u64) -> impl Iterator<Item = Kept> {
+    pub(crate) fn remainders(&self, server: usize, key: &str, now: u64) -> impl Iterator<Item = StoredLease> {
         let removed =
-            self.0.iter().filter(move |evicted| evicted.server == server && evicted.how == Evict::AtOnce);
+            self.0.iter().filter(move |evicted| evicted.server == server && evicted.mode == Evict::AtOnce);
         removed.filter_map(move |Evicted { lock, lease, at, .. }| {
-            let left = lease.left.checked_sub((now - at) / 1000).filter(|_| keys::is_lock_of(lock, key))?;
-            Some(Kept { left, ..lease.clone() })
+            let remaining =
+                lease.remaining.checked_sub((now - at) / 1000).filter(|_| keys::is_lock_of(lock, key))?;
+            Some(StoredLease { remaining, ..lease.clone() })
         })
     }
 }

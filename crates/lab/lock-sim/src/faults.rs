@@ -1,176 +1,193 @@
-//! What goes wrong at times that nobody chose. Faults that meet single requests begin in `network.rs`.
+//! Injects faults at random times. Faults that target single requests start in `network.rs`.
 
 use crate::{
     events::{self, Source},
-    keys::has_vote,
-    locks::{Backend, Setting},
+    keys::can_vote,
+    locks::{Backend, Scenario},
     network::{self, Network},
     process::{Process, Thread},
-    rng::Dice,
-    trace::tell,
+    rng::Rng,
+    trace::log,
 };
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
-    /// A process and a server do not hear each other, or one not the other.
-    Cut,
-    /// Connections break or fall silent.
+    /// The link between a process and a server is down, in one or both directions.
+    Partition,
+    /// Connections break or become unresponsive.
     Connection,
-    /// A server stands still.
+    /// A server is paused.
     Freeze,
     Restart,
-    /// A server of Redlock restarts without its data.
-    Forget,
-    /// A server of Redlock gets older data from another.
-    SetBack,
-    /// A process stands still.
-    Stop,
-    /// Only its program does.
-    Compute,
-    /// Only its background does.
-    Starve,
+    /// A Redlock server restarts without its data.
+    DataLoss,
+    /// A Redlock server replicates older data from another server.
+    Rollback,
+    /// Both threads of a process are paused.
+    PauseProcess,
+    /// Only the application thread is paused.
+    PauseApplication,
+    /// Only the background thread is paused.
+    PauseBackground,
     Kill,
-    /// All packets are late.
-    Late,
-    /// The memory of a server is full.
-    Full,
+    /// All packets are delayed.
+    Latency,
+    /// A server reaches its memory limit.
+    OutOfMemory,
 }
 
 const FAULTS: [Fault; 12] = [
-    Fault::Cut,
+    Fault::Partition,
     Fault::Connection,
     Fault::Freeze,
     Fault::Restart,
-    Fault::Forget,
-    Fault::SetBack,
-    Fault::Stop,
-    Fault::Compute,
-    Fault::Starve,
+    Fault::DataLoss,
+    Fault::Rollback,
+    Fault::PauseProcess,
+    Fault::PauseApplication,
+    Fault::PauseBackground,
     Fault::Kill,
-    Fault::Late,
-    Fault::Full,
+    Fault::Latency,
+    Fault::OutOfMemory,
 ];
 
-/// The faults of one round: some kinds, how often they come, and how long they last. Times are in milliseconds.
+/// The kinds, frequency and duration of the faults in one round. Times are in milliseconds.
 #[derive(Debug)]
-pub(crate) struct Weather {
+pub(crate) struct FaultSchedule {
     kinds: Vec<Fault>,
-    often: u64,
-    longest: u64,
+    max_interval: u64,
+    max_duration: u64,
     next: u64,
 }
 
-impl Weather {
+impl FaultSchedule {
     /// Chooses the faults of a round that begins at `now`.
-    pub(crate) fn choose(now: u64, setting: &Setting, dice: &mut Dice) -> Self {
+    pub(crate) fn choose(now: u64, scenario: &Scenario, rng: &mut Rng) -> Self {
         let mut kinds = FAULTS.to_vec();
-        if setting.backend != Backend::Redlock {
-            // One Redis without its data has no locks, as its page says.
-            kinds.retain(|kind| !matches!(kind, Fault::Forget | Fault::SetBack));
+        if scenario.backend != Backend::Redlock {
+            // A single Redis server that loses its data also loses its locks, as documented.
+            kinds.retain(|kind| !matches!(kind, Fault::DataLoss | Fault::Rollback));
         }
-        if setting.spares_majority {
+        if scenario.spares_majority {
             kinds.retain(|kind| {
-                !matches!(kind, Fault::Stop | Fault::Compute | Fault::Starve | Fault::Kill | Fault::Late)
+                !matches!(
+                    kind,
+                    Fault::PauseProcess
+                        | Fault::PauseApplication
+                        | Fault::PauseBackground
+                        | Fault::Kill
+                        | Fault::Latency
+                )
             });
         }
-        for _ in 0..dice.index(FAULTS.len()) {
+        for _ in 0..rng.index(FAULTS.len()) {
             if kinds.len() > 1 {
-                kinds.swap_remove(dice.index(kinds.len()));
+                kinds.swap_remove(rng.index(kinds.len()));
             }
         }
-        let often = (setting.ttl / 64).max(20) << dice.between(0, 7);
-        let longest = (often * 4).min(setting.ttl * 3 / 2);
-        // Faults have to meet requests: at random times they hardly do.
-        let (odds, lasting) = (dice.one_of(&[0, 400, 100, 25]), dice.between(1, setting.ttl) * 1000);
-        network::with(|network| network.faulty = (odds, lasting));
-        Self { kinds, often, longest, next: now + dice.between(0, often) }
+        let max_interval = (scenario.ttl / 64).max(20) << rng.between(0, 7);
+        let max_duration = (max_interval * 4).min(scenario.ttl * 3 / 2);
+        // Faults at random times rarely hit a request in flight, so requests trigger some too.
+        let odds = rng.one_of(&[0, 400, 100, 25]);
+        let duration = rng.between(1, scenario.ttl) * 1000;
+        network::with(|network| network.request_faults = (odds, duration));
+        Self { kinds, max_interval, max_duration, next: now + rng.between(0, max_interval) }
     }
 
-    /// Lets the next fault happen if it is due.
-    pub(crate) fn pass(&mut self, now: u64, setting: &Setting, processes: &mut [Process], dice: &mut Dice) {
+    /// Injects the next fault if it is due.
+    pub(crate) fn inject_if_due(
+        &mut self,
+        now: u64,
+        scenario: &Scenario,
+        processes: &mut [Process],
+        rng: &mut Rng,
+    ) {
         if now < self.next {
             return;
         }
-        self.next = now + 1 + dice.between(0, self.often);
-        let (kind, time) = (dice.one_of(&self.kinds), 1 + dice.skewed(self.longest));
-        let (process, server) = (dice.index(processes.len()), dice.index(setting.weak()));
-        let mut own = dice.fork();
+        self.next = now + 1 + rng.between(0, self.max_interval);
+        let kind = rng.one_of(&self.kinds);
+        let time = 1 + rng.skewed(self.max_duration);
+        let process = rng.index(processes.len());
+        let server = rng.index(scenario.faulty_servers());
+        let mut fault_rng = rng.fork();
         if !events::happens(Source::Faults) {
             return;
         }
-        let mut stop = |what: &str, threads: &[Thread]| {
-            tell(|| format!("FAULT: p{process} {what} for {time} ms"));
-            threads.iter().for_each(|thread| processes[process].stop(*thread, now + time));
+        let mut stop = |description: &str, threads: &[Thread]| {
+            log(|| format!("FAULT: p{process} {description} for {time} ms"));
+            threads.iter().for_each(|thread| processes[process].pause(*thread, now + time));
         };
         match kind {
-            Fault::Stop => stop("is stopped", &[Thread::Program, Thread::Background]),
-            Fault::Compute => stop("computes", &[Thread::Program]),
-            Fault::Starve => stop("has no processor for its background", &[Thread::Background]),
+            Fault::PauseProcess => stop("is paused", &[Thread::Application, Thread::Background]),
+            Fault::PauseApplication => stop("blocks its application thread", &[Thread::Application]),
+            Fault::PauseBackground => stop("has its background thread paused", &[Thread::Background]),
             Fault::Kill => {
-                tell(|| format!("FAULT: p{process} is killed"));
-                processes[process].kill(setting, own.one_in(2));
+                log(|| format!("FAULT: p{process} is killed"));
+                processes[process].kill(scenario, fault_rng.one_in(2));
             }
-            _ => network::with(|network| network.suffer(kind, process, server, time, &mut own)),
+            _ => network::with(|network| network.inject(kind, process, server, time, &mut fault_rng)),
         }
     }
 }
 
 impl Network {
-    fn suffer(&mut self, fault: Fault, process: usize, server: usize, time: u64, dice: &mut Dice) {
+    fn inject(&mut self, fault: Fault, process: usize, server: usize, time: u64, rng: &mut Rng) {
         let until = self.now + time * 1000;
         // Fewer than half of the servers may be without their data at any time.
-        let all_vote = self.hosts.iter_mut().all(|host| has_vote(&mut host.redis));
+        let all_can_vote = self.hosts.iter_mut().all(|host| can_vote(&mut host.redis));
         let host = &mut self.hosts[server];
         match fault {
-            Fault::Cut => {
-                let ways = dice.index(3);
-                let between = ["to", "from", "to and from"][ways];
-                tell(|| format!("FAULT: nothing gets from p{process} {between} s{server} for {time} ms"));
-                for way in 0..2 {
-                    if ways == 2 || ways == way {
-                        let cut = &mut self.cuts[process][server][way];
-                        *cut = until.max(*cut);
+            Fault::Partition => {
+                let directions = rng.index(3);
+                let between = ["to", "from", "to and from"][directions];
+                log(|| format!("FAULT: nothing gets from p{process} {between} s{server} for {time} ms"));
+                for direction in 0..2 {
+                    if directions == 2 || directions == direction {
+                        let partition = &mut self.partitions[process][server][direction];
+                        *partition = until.max(*partition);
                     }
                 }
             }
             Fault::Connection => {
-                if let Some(connection) = self.choose(dice) {
-                    self.fail(connection, time * 1000, dice);
+                if let Some(connection) = self.choose_connection(rng) {
+                    self.fail(connection, time * 1000, rng);
                 }
             }
             Fault::Freeze => {
-                tell(|| format!("FAULT: s{server} stands still for {time} ms"));
+                log(|| format!("FAULT: s{server} is paused for {time} ms"));
                 host.frozen_until = until.max(host.frozen_until);
             }
-            Fault::Restart | Fault::Forget => {
-                let (keeps_data, time) = (fault == Fault::Restart, time.min(400));
-                // After a restart nobody can tell that a server had replicated an older copy, and nothing is promised.
-                if all_vote || keeps_data && host.redis.line == 0 && host.redis.logs {
+            Fault::Restart | Fault::DataLoss => {
+                let keeps_data = fault == Fault::Restart;
+                let time = time.min(400);
+                // A restart hides that a server has replicated older data, so there is no guarantee in that case.
+                if all_can_vote || keeps_data && host.redis.replication_id == 0 && host.redis.has_aof {
                     let data = if keeps_data { "with" } else { "without" };
-                    tell(|| format!("FAULT: s{server} restarts {data} its data, and is away for {time} ms"));
-                    host.restart(dice.number(), keeps_data, self.now + time * 1000);
+                    log(|| format!("FAULT: s{server} restarts {data} its data, and is down for {time} ms"));
+                    host.restart(rng.next_u64(), keeps_data, self.now + time * 1000);
                     self.reset_all(server);
                 }
             }
-            Fault::SetBack if dice.one_in(2) => host.take_copy(),
-            Fault::SetBack => {
-                if all_vote {
-                    tell(|| format!("FAULT: s{server} replicates an older copy of itself for {time} ms"));
-                    host.set_back(until);
+            Fault::Rollback if rng.one_in(2) => host.take_snapshot(),
+            Fault::Rollback => {
+                if all_can_vote {
+                    log(|| format!("FAULT: s{server} replicates an older copy of itself for {time} ms"));
+                    host.roll_back(until);
                 }
             }
-            Fault::Late => {
-                self.latency = 1 + dice.skewed(1_500_000);
+            Fault::Latency => {
+                self.latency = 1 + rng.skewed(1_500_000);
                 let latency = self.latency / 1000;
-                tell(|| format!("FAULT: packets take up to {latency} ms"));
+                log(|| format!("FAULT: packets take up to {latency} ms"));
             }
-            Fault::Full => {
+            Fault::OutOfMemory => {
                 host.redis.is_full = !host.redis.is_full;
                 let full = if host.redis.is_full { "full" } else { "no longer full" };
-                tell(|| format!("FAULT: the memory of s{server} is {full}"));
+                log(|| format!("FAULT: the memory of s{server} is {full}"));
             }
-            Fault::Stop | Fault::Compute | Fault::Starve | Fault::Kill => {
+            Fault::PauseProcess | Fault::PauseApplication | Fault::PauseBackground | Fault::Kill => {
                 unreachable!("these are faults of processes")
             }
         }

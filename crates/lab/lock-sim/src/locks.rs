@@ -9,7 +9,7 @@ use lock_redlock::RedlockLocker;
 use lock_setnx::SetnxLocker;
 use serde::Deserialize;
 
-use crate::{queue::Queues, rng::Dice, stream::Stream, workload::Workload};
+use crate::{queue::Queues, rng::Rng, stream::Stream, workload::Workload};
 
 /// 2026-12-22, in microseconds.
 const EPOCH: u64 = 1_797_897_600_000_000;
@@ -55,80 +55,80 @@ impl Lock {
         }
     }
 
-    /// Returns the name by which people choose the lock.
+    /// Returns the name that `--lock` accepts.
     pub(crate) fn name(self) -> String {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 }
 
-/// How a run uses a lock.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
-pub(crate) struct Setting {
+pub(crate) struct Scenario {
     pub(crate) backend: Backend,
     pub(crate) workload: Workload,
     pub(crate) servers: usize,
     pub(crate) processes: usize,
-    /// Tasks of each process.
+    /// The number of tasks in each process.
     pub(crate) workers: u32,
     /// The number of keys, or of permits.
     pub(crate) keys: usize,
-    /// One in how many holds lasts for seconds.
+    /// One in this many locks is held for seconds.
     pub(crate) long_holds: u64,
-    /// How many times faults come and end. A waiter that sleeps shows only after their end, and before the next.
+    /// The number of rounds of faults. A stuck waiter can only be detected in the calm period between two rounds.
     pub(crate) rounds: u64,
-    /// In milliseconds, as the next.
+    /// In milliseconds, like `request_timeout`.
     pub(crate) ttl: u64,
     pub(crate) request_timeout: u64,
     /// A process that uses short leases, whatever the others use.
     pub(crate) short_leases: Option<usize>,
     /// A process that evicts holders instead of acquiring locks.
     pub(crate) operator: Option<usize>,
-    /// Whether all that goes wrong is a minority of the servers. Then no acquire may fail, and no hold be lost.
+    /// Whether faults only affect a minority of the servers. If so, no acquire may fail and no lock may be lost.
     pub(crate) spares_majority: bool,
-    /// Whether the servers log their writes.
-    pub(crate) logs: bool,
-    /// What the clocks say at the beginning, in microseconds.
+    /// Whether the servers use an append-only file.
+    pub(crate) has_aof: bool,
+    /// The initial time of the clocks, in microseconds.
     pub(crate) epoch: u64,
 }
 
-impl Setting {
-    pub(crate) fn choose(lock: Lock, dice: &mut Dice) -> Self {
-        // Short leases bring more events to a second; long ones show what is left behind.
-        let (ttl, request_timeout) = dice.one_of(&[SHORT_LEASES, LONG_LEASES]);
+impl Scenario {
+    pub(crate) fn choose(lock: Lock, rng: &mut Rng) -> Self {
+        // Short leases produce more events per second, and long ones expose leaks.
+        let (ttl, request_timeout) = rng.one_of(&[SHORT_LEASES, LONG_LEASES]);
         let (backend, workload): (Backend, Workload) = lock.parts();
-        let mut setting = Self {
+        let mut scenario = Self {
             backend,
             workload,
-            servers: if lock == Lock::Redlock { dice.one_of(&[3, 3, 5]) } else { 1 },
-            processes: dice.one_of(&[1, 2, 3, 3]),
-            // Requests go together only where many are under way.
-            workers: dice.one_of(&[1, 1, 2, 2, 3, 3, 4, 16]),
-            keys: dice.one_of(&[1, 2, 3]),
-            long_holds: dice.one_of(&[3, 50, 500]),
-            rounds: dice.one_of(&[4, 12]),
+            servers: if lock == Lock::Redlock { rng.one_of(&[3, 3, 5]) } else { 1 },
+            processes: rng.one_of(&[1, 2, 3, 3]),
+            // Requests are only batched if many are in flight.
+            workers: rng.one_of(&[1, 1, 2, 2, 3, 3, 4, 16]),
+            keys: rng.one_of(&[1, 2, 3]),
+            long_holds: rng.one_of(&[3, 50, 500]),
+            rounds: rng.one_of(&[4, 12]),
             ttl,
             request_timeout,
             // Waiters on a single server only trust the notification of a grant if it has no log.
-            logs: !matches!(lock, Lock::Redlock | Lock::Setnx) || dice.one_in(2),
-            spares_majority: lock == Lock::Redlock && dice.one_in(6),
+            has_aof: !matches!(lock, Lock::Redlock | Lock::Setnx) || rng.one_in(2),
+            spares_majority: lock == Lock::Redlock && rng.one_in(6),
             epoch: EPOCH,
             short_leases: None,
             operator: None,
         };
-        if setting.processes > 1 && dice.one_in(2) {
-            setting.short_leases = Some(dice.index(setting.processes));
+        if scenario.processes > 1 && rng.one_in(2) {
+            scenario.short_leases = Some(rng.index(scenario.processes));
         }
         // etcd and ZooKeeper implement evictions in code that isn't simulated. On Redlock, an evicted holder can keep
         // a minority of the votes until it notices, so its successor can't tolerate the loss of another minority.
-        if backend != Backend::Queue && !setting.spares_majority && dice.one_in(3) {
-            setting.operator = Some(setting.processes);
-            setting.processes += 1;
+        if backend != Backend::Queue && !scenario.spares_majority && rng.one_in(3) {
+            scenario.operator = Some(scenario.processes);
+            scenario.processes += 1;
         }
-        setting
+        scenario
     }
 
-    /// Returns the setting with the TTL and the request timeout of `process`.
-    pub(crate) fn of(&self, process: usize) -> Self {
+    /// Returns this scenario with the TTL and the request timeout of `process`.
+    pub(crate) fn for_process(&self, process: usize) -> Self {
         let mut own = self.clone();
         if self.short_leases == Some(process) {
             (own.ttl, own.request_timeout) = SHORT_LEASES;
@@ -137,11 +137,11 @@ impl Setting {
     }
 
     pub(crate) fn has_mixed_ttls(&self) -> bool {
-        self.short_leases.is_some_and(|process| self.of(process).ttl != self.ttl)
+        self.short_leases.is_some_and(|process| self.for_process(process).ttl != self.ttl)
     }
 
     /// Returns how many of the servers have faults.
-    pub(crate) fn weak(&self) -> usize {
+    pub(crate) fn faulty_servers(&self) -> usize {
         if self.spares_majority { self.servers / 2 } else { self.servers }
     }
 

@@ -1,5 +1,6 @@
 //! Runs the shipped locks in one thread, in virtual time, from one seed, and searches for races.
 
+mod bugs;
 mod checker;
 mod claims;
 mod events;
@@ -8,14 +9,12 @@ mod faults;
 mod host;
 mod keys;
 mod locks;
-#[expect(unsafe_code, reason = "it takes the place of functions of the C library")]
+#[expect(unsafe_code, reason = "it replaces functions of the C library")]
 mod machine;
 mod network;
 mod operator;
 mod order;
-mod bugs;
 mod process;
-mod worker;
 mod queue;
 mod redis;
 mod reservations;
@@ -26,6 +25,7 @@ mod server_state;
 mod stream;
 mod trace;
 mod verdict;
+mod worker;
 mod workload;
 mod world;
 
@@ -35,9 +35,9 @@ use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum, value_parser};
 
 use crate::{
+    bugs::{Bug, Finder},
     events::Event,
     locks::Lock,
-    bugs::{Finder, Planted},
     search::Search,
 };
 
@@ -58,7 +58,7 @@ struct Arguments {
     #[arg(long)]
     seed: Option<u64>,
     /// The number of simulations to run in parallel.
-    #[arg(long, default_value_t = search::processors())]
+    #[arg(long, default_value_t = search::cpu_count())]
     jobs: NonZeroUsize,
     /// Run only the seed given by `--seed`, and print a full trace.
     #[arg(long, requires = "seed")]
@@ -81,8 +81,8 @@ struct Arguments {
 }
 
 impl Arguments {
-    /// Returns the mistakes to plant.
-    fn mistakes(&self) -> Result<BTreeMap<String, Planted>> {
+    /// Returns the bugs to inject.
+    fn bugs(&self) -> Result<BTreeMap<String, Bug>> {
         if let Some(name) = &self.plant {
             let named = bugs::all()?.remove_entry(name);
             return Ok([named
@@ -93,16 +93,16 @@ impl Arguments {
         let is_chosen = |finder: &Finder| {
             self.locks.is_empty() || matches!(finder, Finder::Lock(lock) if self.locks.contains(lock))
         };
-        all.retain(|_, planted| {
-            is_chosen(&planted.finder) && planted.part_of.is_empty() && (planted.is_quick() || !self.quick)
+        all.retain(|_, bug| {
+            is_chosen(&bug.finder) && bug.part_of.is_empty() && (bug.is_quick() || !self.quick)
         });
         ensure!(!(self.planted && all.is_empty()), "no bug in planted.toml matches these options");
         Ok(all)
     }
 }
 
-/// The seeds that have failed, by a fault of a lock or of a check. Each search begins with those of its locks.
-const FAILED: [(Lock, u64); 13] = [
+/// Seeds that have failed because of a bug in a lock or in a check. A search runs those for its backends first.
+const REGRESSION_SEEDS: [(Lock, u64); 13] = [
     (Lock::Setnx, 1_000_921),
     (Lock::Setnx, 1_018_131),
     (Lock::Redlock, 139),
@@ -118,8 +118,9 @@ const FAILED: [(Lock, u64); 13] = [
     (Lock::Redlock, 1_011_600),
 ];
 
-/// How long a run may take, which takes a second or two. A lock that never yields would hold up the search for ever.
-const MOST_SECONDS: u32 = 120;
+/// The time limit for a run, which normally takes a second or two. Without it, a lock that never yields would block the
+/// search forever.
+const MAX_RUN_SECONDS: u32 = 120;
 
 fn main() -> Result<ExitCode> {
     ensure!(
@@ -127,19 +128,19 @@ fn main() -> Result<ExitCode> {
         "the simulation requires Linux, because it replaces the system clocks"
     );
     let arguments = Arguments::parse();
-    let mistakes = arguments.mistakes()?;
-    let is_well = if !mistakes.values().all(Planted::is_built_in) {
+    let bugs = arguments.bugs()?;
+    let passed = if !bugs.values().all(Bug::is_built_in) {
         bugs::run_copy()?
     } else if arguments.story || arguments.report || arguments.only.is_some() {
-        mistakes.into_values().for_each(bugs::plant);
+        bugs.into_values().for_each(bugs::inject);
         run(arguments)?
     } else if arguments.planted {
-        let found = mistakes.iter().map(|(name, planted)| finds(name, planted, &arguments));
+        let found = bugs.iter().map(|(name, bug)| finds(name, bug, &arguments));
         found.collect::<Result<Vec<_>>>()?.into_iter().all(|found| found)
     } else {
         search(arguments)?
     };
-    Ok(if is_well { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Runs a single seed, and returns whether nothing failed.
@@ -147,15 +148,15 @@ fn run(arguments: Arguments) -> Result<bool> {
     if let Some(only) = arguments.only {
         events::allow_only(only.into_iter().collect());
     }
-    // Tokio catches the panics of tasks. Any other ends the program before it has told its outcome.
+    // Tokio catches panics in tasks. Any other panic exits the process before it prints its outcome.
     std::panic::set_hook(Box::new(|panic| {
         eprintln!("{panic}");
         verdict::fail(format!("panic: {panic}"));
     }));
-    machine::end_after(MOST_SECONDS);
+    machine::kill_after(MAX_RUN_SECONDS);
     let lock = arguments.locks.first().copied().unwrap_or(Lock::Setnx);
     let run = || world::simulate(lock, arguments.seed.unwrap_or(1));
-    let outcome = if arguments.story { in_full(run) } else { run() };
+    let outcome = if arguments.story { with_trace(run) } else { run() };
     if arguments.report && !arguments.story {
         println!("{}", serde_json::to_string(&outcome)?);
     } else {
@@ -165,36 +166,37 @@ fn run(arguments: Arguments) -> Result<bool> {
     Ok(outcome.failure.is_none())
 }
 
-/// Searches, tells the story of a failure, and returns whether there was none.
+/// Runs a search, and prints the trace of a failure. Returns whether all runs passed.
 fn search(arguments: Arguments) -> Result<bool> {
     let locks = if arguments.locks.is_empty() { Lock::value_variants().to_vec() } else { arguments.locks };
-    let (time, first) = (Duration::from_secs(arguments.seconds), arguments.seed.unwrap_or_else(fresh_seed));
-    let search = Search { locks, first, time, jobs: arguments.jobs.get(), plant: arguments.plant };
-    let (found, done) = search.run(&FAILED, search::ENOUGH)?;
+    let time = Duration::from_secs(arguments.seconds);
+    let first = arguments.seed.unwrap_or_else(fresh_seed);
+    let search = Search { locks, first, time, jobs: arguments.jobs.get(), bug: arguments.plant };
+    let (found, totals) = search.run(&REGRESSION_SEEDS, search::MAX_FAILURES)?;
     println!(
         "{} runs (new seeds started at {first}), {} minutes of virtual time",
-        done.runs,
-        done.time / 60_000
+        totals.runs,
+        totals.time / 60_000
     );
     println!(
         "{}",
-        done.counts.iter().map(|(what, count)| format!("{count} {what}")).collect::<Vec<_>>().join(", ")
+        totals.counts.iter().map(|(name, count)| format!("{count} {name}")).collect::<Vec<_>>().join(", ")
     );
     let Some(found) = found else {
-        ensure!(done.counts.contains_key("holds"), "no run acquired a lock, so nothing was checked");
+        ensure!(totals.counts.contains_key("holds"), "no run acquired a lock, so nothing was checked");
         println!(
             "No run failed. Errors and lost locks are expected under faults, and don't violate a guarantee."
         );
         return Ok(true);
     };
     println!("Minimizing this failure: {found}");
-    search.tell(&search.shrink(found, time.clamp(Duration::from_secs(60), Duration::from_secs(600)))?)?;
+    search.replay(&search.shrink(found, time.clamp(Duration::from_secs(60), Duration::from_secs(600)))?)?;
     Ok(false)
 }
 
-/// Returns whether a planted mistake is found.
-fn finds(name: &str, planted: &Planted, arguments: &Arguments) -> Result<bool> {
-    let lock = match &planted.finder {
+/// Returns whether an injected bug is found.
+fn finds(name: &str, bug: &Bug, arguments: &Arguments) -> Result<bool> {
+    let lock = match &bug.finder {
         Finder::Lock(lock) => *lock,
         Finder::Test(test) => {
             let failure = bugs::failure_of(test, name)?;
@@ -207,21 +209,21 @@ fn finds(name: &str, planted: &Planted, arguments: &Arguments) -> Result<bool> {
     };
     let search = Search {
         locks: vec![lock],
-        first: arguments.seed.or(planted.seed).unwrap_or(1),
+        first: arguments.seed.or(bug.seed).unwrap_or(1),
         time: Duration::from_secs(arguments.seconds),
         jobs: arguments.jobs.get(),
-        plant: Some(name.to_owned()),
+        bug: Some(name.to_owned()),
     };
-    let (found, done) = search.run(&[], 1)?;
+    let (found, totals) = search.run(&[], 1)?;
     if let Some(found) = &found {
-        ensure!(found.kind() != Some("end"), "{name}: the run crashed instead of finding the bug: {found}");
-        ensure!(search.needs_the_mistake(found)?, "{name}: the run also fails without the bug: {found}");
+        ensure!(found.kind() != Some("crash"), "{name}: the run crashed instead of finding the bug: {found}");
+        ensure!(search.passes_without_bug(found)?, "{name}: the run also fails without the bug: {found}");
     }
-    let is_planted = planted.file.is_some() || done.counts.contains_key("scripts with a mistake");
-    ensure!(is_planted, "{name}: no script contains the text to replace; update planted.toml");
+    let was_injected = bug.file.is_some() || totals.counts.contains_key("scripts with an injected bug");
+    ensure!(was_injected, "{name}: no script contains the text to replace; update planted.toml");
     match &found {
-        Some(_) => println!("{name}: found after {} runs", done.runs),
-        None => println!("{name}: NOT FOUND in {} runs", done.runs),
+        Some(_) => println!("{name}: found after {} runs", totals.runs),
+        None => println!("{name}: NOT FOUND in {} runs", totals.runs),
     }
     Ok(found.is_some())
 }
@@ -230,9 +232,9 @@ fn fresh_seed() -> u64 {
     std::time::UNIX_EPOCH.elapsed().map_or(1, |since| since.as_secs()) * 1000
 }
 
-/// Runs `work` and tells all that happens, with what the locks log.
-fn in_full<T>(work: impl FnOnce() -> T) -> T {
-    trace::begin();
+/// Runs `work`, and prints all events together with the locks' log messages.
+fn with_trace<T>(work: impl FnOnce() -> T) -> T {
+    trace::enable();
     let logs =
         tracing_subscriber::fmt().with_max_level(tracing::Level::DEBUG).without_time().with_ansi(false);
     tracing::subscriber::with_default(logs.with_writer(|| trace::Log).finish(), work)

@@ -1,12 +1,11 @@
 //! The network between the processes and the servers.
 //!
-//! Bytes of one connection arrive in their order, as TCP has it. What was sent arrives also after its sender has closed
-//! the connection, or has gone, unless the connection was reset. A link that is cut keeps all bytes until it is whole
-//! again, as TCP does by sending again. A reset ends what a client hears, or the answers that follow would be taken for
-//! those of other requests.
+//! As with TCP, the bytes of a connection arrive in order. They still arrive after the sender has closed the connection
+//! or exited, unless the connection was reset. A partition delays bytes until it heals, like TCP's retransmissions. A
+//! client receives nothing after a reset, because it would match later responses to the wrong requests.
 
-pub(crate) mod faults;
 pub(crate) mod connection;
+pub(crate) mod faults;
 
 use std::{
     cell::RefCell,
@@ -15,8 +14,9 @@ use std::{
 };
 
 use self::connection::{
-    Connection, Packet,
-    Way::{self, ToClient, ToServer},
+    Connection,
+    Direction::{self, ToClient, ToServer},
+    Packet,
 };
 use crate::{
     claims::Claims,
@@ -25,8 +25,8 @@ use crate::{
     host::Host,
     keys,
     redis::reply::{self, take_command},
-    reservations::HandedOn,
-    rng::Dice,
+    reservations::Reservations,
+    rng::Rng,
     trace,
 };
 
@@ -40,7 +40,7 @@ thread_local! {
 pub(crate) struct Executed {
     pub(crate) at: u64,
     pub(crate) client: usize,
-    pub(crate) words: Vec<reply::Bytes>,
+    pub(crate) args: Vec<reply::Bytes>,
     pub(crate) reply: reply::Reply,
 }
 
@@ -54,24 +54,24 @@ pub(crate) struct Network {
     /// The longest request timeout, in milliseconds.
     pub(crate) request_timeout: u64,
     pub(crate) connections: Vec<Connection>,
-    /// The connections that may still carry something.
+    /// The connections that may have packets in flight.
     active: Vec<usize>,
     pub(crate) hosts: Vec<Host>,
-    /// How many of the servers have faults: the first ones.
-    pub(crate) weak: usize,
-    /// For each process, until when a thread of it has last stood still.
-    pub(crate) stood: Vec<u64>,
-    /// When bytes of a connection last began to vanish.
+    /// Faults only affect the servers whose index is below this number.
+    pub(crate) faulty_servers: usize,
+    /// For each process, when the last pause of one of its threads ends.
+    pub(crate) paused_until: Vec<u64>,
+    /// When a connection last started to drop its bytes.
     pub(crate) last_loss: u64,
-    /// For each process and server, until when each way is cut.
-    pub(crate) cuts: Vec<Vec<[u64; 2]>>,
-    /// How long a packet takes at most.
+    /// For each process, server and direction, when the partition ends.
+    pub(crate) partitions: Vec<Vec<[u64; 2]>>,
+    /// The maximum latency of a packet.
     pub(crate) latency: u64,
-    /// One in how many requests has a fault of its connection (0: none), and how long that lasts at most.
-    pub(crate) faulty: (u64, u64),
-    /// The connections whose last request has such a fault.
-    doomed: Vec<usize>,
-    /// A process whose sockets the system has closed: what it still writes goes nowhere.
+    /// One in how many requests triggers a fault on its connection (0 for none), and the fault's maximum duration.
+    pub(crate) request_faults: (u64, u64),
+    /// The connections whose last request has triggered a fault.
+    pending_faults: Vec<usize>,
+    /// A process whose sockets the operating system has closed. Its writes are discarded.
     pub(crate) killed: Option<usize>,
     /// The processes that were killed in this round.
     pub(crate) dead: Vec<usize>,
@@ -79,76 +79,77 @@ pub(crate) struct Network {
     /// The process that evicts holders.
     pub(crate) operator: Option<usize>,
     pub(crate) evictions: Evictions,
-    /// For each notice of a turn, the connection whose request has last caused it.
-    pub(crate) turns: BTreeMap<Vec<u8>, usize>,
-    pub(crate) handed_on: HandedOn,
-    /// When each hold began, and its token.
+    /// For each lock, the connection whose request last caused a waiter to be notified.
+    pub(crate) last_notifier: BTreeMap<Vec<u8>, usize>,
+    pub(crate) reservations: Reservations,
+    /// When each lock was acquired, and its token.
     pub(crate) granted: Vec<(u64, u64)>,
     /// The connections that a machine had when it went down.
     orphaned: Vec<usize>,
     #[cfg(test)]
-    /// All that the first server executed, if somebody wants to know.
+    /// The commands that the first server executed, if a test has enabled recording.
     pub(crate) executed: Option<Vec<Executed>>,
 }
 
-/// Lends the network, which knows no lock and no runtime.
-pub(crate) fn with<T>(act: impl FnOnce(&mut Network) -> T) -> T {
-    NETWORK.with_borrow_mut(act)
+/// Borrows the network, which doesn't depend on any locker or runtime.
+pub(crate) fn with<T>(f: impl FnOnce(&mut Network) -> T) -> T {
+    NETWORK.with_borrow_mut(f)
 }
 
-/// Lets everything arrive that is due by `until`.
+/// Delivers all packets that are due by `until`.
 pub(crate) fn run(until: u64) {
-    // A task that is woken may own a connection, and end with it.
+    // Wake the tasks outside the borrow, because that can drop a task and a connection that it owns.
     let woken = with(|network| network.run(until));
     woken.into_iter().for_each(Waker::wake);
 }
 
 impl Network {
     pub(crate) fn new(seed: u64, processes: usize, hosts: Vec<Host>) -> Self {
-        let (cuts, stood) = (vec![vec![[0; 2]; hosts.len()]; processes], vec![0; processes]);
-        Self { seed, cuts, stood, hosts, latency: 2000, ..Self::default() }
+        let partitions = vec![vec![[0; 2]; hosts.len()]; processes];
+        let paused_until = vec![0; processes];
+        Self { seed, partitions, paused_until, hosts, latency: 2000, ..Self::default() }
     }
 
     pub(crate) fn connect(&mut self, process: usize, server: usize) -> usize {
         let number = self.connections.len();
-        let is_alike = |other: &&Connection| (other.process, other.server) == (process, server);
-        let alike = self.connections.iter().filter(is_alike).count();
-        // What happens to it does not depend on what happens to others, so that events can be left out.
-        let dice = Dice::new(self.seed ^ (process << 40 | server << 32 | alike) as u64).fork();
-        self.connections.push(Connection { process, server, dice, ..Connection::default() });
+        let has_same_endpoints = |other: &&Connection| (other.process, other.server) == (process, server);
+        let ordinal = self.connections.iter().filter(has_same_endpoints).count();
+        // Each connection has its own generator, so that skipping an event doesn't affect other connections.
+        let rng = Rng::new(self.seed ^ (process << 40 | server << 32 | ordinal) as u64).fork();
+        self.connections.push(Connection { process, server, rng, ..Connection::default() });
         self.send(number, ToServer, Packet::Hello);
         number
     }
 
-    /// Sends what a client writes. Now and then the request has a fault.
+    /// Sends a client's bytes, and occasionally schedules a fault for the connection.
     pub(crate) fn write(&mut self, number: usize, data: &[u8]) {
         if self.killed == Some(self.connections[number].process) {
             return;
         }
         self.send(number, ToServer, Packet::Data(data.to_vec()));
-        let (odds, _) = self.faulty;
+        let (odds, _) = self.request_faults;
         if odds > 0
-            && self.connections[number].dice.one_in(odds)
+            && self.connections[number].rng.one_in(odds)
             && events::happens(Source::Requests(number as u32))
         {
-            self.doomed.push(number);
+            self.pending_faults.push(number);
         }
     }
 
-    pub(crate) fn leave(&mut self, number: usize) {
-        if !self.connections[number].is_left {
-            self.connections[number].is_left = true;
-            self.send(number, ToServer, Packet::End);
+    pub(crate) fn close(&mut self, number: usize) {
+        if !self.connections[number].is_closed {
+            self.connections[number].is_closed = true;
+            self.send(number, ToServer, Packet::Close);
         }
     }
 
-    fn send(&mut self, number: usize, way: Way, packet: Packet) {
+    fn send(&mut self, number: usize, direction: Direction, packet: Packet) {
         let connection = &mut self.connections[number];
-        if self.now < connection.vanish_until {
+        if self.now < connection.drop_until {
             return;
         }
-        let earliest = self.now + 50 + connection.dice.skewed(self.latency);
-        let queue = &mut connection.ways[way as usize];
+        let earliest = self.now + 50 + connection.rng.skewed(self.latency);
+        let queue = &mut connection.packets[direction as usize];
         let at = queue.back().map_or(earliest, |(last, _)| earliest.max(*last));
         queue.push_back((at, packet));
         if !self.active.contains(&number) {
@@ -156,42 +157,42 @@ impl Network {
         }
     }
 
-    /// Returns when the next packet of each connection arrives, each way. What was held up arrives at one time, in any
-    /// order of the connections.
-    fn arrivals(&self) -> impl Iterator<Item = (u64, u64, usize, Way)> {
-        let ways = self.active.iter().flat_map(|number| [(*number, ToServer), (*number, ToClient)]);
-        ways.filter_map(|(number, way)| {
+    /// Returns when the next packet arrives, for each connection and direction. Packets that were blocked arrive at the
+    /// same time, in a random order of connections.
+    fn arrivals(&self) -> impl Iterator<Item = (u64, u64, usize, Direction)> {
+        let links = self.active.iter().flat_map(|number| [(*number, ToServer), (*number, ToClient)]);
+        links.filter_map(|(number, direction)| {
             let connection = &self.connections[number];
-            let (at, _) = connection.ways[way as usize].front()?;
-            let cut = self.cuts[connection.process][connection.server][way as usize];
+            let (at, _) = connection.packets[direction as usize].front()?;
+            let partition = self.partitions[connection.process][connection.server][direction as usize];
             let host = &self.hosts[connection.server];
-            let frozen = if way == ToServer { host.frozen_until } else { 0 };
-            let arrives = (*at).max(cut).max(connection.blocked[way as usize]).max(frozen);
-            Some((arrives, Dice::new(at ^ number as u64).number(), number, way))
+            let frozen = if direction == ToServer { host.frozen_until } else { 0 };
+            let arrives = (*at).max(partition).max(connection.blocked[direction as usize]).max(frozen);
+            Some((arrives, Rng::new(at ^ number as u64).next_u64(), number, direction))
         })
     }
 
     pub(crate) fn is_quiet_until(&self, until: u64) -> bool {
-        self.doomed.is_empty() && self.arrivals().all(|(at, ..)| at > until)
+        self.pending_faults.is_empty() && self.arrivals().all(|(at, ..)| at > until)
     }
 
     fn run(&mut self, until: u64) -> Vec<Waker> {
-        for number in std::mem::take(&mut self.doomed) {
-            let mut dice = self.connections[number].dice.fork();
-            let time = dice.between(0, self.faulty.1);
-            self.fail(number, time, &mut dice);
+        for number in std::mem::take(&mut self.pending_faults) {
+            let mut rng = self.connections[number].rng.fork();
+            let time = rng.between(0, self.request_faults.1);
+            self.fail(number, time, &mut rng);
         }
         let mut woken = Vec::new();
-        while let Some((at, _, number, way)) = self.arrivals().min().filter(|(at, ..)| *at <= until) {
+        while let Some((at, _, number, direction)) = self.arrivals().min().filter(|(at, ..)| *at <= until) {
             self.now = self.now.max(at);
             trace::set_time(self.now);
-            let packet = self.connections[number].ways[way as usize].pop_front();
-            let (_, packet) = packet.expect("it arrives");
-            match way {
+            let packet = self.connections[number].packets[direction as usize].pop_front();
+            let (_, packet) = packet.expect("a packet is due");
+            match direction {
                 ToServer => self.at_server(number, packet),
                 ToClient => woken.extend(self.at_client(number, packet)),
             }
-            if self.connections[number].ways.iter().all(VecDeque::is_empty) {
+            if self.connections[number].packets.iter().all(VecDeque::is_empty) {
                 self.active.retain(|active| *active != number);
             }
         }
@@ -213,7 +214,7 @@ impl Network {
             Packet::Data(data) if self.connections[number].is_known_to_server => self.serve(number, &data),
             // A restarted server does not know the connection.
             Packet::Data(_) => self.send(number, ToClient, Packet::Reset),
-            Packet::End | Packet::Reset => self.forget(number),
+            Packet::Close | Packet::Reset => self.close_at_server(number),
         }
     }
 
@@ -222,17 +223,17 @@ impl Network {
         let mut received = std::mem::take(&mut self.connections[number].at_server);
         received.extend_from_slice(data);
         let mut replies = Vec::new();
-        while let Some(words) = take_command(&mut received) {
-            let reply = self.execute(number, &words);
+        while let Some(args) = take_command(&mut received) {
+            let reply = self.execute(number, &args);
             reply::write(&reply, &mut replies);
             #[cfg(test)]
             if let Some(executed) = self.executed.as_mut().filter(|_| server == 0) {
-                executed.push(Executed { at: self.now, client: number, words, reply });
+                executed.push(Executed { at: self.now, client: number, args, reply });
             }
-            for (listener, message) in std::mem::take(&mut self.hosts[server].redis.outbox) {
-                self.turns.insert(keys::lock_in(&message), number);
-                self.maybe_delay_notification(listener);
-                self.send(listener, ToClient, Packet::Data(message));
+            for (subscriber, message) in std::mem::take(&mut self.hosts[server].redis.outbox) {
+                self.last_notifier.insert(keys::lock_in(&message), number);
+                self.maybe_delay_notification(subscriber);
+                self.send(subscriber, ToClient, Packet::Data(message));
             }
         }
         self.connections[number].at_server = received;
@@ -241,22 +242,22 @@ impl Network {
         }
     }
 
-    fn forget(&mut self, number: usize) {
+    fn close_at_server(&mut self, number: usize) {
         let connection = &mut self.connections[number];
-        (connection.is_known_to_server, connection.is_cut_short) = (false, true);
+        (connection.is_known_to_server, connection.is_aborted) = (false, true);
         connection.at_server.clear();
-        self.hosts[connection.server].redis.forget_client(number);
+        self.hosts[connection.server].redis.unsubscribe(number);
     }
 
     fn at_client(&mut self, number: usize, packet: Packet) -> Option<Waker> {
         let connection = &mut self.connections[number];
-        if connection.is_left || connection.is_reset {
+        if connection.is_closed || connection.is_reset {
             return None;
         }
         match packet {
             Packet::Hello => connection.is_open = true,
             Packet::Data(data) => connection.at_client.extend(data),
-            Packet::End | Packet::Reset => connection.is_reset = true,
+            Packet::Close | Packet::Reset => connection.is_reset = true,
         }
         connection.waker.take()
     }

@@ -15,8 +15,8 @@ pub(crate) struct Contended {
 
 impl Contended {
     /// Returns the contended keys that a command uses. The claim that it has `released` doesn't count as a waiter.
-    pub(crate) fn before(server: &mut Server, words: &[Bytes], released: Option<&Bytes>) -> Vec<Self> {
-        let locks = words.iter().skip(3).filter(|word| keys::is_lock(word) && !word.starts_with(keys::QUEUE));
+    pub(crate) fn before(server: &mut Server, args: &[Bytes], released: Option<&Bytes>) -> Vec<Self> {
+        let locks = args.iter().skip(3).filter(|arg| keys::is_lock(arg) && !arg.starts_with(keys::QUEUE));
         locks.filter_map(|lock| Self::read(server, lock, released)).collect()
     }
 
@@ -29,7 +29,7 @@ impl Contended {
             && keys::waiters_marked_until(&mut server.data, lock) > Some(server.data.now / 1000);
         let next = waiters
             .iter()
-            .position(|(_, entry)| server.has_listener(entry) || may_poll && entry[32] == b'?')?;
+            .position(|(_, entry)| server.has_subscriber(entry) || may_poll && entry[32] == b'?')?;
         let eligible = waiters.into_iter().take(next + 1).map(|(_, entry)| entry).collect();
         Some(Self { lock: lock.clone(), owner: owner(server, lock), eligible })
     }
@@ -47,7 +47,7 @@ fn owner(server: &mut Server, lock: &[u8]) -> Option<Bytes> {
 }
 
 /// Compares two owner IDs. A group of readers has the digits of its first reader in reverse order.
-fn is_same_claim(one: &[u8], other: &[u8]) -> bool {
-    let [one, other] = [one, other].map(keys::stable_digits);
-    one == other || one.iter().rev().eq(other)
+fn is_same_claim(first: &[u8], second: &[u8]) -> bool {
+    let [first, second] = [first, second].map(keys::stable_digits);
+    first == second || first.iter().rev().eq(second)
 }

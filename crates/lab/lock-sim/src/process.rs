@@ -1,7 +1,7 @@
-//! A process: its program, its background, and the clocks of its machine.
+//! A simulated process: its application thread, its background thread and its machine's clocks.
 //!
-//! A process has two runtimes, as in production. Each stands still except when it is called for a millisecond. So a
-//! process that is stopped, a program that computes, and a clock that drifts are runtimes that are called less often.
+//! A process has two runtimes, as in production. Each only runs when the simulation drives it for a time step. A paused
+//! process, a blocked thread and a drifting clock are all simulated by driving a runtime less often.
 
 use std::{
     pin::pin,
@@ -19,71 +19,71 @@ use tokio::{
 use crate::{
     checker,
     events::{self, Source},
-    locks::Setting,
+    locks::Scenario,
     machine::{self, Clocks},
     network, operator,
-    worker::{self, Worker},
-    rng::Dice,
-    trace::tell,
+    rng::Rng,
+    trace::log,
     verdict::{count, fail},
+    worker::{self, Worker},
     workload::{KEYS, PERMITS},
 };
 
 const MILLISECOND: u64 = 1_000_000;
 
 /// How long the machines have been up at the beginning, in nanoseconds.
-const UP: u64 = 1_000_000_000_000;
+const INITIAL_UPTIME: u64 = 1_000_000_000_000;
 
 /// A thread of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Thread {
-    Program,
+    Application,
     Background,
 }
 
-/// What drives a program, and what drives the background of its locks.
+/// The runtime of a simulated thread.
 #[derive(Debug)]
-struct Driven {
+struct SimThread {
     runtime: Runtime,
-    /// Until when the runtime stands still, by the time of the simulation in milliseconds.
-    away_until: u64,
+    /// Until when the runtime is paused, in milliseconds of simulation time.
+    paused_until: u64,
 }
 
 #[derive(Debug)]
 pub(crate) struct Process {
     number: usize,
-    program: Driven,
-    background: Driven,
+    application: SimThread,
+    background: SimThread,
     pub(crate) clocks: Clocks,
-    /// How many millionths the clocks are too fast, and what is left of a millisecond.
+    /// The clocks' rate error, in parts per million. `drift_remainder` accumulates fractions of a millisecond.
     drift: i64,
-    part: i64,
-    dice: Dice,
+    drift_remainder: i64,
+    rng: Rng,
 }
 
-impl Driven {
+impl SimThread {
     fn new() -> Self {
         let runtime =
             Builder::new_current_thread().enable_time().start_paused(true).event_interval(1).build();
-        Self { runtime: runtime.expect("a runtime"), away_until: 0 }
+        Self { runtime: runtime.expect("a runtime"), paused_until: 0 }
     }
 
-    /// Moves the runtime's clock on, and runs no task. The other thread sets timers by this clock too.
-    fn miss(&self, step: u64) {
+    /// Advances the runtime's clock without running any task. The other thread sets timers by this clock too.
+    fn skip(&self, step: u64) {
         let _entered = self.runtime.enter();
         let _ =
             pin!(time::advance(Duration::from_millis(step))).poll(&mut Context::from_waker(Waker::noop()));
     }
 
-    /// Lets `step` milliseconds pass, unless the runtime stands still.
-    fn run(&mut self, now: u64, step: u64, may_compute: bool) {
-        if now < self.away_until {
-            return self.miss(step);
+    /// Runs tasks for `step` milliseconds, unless the runtime is paused.
+    fn run(&mut self, now: u64, step: u64, may_stall: bool) {
+        if now < self.paused_until {
+            return self.skip(step);
         }
         self.runtime.block_on(async {
             tokio::select! {
                 biased;
-                () = worker::computes(), if may_compute => {}
+                () = worker::stall_requested(), if may_stall => {}
                 () = time::sleep(Duration::from_millis(step)) => {}
             }
         });
@@ -91,85 +91,96 @@ impl Driven {
 }
 
 impl Process {
-    pub(crate) fn new(number: usize, setting: &Setting, mut dice: Dice) -> Self {
-        let wall = setting.epoch * 1000 + dice.skewed(3_000_000_000);
-        let clocks = Clocks { boot: UP, wall };
+    pub(crate) fn new(number: usize, scenario: &Scenario, mut rng: Rng) -> Self {
+        let wall = scenario.epoch * 1000 + rng.skewed(3_000_000_000);
+        let clocks = Clocks { boot: INITIAL_UPTIME, wall };
         machine::set(clocks);
-        let drift = dice.between(0, 8000) as i64 - 4000;
-        let (program, background) = (Driven::new(), Driven::new());
-        let mut process = Self { number, program, background, clocks, drift, part: 0, dice };
-        process.start(setting);
+        let drift = rng.between(0, 8000) as i64 - 4000;
+        let application = SimThread::new();
+        let background = SimThread::new();
+        let mut process = Self { number, application, background, clocks, drift, drift_remainder: 0, rng };
+        process.start(scenario);
         process
     }
 
-    fn start(&mut self, setting: &Setting) {
+    fn start(&mut self, scenario: &Scenario) {
         let background = self.background.runtime.handle().clone();
-        self.program.runtime.spawn(live(self.number, setting.of(self.number), background, self.dice.fork()));
+        self.application.runtime.spawn(run_application(
+            self.number,
+            scenario.for_process(self.number),
+            background,
+            self.rng.fork(),
+        ));
     }
 
-    /// Lets `step` milliseconds pass, or one more or less: that is how clocks drift.
+    /// Runs the process for `step` milliseconds, or for one more or less to simulate clock drift.
     pub(crate) fn run(&mut self, now: u64, step: u64) {
-        self.part += self.drift * step as i64;
-        let more = self.part / 1_000_000;
-        self.part -= more * 1_000_000;
-        let step = step.saturating_add_signed(more);
+        self.drift_remainder += self.drift * step as i64;
+        let correction = self.drift_remainder / 1_000_000;
+        self.drift_remainder -= correction * 1_000_000;
+        let step = step.saturating_add_signed(correction);
         if step == 0 {
             return;
         }
-        let threads =
-            self.dice.one_of(&[[Thread::Program, Thread::Background], [Thread::Background, Thread::Program]]);
-        // Set once for both: each look moves the clock, which must not go back from one thread to the other.
+        let threads = self
+            .rng
+            .one_of(&[[Thread::Application, Thread::Background], [Thread::Background, Thread::Application]]);
+        // Set the clocks once for both threads. Each read advances them, and they must not move backward in between.
         machine::set(self.clocks);
         for thread in threads {
-            self.driven(thread).run(now, step, thread == Thread::Program);
-            if let Some(time) = checker::with(|checker| checker.computes.take()) {
-                self.stop(Thread::Program, now + time.max(step));
-                self.program.miss(step);
+            self.thread_mut(thread).run(now, step, thread == Thread::Application);
+            if let Some(time) = checker::with(|checker| checker.application_stall.take()) {
+                self.pause(Thread::Application, now + time.max(step));
+                self.application.skip(step);
             }
-            if let Some(time) = checker::with(|checker| checker.starves.take()) {
-                self.stop(Thread::Background, now + time);
+            if let Some(time) = checker::with(|checker| checker.background_stall.take()) {
+                self.pause(Thread::Background, now + time);
             }
         }
         self.clocks.boot += step * MILLISECOND;
         self.clocks.wall += step * MILLISECOND;
     }
 
-    fn driven(&mut self, thread: Thread) -> &mut Driven {
+    fn thread_mut(&mut self, thread: Thread) -> &mut SimThread {
         match thread {
-            Thread::Program => &mut self.program,
+            Thread::Application => &mut self.application,
             Thread::Background => &mut self.background,
         }
     }
 
-    pub(crate) fn stop(&mut self, thread: Thread, until: u64) {
-        let driven = self.driven(thread);
-        driven.away_until = driven.away_until.max(until);
-        network::with(|network| network.stood[self.number] = network.stood[self.number].max(until * 1000));
+    pub(crate) fn pause(&mut self, thread: Thread, until: u64) {
+        let thread = self.thread_mut(thread);
+        thread.paused_until = thread.paused_until.max(until);
+        network::with(|network| {
+            network.paused_until[self.number] = network.paused_until[self.number].max(until * 1000)
+        });
     }
 
-    pub(crate) fn wake(&mut self, now: u64) {
-        for driven in [&mut self.program, &mut self.background] {
-            driven.away_until = driven.away_until.min(now);
+    pub(crate) fn resume(&mut self, now: u64) {
+        for thread in [&mut self.application, &mut self.background] {
+            thread.paused_until = thread.paused_until.min(now);
         }
-        network::with(|network| network.stood[self.number] = network.stood[self.number].min(now * 1000));
+        network::with(|network| {
+            network.paused_until[self.number] = network.paused_until[self.number].min(now * 1000)
+        });
     }
 
-    /// Kills the process, and starts it again. Nothing that its parts do as they are dropped reaches a server.
-    pub(crate) fn kill(&mut self, setting: &Setting, with_machine: bool) {
+    /// Kills and restarts the process. Nothing that its destructors send reaches a server.
+    pub(crate) fn kill(&mut self, scenario: &Scenario, with_machine: bool) {
         machine::set(self.clocks);
         network::with(|network| network.kill(self.number, with_machine));
         drop(checker::take_all(self.number));
         drop(checker::with(|checker| checker.lockers.remove(&self.number)));
         checker::with(|checker| checker.closing.remove(&self.number));
-        (self.program, self.background) = (Driven::new(), Driven::new());
+        (self.application, self.background) = (SimThread::new(), SimThread::new());
         network::with(|network| network.killed = None);
-        self.start(setting);
+        self.start(scenario);
     }
 
-    /// Closes the locker, and calls `done` then.
+    /// Closes the locker, and then calls `done`.
     pub(crate) fn close(&self, done: impl FnOnce() + Send + 'static) {
         let locks = checker::with(|checker| checker.lockers.remove(&self.number));
-        self.program.runtime.spawn(async move {
+        self.application.runtime.spawn(async move {
             if let Some(locks) = locks {
                 locks.close().await;
             }
@@ -178,65 +189,66 @@ impl Process {
     }
 }
 
-/// Makes a locker, works with it, and now and then drops all of it and begins anew.
-async fn live(process: usize, setting: Setting, background: Handle, mut dice: Dice) {
+/// Creates a locker and runs workers on it. Occasionally drops everything and starts again.
+async fn run_application(process: usize, scenario: Scenario, background: Handle, mut rng: Rng) {
     let shutdown = checker::with(|checker| checker.shutdown.clone());
-    'lives: for life in 0.. {
+    'generations: for generation in 0.. {
         let locks = loop {
-            match with_background(background.clone(), setting.connect(process)).await {
+            match with_background(background.clone(), scenario.connect(process)).await {
                 Ok(locks) => break locks,
                 Err(error) if error.kind() == ErrorKind::Unavailable => {
-                    tell(|| format!("p{process} cannot connect: {error}"));
+                    log(|| format!("p{process} cannot connect: {error}"));
                 }
                 Err(error) => return fail(format!("error: p{process} cannot connect: {error}")),
             }
             time::sleep(Duration::from_millis(1)).await;
         };
-        tell(|| format!("p{process} has a locker"));
+        log(|| format!("p{process} has a locker"));
         checker::with(|checker| checker.lockers.insert(process, locks.clone()));
         let mut workers = JoinSet::new();
-        for worker in 0..setting.workers {
-            let number = process as u32 * 100_000 + life * 100 + worker + 1;
-            let (locks, dice) = (locks.clone(), dice.fork());
-            let worker = Worker { process, number, locks, dice, setting: setting.clone() };
-            if setting.operator == Some(process) {
+        for worker in 0..scenario.workers {
+            let number = process as u32 * 100_000 + generation * 100 + worker + 1;
+            let locks = locks.clone();
+            let rng = rng.fork();
+            let worker = Worker { process, number, locks, rng, scenario: scenario.clone() };
+            if scenario.operator == Some(process) {
                 workers.spawn(with_background(background.clone(), operator::operate(worker)));
                 break;
             }
             // A semaphore chooses the runtime for its background task when a caller starts to wait.
             workers.spawn(with_background(background.clone(), worker.work()));
         }
-        let longest = dice.one_of(&[600, 3000, 60_000]);
+        let max_pause = rng.one_of(&[600, 3000, 60_000]);
         loop {
-            let pause = Duration::from_millis(dice.between(100, longest));
-            if time::timeout(pause, shutdown.notified()).await.is_ok() && dice.one_in(2) {
-                shut_down(process, locks, workers, dice.between(1, 30)).await;
-                continue 'lives;
+            let pause = Duration::from_millis(rng.between(100, max_pause));
+            if time::timeout(pause, shutdown.notified()).await.is_ok() && rng.one_in(2) {
+                shut_down(process, locks, workers, rng.between(1, 30)).await;
+                continue 'generations;
             }
             if checker::is_calm() || !events::happens(Source::Worker(process as u32 * 100_000)) {
                 continue;
             }
-            if dice.one_in(2) && !setting.spares_majority {
-                // The background then finds several changes at once, and sees to them in another order.
-                let time = dice.between(1, setting.ttl / 2);
-                tell(|| format!("p{process} has no processor for its background for {time} ms"));
-                checker::with(|checker| checker.starves = Some(time));
-                time::sleep(Duration::from_millis(dice.skewed(time))).await;
+            if rng.one_in(2) && !scenario.spares_majority {
+                // The background thread then finds several changes together, and handles them in a different order.
+                let time = rng.between(1, scenario.ttl / 2);
+                log(|| format!("p{process} has its background thread paused for {time} ms"));
+                checker::with(|checker| checker.background_stall = Some(time));
+                time::sleep(Duration::from_millis(rng.skewed(time))).await;
             }
             if !checker::is_calm() {
                 break;
             }
         }
-        tell(|| format!("p{process} drops its locker with all that it has"));
-        if dice.one_in(3) {
-            tell(|| format!("p{process} closes it first"));
+        log(|| format!("p{process} drops its locker, guards and workers"));
+        if rng.one_in(3) {
+            log(|| format!("p{process} closes it first"));
             checker::with(|checker| checker.closing.insert(process));
-            let _ = time::timeout(Duration::from_millis(dice.skewed(setting.ttl)), locks.close()).await;
+            let _ = time::timeout(Duration::from_millis(rng.skewed(scenario.ttl)), locks.close()).await;
         }
         drop(locks);
         let mut parts = vec![0, 1, 2];
         while !parts.is_empty() {
-            match parts.swap_remove(dice.index(parts.len())) {
+            match parts.swap_remove(rng.index(parts.len())) {
                 0 => drop(checker::take_all(process)),
                 1 => drop(checker::with(|checker| checker.lockers.remove(&process))),
                 _ => workers.shutdown().await,
@@ -249,7 +261,7 @@ async fn live(process: usize, setting: Setting, background: Handle, mut dice: Di
 
 /// Cancels the workers and closes the locker. The process could exit then, so nothing of it may be left on the servers.
 async fn shut_down(process: usize, locks: AnyLocker, mut workers: JoinSet<()>, stall: u64) {
-    tell(|| format!("p{process} shuts down gracefully"));
+    log(|| format!("p{process} shuts down gracefully"));
     checker::with(|checker| checker.lockers.remove(&process));
     workers.abort_all();
     // The background thread can now acquire locks for workers that will never take them.
@@ -258,8 +270,10 @@ async fn shut_down(process: usize, locks: AnyLocker, mut workers: JoinSet<()>, s
     drop(checker::take_all(process));
     locks.close().await;
     count("graceful shutdowns");
-    if let Some(key) =
-        KEYS.into_iter().chain(PERMITS).find(|key| network::with(|network| network.knows(process, key)))
+    if let Some(key) = KEYS
+        .into_iter()
+        .chain(PERMITS)
+        .find(|key| network::with(|network| network.has_claim_of(process, key)))
     {
         fail(format!("shutdown: `close` has returned, but p{process} still holds or waits for {key}"));
     }

@@ -1,55 +1,60 @@
-//! Who has a key reserved for a waiter must look whether the waiter came. It may be dead, and the next would sleep.
+//! Checks that a client that reserves a key for a waiter later verifies that the waiter acquired it. The waiter may
+//! have crashed, and the next one would then never be notified.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use lock_redis::RESERVATION;
 
 use crate::{
-    claims::{ENDING, Heard},
+    claims::{Execution, RELEASE_SCRIPTS},
     redis::{
         reply::{Bytes, Reply},
         scripts,
     },
 };
 
-const LOOKS: [&str; 2] = [
+const FOLLOW_UP_SCRIPTS: [&str; 2] = [
     include_str!("../../../lock-setnx/scripts/reserve_next.lua"),
     include_str!("../../../lock-redlock/scripts/reserve_next.lua"),
 ];
 
-/// The ends of claims that handed a key on, unless their process has looked since. Those in batches are left out.
+/// The releases that reserved a key, and whose process hasn't followed up yet. Batched releases aren't tracked.
 #[derive(Debug, Default)]
-pub(crate) struct HandedOn(BTreeMap<Bytes, End>);
+pub(crate) struct Reservations(BTreeMap<Bytes, Reservation>);
 
 #[derive(Debug, Default)]
-struct End {
+struct Reservation {
     process: usize,
     lock: Bytes,
-    /// When the first server handed the key on, in microseconds.
+    /// When the first server reserved the key, in microseconds.
     at: u64,
     servers: BTreeSet<usize>,
 }
 
-impl HandedOn {
-    pub(crate) fn hear(&mut self, words: &[Bytes], reply: &Reply, heard: Heard) {
-        let Heard { process, server, now, is_redlock, .. } = heard;
-        let freed_and_handed_on = Reply::Int(if is_redlock { 3 } else { 2 });
-        if scripts::is_one_of(words, &LOOKS) {
-            self.0.retain(|_, end| (end.process, &end.lock) != (process, &words[3]));
-        } else if *reply == freed_and_handed_on && scripts::is_one_of(words, &ENDING) {
-            let new = || End { process, lock: words[3].clone(), at: now, ..End::default() };
-            self.0.entry(scripts::arguments(words)[0].clone()).or_insert_with(new).servers.insert(server);
+impl Reservations {
+    pub(crate) fn record(&mut self, args: &[Bytes], reply: &Reply, execution: Execution) {
+        let Execution { process, server, now, is_redlock, .. } = execution;
+        let freed_and_reserved = Reply::Int(if is_redlock { 3 } else { 2 });
+        if scripts::is_one_of(args, &FOLLOW_UP_SCRIPTS) {
+            self.0.retain(|_, reservation| (reservation.process, &reservation.lock) != (process, &args[3]));
+        } else if *reply == freed_and_reserved && scripts::is_one_of(args, &RELEASE_SCRIPTS) {
+            let new = || Reservation { process, lock: args[3].clone(), at: now, ..Reservation::default() };
+            self.0.entry(scripts::arguments(args)[0].clone()).or_insert_with(new).servers.insert(server);
         }
     }
 
-    /// Forgets all, and returns what is wrong with a process that is not `excused`. It need not hear a minority of the
-    /// `servers`, and a look may get lost that is due before the network has `settled`.
-    pub(crate) fn settle(&mut self, servers: usize, settled: u64, excused: &[usize]) -> Option<String> {
-        let End { process, lock, .. } = std::mem::take(&mut self.0).into_values().find(|end| {
-            let due = end.at + RESERVATION.as_micros() as u64;
-            due > settled && end.servers.len() > servers / 2 && !excused.contains(&end.process)
-        })?;
+    /// Clears all reservations, and returns the first violation by a process that isn't `exempt`. A client can miss the
+    /// responses of a minority of the `servers`, and a follow-up can be lost if it is due before the network has
+    /// `settled`.
+    pub(crate) fn check_round(&mut self, servers: usize, settled: u64, exempt: &[usize]) -> Option<String> {
+        let Reservation { process, lock, .. } =
+            std::mem::take(&mut self.0).into_values().find(|reservation| {
+                let due = reservation.at + RESERVATION.as_micros() as u64;
+                due > settled
+                    && reservation.servers.len() > servers / 2
+                    && !exempt.contains(&reservation.process)
+            })?;
         let lock = String::from_utf8_lossy(&lock);
-        Some(format!("turn: p{process} handed {lock} on, and never looked whether the waiter came"))
+        Some(format!("reservation: p{process} reserved {lock}, but never checked that it was acquired"))
     }
 }

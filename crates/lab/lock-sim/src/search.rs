@@ -1,4 +1,4 @@
-//! Runs many seeds beside each other, each in a process of its own, and shrinks what fails.
+//! Runs many seeds in parallel, each in its own process, and minimizes failures.
 
 use std::{
     collections::BTreeMap,
@@ -15,21 +15,21 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::{locks::Lock, world::Outcome};
 
-/// How many failures are enough to choose from.
-pub(crate) const ENOUGH: usize = 8;
+/// How many failures a search collects before it picks the smallest.
+pub(crate) const MAX_FAILURES: usize = 8;
 
-/// What a search looks at, and for how long.
+/// The parameters of a search.
 #[derive(Clone, Debug)]
 pub(crate) struct Search {
     pub(crate) locks: Vec<Lock>,
     pub(crate) first: u64,
     pub(crate) time: Duration,
     pub(crate) jobs: usize,
-    /// The name of a planted mistake.
-    pub(crate) plant: Option<String>,
+    /// The name of the bug to inject.
+    pub(crate) bug: Option<String>,
 }
 
-/// A run that has ended.
+/// A finished run.
 #[derive(Clone, Debug)]
 pub(crate) struct Run {
     lock: Lock,
@@ -37,9 +37,9 @@ pub(crate) struct Run {
     outcome: Outcome,
 }
 
-/// What a search did.
+/// The totals of all runs in a search.
 #[derive(Debug, Default)]
-pub(crate) struct Done {
+pub(crate) struct Totals {
     pub(crate) runs: u64,
     /// In virtual milliseconds.
     pub(crate) time: u64,
@@ -47,7 +47,7 @@ pub(crate) struct Done {
 }
 
 impl Run {
-    /// Returns the kind of the failure: what its text begins with.
+    /// Returns the kind of failure, which is the text before the first colon.
     pub(crate) fn kind(&self) -> Option<&str> {
         self.outcome.failure.as_deref().and_then(|failure| failure.split(':').next())
     }
@@ -66,61 +66,68 @@ impl fmt::Display for Run {
 
 fn finish(run: Child) -> Result<Outcome> {
     let output = run.wait_with_output()?;
-    let told = String::from_utf8_lossy(&output.stdout);
-    match told.lines().last().map(serde_json::from_str) {
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    match stdout.lines().last().map(serde_json::from_str) {
         Some(Ok(outcome)) => Ok(outcome),
         _ => {
             let errors = String::from_utf8_lossy(&output.stderr);
-            let failure = format!("end: the run ended with {}: {}", output.status, errors.trim());
+            let failure = format!("crash: the run exited with {}: {}", output.status, errors.trim());
             Ok(Outcome { failure: Some(failure), ..Outcome::default() })
         }
     }
 }
 
 impl Search {
-    /// Runs the `kept` seeds and then one new seed after the other, until the time is over or `enough` have failed.
-    /// Prints each failure as it comes, and returns the one with the fewest events.
-    pub(crate) fn run(&self, kept: &[(Lock, u64)], enough: usize) -> Result<(Option<Run>, Done)> {
-        let (started, mut done) = (Instant::now(), Done::default());
+    /// Runs `known_seeds` and then new seeds, until the time is up or `max_failures` runs have failed. Prints each
+    /// failure immediately, and returns the one with the fewest events.
+    pub(crate) fn run(
+        &self,
+        known_seeds: &[(Lock, u64)],
+        max_failures: usize,
+    ) -> Result<(Option<Run>, Totals)> {
+        let started = Instant::now();
+        let mut totals = Totals::default();
         let style = ProgressStyle::with_template("{elapsed} of {len} s {wide_bar} {msg}")?;
         let bar = ProgressBar::new(self.time.as_secs()).with_style(style);
         let new = (self.first..).flat_map(|seed| self.locks.iter().map(move |lock| (*lock, seed)));
-        let mut seeds = kept.iter().copied().filter(|(lock, _)| self.locks.contains(lock)).chain(new);
-        let (mut running, mut found) = (0, Vec::<Run>::new());
-        // Some runs take twenty times as long as others, so the next begins when any has ended.
-        let (sender, ended) = mpsc::channel();
+        let mut seeds = known_seeds.iter().copied().filter(|(lock, _)| self.locks.contains(lock)).chain(new);
+        let mut running = 0;
+        let mut found = Vec::<Run>::new();
+        // Some runs take twenty times as long as others, so start the next as soon as any has finished.
+        let (sender, receiver) = mpsc::channel();
         loop {
-            while found.len() < enough && running < self.jobs && started.elapsed() < self.time {
+            while found.len() < max_failures && running < self.jobs && started.elapsed() < self.time {
                 let (lock, seed) = seeds.next().context("there are always more seeds")?;
-                let (run, sender) = (self.command(lock, seed, None)?.spawn()?, sender.clone());
+                let run = self.command(lock, seed, None)?.spawn()?;
+                let sender = sender.clone();
                 thread::spawn(move || sender.send(finish(run).map(|outcome| Run { lock, seed, outcome })));
                 running += 1;
             }
             if running == 0 {
                 break;
             }
-            let run = ended.recv()??;
+            let run = receiver.recv()??;
             let outcome = &run.outcome;
             running -= 1;
-            done.runs += 1;
-            done.time += outcome.time;
-            for (what, count) in &outcome.counts {
-                *done.counts.entry(what.clone()).or_default() += count;
+            totals.runs += 1;
+            totals.time += outcome.time;
+            for (name, count) in &outcome.counts {
+                *totals.counts.entry(name.clone()).or_default() += count;
             }
             bar.set_position(started.elapsed().as_secs());
-            bar.set_message(format!("{} runs", done.runs));
+            bar.set_message(format!("{} runs", totals.runs));
             if outcome.failure.is_some() {
                 bar.suspend(|| println!("{run}"));
                 found.push(run);
             }
         }
         bar.finish_and_clear();
-        Ok((found.into_iter().min_by_key(|found| found.events().len()), done))
+        Ok((found.into_iter().min_by_key(|found| found.events().len()), totals))
     }
 
-    /// Returns whether the seed of a failure passes without the planted mistake.
-    pub(crate) fn needs_the_mistake(&self, found: &Run) -> Result<bool> {
-        let control = Self { plant: None, ..self.clone() }.command(found.lock, found.seed, None)?.spawn()?;
+    /// Returns whether a failing seed passes without the injected bug.
+    pub(crate) fn passes_without_bug(&self, found: &Run) -> Result<bool> {
+        let control = Self { bug: None, ..self.clone() }.command(found.lock, found.seed, None)?.spawn()?;
         Ok(finish(control)?.failure.is_none())
     }
 
@@ -128,8 +135,8 @@ impl Search {
     fn command(&self, lock: Lock, seed: u64, only: Option<&[String]>) -> Result<Command> {
         let mut command = Command::new(env::current_exe()?);
         command.args(["--report", "--lock", &lock.name(), "--seed", &seed.to_string()]);
-        command.args(self.plant.iter().map(|name| format!("--plant={name}")));
-        // A run that crashed has told no events.
+        command.args(self.bug.iter().map(|name| format!("--plant={name}")));
+        // A run that crashed has reported no events.
         command.args(
             only.filter(|events| !events.is_empty()).map(|events| format!("--only={}", events.join(","))),
         );
@@ -137,30 +144,32 @@ impl Search {
         Ok(command)
     }
 
-    /// Leaves out events for as long as the run still fails in the same way. Takes no longer than `time`.
+    /// Removes events as long as the run still fails in the same way, for at most `time`.
     pub(crate) fn shrink(&self, found: Run, time: Duration) -> Result<Run> {
-        let (started, bar, mut best) = (Instant::now(), ProgressBar::new_spinner(), found);
-        let mut part = best.events().len().div_ceil(2);
-        while part > 0 && started.elapsed() < time {
+        let started = Instant::now();
+        let bar = ProgressBar::new_spinner();
+        let mut best = found;
+        let mut chunk_size = best.events().len().div_ceil(2);
+        while chunk_size > 0 && started.elapsed() < time {
             bar.set_message(format!("{} events left", best.events().len()));
             bar.tick();
-            match self.smaller(&best, part)? {
+            match self.smaller(&best, chunk_size)? {
                 Some(smaller) => best = smaller,
-                None => part /= 2,
+                None => chunk_size /= 2,
             }
-            part = part.min(best.events().len());
+            chunk_size = chunk_size.min(best.events().len());
         }
         bar.finish_and_clear();
         Ok(best)
     }
 
-    /// Returns a run without some `part` of the events that fails in the same way, if there is one.
-    fn smaller(&self, found: &Run, part: usize) -> Result<Option<Run>> {
+    /// Returns a run that fails in the same way with `chunk_size` consecutive events removed, if there is one.
+    fn smaller(&self, found: &Run, chunk_size: usize) -> Result<Option<Run>> {
         let events = found.events();
-        let starts: Vec<_> = (0..events.len()).step_by(part).collect();
-        for some in starts.chunks(self.jobs) {
-            let runs = some.iter().map(|from| {
-                let kept = events[..*from].iter().chain(events.iter().skip(from + part));
+        let starts: Vec<_> = (0..events.len()).step_by(chunk_size).collect();
+        for group in starts.chunks(self.jobs) {
+            let runs = group.iter().map(|from| {
+                let kept = events[..*from].iter().chain(events.iter().skip(from + chunk_size));
                 Ok(self.command(found.lock, found.seed, Some(&kept.cloned().collect::<Vec<_>>()))?.spawn()?)
             });
             let mut smaller = None;
@@ -177,12 +186,12 @@ impl Search {
         Ok(None)
     }
 
-    /// Tells the story of a run.
-    pub(crate) fn tell(&self, found: &Run) -> Result<()> {
+    /// Replays a run, and prints its trace.
+    pub(crate) fn replay(&self, found: &Run) -> Result<()> {
         let mut command = self.command(found.lock, found.seed, Some(found.events()))?;
-        let words = command.get_args().skip(1).map(|word| word.to_string_lossy().into_owned());
-        let words = words.collect::<Vec<_>>().join(" ");
-        println!("\nTo reproduce it with the same build: cargo xtask sim --story {words}\n");
+        let args = command.get_args().skip(1).map(|arg| arg.to_string_lossy().into_owned());
+        let args = args.collect::<Vec<_>>().join(" ");
+        println!("\nTo reproduce it with the same build: cargo xtask sim --story {args}\n");
         command.arg("--story").stdout(Stdio::inherit());
         ensure!(
             !command.status()?.success(),
@@ -192,7 +201,7 @@ impl Search {
     }
 }
 
-/// Returns how many runs the machine can do at once.
-pub(crate) fn processors() -> NonZeroUsize {
+/// Returns how many runs the machine can execute in parallel.
+pub(crate) fn cpu_count() -> NonZeroUsize {
     thread::available_parallelism().unwrap_or(NonZeroUsize::MIN)
 }

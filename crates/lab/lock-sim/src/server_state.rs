@@ -1,15 +1,15 @@
-//! What all servers together keep of the locks.
+//! Queries the combined lock state of all servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::{
     host::Host,
     keys::{
-        QUEUE, has_vote, holder, is_lock, is_lock_of, is_queue, is_readers, is_tickets, live, offered_to,
+        QUEUE, can_vote, holder, is_lock, is_lock_of, is_queue, is_readers, is_tickets, live, offered_to,
         reserved_for, stable_digits, token_in,
     },
     network::Network,
-    redis::{data::Data, reply::Bytes},
+    redis::reply::Bytes,
 };
 
 impl Network {
@@ -26,32 +26,30 @@ impl Network {
         self.hosts.iter_mut().for_each(|host| host.set_time(now));
     }
 
-    /// Returns why a belief in a hold has no ground: no majority keeps the hold for `left` milliseconds.
-    pub(crate) fn doubt(&mut self, key: &str, token: u64, left: u64) -> Option<String> {
+    /// Returns a description of the servers' state unless a majority stores the lock for `remaining` more milliseconds.
+    pub(crate) fn validity_violation(&mut self, key: &str, token: u64, remaining: u64) -> Option<String> {
         self.set_times();
         let count = self.hosts.len();
         let name = self.names(is_lock).into_iter().find(|name| is_lock_of(name, key));
         let name = name.unwrap_or_default();
         let mut votes = BTreeMap::<Bytes, (bool, BTreeSet<usize>)>::new();
-        let mut kept = Vec::new();
+        let mut states = Vec::new();
         let mut without_vote = 0;
         for (server, host) in self.hosts.iter_mut().enumerate() {
-            if count > 1 && !has_vote(&mut host.redis) {
-                // It votes for nobody, for longer than any lease.
+            if count > 1 && !can_vote(&mut host.redis) {
+                // This server can't vote for any claim until all leases have expired.
                 without_vote += 1;
-                kept.push("no vote".to_owned());
+                states.push("no vote".to_owned());
                 continue;
             }
             let stored = holder(&mut host.redis.data, &name, Some(token));
-            kept.push(
-                stored.as_ref().map_or("nothing".to_owned(), |hold| {
-                    format!("token {} for {} ms", hold.token, hold.left)
-                }),
-            );
+            states.push(stored.as_ref().map_or("nothing".to_owned(), |hold| {
+                format!("token {} for {} ms", hold.token, hold.remaining)
+            }));
             for hold in stored.into_iter().chain(self.evictions.remainders(server, key, host.redis.data.now))
             {
                 // A server may still have the vote that it gave to an earlier proposal of the claim.
-                if hold.token <= token && hold.left + 3 >= left {
+                if hold.token <= token && hold.remaining + 3 >= remaining {
                     let (has_token, voters) = votes.entry(stable_digits(&hold.owner).to_vec()).or_default();
                     *has_token |= hold.token == token;
                     voters.insert(server);
@@ -59,52 +57,61 @@ impl Network {
             }
         }
         // Two claims may propose the same token, and only one of them gets a majority.
-        let of_token =
+        let vote_counts =
             votes.into_values().filter(|(has_token, _)| *has_token).map(|(_, voters)| voters.len());
-        let most = of_token.max().unwrap_or_default();
-        (most == 0 || most + without_vote <= count / 2).then(|| kept.join(", "))
+        let max_votes = vote_counts.max().unwrap_or_default();
+        (max_votes == 0 || max_votes + without_vote <= count / 2).then(|| states.join(", "))
     }
 
-    /// Returns whether a majority could give the key at once. A queue with sessions tells only who is the first, so its
-    /// key counts as free unless a killed process may have it.
+    /// Returns whether a majority could grant the key immediately. A session-based queue only shows which entry is
+    /// first, so its key counts as free unless a killed process may hold it.
     pub(crate) fn is_free(&mut self, key: &str) -> bool {
         self.set_times();
-        let (names, count) = (self.names(is_lock), self.hosts.len());
+        let names = self.names(is_lock);
+        let count = self.hosts.len();
         let names: Vec<_> = names.into_iter().filter(|name| is_lock_of(name, key)).collect();
         if names.iter().any(|name| name.starts_with(QUEUE)) {
             return self.dead.is_empty();
         }
-        // Who passes a key on looks whether the waiter came. If both have died, the next waits for a lease.
-        if self.turns.iter().any(|(name, by)| is_lock_of(name, key) && self.connections[*by].is_dead) {
+        // A client that reserves a key checks that the waiter acquired it. If both have crashed, the next waiter has to
+        // wait for a TTL.
+        if self
+            .last_notifier
+            .iter()
+            .any(|(name, connection)| is_lock_of(name, key) && self.connections[*connection].is_dead)
+        {
             return false;
         }
         let is_free = |host: &mut Host| {
-            let votes = count == 1 || has_vote(&mut host.redis);
+            let votes = count == 1 || can_vote(&mut host.redis);
             let data = &mut host.redis.data;
-            // Each place that is left of a waiter that has gone costs a reservation, as Redlock's page says.
-            let has_gone = |reservation: Bytes| self.claims.has_ended(&reservation[1..]);
+            // Each abandoned queue entry costs one reservation, as documented for Redlock.
+            let is_abandoned = |reservation: Bytes| self.claims.is_released(&reservation[1..]);
             votes
                 && names.iter().all(|name| !matches!(data.text(name), Ok(Some(_))))
                 && offered_to(data, key).is_none()
-                && !reserved_for(data, key).is_some_and(has_gone)
+                && !reserved_for(data, key).is_some_and(is_abandoned)
         };
         self.hosts.iter_mut().map(is_free).filter(|is_free| *is_free).count() > count / 2
     }
 
     /// Returns whether the permit `key` is free, and offered to a ticket that arrived after `calm`, in microseconds.
     pub(crate) fn has_unused_offer(&mut self, key: &str, calm: u64) -> bool {
-        let data: &mut Data = &mut self.hosts[0].redis.data;
+        let data = &mut self.hosts[0].redis.data;
         offered_to(data, key).is_some_and(|ticket| self.claims.is_after(&ticket, calm))
-            && !data.names().any(|name| is_lock_of(name, key) && data.left(name) > Some(0))
+            && !data.names().any(|name| is_lock_of(name, key) && data.remaining(name) > Some(0))
     }
 
-    /// Returns what a majority keeps for waiters and holders. A release need not reach a minority, and the place of a
-    /// waiter that nobody can tell costs others nothing. But a claim from after `calm`, in microseconds, has reached
-    /// all servers, and may leave nothing at any.
-    pub(crate) fn remains(&mut self, calm: u64) -> Vec<String> {
+    /// Returns the locks and queue entries that remain on a majority. A release doesn't have to reach a minority, and
+    /// an entry without a subscriber doesn't delay other waiters. But a claim that started after `calm`, in
+    /// microseconds, has reached all servers, so it must leave nothing on any of them.
+    pub(crate) fn leftovers(&mut self, calm: u64) -> Vec<String> {
         self.set_times();
-        let (locks, queues, majority) = (self.names(is_lock), self.names(is_queue), self.hosts.len() / 2);
-        let (readers, tickets): (Vec<Bytes>, Vec<Bytes>) = (self.names(is_readers), self.names(is_tickets));
+        let locks = self.names(is_lock);
+        let queues = self.names(is_queue);
+        let majority = self.hosts.len() / 2;
+        let readers = self.names(is_readers);
+        let tickets = self.names(is_tickets);
         let mut counts = BTreeMap::<(Bytes, Bytes), usize>::new();
         for (server, host) in self.hosts.iter_mut().enumerate() {
             let mut found = Vec::new();
@@ -116,11 +123,11 @@ impl Network {
             for name in &queues {
                 let mut members = host.redis.data.members(name);
                 members.retain(|(_, member)| {
-                    host.redis.has_listener(member) && !self.claims.is_late(member, server)
+                    host.redis.has_subscriber(member) && !self.claims.is_late(member, server)
                 });
                 found.extend(members.into_iter().map(|(_, member)| (name.clone(), member)));
             }
-            let data: &mut Data = &mut host.redis.data;
+            let data = &mut host.redis.data;
             for name in &readers {
                 // An immediate eviction leaves the readers to expire. Their old token makes them harmless.
                 let key =
@@ -132,58 +139,62 @@ impl Network {
                 found.extend(members.into_iter().map(|(_, reader)| (name.clone(), reader)));
             }
             // A fault can leave a ticket behind until it expires. Its score is its arrival by the server's clock.
-            let calm_at_server: f64 = (data.now + calm - self.now) as f64;
+            let calm_at_server = (data.now + calm - self.now) as f64;
             for name in &tickets {
                 let recent = data.members(name).into_iter().filter(|(arrival, _)| *arrival > calm_at_server);
                 found.extend(recent.map(|(_, ticket)| (name.clone(), ticket)));
             }
-            // Redlock notes a waiter twice once it was told of its turn.
-            let owner = |by: Bytes| by.into_iter().skip_while(|byte| *byte == b'~').take(32).collect();
-            for what in found.into_iter().map(|(name, by)| (name, owner(by))).collect::<BTreeSet<_>>() {
-                *counts.entry(what).or_default() += 1;
+            // Redlock stores a waiter twice once the key is reserved for it.
+            let owner = |value: Bytes| value.into_iter().skip_while(|byte| *byte == b'~').take(32).collect();
+            for leftover in
+                found.into_iter().map(|(name, value)| (name, owner(value))).collect::<BTreeSet<_>>()
+            {
+                *counts.entry(leftover).or_default() += 1;
             }
         }
-        counts.retain(|(_, by), count| *count > majority || self.claims.is_after(by, calm));
+        counts.retain(|(_, owner), count| *count > majority || self.claims.is_after(owner, calm));
         let text = String::from_utf8_lossy;
-        counts.keys().map(|(name, by)| format!("{} by {}", text(name), text(by))).collect()
+        counts.keys().map(|(name, owner)| format!("{} by {}", text(name), text(owner))).collect()
     }
 
     /// Returns whether a majority of the servers has a lock, a reservation or a queue entry of a process for `key`.
-    pub(crate) fn knows(&mut self, process: usize, key: &str) -> bool {
+    pub(crate) fn has_claim_of(&mut self, process: usize, key: &str) -> bool {
         let mut names = self.names(|name| is_lock(name) || is_queue(name) || is_readers(name));
         names.retain(|name| name.ends_with(format!(":{key}").as_bytes()));
-        let knows = |host: &mut Host| {
+        let has_claim_of = |host: &mut Host| {
             let data = &mut host.redis.data;
             names.iter().any(|name| {
                 let held = data.text(name).ok().flatten().cloned();
                 let entries = if name.starts_with(QUEUE) { live(data, name) } else { data.members(name) };
-                let mut claims = entries.into_iter().map(|(_, place)| place).chain(held);
+                let mut claims = entries.into_iter().map(|(_, entry)| entry).chain(held);
                 claims.any(|claim| self.claims.process_of(&claim) == Some(process))
             })
         };
-        self.hosts.iter_mut().map(knows).filter(|knows| *knows).count() > self.hosts.len() / 2
+        self.hosts.iter_mut().map(has_claim_of).filter(|has_claim_of| *has_claim_of).count()
+            > self.hosts.len() / 2
     }
 
-    /// Returns how many waiters for `key` on one Redis belong to a killed process and have no channel. The server can't
-    /// tell that they are gone, so each of them gets a reservation or a probe.
+    /// Returns how many waiters for `key` on a single Redis server belong to a killed process and have no channel. The
+    /// server can't detect that they are gone, so each of them gets a reservation or a probe.
     pub(crate) fn undetectably_dead(&mut self, key: &str) -> u64 {
         if self.hosts.len() > 1 || self.dead.is_empty() {
             return 0;
         }
         let mut queues: Vec<Bytes> = self.names(is_queue);
         queues.retain(|name| name.ends_with(format!(":{key}").as_bytes()));
-        let data: &mut Data = &mut self.hosts[0].redis.data;
-        let is_dead = |place: &[u8]| {
-            place.ends_with(b"?") && self.claims.process_of(place).is_none_or(|of| self.dead.contains(&of))
+        let data = &mut self.hosts[0].redis.data;
+        let is_dead = |entry: &[u8]| {
+            entry.ends_with(b"?")
+                && self.claims.process_of(entry).is_none_or(|process| self.dead.contains(&process))
         };
-        queues.iter().flat_map(|name| data.members(name)).filter(|(_, place)| is_dead(place)).count() as u64
+        queues.iter().flat_map(|name| data.members(name)).filter(|(_, entry)| is_dead(entry)).count() as u64
     }
 
-    /// Returns a server of Redlock that could vote for a claim on `key`, and has voted for none.
+    /// Returns a Redlock server that could vote for a claim on `key`, but hasn't.
     pub(crate) fn idle_voter(&mut self, key: &str) -> Option<usize> {
         let name = self.names(is_lock).into_iter().find(|name| is_lock_of(name, key))?;
         let is_idle = |host: &mut Host| {
-            holder(&mut host.redis.data, &name, None).is_none() && has_vote(&mut host.redis)
+            holder(&mut host.redis.data, &name, None).is_none() && can_vote(&mut host.redis)
         };
         self.hosts.iter_mut().position(is_idle)
     }

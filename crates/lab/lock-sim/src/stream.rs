@@ -76,9 +76,9 @@ impl AsyncWrite for Stream {
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        // The waker may be the last that knows a task, which ends with it.
+        // Drop the waker outside the borrow, because it may hold the last reference to a task.
         let waker = network::with(|network| {
-            network.leave(self.0);
+            network.close(self.0);
             network.connections[self.0].waker.take()
         });
         drop(waker);

@@ -1,42 +1,42 @@
-//! What happens in a run, for people.
+//! Prints a readable trace of a run.
 
 use std::cell::RefCell;
 
 thread_local! {
-    static STORY: RefCell<Story> = const { RefCell::new(Story { tells: false, now: 0 }) };
+    static TRACE: RefCell<Trace> = const { RefCell::new(Trace { is_enabled: false, now: 0 }) };
 }
 
-struct Story {
-    tells: bool,
+struct Trace {
+    is_enabled: bool,
     now: u64,
 }
 
-/// Prints all that follows.
-pub(crate) fn begin() {
+/// Prints the header, and enables tracing.
+pub(crate) fn enable() {
     println!("        ms  p: process, w: task of a process, s: server, c: connection");
-    STORY.with_borrow_mut(|story| story.tells = true);
+    TRACE.with_borrow_mut(|trace| trace.is_enabled = true);
 }
 
-/// Sets the time of what follows, in microseconds.
+/// Sets the timestamp of the following lines, in microseconds.
 pub(crate) fn set_time(now: u64) {
-    STORY.with_borrow_mut(|story| story.now = now);
+    TRACE.with_borrow_mut(|trace| trace.now = now);
 }
 
-/// Prints a line if somebody reads the story.
-pub(crate) fn tell(line: impl FnOnce() -> String) {
-    let time = STORY.with_borrow(|story| story.tells.then_some(story.now));
+/// Prints a line if tracing is enabled.
+pub(crate) fn log(line: impl FnOnce() -> String) {
+    let time = TRACE.with_borrow(|trace| trace.is_enabled.then_some(trace.now));
     if let Some(time) = time {
         println!("{:>10.3}  {}", time as f64 / 1000.0, line());
     }
 }
 
-/// Takes what the locks log.
+/// A writer that adds the locks' log messages to the trace.
 #[derive(Debug)]
 pub(crate) struct Log;
 
 impl std::io::Write for Log {
     fn write(&mut self, text: &[u8]) -> std::io::Result<usize> {
-        tell(|| format!("    log: {}", String::from_utf8_lossy(text).trim()));
+        log(|| format!("    log: {}", String::from_utf8_lossy(text).trim()));
         Ok(text.len())
     }
 

@@ -1,4 +1,4 @@
-//! What the processes do with their locks: acquire, hold, release, and drop futures at any await.
+//! The worker tasks, which acquire, hold and release locks, and drop futures at any await point.
 
 use std::{
     future::{self, Future},
@@ -13,60 +13,60 @@ use tokio::time;
 use crate::{
     checker,
     events::{self, Source},
-    locks::Setting,
-    network::{self, faults::Harm},
-    rng::Dice,
-    trace::tell,
+    locks::Scenario,
+    network::{self, faults::ConnectionFault},
+    rng::Rng,
+    trace::log,
     verdict::{count, fail},
-    workload::{Access, Patience, Request},
+    workload::{Access, Request, Wait},
 };
 
-/// How long after the last fault a locker must work again, in milliseconds, besides some request timeouts.
+/// How soon after the last fault a locker must work again, in milliseconds. A few request timeouts are added to this.
 const RECOVERY: u64 = 2000;
 
-/// A task of a program, which uses locks.
+/// An application task that uses locks.
 pub(crate) struct Worker {
     pub(crate) process: usize,
     pub(crate) number: u32,
     pub(crate) locks: AnyLocker,
-    pub(crate) dice: Dice,
-    pub(crate) setting: Setting,
+    pub(crate) rng: Rng,
+    pub(crate) scenario: Scenario,
 }
 
 /// Polls a future a few times.
-struct FewPolls<'a, F> {
+struct LimitedPolls<'a, F> {
     future: &'a mut Pin<Box<F>>,
-    left: u64,
+    remaining: u64,
 }
 
-impl<F: Future> Future for FewPolls<'_, F> {
+impl<F: Future> Future for LimitedPolls<'_, F> {
     type Output = Option<F::Output>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         if let Poll::Ready(output) = self.future.as_mut().poll(context) {
             return Poll::Ready(Some(output));
         }
-        self.left -= 1;
-        if self.left == 0 { Poll::Ready(None) } else { Poll::Pending }
+        self.remaining -= 1;
+        if self.remaining == 0 { Poll::Ready(None) } else { Poll::Pending }
     }
 }
 
-/// Resolves when the program begins to compute. The runtime polls this before each task.
-pub(crate) async fn computes() {
+/// Resolves when the application thread is about to block. The runtime polls this before each task.
+pub(crate) async fn stall_requested() {
     future::poll_fn(|context| {
         checker::with(|checker| {
-            checker.root = Some(context.waker().clone());
-            if checker.computes.is_some() { Poll::Ready(()) } else { Poll::Pending }
+            checker.root_waker = Some(context.waker().clone());
+            if checker.application_stall.is_some() { Poll::Ready(()) } else { Poll::Pending }
         })
     })
     .await;
 }
 
-/// Blocks the program's thread for `time` milliseconds, while its background thread keeps running.
+/// Blocks the application thread for `time` milliseconds, while its background thread keeps running.
 pub(crate) async fn stall(time: u64) {
     let root = checker::with(|checker| {
-        checker.computes = Some(time);
-        checker.root.take()
+        checker.application_stall = Some(time);
+        checker.root_waker.take()
     });
     root.into_iter().for_each(Waker::wake);
     tokio::task::yield_now().await;
@@ -77,51 +77,55 @@ impl Worker {
         events::happens(Source::Worker(self.number))
     }
 
-    /// Returns whether the program does something unusual now.
-    fn misbehaves(&self) -> bool {
-        !self.setting.spares_majority && !checker::is_calm() && self.happens()
+    /// Returns whether the worker injects a fault now.
+    fn injects_fault(&self) -> bool {
+        !self.scenario.spares_majority && !checker::is_calm() && self.happens()
     }
 
-    /// The worst moment for a fault of the network: a request is under way, and its caller does not wait for it.
+    /// Sometimes injects a network fault at the worst moment: while a request is in flight and its caller isn't
+    /// waiting.
     fn fail_connections(&mut self) {
-        let (time, harm) = (self.dice.between(0, self.setting.ttl / 4) * 1000, Harm::choose(&mut self.dice));
-        if self.dice.one_in(8) && self.misbehaves() {
-            network::with(|network| network.fail_all(self.process, time, harm));
+        let time = self.rng.between(0, self.scenario.ttl / 4) * 1000;
+        let fault = ConnectionFault::choose(&mut self.rng);
+        if self.rng.one_in(8) && self.injects_fault() {
+            network::with(|network| network.fail_all(self.process, time, fault));
         }
     }
 
-    /// Returns whether nothing that the lock need not bear has gone wrong for a while, and so many milliseconds more.
-    fn must_work(&self, more: u64) -> bool {
-        self.setting.spares_majority || checker::is_calm_for(more + 4 * self.setting.request_timeout)
+    /// Returns whether operations must succeed, because the lock has to tolerate every fault in this run, or because
+    /// the last fault was more than `margin` milliseconds and a few request timeouts ago.
+    fn must_succeed(&self, margin: u64) -> bool {
+        self.scenario.spares_majority || checker::is_calm_for(margin + 4 * self.scenario.request_timeout)
     }
 
-    fn tell(&self, line: impl FnOnce() -> String) {
-        tell(|| format!("p{} w{} {}", self.process, self.number, line()));
+    fn log(&self, line: impl FnOnce() -> String) {
+        log(|| format!("p{} w{} {}", self.process, self.number, line()));
     }
 
-    /// Says what the worker does from now on, until it is idle.
-    fn begins(&self, what: String) {
-        self.tell(|| what.clone());
-        checker::with(|checker| checker.busy.insert((self.process, self.number), what));
+    /// Records and logs what the worker is doing, until it is idle again.
+    fn set_activity(&self, activity: String) {
+        self.log(|| activity.clone());
+        checker::with(|checker| checker.busy.insert((self.process, self.number), activity));
     }
 
-    /// Runs a future. Now and then drops it at some await, or leaves it alone for a while.
-    async fn perhaps<F: Future>(&mut self, future: F) -> Option<F::Output> {
-        let (kind, polls) = (self.dice.between(0, 8), 1 + self.dice.skewed(16));
-        let limit = Duration::from_millis(self.dice.skewed(self.setting.ttl));
+    /// Runs a future, but occasionally drops it at an await point or stops polling it for a while.
+    async fn run_with_faults<F: Future>(&mut self, future: F) -> Option<F::Output> {
+        let kind = self.rng.between(0, 8);
+        let polls = 1 + self.rng.skewed(16);
+        let limit = Duration::from_millis(self.rng.skewed(self.scenario.ttl));
         let mut future = Box::pin(future);
-        if kind > 2 || !self.misbehaves() {
+        if kind > 2 || !self.injects_fault() {
             return Some(future.await);
         }
         match kind {
-            0 => FewPolls { future: &mut future, left: polls }.await,
+            0 => LimitedPolls { future: &mut future, remaining: polls }.await,
             1 => time::timeout(limit, future).await.ok(),
             _ => {
-                let output = FewPolls { future: &mut future, left: polls }.await;
+                let output = LimitedPolls { future: &mut future, remaining: polls }.await;
                 if output.is_some() {
                     return output;
                 }
-                self.tell(|| format!("does not look at its future for {limit:?}"));
+                self.log(|| format!("does not poll its future for {limit:?}"));
                 self.fail_connections();
                 let calm = async {
                     while !checker::is_calm() {
@@ -134,102 +138,105 @@ impl Worker {
         }
     }
 
-    /// Now and then the program computes on its only thread: nothing else of it goes on from this poll on.
-    async fn compute(&mut self, odds: u64) {
-        let time = if self.dice.one_in(2) {
-            self.dice.skewed(self.setting.ttl)
+    /// Occasionally blocks the application's only thread, so that none of its other tasks run after this poll.
+    async fn maybe_stall(&mut self, odds: u64) {
+        let time = if self.rng.one_in(2) {
+            self.rng.skewed(self.scenario.ttl)
         } else {
-            self.dice.between(1, self.setting.ttl / 4)
+            self.rng.between(1, self.scenario.ttl / 4)
         };
-        if !self.dice.one_in(odds) || !self.misbehaves() {
+        if !self.rng.one_in(odds) || !self.injects_fault() {
             return;
         }
-        self.tell(|| format!("computes for {time} ms"));
+        self.log(|| format!("blocks its thread for {time} ms"));
         stall(time).await;
     }
 
     pub(crate) async fn work(mut self) {
-        let odds = self.dice.one_of(&[2, 8, 50]);
+        let odds = self.rng.one_of(&[2, 8, 50]);
         loop {
             checker::with(|checker| checker.busy.remove(&(self.process, self.number)));
-            time::sleep(Duration::from_millis(1 + self.dice.skewed(self.setting.ttl / 16))).await;
-            if checker::with(|checker| checker.is_over) || !self.happens() {
+            time::sleep(Duration::from_millis(1 + self.rng.skewed(self.scenario.ttl / 16))).await;
+            if checker::with(|checker| checker.is_draining) || !self.happens() {
                 time::sleep(Duration::from_millis(20)).await;
                 continue;
             }
-            let timeout: Duration = Duration::from_millis(self.setting.ttl / 3);
-            let request: Request = self.setting.workload.choose(self.setting.keys, timeout, &mut self.dice);
-            let asked = checker::ask((self.process, self.number), request);
+            let timeout = Duration::from_millis(self.scenario.ttl / 3);
+            let request = self.scenario.workload.choose(self.scenario.keys, timeout, &mut self.rng);
+            let requested_at = checker::record_request((self.process, self.number), request);
             if let Some(guard) = self.acquire(request, odds).await {
-                self.hold(request.access, guard, asked, odds).await;
+                self.hold(request.access, guard, requested_at, odds).await;
             }
         }
     }
 
     async fn acquire(&mut self, request: Request, odds: u64) -> Option<LockGuard> {
-        let (worker, access): ((usize, u32), Access) = ((self.process, self.number), request.access);
-        let what: &str = match request.patience {
-            Patience::Forever => "locks",
-            Patience::For(_) => "waits a while for",
-            Patience::Never => "tries",
+        let worker = (self.process, self.number);
+        let access = request.access;
+        let activity = match request.wait {
+            Wait::Forever => "locks",
+            Wait::For(_) => "waits a while for",
+            Wait::Never => "tries",
         };
-        self.begins(format!("{what} {access}"));
-        let must_work = self.must_work(RECOVERY);
-        let acquired = self.perhaps(request.send(self.locks.clone())).await;
+        self.set_activity(format!("{activity} {access}"));
+        let must_succeed = self.must_succeed(RECOVERY);
+        let acquired = self.run_with_faults(request.send(self.locks.clone())).await;
         checker::with(|checker| checker.requests.remove(&worker));
         match acquired {
             Some(Ok(Some(guard))) => return Some(guard),
             Some(Ok(None)) => {
-                self.tell(|| format!("does not get {access}"));
-                count("refusals");
+                self.log(|| format!("does not get {access}"));
+                count("busy results");
             }
             Some(Err(error)) => {
-                self.tell(|| format!("fails to get {access}: {error}"));
+                self.log(|| format!("fails to get {access}: {error}"));
                 count("errors");
                 let is_closing = error.kind() == ErrorKind::Closed
                     && checker::with(|checker| checker.closing.contains(&self.process));
-                let may_fail = error.kind() == ErrorKind::Unavailable && !must_work;
+                let may_fail = error.kind() == ErrorKind::Unavailable && !must_succeed;
                 if !may_fail && !is_closing {
                     fail(format!("error: {:?}: {error}", error.kind()));
                 }
             }
             None => {
-                self.tell(|| format!("drops its acquire of {access}"));
+                self.log(|| format!("drops its acquire of {access}"));
                 count("dropped acquires");
                 self.fail_connections();
-                self.compute(odds).await;
+                self.maybe_stall(odds).await;
             }
         }
         None
     }
 
-    async fn hold(&mut self, access: Access, guard: LockGuard, asked: u64, odds: u64) {
+    async fn hold(&mut self, access: Access, guard: LockGuard, requested_at: u64, odds: u64) {
         let key: Option<&str> = access.keys().iter().copied().find(|key| *key == guard.key().as_str());
         let Some(key) = key.filter(|key| guard.is_shared() == (access == Access::Shared(key))) else {
             return fail(format!("guard: p{} asked for {access}, and got {guard:?}", self.process));
         };
-        let (number, must_work) = (checker::hold(key, self.process, guard, asked), self.must_work(0));
-        self.begins(format!("holds {key}"));
-        self.compute(4 * odds).await;
-        // With long leases, such holds would leave no time for anything else.
-        let longest = (2 * self.setting.ttl).min(4000);
-        let (long, short) = (self.dice.between(0, longest), self.dice.skewed(self.setting.ttl / 16));
-        let time = if self.dice.one_in(self.setting.long_holds) { long } else { short };
+        let number = checker::hold(key, self.process, guard, requested_at);
+        let must_succeed = self.must_succeed(0);
+        self.set_activity(format!("holds {key}"));
+        self.maybe_stall(4 * odds).await;
+        // With long leases, holding a lock for two TTLs would leave no time for anything else.
+        let max_hold = (2 * self.scenario.ttl).min(4000);
+        let long = self.rng.between(0, max_hold);
+        let short = self.rng.skewed(self.scenario.ttl / 16);
+        let time = if self.rng.one_in(self.scenario.long_holds) { long } else { short };
         time::sleep(Duration::from_millis(time)).await;
         let Some(guard) = checker::take(number) else { return };
         let is_evicted =
             network::with(|network| network.evictions.contains(key, guard.fencing_token().get()));
-        if must_work && !guard.is_held() && !is_evicted {
+        if must_succeed && !guard.is_held() && !is_evicted {
             fail(format!("loss: p{} has lost {key} without a cause", self.process));
         }
-        if self.dice.one_in(3) {
+        if self.rng.one_in(3) {
             drop(guard);
             return;
         }
-        self.begins(format!("releases {key}"));
-        if let Some(Err(error)) = self.perhaps(guard.release()).await {
-            self.tell(|| format!("hears at the release of {key}: {error}"));
-            count("lost holds");
+        self.set_activity(format!("releases {key}"));
+        if let Some(Err(error)) = self.run_with_faults(guard.release()).await {
+            self.log(|| format!("fails to release {key}: {error}"));
+            count("lost locks");
         }
     }
 }

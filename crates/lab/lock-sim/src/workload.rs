@@ -4,7 +4,7 @@ use std::{fmt, slice, time::Duration};
 
 use lock_core::{AnyLocker, LockGuard, Permit, Result};
 
-use crate::rng::Dice;
+use crate::rng::Rng;
 
 pub(crate) const KEYS: [&str; 3] = ["a", "b", "c"];
 
@@ -34,12 +34,12 @@ pub(crate) enum Access {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Request {
     pub(crate) access: Access,
-    pub(crate) patience: Patience,
+    pub(crate) wait: Wait,
 }
 
 /// How long a request waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Patience {
+pub(crate) enum Wait {
     Forever,
     For(Duration),
     Never,
@@ -48,14 +48,14 @@ pub(crate) enum Patience {
 impl Workload {
     /// Chooses the next request, which uses at most `keys` keys or permits.
     ///
-    /// The recorded seeds depend on how often this rolls the dice for each workload.
-    pub(crate) fn choose(self, keys: usize, timeout: Duration, dice: &mut Dice) -> Request {
-        let index: usize = dice.index(keys);
-        let access: Access = match self {
+    /// The recorded seeds depend on how many random numbers this draws for each workload.
+    pub(crate) fn choose(self, keys: usize, timeout: Duration, rng: &mut Rng) -> Request {
+        let index = rng.index(keys);
+        let access = match self {
             Self::Exclusive => Access::Exclusive(KEYS[index]),
-            Self::ReadWrite if dice.one_in(4) => Access::Exclusive(KEYS[index]),
+            Self::ReadWrite if rng.one_in(4) => Access::Exclusive(KEYS[index]),
             Self::ReadWrite => Access::Shared(KEYS[index]),
-            Self::Permits => match dice.between(0, 16) {
+            Self::Permits => match rng.between(0, 16) {
                 // Older versions don't use the permit queue, and lock the key directly.
                 0 => Access::Exclusive(PERMITS[index]),
                 // The count can differ during a rolling deployment.
@@ -63,12 +63,12 @@ impl Workload {
                 _ => Access::Permit(keys),
             },
         };
-        let patience: Patience = match dice.between(0, 10) {
-            0..5 => Patience::Forever,
-            5..7 => Patience::For(timeout),
-            _ => Patience::Never,
+        let wait = match rng.between(0, 10) {
+            0..5 => Wait::Forever,
+            5..7 => Wait::For(timeout),
+            _ => Wait::Never,
         };
-        Request { access, patience }
+        Request { access, wait }
     }
 }
 
@@ -84,20 +84,18 @@ impl Access {
 
 impl Request {
     pub(crate) async fn send(self, locks: AnyLocker) -> Result<Option<LockGuard>> {
-        match (self.access, self.patience) {
-            (Access::Exclusive(key), Patience::Forever) => locks.lock(key).await.map(Some),
-            (Access::Exclusive(key), Patience::For(timeout)) => locks.try_lock_for(key, timeout).await,
-            (Access::Exclusive(key), Patience::Never) => locks.try_lock(key).await,
-            (Access::Shared(key), Patience::Forever) => locks.lock_shared(key).await.map(Some),
-            (Access::Shared(key), Patience::For(timeout)) => locks.try_lock_shared_for(key, timeout).await,
-            (Access::Shared(key), Patience::Never) => locks.try_lock_shared(key).await,
-            (Access::Permit(count), patience) => {
-                let permit: Option<Permit> = match patience {
-                    Patience::Forever => Some(locks.permits(SEMAPHORE, count).acquire().await?),
-                    Patience::For(timeout) => {
-                        locks.permits(SEMAPHORE, count).try_acquire_for(timeout).await?
-                    }
-                    Patience::Never => locks.permits(SEMAPHORE, count).try_acquire().await?,
+        match (self.access, self.wait) {
+            (Access::Exclusive(key), Wait::Forever) => locks.lock(key).await.map(Some),
+            (Access::Exclusive(key), Wait::For(timeout)) => locks.try_lock_for(key, timeout).await,
+            (Access::Exclusive(key), Wait::Never) => locks.try_lock(key).await,
+            (Access::Shared(key), Wait::Forever) => locks.lock_shared(key).await.map(Some),
+            (Access::Shared(key), Wait::For(timeout)) => locks.try_lock_shared_for(key, timeout).await,
+            (Access::Shared(key), Wait::Never) => locks.try_lock_shared(key).await,
+            (Access::Permit(count), wait) => {
+                let permit: Option<Permit> = match wait {
+                    Wait::Forever => Some(locks.permits(SEMAPHORE, count).acquire().await?),
+                    Wait::For(timeout) => locks.permits(SEMAPHORE, count).try_acquire_for(timeout).await?,
+                    Wait::Never => locks.permits(SEMAPHORE, count).try_acquire().await?,
                 };
                 Ok(permit.map(Permit::into_guard))
             }

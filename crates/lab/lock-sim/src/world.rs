@@ -1,4 +1,5 @@
-//! One run: processes, servers and the network between them, in rounds of faults and of calm.
+//! Drives the processes, servers and network of one run. Periods with faults alternate with calm periods, which have
+//! none.
 
 use std::{collections::BTreeMap, sync::mpsc};
 
@@ -7,78 +8,77 @@ use serde::{Deserialize, Serialize};
 use crate::{
     checker,
     events::{self, Source},
-    faults::Weather,
+    faults::FaultSchedule,
     host::Host,
-    locks::{Backend, Lock, Setting},
+    locks::{Backend, Lock, Scenario},
     machine,
     network::{self, Network},
     process::Process,
-    rng::Dice,
-    trace::tell,
+    rng::Rng,
+    trace::log,
     verdict,
     workload::{KEYS, Workload},
 };
 
-/// What a run tells those who started it.
+/// The result that a run reports to the search.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Outcome {
     pub(crate) failure: Option<String>,
-    /// What happened, by name.
+    /// The IDs of the events that happened.
     pub(crate) events: Vec<String>,
-    /// How long the run took by its own clock, in milliseconds.
+    /// The duration of the run, in virtual milliseconds.
     pub(crate) time: u64,
     pub(crate) counts: BTreeMap<String, u64>,
 }
 
-/// A run that is under way.
+/// A run in progress.
 #[derive(Debug)]
 pub(crate) struct World {
-    setting: Setting,
+    scenario: Scenario,
     processes: Vec<Process>,
-    dice: Dice,
+    rng: Rng,
     /// In milliseconds.
     now: u64,
-    /// When the last fault had ended, and each attempt to connect whose bytes vanished. In microseconds.
+    /// When the last fault had ended and every connection attempt with dropped bytes had timed out, in microseconds.
     settled: u64,
-    /// Until when tickets were abandoned outside a storm, in microseconds. Both a killed process and a cancelled
+    /// Until when tickets were abandoned in a calm period, in microseconds. Both a killed process and a cancelled
     /// `try_acquire` leave their offers to expire.
     abandoning_until: u64,
 }
 
-/// For how many milliseconds faults come at most in all rounds of a run.
-const STORMS: u64 = 24_000;
+/// The maximum time with faults in all rounds of a run, in milliseconds.
+const MAX_FAULT_TIME: u64 = 24_000;
 
-/// The same for the storm before the lockers are closed.
-const LAST_STORM: u64 = 1000;
+/// The maximum time with faults just before the lockers are closed, in milliseconds.
+const MAX_FINAL_FAULT_TIME: u64 = 1000;
 
 /// How many times in a run the processes are asked to shut down gracefully.
 const SHUTDOWNS: usize = 8;
 
-/// For how long nothing may be left of the last use of a lock: an undo pauses for a second at most, and then takes two
-/// request timeouts at most.
+/// How long after its last use a lock must be gone from the servers. A cleanup backs off for at most a second, and then
+/// takes at most two request timeouts.
 const GRACE: u64 = 1500;
 
 /// After how many milliseconds an unused reservation has moved to the next waiter.
 const RESERVATION_PASSED_ON: u64 = 530;
 
-/// How long a free key may stay free while somebody waits for it. A reservation for a waiter that has gone lasts half a
-/// second.
-const MOST_FREE: u64 = 1500;
+/// How long a key with a waiter may stay free. A reservation for a waiter that has left lasts half a second.
+const MAX_FREE: u64 = 1500;
 
 /// The same for a permit. If no release announces it, waiters find it with their first poll after the last scan has
 /// expired, which takes up to two seconds.
-const MOST_FREE_PERMIT: u64 = 2500;
+const MAX_FREE_PERMIT: u64 = 2500;
 
 /// The same on a single Redis server with different TTLs. A waiter that isn't first polls every five seconds, in case
 /// the key has gone to a holder with a shorter lease.
-const MOST_FREE_MIXED: u64 = 5200;
+const MAX_FREE_MIXED: u64 = 5200;
 
 /// Simulates a run.
 pub(crate) fn simulate(lock: Lock, seed: u64) -> Outcome {
-    let mut dice = Dice::new(seed);
-    machine::simulate(dice.fork());
-    let mut world = World::new(Setting::choose(lock, &mut dice), dice);
-    // The first failure ends the run, and is kept.
+    let mut rng = Rng::new(seed);
+    machine::simulate(rng.fork());
+    let mut world = World::new(Scenario::choose(lock, &mut rng), rng);
+    // The first failure stops the run, and `verdict` stores it.
     let _ = world.run();
     Outcome {
         failure: verdict::failure(),
@@ -89,54 +89,54 @@ pub(crate) fn simulate(lock: Lock, seed: u64) -> Outcome {
 }
 
 impl World {
-    pub(crate) fn new(setting: Setting, mut dice: Dice) -> Self {
-        tell(|| format!("{setting:?}"));
-        let mut host = |number| Host::new(number, setting.epoch, setting.logs, &mut dice);
-        let hosts = (0..setting.servers).map(&mut host).collect();
-        let mut network = Network::new(dice.number(), setting.processes, hosts);
-        network.ttls = (0..setting.processes).map(|process| setting.of(process).ttl).collect();
-        network.request_timeout = setting.request_timeout;
-        network.weak = setting.weak();
-        network.operator = setting.operator;
-        network::with(|present| *present = network);
-        let processes = (0..setting.processes).map(|number| Process::new(number, &setting, dice.fork()));
-        Self { processes: processes.collect(), setting, dice, now: 1, settled: 0, abandoning_until: 0 }
+    pub(crate) fn new(scenario: Scenario, mut rng: Rng) -> Self {
+        log(|| format!("{scenario:?}"));
+        let mut host = |number| Host::new(number, scenario.epoch, scenario.has_aof, &mut rng);
+        let hosts = (0..scenario.servers).map(&mut host).collect();
+        let mut network = Network::new(rng.next_u64(), scenario.processes, hosts);
+        network.ttls = (0..scenario.processes).map(|process| scenario.for_process(process).ttl).collect();
+        network.request_timeout = scenario.request_timeout;
+        network.faulty_servers = scenario.faulty_servers();
+        network.operator = scenario.operator;
+        network::with(|current| *current = network);
+        let processes = (0..scenario.processes).map(|number| Process::new(number, &scenario, rng.fork()));
+        Self { processes: processes.collect(), scenario, rng, now: 1, settled: 0, abandoning_until: 0 }
     }
 
-    /// Lets a millisecond pass, or some if nothing is on the way. Returns `None` after a failure.
+    /// Advances by one millisecond, or by several if no packet is due. Returns `None` after a failure.
     fn tick(&mut self) -> Option<()> {
         network::run(self.now * 1000);
-        // In each tick, since the last request of a storm meets its fault only in the tick after the storm.
+        // Update this in every tick, because the last request of a faulty period only gets its fault one tick later.
         let last_loss = network::with(|network| network.last_loss);
-        self.settled = self.settled.max(last_loss + 4 * self.setting.request_timeout * 1000);
+        self.settled = self.settled.max(last_loss + 4 * self.scenario.request_timeout * 1000);
         let is_quiet = network::with(|network| network.is_quiet_until((self.now + 5) * 1000));
         let step = if is_quiet { 5 } else { 1 };
         let count = self.processes.len();
-        let first = self.dice.index(count);
-        for place in 0..count {
-            self.processes[(first + place) % count].run(self.now, step);
+        let first = self.rng.index(count);
+        for offset in 0..count {
+            self.processes[(first + offset) % count].run(self.now, step);
         }
         let clocks: Vec<_> = self.processes.iter().map(|process| process.clocks).collect();
-        checker::look(&clocks);
+        checker::check_holders(&clocks);
         if checker::is_calm() && self.now * 1000 > self.settled {
-            if self.setting.workload == Workload::Permits {
-                checker::look_for_waiters(MOST_FREE_PERMIT * 1000);
-                checker::offers::look(
-                    self.settled.max(self.abandoning_until) + 2 * self.setting.request_timeout * 1000,
+            if self.scenario.workload == Workload::Permits {
+                checker::check_waiters(MAX_FREE_PERMIT * 1000);
+                checker::offers::check(
+                    self.settled.max(self.abandoning_until) + 2 * self.scenario.request_timeout * 1000,
                 );
-            } else if self.setting.backend == Backend::Setnx && self.setting.has_mixed_ttls() {
-                checker::look_for_waiters(MOST_FREE_MIXED * 1000);
+            } else if self.scenario.backend == Backend::Setnx && self.scenario.has_mixed_ttls() {
+                checker::check_waiters(MAX_FREE_MIXED * 1000);
             } else {
-                checker::look_for_waiters(MOST_FREE * 1000);
+                checker::check_waiters(MAX_FREE * 1000);
             }
-            // In a queue with sessions, the entry of a killed writer stays until its session expires.
-            if self.setting.backend != Backend::Queue || network::with(|network| network.dead.is_empty()) {
-                checker::readers::look(MOST_FREE * 1000);
+            // In a session-based queue, the entry of a killed writer stays until its session expires.
+            if self.scenario.backend != Backend::Queue || network::with(|network| network.dead.is_empty()) {
+                checker::readers::check(MAX_FREE * 1000);
             }
-            match self.setting.backend {
-                Backend::Setnx => checker::look_for_places(MOST_FREE * 1000),
+            match self.scenario.backend {
+                Backend::Setnx => checker::check_queued(MAX_FREE * 1000),
                 // One renewal learns of the missing vote, and the next one asks for it.
-                Backend::Redlock => checker::look_for_votes(&clocks, self.setting.ttl * 1000),
+                Backend::Redlock => checker::check_votes(&clocks, self.scenario.ttl * 1000),
                 Backend::Queue => {}
             }
         }
@@ -144,7 +144,7 @@ impl World {
         verdict::failure().is_none().then_some(())
     }
 
-    pub(crate) fn pass(&mut self, time: u64) -> Option<()> {
+    pub(crate) fn advance(&mut self, time: u64) -> Option<()> {
         let end = self.now + time;
         while self.now < end {
             self.tick()?;
@@ -152,13 +152,13 @@ impl World {
         Some(())
     }
 
-    /// Lets time pass until `is_done`. Fails after `limit` milliseconds.
-    fn pass_until(&mut self, limit: u64, late: &str, is_done: impl Fn() -> bool) -> Option<()> {
+    /// Advances until `is_done`. Fails after `limit` milliseconds.
+    fn advance_until(&mut self, limit: u64, message: &str, is_done: impl Fn() -> bool) -> Option<()> {
         let end = self.now + limit;
         while !is_done() {
             if self.now > end {
                 let busy = checker::with(|checker| format!("{:?}", checker.busy));
-                verdict::fail(format!("{late} within {limit} ms; {busy}"));
+                verdict::fail(format!("{message} within {limit} ms; {busy}"));
                 return None;
             }
             self.tick()?;
@@ -168,13 +168,13 @@ impl World {
 
     fn run(&mut self) -> Option<()> {
         // While the servers are set up, more than a minority may be without a vote.
-        checker::with(|checker| checker.is_over = self.setting.spares_majority);
+        checker::with(|checker| checker.is_draining = self.scenario.spares_majority);
         self.wait_for_lockers()?;
-        for round in 0..self.setting.rounds {
-            tell(|| format!("--- round {round}"));
-            self.storm(STORMS / self.setting.rounds)?;
-            tell(|| "--- all is whole again".to_owned());
-            self.calm()?;
+        for round in 0..self.scenario.rounds {
+            log(|| format!("--- round {round}"));
+            self.run_with_faults(MAX_FAULT_TIME / self.scenario.rounds)?;
+            log(|| "--- all faults are healed".to_owned());
+            self.run_without_faults()?;
         }
         self.shut_down_gracefully()?;
         self.close()
@@ -182,57 +182,57 @@ impl World {
 
     fn wait_for_lockers(&mut self) -> Option<()> {
         let count = self.processes.len();
-        self.pass_until(20_000, "start: not all processes have a locker", || {
+        self.advance_until(20_000, "start: not all processes have a locker", || {
             checker::with(|checker| checker.lockers.len() == count)
         })
     }
 
     /// Makes busy processes shut down and start again, without any faults.
     fn shut_down_gracefully(&mut self) -> Option<()> {
-        tell(|| "--- processes shut down gracefully".to_owned());
-        checker::with(|checker| checker.is_over = false);
+        log(|| "--- processes shut down gracefully".to_owned());
+        checker::with(|checker| checker.is_draining = false);
         for _ in 0..SHUTDOWNS {
             checker::with(|checker| checker.shutdown.clone()).notify_waiters();
-            let time = self.dice.between(20, 200);
+            let time = self.rng.between(20, 200);
             self.abandoning_until = (self.now + time) * 1000;
-            self.pass(time)?;
+            self.advance(time)?;
         }
         self.wait_for_lockers()?;
-        self.end_all()
+        self.drain_and_check()
     }
 
-    fn storm(&mut self, longest: u64) -> Option<()> {
-        checker::with(|checker| (checker.calm_since, checker.is_over) = (None, false));
-        let end = self.now + self.dice.between(100, longest);
-        let mut weather = Weather::choose(self.now, &self.setting, &mut self.dice);
+    fn run_with_faults(&mut self, max_duration: u64) -> Option<()> {
+        checker::with(|checker| (checker.calm_since, checker.is_draining) = (None, false));
+        let end = self.now + self.rng.between(100, max_duration);
+        let mut schedule = FaultSchedule::choose(self.now, &self.scenario, &mut self.rng);
         while self.now < end {
             self.tick()?;
-            weather.pass(self.now, &self.setting, &mut self.processes, &mut self.dice);
+            schedule.inject_if_due(self.now, &self.scenario, &mut self.processes, &mut self.rng);
         }
         network::with(Network::heal);
         self.settled = self.now * 1000;
-        self.processes.iter_mut().for_each(|process| process.wake(self.now));
+        self.processes.iter_mut().for_each(|process| process.resume(self.now));
         checker::with(|checker| checker.calm_since = Some(self.now * 1000));
         Some(())
     }
 
-    /// After the last fault, waiters are served and nothing is left of who has ended.
-    fn calm(&mut self) -> Option<()> {
+    /// Checks that waiters make progress after the last fault, and that finished claims leave nothing behind.
+    fn run_without_faults(&mut self) -> Option<()> {
         checker::with(|checker| {
-            (checker.free_since, checker.unplaced_since, checker.blocked_since) = Default::default()
+            (checker.free_since, checker.unqueued_since, checker.blocked_since) = Default::default()
         });
-        let end = self.now + self.dice.skewed(STORMS / self.setting.rounds);
+        let end = self.now + self.rng.skewed(MAX_FAULT_TIME / self.scenario.rounds);
         while self.now < end {
             self.tick()?;
         }
-        if let Some(process) = self.setting.short_leases
-            && self.dice.one_in(2)
-            && !self.setting.spares_majority
+        if let Some(process) = self.scenario.short_leases
+            && self.rng.one_in(2)
+            && !self.scenario.spares_majority
             && events::happens(Source::Faults)
         {
             self.kill_last_holder(process)?;
         }
-        self.end_all()
+        self.drain_and_check()
     }
 
     /// Stops new requests, and kills `process` as soon as it holds a lock. The remaining waiters then have to notice by
@@ -240,56 +240,58 @@ impl World {
     fn kill_last_holder(&mut self, process: usize) -> Option<()> {
         self.wind_down(|| checker::is_holder(process))?;
         if checker::is_holder(process) {
-            tell(|| format!("FAULT: p{process} is killed"));
-            self.processes[process].kill(&self.setting, false);
+            log(|| format!("FAULT: p{process} is killed"));
+            self.processes[process].kill(&self.scenario, false);
             self.abandoning_until = self.now * 1000;
         }
         Some(())
     }
 
-    /// Stops new requests, and waits until the programs are idle or `is_done`.
+    /// Stops new requests, and waits until the workers are idle or `is_done`.
     fn wind_down(&mut self, is_done: impl Fn() -> bool) -> Option<()> {
-        tell(|| "--- no new requests".to_owned());
-        checker::with(|checker| checker.is_over = true);
-        self.pass_until(60_000, "idle: not all callers have an answer", || {
+        log(|| "--- no new requests".to_owned());
+        checker::with(|checker| checker.is_draining = true);
+        self.advance_until(60_000, "idle: not all callers have a result", || {
             is_done() || checker::with(|checker| checker.busy.is_empty())
         })
     }
 
-    /// Lets nobody begin anything, until the programs are idle and nothing is left of them.
-    fn end_all(&mut self) -> Option<()> {
-        let Setting { ttl, request_timeout, rounds, .. } = self.setting;
+    /// Stops new requests, waits until the workers are idle, and checks that they have left nothing on the servers.
+    fn drain_and_check(&mut self) -> Option<()> {
+        let Scenario { ttl, request_timeout, rounds, .. } = self.scenario;
         self.wind_down(|| false)?;
         let reservations: Option<u64> =
             network::with(|network| KEYS.iter().map(|key| network.undetectably_dead(key)).max());
-        self.pass(reservations.unwrap_or_default() * RESERVATION_PASSED_ON)?;
-        // A holder that was killed keeps its keys until the lease ends.
+        self.advance(reservations.unwrap_or_default() * RESERVATION_PASSED_ON)?;
+        // A holder that was killed keeps its keys until the lease expires.
         let dead = network::with(|network| std::mem::take(&mut network.dead));
-        self.pass(GRACE + 2 * request_timeout + if dead.is_empty() { 0 } else { ttl })?;
-        // By then each connection that broke was noticed, and no server is taken for silent.
-        let remains = network::with(|network| network.remains(self.settled + 2 * request_timeout * 1000));
-        if !remains.is_empty() {
-            verdict::fail(format!("remains: nobody uses a lock any more, and the servers have {remains:?}"));
+        self.advance(GRACE + 2 * request_timeout + if dead.is_empty() { 0 } else { ttl })?;
+        // By then, every broken connection has been detected, and no server is considered unresponsive.
+        let leftovers = network::with(|network| network.leftovers(self.settled + 2 * request_timeout * 1000));
+        if !leftovers.is_empty() {
+            verdict::fail(format!("leak: no lock is in use, but the servers have {leftovers:?}"));
         }
-        network::with(|network| network.turns.clear());
-        // An undo is given up after a TTL, which a storm may outlast. Nor does anybody look after the key then.
-        let may_give_up = |process: &usize| self.setting.of(*process).ttl < STORMS / rounds + GRACE;
+        network::with(|network| network.last_notifier.clear());
+        // A client gives up a cleanup after a TTL, and faults can last longer. It then doesn't follow up on a
+        // reservation either.
+        let may_give_up =
+            |process: &usize| self.scenario.for_process(*process).ttl < MAX_FAULT_TIME / rounds + GRACE;
         let giving_up: Vec<usize> = (0..self.processes.len()).filter(may_give_up).collect();
-        let wrong = network::with(|network| {
-            let excused = [&*dead, &giving_up].concat();
-            let unwatched = network.handed_on.settle(self.setting.servers, self.settled, &excused);
-            network.claims.settle(&dead, &giving_up, &network.connections).or(unwatched)
+        let violation = network::with(|network| {
+            let exempt = [&*dead, &giving_up].concat();
+            let unwatched = network.reservations.check_round(self.scenario.servers, self.settled, &exempt);
+            network.claims.check_round(&dead, &giving_up, &network.connections).or(unwatched)
         });
-        wrong.filter(|_| self.setting.backend != Backend::Queue).into_iter().for_each(verdict::fail);
+        violation.filter(|_| self.scenario.backend != Backend::Queue).into_iter().for_each(verdict::fail);
         verdict::failure().is_none().then_some(())
     }
 
-    /// Closes all lockers at the end of a last storm, with callers that wait and hold, and requests under way.
+    /// Closes all lockers right after a last period of faults, while there are waiters, holders and requests in flight.
     fn close(&mut self) -> Option<()> {
-        tell(|| "--- a last storm, and all close their lockers".to_owned());
-        self.storm(LAST_STORM)?;
+        log(|| "--- final faults, and then all processes close their lockers".to_owned());
+        self.run_with_faults(MAX_FINAL_FAULT_TIME)?;
         checker::with(|checker| checker.closing.extend(0..self.processes.len()));
-        checker::with(|checker| checker.is_over = true);
+        checker::with(|checker| checker.is_draining = true);
         let (sender, closed) = mpsc::channel::<()>();
         for process in &self.processes {
             let sender = sender.clone();
@@ -297,7 +299,7 @@ impl World {
         }
         drop(sender);
         let is_closed = || closed.try_recv() == Err(mpsc::TryRecvError::Disconnected);
-        self.pass_until(self.setting.ttl.max(5000), "close: `close` does not end", is_closed)?;
-        self.end_all()
+        self.advance_until(self.scenario.ttl.max(5000), "close: `close` does not return", is_closed)?;
+        self.drain_and_check()
     }
 }

@@ -4,7 +4,7 @@ use crate::{
     checker::{self, Blockage, Blocked, Checker, Hold},
     network,
     verdict::fail,
-    workload::{Access, KEYS, Patience},
+    workload::{Access, KEYS, Wait},
 };
 
 /// How long a writer can take to join the queue when there are no faults, in microseconds.
@@ -21,21 +21,20 @@ impl Checker {
         let waits = |access: Access| {
             self.requests
                 .values()
-                .any(|(request, _)| request.access == access && request.patience == Patience::Forever)
+                .any(|(request, _)| request.access == access && request.wait == Wait::Forever)
         };
         if waits(Access::Exclusive(key)) {
             return Some(Blocked::Writer);
         }
-        let has_writer: bool =
-            self.requests.values().any(|(request, _)| request.access == Access::Exclusive(key));
+        let has_writer = self.requests.values().any(|(request, _)| request.access == Access::Exclusive(key));
         (!has_writer && waits(Access::Shared(key))).then_some(Blocked::Reader)
     }
 }
 
 /// Fails if readers hold a key, and another reader waits for longer than `limit` microseconds for no reason, or gets in
 /// although a writer has waited for that long.
-pub(crate) fn look(limit: u64) {
-    let now: u64 = network::with(|network| network.now);
+pub(crate) fn check(limit: u64) {
+    let now = network::with(|network| network.now);
     checker::with(|checker| {
         for key in KEYS {
             let Some(blocked) = checker.blocked(key) else {
@@ -50,9 +49,10 @@ pub(crate) fn look(limit: u64) {
             entry.probes = entry.probes.max(network::with(|network| network.undetectably_dead(key)));
             let due = entry.since + limit;
             let waited = (now - entry.since) / 1000;
-            // A reader that asked earlier may be queued behind another writer, and gets in when that one gives up.
-            let overtook =
-                |hold: &Hold| hold.key == key && hold.since > due && hold.asked > entry.since + QUEUEING;
+            // A reader that arrived earlier may be queued behind another writer, and gets in when that one gives up.
+            let overtook = |hold: &Hold| {
+                hold.key == key && hold.since > due && hold.requested_at > entry.since + QUEUEING
+            };
             match blocked {
                 Blocked::Writer if checker.holds.values().any(overtook) => {
                     fail(format!("starvation: a reader got {key} after a writer had waited for {waited} ms"));

@@ -1,23 +1,23 @@
-//! A connection, and what it carries.
+//! The state of a simulated TCP connection.
 
 use std::{collections::VecDeque, task::Waker};
 
-use crate::rng::Dice;
+use crate::rng::Rng;
 
 #[derive(Debug)]
 pub(crate) enum Packet {
-    /// The client asks for a connection, or the server agrees.
+    /// The client opens a connection, or the server accepts it.
     Hello,
     Data(Vec<u8>),
-    /// Nothing follows.
-    End,
+    /// The sender has closed the connection.
+    Close,
     /// The connection is broken.
     Reset,
 }
 
 /// The direction of a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Way {
+pub(crate) enum Direction {
     ToServer,
     ToClient,
 }
@@ -27,22 +27,22 @@ pub(crate) enum Way {
 pub(crate) struct Connection {
     pub(crate) process: usize,
     pub(crate) server: usize,
-    pub(super) dice: Dice,
-    /// For each way, when each packet arrives at the earliest.
-    pub(super) ways: [VecDeque<(u64, Packet)>; 2],
-    /// Until when a way carries nothing, for this connection alone.
+    pub(super) rng: Rng,
+    /// The packets in flight in each direction, with their earliest arrival times.
+    pub(super) packets: [VecDeque<(u64, Packet)>; 2],
+    /// Until when each direction of this connection is blocked.
     pub(super) blocked: [u64; 2],
-    /// Until when all bytes vanish. The server does not know the connection any more.
-    pub(super) vanish_until: u64,
+    /// Until when all bytes are dropped. The server has already closed its side.
+    pub(super) drop_until: u64,
     pub(super) at_server: Vec<u8>,
     pub(super) is_known_to_server: bool,
     pub(crate) at_client: VecDeque<u8>,
     pub(crate) is_open: bool,
-    pub(crate) is_left: bool,
+    pub(crate) is_closed: bool,
     /// Whether its process was killed.
     pub(crate) is_dead: bool,
-    /// Whether an end of a claim may have been lost with it, or not sent, since a side had given it up.
-    pub(crate) is_cut_short: bool,
+    /// Whether one side gave up the connection, so that a release may have been lost or never sent.
+    pub(crate) is_aborted: bool,
     pub(crate) is_reset: bool,
     pub(crate) waker: Option<Waker>,
 }

@@ -1,122 +1,126 @@
-//! What goes wrong with connections, and its end.
+//! Injects and heals connection faults.
 
 use super::{
     Network,
     connection::{
+        Direction::{ToClient, ToServer},
         Packet,
-        Way::{ToClient, ToServer},
     },
 };
 use crate::{
     events::{self, Source},
-    rng::Dice,
-    trace::tell,
+    rng::Rng,
+    trace::log,
 };
 
 /// What a fault does to a connection.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Harm {
-    /// Both sides learn of its end.
+pub(crate) enum ConnectionFault {
+    /// Both sides receive a reset.
     Break,
-    /// Its bytes arrive late, while new connections are served.
-    Silence,
-    /// A proxy swallows its bytes, and closes only the server's side. The client learns of that if it sends more later.
+    /// Its bytes are delayed, while new connections work normally.
+    Stall,
+    /// A proxy drops its bytes, and closes only the server's side. The client finds out if it sends more later.
     Loss,
 }
 
-impl Harm {
-    pub(crate) fn choose(dice: &mut Dice) -> Self {
-        dice.one_of(&[Self::Break, Self::Break, Self::Silence, Self::Silence, Self::Loss])
+impl ConnectionFault {
+    pub(crate) fn choose(rng: &mut Rng) -> Self {
+        rng.one_of(&[Self::Break, Self::Break, Self::Stall, Self::Stall, Self::Loss])
     }
 }
 
 impl Network {
-    /// Chooses an open connection, mostly one over which a request is under way.
-    pub(crate) fn choose(&self, dice: &mut Dice) -> Option<usize> {
+    /// Chooses an open connection, preferring one with a request in flight.
+    pub(crate) fn choose_connection(&self, rng: &mut Rng) -> Option<usize> {
         let all = 0..self.connections.len();
         let open: Vec<_> = all.filter(|number| self.connections[*number].is_known_to_server).collect();
-        let is_asking = |number: &usize| !self.connections[*number].ways[0].is_empty();
-        let asking: Vec<_> = open.iter().copied().filter(is_asking).collect();
-        let among = if asking.is_empty() || dice.one_in(4) { open } else { asking };
-        (!among.is_empty()).then(|| dice.one_of(&among))
+        let has_request = |number: &usize| !self.connections[*number].packets[0].is_empty();
+        let busy: Vec<_> = open.iter().copied().filter(has_request).collect();
+        let candidates = if busy.is_empty() || rng.one_in(4) { open } else { busy };
+        (!candidates.is_empty()).then(|| rng.one_of(&candidates))
     }
 
-    /// Harms a connection for `time`. Often that happens to all connections of its process at once: Redlock bears
-    /// a fault of one server.
-    pub(crate) fn fail(&mut self, number: usize, time: u64, dice: &mut Dice) {
-        let harm = Harm::choose(dice);
-        match dice.one_in(2) {
-            true => self.fail_all(self.connections[number].process, time, harm),
-            false => self.harm(number, time, harm),
+    /// Injects a fault that lasts for `time`. It often affects all connections of the process, because Redlock
+    /// tolerates a fault on one server.
+    pub(crate) fn fail(&mut self, number: usize, time: u64, rng: &mut Rng) {
+        let fault = ConnectionFault::choose(rng);
+        match rng.one_in(2) {
+            true => self.fail_all(self.connections[number].process, time, fault),
+            false => self.apply_fault(number, time, fault),
         }
     }
 
-    /// Does so with all connections of a process, as a gateway does.
-    pub(crate) fn fail_all(&mut self, process: usize, time: u64, harm: Harm) {
+    /// Injects a fault into all connections of a process, like a failing gateway.
+    pub(crate) fn fail_all(&mut self, process: usize, time: u64, fault: ConnectionFault) {
         for number in 0..self.connections.len() {
             if self.connections[number].process == process && self.connections[number].is_known_to_server {
-                self.harm(number, time, harm);
+                self.apply_fault(number, time, fault);
             }
         }
     }
 
     /// Sometimes stalls a subscriber's connection, so that an eviction and later responses overtake a notification.
     pub(super) fn maybe_delay_notification(&mut self, number: usize) {
-        let dice = &mut self.connections[number].dice;
-        if self.operator.is_some() && self.faulty.0 > 0 && dice.one_in(16) {
-            let time = dice.between(0, 2_000_000);
+        let rng = &mut self.connections[number].rng;
+        if self.operator.is_some() && self.request_faults.0 > 0 && rng.one_in(16) {
+            let time = rng.between(0, 2_000_000);
             if events::happens(Source::Requests(number as u32)) {
-                self.harm(number, time, Harm::Silence);
+                self.apply_fault(number, time, ConnectionFault::Stall);
             }
         }
     }
 
-    fn harm(&mut self, number: usize, time: u64, harm: Harm) {
+    fn apply_fault(&mut self, number: usize, time: u64, fault: ConnectionFault) {
         let connection = &mut self.connections[number];
-        let (process, server, until) = (connection.process, connection.server, self.now + time);
-        if server >= self.weak {
+        let process = connection.process;
+        let server = connection.server;
+        let until = self.now + time;
+        if server >= self.faulty_servers {
             return;
         }
-        let tell = |what: &str| {
-            tell(|| format!("FAULT: c{number} from p{process} to s{server} {what} {} ms", time / 1000));
+        let log = |description: &str| {
+            log(|| format!("FAULT: c{number} from p{process} to s{server} {description} {} ms", time / 1000));
         };
-        match harm {
-            Harm::Break => self.break_connection(number, time),
-            Harm::Silence => {
-                tell("is silent for");
+        match fault {
+            ConnectionFault::Break => self.break_connection(number, time),
+            ConnectionFault::Stall => {
+                log("is unresponsive for");
                 connection.blocked = connection.blocked.map(|blocked| blocked.max(until));
             }
-            Harm::Loss => {
-                tell("is closed at the server, and its bytes vanish for");
-                (connection.ways, connection.vanish_until) = (Default::default(), until);
+            ConnectionFault::Loss => {
+                log("is closed at the server, and its bytes are dropped for");
+                (connection.packets, connection.drop_until) = (Default::default(), until);
                 self.last_loss = self.now;
                 self.active.retain(|active| *active != number);
-                self.forget(number);
+                self.close_at_server(number);
             }
         }
     }
 
-    /// Breaks a connection for both sides. What is on the way to the server may still arrive, or not.
+    /// Resets a connection on both sides. Requests in flight may or may not arrive.
     fn break_connection(&mut self, number: usize, time: u64) {
         let connection = &mut self.connections[number];
-        connection.is_cut_short = true;
-        let under_way = connection.ways[0].len();
-        let kept = under_way - connection.dice.skewed(under_way as u64 + 1) as usize;
-        // A proxy between both may still have what the client sent, and pass it on later.
-        let later = if connection.dice.one_in(4) { 0 } else { time };
-        connection.blocked[0] = self.now + later;
-        connection.ways[0].truncate(kept);
-        connection.ways[1].clear();
-        let (process, server) = (connection.process, connection.server);
-        tell(|| {
-            let arrive = format!("{kept} of {under_way} requests arrive, {} ms later", later / 1000);
+        connection.is_aborted = true;
+        let in_flight = connection.packets[0].len();
+        let delivered = in_flight - connection.rng.skewed(in_flight as u64 + 1) as usize;
+        // A proxy may have buffered the client's requests, and forward them later.
+        let delay = if connection.rng.one_in(4) { 0 } else { time };
+        connection.blocked[0] = self.now + delay;
+        connection.packets[0].truncate(delivered);
+        connection.packets[1].clear();
+        let process = connection.process;
+        let server = connection.server;
+        log(|| {
+            let arrive = format!("{delivered} of {in_flight} requests arrive, {} ms later", delay / 1000);
             format!("FAULT: c{number} from p{process} to s{server} breaks; {arrive}")
         });
         self.send(number, ToServer, Packet::Reset);
         self.send(number, ToClient, Packet::Reset);
     }
 
-    /// Ends a process. Its system closes the connections, or is gone too, and the servers notice only much later.
+    /// Kills a process. Its operating system closes the connections, unless the machine crashes too. In that case, the
+    /// servers only notice much later.
     pub(crate) fn kill(&mut self, process: usize, with_machine: bool) {
         self.killed = Some(process);
         self.dead.push(process);
@@ -124,22 +128,22 @@ impl Network {
             .iter_mut()
             .for_each(|connection| connection.is_dead |= connection.process == process);
         let own = (0..self.connections.len()).filter(|number| self.connections[*number].process == process);
-        let own = own.filter(|number| !self.connections[*number].is_left).collect::<Vec<_>>();
+        let own = own.filter(|number| !self.connections[*number].is_closed).collect::<Vec<_>>();
         if with_machine {
-            tell(|| "FAULT: so is its machine, and nobody closes its connections".to_owned());
-            own.iter().for_each(|number| self.connections[*number].is_left = true);
+            log(|| "FAULT: its machine crashes too, so its connections stay open".to_owned());
+            own.iter().for_each(|number| self.connections[*number].is_closed = true);
             self.orphaned.extend(own);
         } else {
-            own.into_iter().for_each(|number| self.leave(number));
+            own.into_iter().for_each(|number| self.close(number));
         }
     }
 
-    /// Resets the connections to a server that ended.
+    /// Resets the connections to a server that has exited.
     pub(crate) fn reset_all(&mut self, server: usize) {
         for number in 0..self.connections.len() {
             let connection = &self.connections[number];
             if connection.server == server && connection.is_known_to_server {
-                self.forget(number);
+                self.close_at_server(number);
                 self.send(number, ToClient, Packet::Reset);
             }
         }
@@ -148,15 +152,15 @@ impl Network {
     /// Ends all faults.
     pub(crate) fn heal(&mut self) {
         let now = self.now;
-        (self.faulty, self.latency) = ((0, 0), 2000);
+        (self.request_faults, self.latency) = ((0, 0), 2000);
         for number in std::mem::take(&mut self.orphaned) {
-            self.send(number, ToServer, Packet::End);
+            self.send(number, ToServer, Packet::Close);
         }
-        self.cuts.iter_mut().flatten().for_each(|cut| *cut = [now; 2]);
+        self.partitions.iter_mut().flatten().for_each(|partition| *partition = [now; 2]);
         for connection in &mut self.connections {
             connection.blocked = connection.blocked.map(|until| until.min(now));
-            connection.vanish_until = 0;
-            connection.ways.iter_mut().flatten().for_each(|(at, _)| *at = (*at).min(now + 2000));
+            connection.drop_until = 0;
+            connection.packets.iter_mut().flatten().for_each(|(at, _)| *at = (*at).min(now + 2000));
         }
         self.hosts.iter_mut().for_each(|host| host.heal(now));
     }

@@ -1,5 +1,5 @@
 -- script: lock-sim/enter
--- Puts an entry at the end of a queue. Refuses a late copy of what was undone.
+-- Appends an entry to a queue. Rejects a delayed request for a claim that was cleaned up.
 --
 -- KEYS[1] the queue   ARGV[1] owner id   ARGV[2] session   ARGV[3] "1" if the claim waits
 -- ARGV[4] the name of the entry
@@ -16,9 +16,9 @@ if not revision then
   redis.call('SET', 'revision', revision)
   redis.call('ZADD', queue, revision, entry)
 end
-local before, is_first = position(queue, entry)
-if before ~= '' and ARGV[3] ~= '1' then
+local predecessor, is_first = position(queue, entry)
+if predecessor ~= '' and ARGV[3] ~= '1' then
   redis.call('ZREM', queue, entry)
   return {0, 'busy', 0}
 end
-return {tonumber(revision), before, is_first}
+return {tonumber(revision), predecessor, is_first}

@@ -1,5 +1,5 @@
 -- script: lock-sim/leave
--- Deletes an entry, and has late copies of its request refused.
+-- Deletes an entry, and records its owner ID so that delayed requests are rejected.
 --
 -- KEYS[1] the queue   ARGV[1] owner id   ARGV[2] the name of the entry
 redis.call('ZADD', 'undone', 0, ARGV[1])

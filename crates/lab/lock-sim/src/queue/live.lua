@@ -1,5 +1,5 @@
 -- script: lock-sim/live
--- Returns the entries of a queue, the first one first, without those whose session is over.
+-- Returns the entries of a queue in order, and removes those whose session has expired.
 local function live(queue)
   local entries = {}
   for _, entry in ipairs(redis.call('ZRANGE', queue, 0, -1)) do
@@ -15,13 +15,13 @@ end
 -- Returns the entry before `own`, and whether that is the first; "" if `own` is the first itself, "gone" if it is gone.
 -- A reader ignores other readers, which have "~" after the owner id.
 local function position(queue, own)
-  local before, is_first = '', 0
-  for place, entry in ipairs(live(queue)) do
+  local predecessor, is_first = '', 0
+  for index, entry in ipairs(live(queue)) do
     if entry == own then
-      return before, is_first
+      return predecessor, is_first
     end
     if string.sub(own, 33, 33) ~= '~' or string.sub(entry, 33, 33) ~= '~' then
-      before, is_first = entry, place == 1 and 1 or 0
+      predecessor, is_first = entry, index == 1 and 1 or 0
     end
   end
   return 'gone', 0

@@ -1,8 +1,8 @@
-//! The queues and sessions of `lock-core`, which `lock-etcd` and `lock-zk` use, above a simple store.
+//! A simple store for running the queue and session code in `lock-core`, which `lock-etcd` and `lock-zk` use.
 //!
-//! The store keeps the rules of both servers: a session ends unless it is renewed, its entries end with it, and each
-//! entry has a larger revision than all before. It is made of scripts on the simulated Redis, so that its requests meet
-//! the same network.
+//! The store follows the rules of both servers: a session expires unless it is renewed, its entries are deleted with
+//! it, and each entry has a larger revision than all earlier ones. It consists of scripts on the simulated Redis, so
+//! that its requests go through the same network.
 
 use std::{
     sync::{Arc, LazyLock},
@@ -27,13 +27,13 @@ static POSITION: LazyLock<Script> = LazyLock::new(|| {
 static OPEN: LazyLock<Script> = LazyLock::new(|| {
     Script::new("-- script: lock-sim/open\nredis.call('SET', KEYS[1], '', 'PX', ARGV[1])\nreturn 1")
 });
-static KEEP: LazyLock<Script> =
+static RENEW: LazyLock<Script> =
     LazyLock::new(|| Script::new("-- script: lock-sim/keep\nreturn redis.call('PEXPIRE', KEYS[1], ARGV[1])"));
 static CLOSE: LazyLock<Script> =
     LazyLock::new(|| Script::new("-- script: lock-sim/close\nreturn redis.call('DEL', KEYS[1])"));
 
-/// The pause between two looks at a queue: what a watch would tell.
-const PAUSE: Duration = Duration::from_millis(20);
+/// The interval between two reads of a queue. Polling substitutes for a watch.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 fn with_live(text: &str) -> Script {
     Script::new(text.replace("-- include live.lua\n", include_str!("live.lua")))
@@ -47,11 +47,11 @@ fn entry_name(session: &str, claim: &Claim) -> String {
     format!("{}{}{session}", claim.owner(), if claim.is_shared() { '~' } else { '@' })
 }
 
-/// Keeps queues on a simulated Redis.
+/// Stores queues on a simulated Redis.
 #[derive(Debug)]
 pub(crate) struct Queues {
     node: Node,
-    limit: Duration,
+    request_timeout: Duration,
     ttl: Duration,
 }
 
@@ -66,10 +66,11 @@ impl Queues {
     /// Connects to the store of a simulation.
     pub(crate) async fn connect(target: Target, options: &Options) -> Result<Queued<Self>> {
         let timing = options.check()?;
-        let (limit, ttl) = (timing.request_timeout(), timing.ttl());
-        let node = Node::new(Arc::new(target), limit, ttl, &background_runtime()?);
+        let request_timeout = timing.request_timeout();
+        let ttl = timing.ttl();
+        let node = Node::new(Arc::new(target), request_timeout, ttl, &background_runtime()?);
         node.connect().await?;
-        Queued::connect(Self { node, limit, ttl }, options).await
+        Queued::connect(Self { node, request_timeout, ttl }, options).await
     }
 
     fn position((before, is_first): (String, u8)) -> Position {
@@ -80,17 +81,23 @@ impl Queues {
         }
     }
 
-    /// Runs a script, for those whose caller sets no bound.
-    async fn bounded<T: FromRedisValue>(&self, script: &Script, key: &str, argument: &str) -> Result<T> {
-        let (keys, arguments) = ([key], [argument]);
-        match time::timeout(self.limit, self.node.run(script, &keys, &arguments)).await {
-            Ok(answer) => Ok(answer?.value),
-            Err(_) => Err(Error::new(ErrorKind::Unavailable, "no answer in time")),
+    /// Runs a script with the request timeout, for operations whose caller sets none.
+    async fn run_with_timeout<T: FromRedisValue>(
+        &self,
+        script: &Script,
+        key: &str,
+        argument: &str,
+    ) -> Result<T> {
+        let keys = [key];
+        let arguments = [argument];
+        match time::timeout(self.request_timeout, self.node.run(script, &keys, &arguments)).await {
+            Ok(response) => Ok(response?.value),
+            Err(_) => Err(Error::new(ErrorKind::Unavailable, "the request timed out")),
         }
     }
 
-    async fn look(&self, entry: &Entry) -> Result<Position> {
-        self.bounded(&POSITION, &entry.queue, &entry.name).await.map(Self::position)
+    async fn read_position(&self, entry: &Entry) -> Result<Position> {
+        self.run_with_timeout(&POSITION, &entry.queue, &entry.name).await.map(Self::position)
     }
 }
 
@@ -107,13 +114,15 @@ impl QueueStore for Queues {
 
     async fn open(&self) -> Result<(String, Duration)> {
         let session = format!("{:016x}", std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), 0));
-        self.bounded::<u8>(&OPEN, &format!("session:{session}"), &self.ttl.as_millis().to_string()).await?;
+        self.run_with_timeout::<u8>(&OPEN, &format!("session:{session}"), &self.ttl.as_millis().to_string())
+            .await?;
         Ok((session, self.ttl))
     }
 
     async fn keep_alive(&self, session: &String) -> Result<Renewal> {
-        let (name, ttl) = (format!("session:{session}"), self.ttl.as_millis().to_string());
-        Ok(Renewal::of(self.node.run(&KEEP, &[&name], &[&ttl]).await?.value, self.ttl))
+        let name = format!("session:{session}");
+        let ttl = self.ttl.as_millis().to_string();
+        Ok(Renewal::of(self.node.run(&RENEW, &[&name], &[&ttl]).await?.value, self.ttl))
     }
 
     async fn close(&self, session: &String) {
@@ -121,14 +130,16 @@ impl QueueStore for Queues {
     }
 
     async fn enter(&self, session: &String, claim: &Claim) -> Result<Entered<Entry>> {
-        let (queue, owner, name) = (queue(claim), claim.owner().to_string(), entry_name(session, claim));
+        let queue = queue(claim);
+        let owner = claim.owner().to_string();
+        let name = entry_name(session, claim);
         let waits = if claim.waits() { "1" } else { "0" };
-        let answer =
+        let response =
             self.node.run::<(u64, String, u8)>(&ENTER, &[&queue], &[&owner, session, waits, &name]).await?;
-        let (revision, before, is_first) = answer.value;
+        let (revision, before, is_first) = response.value;
         Ok(match before.as_str() {
             "over" => Entered::SessionOver,
-            "busy" if answer.repeated => Entered::Busy(Effect::Possible),
+            "busy" if response.repeated => Entered::Busy(Effect::Possible),
             "busy" => Entered::Busy(Effect::None),
             _ => Entered::Queued {
                 entry: Entry { name, queue },
@@ -140,26 +151,27 @@ impl QueueStore for Queues {
 
     async fn advance(&self, _: &String, entry: &Entry, predecessor: &Predecessor) -> Result<Position> {
         loop {
-            match self.look(entry).await? {
-                Position::Behind(before) if before == *predecessor => time::sleep(PAUSE).await,
+            match self.read_position(entry).await? {
+                Position::Behind(before) if before == *predecessor => time::sleep(POLL_INTERVAL).await,
                 position => return Ok(position),
             }
         }
     }
 
     async fn gone(&self, _: &String, entry: &Entry) {
-        while !matches!(self.look(entry).await, Ok(Position::Gone)) {
-            time::sleep(10 * PAUSE).await;
+        while !matches!(self.read_position(entry).await, Ok(Position::Gone)) {
+            time::sleep(10 * POLL_INTERVAL).await;
         }
     }
 
     async fn leave(&self, session: &String, claim: &Claim, _: Option<&Entry>) -> Result<Released> {
-        let (owner, name): (String, String) = (claim.owner().to_string(), entry_name(session, claim));
-        let answer = self.node.run(&LEAVE, &[&queue(claim)], &[&owner, &name]).await?;
-        Ok(if answer.value { Released::Freed } else { Released::NotOwner })
+        let owner = claim.owner().to_string();
+        let name = entry_name(session, claim);
+        let response = self.node.run(&LEAVE, &[&queue(claim)], &[&owner, &name]).await?;
+        Ok(if response.value { Released::Freed } else { Released::NotOwner })
     }
 
     async fn verify(&self, _: &String, entry: &Entry) -> Result<bool> {
-        Ok(self.look(entry).await? != Position::Gone)
+        Ok(self.read_position(entry).await? != Position::Gone)
     }
 }

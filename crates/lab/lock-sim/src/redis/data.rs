@@ -1,30 +1,30 @@
-//! What a Redis keeps, and the commands that scripts use.
+//! The keyspace of a simulated Redis, and the commands that scripts use.
 
 use std::collections::BTreeMap;
 
 use super::reply::{Bytes, Reply, ok, shortened, text};
 
-/// What is kept under one name.
+/// The value of a key.
 #[derive(Clone, Debug)]
-enum Kept {
+enum Value {
     Text(Bytes),
-    /// In the order of scores, and of members with the same score.
+    /// Sorted by score, and then by member.
     Sorted(Vec<(f64, Bytes)>),
     Hash(BTreeMap<Bytes, Bytes>),
 }
 
 #[derive(Clone, Debug)]
 struct Entry {
-    kept: Kept,
+    value: Value,
     /// The last millisecond in which the entry exists.
-    ends: Option<u64>,
+    expires_at: Option<u64>,
 }
 
 /// The data of a server.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Data {
     entries: BTreeMap<Bytes, Entry>,
-    /// The server's present time, in microseconds.
+    /// The server's current time, in microseconds.
     pub(crate) now: u64,
 }
 
@@ -34,15 +34,15 @@ const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong ki
 const NO_INTEGER: &str = "ERR value is not an integer or out of range";
 const SYNTAX: &str = "ERR syntax error";
 
-/// The commands that add data, which a server with a full memory refuses.
-pub(crate) const GROWING: [&str; 5] = ["SET", "MSET", "APPEND", "ZADD", "HSET"];
+/// The commands that add data, which a server rejects when it is out of memory.
+pub(crate) const ALLOCATING_COMMANDS: [&str; 5] = ["SET", "MSET", "APPEND", "ZADD", "HSET"];
 
-/// The commands that change data, which a replica refuses.
-pub(crate) const WRITING: [&str; 9] =
+/// The commands that change data, which a replica rejects.
+pub(crate) const WRITE_COMMANDS: [&str; 9] =
     ["SET", "MSET", "APPEND", "DEL", "PEXPIRE", "ZADD", "ZREM", "HSET", "HDEL"];
 
-/// Writes a number as Redis and its scripts do.
-pub(crate) fn written(number: f64) -> String {
+/// Formats a number as Redis and its scripts do.
+pub(crate) fn format_number(number: f64) -> String {
     if number.fract() == 0.0 && number.abs() < 1e17 {
         format!("{}", number as i64)
     } else {
@@ -54,12 +54,12 @@ fn number<T: std::str::FromStr>(text: &[u8]) -> Result<T, &'static str> {
     std::str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or(NO_INTEGER)
 }
 
-/// Returns the items from place `first` to `last`, as Redis counts: negative places count from the end.
-fn part<T>(items: Vec<T>, first: i64, last: i64) -> impl Iterator<Item = T> {
+/// Returns the items from `first` to `last`, inclusive. As in Redis, negative indexes count from the end.
+fn slice<T>(items: Vec<T>, first: i64, last: i64) -> impl Iterator<Item = T> {
     let length = items.len() as i64;
-    let place = |place: i64| if place < 0 { place + length } else { place };
-    let first = place(first).max(0);
-    items.into_iter().skip(first as usize).take((place(last) - first + 1).max(0) as usize)
+    let index = |index: i64| if index < 0 { index + length } else { index };
+    let first = index(first).max(0);
+    items.into_iter().skip(first as usize).take((index(last) - first + 1).max(0) as usize)
 }
 
 impl Data {
@@ -69,67 +69,71 @@ impl Data {
 
     fn entry(&mut self, name: &[u8]) -> Option<&mut Entry> {
         let now = self.milliseconds();
-        if self.entries.get(name)?.ends.is_some_and(|ends| now > ends) {
+        if self.entries.get(name)?.expires_at.is_some_and(|expires_at| now > expires_at) {
             self.entries.remove(name);
         }
         self.entries.get_mut(name)
     }
 
     pub(crate) fn text(&mut self, name: &[u8]) -> Result<Option<&mut Bytes>, &'static str> {
-        match self.entry(name).map(|entry| &mut entry.kept) {
+        match self.entry(name).map(|entry| &mut entry.value) {
             None => Ok(None),
-            Some(Kept::Text(text)) => Ok(Some(text)),
+            Some(Value::Text(text)) => Ok(Some(text)),
             Some(_) => Err(WRONG_TYPE),
         }
     }
 
     fn sorted(&mut self, name: &[u8]) -> Result<Option<&mut Vec<(f64, Bytes)>>, &'static str> {
-        match self.entry(name).map(|entry| &mut entry.kept) {
+        match self.entry(name).map(|entry| &mut entry.value) {
             None => Ok(None),
-            Some(Kept::Sorted(members)) => Ok(Some(members)),
+            Some(Value::Sorted(members)) => Ok(Some(members)),
             Some(_) => Err(WRONG_TYPE),
         }
     }
 
     pub(crate) fn hash(&mut self, name: &[u8]) -> Result<Option<&mut BTreeMap<Bytes, Bytes>>, &'static str> {
-        match self.entry(name).map(|entry| &mut entry.kept) {
+        match self.entry(name).map(|entry| &mut entry.value) {
             None => Ok(None),
-            Some(Kept::Hash(hash)) => Ok(Some(hash)),
+            Some(Value::Hash(hash)) => Ok(Some(hash)),
             Some(_) => Err(WRONG_TYPE),
         }
     }
 
-    /// Returns how long an entry exists, in milliseconds; `None` if it does not end.
-    pub(crate) fn left(&self, name: &[u8]) -> Option<u64> {
-        Some((self.entries.get(name)?.ends? + 1).saturating_sub(self.milliseconds()))
+    /// Returns the remaining TTL of a key in milliseconds, or `None` if it has no TTL.
+    pub(crate) fn remaining(&self, name: &[u8]) -> Option<u64> {
+        Some((self.entries.get(name)?.expires_at? + 1).saturating_sub(self.milliseconds()))
     }
 
     pub(crate) fn names(&self) -> impl Iterator<Item = &Bytes> {
         self.entries.keys()
     }
 
-    /// Returns the members of a queue with their scores, the first one first.
+    /// Returns the members of a sorted set with their scores, in order.
     pub(crate) fn members(&mut self, name: &[u8]) -> Vec<(f64, Bytes)> {
         self.sorted(name).ok().flatten().cloned().unwrap_or_default()
     }
 
-    fn put(&mut self, name: &[u8], kept: Kept, ends: Option<u64>) {
-        self.entries.insert(name.to_vec(), Entry { kept, ends });
+    fn put(&mut self, name: &[u8], value: Value, expires_at: Option<u64>) {
+        self.entries.insert(name.to_vec(), Entry { value, expires_at });
     }
 
     fn set(&mut self, name: &[u8], value: &[u8], options: &[Bytes]) -> Outcome {
-        let (mut ends, mut only_new, mut options) = (None, false, options.iter());
+        let mut expires_at = None;
+        let mut only_new = false;
+        let mut options = options.iter();
         while let Some(option) = options.next() {
             match &*option.to_ascii_uppercase() {
                 b"NX" => only_new = true,
-                b"PX" => ends = Some(self.milliseconds() + number::<u64>(options.next().ok_or(SYNTAX)?)?),
+                b"PX" => {
+                    expires_at = Some(self.milliseconds() + number::<u64>(options.next().ok_or(SYNTAX)?)?)
+                }
                 _ => return Err(SYNTAX),
             }
         }
         if only_new && self.entry(name).is_some() {
             return Ok(Reply::Nil);
         }
-        self.put(name, Kept::Text(value.to_vec()), ends);
+        self.put(name, Value::Text(value.to_vec()), expires_at);
         Ok(ok())
     }
 
@@ -137,7 +141,7 @@ impl Data {
         let scored = |pair: &'_ [Bytes]| number::<f64>(&pair[0]).map(|score| (score, pair[1].clone()));
         let pairs = pairs.chunks_exact(2).map(scored).collect::<Result<Vec<_>, _>>()?;
         if self.sorted(name)?.is_none() {
-            self.put(name, Kept::Sorted(Vec::new()), None);
+            self.put(name, Value::Sorted(Vec::new()), None);
         }
         let Some(members) = self.sorted(name)? else { return Err(WRONG_TYPE) };
         let before = members.len();
@@ -145,7 +149,7 @@ impl Data {
             members.retain(|(_, other)| *other != member);
             members.push((score, member));
         }
-        members.sort_by(|one, other| one.0.total_cmp(&other.0).then_with(|| one.1.cmp(&other.1)));
+        members.sort_by(|a, b| a.0.total_cmp(&b.0).then_with(|| a.1.cmp(&b.1)));
         Ok(Reply::Int((members.len() - before) as i64))
     }
 
@@ -165,15 +169,16 @@ impl Data {
         if is_reversed {
             members.reverse();
         }
-        let (first, last) = (number(&rest[0])?, number(&rest[1])?);
-        let shown = part(members, first, last).flat_map(|(score, member)| {
-            let score = (rest.len() > 2).then(|| text(written(score)));
+        let first = number(&rest[0])?;
+        let last = number(&rest[1])?;
+        let replies = slice(members, first, last).flat_map(|(score, member)| {
+            let score = (rest.len() > 2).then(|| text(format_number(score)));
             [Some(Reply::Bulk(member)), score].into_iter().flatten()
         });
-        Ok(Reply::Array(shown.collect()))
+        Ok(Reply::Array(replies.collect()))
     }
 
-    /// Runs a command. Panics if the simulation does not know it.
+    /// Runs a command. Panics if the simulation doesn't implement it.
     pub(crate) fn run(&mut self, command: &str, arguments: &[Bytes]) -> Reply {
         self.try_run(command, arguments).unwrap_or_else(|error| Reply::Error(error.to_owned()))
     }
@@ -192,12 +197,12 @@ impl Data {
             "MSET" => {
                 arguments
                     .chunks_exact(2)
-                    .for_each(|pair| self.put(&pair[0], Kept::Text(pair[1].clone()), None));
+                    .for_each(|pair| self.put(&pair[0], Value::Text(pair[1].clone()), None));
                 Ok(ok())
             }
             "APPEND" => {
                 if self.text(name)?.is_none() {
-                    self.put(name, Kept::Text(Vec::new()), None);
+                    self.put(name, Value::Text(Vec::new()), None);
                 }
                 let text = self.text(name)?.ok_or(WRONG_TYPE)?;
                 text.extend_from_slice(&rest[0]);
@@ -211,20 +216,20 @@ impl Data {
             ),
             "EXISTS" => count(arguments.iter().filter(|name| self.entry(name).is_some()).count()),
             "PEXPIRE" => {
-                let ends = self.milliseconds() + number::<u64>(&rest[0])?;
-                count(self.entry(name).map(|entry| entry.ends = Some(ends)).into_iter().count())
+                let expires_at = self.milliseconds() + number::<u64>(&rest[0])?;
+                count(self.entry(name).map(|entry| entry.expires_at = Some(expires_at)).into_iter().count())
             }
             "PTTL" => {
                 let now = self.milliseconds();
                 Ok(Reply::Int(match self.entry(name) {
-                    Some(Entry { ends: Some(ends), .. }) => (*ends - now) as i64,
+                    Some(Entry { expires_at: Some(expires_at), .. }) => (*expires_at - now) as i64,
                     Some(_) => -1,
                     None => -2,
                 }))
             }
             "TIME" => {
                 let parts = [self.now / 1_000_000, self.now % 1_000_000];
-                Ok(Reply::Array(parts.map(|part| text(part.to_string())).into()))
+                Ok(Reply::Array(parts.map(|slice| text(slice.to_string())).into()))
             }
             "ZADD" => self.add_members(name, rest),
             "ZREM" => self.remove_members(name, rest),
@@ -234,7 +239,7 @@ impl Data {
             "ZSCORE" => {
                 let members = self.sorted(name)?.into_iter().flatten();
                 let score = members.into_iter().find(|(_, member)| *member == rest[0]);
-                Ok(score.map_or(Reply::Nil, |(score, _)| text(written(*score))))
+                Ok(score.map_or(Reply::Nil, |(score, _)| text(format_number(*score))))
             }
             "ZRANGE" => self.range(name, false, rest),
             "ZREVRANGE" => self.range(name, true, rest),
@@ -251,7 +256,7 @@ impl Data {
             }
             "HSET" => {
                 if self.hash(name)?.is_none() {
-                    self.put(name, Kept::Hash(BTreeMap::new()), None);
+                    self.put(name, Value::Hash(BTreeMap::new()), None);
                 }
                 let hash = self.hash(name)?.ok_or(WRONG_TYPE)?;
                 let pairs = rest.chunks_exact(2);
@@ -265,7 +270,7 @@ impl Data {
                 }
                 count(removed)
             }
-            _ => panic!("the simulated Redis does not know {command} {}", shortened(name)),
+            _ => panic!("the simulated Redis does not implement {command} {}", shortened(name)),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A Redis in memory that runs the real scripts of the locks.
+//! An in-memory Redis that runs the locks' real Lua scripts.
 
 pub(crate) mod client;
 pub(crate) mod data;

@@ -1,11 +1,11 @@
-//! What a Redis answers, and the bytes between it and its clients.
+//! Encodes replies and parses commands in RESP, the Redis protocol.
 
 pub(crate) use test_cluster::resp::Value as Reply;
 
-/// Bytes that Redis does not look into.
+/// A binary-safe Redis string.
 pub(crate) type Bytes = Vec<u8>;
 
-/// Returns a text as an answer.
+/// Returns a bulk string reply.
 pub(crate) fn text(text: impl Into<Bytes>) -> Reply {
     Reply::Bulk(text.into())
 }
@@ -14,9 +14,9 @@ pub(crate) fn ok() -> Reply {
     Reply::Status("OK".to_owned())
 }
 
-/// Writes an answer for a client.
-pub(crate) fn write(reply: &Reply, to: &mut Bytes) {
-    let mut line = |kind: char, text: &str| to.extend(format!("{kind}{text}\r\n").bytes());
+/// Appends the encoding of `reply` to `buffer`.
+pub(crate) fn write(reply: &Reply, buffer: &mut Bytes) {
+    let mut line = |kind: char, text: &str| buffer.extend(format!("{kind}{text}\r\n").bytes());
     match reply {
         Reply::Nil => line('$', "-1"),
         Reply::Int(number) => line(':', &number.to_string()),
@@ -24,28 +24,28 @@ pub(crate) fn write(reply: &Reply, to: &mut Bytes) {
         Reply::Error(text) => line('-', text),
         Reply::Bulk(text) => {
             line('$', &text.len().to_string());
-            to.extend_from_slice(text);
-            to.extend_from_slice(b"\r\n");
+            buffer.extend_from_slice(text);
+            buffer.extend_from_slice(b"\r\n");
         }
         Reply::Array(items) => {
             line('*', &items.len().to_string());
-            items.iter().for_each(|item| write(item, to));
+            items.iter().for_each(|item| write(item, buffer));
         }
     }
 }
 
-/// Returns an answer as people read it.
-pub(crate) fn shown(reply: &Reply) -> String {
+/// Formats a reply for the trace.
+pub(crate) fn display(reply: &Reply) -> String {
     match reply {
         Reply::Nil => "nil".to_owned(),
         Reply::Int(number) => number.to_string(),
         Reply::Bulk(text) => shortened(text),
         Reply::Status(text) | Reply::Error(text) => text.clone(),
-        Reply::Array(items) => format!("[{}]", items.iter().map(shown).collect::<Vec<_>>().join(", ")),
+        Reply::Array(items) => format!("[{}]", items.iter().map(display).collect::<Vec<_>>().join(", ")),
     }
 }
 
-/// Returns a text as people read it. Owner ids are long, and their beginnings differ.
+/// Shortens a string for the trace. The first digits of an owner ID are enough to identify it.
 pub(crate) fn shortened(text: &[u8]) -> String {
     let text = String::from_utf8_lossy(text);
     match text.split_at_checked(32) {
@@ -56,26 +56,27 @@ pub(crate) fn shortened(text: &[u8]) -> String {
     }
 }
 
-/// Takes a whole command from the front of what a client has sent.
+/// Removes a complete command from the front of the received bytes.
 pub(crate) fn take_command(received: &mut Bytes) -> Option<Vec<Bytes>> {
     let mut rest = &received[..];
     let count = take_number(&mut rest, b'*')?;
-    let words = (0..count).map(|_| {
+    let args = (0..count).map(|_| {
         let length = take_number(&mut rest, b'$')?;
-        let (word, behind) = rest.split_at_checked(length)?;
-        rest = behind.get(2..)?;
-        Some(word.to_vec())
+        let (arg, tail) = rest.split_at_checked(length)?;
+        rest = tail.get(2..)?;
+        Some(arg.to_vec())
     });
-    let words: Vec<_> = words.collect::<Option<_>>()?;
+    let args: Vec<_> = args.collect::<Option<_>>()?;
     let taken = received.len() - rest.len();
     received.drain(..taken);
-    Some(words)
+    Some(args)
 }
 
 fn take_number(rest: &mut &[u8], kind: u8) -> Option<usize> {
-    let end = rest.windows(2).position(|two| two == b"\r\n")?;
-    let (line, behind) = (&rest[..end], &rest[end + 2..]);
-    assert_eq!(line[0], kind, "clients send lists of texts");
-    *rest = behind;
+    let end = rest.windows(2).position(|pair| pair == b"\r\n")?;
+    let line = &rest[..end];
+    let tail = &rest[end + 2..];
+    assert_eq!(line[0], kind, "clients send arrays of bulk strings");
+    *rest = tail;
     std::str::from_utf8(&line[1..]).ok()?.parse().ok()
 }

@@ -7,18 +7,18 @@ use mlua::{Function, Lua, MultiValue, Table, Value};
 use crate::verdict;
 
 use super::{
-    data::written,
+    data::format_number,
     reply::{Bytes, Reply},
     server::Server,
 };
 
 thread_local! {
-    /// The server whose script runs.
-    static PRESENT: RefCell<Option<Server>> = const { RefCell::new(None) };
+    /// The server whose script is running.
+    static CURRENT_SERVER: RefCell<Option<Server>> = const { RefCell::new(None) };
     static ENGINE: RefCell<Option<Engine>> = const { RefCell::new(None) };
 }
 
-/// What Redis gives to scripts. A script that fails does not end the others.
+/// The API that Redis provides to scripts. An error in one script doesn't affect the others.
 const PRELUDE: &str = "
 local command, bxor = ...
 bit = {bxor = bxor}
@@ -26,15 +26,15 @@ redis = {REDIS_VERSION_NUM = 0x00070200, pcall = command}
 function redis.error_reply(text) return {err = text} end
 function redis.status_reply(text) return {ok = text} end
 function redis.call(...)
-  local answer = command(...)
-  if type(answer) == 'table' and answer.err then error(answer, 0) end
-  return answer
+  local result = command(...)
+  if type(result) == 'table' and result.err then error(result, 0) end
+  return result
 end
 return function(script, keys, arguments)
   KEYS, ARGV = keys, arguments
-  local done, answer = pcall(script)
-  if done or type(answer) == 'table' then return answer end
-  return {err = 'ERR ' .. tostring(answer)}
+  local done, result = pcall(script)
+  if done or type(result) == 'table' then return result end
+  return {err = 'ERR ' .. tostring(result)}
 end";
 
 struct Engine {
@@ -42,7 +42,7 @@ struct Engine {
     run: Function,
     /// The digest of each script.
     digests: HashMap<String, String>,
-    /// Each script by its digest, with a name for people.
+    /// Each compiled script and its name, by digest.
     compiled: HashMap<String, (Function, Rc<str>)>,
 }
 
@@ -50,54 +50,56 @@ impl Engine {
     fn start() -> mlua::Result<Self> {
         let lua = Lua::new();
         let command = lua.create_function(|lua, arguments: MultiValue| {
-            let words: Vec<Bytes> = arguments.iter().map(text_of).collect();
-            let reply = PRESENT
-                .with_borrow_mut(|server| server.as_mut().expect("a script runs for a server").run(&words));
+            let args: Vec<Bytes> = arguments.iter().map(text_of).collect();
+            let reply = CURRENT_SERVER
+                .with_borrow_mut(|server| server.as_mut().expect("a script runs for a server").run(&args));
             to_lua(lua, &reply)
         })?;
-        let bxor: Function = lua.create_function(|_, (one, other): (i32, i32)| Ok(one ^ other))?;
+        let bxor = lua.create_function(|_, (a, b): (i32, i32)| Ok(a ^ b))?;
         let run = lua.load(PRELUDE).call::<Function>((command, bxor))?;
         Ok(Self { lua, run, digests: HashMap::new(), compiled: HashMap::new() })
     }
 }
 
 thread_local! {
-    /// A text of the scripts, and what stands there instead.
-    static MISTAKE: RefCell<Option<[String; 2]>> = const { RefCell::new(None) };
+    /// The script text to replace, and its replacement.
+    static BUG: RefCell<Option<[String; 2]>> = const { RefCell::new(None) };
 }
 
-/// Puts `wrong` in the place of `right` in all scripts that follow.
-pub(crate) fn plant(right: String, wrong: String) {
-    MISTAKE.set(Some([right, wrong]));
+/// Replaces `right` with `wrong` in all scripts that are loaded from now on.
+pub(crate) fn inject(right: String, wrong: String) {
+    BUG.set(Some([right, wrong]));
 }
 
-fn with_mistake(script: &str) -> String {
-    MISTAKE.with_borrow(|mistake| match mistake {
+fn with_bug(script: &str) -> String {
+    BUG.with_borrow(|bug| match bug {
         Some([right, wrong]) if script.contains(right) => {
-            verdict::count("scripts with a mistake");
+            verdict::count("scripts with an injected bug");
             script.replace(right, wrong)
         }
         _ => script.to_owned(),
     })
 }
 
-/// Learns a script, and returns its digest.
-pub(super) fn learn(text: &str) -> String {
+/// Compiles and caches a script, and returns its digest.
+pub(super) fn load(text: &str) -> String {
     ENGINE.with_borrow_mut(|engine| {
         let engine = engine.get_or_insert_with(|| Engine::start().expect("Lua starts"));
         if let Some(digest) = engine.digests.get(text) {
             return digest.clone();
         }
         let digest = redis::Script::new(text).get_hash().to_owned();
-        let script = engine.lua.load(&*with_mistake(text)).set_name("user_script").into_function();
-        engine.compiled.insert(digest.clone(), (script.expect("the script is valid"), title_of(text).into()));
+        let script = engine.lua.load(&*with_bug(text)).set_name("user_script").into_function();
+        engine
+            .compiled
+            .insert(digest.clone(), (script.expect("the script is valid"), parse_name(text).into()));
         engine.digests.insert(text.to_owned(), digest.clone());
         digest
     })
 }
 
 /// Returns the name in the line `-- script: NAME`, ignoring the files that are only prepended to other scripts.
-fn title_of(text: &str) -> &str {
+fn parse_name(text: &str) -> &str {
     fn names(text: &str) -> impl Iterator<Item = &str> {
         text.lines().filter_map(|line| line.strip_prefix("-- script: "))
     }
@@ -110,41 +112,41 @@ fn title_of(text: &str) -> &str {
     name.unwrap_or_else(|| panic!("this script must start with `-- script: NAME`: {text}"))
 }
 
-/// Returns the name of the script that a command runs, unless it has a digest that no server has learned.
-pub(crate) fn title(words: &[Bytes]) -> Option<Rc<str>> {
-    let script = str::from_utf8(words.get(1)?).ok()?;
-    match &*words[0] {
-        b"EVAL" => Some(title_of(script).into()),
+/// Returns the name of the script that a command runs, unless no server has loaded its digest.
+pub(crate) fn script_name(args: &[Bytes]) -> Option<Rc<str>> {
+    let script = str::from_utf8(args.get(1)?).ok()?;
+    match &*args[0] {
+        b"EVAL" => Some(parse_name(script).into()),
         b"EVALSHA" => ENGINE.with_borrow(|engine| Some(Rc::clone(&engine.as_ref()?.compiled.get(script)?.1))),
         _ => None,
     }
 }
 
 /// Returns whether a command runs one of these scripts.
-pub(crate) fn is_one_of(words: &[Bytes], scripts: &[&str]) -> bool {
-    title(words).is_some_and(|title| scripts.iter().any(|text| title_of(text) == &*title))
+pub(crate) fn is_one_of(args: &[Bytes], scripts: &[&str]) -> bool {
+    script_name(args).is_some_and(|script_name| scripts.iter().any(|text| parse_name(text) == &*script_name))
 }
 
 /// Returns what follows the keys in a command that runs a script.
-pub(crate) fn arguments(words: &[Bytes]) -> &[Bytes] {
-    &words[3 + String::from_utf8_lossy(&words[2]).parse::<usize>().expect("the number of keys")..]
+pub(crate) fn arguments(args: &[Bytes]) -> &[Bytes] {
+    &args[3 + String::from_utf8_lossy(&args[2]).parse::<usize>().expect("the number of keys")..]
 }
 
-/// Runs a script that was learned.
+/// Runs a script that was loaded.
 pub(super) fn evaluate(server: &mut Server, digest: &str, keys: &[Bytes], arguments: &[Bytes]) -> Reply {
     let (run, script, lua) = ENGINE.with_borrow(|engine| {
-        let engine = engine.as_ref().expect("a script was learned");
+        let engine = engine.as_ref().expect("a script was loaded");
         (engine.run.clone(), engine.compiled[digest].0.clone(), engine.lua.clone())
     });
     let list = |texts: &[Bytes]| {
         let texts = texts.iter().map(|text| lua.create_string(text));
         lua.create_sequence_from(texts.collect::<mlua::Result<Vec<_>>>()?)
     };
-    let given = (script, list(keys).expect("a list"), list(arguments).expect("a list"));
-    PRESENT.set(Some(std::mem::take(server)));
-    let answer = run.call::<Value>(given);
-    *server = PRESENT.take().expect("the server was lent to the script");
-    let reply = from_lua(answer.expect("the prelude catches errors"));
+    let inputs = (script, list(keys).expect("a list"), list(arguments).expect("a list"));
+    CURRENT_SERVER.set(Some(std::mem::take(server)));
+    let result = run.call::<Value>(inputs);
+    *server = CURRENT_SERVER.take().expect("the server was lent to the script");
+    let reply = from_lua(result.expect("the prelude catches errors"));
     if let Reply::Error(error) = &reply {
         assert!(!error.contains("user_script"), "a script failed: {error}");
     }
@@ -155,7 +157,7 @@ fn text_of(value: &Value) -> Bytes {
     match value {
         Value::String(text) => text.as_bytes().to_vec(),
         Value::Integer(number) => number.to_string().into_bytes(),
-        Value::Number(number) => written(*number).into_bytes(),
+        Value::Number(number) => format_number(*number).into_bytes(),
         other => panic!("a script gave a command {other:?}"),
     }
 }

@@ -1,83 +1,87 @@
-//! A server: its data, the scripts that it knows, its role, and who listens to it.
+//! A simulated Redis server: its data, cached scripts, role and subscribers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    data::{Data, GROWING, WRITING},
+    data::{ALLOCATING_COMMANDS, Data, WRITE_COMMANDS},
     reply::{Bytes, Reply, text, write},
 };
 
 /// A connection, by its number.
 pub(crate) type Client = usize;
 
-/// One Redis.
+/// A single Redis server.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Server {
     pub(crate) data: Data,
-    /// The digests of the scripts that it knows.
+    /// The digests of the cached scripts.
     pub(super) scripts: BTreeSet<String>,
-    /// A number for each start of the server.
+    /// The run ID, which changes with each restart.
     run: u64,
-    /// A number that changes when the server replicates another, and 0 if it never did.
-    pub(crate) line: u32,
-    /// Whether the server logs its writes.
-    pub(crate) logs: bool,
+    /// Changes when the server replicates another one, and is 0 if it never has.
+    pub(crate) replication_id: u32,
+    /// Whether the server uses an append-only file.
+    pub(crate) has_aof: bool,
     pub(crate) is_replica: bool,
     pub(crate) is_full: bool,
-    /// Whether the present script may still be refused for lack of memory: it has changed nothing.
-    pub(super) may_refuse: bool,
-    pub(super) listeners: BTreeMap<Bytes, Vec<Client>>,
-    /// The values and members that the present command has written: holds, votes and places are among them.
-    pub(crate) noted: Vec<Bytes>,
-    /// Messages for listeners.
+    /// Whether the current script can still fail with an out-of-memory error, because it hasn't written anything yet.
+    pub(super) may_reject: bool,
+    pub(super) subscribers: BTreeMap<Bytes, Vec<Client>>,
+    /// The values and members that the current command has written, including locks, votes and queue entries.
+    pub(crate) stored: Vec<Bytes>,
+    /// The messages to send to subscribers.
     pub(crate) outbox: Vec<(Client, Bytes)>,
 }
 
 impl Server {
-    pub(crate) fn new(run: u64, logs: bool) -> Self {
-        Self { run, logs, ..Self::default() }
+    pub(crate) fn new(run: u64, has_aof: bool) -> Self {
+        Self { run, has_aof, ..Self::default() }
     }
 
-    /// Ends the server and starts it again, with the data that are left to it.
+    /// Restarts the server with the `data` that survived.
     pub(crate) fn restart(&mut self, run: u64, data: Data) {
-        *self = Self { data, is_full: self.is_full, ..Self::new(run, self.logs) };
+        *self = Self { data, is_full: self.is_full, ..Self::new(run, self.has_aof) };
     }
 
     /// Makes the server a primary again, with the data of another one that it replicated.
-    pub(crate) fn take_over(&mut self, line: u32, data: Data) {
+    pub(crate) fn promote(&mut self, replication_id: u32, data: Data) {
         let now = self.data.now;
-        (self.data, self.line, self.is_replica) = (data, line, false);
+        (self.data, self.replication_id, self.is_replica) = (data, replication_id, false);
         self.data.now = now;
     }
 
-    pub(crate) fn forget_client(&mut self, client: Client) {
-        self.listeners.values_mut().for_each(|listeners| listeners.retain(|listener| *listener != client));
+    pub(crate) fn unsubscribe(&mut self, client: Client) {
+        self.subscribers
+            .values_mut()
+            .for_each(|subscribers| subscribers.retain(|subscriber| *subscriber != client));
     }
 
-    /// Returns whether somebody listens to the channel that `place` ends with.
-    pub(crate) fn has_listener(&self, place: &[u8]) -> bool {
-        self.listeners.iter().any(|(channel, listeners)| place.ends_with(channel) && !listeners.is_empty())
+    /// Returns whether the channel at the end of a queue entry has a subscriber.
+    pub(crate) fn has_subscriber(&self, entry: &[u8]) -> bool {
+        self.subscribers
+            .iter()
+            .any(|(channel, subscribers)| entry.ends_with(channel) && !subscribers.is_empty())
     }
 
     /// Runs a command that scripts may use.
-    pub(super) fn run(&mut self, words: &[Bytes]) -> Reply {
-        let name = String::from_utf8_lossy(&words[0]).to_ascii_uppercase();
-        if WRITING.contains(&&*name) {
+    pub(super) fn run(&mut self, args: &[Bytes]) -> Reply {
+        let name = String::from_utf8_lossy(&args[0]).to_ascii_uppercase();
+        if WRITE_COMMANDS.contains(&&*name) {
             if self.is_replica {
                 return Reply::Error("READONLY You can't write against a read only replica.".to_owned());
             }
-            if self.is_full && self.may_refuse && GROWING.contains(&&*name) {
+            if self.is_full && self.may_reject && ALLOCATING_COMMANDS.contains(&&*name) {
                 return Reply::Error("OOM command not allowed when used memory > 'maxmemory'.".to_owned());
             }
-            self.may_refuse = false;
+            self.may_reject = false;
         }
         let reply = match &*name {
             "INFO" => text(self.info()),
-            "PUBLISH" => self.publish(&words[1], &words[2]),
-            _ => self.data.run(&name, &words[1..]),
+            "PUBLISH" => self.publish(&args[1], &args[2]),
+            _ => self.data.run(&name, &args[1..]),
         };
         if matches!(&*name, "SET" | "ZADD") && !matches!(reply, Reply::Nil) {
-            self.noted.extend_from_slice(&words[2..]);
+            self.stored.extend_from_slice(&args[2..]);
         }
         reply
     }
@@ -87,23 +91,24 @@ impl Server {
     }
 
     fn info(&self) -> String {
-        let Self { run, line, .. } = self;
-        let (role, logs) = (if self.is_replica { "slave" } else { "master" }, u8::from(self.logs));
+        let Self { run, replication_id, .. } = self;
+        let role = if self.is_replica { "slave" } else { "master" };
+        let has_aof = u8::from(self.has_aof);
         let id = self.run_id();
-        let second = if *line == 0 { -1 } else { 1 };
+        let second = if *replication_id == 0 { -1 } else { 1 };
         format!(
-            "redis_mode:standalone\r\nrun_id:{id}\r\nloading:0\r\naof_enabled:{logs}\r\n\
-             maxmemory_policy:noeviction\r\nrole:{role}\r\nmaster_replid:{line:08x}{run:032x}\r\n\
+            "redis_mode:standalone\r\nrun_id:{id}\r\nloading:0\r\naof_enabled:{has_aof}\r\n\
+             maxmemory_policy:noeviction\r\nrole:{role}\r\nmaster_replid:{replication_id:08x}{run:032x}\r\n\
              second_repl_offset:{second}\r\ncluster_enabled:0\r\n"
         )
     }
 
     fn publish(&mut self, channel: &Bytes, message: &Bytes) -> Reply {
-        let listeners = self.listeners.get(channel).cloned().unwrap_or_default();
+        let subscribers = self.subscribers.get(channel).cloned().unwrap_or_default();
         let mut bytes = Vec::new();
         let parts = [b"message".to_vec(), channel.clone(), message.clone()];
         write(&Reply::Array(parts.map(Reply::Bulk).into()), &mut bytes);
-        self.outbox.extend(listeners.iter().map(|listener| (*listener, bytes.clone())));
-        Reply::Int(listeners.len() as i64)
+        self.outbox.extend(subscribers.iter().map(|subscriber| (*subscriber, bytes.clone())));
+        Reply::Int(subscribers.len() as i64)
     }
 }
