@@ -74,7 +74,7 @@ services:
     command: [redis-server, --port, "6379", --dir, /data, --protected-mode, "no", --save, "", --repl-diskless-sync-delay, "0", --appendonly, "no"]
     ports: ["127.0.0.1:${REDIS_PORT:-16379}:6379"]
     networks: {redis-clients: {}}
-    healthcheck: &answers {<<: *soon, test: [CMD-SHELL, redis-cli -p 6379 ping | grep -q PONG]}
+    healthcheck: &redis-ping {<<: *soon, test: [CMD-SHELL, redis-cli -p 6379 ping | grep -q PONG]}
 
   # The Sentinel containers share one network namespace, so the addresses that Sentinel reports also work from the
   # host. An idle container owns the namespace, so that you can kill any of the others.
@@ -154,7 +154,7 @@ services:
        --save, "", --repl-diskless-sync-delay, "0", --appendonly, "yes", --appendfsync, always]
     ports: ["127.0.0.1:${REDLOCK_1_PORT:-16401}:6379"]
     networks: &redlock {redlock-clients: {}}
-    healthcheck: *answers
+    healthcheck: *redis-ping
 
   redlock-2:
     <<: *redis
@@ -162,7 +162,7 @@ services:
     command: *durable
     ports: ["127.0.0.1:${REDLOCK_2_PORT:-16402}:6379"]
     networks: *redlock
-    healthcheck: *answers
+    healthcheck: *redis-ping
 
   redlock-3:
     <<: *redis
@@ -170,7 +170,7 @@ services:
     command: *durable
     ports: ["127.0.0.1:${REDLOCK_3_PORT:-16403}:6379"]
     networks: *redlock
-    healthcheck: *answers
+    healthcheck: *redis-ping
 
   redlock-4:
     <<: *redis
@@ -178,7 +178,7 @@ services:
     command: *durable
     ports: ["127.0.0.1:${REDLOCK_4_PORT:-16404}:6379"]
     networks: *redlock
-    healthcheck: *answers
+    healthcheck: *redis-ping
 
   redlock-5:
     <<: *redis
@@ -186,7 +186,7 @@ services:
     command: *durable
     ports: ["127.0.0.1:${REDLOCK_5_PORT:-16405}:6379"]
     networks: *redlock
-    healthcheck: *answers
+    healthcheck: *redis-ping
 
   etcd1:
     <<: *etcd

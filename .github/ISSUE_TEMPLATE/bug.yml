@@ -4,7 +4,7 @@ body:
   - type: textarea
     attributes:
       label: What happened, and what did you expect?
-      description: The error as it was shown, with its `{:?}`. Please look it through for names and addresses that are yours.
+      description: The full error, formatted with `{:?}`. Remove any private names and addresses first.
     validations:
       required: true
   - type: input
