@@ -1,6 +1,6 @@
 //! What a backend supports and guarantees.
 
-/// The limit without a permit queue, where each waiter queues for every permit.
+/// The maximum size of a semaphore on a backend without a permit queue. There, each waiter queues for every permit.
 pub(crate) const DEFAULT_MAX_PERMITS: usize = 64;
 
 /// What a backend supports and guarantees.

@@ -1,9 +1,9 @@
-//! The queue of a semaphore.
+//! The queue of a semaphore. Each waiting caller has a *ticket*, which is its position in that queue.
 //!
 //! A ticket is the key `<prefix>/<name>#permit/<id>/<count>`, attached to the lease of its session. The entries of the
 //! permits are called `<prefix>/<name>#permit<index>:<owner>`, and the digits directly follow `/` in ASCII. So one
 //! range contains both, and one read or one watch covers a semaphore of any size. The name of a ticket has no colon, so
-//! it is in no lock's queue, and listings of all versions skip it.
+//! it isn't in the queue of any lock, and every version of this crate skips it when listing locks.
 
 use std::{convert::Infallible, sync::atomic::Ordering};
 
@@ -112,7 +112,7 @@ impl TicketStore<Session> for EtcdStore {
         delayed: Effect,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            // The fence changes with the first deletions, so that no delayed request can undo any of them.
+            // The first transaction also changes the session's fence key, so a delayed request can't recreate a ticket.
             let put = PutOptions::new().with_lease(session.lease);
             let mut fence: Option<TxnOp> =
                 (delayed == Effect::Possible).then(|| TxnOp::put(session.fence.name.as_str(), "", Some(put)));
@@ -189,7 +189,8 @@ impl Range {
     /// Watches the range on a stream of its own, reads it, and applies every later change to `mirror` until etcd
     /// closes the watch.
     ///
-    /// The watch has no start revision, because etcd serves such watches only every 100 ms until they have caught up.
+    /// The watch has no start revision, because etcd serves a watch that starts in the past only every 100 ms until it
+    /// has caught up.
     async fn follow(
         &self,
         endpoints: &Endpoints,

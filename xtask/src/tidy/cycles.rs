@@ -1,5 +1,7 @@
-//! Checks that the files of a crate have no import cycles, so that they can be read in one direction. Only `crate::`
-//! and `super::` paths count, so a module and its submodules can use each other.
+//! Checks that the files of a crate have no import cycles, so that you can read each file after those that it uses.
+//!
+//! Only `crate::` and `super::` paths count. A module can refer to its submodules without either prefix, so they can
+//! use each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 

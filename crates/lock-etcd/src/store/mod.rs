@@ -1,7 +1,8 @@
 //! The lock algorithm. Each key has a queue of entries, ordered by their create revisions.
 //!
-//! A claim appends an entry to the queue, attached to the lease of its session. The first entry holds the lock, and its
-//! create revision is the fencing token. Each waiter only watches the entry directly ahead of its own.
+//! Each attempt to acquire a key (a *claim*) appends an entry to the queue, attached to the lease of its session. The
+//! first entry holds the lock, and its create revision is the fencing token. Each waiter only watches the entry
+//! directly ahead of its own.
 //!
 //! A reader follows the same protocol, but only considers the writers in the queue. A writer considers all entries, and
 //! reads the queue again whenever its predecessor is gone, unless that was the only entry ahead of it.
@@ -110,7 +111,7 @@ impl EtcdStore {
         checked?;
         let identity: &ClusterIdentity = &self.client.background().identity;
         if identity.is_inspect_only {
-            // No session will be opened, so only this reports wrong endpoints or credentials.
+            // No session will be opened, so only this read can detect wrong endpoints or credentials.
             let timeout = self.timing.request_timeout();
             let request = self.get(&identity.name, GetOptions::new());
             with_timeout(timeout, request).await.map_err(Error::without_effect)?;

@@ -49,7 +49,7 @@ pub(crate) fn is_shortened(stem: &str) -> bool {
     })
 }
 
-/// Returns whether the name of a lock file is too short to contain its key.
+/// Returns whether the name of a lock file was shortened, and so contains only the start of its key.
 pub(crate) fn has_shortened_name(lock_file: &Path) -> bool {
     lock_file.file_stem().and_then(|stem| stem.to_str()).is_some_and(is_shortened)
 }

@@ -2,7 +2,7 @@
 
 use lock_core::{FencingToken, backend::OwnerId, movable::Epoch};
 
-/// Returns the stored value of a held lock: `<owner ID>:<digit_count>@<epoch>`, with the token's number and epoch.
+/// Returns the stored value of a held lock: `<owner ID>:<number>@<epoch>`, with the token's number and epoch.
 #[doc(hidden)]
 #[must_use]
 pub fn lock_value(owner: OwnerId, token: FencingToken) -> String {

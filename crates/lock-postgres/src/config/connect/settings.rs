@@ -21,7 +21,7 @@ const KEEPALIVE: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 pub(crate) struct Settings {
-    /// Empty only for a [`Config`] whose hosts are invalid, because that conversion cannot fail.
+    /// The servers to try. Empty only if `from_config`, which can't return an error, was given invalid hosts.
     pub(crate) endpoints: Vec<Endpoint>,
     /// The settings that are the same for every host. It has no hosts, ports or TLS mode.
     pub(crate) config: Config,
@@ -89,7 +89,7 @@ impl Settings {
     }
 }
 
-/// Returns the part of `options` that starts with the value of `search_path`.
+/// Returns everything after the last `search_path=` in `options`, including any later options.
 fn search_path(options: &str) -> Option<&str> {
     Some(options.rsplit_once("search_path=")?.1)
 }

@@ -53,8 +53,8 @@ fn with_slot(holder: &LockHolder) -> String {
 
 /// Warns if the name is in use both as a lock and as a semaphore.
 ///
-/// A command with `--slots` needs one request for that. A command without it would have to list keys, so only `hold`
-/// checks, and does so in the background.
+/// A command with `--slots` needs one request for that. A command without it would have to list keys, so only
+/// `lockctl hold` checks, and does so in the background.
 pub(crate) async fn warn_about_mixed_use(locks: &AnyLocker, request: &KeeperRequest) {
     let Ok(name) = Key::new(&request.key) else { return };
     match request.mode {

@@ -6,7 +6,7 @@ use unicode_width::UnicodeWidthStr;
 
 use super::text::escape_unsafe;
 
-/// A wider cell shifts the rest of its own row, instead of widening the column for all rows.
+/// The maximum width of a column. A wider cell shifts the rest of its own row instead of widening the column.
 const MAX_WIDTH: usize = 72;
 
 /// A column's heading, and the text for its cells that have no value.

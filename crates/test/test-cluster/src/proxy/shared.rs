@@ -34,7 +34,7 @@ pub(super) struct Traffic {
     pub(super) chunks: u64,
 }
 
-/// What to do with an event that was read from a peer.
+/// What to do with an event from a peer: bytes, a close or a reset.
 pub(super) enum Verdict {
     Forward,
     Discard,
