@@ -78,7 +78,7 @@ impl TicketStore<Session> for EtcdStore {
                 endpoints.fail_over(&server);
             }
             let is_denied = failure.is_denied();
-            Err(unsupported_if(is_denied, failure.into_error(&server.name, Effect::None)))
+            Err(unsupported_if_denied(is_denied, failure.into_error(&server.name, Effect::None)))
         })
     }
 
@@ -254,11 +254,11 @@ impl Range {
 
 fn into_result<T>(reply: Reply<T>) -> Result<T> {
     let is_denied = reply.result.as_ref().is_err_and(Failure::is_denied);
-    reply.into_result().map_err(|error| unsupported_if(is_denied, error))
+    reply.into_result().map_err(|error| unsupported_if_denied(is_denied, error))
 }
 
 /// Lets a small semaphore continue without its queue if the user only has permissions for the keys of the permits.
-fn unsupported_if(is_denied: bool, error: Error) -> Error {
+fn unsupported_if_denied(is_denied: bool, error: Error) -> Error {
     if !is_denied {
         return error;
     }

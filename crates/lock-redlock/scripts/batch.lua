@@ -17,7 +17,7 @@ local n, m, ttl, metadata = tonumber(ARGV[1]), tonumber(ARGV[2]), ARGV[3], KEYS[
 local responses, slow_path, to_delete, counter_updates, newest, seen = {}, {}, {}, {}, {}, {}
 -- Everything that can fail comes before the first write, because clients assume that a failed batch had no effect. If
 -- the user isn't allowed to run MGET, all releases take the slow path.
-local value = m > 0 and redis.pcall('MGET', unpack(KEYS, 2 * n + 1, 2 * n + m))
+local values = m > 0 and redis.pcall('MGET', unpack(KEYS, 2 * n + 1, 2 * n + m))
 local floor, loss_id, counters, are_free
 if n > 0 then
   floor, loss_id = unpack(redis.call('HMGET', metadata, 'floor', 'forgot'))
@@ -25,7 +25,7 @@ if n > 0 then
   are_free = redis.call('EXISTS', unpack(KEYS, 1, 2 * n)) == 0
 end
 for i = 1, m do
-  local value, claim = value[i], ARGV[4 * n + 3 + i]
+  local value, claim = values[i], ARGV[4 * n + 3 + i]
   if value and string.sub(value, 1, 32) == string.sub(claim, 1, 32) and string.sub(value, -1) ~= '+' then
     to_delete[#to_delete + 1], responses[n + i] = KEYS[2 * n + i], 1
   else

@@ -42,6 +42,6 @@ local function record_undone()
   end
 end
 
--- After the write above, this can't fail because the memory is full. It can still fail if a permission is missing.
+-- After the write above, Redis accepts this even if its memory is full. It can still fail if a permission is missing.
 pcall(record_undone)
 return freed

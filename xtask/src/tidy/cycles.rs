@@ -40,7 +40,7 @@ impl<'a> Sources<'a> {
     }
 
     /// Returns the modules whose items `module` refers to with a `crate::` or `super::` path.
-    pub(super) fn used_by(&self, module: &str) -> BTreeSet<&'a str> {
+    pub(super) fn imports_of(&self, module: &str) -> BTreeSet<&'a str> {
         let code = &self.files[module].1;
         let paths = |word: &str| -> Vec<usize> {
             let found = code.match_indices(word).map(|(at, _)| at);
@@ -126,7 +126,7 @@ fn flatten(text: &str) -> Vec<String> {
 /// Reports each file in a cycle, together with the files of that cycle that sort after it.
 fn find_cycles(sources: &Sources<'_>) -> Vec<Violation> {
     let uses: BTreeMap<_, _> =
-        sources.files.keys().map(|module| (*module, sources.used_by(module))).collect();
+        sources.files.keys().map(|module| (*module, sources.imports_of(module))).collect();
     let reached = |from: &str| {
         let mut reached = BTreeSet::new();
         let mut next = uses[from].clone();

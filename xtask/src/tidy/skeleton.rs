@@ -37,7 +37,7 @@ pub(super) fn check(tree: &Tree) -> Vec<Violation> {
                 let advice = format!("move `{role}` into one of these modules: {}", allowed.join(", "));
                 violations.push(file.violation(1, advice));
             }
-            for import in sources.used_by(module) {
+            for import in sources.imports_of(module) {
                 if is_forbidden(role, top_level(import)) {
                     let advice =
                         format!("`{role}` must not import `{import}`; move the shared code to a lower layer");

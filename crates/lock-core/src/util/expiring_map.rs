@@ -7,7 +7,10 @@ use crate::util::{clock::BootInstant, mutex::Mutex};
 /// Below this size, no entry is removed.
 const MIN_LIMIT: usize = 1024;
 
-/// A map that keeps each entry at least until a given time. Its size is bounded by twice the number of such entries.
+/// A map that keeps each entry at least until a given time.
+///
+/// Expired entries are only removed when the map is full. Its capacity is twice the number of entries that survived the
+/// last removal, and at least 1,024.
 #[derive(Debug)]
 pub struct ExpiringMap<K, V>(Mutex<Entries<K, V>>);
 

@@ -35,14 +35,15 @@ enum Delete<'a> {
     /// The first deletion of an entry without delayed requests needs no condition. No other claim can get its name
     /// until this deletion is confirmed and has no duplicate in flight.
     Unconditional { name: &'a str },
-    /// A repeated deletion checks the create revision, because another claim may have the name by then. So does every
-    /// deletion in a sharded lock space, where a lock that was migrated away and back has the same name as before.
+    /// A repeated deletion checks the create revision, because another claim may have the name by then. So does the
+    /// first deletion in a sharded lock space, where a lock that was migrated away and back keeps its name.
     IfCreatedAt { name: &'a str, revision: i64 },
     /// A delayed request could still create the entry, so the same transaction changes the session's fence.
     ///
     /// A request only creates an entry if it specifies the fence's current revision, so all delayed requests then fail.
     /// The session's other claims fail too, learn the new revision, and retry. The create revision isn't checked,
-    /// because the name is never reused. `entry` is `None` if its creation was never confirmed.
+    /// because the name is never reused. In a sharded lock space, the entry must have a lease, which protects the copy
+    /// of a lock that was migrated back. `entry` is `None` if its creation was never confirmed.
     WithFence { entry: Option<&'a Entry> },
 }
 

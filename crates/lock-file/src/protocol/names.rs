@@ -21,7 +21,7 @@ pub(crate) const SUFFIX: &str = ".lock";
 /// Returns the name of the lock file for `key`.
 ///
 /// Different keys have different names, even on a file system that ignores case or normalizes Unicode: all bytes are
-/// ASCII, and uppercase letters only occur in percent escapes. The name of a long key ends with `~` and the key's
+/// ASCII, and uppercase letters only occur in percent escapes. The stem for a long key ends with `~` and the key's
 /// SHA-256 hash. A `%` or `~` in the key itself is always escaped.
 pub(crate) fn file_name(key: &Key) -> String {
     let mut name = key.percent_encoded(is_unescaped);

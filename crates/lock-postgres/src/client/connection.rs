@@ -203,8 +203,8 @@ impl Connection {
         !self.is_abandoned.load(Ordering::Relaxed) && !self.client.is_closed()
     }
 
-    /// Returns whether a request has timed out since the last response. The connection may be half-open, or the server
-    /// may only be slow.
+    /// Returns whether a caller has given up after [`unresponsive_after`] without a response, and none has arrived
+    /// since. The connection may be half-open, or the server may only be slow.
     pub(crate) fn is_unresponsive(&self) -> bool {
         self.is_unresponsive.load(Ordering::Relaxed)
     }

@@ -162,7 +162,7 @@ impl Target {
         default_timeout: Duration,
         on_message: impl Fn(Option<AsyncMessage>) + Send + 'static,
     ) -> Result<Client> {
-        if self.dialer.settings.has_search_path && self.schema.is_none() {
+        if self.dialer.settings.has_custom_search_path && self.schema.is_none() {
             let message = "the search path does not affect the lock table, which is in the schema `public`; add \
                                  the parameter schema=public to silence this warning";
             warn_once(&self.server(), message);

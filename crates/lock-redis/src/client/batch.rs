@@ -226,7 +226,7 @@ async fn send(
             }
             let is_final = if is_unknown { script.is_preloaded } else { calls.len() == 1 };
             if !is_final {
-                // The error of a single call would be an element of the response, so the server has run none of them.
+                // A batch returns each call's error as an element, so this error means that none of them has run.
                 let is_permanent = matches!(
                     error.kind(),
                     redis::ErrorKind::Server(ServerErrorKind::CrossSlot | ServerErrorKind::ResponseError)

@@ -44,7 +44,7 @@ impl RedlockNames {
         self.prefix.format()
     }
 
-    /// Returns the name of the metadata for this prefix's sharded or unsharded locks, whichever kind this locker uses.
+    /// Returns the name of this prefix's sharded or unsharded metadata, regardless of which kind this locker uses.
     pub(crate) fn metadata_for(&self, is_sharded: bool) -> String {
         let (stem, _) = self.metadata.rsplit_once('#').expect("the name ends with #memory or #slots");
         format!("{stem}#{}", if is_sharded { SHARDED_METADATA } else { UNSHARDED_METADATA })

@@ -13,7 +13,7 @@ use crate::protocol::scripts::Reply;
 /// The votes that recent renewals found to be missing, by owner ID and server index.
 pub(crate) struct MissingVotes {
     votes: ExpiringMap<(OwnerId, usize), ()>,
-    /// Entries must last until the next renewal. They expire because releasing a lock doesn't remove them.
+    /// Entries must last until the next renewal. A release doesn't remove them, so the map does as it grows.
     retention: Duration,
 }
 

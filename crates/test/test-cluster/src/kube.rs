@@ -18,7 +18,7 @@ use crate::{
     Cluster, Etcd, Kind, Server,
     needs::{self, Need, Packages},
     ports,
-    process::{self, Watched, wait_until_ready},
+    process::{self, ServerProcess, wait_until_ready},
     servers::impl_server,
     tools::{self, Tool},
 };
@@ -72,7 +72,7 @@ pub const KIND: Kind = Kind {
 #[derive(Debug)]
 pub struct Kube {
     gateway: Gateway,
-    server: Watched,
+    server: ServerProcess,
     port: u16,
     etcd: Arc<Etcd>,
 }
@@ -118,7 +118,7 @@ impl Kube {
                 .map(String::from),
             );
             let command_line: Vec<OsString> = isolated(&API_SERVER, directory.path(), &flags)?;
-            let server = Watched::new(directory, &command_line)?;
+            let server = ServerProcess::new(directory, &command_line)?;
             // The server creates its certificate, which the gateway needs.
             server.serve(API_SERVER.name, port, |_| Ok(TcpStream::connect(ports::loopback(port))?))?;
             let kube = Kube { gateway: Gateway::start(&kubeconfig)?, server, port, etcd: Arc::clone(etcd) };

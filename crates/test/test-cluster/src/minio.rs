@@ -15,7 +15,7 @@ use crate::{
     Cluster, Kind, Scaled, Server,
     needs::{self, Need, Packages},
     ports,
-    process::{self, DATA, Watched},
+    process::{self, DATA, ServerProcess},
     servers::impl_server,
     tools::{self, Executable, Tool},
 };
@@ -79,7 +79,7 @@ pub const KIND: Kind = Kind {
 /// Dropping the handle stops the server and removes its data. The same happens when this process is killed.
 #[derive(Debug)]
 pub struct Minio {
-    server: Watched,
+    server: ServerProcess,
     port: u16,
 }
 
@@ -107,7 +107,7 @@ impl Minio {
             let directory: TempDir = process::directory("minio")?;
             let port: u16 = ports::free()?;
             let argv: Vec<OsString> = command_line(&program, directory.path(), port);
-            let minio = Minio { server: Watched::new(directory, &argv)?, port };
+            let minio = Minio { server: ServerProcess::new(directory, &argv)?, port };
             minio.restart()?;
             Ok(minio)
         })

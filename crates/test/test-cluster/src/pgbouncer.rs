@@ -7,7 +7,7 @@ use anyhow::Result;
 use crate::{
     Postgres, ports,
     postgres::{programs, url},
-    process::{self, Watched},
+    process::{self, ServerProcess},
     servers::impl_server,
     tools::PGBOUNCER,
 };
@@ -28,7 +28,7 @@ use crate::{
 /// ```
 #[derive(Debug)]
 pub struct PgBouncer {
-    server: Watched,
+    server: ServerProcess,
     port: u16,
 }
 
@@ -45,7 +45,7 @@ impl PgBouncer {
             let settings = directory.path().join("pgbouncer.ini");
             fs::write(&settings, configuration(postgres.port(), port))?;
             let argv = programs::command_line(&program, &[OsString::from(settings)]);
-            let bouncer = PgBouncer { server: Watched::new(directory, &argv)?, port };
+            let bouncer = PgBouncer { server: ServerProcess::new(directory, &argv)?, port };
             bouncer.restart()?;
             Ok(bouncer)
         })

@@ -17,7 +17,7 @@ use crate::{
     Cluster, Kind, Scaled, Server, eventually,
     needs::{self, Need, Packages},
     ports,
-    process::{self, DATA, Watched, is_running, signal},
+    process::{self, DATA, ServerProcess, is_running, signal},
     servers::{Container, impl_server},
     tools,
 };
@@ -61,7 +61,7 @@ const SETTINGS: [&str; 5] =
 /// ```
 #[derive(Debug)]
 pub struct Postgres {
-    server: Watched,
+    server: ServerProcess,
     port: u16,
 }
 
@@ -155,7 +155,7 @@ impl Postgres {
             let data = directory.path().join(DATA);
             create_data(&programs, &data)?;
             let port = ports::free()?;
-            let server = Watched::new(directory, &command_line(&programs, &data, port, settings))?;
+            let server = ServerProcess::new(directory, &command_line(&programs, &data, port, settings))?;
             let postgres = Postgres { server, port };
             postgres.restart()?;
             Ok(postgres)

@@ -1,6 +1,6 @@
 //! Starts, inspects and signals server processes, which never outlive the test.
 
-mod watched;
+mod server;
 
 use std::{
     env, fs,
@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use crate::{Scaled, eventually};
 
-pub(crate) use watched::Watched;
+pub(crate) use server::ServerProcess;
 
 /// The name of the log file in a server's directory.
 pub(crate) const LOG: &str = "server.log";

@@ -11,7 +11,7 @@ use rustix::process::Signal;
 
 use crate::{
     eventually, ports,
-    process::{self, LOG, Watched, is_running, signal},
+    process::{self, LOG, ServerProcess, is_running, signal},
     servers::impl_server,
 };
 
@@ -20,7 +20,7 @@ use crate::{
 /// Dropping the handle kills the process. The same happens when our process is killed.
 #[derive(Debug)]
 pub struct Program {
-    server: Watched,
+    server: ServerProcess,
     port: u16,
 }
 
@@ -42,7 +42,7 @@ impl Program {
                     .map(|(name, value)| format!("{name}={value}").into()),
             );
             argv.push(program.as_ref().into());
-            let program = Program { server: Watched::new(directory, &argv)?, port };
+            let program = Program { server: ServerProcess::new(directory, &argv)?, port };
             program.restart()?;
             Ok(program)
         })

@@ -13,7 +13,7 @@ use crate::{
     Cluster, Kind, Scaled, Server,
     needs::{self, Need, Packages},
     ports::loopback,
-    process::{DATA, Watched},
+    process::{DATA, ServerProcess},
     resp::{Connection, Value},
     servers::{Container, impl_server},
     tools::{self, Version},
@@ -86,7 +86,7 @@ fn start(count: usize, persistence: Persistence) -> Result<Box<dyn Cluster>> {
 /// ```
 #[derive(Debug)]
 pub struct Redis {
-    server: Watched,
+    server: ServerProcess,
     settings: Settings,
     version: Version,
 }

@@ -148,7 +148,7 @@ pub fn ambient_variables() -> impl Iterator<Item = OsString> {
     })
 }
 
-/// Implements [`Server`] and the matching inherent methods for a type that has a `server: Watched` field and the
+/// Implements [`Server`] and the matching inherent methods for a type that has a `server: ServerProcess` field and the
 /// methods `port` and `restart`.
 macro_rules! impl_server {
     ($server:ident) => {

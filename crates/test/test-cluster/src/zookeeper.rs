@@ -14,7 +14,7 @@ use crate::{
     Kind,
     needs::{self, Lookup, Need, Packages},
     ports::loopback,
-    process::{DATA, Watched, is_running, log_tail, wait_until_ready},
+    process::{DATA, ServerProcess, is_running, log_tail, wait_until_ready},
     servers::{Container, impl_server},
     tools::{self, Version},
 };
@@ -86,7 +86,7 @@ const MIN_VERSION: Version = Version { major: 3, minor: 5, patch: 3 };
 /// ```
 #[derive(Debug)]
 pub struct ZooKeeper {
-    server: Watched,
+    server: ServerProcess,
     settings: Settings,
 }
 

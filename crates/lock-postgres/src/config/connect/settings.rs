@@ -31,7 +31,7 @@ pub(crate) struct Settings {
     /// Whether the password was specified directly, rather than through the environment.
     pub(crate) has_own_password: bool,
     /// Whether the user has set a search path that doesn't start with `public`.
-    pub(crate) has_search_path: bool,
+    pub(crate) has_custom_search_path: bool,
     pub(super) tls: TlsSettings,
     pub(super) passfile: Option<PathBuf>,
     /// Logged when connecting, because an application may parse a string before it has set up logging.
@@ -54,7 +54,7 @@ impl Settings {
             owns_session: parameters
                 .choice("pool_mode", &[("session", true), ("transaction", false), ("statement", false)])?,
             has_own_password,
-            has_search_path: search_path.is_some_and(is_custom),
+            has_custom_search_path: search_path.is_some_and(is_custom),
             tls: TlsSettings::new(&parameters, environment.home.as_deref())?,
             passfile: tls::file(&parameters, "passfile")
                 .or_else(|| Some(environment.home.as_ref()?.join(".pgpass"))),
@@ -76,7 +76,7 @@ impl Settings {
             schema: None,
             owns_session: None,
             has_own_password: source.get_password().is_some(),
-            has_search_path: source.get_options().and_then(search_path).is_some_and(is_custom),
+            has_custom_search_path: source.get_options().and_then(search_path).is_some_and(is_custom),
             tls: TlsSettings { mode, direct, ..TlsSettings::default() },
             passfile: None,
             warnings: Vec::new(),

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     Proxy, Scaled, ports,
-    process::{self, DATA, Watched},
+    process::{self, DATA, ServerProcess},
     tools::{self, ETCD, Executable, Version},
 };
 
@@ -153,11 +153,11 @@ impl EtcdBuilder {
         (0..members).map(plan).collect()
     }
 
-    fn prepare_process(&self, executable: &Executable, plan: &Plan, peers: &str) -> Result<Watched> {
+    fn prepare_process(&self, executable: &Executable, plan: &Plan, peers: &str) -> Result<ServerProcess> {
         let directory = process::directory("etcd")?;
         let data = directory.path().join(DATA);
         fs::create_dir(&data)?;
-        Watched::new(directory, &executable.command_line(&self.arguments(plan, peers, &data)))
+        ServerProcess::new(directory, &executable.command_line(&self.arguments(plan, peers, &data)))
     }
 
     fn arguments(&self, plan: &Plan, peers: &str, data: &Path) -> Vec<OsString> {

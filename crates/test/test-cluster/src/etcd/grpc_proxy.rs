@@ -11,13 +11,13 @@ use anyhow::Result;
 use super::{Etcd, builder::executable};
 use crate::{
     ports::{self, loopback},
-    process::{self, DATA, Watched},
+    process::{self, DATA, ServerProcess},
 };
 
 /// An `etcd grpc-proxy` in front of one server. Dropping it kills the process.
 #[derive(Debug)]
 pub struct GrpcProxy {
-    _process: Watched,
+    _process: ServerProcess,
     port: u16,
 }
 
@@ -38,7 +38,7 @@ impl GrpcProxy {
                 format!("--listen-addr=127.0.0.1:{port}").into(),
                 data,
             ];
-            let process = Watched::new(directory, &executable.command_line(&arguments))?;
+            let process = ServerProcess::new(directory, &executable.command_line(&arguments))?;
             process.serve("grpc-proxy", port, |_| Ok(TcpStream::connect(loopback(port))?))?;
             Ok(GrpcProxy { _process: process, port })
         })

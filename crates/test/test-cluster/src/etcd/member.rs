@@ -9,7 +9,7 @@ use super::gateway;
 use crate::{
     Scaled,
     ports::loopback,
-    process::{Watched, wait_until_ready},
+    process::{ServerProcess, wait_until_ready},
     servers::impl_server,
     tools::Version,
 };
@@ -35,7 +35,7 @@ const AUTH_TIMEOUT: Scaled = Scaled::from_secs(10);
 /// ```
 #[derive(Debug)]
 pub struct Etcd {
-    pub(super) server: Watched,
+    pub(super) server: ServerProcess,
     pub(super) settings: Settings,
     pub(super) version: Version,
     id: OnceLock<u64>,
@@ -62,7 +62,7 @@ pub(super) struct Status {
 impl_server!(Etcd);
 
 impl Etcd {
-    pub(super) fn new(server: Watched, settings: Settings, version: Version) -> Self {
+    pub(super) fn new(server: ServerProcess, settings: Settings, version: Version) -> Self {
         Self { server, settings, version, id: OnceLock::new() }
     }
 

@@ -5,12 +5,12 @@ use std::{ffi::OsString, time::Duration};
 use anyhow::{Result, ensure};
 
 use super::{Kube, SCHEDULER, isolated};
-use crate::process::{self, Watched};
+use crate::process::{self, ServerProcess};
 
 /// A Go program that competes for a Lease. Dropping it kills the program, which therefore doesn't release the Lease.
 #[derive(Debug)]
 pub struct Elector {
-    process: Watched,
+    process: ServerProcess,
 }
 
 impl Elector {
@@ -28,7 +28,7 @@ impl Elector {
             "--leader-elect-retry-period=100ms".to_owned(),
         ];
         let command_line: Vec<OsString> = isolated(&SCHEDULER, directory.path(), &flags)?;
-        let elector = Elector { process: Watched::new(directory, &command_line)? };
+        let elector = Elector { process: ServerProcess::new(directory, &command_line)? };
         elector.process.serve(SCHEDULER.name, 0, |_| {
             ensure!(elector.has_logged("attempting to acquire"), "it has not joined the election");
             Ok(())

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use super::{KUBECTL, isolated};
 use crate::{
     Scaled, ports,
-    process::{self, Watched},
+    process::{self, ServerProcess},
     timing::TIMED_OUT,
 };
 
@@ -20,7 +20,7 @@ const TIMEOUT: Scaled = Scaled::from_secs(20);
 
 #[derive(Debug)]
 pub(super) struct Gateway {
-    _process: Watched,
+    _process: ServerProcess,
     port: u16,
 }
 
@@ -35,7 +35,7 @@ impl Gateway {
             format!("--kubeconfig={}", kubeconfig.display()),
         ];
         let command_line: Vec<OsString> = isolated(&KUBECTL, directory.path(), &flags)?;
-        let process = Watched::new(directory, &command_line)?;
+        let process = ServerProcess::new(directory, &command_line)?;
         process.serve("kubectl proxy", port, |_| {
             ensure!(process.log().contains("Starting to serve"), "it is not listening yet");
             Ok(())

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     ports,
-    process::{self, Watched},
+    process::{self, ServerProcess},
 };
 
 /// Configures a Redis server. Created by [`Redis::builder`].
@@ -96,7 +96,7 @@ impl RedisBuilder {
             let env = (!self.environment.is_empty()).then(|| OsString::from("env"));
             let argv = executable.command_line(&[settings.write(directory.path())?]);
             let argv: Vec<_> = env.into_iter().chain(self.environment.iter().cloned()).chain(argv).collect();
-            let redis = Redis { server: Watched::new(directory, &argv)?, settings, version };
+            let redis = Redis { server: ServerProcess::new(directory, &argv)?, settings, version };
             redis.restart()?;
             if redis.settings.replica_of.is_some() {
                 startup::wait_until_replicated(&redis)?;

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     Scaled, eventually, ports,
-    process::{self, Watched},
+    process::{self, ServerProcess},
     resp::Value,
     timing,
 };
@@ -24,7 +24,7 @@ const DISCOVERY_TIMEOUT: Scaled = Scaled::from_secs(30);
 /// It is killed when the handle is dropped or this process exits.
 #[derive(Debug)]
 pub struct Sentinel {
-    server: Watched,
+    server: ServerProcess,
     settings: Settings,
 }
 
@@ -41,7 +41,7 @@ impl Sentinel {
             let file = directory.path().join("sentinel.conf");
             fs::write(&file, config(port, master, name, &quoted(directory.path())?)?)?;
             let command_line = executable.command_line(&[file.into_os_string(), "--sentinel".into()]);
-            let sentinel = Sentinel { server: Watched::new(directory, &command_line)?, settings };
+            let sentinel = Sentinel { server: ServerProcess::new(directory, &command_line)?, settings };
             sentinel.server.serve("redis-server", port, |pid| startup::probe(&sentinel.settings, pid))?;
             sentinel.wait_for_replicas(master, name)?;
             Ok(sentinel)

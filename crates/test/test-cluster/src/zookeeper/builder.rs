@@ -9,7 +9,7 @@ use super::{
 use crate::{
     Proxy,
     ports::{self, loopback},
-    process::{self, Watched},
+    process::{self, ServerProcess},
 };
 
 /// Configures ZooKeeper servers. Created by [`ZooKeeper::builder`].
@@ -81,7 +81,7 @@ impl ZooKeeperBuilder {
                     Settings { port: ports::free()?, id: from + 1, members: peers, ..self.settings.clone() };
                 let directory = process::directory("zookeeper")?;
                 let config = settings.write(directory.path())?;
-                let server = Watched::new(directory, &installation.command_line(&config, &settings))?;
+                let server = ServerProcess::new(directory, &installation.command_line(&config, &settings))?;
                 nodes.push(ZooKeeper { server, settings });
             }
             nodes.iter().try_for_each(|node| node.server.start().map(drop))?;

@@ -49,7 +49,7 @@ const SIGNAL_TIMEOUT: Scaled = Scaled::from_secs(10);
 
 /// A server process, its directory and its watchdog.
 #[derive(Debug)]
-pub(crate) struct Watched {
+pub(crate) struct ServerProcess {
     watchdog: Mutex<Watchdog>,
     directory: TempDir,
 }
@@ -62,9 +62,9 @@ struct Watchdog {
     server: Option<u32>,
 }
 
-impl Watched {
+impl ServerProcess {
     /// Prepares to run `command_line`; nothing runs before [`start`](Self::start).
-    pub(crate) fn new(directory: TempDir, command_line: &[OsString]) -> Result<Watched> {
+    pub(crate) fn new(directory: TempDir, command_line: &[OsString]) -> Result<ServerProcess> {
         let mut shell = Command::new("/bin/sh")
             .args(["-c", WATCHDOG, "test-cluster-watchdog"])
             .args([directory.path(), &directory.path().join(LOG)])
@@ -78,7 +78,7 @@ impl Watched {
         let commands = shell.stdin.take();
         let responses = BufReader::new(shell.stdout.take().expect("stdout is piped"));
         let watchdog = Watchdog { shell, commands, responses, server: None };
-        Ok(Watched { watchdog: Mutex::new(watchdog), directory })
+        Ok(ServerProcess { watchdog: Mutex::new(watchdog), directory })
     }
 
     /// Kills the server if it is running, starts it, and waits until `probe` reports that it is ready.
