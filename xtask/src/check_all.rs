@@ -42,7 +42,8 @@ const SKIPPED_TESTS: &str = "skipped tests";
 const WITHOUT_TLS: &str = "test -p lock-etcd -p lock-postgres -p lock-zk -p lock-bench -p lockctl -p shop \
     --no-default-features --features lock-core/movable,lock-core/serde,lockctl/s3,tokio/test-util \
     --lib --test integration -- error_explains_why_an_endpoint_is_invalid \
-    a_build_without_tls_reports_the_missing_feature connect_error_identifies_an_unusable_server";
+    a_build_without_tls_reports_the_missing_feature connect_error_identifies_an_unusable_server \
+    unusable_endpoints_get_specific_errors";
 
 /// The same for `lock-redis`. It reuses the simulation's build, because `lock-bench` enables TLS in the Redis client.
 const REDIS_WITHOUT_TLS: &str =
