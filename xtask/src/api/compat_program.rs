@@ -165,7 +165,7 @@ fn backend_helpers(node: &lock_redis::Node) {
         cards_in, cards_of, endless, held, of_connecting, read_held,
     };
     let send = |requests: Vec<u8>| -> Answers<u8> { sent_at_once(async { Some(requests) }) };
-    let _ = Batches::with_most_under_way(tokio::runtime::Handle::current(), 1, 1, send).ask(None, || 1);
+    let _ = Batches::with_most_under_way(1, tokio::runtime::Handle::current(), 1, send).ask(None, || 1);
     let _ = (Error::no_answer, LockHolder::nobody, Claim::note, Claim::may_come_late, OpenEpochs::note);
     let _ = (Node::end_after_copies, Node::with_dialing_time, node.renews_at_once(), Connection::leave);
     let _ = (Prefix::card, Prefix::beside, Prefix::all_locks, Script::left_before, Script::trusting);
