@@ -29,10 +29,10 @@ pub(crate) struct Plan {
     /// The number of tasks in the `keys` case, each with its own key (can be repeated)
     #[arg(long, value_name = "N")]
     tasks: Vec<usize>,
-    /// The number of tasks that compete for one key in the `handoff` case (can be repeated)
+    /// The number of tasks that compete for one key in the `handover` case (can be repeated)
     #[arg(long, value_name = "N")]
     contenders: Vec<usize>,
-    /// Which clients the tasks use in the `handoff` case (can be repeated)
+    /// Which clients the tasks use in the `handover` case (can be repeated)
     #[arg(long, value_name = "KIND")]
     clients: Vec<Clients>,
 }
