@@ -26,6 +26,7 @@ mod util;
 
 pub use admin::holder::{Evict, Eviction, HolderPage, LockHolder};
 pub use admin::identity::Identity;
+pub use admin::watch::HolderWatch;
 pub use any::AnyLocker;
 pub use blocking::{BlockingGuard, BlockingLocker};
 pub use capabilities::{Capabilities, Scope, TokenOrder, Waiting};

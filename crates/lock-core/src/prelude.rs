@@ -3,7 +3,7 @@
 pub use crate::{
     AcquireEnd, AcquireOutcome, AnyLocker, Backoff, BlockingGuard, BlockingLocker, Capabilities, Credential,
     CredentialProvider, Error, ErrorKind, Evict, Eviction, FencingToken, HoldEnd, HoldOutcome, HolderPage,
-    Identity, Key, LockGuard, LockHolder, Locker, LossReason, MultiGuard, Observed, Observer, Once, Options,
-    Permit, Permits, Result, Retrying, Run, RunGuard, RunHistory, RunRecord, Scope, Term, TokenOrder, Traced,
-    Waiting,
+    HolderWatch, Identity, Key, LockGuard, LockHolder, Locker, LossReason, MultiGuard, Observed, Observer,
+    Once, Options, Permit, Permits, Result, Retrying, Run, RunGuard, RunHistory, RunRecord, Scope, Term,
+    TokenOrder, Traced, Waiting,
 };

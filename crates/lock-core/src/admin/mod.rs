@@ -4,6 +4,7 @@ pub(crate) mod holder;
 pub(crate) mod identity;
 pub(crate) mod inspect;
 pub(crate) mod tickets;
+pub(crate) mod watch;
 
 use crate::{
     admin::{
@@ -20,8 +21,11 @@ use crate::{
 impl<B: Backend> Locker<B> {
     /// Returns who holds `key`, or `None` if the key is free.
     ///
-    /// Use this for diagnostics only. The result can be out of date immediately, so never use it to decide whether to
-    /// do the work. Use [`try_lock`](Self::try_lock) for that.
+    /// Use this to show the holder, or to route requests to it. To follow changes, use
+    /// [`watch_holder`](Self::watch_holder).
+    ///
+    /// The result can be out of date immediately, so never use it to decide whether to do the work. Use
+    /// [`try_lock`](Self::try_lock) for that.
     ///
     /// # Errors
     ///
@@ -99,7 +103,7 @@ impl<B: Backend> Locker<B> {
     /// listed for as long as it keeps writers out. In-process backends only count their readers, so there the IDs are
     /// positions in the list.
     ///
-    /// Like [`holder`](Self::holder), this is for diagnostics only.
+    /// As with [`holder`](Self::holder), the result can be out of date immediately.
     ///
     /// # Errors
     ///

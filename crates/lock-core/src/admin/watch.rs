@@ -1,0 +1,172 @@
+//! Watching who holds a lock, for example to follow a leader.
+
+use std::{fmt, time::Duration};
+
+use tokio::time::{self, Instant};
+
+use crate::{
+    admin::holder::LockHolder,
+    any::AnyBackend,
+    backend::traits::Backend,
+    error::{Result, locker_closed},
+    key::Key,
+    locker::Locker,
+    util::{log_throttle::LogThrottle, runtime::check_runtime},
+};
+
+const DEFAULT_INTERVAL: Duration = Duration::from_millis(500);
+const MIN_INTERVAL: Duration = Duration::from_millis(1);
+
+/// How often a waiting watch checks whether the locker is closed. It doesn't stay subscribed, because `close` waits for
+/// its subscribers, and would hang on a future that is no longer polled.
+const CLOSE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+impl<B: Backend> Locker<B> {
+    /// Watches who holds `key`. Followers use this to find the [leader](Self::lead).
+    ///
+    /// # Examples
+    ///
+    /// Each candidate uses its address as its [name](crate::Options::with_name):
+    ///
+    /// ```
+    /// use lock_core::{AnyLocker, Result};
+    ///
+    /// async fn follow(locks: &AnyLocker) -> Result<()> {
+    ///     let mut watch = locks.watch_holder("scheduler");
+    ///     loop {
+    ///         let leader = watch.changed().await?.filter(|holder| !holder.is_evicted);
+    ///         match leader.and_then(|holder| holder.identity) {
+    ///             Some(identity) => println!("forwarding requests to {}", identity.name),
+    ///             None => println!("there is no leader"),
+    ///         }
+    ///     }
+    /// }
+    /// ```
+    #[doc(alias("follower", "watch_leader"))]
+    pub fn watch_holder(&self, key: &str) -> HolderWatch<B> {
+        HolderWatch {
+            locker: self.clone(),
+            key: key.to_owned(),
+            interval: DEFAULT_INTERVAL,
+            reported: Reported::Nothing,
+            last_poll: None,
+            warnings: LogThrottle::default(),
+        }
+    }
+}
+
+/// Reports when the holder of a key changes. Created by [`Locker::watch_holder`].
+///
+/// It polls [`Locker::holder`] while you await [`changed`](Self::changed), so it misses a holder that acquires and
+/// releases the lock between two polls.
+#[must_use = "a watch does nothing until you call `changed`"]
+pub struct HolderWatch<B = AnyBackend> {
+    locker: Locker<B>,
+    key: String,
+    interval: Duration,
+    reported: Reported,
+    /// When the last poll finished, and the delay after it. A cancelled call must not restart that delay.
+    last_poll: Option<(Instant, Duration)>,
+    warnings: LogThrottle,
+}
+
+/// What [`HolderWatch::changed`] has last returned.
+enum Reported {
+    Nothing,
+    Free,
+    Held(Box<LockHolder>),
+}
+
+impl<B: Backend> HolderWatch<B> {
+    /// Sets the delay between polls. The default is 500 ms, and anything below 1 ms counts as 1 ms.
+    pub fn with_interval(self, interval: Duration) -> Self {
+        Self { interval: interval.max(MIN_INTERVAL), last_poll: None, ..self }
+    }
+
+    /// Waits until the holder differs from the one that was last returned, and returns it. `None` means that the key is
+    /// free. The first call returns the current holder.
+    ///
+    /// A holder differs if it has another fencing token or identity, or if it was [evicted](LockHolder::is_evicted).
+    /// Renewals and waiters don't count.
+    ///
+    /// During a server outage, this logs a warning and keeps retrying, however long the outage lasts. The holder that
+    /// it has last returned may lose the lock in that time.
+    ///
+    /// # Errors
+    ///
+    /// - [`Closed`](crate::ErrorKind::Closed): the locker is closed.
+    /// - Any error of [`Locker::holder`] that is not [transient](crate::Error::is_transient). You can keep using the
+    ///   watch afterward.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe. If the future is dropped, the next call reports the change.
+    pub async fn changed(&mut self) -> Result<Option<LockHolder>> {
+        let key = Key::new(&self.key)?;
+        let mut retries = self.locker.backend().retry_policy().unlimited_retries();
+        loop {
+            self.wait_for_next_poll().await.map_err(|error| error.with_key(&key))?;
+            let response = self.locker.holder(&self.key).await;
+            let (_, delay) = self.last_poll.insert((Instant::now(), self.interval));
+            match response {
+                Ok(holder) if self.reported.matches(holder.as_ref()) => {}
+                Ok(holder) => {
+                    self.reported = holder.clone().map(Box::new).map_or(Reported::Free, Reported::Held);
+                    return Ok(holder);
+                }
+                Err(error) if error.is_transient() => {
+                    if self.warnings.should_warn() {
+                        tracing::warn!(
+                            ?key, %error,
+                            "cannot check who holds the lock; retrying until the server responds"
+                        );
+                    }
+                    *delay = self.interval.max(retries.next_delay(&error)?);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    async fn wait_for_next_poll(&self) -> Result<()> {
+        loop {
+            if *self.locker.watch_close().borrow() {
+                return Err(locker_closed());
+            }
+            let remaining =
+                self.last_poll.map_or(Duration::ZERO, |(at, delay)| delay.saturating_sub(at.elapsed()));
+            if remaining.is_zero() {
+                return Ok(());
+            }
+            check_runtime()?;
+            time::sleep(remaining.min(CLOSE_CHECK_INTERVAL)).await;
+        }
+    }
+}
+
+impl Reported {
+    fn matches(&self, current: Option<&LockHolder>) -> bool {
+        match (self, current) {
+            (Self::Free, None) => true,
+            (Self::Held(reported), Some(current)) => {
+                // In-process backends report a new `Identity::since` every time.
+                let [reported, current] = [&**reported, current].map(|holder| {
+                    let identity =
+                        holder.identity.as_ref().map(|it| (&it.name, &it.host, it.pid, &it.reason));
+                    (holder.fencing_token, holder.is_evicted, identity)
+                });
+                reported == current
+            }
+            _ => false,
+        }
+    }
+}
+
+impl<B> fmt::Debug for HolderWatch<B> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HolderWatch")
+            .field("key", &self.key)
+            .field("interval", &self.interval)
+            .finish_non_exhaustive()
+    }
+}
