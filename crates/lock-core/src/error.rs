@@ -1,6 +1,6 @@
 //! The error type of all lock operations.
 
-use std::{convert::Infallible, error::Error as StdError, fmt, iter, sync::Arc, time::Duration};
+use std::{convert::Infallible, error::Error as StdError, fmt, io, iter, sync::Arc, time::Duration};
 
 use crate::key::Key;
 
@@ -293,6 +293,20 @@ impl From<Infallible> for Error {
     }
 }
 
+/// Lets you use locks in a function that returns [`io::Result`]. [`io::Error::downcast`] returns the original error.
+impl From<Error> for io::Error {
+    fn from(error: Error) -> Self {
+        let kind = match error.kind() {
+            ErrorKind::InvalidInput => io::ErrorKind::InvalidInput,
+            ErrorKind::Unsupported => io::ErrorKind::Unsupported,
+            ErrorKind::Auth => io::ErrorKind::PermissionDenied,
+            ErrorKind::Busy => io::ErrorKind::ResourceBusy,
+            _ => io::ErrorKind::Other,
+        };
+        Self::new(kind, error)
+    }
+}
+
 impl StdError for Error {
     fn source(&self) -> Option<&(dyn StdError + 'static)> {
         self.0.source.as_deref().map(|source| source as _)
@@ -336,6 +350,13 @@ mod tests {
             (error.key().map(Key::as_str), error.server()),
             (Some("a\nb"), Some("redis://127.0.0.1:1"))
         );
+    }
+
+    #[test]
+    fn io_error_contains_the_original() {
+        let error = io::Error::from(Error::new(ErrorKind::Busy, "timed out"));
+        assert_eq!(error.kind(), io::ErrorKind::ResourceBusy);
+        assert_eq!(error.downcast::<Error>().unwrap().kind(), ErrorKind::Busy);
     }
 
     #[test]

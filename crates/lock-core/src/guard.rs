@@ -15,6 +15,7 @@ use crate::{
     engine::validity::LossReason,
     error::{Error, Result, no_records},
     key::Key,
+    nesting::LockerId,
     token::FencingToken,
     util::runtime::fallback_runtime,
 };
@@ -194,6 +195,8 @@ impl fmt::Debug for Release {
 pub struct LockGuard {
     // `None` only while `release` or `into_hold` consumes the guard.
     hold: Option<Arc<dyn Hold>>,
+    /// The locker that returned this guard, or `None` while a backend still has it.
+    locker: Option<LockerId>,
 }
 
 impl LockGuard {
@@ -201,7 +204,17 @@ impl LockGuard {
     #[doc(hidden)]
     #[inline]
     pub fn new(hold: Arc<dyn Hold>) -> Self {
-        Self { hold: Some(hold) }
+        Self { hold: Some(hold), locker: None }
+    }
+
+    #[inline]
+    pub(crate) fn with_locker(mut self, locker: LockerId) -> Self {
+        self.locker = Some(locker);
+        self
+    }
+
+    pub(crate) fn locker(&self) -> Option<LockerId> {
+        self.locker
     }
 
     fn hold(&self) -> &dyn Hold {
@@ -330,7 +343,7 @@ impl LockGuard {
 
     /// Polls `work` until it completes, or returns `None` when the lock is lost. Taking `work` by value would reserve
     /// space for it twice.
-    pub(crate) async fn until_lost<F: Future>(&self, work: Pin<&mut F>) -> Option<F::Output> {
+    async fn until_lost<F: Future>(&self, work: Pin<&mut F>) -> Option<F::Output> {
         tokio::select! {
             biased;
             () = self.lost() => None,

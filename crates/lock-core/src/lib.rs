@@ -15,6 +15,7 @@ mod key;
 mod lease;
 mod locker;
 pub mod movable;
+mod nesting;
 mod observe;
 mod options;
 pub mod prelude;
@@ -28,7 +29,10 @@ pub use admin::holder::{Evict, Eviction, HolderPage, LockHolder};
 pub use admin::identity::Identity;
 pub use admin::watch::HolderWatch;
 pub use any::AnyLocker;
-pub use blocking::{BlockingGuard, BlockingLocker};
+pub use blocking::{
+    BlockingGuard, BlockingHolderWatch, BlockingLocker, BlockingMultiGuard, BlockingOnce, BlockingPermit,
+    BlockingPermits, BlockingRunGuard,
+};
 pub use capabilities::{Capabilities, Scope, TokenOrder, Waiting};
 pub use credentials::{credential::Credential, provider::CredentialProvider};
 pub use engine::validity::LossReason;

@@ -14,6 +14,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     guard::LockGuard,
     key::Key,
+    nesting::LockerId,
     recipes::permits::search::Searches,
     util::wait_list::LocalWaiters,
 };
@@ -62,6 +63,7 @@ pub struct Locker<B> {
 
 struct Shared<B> {
     backend: B,
+    id: LockerId,
     /// The callers that wait for permits. The backend manages the callers that wait for a lock.
     permit_waiters: Arc<LocalWaiters>,
     permit_searches: Searches,
@@ -78,6 +80,7 @@ impl<B: Backend> Locker<B> {
         Self {
             shared: Arc::new(Shared {
                 backend,
+                id: LockerId::new(),
                 permit_waiters: Arc::default(),
                 permit_searches: Searches::default(),
                 is_closed,
@@ -91,6 +94,7 @@ impl<B: Backend> Locker<B> {
         Locker {
             shared: Arc::new(Shared {
                 backend,
+                id: self.id(),
                 permit_waiters: Arc::default(),
                 permit_searches: Searches::default(),
                 is_closed,
@@ -113,6 +117,10 @@ impl<B: Backend> Locker<B> {
     #[must_use]
     pub fn backend(&self) -> &B {
         &self.shared.backend
+    }
+
+    pub(crate) fn id(&self) -> LockerId {
+        self.shared.id
     }
 
     pub(crate) fn permit_searches(&self) -> &Searches {
@@ -171,10 +179,11 @@ impl<B: Backend> Locker<B> {
     /// Cancel safe. If you drop the future and the server grants the lock anyway, the lock is released in the
     /// background.
     pub async fn try_lock(&self, key: &str) -> Result<Option<LockGuard>> {
-        match self.backend().try_lock(Key::new(key)?).await? {
-            Some(guard) => Ok(Some(guard)),
-            None => takeover::take_over(self.backend(), [Key::new(key)?]).await,
-        }
+        let guard = match self.backend().try_lock(Key::new(key)?).await? {
+            Some(guard) => Some(guard),
+            None => takeover::take_over(self.backend(), [Key::new(key)?]).await?,
+        };
+        Ok(guard.map(|guard| guard.with_locker(self.id())))
     }
 
     /// Rejects new acquisitions on all clones of this locker, and waits for background releases to finish.
@@ -230,7 +239,7 @@ impl<B: WaitingBackend> Locker<B> {
     /// lock is released in the background.
     #[doc(alias = "acquire")]
     pub async fn lock(&self, key: &str) -> Result<LockGuard> {
-        self.backend().lock(Key::new(key)?).await
+        Ok(self.backend().lock(self.key_to_wait_for(key, Duration::MAX)?).await?.with_locker(self.id()))
     }
 
     /// Acquires the lock on `key`, and returns an error if it is still held after `timeout`.
@@ -268,7 +277,7 @@ impl<B: WaitingBackend> Locker<B> {
     #[doc(alias("lock_for", "lock_with_timeout", "acquire_timeout"))]
     pub async fn lock_timeout(&self, key: impl AsRef<str>, timeout: Duration) -> Result<LockGuard> {
         let key = Key::new(key.as_ref())?;
-        self.backend().try_lock_for(key.clone(), timeout).await?.ok_or_else(|| timed_out(&key, timeout))
+        self.try_lock_for(key.as_str(), timeout).await?.ok_or_else(|| timed_out(&key, timeout))
     }
 
     /// Acquires the lock on `key`, and returns `None` if it is still held after `timeout`.
@@ -294,7 +303,18 @@ impl<B: WaitingBackend> Locker<B> {
     ///
     /// The same as [`lock`](Self::lock).
     pub async fn try_lock_for(&self, key: &str, timeout: Duration) -> Result<Option<LockGuard>> {
-        self.backend().try_lock_for(Key::new(key)?, timeout).await
+        let guard = self.backend().try_lock_for(self.key_to_wait_for(key, timeout)?, timeout).await?;
+        Ok(guard.map(|guard| guard.with_locker(self.id())))
+    }
+
+    /// Validates `key`, and logs a warning if the caller is about to wait for itself.
+    #[inline]
+    pub(crate) fn key_to_wait_for(&self, key: &str, timeout: Duration) -> Result<Key> {
+        let key = Key::new(key)?;
+        if !timeout.is_zero() {
+            self.id().warn_if_nested(&key);
+        }
+        Ok(key)
     }
 }
 

@@ -25,7 +25,8 @@ impl<B: Backend> Locker<B> {
     /// The same as [`try_lock`](Self::try_lock).
     #[doc(alias = "try_read")]
     pub async fn try_lock_shared(&self, key: impl AsRef<str>) -> Result<Option<LockGuard>> {
-        self.backend().try_lock_shared(Key::new(key.as_ref())?).await
+        let guard = self.backend().try_lock_shared(Key::new(key.as_ref())?).await?;
+        Ok(guard.map(|guard| guard.with_locker(self.id())))
     }
 }
 
@@ -76,7 +77,8 @@ impl<B: WaitingBackend> Locker<B> {
     /// The same as [`lock`](Self::lock).
     #[doc(alias("read", "read_lock", "RwLock", "ReadWriteLock"))]
     pub async fn lock_shared(&self, key: impl AsRef<str>) -> Result<LockGuard> {
-        self.backend().lock_shared(Key::new(key.as_ref())?).await
+        let key = self.key_to_wait_for(key.as_ref(), Duration::MAX)?;
+        Ok(self.backend().lock_shared(key).await?.with_locker(self.id()))
     }
 
     /// Acquires a [shared lock](Self::lock_shared) on `key`, runs `work`, and releases the lock. Apart from the lock
@@ -111,7 +113,7 @@ impl<B: WaitingBackend> Locker<B> {
     /// The same as [`lock`](Self::lock).
     pub async fn lock_shared_timeout(&self, key: impl AsRef<str>, timeout: Duration) -> Result<LockGuard> {
         let key = Key::new(key.as_ref())?;
-        let guard = self.backend().try_lock_shared_for(key.clone(), timeout).await?;
+        let guard = self.try_lock_shared_for(key.as_str(), timeout).await?;
         guard.ok_or_else(|| timed_out(&key, timeout))
     }
 
@@ -132,6 +134,8 @@ impl<B: WaitingBackend> Locker<B> {
         key: impl AsRef<str>,
         timeout: Duration,
     ) -> Result<Option<LockGuard>> {
-        self.backend().try_lock_shared_for(Key::new(key.as_ref())?, timeout).await
+        let key = self.key_to_wait_for(key.as_ref(), timeout)?;
+        let guard = self.backend().try_lock_shared_for(key, timeout).await?;
+        Ok(guard.map(|guard| guard.with_locker(self.id())))
     }
 }

@@ -1,5 +1,5 @@
-//! `with_lock` and the blocking API in the situations that a real backend cannot easily be put in. The conformance
-//! suite covers the ordinary cases.
+//! The scoped forms and the blocking API in the situations that a real backend cannot easily be put in. The
+//! conformance suite covers the ordinary cases.
 
 use std::{
     future,
@@ -14,7 +14,7 @@ use std::{
 use futures_util::FutureExt;
 use lock_core::{
     AnyLocker, BlockingLocker, Capabilities, Error, ErrorKind, FencingToken, Key, LockGuard, Locker,
-    LossReason, Result, Scope, TokenOrder, Waiting,
+    LossReason, Once, Result, Run, Scope, TokenOrder, Waiting,
     backend::{Backend, BootInstant, BoxFuture, Hold, Release, Validity, WaitingBackend, background_runtime},
 };
 
@@ -59,6 +59,10 @@ impl Backend for Stub {
 
     async fn try_lock(&self, key: Key) -> Result<Option<LockGuard>> {
         Ok(Some(self.guard(key)))
+    }
+
+    async fn read_record(&self, _: &Key) -> Result<Option<String>> {
+        Ok(None)
     }
 
     async fn close(&self) {
@@ -194,6 +198,52 @@ async fn with_lock_can_be_spawned_while_it_borrows() -> anyhow::Result<()> {
     });
     assert_eq!(task.await??, 2);
     Ok(())
+}
+
+#[tokio::test]
+async fn every_recipe_can_be_spawned_while_it_borrows() -> anyhow::Result<()> {
+    async fn push<'a>(log: &mut Vec<&'a str>, entry: &'a str, _: &impl Sync) -> Result<()> {
+        log.push(entry);
+        Ok(())
+    }
+    async fn handler<B: WaitingBackend>(locks: &Locker<B>, key: &str) -> Result<usize> {
+        let mut log = Vec::new();
+        let permit = locks.permits(key, 1).acquire().await?;
+        permit.run_and_release(async |permit| push(&mut log, key, permit).await).await?;
+        locks.lock_all([key, "b"]).await?.run_and_release(async |all| push(&mut log, key, all).await).await?;
+        locks.try_lock_all_for([key, "b"], LONG).await?;
+        // The stub has no shared locks, and cannot record a run.
+        locks.with_lock_shared(key, async |guard| push(&mut log, key, guard).await).await.unwrap_err();
+        if let Once::Mine(job) = locks.once(key, &Run::named("1")).await? {
+            job.run_and_release(async |job| push(&mut log, key, job).await).await.unwrap_err();
+        }
+        locks.lead(key, |_| async { log.len() }).await
+    }
+    let stub = Stub::new(LONG, None);
+    let (locks, key) = (stub.locker(), String::from("a"));
+    let any = AnyLocker::from(locks.clone());
+    let task =
+        tokio::spawn(async move { anyhow::Ok([handler(&locks, &key).await?, handler(&any, &key).await?]) });
+    assert_eq!(task.await??, [3, 3]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn term_reports_a_loss_while_the_work_blocks_its_thread() {
+    let stub = Stub::new(LONG, None);
+    let (sender, receiver) = mpsc::channel();
+    let locks = stub.locker();
+    let mut leader = pin!(locks.lead("a", |term| {
+        sender.send(term).unwrap();
+        future::pending::<()>()
+    }));
+    // The leader is never polled again.
+    assert!(leader.as_mut().now_or_never().is_none());
+    let term = receiver.recv().unwrap();
+    let mut lost = pin!(term.lost());
+    assert!(lost.as_mut().now_or_never().is_none());
+    stub.validity.end(LossReason::NotOwner);
+    tokio::time::timeout(LONG / 2, lost).await.expect("the loss should be reported");
 }
 
 #[test]

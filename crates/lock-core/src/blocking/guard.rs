@@ -1,16 +1,16 @@
 //! The guard for synchronous code.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, slice, sync::Arc, time::Duration};
 
 use tokio::time;
 
 use crate::{
-    blocking::{block_in_drop, block_on},
+    blocking::{block_on, release_in_drop},
     engine::validity::LossReason,
-    error::{Error, ErrorKind, Result},
+    error::{Error, Result},
     guard::LockGuard,
     key::Key,
-    recipes::scoped::after_release,
+    recipes::outcome::Outcome,
     token::FencingToken,
 };
 
@@ -53,7 +53,7 @@ impl BlockingGuard {
         Self { guard: Some(Arc::new(guard)) }
     }
 
-    fn guard(&self) -> &Arc<LockGuard> {
+    pub(super) fn guard(&self) -> &Arc<LockGuard> {
         self.guard.as_ref().expect("only `release` and `drop` take the guard")
     }
 
@@ -124,13 +124,18 @@ impl BlockingGuard {
     ///
     /// # Errors
     ///
-    /// The error that `work` returned, or else [`Lost`](ErrorKind::Lost) if the lock was lost before it was released.
+    /// The error that `work` returned, or else [`Lost`](crate::ErrorKind::Lost) if the lock was lost before it was
+    /// released. `work` is not started if the lock is already lost.
     pub fn run_and_release<T, E: From<Error>>(
         self,
         work: impl FnOnce(&Self) -> Result<T, E>,
     ) -> Result<T, E> {
-        let outcome = self.guard().check_output(Some(work(&self)));
-        after_release(outcome, self.release())
+        self.run_scoped(|| work(&self)).after_release(self.release())
+    }
+
+    /// Calls [`Outcome::of_blocking`] for this lock.
+    pub(super) fn run_scoped<T, E: From<Error>>(&self, work: impl FnOnce() -> Result<T, E>) -> Outcome<T, E> {
+        Outcome::of_blocking(slice::from_ref(self.guard()), work)
     }
 
     /// Releases the lock. Unlike dropping the guard, this reports whether the lock was held until now.
@@ -147,15 +152,9 @@ impl BlockingGuard {
 
 impl Drop for BlockingGuard {
     fn drop(&mut self) {
-        let Some(guard) = self.take() else { return };
-        block_in_drop(async move {
-            match guard.release().await {
-                Err(error) if error.kind() != ErrorKind::Lost => {
-                    tracing::warn!(%error, "cannot release the lock of a dropped guard; retrying in the background");
-                }
-                _ => {}
-            }
-        });
+        if let Some(guard) = self.take() {
+            release_in_drop(guard.release());
+        }
     }
 }
 

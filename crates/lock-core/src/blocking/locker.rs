@@ -3,9 +3,11 @@
 use std::{fmt, panic, sync::Arc, thread, time::Duration};
 
 use crate::{
+    admin::holder::LockHolder,
     any::AnyLocker,
     backend::traits::WaitingBackend,
     blocking::{BlockingGuard, block_in_drop, block_on, runtime_to_wait_for},
+    capabilities::Capabilities,
     error::{Error, ErrorKind, Result},
     locker::Locker,
 };
@@ -175,6 +177,17 @@ impl BlockingLocker {
         Ok(block_on(async move { locker.try_lock(&key).await })?.map(BlockingGuard::new))
     }
 
+    /// Acquires the lock on `key`, and returns `None` if it is still held after `timeout`. As with
+    /// [`try_lock`](Self::try_lock), `?` does not check the `Option`.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Locker::try_lock_for`].
+    pub fn try_lock_for(&self, key: impl AsRef<str>, timeout: Duration) -> Result<Option<BlockingGuard>> {
+        let (locker, key) = self.for_task(key.as_ref());
+        Ok(block_on(async move { locker.try_lock_for(&key, timeout).await })?.map(BlockingGuard::new))
+    }
+
     /// Like [`with_lock`](Self::with_lock), but with a [shared lock](Locker::lock_shared).
     ///
     /// # Errors
@@ -221,16 +234,48 @@ impl BlockingLocker {
         Ok(block_on(async move { locker.try_lock_shared(key).await })?.map(BlockingGuard::new))
     }
 
-    fn for_task(&self, key: &str) -> (AnyLocker, String) {
+    /// Returns who holds `key`, or `None` if the key is free. The result can be out of date immediately.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Locker::holder`].
+    pub fn holder(&self, key: impl AsRef<str>) -> Result<Option<LockHolder>> {
+        let (locker, key) = self.for_task(key.as_ref());
+        block_on(async move { locker.holder(&key).await })
+    }
+
+    /// Returns what the backend supports and guarantees.
+    #[must_use]
+    pub fn capabilities(&self) -> Capabilities {
+        self.locker().capabilities()
+    }
+
+    /// [Closes](Locker::close) the locker, including the async locker that it is a view of. Use this at shutdown to stop
+    /// threads that are waiting, for example in [`lead`](Self::lead). It blocks for at most 5 seconds.
+    pub fn close(&self) {
+        self.shared.close();
+    }
+
+    pub(super) fn locker(&self) -> &AnyLocker {
+        &self.shared.locker
+    }
+
+    pub(super) fn for_task(&self, key: &str) -> (AnyLocker, String) {
         (self.shared.locker.clone(), key.to_owned())
+    }
+}
+
+impl Shared {
+    fn close(&self) {
+        let locker = self.locker.clone();
+        block_in_drop(async move { locker.close().await });
     }
 }
 
 impl Drop for Shared {
     fn drop(&mut self) {
         if self.close_on_drop {
-            let locker = self.locker.clone();
-            block_in_drop(async move { locker.close().await });
+            self.close();
         }
     }
 }

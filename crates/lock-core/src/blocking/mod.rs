@@ -4,9 +4,15 @@
 //! the caller's thread hangs, because tokio defers some wakeups until the task yields.
 
 mod guard;
+mod leader;
 mod locker;
+mod multi;
+mod once;
+mod permits;
 
 use std::{
+    future,
+    pin::pin,
     sync::mpsc::{self, Receiver},
     time::Duration,
 };
@@ -14,9 +20,17 @@ use std::{
 use tokio::runtime::Handle;
 use tracing::Instrument;
 
-pub use self::{guard::BlockingGuard, locker::BlockingLocker};
+pub use self::{
+    guard::BlockingGuard,
+    leader::BlockingHolderWatch,
+    locker::BlockingLocker,
+    multi::BlockingMultiGuard,
+    once::{BlockingOnce, BlockingRunGuard},
+    permits::{BlockingPermit, BlockingPermits},
+};
 use crate::{
     error::{Error, ErrorKind, Result},
+    nesting::HeldKeys,
     options::Options,
     util::runtime::{is_background_thread, shared_runtime},
 };
@@ -37,8 +51,12 @@ fn runtime_to_wait_for() -> Result<Handle> {
 /// Starts `work` on `runtime`. The future is dropped before its output is sent.
 fn spawn<T: Send + 'static>(runtime: &Handle, work: impl Future<Output = T> + Send + 'static) -> Receiver<T> {
     let (sender, receiver) = mpsc::sync_channel::<T>(1);
+    let mut keys = HeldKeys::current();
     let task = async move {
-        let output = work.await;
+        let output = {
+            let mut work = pin!(work);
+            future::poll_fn(|context| keys.enter(|| work.as_mut().poll(context))).await
+        };
         // Only a `Drop` implementation stops waiting, and it has no use for the output.
         let _ = sender.send(output);
     };
@@ -62,4 +80,15 @@ fn block_in_drop(cleanup: impl Future<Output = ()> + Send + 'static) {
     if !is_background_thread() {
         let _ = done.recv_timeout(MAX_DROP_WAIT);
     }
+}
+
+/// Runs the `release` of a guard that is being dropped, like [`block_in_drop`].
+fn release_in_drop(release: impl Future<Output = Result<()>> + Send + 'static) {
+    block_in_drop(async move {
+        if let Err(error) = release.await
+            && error.kind() != ErrorKind::Lost
+        {
+            tracing::warn!(%error, "cannot release the lock of a dropped guard; retrying in the background");
+        }
+    });
 }

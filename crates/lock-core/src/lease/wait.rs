@@ -254,7 +254,7 @@ impl<'a, S: LeaseStore> Acquirer<'a, S> {
         let mut retries = self.engine.retry_policy.retries();
         let mut pacer = Pacer::default();
         let started_at = BootInstant::now();
-        let mut has_warned = false;
+        let mut has_logged = false;
         let mut handoff: Option<LeaseHandoff> = None;
         let mut is_listening = false;
         loop {
@@ -277,18 +277,18 @@ impl<'a, S: LeaseStore> Acquirer<'a, S> {
                     Ok(Outcome::Busy { free_in }) => {
                         poll_delay = free_in;
                         retries.recovered();
-                        let is_long_wait = !has_warned && BootInstant::now().since(started_at) > 2 * ttl;
+                        let is_long_wait = !has_logged && BootInstant::now().since(started_at) > 2 * ttl;
                         // A semaphore's waiters queue for every permit, including those that their own process holds.
                         if is_long_wait
                             && self.key().permit().is_none()
                             && self.engine.is_renewing(|claim| claim.key() == self.key())
                         {
-                            has_warned = true;
-                            tracing::warn!(
+                            has_logged = true;
+                            // Not a warning, because the guard may belong to another task.
+                            tracing::info!(
                                 key = ?self.key(),
-                                "possible deadlock: this locker is waiting for a key that it already holds; \
-                                 locks are not reentrant, so a task that locks the same key twice waits \
-                                 forever"
+                                "waiting for a key that this locker holds; locks are not reentrant, so \
+                                 check that the waiting task doesn't own that guard"
                             );
                         }
                     }

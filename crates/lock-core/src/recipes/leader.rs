@@ -1,20 +1,18 @@
 //! Leader election: the lock holder runs the work, and the next holder takes over if the lock is lost.
 
-use std::{
-    fmt,
-    future::Future,
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{fmt, future::Future, pin::pin, sync::Weak, time::Duration};
+
+use tokio::{runtime::Handle, sync::watch, time};
 
 use crate::{
     backend::traits::WaitingBackend,
-    error::Result,
+    error::{Error, Result},
     guard::{Hold, LockGuard},
     key::Key,
     locker::Locker,
+    recipes::outcome::warn_if_unconfirmed,
     token::FencingToken,
-    util::log_throttle::LogThrottle,
+    util::{clock::MAX_SLEEP, log_throttle::LogThrottle, runtime::fallback_runtime},
 };
 
 impl<B: WaitingBackend> Locker<B> {
@@ -26,7 +24,10 @@ impl<B: WaitingBackend> Locker<B> {
     /// Every process calls `lead` with the same key. The one that acquires the lock starts `work`, and the others wait.
     /// If the leader loses the lock, `work` is cancelled at its next `.await` and the process rejoins the election, so
     /// `work` can be called more than once. When `work` completes, `lead` releases the lock and returns the output. If
-    /// it completes after the lock was lost, it counts as cancelled and the output is discarded.
+    /// it completes after the lock was lost, it counts as cancelled and the output is discarded. If it panics, `lead`
+    /// releases the lock and then resumes the panic.
+    ///
+    /// Other processes can follow the leader with [`watch_holder`](Self::watch_holder).
     ///
     /// During a server outage, `lead` logs a warning and keeps retrying with backoff, however long the outage lasts.
     ///
@@ -72,10 +73,28 @@ impl<B: WaitingBackend> Locker<B> {
     /// ```
     #[doc(alias("leader", "leader election", "leader_election", "elect", "campaign", "singleton"))]
     pub async fn lead<F: Future>(&self, key: &str, mut work: impl FnMut(Term) -> F) -> Result<F::Output> {
+        loop {
+            let guard = self.win_election(key).await?;
+            let term = async {
+                // The work is dropped first, then the term becomes invalid, and the lock is released last.
+                let work_alive = watch::Sender::new(());
+                Ok::<_, Error>(work(Term::new(&guard, work_alive.subscribe())).await)
+            };
+            let outcome = guard.run_scoped(pin!(term)).await;
+            // Work that has completed must not start again because of a failed release.
+            warn_if_unconfirmed(&guard.release().await);
+            if let Ok(output) = outcome.finish(Ok(())) {
+                return Ok(output);
+            }
+        }
+    }
+
+    /// Like [`lock`](Self::lock), but retries transient errors without a limit.
+    pub(crate) async fn win_election(&self, key: &str) -> Result<LockGuard> {
         let warnings = LogThrottle::default();
         let mut retries = self.backend().retry_policy().unlimited_retries();
         loop {
-            let guard = match self.lock(key).await {
+            match self.lock(key).await {
                 Err(error) if error.is_transient() => {
                     if warnings.should_warn() {
                         tracing::warn!(
@@ -84,18 +103,8 @@ impl<B: WaitingBackend> Locker<B> {
                         );
                     }
                     retries.pause(error).await?;
-                    continue;
                 }
-                result => result?,
-            };
-            // Cancelling this future drops the work first, then invalidates the term, and releases the lock last.
-            let work_alive = Arc::new(());
-            let result = guard.run(work(Term::new(&guard, &work_alive))).await;
-            drop(work_alive);
-            if let Ok(output) = result {
-                // The work is done. If the release fails, the key becomes free when the lease expires.
-                let _ = guard.release().await;
-                return Ok(output);
+                result => return result,
             }
         }
     }
@@ -127,17 +136,17 @@ pub struct Term {
     key: Key,
     fencing_token: FencingToken,
     hold: Weak<dyn Hold>,
-    /// Its target is dropped when the work completes or is cancelled, which happens before the release.
-    work_alive: Weak<()>,
+    /// Its sender is dropped when the work completes or is cancelled, which happens before the release.
+    work_alive: watch::Receiver<()>,
 }
 
 impl Term {
-    fn new(guard: &LockGuard, work_alive: &Arc<()>) -> Self {
+    fn new(guard: &LockGuard, work_alive: watch::Receiver<()>) -> Self {
         Self {
             key: guard.key().clone(),
             fencing_token: guard.fencing_token(),
             hold: guard.downgrade(),
-            work_alive: Arc::downgrade(work_alive),
+            work_alive,
         }
     }
 
@@ -159,10 +168,46 @@ impl Term {
     /// Call this before each step in threads and tasks that the work has spawned, because they are not cancelled.
     #[must_use]
     pub fn is_held(&self) -> bool {
+        !self.remaining().is_zero()
+    }
+
+    /// Completes when this process is no longer the leader, because the lock was lost or the work has completed or was
+    /// cancelled. Use it to stop a task that the work has spawned.
+    ///
+    /// The lock is released without waiting for that task, so the next leader may already be running.
+    ///
+    /// # Panics
+    ///
+    /// Panics inside a tokio runtime that was built without timers, like [`LockGuard::lost`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe.
+    pub async fn lost(&self) {
+        let mut work_alive = self.work_alive.clone();
+        // `lead` can't cancel work that blocks its thread, so this also checks the lease. It can't wait for the hold
+        // instead, because a strong reference would keep an in-process lock held.
+        loop {
+            match self.remaining() {
+                Duration::ZERO => return,
+                Duration::MAX => _ = work_alive.changed().await,
+                remaining => {
+                    let stopped = {
+                        let timers: Option<Handle> = fallback_runtime();
+                        let _entered = timers.as_ref().map(Handle::enter);
+                        time::timeout(remaining.min(MAX_SLEEP), work_alive.changed())
+                    };
+                    let _ = stopped.await;
+                }
+            }
+        }
+    }
+
+    fn remaining(&self) -> Duration {
         // The order matters. An in-process lock is only released when the last reference to its hold is dropped, so
         // the weak reference must not be upgraded after the work has stopped.
-        self.work_alive.strong_count() > 0
-            && self.hold.upgrade().is_some_and(|hold| hold.remaining() > Duration::ZERO)
+        let hold = self.work_alive.has_changed().ok().and_then(|_| self.hold.upgrade());
+        hold.map_or(Duration::ZERO, |hold| hold.remaining())
     }
 }
 

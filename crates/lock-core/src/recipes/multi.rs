@@ -3,6 +3,7 @@
 use std::{
     future::{self, Future},
     mem,
+    pin::pin,
     time::Duration,
 };
 
@@ -15,6 +16,7 @@ use crate::{
     guard::LockGuard,
     key::Key,
     locker::Locker,
+    recipes::outcome::Outcome,
     token::FencingToken,
 };
 
@@ -49,14 +51,17 @@ impl<B: WaitingBackend> Locker<B> {
     ///
     /// async fn transfer(locks: &AnyLocker, from: &str, to: &str) -> Result<()> {
     ///     let accounts = locks.lock_all([from, to]).await?;
-    ///     // `run` cancels the work if any of the locks is lost.
-    ///     accounts.run(async { println!("take from {from}, with token {:?}", accounts.fencing_token(from)) }).await?;
-    ///     accounts.release().await
+    ///     accounts
+    ///         .run_and_release(async |accounts| {
+    ///             println!("take from {from}, with token {:?}", accounts.fencing_token(from));
+    ///             Ok(())
+    ///         })
+    ///         .await
     /// }
     /// ```
     #[doc(alias("lock_many", "multi_lock", "multilock"))]
     pub async fn lock_all<K: AsRef<str>>(&self, keys: impl IntoIterator<Item = K>) -> Result<MultiGuard> {
-        let acquire = lock_each(sorted(keys)?, |key| async { self.backend().lock(key).await.map(Some) });
+        let acquire = lock_each(sorted(keys)?, |key| async move { self.lock(key.as_str()).await.map(Some) });
         Ok(acquire.await?.expect("a wait ends with a lock or with an error"))
     }
 
@@ -80,8 +85,9 @@ impl<B: WaitingBackend> Locker<B> {
         timeout: Duration,
     ) -> Result<Option<MultiGuard>> {
         let start = Instant::now();
-        let remaining = || timeout.saturating_sub(start.elapsed());
-        lock_each(sorted(keys)?, |key| self.backend().try_lock_for(key, remaining())).await
+        let remaining = move || timeout.saturating_sub(start.elapsed());
+        lock_each(sorted(keys)?, |key| async move { self.try_lock_for(key.as_str(), remaining()).await })
+            .await
     }
 }
 
@@ -166,6 +172,10 @@ pub struct MultiGuard {
 }
 
 impl MultiGuard {
+    pub(crate) fn guards(&self) -> &[LockGuard] {
+        &self.guards
+    }
+
     /// Returns the fencing token of the lock on `key`, or `None` if `key` is not one of this guard's keys.
     #[must_use]
     pub fn fencing_token(&self, key: &str) -> Option<FencingToken> {
@@ -225,6 +235,23 @@ impl MultiGuard {
         }
     }
 
+    /// Runs `work` and then releases all locks, even if `work` fails or panics. Cancels `work` if any lock is lost.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`LockGuard::run_and_release`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future cancels `work` and releases the locks in the background.
+    pub async fn run_and_release<T, E: From<Error>>(
+        self,
+        work: impl AsyncFnOnce(&Self) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let outcome = Outcome::of_async(&self.guards, self.lost(), pin!(async { work(&self).await })).await;
+        outcome.after_release(self.release().await)
+    }
+
     /// Checks with the servers that all locks are still held. The checks run concurrently, and each gives the same
     /// guarantee as [`LockGuard::verify`].
     ///
@@ -243,14 +270,16 @@ impl MultiGuard {
     ///
     /// # Errors
     ///
-    /// Returns the error of [`LockGuard::release`] for one of the locks that fail. The other locks are still released.
+    /// Returns the error of [`LockGuard::release`] for one of the locks that fail, which is
+    /// [`Lost`](ErrorKind::Lost) if any of them was lost. The other locks are still released.
     ///
     /// # Cancel safety
     ///
     /// Cancel safe. If the future is dropped, the releases continue in the background.
     #[doc(alias = "unlock")]
     pub async fn release(self) -> Result<()> {
-        self.release_each().await.into_iter().collect()
+        let failures = self.release_each().await.into_iter().filter_map(Result::err);
+        failures.min_by_key(|error| error.kind() != ErrorKind::Lost).map_or(Ok(()), Err)
     }
 
     async fn release_each(mut self) -> Vec<Result<()>> {

@@ -1,17 +1,16 @@
 //! Scoped locking: run some work while holding a lock, and release the lock however the work finishes.
 
 use std::{
-    panic::{self, AssertUnwindSafe},
-    pin::pin,
+    pin::{Pin, pin},
+    slice,
 };
-
-use futures_util::FutureExt;
 
 use crate::{
     backend::traits::WaitingBackend,
-    error::{Error, ErrorKind, Result},
+    error::{Error, Result},
     guard::LockGuard,
     locker::Locker,
+    recipes::outcome::Outcome,
 };
 
 impl<B: WaitingBackend> Locker<B> {
@@ -49,8 +48,8 @@ impl<B: WaitingBackend> Locker<B> {
     /// # The error type
     ///
     /// Lock errors are converted into the error type of `work`, so that type must implement `From<Error>`.
-    /// `anyhow::Error` and `Box<dyn std::error::Error + Send + Sync>` do. If your work is a single call with another
-    /// error type, such as `std::io::Error`, convert it with `?`: `async |_| anyhow::Ok(save().await?)`.
+    /// `anyhow::Error`, `std::io::Error` and `Box<dyn std::error::Error + Send + Sync>` do. If your work is a single
+    /// call with another error type, such as `sqlx::Error`, convert it with `?`: `async |_| anyhow::Ok(save().await?)`.
     ///
     /// If the closure ends in a plain `Ok(..)` and you also apply `?` to the result, nothing tells the compiler which
     /// error type you mean, and it reports "type annotations needed". End the closure with `anyhow::Ok(..)` or
@@ -72,7 +71,8 @@ impl<B: WaitingBackend> Locker<B> {
     /// # Nested locks
     ///
     /// `work` can lock other keys. It must not lock `key` again, because locks are not reentrant and it would wait for
-    /// itself forever.
+    /// itself forever. Such a call immediately logs a `possible deadlock` warning, unless it comes from a task that
+    /// `work` has spawned, or uses a locker that was connected separately.
     ///
     /// If the outer lock is lost, `work` is cancelled, and any locks that it holds are released in the background. This
     /// method doesn't wait for those releases. Call [`close`](Self::close) before your process exits, or the inner keys
@@ -82,8 +82,8 @@ impl<B: WaitingBackend> Locker<B> {
     ///
     /// - Any error of [`lock`](Self::lock). In that case `work` was not started.
     /// - The error that `work` returned. It takes precedence over a lost lock and over a failed release.
-    /// - [`Lost`](ErrorKind::Lost): the lock was lost before it was released. `work` may have run partly or completely,
-    ///   and another client may have held the lock at the same time.
+    /// - [`Lost`](crate::ErrorKind::Lost): the lock was lost before it was released. `work` may have run partly or
+    ///   completely, and another client may have held the lock at the same time.
     ///
     /// If `work` succeeds while the lock is held and the server then doesn't confirm the release, you still get the
     /// result of `work`, because an error would invite you to repeat work that is already done. A warning is logged and
@@ -125,8 +125,8 @@ impl LockGuard {
     ///
     /// # Errors
     ///
-    /// The error that `work` returned, or else [`Lost`](ErrorKind::Lost) if the lock was lost before it was released.
-    /// See [`with_lock`](Locker::with_lock) for details.
+    /// The error that `work` returned, or else [`Lost`](crate::ErrorKind::Lost) if the lock was lost before it was
+    /// released. See [`with_lock`](Locker::with_lock) for details.
     ///
     /// # Cancel safety
     ///
@@ -135,36 +135,15 @@ impl LockGuard {
         self,
         work: impl AsyncFnOnce(&LockGuard) -> Result<T, E>,
     ) -> Result<T, E> {
-        // A panic in `main` exits the process before a background release is sent. The panic is resumed below, so no
-        // caller sees the state that it left behind.
-        let caught = {
-            // The end of this block drops unfinished work, which must happen before the release.
-            let work = pin!(async { work(&self).await });
-            AssertUnwindSafe(self.until_lost(work)).catch_unwind().await
-        };
-        let outcome = caught.map(|output| self.check_output(output));
-        let released = self.release().await;
-        after_release(outcome.unwrap_or_else(|payload| panic::resume_unwind(payload)), released)
+        let outcome = self.run_scoped(pin!(async { work(&self).await })).await;
+        outcome.after_release(self.release().await)
     }
 
-    /// Turns the output of work that has just stopped into its result. `None` means that the work was cancelled.
-    pub(crate) fn check_output<T, E: From<Error>>(&self, output: Option<Result<T, E>>) -> Result<T, E> {
-        match output {
-            Some(Err(error)) => Err(error),
-            Some(Ok(value)) if self.is_held() => Ok(value),
-            _ => Err(self.lost_error().into()),
-        }
-    }
-}
-
-/// Combines the result of the work with the result of the release that followed it.
-pub(crate) fn after_release<T, E: From<Error>>(outcome: Result<T, E>, released: Result<()>) -> Result<T, E> {
-    match released {
-        Ok(()) => outcome,
-        Err(error) if error.kind() == ErrorKind::Lost => outcome.and_then(|_| Err(error.into())),
-        Err(error) => {
-            tracing::warn!(%error, "cannot release the lock after the work finished; retrying in the background");
-            outcome
-        }
+    /// Calls [`Outcome::of_async`] for this lock.
+    pub(crate) fn run_scoped<T, E: From<Error>>(
+        &self,
+        work: Pin<&mut impl Future<Output = Result<T, E>>>,
+    ) -> impl Future<Output = Outcome<T, E>> {
+        Outcome::of_async(slice::from_ref(self), self.lost(), work)
     }
 }

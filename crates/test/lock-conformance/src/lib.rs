@@ -23,6 +23,7 @@ mod any;
 mod common;
 mod faulty;
 mod fixture;
+mod form;
 pub mod format;
 pub mod groups;
 mod handoff;

@@ -34,6 +34,11 @@ pub fn capture() {
 
 /// Returns the warnings that contain `text`, such as the address of a server that only one test uses.
 pub fn warnings_containing(text: &str) -> Vec<String> {
+    lines_containing(text).into_iter().filter(|line| line.contains(" WARN ")).collect()
+}
+
+/// Returns the lines of level `INFO` or above that contain `text`.
+pub fn lines_containing(text: &str) -> Vec<String> {
     let lines = LINES.lock().unwrap_or_else(PoisonError::into_inner);
-    lines.iter().filter(|line| line.contains(" WARN ") && line.contains(text)).cloned().collect()
+    lines.iter().filter(|line| line.contains(text)).cloned().collect()
 }

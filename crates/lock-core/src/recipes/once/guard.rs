@@ -1,28 +1,22 @@
-//! The guard for a run that is in progress, and the writing of its record.
+//! The guard for a run that is in progress.
 
-use std::{mem, ops::Deref, time::SystemTime};
-
-use tokio::time;
+use std::{ops::Deref, pin::pin};
 
 use crate::{
-    error::{Effect, Error, Result},
+    error::{Error, Result},
     guard::LockGuard,
-    util::{mutex::Mutex, retry::RetryPolicy},
+    recipes::outcome::warn_if_unconfirmed,
 };
 
-use super::{
-    history::RunHistory,
-    record::RunRecord,
-    run::{DueRun, Protection},
-};
+use super::recorder::RunRecorder;
 
 /// A guard for a run of a scheduled job that this process should execute. It holds the job's lock, and dereferences to
 /// [`LockGuard`].
 ///
-/// Call [`done`](Self::done) when the work has succeeded. If you drop this guard without calling `done`, the run stays
-/// pending, and the next process to call [`once`](crate::Locker::once), or one that is already waiting, will run the
-/// job. The exception is an [at-most-once](super::Run::start_at_most_once) run, which is already marked as done and is
-/// never retried.
+/// Pass the work to [`run_and_release`](Self::run_and_release), or call [`done`](Self::done) when it has succeeded. If
+/// you drop this guard instead, the run stays pending, and the next process to call [`once`](crate::Locker::once), or
+/// one that is already waiting, will run the job. The exception is an [at-most-once](super::Run::start_at_most_once)
+/// run, which is already marked as done and is never retried.
 ///
 /// # Examples
 ///
@@ -30,45 +24,43 @@ use super::{
 #[derive(Debug)]
 #[must_use = "dropping this guard releases the lock without completing the run"]
 pub struct RunGuard {
-    guard: LockGuard,
-    due: DueRun,
-    history: RunHistory,
-    marked_done: Mutex<Option<RunHistory>>,
-    started: SystemTime,
+    pub(crate) guard: LockGuard,
+    pub(crate) recorder: RunRecorder,
 }
 
 impl RunGuard {
-    /// Creates the guard of a pending run. An at-most-once run is recorded first.
-    pub(super) async fn start(guard: LockGuard, due: DueRun, history: RunHistory) -> Result<Self> {
-        let run = Self { guard, due, history, marked_done: Mutex::default(), started: SystemTime::now() };
-        if run.due.protection == Protection::RecordBeforeStart {
-            run.store_done(RunRecord::STARTED).await.map_err(|cause| run.start_error(cause))?;
-            // The write can take as long as the lease.
-            if !run.is_held() {
-                return Err(run.start_error(run.lost_error().with_effect(Effect::Possible)));
-            }
-        }
-        Ok(run)
-    }
-
-    fn start_error(&self, cause: Error) -> Error {
-        let consequence = if cause.effect() == Effect::None {
-            "it was not recorded, so it is still pending"
-        } else {
-            "it may have been recorded, and is then skipped unless you clear the history with `forget_runs`"
-        };
-        let message = format!("cannot start the at-most-once run {}; {consequence}", self.name());
-        let mut error = Error::new(cause.kind(), message).with_key(self.key()).with_effect(cause.effect());
-        if let Some(server) = cause.server() {
-            error = error.with_server(server);
-        }
-        error.non_transient().with_source(cause)
-    }
-
     /// Returns the name of the run, such as `2026-12-18T00:00:00Z` for a daily job.
     #[must_use]
     pub fn name(&self) -> &str {
-        &self.due.name
+        self.recorder.name()
+    }
+
+    /// Runs `work`, records the run as done if `work` succeeds, and releases the lock. Cancels `work` if the lock is
+    /// lost.
+    ///
+    /// If `work` fails or panics, the run stays pending, and the lock is still released before this method returns.
+    /// The [history](super::RunHistory::failed) then shows a failure, but not the error's text, which could contain a
+    /// secret. To store an outcome of your own, call [`mark_done`](Self::mark_done) or
+    /// [`mark_failed`](Self::mark_failed) at the end of `work`.
+    ///
+    /// # Errors
+    ///
+    /// - The error that `work` returned.
+    /// - [`Lost`](crate::ErrorKind::Lost): the lock was lost while `work` was running.
+    /// - Any error of [`done`](Self::done). `work` has succeeded, but another process may run the job again.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future cancels `work` and releases the lock in the background. If `work` has already succeeded, the
+    /// run may or may not be recorded.
+    pub async fn run_and_release<T, E: From<Error>>(
+        self,
+        work: impl AsyncFnOnce(&Self) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let outcome = self.run_scoped(pin!(async { work(&self).await })).await;
+        let recorded = self.recorder.finish(&self.guard, outcome.status()).await;
+        warn_if_unconfirmed(&self.guard.release().await);
+        outcome.finish(recorded)
     }
 
     /// Records the run as done, and then releases the lock.
@@ -123,19 +115,11 @@ impl RunGuard {
     ///
     /// If the future is dropped, the run may or may not be recorded.
     pub async fn mark_done(&self, outcome: &str) -> Result<()> {
-        self.store_done(outcome).await?;
-        self.guard.run_done();
-        Ok(())
+        self.recorder.mark_done(&self.guard, outcome).await
     }
 
-    async fn store_done(&self, outcome: &str) -> Result<()> {
-        let history = self.history.with_done(&self.due, self.record(outcome));
-        write_history(&self.guard, &history.to_text()).await?;
-        *self.marked_done.lock() = Some(history);
-        Ok(())
-    }
-
-    /// Records that the run failed with `outcome`, so that operators can see it in [`RunHistory::failed`].
+    /// Records that the run failed with `outcome`, so that operators can see it in the
+    /// [history](super::RunHistory::failed).
     ///
     /// The run stays pending, and the next process that acquires the lock will run it, unless you have already called
     /// [`mark_done`](Self::mark_done).
@@ -149,17 +133,7 @@ impl RunGuard {
     ///
     /// If the future is dropped, the failure may or may not be recorded.
     pub async fn mark_failed(&self, outcome: &str) -> Result<()> {
-        let failed = {
-            // Preserve an earlier `mark_done`. Otherwise the next machine would repeat work that must not run twice.
-            let marked_done = self.marked_done.lock();
-            let history = marked_done.as_ref().unwrap_or(&self.history);
-            history.with_failed(&self.due, self.record(outcome))
-        };
-        self.guard.write_record(&failed.to_text()).await
-    }
-
-    fn record(&self, outcome: &str) -> RunRecord {
-        RunRecord::new(&self.due.name, self.started, outcome)
+        self.recorder.mark_failed(&self.guard, outcome).await
     }
 
     /// Converts this guard into a plain [`LockGuard`]. Unless you have called [`mark_done`](Self::mark_done), the run
@@ -178,28 +152,5 @@ impl Deref for RunGuard {
 
     fn deref(&self) -> &LockGuard {
         &self.guard
-    }
-}
-
-/// Stores `text` as the key's run history.
-///
-/// Transient errors, such as a full disk, are retried until the lock is lost, because completed work must not run
-/// again. Retrying is safe, since writing the same text twice under the lock is idempotent.
-pub(super) async fn write_history(guard: &LockGuard, text: &str) -> Result<()> {
-    let mut effect = Effect::None;
-    let mut has_warned = false;
-    let mut retries = RetryPolicy::fallback().unlimited_retries();
-    loop {
-        let Err(error) = guard.write_record(text).await else { return Ok(()) };
-        effect = effect.and(error.effect());
-        let delay = retries.next_delay(&error).map_err(|error| error.with_effect(effect))?;
-        // A server that is out of space can keep renewing the lock for days while it rejects this write.
-        if !mem::replace(&mut has_warned, true) {
-            tracing::warn!(
-                key = ?guard.key(), %error,
-                "cannot write the run history; retrying until it succeeds or the lock is lost"
-            );
-        }
-        time::sleep(delay).await;
     }
 }

@@ -10,6 +10,7 @@
 mod guard;
 mod history;
 mod record;
+pub(crate) mod recorder;
 mod run;
 
 use std::time::Duration;
@@ -30,7 +31,7 @@ pub use history::RunHistory;
 pub use record::RunRecord;
 pub use run::Run;
 
-use guard::write_history;
+use recorder::{RunRecorder, write_history};
 use run::DueRun;
 
 /// The result of [`Locker::once`]: either this process should run the job, or the run is already done.
@@ -128,7 +129,10 @@ impl<B: Backend> Locker<B> {
                 let _ = guard.release().await;
                 Ok(Once::Done(done))
             }
-            (history, None) => RunGuard::start(guard, due, history).await.map(Once::Mine),
+            (history, None) => {
+                let recorder = RunRecorder::start(&guard, due, history).await?;
+                Ok(Once::Mine(RunGuard { guard, recorder }))
+            }
         }
     }
 }
@@ -137,9 +141,9 @@ impl<B: WaitingBackend> Locker<B> {
     /// Runs a scheduled job on only one machine, even though every machine starts it.
     ///
     /// This method is not a scheduler. Call it on every machine when your timer or cron fires, with the job's `key` and
-    /// the [`Run`] that is due. The first caller gets [`Once::Mine`], does the work, and calls
-    /// [`done`](RunGuard::done). The others wait for it and then get [`Once::Done`]. If the first caller crashes or
-    /// loses the lock, the next one gets the run.
+    /// the [`Run`] that is due. The first caller gets [`Once::Mine`], and passes the work to
+    /// [`run_and_release`](RunGuard::run_and_release). The others wait for it and then get [`Once::Done`]. If the first
+    /// caller fails, crashes or loses the lock, the next one gets the run.
     ///
     /// A plain lock is not enough for this, because a short job can finish before the next machine tries the lock.
     /// `once` therefore also stores a run history on the server.
@@ -148,7 +152,7 @@ impl<B: WaitingBackend> Locker<B> {
     ///
     /// As long as the servers do not lose data:
     ///
-    /// - After [`done`](RunGuard::done) has succeeded, no process gets that run again.
+    /// - After `run_and_release` or [`done`](RunGuard::done) has succeeded, no process gets that run again.
     /// - No other process gets the run while the lock is held.
     /// - An unfinished run goes to the next process that requests it, or to one that is already waiting.
     ///
@@ -156,8 +160,8 @@ impl<B: WaitingBackend> Locker<B> {
     /// done. An earlier [periodic](Run::every) run stays pending, unless it is more than 30 periods older or no run
     /// before it has ever completed.
     ///
-    /// A job can run twice if a process crashes after the work but before `done`. If that is worse than an incomplete
-    /// run, use [`Run::start_at_most_once`], which never retries an unfinished run.
+    /// A job can run twice if a process crashes after the work but before the run is recorded. If that is worse than an
+    /// incomplete run, use [`Run::start_at_most_once`], which never retries an unfinished run.
     ///
     /// # Errors
     ///
@@ -186,17 +190,14 @@ impl<B: WaitingBackend> Locker<B> {
     ///
     /// async fn nightly(locks: &AnyLocker) -> Result<()> {
     ///     match locks.once("backup", &Run::every(DAY)).await? {
-    ///         Once::Mine(run) => {
-    ///             // `run` cancels the work if the lock is lost.
-    ///             run.run(async { println!("back up, with token {}", run.fencing_token()) }).await?;
-    ///             run.done().await // Without this call, the next process would run the job again.
-    ///         }
+    ///         Once::Mine(job) => job.run_and_release(async |_| back_up().await).await,
     ///         Once::Done(record) => {
     ///             println!("{record}");
     ///             Ok(())
     ///         }
     ///     }
     /// }
+    /// # async fn back_up() -> Result<()> { Ok(()) }
     /// ```
     #[doc(alias("cron", "schedule", "scheduled job", "scheduled_job", "run_once", "shedlock"))]
     pub async fn once(&self, key: &str, run: &Run) -> Result<Once> {
@@ -205,7 +206,7 @@ impl<B: WaitingBackend> Locker<B> {
         if let Some(done) = self.check_without_lock(&key, &due, Duration::MAX).await? {
             return Ok(Once::Done(done));
         }
-        let guard = self.backend().lock(key).await?;
+        let guard = self.lock(key.as_str()).await?;
         self.check_and_start(guard, due).await
     }
 
@@ -250,7 +251,7 @@ impl<B: WaitingBackend> Locker<B> {
         if let Some(done) = self.check_without_lock(&key, &due, timeout).await? {
             return Ok(Some(Once::Done(done)));
         }
-        match self.backend().try_lock_for(key, timeout.saturating_sub(start.elapsed())).await? {
+        match self.try_lock_for(key.as_str(), timeout.saturating_sub(start.elapsed())).await? {
             Some(guard) => self.check_and_start(guard, due).await.map(Some),
             None => Ok(None),
         }

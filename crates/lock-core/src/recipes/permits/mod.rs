@@ -51,10 +51,9 @@ impl<B: Backend> Locker<B> {
     ///
     /// async fn query_model(locks: &AnyLocker, prompt: &str) -> Result<()> {
     ///     let permit = locks.permits("llm/gpt", 8).acquire().await?; // waits while all 8 permits are held
-    ///     // `run` cancels the call if the permit is lost.
-    ///     permit.run(async { println!("sending {prompt} on connection {}", permit.slot()) }).await?;
-    ///     permit.release().await
+    ///     permit.run_and_release(async |_| send(prompt).await).await
     /// }
+    /// # async fn send(_: &str) -> Result<()> { Ok(()) }
     /// ```
     #[must_use]
     #[doc(alias = "semaphore")]
@@ -114,7 +113,7 @@ impl<B: Backend> Permits<B> {
             Ok(None) => take_over(self.locks.backend(), self.attempted_keys(&semaphore)).await?,
             Err(failure) => return Err(failure.error),
         };
-        Ok(guard.map(Permit::new))
+        Ok(guard.map(|guard| Permit::new(guard, self.locks.id())))
     }
 
     /// Returns the keys that a failed [`find`](Self::find) has tried on servers, one by one.

@@ -1,8 +1,13 @@
 //! The guard for one permit of a semaphore.
 
-use std::ops::Deref;
+use std::{ops::Deref, pin::pin};
 
-use crate::{capabilities::DEFAULT_MAX_PERMITS, error::Result, guard::LockGuard};
+use crate::{
+    capabilities::DEFAULT_MAX_PERMITS,
+    error::{Error, Result},
+    guard::LockGuard,
+    nesting::LockerId,
+};
 
 /// A permit of a distributed semaphore. It dereferences to [`LockGuard`].
 ///
@@ -26,9 +31,9 @@ use crate::{capabilities::DEFAULT_MAX_PERMITS, error::Result, guard::LockGuard};
 ///         println!("all GPUs are in use");
 ///         return Ok(());
 ///     };
-///     permit.run(async { println!("train on GPU {}", permit.slot()) }).await?;
-///     permit.release().await
+///     permit.run_and_release(async |permit| train_on(permit.slot()).await).await
 /// }
+/// # async fn train_on(_gpu: usize) -> Result<()> { Ok(()) }
 /// ```
 #[derive(Debug)]
 #[must_use = "dropping the permit releases it immediately; bind it to a name such as `_permit`"]
@@ -42,9 +47,9 @@ impl Permit {
     /// [`Capabilities::max_permits`](crate::Capabilities::max_permits) reports.
     pub const MAX_SLOTS: usize = DEFAULT_MAX_PERMITS;
 
-    pub(super) fn new(guard: LockGuard) -> Self {
+    pub(super) fn new(guard: LockGuard, locker: LockerId) -> Self {
         let (_, slot) = guard.key().permit().expect("the key of a permit ends with its index");
-        Self { guard, slot }
+        Self { guard: guard.with_locker(locker), slot }
     }
 
     /// Returns the permit index, starting at 0. No two holders have the same index at the same time.
@@ -52,6 +57,23 @@ impl Permit {
     #[must_use]
     pub fn slot(&self) -> usize {
         self.slot
+    }
+
+    /// Runs `work` and then releases the permit, even if `work` fails or panics. Cancels `work` if the permit is lost.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`LockGuard::run_and_release`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future cancels `work` and releases the permit in the background.
+    pub async fn run_and_release<T, E: From<Error>>(
+        self,
+        work: impl AsyncFnOnce(&Self) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let outcome = self.run_scoped(pin!(async { work(&self).await })).await;
+        outcome.after_release(self.release().await)
     }
 
     /// Releases the permit. `Ok` means that it was held until now.

@@ -44,7 +44,7 @@ impl<B: WaitingBackend> Permits<B> {
     /// Cancel safe. Dropping the future leaves the queue, and any permit that the servers still grant is released in
     /// the background.
     pub async fn acquire(&self) -> Result<Permit> {
-        let (semaphore, list_key) = self.prepare_to_wait()?;
+        let (semaphore, list_key) = self.prepare_to_wait(Duration::MAX)?;
         let call = Call::new(self, &semaphore, &list_key);
         let is_first = call.first.lock().is_some();
         let mut found = if is_first { call.search(None).await } else { Ok(None) };
@@ -52,13 +52,13 @@ impl<B: WaitingBackend> Permits<B> {
         let mut retries = policy.retries();
         loop {
             let error = match found {
-                Ok(Some(guard)) => return Ok(Permit::new(guard)),
+                Ok(Some(guard)) => return Ok(Permit::new(guard, self.locks.id())),
                 Ok(None) => {
                     let joined = Instant::now();
                     match call.queue().await {
                         // The contender gave up because of failures from before this caller joined.
                         Err(error) if error.is_transient() && joined.elapsed() < policy.ttl() => error,
-                        result => return result.map(Permit::new),
+                        result => return Ok(Permit::new(result?, self.locks.id())),
                     }
                 }
                 Err(error) => error,
@@ -83,7 +83,7 @@ impl<B: WaitingBackend> Permits<B> {
     ///
     /// Same as [`acquire`](Self::acquire).
     pub async fn try_acquire_for(&self, timeout: Duration) -> Result<Option<Permit>> {
-        let (semaphore, list_key) = self.prepare_to_wait()?;
+        let (semaphore, list_key) = self.prepare_to_wait(timeout)?;
         let call = Call::new(self, &semaphore, &list_key);
         // A timeout of zero is the same as `try_acquire`, which retries if another caller takes its permit.
         let deadline: Option<Instant> = Instant::now().checked_add(timeout).filter(|_| !timeout.is_zero());
@@ -91,7 +91,7 @@ impl<B: WaitingBackend> Permits<B> {
         let wait =
             backend.retry_policy().attempt_then_wait(timeout, || call.search(deadline), || call.queue());
         if let Some(guard) = wait.await? {
-            return Ok(Some(Permit::new(guard)));
+            return Ok(Some(Permit::new(guard, self.locks.id())));
         }
         for key in self.attempted_keys(&semaphore) {
             warn_of_missed_takeover(backend, &key);
@@ -100,14 +100,18 @@ impl<B: WaitingBackend> Permits<B> {
     }
 
     /// Returns the semaphore, and the key of its wait list.
-    fn prepare_to_wait(&self) -> Result<(Semaphore, Key)> {
+    fn prepare_to_wait(&self, timeout: Duration) -> Result<(Semaphore, Key)> {
         if self.locks.capabilities().waiting == Waiting::Never {
             let message = "this backend cannot wait for a permit; use `try_acquire`, or wrap the locker with \
                  `retrying`";
             return Err(Error::new(ErrorKind::Unsupported, message).without_effect());
         }
+        let semaphore = self.semaphore()?;
+        if !timeout.is_zero() {
+            self.locks.id().warn_if_nested_in_all_permits(semaphore.name(), self.count);
+        }
         // Callers that specify another count wait for other permits.
-        Ok((self.semaphore()?, Key::new(&format!("{}#{}", self.name, self.count))?))
+        Ok((semaphore, Key::new(&format!("{}#{}", self.name, self.count))?))
     }
 }
 

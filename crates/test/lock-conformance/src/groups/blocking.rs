@@ -1,6 +1,8 @@
 //! The blocking API: it works on any thread, and its guard waits for the release.
 
-use lock_core::{AnyLocker, BlockingGuard, BlockingLocker, ErrorKind, Result};
+use std::time::Duration;
+
+use lock_core::{AnyLocker, BlockingGuard, BlockingLocker, BlockingOnce, ErrorKind, Result, Run};
 use tokio::{runtime, task};
 
 use crate::{AnyFixture, agent::exiting::Scenario, steps::*};
@@ -8,6 +10,9 @@ use crate::{AnyFixture, agent::exiting::Scenario, steps::*};
 properties! {
     blocking_calls_work_in_spawn_blocking_and_in_a_task [Waiting],
     blocking_calls_work_while_they_stall_the_lockers_runtime [Waiting],
+    blocking_recipes_give_up_on_a_held_key [Waiting, Runs],
+    a_blocking_follower_sees_the_leader [Waiting, Holders],
+    a_blocking_leader_rejoins_after_a_loss_until_it_is_closed [Waiting, Servers],
     a_process_that_returns_with_a_guard_leaves_the_key_free [Waiting, Processes],
 }
 
@@ -33,9 +38,64 @@ async fn blocking_calls_work_while_they_stall_the_lockers_runtime(fx: &AnyFixtur
     task::spawn_blocking(run).await.expect("no panic").expect("the calls in a single-threaded runtime");
 }
 
+/// The `try_` methods of the blocking recipes return `None` until the guard that holds their key is dropped.
+async fn blocking_recipes_give_up_on_a_held_key(fx: &AnyFixture) {
+    let locks = client(fx).await.blocking();
+    let calls = move || -> Result<()> {
+        let (key, run, timeout) = (fresh_key(), Run::named("1"), Duration::ZERO);
+        let guard = locks.try_lock_all([&key])?.expect("the key is free");
+        guard.verify()?;
+        assert!(locks.try_lock_for(&key, timeout)?.is_none());
+        assert!(locks.try_lock_all_for([&key], timeout)?.is_none());
+        assert!(locks.try_once_for(&key, &run, timeout)?.is_none());
+        drop(guard);
+        assert!(matches!(locks.try_once(&key, &run)?, Some(BlockingOnce::Mine(_))));
+        let permits = locks.permits(&key, 1);
+        let permit = permits.try_acquire()?.expect("the permit is free");
+        assert!(permits.try_acquire_for(timeout)?.is_none());
+        permit.release()
+    };
+    task::spawn_blocking(calls).await.expect("no panic").expect("the servers respond");
+}
+
+/// A blocking watch reports a blocking leader, and then that it has stepped down.
+async fn a_blocking_follower_sees_the_leader(fx: &AnyFixture) {
+    let locks = client(fx).await.blocking();
+    let calls = move || -> Result<()> {
+        let key = fresh_key();
+        let mut watch = locks.watch_holder(&key).with_interval(Duration::from_millis(10));
+        let (watched, read) = locks.lead(&key, |_| (watch.changed(), locks.holder(&key)))?;
+        assert!(watched?.is_some() && read?.is_some(), "the leader must be reported");
+        while watch.changed()?.is_some() {}
+        Ok(())
+    };
+    task::spawn_blocking(calls).await.expect("no panic").expect("the servers respond");
+}
+
+/// Work that returns after a loss is called again with a larger token. `close` stops the election.
+async fn a_blocking_leader_rejoins_after_a_loss_until_it_is_closed(fx: &AnyFixture) {
+    let locks = client_with(fx, &long_ttl().with_renew_every(TTL.get() / 5)).await.blocking();
+    let fx = fx.clone();
+    let calls = move || {
+        let mut tokens = Vec::new();
+        let result = locks.lead(fresh_key(), |guard| {
+            tokens.push(guard.fencing_token());
+            runtime::Handle::current().block_on(fx.lose(guard.key())).expect("the fixture deletes the lock");
+            assert!(guard.wait_lost(4 * SOON.get()), "the leader must notice the loss");
+            if tokens.len() == 2 {
+                locks.close();
+            }
+        });
+        assert_fails("a closed election", result, ErrorKind::Closed);
+        assert!(matches!(tokens[..], [first, second] if first < second), "{tokens:?}");
+    };
+    task::spawn_blocking(calls).await.expect("no panic");
+}
+
 /// A process without a runtime that returns from `main` while it holds a guard leaves the key free.
 async fn a_process_that_returns_with_a_guard_leaves_the_key_free(fx: &AnyFixture) {
-    Scenario::BlockingGuard.assert_leaves_the_key_free(fx).await;
+    // A background release sometimes wins the race against the exit, so one run would prove little.
+    Scenario::BlockingGuard.assert_leaves_the_keys_free(fx, 3).await;
 }
 
 fn take_turns(holder: &BlockingLocker, other: &BlockingLocker) -> Result<()> {

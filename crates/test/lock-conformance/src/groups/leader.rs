@@ -44,7 +44,7 @@ async fn a_waiter_takes_over_when_the_leader_is_dropped(fx: &AnyFixture) {
     let first = next(&mut terms).await;
     let successor = lead(client(fx).await, &key, &started);
     assert!(first.0.is_held(), "the first leader is still running");
-    leader.abort();
+    tokio::join!(within("Term::lost", SOON.get(), first.0.lost()), async { leader.abort() });
     assert_follows(&next(&mut terms).await, &first);
     successor.abort();
     assert_no_traces(fx, &key, SOON.get()).await;

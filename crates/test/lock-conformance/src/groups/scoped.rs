@@ -1,55 +1,163 @@
-//! Scoped locking: `with_lock` always releases, and `lock_timeout` reports a timeout as an error.
+//! Scoped locking: every form always releases, and `lock_timeout` reports a timeout as an error.
 
-use std::future;
+use std::{future, panic::AssertUnwindSafe};
 
-use lock_core::{ErrorKind, LockGuard, Result};
-use tokio::sync::Notify;
+use futures_util::{FutureExt, future::join_all};
+use lock_core::{BlockingOnce, Error, ErrorKind, Run};
+use tokio::{sync::Notify, task};
 
-use crate::{AnyFixture, agent::exiting::Scenario, steps::*};
+use crate::{
+    AnyFixture,
+    agent::exiting::{Failure, Scenario},
+    form::Form,
+    log,
+    steps::*,
+};
 
 properties! {
-    with_lock_holds_the_key_only_during_the_work [Waiting],
-    with_lock_cancels_the_work_when_the_lock_is_lost [Waiting, Servers],
-    a_process_whose_work_fails_leaves_the_key_free [Waiting, Processes],
+    every_form_holds_its_keys_only_during_the_work [Waiting],
+    every_form_cancels_the_work_when_a_lock_is_lost [Waiting, Servers],
+    a_process_whose_async_work_fails_leaves_the_keys_free [Waiting, Processes],
+    a_process_whose_blocking_work_fails_leaves_the_keys_free [Waiting, Processes, Slow],
+    a_job_is_done_only_if_its_work_succeeds [Waiting, Runs],
+    only_a_call_inside_the_keys_own_scope_gets_a_warning [Waiting],
     lock_timeout_fails_as_busy_while_the_key_is_held [Waiting],
 }
 
-/// The key is held while the work runs, and is free as soon as `with_lock` returns the work's error.
-async fn with_lock_holds_the_key_only_during_the_work(fx: &AnyFixture) {
-    let key = fresh_key();
-    let holder = client(fx).await;
-    let other = client(fx).await;
-    let work = async |_: &LockGuard| {
-        assert_held(&other, &key).await;
-        anyhow::bail!("the work failed")
-    };
-    let failed: anyhow::Result<()> = holder.with_lock(&key, work).await;
-    assert_eq!(failed.expect_err("the work fails").to_string(), "the work failed");
-    release(take(&other, &key).await).await;
+/// The keys are held while the work runs, and are free as soon as the form returns.
+async fn every_form_holds_its_keys_only_during_the_work(fx: &AnyFixture) {
+    let (holder, other) = (client(fx).await, client(fx).await);
+    for form in Form::all(fx) {
+        let name = fresh_key();
+        let work = async {
+            for key in form.keys(&name) {
+                assert_held(&other, &key).await;
+            }
+            Ok(())
+        };
+        form.run(&holder, &name, work.boxed()).await.expect("the work succeeds");
+        for key in form.keys(&name) {
+            release(take(&other, &key).await).await;
+        }
+    }
 }
 
-/// Work that is running when the lock is lost is cancelled, and `with_lock` fails as `Lost`.
-async fn with_lock_cancels_the_work_when_the_lock_is_lost(fx: &AnyFixture) {
+/// Work that is running when a lock is lost is cancelled, and the form fails as `Lost`. Leaders and readers have their
+/// own properties for a loss.
+async fn every_form_cancels_the_work_when_a_lock_is_lost(fx: &AnyFixture) {
+    let forms = Form::all(fx).into_iter().filter(|form| !matches!(form, Form::Leader | Form::Shared));
+    join_all(forms.map(|form| async move {
+        let name = fresh_key();
+        let started = Notify::new();
+        let locker = client_with(fx, &long_ttl().with_renew_every(TTL.get() / 5)).await;
+        let work = async {
+            started.notify_one();
+            future::pending().await
+        };
+        let delete_lock = async {
+            started.notified().await;
+            fx.lose(&form.keys(&name).pop().expect("a form has a key")).await
+        };
+        let both = async { tokio::join!(form.run(&locker, &name, work.boxed()), delete_lock) };
+        let (outcome, lost) = within("work whose lock is lost", 4 * SOON.get(), both).await;
+        lost.expect("the fixture deletes the lock");
+        let outcome = outcome.map_err(|error| error.downcast::<Error>().expect("a lock error"));
+        assert_fails(&format!("{form:?} after a loss"), outcome, ErrorKind::Lost);
+    }))
+    .await;
+}
+
+/// A process that exits because its work failed or panicked inside an async form leaves the keys free.
+async fn a_process_whose_async_work_fails_leaves_the_keys_free(fx: &AnyFixture) {
+    exit_after_every_failure(fx, Scenario::AsyncWork).await;
+}
+
+/// A process that exits because its work failed or panicked inside a blocking form leaves the keys free.
+async fn a_process_whose_blocking_work_fails_leaves_the_keys_free(fx: &AnyFixture) {
+    exit_after_every_failure(fx, Scenario::BlockingWork).await;
+}
+
+async fn exit_after_every_failure(fx: &AnyFixture, scenario: fn(Form, Failure) -> Scenario) {
+    for form in Form::all(fx) {
+        for failure in [Failure::Error, Failure::Panic] {
+            scenario(form, failure).assert_leaves_the_keys_free(fx, 1).await;
+        }
+    }
+}
+
+/// A run stays pending after an error or a panic, which the history shows. An outcome that the work stores is kept.
+async fn a_job_is_done_only_if_its_work_succeeds(fx: &AnyFixture) {
+    let (locks, key) = (client(fx).await, fresh_key());
+    let history = || async { locks.run_history(key.as_str()).await.expect("the servers respond") };
+    let failures = [
+        (async { anyhow::bail!("a secret") }.boxed(), "returned an error"),
+        (async { std::panic::resume_unwind(Box::new(())) }.boxed(), "panicked"),
+    ];
+    for (work, outcome) in failures {
+        let result = AssertUnwindSafe(Form::Job.run(&locks, &key, work)).catch_unwind().await;
+        assert!(!matches!(result, Ok(Ok(()))), "the failure must be passed on");
+        assert_eq!(history().await.failed(None).expect("the failure is recorded").outcome, outcome);
+    }
+    Form::Job.run(&locks, &key, async { Ok(()) }.boxed()).await.expect("the run is still pending");
+    assert!(history().await.done(None).is_some_and(|record| record.is_of("1")));
+
+    let locks = locks.blocking();
+    let calls = move || -> anyhow::Result<()> {
+        let start = |run| match locks.once(&key, &run)? {
+            BlockingOnce::Mine(job) => Ok(job),
+            BlockingOnce::Done(record) => anyhow::bail!("{record}"),
+        };
+        let failed: anyhow::Result<()> = start(Run::named("2"))?.run_and_release(|job| {
+            job.mark_failed("no paper")?;
+            anyhow::bail!("the work failed")
+        });
+        failed.expect_err("the work fails");
+        assert_eq!(locks.run_history(&key)?.failed(None).expect("a failure").outcome, "no paper");
+        start(Run::named("2"))?.run_and_release(|job| job.mark_done("7 pages"))?;
+        assert_eq!(locks.run_history(&key)?.done(None).expect("a completed run").outcome, "7 pages");
+        locks.forget_runs(&key)?;
+        start(Run::named("2").start_at_most_once())?.run_and_release(|_| anyhow::Ok(()))?;
+        assert_eq!(locks.run_history(&key)?.done(None).expect("a completed run").outcome, "");
+        Ok(())
+    };
+    task::spawn_blocking(calls).await.expect("no panic").expect("the blocking jobs");
+}
+
+/// A form that is nested in itself logs a warning with the key. Calls that queue behind each other log none, even if
+/// they run in the same task.
+async fn only_a_call_inside_the_keys_own_scope_gets_a_warning(fx: &AnyFixture) {
+    log::capture();
+    let locks = client(fx).await;
+    for form in Form::all(fx) {
+        let name = fresh_key();
+        let has_warned =
+            || log::warnings_containing(name.as_str()).iter().any(|line| line.contains("deadlock"));
+        let work = async {
+            let warning = eventually("a warning about the nested call", SOON.get(), || async {
+                if has_warned() { Ok(()) } else { Err(format!("none for {form:?}")) }
+            });
+            tokio::select! {
+                result = form.run(&locks, &name, future::pending().boxed()) => panic!("{form:?}: {result:?}"),
+                () = warning => Ok(()),
+            }
+        };
+        form.run(&locks, &name, work.boxed()).await.expect("the outer work succeeds");
+    }
+
     let key = fresh_key();
-    let started = Notify::new();
-    let locker = client_with(fx, &long_ttl().with_renew_every(TTL.get() / 5)).await;
-    let running = locker.with_lock(&key, async |_| {
+    let (started, queued) = (Notify::new(), Notify::new());
+    let work = async {
         started.notify_one();
-        future::pending::<Result<()>>().await
-    });
-    let delete_lock = async {
-        started.notified().await;
-        fx.lose(&key).await
+        queued.notified().await;
+        Ok(())
     };
-    let both = async { tokio::join!(running, delete_lock) };
-    let (outcome, lost) = within("work whose lock is lost", 4 * SOON.get(), both).await;
-    lost.expect("the fixture deletes the lock");
-    assert_fails("work whose lock is lost", outcome, ErrorKind::Lost);
-}
-
-/// A process that exits because its work failed inside `with_lock` leaves the key free.
-async fn a_process_whose_work_fails_leaves_the_key_free(fx: &AnyFixture) {
-    Scenario::FailingWork.assert_leaves_the_key_free(fx).await;
+    let second = async {
+        started.notified().await;
+        queued.notify_one();
+        release(acquire(&locks, &key).await).await;
+    };
+    tokio::join!(Form::Lock.run(&locks, &key, work.boxed()), second).0.expect("the work succeeds");
+    assert!(!log::warnings_containing(key.as_str()).concat().contains("deadlock"), "a false warning");
 }
 
 /// `lock_timeout` fails as `Busy` while the key is held, and acquires the key once it is free.

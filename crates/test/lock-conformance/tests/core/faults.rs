@@ -135,13 +135,14 @@ async fn a_leader_leads_again_after_an_outage() {
     assert_eq!(lines.len(), 1, "an outage is logged once, however many attempts fail: {lines:?}");
 }
 
-/// A task that locks the same key twice waits forever, and a warning explains why.
+/// A long wait behind a guard of the same locker is logged, but not as a warning, because another task may own it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_locked_twice_is_logged() {
     log::capture();
     let locker = memory(&MemoryServer::default(), &short_ttl());
     let first = locker.lock("twice").await.unwrap();
     let second = lock_conformance::wait(&locker, "twice");
-    becomes("a warning", true, || Ok(!log::warnings_containing("twice").is_empty())).await;
+    becomes("a hint", true, || Ok(!log::lines_containing("twice").is_empty())).await;
+    assert!(!log::warnings_containing("twice").concat().contains("reentrant"));
     assert!(!second.is_finished(), "the key must still be held: {:?}", first.loss_reason());
 }

@@ -10,6 +10,7 @@ use tokio::time;
 
 mod faults;
 mod logs;
+mod nesting;
 mod observer;
 mod permits;
 mod polls;

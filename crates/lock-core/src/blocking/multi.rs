@@ -1,0 +1,137 @@
+//! Locking multiple keys in synchronous code.
+
+use std::{sync::Arc, time::Duration};
+
+use crate::{
+    any::AnyLocker,
+    blocking::{BlockingLocker, block_on, release_in_drop},
+    error::{Error, Result},
+    recipes::{multi::MultiGuard, outcome::Outcome},
+    token::FencingToken,
+};
+
+impl BlockingLocker {
+    /// Acquires the locks on all `keys` in sorted order, blocking until each one is free.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Locker::lock_all`](crate::Locker::lock_all).
+    pub fn lock_all<K: AsRef<str>>(&self, keys: impl IntoIterator<Item = K>) -> Result<BlockingMultiGuard> {
+        let (locker, keys) = self.all_for_task(keys);
+        block_on(async move { locker.lock_all(keys).await }).map(BlockingMultiGuard::new)
+    }
+
+    /// Acquires the locks on all `keys`, and returns `None` if any of them is held. `?` does not check the `Option`.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Locker::try_lock_all`](crate::Locker::try_lock_all).
+    pub fn try_lock_all<K: AsRef<str>>(
+        &self,
+        keys: impl IntoIterator<Item = K>,
+    ) -> Result<Option<BlockingMultiGuard>> {
+        let (locker, keys) = self.all_for_task(keys);
+        Ok(block_on(async move { locker.try_lock_all(keys).await })?.map(BlockingMultiGuard::new))
+    }
+
+    /// Like [`try_lock_all`](Self::try_lock_all), but waits for at most `timeout` in total.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Locker::try_lock_all_for`](crate::Locker::try_lock_all_for).
+    pub fn try_lock_all_for<K: AsRef<str>>(
+        &self,
+        keys: impl IntoIterator<Item = K>,
+        timeout: Duration,
+    ) -> Result<Option<BlockingMultiGuard>> {
+        let (locker, keys) = self.all_for_task(keys);
+        Ok(block_on(async move { locker.try_lock_all_for(keys, timeout).await })?
+            .map(BlockingMultiGuard::new))
+    }
+
+    fn all_for_task<K: AsRef<str>>(&self, keys: impl IntoIterator<Item = K>) -> (AnyLocker, Vec<String>) {
+        (self.locker().clone(), keys.into_iter().map(|key| key.as_ref().to_owned()).collect())
+    }
+}
+
+/// A [`MultiGuard`] for synchronous code, returned by [`BlockingLocker::lock_all`].
+///
+/// Like a [`BlockingGuard`](crate::BlockingGuard), it waits for the releases when you drop it.
+#[derive(Debug)]
+#[must_use = "dropping the guard releases the locks immediately"]
+pub struct BlockingMultiGuard {
+    /// Shared with a background task only while a method waits for that task. `None` once the release has started.
+    guard: Option<Arc<MultiGuard>>,
+}
+
+impl BlockingMultiGuard {
+    fn new(guard: MultiGuard) -> Self {
+        Self { guard: Some(Arc::new(guard)) }
+    }
+
+    fn guard(&self) -> &Arc<MultiGuard> {
+        self.guard.as_ref().expect("only `release` and `drop` take the guard")
+    }
+
+    fn take(&mut self) -> Option<MultiGuard> {
+        self.guard.take().and_then(Arc::into_inner)
+    }
+
+    /// Returns the fencing token of the lock on `key`, or `None` if `key` is not one of this guard's keys.
+    #[must_use]
+    pub fn fencing_token(&self, key: &str) -> Option<FencingToken> {
+        self.guard().fencing_token(key)
+    }
+
+    /// Returns whether all locks are still held, without contacting the server.
+    #[must_use]
+    pub fn is_held(&self) -> bool {
+        self.guard().is_held()
+    }
+
+    /// Returns how long all locks stay valid if no further renewal succeeds.
+    #[must_use]
+    pub fn remaining(&self) -> Duration {
+        self.guard().remaining()
+    }
+
+    /// Checks with the servers that all locks are still held.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`MultiGuard::verify`].
+    pub fn verify(&self) -> Result<()> {
+        let guard = Arc::clone(self.guard());
+        block_on(async move { guard.verify().await })
+    }
+
+    /// Runs `work` and then releases all locks, even if `work` fails or panics. `work` is not cancelled if a lock is
+    /// lost.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`BlockingGuard::run_and_release`](crate::BlockingGuard::run_and_release).
+    pub fn run_and_release<T, E: From<Error>>(
+        self,
+        work: impl FnOnce(&Self) -> Result<T, E>,
+    ) -> Result<T, E> {
+        Outcome::of_blocking(self.guard().guards(), || work(&self)).after_release(self.release())
+    }
+
+    /// Releases all locks. `Ok` means that all of them were held until now.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`MultiGuard::release`].
+    pub fn release(mut self) -> Result<()> {
+        block_on(self.take().expect("tasks drop their reference before the caller continues").release())
+    }
+}
+
+impl Drop for BlockingMultiGuard {
+    fn drop(&mut self) {
+        if let Some(guard) = self.take() {
+            release_in_drop(guard.release());
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! Semaphores for synchronous code.
+
+use std::{ops::Deref, time::Duration};
+
+use crate::{
+    blocking::{BlockingGuard, BlockingLocker, block_on},
+    error::{Error, Result},
+    recipes::permits::{Permit, Permits},
+};
+
+impl BlockingLocker {
+    /// Returns a distributed semaphore called `name` that allows up to `count` concurrent holders. See
+    /// [`Locker::permits`](crate::Locker::permits).
+    #[must_use]
+    #[doc(alias = "semaphore")]
+    pub fn permits(&self, name: impl AsRef<str>, count: usize) -> BlockingPermits {
+        BlockingPermits { permits: self.locker().permits(name.as_ref(), count), _locks: self.clone() }
+    }
+}
+
+/// [`Permits`] for synchronous code, returned by [`BlockingLocker::permits`]. It is cheap to clone.
+///
+/// # Examples
+///
+/// ```
+/// use lock_core::BlockingLocker;
+///
+/// fn train(locks: &BlockingLocker) -> anyhow::Result<()> {
+///     locks.permits("gpus", 4).acquire()?.run_and_release(|permit| train_on(permit.slot()))
+/// }
+/// # fn train_on(_gpu: usize) -> anyhow::Result<()> { Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct BlockingPermits {
+    permits: Permits,
+    /// Keeps the locker open.
+    _locks: BlockingLocker,
+}
+
+impl BlockingPermits {
+    /// Acquires a permit, blocking until one is free.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Permits::acquire`].
+    pub fn acquire(&self) -> Result<BlockingPermit> {
+        let permits = self.permits.clone();
+        block_on(async move { permits.acquire().await }).map(BlockingPermit::new)
+    }
+
+    /// Acquires a permit if one is free, and returns `None` otherwise. `?` does not check the `Option`.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Permits::try_acquire`].
+    pub fn try_acquire(&self) -> Result<Option<BlockingPermit>> {
+        let permits = self.permits.clone();
+        Ok(block_on(async move { permits.try_acquire().await })?.map(BlockingPermit::new))
+    }
+
+    /// Acquires a permit, and returns `None` if none becomes free within `timeout`. `?` does not check the `Option`.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Permits::try_acquire_for`].
+    pub fn try_acquire_for(&self, timeout: Duration) -> Result<Option<BlockingPermit>> {
+        let permits = self.permits.clone();
+        Ok(block_on(async move { permits.try_acquire_for(timeout).await })?.map(BlockingPermit::new))
+    }
+}
+
+/// A [`Permit`] held by synchronous code. It dereferences to [`BlockingGuard`], and dropping it waits for the release.
+#[derive(Debug)]
+#[must_use = "dropping the permit releases it immediately; bind it to a name such as `_permit`"]
+pub struct BlockingPermit {
+    guard: BlockingGuard,
+    slot: usize,
+}
+
+impl BlockingPermit {
+    fn new(permit: Permit) -> Self {
+        Self { slot: permit.slot(), guard: BlockingGuard::new(permit.into_guard()) }
+    }
+
+    /// Returns the permit index, starting at 0. No two holders have the same index at the same time.
+    #[must_use]
+    pub fn slot(&self) -> usize {
+        self.slot
+    }
+
+    /// Runs `work` and then releases the permit, even if `work` fails or panics. `work` is not cancelled if the permit
+    /// is lost.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`BlockingGuard::run_and_release`].
+    pub fn run_and_release<T, E: From<Error>>(
+        self,
+        work: impl FnOnce(&Self) -> Result<T, E>,
+    ) -> Result<T, E> {
+        self.run_scoped(|| work(&self)).after_release(self.release())
+    }
+
+    /// Releases the permit. `Ok` means that it was held until now.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Permit::release`].
+    pub fn release(self) -> Result<()> {
+        self.guard.release()
+    }
+}
+
+impl Deref for BlockingPermit {
+    type Target = BlockingGuard;
+
+    fn deref(&self) -> &BlockingGuard {
+        &self.guard
+    }
+}
