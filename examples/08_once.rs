@@ -42,16 +42,17 @@ async fn run_machine(name: &str, url: &str, prefix: &str, crash_file: &Path) -> 
         runs.spawn(async move {
             let Once::Mine(run) = locks.once("report", &schedule).await? else { return Ok(()) };
             println!("starts {}", run.name());
-            let work = async {
+            let run_name = run.name().to_owned();
+            // The run is recorded as done only if this work succeeds.
+            run.run_and_release(async |run| {
                 time::sleep(Duration::from_millis(100)).await;
                 if fs::remove_file(crash_file).is_ok() {
                     println!("crashes");
                     process::exit(1);
                 }
-            };
-            run.run(work).await?;
-            let run_name = run.name().to_owned();
-            run.done_with(&format!("sent by {name}")).await?;
+                run.mark_done(&format!("sent by {name}")).await // optional: stores a text with the run
+            })
+            .await?;
             println!("finishes {run_name}");
             anyhow::Ok(())
         });
