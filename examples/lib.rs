@@ -30,3 +30,7 @@ mod read_write_locks {}
 #[cfg(doctest)]
 #[doc = include_str!("../docs/managed-services.md")]
 mod managed_services {}
+
+#[cfg(doctest)]
+#[doc = include_str!("../docs/errors.md")]
+mod errors {}

@@ -10,7 +10,7 @@ use crate::{
 };
 
 impl BlockingLocker {
-    /// Runs a leader election on `key`, and calls `work` on the current thread whenever this process becomes the leader.
+    /// Runs a leader election on `key`, and calls `work` on the current thread whenever this process wins it.
     ///
     /// Unlike [`Locker::lead`](crate::Locker::lead), this method cannot cancel `work`, so **`work` must return when the
     /// lock is lost**. Its output is then discarded, and the process rejoins the election. If `work` returns or panics

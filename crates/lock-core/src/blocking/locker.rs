@@ -250,8 +250,8 @@ impl BlockingLocker {
         self.locker().capabilities()
     }
 
-    /// [Closes](Locker::close) the locker, including the async locker that it is a view of. Use this at shutdown to stop
-    /// threads that are waiting, for example in [`lead`](Self::lead). It blocks for at most 5 seconds.
+    /// [Closes](Locker::close) the locker, including the async locker that it is a view of. Use this at shutdown to
+    /// stop threads that are waiting, for example in [`lead`](Self::lead). It blocks for at most 5 seconds.
     pub fn close(&self) {
         self.shared.close();
     }
