@@ -5,6 +5,9 @@ pub(crate) const DEFAULT_MAX_PERMITS: usize = 64;
 
 /// What a backend supports and guarantees.
 ///
+/// [`Locker::capabilities`](crate::Locker::capabilities) returns them for a connected locker. Each backend's locker
+/// type also has a `CAPABILITIES` constant, which needs no server.
+///
 /// # Examples
 ///
 /// If the backend comes from a configuration file, you can check at startup that it is strong enough:
@@ -31,6 +34,12 @@ pub struct Capabilities {
     pub shared: bool,
     /// The maximum number of permits in one [semaphore](crate::Locker::permits).
     pub max_permits: usize,
+    /// Whether the backend can list locks, with [`holder`](crate::Locker::holder) and
+    /// [`holders`](crate::Locker::holders). This is only `None` for a third-party backend that doesn't declare it.
+    pub holders: Option<bool>,
+    /// Whether the backend can break locks, with [`evict`](crate::Locker::evict). This is only `None` for a third-party
+    /// backend that doesn't declare it.
+    pub evict: Option<bool>,
 }
 
 impl Capabilities {
@@ -38,7 +47,16 @@ impl Capabilities {
     #[doc(hidden)]
     #[must_use]
     pub const fn new(scope: Scope, waiting: Waiting, tokens: TokenOrder) -> Self {
-        Self { scope, waiting, tokens, runs: false, shared: false, max_permits: DEFAULT_MAX_PERMITS }
+        Self {
+            scope,
+            waiting,
+            tokens,
+            runs: false,
+            shared: false,
+            max_permits: DEFAULT_MAX_PERMITS,
+            holders: None,
+            evict: None,
+        }
     }
 
     /// Declares that the backend stores a run history.
@@ -61,6 +79,20 @@ impl Capabilities {
     #[must_use]
     pub const fn with_max_permits(self, max_permits: usize) -> Self {
         Self { max_permits, ..self }
+    }
+
+    /// Declares that the backend can list locks, but cannot break them.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn with_listing_only(self) -> Self {
+        Self { holders: Some(true), evict: Some(false), ..self }
+    }
+
+    /// Declares that the backend can list and break locks.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn with_listing_and_breaking(self) -> Self {
+        Self { holders: Some(true), evict: Some(true), ..self }
     }
 
     /// Removes the features that don't work for keys that can migrate between clusters.

@@ -1,6 +1,8 @@
 //! [`EtcdLocker`], the type that applications use.
 
-use lock_core::{Error, Key, Locker, Options, Result, backend::Queued};
+use lock_core::{
+    Capabilities, Error, Key, Locker, Options, Result, Scope, TokenOrder, Waiting, backend::Queued,
+};
 
 use crate::{
     config::Target,
@@ -18,6 +20,14 @@ use crate::{
 pub struct EtcdLocker(Locker<Queued<EtcdStore>>);
 
 impl EtcdLocker {
+    /// What this backend supports and guarantees.
+    pub const CAPABILITIES: Capabilities =
+        Capabilities::new(Scope::Servers, Waiting::Fifo, TokenOrder::Cluster)
+            .with_runs()
+            .with_shared_locks()
+            .with_listing_and_breaking()
+            .with_max_permits(crate::permits::MAX_PERMITS);
+
     /// Connects to `target`, which is an endpoint such as `http://127.0.0.1:2379`, several endpoints (in a slice, or
     /// separated by commas), or a [`Target`] with credentials, TLS or other client options.
     ///

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use lock_conformance::{Data, Fixture};
-use lock_core::{AnyLocker, Capabilities, Key, Options, Scope, TokenOrder, Waiting};
+use lock_core::{AnyLocker, Capabilities, Key, Options};
 use lock_etcd::{
     EtcdLocker, Target,
     etcd_client::{Client, ConnectOptions, GetOptions, Permission, SortOrder, SortTarget},
@@ -88,10 +88,7 @@ impl EtcdFixture {
 
 impl Fixture for EtcdFixture {
     const NAME: &'static str = "etcd";
-    const CAPABILITIES: Capabilities = Capabilities::new(Scope::Servers, Waiting::Fifo, TokenOrder::Cluster)
-        .with_runs()
-        .with_shared_locks()
-        .with_max_permits(1_000);
+    const CAPABILITIES: Capabilities = EtcdLocker::CAPABILITIES;
     const LISTS_HOLDERS: bool = true;
     const HANDOFF_TRIPS: Option<[u32; 2]> = Some([2, 2]);
     const FORMAT: Option<&'static str> = Some("etcd");

@@ -2,7 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use lock_core::{Identity, Key, LockGuard, Locker, Options, Result};
+use lock_core::{
+    Capabilities, Identity, Key, LockGuard, Locker, Options, Result, Scope, TokenOrder, Waiting,
+};
 
 use crate::{
     admin,
@@ -43,6 +45,20 @@ use crate::{
 pub struct FileLocker(Locker<FileBackend>);
 
 impl FileLocker {
+    /// What this backend supports and guarantees.
+    pub const CAPABILITIES: Capabilities = Capabilities::new(
+        Scope::Machine,
+        if cfg!(any(target_os = "linux", target_os = "android")) {
+            Waiting::Notified
+        } else {
+            Waiting::Polling
+        },
+        TokenOrder::ServerData,
+    )
+    .with_runs()
+    .with_shared_locks()
+    .with_listing_only();
+
     /// Creates a locker that stores its lock files in `directory`, and creates the directory if it is missing.
     ///
     /// Use the directory only for locks, and give access only to users who are allowed to acquire them. Lock files

@@ -4,7 +4,7 @@ use std::{fs::File, process::ExitCode};
 
 use anyhow::Result;
 use lock_conformance::Fixture;
-use lock_core::{AnyLocker, Capabilities, Key, Options, Scope, TokenOrder, Waiting};
+use lock_core::{AnyLocker, Capabilities, Key, Options};
 use lock_file::FileLocker;
 use rustix::{
     fs::{FlockOperation, flock},
@@ -16,13 +16,7 @@ struct FileFixture(TempDir);
 
 impl Fixture for FileFixture {
     const NAME: &'static str = "file";
-    const CAPABILITIES: Capabilities = Capabilities::new(
-        Scope::Machine,
-        if cfg!(target_os = "linux") { Waiting::Notified } else { Waiting::Polling },
-        TokenOrder::ServerData,
-    )
-    .with_runs()
-    .with_shared_locks();
+    const CAPABILITIES: Capabilities = FileLocker::CAPABILITIES;
     const LISTS_HOLDERS: bool = true;
 
     async fn start() -> Result<Self> {

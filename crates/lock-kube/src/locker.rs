@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lock_core::{
-    Error, Key, Options, Result,
+    Capabilities, Error, Key, Options, Result, Scope, TokenOrder, Waiting,
     backend::{Leased, background_runtime, runtime_ended},
 };
 #[cfg(doc)]
@@ -29,6 +29,12 @@ use crate::{
 pub struct KubeLocker(RegisterLocker<KubeRegister>);
 
 impl KubeLocker {
+    /// What this backend supports and guarantees.
+    pub const CAPABILITIES: Capabilities =
+        Capabilities::new(Scope::Servers, Waiting::Notified, TokenOrder::Cluster)
+            .with_runs()
+            .with_listing_and_breaking();
+
     /// Connects to `target`, which is a URL such as `kube:` or `kube:jobs`, or a [`Target`].
     ///
     /// This checks the server, the credentials and the namespace, and stores nothing. It doesn't check permissions,

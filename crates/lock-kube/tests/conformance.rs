@@ -7,7 +7,7 @@ use std::{process::ExitCode, sync::LazyLock};
 
 use anyhow::{Result, anyhow, ensure};
 use lock_conformance::{Data, Fixture};
-use lock_core::{AnyLocker, Capabilities, Key, Options, Scope, TokenOrder, Waiting};
+use lock_core::{AnyLocker, Capabilities, Key, Options};
 use lock_kube::KubeLocker;
 use lock_register::name_of;
 use serde_json::Value;
@@ -53,8 +53,7 @@ impl KubeFixture {
 
 impl Fixture for KubeFixture {
     const NAME: &'static str = "kube";
-    const CAPABILITIES: Capabilities =
-        Capabilities::new(Scope::Servers, Waiting::Notified, TokenOrder::Cluster).with_runs();
+    const CAPABILITIES: Capabilities = KubeLocker::CAPABILITIES;
     // A request costs the shared server several milliseconds of CPU time, so more tests would cause timeouts.
     const CONCURRENCY: usize = 4;
     const LISTS_HOLDERS: bool = true;

@@ -4,17 +4,14 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use lock_conformance::Fixture;
-use lock_core::{AnyLocker, Capabilities, Key, Options, Scope, TokenOrder, Waiting};
+use lock_core::{AnyLocker, Capabilities, Key, Options};
 use lock_local::LocalLocker;
 
 struct LocalFixture(LocalLocker);
 
 impl Fixture for LocalFixture {
     const NAME: &'static str = "local";
-    const CAPABILITIES: Capabilities = Capabilities::new(Scope::Process, Waiting::Fifo, TokenOrder::Locker)
-        .with_runs()
-        .with_shared_locks()
-        .with_max_permits(usize::MAX);
+    const CAPABILITIES: Capabilities = LocalLocker::CAPABILITIES;
     const LISTS_HOLDERS: bool = true;
 
     async fn start() -> Result<Self> {

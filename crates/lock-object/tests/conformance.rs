@@ -4,7 +4,7 @@ use std::{process::ExitCode, sync::Arc};
 
 use anyhow::Result;
 use lock_conformance::{Data, Fixture, HANG_TIMEOUT, options_with_ttl};
-use lock_core::{AnyLocker, Capabilities, Key, Scope, TokenOrder, Waiting, backend::background_runtime};
+use lock_core::{AnyLocker, Capabilities, Key, backend::background_runtime};
 use lock_object::{ObjectLocker, ObjectRegister, Options};
 use lock_register::{Register, run_in};
 use test_cluster::{Minio, given::Front};
@@ -22,8 +22,7 @@ struct ObjectFixture {
 
 impl Fixture for ObjectFixture {
     const NAME: &'static str = "object";
-    const CAPABILITIES: Capabilities =
-        Capabilities::new(Scope::Servers, Waiting::Polling, TokenOrder::ServerData).with_runs();
+    const CAPABILITIES: Capabilities = ObjectLocker::CAPABILITIES;
     /// Each request costs MinIO several milliseconds of CPU time, so more would starve renewals on two cores.
     const CONCURRENCY: usize = 4;
     const LISTS_HOLDERS: bool = true;

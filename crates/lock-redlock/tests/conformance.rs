@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use lock_conformance::{Data, Fixture};
-use lock_core::{AnyLocker, Capabilities, Key, Scope, TokenOrder, Waiting};
+use lock_core::{AnyLocker, Capabilities, Key};
 use lock_redlock::{Options, RedlockLocker};
 use test_cluster::{
     Persistence, Redis, eventually,
@@ -55,8 +55,7 @@ impl RedlockFixture {
 
 impl Fixture for RedlockFixture {
     const NAME: &'static str = "redlock";
-    const CAPABILITIES: Capabilities =
-        Capabilities::new(Scope::Servers, Waiting::Notified, TokenOrder::ServerData);
+    const CAPABILITIES: Capabilities = RedlockLocker::CAPABILITIES;
     const CONCURRENCY: usize = 4;
     const LISTS_HOLDERS: bool = true;
     const FORMAT: Option<&'static str> = Some("Redlock");

@@ -2,7 +2,9 @@
 
 #[cfg(doc)]
 use lock_core::ErrorKind;
-use lock_core::{Error, Key, Locker, Options, Result, backend::Leased};
+use lock_core::{
+    Capabilities, Error, Key, Locker, Options, Result, Scope, TokenOrder, Waiting, backend::Leased,
+};
 use lock_redis::{Node, Prefix, Target};
 
 use crate::{
@@ -22,6 +24,17 @@ use crate::{
 pub struct SetnxLocker(pub(crate) Locker<Leased<SetnxStore>>);
 
 impl SetnxLocker {
+    /// What this backend supports and guarantees on a single server, with or without Sentinel.
+    pub const CAPABILITIES: Capabilities =
+        Self::CLUSTER_CAPABILITIES.with_max_permits(crate::store::MAX_PERMITS);
+
+    /// What this backend supports and guarantees on Redis Cluster.
+    pub const CLUSTER_CAPABILITIES: Capabilities =
+        Capabilities::new(Scope::Servers, Waiting::Fifo, TokenOrder::ServerData)
+            .with_runs()
+            .with_shared_locks()
+            .with_listing_and_breaking();
+
     /// Connects to `target`, which is a URL such as `redis://127.0.0.1:6379`, a
     /// [`redis::Client`](lock_redis::redis::Client) or a reference to one, or a [`Target`].
     ///

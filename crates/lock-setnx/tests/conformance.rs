@@ -4,7 +4,7 @@ use std::{process::ExitCode, time::Duration};
 
 use anyhow::{Context, Result};
 use lock_conformance::{Data, Fixture};
-use lock_core::{AnyLocker, Capabilities, Key, Scope, TokenOrder, Waiting};
+use lock_core::{AnyLocker, Capabilities, Key};
 use lock_setnx::{Options, SetnxLocker};
 use test_cluster::{
     Persistence, Redis,
@@ -41,11 +41,7 @@ impl Fixture for SetnxFixture {
     const NAME: &'static str = "setnx";
     /// This server has an append-only file, so a waiter confirms a grant from another locker.
     const HANDOFF_TRIPS: Option<[u32; 2]> = Some([2, 1]);
-    const CAPABILITIES: Capabilities =
-        Capabilities::new(Scope::Servers, Waiting::Fifo, TokenOrder::ServerData)
-            .with_runs()
-            .with_shared_locks()
-            .with_max_permits(10_000);
+    const CAPABILITIES: Capabilities = SetnxLocker::CAPABILITIES;
     const RESERVATION: Option<Duration> = Some(lock_redis::RESERVATION);
     const LISTS_HOLDERS: bool = true;
     const FORMAT: Option<&'static str> = Some("A single Redis server");

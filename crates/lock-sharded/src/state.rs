@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
 use lock_core::{
-    Capabilities, Error, ErrorKind, Result, Scope, TokenOrder, Waiting,
+    Capabilities, Error, ErrorKind, Result, TokenOrder,
     backend::{LeaseTiming, RetryPolicy},
     movable::{ClusterName, Slot},
 };
@@ -104,7 +104,9 @@ impl Drop for Shared {
 ///
 /// Waiting is never fair, because waiters queue again on the new cluster when their slot is migrated.
 pub(crate) fn combined_capabilities(mut clusters: impl Iterator<Item = Capabilities>) -> Capabilities {
-    let is_strong = clusters.all(|cluster| cluster.tokens == TokenOrder::Cluster);
-    let tokens = if is_strong { TokenOrder::Cluster } else { TokenOrder::ServerData };
-    Capabilities::new(Scope::Servers, Waiting::Notified, tokens)
+    let mut capabilities = crate::ShardedLocker::CAPABILITIES;
+    if clusters.all(|cluster| cluster.tokens == TokenOrder::Cluster) {
+        capabilities.tokens = TokenOrder::Cluster;
+    }
+    capabilities
 }

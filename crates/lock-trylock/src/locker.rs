@@ -1,6 +1,6 @@
 //! The locker that users call.
 
-use lock_core::{Key, LockGuard, Locker, Result};
+use lock_core::{Capabilities, Key, LockGuard, Locker, Result, Scope, TokenOrder, Waiting};
 
 use crate::store::TryBackend;
 
@@ -28,6 +28,10 @@ use crate::store::TryBackend;
 pub struct TryLocker(Locker<TryBackend>);
 
 impl TryLocker {
+    /// What this backend supports and guarantees.
+    pub const CAPABILITIES: Capabilities =
+        Capabilities::new(Scope::Process, Waiting::Never, TokenOrder::Locker).with_listing_only();
+
     /// Creates a locker in which all keys are free.
     #[must_use]
     pub fn new() -> Self {

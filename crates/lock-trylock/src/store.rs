@@ -4,7 +4,7 @@ use std::{array, fmt, hash::BuildHasher, sync::Arc};
 
 use hashbrown::{DefaultHashBuilder, HashTable, hash_table::Entry};
 use lock_core::{
-    Capabilities, Error, ErrorKind, FencingToken, Key, LockGuard, Result, Scope, TokenOrder, Waiting,
+    Capabilities, Error, ErrorKind, FencingToken, Key, LockGuard, Result,
     backend::{Backend, InProcessHold, InProcessKeys, Inspector},
 };
 use parking_lot::Mutex;
@@ -60,7 +60,7 @@ impl fmt::Debug for TryBackend {
 
 impl Backend for TryBackend {
     fn capabilities(&self) -> Capabilities {
-        Capabilities::new(Scope::Process, Waiting::Never, TokenOrder::Locker)
+        crate::TryLocker::CAPABILITIES
     }
 
     async fn try_lock(&self, key: Key) -> Result<Option<LockGuard>> {

@@ -4,14 +4,14 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use lock_conformance::Fixture;
-use lock_core::{AnyLocker, Capabilities, Key, Options, Scope, TokenOrder, Waiting};
+use lock_core::{AnyLocker, Capabilities, Key, Options};
 use lock_trylock::TryLocker;
 
 struct TryFixture(TryLocker);
 
 impl Fixture for TryFixture {
     const NAME: &'static str = "trylock";
-    const CAPABILITIES: Capabilities = Capabilities::new(Scope::Process, Waiting::Never, TokenOrder::Locker);
+    const CAPABILITIES: Capabilities = TryLocker::CAPABILITIES;
     const LISTS_HOLDERS: bool = true;
 
     async fn start() -> Result<Self> {

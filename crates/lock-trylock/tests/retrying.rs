@@ -12,7 +12,7 @@ struct RetryingFixture(TryLocker);
 impl Fixture for RetryingFixture {
     const NAME: &'static str = "trylock, retrying";
     const CAPABILITIES: Capabilities =
-        Capabilities::new(Scope::Process, Waiting::Polling, TokenOrder::Locker);
+        Capabilities::new(Scope::Process, Waiting::Polling, TokenOrder::Locker).with_listing_only();
 
     async fn start() -> Result<Self> {
         Ok(Self(TryLocker::new()))

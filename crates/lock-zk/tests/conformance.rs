@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use lock_conformance::{Data, Fixture};
-use lock_core::{AnyLocker, Capabilities, Key, Options, Scope, TokenOrder, Waiting};
+use lock_core::{AnyLocker, Capabilities, Key, Options};
 use lock_zk::{Target, ZkLocker};
 use test_cluster::{
     ZooKeeper,
@@ -26,10 +26,7 @@ const PERSISTENT: CreateOptions<'static> = CreateMode::Persistent.with_acls(Acls
 
 impl Fixture for ZkFixture {
     const NAME: &'static str = "zk";
-    const CAPABILITIES: Capabilities = Capabilities::new(Scope::Servers, Waiting::Fifo, TokenOrder::Cluster)
-        .with_runs()
-        .with_shared_locks()
-        .with_max_permits(1_000);
+    const CAPABILITIES: Capabilities = ZkLocker::CAPABILITIES;
     const LISTS_HOLDERS: bool = true;
     const HANDOFF_TRIPS: Option<[u32; 2]> = Some([1, 1]);
     const FORMAT: Option<&'static str> = Some("ZooKeeper");

@@ -15,7 +15,8 @@
 //!   it if you implement [`Backend`] directly.
 //! - `Capabilities::new(scope, waiting, tokens)` creates the [`Capabilities`](crate::Capabilities) of a backend that
 //!   has no run history and no shared locks, and supports 64 permits per semaphore. Declare more with `.with_runs()`,
-//!   `.with_shared_locks()` and `.with_max_permits(count)`.
+//!   `.with_shared_locks()` and `.with_max_permits(count)`. If you implement [`Inspect`], add
+//!   `.with_listing_and_breaking()` or `.with_listing_only()`.
 //!
 //! ## Errors
 //!

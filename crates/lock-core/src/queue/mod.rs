@@ -367,6 +367,8 @@ impl<Q: QueueStore> Backend for Queued<Q> {
         let capabilities = Capabilities::new(Scope::Servers, Waiting::Fifo, TokenOrder::Cluster);
         let capabilities =
             Capabilities { runs: Q::KEEPS_RECORDS, shared: Q::SUPPORTS_SHARED, ..capabilities };
+        let capabilities =
+            if Q::LISTS_AND_BREAKS { capabilities.with_listing_and_breaking() } else { capabilities };
         let capabilities = match self.store().ticket_store() {
             Some(tickets) => capabilities.with_max_permits(tickets.max_permits()),
             None => capabilities,

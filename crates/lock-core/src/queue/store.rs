@@ -43,6 +43,9 @@ pub trait QueueStore: Send + Sync + 'static {
     /// other shared entries: it is [first](Position::First) once no older exclusive entry exists.
     const SUPPORTS_SHARED: bool = false;
 
+    /// Declares in the [`Capabilities`](crate::Capabilities) that [`inspect`](Self::inspect) can list and break locks.
+    const LISTS_AND_BREAKS: bool = false;
+
     /// Returns how much an entry for `key` adds to the load of its session.
     fn weight(&self, key: &Key) -> usize {
         let _ = key;

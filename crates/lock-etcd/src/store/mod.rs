@@ -160,6 +160,7 @@ impl QueueStore for EtcdStore {
 
     const KEEPS_RECORDS: bool = true;
     const SUPPORTS_SHARED: bool = true;
+    const LISTS_AND_BREAKS: bool = true;
 
     fn open(&self) -> impl Future<Output = Result<(Session, Duration)>> + Send {
         self.open_session()

@@ -17,7 +17,7 @@ use std::{
 };
 
 use lock_core::{
-    Capabilities, Key, LockGuard, Options, Result, Scope, TokenOrder, Waiting,
+    Capabilities, Key, LockGuard, Options, Result,
     backend::{Backend, Inspector, LocalWaiters, WaitingBackend, background_runtime},
 };
 use tokio::{runtime::Handle, sync::watch};
@@ -111,9 +111,7 @@ impl fmt::Debug for FileBackend {
 
 impl Backend for FileBackend {
     fn capabilities(&self) -> Capabilities {
-        let has_notifications = cfg!(any(target_os = "linux", target_os = "android"));
-        let waiting = if has_notifications { Waiting::Notified } else { Waiting::Polling };
-        Capabilities::new(Scope::Machine, waiting, TokenOrder::ServerData).with_runs().with_shared_locks()
+        crate::FileLocker::CAPABILITIES
     }
 
     async fn try_lock(&self, key: Key) -> Result<Option<LockGuard>> {

@@ -11,7 +11,7 @@ use std::{fmt, sync::Arc};
 
 use hyper::{Method, StatusCode};
 use lock_core::{
-    Capabilities, Error, FencingToken, Identity, Key, Result, Scope, TokenOrder, Waiting,
+    Capabilities, Error, FencingToken, Identity, Key, Result,
     backend::{BootInstant, ReleaseListener},
 };
 use lock_register::{Page, Register, State, Versioned, name_of};
@@ -80,7 +80,7 @@ impl Register for KubeRegister {
     type Version = Lease;
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities::new(Scope::Servers, Waiting::Notified, TokenOrder::Cluster)
+        crate::KubeLocker::CAPABILITIES
     }
 
     async fn read(&self, key: &Key) -> Result<Option<Versioned<Lease>>> {

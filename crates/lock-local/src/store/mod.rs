@@ -15,7 +15,7 @@ use std::{
 
 use hashbrown::DefaultHashBuilder;
 use lock_core::{
-    Capabilities, FencingToken, Key, LockGuard, Result, Scope, TokenOrder, Waiting,
+    Capabilities, FencingToken, Key, LockGuard, Result,
     backend::{Backend, InProcessKeys, Inspector, PermitQueue},
 };
 
@@ -82,10 +82,7 @@ impl fmt::Debug for LocalBackend {
 
 impl Backend for LocalBackend {
     fn capabilities(&self) -> Capabilities {
-        Capabilities::new(Scope::Process, Waiting::Fifo, TokenOrder::Locker)
-            .with_runs()
-            .with_shared_locks()
-            .with_max_permits(usize::MAX)
+        crate::LocalLocker::CAPABILITIES
     }
 
     async fn try_lock(&self, key: Key) -> Result<Option<LockGuard>> {

@@ -7,7 +7,7 @@ pub(crate) mod check;
 
 use futures_util::future::try_join_all;
 use lock_core::{
-    Capabilities, Error, ErrorKind, Key, Result, Scope, TokenOrder, Waiting,
+    Capabilities, Error, ErrorKind, Key, Result,
     backend::{BootInstant, restart_timeout},
 };
 use lock_register::{Page, Register, State, Versioned};
@@ -56,7 +56,7 @@ impl Register for ObjectRegister {
     type Version = UpdateVersion;
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities::new(Scope::Servers, Waiting::Polling, TokenOrder::ServerData)
+        crate::ObjectLocker::CAPABILITIES
     }
 
     async fn read(&self, key: &Key) -> Result<Option<Versioned<UpdateVersion>>> {

@@ -10,7 +10,7 @@ mod wait;
 use std::{fmt, sync::Arc, time::Duration};
 
 use lock_core::{
-    Capabilities, Error, ErrorKind, FencingToken, Key, Options, Result, Scope, TokenOrder, Waiting,
+    Capabilities, Error, ErrorKind, FencingToken, Key, Options, Result, Waiting,
     backend::{
         AcquireReply, Claim, Inspect, LeaseStore, LeaseTiming, PermitQueue, ReleaseListener, Released,
         Renewal, WaitingStore, background_runtime,
@@ -27,7 +27,7 @@ use crate::{
         table::{Setup, Table},
     },
     config::Target,
-    permits::{MAX_PERMITS, PermitQueues},
+    permits::PermitQueues,
     protocol::{
         names::{self, Prefix},
         statements::{Statement, Statements},
@@ -153,11 +153,11 @@ fn has_token(claim: &Claim, stored: Option<i64>) -> bool {
 
 impl LeaseStore for PostgresStore {
     fn capabilities(&self) -> Capabilities {
-        let waiting = if self.server.table().has_queue() { Waiting::Fifo } else { Waiting::Notified };
-        Capabilities::new(Scope::Servers, waiting, TokenOrder::ServerData)
-            .with_runs()
-            .with_shared_locks()
-            .with_max_permits(MAX_PERMITS)
+        let mut capabilities = crate::PostgresLocker::CAPABILITIES;
+        if !self.server.table().has_queue() {
+            capabilities.waiting = Waiting::Notified;
+        }
+        capabilities
     }
 
     fn acquire(&self, claim: &Claim) -> impl Future<Output = Result<AcquireReply>> + Send {

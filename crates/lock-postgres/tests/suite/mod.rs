@@ -4,7 +4,7 @@ use std::{process::ExitCode, time::Duration};
 
 use anyhow::{Context, Result};
 use lock_conformance::{Data, Fixture};
-use lock_core::{AnyLocker, Capabilities, Key, Scope, TokenOrder, Waiting};
+use lock_core::{AnyLocker, Capabilities, Key};
 use lock_postgres::{
     Options, PostgresLocker,
     tokio_postgres::{self, NoTls},
@@ -39,11 +39,7 @@ impl<const POOLED: bool> PostgresFixture<POOLED> {
 
 impl<const POOLED: bool> Fixture for PostgresFixture<POOLED> {
     const NAME: &'static str = if POOLED { "postgres behind PgBouncer" } else { "postgres" };
-    const CAPABILITIES: Capabilities =
-        Capabilities::new(Scope::Servers, Waiting::Fifo, TokenOrder::ServerData)
-            .with_runs()
-            .with_shared_locks()
-            .with_max_permits(10_000);
+    const CAPABILITIES: Capabilities = PostgresLocker::CAPABILITIES;
     const LISTS_HOLDERS: bool = true;
     const HAS_NOTIFICATIONS: bool = !POOLED;
     const HANDOFF_TRIPS: Option<[u32; 2]> = if POOLED { None } else { Some([2, 2]) };

@@ -26,7 +26,7 @@ use std::{
 
 use futures_util::FutureExt;
 use lock_core::{
-    Capabilities, Error, ErrorKind, Key, Options, Result, Scope, TokenOrder, Waiting,
+    Capabilities, Error, ErrorKind, Key, Options, Result,
     backend::{AcquireReply, Claim, Inspect, LeaseStore, Released, Renewal},
 };
 use lock_redis::{INSPECT, Names, Reservations, Response, Subscriber, Target};
@@ -119,7 +119,7 @@ impl RedlockStore {
 
 impl LeaseStore for RedlockStore {
     fn capabilities(&self) -> Capabilities {
-        Capabilities::new(Scope::Servers, Waiting::Notified, TokenOrder::ServerData)
+        crate::RedlockLocker::CAPABILITIES
     }
 
     async fn acquire(&self, claim: &Claim) -> Result<AcquireReply> {

@@ -79,7 +79,7 @@ impl<R: Register> LeaseStore for Registered<R> {
     const MAX_IN_FLIGHT: usize = MAX_REQUESTS / 2;
 
     fn capabilities(&self) -> Capabilities {
-        self.register().capabilities().with_runs()
+        self.register().capabilities().with_runs().with_listing_and_breaking()
     }
 
     fn acquire(&self, claim: &Claim) -> impl Future<Output = Result<AcquireReply>> + Send {

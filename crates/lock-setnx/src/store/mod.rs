@@ -8,7 +8,7 @@ mod wait;
 use std::{fmt, sync::Arc, time::Duration};
 
 use lock_core::{
-    Capabilities, Error, ErrorKind, FencingToken, Key, Options, Result, Scope, TokenOrder, Waiting,
+    Capabilities, Error, ErrorKind, FencingToken, Key, Options, Result,
     backend::{
         AcquireReply, Claim, Inspect, LeaseStore, PermitQueue, ReleaseListener, Released, Renewal,
         WaitingStore, background_runtime, restart_timeout,
@@ -44,7 +44,7 @@ pub struct SetnxStore {
 }
 
 /// The maximum number of permits in a semaphore. Scanning all of them takes ten requests of a few milliseconds each.
-const MAX_PERMITS: usize = 10_000;
+pub(crate) const MAX_PERMITS: usize = 10_000;
 
 /// The holder of a lock, as reported by the server.
 ///
@@ -159,10 +159,11 @@ fn stored_token(claim: &Claim) -> u64 {
 
 impl LeaseStore for SetnxStore {
     fn capabilities(&self) -> Capabilities {
-        let capabilities = Capabilities::new(Scope::Servers, Waiting::Fifo, TokenOrder::ServerData)
-            .with_runs()
-            .with_shared_locks();
-        if self.has_permit_queue { capabilities.with_max_permits(MAX_PERMITS) } else { capabilities }
+        if self.has_permit_queue {
+            crate::SetnxLocker::CAPABILITIES
+        } else {
+            crate::SetnxLocker::CLUSTER_CAPABILITIES
+        }
     }
 
     async fn acquire(&self, claim: &Claim) -> Result<AcquireReply> {

@@ -297,7 +297,7 @@ async fn documented_permissions_are_enough_for_a_cluster() -> Result<()> {
     readers[0].verify().await?;
     try_join_all(readers.map(LockGuard::release)).await?;
     served(writer).await.release().await?;
-    assert_eq!(locks.capabilities().max_permits, 64);
+    assert_eq!(locks.capabilities(), SetnxLocker::CLUSTER_CAPABILITIES);
     locks.permits("gpu", 64).acquire().await?.release().await?;
     let Value::Array(mut denied) = node.command(&["ACL", "LOG"])? else { anyhow::bail!("the log is a list") };
     // The client library sends `CLIENT SETINFO`, and ignores the response.

@@ -181,7 +181,8 @@ impl<A: ClusterAdmin> Fixture for Sharded<A> {
             Kind::Etcd | Kind::Zk => TokenOrder::Cluster,
             Kind::Redis | Kind::Redlock => TokenOrder::ServerData,
         },
-    );
+    )
+    .with_listing_only();
     const CONCURRENCY: usize = A::CONCURRENCY;
 
     async fn start() -> Result<Self> {

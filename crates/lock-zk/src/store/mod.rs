@@ -155,6 +155,7 @@ impl QueueStore for ZkStore {
     const KEEPS_RECORDS: bool = true;
 
     const SUPPORTS_SHARED: bool = true;
+    const LISTS_AND_BREAKS: bool = true;
 
     fn weight(&self, key: &Key) -> usize {
         // The claim may be a reader or a `try_lock`, whose path is one byte longer.

@@ -1,8 +1,10 @@
 //! Capabilities: a backend behaves as it declares.
 
-use std::time::Duration;
+use std::{fmt::Debug, time::Duration};
 
-use lock_core::{Capabilities, ErrorKind, Scope, Waiting, backend::Effect};
+use lock_core::{
+    Capabilities, Error, ErrorKind, Evict, Identity, LockHolder, Result, Scope, Waiting, backend::Effect,
+};
 use tokio::time;
 
 use crate::{AnyFixture, steps::*};
@@ -11,6 +13,7 @@ properties! {
     all_clients_declare_the_documented_capabilities,
     waiting_is_supported_as_declared,
     locks_expire_as_declared,
+    listing_and_breaking_are_supported_as_declared,
     the_fixture_counts_traces,
 }
 
@@ -64,6 +67,27 @@ async fn locks_expire_as_declared(fx: &AnyFixture) {
     }
     assert!(guard.is_held(), "a new lock must be held");
     release(guard).await;
+}
+
+/// Listing and breaking locks work if the backend declares that it supports them, and fail as unsupported if it
+/// declares that it doesn't.
+async fn listing_and_breaking_are_supported_as_declared(fx: &AnyFixture) {
+    fn check<T: Debug>(call: &str, is_supported: Option<bool>, result: &Result<T>) {
+        let Some(is_supported) = is_supported else { return };
+        let expected = (!is_supported).then_some(ErrorKind::Unsupported);
+        assert_eq!(result.as_ref().err().map(Error::kind), expected, "{call} returned {result:?}");
+    }
+    let key = fresh_key();
+    let _pin = fx.pin(&key).await;
+    let locker = client(fx).await;
+    let Capabilities { holders, evict, .. } = locker.capabilities();
+    let guard = take(&locker, &key).await;
+    check("holders_with_prefix", holders, &locker.holders_with_prefix(key.as_str(), None).await);
+    let holder = locker.holder(key.as_str()).await;
+    check("holder", holders, &holder);
+    let holder =
+        holder.ok().flatten().unwrap_or_else(|| LockHolder::new(key.clone(), guard.fencing_token(), ""));
+    check("evict", evict, &locker.evict(&holder, Evict::AtOnce, Identity::here("ann")).await);
 }
 
 /// The fixture detects a lock and its release. Otherwise, the properties that count traces would prove nothing.
