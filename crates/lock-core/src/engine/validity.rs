@@ -187,7 +187,8 @@ impl Validity {
             tokio::select! {
                 () = ended => {}
                 () = session_ended => {}
-                () = time::sleep(remaining.min(MAX_SLEEP)) => {}
+                // A lock without a deadline needs no timer, which would make a long sleep in paused time slow.
+                () = time::sleep(remaining.min(MAX_SLEEP)), if remaining != Duration::MAX => {}
             }
         }
     }

@@ -259,7 +259,7 @@ impl Queues {
 }
 
 #[cold]
-fn closed() -> Error {
+pub(crate) fn closed() -> Error {
     Error::new(ErrorKind::Closed, "the locker was closed").without_effect()
 }
 

@@ -1,0 +1,107 @@
+//! The guard's side of a lock on the simulated servers.
+
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use lock_core::{
+    Error, FencingToken, Key, LockGuard, LockHolder, LossReason, Result,
+    backend::{BootInstant, BoxFuture, Hold, Release, Validity},
+};
+
+use crate::testing::{
+    TestBackend,
+    servers::{Entry, Servers},
+};
+
+impl TestBackend {
+    /// Stores `lock` on the servers, and returns a guard that can lose it.
+    pub(super) fn guard(&self, lock: LockGuard) -> LockGuard {
+        let mut state = self.servers.lock();
+        state.last_id += 1;
+        let hold = TestHold {
+            id: state.last_id,
+            key: lock.key().clone(),
+            token: lock.fencing_token(),
+            is_shared: lock.is_shared(),
+            validity: Arc::new(Validity::until(BootInstant::NEVER)),
+            servers: Arc::clone(&self.servers),
+        };
+        let mut holder = LockHolder::new(hold.key.clone(), hold.token, hold.id.to_string());
+        holder.since = Some(SystemTime::now());
+        holder.identity.clone_from(&self.identity);
+        holder.reader_id = hold.is_shared.then(|| holder.id.clone());
+        let entry = Entry { _lock: lock, holder, validity: Arc::clone(&hold.validity), is_releasable: true };
+        state.entries.entry(hold.key.as_str().to_owned()).or_default().insert(hold.id, entry);
+        LockGuard::new(Arc::new(hold))
+    }
+}
+
+struct TestHold {
+    id: u64,
+    key: Key,
+    token: FencingToken,
+    is_shared: bool,
+    validity: Arc<Validity>,
+    servers: Arc<Servers>,
+}
+
+impl TestHold {
+    fn check(&self) -> Result<()> {
+        self.validity.reason().map_or(Ok(()), |reason| Err(Error::lost(reason).with_key(&self.key)))
+    }
+
+    fn simulate_request(&self) -> Result<()> {
+        self.check()?;
+        self.servers.check_available(&self.key)
+    }
+}
+
+impl Hold for TestHold {
+    fn key(&self) -> &Key {
+        &self.key
+    }
+
+    fn fencing_token(&self) -> FencingToken {
+        self.token
+    }
+
+    fn is_shared(&self) -> bool {
+        self.is_shared
+    }
+
+    fn remaining(&self) -> Duration {
+        self.validity.remaining()
+    }
+
+    fn loss(&self) -> Option<LossReason> {
+        self.validity.reason()
+    }
+
+    fn lost(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.validity.ended())
+    }
+
+    fn verify(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async { self.simulate_request() })
+    }
+
+    fn write_record<'a>(&'a self, text: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.simulate_request()?;
+            self.servers.lock().records.insert(self.key.clone(), text.to_owned());
+            Ok(())
+        })
+    }
+
+    fn release(self: Arc<Self>) -> Release {
+        let result = self.simulate_request();
+        self.abandon();
+        Release::Done(result)
+    }
+
+    fn abandon(self: Arc<Self>) {
+        self.servers.remove_if(&self.key, self.id, |entry| entry.is_releasable);
+    }
+}
