@@ -2,9 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use lock_core::{
-    Capabilities, Identity, Key, LockGuard, Locker, Options, Result, Scope, TokenOrder, Waiting,
-};
+use lock_core::{Capabilities, Identity, Key, LockGuard, Locker, Options, Result};
 
 use crate::{
     admin,
@@ -46,18 +44,7 @@ pub struct FileLocker(Locker<FileBackend>);
 
 impl FileLocker {
     /// What this backend supports and guarantees.
-    pub const CAPABILITIES: Capabilities = Capabilities::new(
-        Scope::Machine,
-        if cfg!(any(target_os = "linux", target_os = "android")) {
-            Waiting::Notified
-        } else {
-            Waiting::Polling
-        },
-        TokenOrder::ServerData,
-    )
-    .with_runs()
-    .with_shared_locks()
-    .with_listing_only();
+    pub const CAPABILITIES: Capabilities = crate::store::CAPABILITIES;
 
     /// Creates a locker that stores its lock files in `directory`, and creates the directory if it is missing.
     ///

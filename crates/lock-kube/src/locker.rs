@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use lock_core::{
-    Capabilities, Error, Key, Options, Result, Scope, TokenOrder, Waiting,
+    Capabilities, Error, Key, Options, Result,
     backend::{Leased, background_runtime, runtime_ended},
 };
 #[cfg(doc)]
@@ -30,10 +30,7 @@ pub struct KubeLocker(RegisterLocker<KubeRegister>);
 
 impl KubeLocker {
     /// What this backend supports and guarantees.
-    pub const CAPABILITIES: Capabilities =
-        Capabilities::new(Scope::Servers, Waiting::Notified, TokenOrder::Cluster)
-            .with_runs()
-            .with_listing_and_breaking();
+    pub const CAPABILITIES: Capabilities = crate::store::CAPABILITIES;
 
     /// Connects to `target`, which is a URL such as `kube:` or `kube:jobs`, or a [`Target`].
     ///

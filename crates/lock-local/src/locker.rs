@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use lock_core::{Capabilities, Key, LockGuard, Locker, Result, Scope, TokenOrder, Waiting};
+use lock_core::{Capabilities, Key, LockGuard, Locker, Result};
 
 use crate::{
     blocking::block_on,
@@ -41,12 +41,7 @@ pub struct LocalLocker(Locker<LocalBackend>);
 
 impl LocalLocker {
     /// What this backend supports and guarantees.
-    pub const CAPABILITIES: Capabilities =
-        Capabilities::new(Scope::Process, Waiting::Fifo, TokenOrder::Locker)
-            .with_runs()
-            .with_shared_locks()
-            .with_listing_only()
-            .with_max_permits(usize::MAX);
+    pub const CAPABILITIES: Capabilities = crate::store::CAPABILITIES;
 
     /// Creates a locker in which all keys are free.
     #[must_use]

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 #[cfg(doc)]
 use lock_core::Locker;
 use lock_core::{
-    Capabilities, Error, ErrorKind, Key, Options, Result, Scope, TokenOrder, Waiting,
+    Capabilities, Error, ErrorKind, Key, Options, Result,
     backend::{Leased, background_runtime},
 };
 use lock_register::{RegisterLocker, Registered, run_in};
@@ -31,10 +31,7 @@ pub struct ObjectLocker(RegisterLocker<ObjectRegister>);
 
 impl ObjectLocker {
     /// What this backend supports and guarantees.
-    pub const CAPABILITIES: Capabilities =
-        Capabilities::new(Scope::Servers, Waiting::Polling, TokenOrder::ServerData)
-            .with_runs()
-            .with_listing_and_breaking();
+    pub const CAPABILITIES: Capabilities = crate::store::CAPABILITIES;
 
     /// Connects to `target`, which is a URL such as `s3://my-bucket/locks?region=eu-west-1`, or a [`Target`]. The
     /// bucket must exist.

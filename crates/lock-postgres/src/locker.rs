@@ -1,8 +1,6 @@
 //! [`PostgresLocker`], the type that applications use.
 
-use lock_core::{
-    Capabilities, Error, ErrorKind, Key, Locker, Options, Result, Scope, TokenOrder, Waiting, backend::Leased,
-};
+use lock_core::{Capabilities, Error, ErrorKind, Key, Locker, Options, Result, backend::Leased};
 
 use crate::{admin::FencedTransaction, client::table::Setup, config::Target, store::PostgresStore};
 
@@ -18,12 +16,7 @@ pub struct PostgresLocker(Locker<Leased<PostgresStore>>);
 
 impl PostgresLocker {
     /// What this backend supports and guarantees if its schema is up to date.
-    pub const CAPABILITIES: Capabilities =
-        Capabilities::new(Scope::Servers, Waiting::Fifo, TokenOrder::ServerData)
-            .with_runs()
-            .with_shared_locks()
-            .with_listing_and_breaking()
-            .with_max_permits(crate::permits::MAX_PERMITS);
+    pub const CAPABILITIES: Capabilities = crate::store::CAPABILITIES;
 
     /// Connects to `target`, which is a connection string such as `postgres://127.0.0.1/shop`, a
     /// [`tokio_postgres::Config`] or a reference to one, or a [`Target`].

@@ -1,8 +1,6 @@
 //! [`RedlockLocker`], the type that applications use.
 
-use lock_core::{
-    Capabilities, Error, Key, Locker, Options, Result, Scope, TokenOrder, Waiting, backend::Leased,
-};
+use lock_core::{Capabilities, Error, Key, Locker, Options, Result, backend::Leased};
 use lock_redis::Target;
 
 use crate::{protocol::names::RedlockNames, store::RedlockStore};
@@ -19,9 +17,7 @@ pub struct RedlockLocker(pub(crate) Locker<Leased<RedlockStore>>);
 
 impl RedlockLocker {
     /// What this backend supports and guarantees.
-    pub const CAPABILITIES: Capabilities =
-        Capabilities::new(Scope::Servers, Waiting::Notified, TokenOrder::ServerData)
-            .with_listing_and_breaking();
+    pub const CAPABILITIES: Capabilities = crate::store::CAPABILITIES;
 
     /// Connects to `targets`. Each is a URL such as `redis://127.0.0.1:6379`, a [`redis::Client`] or a reference to
     /// one, or a [`Target`]. You need an odd number of servers, at least three, which are independent and do not

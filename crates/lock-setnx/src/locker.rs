@@ -2,9 +2,7 @@
 
 #[cfg(doc)]
 use lock_core::ErrorKind;
-use lock_core::{
-    Capabilities, Error, Key, Locker, Options, Result, Scope, TokenOrder, Waiting, backend::Leased,
-};
+use lock_core::{Capabilities, Error, Key, Locker, Options, Result, backend::Leased};
 use lock_redis::{Node, Prefix, Target};
 
 use crate::{
@@ -25,15 +23,10 @@ pub struct SetnxLocker(pub(crate) Locker<Leased<SetnxStore>>);
 
 impl SetnxLocker {
     /// What this backend supports and guarantees on a single server, with or without Sentinel.
-    pub const CAPABILITIES: Capabilities =
-        Self::CLUSTER_CAPABILITIES.with_max_permits(crate::store::MAX_PERMITS);
+    pub const CAPABILITIES: Capabilities = crate::store::CAPABILITIES;
 
     /// What this backend supports and guarantees on Redis Cluster.
-    pub const CLUSTER_CAPABILITIES: Capabilities =
-        Capabilities::new(Scope::Servers, Waiting::Fifo, TokenOrder::ServerData)
-            .with_runs()
-            .with_shared_locks()
-            .with_listing_and_breaking();
+    pub const CLUSTER_CAPABILITIES: Capabilities = crate::store::CLUSTER_CAPABILITIES;
 
     /// Connects to `target`, which is a URL such as `redis://127.0.0.1:6379`, a
     /// [`redis::Client`](lock_redis::redis::Client) or a reference to one, or a [`Target`].

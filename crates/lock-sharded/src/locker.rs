@@ -16,7 +16,7 @@ use std::{any::Any, fmt, sync::Arc, time::Duration};
 
 use futures_util::future::try_join_all;
 use lock_core::{
-    Capabilities, Error, ErrorKind, Key, LockGuard, Locker, Options, Result, Scope, TokenOrder, Waiting,
+    Capabilities, Error, ErrorKind, Key, LockGuard, Locker, Options, Result,
     backend::{Backend, BootInstant, Inspector, RetryPolicy, WaitingBackend},
     movable::{ClusterName, NotOpen, Slot},
 };
@@ -49,9 +49,8 @@ pub struct ShardedBackend {
 
 impl ShardedLocker {
     /// What this backend supports and guarantees on any clusters. If all of them are etcd or ZooKeeper, a connected
-    /// locker reports the stronger [`TokenOrder::Cluster`].
-    pub const CAPABILITIES: Capabilities =
-        Capabilities::new(Scope::Servers, Waiting::Notified, TokenOrder::ServerData).with_listing_only();
+    /// locker reports the stronger [`TokenOrder::Cluster`](crate::TokenOrder::Cluster).
+    pub const CAPABILITIES: Capabilities = crate::state::CAPABILITIES;
 
     /// Connects to every cluster in the map that has slots. It connects to other clusters when a slot is migrated to
     /// them.

@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 
 use lock_core::{
-    Capabilities, Error, ErrorKind, Result, TokenOrder,
+    Capabilities, Error, ErrorKind, Result, Scope, TokenOrder, Waiting,
     backend::{LeaseTiming, RetryPolicy},
     movable::{ClusterName, Slot},
 };
@@ -13,6 +13,9 @@ use tokio::{
 };
 
 use crate::{drain_checks::DrainChecks, hold::Holds, map::ShardMap, members::Members};
+
+pub(crate) const CAPABILITIES: Capabilities =
+    Capabilities::new(Scope::Servers, Waiting::Notified, TokenOrder::ServerData).with_listing_only();
 
 pub(crate) struct Shared {
     pub(crate) members: Members,
@@ -104,7 +107,7 @@ impl Drop for Shared {
 ///
 /// Waiting is never fair, because waiters queue again on the new cluster when their slot is migrated.
 pub(crate) fn combined_capabilities(mut clusters: impl Iterator<Item = Capabilities>) -> Capabilities {
-    let mut capabilities = crate::ShardedLocker::CAPABILITIES;
+    let mut capabilities = CAPABILITIES;
     if clusters.all(|cluster| cluster.tokens == TokenOrder::Cluster) {
         capabilities.tokens = TokenOrder::Cluster;
     }

@@ -1,6 +1,6 @@
 //! The locker that users call.
 
-use lock_core::{Capabilities, Key, LockGuard, Locker, Result, Scope, TokenOrder, Waiting};
+use lock_core::{Capabilities, Key, LockGuard, Locker, Result};
 
 use crate::store::TryBackend;
 
@@ -29,8 +29,7 @@ pub struct TryLocker(Locker<TryBackend>);
 
 impl TryLocker {
     /// What this backend supports and guarantees.
-    pub const CAPABILITIES: Capabilities =
-        Capabilities::new(Scope::Process, Waiting::Never, TokenOrder::Locker).with_listing_only();
+    pub const CAPABILITIES: Capabilities = crate::store::CAPABILITIES;
 
     /// Creates a locker in which all keys are free.
     #[must_use]

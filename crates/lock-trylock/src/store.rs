@@ -4,10 +4,13 @@ use std::{array, fmt, hash::BuildHasher, sync::Arc};
 
 use hashbrown::{DefaultHashBuilder, HashTable, hash_table::Entry};
 use lock_core::{
-    Capabilities, Error, ErrorKind, FencingToken, Key, LockGuard, Result,
+    Capabilities, Error, ErrorKind, FencingToken, Key, LockGuard, Result, Scope, TokenOrder, Waiting,
     backend::{Backend, InProcessHold, InProcessKeys, Inspector},
 };
 use parking_lot::Mutex;
+
+pub(crate) const CAPABILITIES: Capabilities =
+    Capabilities::new(Scope::Process, Waiting::Never, TokenOrder::Locker).with_listing_only();
 
 const SHARDS: usize = 64;
 
@@ -60,7 +63,7 @@ impl fmt::Debug for TryBackend {
 
 impl Backend for TryBackend {
     fn capabilities(&self) -> Capabilities {
-        crate::TryLocker::CAPABILITIES
+        CAPABILITIES
     }
 
     async fn try_lock(&self, key: Key) -> Result<Option<LockGuard>> {

@@ -17,7 +17,7 @@ use std::{
 };
 
 use lock_core::{
-    Capabilities, Key, LockGuard, Options, Result,
+    Capabilities, Key, LockGuard, Options, Result, Scope, TokenOrder, Waiting,
     backend::{Backend, Inspector, LocalWaiters, WaitingBackend, background_runtime},
 };
 use tokio::{runtime::Handle, sync::watch};
@@ -26,6 +26,15 @@ use crate::{
     protocol::{names::file_name, record::Owner},
     sys::{delegation::Principal, directory, lock_file::Mode, notify::Watcher},
 };
+
+pub(crate) const CAPABILITIES: Capabilities = Capabilities::new(
+    Scope::Machine,
+    if cfg!(any(target_os = "linux", target_os = "android")) { Waiting::Notified } else { Waiting::Polling },
+    TokenOrder::ServerData,
+)
+.with_runs()
+.with_shared_locks()
+.with_listing_only();
 
 /// The backend of a [`FileLocker`](crate::FileLocker).
 pub struct FileBackend {
@@ -111,7 +120,7 @@ impl fmt::Debug for FileBackend {
 
 impl Backend for FileBackend {
     fn capabilities(&self) -> Capabilities {
-        crate::FileLocker::CAPABILITIES
+        CAPABILITIES
     }
 
     async fn try_lock(&self, key: Key) -> Result<Option<LockGuard>> {

@@ -11,7 +11,7 @@ use std::{fmt, sync::Arc};
 
 use hyper::{Method, StatusCode};
 use lock_core::{
-    Capabilities, Error, FencingToken, Identity, Key, Result,
+    Capabilities, Error, FencingToken, Identity, Key, Result, Scope, TokenOrder, Waiting,
     backend::{BootInstant, ReleaseListener},
 };
 use lock_register::{Page, Register, State, Versioned, name_of};
@@ -26,6 +26,11 @@ use crate::{
     },
     store::wait::{Denial, Watch},
 };
+
+pub(crate) const CAPABILITIES: Capabilities =
+    Capabilities::new(Scope::Servers, Waiting::Notified, TokenOrder::Cluster)
+        .with_runs()
+        .with_listing_and_breaking();
 
 /// The number of Leases in one page of a list.
 const PAGE_SIZE: usize = 200;
@@ -80,7 +85,7 @@ impl Register for KubeRegister {
     type Version = Lease;
 
     fn capabilities(&self) -> Capabilities {
-        crate::KubeLocker::CAPABILITIES
+        CAPABILITIES
     }
 
     async fn read(&self, key: &Key) -> Result<Option<Versioned<Lease>>> {

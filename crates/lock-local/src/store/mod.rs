@@ -15,7 +15,7 @@ use std::{
 
 use hashbrown::DefaultHashBuilder;
 use lock_core::{
-    Capabilities, FencingToken, Key, LockGuard, Result,
+    Capabilities, FencingToken, Key, LockGuard, Result, Scope, TokenOrder, Waiting,
     backend::{Backend, InProcessKeys, Inspector, PermitQueue},
 };
 
@@ -26,6 +26,13 @@ use crate::{
     },
     sync::Mutex,
 };
+
+pub(crate) const CAPABILITIES: Capabilities =
+    Capabilities::new(Scope::Process, Waiting::Fifo, TokenOrder::Locker)
+        .with_runs()
+        .with_shared_locks()
+        .with_listing_only()
+        .with_max_permits(usize::MAX);
 
 // Loom recreates every mutex for each interleaving, so a model only has one shard.
 const SHARDS: usize = if cfg!(lock_local_loom) { 1 } else { 64 };
@@ -82,7 +89,7 @@ impl fmt::Debug for LocalBackend {
 
 impl Backend for LocalBackend {
     fn capabilities(&self) -> Capabilities {
-        crate::LocalLocker::CAPABILITIES
+        CAPABILITIES
     }
 
     async fn try_lock(&self, key: Key) -> Result<Option<LockGuard>> {

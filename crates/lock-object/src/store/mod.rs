@@ -7,7 +7,7 @@ pub(crate) mod check;
 
 use futures_util::future::try_join_all;
 use lock_core::{
-    Capabilities, Error, ErrorKind, Key, Result,
+    Capabilities, Error, ErrorKind, Key, Result, Scope, TokenOrder, Waiting,
     backend::{BootInstant, restart_timeout},
 };
 use lock_register::{Page, Register, State, Versioned};
@@ -18,6 +18,11 @@ use crate::{
     client::{Client, PAGE_SIZE},
     protocol::Names,
 };
+
+pub(crate) const CAPABILITIES: Capabilities =
+    Capabilities::new(Scope::Servers, Waiting::Polling, TokenOrder::ServerData)
+        .with_runs()
+        .with_listing_and_breaking();
 
 /// The [`Register`] behind an [`ObjectLocker`](crate::ObjectLocker). Applications don't use it directly.
 #[derive(Debug)]
@@ -56,7 +61,7 @@ impl Register for ObjectRegister {
     type Version = UpdateVersion;
 
     fn capabilities(&self) -> Capabilities {
-        crate::ObjectLocker::CAPABILITIES
+        CAPABILITIES
     }
 
     async fn read(&self, key: &Key) -> Result<Option<Versioned<UpdateVersion>>> {

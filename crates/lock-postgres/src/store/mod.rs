@@ -10,7 +10,7 @@ mod wait;
 use std::{fmt, sync::Arc, time::Duration};
 
 use lock_core::{
-    Capabilities, Error, ErrorKind, FencingToken, Key, Options, Result, Waiting,
+    Capabilities, Error, ErrorKind, FencingToken, Key, Options, Result, Scope, TokenOrder, Waiting,
     backend::{
         AcquireReply, Claim, Inspect, LeaseStore, LeaseTiming, PermitQueue, ReleaseListener, Released,
         Renewal, WaitingStore, background_runtime,
@@ -27,7 +27,7 @@ use crate::{
         table::{Setup, Table},
     },
     config::Target,
-    permits::PermitQueues,
+    permits::{MAX_PERMITS, PermitQueues},
     protocol::{
         names::{self, Prefix},
         statements::{Statement, Statements},
@@ -37,6 +37,13 @@ use crate::{
         sweep::Sweeper,
     },
 };
+
+pub(crate) const CAPABILITIES: Capabilities =
+    Capabilities::new(Scope::Servers, Waiting::Fifo, TokenOrder::ServerData)
+        .with_runs()
+        .with_shared_locks()
+        .with_listing_and_breaking()
+        .with_max_permits(MAX_PERMITS);
 
 /// How many cancelled acquires are cleaned up concurrently. Each needs its own durable commit, and a connection
 /// executes its statements in order, so other requests would otherwise wait behind all of them.
@@ -153,7 +160,7 @@ fn has_token(claim: &Claim, stored: Option<i64>) -> bool {
 
 impl LeaseStore for PostgresStore {
     fn capabilities(&self) -> Capabilities {
-        let mut capabilities = crate::PostgresLocker::CAPABILITIES;
+        let mut capabilities = CAPABILITIES;
         if !self.server.table().has_queue() {
             capabilities.waiting = Waiting::Notified;
         }

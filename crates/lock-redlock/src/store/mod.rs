@@ -26,7 +26,7 @@ use std::{
 
 use futures_util::FutureExt;
 use lock_core::{
-    Capabilities, Error, ErrorKind, Key, Options, Result,
+    Capabilities, Error, ErrorKind, Key, Options, Result, Scope, TokenOrder, Waiting,
     backend::{AcquireReply, Claim, Inspect, LeaseStore, Released, Renewal},
 };
 use lock_redis::{INSPECT, Names, Reservations, Response, Subscriber, Target};
@@ -42,6 +42,9 @@ use crate::{
     protocol::{names::RedlockNames, scripts::Request},
     store::{cleanup_acks::CleanupAcks, missing_votes::MissingVotes, stragglers::Stragglers},
 };
+
+pub(crate) const CAPABILITIES: Capabilities =
+    Capabilities::new(Scope::Servers, Waiting::Notified, TokenOrder::ServerData).with_listing_and_breaking();
 
 /// Stores each lock as a key on a majority of several Redis servers. Applications use it through
 /// [`RedlockLocker`](crate::RedlockLocker).
@@ -119,7 +122,7 @@ impl RedlockStore {
 
 impl LeaseStore for RedlockStore {
     fn capabilities(&self) -> Capabilities {
-        crate::RedlockLocker::CAPABILITIES
+        CAPABILITIES
     }
 
     async fn acquire(&self, claim: &Claim) -> Result<AcquireReply> {

@@ -8,7 +8,7 @@ mod wait;
 use std::{fmt, sync::Arc, time::Duration};
 
 use lock_core::{
-    Capabilities, Error, ErrorKind, FencingToken, Key, Options, Result,
+    Capabilities, Error, ErrorKind, FencingToken, Key, Options, Result, Scope, TokenOrder, Waiting,
     backend::{
         AcquireReply, Claim, Inspect, LeaseStore, PermitQueue, ReleaseListener, Released, Renewal,
         WaitingStore, background_runtime, restart_timeout,
@@ -27,6 +27,13 @@ use crate::{
     store::wait::{Queues, Waiters},
 };
 
+pub(crate) const CAPABILITIES: Capabilities = CLUSTER_CAPABILITIES.with_max_permits(MAX_PERMITS);
+pub(crate) const CLUSTER_CAPABILITIES: Capabilities =
+    Capabilities::new(Scope::Servers, Waiting::Fifo, TokenOrder::ServerData)
+        .with_runs()
+        .with_shared_locks()
+        .with_listing_and_breaking();
+
 /// Stores locks as keys on a single Redis server. Applications use it through [`SetnxLocker`](crate::SetnxLocker).
 pub struct SetnxStore {
     pub(crate) node: Arc<Node>,
@@ -44,7 +51,7 @@ pub struct SetnxStore {
 }
 
 /// The maximum number of permits in a semaphore. Scanning all of them takes ten requests of a few milliseconds each.
-pub(crate) const MAX_PERMITS: usize = 10_000;
+const MAX_PERMITS: usize = 10_000;
 
 /// The holder of a lock, as reported by the server.
 ///
@@ -159,11 +166,7 @@ fn stored_token(claim: &Claim) -> u64 {
 
 impl LeaseStore for SetnxStore {
     fn capabilities(&self) -> Capabilities {
-        if self.has_permit_queue {
-            crate::SetnxLocker::CAPABILITIES
-        } else {
-            crate::SetnxLocker::CLUSTER_CAPABILITIES
-        }
+        if self.has_permit_queue { CAPABILITIES } else { CLUSTER_CAPABILITIES }
     }
 
     async fn acquire(&self, claim: &Claim) -> Result<AcquireReply> {
