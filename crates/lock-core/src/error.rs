@@ -2,7 +2,7 @@
 
 use std::{convert::Infallible, error::Error as StdError, fmt, io, iter, sync::Arc, time::Duration};
 
-use crate::key::Key;
+use crate::{key::Key, util::paused_time::note_paused_time};
 
 /// A result whose error is [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -123,7 +123,9 @@ impl Error {
         } else {
             "check that the server is running, reachable and not overloaded"
         };
-        Self::new(ErrorKind::Unavailable, format!("no response within {within:?}; {advice}"))
+        let mut message = format!("no response within {within:?}; {advice}");
+        note_paused_time(&mut message);
+        Self::new(ErrorKind::Unavailable, message)
     }
 
     fn inner(&mut self) -> &mut Inner {
@@ -155,6 +157,10 @@ impl Error {
     #[must_use]
     pub fn with_server(mut self, server: &str) -> Self {
         self.inner().server.get_or_insert_with(|| server.to_owned());
+        // Client libraries have their own timeouts, whose errors only pass through here.
+        if self.kind() == ErrorKind::Unavailable {
+            note_paused_time(&mut self.inner().message);
+        }
         self
     }
 
@@ -182,7 +188,8 @@ impl Error {
     }
 
     /// Creates the error for a request that wasn't sent because its locker has too many in flight.
-    pub(crate) fn overload(message: String) -> Self {
+    pub(crate) fn overload(mut message: String) -> Self {
+        note_paused_time(&mut message);
         let mut error = Self::new(ErrorKind::Unavailable, message).without_effect();
         error.inner().is_overload = true;
         error

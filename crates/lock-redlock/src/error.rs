@@ -1,6 +1,6 @@
 //! Combines the failures of several servers into one error. `lock-redis` classifies the errors of a single server.
 
-use lock_core::{Error, ErrorKind};
+use lock_core::{Error, ErrorKind, backend::note_paused_time};
 
 /// Returns an error that explains why there is no quorum. `data_lost` servers can't vote after a data loss.
 ///
@@ -27,10 +27,13 @@ pub(crate) fn no_quorum(total: usize, data_lost: usize, failures: Vec<Error>) ->
     if parts.is_empty() {
         parts.push("the votes are split".to_owned());
     }
-    let message = format!(
+    let mut message = format!(
         "no quorum among the {total} Redis servers: {}; a majority must be able to vote",
         parts.join(", ")
     );
+    if !outages.is_empty() {
+        note_paused_time(&mut message);
+    }
     let mut error = Error::new(kind, message);
     // A rejected password is transient while it is being rotated.
     if rejections.iter().filter(|rejection| !rejection.is_transient()).count() < majority {

@@ -132,8 +132,9 @@ impl MapSource {
         operation: &str,
         cause: impl Into<Box<dyn std::error::Error + Send + Sync>>,
     ) -> Error {
-        Error::new(ErrorKind::Unavailable, format!("cannot {operation} the shard map in {self:?}"))
-            .with_source(cause)
+        let mut message = format!("cannot {operation} the shard map in {self:?}");
+        lock_core::backend::note_paused_time(&mut message);
+        Error::new(ErrorKind::Unavailable, message).with_source(cause)
     }
 }
 

@@ -124,6 +124,7 @@ pub use crate::{
     util::{
         cause::WithoutRepeats,
         expiring_map::ExpiringMap,
+        paused_time::note_paused_time,
         per_runtime::PerRuntime,
         retry::{Retries, RetryPolicy},
         timeout::{on_timeout_restart, with_timeout},

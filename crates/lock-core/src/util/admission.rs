@@ -158,11 +158,12 @@ impl Admission {
     }
 
     fn outage_error(&self) -> Error {
-        let message = format!(
+        let mut message = format!(
             "the request was not sent, because all requests ahead of it have failed for {:.1?}; check that the \
              server is running, reachable and not overloaded",
             self.check_interval
         );
+        super::paused_time::note_paused_time(&mut message);
         Error::new(ErrorKind::Unavailable, message).without_effect()
     }
 

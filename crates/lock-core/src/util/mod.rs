@@ -8,6 +8,7 @@ pub(crate) mod expiring_map;
 pub(crate) mod log_throttle;
 pub(crate) mod mutex;
 pub(crate) mod pacer;
+pub(crate) mod paused_time;
 pub(crate) mod per_runtime;
 pub(crate) mod priority;
 pub(crate) mod retry;

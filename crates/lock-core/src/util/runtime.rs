@@ -91,6 +91,11 @@ pub(crate) fn shared_runtime() -> Result<Handle> {
     }
 }
 
+/// Returns whether [`shared_runtime`] has been started.
+pub(crate) fn has_shared_runtime() -> bool {
+    SHARED_RUNTIME.lock().is_some()
+}
+
 fn start(thread: thread::Builder) -> io::Result<Handle> {
     // Spawn the thread before building the runtime. Otherwise a failed spawn would make the caller drop the new
     // runtime, which is not allowed inside another runtime.

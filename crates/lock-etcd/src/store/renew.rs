@@ -43,7 +43,7 @@ impl EtcdStore {
             // Such a short timeout can expire even if the servers are healthy.
             return Error::no_response(self.timing.request_timeout());
         }
-        let message = if is_granted {
+        let mut message = if is_granted {
             format!(
                 "cannot connect to etcd: the first lease renewal timed out after {timeout:?}; the server may be \
                  overloaded, or it may be etcd's gRPC proxy, which is not supported"
@@ -54,6 +54,7 @@ impl EtcdStore {
                  reachable and that etcd listens on them"
             )
         };
+        lock_core::backend::note_paused_time(&mut message);
         Error::new(ErrorKind::Unavailable, message)
     }
 

@@ -336,7 +336,7 @@ impl DataLossRecovery {
             );
             return Error::new(ErrorKind::UnsafeConfig, message).without_effect();
         };
-        let message = if data_lost == 0 {
+        let mut message = if data_lost == 0 {
             format!("cannot connect to a majority of the {total} Redis servers")
         } else {
             format!(
@@ -344,6 +344,7 @@ impl DataLossRecovery {
                  servers are needed to determine which; start all servers"
             )
         };
+        lock_core::backend::note_paused_time(&mut message);
         Error::new(ErrorKind::Unavailable, message).with_source(failure).without_effect()
     }
 }

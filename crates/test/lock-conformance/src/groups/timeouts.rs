@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use lock_core::backend::BootInstant;
-use tokio::{sync::oneshot, task::JoinSet, time};
+use lock_core::{Result, backend::BootInstant};
+use tokio::{runtime, sync::oneshot, task::JoinSet, time};
 
 use crate::{AnyFixture, steps::*};
 
@@ -15,6 +15,7 @@ properties! {
     a_key_freed_in_time_is_acquired [Waiting],
     wakeups_do_not_extend_the_timeout [Notified],
     waiters_that_leave_do_not_extend_the_timeout [Waiting],
+    errors_in_paused_time_name_the_cause [Servers, Processes, Waiting],
 }
 
 /// With a timeout of zero, the call acquires a free key and returns `None` for a held one.
@@ -115,4 +116,31 @@ async fn waiters_that_leave_do_not_extend_the_timeout(fx: &AnyFixture) {
     }
     release(guard).await;
     assert_no_traces(fx, &key, SOON.get()).await;
+}
+
+/// While tokio's time is paused, a call to a healthy server either works or reports that time is paused.
+async fn errors_in_paused_time_name_the_cause(fx: &AnyFixture) {
+    fn check<T>(call: &str, result: Result<T>) {
+        if let Err(error) = result {
+            assert!(error.to_string().contains("time is paused"), "{call} blames the server: {error:?}");
+        }
+    }
+    let calls = async {
+        let locker = client(fx).await;
+        let guard = take(&locker, &fresh_key()).await;
+        time::pause();
+        check("connect", fx.connect(&fx.address().expect("it is required"), &long_ttl()).await);
+        check("verify", guard.verify().await);
+        if fx.lists_holders {
+            check("holder", locker.holder(guard.key().as_str()).await);
+        }
+        check("release", guard.release().await);
+        check("try_lock", locker.try_lock(fresh_key().as_str()).await);
+        check("lock", locker.lock(fresh_key().as_str()).await);
+        time::resume();
+        locker.close().await;
+    };
+    on_own_thread(|| {
+        runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(calls)
+    });
 }
