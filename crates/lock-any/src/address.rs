@@ -85,6 +85,7 @@ impl Address {
     /// # Errors
     ///
     /// - [`ErrorKind::InvalidInput`]: the options are invalid. Nothing was sent.
+    /// - [`ErrorKind::Unsupported`]: a [maximum hold time](Options::with_max_hold) is set for `file:` or `local:`.
     /// - [`ErrorKind::Unavailable`]: no server responded within the request timeout.
     /// - [`ErrorKind::Auth`]: the credentials are missing or wrong.
     /// - [`ErrorKind::UnsafeConfig`]: the server configuration would break a guarantee.
@@ -117,6 +118,12 @@ impl Address {
             Self::S3(target) => Ok(lock_object::ObjectLocker::connect(target, options).await?.into()),
             #[cfg(feature = "file")]
             Self::File(directory) => Ok(lock_file::FileLocker::open_with(directory, &options)?.into()),
+            #[cfg(feature = "local")]
+            Self::Local if options.max_hold().is_some() => {
+                let message = "in-process locks do not support a maximum hold time; remove `max_hold` from the \
+                               options, or use a backend with servers";
+                Err(lock_core::Error::new(lock_core::ErrorKind::Unsupported, message).without_effect())
+            }
             #[cfg(feature = "local")]
             Self::Local => Ok(lock_local::LocalLocker::new().into()),
         }

@@ -1,7 +1,7 @@
 //! Acquires a lock through each kind of URL on real servers, with and without credentials.
 
 use anyhow::Result;
-use lock_any::{Address, CredentialProvider, Options};
+use lock_any::{Address, CredentialProvider, ErrorKind, Options};
 use test_cluster::{EtcdCluster, Persistence, Postgres, Redis, ZooKeeperCluster};
 
 fn with_provider(url: &str, password: &'static str) -> lock_any::Result<Address> {
@@ -55,6 +55,17 @@ async fn etcd() -> Result<()> {
 async fn files() -> Result<()> {
     let directory = tempfile::tempdir()?;
     assert_can_lock(Address::new(&format!("file:{}/made/when/needed", directory.path().display()))).await
+}
+
+#[tokio::test]
+async fn backends_without_leases_reject_a_maximum_hold_time() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    for url in ["local:", &format!("file:{}", directory.path().display())] {
+        let error =
+            Address::new(url)?.connect(Options::default().with_max_hold(Options::MAX_TTL)).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}");
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

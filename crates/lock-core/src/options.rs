@@ -48,6 +48,9 @@ pub struct Options {
     direct_handoff: bool,
     name: Option<String>,
     reason: Option<String>,
+    // Omitted unless it is set, because older versions reject unknown fields.
+    #[cfg_attr(feature = "serde", serde(with = "humantime_serde", skip_serializing_if = "Option::is_none"))]
+    max_hold: Option<Duration>,
     #[cfg_attr(feature = "serde", serde(skip))]
     pid: Option<u32>,
     #[cfg_attr(feature = "serde", serde(skip))]
@@ -67,6 +70,7 @@ impl Default for Options {
             direct_handoff: true,
             name: None,
             reason: None,
+            max_hold: None,
             pid: None,
             is_inspect_only: false,
         }
@@ -104,14 +108,47 @@ impl Options {
 
     /// Sets how long a lease lasts if it isn't renewed, from 50 ms to 24 hours. The default is 10 seconds.
     ///
-    /// The TTL doesn't limit how long you can hold a lock. With a shorter TTL, the locks of a crashed process expire
-    /// sooner. With a longer one, locks survive longer stalls of the process, the network or the server. The value is
-    /// rounded down to whole milliseconds.
+    /// The TTL doesn't limit how long you can hold a lock; [`with_max_hold`](Self::with_max_hold) does. With a shorter
+    /// TTL, the locks of a crashed process expire sooner. With a longer one, locks survive longer stalls of the
+    /// process, the network or the server. The value is rounded down to whole milliseconds.
     #[doc(alias("expiry", "lease_time"))]
     #[must_use]
     pub fn with_ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl;
         self
+    }
+
+    /// Limits how long each lock can be held, so that a holder that hangs can't block its key forever. The limit must
+    /// be at least 50 ms. The default is `None`, which renews a lock for as long as its guard exists.
+    ///
+    /// The time counts from when the lock is acquired, so waiting for it doesn't count. At the limit, renewals stop and
+    /// the guard reports the loss as [`LossReason::MaxHold`](crate::LossReason::MaxHold). The work then has up to half
+    /// a TTL to stop before the locker frees the key, even if all of your threads are blocked. Another client can
+    /// therefore acquire the key within one TTL of the limit, and never while the guard considers it held.
+    ///
+    /// The limit applies separately to every lock of the locker, including shared locks, permits, scheduled jobs and
+    /// each term of a [leader](crate::Locker::lead). Use a second locker for locks that need a different limit.
+    ///
+    /// File and in-process locks can't expire, so creating such a locker with a limit fails with
+    /// [`ErrorKind::Unsupported`].
+    ///
+    /// # What is not guaranteed
+    ///
+    /// - A blocked thread isn't interrupted, and can resume while another client holds the key. Protect the resource
+    ///   with the [fencing token](crate::LockGuard::fencing_token).
+    /// - If the process is killed, paused or partitioned before it has freed the key, the lock expires like that of any
+    ///   crashed holder. On etcd, ZooKeeper, Kubernetes and S3, that can be more than one TTL after the limit.
+    #[doc(alias("lock_at_most_for", "max_lease"))]
+    #[must_use]
+    pub fn with_max_hold(mut self, limit: impl Into<Option<Duration>>) -> Self {
+        self.max_hold = limit.into();
+        self
+    }
+
+    /// Returns the [maximum hold time](Self::with_max_hold), without validating it.
+    #[must_use]
+    pub fn max_hold(&self) -> Option<Duration> {
+        self.max_hold
     }
 
     /// Sets the interval between renewals of a held lock. The default is a third of the TTL.
@@ -250,6 +287,11 @@ impl Options {
                 "the clock drift is {}; it must be from 0 to {}",
                 self.drift,
                 Self::MAX_DRIFT
+            ));
+        }
+        if let Some(limit) = self.max_hold.filter(|limit| *limit < Self::MIN_TTL) {
+            return invalid(format!(
+                "the maximum hold time is {limit:?}; it must be at least 50 ms, or unset for no limit"
             ));
         }
         let ttl = Duration::from_millis(u64::try_from(requested.as_millis()).expect("at most 24 h"));
@@ -405,6 +447,7 @@ mod tests {
             (defaults().with_ttl(Duration::ZERO), "from 50 ms to 24 h"),
             (defaults().with_ttl(Duration::from_nanos(999_999)), "from 50 ms to 24 h"),
             (defaults().with_ttl(Duration::MAX), "from 50 ms to 24 h"),
+            (defaults().with_max_hold(Duration::ZERO), "at least 50 ms"),
             (defaults().with_drift(f64::NAN), "from 0 to 0.1"),
             (defaults().with_drift(-0.1), "from 0 to 0.1"),
             (defaults().with_margin(Duration::MAX), "smaller margins"),

@@ -16,6 +16,14 @@ fn options_use_human_readable_durations() {
 }
 
 #[test]
+fn max_hold_is_only_written_if_it_is_set() {
+    assert_eq!(to_value(Options::default()).unwrap().get("max_hold"), None);
+    let options: Options = from_value(json!({"max_hold": "5m"})).unwrap();
+    assert_eq!(options.max_hold(), Some(Duration::from_secs(300)));
+    assert_eq!(to_value(options).unwrap()["max_hold"], "5m");
+}
+
+#[test]
 fn keys_and_tokens_are_plain_values() {
     assert_eq!(to_value(Key::new("orders/42").unwrap()).unwrap(), json!("orders/42"));
     assert!(from_value::<Key>(json!("")).unwrap_err().to_string().contains("the key is empty"));

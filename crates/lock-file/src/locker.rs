@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use lock_core::{Capabilities, Identity, Key, LockGuard, Locker, Options, Result};
+use lock_core::{Capabilities, Error, ErrorKind, Identity, Key, LockGuard, Locker, Options, Result};
 
 use crate::{
     admin,
@@ -72,7 +72,15 @@ impl FileLocker {
     ///
     /// Those of [`open`](Self::open). An inspect-only locker accepts any file system, but fails with
     /// [`InvalidInput`](lock_core::ErrorKind::InvalidInput) if the directory does not exist.
+    ///
+    /// [`Unsupported`](lock_core::ErrorKind::Unsupported): the options have a [maximum hold
+    /// time](Options::with_max_hold).
     pub fn open_with(directory: impl AsRef<Path>, options: &Options) -> Result<Self> {
+        if options.max_hold().is_some() {
+            let message = "file locks do not support a maximum hold time; remove `max_hold` from the options, or \
+                           use a backend with servers";
+            return Err(Error::new(ErrorKind::Unsupported, message).without_effect());
+        }
         Ok(Self(Locker::new(FileBackend::new(directory.as_ref(), options, None)?)))
     }
 

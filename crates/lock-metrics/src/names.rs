@@ -11,7 +11,7 @@ pub(crate) const LEAST_REMAINING: &str = "lock.renewal.least_remaining";
 pub(crate) const LOST: &str = "lock.lost";
 pub(crate) const RUN_DONE: &str = "lock.run.done";
 
-pub(crate) const LOSS_REASONS: [&str; 3] = ["deadline", "not_owner", "session_ended"];
+pub(crate) const LOSS_REASONS: [&str; 4] = ["deadline", "not_owner", "session_ended", "max_hold"];
 
 pub(crate) fn describe() {
     let seconds = Unit::Seconds;
@@ -65,6 +65,7 @@ pub(crate) fn loss(reason: LossReason) -> &'static str {
         LossReason::Deadline => LOSS_REASONS[0],
         LossReason::NotOwner | LossReason::FileReplaced => LOSS_REASONS[1],
         LossReason::SessionEnded => LOSS_REASONS[2],
+        LossReason::MaxHold => LOSS_REASONS[3],
         _ => "other",
     }
 }

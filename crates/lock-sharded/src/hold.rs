@@ -45,13 +45,15 @@ const UNCAPPED: Duration = Duration::from_secs(1 << 32);
 pub(crate) struct Holds {
     /// Indexed by owner ID, which is unique to each acquire.
     by_owner: Mutex<HashMap<Option<OwnerId>, Weak<ShardedHold>>>,
+    /// When each lock was acquired. This is only recorded if there is a maximum hold time.
+    acquired_at: Option<Mutex<HashMap<Option<OwnerId>, BootInstant>>>,
     /// How long a release waits for the outcome of an adoption.
     adoption_timeout: Duration,
 }
 
 impl Holds {
-    pub(crate) fn new(adoption_timeout: Duration) -> Self {
-        Self { by_owner: Mutex::default(), adoption_timeout }
+    pub(crate) fn new(adoption_timeout: Duration, max_hold: Option<Duration>) -> Self {
+        Self { by_owner: Mutex::default(), acquired_at: max_hold.map(|_| Mutex::default()), adoption_timeout }
     }
 
     /// Wraps a `guard` from `cluster` in a guard that can migrate. The new guard owns `keep_alive`, so that the task
@@ -74,6 +76,9 @@ impl Holds {
             adoption: AsyncMutex::new(Ok(())),
             changed: Notify::new(),
         });
+        if let Some(acquired_at) = &self.acquired_at {
+            locked(acquired_at).insert(hold.owner, BootInstant::now());
+        }
         locked(&self.by_owner).insert(hold.owner, Arc::downgrade(&hold));
         LockGuard::new(hold)
     }
@@ -124,6 +129,11 @@ impl ShardedHold {
         current.hold.as_ref().map(|_| current.cluster.clone())
     }
 
+    /// Returns when the lock was acquired, if it has a maximum hold time.
+    pub(crate) fn acquired_at(&self) -> Option<BootInstant> {
+        locked(self.holds.acquired_at.as_ref()?).get(&self.owner).copied()
+    }
+
     /// Starts an adoption attempt, or returns `None` if the lock was lost or released. A later release waits until the
     /// returned guard is dropped.
     pub(crate) async fn start_adoption(&self) -> Option<AsyncMutexGuard<'_, Result<()>>> {
@@ -170,6 +180,7 @@ impl ShardedHold {
     /// lost guard would keep renewing the original until it is dropped, and the mover would have to wait for that.
     pub(crate) fn abandon_if_lost(&self) {
         if !self.validity.is_valid()
+            && self.loss() != Some(LossReason::MaxHold)
             && let Some(hold) = self.take()
         {
             hold.abandon();
@@ -193,6 +204,9 @@ impl ShardedHold {
         let hold = locked(&self.current).hold.take();
         self.changed.notify_waiters();
         locked(&self.holds.by_owner).remove(&self.owner);
+        if let Some(acquired_at) = &self.holds.acquired_at {
+            locked(acquired_at).remove(&self.owner);
+        }
         // The cluster's backend already logs the losses that it detects.
         if let Some(reason) = self.validity.reason()
             && hold.as_ref().is_some_and(|hold| hold.loss().is_none())
@@ -234,7 +248,12 @@ impl Hold for ShardedHold {
 
     fn loss(&self) -> Option<LossReason> {
         // Hold the mutex, because after a concurrent adoption the old hold is lost although the lock is still held.
-        self.validity.reason().or_else(|| locked(&self.current).hold.as_ref()?.loss())
+        let on_cluster = locked(&self.current).hold.as_ref().and_then(|hold| hold.loss());
+        match on_cluster {
+            // Reaching the limit also fails an adoption in progress, which must not replace the reason.
+            Some(LossReason::MaxHold) => on_cluster,
+            _ => self.validity.reason().or(on_cluster),
+        }
     }
 
     fn lost(&self) -> BoxFuture<'_, ()> {
@@ -298,7 +317,7 @@ mod tests {
     #[tokio::test]
     async fn lost_guard_frees_its_key_without_being_dropped() -> lock_core::Result<()> {
         let locks = LocalLocker::new();
-        let holds = Arc::new(Holds::new(Duration::from_secs(1)));
+        let holds = Arc::new(Holds::new(Duration::from_secs(1), None));
         let guard = holds.add(Arc::new(()), "a".parse()?, locks.lock("orders").await?);
         let hold = holds.all().remove(0);
         hold.abandon_if_lost();

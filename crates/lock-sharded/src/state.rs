@@ -40,6 +40,7 @@ impl Shared {
         map: &ShardMap,
         capabilities: Capabilities,
     ) -> Self {
+        let holds = Arc::new(Holds::new(timing.request_timeout() * 2, members.options.max_hold()));
         Self {
             members,
             timing,
@@ -47,7 +48,7 @@ impl Shared {
             retry_policy: RetryPolicy::new(timing.ttl()),
             drain_checks: DrainChecks::default(),
             routes: RwLock::new(Slot::all().map(|slot| map.home(slot).clone()).collect()),
-            holds: Arc::new(Holds::new(timing.request_timeout() * 2)),
+            holds,
             route_changed: Arc::default(),
             closed: SetOnce::new(),
             task: OnceLock::new(),

@@ -1,5 +1,6 @@
 //! Tracks which processes consider which locks held, and checks the invariants between them.
 
+pub(crate) mod max_hold;
 pub(crate) mod offers;
 pub(crate) mod readers;
 

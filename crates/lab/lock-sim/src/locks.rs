@@ -34,6 +34,10 @@ pub(crate) enum Lock {
     SetnxPermits,
     /// Like queue, with readers and writers.
     QueueShared,
+    /// Like setnx, with holders that exceed a maximum hold time.
+    SetnxMaxHold,
+    /// Like queue, with holders that exceed a maximum hold time.
+    QueueMaxHold,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,9 +50,9 @@ pub(crate) enum Backend {
 impl Lock {
     fn parts(self) -> (Backend, Workload) {
         match self {
-            Self::Setnx => (Backend::Setnx, Workload::Exclusive),
+            Self::Setnx | Self::SetnxMaxHold => (Backend::Setnx, Workload::Exclusive),
             Self::Redlock => (Backend::Redlock, Workload::Exclusive),
-            Self::Queue => (Backend::Queue, Workload::Exclusive),
+            Self::Queue | Self::QueueMaxHold => (Backend::Queue, Workload::Exclusive),
             Self::SetnxShared => (Backend::Setnx, Workload::ReadWrite),
             Self::SetnxPermits => (Backend::Setnx, Workload::Permits),
             Self::QueueShared => (Backend::Queue, Workload::ReadWrite),
@@ -79,6 +83,8 @@ pub(crate) struct Scenario {
     /// In milliseconds, like `request_timeout`.
     pub(crate) ttl: u64,
     pub(crate) request_timeout: u64,
+    /// The maximum hold time, in milliseconds.
+    pub(crate) max_hold: Option<u64>,
     /// A process that uses short leases, whatever the others use.
     pub(crate) short_leases: Option<usize>,
     /// A process that evicts holders instead of acquiring locks.
@@ -108,13 +114,20 @@ impl Scenario {
             rounds: rng.one_of(&[4, 12]),
             ttl,
             request_timeout,
+            max_hold: None,
             // Waiters on a single server only trust the notification of a grant if it has no log.
-            has_aof: !matches!(lock, Lock::Redlock | Lock::Setnx) || rng.one_in(2),
+            has_aof: !matches!(lock, Lock::Redlock | Lock::Setnx | Lock::SetnxMaxHold) || rng.one_in(2),
             spares_majority: lock == Lock::Redlock && rng.one_in(6),
             epoch: EPOCH,
             short_leases: None,
             operator: None,
         };
+        if matches!(lock, Lock::SetnxMaxHold | Lock::QueueMaxHold) {
+            // Only with short leases does a long hold last for a TTL beyond its limit.
+            (scenario.ttl, scenario.request_timeout) = SHORT_LEASES;
+            scenario.max_hold = Some(rng.between(scenario.ttl / 4, scenario.ttl * 3 / 4));
+            scenario.long_holds = rng.one_of(&[3, 10]);
+        }
         if scenario.processes > 1 && rng.one_in(2) {
             scenario.short_leases = Some(rng.index(scenario.processes));
         }
@@ -150,6 +163,7 @@ impl Scenario {
         let options = Options::default()
             .with_ttl(Duration::from_millis(self.ttl))
             .with_request_timeout(Duration::from_millis(self.request_timeout))
+            .with_max_hold(self.max_hold.map(Duration::from_millis))
             // Waiters with and without direct handoffs share a queue, as they do during an upgrade.
             .with_direct_handoff(process % 3 != 1);
         let mut targets = (0..self.servers).map(|server| {

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use lock_core::{AnyLocker, ErrorKind, LockGuard};
+use lock_core::{AnyLocker, ErrorKind, LockGuard, LossReason};
 use tokio::time;
 
 use crate::{
@@ -218,15 +218,17 @@ impl Worker {
         self.set_activity(format!("holds {key}"));
         self.maybe_stall(4 * odds).await;
         // With long leases, holding a lock for two TTLs would leave no time for anything else.
-        let max_hold = (2 * self.scenario.ttl).min(4000);
-        let long = self.rng.between(0, max_hold);
+        let longest = (2 * self.scenario.ttl).min(4000);
+        let long = self.rng.between(0, longest);
         let short = self.rng.skewed(self.scenario.ttl / 16);
         let time = if self.rng.one_in(self.scenario.long_holds) { long } else { short };
         time::sleep(Duration::from_millis(time)).await;
         let Some(guard) = checker::take(number) else { return };
         let is_evicted =
             network::with(|network| network.evictions.contains(key, guard.fencing_token().get()));
-        if must_succeed && !guard.is_held() && !is_evicted {
+        if self.scenario.max_hold.is_some() && guard.loss_reason() == Some(LossReason::MaxHold) {
+            count("locks that reached the maximum hold time");
+        } else if must_succeed && !guard.is_held() && !is_evicted {
             fail(format!("loss: p{} has lost {key} without a cause", self.process));
         }
         if self.rng.one_in(3) {

@@ -118,6 +118,10 @@ impl World {
         }
         let clocks: Vec<_> = self.processes.iter().map(|process| process.clocks).collect();
         checker::check_holders(&clocks);
+        if let Some(max_hold) = self.scenario.max_hold {
+            let settled = checker::is_calm().then_some(self.settled);
+            checker::max_hold::check(&clocks, max_hold * 1000, self.scenario.ttl * 1000, settled);
+        }
         if checker::is_calm() && self.now * 1000 > self.settled {
             if self.scenario.workload == Workload::Permits {
                 checker::check_waiters(MAX_FREE_PERMIT * 1000);

@@ -31,6 +31,7 @@ use crate::{
     key::Key,
     lease::store::Released,
     token::FencingToken,
+    util::clock::BootInstant,
 };
 
 /// A claim that may exist on the servers. Dropping this value undoes the claim in the background, unless it was
@@ -69,9 +70,17 @@ impl<S: HoldStore> PendingClaim<S> {
     }
 
     pub(crate) fn into_guard(self, token: FencingToken) -> LockGuard {
+        self.into_guard_since(token, None)
+    }
+
+    /// Like [`into_guard`](Self::into_guard), but counts the maximum hold time from `acquired_at` if that is given.
+    pub(crate) fn into_guard_since(self, token: FencingToken, acquired_at: Option<BootInstant>) -> LockGuard {
         let engine = Arc::clone(&self.engine);
         engine.add_guard();
-        LockGuard::new(Arc::new(ClaimHold { engine, held: self.disarm(), token }))
+        let hold = Arc::new(ClaimHold { engine, held: self.disarm(), token });
+        let Some(max_hold) = &hold.engine.max_hold else { return LockGuard::new(hold) };
+        let acquired_at = acquired_at.unwrap_or_else(BootInstant::now);
+        max_hold.limit(&hold.engine, &hold.held, Arc::clone(&hold) as Arc<dyn Hold>, acquired_at)
     }
 }
 

@@ -19,6 +19,7 @@ pub(crate) mod handoff;
 pub(crate) mod hold;
 pub(crate) mod lease;
 mod limits;
+mod max_hold;
 pub(crate) mod permit_waiter;
 mod renewals;
 pub(crate) mod validity;
@@ -45,6 +46,7 @@ use crate::{
         handoff::Successors,
         lease::{Due, Lease},
         limits::Limits,
+        max_hold::MaxHold,
         validity::{LossReason, Validity},
     },
     error::{Error, ErrorKind, Result, locker_closed},
@@ -126,6 +128,7 @@ pub(crate) struct Engine<S: HoldStore> {
     pub(crate) successors: Successors<S::Held>,
     pub(crate) limits: Limits,
     pub(crate) retry_policy: RetryPolicy,
+    max_hold: Option<Arc<MaxHold<S::Held>>>,
     state: Mutex<EngineState<S>>,
     /// Notified when the state has changed in a way that the task must see before its timer fires.
     changed: Notify,
@@ -194,6 +197,7 @@ impl<S: HoldStore> Engine<S> {
             has_direct_handoff: options.has_direct_handoff(),
             successors: Successors::new(),
             retry_policy: RetryPolicy::new(timing.ttl()),
+            max_hold: options.max_hold().map(MaxHold::new),
             state: Mutex::new(state),
             changed: Notify::new(),
             active_acquires: AtomicUsize::new(0),
@@ -366,7 +370,10 @@ impl<S: HoldStore> Engine<S> {
         let _exit_guard = TaskExitGuard(&self);
         let mut jobs = JoinSet::new();
         loop {
-            let wake_at = self.spawn_due_jobs(&mut jobs);
+            // Limits come first, so that a lock that has reached its limit isn't renewed.
+            let next_limit =
+                self.max_hold.as_ref().map_or(BootInstant::NEVER, |max_hold| max_hold.enforce(&self));
+            let wake_at = self.spawn_due_jobs(&mut jobs).min(next_limit);
             // This check comes first, because an acquire schedules the cleanup of its claim before it finishes.
             let no_active_acquires = self.active_acquires.load(Ordering::Acquire) == 0;
             if no_active_acquires && jobs.is_empty() && self.state.lock().can_exit() {

@@ -1,9 +1,9 @@
-//! Renewals stay on schedule while many waiters are busy, and after a suspend.
+//! Renewals stay on schedule while many waiters are busy, and after a suspend. Released locks use no memory.
 
 use std::{
     future,
     sync::{
-        Arc, OnceLock,
+        Arc, OnceLock, Weak,
         atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
     },
     thread,
@@ -214,5 +214,17 @@ async fn a_renewal_that_became_due_during_a_suspend_is_sent_on_waking() -> Resul
     thread::sleep(renew_every); // why: this is the suspend
     time::sleep(renew_every / 2).await; // why: paused time, which ends before the original timer would fire
     assert_eq!(server.renewals.load(SeqCst), 1);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_maximum_hold_time_does_not_keep_released_locks_in_memory() -> Result<()> {
+    let options = Options::default().with_ttl(HOUR).with_max_hold(Duration::MAX);
+    let locks = Locker::new(Leased::new(Arc::<Server>::default(), &options)?);
+    let guards = [locks.lock(HELD).await?, locks.lock(HELD).await?];
+    let leases: Vec<_> = locks.backend().engine.state.lock().schedule.values().map(Arc::downgrade).collect();
+    let [dropped, released] = guards;
+    drop((dropped, released.release().now_or_never()));
+    wait_until(|| leases.iter().map(Weak::strong_count).eq([0, 0])).await;
     Ok(())
 }

@@ -53,6 +53,8 @@ pub enum LossReason {
     SessionEnded,
     /// The lock file was deleted or replaced.
     FileReplaced,
+    /// The lock was not released within the [maximum hold time](crate::Options::with_max_hold).
+    MaxHold,
 }
 
 impl fmt::Display for LossReason {
@@ -62,6 +64,7 @@ impl fmt::Display for LossReason {
             Self::NotOwner => "it expired or was deleted on the server, and another client may hold it now",
             Self::SessionEnded => "its session expired or was closed on the server",
             Self::FileReplaced => "its lock file was deleted or replaced",
+            Self::MaxHold => "it was not released within the maximum hold time",
         })
     }
 }
@@ -115,11 +118,10 @@ impl Validity {
     fn expire(&self, until: u64) -> bool {
         until == ENDED
             || (self.until.compare_exchange(until, ENDED, Ordering::AcqRel, Ordering::Acquire).is_ok()
-                && self.notify_loss(LossReason::Deadline))
+                && self.notify_loss())
     }
 
-    fn notify_loss(&self, reason: LossReason) -> bool {
-        let _ = self.reason.set(reason);
+    fn notify_loss(&self) -> bool {
         self.ended.notify_waiters();
         true
     }
@@ -152,19 +154,21 @@ impl Validity {
     /// Invalidates the lock immediately. If its deadline has already passed, the reason is
     /// [`Deadline`](LossReason::Deadline) instead of `reason`.
     pub fn end(&self, reason: LossReason) {
-        if !self.own_remaining().is_zero() && self.until.swap(ENDED, Ordering::AcqRel) != ENDED {
-            self.notify_loss(reason);
+        if !self.own_remaining().is_zero() {
+            // The reason comes first, so that every query that sees the loss also sees its reason.
+            let _ = self.reason.set(reason);
+            self.until.store(ENDED, Ordering::Release);
+            self.ended.notify_waiters();
         }
     }
 
     /// Returns why the lock was lost, or `None` if it is still valid.
     #[must_use]
     pub fn reason(&self) -> Option<LossReason> {
-        // The reason is written just after `ENDED`. A query in between gets the most common reason, `Deadline`.
         if !self.own_remaining().is_zero() {
             return self.session.as_ref()?.reason();
         }
-        Some(self.reason.get().copied().unwrap_or(LossReason::Deadline))
+        Some(*self.reason.get_or_init(|| LossReason::Deadline))
     }
 
     /// Waits until the lock is invalid. Returns immediately if it already is.

@@ -69,7 +69,7 @@ impl Mover {
     /// Reads the map and creates a mover, which connects to each cluster when it first needs it.
     ///
     /// `options` must have the same prefix as your locks. Its TTL determines how long this mover waits for another one
-    /// that was killed.
+    /// that was killed. Its maximum hold time doesn't limit how long a migration can take.
     ///
     /// # Errors
     ///
@@ -99,7 +99,7 @@ impl Mover {
         options: Options,
     ) -> Result<Self> {
         options.check()?;
-        let (members, _) = Members::load(map.into(), clusters, options).await?;
+        let (members, _) = Members::load(map.into(), clusters, options.with_max_hold(None)).await?;
         Ok(Self { members, stop_before: None, locks: Mutex::default() })
     }
 

@@ -4,8 +4,8 @@ use std::{env, sync::Mutex, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use lock_conformance::format::assert_documented;
-use lock_core::backend::with_background;
-use lock_sharded::{Epoch, ErrorKind, Mover, ShardMap, ShardedLocker, Step};
+use lock_core::backend::{BootInstant, with_background};
+use lock_sharded::{Epoch, ErrorKind, LossReason, Mover, Options, ShardMap, ShardedLocker, Step};
 use rand::RngExt;
 use test_cluster::{Behaviour, Direction, Proxy, Redis, scaled};
 use tokio::{
@@ -25,6 +25,7 @@ tests! {
     held_locks_migrate_from_zk_to_redis
     held_locks_migrate_from_redis_to_redlock
     held_locks_migrate_from_redlock_to_etcd
+    max_hold_does_not_restart_or_limit_the_mover
     a_waiter_follows_its_slot
     waiter_deletes_the_copy_of_a_crashed_holder
     unresponsive_cluster_only_delays_a_migration
@@ -106,6 +107,25 @@ async fn held_lock_survives_migrations(old: Kind, new: Kind) -> Result<()> {
     println!(
         "{moves} migrations back and forth, {killed} movers killed, and {holds} acquires without a violation"
     );
+    Ok(())
+}
+
+/// A migrated lock keeps its original limit, and a migration can take longer than the limit in the mover's options.
+async fn max_hold_does_not_restart_or_limit_the_mover() -> Result<()> {
+    let deployment = Deployment::start(&[Kind::Redis, Kind::Redis]).await?;
+    let limit = TTL.get() * 3 / 4;
+    let limited = options().with_max_hold(limit).with_renew_every(TTL.get() / 20);
+    let guard = ShardedLocker::connect(deployment.source.clone(), limited).await?.lock(HELD).await?;
+    let deadline = BootInstant::now().after(limit);
+    let mover = Mover::connect(deployment.source.clone(), options().with_max_hold(Options::MIN_TTL)).await?;
+    let delay = BeforeStep(Step::Seal, || {
+        std::thread::sleep(2 * Options::MIN_TTL); // why: the migration must take longer than the limit
+        Ok(())
+    });
+    mover.move_slot(deployment.slot, &deployment.name("b").await?, &delay).await?;
+    let until_limit = deadline.since(BootInstant::now());
+    ensure!(guard.remaining() <= until_limit, "the limit is in {until_limit:?}: {guard:?}");
+    ensure!(matches!(guard.loss_reason(), None | Some(LossReason::MaxHold)), "the migration lost the lock");
     Ok(())
 }
 

@@ -146,14 +146,14 @@ fn short_request_timeout() -> Options {
 }
 
 /// A single-threaded runtime that only makes progress during calls to `run`.
-struct BlockedRuntime(Option<Runtime>);
+pub(super) struct BlockedRuntime(Option<Runtime>);
 
 impl BlockedRuntime {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self(Some(Builder::new_current_thread().enable_all().build().expect("a runtime")))
     }
 
-    fn run<T: Send>(&mut self, work: impl Future<Output = T> + Send) -> T {
+    pub(super) fn run<T: Send>(&mut self, work: impl Future<Output = T> + Send) -> T {
         let runtime = self.0.as_ref().expect("the runtime is only taken on drop");
         on_own_thread(|| runtime.block_on(work))
     }

@@ -33,6 +33,7 @@ pub mod lease;
 pub mod lock_all;
 pub mod maintenance;
 pub mod many;
+pub mod max_hold;
 pub mod names;
 pub mod network;
 pub mod once;
@@ -63,6 +64,7 @@ pub fn properties() -> Vec<Property> {
         blocked_runtime::properties(),
         crash::properties(),
         lease::properties(),
+        max_hold::properties(),
         maintenance::properties(),
         network::properties(),
         outages::properties(),

@@ -1,0 +1,79 @@
+//! Maximum hold time: a holder that hangs loses its lock, and another client gets the key.
+
+use std::time::Duration;
+
+use lock_core::{ErrorKind, LossReason, backend::BootInstant};
+use test_cluster::Scaled;
+use tokio::time;
+
+use super::blocked_runtime::BlockedRuntime;
+use crate::{AnyFixture, steps::*};
+
+properties! {
+    a_hung_holder_loses_only_its_overdue_lock [Servers],
+    the_hold_time_counts_from_the_grant [Servers],
+    an_unpolled_release_does_not_escape_the_limit [Servers],
+}
+
+const SHORT_LIMIT: Scaled = Scaled::from_secs(1);
+
+/// A lock is renewed until its limit, and is then freed although the holder's runtime is blocked and no client waits
+/// for it. Neither the locker's other locks nor the next holder are affected.
+async fn a_hung_holder_loses_only_its_overdue_lock(fx: &AnyFixture) {
+    let key = fresh_key();
+    let limit = TTL.get() * 3 / 2;
+    let contender = client(fx).await;
+    let mut runtime = BlockedRuntime::new();
+    let locker = runtime.run(client_with(fx, &short_ttl().with_max_hold(limit)));
+    let start = BootInstant::now();
+    let hung = runtime.run(take(&locker, &key));
+    time::sleep(limit * 5 / 6).await; // why: the second lock needs a later limit than the first
+    let newer_start = BootInstant::now();
+    let newer = runtime.run(take(&locker, &fresh_key()));
+    within("the loss of the lock", limit + GRACE.get(), hung.lost()).await;
+    assert_eq!(hung.loss_reason(), Some(LossReason::MaxHold));
+    assert!(BootInstant::now() >= start.after(limit), "the lock must last for {limit:?}");
+
+    assert_no_traces(fx, &key, TTL.get() + GRACE.get()).await;
+    let verified = runtime.run(newer.verify());
+    assert!(
+        verified.is_ok() || BootInstant::now() >= newer_start.after(limit),
+        "a newer lock of the same locker must last until its own limit: {verified:?}"
+    );
+
+    let next = take_within(GRACE.get(), &contender, &key).await;
+    assert_rejected(runtime.run(hung.release()), ErrorKind::Lost, "maximum hold time");
+    runtime.run(locker.close());
+    release(next).await;
+}
+
+/// A waiter gets the key of a hung holder only after that lock is lost, and its wait doesn't count as hold time.
+async fn the_hold_time_counts_from_the_grant(fx: &AnyFixture) {
+    let key = fresh_key();
+    let limit = SHORT_LIMIT.get();
+    let locker = client_with(fx, &short_ttl().with_max_hold(limit)).await;
+    let start = BootInstant::now();
+    let hung = take(&locker, &key).await;
+    assert!(hung.remaining() <= limit, "{hung:?} must not be considered valid beyond its limit of {limit:?}");
+    let next = within("the wait", limit + TTL.get() + GRACE.get(), acquire(&locker, &key)).await;
+    assert_eq!(hung.remaining(), Duration::ZERO, "{key:?} has a new holder, so the old lock must be lost");
+    drop(hung);
+    within("the loss of the second lock", limit + GRACE.get(), next.lost()).await;
+    assert_eq!(next.loss_reason(), Some(LossReason::MaxHold));
+    assert!(BootInstant::now() >= start.after(2 * limit), "each lock must last for {limit:?}");
+}
+
+/// The limit still applies after the locker was closed, and while a release has started but is no longer polled.
+async fn an_unpolled_release_does_not_escape_the_limit(fx: &AnyFixture) {
+    let key = fresh_key();
+    let contender = client(fx).await;
+    let mut runtime = BlockedRuntime::new();
+    let locker = runtime.run(client_with(fx, &short_ttl().with_max_hold(SHORT_LIMIT.get())));
+    let mut unpolled = Box::pin(runtime.run(take(&locker, &key)).release());
+    runtime.run(locker.close());
+    let result = runtime.run(dropped_after(1, &mut unpolled));
+    let next = take_within(SHORT_LIMIT.get() + TTL.get() + GRACE.get(), &contender, &key).await;
+    // The result depends on how far the first poll got.
+    let _ = result.unwrap_or_else(|| runtime.run(unpolled));
+    release(next).await;
+}
