@@ -1,10 +1,11 @@
 //! A locker's options, their validation, and all deadline arithmetic.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use crate::{
     admin::identity::Identity,
     error::{Error, ErrorKind, Result},
+    lease::client_info::ClientInfo,
     util::clock::BootInstant,
 };
 
@@ -55,6 +56,8 @@ pub struct Options {
     pid: Option<u32>,
     #[cfg_attr(feature = "serde", serde(skip))]
     is_inspect_only: bool,
+    #[cfg_attr(feature = "serde", serde(skip))]
+    client_info: Option<Arc<ClientInfo>>,
 }
 
 impl Default for Options {
@@ -73,6 +76,7 @@ impl Default for Options {
             max_hold: None,
             pid: None,
             is_inspect_only: false,
+            client_info: None,
         }
     }
 }
@@ -222,8 +226,9 @@ impl Options {
     /// its host name and process id. The name is limited to one line of 200 characters.
     ///
     /// Set a name in every long-running service, so that you can find the holder of a stuck lock. Holders are anonymous
-    /// by default, because a name costs a little: on Redis and PostgreSQL the locker stores it with an extra request at
-    /// startup and refreshes it periodically, and on etcd and ZooKeeper it is stored with every lock.
+    /// by default, because a name makes most backends send more data with each acquire. It adds no round trip.
+    ///
+    /// Other clients see the name by the time an acquire returns, even if the server has just lost its data.
     #[must_use]
     pub fn with_name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
@@ -269,6 +274,24 @@ impl Options {
         let current = Identity::here(self.name.as_deref()?);
         let identity = Identity { pid: self.pid.unwrap_or(current.pid), ..current };
         Some(identity.with_reason(self.reason.as_deref().unwrap_or_default()))
+    }
+
+    /// Creates the client info, if the locker needs one and has none yet. A backend calls this when it connects, so
+    /// that all parts of a locker use the same one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_client_info(mut self) -> Self {
+        if self.client_info.is_none() && !self.is_inspect_only {
+            self.client_info = self.identity().map(|identity| Arc::new(ClientInfo::new(&identity, self.ttl)));
+        }
+        self
+    }
+
+    /// Returns what [`with_client_info`](Self::with_client_info) has created.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn client_info(&self) -> Option<Arc<ClientInfo>> {
+        self.client_info.clone()
     }
 
     /// Validates the settings together.

@@ -65,6 +65,7 @@ impl PostgresLocker {
         Error: From<T::Error>,
     {
         let target: Target = target.try_into()?;
+        let options = options.with_client_info();
         let store = PostgresStore::connect(target.clone(), &options, Setup::Automatic).await?;
         if options.is_inspect_only() && !store.server.table().was_seen() {
             let message = format!(
@@ -110,6 +111,7 @@ impl PostgresLocker {
         T: TryInto<Target>,
         Error: From<T::Error>,
     {
+        let options = options.with_client_info();
         let store: PostgresStore = PostgresStore::connect(target.try_into()?, &options, Setup::Never).await?;
         if !store.server.table().was_seen() {
             return Ok(None);

@@ -70,6 +70,7 @@ impl RedlockLocker {
         Error: From<T::Error>,
     {
         let targets = targets.into_iter().map(TryInto::try_into).collect::<Result<Vec<Target>, _>>()?;
+        let options = options.with_client_info();
         let store = RedlockStore::connect(targets, RedlockNames::new(&options)?, &options, None).await?;
         Ok(Self(Locker::new(Leased::new(store, &options)?)))
     }

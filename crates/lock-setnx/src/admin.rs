@@ -1,12 +1,13 @@
 //! Lists holders and breaks locks.
 
+use std::collections::HashMap;
+
+use futures_util::future::try_join_all;
 use lock_core::{
-    Error, ErrorKind, Evict, Eviction, HolderPage, Key, LockHolder, Result,
+    Error, ErrorKind, Evict, Eviction, HolderPage, Identity, Key, LockHolder, Result,
     backend::{EVICTION_RETENTION, Effect, InspectAsync, restart_timeout},
 };
-use lock_redis::{
-    EVICT, HOLDERS, PUT_INFO, READ, Response, Walk, client_info_keys_in, identify, read_holders,
-};
+use lock_redis::{EVICT, HOLDERS, PUT_INFO, Prefix, READ, Response, Walk, client_info_keys_in, read_holders};
 
 use crate::{error, protocol::scripts::EVICT_SHARED, store::SetnxStore};
 
@@ -27,15 +28,42 @@ impl SetnxStore {
     async fn holders_in(&self, response: &[String]) -> Result<Vec<LockHolder>> {
         let mut holders = read_holders(response);
         let keys = client_info_keys_in(&self.prefix, response);
-        for (holders, keys) in holders.chunks_mut(INFO_CHUNK).zip(keys.chunks(INFO_CHUNK)) {
+        let in_cluster = !self.node.has_all_keys();
+        if in_cluster {
+            let mut buckets: HashMap<String, Vec<(&mut LockHolder, String)>> = HashMap::new();
+            for (holder, key) in holders.iter_mut().zip(&keys) {
+                let names = self.names(&holder.key);
+                let process = key.rsplit(':').next().unwrap_or_default();
+                let key = Prefix::client_info_next_to(names.lock(), process);
+                buckets.entry(names.fence().to_owned()).or_default().push((holder, key));
+            }
+            let reads: Vec<_> = buckets.into_values().map(|holders| self.identify(holders)).collect();
+            try_join_all(reads).await?;
+        }
+        let unnamed = holders.iter_mut().zip(keys).filter(|(holder, _)| holder.identity.is_none()).collect();
+        match self.identify(unnamed).await {
+            // In a cluster, only the holders of earlier versions need this request, and it goes to another node.
+            Err(error) if !in_cluster => Err(error),
+            _ => Ok(holders),
+        }
+    }
+
+    /// Reads each holder's client info from the given key. All keys must be in one hash slot.
+    async fn identify(&self, mut holders: Vec<(&mut LockHolder, String)>) -> Result<()> {
+        for holders in holders.chunks_mut(INFO_CHUNK) {
             restart_timeout();
-            let names: Vec<_> = keys.iter().map(String::as_str).collect();
-            // If the user isn't allowed to run `MGET`, the holders are listed without their client info.
-            if let Ok(client_info) = self.node.run(&READ, &names, &[]).await {
-                identify(holders, client_info.value);
+            let keys: Vec<&str> = holders.iter().map(|(_, key)| key.as_str()).collect();
+            let texts: Vec<Option<String>> = match self.node.run(&READ, &keys, &[]).await {
+                Ok(response) => response.value,
+                Err(error) if error.is_transient() => return Err(error),
+                // If the user isn't allowed to run `MGET`, the holders are listed without their client info.
+                Err(_) => continue,
+            };
+            for ((holder, _), text) in holders.iter_mut().zip(texts) {
+                holder.identity = text.as_deref().and_then(Identity::parse);
             }
         }
-        Ok(holders)
+        Ok(())
     }
 
     /// Evicts gently. For an immediate eviction, it then releases the placeholder.

@@ -68,6 +68,7 @@ impl SetnxLocker {
         Error: From<T::Error>,
     {
         let target = target.try_into()?;
+        let options = options.with_client_info();
         let prefix = Prefix::new(options.prefix())?;
         let prepare = |node: Node| client::with_persistence_check(node).with_script(&ACQUIRE);
         let mut store = SetnxStore::connect(target, &options, prefix, ACQUIRE.clone(), prepare).await?;

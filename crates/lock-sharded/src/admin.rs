@@ -1,24 +1,81 @@
 //! Lists lock holders across all clusters.
 
+use std::time::Duration;
+
 use lock_core::{
     Error, ErrorKind, Evict, Eviction, HolderPage, Key, LockHolder, Result,
     backend::{BoxFuture, Inspect},
-    movable::{ClusterName, Slot},
+    movable::{ClusterName, Marker, NotOpen, Slot},
 };
 
-use crate::locker::ShardedBackend;
+use crate::{
+    locker::ShardedBackend,
+    members::Members,
+    routing::{Redirects, fail_over},
+};
+
+impl ShardedBackend {
+    /// Follows the markers to the holder of `key`. A locker that acquires nothing has no other way to learn of a
+    /// migration.
+    async fn routed_holder(&self, key: &Key) -> Result<Option<LockHolder>> {
+        let slot = Slot::of(key);
+        let mut redirects = Redirects::new(self.shared.timing.request_timeout());
+        loop {
+            let cluster: ClusterName = self.shared.route(slot);
+            let read_marker = || async { self.shared.members.get(&cluster).await?.marker(slot).await };
+            let marker: Option<Marker> = match read_marker().await {
+                Err(error) if error.is_transient() && fail_over(&self.shared, slot, &cluster).await => {
+                    continue;
+                }
+                marker => marker?,
+            };
+            let holder: Option<LockHolder> = match &marker {
+                Some(Marker::Open { .. }) => self.holder_at(&cluster, key).await?,
+                Some(Marker::Preparing { from, .. }) => self.holder_at(from, key).await?,
+                _ => {
+                    redirects.follow(&self.shared, key, &NotOpen { slot, marker }, Duration::ZERO).await?;
+                    continue;
+                }
+            };
+            // If the marker has changed, the lock may have left the cluster before it was read.
+            if read_marker().await? == marker {
+                return Ok(holder);
+            }
+        }
+    }
+
+    /// Returns the holder of `key` on `cluster`. Until a migrated lock is adopted, only its original may have a name.
+    async fn holder_at(&self, cluster: &ClusterName, key: &Key) -> Result<Option<LockHolder>> {
+        let member = self.shared.members.get(cluster).await?;
+        let slot = Slot::of(key);
+        let mut holder: LockHolder = match member.locks.holder(key.as_str()).await? {
+            Some(holder) if holder.identity.is_none() && member.may_have_copies(slot) => holder,
+            holder => return Ok(holder),
+        };
+        let original = async {
+            let label = member.holds(slot, Some(key)).await.ok()?.into_iter().find_map(|hold| hold.copy)?;
+            self.shared.members.get(&label.from).await.ok()?.locks.holder(key.as_str()).await.ok()?
+        };
+        match original.await.filter(|original| original.fencing_token == holder.fencing_token) {
+            Some(original) => holder.identity = original.identity,
+            // The lock may have been adopted just now.
+            None => return member.locks.holder(key.as_str()).await,
+        }
+        Ok(Some(holder))
+    }
+}
 
 /// Each cluster applies its own request timeout.
 impl Inspect for ShardedBackend {
     fn holder<'a>(&'a self, key: &'a Key) -> BoxFuture<'a, Result<Option<LockHolder>>> {
         Box::pin(async {
-            // A locker only learns about migrations when it acquires locks.
-            let cluster: ClusterName = if self.shared.members.options.is_inspect_only() {
-                self.shared.members.map().await?.home(Slot::of(key)).clone()
-            } else {
-                self.shared.route(Slot::of(key))
-            };
-            self.shared.members.get(&cluster).await?.locks.holder(key.as_str()).await
+            let members: &Members = &self.shared.members;
+            if !members.options.is_inspect_only() {
+                return self.routed_holder(key).await;
+            }
+            // Reading markers and copies can require a handshake that writes to the servers.
+            let home: ClusterName = members.map().await?.home(Slot::of(key)).clone();
+            members.get(&home).await?.locks.holder(key.as_str()).await
         })
     }
 

@@ -110,6 +110,8 @@ impl ShardedLocker {
         options: Options,
     ) -> Result<Self> {
         let timing = options.check()?;
+        // A lock keeps its owner ID when it is migrated, so all clusters must know the locker by the same prefix.
+        let options = options.with_client_info();
         let (members, map) = Members::load(map.into(), clusters, options).await?;
         let has_slots = |name: &&ClusterName| Slot::all().any(|slot| map.home(slot) == *name);
         let connected = try_join_all(map.clusters().filter(has_slots).map(|name| members.get(name))).await?;

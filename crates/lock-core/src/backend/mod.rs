@@ -121,6 +121,7 @@ pub use crate::{
         command::command_output,
         tls_files::{TlsReloader, read_pem, unusable_tls_file},
     },
+    lease::client_info::ClientInfo,
     util::{
         cause::WithoutRepeats,
         expiring_map::ExpiringMap,

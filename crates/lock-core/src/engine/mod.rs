@@ -118,7 +118,7 @@ pub(crate) struct Engine<S: HoldStore> {
     pub(crate) store: S,
     pub(crate) timing: LeaseTiming,
     /// An ID with the prefix that all owner IDs of this locker share, if the locker has a name.
-    pub(crate) owner_prefix: Option<OwnerId>,
+    owner_prefix: Option<OwnerId>,
     /// The epochs in which shard slots are open on this cluster, if the locker is sharded.
     pub(crate) epochs: Option<Arc<OpenEpochs>>,
     /// The runtime for all work that is not driven by a caller's future.
@@ -173,7 +173,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 impl<S: HoldStore> Engine<S> {
     pub(crate) fn start(store: S, options: &Options, epochs: Option<Arc<OpenEpochs>>) -> Result<Arc<Self>> {
         let timing = options.check()?;
-        let owner_prefix = options.identity().map(|_| OwnerId::random());
+        let owner_prefix = options.clone().with_client_info().client_info().map(|info| info.owner_prefix);
         let runtime = background_runtime()?;
         let state = EngineState {
             schedule: BTreeMap::new(),

@@ -1,7 +1,7 @@
 //! Backends that keep one lease per lock, such as Redis and PostgreSQL.
 
 pub(crate) mod acquire;
-mod client_info;
+pub(crate) mod client_info;
 mod contend;
 mod grant;
 mod permits;
@@ -74,8 +74,11 @@ impl<S: LeaseStore> Leased<S> {
     }
 
     fn start(store: S, options: &Options, epochs: Option<Arc<OpenEpochs>>) -> Result<Self> {
-        let engine = Engine::start(store, options, epochs)?;
-        client_info::spawn_refresh(&engine, options);
+        let options = options.clone().with_client_info();
+        let engine = Engine::start(store, &options, epochs)?;
+        if let Some(info) = options.client_info() {
+            engine.runtime.spawn(client_info::refresh(Arc::downgrade(&engine), info));
+        }
         Ok(Self { engine, waiters: Arc::default(), waiting_readers: Arc::default() })
     }
 

@@ -29,7 +29,9 @@ pub(crate) const EVICTED_AS: &str = "evicted:";
 
 impl InspectAsync for EtcdStore {
     async fn holder(&self, key: &Key) -> Result<Option<LockHolder>> {
-        let Some((mut holder, lease)) = self.read_holder(key.clone()).await? else { return Ok(None) };
+        let mut found = self.read_holder(key.clone()).await?;
+        self.identify(found.as_mut_slice()).await?;
+        let Some((mut holder, lease)) = found else { return Ok(None) };
         // A user who isn't allowed to query the lease still gets the other fields.
         holder.free_in = self.lease_times(lease).await.ok().flatten().map(|(remaining, _)| remaining);
         self.count_tickets(slice::from_mut(&mut holder)).await;
@@ -118,8 +120,10 @@ impl EtcdStore {
                 let (holding, waiting) = entries.split_at(count_holders(entries));
                 self.describe(key, holding, waiting.len())?
             };
-            holders.extend(holder.map(|(holder, _)| holder));
+            holders.extend(holder);
         }
+        self.identify(&mut holders).await?;
+        let mut holders: Vec<LockHolder> = holders.into_iter().map(|(holder, _)| holder).collect();
         self.count_tickets(&mut holders).await;
         Ok(HolderPage::new(holders, last.as_deref().map(next_page_start)))
     }

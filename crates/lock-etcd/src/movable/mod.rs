@@ -1,5 +1,7 @@
 //! Shard migration. A slot's marker is a key, and the copy of a held lock is an entry without a lease.
 
+mod session_name;
+
 use std::iter;
 
 use etcd_client::{Compare, CompareOp, GetOptions, KeyValue, PutOptions, Txn, TxnOp};

@@ -76,6 +76,11 @@ impl Prefix {
         format!("{}//{lease:x}", self.text)
     }
 
+    /// Returns the name of the key that describes the process of a sharded session: `<prefix>//name/<lease>`.
+    pub(crate) fn session_name(&self, lease: i64) -> String {
+        format!("{}//name/{lease:x}", self.text)
+    }
+
     /// Returns the name of the key that stores the cluster ID. It can't collide with a queue or a fence.
     pub(crate) fn identity(&self) -> String {
         format!("{}//cluster", self.text)

@@ -44,7 +44,7 @@ impl EtcdStore {
     pub(super) async fn enter_queue(&self, session: &Session, claim: &Claim) -> Result<Entered<Entry>> {
         let stem: String = self.prefix.stem(claim);
         let enter = |name, slot: Option<OpenSlot>| {
-            // Earlier versions can't parse anything after the epoch in a sharded entry.
+            // A sharded entry has no identity; see `session_name.rs`.
             let value = slot.as_ref().map_or_else(|| self.holder_info(), OpenSlot::value);
             let client = Arc::clone(&self.client);
             let fence = Arc::clone(&session.fence);

@@ -9,7 +9,7 @@ use std::{
 };
 
 use etcd_client::{LeaseGrantOptions, LeaseGrantResponse};
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future::join};
 use lock_core::{
     Error, ErrorKind, Options, Result,
     backend::{BootInstant, Renewal, with_timeout},
@@ -81,7 +81,9 @@ impl EtcdStore {
         }
         is_granted.store(true, Ordering::Relaxed);
         let sent = cluster_id::now();
-        let renewed = endpoints.renew_lease(lease).await.into_result()?;
+        let (renewed, named) = join(endpoints.renew_lease(lease), self.name_session(lease)).await;
+        let renewed = renewed.into_result()?;
+        named?;
         let renewed = seconds(renewed.ttl());
         if ttl.min(renewed).is_zero() {
             let message = "the server granted a lease with a TTL of zero";

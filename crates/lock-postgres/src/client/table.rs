@@ -1,19 +1,28 @@
 //! Checks the lock table, installs it, and detects data loss.
 
 use std::{
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant},
 };
 
-use lock_core::{Error, ErrorKind, Result, backend::check_format};
+use lock_core::{
+    Error, ErrorKind, Result,
+    backend::{ClientInfo, check_format},
+};
 use parking_lot::Mutex;
 use tokio_postgres::{Row, error::SqlState};
 
 use crate::{
-    client::connection::Connection,
+    client::connection::{Connection, Param},
     config::connect::warn_once,
     error::{self, ErrorClass},
-    protocol::statements::{FUNCTIONS, expand, pause_sql, setup_sql},
+    protocol::{
+        names,
+        statements::{FUNCTIONS, expand, pause_sql, setup_sql},
+    },
 };
 
 /// How many times a check is attempted if the table changes during it, or a concurrent setup makes it fail.
@@ -56,6 +65,7 @@ pub(crate) struct Table {
     schema: String,
     setup: Setup,
     ttl: Duration,
+    client_info: Option<Arc<ClientInfo>>,
     seen: Mutex<Option<Incarnation>>,
     has_acquired: AtomicBool,
     has_warned_of_functions: AtomicBool,
@@ -94,13 +104,26 @@ impl State {
     }
 }
 
+/// Returns the parameters of `put_info.sql`.
+pub(crate) fn client_info_params(process: &str, text: &str, lifetime: Duration) -> [Param; 3] {
+    let lifetime_ms = i32::try_from(lifetime.as_millis()).unwrap_or(i32::MAX);
+    [Param::Text(names::client_info(process)), text.into(), Param::Int(lifetime_ms)]
+}
+
 impl Table {
-    pub(crate) fn new(server: String, schema: &str, setup: Setup, ttl: Duration) -> Self {
+    pub(crate) fn new(
+        server: String,
+        schema: &str,
+        setup: Setup,
+        ttl: Duration,
+        client_info: Option<Arc<ClientInfo>>,
+    ) -> Self {
         Self {
             server,
             schema: schema.to_owned(),
             setup,
             ttl,
+            client_info,
             seen: Mutex::new(None),
             has_acquired: AtomicBool::new(false),
             has_warned_of_functions: AtomicBool::new(false),
@@ -191,14 +214,31 @@ impl Table {
         if is_lost || is_installed {
             state = self.read(connection).await?;
         }
-        if self.setup == Setup::Automatic {
-            connection.query(&expand(PROBE, &self.schema), &[]).await?;
-        }
+        let probe = async {
+            if self.setup == Setup::Automatic {
+                connection.query(&expand(PROBE, &self.schema), &[]).await?;
+            }
+            Ok(())
+        };
+        let (probed, stored) = tokio::join!(probe, self.store_client_info(connection));
+        probed.and(stored)?;
         self.warn(&state, is_lost);
         if state.table.is_some() {
             *self.seen.lock() = state.table;
         }
         Ok(())
+    }
+
+    /// Stores the locker's name, if it has one. A locker only accepts grants from a table that it has checked, so this
+    /// restores the name after a loss of data, at no cost to other acquires.
+    async fn store_client_info(&self, connection: &Connection) -> Result<(), tokio_postgres::Error> {
+        let Some(info) = &self.client_info else { return Ok(()) };
+        let sql: String = expand(include_str!("../../sql/put_info.sql"), &self.schema);
+        match connection.query(&sql, &client_info_params(&info.process, &info.text, info.lifetime)).await {
+            Err(error) if error.as_db_error().is_none() => Err(error),
+            // A rejection must not prevent locking. If it lasts, the periodic refresh reports it.
+            _ => Ok(()),
+        }
     }
 
     fn warn_unless_durable(&self, catalog: &Row) {

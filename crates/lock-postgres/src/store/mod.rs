@@ -24,12 +24,12 @@ use crate::{
         batch::{AcquireRow, BatchedStatement, ClaimArgs},
         connection::Param,
         pool::Connections,
-        table::{Setup, Table},
+        table::{Setup, Table, client_info_params},
     },
     config::Target,
     permits::{MAX_PERMITS, PermitQueues},
     protocol::{
-        names::{self, Prefix},
+        names::Prefix,
         statements::{Statement, Statements},
     },
     store::{
@@ -89,7 +89,7 @@ impl PostgresStore {
         let name = target.server();
         let timeout = timing.request_timeout();
         let setup = if options.is_inspect_only() { Setup::InspectOnly } else { setup };
-        let table = Table::new(name.clone(), target.schema(), setup, timing.ttl());
+        let table = Table::new(name.clone(), target.schema(), setup, timing.ttl(), options.client_info());
         let connections = Connections::new(target, table, timeout, &background);
         connections.main().await?;
         let server = Arc::new(Server::new(connections, name, timeout));
@@ -219,10 +219,8 @@ impl LeaseStore for PostgresStore {
     }
 
     async fn write_card(&self, process: &str, client_info: &str, lifetime: Duration) -> Result<()> {
-        let name = names::client_info(process);
-        let ttl_ms = i32::try_from(lifetime.as_millis()).unwrap_or(i32::MAX);
         self.server
-            .query(&self.statements.put_info, [Param::Text(name), client_info.into(), Param::Int(ttl_ms)])
+            .query(&self.statements.put_info, client_info_params(process, client_info, lifetime))
             .await
             .map(drop)
     }

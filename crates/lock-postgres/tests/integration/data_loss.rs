@@ -20,7 +20,7 @@ async fn data_loss_pauses_grants_for_one_ttl() -> Result<()> {
             let (holder, contender, idle) = tokio::try_join!(
                 connect(&postgres, long_ttl()),
                 connect(&postgres, long_ttl()),
-                connect(&postgres, long_ttl())
+                connect(&postgres, long_ttl().with_name("idle"))
             )?;
             let guard = holder.lock(KEY).await?;
             postgres.sql(loss)?;
@@ -39,9 +39,11 @@ async fn data_loss_pauses_grants_for_one_ttl() -> Result<()> {
             ensure!(next.fencing_token() > guard.fencing_token(), "{loss}: tokens increase");
             next.release().await?;
             let late: Option<LockGuard> = idle.try_lock("other").await?;
+            let identity = later.holder("other").await?.and_then(|holder| holder.identity);
             late.context("a client that notices the loss late must not start another pause")?
                 .release()
                 .await?;
+            ensure!(identity.is_some(), "{loss}: the name is stored again");
         }
     }
     Ok(())

@@ -19,11 +19,15 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::join;
 use lock_core::backend::{Batches, Unbatched, restart_timeout, send_eagerly};
 use redis::{Cmd, RedisError, RedisResult, ServerErrorKind, Value, aio::MultiplexedConnection};
 use tokio::{runtime::Handle, task::unconstrained, time};
 
-use crate::protocol::scripts::{Script, eval_command, is_unknown_script};
+use crate::{
+    client::client_info::InfoCommands,
+    protocol::scripts::{Script, eval_command, is_unknown_script},
+};
 
 /// The number of requests that can be in flight before batching starts. Fewer tasks than that gain nothing from it.
 const MAX_UNBATCHED: usize = 8;
@@ -138,7 +142,12 @@ impl ScriptBatch {
 
 impl Collector {
     /// Creates a collector in the current runtime. `limit` is the callers' request timeout.
-    pub(crate) fn new(batch: Arc<ScriptBatch>, connection: MultiplexedConnection, limit: Duration) -> Self {
+    pub(crate) fn new(
+        batch: Arc<ScriptBatch>,
+        connection: MultiplexedConnection,
+        client_info: Option<Arc<InfoCommands>>,
+        limit: Duration,
+    ) -> Self {
         let feedback = Arc::<Feedback>::default();
         let batches = Batches::new(Handle::current(), MAX_UNBATCHED, {
             let batch = Arc::clone(&batch);
@@ -146,8 +155,9 @@ impl Collector {
             move |calls: Vec<Call>| {
                 // By then, the callers have timed out and decided whether to retire the connection.
                 let timeout = 2 * limit;
+                let info = client_info.clone().filter(|_| calls.iter().any(|call| call.is_acquire));
                 let request =
-                    send(Arc::clone(&batch), connection.clone(), calls, timeout, Arc::clone(&feedback));
+                    send(Arc::clone(&batch), connection.clone(), calls, info, timeout, Arc::clone(&feedback));
                 send_eagerly(unconstrained(request))
             }
         });
@@ -230,10 +240,22 @@ async fn send(
     batch: Arc<ScriptBatch>,
     mut connection: MultiplexedConnection,
     calls: Vec<Call>,
+    client_info: Option<Arc<InfoCommands>>,
     limit: Duration,
     feedback: Arc<Feedback>,
 ) -> Option<Vec<CallResult>> {
-    let response = time::timeout(limit, connection.send_packed_command(&batch.command(&calls))).await;
+    let request = async {
+        let command = batch.command(&calls);
+        let Some(info) = client_info else { return connection.send_packed_command(&command).await };
+        let mut same_connection = connection.clone();
+        Box::pin(join(
+            same_connection.send_packed_command(&info.restore),
+            connection.send_packed_command(&command),
+        ))
+        .await
+        .1
+    };
+    let response = time::timeout(limit, request).await;
     feedback.count(&response);
     let failure: RedisError = match response {
         Ok(Ok(Value::ServerError(error))) => {

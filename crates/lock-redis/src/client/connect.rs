@@ -17,7 +17,10 @@ use lock_core::{
 use tokio::time;
 
 use crate::{
-    client::{batch::ScriptBatch, connection::Connection, format_version, step_timeout::with_step_timeout},
+    client::{
+        batch::ScriptBatch, client_info::InfoCommands, connection::Connection, format_version,
+        step_timeout::with_step_timeout,
+    },
     config::Target,
     error,
     protocol::{
@@ -40,6 +43,7 @@ pub(crate) struct Connector {
     pub(crate) connect_timeout: Duration,
     pub(crate) scripts: Vec<&'static LazyLock<Script>>,
     pub(crate) batch: Option<Arc<ScriptBatch>>,
+    pub(crate) client_info: Option<Arc<InfoCommands>>,
     pub(crate) handshake: Option<Box<dyn Handshake>>,
     /// One of the channels on which waiters are notified. It is used to check the user's permissions.
     pub(crate) channel: Option<String>,
@@ -175,6 +179,7 @@ impl Connector {
             }
             return Ok(connection);
         }
+        let connection = connection.with_client_info(self.client_info.clone());
         let batch = self.batch.as_ref().filter(|_| has_all_keys);
         let connection = match batch {
             Some(batch) => connection.with_batch(batch, limit),

@@ -1,13 +1,20 @@
 //! An open connection to a server or a cluster.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
 
-use futures_util::{StreamExt, stream};
+use futures_util::{
+    StreamExt,
+    future::{OptionFuture, join},
+    stream,
+};
 use lock_core::backend::restart_timeout;
 use redis::{Cmd, FromRedisValue, RedisResult, ServerErrorKind, Value, aio::MultiplexedConnection};
 
 use crate::{
-    client::batch::{Collector, ScriptBatch},
+    client::{
+        batch::{Collector, ScriptBatch},
+        client_info::InfoCommands,
+    },
     error,
     protocol::scripts::{Script, eval_command, is_unknown_script},
 };
@@ -18,6 +25,7 @@ pub struct Connection {
     kind: Kind,
     /// Batches acquires and releases, if that is enabled.
     collector: Option<Arc<Collector>>,
+    client_info: Option<Arc<InfoCommands>>,
 }
 
 #[derive(Clone)]
@@ -29,18 +37,24 @@ enum Kind {
 
 impl Connection {
     pub(crate) fn to_node(connection: MultiplexedConnection) -> Self {
-        Self { kind: Kind::Node(connection), collector: None }
+        Self { kind: Kind::Node(connection), collector: None, client_info: None }
     }
 
     #[cfg(feature = "cluster")]
     pub(crate) fn to_cluster(connection: redis::cluster_async::ClusterConnection) -> Self {
-        Self { kind: Kind::Cluster(connection), collector: None }
+        Self { kind: Kind::Cluster(connection), collector: None, client_info: None }
+    }
+
+    /// Must be called before [`with_batch`](Self::with_batch).
+    pub(crate) fn with_client_info(self, client_info: Option<Arc<InfoCommands>>) -> Self {
+        Self { client_info, ..self }
     }
 
     /// Enables batching for the scripts of `batch`, except on a cluster. `limit` is the callers' request timeout.
     pub(crate) fn with_batch(self, batch: &Arc<ScriptBatch>, limit: Duration) -> Self {
-        let collector =
-            self.to_one_server().map(|connection| Collector::new(Arc::clone(batch), connection, limit));
+        let collector = self
+            .to_one_server()
+            .map(|connection| Collector::new(Arc::clone(batch), connection, self.client_info.clone(), limit));
         Self { collector: collector.map(Arc::new), ..self }
     }
 
@@ -79,7 +93,27 @@ impl Connection {
             None => None,
         };
         // The client library's future is boxed, or it would make up most of the size of every batched request.
-        Box::pin(self.kind.clone().run(script, keys, arguments)).await
+        match &self.client_info {
+            None => Box::pin(self.kind.clone().run(script, keys, arguments)).await,
+            Some(info) => Box::pin(self.run_with_info(info, script, keys, arguments)).await,
+        }
+    }
+
+    async fn run_with_info<T: FromRedisValue>(
+        &self,
+        info: &InfoCommands,
+        script: &Script,
+        keys: &[&str],
+        arguments: &[&str],
+    ) -> RedisResult<T> {
+        let command: Option<Cow<'_, Cmd>> = if self.retries_requests() {
+            keys.first().and_then(|lock| info.for_cluster(script, lock)).map(Cow::Owned)
+        } else {
+            info.is_acquire(script).then_some(Cow::Borrowed(&info.restore))
+        };
+        let store = OptionFuture::from(command.as_deref().map(|command| self.query::<Value>(command)));
+        let (_, response) = join(store, self.kind.clone().run::<Value>(script, keys, arguments)).await;
+        Ok(redis::from_redis_value(response?)?)
     }
 
     /// Runs a script by its digest, or by its text if the server does not know the script (any more).

@@ -17,6 +17,7 @@
 pub(crate) mod abandoned;
 pub(crate) mod batch;
 pub(crate) mod cleanup;
+mod client_info;
 #[cfg(feature = "cluster")]
 mod cluster;
 pub(crate) mod connect;
@@ -48,7 +49,7 @@ use std::{
 use futures_util::future::try_join_all;
 use lock_core::{
     Error, ErrorKind, Result,
-    backend::{BootInstant, Effect, PerRuntime, SharedAttempt, restart_timeout},
+    backend::{BootInstant, ClientInfo, Effect, PerRuntime, SharedAttempt, restart_timeout},
 };
 use parking_lot::Mutex;
 use redis::{FromRedisValue, RedisError, RedisResult};
@@ -61,12 +62,16 @@ use tokio::{
 use crate::{
     client::{
         batch::{BatchScripts, ScriptBatch},
+        client_info::InfoCommands,
         connect::{Connector, Handshake},
         pool::{Connections, LiveConnection, RuntimeKind},
     },
     config::Target,
     error,
-    protocol::scripts::{INSPECT, RENEW, Script, is_unknown_script},
+    protocol::{
+        names::Prefix,
+        scripts::{INSPECT, RENEW, Script, is_unknown_script},
+    },
 };
 
 /// A connection is idle after this long without a response, or after one TTL if that is shorter. The network may have
@@ -121,6 +126,7 @@ impl Node {
             may_publish: AtomicBool::new(true),
             format: None,
             batch: None,
+            client_info: None,
             has_all_keys: AtomicBool::new(true),
             is_inspect_only: false,
             has_connected: AtomicBool::new(false),
@@ -155,6 +161,20 @@ impl Node {
     #[must_use]
     pub fn with_batches(self, scripts: BatchScripts) -> Self {
         self.configure(|connector| connector.batch = Some(Arc::new(ScriptBatch::new(scripts))))
+    }
+
+    /// Stores `info` with every call of one of the `acquires`. On Redis Cluster, the `renewals` extend it. The first
+    /// key of each script must be the lock.
+    #[must_use]
+    pub fn with_client_info(
+        self,
+        info: Arc<ClientInfo>,
+        prefix: &Prefix,
+        acquires: &[&'static Script],
+        renewals: &[&'static Script],
+    ) -> Self {
+        let commands = InfoCommands::new(info, prefix, acquires, renewals);
+        self.configure(|connector| connector.client_info = Some(Arc::new(commands)))
     }
 
     /// Runs this handshake on each new connection.

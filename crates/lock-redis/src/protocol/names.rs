@@ -148,6 +148,13 @@ impl Prefix {
         format!("{}:{{{}process}}:{process}", self.prefix, self.mark)
     }
 
+    /// Returns the key that describes a client process in the bucket of `lock`, which is only stored on Redis Cluster:
+    /// `<prefix>:{<bucket>}#process:<process>`.
+    #[must_use]
+    pub fn client_info_next_to(lock: &str, process: &str) -> String {
+        format!("{}#process:{process}", lock.split_inclusive('}').next().unwrap_or_default())
+    }
+
     /// Returns the name of a slot's marker: `<prefix>:{<slot>}#marker`.
     #[must_use]
     pub fn marker(&self, slot: Slot) -> String {

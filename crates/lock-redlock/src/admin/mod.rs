@@ -74,9 +74,11 @@ impl RedlockStore {
             .unzip();
         if !holders.is_empty() {
             let keys = client_info_keys_of(&self.servers.names.prefix, &holders);
-            // A user who isn't allowed to run MGET sees the holders without their client info.
-            if let Ok(client_info) = self.read_values(keys).await {
-                identify(&mut holders, client_info);
+            match self.read_values(keys).await {
+                Ok(client_info) => identify(&mut holders, client_info),
+                Err(error) if error.is_transient() => return Err(error),
+                // A user who isn't allowed to run MGET sees the holders without their client info.
+                Err(_) => {}
             }
         }
         Ok(holders.into_iter().zip(voters).collect())

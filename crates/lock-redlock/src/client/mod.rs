@@ -24,9 +24,10 @@ use crate::{
         voter::Voter,
     },
     error::no_quorum,
+    movable::broadcast::ADOPT,
     protocol::{
         names::RedlockNames,
-        scripts::{GuardedScripts, Reply, Request},
+        scripts::{ACQUIRE, GuardedScripts, Reply, Request},
     },
 };
 
@@ -70,8 +71,11 @@ impl Servers {
                 has_checked_persistence: false.into(),
                 found_no_vote: Arc::default(),
             };
-            let node = Node::new(target, request_timeout, ttl, &runtime)
+            let mut node = Node::new(target, request_timeout, ttl, &runtime)
                 .with_inspect_only(options.is_inspect_only());
+            if let Some(info) = options.client_info() {
+                node = node.with_client_info(info, &names.prefix, &[&ACQUIRE, &ADOPT], &[]);
+            }
             Arc::new(Voter::new(
                 node,
                 request_timeout,

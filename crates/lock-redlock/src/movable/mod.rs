@@ -1,7 +1,7 @@
 //! Shard migration on Redlock. Each slot's marker is a register whose value a majority agrees on, and a copied lock is
 //! a vote without a TTL.
 
-mod broadcast;
+pub(crate) mod broadcast;
 mod paxos;
 pub(crate) mod proposer;
 mod recovery;
@@ -60,6 +60,7 @@ impl RedlockLocker {
     {
         let targets = targets.into_iter().map(TryInto::try_into).collect::<Result<Vec<Target>, _>>()?;
         let names = RedlockNames::by_slot(&options)?;
+        let options = options.with_client_info();
         let store = RedlockStore::connect(targets, names, &options, Some(fields_to_restore)).await?;
         Ok(Self(Locker::new(Leased::movable(store, &options)?)))
     }

@@ -1,6 +1,6 @@
 //! Shard migration. Each marker is a Redis key, and each copy of a held lock is a key without a TTL.
 
-mod scripts;
+pub(crate) mod scripts;
 
 use lock_core::{
     Error, ErrorKind, Key, Locker, Options, Result,
@@ -52,7 +52,7 @@ impl SetnxLocker {
         let acquire = guarded(&ACQUIRE, &prefix);
         let prepare = |node| prepare(node, &prefix);
         // A release doesn't check whether the key's slot is open, so it must not grant the key.
-        let options = options.with_direct_handoff(false);
+        let options = options.with_direct_handoff(false).with_client_info();
         let store = SetnxStore::connect(target, &options, prefix.clone(), acquire, prepare).await?;
         Ok(Self(Locker::new(Leased::movable(store, &options)?)))
     }

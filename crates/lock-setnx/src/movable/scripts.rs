@@ -16,7 +16,7 @@ scripts! {
     pub(super) static VALIDATE_MARKERS = "validate_markers.lua";
     pub(super) static CLUSTER_ID = "cluster_id.lua";
     pub(super) static PUT_COPIES = "put_copies.lua";
-    pub(super) static ADOPT = "adopt.lua";
+    pub(crate) static ADOPT = "adopt.lua";
     pub(super) static DROP_COPY = "drop_copy.lua";
 }
 

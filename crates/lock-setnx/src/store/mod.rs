@@ -15,14 +15,20 @@ use lock_core::{
     },
     movable::Epoch,
 };
-use lock_redis::{INSPECT, Names, Node, PUT_INFO, Prefix, Reservations, Response, Script, Target, redis};
+use lock_redis::{
+    INSPECT, Names, Node, PUT_INFO, Prefix, RENEW, Reservations, Response, Script, Target, redis,
+};
 
 use crate::{
     error,
+    movable::scripts::ADOPT,
     protocol::{
         batch::batch_scripts,
         response::{is_text, parse_ttl},
-        scripts::{READ_RECORD, RELEASE, RESERVE_NEXT, UNDO, WRITE_RECORD},
+        scripts::{
+            ACQUIRE, ACQUIRE_SHARED, LOCAL_HANDOFF, READ_RECORD, RELEASE, RENEW_SHARED, RESERVE_NEXT, UNDO,
+            WRITE_RECORD,
+        },
     },
     store::wait::{Queues, Waiters},
 };
@@ -103,6 +109,10 @@ impl SetnxStore {
         let mut node = node.with_channel(writers.clone()).with_format(prefix.format());
         for script in [&RELEASE, &UNDO, &RESERVE_NEXT] {
             node = node.with_script(script);
+        }
+        if let Some(info) = options.client_info() {
+            let acquires: [&Script; 4] = [&ACQUIRE, &ACQUIRE_SHARED, &LOCAL_HANDOFF, &ADOPT];
+            node = node.with_client_info(info, &prefix, &acquires, &[&RENEW, &RENEW_SHARED]);
         }
         let node = prepare(node).with_batches(batch_scripts(&acquire));
         node.connect().await?;

@@ -46,3 +46,41 @@ async fn listing_only_reads() -> Result<()> {
     );
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn acquires_restore_the_name_after_a_flush() -> Result<()> {
+    let redis = Redis::start()?;
+    let locks = connect(with_documented_user(&redis)?, long_ttl().with_name("billing")).await?;
+    let other = connect(redis.address(), long_ttl()).await?;
+    let check_and_flush = async |key: &str| {
+        let holder: LockHolder = other.holder(key).await?.context("the key is free")?;
+        ensure!(holder.identity.is_some(), "{holder:?}");
+        redis.command(&["FLUSHALL"]).map(drop)
+    };
+    let _first = locks.lock("first").await?;
+    check_and_flush("first").await?;
+    let _writer = locks.lock("writer").await?;
+    check_and_flush("writer").await?;
+    let _reader = locks.lock_shared("reader").await?;
+    check_and_flush("reader").await?;
+    let _permit = locks.permits("gpu", 1).acquire().await?;
+    check_and_flush("gpu#permit0").await?;
+    let guard = other.lock(KEY).await?;
+    let waiter = wait(&locks, KEY);
+    wait_for_queue_len(&redis, 1).await;
+    guard.release().await?;
+    let _handed_over = served(waiter).await;
+    check_and_flush(KEY).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_user_who_cannot_store_its_name_still_gets_locks() -> Result<()> {
+    let redis = Redis::start()?;
+    let user = with_user(&redis, &["resetkeys", "~lock:{??}*", "~lock:#format"])?;
+    let locks = connect(user, long_ttl().with_name("billing")).await?;
+    // Most of these are batched.
+    let keys: Vec<String> = (0..50).map(|number| format!("orders/{number}")).collect();
+    let _guards: Vec<LockGuard> = try_join_all(keys.iter().map(|key| locks.lock(key))).await?;
+    assert_eq!(locks.holder(KEY).await?.map(|holder| holder.identity), Some(None));
+    Ok(())
+}

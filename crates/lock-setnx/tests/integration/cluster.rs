@@ -569,3 +569,22 @@ async fn certificate_files_are_reread_on_every_topology() -> Result<()> {
     fs::write(&ca, format!("\u{feff}{}", fs::read_to_string(&ca)?.replace('\n', "\r\n")))?;
     reconnect().await
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_name_survives_data_loss_on_another_node() -> Result<()> {
+    let nodes = Cluster::start().await?;
+    let locks = cluster(&nodes.0.each_ref().map(Redis::url), long_ttl().with_name("billing")).await?;
+    let keys: [String; 3] = nodes.keys(&locks)?;
+    let flushed: usize = Cluster::node_of(nodes.slot("{process}")?);
+    let _before = locks.lock(&keys[(flushed + 1) % 3]).await?;
+    becomes("the name that earlier versions read", 1, || {
+        Ok(nodes.0[flushed].command(&["KEYS", "lock:{process}:*"])?.texts().len())
+    })
+    .await;
+    nodes.0[flushed].command(&["FLUSHALL"])?;
+    let _after = locks.lock_shared(&keys[flushed]).await?;
+    for key in [&keys[flushed], &keys[(flushed + 1) % 3]] {
+        ensure!(locks.holder(key).await?.is_some_and(|holder| holder.identity.is_some()), "{key}");
+    }
+    Ok(())
+}

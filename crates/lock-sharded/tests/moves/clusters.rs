@@ -55,6 +55,7 @@ async fn holders_are_listed_from_all_clusters() -> Result<()> {
         let page = locks.holders(after.as_deref()).await?;
         for holder in &page.holders {
             let key = holder.key.as_str();
+            ensure!(holder.identity.is_some(), "{holder:?}");
             ensure!(held.fencing_token(key) == Some(holder.fencing_token), "{holder:?}");
             ensure!(
                 locks.holder(key).await?.context("the lock should be held")?.id == holder.id,

@@ -142,6 +142,10 @@ impl ZkStore {
             {
                 holder.fencing_token = eviction.fencing_token;
             }
+            if self.prefix.is_by_slot() {
+                holder.identity =
+                    self.session_identity(connection, client, node.stat.ephemeral_owner).await?;
+            }
             let count = unread + nodes.iter().filter(|other| other.is_evicted() == holder.is_evicted).count();
             holder.readers = node.name.is_shared().then_some(count);
             return Ok(Some(holder));

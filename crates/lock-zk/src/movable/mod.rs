@@ -1,6 +1,7 @@
 //! Shard migration. A slot's marker is the name of a node, and the copy of a held lock is a persistent node.
 
 mod markers;
+mod session_name;
 mod text_node;
 
 use std::sync::Arc;

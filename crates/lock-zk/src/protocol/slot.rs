@@ -43,6 +43,11 @@ impl OpenSlot {
 }
 
 impl Prefix {
+    /// Returns the node that describes the process of a sharded session: `<prefix>/.name:<session>`.
+    pub(crate) fn session_name(&self, session: i64) -> String {
+        format!("{}/.name:{session:x}", self.path())
+    }
+
     /// Returns the node that exists as long as `slot` has this marker: `<prefix>/.markers/<slot>:<field>:<field>…`.
     pub(crate) fn marker(&self, slot: Slot, marker: &Marker) -> String {
         let fields = marker.to_string().replace(' ', FIELD_SEPARATOR);

@@ -200,7 +200,7 @@ impl ZkStore {
     }
 
     pub(super) fn entry_data(&self, session: &Session, slot: Option<&OpenSlot>) -> Vec<u8> {
-        // Earlier versions can't parse anything after the epoch in a sharded entry.
+        // A sharded entry has no identity; see `session_name.rs`.
         slot.map_or_else(|| self.holder_info(session), OpenSlot::data)
     }
 

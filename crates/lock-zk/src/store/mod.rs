@@ -166,7 +166,11 @@ impl QueueStore for ZkStore {
 
     async fn open(&self) -> Result<(Session, Duration)> {
         let session = Session::open(&self.ensemble).await?;
-        if let Err(error) = self.check_format(&session).await {
+        let prepare = async {
+            self.check_format(&session).await?;
+            self.name_session(&session).await
+        };
+        if let Err(error) = prepare.await {
             session.close().await;
             return Err(error);
         }

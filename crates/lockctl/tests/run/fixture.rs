@@ -148,15 +148,6 @@ impl Fixture {
         wait_until(&format!("the command to create {file}"), || Ok(self.dir.path().join(file).exists()))
     }
 
-    /// Waits until the message for a busy lock includes `holder_name`. Holders store their names in the background.
-    pub(crate) fn wait_for_holder_name(&self, holder_name: &str) -> Result<()> {
-        eventually("the holder's name", TIMEOUT.get(), || {
-            let (_, stderr) = self.assert_exit(75, ["run", "-n", &self.key, "true"])?;
-            ensure!(stderr.contains(holder_name), "the holder is missing from the message: {stderr}");
-            Ok(())
-        })
-    }
-
     pub(crate) fn read(&self, file: &str) -> String {
         fs::read_to_string(self.dir.path().join(file)).unwrap_or_default()
     }

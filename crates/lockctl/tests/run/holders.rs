@@ -19,7 +19,6 @@ fn an_operator_breaks_a_lock() -> Result<()> {
 
     let holder_name =
         format!("sh on {}, pid {}", rustix::system::uname().nodename().to_string_lossy(), holder.id());
-    fixture.wait_for_holder_name(&holder_name)?;
     for args in [&["ls"][..], &["ls", &fixture.key], &["ls", "--older", "0.001s"], &["show", &fixture.key]] {
         let (code, stdout, stderr) = lockctl(args)?;
         ensure!(

@@ -93,7 +93,7 @@ fn operator_commands_find_the_slots() -> Result<()> {
     ensure!(slots.len() == 2 && slots[0]["key"] == first && slots[1]["slot"] == 700, "{slots:?}");
     ensure!(fixture.assert_exit(0, ["show", key])?.0.contains(&far));
     let busy: [&str; 6] = ["run", "-n", "--slots", "1", key, "true"];
-    wait_until("the holder's name", || Ok(fixture.assert_exit(75, busy)?.1.contains("it is held by sh on")))?;
+    ensure!(fixture.assert_exit(75, busy)?.1.contains("it is held by sh on"));
     let (stdout, stderr) = fixture.assert_exit(64, ["break", key])?;
     ensure!(
         stdout.contains(&far) && stderr.contains(&format!("`lockctl break {first}`")),

@@ -58,7 +58,6 @@ fn busy_lock_reports_its_holder() -> Result<()> {
     on_each_backend("busy", |fixture| {
         let holder = fixture.run("1m", RUNS_FOREVER)?;
         let holder_name = format!(", pid {}", holder.id());
-        fixture.wait_for_holder_name(&holder_name)?;
         for (options, expected) in [(&["-n"][..], 75), (&["--wait", "0.2"], 75), (&["--nb", "-E", "3"], 3)] {
             let (_, stderr) =
                 fixture.assert_exit(expected, [&["run"], options, &[&fixture.key, "false"]].concat())?;

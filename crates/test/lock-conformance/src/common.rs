@@ -191,16 +191,11 @@ pub async fn do_run<B: WaitingBackend>(locker: &Locker<B>, key: &str, name: &str
     assert_eq!(last.run, name, "the run history must contain the last run");
 }
 
-/// Acquires `key` and then evicts the holder immediately, as an operator would. The locker must have a name.
+/// Acquires `key` and then evicts the holder immediately, as an operator would.
 pub async fn acquire_and_evict<B: WaitingBackend>(locker: &Locker<B>, key: &str) {
     let guard = soon("the key", locker.lock(key)).await.expect("the servers respond");
-    let holder = eventually("the holder's name", SOON.get(), || async {
-        let holder = locker.holder(key).await.map_err(|error| error.to_string())?;
-        holder
-            .filter(|holder| holder.identity.is_some())
-            .ok_or_else(|| "a holder without an identity".to_owned())
-    });
-    let evicted = locker.evict(&holder.await, Evict::AtOnce, Identity::here("ann")).await;
+    let holder = locker.holder(key).await.expect("the servers respond").expect("the key is held");
+    let evicted = locker.evict(&holder, Evict::AtOnce, Identity::here("ann")).await;
     assert!(evicted.expect("the servers respond"), "the key was held");
     drop(guard);
 }

@@ -13,6 +13,7 @@ use crate::{AnyFixture, steps::*};
 
 properties! {
     the_holder_of_a_key_is_reported [Holders],
+    a_watch_reports_each_new_holder [Holders],
     waiters_are_counted [Holders, Fifo, Servers],
     all_held_keys_are_listed [Holders],
     a_gentle_eviction_causes_no_overlap [Holders, Servers],
@@ -36,12 +37,10 @@ pub(super) async fn current_holder(locker: &AnyLocker, key: &Key) -> LockHolder 
     holder(locker, key).await.unwrap_or_else(|| panic!("{key:?} is held, but no holder is reported"))
 }
 
-/// Returns the holder once it has stored its identity, which can happen after it has acquired the lock.
-pub(super) async fn identified_holder(locker: &AnyLocker, key: &Key) -> LockHolder {
-    eventually("the holder's identity", SOON.get(), || async {
-        Some(current_holder(locker, key).await).filter(|reported| reported.identity.is_some()).ok_or("none")
-    })
-    .await
+/// Asserts that the holder of `key` has this name, without waiting for it.
+pub(super) async fn assert_named(locker: &AnyLocker, key: &Key, name: &str) {
+    let holder = current_holder(locker, key).await;
+    assert_eq!(holder.identity.as_ref().map(|identity| &*identity.name), Some(name), "{holder:?}");
 }
 
 /// Evicts `holder`, which must still hold its lock.
@@ -57,12 +56,8 @@ async fn the_holder_of_a_key_is_reported(fx: &AnyFixture) {
     assert_eq!(holder(&unnamed, &key).await, None, "the key has not been acquired yet");
     let named = client_with(fx, &long_ttl().with_name("billing").with_reason("ask ann")).await;
     let guard = take(&named, &key).await;
-    // A client may store its identity only after it has acquired its first lock.
-    let lookup = eventually("the holder's identity", SOON.get(), || async {
-        let reported = current_holder(&unnamed, &key).await;
-        reported.identity.clone().map(|identity| (reported, identity)).ok_or("a holder without an identity")
-    });
-    let (reported, identity) = lookup.await;
+    let reported = current_holder(&unnamed, &key).await;
+    let identity = reported.identity.expect("the name is stored by the time the acquire returns");
     assert_eq!((&reported.key, reported.fencing_token), (&key, guard.fencing_token()));
     assert_eq!(identity.pid, process::id());
     if named.capabilities().scope == Scope::Servers {
@@ -72,6 +67,30 @@ async fn the_holder_of_a_key_is_reported(fx: &AnyFixture) {
     assert_eq!(holder(&unnamed, &key).await, None, "the key was released");
     let guard = take(&unnamed, &key).await;
     assert_eq!(current_holder(&named, &key).await.fencing_token, guard.fencing_token());
+}
+
+/// A watch reports the current holder, then only changes, and fails once its locker is closed.
+async fn a_watch_reports_each_new_holder(fx: &AnyFixture) {
+    let key = fresh_key();
+    let leader = client_with(fx, &long_ttl().with_name("web-1")).await;
+    let follower = client(fx).await;
+    let interval = Duration::from_millis(10);
+    let mut watch = follower.watch_holder(key.as_str()).with_interval(interval);
+    assert_eq!(soon("the first report", watch.changed()).await.expect("the servers respond"), None);
+    for _ in 0..2 {
+        let guard = take(&leader, &key).await;
+        let holder = soon("the new holder", watch.changed()).await.expect("the servers respond");
+        assert_eq!(holder.map(|holder| holder.fencing_token), Some(guard.fencing_token()));
+        let repeated = time::timeout(5 * interval, watch.changed()).await;
+        assert!(repeated.is_err(), "the holder has not changed: {repeated:?}");
+        release(guard).await;
+    }
+    assert_eq!(soon("the release", watch.changed()).await.expect("the servers respond"), None);
+    // Other properties may be using the same in-process locker.
+    if follower.capabilities().scope == Scope::Servers {
+        let (closed, ()) = tokio::join!(soon("the watch to end", watch.changed()), follower.close());
+        assert_eq!(closed.map_err(|error| error.kind()), Err(ErrorKind::Closed));
+    }
 }
 
 /// `holder` reports the number of waiting clients.
@@ -132,7 +151,7 @@ async fn a_gentle_eviction_causes_no_overlap(fx: &AnyFixture) {
     let guard = take(&client_with(fx, &short_ttl().with_name("billing")).await, &key).await;
     let by = Identity::here("ann").with_reason("it hangs");
     let evict_holder = async {
-        let reported: LockHolder = identified_holder(&operator, &key).await;
+        let reported: LockHolder = current_holder(&operator, &key).await;
         let evicted = operator.evict(&reported, Evict::ToldFirst, by.clone()).await;
         assert!(evicted.expect("the servers respond"), "the key was held");
     };
@@ -205,7 +224,7 @@ async fn a_gentle_eviction_keeps_the_token_and_can_be_escalated(fx: &AnyFixture)
     let key = fresh_key();
     let operator = client(fx).await;
     let guard = take(&client_with(fx, &long_ttl().with_name("billing")).await, &key).await;
-    evict(&operator, &identified_holder(&operator, &key).await, Evict::ToldFirst).await;
+    evict(&operator, &current_holder(&operator, &key).await, Evict::ToldFirst).await;
     let evicted: LockHolder = current_holder(&operator, &key).await;
     assert_eq!((evicted.is_evicted, evicted.fencing_token), (true, guard.fencing_token()), "{evicted:?}");
     evict(&operator, &evicted, Evict::AtOnce).await;
@@ -224,8 +243,7 @@ async fn the_age_of_a_lock_excludes_the_wait(fx: &AnyFixture) {
     let (first, second) = (client_with(fx, &options).await, client_with(fx, &options).await);
     let guard = take(&first, &key).await;
     // Comparing two grants instead of reading this machine's clock also works with remote servers.
-    let earlier: SystemTime =
-        identified_holder(&first, &key).await.since.expect("the time of the first grant");
+    let earlier: SystemTime = current_holder(&first, &key).await.since.expect("the time of the first grant");
     let waiter = wait(&second, key.as_str());
     // why: the wait must be long enough to measure, and a slow machine only makes it longer
     time::sleep(WAIT).await;

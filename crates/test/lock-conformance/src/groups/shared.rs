@@ -21,7 +21,7 @@ use tokio::{
 use self::{admin::*, failures::*, waiting::*};
 use crate::{
     AnyFixture,
-    groups::holders::{assert_listed, current_holder, evict, identified_holder},
+    groups::holders::{assert_listed, current_holder, evict},
     steps::*,
 };
 
@@ -305,7 +305,7 @@ async fn a_gentle_eviction_notifies_all_readers_first(fx: &AnyFixture) {
     let client_a = client_with(fx, &short_ttl().with_name("reports")).await;
     let other = client_with(fx, &options_with_ttl(TTL.get() * 3 / 2).with_name("exports")).await;
     let readers: [LockGuard; 2] = [read(&client_a, &key).await, read(&other, &key).await];
-    evict(&operator, &identified_holder(&operator, &key).await, Evict::ToldFirst).await;
+    evict(&operator, &current_holder(&operator, &key).await, Evict::ToldFirst).await;
     let write_lock = acquire(&operator, &key);
     let writer: LockGuard =
         within("a wait behind evicted readers", 2 * TTL.get() + SOON.get(), write_lock).await;

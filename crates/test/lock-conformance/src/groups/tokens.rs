@@ -2,6 +2,7 @@
 
 use lock_core::{AnyLocker, FencingToken, Key, Options};
 
+use super::holders::assert_named;
 use crate::{AnyFixture, Data, steps::*};
 
 properties! {
@@ -65,7 +66,7 @@ async fn tokens_increase_after_a_restart_with_data(fx: &AnyFixture) {
     assert_increase_across_restart(fx, Data::Kept, &long_ttl()).await;
 }
 
-/// Tokens keep increasing after the servers restart without their data.
+/// Tokens keep increasing after the servers restart without their data, and a new lock has its holder's name.
 async fn tokens_increase_after_a_restart_without_data(fx: &AnyFixture) {
     // A backend may grant nothing for one TTL after it has lost its data.
     assert_increase_across_restart(fx, Data::Erased, &options_with_ttl(SOON.get())).await;
@@ -73,7 +74,7 @@ async fn tokens_increase_after_a_restart_without_data(fx: &AnyFixture) {
 
 async fn assert_increase_across_restart(fx: &AnyFixture, data: Data, options: &Options) {
     let key = fresh_key();
-    let locker = client_with(fx, options).await;
+    let locker = client_with(fx, &options.clone().with_name("billing")).await;
     let mut last = None;
     for _ in 0..3 {
         last = Some(next_token(last, &locker, &key).await);
@@ -81,6 +82,9 @@ async fn assert_increase_across_restart(fx: &AnyFixture, data: Data, options: &O
     fx.restart(data).await.expect("the fixture restarts its servers");
     let guard = take_within(2 * SOON.get(), &locker, &key).await;
     assert_increased(last, guard.fencing_token());
+    if fx.lists_holders && data == Data::Erased {
+        assert_named(&locker, &key, "billing").await;
+    }
     release(guard).await;
     next_token(last, &client(fx).await, &key).await;
 }

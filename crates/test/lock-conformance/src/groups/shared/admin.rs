@@ -37,11 +37,7 @@ pub(super) async fn readers_are_listed_oldest_first(fx: &AnyFixture) {
         guards.push(read(&client_with(fx, &options).await, &key).await);
     }
     release(first).await;
-    let listed: [LockHolder; 3] = eventually("the identities of the readers", SOON.get(), || async {
-        let listed = readers(&operator, &key).await;
-        if listed.iter().all(|reader| reader.identity.is_some()) { Ok(listed) } else { Err("one has none") }
-    })
-    .await;
+    let listed: [LockHolder; 3] = readers(&operator, &key).await;
     assert_eq!(listed.iter().flat_map(|reader| &reader.reader_id).collect::<HashSet<_>>().len(), 3);
     for (reader, guard) in listed.iter().zip(&guards) {
         assert_eq!(reader.fencing_token, guard.fencing_token());
