@@ -3,9 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    admin::identity::Identity,
+    admin::{client_info::ClientInfo, identity::Identity},
     error::{Error, ErrorKind, Result},
-    lease::client_info::ClientInfo,
     util::clock::BootInstant,
 };
 

@@ -1,5 +1,6 @@
 //! Administration: finding out who holds a lock, and breaking a lock.
 
+pub(crate) mod client_info;
 pub(crate) mod holder;
 pub(crate) mod identity;
 pub(crate) mod inspect;

@@ -116,12 +116,11 @@ pub use crate::util::wait_list::{Contender, First, LocalWaiters};
 // Helpers that the backends of this workspace share. These names may change with any version too.
 #[doc(hidden)]
 pub use crate::{
-    admin::{holder::EVICTION_RETENTION, tickets::add_ticket_counts},
+    admin::{client_info::ClientInfo, holder::EVICTION_RETENTION, tickets::add_ticket_counts},
     credentials::{
         command::command_output,
         tls_files::{TlsReloader, read_pem, unusable_tls_file},
     },
-    lease::client_info::ClientInfo,
     util::{
         cause::WithoutRepeats,
         expiring_map::ExpiringMap,

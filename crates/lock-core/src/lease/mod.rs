@@ -1,7 +1,7 @@
 //! Backends that keep one lease per lock, such as Redis and PostgreSQL.
 
 pub(crate) mod acquire;
-pub(crate) mod client_info;
+mod client_info;
 mod contend;
 mod grant;
 mod permits;

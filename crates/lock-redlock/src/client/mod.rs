@@ -24,10 +24,9 @@ use crate::{
         voter::Voter,
     },
     error::no_quorum,
-    movable::broadcast::ADOPT,
     protocol::{
         names::RedlockNames,
-        scripts::{ACQUIRE, GuardedScripts, Reply, Request},
+        scripts::{ACQUIRE, ADOPT, GuardedScripts, Reply, Request},
     },
 };
 

@@ -28,7 +28,6 @@ lock_redis::scripts! {
     pub(crate) static REGISTERS = "registers.lua";
     pub(crate) static SCAN = "scan.lua";
     pub(crate) static PUT_COPIES = "put_copies.lua";
-    pub(crate) static ADOPT = "adopt.lua";
     pub(crate) static DROP_COPY = "drop_copy.lua";
 }
 

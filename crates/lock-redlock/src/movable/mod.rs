@@ -1,7 +1,7 @@
 //! Shard migration on Redlock. Each slot's marker is a register whose value a majority agrees on, and a copied lock is
 //! a vote without a TTL.
 
-pub(crate) mod broadcast;
+mod broadcast;
 mod paxos;
 pub(crate) mod proposer;
 mod recovery;
@@ -18,7 +18,7 @@ use lock_core::{
 use lock_redis::{Prefix, Response, Target, lock_value, prefix_pattern};
 
 use self::broadcast::{
-    ACCEPT, ADOPT, DROP_COPY, LEARN, PREPARE, PUT_COPIES, REGISTERS, SCAN, SlotReply, SlotResponses,
+    ACCEPT, DROP_COPY, LEARN, PREPARE, PUT_COPIES, REGISTERS, SCAN, SlotReply, SlotResponses,
 };
 use crate::{
     client::{
@@ -29,7 +29,7 @@ use crate::{
     locker::RedlockLocker,
     protocol::{
         names::{RedlockNames, SHARDED_METADATA, lock_and_queue, register_of},
-        scripts::{ACQUIRE, Request},
+        scripts::{ACQUIRE, ADOPT, Request},
         value::encode_copy,
     },
     store::RedlockStore,

@@ -18,6 +18,7 @@ pub(crate) const INCLUDES: &[(&str, &str)] = scripts!["queue.lua"];
 scripts! {
     includes: INCLUDES;
     pub(crate) static ACQUIRE = "acquire.lua";
+    pub(crate) static ADOPT = "adopt.lua";
     pub(crate) static RELEASE = "release.lua";
     pub(crate) static YIELD = "yield.lua";
     pub(crate) static RESERVE_NEXT = "reserve_next.lua";
