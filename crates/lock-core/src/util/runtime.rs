@@ -14,7 +14,7 @@ use tokio::{
 
 use crate::{
     error::{Error, ErrorKind, Result},
-    util::{mutex::Mutex, priority},
+    util::{mutex::Mutex, paused_time, priority},
 };
 
 /// The background runtime, and the ID of the process that started its thread. A forked child has to start its own.
@@ -85,15 +85,11 @@ pub(crate) fn shared_runtime() -> Result<Handle> {
                 let message = "cannot start the background thread that renews locks";
                 Error::new(ErrorKind::Unavailable, message).with_source(error).without_effect()
             })?;
+            paused_time::enable_note();
             *shared = Some((process::id(), handle.clone()));
             Ok(handle)
         }
     }
-}
-
-/// Returns whether [`shared_runtime`] has been started.
-pub(crate) fn has_shared_runtime() -> bool {
-    SHARED_RUNTIME.lock().is_some()
 }
 
 fn start(thread: thread::Builder) -> io::Result<Handle> {
