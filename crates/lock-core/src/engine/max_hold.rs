@@ -10,58 +10,28 @@
 //!    renewed, and a client of a register only starts counting the TTL when it first sees the lock. The first half of
 //!    the TTL lets the work stop, and the second is for retries and for waiters that poll.
 //!
-//! A hold stays in the [`Schedule`] until its release has finished, because the caller can stop polling that release. A
+//! A hold stays in the schedule until its release has finished, because the caller can stop polling that release. A
 //! claim can therefore be removed twice, which is harmless because both requests specify its owner ID.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use tokio::time;
 
 use super::{Abandoned, Engine, HoldStore};
 use crate::{
     backend::claim::OwnerId,
-    engine::validity::LossReason,
+    engine::{
+        hold_schedule::{Limit, MaxHold},
+        validity::LossReason,
+    },
     error::{Error, ErrorKind, Result},
     guard::{BoxFuture, Hold, LockGuard, Release},
     key::Key,
     token::FencingToken,
-    util::{clock::BootInstant, mutex::Mutex},
+    util::clock::BootInstant,
 };
 
-/// A locker's maximum hold time, and the holds that it applies to.
-pub(super) struct MaxHold<H> {
-    time: Duration,
-    schedule: Mutex<Schedule<H>>,
-}
-
-struct Schedule<H> {
-    /// The holds that have not reached their limit.
-    running: BTreeMap<Limit, (H, FencingToken)>,
-    /// The holds that have reached their limit, and whose claims have not been undone.
-    expired: BTreeMap<Limit, H>,
-    next_sequence: u64,
-    /// When the background task checks the schedule next. A hold with a later limit doesn't have to wake it.
-    wake_at: BootInstant,
-}
-
-/// When a hold reaches the maximum hold time.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Limit {
-    at: BootInstant,
-    sequence: u64,
-}
-
 impl<H: Clone> MaxHold<H> {
-    pub(super) fn new(time: Duration) -> Arc<Self> {
-        let schedule = Schedule {
-            running: BTreeMap::new(),
-            expired: BTreeMap::new(),
-            next_sequence: 0,
-            wake_at: BootInstant::NEVER,
-        };
-        Arc::new(Self { time, schedule: Mutex::new(schedule) })
-    }
-
     /// Wraps `hold`, which owns `held`, in a guard whose time counts from `acquired_at`.
     pub(super) fn limit<S: HoldStore<Held = H>>(
         self: &Arc<Self>,

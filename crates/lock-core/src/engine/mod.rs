@@ -17,6 +17,7 @@
 
 pub(crate) mod handoff;
 pub(crate) mod hold;
+mod hold_schedule;
 pub(crate) mod lease;
 mod limits;
 mod max_hold;
@@ -44,9 +45,9 @@ use crate::{
     backend::claim::{Claim, OwnerId},
     engine::{
         handoff::Successors,
+        hold_schedule::MaxHold,
         lease::{Due, Lease},
         limits::Limits,
-        max_hold::MaxHold,
         validity::{LossReason, Validity},
     },
     error::{Error, ErrorKind, Result, locker_closed},

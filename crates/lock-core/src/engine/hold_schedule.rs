@@ -1,0 +1,43 @@
+//! The holds that have a maximum hold time, in the order of their limits. `max_hold.rs` enforces the limits.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use crate::{
+    token::FencingToken,
+    util::{clock::BootInstant, mutex::Mutex},
+};
+
+/// A locker's maximum hold time, and the holds that it applies to.
+pub(super) struct MaxHold<H> {
+    pub(super) time: Duration,
+    pub(super) schedule: Mutex<Schedule<H>>,
+}
+
+pub(super) struct Schedule<H> {
+    /// The holds that have not reached their limit.
+    pub(super) running: BTreeMap<Limit, (H, FencingToken)>,
+    /// The holds that have reached their limit, and whose claims have not been undone.
+    pub(super) expired: BTreeMap<Limit, H>,
+    pub(super) next_sequence: u64,
+    /// When the background task checks the schedule next. A hold with a later limit doesn't have to wake it.
+    pub(super) wake_at: BootInstant,
+}
+
+/// When a hold reaches the maximum hold time.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Limit {
+    pub(super) at: BootInstant,
+    pub(super) sequence: u64,
+}
+
+impl<H> MaxHold<H> {
+    pub(super) fn new(time: Duration) -> Arc<Self> {
+        let schedule = Schedule {
+            running: BTreeMap::new(),
+            expired: BTreeMap::new(),
+            next_sequence: 0,
+            wake_at: BootInstant::NEVER,
+        };
+        Arc::new(Self { time, schedule: Mutex::new(schedule) })
+    }
+}
