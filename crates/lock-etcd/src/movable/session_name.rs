@@ -8,7 +8,7 @@ use etcd_client::{GetOptions, PutOptions, Txn, TxnOp};
 use futures_util::future::try_join_all;
 use lock_core::{Identity, LockHolder, Result, backend::restart_timeout};
 
-use crate::{client::endpoints::Server, error::Failure, protocol::slot::value, store::EtcdStore};
+use crate::{client::endpoints::Server, protocol::slot::value, store::EtcdStore};
 
 impl EtcdStore {
     /// Stores the identity for the new session `lease`, if the locker is sharded and has a name. Only fails if another
@@ -20,10 +20,8 @@ impl EtcdStore {
             let put = TxnOp::put(self.prefix.session_name(lease), identity.to_text(), Some(options));
             async move { server.kv.clone().txn(Txn::new().and_then([put])).await }
         };
-        let reply = self.client.background().send(put).await;
-        let is_full = reply.result.as_ref().is_err_and(Failure::is_out_of_space);
-        match reply.into_result() {
-            Err(error) if is_full || !error.is_transient() => {
+        match self.client.background().send(put).await.into_result() {
+            Err(error) if !error.is_transient() => {
                 tracing::warn!(%error, "cannot store the name of this process on the server; others may not see it");
                 Ok(())
             }

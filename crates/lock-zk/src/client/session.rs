@@ -4,7 +4,7 @@ use std::{
     fmt,
     future::{Future, pending, poll_fn},
     pin::pin,
-    sync::Arc,
+    sync::{Arc, atomic::AtomicBool},
     task::Poll,
     time::Duration,
 };
@@ -42,6 +42,8 @@ pub struct Session {
     batches: Arc<Batches<Change, ChangeResult>>,
     quorum_checks: Arc<Batches<Arc<Connection>, Result<(), ZkError>>>,
     pub(crate) tickets: SessionTickets,
+    /// Whether a sharded locker has stored its identity for this session, or was denied permission to.
+    pub(crate) is_name_settled: AtomicBool,
     /// The task that drives the connections. It is aborted when the session is dropped.
     task: Mutex<JoinSet<()>>,
 }
@@ -74,6 +76,7 @@ impl Session {
             batches: batch::batches(ensemble),
             quorum_checks: batch::quorum_checks(ensemble.runtime()),
             tickets: SessionTickets::default(),
+            is_name_settled: AtomicBool::new(false),
             task: Mutex::new(task),
         })
     }

@@ -242,6 +242,7 @@ impl MovableQueue for ZkStore {
         epoch: Epoch,
         token: FencingToken,
     ) -> Result<Option<QueueEntry>> {
+        self.name_session(session).await;
         let slot = Slot::of(claim.key());
         let owner = claim.owner();
         let queue = self.prefix.queue(claim.key());

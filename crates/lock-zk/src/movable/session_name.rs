@@ -2,8 +2,10 @@
 //!
 //! It can't be in the entries, because earlier versions can't parse anything after the epoch in a sharded entry.
 
+use std::sync::atomic::Ordering;
+
 use lock_core::{
-    Error, Identity, Result,
+    Identity, Result,
     backend::{restart_timeout, with_timeout},
 };
 use zookeeper_client::{Client, CreateMode, Error as ZkError};
@@ -14,18 +16,22 @@ use crate::{
 };
 
 impl ZkStore {
-    /// Stores the identity for a new session, if the locker is sharded and has a name. Only fails if another attempt
-    /// may succeed.
-    pub(crate) async fn name_session(&self, session: &Session) -> Result<()> {
-        let Some(identity) = self.name.as_ref().filter(|_| self.prefix.is_by_slot()) else { return Ok(()) };
+    /// Stores the identity for `session`, if the locker is sharded and hasn't done so yet. After a transient
+    /// error, such as an exceeded quota, the next call tries again.
+    pub(crate) async fn name_session(&self, session: &Session) {
+        let is_due = self.prefix.is_by_slot() && !session.is_name_settled.load(Ordering::Relaxed);
+        let Some(identity) = self.name.as_ref().filter(|_| is_due) else { return };
         let timeout = self.ensemble.timing().request_timeout();
-        match with_timeout(timeout, self.create_name(session, identity)).await {
-            Err(error) if !error.is_transient() => {
-                warn(&error);
-                Ok(())
+        // Boxed so that acquires don't pay for the size of this future.
+        match Box::pin(with_timeout(timeout, self.create_name(session, identity))).await {
+            Ok(()) => {}
+            Err(error) if error.is_transient() => return,
+            Err(error) => {
+                tracing::warn!(%error, "cannot store the name of this process on the server; others may not see it");
             }
-            result => result.map_err(Error::without_effect),
         }
+        session.is_name_settled.store(true, Ordering::Relaxed);
+        restart_timeout();
     }
 
     async fn create_name(&self, session: &Session, identity: &Identity) -> Result<()> {
@@ -41,10 +47,7 @@ impl ZkStore {
                 Err(ZkError::NoNode) => {
                     self.create_with_parents(&connection, &client, self.prefix.path(), &container).await?;
                 }
-                Err(error @ ZkError::QuotaExceeded) => {
-                    warn(&self.classify(error));
-                    return Ok(());
-                }
+                Err(ZkError::NodeExists) => return Ok(()),
                 created => return created.map(drop).map_err(|error| self.classify(error)),
             }
         }
@@ -61,8 +64,4 @@ impl ZkStore {
         let node = self.get(connection, client, &self.prefix.session_name(session)).await?;
         Ok(node.and_then(|(text, _)| Identity::parse(&text)))
     }
-}
-
-fn warn(error: &Error) {
-    tracing::warn!(%error, "cannot store the name of this process on the server; others may not see it");
 }

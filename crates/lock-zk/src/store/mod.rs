@@ -166,14 +166,11 @@ impl QueueStore for ZkStore {
 
     async fn open(&self) -> Result<(Session, Duration)> {
         let session = Session::open(&self.ensemble).await?;
-        let prepare = async {
-            self.check_format(&session).await?;
-            self.name_session(&session).await
-        };
-        if let Err(error) = prepare.await {
+        if let Err(error) = self.check_format(&session).await {
             session.close().await;
             return Err(error);
         }
+        self.name_session(&session).await;
         let effective_ttl = session.effective_ttl();
         Ok((session, effective_ttl))
     }
@@ -196,6 +193,7 @@ impl QueueStore for ZkStore {
             Err(error) if error.kind() == ErrorKind::Closed => return Err(error),
             Err(_) => return Ok(Entered::SessionOver),
         };
+        self.name_session(session).await;
         match self.prefix.permit_marker(claim) {
             None => self.enter_queue(session, &connection, claim).await,
             // Boxed so that other locks don't pay for the size of this future.

@@ -2,7 +2,10 @@
 
 use std::collections::HashSet;
 
-use lock_zk::lock_core::{Evict, Identity, LockHolder};
+use lock_zk::lock_core::{
+    Evict, Identity, Key, LockHolder,
+    movable::{Epoch, Marker, MovableBackend, Slot, SlotStore},
+};
 
 use crate::common::*;
 
@@ -10,9 +13,10 @@ use crate::common::*;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; `cargo xtask test-all --full` runs it"]
 async fn operators_see_and_break_locks() -> Result<()> {
-    let zookeeper = ZooKeeper::builder().keeps_containers().start()?;
+    let zookeeper = ZooKeeper::builder().keeps_containers().config("enforceQuota", "true").start()?;
     inspecting_creates_no_node(&zookeeper).await?;
     only_the_first_page_fetches_all_keys(&zookeeper).await?;
+    a_sharded_session_gets_its_name_once_the_quota_allows_it(&zookeeper).await?;
     evicted_readers_keep_the_key_until_each_has_released(&zookeeper).await
 }
 
@@ -87,5 +91,24 @@ async fn evicted_readers_keep_the_key_until_each_has_released(zookeeper: &ZooKee
     ensure!(locks.evict(&seen, Evict::AtOnce, Identity::here("ann")).await?);
     served(later).await.release().await?;
     ensure!(locks.try_lock(KEY).await?.is_some(), "a placeholder is left");
+    Ok(())
+}
+
+async fn a_sharded_session_gets_its_name_once_the_quota_allows_it(zookeeper: &ZooKeeper) -> Result<()> {
+    const LIMITS: &str = "/zookeeper/quota/full/zookeeper_limits";
+    let operator = operator(zookeeper).await?;
+    operator.mkdir("/full", &persistent()).await?;
+    operator.mkdir("/zookeeper/quota/full", &persistent()).await?;
+    operator.create(LIMITS, b"count=-1,bytes=-1=;countHardLimit=1", &persistent()).await?;
+    operator.create("/zookeeper/quota/full/zookeeper_stats", b"count=0,bytes=0", &persistent()).await?;
+    let options = Options::default().with_ttl(LONG_TTL).with_request_timeout(HANG_TIMEOUT.get());
+    let servers = format!("{}/full", zookeeper.address());
+    let locks = ZkLocker::connect_movable(&servers, options.with_name("billing")).await?;
+    operator.delete(LIMITS, None).await?;
+    let open = Marker::Open { epoch: Epoch::default() };
+    ensure!(locks.backend().slots().change_marker(Slot::of(&Key::new(KEY)?), None, &open).await?);
+    let _guard = locks.lock(KEY).await?;
+    let holder: LockHolder = locks.holder(KEY).await?.context("the key is free")?;
+    ensure!(holder.identity.is_some(), "{holder:?}");
     Ok(())
 }
