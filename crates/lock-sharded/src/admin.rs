@@ -5,7 +5,7 @@ use std::time::Duration;
 use lock_core::{
     Error, ErrorKind, Evict, Eviction, HolderPage, Key, LockHolder, Result,
     backend::{BoxFuture, Inspect},
-    movable::{ClusterName, Marker, NotOpen, Slot},
+    movable::{ClusterName, Epoch, Marker, NotOpen, Slot},
 };
 
 use crate::{
@@ -30,6 +30,10 @@ impl ShardedBackend {
                 marker => marker?,
             };
             let holder: Option<LockHolder> = match &marker {
+                // A slot that was never migrated has no copies.
+                Some(Marker::Open { epoch }) if *epoch == Epoch::default() => {
+                    self.shared.members.get(&cluster).await?.locks.holder(key.as_str()).await?
+                }
                 Some(Marker::Open { .. }) => self.holder_at(&cluster, key).await?,
                 Some(Marker::Preparing { from, .. }) => self.holder_at(from, key).await?,
                 _ => {
@@ -49,7 +53,7 @@ impl ShardedBackend {
         let member = self.shared.members.get(cluster).await?;
         let slot = Slot::of(key);
         let mut holder: LockHolder = match member.locks.holder(key.as_str()).await? {
-            Some(holder) if holder.identity.is_none() && member.may_have_copies(slot) => holder,
+            Some(holder) if holder.identity.is_none() => holder,
             holder => return Ok(holder),
         };
         let original = async {

@@ -38,8 +38,8 @@ pub struct LockHolder {
     /// one for each waiting task, up to the number of permits and at most 64.
     pub waiting: Option<usize>,
     /// The process that holds the lock. On server backends, this requires that its locker has [a
-    /// name](crate::Options::with_name). It can be missing while the lock is being acquired or released, and after an
-    /// eviction.
+    /// name](crate::Options::with_name). It can be missing while the lock is being acquired, released or migrated to
+    /// another shard, and after an eviction.
     pub identity: Option<Identity>,
     /// Whether the holder was [evicted](crate::Locker::evict). If so, no client holds the lock, but the key stays
     /// locked until the evicted process is guaranteed to have noticed. In the list from

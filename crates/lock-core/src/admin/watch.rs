@@ -87,7 +87,7 @@ impl<B: Backend> HolderWatch<B> {
     /// free. The first call returns the current holder.
     ///
     /// A holder differs if it has another fencing token or identity, or if it was [evicted](LockHolder::is_evicted).
-    /// Renewals and waiters don't count.
+    /// Renewals and waiters don't count, and neither does an exclusive holder whose identity is no longer available.
     ///
     /// During a server outage, this logs a warning and keeps retrying, however long the outage lasts. The holder that
     /// it has last returned may lose the lock in that time.
@@ -149,11 +149,13 @@ impl Reported {
         match (self, current) {
             (Self::Free, None) => true,
             (Self::Held(reported), Some(current)) => {
+                // Readers can share a token, so there a missing identity can belong to another reader.
+                let compares_identity = current.identity.is_some() || current.readers.is_some();
                 // In-process backends report a new `Identity::since` every time.
                 let [reported, current] = [&**reported, current].map(|holder| {
                     let identity =
                         holder.identity.as_ref().map(|it| (&it.name, &it.host, it.pid, &it.reason));
-                    (holder.fencing_token, holder.is_evicted, identity)
+                    (holder.fencing_token, holder.is_evicted, identity.filter(|_| compares_identity))
                 });
                 reported == current
             }

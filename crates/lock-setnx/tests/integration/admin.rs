@@ -84,3 +84,16 @@ async fn a_user_who_cannot_store_its_name_still_gets_locks() -> Result<()> {
     assert_eq!(locks.holder(KEY).await?.map(|holder| holder.identity), Some(None));
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watch_ignores_a_name_that_disappears() -> Result<()> {
+    let redis = Redis::start()?;
+    let leader = connect(redis.address(), long_ttl().with_name("billing")).await?;
+    let _guard = leader.lock(KEY).await?;
+    let mut watch = leader.watch_holder(KEY).with_interval(Duration::from_millis(1));
+    watch.changed().await?;
+    redis.command(&["DEL", &redis.command(&["KEYS", "lock:{process}:*"])?.texts()[0]])?;
+    let changed = tokio::time::timeout(Duration::from_millis(100), watch.changed()).await;
+    ensure!(changed.is_err(), "the same process still holds the lock: {changed:?}");
+    Ok(())
+}
