@@ -48,8 +48,7 @@ pub struct Options {
     direct_handoff: bool,
     name: Option<String>,
     reason: Option<String>,
-    // Omitted unless it is set, because older versions reject unknown fields.
-    #[cfg_attr(feature = "serde", serde(with = "humantime_serde", skip_serializing_if = "Option::is_none"))]
+    #[cfg_attr(feature = "serde", serde(with = "humantime_serde"))]
     max_hold: Option<Duration>,
     #[cfg_attr(feature = "serde", serde(skip))]
     pid: Option<u32>,

@@ -16,8 +16,8 @@ fn options_use_human_readable_durations() {
 }
 
 #[test]
-fn max_hold_is_only_written_if_it_is_set() {
-    assert_eq!(to_value(Options::default()).unwrap().get("max_hold"), None);
+fn max_hold_is_optional() {
+    assert_eq!(from_value::<Options>(json!({})).unwrap().max_hold(), None);
     let options: Options = from_value(json!({"max_hold": "5m"})).unwrap();
     assert_eq!(options.max_hold(), Some(Duration::from_secs(300)));
     assert_eq!(to_value(options).unwrap()["max_hold"], "5m");

@@ -187,6 +187,14 @@ impl<S: HoldStore> Hold for ClaimHold<S> {
             self.engine.stop_renewing(&self.held);
             let mut pending = PendingClaim::new(&self.engine, self.held.clone());
             if let Some(reason) = self.loss() {
+                // After this loss the key is usually still locked, and the process may be about to exit.
+                if reason == LossReason::MaxHold
+                    && let Ok(admitted) = admitted
+                    && Box::pin(self.engine.with_timeout(self.engine.store.undo(&self.held))).await.is_ok()
+                {
+                    admitted.record_response();
+                    pending.disarm();
+                }
                 return Err(self.lost_error(reason));
             }
             let admitted = admitted.map_err(|error| error.with_key(self.key()))?;

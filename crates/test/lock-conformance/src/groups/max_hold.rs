@@ -1,18 +1,20 @@
 //! Maximum hold time: a holder that hangs loses its lock, and another client gets the key.
 
-use std::time::Duration;
+use std::{future, time::Duration};
 
+use futures_util::{FutureExt, future::join_all};
 use lock_core::{ErrorKind, LossReason, backend::BootInstant};
 use test_cluster::Scaled;
 use tokio::time;
 
 use super::blocked_runtime::BlockedRuntime;
-use crate::{AnyFixture, steps::*};
+use crate::{AnyFixture, form::Form, log, steps::*};
 
 properties! {
     a_hung_holder_loses_only_its_overdue_lock [Servers],
     the_hold_time_counts_from_the_grant [Servers],
     an_unpolled_release_does_not_escape_the_limit [Servers],
+    every_form_stops_at_the_limit_and_frees_its_keys [Servers, Waiting],
 }
 
 const SHORT_LIMIT: Scaled = Scaled::from_secs(1);
@@ -76,4 +78,24 @@ async fn an_unpolled_release_does_not_escape_the_limit(fx: &AnyFixture) {
     // The result depends on how far the first poll got.
     let _ = result.unwrap_or_else(|| runtime.run(unpolled));
     release(next).await;
+}
+
+/// Work that reaches the limit is cancelled with a warning. Its keys are free when the form returns, so that the
+/// process can exit. A leader doesn't return, because it rejoins the election.
+async fn every_form_stops_at_the_limit_and_frees_its_keys(fx: &AnyFixture) {
+    log::capture();
+    let locker = &client_with(fx, &long_ttl().with_max_hold(SHORT_LIMIT.get() * 2)).await;
+    let other = &client(fx).await;
+    join_all(Form::all(fx).into_iter().filter(|form| *form != Form::Leader).map(|form| async move {
+        let name = fresh_key();
+        let error = form.run(locker, &name, future::pending().boxed()).await.expect_err("the work hangs");
+        assert!(error.to_string().contains("maximum hold time"), "{form:?}: {error}");
+        for key in form.keys(&name) {
+            release(take(other, &key).await).await;
+        }
+        let has_warned =
+            || Ok(log::warnings_containing(name.as_str()).concat().contains("maximum hold time"));
+        crate::becomes("a warning", true, has_warned).await;
+    }))
+    .await;
 }
