@@ -1,8 +1,11 @@
 //! Watching who holds a lock, for example to follow a leader.
 
-use std::{fmt, time::Duration};
+use std::{fmt, panic, time::Duration};
 
-use tokio::time::{self, Instant};
+use tokio::{
+    task::JoinSet,
+    time::{self, Instant},
+};
 
 use crate::{
     admin::holder::LockHolder,
@@ -11,7 +14,10 @@ use crate::{
     error::{Result, locker_closed},
     key::Key,
     locker::Locker,
-    util::{log_throttle::LogThrottle, runtime::check_runtime},
+    util::{
+        log_throttle::LogThrottle,
+        runtime::{check_runtime, runtime_ended},
+    },
 };
 
 const DEFAULT_INTERVAL: Duration = Duration::from_millis(500);
@@ -50,6 +56,7 @@ impl<B: Backend> Locker<B> {
             interval: DEFAULT_INTERVAL,
             reported: Reported::Nothing,
             last_poll: None,
+            in_flight: JoinSet::new(),
             warnings: LogThrottle::default(),
         }
     }
@@ -67,6 +74,8 @@ pub struct HolderWatch<B = AnyBackend> {
     reported: Reported,
     /// When the last poll finished, and the delay after it. A cancelled call must not restart that delay.
     last_poll: Option<(Instant, Duration)>,
+    /// The current poll. It is a task so that it finishes even if every call is cancelled sooner.
+    in_flight: JoinSet<(Result<Option<LockHolder>>, Instant)>,
     warnings: LogThrottle,
 }
 
@@ -103,11 +112,11 @@ impl<B: Backend> HolderWatch<B> {
     /// Cancel safe. If the future is dropped, the next call reports the change.
     pub async fn changed(&mut self) -> Result<Option<LockHolder>> {
         let key = Key::new(&self.key)?;
-        let mut retries = self.locker.backend().retry_policy().unlimited_retries();
+        let locker = self.locker.clone();
+        let mut retries = locker.backend().retry_policy().unlimited_retries();
         loop {
-            self.wait_for_next_poll().await.map_err(|error| error.with_key(&key))?;
-            let response = self.locker.holder(&self.key).await;
-            let (_, delay) = self.last_poll.insert((Instant::now(), self.interval));
+            let (response, finished) = self.poll().await.map_err(|error| error.with_key(&key))?;
+            let (_, delay) = self.last_poll.insert((finished, self.interval));
             match response {
                 Ok(holder) if self.reported.matches(holder.as_ref()) => {}
                 Ok(holder) => {
@@ -128,6 +137,20 @@ impl<B: Backend> HolderWatch<B> {
         }
     }
 
+    /// Returns the response to the next poll, and when it arrived.
+    async fn poll(&mut self) -> Result<(Result<Option<LockHolder>>, Instant)> {
+        check_runtime()?;
+        self.wait_for_next_poll().await?;
+        if self.in_flight.is_empty() {
+            let (locker, key) = (self.locker.clone(), self.key.clone());
+            self.in_flight.spawn(async move { (locker.holder(&key).await, Instant::now()) });
+        }
+        let joined = self.in_flight.join_next().await.expect("a poll is in flight");
+        joined.map_err(|error| {
+            error.try_into_panic().map_or_else(|_| runtime_ended(), |payload| panic::resume_unwind(payload))
+        })
+    }
+
     async fn wait_for_next_poll(&self) -> Result<()> {
         loop {
             if *self.locker.watch_close().borrow() {
@@ -138,7 +161,6 @@ impl<B: Backend> HolderWatch<B> {
             if remaining.is_zero() {
                 return Ok(());
             }
-            check_runtime()?;
             time::sleep(remaining.min(CLOSE_CHECK_INTERVAL)).await;
         }
     }

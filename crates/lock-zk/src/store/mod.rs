@@ -20,7 +20,7 @@ use lock_core::{
     Error, ErrorKind, Identity, Key, Options, Result,
     backend::{
         BoxFuture, Claim, Entered, Inspect, Position, Predecessor, QueueStore, Released, Renewal,
-        TicketStore, background_runtime, with_timeout,
+        TicketStore, background_runtime, restart_timeout, with_timeout,
     },
     movable::OpenEpochs,
 };
@@ -87,10 +87,10 @@ impl ZkStore {
         let ensemble = Arc::new(Ensemble::new(target, timing, Some(background_runtime()?))?);
         Ok(Self {
             recent: RecentQueues::default(),
+            admin_session: AdminSession::new(ensemble.runtime()),
             ensemble,
             prefix,
             epochs: Arc::default(),
-            admin_session: AdminSession::default(),
             name: options.identity(),
             listing: Mutex::default(),
             blockers: Blockers::default(),
@@ -140,6 +140,7 @@ impl ZkStore {
     pub(crate) async fn admin_connection(&self) -> Result<(Arc<Connection>, Arc<Client>)> {
         let session = self.admin_session.get(&self.ensemble).await?;
         session.keep_alive().await?;
+        restart_timeout();
         let connection = session.connection().await?;
         let client = self.client(&connection)?;
         Ok((connection, client))

@@ -4,8 +4,10 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use lock_core::{AnyLocker, Options, Result};
 use test_cluster::{Behaviour::Delay, Direction::ToClient, timing::TIMED_OUT};
+use tokio::time;
 
 use crate::{AnyFixture, link::Link, steps::*};
 
@@ -13,6 +15,7 @@ properties! {
     a_client_connects_acquires_holds_and_releases [Network, Slow],
     a_waiter_gets_the_key [Network, Waiting, Slow],
     a_permit_is_acquired [Network, Slow],
+    followers_find_the_leader [Network, Holders, Slow],
     late_responses_to_renewals_count [Network, Slow],
 }
 
@@ -62,6 +65,24 @@ async fn a_permit_is_acquired(fx: &AnyFixture) {
     let permits = slowed_client(fx, &link).await.permits(fresh_key().as_str(), 2);
     let permit = succeeded("an acquire", permits.try_acquire().await).expect("the permits are free");
     succeeded("a release", permit.release().await);
+}
+
+/// Many watches of one locker all report the holder, even if each call is cancelled before a response can arrive.
+async fn followers_find_the_leader(fx: &AnyFixture) {
+    let key = fresh_key();
+    let link = Link::of(fx);
+    let guard = take(&client_with(fx, &long_ttl().with_name("web-1")).await, &key).await;
+    let follower = slowed_client(fx, &link).await;
+    let follow = |_| async {
+        let mut watch = follower.watch_holder(key.as_str());
+        loop {
+            if let Ok(holder) = time::timeout(LATENCY / 4, watch.changed()).await {
+                return succeeded("a watch", holder).map(|holder| holder.fencing_token);
+            }
+        }
+    };
+    let tokens = within("30 followers", 40 * LATENCY, join_all((0..30).map(follow))).await;
+    assert_eq!(tokens, [Some(guard.fencing_token()); 30]);
 }
 
 /// A lock stays held although every response arrives after the request timeout.
