@@ -4,7 +4,9 @@ use std::{
     fmt,
     future::{self, Future},
     pin::{Pin, pin},
+    slice,
     sync::{Arc, Weak},
+    task::{Context, Poll},
     time::Duration,
 };
 
@@ -15,7 +17,7 @@ use crate::{
     engine::validity::LossReason,
     error::{Error, Result, no_records},
     key::Key,
-    nesting::LockerId,
+    nesting::{self, LockId, LockerId},
     token::FencingToken,
     util::runtime::fallback_runtime,
 };
@@ -213,8 +215,9 @@ impl LockGuard {
         self
     }
 
-    pub(crate) fn locker(&self) -> Option<LockerId> {
-        self.locker
+    #[inline]
+    pub(crate) fn lock_id(&self) -> Option<LockId> {
+        Some(self.locker?.lock_id(self.key().as_str()))
     }
 
     fn hold(&self) -> &dyn Hold {
@@ -334,20 +337,14 @@ impl LockGuard {
     ///
     /// Dropping the future cancels `work`. The lock stays held.
     pub async fn run<F: Future>(&self, work: F) -> Result<F::Output> {
+        let (mut lost, mut work) = (pin!(self.lost()), pin!(work));
+        let output = future::poll_fn(|context| {
+            poll_work(slice::from_ref(self), lost.as_mut(), work.as_mut(), context)
+        });
         // The work may have blocked the thread past the deadline and then finished in the same poll.
-        match self.until_lost(pin!(work)).await {
+        match output.await {
             Some(output) if self.is_held() => Ok(output),
             _ => Err(self.lost_error()),
-        }
-    }
-
-    /// Polls `work` until it completes, or returns `None` when the lock is lost. Taking `work` by value would reserve
-    /// space for it twice.
-    async fn until_lost<F: Future>(&self, work: Pin<&mut F>) -> Option<F::Output> {
-        tokio::select! {
-            biased;
-            () = self.lost() => None,
-            output = work => Some(output),
         }
     }
 
@@ -405,6 +402,20 @@ impl LockGuard {
         let reason = self.hold().loss().unwrap_or(LossReason::Deadline);
         Error::lost(reason).with_key(self.key())
     }
+}
+
+/// Polls `work` inside the scope of `guards`, or returns `None` if `lost` has completed.
+#[inline]
+pub(crate) fn poll_work<F: Future>(
+    guards: &[LockGuard],
+    lost: Pin<&mut impl Future>,
+    work: Pin<&mut F>,
+    context: &mut Context<'_>,
+) -> Poll<Option<F::Output>> {
+    if lost.poll(context).is_ready() {
+        return Poll::Ready(None);
+    }
+    nesting::inside(guards.iter().filter_map(LockGuard::lock_id), || work.poll(context).map(Some))
 }
 
 impl Drop for LockGuard {

@@ -315,11 +315,10 @@ impl<B: WaitingBackend> Locker<B> {
     /// Validates `key`, and logs a warning if the caller is about to wait for itself.
     #[inline]
     pub(crate) fn key_to_wait_for(&self, key: &str, timeout: Duration) -> Result<Key> {
-        let key = Key::new(key)?;
         if !timeout.is_zero() {
-            self.id().warn_if_nested(&key);
+            self.id().warn_if_nested(key);
         }
-        Ok(key)
+        Key::new(key)
     }
 }
 

@@ -1,24 +1,28 @@
 //! Detects a caller that waits for a key inside the scope that holds it.
 //!
-//! Each thread has a stack of the scopes whose work it is running. An async scope is only on that stack while its work
-//! is being polled, so other tasks, and other branches of a `join!`, don't see it.
+//! Each thread has a stack of the locks whose work it is running. The locks of an async scope are only on that stack
+//! while its work is being polled, so other tasks, and other branches of a `join!`, don't see them.
 
 use std::{
     cell::RefCell,
-    mem,
+    hash::BuildHasher,
     num::NonZeroU64,
     sync::atomic::{AtomicU64, Ordering},
 };
 
-use crate::key::Key;
+use foldhash::fast::FixedState;
 
 thread_local! {
-    static SCOPES: RefCell<Vec<HeldKeys>> = const { RefCell::new(Vec::new()) };
+    static HELD: RefCell<Vec<LockId>> = const { RefCell::new(Vec::new()) };
 }
 
 /// Identifies a locker together with its clones and wrappers. On another locker, the same key may be another lock.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct LockerId(NonZeroU64);
+
+/// A locker and the hash of a key. That is cheaper than a copy of the key, and a collision only causes a false warning.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LockId(LockerId, u64);
 
 impl LockerId {
     pub(crate) fn new() -> Self {
@@ -26,32 +30,28 @@ impl LockerId {
         Self(NonZeroU64::MIN.saturating_add(CREATED.fetch_add(1, Ordering::Relaxed)))
     }
 
+    #[inline]
+    pub(crate) fn lock_id(self, key: &str) -> LockId {
+        LockId(self, FixedState::default().hash_one(key))
+    }
+
     /// Logs a warning if a scope around the caller holds `key`.
     #[inline]
-    pub(crate) fn warn_if_nested(self, key: &Key) {
-        if self.count_held(|held| held == key) > 0 {
-            warn(key);
-        }
+    pub(crate) fn warn_if_nested(self, key: &str) {
+        self.warn_if_nested_in_all(key, [key].into_iter());
     }
 
-    /// Logs a warning if the scopes around the caller hold all `count` permits of the semaphore `name`.
-    pub(crate) fn warn_if_nested_in_all_permits(self, name: &Key, count: usize) {
-        let is_permit =
-            |key: &Key| key.permit().is_some_and(|(of, index)| of == name.as_str() && index < count);
-        if self.count_held(is_permit) >= count {
+    /// Logs a warning about `name` if the scopes around the caller hold all of the `keys` that it could get.
+    #[inline]
+    pub(crate) fn warn_if_nested_in_all(self, name: &str, mut keys: impl Iterator<Item: AsRef<str>>) {
+        if with_held(|held| !held.is_empty() && keys.all(|key| held.contains(&self.lock_id(key.as_ref())))) {
             warn(name);
         }
-    }
-
-    fn count_held(self, is_match: impl Fn(&Key) -> bool) -> usize {
-        with_scopes(|scopes| {
-            scopes.iter().flat_map(HeldKeys::iter).filter(|(id, key)| *id == self && is_match(key)).count()
-        })
     }
 }
 
 #[cold]
-fn warn(key: &Key) {
+fn warn(key: &str) {
     tracing::warn!(
         ?key,
         "possible deadlock: locking a key inside the scope that already holds it; locks are not reentrant, so \
@@ -60,46 +60,36 @@ fn warn(key: &Key) {
 }
 
 /// Calls `access` with this thread's stack. Returns the default if the thread is exiting and has destroyed its stack.
-fn with_scopes<T: Default>(access: impl FnOnce(&mut Vec<HeldKeys>) -> T) -> T {
-    SCOPES.try_with(|scopes| access(&mut scopes.borrow_mut())).unwrap_or_default()
+#[inline]
+fn with_held<T: Default>(access: impl FnOnce(&mut Vec<LockId>) -> T) -> T {
+    HELD.try_with(|held| access(&mut held.borrow_mut())).unwrap_or_default()
 }
 
-/// The keys that a scope holds.
-#[derive(Default)]
-pub(crate) struct HeldKeys {
-    /// Separate from the rest, so that a scope with a single key doesn't allocate a list.
-    first: Option<(LockerId, Key)>,
-    rest: Vec<(LockerId, Key)>,
+/// Returns the locks of all scopes around the caller, for a call that continues on another thread.
+pub(crate) fn enclosing_locks() -> Vec<LockId> {
+    with_held(|held| held.clone())
 }
 
-impl HeldKeys {
-    pub(crate) fn new(mut keys: impl Iterator<Item = (LockerId, Key)>) -> Self {
-        Self { first: keys.next(), rest: keys.collect() }
-    }
-
-    /// Returns the keys of all scopes around the caller, for a call that continues on another thread.
-    pub(crate) fn current() -> Self {
-        with_scopes(|scopes| Self::new(scopes.iter().flat_map(Self::iter).cloned()))
-    }
-
-    /// Calls `work` inside this scope.
-    pub(crate) fn enter<T>(&mut self, work: impl FnOnce() -> T) -> T {
-        with_scopes(|scopes| scopes.push(mem::take(self)));
-        let _entered = Entered(self);
-        work()
-    }
-
-    fn iter(&self) -> impl Iterator<Item = &(LockerId, Key)> {
-        self.first.iter().chain(&self.rest)
-    }
+/// Calls `work` inside a scope that holds `locks`.
+#[inline]
+pub(crate) fn inside<T>(locks: impl IntoIterator<Item = LockId>, work: impl FnOnce() -> T) -> T {
+    let outer_len = with_held(|held| {
+        let outer_len = held.len();
+        held.extend(locks);
+        outer_len
+    });
+    let _entered = Entered { outer_len };
+    work()
 }
 
-/// Takes a scope off the stack when it is dropped, even if the work panics.
-struct Entered<'a>(&'a mut HeldKeys);
+/// Takes a scope's locks off the stack when it is dropped, even if the work panics.
+struct Entered {
+    outer_len: usize,
+}
 
-impl Drop for Entered<'_> {
+impl Drop for Entered {
     #[inline]
     fn drop(&mut self) {
-        *self.0 = with_scopes(Vec::pop).unwrap_or_default();
+        with_held(|held| held.truncate(self.outer_len));
     }
 }

@@ -129,7 +129,8 @@ impl Options {
     /// therefore acquire the key within one TTL of the limit, and never while the guard considers it held.
     ///
     /// The limit applies separately to every lock of the locker, including shared locks, permits, scheduled jobs and
-    /// each term of a [leader](crate::Locker::lead). Use a second locker for locks that need a different limit.
+    /// each term of a [leader](crate::Locker::lead). Use a second locker for locks that need a different limit. In
+    /// [`lock_all`](crate::Locker::lock_all), the time of the first keys runs while the call waits for the others.
     ///
     /// File and in-process locks can't expire, so creating such a locker with a limit fails with
     /// [`ErrorKind::Unsupported`].
@@ -140,6 +141,7 @@ impl Options {
     ///   with the [fencing token](crate::LockGuard::fencing_token).
     /// - If the process is killed, paused or partitioned before it has freed the key, the lock expires like that of any
     ///   crashed holder. On etcd, ZooKeeper, Kubernetes and S3, that can be more than one TTL after the limit.
+    /// - Freeing the key takes a request, which can be late if the machine or the server is overloaded.
     #[doc(alias("lock_at_most_for", "max_lease"))]
     #[must_use]
     pub fn with_max_hold(mut self, limit: impl Into<Option<Duration>>) -> Self {
@@ -226,7 +228,8 @@ impl Options {
     /// Set a name in every long-running service, so that you can find the holder of a stuck lock. Holders are anonymous
     /// by default, because a name makes most backends send more data with each acquire. It adds no round trip.
     ///
-    /// Other clients see the name by the time an acquire returns, even if the server has just lost its data.
+    /// Other clients see the name by the time an acquire returns, even if the server has just lost its data. A lock
+    /// is still granted if its name can't be stored, for example because the user lacks a permission.
     #[must_use]
     pub fn with_name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());

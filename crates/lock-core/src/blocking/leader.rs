@@ -16,7 +16,8 @@ impl BlockingLocker {
     /// lock is lost**. Its output is then discarded, and the process rejoins the election. If `work` returns or panics
     /// while it is still the leader, `lead` releases the lock, and returns the output or resumes the panic.
     ///
-    /// To stop a thread that is waiting to become the leader, call [`close`](Self::close) from another thread.
+    /// To stop a thread that is waiting to become the leader, call [`close`](Self::close) from another thread. That
+    /// doesn't interrupt `work`, which needs its own signal to stop.
     ///
     /// # Errors
     ///
@@ -42,7 +43,7 @@ impl BlockingLocker {
             let (locker, key) = self.for_task(key.as_ref());
             let guard = BlockingGuard::new(block_on(async move { locker.win_election(&key).await })?);
             let outcome = guard.run_scoped(|| Ok::<_, Error>(work(&guard)));
-            warn_if_unconfirmed(&guard.release());
+            warn_if_unconfirmed(guard.release());
             if let Ok(output) = outcome.finish(Ok(())) {
                 return Ok(output);
             }

@@ -30,7 +30,7 @@ pub use self::{
 };
 use crate::{
     error::{Error, ErrorKind, Result},
-    nesting::HeldKeys,
+    nesting,
     options::Options,
     util::runtime::{is_background_thread, shared_runtime},
 };
@@ -51,11 +51,12 @@ fn runtime_to_wait_for() -> Result<Handle> {
 /// Starts `work` on `runtime`. The future is dropped before its output is sent.
 fn spawn<T: Send + 'static>(runtime: &Handle, work: impl Future<Output = T> + Send + 'static) -> Receiver<T> {
     let (sender, receiver) = mpsc::sync_channel::<T>(1);
-    let mut keys = HeldKeys::current();
+    let locks = nesting::enclosing_locks();
     let task = async move {
         let output = {
             let mut work = pin!(work);
-            future::poll_fn(|context| keys.enter(|| work.as_mut().poll(context))).await
+            future::poll_fn(|context| nesting::inside(locks.iter().copied(), || work.as_mut().poll(context)))
+                .await
         };
         // Only a `Drop` implementation stops waiting, and it has no use for the output.
         let _ = sender.send(output);

@@ -137,7 +137,7 @@ impl BlockingRunGuard {
         let status = outcome.status();
         let (recorder, guard) = self.for_task();
         let recorded = block_on(async move { recorder.finish(&guard, status).await });
-        warn_if_unconfirmed(&self.guard.release());
+        warn_if_unconfirmed(self.guard.release());
         outcome.finish(recorded)
     }
 

@@ -11,7 +11,7 @@
 //!    the TTL lets the work stop, and the second is for retries and for waiters that poll.
 //!
 //! A hold stays in the schedule until its release has finished, because the caller can stop polling that release. A
-//! claim can therefore be removed twice, which is harmless because both requests specify its owner ID.
+//! claim can therefore be removed twice, which is harmless because a store never removes another claim.
 
 use std::{sync::Arc, time::Duration};
 

@@ -38,7 +38,8 @@ impl<B: WaitingBackend> Locker<B> {
     ///
     /// Cancellation only happens at an `.await`, and it does not stop threads or tasks that `work` has spawned. An old
     /// leader can therefore still be running when the next one starts. To stay safe, send the [fencing
-    /// token](Term::fencing_token) with every write, and have the resource reject older tokens.
+    /// token](Term::fencing_token) with every write, and have the resource reject older tokens. A spawned task can
+    /// wait for [`Term::lost`] to find out when to stop.
     ///
     /// # Errors
     ///
@@ -82,7 +83,7 @@ impl<B: WaitingBackend> Locker<B> {
             };
             let outcome = guard.run_scoped(pin!(term)).await;
             // Work that has completed must not start again because of a failed release.
-            warn_if_unconfirmed(&guard.release().await);
+            warn_if_unconfirmed(guard.release().await);
             if let Ok(output) = outcome.finish(Ok(())) {
                 return Ok(output);
             }

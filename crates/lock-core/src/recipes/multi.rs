@@ -7,16 +7,16 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{FutureExt, StreamExt, future::join_all, stream::FuturesUnordered};
+use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use tokio::time::Instant;
 
 use crate::{
     backend::traits::{Backend, WaitingBackend},
     error::{Error, ErrorKind, Result},
-    guard::LockGuard,
+    guard::{LockGuard, poll_work},
     key::Key,
     locker::Locker,
-    recipes::outcome::Outcome,
+    recipes::outcome::{Outcome, check_held},
     token::FencingToken,
 };
 
@@ -201,15 +201,10 @@ impl MultiGuard {
     ///
     /// Cancel safe.
     pub async fn lost(&self) {
-        self.first_lost().await;
-    }
-
-    async fn first_lost(&self) -> &LockGuard {
-        let losses = self.guards.iter().map(|guard| guard.lost().map(move |()| guard));
-        match losses.collect::<FuturesUnordered<_>>().next().await {
-            Some(lost) => lost,
+        let mut losses: FuturesUnordered<_> = self.guards.iter().map(LockGuard::lost).collect();
+        if losses.next().await.is_none() {
             // Before the first key is held, there is nothing to lose.
-            None => future::pending().await,
+            future::pending().await
         }
     }
 
@@ -223,16 +218,10 @@ impl MultiGuard {
     ///
     /// Dropping the future cancels `work`. The locks stay held.
     pub async fn run<F: Future>(&self, work: F) -> Result<F::Output> {
-        let output = tokio::select! {
-            biased;
-            lost = self.first_lost() => return Err(lost.lost_error()),
-            output = work => output,
-        };
-        // The work may have blocked the thread past a deadline and then finished in the same poll.
-        match self.guards.iter().find(|guard| !guard.is_held()) {
-            Some(lost) => Err(lost.lost_error()),
-            None => Ok(output),
-        }
+        let (mut lost, mut work) = (pin!(self.lost()), pin!(work));
+        let output =
+            future::poll_fn(|context| poll_work(&self.guards, lost.as_mut(), work.as_mut(), context));
+        check_held(&self.guards, output.await.map(Ok))
     }
 
     /// Runs `work` and then releases all locks, even if `work` fails or panics. Cancels `work` if any lock is lost.
@@ -248,7 +237,8 @@ impl MultiGuard {
         self,
         work: impl AsyncFnOnce(&Self) -> Result<T, E>,
     ) -> Result<T, E> {
-        let outcome = Outcome::of_async(&self.guards, self.lost(), pin!(async { work(&self).await })).await;
+        let outcome =
+            Outcome::of_async(&self.guards, pin!(self.lost()), pin!(async { work(&self).await })).await;
         outcome.after_release(self.release().await)
     }
 

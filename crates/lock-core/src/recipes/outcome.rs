@@ -5,15 +5,14 @@ use std::{
     future,
     panic::{self, AssertUnwindSafe},
     pin::Pin,
+    task::Poll,
     thread,
 };
 
-use futures_util::FutureExt;
-
 use crate::{
     error::{Error, ErrorKind, Result},
-    guard::LockGuard,
-    nesting::HeldKeys,
+    guard::{LockGuard, poll_work},
+    nesting,
 };
 
 /// The result of the work, or its panic.
@@ -35,34 +34,26 @@ pub(crate) enum Status {
 
 impl<T, E: From<Error>> Outcome<T, E> {
     /// Polls `work` under `guards` until it finishes or `lost` completes. Drop `work` before you release the locks.
-    pub(crate) async fn of_async(
+    pub(crate) fn of_async(
         guards: &[LockGuard],
-        lost: impl Future<Output = ()>,
+        mut lost: Pin<&mut impl Future<Output = ()>>,
         mut work: Pin<&mut impl Future<Output = Result<T, E>>>,
-    ) -> Self {
-        let mut keys = held_keys(guards);
-        let work = future::poll_fn(|context| keys.enter(|| work.as_mut().poll(context)));
-        let caught = tokio::select! {
-            biased;
-            () = lost => Ok(None),
-            caught = AssertUnwindSafe(work).catch_unwind() => caught.map(Some),
-        };
-        Self::new(guards, caught)
+    ) -> impl Future<Output = Self> {
+        future::poll_fn(move |context| {
+            match panic::catch_unwind(AssertUnwindSafe(|| {
+                poll_work(guards, lost.as_mut(), work.as_mut(), context)
+            })) {
+                Ok(poll) => poll.map(|output| Self(Ok(check_held(guards, output)))),
+                Err(payload) => Poll::Ready(Self(Err(payload))),
+            }
+        })
     }
 
     /// Calls `work` under `guards`, unless one of them is already lost.
     pub(crate) fn of_blocking(guards: &[LockGuard], work: impl FnOnce() -> Result<T, E>) -> Self {
-        let work = || guards.iter().all(LockGuard::is_held).then(|| held_keys(guards).enter(work));
-        Self::new(guards, panic::catch_unwind(AssertUnwindSafe(work)))
-    }
-
-    /// `Ok(None)` means that the work was cancelled, or was never started.
-    fn new(guards: &[LockGuard], caught: thread::Result<Option<Result<T, E>>>) -> Self {
-        Self(caught.map(|output| match (output, guards.iter().find(|guard| !guard.is_held())) {
-            (Some(Err(error)), _) => Err(error),
-            (Some(Ok(value)), None) => Ok(value),
-            (_, lost) => Err(lost.unwrap_or(&guards[0]).lost_error().into()),
-        }))
+        let locks = guards.iter().filter_map(LockGuard::lock_id);
+        let work = || guards.iter().all(LockGuard::is_held).then(|| nesting::inside(locks, work));
+        Self(panic::catch_unwind(AssertUnwindSafe(work)).map(|output| check_held(guards, output)))
     }
 
     pub(crate) fn status(&self) -> Status {
@@ -82,22 +73,35 @@ impl<T, E: From<Error>> Outcome<T, E> {
 
     /// Like [`finish`](Self::finish), but for the result of a release, which only counts if it reports a loss.
     pub(crate) fn after_release(self, released: Result<()>) -> Result<T, E> {
-        warn_if_unconfirmed(&released);
-        self.finish(
-            released.or_else(|error| if error.kind() == ErrorKind::Lost { Err(error) } else { Ok(()) }),
-        )
+        self.finish(released.or_else(keep_loss))
     }
 }
 
-fn held_keys(guards: &[LockGuard]) -> HeldKeys {
-    HeldKeys::new(guards.iter().filter_map(|guard| Some((guard.locker()?, guard.key().clone()))))
+/// Turns the output of work that has just stopped into its result. `None` means that a loss has cancelled the work.
+#[inline]
+pub(crate) fn check_held<T, E: From<Error>>(
+    guards: &[LockGuard],
+    output: Option<Result<T, E>>,
+) -> Result<T, E> {
+    // The work may have blocked the thread past a deadline and then finished in the same poll.
+    match (output, guards.iter().find(|guard| !guard.is_held())) {
+        (Some(Err(error)), _) => Err(error),
+        (Some(Ok(value)), None) => Ok(value),
+        (_, lost) => Err(lost.unwrap_or(&guards[0]).lost_error().into()),
+    }
 }
 
-/// Logs a release that failed and that the caller won't be told about. The backend has already logged a loss.
-pub(crate) fn warn_if_unconfirmed(released: &Result<()>) {
-    if let Err(error) = released
-        && error.kind() != ErrorKind::Lost
-    {
-        tracing::warn!(%error, "cannot release the lock after the work finished; retrying in the background");
+/// Logs a failed release that the caller won't be told about. The backend has already logged a loss.
+pub(crate) fn warn_if_unconfirmed(released: Result<()>) {
+    let _ = released.or_else(keep_loss);
+}
+
+/// Returns the error of a release if it is a loss, and logs any other.
+#[cold]
+fn keep_loss(error: Error) -> Result<()> {
+    if error.kind() == ErrorKind::Lost {
+        return Err(error);
     }
+    tracing::warn!(%error, "cannot release the lock after the work finished; retrying in the background");
+    Ok(())
 }

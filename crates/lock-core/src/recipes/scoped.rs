@@ -140,10 +140,11 @@ impl LockGuard {
     }
 
     /// Calls [`Outcome::of_async`] for this lock.
-    pub(crate) fn run_scoped<T, E: From<Error>>(
+    #[inline]
+    pub(crate) async fn run_scoped<T, E: From<Error>>(
         &self,
         work: Pin<&mut impl Future<Output = Result<T, E>>>,
-    ) -> impl Future<Output = Outcome<T, E>> {
-        Outcome::of_async(slice::from_ref(self), self.lost(), work)
+    ) -> Outcome<T, E> {
+        Outcome::of_async(slice::from_ref(self), pin!(self.lost()), work).await
     }
 }

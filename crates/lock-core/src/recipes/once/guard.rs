@@ -38,10 +38,13 @@ impl RunGuard {
     /// Runs `work`, records the run as done if `work` succeeds, and releases the lock. Cancels `work` if the lock is
     /// lost.
     ///
-    /// If `work` fails or panics, the run stays pending, and the lock is still released before this method returns.
-    /// The [history](super::RunHistory::failed) then shows a failure, but not the error's text, which could contain a
-    /// secret. To store an outcome of your own, call [`mark_done`](Self::mark_done) or
-    /// [`mark_failed`](Self::mark_failed) at the end of `work`.
+    /// If `work` fails or panics, the lock is still released before this method returns. The run stays pending, unless
+    /// it is an [at-most-once](super::Run::start_at_most_once) run or `work` has marked it as done. The
+    /// [history](super::RunHistory::failed) shows the failure, but not the error's text, which could contain a secret.
+    /// Nothing can be recorded once the lock is lost, which includes reaching the maximum hold time.
+    ///
+    /// To store an outcome of your own, call [`mark_done`](Self::mark_done) or [`mark_failed`](Self::mark_failed) at
+    /// the end of `work`. After `mark_failed`, the run isn't recorded as done even if `work` returns `Ok`.
     ///
     /// # Errors
     ///
@@ -59,7 +62,7 @@ impl RunGuard {
     ) -> Result<T, E> {
         let outcome = self.run_scoped(pin!(async { work(&self).await })).await;
         let recorded = self.recorder.finish(&self.guard, outcome.status()).await;
-        warn_if_unconfirmed(&self.guard.release().await);
+        warn_if_unconfirmed(self.guard.release().await);
         outcome.finish(recorded)
     }
 

@@ -159,6 +159,13 @@ pub(super) fn parse_error() -> Error {
 impl fmt::Display for RunRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { run, by, done, outcome, .. } = self;
+        if outcome == Self::STARTED {
+            return write!(
+                f,
+                "{run} was started by {by} at {}, and has not completed",
+                format_rfc3339_seconds(*done)
+            );
+        }
         write!(f, "{run} was done by {by} at {}", format_rfc3339_seconds(*done))?;
         if outcome.is_empty() { Ok(()) } else { write!(f, ", {outcome}") }
     }
@@ -221,6 +228,8 @@ mod tests {
             record.to_string(),
             "2026-12-18T00:00:00Z was done by web-2 at 2025-12-18T03:04:11Z, exit code 0"
         );
+        let started = RunRecord::new("1", SystemTime::now(), RunRecord::STARTED);
+        assert!(started.to_string().starts_with("1 was started by"), "{started}");
     }
 
     #[test]

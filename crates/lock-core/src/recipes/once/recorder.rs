@@ -97,8 +97,8 @@ impl RunRecorder {
     pub(crate) async fn finish(&self, guard: &LockGuard, status: Status) -> Result<()> {
         let last_mark = *self.last_mark.lock();
         match (status, last_mark) {
-            (Status::Succeeded, Some(Mark::Done)) | (Status::Failed, Some(Mark::Failed)) => Ok(()),
-            (Status::Succeeded, _) => self.mark_done(guard, "").await,
+            (Status::Succeeded, Some(_)) | (Status::Failed, Some(Mark::Failed)) => Ok(()),
+            (Status::Succeeded, None) => self.mark_done(guard, "").await,
             (Status::Failed, _) => self.mark_failed(guard, "returned an error").await,
             (Status::Panicked, _) => self.mark_failed(guard, "panicked").await,
         }

@@ -108,7 +108,9 @@ impl<B: WaitingBackend> Permits<B> {
         }
         let semaphore = self.semaphore()?;
         if !timeout.is_zero() {
-            self.locks.id().warn_if_nested_in_all_permits(semaphore.name(), self.count);
+            self.locks
+                .id()
+                .warn_if_nested_in_all(&self.name, (0..self.count).map(|index| semaphore.key(index)));
         }
         // Callers that specify another count wait for other permits.
         Ok((semaphore, Key::new(&format!("{}#{}", self.name, self.count))?))

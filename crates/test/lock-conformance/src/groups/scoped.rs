@@ -113,6 +113,7 @@ async fn a_job_is_done_only_if_its_work_succeeds(fx: &AnyFixture) {
         });
         failed.expect_err("the work fails");
         assert_eq!(locks.run_history(&key)?.failed(None).expect("a failure").outcome, "no paper");
+        start(Run::named("2"))?.run_and_release(|job| job.mark_failed("no ink"))?;
         start(Run::named("2"))?.run_and_release(|job| job.mark_done("7 pages"))?;
         assert_eq!(locks.run_history(&key)?.done(None).expect("a completed run").outcome, "7 pages");
         locks.forget_runs(&key)?;

@@ -17,7 +17,7 @@ fn warnings(key: &str) -> usize {
 }
 
 #[tokio::test]
-async fn wrappers_and_blocking_calls_see_the_scope() -> Result<()> {
+async fn wrappers_blocking_calls_and_run_see_the_scope() -> Result<()> {
     let (locks, key) = (locker(), "nested-in-a-wrapper");
     let wrapper = AnyLocker::from(locks.observed(Traced));
     let guard = locks.try_lock(key).await?.expect("the key is free");
@@ -26,6 +26,9 @@ async fn wrappers_and_blocking_calls_see_the_scope() -> Result<()> {
     assert_eq!(warnings(key), 1);
     locks.blocking().with_lock(key, |_| wrapper.blocking().try_lock_for(key, BRIEFLY))?;
     assert_eq!(warnings(key), 2);
+    locks.lock(key).await?.run(locks.try_lock_for(key, BRIEFLY)).await??;
+    locks.lock_all([key]).await?.run(locks.try_lock_for(key, BRIEFLY)).await??;
+    assert_eq!(warnings(key), 4);
     Ok(())
 }
 
