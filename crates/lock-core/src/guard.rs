@@ -220,10 +220,12 @@ impl LockGuard {
         Some(self.locker?.lock_id(self.key().as_str()))
     }
 
+    #[inline]
     fn hold(&self) -> &dyn Hold {
         self.hold.as_deref().expect("the hold is only taken when the guard is consumed")
     }
 
+    #[inline]
     pub(crate) fn into_hold(mut self) -> Arc<dyn Hold> {
         self.hold.take().expect("the hold is only taken when the guard is consumed")
     }
@@ -235,6 +237,7 @@ impl LockGuard {
 
     /// Returns the locked key.
     #[must_use]
+    #[inline]
     pub fn key(&self) -> &Key {
         self.hold().key()
     }
@@ -264,6 +267,7 @@ impl LockGuard {
     /// another client, provided that its clock rate is within [`Options::with_drift`](crate::Options::with_drift). It
     /// guarantees nothing about later moments. Once this method returns `false`, it always returns `false`.
     #[must_use]
+    #[inline]
     pub fn is_held(&self) -> bool {
         self.hold().remaining() > Duration::ZERO
     }
@@ -419,6 +423,7 @@ pub(crate) fn poll_work<F: Future>(
 }
 
 impl Drop for LockGuard {
+    #[inline]
     fn drop(&mut self) {
         if let Some(hold) = self.hold.take() {
             hold.abandon();

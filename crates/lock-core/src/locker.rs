@@ -244,7 +244,8 @@ impl<B: WaitingBackend> Locker<B> {
     /// lock is released in the background.
     #[doc(alias = "acquire")]
     pub async fn lock(&self, key: &str) -> Result<LockGuard> {
-        Ok(self.backend().lock(self.key_to_wait_for(key, Duration::MAX)?).await?.with_locker(self.id()))
+        self.id().warn_if_nested(key);
+        self.backend().lock(Key::new(key)?).await.map(|guard| guard.with_locker(self.id()))
     }
 
     /// Acquires the lock on `key`, and returns an error if it is still held after `timeout`.
@@ -308,17 +309,11 @@ impl<B: WaitingBackend> Locker<B> {
     ///
     /// The same as [`lock`](Self::lock).
     pub async fn try_lock_for(&self, key: &str, timeout: Duration) -> Result<Option<LockGuard>> {
-        let guard = self.backend().try_lock_for(self.key_to_wait_for(key, timeout)?, timeout).await?;
-        Ok(guard.map(|guard| guard.with_locker(self.id())))
-    }
-
-    /// Validates `key`, and logs a warning if the caller is about to wait for itself.
-    #[inline]
-    pub(crate) fn key_to_wait_for(&self, key: &str, timeout: Duration) -> Result<Key> {
         if !timeout.is_zero() {
             self.id().warn_if_nested(key);
         }
-        Key::new(key)
+        let guard = self.backend().try_lock_for(Key::new(key)?, timeout).await?;
+        Ok(guard.map(|guard| guard.with_locker(self.id())))
     }
 }
 

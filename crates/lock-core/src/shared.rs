@@ -77,8 +77,8 @@ impl<B: WaitingBackend> Locker<B> {
     /// The same as [`lock`](Self::lock).
     #[doc(alias("read", "read_lock", "RwLock", "ReadWriteLock"))]
     pub async fn lock_shared(&self, key: impl AsRef<str>) -> Result<LockGuard> {
-        let key = self.key_to_wait_for(key.as_ref(), Duration::MAX)?;
-        Ok(self.backend().lock_shared(key).await?.with_locker(self.id()))
+        self.id().warn_if_nested(key.as_ref());
+        self.backend().lock_shared(Key::new(key.as_ref())?).await.map(|guard| guard.with_locker(self.id()))
     }
 
     /// Acquires a [shared lock](Self::lock_shared) on `key`, runs `work`, and releases the lock. Apart from the lock
@@ -134,8 +134,10 @@ impl<B: WaitingBackend> Locker<B> {
         key: impl AsRef<str>,
         timeout: Duration,
     ) -> Result<Option<LockGuard>> {
-        let key = self.key_to_wait_for(key.as_ref(), timeout)?;
-        let guard = self.backend().try_lock_shared_for(key, timeout).await?;
+        if !timeout.is_zero() {
+            self.id().warn_if_nested(key.as_ref());
+        }
+        let guard = self.backend().try_lock_shared_for(Key::new(key.as_ref())?, timeout).await?;
         Ok(guard.map(|guard| guard.with_locker(self.id())))
     }
 }
