@@ -57,6 +57,22 @@ async fn recording_a_run_is_retried_until_it_succeeds() {
     assert!(matches!(locks.once("report", &run).await.unwrap(), Once::Done(_)));
 }
 
+#[tokio::test]
+async fn a_run_stays_pending_if_its_failure_cannot_be_recorded() -> anyhow::Result<()> {
+    let locks = TestLocker::new();
+    let run = Run::named("1");
+    let Once::Mine(job) = locks.once("report", &run).await? else { panic!("the run is already done") };
+    job.run_and_release(async |job| {
+        locks.fail_with(Some(ErrorKind::Unavailable));
+        job.mark_failed("no paper").await.unwrap_err();
+        locks.fail_with(None);
+        anyhow::Ok(())
+    })
+    .await?;
+    assert!(matches!(locks.once("report", &run).await?, Once::Mine(_)));
+    Ok(())
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_slow_acquire_can_be_cancelled() {
     let locks = TestLocker::new();

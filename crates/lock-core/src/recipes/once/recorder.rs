@@ -27,7 +27,7 @@ pub(crate) struct RunRecorder {
     last_mark: Mutex<Option<Mark>>,
 }
 
-/// What the application has recorded itself.
+/// What the application has reported itself.
 #[derive(Clone, Copy, Debug)]
 enum Mark {
     Done,
@@ -88,9 +88,9 @@ impl RunRecorder {
             let history = marked_done.as_ref().unwrap_or(&self.history);
             history.with_failed(&self.due, self.record(outcome))
         };
-        guard.write_record(&failed.to_text()).await?;
+        // This comes first, because the run must not count as done even if the write fails or is cancelled.
         *self.last_mark.lock() = Some(Mark::Failed);
-        Ok(())
+        guard.write_record(&failed.to_text()).await
     }
 
     /// Records how the work finished, unless the work has already recorded that with an outcome of its own.
