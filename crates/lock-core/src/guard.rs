@@ -345,11 +345,7 @@ impl LockGuard {
         let output = future::poll_fn(|context| {
             poll_work(slice::from_ref(self), lost.as_mut(), work.as_mut(), context)
         });
-        // The work may have blocked the thread past the deadline and then finished in the same poll.
-        match output.await {
-            Some(output) if self.is_held() => Ok(output),
-            _ => Err(self.lost_error()),
-        }
+        check_held(slice::from_ref(self), output.await.map(Ok))
     }
 
     /// Checks with the server that the lock is still held. This takes one round trip.
@@ -420,6 +416,20 @@ pub(crate) fn poll_work<F: Future>(
         return Poll::Ready(None);
     }
     nesting::inside(guards.iter().filter_map(LockGuard::lock_id), || work.poll(context).map(Some))
+}
+
+/// Turns the output of work that has just stopped into its result. `None` means that a loss has cancelled the work.
+#[inline]
+pub(crate) fn check_held<T, E: From<Error>>(
+    guards: &[LockGuard],
+    output: Option<Result<T, E>>,
+) -> Result<T, E> {
+    // The work may have blocked the thread past a deadline and then finished in the same poll.
+    match (output, guards.iter().find(|guard| !guard.is_held())) {
+        (Some(Err(error)), _) => Err(error),
+        (Some(Ok(value)), None) => Ok(value),
+        (_, lost) => Err(lost.unwrap_or(&guards[0]).lost_error().into()),
+    }
 }
 
 impl Drop for LockGuard {

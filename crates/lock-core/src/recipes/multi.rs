@@ -13,10 +13,10 @@ use tokio::time::Instant;
 use crate::{
     backend::traits::{Backend, WaitingBackend},
     error::{Error, ErrorKind, Result},
-    guard::{LockGuard, poll_work},
+    guard::{LockGuard, check_held, poll_work},
     key::Key,
     locker::Locker,
-    recipes::outcome::{Outcome, check_held},
+    recipes::outcome::Outcome,
     token::FencingToken,
 };
 

@@ -11,7 +11,7 @@ use std::{
 
 use crate::{
     error::{Error, ErrorKind, Result},
-    guard::{LockGuard, poll_work},
+    guard::{LockGuard, check_held, poll_work},
     nesting,
 };
 
@@ -74,20 +74,6 @@ impl<T, E: From<Error>> Outcome<T, E> {
     /// Like [`finish`](Self::finish), but for the result of a release, which only counts if it reports a loss.
     pub(crate) fn after_release(self, released: Result<()>) -> Result<T, E> {
         self.finish(released.or_else(keep_loss))
-    }
-}
-
-/// Turns the output of work that has just stopped into its result. `None` means that a loss has cancelled the work.
-#[inline]
-pub(crate) fn check_held<T, E: From<Error>>(
-    guards: &[LockGuard],
-    output: Option<Result<T, E>>,
-) -> Result<T, E> {
-    // The work may have blocked the thread past a deadline and then finished in the same poll.
-    match (output, guards.iter().find(|guard| !guard.is_held())) {
-        (Some(Err(error)), _) => Err(error),
-        (Some(Ok(value)), None) => Ok(value),
-        (_, lost) => Err(lost.unwrap_or(&guards[0]).lost_error().into()),
     }
 }
 
