@@ -40,6 +40,8 @@ pub struct Capabilities {
     /// Whether the backend can break locks, with [`evict`](crate::Locker::evict). This is only `None` for a third-party
     /// backend that doesn't declare it.
     pub evict: Option<bool>,
+    /// Whether each lock is held together with a [secondary lock](crate::Locker::also_locking).
+    pub secondary: bool,
 }
 
 impl Capabilities {
@@ -56,6 +58,7 @@ impl Capabilities {
             max_permits: DEFAULT_MAX_PERMITS,
             holders: None,
             evict: None,
+            secondary: false,
         }
     }
 
@@ -93,6 +96,13 @@ impl Capabilities {
     #[must_use]
     pub const fn with_listing_and_breaking(self) -> Self {
         Self { holders: Some(true), evict: Some(true), ..self }
+    }
+
+    /// Declares that each lock is held together with a secondary lock.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn with_secondary(self) -> Self {
+        Self { secondary: true, ..self }
     }
 
     /// Removes the features that don't work for keys that can migrate between clusters.

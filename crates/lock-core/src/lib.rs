@@ -2,6 +2,7 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod admin;
+mod also;
 mod any;
 pub mod backend;
 mod blocking;
@@ -28,6 +29,7 @@ mod util;
 pub use admin::holder::{Evict, Eviction, HolderPage, LockHolder};
 pub use admin::identity::Identity;
 pub use admin::watch::HolderWatch;
+pub use also::{AlsoLocking, secondary::Secondary};
 pub use any::AnyLocker;
 pub use blocking::{
     BlockingGuard, BlockingHolderWatch, BlockingLocker, BlockingMultiGuard, BlockingOnce, BlockingPermit,

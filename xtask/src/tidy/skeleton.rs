@@ -15,7 +15,7 @@ pub(super) const BACKENDS: [&str; 9] = [
 ];
 
 /// The modules that implement locks. They can import any other module.
-const UPPER: [&str; 5] = ["locker", "admin", "permits", "movable", "store"];
+const UPPER: [&str; 6] = ["locker", "admin", "permits", "movable", "secondary", "store"];
 
 /// The modules that must not import from [`UPPER`]. `lock-file` has `sys` instead of `client`.
 const LOWER: [&str; 5] = ["client", "sys", "protocol", "config", "error"];

@@ -10,6 +10,7 @@ pub(crate) mod mutex;
 pub(crate) mod pacer;
 pub(crate) mod paused_time;
 pub(crate) mod per_runtime;
+pub(crate) mod pickup;
 pub(crate) mod priority;
 pub(crate) mod retry;
 pub(crate) mod runtime;

@@ -1,6 +1,9 @@
 //! The run history that is stored under a job's key: the last completed run and the last failure of each schedule.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    cmp::Reverse,
+    time::{Duration, SystemTime},
+};
 
 use crate::error::{Error, ErrorKind, Result};
 
@@ -18,6 +21,9 @@ const MAX_BYTES: usize = 4000;
 /// The line prefix for every completed run but the first. Older versions, which store a single run, ignore these lines.
 const OTHER_PREFIX: &str = "other ";
 const FAILED_PREFIX: &str = "failed ";
+
+/// The line that [`RunHistory::merge`] adds if the two histories differ. It is never stored.
+const DIVERGED: &str = "diverged";
 
 /// The run history of a scheduled job, returned by [`Locker::run_history`](crate::Locker::run_history).
 ///
@@ -46,6 +52,8 @@ pub struct RunHistory {
     /// The latest run comes first, because older versions only read that one, and treat earlier runs as done.
     done: Vec<RunRecord>,
     failed: Vec<RunRecord>,
+    /// Whether this was merged from two backends, and one of them is missing a part of it.
+    pub(super) is_diverged: bool,
 }
 
 impl RunHistory {
@@ -138,7 +146,7 @@ impl RunHistory {
         let mut done: Vec<_> = [record].into_iter().chain(others.cloned()).collect();
         done.sort_by(|a, b| compare_names(&b.run, &a.run));
         done.truncate(MAX_RUNS);
-        Self { done, failed: self.without_failure(period) }
+        Self { done, failed: self.without_failure(period), is_diverged: false }
     }
 
     /// Returns the history to store after a failure. The run stays pending.
@@ -146,7 +154,7 @@ impl RunHistory {
         let period = due.period();
         let mut failed = self.without_failure(period);
         failed.insert(0, RunRecord { period, ..record });
-        Self { done: self.done.clone(), failed }
+        Self { done: self.done.clone(), failed, is_diverged: false }
     }
 
     fn without_failure(&self, period: Option<u128>) -> Vec<RunRecord> {
@@ -197,7 +205,42 @@ impl RunHistory {
         }
         done.extend(parse_runs(OTHER_PREFIX)?);
         done.retain(|run| !run.is_placeholder());
-        Ok(Self { done, failed: parse_runs(FAILED_PREFIX)? })
+        let is_diverged = text.lines().any(|line| line == DIVERGED);
+        Ok(Self { done, failed: parse_runs(FAILED_PREFIX)?, is_diverged })
+    }
+
+    /// Combines the stored histories of two backends into one in which a run is done if it is done in either.
+    pub(crate) fn merge(a: &str, b: &str) -> Result<String> {
+        if a == b {
+            return Ok(a.to_owned());
+        }
+        let (a, b) = (Self::parse(a)?, Self::parse(b)?);
+        let mut records = [a.done, b.done].concat();
+        records.sort_by(|a, b| compare_names(&b.run, &a.run).then(b.done.cmp(&a.done)));
+        let mut done: Vec<RunRecord> = Vec::new();
+        for record in records {
+            let replaces = |later: &&mut RunRecord| {
+                later.period == record.period && (later.period.is_some() || later.is_of(&record.run))
+            };
+            let is_pending =
+                |run: &String| parse_time(run) > parse_time(&record.run) || record.skipped.contains(run);
+            match done.iter_mut().find(replaces) {
+                Some(later) => later.skipped.retain(is_pending),
+                None => done.push(record),
+            }
+        }
+        done.truncate(MAX_RUNS);
+        let mut failures = [a.failed, b.failed].concat();
+        failures.sort_by_key(|failure| Reverse(failure.done));
+        let mut failed: Vec<RunRecord> = Vec::new();
+        for failure in failures {
+            let is_cleared = done.iter().any(|run| run.period == failure.period && run.done > failure.done);
+            if !is_cleared && failed.iter().all(|later| later.period != failure.period) {
+                failed.push(failure);
+            }
+        }
+        let text = Self { done, failed, is_diverged: true }.to_text();
+        Ok(if text.is_empty() { text } else { text + DIVERGED })
     }
 }
 
@@ -240,6 +283,26 @@ mod tests {
         *history = history.with_done(&due, record(&due.name, at(now)));
         *history = RunHistory::parse(&history.to_text()).unwrap();
         true
+    }
+
+    proptest! {
+        #[test]
+        fn a_merged_history_has_the_runs_of_both(
+            runs in prop::collection::vec((0..2_usize, 0..2_usize, 0..24_u32), 0..12),
+        ) {
+            let schedules = [Run::every(HOUR), Run::every(3 * HOUR)];
+            let time = |hour: u32| format!("2020-12-18T{hour:02}:10:00Z");
+            let mut sides = [RunHistory::default(), RunHistory::default()];
+            for (side, schedule, hour) in runs {
+                run_if_due(&mut sides[side], &schedules[schedule], &time(hour));
+            }
+            let merged = RunHistory::parse(&RunHistory::merge(&sides[0].to_text(), &sides[1].to_text())?)?;
+            for (schedule, hour) in schedules.iter().flat_map(|run| (0..24).map(move |hour| (run, hour))) {
+                let due = schedule.clone().at(at(&time(hour))).due()?;
+                let is_done = |history: &RunHistory| history.find_completed(&due).unwrap().is_some();
+                prop_assert_eq!(is_done(&merged), sides.iter().any(is_done), "{}", due.name);
+            }
+        }
     }
 
     #[test]

@@ -99,7 +99,8 @@ impl<B: Backend> Locker<B> {
     ) -> Result<Option<RunRecord>> {
         let start = Instant::now();
         match self.find_completed(key, due).await {
-            Ok((_, done)) => Ok(done),
+            // Copying a history requires the lock.
+            Ok((history, done)) => Ok(done.filter(|_| !history.is_diverged)),
             Err(error) if timeout.is_zero() => {
                 if error.is_transient() {
                     Ok(None)
@@ -124,7 +125,11 @@ impl<B: Backend> Locker<B> {
         let retries = self.backend().retry_policy().unlimited_retries();
         let read = retries.run(|| self.find_completed(guard.key(), &due));
         match guard.run(read).await?? {
-            (_, Some(done)) => {
+            (history, Some(done)) => {
+                // Otherwise the run would be repeated once the backend that has recorded it is no longer used.
+                if history.is_diverged {
+                    write_history(&guard, &history.to_text()).await?;
+                }
                 // Let the next waiter read the same record right away. The result doesn't depend on the release.
                 let _ = guard.release().await;
                 Ok(Once::Done(done))

@@ -20,7 +20,7 @@ use crate::{
     admin::holder::LockHolder,
     any::AnyBackend,
     backend::{permit_queue::Semaphore, takeover::take_over, traits::Backend},
-    capabilities::Scope,
+    capabilities::{Capabilities, Scope},
     error::{Error, ErrorKind, Result},
     key::Key,
     locker::Locker,
@@ -98,8 +98,8 @@ impl<B: Backend> Permits<B> {
     ///
     /// - [`InvalidInput`](ErrorKind::InvalidInput): the count is 0 or above the backend's limit, or the name is empty
     ///   or too long.
-    /// - [`Unsupported`](ErrorKind::Unsupported): the count is above 64, and the server isn't set up for that. The
-    ///   message says what to change.
+    /// - [`Unsupported`](ErrorKind::Unsupported): the count is above 64, and the server isn't set up for that, or a
+    ///   [secondary lock](Locker::also_locking) doesn't allow this count. The message says what to change.
     /// - Any error of [`Locker::try_lock`]. With `lock-sharded`, the failure of one cluster is only reported if the
     ///   other clusters have no free permit.
     ///
@@ -174,17 +174,25 @@ impl<B: Backend> Permits<B> {
     fn semaphore(&self) -> Result<Semaphore> {
         let name = Key::new(&self.name)?;
         let count = self.count;
-        let limit = self.locks.capabilities().max_permits;
-        let message = match count {
-            0 => "the number of permits must be at least 1".to_owned(),
-            _ if count > limit => {
-                format!(
-                    "this backend supports at most {limit} permits per semaphore, but {count} were requested"
-                )
-            }
-            _ => return Semaphore::new(name, count),
+        let Capabilities { max_permits: limit, secondary, .. } = self.locks.capabilities();
+        let (kind, message) = match count {
+            0 => (ErrorKind::InvalidInput, "the number of permits must be at least 1".to_owned()),
+            _ if count <= limit => return Semaphore::new(name, count),
+            _ if secondary && limit == 0 => (
+                ErrorKind::Unsupported,
+                "a semaphore cannot exclude the clients of another library; use it without the secondary lock"
+                    .to_owned(),
+            ),
+            _ if secondary => (
+                ErrorKind::Unsupported,
+                format!("a semaphore with a secondary lock has at most {limit} permits, but {count} were requested"),
+            ),
+            _ => (
+                ErrorKind::InvalidInput,
+                format!("this backend supports at most {limit} permits per semaphore, but {count} were requested"),
+            ),
         };
-        Err(Error::new(ErrorKind::InvalidInput, message).without_effect().with_key(&name))
+        Err(Error::new(kind, message).without_effect().with_key(&name))
     }
 }
 

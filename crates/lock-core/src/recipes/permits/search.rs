@@ -10,15 +10,13 @@
 use std::{
     collections::{HashMap, VecDeque, hash_map::Entry},
     pin::pin,
-    sync::{Arc, Weak},
-    time::Duration,
 };
 
 use tokio::{
     runtime::Handle,
     sync::{oneshot, watch},
     task::coop::consume_budget,
-    time::{self, Instant},
+    time::Instant,
 };
 
 use crate::{
@@ -26,14 +24,16 @@ use crate::{
     error::Error,
     guard::LockGuard,
     key::Key,
-    util::{mutex::Mutex, priority::low_priority, runtime::background_runtime},
+    util::{
+        mutex::Mutex,
+        pickup::{PICKUP_TIMEOUT, Pickup},
+        priority::low_priority,
+        runtime::background_runtime,
+    },
 };
 
 const INITIAL_WINDOW: usize = 4;
 const MAX_WINDOW: usize = 64;
-
-/// How long a caller has to take its permit. After that, its future is probably no longer polled.
-const PICKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Why no permit was found, although some may be free.
 #[derive(Clone)]
@@ -83,13 +83,6 @@ struct Group {
 /// A caller whose sender is dropped searches by itself.
 type Caller = oneshot::Sender<Found<Pickup>>;
 
-/// A permit that the search releases if the caller doesn't take it in time.
-struct Pickup {
-    guard: Weak<Mutex<Option<LockGuard>>>,
-    /// Dropping this wakes the search.
-    _done: oneshot::Receiver<()>,
-}
-
 /// Like [`Searcher::search`], but shares the work with concurrent callers.
 pub(super) async fn find(
     searcher: &impl Searcher,
@@ -104,8 +97,7 @@ pub(super) async fn find(
         start_searches(searcher, semaphore, &runtime);
         if let Ok(found) = answer.await {
             let Some(pickup) = found? else { return Ok(None) };
-            let guard = pickup.guard.upgrade().and_then(|guard| guard.lock().take());
-            if let Some(guard) = guard.filter(LockGuard::is_held) {
+            if let Some(guard) = pickup.take() {
                 return Ok(Some(guard));
             }
         }
@@ -224,7 +216,8 @@ impl<S: Searcher> Search<S> {
                 // One search more than there are permits is enough to find them all held.
                 let max_window = self.semaphore.count().saturating_add(1).min(MAX_WINDOW);
                 self.finish(|group| group.window = (group.window * 2).min(max_window));
-                return deliver(caller, guard).await;
+                let send = |pickup| drop(caller.send(Ok(Some(pickup))));
+                return Pickup::offer(guard, PICKUP_TIMEOUT, send).await;
             }
             miss => miss.map(drop),
         };
@@ -278,12 +271,4 @@ impl<S: Searcher> Drop for Search<S> {
             }));
         }
     }
-}
-
-/// Passes `guard` to `caller`, and releases it if the caller doesn't take it.
-async fn deliver(caller: Caller, guard: LockGuard) {
-    let guard = Arc::new(Mutex::new(Some(guard)));
-    let (mut pickup, _done) = oneshot::channel();
-    let _ = caller.send(Ok(Some(Pickup { guard: Arc::downgrade(&guard), _done })));
-    let _ = time::timeout(PICKUP_TIMEOUT, pickup.closed()).await;
 }

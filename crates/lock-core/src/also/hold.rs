@@ -1,0 +1,144 @@
+//! A primary and a secondary lock behind one guard.
+
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use futures_util::future::{join, select};
+use tokio::{sync::SetOnce, time};
+
+use crate::{
+    backend::claim::OwnerId,
+    engine::validity::LossReason,
+    error::{Effect, Error, ErrorKind, Result},
+    guard::{BoxFuture, Hold, LockGuard, Release},
+    key::Key,
+    token::FencingToken,
+};
+
+pub(super) struct PairHold {
+    primary: Arc<dyn Hold>,
+    secondary: Arc<dyn Hold>,
+    shares_history: bool,
+    first_loss: OnceLock<LossReason>,
+    /// Whoever sets this releases both locks.
+    released: SetOnce<()>,
+}
+
+impl PairHold {
+    /// Combines two guards. This must be called in the background runtime.
+    pub(super) fn guard(primary: LockGuard, secondary: LockGuard, shares_history: bool) -> LockGuard {
+        let can_expire = primary.remaining().max(secondary.remaining()) < Duration::MAX;
+        let hold = Arc::new(Self {
+            primary: primary.into_hold(),
+            secondary: secondary.into_hold(),
+            shares_history,
+            first_loss: OnceLock::new(),
+            released: SetOnce::new(),
+        });
+        if can_expire {
+            tokio::spawn(Arc::clone(&hold).release_after_loss());
+        }
+        LockGuard::new(hold)
+    }
+
+    /// If one lock is lost, keeps the other only for as long as the holder may rely on it. Otherwise a hung process
+    /// would keep renewing the secondary lock after an operator has broken the primary one.
+    async fn release_after_loss(self: Arc<Self>) {
+        let expired = async {
+            self.lost().await;
+            time::sleep(self.primary.remaining().max(self.secondary.remaining())).await;
+        };
+        tokio::select! {
+            biased;
+            _ = self.released.wait() => {}
+            () = expired => Arc::clone(&self).abandon(),
+        }
+    }
+
+    /// Returns the guards of the secondary and the primary lock, the first time that it is called.
+    fn take_guards(&self) -> Option<[LockGuard; 2]> {
+        self.loss();
+        self.released.set(()).ok()?;
+        Some([&self.secondary, &self.primary].map(|hold| LockGuard::new(Arc::clone(hold))))
+    }
+
+    fn check_held(&self) -> Result<()> {
+        self.loss().map_or(Ok(()), |reason| Err(Error::lost(reason).with_key(self.key())))
+    }
+}
+
+/// Combines the results of both locks. A loss matters more to the caller than any other error.
+fn worst((a, b): (Result<()>, Result<()>)) -> Result<()> {
+    a.err().into_iter().chain(b.err()).max_by_key(|error| error.kind() == ErrorKind::Lost).map_or(Ok(()), Err)
+}
+
+#[deny(clippy::missing_trait_methods)]
+impl Hold for PairHold {
+    fn key(&self) -> &Key {
+        self.primary.key()
+    }
+
+    fn fencing_token(&self) -> FencingToken {
+        self.primary.fencing_token()
+    }
+
+    fn is_shared(&self) -> bool {
+        self.primary.is_shared()
+    }
+
+    fn owner(&self) -> Option<OwnerId> {
+        self.primary.owner()
+    }
+
+    fn remaining(&self) -> Duration {
+        self.primary.remaining().min(self.secondary.remaining())
+    }
+
+    fn least_remaining(&self) -> Option<Duration> {
+        self.primary.least_remaining().into_iter().chain(self.secondary.least_remaining()).min()
+    }
+
+    fn loss(&self) -> Option<LossReason> {
+        let loss = self.primary.loss().or_else(|| self.secondary.loss())?;
+        Some(*self.first_loss.get_or_init(|| loss))
+    }
+
+    fn lost(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async { drop(select(self.primary.lost(), self.secondary.lost()).await) })
+    }
+
+    fn verify(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async { worst(join(self.secondary.verify(), self.primary.verify()).await) })
+    }
+
+    fn write_record<'a>(&'a self, text: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.check_held().map_err(Error::without_effect)?;
+            self.primary.write_record(text).await?;
+            if self.shares_history {
+                self.secondary
+                    .write_record(text)
+                    .await
+                    .map_err(|error| error.with_effect(Effect::Possible))?;
+            }
+            Ok(())
+        })
+    }
+
+    fn run_done(&self) {
+        self.primary.run_done();
+        self.secondary.run_done();
+    }
+
+    fn release(self: Arc<Self>) -> Release {
+        let Some([secondary, primary]) = self.take_guards() else { return Release::Done(self.check_held()) };
+        // Concurrently, so that an unresponsive server doesn't delay the release on the other one.
+        Release::Pending(Box::pin(async { worst(join(secondary.release(), primary.release()).await) }))
+    }
+
+    fn abandon(self: Arc<Self>) {
+        drop(self.take_guards());
+    }
+}
