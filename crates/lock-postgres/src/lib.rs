@@ -8,6 +8,7 @@ mod error;
 mod locker;
 mod permits;
 mod protocol;
+mod secondary;
 mod store;
 
 pub use lock_core::{self, prelude::*};
@@ -15,5 +16,5 @@ pub use tokio_postgres;
 
 pub use crate::{
     admin::FencedTransaction, config::Target, locker::PostgresLocker, protocol::statements::setup_sql,
-    store::PostgresStore,
+    secondary::secondary, store::PostgresStore,
 };

@@ -11,7 +11,10 @@ use std::{
 };
 
 use lock_core::{Error, ErrorKind, Result, backend::BootInstant};
-use tokio::sync::{Mutex, MutexGuard, Notify, Semaphore, SemaphorePermit};
+use tokio::{
+    sync::{Mutex, MutexGuard, Notify, Semaphore, SemaphorePermit, SetOnce},
+    task::AbortHandle,
+};
 use tokio_postgres::{
     AsyncMessage, Client, Row,
     error::SqlState,
@@ -69,6 +72,7 @@ pub(crate) struct Turn<'a>(Option<MutexGuard<'a, bool>>);
 
 pub(crate) struct Connection {
     client: Client,
+    task: AbortHandle,
     in_flight: Semaphore,
     /// How many more responses without a lock timeout it takes until [`MAX_IN_FLIGHT`] applies again.
     blocked_for: AtomicU32,
@@ -92,6 +96,7 @@ pub(crate) struct Connection {
 /// What the server sends outside of responses.
 #[derive(Default)]
 struct Events {
+    closed: SetOnce<()>,
     cancelled_standby_waits: AtomicU64,
     /// The subscriber of each channel.
     subscribers: parking_lot::Mutex<HashMap<String, Subscriber>>,
@@ -109,7 +114,10 @@ impl Events {
                     subscriber(Some(notification.payload()));
                 }
             }
-            None => self.subscribers.lock().values().for_each(|subscriber| subscriber(None)),
+            None => {
+                let _ = self.closed.set(());
+                self.subscribers.lock().values().for_each(|subscriber| subscriber(None));
+            }
             _ => {}
         }
     }
@@ -120,8 +128,11 @@ impl Connection {
     pub(crate) async fn open(target: &Target, timeout: Duration, progress: &Progress) -> Result<Self> {
         let events: Arc<Events> = Arc::default();
         let receiver = Arc::clone(&events);
+        let (client, task) =
+            target.connect(timeout, progress, move |message| receiver.receive(message)).await?;
         Ok(Self {
-            client: target.connect(timeout, progress, move |message| receiver.receive(message)).await?,
+            client,
+            task,
             in_flight: Semaphore::new(MAX_IN_FLIGHT as usize),
             blocked_for: AtomicU32::new(0),
             admission: Mutex::new(()),
@@ -276,6 +287,21 @@ impl Connection {
     /// Makes later requests use another connection.
     pub(crate) fn abandon(&self) {
         self.is_abandoned.store(true, Ordering::Relaxed);
+    }
+
+    /// Asks the server to cancel whichever statement is running when this request arrives.
+    pub(crate) async fn cancel(&self, target: &Target) -> Result<(), tokio_postgres::Error> {
+        target.cancel(&self.client).await
+    }
+
+    /// Closes the socket. Unlike dropping the connection, this doesn't wait for the requests in flight.
+    pub(crate) fn disconnect(&self) {
+        self.task.abort();
+    }
+
+    /// Waits until the connection fails or the server closes it.
+    pub(crate) async fn closed(&self) {
+        self.events.closed.wait().await;
     }
 
     /// Tracks a request whose caller gives up after `timeout`.

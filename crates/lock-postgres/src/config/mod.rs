@@ -6,6 +6,7 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use lock_core::{CredentialProvider, Result};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use tokio::task::AbortHandle;
 use tokio_postgres::{AsyncMessage, Client, Config};
 
 use crate::config::connect::{
@@ -178,6 +179,20 @@ impl Target {
         self.dialer.settings.owns_session
     }
 
+    /// Adjusts the settings for connections that hold advisory locks.
+    pub(crate) fn for_advisory_locks(&self) -> Self {
+        let mut settings = self.dialer.settings.clone();
+        settings.has_custom_search_path = false;
+        // Even in session mode, a pooler may pass a session on to another client with its locks.
+        settings.owns_session.take_if(|owns_session| *owns_session);
+        Self::new(settings)
+    }
+
+    /// Sends a cancel request for `client`, with this target's TLS settings.
+    pub(crate) async fn cancel(&self, client: &Client) -> Result<(), tokio_postgres::Error> {
+        self.dialer.cancel(client).await
+    }
+
     /// Opens a connection, and spawns its task on the current runtime. With several hosts, connects to the primary.
     ///
     /// Each host gets `connect_timeout` for everything from the DNS lookup to authentication. If that isn't set, each
@@ -188,7 +203,7 @@ impl Target {
         request_timeout: Duration,
         progress: &Progress,
         on_message: impl Fn(Option<AsyncMessage>) + Send + 'static,
-    ) -> Result<Client> {
+    ) -> Result<(Client, AbortHandle)> {
         if self.dialer.settings.has_custom_search_path && self.schema.is_none() {
             let message = "the search path does not affect the lock table, which is in the schema `public`; add \
                                  the parameter schema=public to silence this warning";

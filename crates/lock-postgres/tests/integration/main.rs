@@ -11,6 +11,7 @@ mod permits;
 mod queue;
 mod rotation;
 mod scale;
+mod secondary;
 mod servers;
 mod shared;
 mod sweep;

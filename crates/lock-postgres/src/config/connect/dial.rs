@@ -49,7 +49,7 @@ impl Dialer {
         request_timeout: Duration,
         progress: &Progress,
         on_message: impl Fn(Option<AsyncMessage>) + Send + 'static,
-    ) -> Result<Client> {
+    ) -> Result<(Client, task::AbortHandle)> {
         let server = self.settings.server();
         for warning in &self.settings.warnings {
             warn_once(&server, warning);
@@ -67,6 +67,10 @@ impl Dialer {
         // The requests that wait for this connection shouldn't count the provider's delay against the server.
         let session = on_timeout_restart(login.as_mut(), || progress.report(start)).await;
         Ok(session.map_err(|error| error.with_server(&server))?.start(on_message))
+    }
+
+    pub(crate) async fn cancel(&self, client: &Client) -> Result<(), tokio_postgres::Error> {
+        client.cancel_token().cancel_query(Connector::new(&self.tls)).await
     }
 
     async fn try_hosts(

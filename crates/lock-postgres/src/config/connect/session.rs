@@ -2,6 +2,7 @@
 
 use std::{future::poll_fn, pin::pin, task::Poll};
 
+use tokio::task::AbortHandle;
 use tokio_postgres::{AsyncMessage, Client, Connection, Error, SimpleQueryMessage, Socket};
 
 use super::connector::Stream;
@@ -54,9 +55,12 @@ impl Session {
     }
 
     /// Spawns the task that drives the connection until the client is dropped or the connection fails.
-    pub(super) fn start(self, on_message: impl Fn(Option<AsyncMessage>) + Send + 'static) -> Client {
+    pub(super) fn start(
+        self,
+        on_message: impl Fn(Option<AsyncMessage>) + Send + 'static,
+    ) -> (Client, AbortHandle) {
         let Self { client, mut connection, early } = self;
-        tokio::spawn(async move {
+        let task = tokio::spawn(async move {
             for message in early {
                 on_message(Some(message));
             }
@@ -65,6 +69,6 @@ impl Session {
             }
             on_message(None);
         });
-        client
+        (client, task.abort_handle())
     }
 }
