@@ -7,6 +7,7 @@ mod config;
 mod deprecated;
 mod error;
 mod protocol;
+mod secondary;
 
 pub use redis;
 
@@ -38,4 +39,5 @@ pub use crate::{
         scripts::{EVICT, EVICTED, HOLDERS, INSPECT, PUT_INFO, READ, RENEW, Script},
         value::{lock_value, parse_lock_value, prefix_pattern},
     },
+    secondary::secondary,
 };

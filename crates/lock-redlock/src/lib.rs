@@ -8,6 +8,7 @@ mod error;
 mod locker;
 mod movable;
 mod protocol;
+mod secondary;
 mod store;
 
 pub use lock_core::{self, prelude::*};
@@ -20,5 +21,6 @@ pub use crate::{
     admin::status::{ServerState, ServerStatus},
     locker::RedlockLocker,
     protocol::scripts::script_sources,
+    secondary::secondary,
     store::RedlockStore,
 };

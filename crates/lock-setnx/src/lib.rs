@@ -9,6 +9,7 @@ mod locker;
 mod movable;
 mod permits;
 mod protocol;
+mod secondary;
 mod store;
 
 pub use lock_core::{self, prelude::*};
@@ -19,5 +20,6 @@ pub use crate::deprecated::{LeaseOptions, Setnx};
 pub use crate::{
     locker::SetnxLocker,
     protocol::scripts::script_sources,
+    secondary::secondary,
     store::{Holder, SetnxStore},
 };

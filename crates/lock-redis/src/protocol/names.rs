@@ -218,6 +218,18 @@ impl Names {
     }
 }
 
+/// Returns whether a backend with this `prefix` may store its own data under `name`. Other libraries often use names
+/// such as `lock:orders` or `lock:{orders}:42`, which don't collide with ours.
+pub(crate) fn is_reserved(prefix: &str, name: &str) -> bool {
+    let Some(name) = name.strip_prefix(prefix) else { return false };
+    let Some((tag, rest)) = name.strip_prefix(":{").and_then(|name| name.split_once('}')) else {
+        return name == ":#format";
+    };
+    let tag = ["redlock:", "redslot:", "slot:"].iter().find_map(|mark| tag.strip_prefix(mark)).unwrap_or(tag);
+    let is_bucket = tag.len() == 2 && tag.bytes().all(|byte| HEX.contains(&byte));
+    (is_bucket || matches!(tag, "process" | "redlock")) && rest.starts_with([':', '#'])
+}
+
 /// Returns a key as it appears in Redis keys.
 fn encode(key: &Key) -> Cow<'_, str> {
     let is_allowed = |byte: u8| byte.is_ascii_graphic() && !matches!(byte, b'{' | b'}' | b'%');
@@ -265,6 +277,23 @@ mod tests {
         }
         assert_eq!(names.queue(), "lock:{33}#queue:#fence");
         assert_eq!(names.record(), "lock:{33}#run:#fence");
+    }
+
+    #[test]
+    fn only_our_own_names_are_reserved() {
+        for (number, mark) in (0..2000).zip(["", "redlock:", "redslot:", "slot:"].into_iter().cycle()) {
+            let prefix = Prefix::new("lock").unwrap().marked(mark);
+            let names = prefix.names(&Key::new(format!("é}}{number}")).unwrap());
+            for name in
+                [names.lock(), names.fence(), &names.record(), &prefix.format(), &prefix.client_info("a")]
+            {
+                assert!(is_reserved("lock", name) && !is_reserved("loc", name), "{name}");
+            }
+        }
+        for name in ["lock", "lock:orders", "lock:#1", "lock:{42}", "lock:{user:42}:a", "lock:{é}:", "lock:{"]
+        {
+            assert!(!is_reserved("lock", name), "{name}");
+        }
     }
 
     #[test]
