@@ -209,7 +209,7 @@ impl Failure {
                 Auth,
                 Rejected,
                 "the user isn't allowed to read and write under the prefix; grant it a role with that \
-                 permission",
+                 permission, and the same under the name of any secondary lock",
             ),
             code::INVALID_ARGUMENT if text.contains("authentication failed") => {
                 (Auth, Rejected, "authentication failed: wrong username or password")

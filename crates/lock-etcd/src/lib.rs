@@ -10,6 +10,7 @@ mod locker;
 mod movable;
 mod permits;
 mod protocol;
+mod secondary;
 mod store;
 
 pub use etcd_client;
@@ -20,5 +21,6 @@ pub use crate::deprecated::{Etcd, LeaseOptions, Place};
 pub use crate::{
     config::Target,
     locker::EtcdLocker,
+    secondary::secondary,
     store::{EtcdStore, QueueEntry},
 };

@@ -6,6 +6,7 @@ use lock_core::{
 
 use crate::{
     config::Target,
+    protocol::names::Layout,
     store::{EtcdStore, QueueEntry},
 };
 
@@ -74,7 +75,7 @@ impl EtcdLocker {
         T: TryInto<Target>,
         Error: From<T::Error>,
     {
-        let store = EtcdStore::new(target.try_into()?, &options)?;
+        let store = EtcdStore::new(target.try_into()?, Layout::Own, &options)?;
         store.check_endpoints().await?;
         Ok(Self(Locker::new(Queued::connect(store, &options).await?)))
     }
@@ -95,7 +96,7 @@ impl EtcdLocker {
         T: TryInto<Target>,
         Error: From<T::Error>,
     {
-        let mut store = EtcdStore::new(target.try_into()?, &options)?;
+        let mut store = EtcdStore::new(target.try_into()?, Layout::Own, &options)?;
         store.prefix = store.prefix.by_slot();
         store.check_endpoints().await?;
         Ok(Self(Locker::new(Queued::connect_movable(store, &options).await?)))

@@ -64,6 +64,24 @@ pub(crate) fn request_error(error: Zk, target: &Target) -> Error {
     classify(error, target).with_server(&target.addresses)
 }
 
+/// Like [`request_error`], but for another library's lock, where advice about the prefix would be wrong.
+pub(crate) fn foreign_request_error(error: Zk, target: &Target) -> Error {
+    let (kind, message) = match error {
+        Zk::NoAuth => (
+            ErrorKind::Auth,
+            "permission denied for the secondary lock; use credentials that are allowed to create, delete and \
+             read under its path",
+        ),
+        Zk::NoChildrenForEphemerals => (
+            ErrorKind::UnsafeConfig,
+            "the path of the secondary lock contains an ephemeral node, so it is not a Curator or kazoo lock; \
+             check the name",
+        ),
+        _ => return request_error(error, target),
+    };
+    Error::new(kind, message).with_source(error).with_server(&target.addresses).without_effect()
+}
+
 pub(crate) fn session_over(servers: &str) -> Error {
     Error::new(
         ErrorKind::Unavailable,

@@ -10,6 +10,7 @@ mod locker;
 mod movable;
 mod permits;
 mod protocol;
+mod secondary;
 mod store;
 
 pub use lock_core::{self, prelude::*};
@@ -18,4 +19,7 @@ pub use lock_core::{self, prelude::*};
 pub use crate::config::tls::Tls;
 #[expect(deprecated, reason = "re-exported for backward compatibility")]
 pub use crate::deprecated::{LeaseOptions, Node, Zk};
-pub use crate::{config::Target, locker::ZkLocker, movable::TextNode, store::ZkStore};
+pub use crate::{
+    config::Target, locker::ZkLocker, movable::TextNode, protocol::foreign::Protocol, secondary::secondary,
+    store::ZkStore,
+};

@@ -246,7 +246,7 @@ mod tests {
         let etcd = Etcd::builder().password("secret").start_cluster(3)?;
         let before = BootInstant::now();
         let target = Target::new([etcd.urls()])?.with_user("root", "secret");
-        let store = EtcdStore::new(target, &Options::default())?;
+        let store = EtcdStore::new(target, crate::protocol::names::Layout::Own, &Options::default())?;
         store.check_endpoints().await?;
         let endpoints = store.client.background();
         let auth = endpoints.auth.as_ref().expect("there is a user");

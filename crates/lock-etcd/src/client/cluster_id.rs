@@ -20,11 +20,16 @@ use lock_core::{
 };
 use parking_lot::Mutex;
 
-use crate::{error::Failure, protocol::txn};
+use crate::{
+    error::Failure,
+    protocol::{names::Layout, txn},
+};
 
 /// The identity of the cluster that all endpoints must belong to.
 pub(crate) struct ClusterIdentity {
     pub(crate) name: String,
+    /// With [`Layout::Mutex`], nothing is written, and only the ID in the response headers is checked.
+    pub(crate) layout: Layout,
     /// Whether the client only inspects locks. It then writes neither the ID nor the format.
     pub(crate) is_inspect_only: bool,
     /// Limits the warning about an old release to one for all members and connections.
@@ -51,9 +56,18 @@ pub(crate) fn now() -> u64 {
 }
 
 impl ClusterIdentity {
-    pub(crate) fn new(name: String, is_inspect_only: bool) -> Self {
+    pub(crate) fn new(name: String, layout: Layout, is_inspect_only: bool) -> Self {
         let (id, header_id, lease, last_renewal) = Default::default();
-        Self { name, is_inspect_only, version_warning: Once::new(), id, header_id, lease, last_renewal }
+        Self {
+            name,
+            layout,
+            is_inspect_only,
+            version_warning: Once::new(),
+            id,
+            header_id,
+            lease,
+            last_renewal,
+        }
     }
 
     /// Records a successful renewal of `lease`, which was requested at the time `sent`.
@@ -82,7 +96,7 @@ impl ClusterIdentity {
     /// Checks that a read returned the known ID. If it didn't, the next connection determines the cause.
     pub(crate) fn check_id(&self, response: &TxnResponse) -> Result<(), Failure> {
         let found = txn::gets(response).first().and_then(id);
-        if found.is_some() && found == *self.id.lock() {
+        if self.layout == Layout::Mutex || (found.is_some() && found == *self.id.lock()) {
             return Ok(());
         }
         let message =
@@ -103,6 +117,9 @@ impl ClusterIdentity {
         on_response: impl Fn(),
         is_elsewhere: impl AsyncFnOnce(Arc<str>) -> Result<bool, Failure>,
     ) -> Result<(), Failure> {
+        if self.layout == Layout::Mutex {
+            return self.read(client, true).await.map(|_| on_response());
+        }
         let known = self.id.lock().clone();
         // A serializable read is sufficient, and works without a leader.
         if known.is_some() && self.read(client, true).await.inspect(|_| on_response())?.id == known {

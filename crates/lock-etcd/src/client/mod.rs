@@ -31,7 +31,10 @@ use crate::{
     },
     config::Target,
     error::Failure,
-    protocol::txn::{self, Executed},
+    protocol::{
+        names::Layout,
+        txn::{self, Executed},
+    },
 };
 
 /// The endpoints of the cluster, reached from the background runtime and from the caller's runtime.
@@ -109,7 +112,9 @@ impl EtcdClient {
         parse: impl FnOnce(Executed) -> T,
         unbatched: impl Future<Output = Reply<T>>,
     ) -> Reply<T> {
-        let _in_flight = if self.denied.contains(key) {
+        // The queues in a batch must be disjoint, but that of the mutex `a` contains that of `a/b`.
+        let may_overlap = self.background().identity.layout == Layout::Mutex;
+        let _in_flight = if may_overlap || self.denied.contains(key) {
             None
         } else {
             match self.batches.submit(Some(key.as_str()), item).await {

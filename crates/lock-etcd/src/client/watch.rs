@@ -393,7 +393,7 @@ impl Stream {
             } else if txn::has_no_lease(&found) {
                 let message = format!(
                     "the queue entry {:?} has no lease, so it would block the lock forever; if it was copied \
-                     from another cluster, delete it",
+                     from another cluster, delete it; if it is application data, choose another prefix or lock name",
                     watched.key
                 );
                 self.notify(id, Err(Error::new(ErrorKind::UnsafeConfig, message)));

@@ -6,12 +6,21 @@ use lock_core::{
     movable::Slot,
 };
 
+/// Whose locks a store acquires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Layout {
+    Own,
+    /// Those of Go's `concurrency.Mutex`, whose queue is everything under `<key>/`. Only fences use the prefix.
+    Mutex,
+}
+
 /// The validated prefix of all names.
 #[derive(Clone, Debug)]
 pub(crate) struct Prefix {
     text: String,
     /// Whether queues are grouped by shard slot, so that a migration can list them.
     pub(crate) by_slot: bool,
+    layout: Layout,
 }
 
 // A prefix may contain slashes but no colon; an encoded key contains neither. So every name that begins with the name
@@ -28,16 +37,40 @@ impl Prefix {
     pub(crate) fn new(prefix: &str) -> Result<Self> {
         let allowed = |c: char| c.is_ascii_graphic() && c != END_OF_KEY;
         if !prefix.is_empty() && prefix.len() <= Self::MAX_LEN && prefix.chars().all(allowed) {
-            return Ok(Self { text: prefix.to_owned(), by_slot: false });
+            return Ok(Self { text: prefix.to_owned(), by_slot: false, layout: Layout::Own });
         }
         let message =
             format!("the prefix must be 1 to {} visible ASCII characters without colons", Self::MAX_LEN);
         Err(Error::new(ErrorKind::InvalidInput, message).without_effect())
     }
 
+    pub(crate) fn with_layout(self, layout: Layout) -> Self {
+        Self { layout, ..self }
+    }
+
+    /// Rejects a foreign queue that overlaps the prefix, because each side would wait for the other's keys.
+    pub(crate) fn check(&self, key: &Key) -> Result<()> {
+        if self.layout == Layout::Own {
+            return Ok(());
+        }
+        let (queue, own) = (self.queue(key), format!("{}/", self.text));
+        if !queue.starts_with(&own) && !own.starts_with(&queue) {
+            return Ok(());
+        }
+        let message = format!(
+            "the secondary lock {:?} overlaps the prefix {:?}; choose a different prefix",
+            key.as_str(),
+            self.text
+        );
+        Err(Error::new(ErrorKind::InvalidInput, message).without_effect())
+    }
+
     /// Returns the common prefix of all entries for `key`: `<prefix>/<key>:`, or `<prefix>/<slot>/<key>:` if queues are
     /// grouped by slot.
     pub(crate) fn queue(&self, key: &Key) -> String {
+        if self.layout == Layout::Mutex {
+            return format!("{}/", key.as_str());
+        }
         let encoded = encoded(key);
         if self.by_slot {
             return format!("{}{encoded}{END_OF_KEY}", self.slot(Slot::of(key)));
@@ -154,20 +187,26 @@ pub(crate) fn stem_of(entry: &str) -> &str {
 }
 
 pub(crate) fn is_reader(entry: &str) -> bool {
-    entry.rsplit_once(END_OF_KEY).is_some_and(|(_, owner)| owner.starts_with(READER))
+    end_of_queue(entry).is_some_and(|end| entry[end + 1..].starts_with(READER))
+}
+
+/// Finds the last character of the queue's name, which is a slash for [`Layout::Mutex`].
+fn end_of_queue(entry: &str) -> Option<usize> {
+    entry.bytes().rposition(|byte| matches!(char::from(byte), END_OF_KEY | '/'))
 }
 
 /// Returns the end of the range of entries that conflict with `entry`. The range starts at the name of the queue, and
 /// contains all entries for a writer, but only the writers for a reader.
 pub(crate) fn end_of_conflicts(entry: &str) -> String {
     let queue: &str = queue_of(entry);
-    // The semicolon follows the colon in ASCII.
-    if is_reader(entry) { format!("{queue}{READER}") } else { format!("{};", &queue[..queue.len() - 1]) }
+    // In ASCII, the semicolon follows the colon, and `0` follows the slash.
+    let end = if queue.ends_with(END_OF_KEY) { ';' } else { '0' };
+    if is_reader(entry) { format!("{queue}{READER}") } else { format!("{}{end}", &queue[..queue.len() - 1]) }
 }
 
 /// Returns the queue that an entry is in.
 pub(crate) fn queue_of(entry: &str) -> &str {
-    let end = entry.rfind(END_OF_KEY).expect("an entry's name contains the end of its key");
+    let end = end_of_queue(entry).expect("an entry's name contains the end of its key");
     &entry[..=end]
 }
 
@@ -210,6 +249,20 @@ mod tests {
             for other in [prefix.fence(7), prefix.record(&key), prefix.eviction(&key)] {
                 assert!(!other.starts_with(&prefix.queue(&key)));
             }
+        }
+    }
+
+    #[test]
+    fn any_mutex_name_is_recovered_from_its_entry() {
+        use rand::{prelude::*, rngs::StdRng};
+        let mut random = StdRng::seed_from_u64(65);
+        let prefix = Prefix::new("lock").unwrap().with_layout(Layout::Mutex);
+        for _ in 0..1000 {
+            let name: String =
+                (0..4).map(|_| ['a', '/', ':', '~', 'é', '\0'].choose(&mut random).unwrap()).collect();
+            let entry = format!("{}{:032x}", prefix.queue(&Key::new(&name).unwrap()), 7);
+            assert_eq!(stem_of(&entry), format!("{name}/"));
+            assert_eq!(end_of_conflicts(&entry), format!("{name}0"));
         }
     }
 

@@ -42,6 +42,7 @@ type Outcome = Result<Entered<Entry>>;
 impl EtcdStore {
     /// Adds `claim` to the queue of its key.
     pub(super) async fn enter_queue(&self, session: &Session, claim: &Claim) -> Result<Entered<Entry>> {
+        self.prefix.check(claim.key())?;
         let stem: String = self.prefix.stem(claim);
         let enter = |name, slot: Option<OpenSlot>| {
             // A sharded entry has no identity; see `session_name.rs`.

@@ -39,7 +39,7 @@ use crate::{
     client::{EtcdClient, cluster_id::ClusterIdentity, endpoints::Reply, watch::Watches},
     config::Target,
     protocol::{
-        names::{self, Prefix},
+        names::{self, Layout, Prefix},
         txn,
     },
     store::{
@@ -90,11 +90,11 @@ pub struct QueueEntry {
 }
 
 impl EtcdStore {
-    pub(crate) fn new(target: Target, options: &Options) -> Result<Self> {
+    pub(crate) fn new(target: Target, layout: Layout, options: &Options) -> Result<Self> {
         let timing = options.check()?;
-        let prefix = Prefix::new(options.prefix())?;
+        let prefix = Prefix::new(options.prefix())?.with_layout(layout);
         let runtime = background_runtime()?;
-        let identity = ClusterIdentity::new(prefix.identity(), options.is_inspect_only());
+        let identity = ClusterIdentity::new(prefix.identity(), layout, options.is_inspect_only());
         let client = Arc::new(EtcdClient::new(target, identity, &timing, &runtime, prefix.fence(0)));
         Ok(Self { client, prefix, timing, name: options.identity(), runtime })
     }

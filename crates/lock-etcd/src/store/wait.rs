@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use lock_core::{
-    Result,
+    Error, ErrorKind, Result,
     backend::{Position, Predecessor},
 };
 use tokio::time;
 
 use crate::{
-    protocol::txn,
+    protocol::{names, txn},
     store::{EtcdStore, Session, entry::Entry},
 };
 
@@ -24,6 +24,14 @@ impl EtcdStore {
         entry: &Entry,
         predecessor: &Predecessor,
     ) -> Result<Position> {
+        // A name that isn't UTF-8 was converted lossily, so a watch would report it as gone.
+        if predecessor.name[names::queue_of(&entry.name).len()..].contains(char::REPLACEMENT_CHARACTER) {
+            let message = format!(
+                "cannot wait for the etcd key {:?}, which is not UTF-8; choose another lock name",
+                predecessor.name
+            );
+            return Err(Error::new(ErrorKind::UnsafeConfig, message));
+        }
         let gone = session.watches.watch(&predecessor.name, entry.created, entry.is_near).gone().await?;
         let since = gone.max(entry.created);
         let response = if predecessor.is_first {

@@ -8,5 +8,6 @@ mod faults;
 mod permits;
 mod queue;
 mod rotation;
+mod secondary;
 mod servers;
 mod shared;

@@ -6,12 +6,16 @@ use lock_core::{
     movable::Slot,
 };
 
+use crate::protocol::foreign::{self, Protocol};
+
 /// The validated path under which all locks are stored.
 #[derive(Clone, Debug)]
 pub(crate) struct Prefix {
     path: String,
     /// Whether queues are grouped by shard slot, so that a migration can list them.
     by_slot: bool,
+    /// If set, a key is the path of another library's lock, and nothing is stored under the prefix.
+    pub(crate) foreign: Option<Protocol>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,14 +40,14 @@ const SHARED: &str = "-+";
 const TRY: &str = "-0";
 
 /// The number of digits that the server appends to the name of a sequential node.
-const SEQUENCE_LEN: usize = 10;
+pub(super) const SEQUENCE_LEN: usize = 10;
 
 /// What replaces the start of the owner ID in the name of an evicted holder's placeholder.
 const PLACEHOLDER_PREFIX: &str = "000000000000";
 
 /// The sequence number at which servers stop counting. Every further node gets this number or a negative one, so such
 /// nodes can't be ordered. A queue only gets this far if it has never been empty since it was created.
-const MAX_SEQUENCE: i32 = i32::MAX;
+pub(super) const MAX_SEQUENCE: i32 = i32::MAX;
 
 impl Prefix {
     const MAX_LEN: usize = 256;
@@ -64,7 +68,7 @@ impl Prefix {
         if parts[0] == "zookeeper" {
             return reject("the prefix must not be under /zookeeper, which is reserved".to_owned());
         }
-        Ok(Self { path: format!("/{prefix}"), by_slot: false })
+        Ok(Self { path: format!("/{prefix}"), by_slot: false, foreign: None })
     }
 
     pub(crate) fn path(&self) -> &str {
@@ -74,6 +78,9 @@ impl Prefix {
     /// Returns the path of the queue for `key`: `/<prefix>/<key>`, or `/<prefix>/.slots/<slot>/<key>` if queues are
     /// grouped by slot. Slashes in the key are encoded.
     pub(crate) fn queue(&self, key: &Key) -> String {
+        if self.foreign.is_some() {
+            return format!("/{}", key.as_str().strip_prefix('/').unwrap_or(key.as_str()));
+        }
         let encoded = key.percent_encoded(is_plain);
         if self.by_slot {
             return format!("{}/{encoded}", self.slot(Slot::of(key)));
@@ -84,6 +91,9 @@ impl Prefix {
     /// Returns the length in bytes of a writer's path in the queue of `key`. A reader's path is one byte longer, and a
     /// migrated lock's may be somewhat longer.
     pub(crate) fn entry_path_len(&self, key: &Key) -> usize {
+        if let Some(protocol) = self.foreign {
+            return self.queue(key).len() + 1 + ID_LEN + protocol.mark().len() + SEQUENCE_LEN;
+        }
         let encoded = key
             .as_str()
             .bytes()
@@ -160,7 +170,10 @@ pub(crate) fn check_format(data: &[u8]) -> Result<()> {
 const FORMAT_PREFIX: &str = "format ";
 
 /// Returns the path of the node of `claim` under `queue`, without the sequence number that the server appends.
-pub(crate) fn stem(queue: &str, claim: &Claim) -> String {
+pub(crate) fn stem(queue: &str, claim: &Claim, foreign: Option<Protocol>) -> String {
+    if let Some(protocol) = foreign {
+        return format!("{queue}/{}{}", claim.owner(), protocol.mark());
+    }
     // Only readers need to recognize a `try_lock`, and a sharded lock space has none.
     let writer = if claim.waits() || claim.slot().is_some() { "-" } else { TRY };
     format!("{queue}/{}{}", claim.owner(), if claim.is_shared() { SHARED } else { writer })
@@ -211,6 +224,14 @@ impl EntryName {
         }
     }
 
+    /// Like [`parse`](Self::parse), for a queue that may belong to another library.
+    pub(crate) fn parse_in(name: &str, foreign: Option<Protocol>) -> Result<Option<Self>> {
+        if foreign.is_none() {
+            return Self::parse(name);
+        }
+        Ok(foreign::parse(name).map(|(_, sequence)| Self { name: name.to_owned(), sequence: Some(sequence) }))
+    }
+
     /// Wraps the name of a migrated lock, which has no sequence number.
     pub(crate) fn migrated(name: String) -> Self {
         Self { name, sequence: None }
@@ -221,7 +242,7 @@ impl EntryName {
     }
 
     pub(crate) fn is_shared(&self) -> bool {
-        self.name[ID_LEN..].starts_with(SHARED)
+        self.name.get(ID_LEN..).is_some_and(|rest| rest.starts_with(SHARED))
     }
 
     /// Returns the part of a reader's owner ID that its placeholder has too.

@@ -81,7 +81,8 @@ impl Prefix {
 
     /// Returns the node of the semaphore and the index if `key` is a permit. Sharded semaphores have no node.
     pub(crate) fn permit(&self, key: &Key) -> Option<(String, usize)> {
-        let (name, index) = key.permit().filter(|(_, index)| *index < MAX_PERMITS && !self.is_by_slot())?;
+        let has_node = !self.is_by_slot() && self.foreign.is_none();
+        let (name, index) = key.permit().filter(|(_, index)| *index < MAX_PERMITS && has_node)?;
         Some((self.semaphore(&Key::new(name).ok()?), index))
     }
 

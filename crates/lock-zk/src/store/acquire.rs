@@ -35,6 +35,7 @@ impl ZkStore {
         claim: &Claim,
     ) -> Result<Entered<QueueEntry>> {
         let queue = self.prefix.queue(claim.key());
+        self.prefix.check_foreign(&queue)?;
         let slot = claim.slot();
         // A migration adds copies of held locks to the queue until the slot opens. A claim that joins earlier could
         // miss one, so the slot must have been seen open first.
@@ -59,6 +60,7 @@ impl ZkStore {
         }
         let (entry, token, Snapshot { children, .. }) =
             created.expect("a node is created unless its slot is missing");
+        self.warn_of_other_protocol(&queue, &children);
         let mut position = entry.locate(&children)?;
         if claim.is_shared()
             && !claim.waits()
@@ -112,10 +114,11 @@ impl ZkStore {
         slot: Option<&OpenSlot>,
     ) -> Result<Option<CreatedNode>> {
         let client = self.client(connection)?;
-        let stem = names::stem(queue, claim);
+        let stem = names::stem(queue, claim, self.prefix.foreign);
         let data: Vec<u8> = self.entry_data(session, slot);
         let mut _in_flight = None;
-        if slot.is_none() && self.recent.contains(queue) {
+        // A batch erases the data of the queue's node, which another application may use.
+        if slot.is_none() && self.prefix.foreign.is_none() && self.recent.contains(queue) {
             let node =
                 || NodeChange::Create { stem: stem.clone(), data: data.clone(), queue: queue.to_owned() };
             match session.change_batched(connection, claim.key(), node).await {
@@ -163,10 +166,10 @@ impl ZkStore {
         slot: Option<OpenSlot>,
     ) -> Result<(QueueEntry, FencingToken, Snapshot)> {
         let CreatedNode { path, snapshot } = created;
-        let Some(name) = EntryName::parse(&path[queue.len() + 1..])? else {
+        let Some(name) = EntryName::parse_in(&path[queue.len() + 1..], self.prefix.foreign)? else {
             let deleted = self.delete(connection, &path).await;
             let message = "this lock's queue has run out of sequence numbers; it works again after it has \
-                           been empty, because ZooKeeper then deletes it";
+                           been empty, because ZooKeeper then deletes it; if it is persistent, delete it yourself";
             let error = Error::new(ErrorKind::Unavailable, message);
             return Err(if deleted.is_ok() { error.without_effect() } else { error });
         };
@@ -185,7 +188,9 @@ impl ZkStore {
             let message = "the server did not return the node's transaction ID; use ZooKeeper 3.5.3 or newer";
             Error::new(ErrorKind::Unsupported, message).with_source(error)
         })?;
-        Ok((QueueEntry::new(queue.to_owned(), name, slot), FencingToken::new(token), snapshot))
+        let entry =
+            QueueEntry { foreign: self.prefix.foreign, ..QueueEntry::new(queue.to_owned(), name, slot) };
+        Ok((entry, FencingToken::new(token), snapshot))
     }
 
     /// Returns the outcome for a claim that has no entry because its slot isn't open, including the slot's actual

@@ -7,7 +7,7 @@ use zookeeper_client::{Client, CreateMode, CreateOptions, Error as ZkError};
 use crate::{
     client::connection::{Connection, RequestFuture},
     error,
-    protocol::names,
+    protocol::{foreign::Protocol, names},
     store::ZkStore,
 };
 
@@ -47,10 +47,16 @@ impl ZkStore {
     ) -> Result<bool> {
         let container = CreateMode::Container.with_acls(self.ensemble.acls());
         let persistent = CreateMode::Persistent.with_acls(self.ensemble.acls());
+        let (mode, base) = match self.prefix.foreign {
+            None => (&container, self.prefix.path()),
+            Some(Protocol::Curator) => (&container, queue),
+            // A kazoo `Lock` creates its path only once, and fails from then on if the servers remove it.
+            Some(Protocol::Kazoo) => (&persistent, queue),
+        };
         let first = format!("{queue}/first");
         loop {
             let created = connection.multi(|changes| {
-                changes.add_create(queue, &[], &container)?;
+                changes.add_create(queue, &[], mode)?;
                 changes.add_create(&first, &[], &persistent)?;
                 changes.add_delete(&first, None)
             });
@@ -58,7 +64,7 @@ impl ZkStore {
                 None | Some((0, ZkError::NodeExists)) => return Ok(true),
                 Some((0, ZkError::NoNode)) if self.prefix.is_by_slot() => return Ok(false),
                 Some((0, ZkError::NoNode)) => {
-                    self.create_with_parents(connection, client, self.prefix.path(), &container).await?;
+                    self.create_with_parents(connection, client, base, mode).await?;
                 }
                 Some((_, error)) => return Err(self.classify(error).without_effect()),
             }

@@ -10,13 +10,14 @@ use parking_lot::Mutex;
 
 use crate::{
     client::connection::PendingWatch,
-    protocol::{names::EntryName, slot::OpenSlot},
+    protocol::{foreign::Protocol, names::EntryName, slot::OpenSlot},
 };
 
 /// A queue node whose creation was confirmed.
 pub struct QueueEntry {
     pub(crate) queue: String,
     pub(crate) name: EntryName,
+    pub(super) foreign: Option<Protocol>,
     /// The slot that must be open when the entry reaches the front. This is `None` without sharding, and for an adopted
     /// lock.
     pub(super) slot: Option<OpenSlot>,
@@ -32,7 +33,7 @@ pub struct QueueEntry {
 impl QueueEntry {
     pub(crate) fn new(queue: String, name: EntryName, slot: Option<OpenSlot>) -> Self {
         let (watch, ahead_of_predecessor, marker) = Default::default();
-        Self { queue, name, slot, watch, ahead_of_predecessor, marker }
+        Self { queue, name, foreign: None, slot, watch, ahead_of_predecessor, marker }
     }
 
     pub(crate) fn path(&self) -> String {
@@ -44,7 +45,7 @@ impl QueueEntry {
     pub(crate) fn locate(&self, children: &[String]) -> Result<Position> {
         let mut entries = Vec::with_capacity(children.len());
         for child in children {
-            entries.extend(EntryName::parse(child)?);
+            entries.extend(EntryName::parse_in(child, self.foreign)?);
         }
         if !entries.contains(&self.name) {
             return Ok(Position::Gone);

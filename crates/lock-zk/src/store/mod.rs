@@ -13,7 +13,11 @@ mod requests;
 mod run_history;
 mod wait;
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    sync::{Arc, Once},
+    time::Duration,
+};
 
 use futures_util::future::join;
 use lock_core::{
@@ -60,6 +64,7 @@ pub struct ZkStore {
     pub(crate) listing: Mutex<Option<Arc<Listing>>>,
     pub(crate) blockers: Blockers,
     pub(crate) has_persistent_watches: OnceCell<bool>,
+    pub(crate) protocol_warning: Once,
     is_inspect_only: bool,
 }
 
@@ -95,6 +100,7 @@ impl ZkStore {
             listing: Mutex::default(),
             blockers: Blockers::default(),
             has_persistent_watches: OnceCell::new(),
+            protocol_warning: Once::new(),
             is_inspect_only: options.is_inspect_only(),
         })
     }
@@ -111,6 +117,9 @@ impl ZkStore {
 
     /// Fails if the ensemble's locks are stored in a newer format.
     async fn check_format(&self, session: &Session) -> Result<()> {
+        if self.prefix.foreign.is_some() {
+            return Ok(());
+        }
         let timeout = self.ensemble.timing().request_timeout();
         // A session that is lost in the meantime is no longer driven, so no response would arrive.
         with_timeout(timeout, self.read_format(session)).await.map_err(Error::without_effect)

@@ -13,6 +13,9 @@ use crate::{
 
 impl ZkStore {
     pub(crate) fn classify(&self, error: ZkError) -> Error {
+        if self.prefix.foreign.is_some() {
+            return error::foreign_request_error(error, self.ensemble.target());
+        }
         error::request_error(error, self.ensemble.target())
     }
 

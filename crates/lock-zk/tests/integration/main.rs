@@ -8,6 +8,7 @@ mod handoff;
 mod losses;
 mod permits;
 mod rotation;
+mod secondary;
 mod servers;
 #[cfg(feature = "tls")]
 mod tls;
