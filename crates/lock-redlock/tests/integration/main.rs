@@ -7,6 +7,7 @@ mod data_loss;
 mod errors;
 mod outages;
 mod recovery;
+mod secondary;
 mod slots;
 mod waiters;
 mod wire;

@@ -20,7 +20,7 @@ use lock_setnx::{
 use tempfile::TempDir;
 use test_cluster::{Sentinel, resp::Value, scaled, timing::TIMED_OUT};
 
-use crate::common::*;
+use crate::{common::*, secondary::assert_shares_locks};
 
 const SLOTS: u64 = 16_384;
 
@@ -299,6 +299,8 @@ async fn documented_permissions_are_enough_for_a_cluster() -> Result<()> {
     served(writer).await.release().await?;
     assert_eq!(locks.capabilities(), SetnxLocker::CLUSTER_CAPABILITIES);
     locks.permits("gpu", 64).acquire().await?.release().await?;
+    let secondary = lock_setnx::secondary(Target::cluster_urls(&[&url[0]])?, long_ttl()).await?;
+    assert_shares_locks(&locks.also_locking(secondary).into(), &node).await?;
     let Value::Array(mut denied) = node.command(&["ACL", "LOG"])? else { anyhow::bail!("the log is a list") };
     // The client library sends `CLIENT SETINFO`, and ignores the response.
     denied
@@ -363,6 +365,8 @@ async fn sentinel_client_follows_a_failover() -> Result<()> {
     let others = SetnxLocker::connect(target, with_ttl(3)).await?;
     assert_handoff(&locks, &others, KEY).await;
     locks.permits("gpu", 100).acquire().await?.release().await?;
+    let target = Target::sentinel_urls(&[&sentinel.url()], "redis://locks")?;
+    let secondary = lock_setnx::secondary(target, long_ttl()).await?;
 
     let replica = Redis::builder().replica_of(primary.port()).start()?;
     becomes("the sentinel to know the replica", true, || {
@@ -384,7 +388,7 @@ async fn sentinel_client_follows_a_failover() -> Result<()> {
         anyhow::Ok(())
     })
     .await;
-    Ok(())
+    assert_shares_locks(&locks.also_locking(secondary).into(), &replica).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -518,6 +522,8 @@ async fn tls_works_and_mismatches_are_reported() -> Result<()> {
     let locks = SetnxLocker::connect(tls_client()?, long_ttl()).await?;
     let others = SetnxLocker::connect(tls_client()?, long_ttl()).await?;
     assert_handoff(&locks, &others, KEY).await;
+    let secondary = lock_setnx::secondary(tls_client()?, long_ttl()).await?;
+    assert_shares_locks(&locks.also_locking(secondary).into(), &redis).await?;
     let plain = Redis::start()?;
     for (url, message) in [
         (redis.url(), "TLS handshake failed"),

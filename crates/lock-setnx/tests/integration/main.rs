@@ -11,6 +11,7 @@ mod errors;
 mod handoff;
 mod permits;
 mod queue;
+mod secondary;
 mod servers;
 mod shared;
 mod slots;
