@@ -5,7 +5,9 @@ mod address;
 #[allow(dead_code, reason = "only some backends insert a password into a URL")]
 mod credentials;
 mod parse;
+mod protocol;
 mod schemes;
+mod secondary;
 mod text;
 
 pub use lock_core::{self, prelude::*};
@@ -14,5 +16,6 @@ pub use crate::{
     address::Address,
     credentials::{Credentials, split_credentials},
     schemes::server_examples,
+    secondary::SecondaryAddress,
     text::text_of,
 };

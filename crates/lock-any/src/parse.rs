@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use lock_core::{CredentialProvider, Error, ErrorKind, Result, backend::is_wrapping};
 
-use crate::{address::Address, schemes};
+use crate::{address::Address, protocol::Protocol, schemes};
 
 #[cfg(feature = "file")]
 const NO_FILE_PASSWORD: &str = "file locks don't use a password; remove it";
@@ -79,6 +79,12 @@ impl Address {
 
     fn parse(input: &str, password: Option<&str>) -> Result<Self> {
         let text = input.trim_matches(is_wrapping);
+        if let Some(name) = Protocol::find(text)?.map(Protocol::name) {
+            return Err(invalid_input(&format!(
+                "the protocol {name} only works for a secondary lock; remove it from this URL, and pass the \
+                 {name}+ URL to lockctl's --also or to SecondaryAddress"
+            )));
+        }
         if schemes::is_postgres(text) {
             #[cfg(feature = "postgres")]
             return lock_postgres::Target::from_address(input, password).map(Self::Postgres);
@@ -224,8 +230,7 @@ fn split_redis_urls(list: &str) -> Result<Vec<&str>> {
     Ok(servers)
 }
 
-#[allow(dead_code, reason = "some backends do all of their own validation")]
-fn invalid_input(message: &str) -> Error {
+pub(crate) fn invalid_input(message: &str) -> Error {
     Error::new(ErrorKind::InvalidInput, message).without_effect()
 }
 
@@ -358,6 +363,8 @@ mod tests {
             ("redis://:secret@a,redis://:secret@b", "redlock:redis://a,redis://b,redis://c"),
             ("redlock:redis://:secret@a,b,c", "a complete URL"),
             ("redlock:a,redis://b", "a complete URL"),
+            ("plain+redis://:secret@a", "only works for a secondary lock"),
+            ("postgres+advisory://a", "only works for a secondary lock"),
             ("redlock:", "a complete URL"),
             ("etcd:http://ann:secret@a", "2379"),
             ("etcd:ann:secret@a:1?ca=/run/job@1/ca", "as %40"),
