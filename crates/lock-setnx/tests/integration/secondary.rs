@@ -33,9 +33,9 @@ async fn works_on_a_cache_with_few_permissions_and_leaves_nothing() -> Result<()
     let user = with_user(&cache, &["-@all", "+eval", "+evalsha", "+get", "+set", "+del", "+pexpire"])?;
     let locks = connect_both(&redis, user, long_ttl()).await?;
     assert_shares_locks(&locks, &cache).await?;
-    assert_rejected(locks.lock(KEY).await, ErrorKind::Auth, "add a pattern");
+    assert_rejected(locks.try_lock(KEY).await, ErrorKind::Auth, "add a pattern");
     cache.command(&["ACL", "SETUSER", "clerk", "-get"])?;
-    assert_rejected(locks.lock("lock:a").await, ErrorKind::Auth, "to run GET");
+    assert_rejected(locks.try_lock("lock:a").await, ErrorKind::Auth, "to run GET");
     connect_both(&redis, cache.address(), long_ttl()).await?;
     ensure!(log::warnings_containing(&cache.address().to_string()).concat().contains("may evict"));
     assert_eq!(cache.dump()?, []);
