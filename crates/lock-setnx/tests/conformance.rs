@@ -1,10 +1,12 @@
 //! Runs the conformance suite on a real Redis server, which it starts unless `LOCK_TEST_REDIS` is set.
+//!
+//! With `LOCK_TEST_SECONDARY=secondary`, it tests `also_locking`, with the secondary locks under another prefix.
 
-use std::{process::ExitCode, time::Duration};
+use std::{env, process::ExitCode, time::Duration};
 
 use anyhow::{Context, Result};
 use lock_conformance::{Data, Fixture};
-use lock_core::{AnyLocker, Capabilities, Key};
+use lock_core::{AnyLocker, Capabilities, Key, Permit};
 use lock_setnx::{Options, SetnxLocker};
 use test_cluster::{
     Persistence, Redis,
@@ -13,7 +15,7 @@ use test_cluster::{
     resp::Value,
 };
 
-struct SetnxFixture {
+struct SetnxFixture<const SECONDARY: bool> {
     /// `None` if the tests use an external server.
     server: Option<Redis>,
     url: String,
@@ -27,7 +29,22 @@ async fn connect(url: &str, prefix: &str, options: &Options) -> lock_core::Resul
     SetnxLocker::connect(url, options.clone().with_prefix(prefix)).await
 }
 
-impl SetnxFixture {
+fn secondary_prefix(prefix: &str) -> String {
+    format!("{prefix}-old")
+}
+
+impl<const SECONDARY: bool> SetnxFixture<SECONDARY> {
+    fn traces_of(&self, name: &str) -> Result<usize> {
+        let locks = self.command(&["EXISTS", name])?.as_int().context("a count")?;
+        let queue = name.replacen("}:", "}#queue:", 1);
+        let waiters = self.command(&["ZCARD", &queue])?.as_int().context("a count")?;
+        Ok(usize::try_from(locks + waiters)?)
+    }
+
+    fn secondary_name(&self, name: &str) -> String {
+        name.replacen(self.front.prefix(), &secondary_prefix(self.front.prefix()), 1)
+    }
+
     fn command(&self, arguments: &[&str]) -> Result<Value> {
         given::redis(&self.url, arguments)
     }
@@ -37,14 +54,18 @@ impl SetnxFixture {
     }
 }
 
-impl Fixture for SetnxFixture {
-    const NAME: &'static str = "setnx";
+impl<const SECONDARY: bool> Fixture for SetnxFixture<SECONDARY> {
+    const NAME: &'static str = if SECONDARY { "also_locking" } else { "setnx" };
     /// This server has an append-only file, so a waiter confirms a grant from another locker.
-    const HANDOFF_TRIPS: Option<[u32; 2]> = Some([2, 1]);
-    const CAPABILITIES: Capabilities = SetnxLocker::CAPABILITIES;
+    const HANDOFF_TRIPS: Option<[u32; 2]> = if SECONDARY { None } else { Some([2, 1]) };
+    const CAPABILITIES: Capabilities = if SECONDARY {
+        SetnxLocker::CAPABILITIES.with_max_permits(Permit::MAX_SLOTS).with_secondary()
+    } else {
+        SetnxLocker::CAPABILITIES
+    };
     const RESERVATION: Option<Duration> = Some(lock_redis::RESERVATION);
     const LISTS_HOLDERS: bool = true;
-    const FORMAT: Option<&'static str> = Some("A single Redis server");
+    const FORMAT: Option<&'static str> = if SECONDARY { None } else { Some("A single Redis server") };
 
     async fn start() -> Result<Self> {
         let (server, url) = match given::urls("LOCK_TEST_REDIS") {
@@ -64,10 +85,9 @@ impl Fixture for SetnxFixture {
     async fn traces(&self, key: &Key) -> Result<usize> {
         logins::check_permissions(&self.url)?;
         let name = self.operator.name_in_redis(key.as_str())?;
-        let locks = self.command(&["EXISTS", &name])?.as_int().context("a count")?;
-        let queue = name.replacen("}:", "}#queue:", 1);
-        let waiters = self.command(&["ZCARD", &queue])?.as_int().context("a count")?;
-        Ok(usize::try_from(locks + waiters)?)
+        // A client that has both locks counts once.
+        let secondary = if SECONDARY { self.traces_of(&self.secondary_name(&name))? } else { 0 };
+        Ok(self.traces_of(&name)?.max(secondary))
     }
 
     fn front(&self) -> Option<&Front> {
@@ -76,11 +96,19 @@ impl Fixture for SetnxFixture {
 
     async fn connect(address: &str, options: &Options) -> lock_core::Result<AnyLocker> {
         let (prefix, url) = Front::parts(address);
-        connect(url, prefix, options).await.map(AnyLocker::from)
+        let locks = connect(url, prefix, options).await?;
+        if SECONDARY {
+            return Ok(locks.also_locking(connect(url, &secondary_prefix(prefix), options).await?).into());
+        }
+        Ok(locks.into())
     }
 
     async fn lose(&self, key: &Key) -> Result<()> {
-        self.command(&["DEL", &self.operator.name_in_redis(key.as_str())?])?;
+        let name = self.operator.name_in_redis(key.as_str())?;
+        self.command(&["DEL", &name])?;
+        if SECONDARY {
+            self.command(&["DEL", &self.secondary_name(&name)])?;
+        }
         Ok(())
     }
 
@@ -126,5 +154,9 @@ impl Fixture for SetnxFixture {
 }
 
 fn main() -> ExitCode {
-    lock_conformance::run::<SetnxFixture>()
+    if env::var("LOCK_TEST_SECONDARY").unwrap_or_default().is_empty() {
+        lock_conformance::run::<SetnxFixture<false>>()
+    } else {
+        lock_conformance::run::<SetnxFixture<true>>()
+    }
 }

@@ -17,15 +17,19 @@ const LOGINS: &str = "LOCK_TEST_LOGINS";
 /// Selects the backend of the clusters under `lock-sharded`, which is a single Redis by default.
 pub(super) const SHARDS: &str = "LOCK_TEST_SHARDS";
 
+/// Makes the clients hold a secondary lock too.
+const SECONDARY: &str = "LOCK_TEST_SECONDARY";
+
 /// Names the file to which the suite appends one line of JSON per test.
 const REPORT: &str = "LOCK_CONFORMANCE_REPORT";
 
 /// The runs besides each backend's plain one: the backend, a variable, its value, and the tier.
-const VARIANTS: [(&str, &str, &str, Tier); 8] = [
+const VARIANTS: [(&str, &str, &str, Tier); 9] = [
     ("lock-etcd", LOGINS, "simple", Tier::Full),
     ("lock-etcd", LOGINS, "jwt", Tier::Full),
     ("lock-redlock", LOGINS, "login", Tier::Full),
     ("lock-setnx", LOGINS, "login", Tier::Full),
+    ("lock-setnx", SECONDARY, "secondary", Tier::Full),
     ("lock-zk", LOGINS, "login", Tier::Full),
     ("lock-sharded", SHARDS, "etcd", Tier::Full),
     ("lock-sharded", SHARDS, "redlock", Tier::Weekly),
@@ -75,7 +79,12 @@ impl<'a> Run<'a> {
     fn variables(&self) -> Vec<(&'static str, OsString)> {
         let value =
             |variable: &str| self.variant.filter(|(name, _)| *name == variable).unwrap_or_default().1.into();
-        vec![(LOGINS, value(LOGINS)), (SHARDS, value(SHARDS)), (REPORT, self.report().into())]
+        vec![
+            (LOGINS, value(LOGINS)),
+            (SHARDS, value(SHARDS)),
+            (SECONDARY, value(SECONDARY)),
+            (REPORT, self.report().into()),
+        ]
     }
 
     pub(crate) fn job(&self) -> Job {
@@ -97,7 +106,7 @@ impl fmt::Display for Run<'_> {
         let Self { backend, program, variant, .. } = self;
         match variant {
             Some((LOGINS, kind)) => write!(f, "{backend} authentication ({kind})"),
-            Some((_, clusters)) => write!(f, "{backend} {} ({clusters})", program.name),
+            Some((_, value)) => write!(f, "{backend} {} ({value})", program.name),
             None => write!(f, "{backend} {}", program.name),
         }
     }

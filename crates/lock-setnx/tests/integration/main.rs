@@ -16,4 +16,5 @@ mod servers;
 mod shared;
 mod slots;
 mod slow;
+mod switching;
 mod wire;

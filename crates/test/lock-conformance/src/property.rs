@@ -48,6 +48,8 @@ pub(crate) enum Requirement {
     FairPermits,
     /// The backend can report who holds a lock.
     Holders,
+    /// An operator can free a key immediately.
+    ImmediateEviction,
     /// The servers know who is waiting for a key.
     KnownWaiters,
     /// The format of the stored data is documented.
@@ -182,6 +184,9 @@ impl Requirement {
                 "doesn't guarantee the order of waiters",
             ),
             Self::Holders => (fixture.lists_holders, "can't report who holds a lock"),
+            Self::ImmediateEviction => {
+                (!fixture.capabilities.secondary, "leaves the secondary lock to an evicted holder")
+            }
             Self::KnownWaiters => (!fixture.is_register, "stores nothing about waiters"),
             Self::Formats => (fixture.format.is_some(), "has no documented storage format"),
             // An address with several clusters has one word per cluster.

@@ -20,11 +20,11 @@ properties! {
     a_second_eviction_does_not_restore_the_lock [Holders, Servers],
     an_immediate_eviction_frees_the_key [Holders, Servers],
     an_eviction_spares_later_holders [Holders, Servers],
-    a_gentle_eviction_keeps_the_token_and_can_be_escalated [Holders, Servers],
+    a_gentle_eviction_keeps_the_token_and_can_be_escalated [Holders, Servers, ImmediateEviction],
     the_age_of_a_lock_excludes_the_wait [Holders, Waiting, Servers],
     waiters_that_left_are_not_counted [Holders, Waiting, Notifications, Servers, KnownWaiters],
     holders_are_listed_by_prefix [Holders],
-    an_inspect_only_locker_lists_and_evicts_but_cannot_acquire [Holders, Servers],
+    an_inspect_only_locker_lists_and_evicts_but_cannot_acquire [Holders, Servers, ImmediateEviction],
 }
 
 async fn holder(locker: &AnyLocker, key: &Key) -> Option<LockHolder> {

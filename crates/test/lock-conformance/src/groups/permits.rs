@@ -377,9 +377,11 @@ async fn invalid_semaphores_are_rejected(fx: &AnyFixture) {
     for (name, count, expected) in cases {
         let permits = locker.permits(name, count);
         let attempt = permits.try_acquire().now_or_never().expect("the attempt must fail immediately");
-        assert_rejected(attempt, ErrorKind::InvalidInput, &expected);
+        let is_unsupported = count > limit && locker.capabilities().secondary;
+        let kind = if is_unsupported { ErrorKind::Unsupported } else { ErrorKind::InvalidInput };
+        assert_rejected(attempt, kind, &expected);
         let can_wait = locker.capabilities().waiting != Waiting::Never;
-        let kind = if can_wait { ErrorKind::InvalidInput } else { ErrorKind::Unsupported };
+        let kind = if can_wait { kind } else { ErrorKind::Unsupported };
         assert_fails(
             "a wait",
             permits.acquire().now_or_never().expect("the wait must fail immediately"),

@@ -32,12 +32,12 @@ properties! {
     timeout_and_scoped_forms_lock_in_shared_mode [Shared, Waiting],
     blocking_forms_lock_in_shared_mode [Shared, Waiting],
     readers_are_counted [Shared, Holders],
-    an_immediate_eviction_removes_all_readers [Shared, Holders, Servers],
+    an_immediate_eviction_removes_all_readers [Shared, Holders, Servers, ImmediateEviction],
     a_gentle_eviction_notifies_all_readers_first [Shared, Holders, Servers],
     a_hundred_readers_outlive_three_ttls [Shared, Servers, Slow],
 
     readers_are_listed_oldest_first [Shared, Holders],
-    evicting_a_reader_spares_the_others [Shared, Holders, Servers],
+    evicting_a_reader_spares_the_others [Shared, Holders, Servers, ImmediateEviction],
     the_lease_of_an_evicted_reader_expires [Shared, Holders, Servers],
     an_eviction_depends_on_the_described_reader [Shared, Holders, Servers],
 

@@ -15,6 +15,7 @@ mod observer;
 mod permits;
 mod polls;
 mod retries;
+mod secondary;
 
 type Memory = Locker<Leased<MemoryStore>>;
 type Faulty = Locker<Leased<FaultyStore>>;

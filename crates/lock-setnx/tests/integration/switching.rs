@@ -1,0 +1,80 @@
+//! What a client with `also_locking` shares with this library's clients that only use the secondary backend.
+
+use lock_conformance::do_run;
+use lock_setnx::{AnyLocker, Once, Run, Secondary};
+
+use crate::common::*;
+
+const OLD_KEY: &str = "orders/42.old";
+
+/// Returns the clients from before, during and after a switch.
+async fn clients(redis: &Redis) -> Result<(SetnxLocker, AnyLocker, SetnxLocker)> {
+    let client = |prefix: &str| connect(redis.address(), long_ttl().with_prefix(prefix));
+    let secondary = Secondary::new(client("old").await?).with_names(|key| format!("{key}.old"));
+    Ok((client("old").await?, client("new").await?.also_locking(secondary).into(), client("new").await?))
+}
+
+#[tokio::test]
+async fn readers_share_a_key_with_old_readers_and_exclude_old_writers() -> Result<()> {
+    let redis = Redis::start()?;
+    let (old, both, _) = clients(&redis).await?;
+    let reader = both.lock_shared(KEY).await?;
+    assert!(old.try_lock(OLD_KEY).await?.is_none());
+    let old_reader = old.try_lock_shared(OLD_KEY).await?.context("readers share the key")?;
+    reader.release().await?;
+    assert!(both.try_lock(KEY).await?.is_none());
+    old_reader.release().await?;
+    let _writer = old.lock(OLD_KEY).await?;
+    assert!(both.try_lock_shared(KEY).await?.is_none());
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_semaphore_counts_the_old_holders() -> Result<()> {
+    let redis = Redis::start()?;
+    let (old, both, _) = clients(&redis).await?;
+    let (old, both) = (old.permits(OLD_KEY, 2), both.permits(KEY, 2));
+    let (first, _second) = (old.acquire().await?, both.acquire().await?);
+    assert!(old.try_acquire().await?.is_none() && both.try_acquire().await?.is_none());
+    let slot = first.slot();
+    let (next, ()) = soon("the permit", async { tokio::try_join!(both.acquire(), first.release()) }).await?;
+    assert_eq!(next.slot(), slot);
+    Ok(())
+}
+
+#[tokio::test]
+async fn no_stage_of_a_switch_repeats_a_run() -> Result<()> {
+    let redis = Redis::start()?;
+    let (old, both, new) = clients(&redis).await?;
+    do_run(&old, OLD_KEY, "v1").await;
+    assert!(both.last_run(KEY).await?.is_some());
+    assert!(new.last_run(KEY).await?.is_none(), "reading the history must write nothing");
+    assert!(matches!(both.once(KEY, &Run::named("v1")).await?, Once::Done(_)));
+    assert!(matches!(new.once(KEY, &Run::named("v1")).await?, Once::Done(_)));
+
+    do_run(&both, KEY, "v2").await;
+    assert!(matches!(old.once(OLD_KEY, &Run::named("v2")).await?, Once::Done(_)));
+    assert!(matches!(new.once(KEY, &Run::named("v2")).await?, Once::Done(_)));
+    do_run(&new, KEY, "v3").await;
+    assert!(matches!(both.once(KEY, &Run::named("v3")).await?, Once::Done(_)));
+
+    both.forget_runs(KEY).await?;
+    assert!(both.last_run(KEY).await?.is_none());
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_secondary_that_is_the_primary_is_rejected() -> Result<()> {
+    let (redis, _proxy, through_proxy) = proxied(long_ttl()).await?;
+    let locks = connect(redis.address(), long_ttl()).await?;
+    for secondary in [locks.clone(), through_proxy] {
+        let both = locks.also_locking(secondary);
+        assert_rejected(both.try_lock(KEY).await, ErrorKind::InvalidInput, "same as the primary");
+        assert_rejected(
+            soon("the error", both.lock(KEY)).await,
+            ErrorKind::InvalidInput,
+            "same as the primary",
+        );
+    }
+    Ok(())
+}
