@@ -2,11 +2,7 @@
 
 use lock_core::{Error, Locker, Options, Result, Secondary, backend::Queued};
 
-use crate::{
-    config::Target,
-    protocol::foreign::{self, Protocol},
-    store::ZkStore,
-};
+use crate::{config::Target, protocol::foreign::Protocol, store::ZkStore};
 
 /// Connects to the locks of Curator or kazoo, for use with [`Locker::also_locking`].
 ///
@@ -55,21 +51,4 @@ where
     let queued = Queued::connect(store, &options).await?;
     queued.store().check_servers().await?;
     Ok(Secondary::foreign(Locker::new(queued)))
-}
-
-impl ZkStore {
-    /// Warns about a node whose client may ignore ours. It isn't an error, because some clients accept several names.
-    pub(crate) fn warn_of_other_protocol(&self, queue: &str, children: &[String]) {
-        let Some(protocol) = self.prefix.foreign else { return };
-        let is_other =
-            |node: &&String| foreign::parse(node).is_some_and(|(found, _)| found != Some(protocol));
-        let Some(node) = children.iter().find(is_other) else { return };
-        self.protocol_warning.call_once(|| {
-            tracing::warn!(
-                server = self.ensemble.addresses(),
-                "the node {queue}/{node} is not a {protocol:?} mutex, so two clients could hold this lock; use \
-                 curator+zk:// for Curator's InterProcessMutex, and kazoo+zk:// for kazoo's Lock"
-            );
-        });
-    }
 }

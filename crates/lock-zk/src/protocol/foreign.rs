@@ -2,7 +2,7 @@
 
 use lock_core::{Error, ErrorKind, Result};
 
-use crate::protocol::names::{MAX_SEQUENCE, Prefix, SEQUENCE_LEN};
+use crate::protocol::sequence::{MAX_SEQUENCE, SEQUENCE_LEN};
 
 /// The library whose locks a [`secondary`](crate::secondary()) shares. No node name works for both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,26 +40,21 @@ pub(crate) fn parse(node: &str) -> Option<(Option<Protocol>, i32)> {
     marks.into_iter().find_map(|(mark, protocol)| stem.ends_with(mark).then_some((protocol, sequence)))
 }
 
-impl Prefix {
-    /// Rejects a foreign queue whose path is malformed or overlaps the prefix.
-    pub(crate) fn check_foreign(&self, queue: &str) -> Result<()> {
-        if self.foreign.is_none() {
-            return Ok(());
-        }
-        // Servers check UTF-16 code units, so they also reject every character that needs a surrogate pair.
-        let is_illegal = |c: &char| c.is_control() || matches!(c, '\u{e000}'..='\u{f8ff}' | '\u{fff0}'..);
-        let problem = if queue.split('/').skip(1).any(|part| matches!(part, "" | "." | "..")) {
-            "is not a valid path; remove any trailing slash, and empty, `.` or `..` segments".to_owned()
-        } else if let Some(illegal) = queue.chars().find(is_illegal) {
-            format!("is not a valid path, because ZooKeeper doesn't allow the character {illegal:?}")
-        } else if queue.split('/').zip(self.path().split('/')).all(|(theirs, ours)| theirs == ours) {
-            format!("overlaps the prefix {:?}; choose a different prefix", self.path())
-        } else {
-            return Ok(());
-        };
-        let message = format!("the secondary lock {queue:?} {problem}");
-        Err(Error::new(ErrorKind::InvalidInput, message).without_effect())
-    }
+/// Rejects a foreign queue whose path is malformed or overlaps the prefix.
+pub(crate) fn check_path(queue: &str, prefix: &str) -> Result<()> {
+    // Servers check UTF-16 code units, so they also reject every character that needs a surrogate pair.
+    let is_illegal = |c: &char| c.is_control() || matches!(c, '\u{e000}'..='\u{f8ff}' | '\u{fff0}'..);
+    let problem = if queue.split('/').skip(1).any(|part| matches!(part, "" | "." | "..")) {
+        "is not a valid path; remove any trailing slash, and empty, `.` or `..` segments".to_owned()
+    } else if let Some(illegal) = queue.chars().find(is_illegal) {
+        format!("is not a valid path, because ZooKeeper doesn't allow the character {illegal:?}")
+    } else if queue.split('/').zip(prefix.split('/')).all(|(theirs, ours)| theirs == ours) {
+        format!("overlaps the prefix {prefix:?}; choose a different prefix")
+    } else {
+        return Ok(());
+    };
+    let message = format!("the secondary lock {queue:?} {problem}");
+    Err(Error::new(ErrorKind::InvalidInput, message).without_effect())
 }
 
 #[cfg(test)]

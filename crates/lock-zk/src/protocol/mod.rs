@@ -5,4 +5,5 @@ pub(crate) mod foreign;
 pub(crate) mod names;
 pub(crate) mod node_data;
 pub(crate) mod permit_names;
+mod sequence;
 pub(crate) mod slot;

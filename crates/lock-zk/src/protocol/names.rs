@@ -6,7 +6,10 @@ use lock_core::{
     movable::Slot,
 };
 
-use crate::protocol::foreign::{self, Protocol};
+use crate::protocol::{
+    foreign::{self, Protocol},
+    sequence::{MAX_SEQUENCE, SEQUENCE_LEN},
+};
 
 /// The validated path under which all locks are stored.
 #[derive(Clone, Debug)]
@@ -39,15 +42,8 @@ const SHARED: &str = "-+";
 /// it as a leading zero.
 const TRY: &str = "-0";
 
-/// The number of digits that the server appends to the name of a sequential node.
-pub(super) const SEQUENCE_LEN: usize = 10;
-
 /// What replaces the start of the owner ID in the name of an evicted holder's placeholder.
 const PLACEHOLDER_PREFIX: &str = "000000000000";
-
-/// The sequence number at which servers stop counting. Every further node gets this number or a negative one, so such
-/// nodes can't be ordered. A queue only gets this far if it has never been empty since it was created.
-pub(super) const MAX_SEQUENCE: i32 = i32::MAX;
 
 impl Prefix {
     const MAX_LEN: usize = 256;

@@ -19,6 +19,7 @@ use crate::{
         session::Session,
     },
     protocol::{
+        foreign,
         names::{self, EntryName},
         node_data::with_ttl,
         slot::OpenSlot,
@@ -35,7 +36,9 @@ impl ZkStore {
         claim: &Claim,
     ) -> Result<Entered<QueueEntry>> {
         let queue = self.prefix.queue(claim.key());
-        self.prefix.check_foreign(&queue)?;
+        if self.prefix.foreign.is_some() {
+            foreign::check_path(&queue, self.prefix.path())?;
+        }
         let slot = claim.slot();
         // A migration adds copies of held locks to the queue until the slot opens. A claim that joins earlier could
         // miss one, so the slot must have been seen open first.
@@ -80,6 +83,21 @@ impl ZkStore {
         // A failed `try_lock` deletes its node immediately, because a later cleanup would delay the waiters behind it.
         let deleted = self.delete(connection, &entry.path()).await;
         Ok(Entered::Busy(if deleted.is_ok() { Effect::None } else { Effect::Possible }))
+    }
+
+    /// Warns about a node whose client may ignore ours. It isn't an error, because some clients accept several names.
+    fn warn_of_other_protocol(&self, queue: &str, children: &[String]) {
+        let Some(protocol) = self.prefix.foreign else { return };
+        let is_other =
+            |node: &&String| foreign::parse(node).is_some_and(|(found, _)| found != Some(protocol));
+        let Some(node) = children.iter().find(is_other) else { return };
+        self.protocol_warning.call_once(|| {
+            tracing::warn!(
+                server = self.ensemble.addresses(),
+                "the node {queue}/{node} is not a {protocol:?} mutex, so two clients could hold this lock; use \
+                 curator+zk:// for Curator's InterProcessMutex, and kazoo+zk:// for kazoo's Lock"
+            );
+        });
     }
 
     /// Gives `writers` a moment to delete their nodes, and then reads the position of `entry` again.

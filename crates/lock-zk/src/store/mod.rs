@@ -64,7 +64,7 @@ pub struct ZkStore {
     pub(crate) listing: Mutex<Option<Arc<Listing>>>,
     pub(crate) blockers: Blockers,
     pub(crate) has_persistent_watches: OnceCell<bool>,
-    pub(crate) protocol_warning: Once,
+    protocol_warning: Once,
     is_inspect_only: bool,
 }
 
