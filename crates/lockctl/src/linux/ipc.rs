@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     output::exit::ExitReason,
     password::PasswordSource,
+    settings::Also,
     sys::{
         clock::{Instant, Lease},
         procfs::Process,
@@ -19,7 +20,11 @@ use super::{
 pub(super) struct KeeperRequest {
     pub(super) address: String,
     pub(super) password: Option<PasswordSource>,
+    pub(super) also: Option<Box<Also>>,
+    /// Whether the primary or the secondary lock is on Kubernetes.
     pub(super) is_kube: bool,
+    /// Whether the primary or the secondary lock is a file lock.
+    pub(super) has_file: bool,
     pub(super) key: String,
     pub(super) prefix: String,
     pub(super) ttl: Duration,
@@ -88,7 +93,7 @@ pub(super) enum ToKeeper {
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(super) enum FromKeeper {
-    /// The URL of the servers, including what came from the environment, but without credentials.
+    /// The URL of the servers, including what came from the environment, but without credentials, and the prefix.
     Connected {
         location: String,
     },

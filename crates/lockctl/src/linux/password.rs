@@ -14,7 +14,10 @@ use std::{
     time::Duration,
 };
 
-use lock_any::{Address, CredentialProvider, Error, ErrorKind, lock_core::backend::command_output, text_of};
+use lock_any::{
+    Address, CredentialProvider, Error, ErrorKind, SecondaryAddress, lock_core::backend::command_output,
+    text_of,
+};
 use serde::{Deserialize, Serialize};
 use tokio::time;
 
@@ -29,12 +32,12 @@ const WATCHDOG: &str =
     r#"exec 3<&0 </dev/null; ( (read -r line <&3; kill -s KILL 0) >/dev/null & ); exec /bin/sh -c "$1" 3<&-"#;
 
 /// A parsed URL, and the provider of its password.
-pub(super) struct Login {
-    pub(super) address: Address,
+pub(super) struct Login<A> {
+    pub(super) address: A,
     provider: Option<CredentialProvider>,
 }
 
-impl Login {
+impl Login<Address> {
     /// Parses the URL. This doesn't run a password command.
     pub(super) fn new(url: &str, password: Option<PasswordSource>) -> lock_any::Result<Self> {
         let provider = password.map(PasswordSource::into_provider);
@@ -44,14 +47,36 @@ impl Login {
         };
         Ok(Self { address, provider })
     }
+}
 
+impl Login<SecondaryAddress> {
+    pub(super) fn secondary(url: &str, password: Option<PasswordSource>) -> lock_any::Result<Self> {
+        let provider = password.map(PasswordSource::into_provider);
+        let address = match provider.clone() {
+            Some(provider) => SecondaryAddress::with_credential_provider(url, provider)?,
+            None => SecondaryAddress::new(url)?,
+        };
+        Ok(Self { address, provider })
+    }
+}
+
+impl<A: Clone> Login<A> {
     /// Gets the first password, and returns the address. A backend would treat even a missing command as an outage.
-    pub(super) async fn prepare(&self) -> lock_any::Result<Address> {
+    pub(super) async fn prepare(&self) -> lock_any::Result<A> {
         if let Some(provider) = &self.provider {
             provider.initial().await?;
         }
         Ok(self.address.clone())
     }
+}
+
+/// Adds advice if the server of the secondary lock has rejected the credentials.
+pub(super) fn explain_secondary(error: Error) -> Error {
+    if error.kind() != ErrorKind::Auth {
+        return error;
+    }
+    let message = "--also needs its own credentials (see --also-password-file)";
+    Error::new(ErrorKind::Auth, message).with_source(error).without_effect()
 }
 
 /// Doesn't implement `Debug`, because it contains the password.

@@ -1,6 +1,7 @@
 //! End-to-end tests of the `lockctl` binary, with real servers and with file locks.
 #![cfg(target_os = "linux")]
 
+mod also;
 mod credentials;
 mod exclusion;
 mod files;

@@ -13,7 +13,7 @@ const BLOCKED: &str =
     "the key cannot be acquired until these transactions, which called lock_fence, have ended:";
 
 pub(crate) struct Admin {
-    locks: AnyLocker,
+    pub(super) locks: AnyLocker,
     #[cfg(feature = "postgres")]
     postgres: Option<PostgresLocker>,
     #[cfg(feature = "redlock")]

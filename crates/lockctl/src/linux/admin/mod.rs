@@ -5,17 +5,17 @@ pub(crate) mod slots;
 
 use std::{fs, io::ErrorKind, path::Path, time::Duration};
 
-use lock_any::{Options, lock_core::backend::RetryPolicy};
+use lock_any::{AnyLocker, Options, Secondary, lock_core::backend::RetryPolicy};
 use tokio::{runtime, time};
 
 use self::connection::Admin;
 use super::{
-    cli::ServerArgs,
+    cli::{AlsoArgs, ServerArgs},
     output::{
         exit::{ExitReason, Logger, code},
         warnings,
     },
-    password::Login,
+    password::{Login, explain_secondary},
     settings::{self, Settings},
     sys::{plugins::Plugins, signals},
 };
@@ -46,32 +46,80 @@ pub(super) fn with_connection<T>(
     access: Access,
     operation: impl AsyncFnOnce(&Admin, &Settings) -> Result<T, ExitReason>,
 ) -> Result<Option<T>, ExitReason> {
-    let settings = Settings::resolve(server, None)?;
-    settings::warn_about_password(server, Logger::DEFAULT);
+    with_settings(server, &AlsoArgs::default(), &[], async |settings| {
+        let Some(locks) = connect(settings, access).await? else { return Ok(None) };
+        close_after(&locks, operation(&locks, settings)).await
+    })
+}
+
+/// Like [`with_connection`], for the run history of `keys` on both backends. `operation` gets the keys to use.
+pub(super) fn with_history<T>(
+    server: &ServerArgs,
+    also: &AlsoArgs,
+    keys: &[String],
+    access: Access,
+    operation: impl AsyncFnOnce(&AnyLocker, &[String]) -> Result<T, ExitReason>,
+) -> Result<Option<T>, ExitReason> {
+    with_settings(server, also, keys, async |settings| {
+        let mut locks: Option<AnyLocker> = connect(settings, access).await?.map(|admin| admin.locks);
+        let mut keys = keys.to_vec();
+        // Other libraries have no run history.
+        if let Some(also) = settings.also.as_ref().filter(|also| !also.is_foreign)
+            && let Some(old) = connect(&also.settings, access).await.map_err(explain_secondary)?
+        {
+            locks = Some(if let Some(locks) = locks {
+                also.combine(locks, Secondary::new(old.locks))
+            } else {
+                keys = keys.iter().map(|key| also.name(key)).collect();
+                old.locks
+            });
+        }
+        let Some(locks) = locks else { return Ok(None) };
+        close_after(&locks, operation(&locks, &keys)).await
+    })
+}
+
+fn with_settings<T>(
+    server: &ServerArgs,
+    also: &AlsoArgs,
+    keys: &[String],
+    operation: impl AsyncFnOnce(&Settings) -> Result<T, ExitReason>,
+) -> Result<T, ExitReason> {
+    let settings = Settings::resolve(server, also, keys, None)?;
+    settings::warn_about_password(server, also, Logger::DEFAULT);
     // Resolving also parses the URLs of other profiles, whose warnings don't apply.
     warnings::forward(|text| Logger::DEFAULT.print(text));
     let plugins = Plugins::track()?;
     signals::drop_on_termination(plugins.clone())?;
-    settings.directory.as_deref().map_or(Ok(()), check_exists)?;
+    settings.sides().filter_map(|side| side.directory.as_deref()).try_for_each(check_exists)?;
+    let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(operation(&settings))
+}
+
+async fn connect(settings: &Settings, access: Access) -> lock_any::Result<Option<Admin>> {
     let options = Options::default()
         .with_prefix(&settings.prefix)
         .with_ttl(settings.ttl.max(MIN_QUERY_TTL))
         .with_inspect_only(access == Access::Inspect);
-    let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(async {
-        let address = Login::new(&settings.address, settings.password.clone())?.prepare().await?;
-        let Some(locks) = Admin::connect(address, options).await? else {
-            Logger::DEFAULT.print(format_args!(
-                "{} has no lock table; if you expected one, check the database and the schema",
-                settings.display_url
-            ));
-            return Ok(None);
-        };
-        let result: Result<T, ExitReason> = operation(&locks, &settings).await;
-        // A queue entry that is left behind would delay the next client until it expires.
-        let _ = time::timeout(WAIT_TIMEOUT, locks.close()).await;
-        result.map(Some)
-    })
+    let address = Login::new(&settings.address, settings.password.clone())?.prepare().await?;
+    let locks = Admin::connect(address, options).await?;
+    if locks.is_none() {
+        Logger::DEFAULT.print(format_args!(
+            "{} has no lock table; if you expected one, check the database and the schema",
+            settings.display_url
+        ));
+    }
+    Ok(locks)
+}
+
+async fn close_after<T>(
+    locks: &AnyLocker,
+    operation: impl Future<Output = Result<T, ExitReason>>,
+) -> Result<Option<T>, ExitReason> {
+    let result = operation.await;
+    // A queue entry that is left behind would delay the next client until it expires.
+    let _ = time::timeout(WAIT_TIMEOUT, locks.close()).await;
+    result.map(Some)
 }
 
 /// Rejects a missing directory, because a typo would otherwise look as if no locks were held. `lock-file` would create

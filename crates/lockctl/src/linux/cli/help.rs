@@ -189,6 +189,17 @@ Example:
 /// A placeholder that [`join_paragraphs`] replaces.
 pub(crate) const URLS: &str = "{urls}";
 
+pub(crate) const ALSO: &str = "\
+Protocols for --also:
+  To share a lock with another library, put its protocol before the URL, as in plain+redis://HOST.
+    plain+     Redis and Redlock clients that use SET NX PX. --also-name is the Redis key
+    mutex+     `etcdctl lock`
+    curator+   Curator's InterProcessMutex on ZooKeeper. --also-name is the path
+    kazoo+     kazoo's Lock on ZooKeeper. --also-name is the path
+    advisory+  pg_advisory_lock. --also-name is a number, two numbers as in 7,42, or hashtext:TEXT
+  These don't support --shared or --slots, and have no run history. A wrong name or protocol lets
+  both sides hold the lock, so check that the other application waits while lockctl holds it.";
+
 pub(crate) const EXIT_CODES: &str = "\
 Exit codes:
   lockctl normally returns the command's exit code, or 128+N if the command was killed by signal N.

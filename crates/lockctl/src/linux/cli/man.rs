@@ -11,7 +11,7 @@ use clap_mangen::{
 
 use super::{
     Cli,
-    help::{BREAK, EXIT_CODES, HOLD, LS, ONCE, RUN, RUNS, SERVERS, SHOW, URLS, join_paragraphs},
+    help::{ALSO, BREAK, EXIT_CODES, HOLD, LS, ONCE, RUN, RUNS, SERVERS, SHOW, URLS, join_paragraphs},
 };
 
 pub(crate) fn completions(shell: Shell) -> io::Result<()> {
@@ -37,7 +37,7 @@ pub(crate) fn page() -> io::Result<()> {
         ("LOCKCTL SHOW", &[SHOW]),
         ("LOCKCTL BREAK", &[BREAK]),
         ("LOCKCTL SERVERS", &[SERVERS]),
-        ("URLS AND EXIT CODES", &[URLS, EXIT_CODES]),
+        ("URLS AND EXIT CODES", &[URLS, ALSO, EXIT_CODES]),
     ] {
         // These lines are preformatted, so man(1) must not rewrap them.
         sections.control("SH", [heading]).control("nf", []);

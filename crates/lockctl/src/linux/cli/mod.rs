@@ -3,6 +3,7 @@
 pub(crate) mod duration;
 mod help;
 pub(crate) mod man;
+pub(crate) mod name_template;
 mod run_name;
 pub(crate) mod url_examples;
 
@@ -11,7 +12,7 @@ use std::{ffi::OsString, path::PathBuf, time::Duration};
 use clap::{ArgAction, Args, Parser, Subcommand, ValueHint, value_parser};
 use clap_complete::Shell;
 
-use self::help::{BREAK, EXIT_CODES, HOLD, LS, ONCE, OVERVIEW, RUN, RUNS, SHOW, URLS, join_paragraphs};
+use self::help::{ALSO, BREAK, EXIT_CODES, HOLD, LS, ONCE, OVERVIEW, RUN, RUNS, SHOW, URLS, join_paragraphs};
 
 /// Run a command while holding a lock. Like flock(1), but it also works across machines.
 #[derive(Debug, Parser)]
@@ -30,7 +31,7 @@ pub(super) struct Cli {
 pub(super) enum Action {
     /// Run a command while holding a lock
     #[command(
-        after_help = join_paragraphs(&[RUN, URLS, EXIT_CODES]),
+        after_help = join_paragraphs(&[RUN, URLS, ALSO, EXIT_CODES]),
         override_usage = "lockctl run [OPTIONS] KEY [--] COMMAND [ARGUMENT]..."
     )]
     Run {
@@ -41,17 +42,17 @@ pub(super) enum Action {
     },
     /// Run a scheduled job on only one of the machines that start it
     #[command(
-        after_help = join_paragraphs(&[ONCE, URLS, EXIT_CODES]),
+        after_help = join_paragraphs(&[ONCE, URLS, ALSO, EXIT_CODES]),
         override_usage = "lockctl once [OPTIONS] KEY --every TIME [--] COMMAND [ARGUMENT]...\n       \
                           lockctl once [OPTIONS] KEY --run NAME [--] COMMAND [ARGUMENT]...",
         mut_arg("shared", |shared| shared.hide(true))
     )]
     Once(OnceArgs),
     /// Show the run history of jobs started with `lockctl once`
-    #[command(after_help = join_paragraphs(&[RUNS, URLS]))]
+    #[command(after_help = join_paragraphs(&[RUNS, URLS, ALSO]))]
     Runs(Runs),
     /// Hold a lock without running a command
-    #[command(after_help = join_paragraphs(&[HOLD, URLS]))]
+    #[command(after_help = join_paragraphs(&[HOLD, URLS, ALSO]))]
     Hold(HoldArgs),
     /// List held locks and their holders
     #[command(after_help = join_paragraphs(&[LS, URLS]))]
@@ -168,6 +169,8 @@ pub(super) struct Runs {
     pub(super) json: bool,
     #[command(flatten)]
     pub(super) server: ServerArgs,
+    #[command(flatten)]
+    pub(super) also: AlsoArgs,
 }
 
 #[derive(Args, Debug)]
@@ -185,7 +188,7 @@ pub(super) struct HoldArgs {
         long,
         verbatim_doc_comment,
         requires = "slots",
-        conflicts_with = "shared",
+        conflicts_with_all = ["shared", "also"],
         help_heading = "Locking"
     )]
     pub(super) drain: bool,
@@ -311,6 +314,26 @@ pub(super) struct ServerArgs {
     pub(super) prefix: Option<String>,
 }
 
+/// The secondary lock. It has no environment variable, because an older lockctl would silently ignore that.
+#[derive(Args, Debug, Default)]
+pub(super) struct AlsoArgs {
+    /// Also use the lock of another library or backend: a URL (see below), or the name of a profile
+    #[arg(long, value_name = "URL", help_heading = "Switching")]
+    pub(super) also: Option<String>,
+    /// The name of that lock, such as 'locks:{key}', where {key} stands for KEY [default: {key}]
+    #[arg(
+        long, value_name = "TEMPLATE", value_parser = name_template::parse, allow_negative_numbers = true,
+        requires = "also", help_heading = "Switching"
+    )]
+    pub(super) also_name: Option<String>,
+    /// The --prefix of the clients on the other backend, if it differs
+    #[arg(long, value_name = "TEXT", requires = "also", help_heading = "Switching")]
+    pub(super) also_prefix: Option<String>,
+    /// Read the password for --also from FILE. The password for --at is never used there
+    #[arg(long, value_name = "FILE", requires = "also", help_heading = "Switching")]
+    pub(super) also_password_file: Option<PathBuf>,
+}
+
 /// The options of every subcommand that acquires a lock.
 #[derive(Args, Debug)]
 pub(super) struct LockArgs {
@@ -362,6 +385,9 @@ pub(super) struct LockArgs {
     /// Accepted for compatibility with flock(1). Locks are exclusive by default
     #[arg(short = 'x', long, short_alias = 'e', hide = true, conflicts_with = "shared")]
     exclusive: bool,
+
+    #[command(flatten)]
+    pub(super) also: AlsoArgs,
 }
 
 #[cfg(test)]

@@ -113,7 +113,7 @@ fn supervise(
         let lock_state = if guard.link.has_file_handle() {
             "stays held until these processes exit".to_owned()
         } else {
-            let expiry = Expiry::of(&guard.settings.display_url).without_release(guard.settings.ttl);
+            let expiry = Expiry::without_release(&guard.settings);
             format!("was not released, and {expiry}")
         };
         guard

@@ -11,7 +11,7 @@ use tokio::time;
 
 use crate::linux::{
     admin::{self, Access, WAIT_TIMEOUT, with_retries},
-    cli::{Runs, ServerArgs},
+    cli::{AlsoArgs, Runs, ServerArgs},
     output::{
         exit::{ExitReason, code},
         print,
@@ -50,12 +50,12 @@ struct Failure {
 }
 
 pub(crate) fn main(runs: Runs) -> Result<u8, ExitReason> {
-    let Runs { keys, every, forget, json, server } = runs;
+    let Runs { keys, every, forget, json, server, also } = runs;
     if forget {
-        admin::with_connection(&server, Access::Lock, async |locks, _| forget_all(locks, &keys).await)?;
+        admin::with_history(&server, &also, &keys, Access::Lock, forget_all)?;
         return Ok(0);
     }
-    let histories: Vec<RunHistory> = read_all(&server, &keys)?;
+    let histories: Vec<RunHistory> = read_all(&server, &also, &keys)?;
     let now = SystemTime::now();
     let jobs: Vec<Job> =
         keys.into_iter().zip(&histories).map(|(key, runs)| Job::new(key, runs, every, now)).collect();
@@ -68,9 +68,9 @@ pub(crate) fn main(runs: Runs) -> Result<u8, ExitReason> {
     Ok(if jobs.iter().all(|job| job.run.is_some()) { 0 } else { code::FREE })
 }
 
-fn read_all(server: &ServerArgs, keys: &[String]) -> Result<Vec<RunHistory>, ExitReason> {
+fn read_all(server: &ServerArgs, also: &AlsoArgs, keys: &[String]) -> Result<Vec<RunHistory>, ExitReason> {
     let histories: Option<Vec<RunHistory>> =
-        admin::with_connection(server, Access::Inspect, async |locks, _| {
+        admin::with_history(server, also, keys, Access::Inspect, async |locks, keys| {
             let mut histories: Vec<RunHistory> = Vec::new();
             for key in keys {
                 histories.push(with_retries(|| locks.run_history(key)).await?);

@@ -3,6 +3,7 @@
 use std::{
     collections::VecDeque,
     io::{self, Read, Write},
+    iter,
     os::{fd::AsFd, unix::net::UnixStream},
     process::ChildStdout,
 };
@@ -64,7 +65,9 @@ pub(crate) struct Link {
     events: VecDeque<LinkEvent>,
     keeper: Option<Process>,
     has_keeper_exited: bool,
-    file_handle: Option<Handle>,
+    file_handles: Vec<Handle>,
+    /// Whether another client can acquire the secondary lock as soon as the keeper has exited.
+    is_freed_with_keeper: bool,
     /// The lease, as last reported by the keeper.
     pub(crate) lease: Lease,
 }
@@ -90,7 +93,8 @@ impl Link {
             events,
             keeper,
             has_keeper_exited: false,
-            file_handle: None,
+            file_handles: Vec::new(),
+            is_freed_with_keeper: request.also.as_ref().is_some_and(|also| also.is_advisory()),
             lease: Lease::new(request.ttl, Instant::now()),
         };
         link.write(request);
@@ -108,15 +112,17 @@ impl Link {
         let _ = self.to_keeper.write_all(line.as_bytes());
     }
 
-    /// Receives the handle of a file lock, which then stays held until this process has exited too.
-    pub(crate) fn receive_file_handle(&mut self) -> io::Result<()> {
-        self.file_handle = Some(Handle::receive(&self.to_keeper)?);
+    /// Receives the handles of the file locks, which then stay held until this process has exited too.
+    pub(crate) fn receive_file_handles(&mut self) -> io::Result<()> {
+        self.file_handles.push(Handle::receive(&self.to_keeper)?);
+        // Both locks can be files, and an acquire that had to start again has sent one handle per attempt.
+        self.file_handles.extend(iter::from_fn(|| Handle::receive(&self.to_keeper).ok()));
         Ok(())
     }
 
-    /// Returns whether this is a file lock, which is released as soon as both processes have exited.
+    /// Returns whether this includes a file lock, which is released as soon as both processes have exited.
     pub(crate) fn has_file_handle(&self) -> bool {
-        self.file_handle.is_some()
+        !self.file_handles.is_empty()
     }
 
     /// Returns whether the keeper has exited and all of its messages have been handled.
@@ -165,6 +171,7 @@ impl Link {
                         self.logger.warn(text);
                         continue;
                     }
+                    LinkEvent::KeeperExited if self.is_freed_with_keeper => self.lease.until = Instant::now(),
                     // A file lock has no deadline, and stays held until this process exits too.
                     LinkEvent::KeeperExited => self.lease.stop_renewing(),
                     _ => {}

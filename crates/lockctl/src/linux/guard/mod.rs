@@ -6,6 +6,7 @@ pub(crate) mod supervisor;
 
 use std::{
     io::{self, IsTerminal},
+    slice,
     time::Duration,
 };
 
@@ -73,13 +74,15 @@ impl<'a> Guard<'a> {
             return Err(ExitReason::new(code::USAGE, message));
         }
         let key = format!("{:?}", Key::new(&report.key)?);
-        let settings = Settings::resolve(&lock.server, lock.ttl)?;
-        settings::warn_about_password(&lock.server, logger);
+        let settings = Settings::resolve(&lock.server, &lock.also, slice::from_ref(&report.key), lock.ttl)?;
+        settings::warn_about_password(&lock.server, &lock.also, logger);
         let cookie = format!("LOCK_HELD_{:032x}", rand::random::<u128>());
         let request = KeeperRequest {
             address: settings.address.clone(),
             password: settings.password.clone(),
-            is_kube: settings.display_url.starts_with("kube:"),
+            also: settings.also.clone(),
+            is_kube: settings.sides().any(|side| side.display_url.starts_with("kube:")),
+            has_file: settings.sides().any(|side| side.directory.is_some()),
             key: report.key.clone(),
             prefix: settings.prefix.clone(),
             ttl: settings.ttl,
@@ -93,7 +96,11 @@ impl<'a> Guard<'a> {
             report_waiting: lock.verbose || !lock.quiet && io::stderr().is_terminal(),
             run,
         };
-        logger.verbose(format_args!("acquiring {key} on {}", settings.display_url));
+        let also = settings
+            .also
+            .as_ref()
+            .map_or_else(String::new, |also| format!(", and {}", also.describe(&report.key)));
+        logger.verbose(format_args!("acquiring {key} on {}{also}", settings.display_url));
         Ok(Self { link: Link::start(&request, logger)?, logger, settings, mode, key, cookie, report })
     }
 
@@ -106,14 +113,11 @@ impl<'a> Guard<'a> {
             let next = if grant.is_some() { Instant::now() } else { Instant::NEVER };
             match self.link.next(next)? {
                 LinkEvent::Message(FromKeeper::Connected { location }) => {
-                    self.logger.verbose(format_args!(
-                        "connected to {location} with prefix {:?}",
-                        self.settings.prefix
-                    ));
+                    self.logger.verbose(format_args!("connected to {location}"));
                 }
                 LinkEvent::Message(FromKeeper::Held { token, slot, run, .. }) => {
-                    if self.settings.directory.is_some() {
-                        self.link.receive_file_handle()?;
+                    if self.settings.sides().any(|side| side.directory.is_some()) {
+                        self.link.receive_file_handles()?;
                     }
                     grant = Some(Grant { since: Instant::now(), token, slot, run });
                 }
@@ -260,7 +264,7 @@ impl<'a> Guard<'a> {
             LinkEvent::KeeperExited => Some(None),
             _ => None,
         })?;
-        let has_file_handle = self.link.has_file_handle();
+        let has_only_files = self.settings.sides().all(|side| side.directory.is_some());
         let message = match response {
             Some(Some(
                 FromKeeper::Lost { message, .. } | FromKeeper::Failed { code: code::LOST, message, .. },
@@ -273,9 +277,9 @@ impl<'a> Guard<'a> {
                 return Ok(None);
             }
             // A file lock is released when this process exits.
-            Some(None) if has_file_handle => return Ok(None),
+            Some(None) if has_only_files => return Ok(None),
             Some(None) => KEEPER_KILLED.to_owned(),
-            None if is_lost || has_file_handle => {
+            None if is_lost || has_only_files => {
                 // The keeper is paused. A lease is already lost here, and a file lock is free once both processes exit.
                 self.link.kill_keeper();
                 return Ok(None);
@@ -284,7 +288,7 @@ impl<'a> Guard<'a> {
         };
         if !is_lost {
             let key = &self.key;
-            let expiry = Expiry::of(&self.settings.display_url).without_release(self.settings.ttl);
+            let expiry = Expiry::without_release(&self.settings);
             self.logger
                 .print(format_args!("cannot release {key}: {message}; if it is still held, it {expiry}"));
         }

@@ -10,6 +10,7 @@ use std::{
 use futures_util::future::{join_all, select_all};
 use lock_any::{
     Address, AnyLocker, Error, ErrorKind, LockGuard, Once, Options, Permit, Result, Run, RunGuard, RunRecord,
+    Secondary, SecondaryAddress,
 };
 use lock_file::{FileLocker, Principal};
 use tokio::time;
@@ -21,7 +22,7 @@ use crate::linux::{
     sys::process_tree::KILL_TIMEOUT,
 };
 
-pub(crate) async fn connect(address: Address, request: &KeeperRequest) -> Result<AnyLocker> {
+pub(crate) async fn connect(address: Address, prefix: &str, request: &KeeperRequest) -> Result<AnyLocker> {
     let reason: &str = request.reason.as_deref().unwrap_or_default();
     if let Address::File(directory) = address {
         let socket = io::stdin().as_fd().try_clone_to_owned();
@@ -32,13 +33,32 @@ pub(crate) async fn connect(address: Address, request: &KeeperRequest) -> Result
             Principal::new(request.guard.id.unsigned_abs(), request.program(), socket).with_reason(reason);
         return Ok(FileLocker::open_for(principal, directory)?.into());
     }
-    let options = Options::default().with_prefix(&request.prefix).with_ttl(request.ttl);
+    let (locks, location) = address.connect_and_locate(options(prefix, request)).await?;
+    report_connected(&format!("{location} with prefix {prefix:?}"));
+    Ok(locks)
+}
+
+pub(crate) async fn connect_secondary(
+    address: SecondaryAddress,
+    prefix: &str,
+    request: &KeeperRequest,
+) -> Result<Secondary> {
+    if let Some(address) = address.ordinary() {
+        return connect(address.clone(), prefix, request).await.map(Secondary::new);
+    }
+    let location = address.to_string();
+    address.connect(options(prefix, request)).await.inspect(|_| report_connected(&location))
+}
+
+pub(crate) fn options(prefix: &str, request: &KeeperRequest) -> Options {
+    let options = Options::default().with_prefix(prefix).with_ttl(request.ttl);
     let options = options.with_name(request.program()).with_pid(request.guard.id.unsigned_abs());
     // One round trip is cheap compared to starting a command, and a suspended lockctl must not block the key for a TTL.
-    let options = options.with_direct_handoff(false);
-    let (locks, location) = address.connect_and_locate(options.with_reason(reason)).await?;
+    options.with_direct_handoff(false).with_reason(request.reason.as_deref().unwrap_or_default())
+}
+
+fn report_connected(location: &str) {
     send_to_guard(&FromKeeper::Connected { location: location.chars().take(MAX_CHARS).collect() });
-    Ok(locks)
 }
 
 pub(crate) enum Acquired {
@@ -90,6 +110,11 @@ impl Lock {
     /// Returns a guard whose lock was lost, or else the first.
     pub(crate) fn lost_or_first(&self) -> &LockGuard {
         self.guards().iter().find(|guard| !guard.is_held()).unwrap_or(&self.guards()[0])
+    }
+
+    /// Checks every key. [`lost`](Self::lost) reports the result.
+    pub(crate) async fn verify(&self) {
+        join_all(self.guards().iter().map(LockGuard::verify)).await;
     }
 
     /// Completes when any of the keys is lost.

@@ -13,7 +13,7 @@ use super::acquire::{self, Acquired};
 use crate::linux::{
     ipc::{FromKeeper, KeeperRequest, Schedule, send_to_guard},
     output::warnings,
-    password::Login,
+    password::{Login, explain_secondary},
 };
 
 /// How Redis and PgBouncer reject a client because they have too many. Neither translates its messages.
@@ -38,10 +38,24 @@ impl<'a> Wait<'a> {
         Self { request, start: Instant::now(), limit, policy: RetryPolicy::new(request.ttl) }
     }
 
-    /// Connects, and retries transient errors. The first attempt always runs to completion.
+    /// Connects to the servers of the primary lock, and then to those of the secondary one.
     pub(crate) async fn connect(&self) -> Result<AnyLocker> {
-        let login = Login::new(&self.request.address, self.request.password.clone())?;
-        let connect = async || acquire::connect(login.prepare().await?, self.request).await;
+        let request = self.request;
+        let login = Login::new(&request.address, request.password.clone())?;
+        let connect = async || acquire::connect(login.prepare().await?, &request.prefix, request).await;
+        let mut locks = self.with_retries(connect).await?;
+        if let Some(also) = &request.also {
+            let login = Login::secondary(&also.settings.address, also.settings.password.clone())?;
+            let prefix: &str = &also.settings.prefix;
+            let connect = async || acquire::connect_secondary(login.prepare().await?, prefix, request).await;
+            locks = also.combine(locks, self.with_retries(connect).await.map_err(explain_secondary)?);
+        }
+        warnings::allow_repeats();
+        Ok(locks)
+    }
+
+    /// Connects, and retries transient errors. The first attempt always runs to completion.
+    async fn with_retries<T>(&self, connect: impl AsyncFn() -> Result<T>) -> Result<T> {
         let mut retries = self.policy.unlimited_retries();
         let mut result = connect().await;
         let mut is_first = true;
@@ -62,7 +76,6 @@ impl<'a> Wait<'a> {
             let Ok(next) = time::timeout(remaining, retry).await else { break };
             result = next;
         }
-        warnings::allow_repeats();
         result
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use lock_any::{AnyLocker, Key, LockHolder};
 use tokio::time;
 
+use super::acquire;
 use crate::linux::{
     admin::slots,
     ipc::{FromKeeper, KeeperRequest, Mode, send_to_guard},
@@ -27,7 +28,11 @@ pub(crate) async fn holder(
     request: &KeeperRequest,
     blocked: Option<&str>,
 ) -> Option<String> {
-    let text: String = if let Mode::OneSlot(count) = request.mode {
+    let text: String = if let Some(also) = &request.also
+        && !is_primary_busy(locks, request).await?
+    {
+        format!("another client, probably through {}", also.describe(&request.key))
+    } else if let Mode::OneSlot(count) = request.mode {
         let holders: Vec<LockHolder> =
             locks.permits(&request.key, count.min(MAX_LISTED)).holders().await.ok()?;
         let others = if count > MAX_LISTED && !holders.is_empty() { "; and others" } else { "" };
@@ -44,6 +49,22 @@ pub(crate) async fn holder(
         }
     };
     (!text.is_empty()).then(|| text.chars().take(MAX_CHARS).collect())
+}
+
+/// Returns whether other holders of the primary lock explain the wait. This process holds that lock itself while it
+/// waits for the secondary one.
+async fn is_primary_busy(locks: &AnyLocker, request: &KeeperRequest) -> Option<bool> {
+    let own = acquire::options(&request.prefix, request).identity()?;
+    let blocks = |holder: &LockHolder| {
+        holder.identity.as_ref().is_none_or(|other| (&other.host, other.pid) != (&own.host, own.pid))
+            && (request.mode != Mode::Shared || holder.readers.is_none() || holder.waiting > Some(0))
+    };
+    Some(if let Mode::OneSlot(count) = request.mode {
+        let holders: Vec<LockHolder> = locks.permits(&request.key, count).holders().await.ok()?;
+        holders.len() == count && holders.iter().all(blocks)
+    } else {
+        locks.holder(&request.key).await.ok()?.as_ref().is_some_and(blocks)
+    })
 }
 
 fn with_slot(holder: &LockHolder) -> String {

@@ -103,6 +103,7 @@ pub(crate) struct HeldLock {
     lease: Lease,
     /// Whether the guard has yet to be sent the latest deadline.
     has_unsent_renewal: bool,
+    has_file: bool,
 }
 
 impl HeldLock {
@@ -117,6 +118,7 @@ impl HeldLock {
             ttl: request.ttl,
             lease: Lease::new(request.ttl, deadline(&lock)),
             has_unsent_renewal: false,
+            has_file: request.has_file,
             locks: locks.clone(),
             since: SystemTime::now(),
             cause: None,
@@ -160,6 +162,7 @@ impl HeldLock {
         to_guard: &Sender,
     ) -> ControlFlow<Stop, Infallible> {
         let mut last_scan = Instant::now();
+        let mut should_verify = false;
         loop {
             let next_tick = self.enforce_deadline()?;
             let _ = alarm.set(next_tick);
@@ -170,7 +173,13 @@ impl HeldLock {
                 Some(checked) = OptionFuture::from(self.state.pending_check()) => {
                     self.on_loss_checked(checked)?;
                 }
-                _ = ticks.recv() => self.on_tick(&mut last_scan).await,
+                // With --also, this can wait for a server, so the next tick must be able to cancel it.
+                () = self.lock.verify(), if should_verify => should_verify = false,
+                _ = ticks.recv() => {
+                    // Only polling detects that a lock file was deleted. With a lease, the renewals detect a loss.
+                    should_verify = self.has_file;
+                    self.on_tick(&mut last_scan);
+                }
                 // A guard that resumes after hours must not act on the outdated deadlines that have filled the pipe.
                 _ = to_guard.writable(), if self.has_unsent_renewal => {}
             }
@@ -241,13 +250,7 @@ impl HeldLock {
         ControlFlow::Continue(())
     }
 
-    async fn on_tick(&mut self, last_scan: &mut Instant) {
-        // Only polling detects that a lock file was deleted. With a lease, the renewals detect a loss.
-        if self.has_no_lease() {
-            for guard in self.lock.guards() {
-                let _ = guard.verify().await;
-            }
-        }
+    fn on_tick(&mut self, last_scan: &mut Instant) {
         if Instant::now().since(*last_scan) > SCAN_INTERVAL {
             // Once the guard and the command are dead, only an earlier scan identifies a process without the cookie.
             self.tree.scan();
@@ -323,9 +326,9 @@ impl HeldLock {
         self.lease.until == Instant::NEVER
     }
 
-    /// Lets the lease expire instead of releasing it. A lock without a lease is held until the processes have exited.
+    /// Lets the lease expire instead of releasing it. A file lock is held until the processes have exited.
     async fn handle_unkillable_processes(mut self) {
-        if !self.has_no_lease() {
+        if !self.has_file {
             return std::mem::forget(self.lock);
         }
         while !self.tree.kill().are_all_gone() {

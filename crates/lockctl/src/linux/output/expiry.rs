@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use super::text::format_rounded;
+use crate::linux::settings::Settings;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// The slower kind is the greater one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Expiry {
     /// The server frees the key when the lease expires.
     Automatic,
@@ -34,8 +36,9 @@ impl Expiry {
     }
 
     /// Returns what happens to a lock that this process won't release. The text follows "it".
-    pub(crate) fn without_release(self, ttl: Duration) -> String {
-        match self {
+    pub(crate) fn without_release(settings: &Settings) -> String {
+        let ttl = settings.ttl;
+        match settings.sides().map(|side| Self::of(&side.display_url)).fold(Self::Automatic, Ord::max) {
             Self::Automatic => format!("will expire within {ttl:?}"),
             Self::Takeover => format!("stays locked until another client has waited for it for {ttl:?}"),
         }

@@ -12,7 +12,7 @@ const SECRET_PARAMETERS: [&str; 7] =
 /// Returns whether `address` may contain a password. The address doesn't have to be valid.
 pub(crate) fn has_password(address: &str) -> bool {
     #[cfg(feature = "postgres")]
-    if let Ok(Address::Postgres(target)) = Address::new(address) {
+    if let Ok(Address::Postgres(target)) = Address::new(address.trim_start_matches("advisory+")) {
         return target.has_password();
     }
     let address = address.to_ascii_lowercase().replace(char::is_whitespace, "");

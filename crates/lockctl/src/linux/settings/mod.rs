@@ -1,21 +1,25 @@
 //! Resolves the URL, password, prefix and TTL from the command line, the environment and the configuration file.
 
+mod also;
+
 use std::{
     collections::BTreeMap,
     env,
     fs::{File, Metadata},
     io::{self, Read},
+    iter,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     time::Duration,
 };
 
-use lock_any::{Address, Options, text_of};
+use lock_any::{Address, Options, lock_core::backend::is_wrapping, text_of};
 use rustix::process::geteuid;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
+pub(super) use self::also::Also;
 use super::{
-    cli::{ServerArgs, duration, url_examples},
+    cli::{AlsoArgs, ServerArgs, duration, url_examples},
     output::{
         exit::{ExitReason, Logger, code},
         redact::has_password,
@@ -34,17 +38,20 @@ const DEFAULT_TTL: Duration = Duration::from_secs(60);
 const MIN_TTL: Duration = Duration::from_secs(5);
 
 /// Doesn't implement `Debug`, because it contains the password.
+#[derive(Clone, Deserialize, Serialize)]
 pub(super) struct Settings {
     /// The URL, which may contain a password.
     pub(super) address: String,
     pub(super) password: Option<PasswordSource>,
     /// The URL without its password, for messages.
     pub(super) display_url: String,
-    /// The lock directory, for file locks.
+    /// The lock directory, for file locks. It is not sent to the keeper, because it may not be UTF-8.
+    #[serde(skip)]
     pub(super) directory: Option<PathBuf>,
     pub(super) is_postgres: bool,
     pub(super) prefix: String,
     pub(super) ttl: Duration,
+    pub(super) also: Option<Box<Also>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -69,21 +76,23 @@ struct Profile {
 }
 
 impl Settings {
-    /// Resolves and validates the settings. `ttl` overrides the TTL in the configuration file.
-    pub(super) fn resolve(server: &ServerArgs, ttl: Option<Duration>) -> Result<Self, ExitReason> {
+    /// Resolves and validates the settings for `keys`. `ttl` overrides the TTL in the configuration file.
+    pub(super) fn resolve(
+        server: &ServerArgs,
+        also: &AlsoArgs,
+        keys: &[String],
+        ttl: Option<Duration>,
+    ) -> Result<Self, ExitReason> {
         let config = read_config(server.config.as_deref())?;
         let explicit = server.at.clone().or_else(|| env::var(URL_ENV).ok().filter(|at| !at.is_empty()));
         let profile = match explicit.or_else(|| config.default.clone()) {
-            None => return Err(ExitReason::new(code::USAGE, missing_url_message())),
-            Some(address) if is_address(&address, &config) => Profile { address, ..Profile::default() },
-            Some(name) if name.trim().is_empty() => {
-                return Err(ExitReason::new(code::USAGE, missing_url_message()));
-            }
-            Some(name) => {
-                config.at.get(&name).cloned().ok_or_else(|| unknown_profile_error(&name, &config))?
-            }
+            Some(at) if !at.trim().is_empty() => find_profile(&at, &config)?,
+            _ => return Err(ExitReason::new(code::USAGE, missing_url_message())),
         };
-        let password = password_source(server, &profile, &config)?;
+        let password = match &server.password_command {
+            Some(script) => Some(PasswordSource::Command(script.clone())),
+            None => password_source(&server.password_file, &profile, &config)?,
+        };
         let address = Login::new(&profile.address, password.clone())?.address;
         let display_url = address.to_string();
         if password.is_some() && !display_url.starts_with("kube:") {
@@ -112,7 +121,22 @@ impl Settings {
         }
         let prefix = prefix.unwrap_or_else(|| "lock".to_owned());
         Options::default().with_prefix(&prefix).with_ttl(ttl).check()?;
-        Ok(Self { address: profile.address, password, display_url, directory, is_postgres, prefix, ttl })
+        let address = profile.address;
+        let mut settings =
+            Self { address, password, display_url, directory, is_postgres, prefix, ttl, also: None };
+        if let Some(at) = &also.also {
+            let in_context =
+                |reason: ExitReason| ExitReason::new(reason.code, format!("--also: {}", reason.message));
+            let also = Also::resolve(at, also, server, &settings, &config).map_err(in_context)?;
+            also.check_names(&settings, keys).map_err(in_context)?;
+            settings.also = Some(Box::new(also));
+        }
+        Ok(settings)
+    }
+
+    /// Returns the settings of the primary lock, and then those of the secondary one.
+    pub(super) fn sides(&self) -> impl Iterator<Item = &Self> {
+        iter::once(self).chain(self.also.as_ref().map(|also| &also.settings))
     }
 
     /// Returns where the locks are stored, so that an empty result shows a wrong URL or prefix.
@@ -126,21 +150,32 @@ impl Settings {
     }
 }
 
+/// Returns the profile with the name `at`, or a profile that only has the URL `at`.
+fn find_profile(at: &str, config: &Config) -> Result<Profile, ExitReason> {
+    let profile = if is_address(at, config) {
+        Profile { address: at.to_owned(), ..Profile::default() }
+    } else {
+        config.at.get(at).cloned().ok_or_else(|| unknown_profile_error(at, config))?
+    };
+    if profile.address.trim_start_matches(is_wrapping).to_ascii_lowercase().starts_with("local:") {
+        let message = "local: locks exist only within one process; for one machine, use file:/run/lock/jobs";
+        return Err(ExitReason::new(code::USAGE, message));
+    }
+    Ok(profile)
+}
+
 /// Returns whether `text` is a URL or a PostgreSQL `key=value` string, rather than the name of a profile.
 fn is_address(text: &str, config: &Config) -> bool {
     text.contains(':') || text.contains('=') && !config.at.contains_key(text)
 }
 
-/// Selects the source of the password. Either option overrides both of the profile's settings.
+/// Selects the source of the password. `file` overrides both of the profile's settings.
 fn password_source(
-    server: &ServerArgs,
+    file: &Option<PathBuf>,
     profile: &Profile,
     config: &Config,
 ) -> Result<Option<PasswordSource>, ExitReason> {
-    if let Some(script) = &server.password_command {
-        return Ok(Some(PasswordSource::Command(script.clone())));
-    }
-    let source = match (&server.password_file, &profile.password_file, &profile.password_command) {
+    let source = match (file, &profile.password_file, &profile.password_command) {
         (None, None, None) => return Ok(None),
         (Some(file), _, _) | (None, Some(file), None) => PasswordSource::file(file),
         (None, Some(_), Some(_)) => {
@@ -158,7 +193,11 @@ fn password_source(
 }
 
 /// Warns if other users can read a password in the process list.
-pub(super) fn warn_about_password(server: &ServerArgs, logger: Logger) {
+pub(super) fn warn_about_password(server: &ServerArgs, also: &AlsoArgs, logger: Logger) {
+    if also.also.as_deref().is_some_and(has_password) {
+        logger
+            .print("warning: other users can see the password in the process list; use --also-password-file");
+    }
     if server.at.as_deref().is_some_and(has_password) {
         logger.print(
             "warning: other users can see the password in the process list; use --password-file or $LOCKCTL_AT",

@@ -1,0 +1,33 @@
+//! Parses `--also-name`. A mistyped placeholder would silently select a lock that no other client uses.
+
+pub(crate) const PLACEHOLDER: &str = "{key}";
+
+/// Any other text in braces is accepted as a Redis hash tag.
+const MISTAKES: &str = "{} {0} {k} {ke} {ky} {ey} {kye} {eky} {kay} {kez} {keyy} {keys} {name} {lock_key} \
+                        {key} <key> [key] (key) $key $lock_key %key %s";
+
+pub(super) fn parse(template: &str) -> Result<String, &'static str> {
+    let rest = template.replace(PLACEHOLDER, "_").to_lowercase().replace(' ', "");
+    let is_mistyped = template.contains("${key}")
+        || rest.matches('{').count() != rest.matches('}').count()
+        || !template.contains(PLACEHOLDER) && MISTAKES.split(' ').any(|mistake| rest.contains(mistake));
+    if is_mistyped || rest.is_empty() {
+        return Err("expected a name whose only placeholder is {key}, as in 'locks:{key}'");
+    }
+    Ok(template.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_mistyped_placeholders_are_rejected() {
+        for valid in ["{key}", "42", "{{key}}:lock", "{shop}:{key}", "{keycloak}:42", "{name}:{key}"] {
+            assert_eq!(parse(valid).as_deref(), Ok(valid));
+        }
+        for invalid in ["", "a:{}", "{KEY}", "{ key }", "{kye}", "{key", "key}", "{key}}", "${key}", "a:%s"] {
+            assert!(parse(invalid).is_err(), "{invalid}");
+        }
+    }
+}
