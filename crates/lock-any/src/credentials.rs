@@ -127,7 +127,7 @@ fn split_userinfo<'a>(
     }
 }
 
-fn invalid_input(message: &str) -> Error {
+pub(crate) fn invalid_input(message: &str) -> Error {
     Error::new(ErrorKind::InvalidInput, message).without_effect()
 }
 

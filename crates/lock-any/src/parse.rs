@@ -2,9 +2,11 @@
 
 use std::str::FromStr;
 
-use lock_core::{CredentialProvider, Error, ErrorKind, Result, backend::is_wrapping};
+#[cfg(doc)]
+use lock_core::ErrorKind;
+use lock_core::{CredentialProvider, Error, Result, backend::is_wrapping};
 
-use crate::{address::Address, protocol::Protocol, schemes};
+use crate::{address::Address, credentials::invalid_input, protocol::Protocol, schemes};
 
 #[cfg(feature = "file")]
 const NO_FILE_PASSWORD: &str = "file locks don't use a password; remove it";
@@ -228,10 +230,6 @@ fn split_redis_urls(list: &str) -> Result<Vec<&str>> {
         ));
     }
     Ok(servers)
-}
-
-pub(crate) fn invalid_input(message: &str) -> Error {
-    Error::new(ErrorKind::InvalidInput, message).without_effect()
 }
 
 impl FromStr for Address {

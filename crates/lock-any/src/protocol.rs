@@ -2,7 +2,7 @@
 
 use lock_core::{Error, ErrorKind, Result, backend::is_wrapping};
 
-use crate::parse::invalid_input;
+use crate::credentials::invalid_input;
 
 const SUPPORTED: &str =
     "use plain+redis://, plain+redlock:, mutex+etcd:, curator+zk://, kazoo+zk:// or advisory+postgres://";

@@ -2,19 +2,25 @@
 
 pub(crate) const PLACEHOLDER: &str = "{key}";
 
-/// Any other text in braces is accepted as a Redis hash tag.
-const MISTAKES: &str = "{} {0} {k} {ke} {ky} {ey} {kye} {eky} {kay} {kez} {keyy} {keys} {name} {lock_key} \
-                        {key} <key> [key] (key) $key $lock_key %key %s";
+/// The placeholders of other tools, and the typos that [`resembles_key`] misses.
+const MISTAKES: &str = "{} {0} {k} {ky} {ey} {kye} {eky} {name} {lock_key} <key> $key $lock_key %key %s";
 
 pub(super) fn parse(template: &str) -> Result<String, &'static str> {
     let rest = template.replace(PLACEHOLDER, "_").to_lowercase().replace(' ', "");
+    let has_mistake = MISTAKES.split(' ').any(|mistake| rest.contains(mistake))
+        || rest.split('{').skip(1).filter_map(|text| text.split('}').next()).any(resembles_key);
     let is_mistyped = template.contains("${key}")
         || rest.matches('{').count() != rest.matches('}').count()
-        || !template.contains(PLACEHOLDER) && MISTAKES.split(' ').any(|mistake| rest.contains(mistake));
+        || !template.contains(PLACEHOLDER) && has_mistake;
     if is_mistyped || rest.is_empty() {
         return Err("expected a name whose only placeholder is {key}, as in 'locks:{key}'");
     }
     Ok(template.to_owned())
+}
+
+/// Any other text in braces is accepted as a Redis hash tag.
+fn resembles_key(tag: &str) -> bool {
+    tag.len() <= 4 && tag.chars().zip("key".chars()).filter(|(typed, right)| typed == right).count() >= 2
 }
 
 #[cfg(test)]
@@ -26,7 +32,9 @@ mod tests {
         for valid in ["{key}", "42", "{{key}}:lock", "{shop}:{key}", "{keycloak}:42", "{name}:{key}"] {
             assert_eq!(parse(valid).as_deref(), Ok(valid));
         }
-        for invalid in ["", "a:{}", "{KEY}", "{ key }", "{kye}", "{key", "key}", "{key}}", "${key}", "a:%s"] {
+        for invalid in
+            ["", "a:{}", "{KEY}", "{ key }", "{kye}", "{kee}", "{key", "key}", "{key}}", "${key}", "a:%s"]
+        {
             assert!(parse(invalid).is_err(), "{invalid}");
         }
     }
