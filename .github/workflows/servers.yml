@@ -24,6 +24,15 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: cargo xtask faults --yes --beside --fault 1 --fault 28 --fault 59 --fault 69
 
+  # Shares locks with other libraries, including Debian's redis-py, kazoo and Curator.
+  interop:
+    runs-on: ubuntu-24.04
+    container: rust:1-bookworm
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: cargo xtask interop --yes
+
   # Simulates the backends in virtual time, with new seeds.
   sim:
     runs-on: ubuntu-24.04

@@ -9,6 +9,7 @@ mod dist;
 mod docker;
 mod faults;
 mod features;
+mod interop;
 mod models;
 mod outside;
 mod runner;
@@ -47,6 +48,8 @@ enum Command {
     Faults(faults::Args),
     /// Inject several failures at a time for a long period, with many clients and locks
     Soak(faults::Soak),
+    /// Test that a secondary lock excludes the clients of other lock libraries
+    Interop(interop::Args),
     /// Model-check the protocols, and show the results as a table
     Models(models::Args),
     /// Search for races by simulating the backends in virtual time
@@ -82,6 +85,7 @@ fn main() -> ExitCode {
         Command::Conformance(args) => conformance::run(&args),
         Command::Faults(args) => faults::run(&args),
         Command::Soak(args) => faults::soak(&args),
+        Command::Interop(args) => interop::run(&args),
         Command::Models(args) => models::run(&args),
         Command::Sim(args) => models::simulate(&args),
         Command::Bench(args) => bench::run(&args),

@@ -11,6 +11,7 @@ use duct::cmd;
 use test_cluster::{
     KINDS, Kind,
     needs::{Lookup, Need, Packages, STRACE},
+    peers::ETCDCTL,
     tools,
 };
 
@@ -26,7 +27,7 @@ pub(crate) struct Args {
     /// from conda-forge are skipped if micromamba cannot install them
     #[arg(value_name = "SERVER", value_parser = servers::parser())]
     servers: Vec<&'static Kind>,
-    /// Also download strace, which only the fault injection tests need (Linux only)
+    /// Also download strace and etcdctl, which only the tests in crates/lab need (Linux only)
     #[arg(long)]
     all: bool,
     #[command(flatten)]
@@ -49,7 +50,9 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     if args.servers.is_empty() {
         needs.extend(required());
     }
-    needs.extend((args.all && cfg!(target_os = "linux")).then_some(&STRACE));
+    if args.all && cfg!(target_os = "linux") {
+        needs.extend([&STRACE, &ETCDCTL]);
+    }
     ensure(&needs, &args.consent)?;
     if !args.servers.is_empty() {
         println!("setup: these servers are available");
@@ -169,6 +172,8 @@ impl Source {
             Ok(Self::Micromamba)
         } else if workspace::is_installed("apt-get") && workspace::is_installed("dpkg") {
             Ok(Self::Apt)
+        } else if missing.iter().any(|need| matches!(need.packages, Packages::Debian(_))) {
+            bail!("cannot download the missing software without apt-get; {}", manual_instructions(missing))
         } else if workspace::is_installed("brew") {
             Ok(Self::Homebrew)
         } else {

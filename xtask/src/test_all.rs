@@ -5,7 +5,7 @@ mod jobs;
 use std::{collections::BTreeSet, fs, path::PathBuf, time::Instant};
 
 use anyhow::{Context, Result, ensure};
-use test_cluster::{KINDS, timing};
+use test_cluster::{KINDS, peers::ETCDCTL, timing};
 
 use crate::{
     conformance::{self, Report},
@@ -21,8 +21,8 @@ use crate::{
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Add the slow tests: slot migration, PgBouncer, authentication, TLS, large semaphores, Kubernetes, S3 and the
-    /// example shop
+    /// Add the slow tests: slot migration, PgBouncer, authentication, TLS, large semaphores, Kubernetes, S3, other
+    /// lock libraries and the example shop
     #[arg(long)]
     full: bool,
     /// Also run the tests that have already passed since they were last built
@@ -39,7 +39,10 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let started = Instant::now();
     let requested_scale: Option<u32> = timing::requested_scale()?;
     let tier = if args.full { Tier::Full } else { Tier::Fast };
-    setup::ensure(&setup::required().collect::<Vec<_>>(), &args.consent)?;
+    setup::ensure(
+        &setup::required().chain(args.full.then_some(&ETCDCTL)).collect::<Vec<_>>(),
+        &args.consent,
+    )?;
     let skipped: Skipped =
         if args.full { setup::try_optional(KINDS, &args.consent)? } else { Skipped::default() };
     let logs = workspace::target().join("test-all");

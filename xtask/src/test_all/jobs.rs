@@ -21,7 +21,7 @@ const THREADS: &str = "4";
 /// The jobs that take longest, by how their labels start, with the average share of a core that each uses in percent.
 /// The runner prefers them in this order, but starts a smaller job if they don't fit. `/usr/bin/time` does not count
 /// the servers; measure with `perf stat -e task-clock`.
-const SLOWEST_JOBS: [(&str, usize); 24] = [
+const SLOWEST_JOBS: [(&str, usize); 25] = [
     (OVERLAPS, 200),
     ("lock-sharded moves", 140),
     ("lock-sharded conformance (etcd)", 130),
@@ -45,6 +45,7 @@ const SLOWEST_JOBS: [(&str, usize); 24] = [
     ("lock-postgres integration", 70),
     ("lock-etcd integration", 70),
     ("lock-redlock integration", 40),
+    ("lock-interop", 80),
     (DOCTESTS, 100),
 ];
 

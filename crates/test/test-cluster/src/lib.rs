@@ -37,6 +37,7 @@ pub mod kube;
 pub mod logins;
 pub mod minio;
 pub mod needs;
+pub mod peers;
 pub mod pgbouncer;
 pub mod postgres;
 pub mod process;

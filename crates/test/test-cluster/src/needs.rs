@@ -35,6 +35,8 @@ pub enum Packages {
         /// The Homebrew formula.
         brew: &'static str,
     },
+    /// These packages of Debian and Ubuntu. Homebrew has no equivalent.
+    Debian(&'static [&'static str]),
     /// These packages of conda-forge, as `name=version`. Installing them requires `micromamba`, which not everyone has,
     /// so a server that needs them is [optional](crate::Kind::is_optional).
     Conda(&'static [&'static str]),
@@ -64,7 +66,10 @@ impl Need {
     /// Returns its Debian packages, or nothing if it comes from elsewhere.
     #[must_use]
     pub fn debian(&self) -> &'static [&'static str] {
-        if let Packages::System { debian, .. } = self.packages { debian } else { &[] }
+        match self.packages {
+            Packages::System { debian, .. } | Packages::Debian(debian) => debian,
+            Packages::Conda(_) => &[],
+        }
     }
 }
 
@@ -104,7 +109,7 @@ pub(crate) fn not_found(error: Error, variables: &[&str]) -> Lookup {
 }
 
 /// Runs a command that must succeed, and returns its stdout followed by its stderr.
-fn output(argv: &[OsString]) -> Result<String> {
+pub(crate) fn output(argv: &[OsString]) -> Result<String> {
     let program = argv[0].display();
     let Output { status, stdout, stderr } =
         Command::new(&argv[0]).args(&argv[1..]).output().with_context(|| format!("cannot run {program}"))?;
