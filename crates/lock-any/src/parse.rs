@@ -82,10 +82,15 @@ impl Address {
     fn parse(input: &str, password: Option<&str>) -> Result<Self> {
         let text = input.trim_matches(is_wrapping);
         if let Some(name) = Protocol::find(text)?.map(Protocol::name) {
-            return Err(invalid_input(&format!(
+            let message = format!(
                 "the protocol {name} only works for a secondary lock; remove it from this URL, and pass the \
                  {name}+ URL to lockctl's --also or to SecondaryAddress"
-            )));
+            );
+            if !schemes::is_postgres(text) {
+                return Err(invalid_input(&message));
+            }
+            // `postgres+WORD://` is a valid URL for the ordinary lock, so an error would break existing programs.
+            tracing::warn!("{message}");
         }
         if schemes::is_postgres(text) {
             #[cfg(feature = "postgres")]
@@ -362,7 +367,6 @@ mod tests {
             ("redlock:redis://:secret@a,b,c", "a complete URL"),
             ("redlock:a,redis://b", "a complete URL"),
             ("plain+redis://:secret@a", "only works for a secondary lock"),
-            ("postgres+advisory://a", "only works for a secondary lock"),
             ("redlock:", "a complete URL"),
             ("etcd:http://ann:secret@a", "2379"),
             ("etcd:ann:secret@a:1?ca=/run/job@1/ca", "as %40"),
