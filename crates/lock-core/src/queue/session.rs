@@ -312,7 +312,9 @@ impl<Q: QueueStore> Drop for EntryWatch<Q> {
         let Self(entry) = self;
         let Progress::Held(token) = *entry.progress.lock() else { return };
         if let Some(reason) = entry.validity.reason() {
-            tracing::warn!(%reason, token = token.get(), "the lock {:?} was lost", entry.claim.key());
+            // The lock of another library has no token.
+            let token = Some(token.get()).filter(|token| *token > 0);
+            tracing::warn!(%reason, token, "the lock {:?} was lost", entry.claim.key());
         }
     }
 }
