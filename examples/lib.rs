@@ -34,3 +34,7 @@ mod managed_services {}
 #[cfg(doctest)]
 #[doc = include_str!("../docs/errors.md")]
 mod errors {}
+
+#[cfg(doctest)]
+#[doc = include_str!("../docs/switching.md")]
+mod switching {}
