@@ -16,7 +16,7 @@ use tokio::{
     task::AbortHandle,
 };
 use tokio_postgres::{
-    AsyncMessage, Client, Row,
+    AsyncMessage, Client, Row, SimpleQueryMessage,
     error::SqlState,
     types::{ToSql, Type},
 };
@@ -207,6 +207,12 @@ impl Connection {
     /// Runs statements that have no parameters, in one transaction.
     pub(crate) async fn execute(&self, sql: &str) -> Result<(), tokio_postgres::Error> {
         self.send(self.turn().await, self.client.batch_execute(sql)).await
+    }
+
+    /// As [`execute`](Self::execute), but returns whether the result has any rows.
+    pub(crate) async fn has_rows(&self, sql: &str) -> Result<bool, tokio_postgres::Error> {
+        let messages = self.send(self.turn().await, self.client.simple_query(sql)).await?;
+        Ok(messages.iter().any(|message| matches!(message, SimpleQueryMessage::Row(_))))
     }
 
     /// Waits until there is room for a request other than a renewal. Keep the permit until the server has responded.

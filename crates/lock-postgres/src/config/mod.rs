@@ -180,9 +180,12 @@ impl Target {
     }
 
     /// Adjusts the settings for connections that hold advisory locks.
-    pub(crate) fn for_advisory_locks(&self) -> Self {
+    pub(crate) fn for_advisory_locks(&self, ttl: Duration) -> Self {
         let mut settings = self.dialer.settings.clone();
         settings.has_custom_search_path = false;
+        // A lock is lost with its connection, so the kernel must not give up before the lease expires.
+        let timeout = settings.config.get_tcp_user_timeout().map_or(ttl, |timeout| ttl.max(*timeout));
+        settings.config.tcp_user_timeout(timeout);
         // Even in session mode, a pooler may pass a session on to another client with its locks.
         settings.owns_session.take_if(|owns_session| *owns_session);
         Self::new(settings)

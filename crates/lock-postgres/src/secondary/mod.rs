@@ -33,6 +33,9 @@ use crate::{
 /// Each lock needs its own connection while it is held or awaited. The server frees the lock of an unresponsive holder
 /// after one TTL. If the connection closes, it frees the lock immediately, possibly before the holder notices.
 ///
+/// A waiter is a running statement, so it holds back `VACUUM`, and deadlocks with a holder that runs
+/// `CREATE INDEX CONCURRENTLY`. Retry [`try_lock`](Locker::try_lock) instead for very long waits and for migrations.
+///
 /// # Errors
 ///
 /// - [`ErrorKind::InvalidInput`]: the connection string or the options are invalid.
@@ -52,7 +55,7 @@ where
     let target: Target = target.try_into()?;
     let (timing, runtime) = (options.check()?, background_runtime()?);
     let progress = Progress::new(timing.request_timeout());
-    let server = Arc::new(Server { target: target.for_advisory_locks(), timing, progress });
+    let server = Arc::new(Server { target: target.for_advisory_locks(timing.ttl()), timing, progress });
     server.connect().await?;
     let backend = Queued::connect(store::AdvisoryStore { server, runtime }, &options).await?;
     Ok(Secondary::foreign(AnyLocker::new(Locker::new(backend))))

@@ -3,6 +3,9 @@
 //! They are reentrant, so each claim has a connection to itself, which is only reused after the server has confirmed
 //! that it holds nothing. `idle_session_timeout` is the TTL. A waiter blocks in `pg_advisory_lock`, because the server
 //! passes a released lock straight to the next blocked session, so a client that polls would starve.
+//!
+//! No statement has parameters. Those require several messages, and the idle timer stops at the first one, so a
+//! partition before the last one would leave the lock held without a timeout.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -97,22 +100,22 @@ impl QueueStore for AdvisoryStore {
     }
 
     async fn enter(&self, slot: &Slot, claim: &Claim) -> Result<Entered<Entry>> {
-        let (arguments, text) = name::arguments(claim.key().as_str())?;
+        let arguments = name::arguments(claim.key().as_str())?;
         let connection = self.connection(slot).await?;
         let mut entry =
             slot.entry.lock().insert(Entry { connection: Arc::clone(&connection), wait: None }).clone();
-        let params = [text.into()];
-        let rows = connection.query(&format!("SELECT pg_try_advisory_lock({arguments})"), &params).await;
+        let acquired =
+            connection.has_rows(&format!("SELECT 1 WHERE pg_try_advisory_lock({arguments})")).await;
         // A statement that fails keeps the advisory locks that it has taken.
-        let rows = rows.map_err(|error| self.server.error(error).with_effect(Effect::Possible))?;
-        let position = if rows[0].get(0) {
+        let acquired = acquired.map_err(|error| self.server.error(error).with_effect(Effect::Possible))?;
+        let position = if acquired {
             Position::First
         } else if claim.waits() {
             let (server, wait) = (Arc::clone(&self.server), Arc::clone(entry.wait.insert(Arc::default())));
             *slot.entry.lock() = Some(entry.clone());
             self.runtime.spawn(async move {
-                let rows = connection.query(&format!("SELECT pg_advisory_lock({arguments})"), &params).await;
-                let _ = wait.set(rows.map(drop).map_err(|error| server.error(error)));
+                let result = connection.execute(&format!("SELECT pg_advisory_lock({arguments})")).await;
+                let _ = wait.set(result.map_err(|error| server.error(error)));
             });
             Position::Behind(Predecessor { name: String::new(), is_first: false })
         } else {

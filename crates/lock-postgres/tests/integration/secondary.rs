@@ -2,6 +2,10 @@
 
 use lock_postgres::{AnyLocker, secondary};
 use test_cluster::{Behaviour, Direction, PgBouncer, scaled};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+};
 
 use crate::common::*;
 
@@ -38,7 +42,7 @@ async fn each_name_is_the_lock_that_sql_clients_take() -> Result<()> {
     for (name, arguments) in [
         ("-9223372036854775808", "-9223372036854775808"),
         ("-2147483648, 42", "-2147483648, 42"),
-        ("hashtext:it's a:b,é", "hashtext('it''s a:b,é')"),
+        (r"hashtext:it\'s a:b,é\", r"hashtext('it\''s a:b,é\')"),
         ("hashtextextended:lock:42", "hashtextextended('lock:42', 0)"),
     ] {
         let sql = format!("SELECT WHERE pg_try_advisory_lock({arguments})");
@@ -128,5 +132,35 @@ async fn poolers_and_standbys_are_rejected() -> Result<()> {
         assert_rejected(secondary(url, long_ttl()).await, ErrorKind::UnsafeConfig, "connection pooler");
     }
     assert_rejected(secondary(standby.url(), long_ttl()).await, ErrorKind::Unavailable, "is a standby");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_session_times_out_in_the_middle_of_an_acquire() -> Result<()> {
+    let (postgres, url) = start()?;
+    let (listener, address) = (TcpListener::bind(localhost(0)).await?, localhost(postgres.port()));
+    let url = url.replace(&format!(":{}", address.port()), &format!(":{}", listener.local_addr()?.port()));
+    // Forwards everything before the last byte of the acquire, and keeps that connection open.
+    let partition = tokio::spawn(async move {
+        loop {
+            let (mut requests, mut client) = listener.accept().await?.0.into_split();
+            let (mut responses, mut server) = TcpStream::connect(address).await?.into_split();
+            tokio::spawn(async move { tokio::io::copy(&mut responses, &mut client).await });
+            let mut buffer = [0; 4096];
+            while let Ok(len @ 1..) = requests.read(&mut buffer).await {
+                let is_acquire = String::from_utf8_lossy(&buffer[..len]).contains("advisory_lock");
+                server.write_all(&buffer[..len - usize::from(is_acquire)]).await?;
+                if is_acquire {
+                    return anyhow::Ok(server);
+                }
+            }
+        }
+    });
+    let ttl = scaled(Duration::from_millis(1500));
+    let locks = both(&postgres, &url, Options::default().with_ttl(ttl).with_request_timeout(ttl / 4)).await?;
+    let waiter = tokio::spawn(async move { locks.lock("42").await });
+    let _half_open = soon("the acquire", partition).await??;
+    waiter.abort();
+    wait_for_sql(&postgres, SESSIONS, "0").await;
     Ok(())
 }

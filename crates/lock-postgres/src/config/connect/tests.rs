@@ -216,3 +216,12 @@ fn escaped_values_survive_a_round_trip() {
         }
     }
 }
+
+#[test]
+fn the_connection_of_an_advisory_lock_outlasts_its_lease() {
+    let ttl = std::time::Duration::from_secs(10);
+    for text in ["host=a", "host=a tcp_user_timeout=8"] {
+        let target = Target::new(parse(text)).for_advisory_locks(ttl);
+        assert_eq!(target.dialer.settings.config.get_tcp_user_timeout(), Some(&ttl), "{text}");
+    }
+}
