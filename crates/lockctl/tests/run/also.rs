@@ -52,6 +52,13 @@ fn messages_name_the_secondary_lock_if_that_is_held() -> Result<()> {
 }
 
 #[test]
+fn loss_message_names_the_secondary_lock() -> Result<()> {
+    let ((_new_locks, new), (locks, old)) = (files::fixture("also")?, files::fixture("also")?);
+    let run = format!("run --also {} k rm {}/k.lock", old.url, locks.path().display());
+    check(&new, &run, 79, "also check the secondary lock \"k\" on file:")
+}
+
+#[test]
 fn secondary_lock_has_its_own_password() -> Result<()> {
     let redis = Redis::builder().password("hush").start()?;
     let fixture = Fixture::new("also", format!("redis://{}", redis.address()))?;

@@ -78,7 +78,7 @@ fn run_locked(run: RunArgs, mode: Mode, once: Option<(Schedule, DoneWhen)>) -> E
             once::record_start(&mut guard)?;
         }
         let spec = CommandSpec { file, args, variables, leftovers, grace };
-        supervise(&mut guard, spec, &grant, when)
+        supervise(&mut guard, spec, &grant, when).map_err(|reason| mention_secondary(&guard, reason))
     })
 }
 
@@ -157,8 +157,17 @@ pub(crate) fn hold(hold: HoldArgs) -> ExitCode {
         guard
             .logger
             .print(format_args!("holding {}{how_long}{reason}; press Ctrl-C to release it", guard.key));
-        guard.hold_until_signal(time, &grant)
+        guard.hold_until_signal(time, &grant).map_err(|reason| mention_secondary(&guard, reason))
     })
+}
+
+/// Adds the secondary lock to the message about a loss, which doesn't say which of the two locks was lost.
+fn mention_secondary(guard: &Guard<'_>, mut reason: ExitReason) -> ExitReason {
+    if let Some(also) = guard.settings.also.as_ref().filter(|_| reason.code == code::LOST) {
+        reason.message += "; if the cause is unclear, also check ";
+        reason.message += &also.describe(&guard.report.key);
+    }
+    reason
 }
 
 /// Runs `work`, and reports its result on standard error, in the `--report` file and as the exit code.
