@@ -57,7 +57,7 @@ where
     let progress = Progress::new(timing.request_timeout());
     let server = Arc::new(Server { target: target.for_advisory_locks(timing.ttl()), timing, progress });
     server.connect().await?;
-    let backend = Queued::connect(store::AdvisoryStore { server, runtime }, &options).await?;
+    let backend = Queued::connect(store::AdvisoryStore::new(server, runtime), &options).await?;
     Ok(Secondary::foreign(AnyLocker::new(Locker::new(backend))))
 }
 

@@ -14,7 +14,11 @@ use lock_core::{
     backend::{Claim, Effect, Entered, Position, Predecessor, QueueStore, Released, Renewal, SharedAttempt},
 };
 use parking_lot::Mutex;
-use tokio::{runtime::Handle, sync::SetOnce, time};
+use tokio::{
+    runtime::Handle,
+    sync::{OwnedSemaphorePermit, Semaphore, SetOnce},
+    time,
+};
 
 use super::{Server, name};
 use crate::client::connection::Connection;
@@ -22,14 +26,21 @@ use crate::client::connection::Connection;
 /// Restarts the server's idle timer. A session that responds still has its lock, because no other can release it.
 const PING: &str = "-- holding an advisory lock";
 
+/// How many connections are kept for reuse. After a burst, the others would lock applications out of the server.
+const MAX_IDLE: usize = 8;
+
 pub(super) struct AdvisoryStore {
-    pub(super) server: Arc<Server>,
-    pub(super) runtime: Handle,
+    server: Arc<Server>,
+    runtime: Handle,
+    idle_limit: Arc<Semaphore>,
 }
+
+/// A connection without a claim. It only needs a permit once it has been used.
+type Idle = (Arc<Connection>, Option<OwnedSemaphorePermit>);
 
 /// Room for one claim. It outlives its connections, so that closing one on purpose isn't reported as a lost session.
 pub(super) struct Slot {
-    idle: Arc<Mutex<Option<Arc<Connection>>>>,
+    idle: Arc<Mutex<Option<Idle>>>,
     connecting: SharedAttempt<()>,
     entry: Mutex<Option<Entry>>,
 }
@@ -48,13 +59,25 @@ impl Entry {
 }
 
 impl AdvisoryStore {
+    pub(super) fn new(server: Arc<Server>, runtime: Handle) -> Self {
+        Self { server, runtime, idle_limit: Arc::new(Semaphore::new(MAX_IDLE)) }
+    }
+
+    /// Removes the slot's claim, whose `connection` must hold no lock.
+    fn recycle(&self, slot: &Slot, connection: Arc<Connection>) {
+        let permit = Arc::clone(&self.idle_limit).try_acquire_owned().ok();
+        *slot.entry.lock() = None;
+        *slot.idle.lock() = permit.is_some().then_some((connection, permit));
+    }
+
     async fn connection(&self, slot: &Slot) -> Result<Arc<Connection>> {
         loop {
-            if let Some(connection) = slot.idle.lock().take().filter(|idle| idle.is_usable()) {
+            if let Some((connection, _)) = slot.idle.lock().take().filter(|(idle, _)| idle.is_usable()) {
                 return Ok(connection);
             }
             let (server, idle) = (Arc::clone(&self.server), Arc::clone(&slot.idle));
-            let connect = || async move { server.connect().await.map(|new| *idle.lock() = Some(new.into())) };
+            let connect =
+                || async move { server.connect().await.map(|new| *idle.lock() = Some((new.into(), None))) };
             self.server.progress.follow(pin!(slot.connecting.run(|| None, connect))).await?;
         }
     }
@@ -119,7 +142,7 @@ impl QueueStore for AdvisoryStore {
             });
             Position::Behind(Predecessor { name: String::new(), is_first: false })
         } else {
-            (*slot.entry.lock(), *slot.idle.lock()) = (None, Some(connection));
+            self.recycle(slot, connection);
             return Ok(Entered::Busy(Effect::None));
         };
         Ok(Entered::Queued { entry, token: FencingToken::new(0), position })
@@ -156,7 +179,7 @@ impl QueueStore for AdvisoryStore {
             false => Ok(false),
         };
         if let Ok(true) = result {
-            (*slot.entry.lock(), *slot.idle.lock()) = (None, Some(entry.connection));
+            self.recycle(slot, entry.connection);
             return Ok(Released::Freed);
         }
         self.close(slot).await;

@@ -164,3 +164,13 @@ async fn a_session_times_out_in_the_middle_of_an_acquire() -> Result<()> {
     wait_for_sql(&postgres, SESSIONS, "0").await;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_burst_leaves_few_idle_connections() -> Result<()> {
+    let (postgres, url) = start()?;
+    let locks = both(&postgres, &url, long_ttl()).await?;
+    let names: Vec<String> = (0..12).map(|number| number.to_string()).collect();
+    drop(try_join_all(names.iter().map(|name| locks.lock(name))).await?);
+    wait_for_sql(&postgres, SESSIONS, "8").await;
+    Ok(())
+}
