@@ -75,7 +75,7 @@ pub(super) fn explain_secondary(error: Error) -> Error {
     if error.kind() != ErrorKind::Auth {
         return error;
     }
-    let message = "--also needs its own credentials (see --also-password-file)";
+    let message = "the credentials for --also are missing or wrong (see --also-password-file)";
     Error::new(ErrorKind::Auth, message).with_source(error).without_effect()
 }
 

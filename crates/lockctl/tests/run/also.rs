@@ -82,7 +82,7 @@ fn readers_and_slots_are_shared_with_another_prefix() -> Result<()> {
         let _old = fixture.start_until_ready(&["run", "--prefix=old", old, "k.v1", "-c", RUNS_FOREVER])?;
         let run = format!("run -n {new} --also {} --also-prefix old --also-name {{key}}.v1", fixture.url);
         check(&fixture, &format!("{run} k true"), 75, "secondary lock")?;
-        check(&fixture, &format!("{run} other true"), 0, "")?;
+        check(&fixture, &format!("{run} other true"), 0, "has no protocol")?;
     }
     Ok(())
 }
@@ -109,6 +109,7 @@ fn secondary_file_lock_outlives_the_keeper() -> Result<()> {
     let run = new.start_until_ready(&["run", "--ttl=10m", "--also", &old.url, "k", "-c", &script])?;
     send_signal(run.keeper()?, Signal::KILL)?;
     new.wait_for("term")?;
+    check(&new, &format!("run --also {} --also-name k.lock other true", old.url), 0, ".lock.lock")?;
     check(&old, "run -n k true", 75, "")
 }
 

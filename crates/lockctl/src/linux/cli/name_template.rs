@@ -1,11 +1,21 @@
 //! Parses `--also-name`. A mistyped placeholder would silently select a lock that no other client uses.
 
+use lock_any::lock_core::backend::is_wrapping;
+
 pub(crate) const PLACEHOLDER: &str = "{key}";
 
 /// The placeholders of other tools, and the typos that [`resembles_key`] misses.
 const MISTAKES: &str = "{} {0} {k} {ky} {ey} {kye} {eky} {name} {lock_key} <key> $key $lock_key %key %s";
 
 pub(super) fn parse(template: &str) -> Result<String, &'static str> {
+    let text =
+        template.split_once(':').filter(|(hash, _)| hash.starts_with("hashtext")).unwrap_or_default().1;
+    if [template, text]
+        .iter()
+        .any(|part| part.trim_matches(|c| is_wrapping(c) || "‘’“”".contains(c)) != *part)
+    {
+        return Err("remove the whitespace or quotes around the name, because they would be part of it");
+    }
     let rest = template.replace(PLACEHOLDER, "_").to_lowercase().replace(' ', "");
     let has_mistake = MISTAKES.split(' ').any(|mistake| rest.contains(mistake))
         || rest.split('{').skip(1).filter_map(|text| text.split('}').next()).any(resembles_key);
@@ -26,6 +36,14 @@ fn resembles_key(tag: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pasted_whitespace_and_quotes_are_rejected() {
+        for pasted in ["a:{key} ", "{key}\r", "'{key}'", "‘{key}’", "hashtext:'{key}'", "hashtext: {key}"]
+        {
+            assert!(parse(pasted).unwrap_err().contains("quotes"), "{pasted}");
+        }
+    }
 
     #[test]
     fn only_mistyped_placeholders_are_rejected() {

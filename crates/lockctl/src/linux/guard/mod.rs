@@ -76,6 +76,9 @@ impl<'a> Guard<'a> {
         let key = format!("{:?}", Key::new(&report.key)?);
         let settings = Settings::resolve(&lock.server, &lock.also, slice::from_ref(&report.key), lock.ttl)?;
         settings::warn_about_password(&lock.server, &lock.also, logger);
+        if let Some(also) = &settings.also {
+            also.warn_about_name(logger);
+        }
         let cookie = format!("LOCK_HELD_{:032x}", rand::random::<u128>());
         let request = KeeperRequest {
             address: settings.address.clone(),

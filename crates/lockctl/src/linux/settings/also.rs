@@ -9,6 +9,7 @@ use super::{Config, Settings, find_profile, is_address, password_source};
 use crate::linux::{
     cli::{AlsoArgs, ServerArgs, name_template::PLACEHOLDER},
     output::{
+        Logger,
         exit::{ExitReason, code},
         redact::has_password,
     },
@@ -85,11 +86,25 @@ impl Also {
             if Key::new(&self.name(key))?.as_str() == key && self.settings.location() == primary.location() {
                 return Err(usage(
                     "this is the same lock as the primary one; for another library's lock, add its protocol, as \
-                     in plain+redis://, or else change the URL, --also-name or --also-prefix",
+                     in plain+redis://, or else change the URL or --also-prefix",
                 ));
             }
         }
         Ok(())
+    }
+
+    /// Warns about a name that is valid, but that was probably meant for another library's lock.
+    pub(crate) fn warn_about_name(&self, logger: Logger) {
+        if self.settings.directory.is_some() {
+            if self.template.ends_with(".lock") {
+                logger.print("warning: lockctl adds .lock to --also-name, so this locks a .lock.lock file");
+            }
+        } else if !self.is_foreign && self.template != PLACEHOLDER {
+            logger.print(
+                "warning: --also has no protocol, so it only excludes lockctl and this library; for another \
+                 library, add its protocol, as in plain+redis://",
+            );
+        }
     }
 
     pub(crate) fn name(&self, key: &str) -> String {
