@@ -43,8 +43,8 @@ impl Secondary {
 
     /// Sets the function that returns the other clients' name for a key or a semaphore. The default is the key itself.
     ///
-    /// **A wrong name cannot be detected, and allows two holders.** Keys that have the same name exclude each other, so
-    /// a task that locks two of them waits for itself.
+    /// **A wrong name cannot be detected, and allows two holders.** Keys that have the same name share one lock and one
+    /// run history, so a task that locks two of them waits for itself.
     ///
     /// # Examples
     ///

@@ -110,3 +110,12 @@ async fn what_cannot_exclude_another_library_is_unsupported() {
     assert_rejected(both.lock_shared(KEY).await, ErrorKind::Unsupported, "secondary");
     assert_rejected(both.permits(KEY, 2).acquire().await, ErrorKind::Unsupported, "another library");
 }
+
+#[tokio::test]
+async fn the_maximum_hold_time_of_the_secondary_applies_to_the_guard() {
+    let limited = Options::default().with_max_hold(Duration::from_millis(500));
+    let [new, old] = [Options::default(), limited].map(|options| memory(&MemoryServer::default(), &options));
+    let guard = new.also_locking(old).lock(KEY).await.unwrap();
+    soon("the limit", guard.lost()).await;
+    assert_eq!(guard.loss_reason(), Some(lock_core::LossReason::MaxHold));
+}
