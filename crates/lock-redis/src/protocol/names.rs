@@ -283,7 +283,7 @@ mod tests {
     fn only_our_own_names_are_reserved() {
         for (number, mark) in (0..2000).zip(["", "redlock:", "redslot:", "slot:"].into_iter().cycle()) {
             let prefix = Prefix::new("lock").unwrap().marked(mark);
-            let names = prefix.names(&Key::new(format!("é}}{number}")).unwrap());
+            let names = prefix.names(&Key::new(&format!("é}}{number}")).unwrap());
             for name in
                 [names.lock(), names.fence(), &names.record(), &prefix.format(), &prefix.client_info("a")]
             {

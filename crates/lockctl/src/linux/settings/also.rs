@@ -9,8 +9,7 @@ use super::{Config, Settings, find_profile, is_address, password_source};
 use crate::linux::{
     cli::{AlsoArgs, ServerArgs, name_template::PLACEHOLDER},
     output::{
-        Logger,
-        exit::{ExitReason, code},
+        exit::{ExitReason, Logger, code},
         redact::has_password,
     },
     password::Login,
