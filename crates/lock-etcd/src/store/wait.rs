@@ -25,7 +25,8 @@ impl EtcdStore {
         predecessor: &Predecessor,
     ) -> Result<Position> {
         // A name that isn't UTF-8 was converted lossily, so a watch would report it as gone.
-        if predecessor.name[names::queue_of(&entry.name).len()..].contains(char::REPLACEMENT_CHARACTER) {
+        let owner = predecessor.name.strip_prefix(names::queue_of(&entry.name));
+        if owner.is_some_and(|owner| owner.contains(char::REPLACEMENT_CHARACTER)) {
             let message = format!(
                 "cannot wait for the etcd key {:?}, which is not UTF-8; choose another lock name",
                 predecessor.name
