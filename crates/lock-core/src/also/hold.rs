@@ -46,14 +46,19 @@ impl PairHold {
     /// If one lock is lost, keeps the other only for as long as the holder may rely on it. Otherwise a hung process
     /// would keep renewing the secondary lock after an operator has broken the primary one.
     async fn release_after_loss(self: Arc<Self>) {
+        let remaining = || self.primary.remaining().max(self.secondary.remaining());
         let expired = async {
             self.lost().await;
-            time::sleep(self.primary.remaining().max(self.secondary.remaining())).await;
+            time::sleep(remaining()).await;
         };
         tokio::select! {
             biased;
-            _ = self.released.wait() => {}
-            () = expired => Arc::clone(&self).abandon(),
+            _ = self.released.wait() => return,
+            () = expired => {}
+        }
+        // If both are lost, their backends free them. After a maximum hold time, they let the work stop first.
+        if !remaining().is_zero() {
+            self.abandon();
         }
     }
 

@@ -119,3 +119,18 @@ async fn the_maximum_hold_time_of_the_secondary_applies_to_the_guard() {
     soon("the limit", guard.lost()).await;
     assert_eq!(guard.loss_reason(), Some(lock_core::LossReason::MaxHold));
 }
+
+#[tokio::test]
+async fn work_has_time_to_stop_if_both_locks_reach_their_maximum_hold_time() {
+    let options =
+        Options::default().with_ttl(Duration::from_secs(3600)).with_max_hold(Duration::from_millis(500));
+    let servers = [MemoryServer::default(), MemoryServer::default()];
+    let [new, old] = servers.each_ref().map(|server| memory(server, &options));
+    let traces = || servers.each_ref().map(|server| server.traces(&key()));
+    let guard = new.also_locking(old).lock(KEY).await.unwrap();
+    soon("the limit", guard.lost()).await;
+    time::sleep(Duration::from_millis(100)).await; // why: an early release would happen in the background
+    assert_eq!(traces(), [1, 1]);
+    assert_rejected(guard.release().await, ErrorKind::Lost, "maximum hold time");
+    assert_eq!(traces(), [0, 0]);
+}
