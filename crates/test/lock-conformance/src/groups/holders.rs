@@ -77,9 +77,13 @@ async fn a_watch_reports_each_new_holder(fx: &AnyFixture) {
     let interval = Duration::from_millis(10);
     let mut watch = follower.watch_holder(key.as_str()).with_interval(interval);
     assert_eq!(soon("the first report", watch.changed()).await.expect("the servers respond"), None);
-    for _ in 0..2 {
+    for is_successor in [false, true] {
         let guard = take(&leader, &key).await;
-        let holder = soon("the new holder", watch.changed()).await.expect("the servers respond");
+        let mut holder = soon("the new holder", watch.changed()).await.expect("the servers respond");
+        // The poll of the cancelled call below can reach the server while the key is free.
+        if is_successor && holder.is_none() {
+            holder = soon("the next holder", watch.changed()).await.expect("the servers respond");
+        }
         assert_eq!(holder.map(|holder| holder.fencing_token), Some(guard.fencing_token()));
         let repeated = time::timeout(5 * interval, watch.changed()).await;
         assert!(repeated.is_err(), "the holder has not changed: {repeated:?}");
