@@ -16,11 +16,12 @@ use crate::{
 const PROGRAM: &str = "lock-bench";
 
 const BACKENDS: [&str; 6] = ["local", "setnx", "redlock", "etcd", "zk", "postgres"];
-const CASES: [&str; 11] = [
+const CASES: [&str; 12] = [
     "uncontended",
     "keys",
     "frozen",
     "handover",
+    "work",
     "trips",
     "held",
     "idle",

@@ -40,6 +40,9 @@ const BATCH: u32 = 256;
 /// How long held locks and idle waiters are observed. This exceeds a third of the TTL, so every lease is renewed.
 const OBSERVATION_TIME: Duration = Duration::from_secs(4);
 
+/// How long a task holds the lock in the `work` case.
+const WORK_TIME: Duration = Duration::from_millis(1);
+
 /// Runs all measurements in `plan`.
 pub(crate) fn run(plan: &Plan, command: String) -> Result<Report> {
     let start_time = SystemTime::now();
@@ -252,12 +255,13 @@ impl Bench<'_> {
     /// treat a client as a single holder, and only our own locks can run in agent processes.
     fn should_run(&self, subject: &Subject, scenario: &Scenario, round: usize) -> bool {
         let Scenario { case, clients, tasks, .. } = *scenario;
-        let contended = case == Case::Handover;
+        let contended = case.is_contended();
         if round > self.plan.slow_rounds() && (subject.is_external || contended && tasks >= MANY_CONTENDERS) {
             return false;
         }
         if subject.is_external {
-            return !contended || clients == Clients::Each && tasks == EXTERNAL_CONTENDERS;
+            return !contended
+                || case == Case::Handover && clients == Clients::Each && tasks == EXTERNAL_CONTENDERS;
         }
         match clients {
             // The other subjects wait for every server to respond.
@@ -275,13 +279,15 @@ impl Bench<'_> {
             return self.sample_processes(tasks);
         }
         let count = if clients == Clients::Each { tasks } else { 1 };
-        let contended = case == Case::Handover;
-        let duration = self.plan.slice(contended)
-            * if contended && tasks >= MANY_CONTENDERS { MANY_CONTENDERS_TIME_FACTOR } else { 1 };
+        let contended = case.is_contended();
+        let hold = (case == Case::Work).then_some(WORK_TIME);
+        let slice = if hold.is_some() { self.plan.contest() } else { self.plan.slice(contended) };
+        let duration =
+            slice * if contended && tasks >= MANY_CONTENDERS { MANY_CONTENDERS_TIME_FACTOR } else { 1 };
         let batch = if self.setup.backend == Backend::Local && !contended { BATCH } else { 1 };
         // Use a fresh key, so that whatever cancelled waiters leave behind doesn't block the next subject.
         let first_key = if contended { clock::now() as usize } else { 0 };
-        let shape = Shape { tasks, contended, batch, first_key };
+        let shape = Shape { tasks, contended, hold, batch, first_key };
         let connected = runtime.block_on((subject.connect)(Concurrency { clients: count, tasks }))?;
         // Our scripts call SET internally, whereas these subjects send it as a request.
         let count_sets = matches!(subject.role, Role::BareProtocol | Role::OtherLibrary);

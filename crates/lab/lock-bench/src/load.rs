@@ -12,7 +12,7 @@ use anyhow::Result;
 use lock_local::{LockGuard, Locker, lock_core::backend::WaitingBackend};
 use parking_lot::Mutex;
 use tokio::{
-    task::{JoinSet, yield_now},
+    task::{JoinSet, spawn_blocking, yield_now},
     time::timeout,
 };
 
@@ -71,6 +71,8 @@ pub(crate) struct Shape {
     pub(crate) tasks: usize,
     /// Whether all tasks compete for one key. Otherwise each task has its own.
     pub(crate) contended: bool,
+    /// How long a task holds the lock, unless it releases it immediately.
+    pub(crate) hold: Option<Duration>,
     /// The number of cycles between two clock reads. This is 1 unless reading the clock costs as much as a lock.
     pub(crate) batch: u32,
     /// The index of the first key.
@@ -122,7 +124,10 @@ async fn run_task<L: Lock>(lock: Arc<L>, key: &'static str, shape: Shape, end: u
             lock.acquire(key).await?
         };
         let acquired = clock::now();
-        if shape.contended {
+        if let Some(hold) = shape.hold {
+            // Tokio's timer would add up to a millisecond.
+            spawn_blocking(move || thread::sleep(hold)).await?;
+        } else if shape.contended {
             // Let the other tasks on this thread join the queue. Otherwise a task that never waits keeps the thread.
             yield_now().await;
         }
@@ -160,7 +165,7 @@ mod tests {
     async fn every_task_gets_the_lock() {
         let clients = vec![Arc::new((*LocalLocker::new()).clone())];
         for (contended, batch) in [(true, 1), (false, 64)] {
-            let shape = Shape { tasks: 4, contended, batch, first_key: 0 };
+            let shape = Shape { tasks: 4, contended, hold: None, batch, first_key: 0 };
             let sample = drive(clients.clone(), shape, Duration::from_millis(50)).await.unwrap().sample();
             assert_eq!((sample.overlaps, sample.handoff.is_empty()), (0, !contended));
             assert!(sample.cycles_per_task.iter().all(|cycles| *cycles > 0), "{:?}", sample.cycles_per_task);

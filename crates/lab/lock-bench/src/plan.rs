@@ -56,6 +56,9 @@ const DELAY: Duration = Duration::from_millis(1);
 /// The number of contenders that is also measured with the [`DELAY`].
 const DELAYED_CONTENDERS: usize = 16;
 
+/// The number of tasks in the `work` case.
+const WORKERS: usize = 16;
+
 impl Scenario {
     fn with_shared_client(case: Case, tasks: usize) -> Self {
         Self { case, clients: Clients::Shared, tasks, proxy_delay: None }
@@ -94,7 +97,7 @@ impl Plan {
         if contended { self.duration(300, 400) } else { self.duration(300, 1000) }
     }
 
-    /// How long each measurement of the `contest` and `readers` cases takes.
+    /// How long each measurement of the `contest`, `readers` and `work` cases takes.
     pub(crate) fn contest(&self) -> Duration {
         self.duration(500, 2000)
     }
@@ -134,6 +137,13 @@ impl Plan {
         }
         if self.includes(Case::Handover) {
             scenarios.extend(self.handoffs(setup));
+        }
+        if self.includes(Case::Work) {
+            let shared = Scenario::with_shared_client(Case::Work, WORKERS);
+            scenarios.push(shared);
+            if setup.backend != Backend::Local {
+                scenarios.push(Scenario { clients: Clients::Each, ..shared });
+            }
         }
         scenarios
     }

@@ -82,6 +82,8 @@ pub(crate) enum Case {
     Frozen,
     /// Many tasks compete for one key, and 16 of them also with 1 ms of network delay
     Handover,
+    /// 16 tasks compete for one key, and each holds it for 1 ms
+    Work,
     /// The network round trips that one handoff takes, between lockers and within one
     Trips,
     /// The cost of holding many locks in one client
@@ -96,6 +98,13 @@ pub(crate) enum Case {
     Permits,
     /// 16 readers use one key, with a shared lock and with an exclusive lock
     Readers,
+}
+
+impl Case {
+    /// Returns whether the tasks repeatedly wait for the same key.
+    pub(crate) fn is_contended(self) -> bool {
+        matches!(self, Self::Handover | Self::Work)
+    }
 }
 
 /// How tasks are assigned to clients.

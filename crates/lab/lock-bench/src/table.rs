@@ -14,7 +14,8 @@ const LEGEND: &str = "\
 A cycle is one lock and unlock. The first row of a table is usually the bare protocol: the fewest
 requests that have the same effect. Ratios are medians over the rounds, with quartiles in parentheses.
 Requests and client CPU time are per cycle. A handoff is the time from a release until the next waiter
-has the lock. Unfairness is the most acquisitions by any task divided by the fewest.";
+has the lock. A wait is the duration of one acquire.
+Unfairness is the most acquisitions by any task divided by the fewest.";
 
 /// Formats the whole report.
 pub(crate) fn render(report: &Report) -> String {
@@ -86,6 +87,7 @@ fn title(load: &Load) -> String {
         Case::Handover if *tasks > 1 => {
             format!("{setup}: {tasks} tasks competing for one key, {clients}{delay}")
         }
+        Case::Work => format!("{setup}: {tasks} tasks holding one key for 1 ms each, {clients}"),
         _ if *tasks == 1 => format!("{setup}: one task{delay}"),
         _ => format!("{setup}: {tasks} tasks on separate keys, {clients}{delay}"),
     }
@@ -96,9 +98,11 @@ fn table(load: &Load) -> Table {
     table.load_style(presets::UTF8_FULL_CONDENSED);
     let mut header =
         vec!["", "cycles/s", "this ÷ bare", "ours ÷ this", "cycle p50", "p99", "p99.9", "requests", "CPU"];
+    if load.case.is_contended() {
+        header.extend(["wait p99", "unfairness", "handoff p50", "p99"]);
+    }
     if load.case == Case::Handover {
-        header.extend(["handoff p50", "p99", "handoff ÷ uncontended cycle", "unfairness"]);
-        header.push("this ÷ one task");
+        header.extend(["handoff ÷ uncontended cycle", "this ÷ one task"]);
     }
     header.extend(load.rows.iter().find_map(|row| row.connections).map(|_| "connections"));
     table.set_header(header);
@@ -123,17 +127,19 @@ fn columns(row: &Row, load: &Load) -> Vec<String> {
     // The proxies run in the client's process, so its CPU time would include theirs.
     let cpu = if load.delay_ms.is_none() { format_micros(row.cpu_us) } else { String::new() };
     columns.extend([number(row.requests, 2), cpu]);
-    if load.case == Case::Handover {
+    if load.case.is_contended() {
         let percentile = |select: fn(&Latency) -> f64| {
             row.handoff.as_ref().map_or_else(String::new, |latency| format_micros(select(latency)))
         };
         columns.extend([
+            format_micros(row.acquire.p99),
+            number(row.unfairness, 2),
             percentile(|latency| latency.p50),
             percentile(|latency| latency.p99),
-            ratio(row.to_uncontended),
-            number(row.unfairness, 2),
         ]);
-        columns.push(ratio(row.to_one_task));
+    }
+    if load.case == Case::Handover {
+        columns.extend([row.to_uncontended, row.to_one_task].map(ratio));
     }
     columns.extend(row.connections.map(|count| count.to_string()));
     columns

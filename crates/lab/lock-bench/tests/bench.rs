@@ -26,7 +26,7 @@ fn row<'a>(load: &'a Value, role: &str) -> &'a Value {
 
 #[test]
 fn each_case_reports_its_metrics() -> Result<()> {
-    let cases = "--case uncontended --case handover --case recovery --case contest";
+    let cases = "--case uncontended --case handover --case work --case recovery --case contest";
     let (report, printed) = measure(&format!("--contenders 1 --contenders 2 {cases}"))?;
     let number =
         |value: &Value| value.as_f64().unwrap_or_else(|| panic!("{value} is not a number: {printed}"));
@@ -40,6 +40,9 @@ fn each_case_reports_its_metrics() -> Result<()> {
     let contended = loads.iter().find(|load| load["tasks"] == 2).expect("one load has two contenders");
     let ours = row(contended, "ours");
     assert!(ours["handover"].is_object() && ours["to_alone"].is_object() && ours["overlaps"] == 0, "{ours}");
+    let work = row(loads.iter().find(|load| load["case"] == "work").expect("one load does work"), "ours");
+    assert!(number(&work["acquire"]["p99"]) > 1000.0, "a waiter is behind a hold of 1 ms: {work}");
+    assert!(printed.contains("wait p99"), "{printed}");
     // A dead holder's key is only freed when its lease expires, and that was renewed at most a third of the TTL ago.
     let metrics = |index: usize| &report["burdens"][index]["figures"];
     assert!(number(&metrics(0)["ms to the next holder, median"]) > 500.0, "{printed}");
