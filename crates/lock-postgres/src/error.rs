@@ -52,6 +52,11 @@ pub(crate) fn is_missing(code: &SqlState) -> bool {
     )
 }
 
+/// Returns whether a prepared statement may have been deallocated, or its function replaced by one with other columns.
+pub(crate) fn is_stale_statement(error: &ClientError) -> bool {
+    matches!(error.code(), Some(&SqlState::INVALID_SQL_STATEMENT_NAME | &SqlState::FEATURE_NOT_SUPPORTED))
+}
+
 /// Converts the error of a request to `server`, and records whether the request may have had an effect.
 pub(crate) fn request_error(error: ClientError, server: &str) -> Error {
     let (kind, message) = match error.as_db_error() {

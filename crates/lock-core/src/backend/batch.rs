@@ -7,6 +7,9 @@
 //! yields so that ready callers can add their requests, sends a batch, waits for the response, and repeats until the
 //! queue is empty. Batches therefore grow with the load.
 //!
+//! A request is also sent on its caller's task if the previous one overlapped with no other, even if the store allows
+//! no unbatched requests otherwise. A single caller therefore doesn't pay for batching.
+//!
 //! A response wakes all of its callers together. If their next requests all ended up in one batch, the client and the
 //! server would take turns being idle. A batch that contains half of the callers is therefore sent eagerly, no matter
 //! how many batches are in flight.
@@ -102,6 +105,8 @@ struct BatchState<R, A> {
     callers: usize,
     /// Whether a task has been spawned to send the queue eagerly, and hasn't done so yet.
     is_eager_send_scheduled: bool,
+    /// Whether the latest request was the only one in flight.
+    is_sequential: bool,
     queue: VecDeque<QueuedRequest<R, A>>,
     /// The hashes of all keys in the queue. A collision only causes one more request to be sent unbatched.
     keys: HashSet<u64>,
@@ -142,6 +147,7 @@ impl<R: Send + 'static, A: Send + 'static> Batches<R, A> {
             in_flight: 0,
             callers: 0,
             is_eager_send_scheduled: false,
+            is_sequential: false,
             queue: VecDeque::new(),
             keys: HashSet::new(),
         };
@@ -191,7 +197,8 @@ impl<R: Send + 'static, A: Send + 'static> Batches<R, A> {
         request: impl FnOnce() -> R,
     ) -> Result<oneshot::Receiver<Update<A>>, Unbatched<'_, R, A>> {
         let mut state = self.state.lock();
-        let is_idle = state.in_flight == 0 && state.unbatched < self.max_unbatched;
+        let is_sequential = mem::take(&mut state.is_sequential);
+        let is_idle = state.in_flight == 0 && (is_sequential || state.unbatched < self.max_unbatched);
         let is_key_too_long = key.is_some_and(|key| key.len() > MAX_KEY_LEN);
         let key = key.filter(|_| !is_idle).map(|key| self.hasher.hash_one(key));
         if is_idle || is_key_too_long || key.is_some_and(|key| !state.keys.insert(key)) {
@@ -272,6 +279,7 @@ impl<R: Send + 'static, A: Send + 'static> Batches<R, A> {
             *in_flight -= 1;
             return None;
         }
+        state.is_sequential = state.callers + state.unbatched == 1;
         let batch = (self.send)(requests);
         // Wake callers outside the mutex, because a waker may use the locker.
         drop(state);
@@ -284,6 +292,15 @@ impl<R: Send + 'static, A: Send + 'static> Batches<R, A> {
 
 /// A request that must be sent individually. It counts as in flight until this value is dropped.
 pub struct Unbatched<'a, R, A>(&'a Batches<R, A>);
+
+impl<R, A> Unbatched<'_, R, A> {
+    /// Records that the request has completed. If no other is in flight, the next one is sent individually too.
+    /// Dropping this value doesn't have that effect, because the server may still be working on a cancelled request.
+    pub fn finish(self) {
+        let mut state = self.0.state.lock();
+        state.is_sequential = state.callers + state.unbatched == 1;
+    }
+}
 
 impl<R, A> Drop for Unbatched<'_, R, A> {
     fn drop(&mut self) {

@@ -87,7 +87,7 @@ impl<T: Copy + Send + 'static> BatchedStatement<T> {
             // Without a connection, the background runtime may have shut down, and a batch would never complete.
             connections.current_main().map(|_| self.batches.background())
         });
-        let _unbatched: Option<Unbatched<'_, _, _>> = match batches {
+        let unbatched: Option<Unbatched<'_, _, _>> = match batches {
             Some(batches) => {
                 match connections.progress().follow(pin!(batches.submit(key, || claim.clone()))).await {
                     Ok(response) => return response,
@@ -96,7 +96,12 @@ impl<T: Copy + Send + 'static> BatchedStatement<T> {
             }
             None => None,
         };
-        Ok(self.sender.send(&[claim]).await?.remove(0))
+        // Boxed so that it doesn't enlarge the future of every batched request.
+        let response = Box::pin(self.sender.send(&[claim])).await?.remove(0);
+        if let Some(unbatched) = unbatched {
+            unbatched.finish();
+        }
+        Ok(response)
     }
 
     /// Sends these claims in one statement, and returns their responses in the same order.

@@ -3,6 +3,7 @@
 use std::{
     collections::HashMap,
     mem,
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
@@ -22,6 +23,7 @@ use tokio_postgres::{
 };
 
 use crate::{
+    client::prepared::Prepared,
     config::{Target, connect::progress::Progress},
     error,
     protocol::statements::listen_sql,
@@ -84,6 +86,9 @@ pub(crate) struct Connection {
     /// Whether all transactions run in the same server session, which no other client uses. Otherwise the connection
     /// goes through a pooler, and must not leave any state in the session.
     pub(crate) owns_session: bool,
+    /// `None` if a pooler was detected, whatever its declared mode. If it shared sessions after all, the name of our
+    /// statement could refer to one that another client has prepared.
+    prepared: Option<Prepared>,
     pub(crate) is_read_only: bool,
     events: Arc<Events>,
     /// When the last response arrived, in nanoseconds of a [`BootInstant`].
@@ -138,6 +143,7 @@ impl Connection {
             admission: Mutex::new(()),
             is_idle: Mutex::new(true),
             owns_session: false,
+            prepared: None,
             is_read_only: false,
             events,
             last_response: BootInstant::now().as_nanos().into(),
@@ -162,6 +168,7 @@ impl Connection {
         self.is_read_only = is_read_only;
         self.owns_session = target.owns_session().unwrap_or(is_direct);
         if self.owns_session {
+            self.prepared = is_direct.then(Prepared::default);
             // A serializable renewal conflicts with the fenced transaction that read the row, and can abort it.
             //
             // Without a lock timeout, a locked table would look like a dead connection. The locker would open one
@@ -173,6 +180,19 @@ impl Connection {
             self.client.batch_execute(&sql).await.map_err(to_error)?;
         }
         Ok(())
+    }
+
+    /// Starts to prepare `sql`, if this is the first call. A task does that, so that no request has to wait for it.
+    pub(crate) fn start_preparing(self: &Arc<Self>, sql: &Arc<str>, params: &[Param]) {
+        if self.prepared.as_ref().is_some_and(|prepared| prepared.choose(sql)) {
+            let connection = Arc::clone(self);
+            let types: Vec<Type> = params.iter().map(|param| param.typed().1).collect();
+            tokio::spawn(async move {
+                if let Some(prepared) = &connection.prepared {
+                    prepared.prepare(&connection.client, &types).await;
+                }
+            });
+        }
     }
 
     /// Runs one statement in a transaction of its own, and returns after the commit.
@@ -190,8 +210,15 @@ impl Connection {
         sql: &str,
         params: &[Param],
     ) -> Result<Vec<Row>, tokio_postgres::Error> {
-        let params: Vec<(&(dyn ToSql + Sync), Type)> = params.iter().map(Param::typed).collect();
-        let response = self.send(turn, self.client.query_typed(sql, &params)).await;
+        let params = params.iter().map(Param::typed);
+        let response = if let Some(statement) = self.prepared.as_ref().and_then(|prepared| prepared.get(sql))
+        {
+            let values: Vec<&(dyn ToSql + Sync)> = params.map(|(value, _)| value).collect();
+            self.send(turn, pin!(self.client.query(statement, &values))).await
+        } else {
+            let params: Vec<(&(dyn ToSql + Sync), Type)> = params.collect();
+            self.send(turn, pin!(self.client.query_typed(sql, &params))).await
+        };
         let blocked_for: u32 = match &response {
             Err(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) => MAX_IN_FLIGHT,
             _ => self.blocked_for.load(Ordering::Relaxed).saturating_sub(1),

@@ -7,6 +7,7 @@ pub(crate) mod batch;
 pub(crate) mod connection;
 pub(crate) mod listen;
 pub(crate) mod pool;
+mod prepared;
 pub(crate) mod table;
 
 use std::{pin::pin, sync::Arc, time::Duration};
@@ -158,7 +159,10 @@ impl Server {
                 }
                 ErrorClass::Missing if !rechecked => {
                     rechecked = true;
-                    self.connections.recheck_table().await.map_err(effect)?;
+                    Box::pin(self.connections.recheck_table()).await.map_err(effect)?;
+                }
+                ErrorClass::Rejected if extra.is_some() && error::is_stale_statement(&error) => {
+                    connection.abandon();
                 }
                 ErrorClass::Unknown if !resent => {
                     tracing::debug!(%error, server = self.name, "the connection was interrupted; retrying");
@@ -197,6 +201,9 @@ impl Server {
             };
             outcome
         } else if is_extra && connection.owns_session {
+            if statement.is_frequent {
+                connection.start_preparing(&statement.text, params);
+            }
             let outcome: Outcome = connection.query(&statement.text, params).await;
             Ok(outcome.inspect(|_| self.connections.progress().report(start)))
         } else {
@@ -217,7 +224,7 @@ impl Server {
         params: &Arc<[Param]>,
     ) -> Result<Outcome> {
         let connection = Arc::clone(connection);
-        let Statement { text, kind } = statement.clone();
+        let Statement { text, kind, .. } = statement.clone();
         let params = Arc::clone(params);
         let progress = Arc::clone(self.connections.progress());
         let timeout = self.request_timeout;

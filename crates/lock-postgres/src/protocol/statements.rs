@@ -90,6 +90,8 @@ const NOT_A_WAITING_WRITER: &str = "/* not a waiting writer */";
 pub(crate) struct Statement {
     pub(crate) text: Arc<str>,
     pub(crate) kind: Kind,
+    /// Whether an uncontended cycle uses this statement, so that a busy locker should prepare it.
+    pub(crate) is_frequent: bool,
 }
 
 /// The kind of a statement, which determines how it is sent.
@@ -144,10 +146,12 @@ pub(crate) struct Statements {
 
 impl Statements {
     pub(crate) fn new(schema: &str) -> Self {
-        let statement = |kind: Kind, sql: &str| Statement { text: expand(sql, schema).into(), kind };
+        let statement =
+            |kind: Kind, sql: &str| Statement { text: expand(sql, schema).into(), kind, is_frequent: false };
+        let frequent = |kind: Kind, sql: &str| Statement { is_frequent: true, ..statement(kind, sql) };
         Self {
             acquire: statement(Kind::Durable, "SELECT * FROM public.lock_acquire($1, $2, $3)"),
-            try_acquire: statement(
+            try_acquire: frequent(
                 Kind::Durable,
                 "SELECT * FROM public.lock_acquire($1, $2, $3) not_a_waiting_writer()",
             ),
@@ -157,7 +161,7 @@ impl Statements {
             ),
             confirm_grant: statement(Kind::Plain, include_str!("../../sql/confirm_grant.sql")),
             renew: statement(Kind::Renewal, include_str!("../../sql/renew.sql")),
-            release: statement(Kind::Release, "SELECT public.lock_release($1, $2)"),
+            release: frequent(Kind::Release, "SELECT public.lock_release($1, $2)"),
             acquire_shared: statement(
                 Kind::Plain,
                 "SELECT * FROM public.lock_acquire_shared($1, $2, $3) not_a_waiting_writer()",

@@ -114,7 +114,7 @@ impl PostgresStore {
             let free_in = retry_delay(free_in);
             let free_in = match (claim.waits(), effect) {
                 (false, _) => free_in,
-                (true, Effect::None) => match inbox.register(&args.name).await {
+                (true, Effect::None) => match Box::pin(inbox.register(&args.name)).await {
                     Ok(Registration::Registered) => free_in.min(RECHECK_INTERVAL),
                     // The key may have been released just now.
                     Ok(Registration::NotHeld) if attempts == 1 => continue,
@@ -169,9 +169,7 @@ impl PostgresStore {
             {
                 ((Some(_), table_id), _) if !is_known_table(table_id) => {
                     prior_effect = Effect::Possible;
-                    self.server
-                        .connections
-                        .recheck_table()
+                    Box::pin(self.server.connections.recheck_table())
                         .await
                         .map_err(|error| with_prior_effect(error, prior_effect))?;
                 }

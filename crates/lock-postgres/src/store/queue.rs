@@ -50,8 +50,7 @@ impl Queue {
             let address: String = queue_entry::address(inbox, is_reader, listens, is_slow, direct_ttl);
             // The schema's name comes first, and could contain the placeholder.
             let (start, end) = statements.queue.text.rsplit_once("address()").expect("it has one");
-            let statement =
-                Statement { text: format!("{start}'{address}'{end}").into(), kind: statements.queue.kind };
+            let statement = Statement { text: format!("{start}'{address}'{end}").into(), ..statements.queue };
             BatchedStatement::new(server, &statement, Some(ttl), |row| (row.get(1), row.get(2)))
         };
         let channel = format!("{INBOX_PREFIX}{inbox:016x}{}", if is_reader { "r" } else { "" });

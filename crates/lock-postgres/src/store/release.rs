@@ -15,7 +15,8 @@ impl PostgresStore {
     pub(super) async fn release_claim(&self, claim: &Claim) -> Result<Released> {
         let released = self.send_release(claim, self.claim_args(claim)).await?;
         if claim.may_be_delayed() {
-            self.undo_claim(claim).await?;
+            // Boxed so that it doesn't enlarge the future of every release.
+            Box::pin(self.undo_claim(claim)).await?;
         }
         match released {
             ClaimResponse { row: Some(()), .. } => Ok(Released::Freed),

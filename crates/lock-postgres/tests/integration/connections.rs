@@ -102,6 +102,30 @@ async fn a_busy_locker_has_three_connections() -> Result<()> {
     .await
 }
 
+/// Makes every session run the PL/pgSQL `body` whenever it updates the lock table.
+fn on_update(postgres: &Postgres, body: &str) -> Result<()> {
+    postgres.sql(&format!(
+        "CREATE OR REPLACE FUNCTION probe() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN {body}; RETURN NULL; END'; \
+         DROP TRIGGER IF EXISTS probe ON lock_lease; \
+         CREATE TRIGGER probe AFTER UPDATE ON lock_lease EXECUTE FUNCTION probe()"
+    ))?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_busy_locker_prepares_two_statements_and_survives_their_loss() -> Result<()> {
+    let postgres = Postgres::start()?;
+    let locks = connect(&postgres, long_ttl()).await?;
+    postgres.sql("CREATE TABLE seen (name text)")?;
+    on_update(&postgres, "INSERT INTO seen SELECT name FROM pg_prepared_statements")?;
+    let has_both = || Ok(postgres.sql("SELECT count(DISTINCT name) FROM seen")? == "2");
+    soon("the prepared statements", run_load_until(&locks, has_both)).await?;
+
+    on_update(&postgres, "DEALLOCATE ALL")?;
+    let is_loss = |line: &str| line.contains("prepared statement") && line.contains("does not exist");
+    soon("a lost statement", run_load_until(&locks, || Ok(postgres.log().lines().any(is_loss)))).await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_live_waiters_are_counted() -> Result<()> {
     let postgres = Postgres::start()?;

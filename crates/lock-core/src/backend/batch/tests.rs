@@ -44,6 +44,23 @@ async fn requests_are_batched_while_others_are_in_flight() {
     assert_eq!(sizes, [64, 64, 64, 8]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn sequential_requests_are_not_batched() {
+    let batches = Batches::new(Handle::current(), 0, |numbers: Vec<u32>| Box::pin(ready(Some(numbers))));
+    let submit = async || {
+        time::sleep(Duration::from_millis(1)).await; // why: in paused time, this lets the sending task exit
+        batches.submit(None, || 1).await
+    };
+    submit().await.expect("nothing is known about the first request");
+    submit().await.unwrap_err().finish();
+    drop(submit().await.unwrap_err());
+    submit().await.expect("the cancelled request may still be in flight");
+    let _in_flight = submit().await.unwrap_err();
+    for _ in 0..2 {
+        submit().await.expect("another request is in flight");
+    }
+}
+
 #[tokio::test]
 async fn a_batch_has_one_request_for_each_key() {
     let (batches, sent) = &fixture();
