@@ -8,17 +8,23 @@
 //! thread. A successor that is dropped before it has taken the release returns it to the holder.
 //!
 //! The holder's claim travels with its [`Cleanup`], so it is cleaned up no matter which side is cancelled.
+//!
+//! A successor can also let holders send the combined request themselves; see `lease/relay.rs`.
 
 use std::{
     collections::HashMap,
     future,
-    sync::atomic::{AtomicUsize, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
 
 use tokio::sync::oneshot;
 
 use crate::{
     error::{Effect, Result},
+    guard::BoxFuture,
     key::Key,
     lease::store::Released,
     util::{mutex::Mutex, runtime::runtime_ended},
@@ -30,9 +36,15 @@ pub(crate) trait Cleanup: Send {
     fn cancel(self: Box<Self>);
 }
 
+/// Sends a release together with the acquire for the next waiter, on the holder's own task.
+pub(crate) trait SendHandoff<H>: Send + Sync {
+    /// Returns the result of the release, or `None` if the release still has to be sent.
+    fn send<'a>(&'a self, holder: &'a H) -> BoxFuture<'a, Option<Result<Released>>>;
+}
+
 /// The tasks of a locker that are ready to send a holder's release, by key.
 pub(crate) struct Successors<H> {
-    ready: Mutex<HashMap<Key, oneshot::Sender<Handoff<H>>>>,
+    ready: Mutex<HashMap<Key, ReadySuccessor<H>>>,
     /// The length of `ready`, so that a locker without waiters doesn't lock the mutex.
     count: AtomicUsize,
 }
@@ -65,12 +77,24 @@ impl<H> Successors<H> {
         Self { ready: Mutex::default(), count: AtomicUsize::new(0) }
     }
 
-    pub(crate) fn register<'a>(&'a self, key: &'a Key) -> Successor<'a, H> {
+    pub(crate) fn register<'a>(
+        &'a self,
+        key: &'a Key,
+        relay: Option<Arc<dyn SendHandoff<H>>>,
+    ) -> Successor<'a, H> {
         let (sender, inbox) = oneshot::channel();
         let mut ready = self.ready.lock();
-        ready.insert(key.clone(), sender);
+        ready.insert(key.clone(), ReadySuccessor { sender, relay });
         self.count.store(ready.len(), Ordering::Relaxed);
         Successor { successors: self, key, inbox: Some(inbox) }
+    }
+
+    /// Returns the relay of the successor for `key`, if it has one.
+    pub(crate) fn relay(&self, key: &Key) -> Option<Arc<dyn SendHandoff<H>>> {
+        if self.count.load(Ordering::Relaxed) == 0 {
+            return None;
+        }
+        self.ready.lock().get(key)?.relay.clone()
     }
 
     /// Removes the successor for `key`, so that only one holder can use it.
@@ -79,20 +103,23 @@ impl<H> Successors<H> {
             return None;
         }
         let mut ready = self.ready.lock();
-        let sender = ready.remove(key);
+        let successor = ready.remove(key);
         self.count.store(ready.len(), Ordering::Relaxed);
-        sender.map(ReadySuccessor)
+        successor
     }
 }
 
 /// The holder's end of a [`Successor`].
-pub(crate) struct ReadySuccessor<H>(oneshot::Sender<Handoff<H>>);
+pub(crate) struct ReadySuccessor<H> {
+    sender: oneshot::Sender<Handoff<H>>,
+    relay: Option<Arc<dyn SendHandoff<H>>>,
+}
 
 impl<H> ReadySuccessor<H> {
     /// Passes the release of `holder` on, and waits for the result. The release goes ahead if this is cancelled.
     pub(crate) async fn pass(self, holder: H, cleanup: Box<dyn Cleanup>) -> HandoffOutcome {
         let (reply, outcome) = oneshot::channel();
-        if let Err(handoff) = self.0.send(Handoff { holder, cleanup, reply: Some(reply) }) {
+        if let Err(handoff) = self.sender.send(Handoff { holder, cleanup, reply: Some(reply) }) {
             return HandoffOutcome::Returned(handoff.cleanup);
         }
         outcome
@@ -102,7 +129,7 @@ impl<H> ReadySuccessor<H> {
 
     /// Passes the release of a dropped guard on. If the successor doesn't send it, the claim is cleaned up as usual.
     pub(crate) fn pass_and_forget(self, holder: H, cleanup: Box<dyn Cleanup>) {
-        let _ = self.0.send(Handoff { holder, cleanup, reply: None });
+        let _ = self.sender.send(Handoff { holder, cleanup, reply: None });
     }
 }
 

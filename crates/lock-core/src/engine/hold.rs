@@ -15,7 +15,7 @@
 //! therefore be scheduled before the guard count is decremented. A claim in the servers' queue counts as an expected
 //! undo, so that `close` waits until it has left the queue.
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
 
@@ -31,7 +31,7 @@ use crate::{
     key::Key,
     lease::store::Released,
     token::FencingToken,
-    util::clock::BootInstant,
+    util::{admission::Admitted, clock::BootInstant},
 };
 
 /// A claim that may exist on the servers. Dropping this value undoes the claim in the background, unless it was
@@ -112,6 +112,20 @@ impl<S: HoldStore> ClaimHold<S> {
     /// Returns the waiter of this locker that is ready to send the release, if there is one.
     fn successor(&self) -> Option<ReadySuccessor<S::Held>> {
         if self.is_shared() { None } else { self.engine.successors.take(self.key()) }
+    }
+
+    /// Handles the response to a release that the holder has sent itself. After a failure, the claim is cleaned up.
+    fn finish_release(
+        &self,
+        released: Result<Released>,
+        pending: PendingClaim<S>,
+        admitted: &Admitted,
+    ) -> Result<()> {
+        if released.is_ok() {
+            admitted.record_response();
+            pending.disarm();
+        }
+        self.release_result(released)
     }
 
     fn release_result(&self, released: Result<Released>) -> Result<()> {
@@ -198,6 +212,11 @@ impl<S: HoldStore> Hold for ClaimHold<S> {
                 return Err(self.lost_error(reason));
             }
             let admitted = admitted.map_err(|error| error.with_key(self.key()))?;
+            if let Some(relay) = self.engine.successors.relay(self.key()).filter(|_| !self.is_shared())
+                && let Some(released) = relay.send(&self.held).await
+            {
+                return self.finish_release(released, pending, &admitted);
+            }
             if let Some(successor) = self.successor() {
                 let handoff = successor.pass(self.held.clone(), Box::new(pending.queued())).map(Ok);
                 match Box::pin(self.engine.with_timeout(handoff)).await {
@@ -211,12 +230,8 @@ impl<S: HoldStore> Hold for ClaimHold<S> {
                     Err(error) => return self.release_result(Err(error)),
                 }
             }
-            let released = self.engine.with_timeout(self.engine.store.release(&self.held)).await;
-            if released.is_ok() {
-                admitted.record_response();
-                pending.disarm();
-            }
-            self.release_result(released)
+            let released = self.engine.with_timeout(pin!(self.engine.store.release(&self.held))).await;
+            self.finish_release(released, pending, &admitted)
         }))
     }
 

@@ -211,7 +211,7 @@ impl<S: HoldStore> Engine<S> {
         Ok(engine)
     }
 
-    /// Applies the request timeout to `request`.
+    /// Applies the request timeout to `request`. On a hot path, pin the request first, so that it isn't copied.
     pub(crate) fn with_timeout<T>(
         &self,
         request: impl Future<Output = Result<T>>,

@@ -11,7 +11,7 @@
 //!   only guarantee that for its own request, so a claim that an earlier request has queued is always undone. Such a
 //!   claim is recognized by its different `begun` and `started` times.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, pin::pin, sync::Arc, time::Duration};
 
 use crate::{
     backend::claim::{Claim, Mode, OwnerId},
@@ -119,23 +119,38 @@ pub(crate) async fn attempt_after<S: LeaseStore>(
     let holder = Arc::clone(handoff.holder());
     let pending = match queued {
         Some(queued) => restart(engine, queued),
-        None => PendingClaim::new(engine, new_lease(engine, engine.new_claim(holder.subject().key(), true))),
+        None => new_waiter(engine, holder.subject().key()),
     };
-    let mut unreported = Some(handoff);
-    let report = |released: Result<Released>| {
-        if let Some(handoff) = unreported.take() {
-            handoff.finish(released);
+    attempt_with_release(engine, holder.subject(), pending, |released| handoff.finish(released)).await
+}
+
+/// Creates a claim that waits for an exclusive lock on `key`.
+pub(crate) fn new_waiter<S: LeaseStore>(engine: &Arc<Engine<S>>, key: &Key) -> PendingClaim<S> {
+    PendingClaim::new(engine, new_lease(engine, engine.new_claim(key, true)))
+}
+
+/// Releases `holder` and makes an attempt for `next` in the same request. `report` gets the result of the release.
+pub(crate) async fn attempt_with_release<S: LeaseStore>(
+    engine: &Arc<Engine<S>>,
+    holder: &Claim,
+    next: PendingClaim<S>,
+    report: impl FnOnce(Result<Released>) + Send,
+) -> Result<AttemptResult<S>> {
+    let mut unreported = Some(report);
+    let report_once = |released: Result<Released>| {
+        if let Some(report) = unreported.take() {
+            report(released);
         }
     };
     let response =
-        engine.with_timeout(engine.store.hand_over(holder.subject(), pending.held().subject(), report)).await;
-    if let (Some(handoff), Err(error)) = (unreported, &response) {
-        handoff.finish(Err(error.clone()));
+        engine.with_timeout(pin!(engine.store.hand_over(holder, next.held().subject(), report_once))).await;
+    if let (Some(report), Err(error)) = (unreported, &response) {
+        report(Err(error.clone()));
     }
-    handle_response(engine, pending, response)
+    handle_response(engine, next, response)
 }
 
-/// Cleans up the claim `owner`, which a release has granted `key` and which will never become a guard.
+/// Cleans up the claim `owner`, which may have been granted `key` and which will never become a guard.
 pub(crate) fn discard_grant<S: LeaseStore>(engine: &Arc<Engine<S>>, key: &Key, owner: OwnerId) {
     engine.undo(new_lease(engine, engine.new_claim(key, true).adopting(owner)), Abandoned::Attempt);
 }
@@ -158,7 +173,7 @@ async fn attempt<S: LeaseStore>(
     engine: &Arc<Engine<S>>,
     pending: PendingClaim<S>,
 ) -> Result<AttemptResult<S>> {
-    let response = engine.with_timeout(acquire(engine, pending.held().subject())).await;
+    let response = engine.with_timeout(pin!(acquire(engine, pending.held().subject()))).await;
     handle_response(engine, pending, response)
 }
 

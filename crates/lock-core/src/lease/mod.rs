@@ -5,6 +5,7 @@ mod client_info;
 mod contend;
 mod grant;
 mod permits;
+mod relay;
 mod split;
 pub(crate) mod store;
 pub(crate) mod wait;

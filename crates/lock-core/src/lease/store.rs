@@ -115,6 +115,12 @@ pub trait LeaseStore: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether the results of both parts of [`hand_over`](Self::hand_over) normally arrive in one response. If
+    /// so, the holder's own task may call it, and `release` then waits for both. The default is `false`.
+    fn hands_over_in_one_request(&self) -> bool {
+        false
+    }
+
     /// Does the work of [`release`](Self::release) for `holder` and then that of [`acquire`](Self::acquire) for `next`,
     /// in one round trip. Call `report` with the result of the release as soon as it is known, because the holder is
     /// waiting for it. If it is never called, the holder gets the error of the acquire.

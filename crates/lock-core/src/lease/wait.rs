@@ -4,7 +4,7 @@ use std::{
     fmt,
     future::{self, Future},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     task::Poll,
@@ -12,7 +12,7 @@ use std::{
 };
 
 use rand::RngExt;
-use tokio::time;
+use tokio::time::{self, Instant};
 
 use crate::{
     backend::claim::{Mode, OwnerId},
@@ -115,6 +115,8 @@ pub struct Acquirer<'a, S: LeaseStore> {
     blocked: Mutex<Option<Blocked<S>>>,
     /// Whether a request is in flight that also releases another caller's lock.
     is_handoff_in_flight: AtomicBool,
+    /// How long such a request took, if it has acquired the key.
+    handoff_time: OnceLock<Duration>,
 }
 
 impl<'a, S: LeaseStore> Acquirer<'a, S> {
@@ -131,6 +133,7 @@ impl<'a, S: LeaseStore> Acquirer<'a, S> {
             mode,
             blocked: Mutex::new(blocked),
             is_handoff_in_flight: AtomicBool::new(false),
+            handoff_time: OnceLock::new(),
         }
     }
 
@@ -164,9 +167,18 @@ impl<'a, S: LeaseStore> Acquirer<'a, S> {
     /// Like [`once`](Self::once), but sends the release in `handoff` in the same request.
     pub(crate) async fn once_after(&self, handoff: LeaseHandoff) -> Result<Outcome> {
         self.is_handoff_in_flight.store(true, Ordering::Relaxed);
+        let start = Instant::now();
         let result = attempt_after(self.engine, handoff, self.take_queued()).await;
         self.is_handoff_in_flight.store(false, Ordering::Relaxed);
+        if matches!(result, Ok(Ok(_))) {
+            let _ = self.handoff_time.set(start.elapsed());
+        }
         Ok(self.record_attempt(result?))
+    }
+
+    /// Returns how long [`once_after`](Self::once_after) took, if that is how the key was acquired.
+    pub(crate) fn handoff_time(&self) -> Option<Duration> {
+        self.handoff_time.get().copied()
     }
 
     /// Completes once the acquirer can be cancelled without failing another caller's release. This registers no waker,
@@ -180,7 +192,7 @@ impl<'a, S: LeaseStore> Acquirer<'a, S> {
     pub(crate) fn successor(&self) -> Option<LeaseSuccessor<'_>> {
         let is_eligible = self.mode == Mode::Exclusive && self.engine.epochs.is_none();
         (is_eligible && self.engine.store.can_hand_over(self.key()))
-            .then(|| self.engine.successors.register(self.key()))
+            .then(|| self.engine.successors.register(self.key(), None))
     }
 
     fn take_queued(&self) -> Option<PendingClaim<S>> {

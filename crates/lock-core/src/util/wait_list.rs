@@ -122,6 +122,27 @@ impl LocalWaiters {
         self.lists.lock().contains_key(key)
     }
 
+    /// Returns whether a caller is waiting for `key`, and no guard is on offer.
+    pub(crate) fn needs_offer(&self, key: &Key) -> bool {
+        self.lists.lock().get(key).is_some_and(|list| list.offer.is_none() && !list.waiters.is_empty())
+    }
+
+    /// Offers `guard` to the first waiter for `key`, or returns it if there is no [need](Self::needs_offer). The
+    /// contender must eventually call [`Contender::finish_offer`], in case that waiter doesn't take it.
+    ///
+    /// The returned function wakes the waiter. Call it outside of any mutex, because a waker may use the locker.
+    pub(crate) fn start_offer(
+        &self,
+        key: &Key,
+        guard: LockGuard,
+    ) -> Result<impl FnOnce() + use<>, LockGuard> {
+        let mut lists = self.lists.lock();
+        let Some(list) = lists.get_mut(key).filter(|list| list.offer.is_none()) else { return Err(guard) };
+        let Some(waiter) = list.waiters.values().next().cloned() else { return Err(guard) };
+        list.offer = Some(Offer { guard, is_open_to_all: false });
+        Ok(move || waiter.wakeup.notify_one())
+    }
+
     /// Joins the wait list for `key`, and waits for a guard.
     ///
     /// If the list is new, the future that `contend` returns is spawned in `runtime`. In `first_attempt`, the first
@@ -255,6 +276,10 @@ impl Contender {
         &self.key
     }
 
+    pub(crate) fn waiters(&self) -> &Arc<LocalWaiters> {
+        &self.waiters
+    }
+
     /// Calls `f` with this contender's wait list, unless that list has been removed.
     fn with_list<T>(&self, f: impl FnOnce(&mut WaitList) -> T) -> Option<T> {
         let mut lists = self.waiters.lists.lock();
@@ -304,6 +329,15 @@ impl Contender {
     /// Offers `guard` to the waiters, and releases the guard if no waiter takes it.
     pub async fn offer(&self, guard: LockGuard) {
         self.with_list(|list| list.offer = Some(Offer { guard, is_open_to_all: false }));
+        self.finish_offer().await;
+    }
+
+    pub(crate) fn has_offer(&self) -> bool {
+        self.with_list(|list| list.offer.is_some()).unwrap_or_default()
+    }
+
+    /// If a guard is on offer, waits until a waiter takes it, and releases it if none does.
+    pub(crate) async fn finish_offer(&self) {
         for count in [1, MAX_WOKEN] {
             if time::timeout(OFFER_TIMEOUT, self.notify_until_taken(count)).await.is_ok() {
                 break;

@@ -209,6 +209,10 @@ impl LeaseStore for SetnxStore {
         key.permit().is_none()
     }
 
+    fn hands_over_in_one_request(&self) -> bool {
+        true
+    }
+
     async fn hand_over(
         &self,
         holder: &Claim,

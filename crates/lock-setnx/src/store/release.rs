@@ -22,7 +22,8 @@ const MIN_REJECTION_TIME: Duration = Duration::from_secs(600);
 impl SetnxStore {
     pub(crate) async fn release_claim(&self, claim: &Claim) -> Result<Released> {
         let response = if claim.may_be_delayed() {
-            self.clean_up(claim).await?
+            // Boxed so that it doesn't enlarge the future of every release.
+            Box::pin(self.clean_up(claim)).await?
         } else {
             claim.mark_ending();
             self.release_as(claim.key(), &claim.owner().hex(), claim.is_shared()).await?
