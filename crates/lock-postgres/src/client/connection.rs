@@ -17,7 +17,7 @@ use tokio::{
     task::AbortHandle,
 };
 use tokio_postgres::{
-    AsyncMessage, Client, Row, SimpleQueryMessage,
+    AsyncMessage, Client, Row, SimpleQueryMessage, Statement,
     error::SqlState,
     types::{ToSql, Type},
 };
@@ -195,6 +195,10 @@ impl Connection {
         }
     }
 
+    pub(crate) fn prepared(&self, sql: &str) -> Option<&Statement> {
+        self.prepared.as_ref()?.get(sql)
+    }
+
     /// Runs one statement in a transaction of its own, and returns after the commit.
     ///
     /// The server's responses arrive in order, and the connection buffers few of them. So a future that is not polled
@@ -211,8 +215,7 @@ impl Connection {
         params: &[Param],
     ) -> Result<Vec<Row>, tokio_postgres::Error> {
         let params = params.iter().map(Param::typed);
-        let response = if let Some(statement) = self.prepared.as_ref().and_then(|prepared| prepared.get(sql))
-        {
+        let response = if let Some(statement) = self.prepared(sql) {
             let values: Vec<&(dyn ToSql + Sync)> = params.map(|(value, _)| value).collect();
             self.send(turn, pin!(self.client.query(statement, &values))).await
         } else {

@@ -161,7 +161,10 @@ impl Server {
                     rechecked = true;
                     Box::pin(self.connections.recheck_table()).await.map_err(effect)?;
                 }
-                ErrorClass::Rejected if extra.is_some() && error::is_stale_statement(&error) => {
+                ErrorClass::Rejected
+                    if error::is_stale_statement(&error)
+                        && connection.prepared(&statement.text).is_some() =>
+                {
                     connection.abandon();
                 }
                 ErrorClass::Unknown if !resent => {
