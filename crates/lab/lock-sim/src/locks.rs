@@ -38,6 +38,8 @@ pub(crate) enum Lock {
     SetnxMaxHold,
     /// Like queue, with holders that exceed a maximum hold time.
     QueueMaxHold,
+    /// Like setnx, with many brief holders of one key, which pass it on without the background thread.
+    SetnxBrief,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +52,7 @@ pub(crate) enum Backend {
 impl Lock {
     fn parts(self) -> (Backend, Workload) {
         match self {
-            Self::Setnx | Self::SetnxMaxHold => (Backend::Setnx, Workload::Exclusive),
+            Self::Setnx | Self::SetnxMaxHold | Self::SetnxBrief => (Backend::Setnx, Workload::Exclusive),
             Self::Redlock => (Backend::Redlock, Workload::Exclusive),
             Self::Queue | Self::QueueMaxHold => (Backend::Queue, Workload::Exclusive),
             Self::SetnxShared => (Backend::Setnx, Workload::ReadWrite),
@@ -78,6 +80,8 @@ pub(crate) struct Scenario {
     pub(crate) keys: usize,
     /// One in this many locks is held for seconds.
     pub(crate) long_holds: u64,
+    /// Whether most locks are released immediately.
+    pub(crate) has_brief_holds: bool,
     /// The number of rounds of faults. A stuck waiter can only be detected in the calm period between two rounds.
     pub(crate) rounds: u64,
     /// In milliseconds, like `request_timeout`.
@@ -111,12 +115,14 @@ impl Scenario {
             workers: rng.one_of(&[1, 1, 2, 2, 3, 3, 4, 16]),
             keys: rng.one_of(&[1, 2, 3]),
             long_holds: rng.one_of(&[3, 50, 500]),
+            has_brief_holds: lock == Lock::SetnxBrief,
             rounds: rng.one_of(&[4, 12]),
             ttl,
             request_timeout,
             max_hold: None,
             // Waiters on a single server only trust the notification of a grant if it has no log.
-            has_aof: !matches!(lock, Lock::Redlock | Lock::Setnx | Lock::SetnxMaxHold) || rng.one_in(2),
+            has_aof: !matches!(lock, Lock::Redlock | Lock::Setnx | Lock::SetnxMaxHold | Lock::SetnxBrief)
+                || rng.one_in(2),
             spares_majority: lock == Lock::Redlock && rng.one_in(6),
             epoch: EPOCH,
             short_leases: None,
@@ -127,6 +133,11 @@ impl Scenario {
             (scenario.ttl, scenario.request_timeout) = SHORT_LEASES;
             scenario.max_hold = Some(rng.between(scenario.ttl / 4, scenario.ttl * 3 / 4));
             scenario.long_holds = rng.one_of(&[3, 10]);
+        }
+        if scenario.has_brief_holds {
+            // A relay ends whenever another process is waiting.
+            (scenario.processes, scenario.workers, scenario.keys) = (rng.one_of(&[1, 1, 2]), 8, 1);
+            scenario.long_holds = 500;
         }
         if scenario.processes > 1 && rng.one_in(2) {
             scenario.short_leases = Some(rng.index(scenario.processes));

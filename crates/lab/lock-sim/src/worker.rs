@@ -222,7 +222,9 @@ impl Worker {
         let long = self.rng.between(0, longest);
         let short = self.rng.skewed(self.scenario.ttl / 16);
         let time = if self.rng.one_in(self.scenario.long_holds) { long } else { short };
-        time::sleep(Duration::from_millis(time)).await;
+        if !self.scenario.has_brief_holds || self.rng.one_in(4) {
+            time::sleep(Duration::from_millis(time)).await;
+        }
         let Some(guard) = checker::take(number) else { return };
         let is_evicted =
             network::with(|network| network.evictions.contains(key, guard.fencing_token().get()));

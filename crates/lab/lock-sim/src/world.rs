@@ -110,7 +110,8 @@ impl World {
         let last_loss = network::with(|network| network.last_loss);
         self.settled = self.settled.max(last_loss + 4 * self.scenario.request_timeout * 1000);
         let is_quiet = network::with(|network| network.is_quiet_until((self.now + 5) * 1000));
-        let step = if is_quiet { 5 } else { 1 };
+        // A request that is sent during a long step would be too slow to start a relay.
+        let step = if is_quiet && !self.scenario.has_brief_holds { 5 } else { 1 };
         let count = self.processes.len();
         let first = self.rng.index(count);
         for offset in 0..count {
