@@ -14,7 +14,7 @@
 //! server would take turns being idle. A batch that contains half of the callers is therefore sent eagerly, no matter
 //! how many batches are in flight.
 //!
-//! Only the background tasks send and complete batches, so a caller that is cancelled or not polled delays no others.
+//! Only the background tasks send and complete batches, so a cancelled or unpolled caller can't delay its batch.
 //!
 //! etcd and ZooKeeper check the conditions of a whole batch before they change anything, so two claims on a free key in
 //! the same batch would both get it. A batch therefore has at most one request for each key, and a second request for a
@@ -121,7 +121,7 @@ struct QueuedRequest<R, A> {
 
 impl<R: Send + 'static, A: Send + 'static> Batches<R, A> {
     /// Creates a batcher that calls `send` in `runtime`. Requests are sent individually while fewer than
-    /// `max_unbatched` are in flight.
+    /// `max_unbatched` are in flight, or while they don't overlap.
     ///
     /// If a caller drops its future, `send` is either never called with that request, or has returned before the drop
     /// finishes. Anything that `send` does before it returns its future therefore happens before the caller's next
@@ -170,7 +170,8 @@ impl<R: Send + 'static, A: Send + 'static> Batches<R, A> {
     /// # Errors
     ///
     /// Returns [`Unbatched`] if you must send the request yourself, for example because few requests are in flight or
-    /// the servers rejected the batch. Keep that value until you have the response.
+    /// the servers rejected the batch. Keep that value until you have the response, and then call
+    /// [`Unbatched::finish`] if `max_unbatched` is zero.
     ///
     /// # Cancel safety
     ///

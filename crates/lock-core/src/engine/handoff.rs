@@ -9,7 +9,7 @@
 //!
 //! The holder's claim travels with its [`Cleanup`], so it is cleaned up no matter which side is cancelled.
 //!
-//! A successor can also let holders send the combined request themselves; see `lease/relay.rs`.
+//! In a relay (`lease/relay.rs`), holders send the combined request themselves, without the background thread.
 
 use std::{
     collections::HashMap,

@@ -6,7 +6,8 @@
 //! If a key has no wait list and no other caller, the caller sends its own request, as the [`First`]. Every other
 //! caller joins the wait list immediately. If the first caller finds the key held, it joins at the front. The waiter
 //! that creates a list also spawns its [`Contender`], which acquires the key repeatedly until the list is empty. It
-//! offers each guard to the waiter at the front, and then to all waiters.
+//! offers each guard to the waiter at the front, and then to all waiters. In a relay (`lease/relay.rs`), the previous
+//! holder starts the offer.
 //!
 //! Waiters that don't take an offer may no longer be polled, so they leave the list. If they were only slow, they
 //! return to their old positions. One offer only wakes a limited number of waiters: waking a long backlog would delay
