@@ -102,6 +102,13 @@ impl Network {
             && !data.names().any(|name| is_lock_of(name, key) && data.remaining(name) > Some(0))
     }
 
+    /// Returns whether `process` has a ticket in the queue of a semaphore.
+    pub(crate) fn has_ticket_of(&mut self, process: usize) -> bool {
+        let queues = self.names(is_tickets);
+        let mut tickets = queues.iter().flat_map(|name| self.hosts[0].redis.data.members(name));
+        tickets.any(|(_, ticket)| self.claims.process_of(&ticket) == Some(process))
+    }
+
     /// Returns the locks and queue entries that remain on a majority. A release doesn't have to reach a minority, and
     /// an entry without a subscriber doesn't delay other waiters. But a claim that started after `calm`, in
     /// microseconds, has reached all servers, so it must leave nothing on any of them.

@@ -49,6 +49,9 @@ pub(crate) struct World {
 /// The maximum time with faults in all rounds of a run, in milliseconds.
 const MAX_FAULT_TIME: u64 = 24_000;
 
+/// `QUEUE_TTL` in `permits.lua`, in milliseconds.
+const TICKET_QUEUE_TTL: u64 = 10_000;
+
 /// The maximum time with faults just before the lockers are closed, in milliseconds.
 const MAX_FINAL_FAULT_TIME: u64 = 1000;
 
@@ -202,7 +205,7 @@ impl World {
             self.advance(time)?;
         }
         self.wait_for_lockers()?;
-        self.drain_and_check()
+        self.drain_and_check(None)
     }
 
     fn run_with_faults(&mut self, max_duration: u64) -> Option<()> {
@@ -234,21 +237,22 @@ impl World {
             && !self.scenario.spares_majority
             && events::happens(Source::Faults)
         {
-            self.kill_last_holder(process)?;
+            return self.kill_last_holder(process);
         }
-        self.drain_and_check()
+        self.drain_and_check(None)
     }
 
     /// Stops new requests, and kills `process` as soon as it holds a lock. The remaining waiters then have to notice by
-    /// themselves that its lease has expired.
+    /// themselves that its lease has expired. Ends with [`drain_and_check`](Self::drain_and_check).
     fn kill_last_holder(&mut self, process: usize) -> Option<()> {
         self.wind_down(|| checker::is_holder(process))?;
         if checker::is_holder(process) {
             log(|| format!("FAULT: p{process} is killed"));
             self.processes[process].kill(&self.scenario, false);
             self.abandoning_until = self.now * 1000;
+            return self.drain_and_check(Some(process));
         }
-        Some(())
+        self.drain_and_check(None)
     }
 
     /// Stops new requests, and waits until the workers are idle or `is_done`.
@@ -261,7 +265,8 @@ impl World {
     }
 
     /// Stops new requests, waits until the workers are idle, and checks that they have left nothing on the servers.
-    fn drain_and_check(&mut self) -> Option<()> {
+    /// `killed` is the process that was killed after the faults were healed, if any.
+    fn drain_and_check(&mut self, killed: Option<usize>) -> Option<()> {
         let Scenario { ttl, request_timeout, rounds, .. } = self.scenario;
         self.wind_down(|| false)?;
         let reservations: Option<u64> =
@@ -270,6 +275,10 @@ impl World {
         // A holder that was killed keeps its keys until the lease expires.
         let dead = network::with(|network| std::mem::take(&mut network.dead));
         self.advance(GRACE + 2 * request_timeout + if dead.is_empty() { 0 } else { ttl })?;
+        // Its tickets stay in a semaphore's queue until a permit is offered or the queue expires.
+        if killed.is_some_and(|process| network::with(|network| network.has_ticket_of(process))) {
+            self.advance(TICKET_QUEUE_TTL)?;
+        }
         // By then, every broken connection has been detected, and no server is considered unresponsive.
         let leftovers = network::with(|network| network.leftovers(self.settled + 2 * request_timeout * 1000));
         if !leftovers.is_empty() {
@@ -304,6 +313,6 @@ impl World {
         drop(sender);
         let is_closed = || closed.try_recv() == Err(mpsc::TryRecvError::Disconnected);
         self.advance_until(self.scenario.ttl.max(5000), "close: `close` does not return", is_closed)?;
-        self.drain_and_check()
+        self.drain_and_check(None)
     }
 }
