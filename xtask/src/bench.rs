@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use clap::builder::PossibleValuesParser;
-use duct::cmd;
+use duct::{Expression, cmd};
 use test_cluster::{Kind, etcd, needs::Need, postgres, redis, zookeeper};
 
 use crate::{
-    setup::{self, Consent},
+    setup::{self, Consent, Product, RELEASES},
     util::{artifacts, progress::step, workspace},
 };
 
@@ -37,7 +37,7 @@ pub(crate) struct Args {
     /// Benchmark only this backend and the libraries that it is compared with (can be repeated)
     #[arg(long, value_name = "NAME", value_parser = PossibleValuesParser::new(BACKENDS))]
     backend: Vec<String>,
-    /// Run only this case (can be repeated). The cases are described in docs/performance.md
+    /// Run only this case (can be repeated). The cases are described in docs/internals/benchmarks.md
     #[arg(long, value_name = "NAME", value_parser = PossibleValuesParser::new(CASES))]
     case: Vec<String>,
     /// Run a shorter benchmark that takes about five minutes. The full one takes several times as long
@@ -56,6 +56,9 @@ pub(crate) struct Args {
     #[arg(long, value_name = "NAME", value_parser = PossibleValuesParser::new(OVERLOAD_PARTS))]
     #[arg(requires = "overload", conflicts_with_all = ["case", "quick", "json", "peers"])]
     part: Vec<String>,
+    /// Measure the figures of the documentation, and write its tables and chart. This takes about 20 minutes
+    #[arg(long, conflicts_with_all = ["backend", "case", "quick", "json", "overload"])]
+    docs: bool,
     #[command(flatten)]
     consent: Consent,
 }
@@ -71,8 +74,14 @@ pub(crate) struct ChooseArgs {
 pub(crate) fn run(args: &Args) -> Result<()> {
     setup::ensure(&needs(&args.backend), &args.consent)?;
     let dir = workspace::target().join("bench");
-    if args.peers {
+    if args.peers || args.docs {
         build_go_benchmark(&dir)?;
+    }
+    if args.docs {
+        // The etcd of Debian 12 is older than our minimum version.
+        let newest = RELEASES.iter().rfind(|release| release.server == Product::Etcd);
+        let etcd = newest.expect("etcd is tested").get()?;
+        return run_checked(&cmd!(build()?, "docs").env(etcd.variable, etcd.path));
     }
     let mut arguments = vec![if args.overload { "overload" } else { "run" }.to_owned()];
     arguments.extend(args.backend.iter().flat_map(|backend| ["--backend".to_owned(), backend.clone()]));
@@ -126,7 +135,14 @@ fn needs(backends: &[String]) -> Vec<&'static Need> {
 }
 
 fn run_program(arguments: impl Iterator<Item = String>) -> Result<()> {
+    run_checked(&cmd(build()?, arguments))
+}
+
+fn build() -> Result<PathBuf> {
     println!("Building {PROGRAM} in release mode; the first build takes a few minutes");
-    let program = artifacts::build_one(PROGRAM, ["build", "--release", "--package", PROGRAM])?;
-    workspace::run_checked(&cmd(program, arguments), &format!("{PROGRAM} failed; see above")).map(drop)
+    artifacts::build_one(PROGRAM, ["build", "--release", "--package", PROGRAM])
+}
+
+fn run_checked(command: &Expression) -> Result<()> {
+    workspace::run_checked(command, &format!("{PROGRAM} failed; see above")).map(drop)
 }

@@ -61,6 +61,9 @@ pub(crate) fn run(plan: &Plan, command: String) -> Result<Report> {
     bar.enable_steady_tick(Duration::from_millis(200));
     for setup in setups {
         bar.set_message(format!("{setup}: starting"));
+        if bar.is_hidden() {
+            eprintln!("Measuring {}", setup.backend.package());
+        }
         if let Err(error) = run_setup(plan, setup, &runtime, &bar, &mut report) {
             report.failures.push(Failure::new(setup, &error));
         }

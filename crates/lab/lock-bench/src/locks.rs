@@ -59,6 +59,11 @@ pub(crate) fn subjects(setup: Setup, urls: &[String]) -> (Vec<Subject>, Vec<Skip
     (subjects, skipped)
 }
 
+/// Returns the libraries in other languages that are not installed.
+pub(crate) fn missing_programs() -> impl Iterator<Item = Skipped> {
+    [programs::go_mutex, programs::curator].into_iter().filter_map(|find| find(&[String::new()]).err())
+}
+
 /// Creates a subject whose clients `connect` to `urls`.
 fn subject_for<L: Lock, F: Future<Output = Result<L>> + Send + 'static>(
     urls: &[String],

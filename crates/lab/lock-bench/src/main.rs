@@ -13,6 +13,7 @@ mod agent;
 mod bench;
 mod choose;
 mod clock;
+mod docs;
 mod goals;
 mod load;
 mod locks;
@@ -45,6 +46,8 @@ enum Command {
     Run(Box<Run>),
     /// Measure long backlogs, a full semaphore, and keys with many holders
     Overload(overload::Args),
+    /// Measure the figures of the documentation, and write its tables and chart
+    Docs(docs::Args),
     /// Simulate your workload on your own servers and recommend a backend
     Choose(Box<choose::command::Args>),
     /// Run a benchmark client in a separate process
@@ -96,6 +99,7 @@ fn main() -> ExitCode {
     let result = match Cli::parse().command {
         Command::Run(run) => run.run(),
         Command::Overload(overload) => overload.run(),
+        Command::Docs(docs) => docs.run(),
         Command::Choose(choose) => choose.run(),
         Command::Agent { orders } => agent::serve(&orders),
     };

@@ -87,7 +87,7 @@ impl Testbed<'_> {
         description: String,
         metrics: [(&'static str, Option<f64>); N],
     ) -> Measurement {
-        let available = metrics.into_iter().filter_map(|(name, value)| Some((name, value?)));
+        let available = metrics.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
         Measurement { setup: self.setup, description, metrics: available.collect() }
     }
 

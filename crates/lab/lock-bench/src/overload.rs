@@ -141,6 +141,50 @@ impl Args {
     }
 }
 
+/// The results of one backend that the documentation shows.
+#[derive(Deserialize, Serialize)]
+pub(crate) struct Summary {
+    pub(crate) backend: Backend,
+    /// The jobs per second with 100,000 tasks waiting for a lock, for a shared lock and for a permit.
+    pub(crate) backlog_rates: [f64; 3],
+    /// The memory per waiting task, for the kind of lock that needs the most.
+    pub(crate) bytes_per_task: f64,
+    /// How many times longer a cycle takes with many readers, and with many held permits, than with few.
+    pub(crate) slowdowns: [f64; 2],
+}
+
+/// Measures the [`Summary`] of each backend. Fails if a call fails or a lock is lost.
+pub(crate) fn summaries() -> Result<Vec<Summary>> {
+    let summary = |backend: Backend| {
+        eprintln!("Measuring {} under overload", backend.package());
+        let setup = backend.setups().next().expect("every backend has a setup");
+        let servers = Servers::start(setup)?;
+        let measure = |part: Part, kind: Kind, size: usize| {
+            let orders =
+                Orders { setup, urls: servers.urls()?, part, kind, size, duration: part.duration(false) };
+            let Row { figures, failed, lost } = orders.measure_in_child()?;
+            ensure!(
+                failed + lost == 0,
+                "{setup}, {part:?}: {failed} calls failed and {lost} locks were lost"
+            );
+            Ok(figures)
+        };
+        let mut summary =
+            Summary { backend, backlog_rates: [0.0; 3], bytes_per_task: 0.0, slowdowns: [0.0; 2] };
+        // The figures are in the order of `Part::columns`.
+        for (slowdown, kind) in summary.slowdowns.iter_mut().zip([Kind::Reader, Kind::Permit]) {
+            *slowdown = measure(Part::Holders, kind, 10_000)?[3].parse()?;
+        }
+        for (rate, kind) in summary.backlog_rates.iter_mut().zip([Kind::Lock, Kind::Reader, Kind::Permit]) {
+            let figures = measure(Part::Backlog, kind, 100_000)?;
+            *rate = figures[1].parse()?;
+            summary.bytes_per_task = summary.bytes_per_task.max(figures[2].parse()?);
+        }
+        Ok(summary)
+    };
+    BACKENDS.into_iter().map(summary).collect()
+}
+
 /// What to measure for one row.
 #[derive(Deserialize, Serialize)]
 struct Orders {

@@ -35,6 +35,9 @@ pub(crate) struct Plan {
     /// Which clients the tasks use in the `handover` case (can be repeated)
     #[arg(long, value_name = "KIND")]
     clients: Vec<Clients>,
+    /// Whether to leave out the setups and sizes that the documentation doesn't show.
+    #[arg(skip)]
+    is_for_docs: bool,
 }
 
 /// One combination of a case and its parameters. Each becomes a table in the report.
@@ -66,6 +69,22 @@ impl Scenario {
 }
 
 impl Plan {
+    /// Returns the plan that measures the figures of the documentation.
+    pub(crate) fn for_docs() -> Self {
+        use Case::{Handover, Held, Idle, Keys, Permits, Readers, Recovery, Trips, Work};
+        Self {
+            backend: Vec::new(),
+            case: vec![Keys, Handover, Work, Trips, Held, Idle, Recovery, Permits, Readers],
+            quick: false,
+            rounds: Some(5),
+            slice: Some(600),
+            tasks: vec![1, 64],
+            contenders: vec![DELAYED_CONTENDERS],
+            clients: vec![Clients::Shared, Clients::Each],
+            is_for_docs: true,
+        }
+    }
+
     fn quick_or_full<T>(&self, quick: T, full: T) -> T {
         if self.quick { quick } else { full }
     }
@@ -76,6 +95,9 @@ impl Plan {
 
     pub(crate) fn setups(&self) -> Vec<Setup> {
         let all = if self.backend.is_empty() { Backend::value_variants() } else { &self.backend };
+        if self.is_for_docs {
+            return all.iter().filter_map(|backend| backend.setups().last()).collect();
+        }
         all.iter().flat_map(|backend| backend.setups()).collect()
     }
 
@@ -99,7 +121,7 @@ impl Plan {
 
     /// How long each measurement of the `contest`, `readers` and `work` cases takes.
     pub(crate) fn contest(&self) -> Duration {
-        self.duration(500, 2000)
+        if self.is_for_docs { Duration::from_millis(1500) } else { self.duration(500, 2000) }
     }
 
     /// How long the `permits` case is measured. Each permit changes hands only every two seconds.
@@ -109,12 +131,12 @@ impl Plan {
 
     /// How many locks one client holds.
     pub(crate) fn held(&self) -> &[usize] {
-        self.quick_or_full(&[1000], &[1, 1000, 100_000])
+        if self.is_for_docs { &[100_000] } else { self.quick_or_full(&[1000], &[1, 1000, 100_000]) }
     }
 
     /// How many callers wait.
     pub(crate) fn idle(&self) -> &[usize] {
-        self.quick_or_full(&[200], &[100, 1000, 10_000])
+        if self.is_for_docs { &[1000] } else { self.quick_or_full(&[200], &[100, 1000, 10_000]) }
     }
 
     /// How many holders are killed.
@@ -156,8 +178,10 @@ impl Plan {
         let is_new = |tasks: &&usize| **tasks > 1 || !self.includes(Case::Uncontended);
         let mut scenarios: Vec<_> = tasks.iter().filter(is_new).map(direct).collect();
         if setup.backend != Backend::Local {
-            // This measures the overhead of the proxies themselves.
-            scenarios.push(Scenario { proxy_delay: Some(Duration::ZERO), ..direct(&1) });
+            if !self.is_for_docs {
+                // This measures the overhead of the proxies themselves.
+                scenarios.push(Scenario { proxy_delay: Some(Duration::ZERO), ..direct(&1) });
+            }
             scenarios
                 .extend(tasks.iter().map(|tasks| Scenario { proxy_delay: Some(DELAY), ..direct(tasks) }));
         }

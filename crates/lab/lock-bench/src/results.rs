@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use hdrhistogram::Histogram;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::{
     sample::{Sample, duration_histogram},
@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// All results of a benchmark.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Default, Deserialize, Serialize)]
 pub(crate) struct Report {
     /// The command line.
     pub(crate) command: String,
@@ -40,7 +40,7 @@ impl Report {
 }
 
 /// A measurement that failed.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) struct Failure {
     pub(crate) name: String,
     pub(crate) error: String,
@@ -53,7 +53,7 @@ impl Failure {
 }
 
 /// The result of a case that only measures our own lock, such as `held`, `idle`, `recovery` or `contest`.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct Measurement {
     pub(crate) setup: Setup,
     /// For example, `1000 locks held by one client`.
@@ -61,17 +61,17 @@ pub(crate) struct Measurement {
     pub(crate) description: String,
     /// The measured values, by name.
     #[serde(rename = "figures")]
-    pub(crate) metrics: BTreeMap<&'static str, f64>,
+    pub(crate) metrics: BTreeMap<String, f64>,
 }
 
 /// A library or case that was not measured, and why.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 pub(crate) struct Skipped {
     pub(crate) name: String,
     pub(crate) reason: String,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Case {
     /// One task locks and unlocks an uncontended key
@@ -108,7 +108,7 @@ impl Case {
 }
 
 /// How tasks are assigned to clients.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Clients {
     /// All tasks share one client
@@ -120,7 +120,7 @@ pub(crate) enum Clients {
 }
 
 /// The results of all subjects of a setup in one scenario.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct Load {
     pub(crate) setup: Setup,
     pub(crate) case: Case,
@@ -134,9 +134,9 @@ pub(crate) struct Load {
 }
 
 /// The results of one subject.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct Row {
-    pub(crate) name: &'static str,
+    pub(crate) name: String,
     pub(crate) role: Role,
     /// Lock/unlock cycles per second.
     pub(crate) rate: Quartiles,
@@ -173,7 +173,7 @@ pub(crate) struct Row {
 }
 
 /// A distribution, in microseconds.
-#[derive(Clone, Copy, Debug, Serialize)]
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
 pub(crate) struct Latency {
     pub(crate) p50: f64,
     pub(crate) p99: f64,
@@ -191,7 +191,7 @@ impl Latency {
 }
 
 /// The 25th, 50th and 75th percentiles of a set of values.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize)]
 pub(crate) struct Quartiles {
     pub(crate) low: f64,
     pub(crate) median: f64,
@@ -271,7 +271,7 @@ pub(crate) fn compare(series: &[Series], uncontended: Option<&[f64]>, one_task: 
         let requests: Option<u64> = subject.samples.iter().map(|sample| sample.requests).sum();
         let is_compared = subject.role != Role::Ours;
         Some(Row {
-            name: subject.name,
+            name: subject.name.to_owned(),
             role: subject.role,
             rate: Quartiles::of(&rates)?,
             to_bare: bare.as_ref().and_then(|bare| Quartiles::of_ratios(&rates, bare)),

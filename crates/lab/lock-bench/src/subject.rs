@@ -4,7 +4,7 @@ use std::{future::Future, sync::Arc, time::Duration};
 
 use anyhow::Result;
 use futures_util::future::{BoxFuture, FutureExt as _};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::{
     load::{self, Lock, Shape},
@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// A subject's role in a comparison.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Role {
     /// The fewest requests that the protocol needs, written by hand. This is a baseline, not a usable lock.

@@ -121,7 +121,7 @@ fn columns(row: &Row, load: &Load) -> Vec<String> {
     };
     let number =
         |number: Option<f64>, digits| number.map_or_else(String::new, |value| format!("{value:.digits$}"));
-    let mut columns = vec![row.name.to_owned(), format!("{:.0}", row.rate.median)];
+    let mut columns = vec![row.name.clone(), format!("{:.0}", row.rate.median)];
     columns.extend([row.to_bare, row.ours_to_this].map(ratio));
     columns.extend([row.cycle.p50, row.cycle.p99, row.cycle.p999].map(format_micros));
     // The proxies run in the client's process, so its CPU time would include theirs.

@@ -1,0 +1,158 @@
+//! The rows of each table in the documentation. The headers are in the pages.
+
+use anyhow::{Result, bail, ensure};
+
+use super::{
+    figures::{BACKENDS, Figures, Workload, number},
+    page::Rows,
+};
+use crate::{
+    results::{Case, Clients, Row},
+    setup::Backend,
+    subject::Role,
+};
+
+/// The cell for a measurement that doesn't apply.
+const NONE: &str = "–";
+
+/// Returns the rows of the table `name`.
+pub(super) fn rows(figures: &Figures, name: &str) -> Result<Rows> {
+    let [one, many] = [1, 64].map(Workload::separate_keys);
+    let [shared, each] =
+        [Clients::Shared, Clients::Each].map(|clients| Workload::one_key(Case::Handover, clients));
+    let separate = [one, many, one.delayed(), many.delayed()];
+    let contended = [shared, each, shared.delayed(), each.delayed()];
+    let rate = |row: &Row| Some(row.rate.median);
+    let rows = match name {
+        "machine" => {
+            let mut row = vec![figures.report.machine.clone()];
+            for server in ["Redis", "PostgreSQL", "etcd", "ZooKeeper"] {
+                row.push(figures.version(server)?.to_owned());
+            }
+            vec![row]
+        }
+        "headline" => ours(figures, &[Backend::Setnx, Backend::Postgres, Backend::Etcd], &[many], rate),
+        "throughput" => ours(figures, &BACKENDS, &separate, rate),
+        "throughput ratios" => ratios(figures, Role::OtherLibrary, &separate),
+        "contended" => ours(figures, &BACKENDS, &contended, rate),
+        "contended ratios" => ratios(figures, Role::OtherLibrary, &contended),
+        "baselines" => {
+            [Role::BareProtocol, Role::ScriptsOnly].map(|role| ratios(figures, role, &separate)).concat()
+        }
+        "requests" => ours(figures, &BACKENDS, &[one, many, shared, each], |row| row.requests),
+        "waiting" => waiting(figures),
+        "handoff" => metrics(
+            figures,
+            &[("handoff", "round trips between lockers"), ("handoff", "round trips within one locker")],
+        ),
+        "permits" => metrics(figures, &[("permits", "mean busy permits")]),
+        "readers" => {
+            metrics(figures, &[("readers", "cycles/s with lock"), ("readers", "cycles/s with lock_shared")])
+        }
+        "memory" => metrics(
+            figures,
+            &[
+                ("held", "bytes each"),
+                ("held", "requests/s to keep them"),
+                ("held", "lost"),
+                ("wait", "bytes each"),
+            ],
+        ),
+        "recovery" => metrics(figures, &[("death", "ms to the next holder, median"), ("death", "at worst")]),
+        "backlog" => (figures.overload.iter())
+            .filter_map(|found| {
+                row(
+                    found.backend,
+                    None,
+                    found.backlog_rates.into_iter().chain([found.bytes_per_task]).map(Some),
+                )
+            })
+            .collect(),
+        "holders" => figures
+            .overload
+            .iter()
+            .filter_map(|found| row(found.backend, None, found.slowdowns.map(Some)))
+            .collect(),
+        _ => bail!("there is no table {name:?}"),
+    };
+    // Otherwise, renaming a metric would silently empty its column.
+    for column in 0..rows.first().map_or(0, Vec::len) {
+        ensure!(
+            rows.iter().any(|row| row[column] != NONE),
+            "column {} of {name:?} has no results",
+            column + 1
+        );
+    }
+    Ok(rows)
+}
+
+/// Returns a row for each of `backends`, with a column for each workload.
+fn ours(
+    figures: &Figures,
+    backends: &[Backend],
+    workloads: &[Workload],
+    select: fn(&Row) -> Option<f64>,
+) -> Rows {
+    let values = |backend| workloads.iter().map(move |workload| select(figures.ours(backend, *workload)?));
+    backends.iter().filter_map(|backend| row(*backend, None, values(*backend))).collect()
+}
+
+/// Returns a row for each subject with `role`, with our throughput divided by its throughput in each workload.
+fn ratios(figures: &Figures, role: Role, workloads: &[Workload]) -> Rows {
+    let mut rows = Rows::new();
+    for backend in BACKENDS {
+        // Every subject is measured with one task.
+        for Row { name, .. } in figures.rows(backend, Workload::separate_keys(1), role) {
+            let ratio = |workload: &Workload| {
+                Some(
+                    figures
+                        .rows(backend, *workload, role)
+                        .find(|row| row.name == *name)?
+                        .ours_to_this?
+                        .median,
+                )
+            };
+            rows.extend(row(backend, Some(name), workloads.iter().map(ratio)));
+        }
+    }
+    rows
+}
+
+/// Compares the throughput, the waiting time and the fairness of tasks that hold a key for a while.
+fn waiting(figures: &Figures) -> Rows {
+    let workload = Workload::one_key(Case::Work, Clients::Each);
+    let mut rows = Rows::new();
+    for backend in BACKENDS {
+        for found in figures.ours(backend, workload).into_iter().chain(figures.rows(
+            backend,
+            workload,
+            Role::OtherLibrary,
+        )) {
+            let name = if found.role == Role::Ours { "ours" } else { &found.name };
+            rows.extend(row(
+                backend,
+                Some(name),
+                [Some(found.rate.median), Some(found.acquire.p99 / 1e3), found.unfairness],
+            ));
+        }
+    }
+    rows
+}
+
+/// Returns a row for each backend. Each column is a pair of arguments for [`Figures::metric`].
+fn metrics(figures: &Figures, columns: &[(&str, &str)]) -> Rows {
+    let values = |backend| columns.iter().map(move |(case, name)| figures.metric(backend, case, name));
+    BACKENDS.into_iter().filter_map(|backend| row(backend, None, values(backend))).collect()
+}
+
+/// Formats a row, unless it has no values.
+fn row(
+    backend: Backend,
+    subject: Option<&str>,
+    values: impl IntoIterator<Item = Option<f64>>,
+) -> Option<Vec<String>> {
+    let cells: Vec<String> =
+        values.into_iter().map(|value| value.map_or_else(|| NONE.to_owned(), number)).collect();
+    let labels = [format!("`{}`", backend.package())].into_iter().chain(subject.map(str::to_owned));
+    cells.iter().any(|cell| cell != NONE).then(|| labels.chain(cells).collect())
+}
