@@ -175,7 +175,7 @@ pub(crate) enum Response {
     Count(u64),
 }
 
-/// An invariant that the checker verifies. See docs/testing.md.
+/// An invariant that the checker verifies. See docs/internals/testing.md.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, Ord, PartialEq, PartialOrd, Serialize)]
 pub(crate) enum Invariant {
     /// No two clients consider conflicting locks held at the same time.

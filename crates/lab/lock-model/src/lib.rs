@@ -3,7 +3,7 @@
 //! A model is a small program that lists what can happen next: a request is executed now, later or never, a clock
 //! advances, a process pauses, or a server loses its data. The checker explores every possibility within the model's
 //! bounds, so a rule "holds" if none of these states violates it. The counterexample to a rule is called a trace.
-//! Traces are saved, and the checker must find them again. `docs/models.md` explains what each model shows.
+//! Traces are saved, and the checker must find them again. `docs/internals/models.md` explains what each model shows.
 
 mod catalogue;
 mod check;

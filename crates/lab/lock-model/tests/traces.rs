@@ -6,7 +6,7 @@ use lock_model::{catalogue, traces};
 
 fn documentation() -> String {
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs");
-    fs::read_to_string(docs.join("models.md")).expect("docs/models.md is readable")
+    fs::read_to_string(docs.join("internals/models.md")).expect("docs/internals/models.md is readable")
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Parses the lock data on a server. See `docs/formats.md` for the formats.
+//! Parses the lock data on a server. See `docs/internals/formats.md` for the formats.
 
 use crate::redis::{
     data::Data,

@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn stored_format_is_stable() {
-        // This format is documented in docs/formats.md, and other versions read it.
+        // This format is documented in docs/internals/formats.md, and other versions read it.
         let since = SystemTime::UNIX_EPOCH + Duration::from_millis(1_766_239_200_123);
         let identity = Identity { host: "web-2".to_owned(), pid: 812, since, ..Identity::here("billing") };
         assert_eq!(identity.to_text(), "name billing\nhost web-2\npid 812\nsince 1766239200123\n");

@@ -185,7 +185,7 @@ mod tests {
         let record = write(1_766_239_200_123_456, &test_owner("backup"));
         let text = "lock-file 1\ntoken 0001766239200123456\nheld\npid 812\nprogram backup\nsince 1766239200123\n\
             name backup\nhost web-2\nprocess 4026531836 5170\n\n";
-        assert_eq!(String::from_utf8_lossy(&record), text, "must match docs/formats.md");
+        assert_eq!(String::from_utf8_lossy(&record), text, "must match docs/internals/formats.md");
         assert_eq!(token(&record), Ok(1_766_239_200_123_456));
         assert_eq!(owner(&record), Some(test_owner("backup")));
         let mut released = record;

@@ -174,7 +174,7 @@ async fn a_run_is_only_recorded_while_its_lock_file_exists() {
 
 #[tokio::test]
 async fn files_match_the_documented_format() {
-    let page = include_str!("../../../../docs/formats.md");
+    let page = include_str!("../../../../docs/internals/formats.md");
     let field_names = |text: &str| -> Vec<_> {
         text.lines()
             .filter_map(|line| line.split(' ').next())

@@ -1,6 +1,6 @@
 //! The lock protocol: acquire, renew, release and clean up by compare-and-swap.
 //!
-//! `docs/models.md` gives the reason for each rule. Change the model first if you change one.
+//! `docs/internals/models.md` gives the reason for each rule. Change the model first if you change one.
 
 mod acquire;
 mod grace;

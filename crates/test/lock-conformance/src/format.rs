@@ -1,8 +1,8 @@
-//! Compares the data on the servers with the tables in `docs/formats.md`.
+//! Compares the data on the servers with the tables in `docs/internals/formats.md`.
 
 use std::collections::HashSet;
 
-const PAGE: &str = include_str!("../../../../docs/formats.md");
+const PAGE: &str = include_str!("../../../../docs/internals/formats.md");
 
 /// Compares the `stored` names and values with the table under the heading `server`. Every entry must match a row.
 /// Every row must also match an entry, unless the row's name contains one of the strings in `optional`.

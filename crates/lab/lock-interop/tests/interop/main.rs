@@ -1,4 +1,4 @@
-//! Tests `also_locking` with real processes. See "Other libraries and rollouts" in `docs/testing.md`.
+//! Tests `also_locking` with real processes. See "Other libraries and rollouts" in `docs/internals/testing.md`.
 
 mod agent;
 mod client;

@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn stored_format_is_stable() {
-        // This format is documented in docs/formats.md, and other versions read it.
+        // This format is documented in docs/internals/formats.md, and other versions read it.
         let time = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         let record = RunRecord {
             run: "2026-12-18T00:00:00Z".to_owned(),
