@@ -24,10 +24,6 @@ mod recipes {}
 mod using {}
 
 #[cfg(doctest)]
-#[doc = include_str!("../docs/read-write-locks.md")]
-mod read_write_locks {}
-
-#[cfg(doctest)]
 #[doc = include_str!("../docs/managed-services.md")]
 mod managed_services {}
 

@@ -5,11 +5,12 @@ use lock_postgres::tokio_postgres::error::SqlState;
 
 use crate::common::*;
 
-/// Returns the SQL blocks of the page about read-write locks.
+/// Returns the SQL blocks that the page about fencing has for readers.
 fn documented_sql() -> [&'static str; 4] {
-    let page = include_str!("../../../../docs/read-write-locks.md");
+    let page = include_str!("../../../../docs/fencing.md");
+    let (_, section) = page.split_once("## Fencing readers").expect("a section about readers");
     let blocks: Vec<&str> =
-        page.split("```sql\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
+        section.split("```sql\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
     blocks.try_into().expect("the fence, the columns, the read and the write")
 }
 
