@@ -76,8 +76,8 @@ pub trait Fixture: Sized + Send + Sync + 'static {
     /// How many keys one locker must be able to hold and renew. The default is more than any backend lists on one page.
     const MANY_KEYS: usize = 1_100;
 
-    /// The heading of the table in `docs/internals/formats.md` that lists what the servers store. If you set this, also implement
-    /// [`dump`](Self::dump), [`set_format`](Self::set_format) and [`copy_hold`](Self::copy_hold).
+    /// The heading of the table in `docs/internals/formats.md` that lists what the servers store. If you set this,
+    /// also implement [`dump`](Self::dump), [`set_format`](Self::set_format) and [`copy_hold`](Self::copy_hold).
     const FORMAT: Option<&'static str> = None;
 
     /// Starts empty servers, or uses existing ones under names that nothing else uses.

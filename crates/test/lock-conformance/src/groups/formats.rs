@@ -14,7 +14,8 @@ properties! {
     a_lock_without_a_ttl_is_reported [Formats, Waiting],
 }
 
-/// After runs, evictions, rejected attempts and waits, the stored data matches `docs/internals/formats.md` in both directions.
+/// After runs, evictions, rejected attempts and waits, the stored data matches `docs/internals/formats.md` in both
+/// directions.
 async fn all_stored_data_is_documented(fx: &AnyFixture) {
     const KEY: &str = "orders/42";
     let locker = client(fx).await;
