@@ -38,8 +38,8 @@ pub(crate) fn check_runtime() -> Result<()> {
     })
 }
 
-pub(crate) const RUNTIME_ENDED: &str = "the runtime in which the locker was created has shut down, or was built \
-                                        without `enable_all`; create a new locker in the current runtime";
+pub(crate) const RUNTIME_ENDED: &str = "the runtime that runs the locker's background tasks has shut down, or was \
+                                        built without `enable_all`; keep it running, or create a new locker";
 
 /// Returns the error for a request whose runtime has shut down.
 #[must_use]
