@@ -37,7 +37,7 @@ const MANY_CONTENDERS_TIME_FACTOR: u32 = 5;
 /// The number of cycles between two clock reads for in-process locks, where reading the clock costs as much as a lock.
 const BATCH: u32 = 256;
 
-/// How long held locks and idle waiters are observed. This exceeds a third of the TTL, so every lease is renewed.
+/// How long idle waiters are observed. This exceeds a third of the TTL, so every lease is renewed.
 const OBSERVATION_TIME: Duration = Duration::from_secs(4);
 
 /// How long a task holds the lock in the `work` case.
@@ -66,6 +66,9 @@ pub(crate) fn run(plan: &Plan, command: String) -> Result<Report> {
         }
         if let Err(error) = run_setup(plan, setup, &runtime, &bar, &mut report) {
             report.failures.push(Failure::new(setup, &error));
+        }
+        if plan.is_for_docs && !report.is_complete() {
+            break;
         }
     }
     report.skipped.sort_unstable();
@@ -250,7 +253,7 @@ impl Bench<'_> {
         // This case runs last, because overloaded servers stay busy with its leftover requests.
         for count in sizes_for(Case::Held, plan.held()) {
             self.bar.set_message(format!("{setup}, holding {count} locks"));
-            add_or_skip(testbed.held(count, OBSERVATION_TIME));
+            add_or_skip(testbed.held(count));
         }
     }
 

@@ -7,7 +7,7 @@ mod tables;
 
 use std::fs;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use test_cluster::tools::workspace_root;
 
 use crate::{bench, locks, overload, plan::Plan, results::Skipped, table};
@@ -36,6 +36,10 @@ impl Args {
             let overload = overload::summaries()?;
             let report = bench::run(&Plan::for_docs(), "cargo xtask bench --docs".to_owned())?;
             println!("{}", table::render(&report));
+            ensure!(
+                report.is_complete(),
+                "a measurement failed or was skipped (see above), so no file was changed"
+            );
             write(FIGURES, &(serde_json::to_string(&Figures { report, overload })? + "\n"))?;
         }
         render()?.iter().try_for_each(|(path, text)| write(path, text))?;
@@ -48,9 +52,6 @@ impl Args {
 fn render() -> Result<Vec<(&'static str, String)>> {
     let figures: Figures =
         serde_json::from_str(&read(FIGURES)?).with_context(|| format!("cannot parse {FIGURES}"))?;
-    figures
-        .check()
-        .with_context(|| format!("{FIGURES} is incomplete, so no page was changed; measure again"))?;
     let mut files = vec![(CHART, chart::render(&figures)?)];
     for path in PAGES {
         let text = page::fill(&read(path)?, |name| tables::rows(&figures, name));

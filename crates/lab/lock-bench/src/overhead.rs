@@ -96,7 +96,7 @@ impl Testbed<'_> {
     }
 
     /// Measures a client that holds `count` locks while it repeatedly locks and unlocks one more key.
-    pub(crate) fn held(&self, count: usize, duration: Duration) -> Result<Measurement> {
+    pub(crate) fn held(&self, count: usize) -> Result<Measurement> {
         let agent_config = self.agent_config(TTL, Task::Hold(count));
         let (mut agent, ready) = Agent::start(&agent_config).or_else(|_| {
             // Leftovers of earlier measurements can keep the servers busy until their leases expire.
@@ -104,7 +104,9 @@ impl Testbed<'_> {
             Agent::start(&agent_config)
         })?;
         let before = self.servers.requests(false)?;
-        agent.start_run(duration)?;
+        // Together with the warm-up, this lasts one TTL. That covers whole renewal periods, and a lease that isn't
+        // renewed expires.
+        agent.start_run(TTL * 8 / 9)?;
         let result = agent.finish_run()?;
         let after = self.servers.requests(false)?;
         let sample = result.record.sample();

@@ -35,9 +35,9 @@ pub(crate) struct Plan {
     /// Which clients the tasks use in the `handover` case (can be repeated)
     #[arg(long, value_name = "KIND")]
     clients: Vec<Clients>,
-    /// Whether to leave out the setups and sizes that the documentation doesn't show.
+    /// Whether to leave out the setups and sizes that the documentation doesn't show, and to stop after a failure.
     #[arg(skip)]
-    is_for_docs: bool,
+    pub(crate) is_for_docs: bool,
 }
 
 /// One combination of a case and its parameters. Each becomes a table in the report.

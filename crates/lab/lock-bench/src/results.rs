@@ -33,6 +33,11 @@ pub(crate) struct Report {
 }
 
 impl Report {
+    /// Returns whether no measurement failed or was skipped.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.failure_count() == 0 && self.skipped.is_empty()
+    }
+
     /// Returns the number of failures, including those within loads.
     pub(crate) fn failure_count(&self) -> usize {
         self.failures.len() + self.loads.iter().map(|load| load.failures.len()).sum::<usize>()
@@ -159,7 +164,7 @@ pub(crate) struct Row {
     pub(crate) to_uncontended: Option<Quartiles>,
     /// Under contention, this subject's rate divided by its own rate with a single task.
     pub(crate) to_one_task: Option<Quartiles>,
-    /// The most acquisitions by any task divided by the fewest.
+    /// The most acquisitions by any task divided by the fewest, in the median round. Zero counts as one.
     #[serde(rename = "spread")]
     pub(crate) unfairness: Option<f64>,
     /// The number of requests that the servers received per cycle.
@@ -263,11 +268,11 @@ pub(crate) fn compare(series: &[Series], uncontended: Option<&[f64]>, one_task: 
             (true, handoff) => handoff.value_at_quantile(0.5) as f64,
             (false, _) => sample.cycle.value_at_quantile(0.5) as f64,
         });
-        let mut cycles_per_task = vec![0; subject.samples.first()?.cycles_per_task.len()];
-        for sample in &subject.samples {
-            cycles_per_task.iter_mut().zip(&sample.cycles_per_task).for_each(|(sum, cycles)| *sum += cycles);
-        }
-        let (min, max) = (*cycles_per_task.iter().min()?, *cycles_per_task.iter().max()?);
+        let unfairness = subject.per_round(|sample| {
+            let counts = || sample.cycles_per_task.iter().map(|cycles| (*cycles).max(1) as f64);
+            counts().fold(1.0, f64::max) / counts().fold(f64::INFINITY, f64::min)
+        });
+        let has_several_tasks = subject.samples.first()?.cycles_per_task.len() > 1;
         let requests: Option<u64> = subject.samples.iter().map(|sample| sample.requests).sum();
         let is_compared = subject.role != Role::Ours;
         Some(Row {
@@ -287,7 +292,7 @@ pub(crate) fn compare(series: &[Series], uncontended: Option<&[f64]>, one_task: 
                 .iter()
                 .find(|single| single.name == subject.name)
                 .and_then(|single| Quartiles::of_ratios(&rates, &single.rates())),
-            unfairness: (cycles_per_task.len() > 1).then(|| max as f64 / min as f64),
+            unfairness: Quartiles::of(&unfairness).filter(|_| has_several_tasks).map(|rounds| rounds.median),
             requests: requests.map(|requests| requests as f64 / cycles as f64),
             connections: subject.samples.iter().filter_map(|sample| sample.connections).max(),
             cpu_us: subject.samples.iter().map(|sample| sample.cpu).sum::<f64>() * 1e6 / cycles as f64,

@@ -109,18 +109,22 @@ impl Servers {
     pub(crate) fn start(setup: Setup) -> Result<Self> {
         // A Redlock vote is only valid if the server persists it.
         let voter = || Redis::builder().persistence(Persistence::AofAlways).start();
+        // Unlike the tests' configuration, the default one syncs writes to disk. The `recovery` case needs a tick that
+        // is a quarter as long, and the other limits keep their default durations.
+        let zookeeper = (ZooKeeper::builder().heap(ZK_HEAP_MIB).default_config())
+            .config("maxClientCnxns", "0")
+            .config("tickTime", "500")
+            .config("initLimit", "40")
+            .config("syncLimit", "20")
+            .config("maxSessionTimeout", "40000");
         let started = match (setup.backend, setup.servers) {
             (Backend::Local, _) => Ok(Self::None),
             (Backend::Setnx, _) => Redis::start().map(|redis| Self::Redis(vec![redis])),
             (Backend::Redlock, count) => (0..count).map(|_| voter()).collect::<Result<_>>().map(Self::Redis),
-            (Backend::Etcd, count) => EtcdCluster::start(count).map(Self::Etcd),
-            (Backend::Zk, 1) => {
-                let server = ZooKeeper::builder().heap(ZK_HEAP_MIB).keeps_containers().start();
-                server.map(|server| Self::ZooKeeper(Box::new(server)))
-            }
+            (Backend::Etcd, count) => Etcd::builder().default_config().start_cluster(count).map(Self::Etcd),
+            (Backend::Zk, 1) => zookeeper.start().map(|server| Self::ZooKeeper(Box::new(server))),
             (Backend::Zk, count) => {
-                let cluster = ZooKeeper::builder().heap(ZK_HEAP_MIB).keeps_containers().start_cluster(count);
-                cluster.map(|cluster| Self::ZooKeepers(Box::new(cluster)))
+                zookeeper.start_cluster(count).map(|cluster| Self::ZooKeepers(Box::new(cluster)))
             }
             (Backend::Postgres, _) => Postgres::durable().map(Self::Postgres),
         };

@@ -1,6 +1,6 @@
 //! The results that the documentation shows, and how to look one up.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -44,13 +44,6 @@ pub(super) struct Figures {
 }
 
 impl Figures {
-    /// Fails unless every measurement ran and succeeded.
-    pub(super) fn check(&self) -> Result<()> {
-        let (failed, skipped) = (self.report.failure_count(), self.report.skipped.len());
-        ensure!(failed + skipped == 0, "{failed} measurements failed and {skipped} were skipped");
-        Ok(())
-    }
-
     /// Returns the results of the subjects with `role`. There are none if the workload doesn't apply to them.
     pub(super) fn rows(
         &self,

@@ -43,7 +43,7 @@ pub(super) fn subjects(url: &str) -> Vec<Subject> {
     };
     let url = url.to_owned();
     vec![
-        subject("update a row, and back", Role::BareProtocol, BARE_PROTOCOL),
+        subject("two row updates", Role::BareProtocol, BARE_PROTOCOL),
         subject("pg_advisory_lock", Role::OtherLibrary, ADVISORY),
         Subject::with_pool("sqlx, PgAdvisoryLock", Role::OtherLibrary, move |tasks| {
             SqlxLocks::open(url.clone(), tasks)

@@ -39,7 +39,7 @@ pub(super) fn subjects(setup: Setup, urls: &[String]) -> Vec<Subject> {
     };
     vec![
         subject_for(urls, "SET NX, compare and delete", Role::BareProtocol, bare_protocol),
-        subject_for(urls, "the same scripts, bare", Role::ScriptsOnly, scripts_only),
+        subject_for(urls, "our scripts without a locker", Role::ScriptsOnly, scripts_only),
         subject_for(urls, "rslock", Role::OtherLibrary, |urls| async { Ok(LockManager::new(urls)) }),
     ]
 }
