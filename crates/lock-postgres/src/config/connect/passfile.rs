@@ -1,10 +1,6 @@
 //! Looks up a password in a file in the format of `~/.pgpass`.
 
-use std::{
-    fs,
-    io::{self, ErrorKind},
-    path::Path,
-};
+use std::{fs, io, path::Path};
 
 use tokio_postgres::Config;
 
@@ -39,7 +35,7 @@ fn read(file: &Path) -> io::Result<Vec<u8>> {
     #[cfg(unix)]
     if std::os::unix::fs::MetadataExt::mode(&metadata) & 0o077 != 0 {
         return Err(io::Error::new(
-            ErrorKind::PermissionDenied,
+            io::ErrorKind::PermissionDenied,
             "other users can access it; run `chmod 600` on it",
         ));
     }
