@@ -109,6 +109,11 @@ fn until(instant: u64) -> Duration {
     Duration::from_nanos(instant.saturating_sub(clock::now()))
 }
 
+/// Hides the type of `future`. Rust 1.88 otherwise fails to prove that its caller is `Send` (rust-lang/rust#100013).
+fn as_send<T>(future: impl Future<Output = T> + Send) -> impl Future<Output = T> + Send {
+    future
+}
+
 async fn run_task<L: Lock>(lock: Arc<L>, key: &'static str, shape: Shape, end: u64) -> Result<Vec<Timing>> {
     let mut timings = Vec::new();
     loop {
@@ -133,10 +138,10 @@ async fn run_task<L: Lock>(lock: Arc<L>, key: &'static str, shape: Shape, end: u
         }
         let release_started = if shape.batch == 1 { clock::now() } else { acquired };
         for _ in 1..shape.batch {
-            lock.release(held).await?;
+            as_send(lock.release(held)).await?;
             held = lock.acquire(key).await?;
         }
-        lock.release(held).await?;
+        as_send(lock.release(held)).await?;
         if timings.len() < MAX_TIMINGS {
             timings.push(Timing { acquire_started, acquired, release_started, released: clock::now() });
         }
