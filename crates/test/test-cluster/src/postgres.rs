@@ -26,12 +26,12 @@ use crate::{
 pub const NEED: Need = Need {
     what: "PostgreSQL",
     find: || needs::find_tool(&tools::POSTGRES),
-    packages: Packages::System { debian: &["postgresql", "postgresql-client"], brew: "postgresql" },
+    packages: Packages::System { debian: &["postgresql", "postgresql-client"], brew: "postgresql@17" },
     instead: "POSTGRES_BIN to the path of the postgres binary (initdb and psql must be in the same directory)",
 };
 
 /// The tests also connect through a pooler.
-const POOLER: Need = Need {
+pub const POOLER: Need = Need {
     what: "PgBouncer",
     find: || needs::find_tool(&tools::PGBOUNCER),
     packages: Packages::System { debian: &["pgbouncer"], brew: "pgbouncer" },

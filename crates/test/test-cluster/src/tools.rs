@@ -1,6 +1,7 @@
-//! Finds server executables through an environment variable, on `PATH`, or under `target/tools`.
+//! Finds server executables through an environment variable, on `PATH`, in Homebrew, or under `target/tools`.
 
 mod download;
+pub(crate) mod homebrew;
 
 use std::{
     env,
@@ -66,6 +67,7 @@ pub struct Version {
 /// Finds `tool`: first by its environment variable, then under [`conda_root`], on `PATH` and under [`tools_root`].
 ///
 /// Programs from conda-forge precede `PATH`, so that the tests get the `kubectl` that matches their API server.
+/// So does Homebrew's Java, because macOS has a `java` on `PATH` that fails unless a runtime is registered with it.
 pub fn find(tool: &Tool) -> Result<Executable> {
     let Tool { name, env } = tool;
     if let Some(path) = env::var_os(env).filter(|path| !path.is_empty()) {
@@ -76,7 +78,8 @@ pub fn find(tool: &Tool) -> Result<Executable> {
 
     let on_path = env::var_os("PATH").unwrap_or_default();
     let unpacked = ["usr/bin", "usr/sbin", "bin"].map(|dir| tools_root().join(dir));
-    let dirs = conda_dirs().chain(env::split_paths(&on_path)).chain(unpacked).chain(postgres_dirs());
+    let preferred = conda_dirs().chain(homebrew::kegs("openjdk").map(|keg| keg.join("bin")));
+    let dirs = preferred.chain(env::split_paths(&on_path)).chain(unpacked).chain(postgres_dirs());
     let found = dirs.map(|dir| dir.join(name)).find(|path| is_executable(path));
     match found {
         Some(path) => Executable::at(path),
@@ -205,11 +208,12 @@ impl fmt::Display for Version {
     }
 }
 
-/// Debian has a directory for each version of PostgreSQL, and none of them on `PATH`.
+/// Homebrew and Debian have a directory for each version of PostgreSQL, and none of them on `PATH`.
 fn postgres_dirs() -> impl Iterator<Item = PathBuf> {
     let roots = [PathBuf::from("/"), tools_root()];
     let versions = roots.into_iter().flat_map(|root| fs::read_dir(root.join("usr/lib/postgresql")));
-    versions.flatten().flatten().map(|version| version.path().join("bin"))
+    let debian = versions.flatten().flatten().map(|version| version.path());
+    homebrew::kegs("postgresql").chain(debian).map(|version| version.join("bin"))
 }
 
 fn conda_dirs() -> impl Iterator<Item = PathBuf> {

@@ -27,9 +27,10 @@ pub use installation::Installation;
 /// The Java runtime.
 pub const JAVA: Need = Need {
     what: "Java",
-    find: || match Installation::find_java() {
-        Ok(java) => needs::check_runs(&java, "-version"),
-        Err(error) => needs::not_found(error, &["JAVA_HOME", tools::JAVA.env]),
+    find: || match Installation::find_java().map(|java| needs::check_runs(&java, "-version")) {
+        // On macOS without Java, `/usr/bin/java` exists and fails.
+        Ok(Lookup::Broken(error)) | Err(error) => needs::not_found(error, &["JAVA_HOME", tools::JAVA.env]),
+        Ok(lookup) => lookup,
     },
     packages: Packages::System { debian: &["default-jre-headless"], brew: "openjdk" },
     instead: "JAVA_HOME to the directory that contains bin/java",

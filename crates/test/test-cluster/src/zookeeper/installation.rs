@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 
 use super::config::Settings;
-use crate::tools::{self, Executable, JAVA, tools_root};
+use crate::tools::{self, Executable, JAVA, homebrew, tools_root};
 
 /// The environment variable that overrides the installation directory.
 const HOME: &str = "ZOOKEEPER_HOME";
@@ -74,7 +74,7 @@ impl Installation {
     }
 
     /// Returns ZooKeeper's class path, for Java's `-cp` flag. Searches `ZOOKEEPER_HOME`, the installation of any
-    /// `zkServer.sh` on `PATH`, the system's packages, and [`tools_root`].
+    /// `zkServer.sh` on `PATH`, Homebrew, the system's packages, and [`tools_root`].
     pub fn find_class_path() -> Result<OsString> {
         if let Some(home) = env::var_os(HOME).filter(|home| !home.is_empty()) {
             let home = PathBuf::from(home);
@@ -87,10 +87,14 @@ impl Installation {
             env::split_paths(&on_path).filter_map(|dir| fs::canonicalize(dir.join("zkServer.sh")).ok());
         let script_homes = scripts.filter_map(|script| Some(script.parent()?.parent()?.to_owned()));
         let packages = [PathBuf::from("/usr"), tools_root().join("usr")];
-        match script_homes.chain(packages).find_map(|home| class_path_at(&home)) {
+        match script_homes
+            .chain(homebrew::kegs("zookeeper"))
+            .chain(packages)
+            .find_map(|home| class_path_at(&home))
+        {
             Some(found) => Ok(found),
             None => bail!(
-                "ZooKeeper was not found through a zkServer.sh on PATH or under target/tools; \
+                "ZooKeeper was not found through a zkServer.sh on PATH, in Homebrew or under target/tools; \
                  run `cargo xtask setup`, or set {HOME} to the directory of an installation"
             ),
         }
