@@ -6,7 +6,7 @@ mod server_versions;
 
 use std::io::{self, IsTerminal, Write};
 
-use anyhow::{Result, bail};
+use anyhow::{Error, Result, anyhow, bail};
 use duct::cmd;
 use test_cluster::{
     KINDS, Kind,
@@ -41,9 +41,9 @@ pub(crate) struct Consent {
     yes: bool,
 }
 
-/// The optional servers that are missing and cannot be downloaded, each with the reason.
+/// The servers that are missing and cannot be downloaded, each with the reason.
 #[derive(Default)]
-pub(crate) struct Skipped(Vec<(&'static Kind, String)>);
+pub(crate) struct Skipped(Vec<(&'static Kind, Error)>);
 
 pub(crate) fn run(args: &Args) -> Result<()> {
     let mut needs: Vec<&Need> = args.servers.iter().flat_map(|server| server.needs).copied().collect();
@@ -74,14 +74,37 @@ pub(crate) fn required() -> impl Iterator<Item = &'static Need> {
 
 /// Downloads any of `needs` that are missing.
 pub(crate) fn ensure(needs: &[&Need], consent: &Consent) -> Result<()> {
-    let (from_conda, from_system): (Vec<&Need>, Vec<&Need>) =
-        missing(needs)?.into_iter().partition(is_from_conda);
-    for missing in [from_system, from_conda].into_iter().filter(|missing| !missing.is_empty()) {
-        let source = Source::detect(&missing)?;
-        source.confirm(&missing, consent)?;
-        source.fetch(&missing)?;
+    for missing in by_source(missing(needs)?) {
+        let source = Source::detect(&missing).and_then(|source| source.confirm(&missing, consent));
+        source
+            .and_then(|source| source.fetch(&missing))
+            .map_err(|error| with_instructions(&error, &missing))?;
     }
     Ok(())
+}
+
+/// Like [`ensure`], but if a download is impossible or declined, returns those of `servers` that need it.
+///
+/// Fails if an environment variable points to a missing program.
+pub(crate) fn try_all(servers: &[&'static Kind], needs: &[&Need], consent: &Consent) -> Result<Skipped> {
+    let mut skipped = Skipped::default();
+    for mut missing in by_source(missing(needs)?) {
+        let source = Source::detect(&missing).and_then(|source| source.confirm(&missing, consent));
+        // Each server has its own download, so that an unavailable package doesn't affect the others.
+        for server in servers {
+            let (own, others): (Vec<&Need>, Vec<&Need>) =
+                missing.iter().partition(|need| server.needs.iter().any(|own| own.what == need.what));
+            if own.is_empty() {
+                continue;
+            }
+            match source.as_ref().map(|source| source.fetch(&own)) {
+                Ok(Ok(())) => missing = others,
+                Ok(Err(error)) => skipped.0.push((server, with_instructions(&error, &own))),
+                Err(error) => skipped.0.push((server, with_instructions(error, &own))),
+            }
+        }
+    }
+    Ok(skipped)
 }
 
 /// Downloads the conda-forge packages that `servers` need, and returns the servers for which that is not possible.
@@ -95,13 +118,20 @@ pub(crate) fn try_optional(servers: &[&'static Kind], consent: &Consent) -> Resu
         if missing.is_empty() {
             continue;
         }
+        let explain = |error: Error| with_instructions(&error, &missing);
         let fetched: Result<()> = match Source::detect(&missing) {
-            Ok(source) => source.confirm(&missing, consent).map(|()| source.fetch(&missing))?,
+            Ok(source) => source.confirm(&missing, consent).map_err(explain)?.fetch(&missing),
             Err(error) => Err(error),
         };
-        skipped.0.extend(fetched.err().map(|reason| (*server, format!("{reason:#}"))));
+        skipped.0.extend(fetched.err().map(|error| (*server, explain(error))));
     }
     Ok(skipped)
+}
+
+/// Splits `needs` into groups that each have one [`Source`].
+fn by_source(needs: Vec<&Need>) -> impl Iterator<Item = Vec<&Need>> {
+    let (from_conda, from_system): (Vec<&Need>, Vec<&Need>) = needs.into_iter().partition(is_from_conda);
+    [from_system, from_conda].into_iter().filter(|group| !group.is_empty())
 }
 
 fn is_from_conda(need: &&Need) -> bool {
@@ -164,28 +194,22 @@ impl Source {
     fn detect(missing: &[&Need]) -> Result<Self> {
         if missing.iter().any(is_from_conda) {
             if !workspace::is_installed("micromamba") {
-                bail!(
-                    "micromamba is not on PATH; install it to have the server downloaded from conda-forge, or {}",
-                    manual_instructions(missing)
-                );
+                bail!("cannot download from conda-forge, because micromamba is not on PATH");
             }
             Ok(Self::Micromamba)
         } else if workspace::is_installed("apt-get") && workspace::is_installed("dpkg") {
             Ok(Self::Apt)
         } else if missing.iter().any(|need| matches!(need.packages, Packages::Debian(_))) {
-            bail!("cannot download the missing software without apt-get; {}", manual_instructions(missing))
+            bail!("cannot download the missing software without apt-get")
         } else if workspace::is_installed("brew") {
             Ok(Self::Homebrew)
         } else {
-            bail!(
-                "cannot download the missing software without apt-get or Homebrew; {}",
-                manual_instructions(missing)
-            )
+            bail!("cannot download the missing software without apt-get or Homebrew")
         }
     }
 
     /// Prints what will be downloaded, and fails unless the user agrees.
-    fn confirm(self, missing: &[&Need], consent: &Consent) -> Result<()> {
+    fn confirm(self, missing: &[&Need], consent: &Consent) -> Result<Self> {
         const LOCAL: &str = "This doesn't install anything system-wide or start any services.";
         let what = missing.iter().map(|need| need.what).collect::<Vec<_>>().join(", ");
         match self {
@@ -202,9 +226,9 @@ impl Source {
             ),
         }
         if !consent.is_given()? {
-            bail!("download cancelled; {}", manual_instructions(missing));
+            bail!("download cancelled");
         }
-        Ok(())
+        Ok(self)
     }
 
     /// Downloads `missing`, and checks that it can be found afterward.
@@ -222,9 +246,7 @@ impl Source {
         for need in missing {
             match (need.find)() {
                 Lookup::Found(found) => println!("{}: {found}", need.what),
-                Lookup::Broken(error) | Lookup::Missing(error) => {
-                    return Err(error.context(manual_instructions(&[need])));
-                }
+                Lookup::Broken(error) | Lookup::Missing(error) => return Err(error),
             }
         }
         Ok(())
@@ -237,8 +259,8 @@ fn formulas(needs: &[&Need]) -> Vec<&'static str> {
     needs.iter().filter_map(formula).collect()
 }
 
-/// Returns instructions for installing `missing` manually.
-fn manual_instructions(missing: &[&Need]) -> String {
+/// Appends instructions for installing `missing` manually to the `error` that prevented its download.
+fn with_instructions(error: &Error, missing: &[&Need]) -> Error {
     let instructions = missing.iter().map(|need| format!("install {} or set {}", need.what, need.instead));
-    format!("{}, then try again", instructions.collect::<Vec<_>>().join("; "))
+    anyhow!("{error:#}; {}, then try again", instructions.collect::<Vec<_>>().join("; "))
 }

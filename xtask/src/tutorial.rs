@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use duct::cmd;
-use test_cluster::{KINDS, Kind, etcd, kube, minio, postgres, redis, zookeeper};
+use test_cluster::{KINDS, Kind, etcd, kube, minio, needs::Need, postgres, redis, zookeeper};
 
 use crate::{
     servers::{ProvidedServers, Source},
@@ -45,7 +45,8 @@ const EXAMPLES: &[Example] = &[
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// The examples to run, such as `01 03`. By default, all of them run
+    /// The examples to run, such as `01 03`. By default, all of them run, except those whose server is missing and
+    /// cannot be downloaded
     #[arg(value_name = "EXAMPLE", value_parser = find_example)]
     examples: Vec<&'static Example>,
     /// Has no effect. The examples always share their dependencies with the tests
@@ -59,21 +60,26 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> Result<()> {
     args.source.check()?;
-    let mut chosen: Vec<&Example> = args.examples.clone();
-    let mut skipped = Skipped::default();
-    // An example that is selected by name is never skipped.
-    if chosen.is_empty() {
-        skipped = setup::try_optional(&args.source.local(KINDS), &args.consent)?;
-        let can_run = |example: &&Example| !skipped.servers().any(|server| example.servers.contains(&server));
-        chosen = EXAMPLES.iter().filter(can_run).collect();
-    }
-    let is_used = |server: &&Kind| chosen.iter().any(|example| example.servers.contains(server));
-    let servers: Vec<&Kind> = KINDS.iter().copied().filter(is_used).collect();
-    setup::ensure(&args.source.needs(&servers), &args.consent)?;
+    let selected: Vec<&Example> =
+        if args.examples.is_empty() { EXAMPLES.iter().collect() } else { args.examples.clone() };
+    let local: Vec<&Kind> = args.source.local(&servers_of(&selected));
+    let mut needs: Vec<&Need> = args.source.needs(&local);
+    // Only the tests use the pooler.
+    needs.retain(|need| need.what != postgres::POOLER.what);
+    let skipped: Skipped = if args.examples.is_empty() {
+        setup::try_all(&local, &needs, &args.consent)?
+    } else {
+        // An example that is selected by name is never skipped.
+        setup::ensure(&needs, &args.consent)?;
+        Skipped::default()
+    };
+    let (unavailable, chosen): (Vec<&Example>, Vec<&Example>) = selected
+        .iter()
+        .partition(|example| skipped.servers().any(|server| example.servers.contains(&server)));
     println!("Building the examples");
     let programs = artifacts::build(["build", "--examples"].into_iter().chain(artifacts::ALL))?;
 
-    let provided = args.source.provide(&servers)?;
+    let provided = args.source.provide(&servers_of(&chosen))?;
     let mut summary = String::new();
     let mut failed = Vec::new();
     for example in &chosen {
@@ -84,13 +90,19 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         failed.extend((!succeeded).then_some(example.name));
     }
     drop(provided);
+    summary.extend(unavailable.iter().map(|example| format!("- {} (skipped)\n", example.name)));
     heading("Summary");
     println!("{summary}");
-    skipped.print("the example");
+    skipped.print("the examples");
     let count = chosen.len();
     ensure!(failed.is_empty(), "{} of {count} examples failed: {}", failed.len(), failed.join(", "));
-    println!("tutorial: {count} of {count} examples ran");
+    println!("tutorial: {count} of {} examples ran", selected.len());
     Ok(())
+}
+
+fn servers_of(examples: &[&Example]) -> Vec<&'static Kind> {
+    let is_used = |server: &&Kind| examples.iter().any(|example| example.servers.contains(server));
+    KINDS.iter().copied().filter(is_used).collect()
 }
 
 /// Runs `example` and streams its output. Returns whether it succeeded, and its result lines.

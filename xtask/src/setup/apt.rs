@@ -4,6 +4,7 @@ use std::{
     ffi::OsString,
     fs,
     path::{Path, PathBuf},
+    sync::Once,
 };
 
 use anyhow::{Context, Result};
@@ -20,11 +21,14 @@ use crate::{
 
 /// Downloads `wanted` and any missing libraries that they need, and unpacks them into [`tools::tools_root`].
 pub(super) fn fetch(wanted: &[&str]) -> Result<()> {
+    static UPDATE: Once = Once::new();
     let apt = Apt::new(workspace::target().join("tools/apt"), "")?;
     // One broken package source is not fatal. If a required package is unavailable, the next step fails.
-    if let Err(problem) = apt.step("package lists", apt.get(["update"])) {
-        println!("{problem:#}");
-    }
+    UPDATE.call_once(|| {
+        if let Err(problem) = apt.step("package lists", apt.get(["update"])) {
+            println!("{problem:#}");
+        }
+    });
     let packages = to_unpack(&apt.simulation(wanted)?, wanted, Libraries::Missing);
     apt.unpack(&packages, &tools::tools_root())
 }

@@ -116,7 +116,7 @@ pub struct Container {
 }
 
 impl Kind {
-    /// Returns whether its tests and examples are skipped on a machine that cannot download it.
+    /// Returns whether its tests are skipped on a machine that cannot download it.
     #[must_use]
     pub fn is_optional(&self) -> bool {
         self.needs.iter().any(|need| matches!(need.packages, Packages::Conda(_)))
