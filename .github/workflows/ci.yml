@@ -34,7 +34,28 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: dtolnay/rust-toolchain@1.88
-      - run: cargo check --workspace --lib --all-features --locked
+      - run: cargo check --workspace --lib --bins --all-features --locked
+
+  # Checks that the libraries compile without warnings on macOS and Windows. No tests run there.
+  other-systems:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [macos-latest, windows-latest]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 30
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - uses: actions/checkout@v4
+      - uses: dtolnay/rust-toolchain@stable
+      # Windows can't run the script .cargo/protoc, and aws-lc would require NASM.
+      - if: runner.os == 'Windows'
+        run: |
+          choco install protoc --yes --no-progress
+          printf '%s\n' PROTOC=protoc AWS_LC_SYS_PREBUILT_NASM=1 >> "$GITHUB_ENV"
+      - run: .ci/check-target "$(rustc --print host-tuple)"
 
   # Checks the licenses, known vulnerabilities and sources of dependencies. See deny.toml.
   dependencies:
