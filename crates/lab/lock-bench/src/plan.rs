@@ -131,7 +131,7 @@ impl Plan {
 
     /// How many locks one client holds.
     pub(crate) fn held(&self) -> &[usize] {
-        if self.is_for_docs { &[100_000] } else { self.quick_or_full(&[1000], &[1, 1000, 100_000]) }
+        if self.is_for_docs { &[10_000] } else { self.quick_or_full(&[1000], &[1, 1000, 100_000]) }
     }
 
     /// How many callers wait.
