@@ -121,7 +121,7 @@ fn run(args: Args) -> Result<bool> {
     report::finish(&outcomes, seed, started.elapsed(), &args.out)
 }
 
-/// Runs the soak test on each backend in turn, and returns whether the invariants I1 to I6 held.
+/// Runs the soak test on each backend in turn, and returns whether all of them passed.
 fn soak(backends: &[Backend], time: Duration, seed: u64, out: &Path) -> Result<bool> {
     let mut all_held = true;
     let mut lines = Vec::new();

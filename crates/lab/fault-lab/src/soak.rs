@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Result, ensure};
 use parking_lot::Mutex;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
-use test_cluster::{Behaviour, Direction};
+use test_cluster::{Behaviour, Direction, eventually};
 
 use crate::{
     agent::Pace,
@@ -175,7 +175,8 @@ impl<'a> Injector<'a> {
                 self.record_fault(name("SIGKILL of"), || {
                     victim.kill().map(|()| "its process has exited".to_owned())
                 })?;
-                let next = start_contender(lab)?;
+                // Another injector may have stopped the server.
+                let next = eventually("a new client to connect", SEGMENT, || start_contender(lab))?;
                 self.clients.lock()[index] = next;
                 Ok(())
             }
@@ -194,7 +195,7 @@ impl<'a> Injector<'a> {
     }
 }
 
-/// Returns a one-line summary of a soak test, and whether the invariants I1 to I6 held.
+/// Returns a one-line summary of a soak test, and whether every segment finished and the invariants I1 to I6 held.
 pub(crate) fn summary(segments: &[Outcome], seed: u64, elapsed: Duration) -> (String, bool) {
     let counts = || segments.iter().map(|segment| segment.report.counts);
     let count_findings = |verdict| {
@@ -203,10 +204,12 @@ pub(crate) fn summary(segments: &[Outcome], seed: u64, elapsed: Duration) -> (St
     };
     let cycles = counts().map(|counts| counts.cycles).sum::<usize>();
     let violations = count_findings(Verdict::Violation);
+    let unfinished = segments.iter().filter(|segment| segment.error.is_some()).count();
     let text = format!(
         "soak {}: {cycles} acquisitions, {} faults, {} stale requests rejected by the store, longest handoff \
          without a fault {} ms, slowest loss notification {} ms after the deadline, {violations} violations of \
-         invariants I1 to I6 ({} more due to known limitations), in {:.0} s, seed {seed}",
+         invariants I1 to I6 ({} more due to known limitations), {unfinished} unfinished segments, in {:.0} s, \
+         seed {seed}",
         segments.first().map(|segment| segment.scenario.backend.to_string()).unwrap_or_default(),
         counts().map(|counts| counts.faults).sum::<usize>(),
         counts().map(|counts| counts.rejected).sum::<usize>(),
@@ -215,5 +218,5 @@ pub(crate) fn summary(segments: &[Outcome], seed: u64, elapsed: Duration) -> (St
         count_findings(Verdict::Limitation),
         elapsed.as_secs_f64(),
     );
-    (text, violations == 0 && cycles > 0)
+    (text, violations + unfinished == 0 && cycles > 0)
 }
