@@ -70,7 +70,8 @@ fn leader_disk_stalls(lab: &Lab<'_>, _: &Load) -> Result<()> {
     let disk = SlowDisk::attach(server.pid().context("the server is not running")?, lab.ttl * 4)?;
     // It takes a write to trigger a sync.
     let pending = other.start_acquire("other")?;
-    fault.fired(disk.wait_until_stuck(if lab.backend == Etcd { "etcd" } else { "SyncThread" })?);
+    // All threads of etcd have the name of its executable, which can be a dynamic loader.
+    fault.fired(disk.wait_until_stuck(if lab.backend == Etcd { "" } else { "SyncThread" })?);
     lab.sleep(lab.ttl * 3);
     drop(disk);
     fault.end();
