@@ -57,7 +57,7 @@ pub(crate) struct Args {
     #[arg(requires = "overload", conflicts_with_all = ["case", "quick", "json", "peers"])]
     part: Vec<String>,
     /// Measure the figures of the documentation, and write its tables and chart. This takes about 20 minutes
-    #[arg(long, conflicts_with_all = ["backend", "case", "quick", "json", "overload"])]
+    #[arg(long, conflicts_with_all = ["backend", "case", "quick", "json", "overload", "part"])]
     docs: bool,
     #[command(flatten)]
     consent: Consent,

@@ -16,7 +16,7 @@ use crate::{
     load::Shape,
     locks,
     overhead::{ACQUIRE_METHODS, Testbed},
-    plan::{Plan, Scenario},
+    plan::{Plan, Preset, Scenario},
     results::{Case, Clients, Failure, Load, Measurement, Report, Series, Skipped, compare},
     sample::{Record, Sample},
     setup::{Backend, Servers, Setup},
@@ -67,7 +67,7 @@ pub(crate) fn run(plan: &Plan, command: String) -> Result<Report> {
         if let Err(error) = run_setup(plan, setup, &runtime, &bar, &mut report) {
             report.failures.push(Failure::new(setup, &error));
         }
-        if plan.is_for_docs && !report.is_complete() {
+        if plan.preset == Preset::Docs && !report.is_complete() {
             break;
         }
     }

@@ -21,7 +21,7 @@ use crate::{
     locks,
     setup::{Backend, Servers, Setup},
 };
-use measure::{Client, Kind, Row};
+use measure::{Client, Kind, Measurement, Row};
 
 const BACKENDS: [Backend; 5] =
     [Backend::Local, Backend::Setnx, Backend::Postgres, Backend::Etcd, Backend::Zk];
@@ -129,7 +129,9 @@ impl Args {
                 let row = orders.measure_in_child();
                 failures += usize::from(!row.as_ref().is_ok_and(|row| row.failed + row.lost == 0));
                 let cells = match row {
-                    Ok(row) => [row.figures, vec![row.failed.to_string(), row.lost.to_string()]].concat(),
+                    Ok(row) => {
+                        [row.measurement.cells(), vec![row.failed.to_string(), row.lost.to_string()]].concat()
+                    }
                     Err(error) => vec![size.to_string(), format!("failed: {error:#}")],
                 };
                 eprintln!("{}", cells.join(" | "));
@@ -162,23 +164,29 @@ pub(crate) fn summaries() -> Result<Vec<Summary>> {
         let measure = |part: Part, kind: Kind, size: usize| {
             let orders =
                 Orders { setup, urls: servers.urls()?, part, kind, size, duration: part.duration(false) };
-            let Row { figures, failed, lost } = orders.measure_in_child()?;
+            let Row { measurement, failed, lost } = orders.measure_in_child()?;
             ensure!(
                 failed + lost == 0,
                 "{setup}, {part:?}: {failed} calls failed and {lost} locks were lost"
             );
-            Ok(figures)
+            Ok(measurement)
         };
         let mut summary =
             Summary { backend, backlog_rates: [0.0; 3], bytes_per_task: 0.0, slowdowns: [0.0; 2] };
-        // The figures are in the order of `Part::columns`.
         for (slowdown, kind) in summary.slowdowns.iter_mut().zip([Kind::Reader, Kind::Permit]) {
-            *slowdown = measure(Part::Holders, kind, 10_000)?[3].parse()?;
+            let Measurement::Holders { with_many, with_few, .. } = measure(Part::Holders, kind, 10_000)?
+            else {
+                unreachable!("each part has its own kind of measurement");
+            };
+            *slowdown = with_many.div_duration_f64(with_few);
         }
-        for (rate, kind) in summary.backlog_rates.iter_mut().zip([Kind::Lock, Kind::Reader, Kind::Permit]) {
-            let figures = measure(Part::Backlog, kind, 100_000)?;
-            *rate = figures[1].parse()?;
-            summary.bytes_per_task = summary.bytes_per_task.max(figures[2].parse()?);
+        for (index, kind) in [Kind::Lock, Kind::Reader, Kind::Permit].into_iter().enumerate() {
+            let Measurement::Backlog { rate, bytes_per_task, .. } = measure(Part::Backlog, kind, 100_000)?
+            else {
+                unreachable!("each part has its own kind of measurement");
+            };
+            summary.backlog_rates[index] = rate;
+            summary.bytes_per_task = summary.bytes_per_task.max(bytes_per_task as f64);
         }
         Ok(summary)
     };
@@ -210,12 +218,12 @@ impl Orders {
         let row = async {
             let client =
                 Client::new(locks::ours(self.setup, &self.urls, measure::TTL).await?, self.kind).await?;
-            let figures = match self.part {
+            let measurement = match self.part {
                 Part::Backlog => client.backlog(self.size, self.duration).await?,
                 Part::Refusals => client.refusals(self.size, self.duration).await?,
                 Part::Holders => client.holders(self.size, self.duration).await?,
             };
-            Ok(client.finish(figures).await)
+            Ok(client.finish(measurement).await)
         };
         time::timeout(ROW_TIMEOUT, row).await.with_context(|| format!("no result after {ROW_TIMEOUT:?}"))?
     }

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use clap::ValueEnum as _;
+use clap::{
+    ArgAction, ValueEnum as _,
+    builder::{BoolValueParser, TypedValueParser as _},
+};
 
 use crate::{
     results::{Case, Clients},
@@ -18,8 +21,9 @@ pub(crate) struct Plan {
     #[arg(long)]
     case: Vec<Case>,
     /// Run a shorter benchmark that takes about five minutes
-    #[arg(long)]
-    quick: bool,
+    #[arg(long = "quick", action = ArgAction::SetTrue)]
+    #[arg(value_parser = BoolValueParser::new().map(|is_set| if is_set { Preset::Quick } else { Preset::Full }))]
+    pub(crate) preset: Preset,
     /// The number of rounds. Each round measures every implementation once
     #[arg(long, value_name = "N")]
     rounds: Option<usize>,
@@ -35,9 +39,15 @@ pub(crate) struct Plan {
     /// Which clients the tasks use in the `handover` case (can be repeated)
     #[arg(long, value_name = "KIND")]
     clients: Vec<Clients>,
-    /// Whether to leave out the setups and sizes that the documentation doesn't show, and to stop after a failure.
-    #[arg(skip)]
-    pub(crate) is_for_docs: bool,
+}
+
+/// Selects the setups, sizes and durations that no flag specifies.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Preset {
+    Quick,
+    Full,
+    /// Only measures what the documentation shows, and stops after a failure.
+    Docs,
 }
 
 /// One combination of a case and its parameters. Each becomes a table in the report.
@@ -66,6 +76,23 @@ impl Scenario {
     fn with_shared_client(case: Case, tasks: usize) -> Self {
         Self { case, clients: Clients::Shared, tasks, proxy_delay: None }
     }
+
+    pub(crate) fn separate_keys(tasks: usize) -> Self {
+        Self::with_shared_client(Case::Keys, tasks)
+    }
+
+    /// Returns the `handover` scenario that is also measured with a delay.
+    pub(crate) fn one_key(clients: Clients) -> Self {
+        Self { clients, ..Self::with_shared_client(Case::Handover, DELAYED_CONTENDERS) }
+    }
+
+    pub(crate) fn work(clients: Clients) -> Self {
+        Self { clients, ..Self::with_shared_client(Case::Work, WORKERS) }
+    }
+
+    pub(crate) fn delayed(self) -> Self {
+        Self { proxy_delay: Some(DELAY), ..self }
+    }
 }
 
 impl Plan {
@@ -75,18 +102,17 @@ impl Plan {
         Self {
             backend: Vec::new(),
             case: vec![Keys, Handover, Work, Trips, Held, Idle, Recovery, Permits, Readers],
-            quick: false,
+            preset: Preset::Docs,
             rounds: Some(5),
             slice: Some(600),
             tasks: vec![1, 64],
             contenders: vec![DELAYED_CONTENDERS],
             clients: vec![Clients::Shared, Clients::Each],
-            is_for_docs: true,
         }
     }
 
     fn quick_or_full<T>(&self, quick: T, full: T) -> T {
-        if self.quick { quick } else { full }
+        if self.preset == Preset::Quick { quick } else { full }
     }
 
     fn duration(&self, quick: u64, full: u64) -> Duration {
@@ -95,7 +121,7 @@ impl Plan {
 
     pub(crate) fn setups(&self) -> Vec<Setup> {
         let all = if self.backend.is_empty() { Backend::value_variants() } else { &self.backend };
-        if self.is_for_docs {
+        if self.preset == Preset::Docs {
             return all.iter().filter_map(|backend| backend.setups().last()).collect();
         }
         all.iter().flat_map(|backend| backend.setups()).collect()
@@ -121,7 +147,7 @@ impl Plan {
 
     /// How long each measurement of the `contest`, `readers` and `work` cases takes.
     pub(crate) fn contest(&self) -> Duration {
-        if self.is_for_docs { Duration::from_millis(1500) } else { self.duration(500, 2000) }
+        if self.preset == Preset::Docs { Duration::from_millis(1500) } else { self.duration(500, 2000) }
     }
 
     /// How long the `permits` case is measured. Each permit changes hands only every two seconds.
@@ -131,12 +157,20 @@ impl Plan {
 
     /// How many locks one client holds.
     pub(crate) fn held(&self) -> &[usize] {
-        if self.is_for_docs { &[10_000] } else { self.quick_or_full(&[1000], &[1, 1000, 100_000]) }
+        match self.preset {
+            Preset::Quick => &[1000],
+            Preset::Full => &[1, 1000, 100_000],
+            Preset::Docs => &[10_000],
+        }
     }
 
     /// How many callers wait.
     pub(crate) fn idle(&self) -> &[usize] {
-        if self.is_for_docs { &[1000] } else { self.quick_or_full(&[200], &[100, 1000, 10_000]) }
+        match self.preset {
+            Preset::Quick => &[200],
+            Preset::Full => &[100, 1000, 10_000],
+            Preset::Docs => &[1000],
+        }
     }
 
     /// How many holders are killed.
@@ -161,10 +195,9 @@ impl Plan {
             scenarios.extend(self.handoffs(setup));
         }
         if self.includes(Case::Work) {
-            let shared = Scenario::with_shared_client(Case::Work, WORKERS);
-            scenarios.push(shared);
+            scenarios.push(Scenario::work(Clients::Shared));
             if setup.backend != Backend::Local {
-                scenarios.push(Scenario { clients: Clients::Each, ..shared });
+                scenarios.push(Scenario::work(Clients::Each));
             }
         }
         scenarios
@@ -173,17 +206,16 @@ impl Plan {
     fn keys(&self, setup: Setup) -> Vec<Scenario> {
         let default: &[usize] = self.quick_or_full(&[1, 64, 256], &[1, 8, 64, 256, 1024]);
         let tasks = if self.tasks.is_empty() { default } else { &self.tasks };
-        let direct = |tasks: &usize| Scenario::with_shared_client(Case::Keys, *tasks);
+        let direct = |tasks: &usize| Scenario::separate_keys(*tasks);
         // The `uncontended` case already measures a single task.
         let is_new = |tasks: &&usize| **tasks > 1 || !self.includes(Case::Uncontended);
         let mut scenarios: Vec<_> = tasks.iter().filter(is_new).map(direct).collect();
         if setup.backend != Backend::Local {
-            if !self.is_for_docs {
+            if self.preset != Preset::Docs {
                 // This measures the overhead of the proxies themselves.
                 scenarios.push(Scenario { proxy_delay: Some(Duration::ZERO), ..direct(&1) });
             }
-            scenarios
-                .extend(tasks.iter().map(|tasks| Scenario { proxy_delay: Some(DELAY), ..direct(tasks) }));
+            scenarios.extend(tasks.iter().map(|tasks| direct(tasks).delayed()));
         }
         scenarios
     }
@@ -213,11 +245,8 @@ impl Plan {
             let is_delayed = |scenario: &&Scenario| {
                 scenario.tasks == DELAYED_CONTENDERS && scenario.clients != Clients::Processes
             };
-            let delayed: Vec<Scenario> = scenarios
-                .iter()
-                .filter(is_delayed)
-                .map(|scenario| Scenario { proxy_delay: Some(DELAY), ..*scenario })
-                .collect();
+            let delayed: Vec<Scenario> =
+                scenarios.iter().filter(is_delayed).map(|scenario| scenario.delayed()).collect();
             scenarios.extend(delayed);
         }
         scenarios

@@ -1,12 +1,13 @@
-//! Draws our throughput next to that of each other library, as an SVG bar chart with a column for each workload.
+//! Draws our throughput next to that of each other library, as an SVG bar chart with a column for each scenario.
 
 use std::fmt::Write as _;
 
 use anyhow::{Context, Result};
 
-use super::figures::{BACKENDS, Figures, Workload, number};
+use super::figures::{BACKENDS, Figures, number};
 use crate::{
-    results::{Case, Clients, Row},
+    plan::Scenario,
+    results::{Clients, Row},
     setup::Backend,
     subject::Role,
 };
@@ -30,18 +31,8 @@ pub(super) fn render(figures: &Figures) -> Result<String> {
     for backend in BACKENDS {
         // In-process tasks must share a locker to compete.
         let clients = if backend == Backend::Local { Clients::Shared } else { Clients::Each };
-        let workloads = [
-            Workload::separate_keys(1),
-            Workload::separate_keys(64),
-            Workload::one_key(Case::Handover, clients),
-        ];
-        let groups: [Vec<&Row>; 3] = workloads.map(|workload| {
-            figures
-                .ours(backend, workload)
-                .into_iter()
-                .chain(figures.rows(backend, workload, Role::OtherLibrary))
-                .collect()
-        });
+        let scenarios = [Scenario::separate_keys(1), Scenario::separate_keys(64), Scenario::one_key(clients)];
+        let groups: [Vec<&Row>; 3] = scenarios.map(|scenario| figures.libraries(backend, scenario).collect());
         y += LINE_HEIGHT / 2;
         for Row { name, role, .. } in &groups[0] {
             y += LINE_HEIGHT;

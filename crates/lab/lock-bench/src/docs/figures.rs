@@ -1,11 +1,14 @@
 //! The results that the documentation shows, and how to look one up.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     overload::Summary,
-    results::{Case, Clients, Report, Row},
+    plan::Scenario,
+    results::{Report, Row},
     setup::Backend,
     subject::Role,
 };
@@ -14,29 +17,6 @@ use crate::{
 pub(super) const BACKENDS: [Backend; 6] =
     [Backend::Setnx, Backend::Redlock, Backend::Postgres, Backend::Etcd, Backend::Zk, Backend::Local];
 
-/// Identifies one of the loads that were measured on each backend.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct Workload {
-    case: Case,
-    tasks: usize,
-    clients: Clients,
-    delay_ms: Option<u64>,
-}
-
-impl Workload {
-    pub(super) fn separate_keys(tasks: usize) -> Self {
-        Self { case: Case::Keys, tasks, clients: Clients::Shared, delay_ms: None }
-    }
-
-    pub(super) fn one_key(case: Case, clients: Clients) -> Self {
-        Self { case, tasks: 16, clients, delay_ms: None }
-    }
-
-    pub(super) fn delayed(self) -> Self {
-        Self { delay_ms: Some(1), ..self }
-    }
-}
-
 #[derive(Deserialize, Serialize)]
 pub(super) struct Figures {
     pub(super) report: Report,
@@ -44,27 +24,32 @@ pub(super) struct Figures {
 }
 
 impl Figures {
-    /// Returns the results of the subjects with `role`. There are none if the workload doesn't apply to them.
+    /// Returns the results of the subjects with `role`. There are none if the scenario doesn't apply to them.
     pub(super) fn rows(
         &self,
         backend: Backend,
-        workload: Workload,
+        scenario: Scenario,
         role: Role,
     ) -> impl Iterator<Item = &Row> {
         let loads = self.report.loads.iter().filter(move |load| {
-            let measured = Workload {
+            let measured = Scenario {
                 case: load.case,
                 tasks: load.tasks,
                 clients: load.clients,
-                delay_ms: load.delay_ms,
+                proxy_delay: load.delay_ms.map(Duration::from_millis),
             };
-            load.setup.backend == backend && measured == workload
+            load.setup.backend == backend && measured == scenario
         });
         loads.flat_map(|load| &load.rows).filter(move |row| row.role == role)
     }
 
-    pub(super) fn ours(&self, backend: Backend, workload: Workload) -> Option<&Row> {
-        self.rows(backend, workload, Role::Ours).next()
+    pub(super) fn ours(&self, backend: Backend, scenario: Scenario) -> Option<&Row> {
+        self.rows(backend, scenario, Role::Ours).next()
+    }
+
+    /// Returns our result, followed by those of the other libraries.
+    pub(super) fn libraries(&self, backend: Backend, scenario: Scenario) -> impl Iterator<Item = &Row> {
+        self.ours(backend, scenario).into_iter().chain(self.rows(backend, scenario, Role::OtherLibrary))
     }
 
     /// Returns a metric of the measurement whose description contains `case`.

@@ -3,11 +3,12 @@
 use anyhow::{Result, bail, ensure};
 
 use super::{
-    figures::{BACKENDS, Figures, Workload, number},
+    figures::{BACKENDS, Figures, number},
     page::Rows,
 };
 use crate::{
-    results::{Case, Clients, Row},
+    plan::Scenario,
+    results::{Clients, Row},
     setup::Backend,
     subject::Role,
 };
@@ -17,9 +18,8 @@ const NONE: &str = "–";
 
 /// Returns the rows of the table `name`.
 pub(super) fn rows(figures: &Figures, name: &str) -> Result<Rows> {
-    let [one, many] = [1, 64].map(Workload::separate_keys);
-    let [shared, each] =
-        [Clients::Shared, Clients::Each].map(|clients| Workload::one_key(Case::Handover, clients));
+    let [one, many] = [1, 64].map(Scenario::separate_keys);
+    let [shared, each] = [Clients::Shared, Clients::Each].map(Scenario::one_key);
     let separate = [one, many, one.delayed(), many.delayed()];
     let contended = [shared, each, shared.delayed(), each.delayed()];
     let rate = |row: &Row| Some(row.rate.median);
@@ -86,33 +86,33 @@ pub(super) fn rows(figures: &Figures, name: &str) -> Result<Rows> {
     Ok(rows)
 }
 
-/// Returns a row for each of `backends`, with a column for each workload.
+/// Returns a row for each of `backends`, with a column for each scenario.
 fn ours(
     figures: &Figures,
     backends: &[Backend],
-    workloads: &[Workload],
+    scenarios: &[Scenario],
     select: fn(&Row) -> Option<f64>,
 ) -> Rows {
-    let values = |backend| workloads.iter().map(move |workload| select(figures.ours(backend, *workload)?));
+    let values = |backend| scenarios.iter().map(move |scenario| select(figures.ours(backend, *scenario)?));
     backends.iter().filter_map(|backend| row(*backend, None, values(*backend))).collect()
 }
 
-/// Returns a row for each subject with `role`, with our throughput divided by its throughput in each workload.
-fn ratios(figures: &Figures, role: Role, workloads: &[Workload]) -> Rows {
+/// Returns a row for each subject with `role`, with our throughput divided by its throughput in each scenario.
+fn ratios(figures: &Figures, role: Role, scenarios: &[Scenario]) -> Rows {
     let mut rows = Rows::new();
     for backend in BACKENDS {
         // Every subject is measured with one task.
-        for Row { name, .. } in figures.rows(backend, Workload::separate_keys(1), role) {
-            let ratio = |workload: &Workload| {
+        for Row { name, .. } in figures.rows(backend, Scenario::separate_keys(1), role) {
+            let ratio = |scenario: &Scenario| {
                 Some(
                     figures
-                        .rows(backend, *workload, role)
+                        .rows(backend, *scenario, role)
                         .find(|row| row.name == *name)?
                         .ours_to_this?
                         .median,
                 )
             };
-            rows.extend(row(backend, Some(name), workloads.iter().map(ratio)));
+            rows.extend(row(backend, Some(name), scenarios.iter().map(ratio)));
         }
     }
     rows
@@ -120,14 +120,10 @@ fn ratios(figures: &Figures, role: Role, workloads: &[Workload]) -> Rows {
 
 /// Compares the throughput, the waiting time and the fairness of tasks that hold a key for a while.
 fn waiting(figures: &Figures) -> Rows {
-    let workload = Workload::one_key(Case::Work, Clients::Each);
+    let scenario = Scenario::work(Clients::Each);
     let mut rows = Rows::new();
     for backend in BACKENDS {
-        for found in figures.ours(backend, workload).into_iter().chain(figures.rows(
-            backend,
-            workload,
-            Role::OtherLibrary,
-        )) {
+        for found in figures.libraries(backend, scenario) {
             let name = if found.role == Role::Ours { "ours" } else { &found.name };
             rows.extend(row(
                 backend,

@@ -43,9 +43,34 @@ pub(super) enum Kind {
 
 #[derive(Deserialize, Serialize)]
 pub(super) struct Row {
-    pub(super) figures: Vec<String>,
+    pub(super) measurement: Measurement,
     pub(super) failed: usize,
     pub(super) lost: usize,
+}
+
+#[derive(Deserialize, Serialize)]
+pub(super) enum Measurement {
+    Backlog { tasks: usize, rate: f64, bytes_per_task: u64 },
+    Refusals { permits: usize, rate: f64, median: Duration, p99: Duration, max: Duration },
+    Holders { holders: usize, with_many: Duration, with_few: Duration },
+}
+
+impl Measurement {
+    pub(super) fn cells(&self) -> Vec<String> {
+        let time = |duration: Duration| format!("{duration:.1?}");
+        match *self {
+            Self::Backlog { tasks, rate, bytes_per_task } => {
+                vec![tasks.to_string(), format!("{rate:.0}"), bytes_per_task.to_string()]
+            }
+            Self::Refusals { permits, rate, median, p99, max } => {
+                vec![permits.to_string(), format!("{rate:.0}"), time(median), time(p99), time(max)]
+            }
+            Self::Holders { holders, with_many, with_few } => {
+                let ratio = with_many.div_duration_f64(with_few);
+                vec![holders.to_string(), time(with_many), time(with_few), format!("{ratio:.2}")]
+            }
+        }
+    }
 }
 
 /// One locker, which holds an unrelated lock while it is under load.
@@ -78,7 +103,7 @@ impl Client {
 
     /// Lets `size` tasks wait for a held key, releases it, and counts the jobs for at most `duration`. A backlog that
     /// drains sooner is repeated.
-    pub(super) async fn backlog(&'static self, size: usize, duration: Duration) -> Result<Vec<String>> {
+    pub(super) async fn backlog(&'static self, size: usize, duration: Duration) -> Result<Measurement> {
         let start = Instant::now();
         let (mut jobs, mut measured, mut memory) = (0, Duration::ZERO, None);
         while start.elapsed() < duration {
@@ -113,11 +138,11 @@ impl Client {
             time::sleep(POLL_INTERVAL).await;
         }
         let rate = jobs as f64 / measured.as_secs_f64();
-        Ok(vec![
-            size.to_string(),
-            format!("{rate:.0}"),
-            (memory.unwrap_or_default() / size as u64).to_string(),
-        ])
+        Ok(Measurement::Backlog {
+            tasks: size,
+            rate,
+            bytes_per_task: memory.unwrap_or_default() / size as u64,
+        })
     }
 
     async fn job(&self, round: Arc<Round>, size: usize) {
@@ -134,7 +159,7 @@ impl Client {
     }
 
     /// Holds all permits, and starts calls at a fixed rate, whether or not the earlier calls have returned.
-    pub(super) async fn refusals(&'static self, size: usize, duration: Duration) -> Result<Vec<String>> {
+    pub(super) async fn refusals(&'static self, size: usize, duration: Duration) -> Result<Measurement> {
         let size = self.limit(size);
         let held = self.hold(&self.key, size, size).await?;
         let start = Instant::now();
@@ -154,12 +179,18 @@ impl Client {
             calls.iter().filter(|(_, is_refused)| *is_refused).count() as f64 / start.elapsed().as_secs_f64();
         self.release(held).await;
         calls.sort_unstable();
-        let latency = |percentile: usize| format!("{:.1?}", calls[(calls.len() - 1) * percentile / 100].0);
-        Ok(vec![size.to_string(), format!("{rate:.0}"), latency(50), latency(99), latency(100)])
+        let latency = |percentile: usize| calls[(calls.len() - 1) * percentile / 100].0;
+        Ok(Measurement::Refusals {
+            permits: size,
+            rate,
+            median: latency(50),
+            p99: latency(99),
+            max: latency(100),
+        })
     }
 
     /// Times the last of `size` holders and the last of a few, in turns, so that noise affects both alike.
-    pub(super) async fn holders(&self, size: usize, duration: Duration) -> Result<Vec<String>> {
+    pub(super) async fn holders(&self, size: usize, duration: Duration) -> Result<Measurement> {
         /// Reading the clock takes about as long as one in-process cycle.
         const BATCH: u32 = 10;
 
@@ -183,14 +214,13 @@ impl Client {
             cycles += BATCH;
         }
         self.release(held).await;
-        let [many, few] = sides.map(|(_, _, total)| total / cycles);
-        let ratio = many.div_duration_f64(few);
-        Ok(vec![size.to_string(), format!("{many:.1?}"), format!("{few:.1?}"), format!("{ratio:.2}")])
+        let [with_many, with_few] = sides.map(|(_, _, total)| total / cycles);
+        Ok(Measurement::Holders { holders: size, with_many, with_few })
     }
 
-    pub(super) async fn finish(&self, figures: Vec<String>) -> Row {
+    pub(super) async fn finish(&self, measurement: Measurement) -> Row {
         self.check(self.unrelated.verify().await);
-        Row { figures, failed: self.failed.load(Relaxed), lost: self.lost.load(Relaxed) }
+        Row { measurement, failed: self.failed.load(Relaxed), lost: self.lost.load(Relaxed) }
     }
 
     fn limit(&self, holders: usize) -> usize {
