@@ -161,8 +161,8 @@ mod tests {
             ("ARCHITECTURE.md", "lock-a, a-lab\n| Test |\n| `a_test_that_is_there` |\n"),
             ("LICENSE-APACHE", "apache"),
             ("LICENSE-MIT", "mit"),
-            ("README.md", "# Locks\n| 4,165 |\n"),
-            ("README.zh-CN.md", "# 锁\n| 4,165 |\n"),
+            ("README.md", "# Locks\n"),
+            ("README.zh-CN.md", "# 锁\n"),
             ("crates/lab/a-lab/Cargo.toml", "[package]\npublish = false\n[lints]\nworkspace = true\n"),
             ("crates/lock-a/Cargo.toml", manifest),
             ("crates/lock-a/LICENSE-APACHE", "apache"),
@@ -172,7 +172,6 @@ mod tests {
             ("docs/errors.md", "| message |\n| `is_there` |\n"),
             ("docs/runbook.md", "| log event |\n| `is_there` |\n"),
             ("docs/operations.md", &versions),
-            ("docs/performance.md", "| a | 4,165 (0.76) |\n"),
         ];
         let merged =
             valid.iter().filter(|(path, _)| !files.iter().any(|(other, _)| path == other)).chain(files);

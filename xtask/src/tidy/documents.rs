@@ -1,16 +1,11 @@
-//! Checks that ARCHITECTURE.md matches the code, that the README's benchmark figures are current, and that no README
-//! uses syntax that only rustdoc understands.
+//! Checks that ARCHITECTURE.md matches the code, and that no README uses syntax that only rustdoc understands.
 
 use std::path::Path;
 
 use super::{EXTENSIONS, File, Tree, Violation, inline_code};
 
-/// The page that has the measured figures.
-const PERFORMANCE_PAGE: &str = "docs/performance.md";
-
 pub(super) fn check(tree: &Tree) -> Vec<Violation> {
     let mut violations = check_architecture(tree, tree.require("ARCHITECTURE.md"));
-    violations.extend(check_figures(tree.require("README.md"), tree.require(PERFORMANCE_PAGE)));
     violations.extend(
         tree.documents().filter(|file| file.path.ends_with("README.md")).flat_map(check_rustdoc_syntax),
     );
@@ -73,30 +68,6 @@ fn has_path(tree: &Tree, suffix: &str) -> bool {
     tree.files.iter().flat_map(|file| Path::new(&file.path).ancestors()).any(|path| path.ends_with(suffix))
 }
 
-/// Checks that every benchmark figure in the README also appears in `performance`.
-fn check_figures(readme: &File, performance: &File) -> Vec<Violation> {
-    let is_figure = |word: &&str| {
-        word.contains(',') && !word.ends_with(',') && word.chars().all(|c| c.is_ascii_digit() || c == ',')
-    };
-    let mut violations = Vec::new();
-    let mut has_figures = false;
-    for (line, number) in readme.text.lines().zip(1..).filter(|(line, _)| line.starts_with('|')) {
-        for figure in line.split_whitespace().filter(is_figure) {
-            has_figures = true;
-            if !performance.text.split_whitespace().any(|known| known == figure) {
-                violations.push(readme.violation(
-                    number,
-                    format!("{figure} does not appear in {PERFORMANCE_PAGE}; copy the current figure"),
-                ));
-            }
-        }
-    }
-    if !has_figures {
-        violations.push(readme.violation(1, "found no figures to check; write them in a table, like 4,165"));
-    }
-    violations
-}
-
 /// Reports rustdoc-only syntax, which the repository's web page would show literally.
 fn check_rustdoc_syntax(file: &File) -> impl Iterator<Item = Violation> {
     file.lines().filter_map(|(number, language, line)| {
@@ -131,10 +102,8 @@ mod tests {
             ("ARCHITECTURE.md", "lock-a, a-lab\n| Test |\n| `a_test` |\n", 3),
             ("ARCHITECTURE.md", "lock-a, a-lab\n`ib.rs`\n", 2),
             ("ARCHITECTURE.md", "lock-a, a-lab\n`gone/`\n", 2),
-            ("README.md", "# Locks\n| 4165 |\n", 1),
             ("ARCHITECTURE.md", "lock-a, a-lab\n`lock-b`\n", 2),
             ("ARCHITECTURE.md", "lock-a, a-lab\n`a_test_that_is_gone`\n", 2),
-            ("README.md", "# Locks\n| a | 4,166 |\n", 2),
             ("crates/lock-a/README.md", "see [`new`](Self::new) and [`b`](lib.rs)\n", 1),
             ("crates/lock-a/README.md", "```rust\n# fn main() {\n```\n", 2),
         ] {
