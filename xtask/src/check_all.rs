@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Result, bail, ensure};
 use duct::Expression;
-use test_cluster::{KINDS, peers::ETCDCTL};
+use test_cluster::peers::ETCDCTL;
 
 use crate::{
     docker,
@@ -58,7 +58,7 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<()> {
     let started = Instant::now();
     setup::ensure(&setup::required().chain([&ETCDCTL]).collect::<Vec<_>>(), &args.consent)?;
-    let skipped: Skipped = setup::try_optional(KINDS, &args.consent)?;
+    let skipped: Skipped = setup::try_optional(&args.consent)?;
     let logs = workspace::target().join("check-all");
     workspace::reset_dir(&logs)?;
     let engine = docker::engine();

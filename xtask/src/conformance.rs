@@ -56,7 +56,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         return servers::run(chosen, &backends, args);
     }
     let skipped: Skipped =
-        if args.backend.is_empty() { setup::try_optional(KINDS, &args.consent)? } else { Skipped::default() };
+        if args.backend.is_empty() { setup::try_optional(&args.consent)? } else { Skipped::default() };
     backends
         .retain(|backend| !skipped.servers().any(|server| server.backends.contains(&backend.name.as_str())));
     let is_used =

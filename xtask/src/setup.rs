@@ -58,7 +58,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         println!("setup: these servers are available");
         return Ok(());
     }
-    let skipped: Skipped = try_optional(KINDS, &args.consent)?;
+    let skipped: Skipped = try_optional(&args.consent)?;
     skipped.print("the download");
     println!(
         "setup: all {}servers and tools are available",
@@ -107,25 +107,10 @@ pub(crate) fn try_all(servers: &[&'static Kind], needs: &[&Need], consent: &Cons
     Ok(skipped)
 }
 
-/// Downloads the conda-forge packages that `servers` need, and returns the servers for which that is not possible.
-///
-/// Fails if an environment variable points to a missing program, or if the user declines a download.
-pub(crate) fn try_optional(servers: &[&'static Kind], consent: &Consent) -> Result<Skipped> {
-    let mut skipped = Skipped::default();
-    for server in servers {
-        let missing: Vec<&Need> =
-            missing(&server.needs.iter().copied().filter(is_from_conda).collect::<Vec<_>>())?;
-        if missing.is_empty() {
-            continue;
-        }
-        let explain = |error: Error| with_instructions(&error, &missing);
-        let fetched: Result<()> = match Source::detect(&missing) {
-            Ok(source) => source.confirm(&missing, consent).map_err(explain)?.fetch(&missing),
-            Err(error) => Err(error),
-        };
-        skipped.0.extend(fetched.err().map(|error| (*server, explain(error))));
-    }
-    Ok(skipped)
+/// Calls [`try_all`] for the servers from conda-forge.
+pub(crate) fn try_optional(consent: &Consent) -> Result<Skipped> {
+    let needs = KINDS.iter().flat_map(|server| server.needs).copied().filter(is_from_conda);
+    try_all(KINDS, &needs.collect::<Vec<_>>(), consent)
 }
 
 /// Splits `needs` into groups that each have one [`Source`].

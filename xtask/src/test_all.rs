@@ -5,7 +5,7 @@ mod jobs;
 use std::{collections::BTreeSet, fs, path::PathBuf, time::Instant};
 
 use anyhow::{Context, Result, ensure};
-use test_cluster::{KINDS, peers::ETCDCTL, timing};
+use test_cluster::{peers::ETCDCTL, timing};
 
 use crate::{
     conformance::{self, Report},
@@ -43,8 +43,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         &setup::required().chain(args.full.then_some(&ETCDCTL)).collect::<Vec<_>>(),
         &args.consent,
     )?;
-    let skipped: Skipped =
-        if args.full { setup::try_optional(KINDS, &args.consent)? } else { Skipped::default() };
+    let skipped: Skipped = if args.full { setup::try_optional(&args.consent)? } else { Skipped::default() };
     let logs = workspace::target().join("test-all");
     workspace::reset_dir(&logs)?;
     fs::create_dir_all(conformance::directory()).context("cannot create the directory for reports")?;
