@@ -21,8 +21,8 @@ use crate::{
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Add the slow tests: slot migration, PgBouncer, authentication, TLS, large semaphores, Kubernetes, S3, other
-    /// lock libraries and the example shop
+    /// Add the slow tests: each backend's integration tests, doctests, slot migration, PgBouncer, authentication, TLS,
+    /// large semaphores, Kubernetes, S3, other lock libraries and the example shop
     #[arg(long)]
     full: bool,
     /// Also run the tests that have already passed since they were last built

@@ -26,6 +26,7 @@ const SLOWEST_JOBS: [(&str, usize); 25] = [
     ("lock-sharded moves", 140),
     ("lock-sharded conformance (etcd)", 130),
     ("shop sales", 140),
+    (DOCTESTS, 100),
     ("lock-kube conformance", 70),
     ("lock-object conformance", 60),
     ("fault-lab mixed_", 80),
@@ -46,15 +47,10 @@ const SLOWEST_JOBS: [(&str, usize); 25] = [
     ("lock-etcd integration", 70),
     ("lock-redlock integration", 40),
     ("lock-interop", 80),
-    (DOCTESTS, 100),
 ];
 
 /// The share of a core that any other job is assumed to use.
 const DEFAULT_CPU_PERCENT: usize = 30;
-
-/// The jobs that start too many clusters for the fast tier. Their tests aren't marked `#[ignore]`, because the checks
-/// of server versions and of injected bugs run them by name.
-const FULL_TIER_ONLY: [&str; 2] = ["lock-etcd integration", "lock-zk integration"];
 
 /// The job for a test that keeps dozens of processes busy. Tests that run concurrently with it time out.
 const OVERLAPS: &str = "lock-postgres overlaps";
@@ -66,14 +62,7 @@ const DOCTESTS: &str = "doctests";
 
 /// Returns the jobs of `tier` and the tiers below it, longest first.
 pub(super) fn list(packages: &[Package], programs: &[Program], tier: Tier) -> Result<Vec<Job>> {
-    // `lock-model` has no doctests, and searching for them would compile its library with optimizations.
-    let flags: Vec<&str> = ["test", "--doc", "--exclude", "lock-model"]
-        .into_iter()
-        .chain(artifacts::ALL)
-        .chain(["--"])
-        .collect();
-    let command_line = format!("cargo {}", flags.join(" "));
-    let mut jobs: Vec<Job> = vec![Job { label: DOCTESTS.to_owned(), command_line, flags, ..Job::default() }];
+    let mut jobs: Vec<Job> = if tier >= Tier::Full { vec![doctests()] } else { Vec::new() };
     for package in packages {
         let package_programs = || programs.iter().filter(|program| program.manifest == package.manifest_path);
         for program in package_programs().filter(|program| program.is_test) {
@@ -82,7 +71,6 @@ pub(super) fn list(packages: &[Package], programs: &[Program], tier: Tier) -> Re
             jobs.extend(jobs_for(package, program, tier)?.into_iter().map(|job| Job { built, ..job }));
         }
     }
-    jobs.retain(|job| tier >= Tier::Full || !FULL_TIER_ONLY.contains(&job.label.as_str()));
     jobs.sort_by_cached_key(|job| (rank(job).unwrap_or(usize::MAX), job.label.clone()));
     let data_dir = process::tmpfs_dir().map_or_else(env::temp_dir, Path::to_owned);
     for job in &mut jobs {
@@ -97,6 +85,17 @@ pub(super) fn list(packages: &[Package], programs: &[Program], tier: Tier) -> Re
         }
     }
     Ok(jobs)
+}
+
+fn doctests() -> Job {
+    // `lock-model` has no doctests, and searching for them would compile its library with optimizations.
+    let flags: Vec<&str> = ["test", "--doc", "--exclude", "lock-model"]
+        .into_iter()
+        .chain(artifacts::ALL)
+        .chain(["--"])
+        .collect();
+    let command_line = format!("cargo {}", flags.join(" "));
+    Job { label: DOCTESTS.to_owned(), command_line, flags, ..Job::default() }
 }
 
 fn rank(job: &Job) -> Option<usize> {

@@ -58,6 +58,9 @@ pub(crate) enum Tier {
     Weekly,
 }
 
+/// The targets that are too slow for the fast tier, but that `cargo test --package` should still run.
+const FULL_TIER_ONLY: [&str; 3] = ["integration", "observed", "shop"];
+
 impl Target {
     /// Returns the arguments with which `cargo test` selects this target, if it is an integration test or a binary.
     pub(crate) fn selection(&self) -> Option<[&str; 2]> {
@@ -68,11 +71,12 @@ impl Target {
         }
     }
 
-    /// Returns the tier of an integration test or a binary: [`Tier::Full`] if its manifest sets `test = false`.
-    /// `check-all` has separate steps for the tests that need loom or Docker.
+    /// Returns the tier of an integration test or a binary: [`Tier::Full`] if its manifest sets `test = false`, or
+    /// if it is in [`FULL_TIER_ONLY`]. `check-all` has separate steps for the tests that need loom or Docker.
     pub(crate) fn tier(&self) -> Option<Tier> {
         let is_in_a_tier = self.selection().is_some() && !["loom", "docker"].contains(&self.name.as_str());
-        is_in_a_tier.then_some(if self.test { Tier::Fast } else { Tier::Full })
+        let is_fast = self.test && !FULL_TIER_ONLY.contains(&self.name.as_str());
+        is_in_a_tier.then_some(if is_fast { Tier::Fast } else { Tier::Full })
     }
 
     /// Returns whether a test needs the optional `server`. That is shown by a suffix, as in `integration_s3`.
