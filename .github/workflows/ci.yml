@@ -27,6 +27,17 @@ jobs:
           init-shell: none
       - run: .ci/run
 
+  # Lints each crate with one feature at a time, which compiles many dependencies again.
+  features:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - uses: dtolnay/rust-toolchain@stable
+        with:
+          components: clippy
+      - run: cargo xtask features
+
   # Checks the minimum supported Rust version, which is `rust-version` in Cargo.toml.
   oldest-rust:
     runs-on: ubuntu-24.04

@@ -32,7 +32,7 @@ const EARLIER_PROGRAMS: &str = "programs of earlier releases";
 const TIDY: &str = "tidy";
 
 /// The step that follows the tests.
-const FEATURES: &str = "features";
+const DOCS: &str = "docs";
 
 /// The step that lists the tests that need Docker, without running them.
 const SKIPPED_TESTS: &str = "skipped tests";
@@ -127,7 +127,7 @@ enum HeadStart {
     /// A cargo command that compiles what the step needs, at the lowest priority. It must not build in `target/debug`,
     /// because cargo locks that directory and the earlier steps would have to wait.
     ///
-    /// It starts together with [`FEATURES`]. Any earlier, `test-all` would find the machine busy and use longer leases.
+    /// It starts together with [`DOCS`]. Any earlier, `test-all` would find the machine busy and use longer leases.
     Build(Vec<String>),
 }
 
@@ -150,8 +150,7 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
         Step::new("clippy on the slow tests", "clippy --workspace --all-features")
             .with_args(opt_in.flat_map(|test| ["--test", test]).chain(["--", "-D", "warnings"])),
         Step::new("tests", "xtask test-all --full"),
-        Step::new(FEATURES, "xtask features"),
-        Step::new("docs", "doc --workspace --no-deps --all-features").with_env("RUSTDOCFLAGS", "-D warnings"),
+        Step::new(DOCS, "doc --workspace --no-deps --all-features").with_env("RUSTDOCFLAGS", "-D warnings"),
         Step::new("lab", "test").with_args(artifacts::ALL.into_iter().chain(lab)),
         // Selecting the whole workspace reuses more of the earlier builds than `--package` would.
         Step::new("simulation's tests", "test --workspace --all-features --bin lock-sim"),
@@ -213,7 +212,7 @@ impl Step {
     fn head_start_at(&self, current: &Step) -> Option<Expression> {
         let cargo: Expression = match (self.head_start.as_ref()?, current.name) {
             (HeadStart::Step, FORMAT) => workspace::cargo(&self.arguments),
-            (HeadStart::Build(arguments), FEATURES) => workspace::cargo_when_idle(arguments),
+            (HeadStart::Build(arguments), DOCS) => workspace::cargo_when_idle(arguments),
             _ => return None,
         };
         Some(self.command(cargo))
