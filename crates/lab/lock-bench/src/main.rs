@@ -91,6 +91,11 @@ impl Run {
         }
         let failures = report.failure_count();
         ensure!(failures == 0, "{failures} of the measurements failed; the report above shows the errors");
+        ensure!(
+            !report.loads.is_empty() || !report.measurements.is_empty(),
+            "nothing was measured, because the selected cases don't apply to the selected backends; \
+             choose another --case or --backend"
+        );
         Ok(())
     }
 }

@@ -70,6 +70,15 @@ fn keys_case_runs_with_and_without_network_delay() -> Result<()> {
 }
 
 #[test]
+fn run_fails_if_no_case_applies_to_the_backend() -> Result<()> {
+    let args = ["run", "--backend", "local", "--case", "held"];
+    let output = Command::new(env!("CARGO_BIN_EXE_lock-bench")).args(args).output()?;
+    assert!(!output.status.success(), "{output:?}");
+    assert!(String::from_utf8(output.stderr)?.contains("nothing was measured"));
+    Ok(())
+}
+
+#[test]
 fn overload_prints_every_row_and_rejects_a_backend_without_cases() -> Result<()> {
     let run = |backend: &str| {
         Command::new(env!("CARGO_BIN_EXE_lock-bench"))
