@@ -11,7 +11,7 @@ use lock_core::{
 };
 
 use crate::{
-    client::Node,
+    client::{Node, Response},
     protocol::scripts::{RENEW, Script},
 };
 
@@ -75,7 +75,15 @@ impl Server {
             Action::Renew => return Ok(node.renew(&RENEW, keys, &[ttl, value]).await?.value == [true]),
             Action::Verify => node.run(&PLAIN, keys, &[ttl, value, "verify"]).await?,
             Action::Release | Action::Undo => {
-                node.run_everywhere(since, &PLAIN, keys, &[ttl, value, "release"]).await?
+                let arguments = &[ttl, value, "release"];
+                let release = || node.run_everywhere(since, &PLAIN, keys, arguments);
+                match release().await {
+                    // The caller doesn't retry if a majority of the servers has confirmed the release.
+                    Err(error) if error.kind() == ErrorKind::Unavailable => {
+                        Response { repeated: true, ..release().await? }
+                    }
+                    response => response?,
+                }
             }
         };
         match response.value {

@@ -182,21 +182,40 @@ impl Voter {
 
     /// Releases a held lock. Unlike [`clean_up`](Self::clean_up), this may be batched, so it may never be sent if the
     /// server becomes unresponsive.
+    ///
+    /// This retries once if the server is unavailable. No cleanup follows a release that a majority has confirmed, so a
+    /// single failed reconnect would otherwise leave the vote on this server until it expires.
     pub(crate) async fn release(
         self: Arc<Self>,
         started: BootInstant,
         request: Arc<Request>,
         max_token: u64,
     ) -> Reply<u8> {
-        if !self.node.comes_after(started) {
-            return Box::pin(self.clean_up(started, request, max_token)).await;
+        match self.release_once(started, &request, max_token).await {
+            Err(error) if error.kind() == ErrorKind::Unavailable => {
+                let retry = Box::pin(self.clean_up(started, request, max_token)).await?;
+                Ok(Response { repeated: true, ..retry })
+            }
+            reply => reply,
         }
-        let released = self.request(&request).await?;
+    }
+
+    async fn release_once(
+        self: &Arc<Self>,
+        started: BootInstant,
+        request: &Arc<Request>,
+        max_token: u64,
+    ) -> Reply<u8> {
+        let clean_up = || Box::pin(Arc::clone(self).clean_up(started, Arc::clone(request), max_token));
+        if !self.node.comes_after(started) {
+            return clean_up().await;
+        }
+        let released = self.request(request).await?;
         if !released.repeated {
             return Ok(released);
         }
         // The release was resent over another connection, so it may have overtaken an earlier vote request.
-        let cleanup = Box::pin(self.clean_up(started, request, max_token)).await?;
+        let cleanup = clean_up().await?;
         Ok(Response { value: released.value | cleanup.value, repeated: true })
     }
 

@@ -111,6 +111,12 @@ impl Cluster {
         self.proxies[servers].iter().for_each(|proxy| proxy.set(direction, behaviour));
     }
 
+    /// Resets the connections to a server, and interrupts the handshake of the next one.
+    pub(crate) fn force_failed_reconnect(&self, server: usize) {
+        self.proxies[server].reset_all();
+        self.proxies[server].drop_next_reply();
+    }
+
     /// Returns how many requests each server has received through its proxy.
     pub(crate) fn requests(&self) -> Vec<u64> {
         self.proxies.iter().map(Proxy::requests).collect()

@@ -167,6 +167,20 @@ async fn release_succeeds_after_all_connections_stalled() -> Result<()> {
     Ok(())
 }
 
+/// The other servers confirm the release, so no cleanup follows it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn release_reaches_a_server_after_a_failed_reconnect() -> Result<()> {
+    let cluster = Cluster::start(3)?;
+    let locks = cluster.locker(long_ttl()).await?;
+    let guard = locks.lock(KEY).await?;
+    cluster.wait_for_votes(3).await;
+    cluster.wait_until_idle().await;
+    cluster.force_failed_reconnect(0);
+    guard.release().await?;
+    cluster.wait_for_votes(0).await;
+    Ok(())
+}
+
 const LOCKS: usize = 100;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -56,6 +56,24 @@ async fn stalled_server_is_not_awaited_and_gets_the_release_later() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn release_reaches_a_server_after_a_failed_reconnect() -> Result<()> {
+    let cluster = Cluster::start(3)?;
+    let locks = cluster.direct_locker().await?.also_locking(secondary(cluster.urls(), long_ttl()).await?);
+    // An acquire skips a server that is still connecting.
+    let guard = eventually("all votes", HANG_TIMEOUT.get(), || async {
+        let guard = locks.lock(KEY).await?;
+        cluster.wait_until_idle().await;
+        ensure!(cluster.command_all(&["EXISTS", KEY])?.iter().all(|exists| exists.as_int() == Some(1)));
+        Ok(guard)
+    })
+    .await;
+    cluster.force_failed_reconnect(0);
+    guard.release().await?;
+    cluster.wait_for_int(&["EXISTS", KEY], 0).await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn duplicate_or_missing_servers_are_rejected() -> Result<()> {
     let cluster = Cluster::start(1)?;
     let url = format!("redis://{}", cluster.servers[0].address());
