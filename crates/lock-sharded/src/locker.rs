@@ -17,7 +17,7 @@ use std::{any::Any, fmt, sync::Arc, time::Duration};
 use futures_util::future::try_join_all;
 use lock_core::{
     Capabilities, Error, ErrorKind, Key, LockGuard, Locker, Options, Result,
-    backend::{Backend, BootInstant, Inspector, RetryPolicy, WaitingBackend},
+    backend::{Backend, BootInstant, Inspector, LeaseTiming, Precompiled, RetryPolicy, WaitingBackend},
     movable::{ClusterName, NotOpen, Slot},
 };
 use tokio::time;
@@ -112,16 +112,26 @@ impl ShardedLocker {
         let timing = options.check()?;
         // A lock keeps its owner ID when it is migrated, so all clusters must know the locker by the same prefix.
         let options = options.with_client_info();
-        let (members, map) = Members::load(map.into(), clusters, options).await?;
-        let has_slots = |name: &&ClusterName| Slot::all().any(|slot| map.home(slot) == *name);
-        let connected = try_join_all(map.clusters().filter(has_slots).map(|name| members.get(name))).await?;
-        let capabilities = combined_capabilities(connected.iter().map(|member| member.locks.capabilities()));
-        let runtime = members.runtime.clone();
-        let shared = Arc::new(Shared::new(members, timing, &map, capabilities));
-        let route_changed = Arc::clone(&shared.route_changed);
-        let task = runtime.spawn(relocate(Arc::downgrade(&shared), route_changed, timing.renew_every()));
-        shared.task.get_or_init(|| task.abort_handle());
-        Ok(Self(Locker::new(ShardedBackend { shared })))
+        let members = Members::new(map.into(), clusters, options)?;
+        Self::connect_to(members, timing).await
+    }
+
+    #[inline(never)]
+    fn connect_to(members: Members, timing: LeaseTiming) -> Precompiled<'static, Result<Self>> {
+        Precompiled::new(async move {
+            let map = members.map().await?;
+            let has_slots = |name: &&ClusterName| Slot::all().any(|slot| map.home(slot) == *name);
+            let connected =
+                try_join_all(map.clusters().filter(has_slots).map(|name| members.get(name))).await?;
+            let capabilities =
+                combined_capabilities(connected.iter().map(|member| member.locks.capabilities()));
+            let runtime = members.runtime.clone();
+            let shared = Arc::new(Shared::new(members, timing, &map, capabilities));
+            let route_changed = Arc::clone(&shared.route_changed);
+            let task = runtime.spawn(relocate(Arc::downgrade(&shared), route_changed, timing.renew_every()));
+            shared.task.get_or_init(|| task.abort_handle());
+            Ok(Self(Locker::new(ShardedBackend { shared })))
+        })
     }
 
     /// Returns the slot of `key`, and the cluster that this locker currently routes the slot to.
@@ -254,35 +264,44 @@ impl Backend for ShardedBackend {
         self.shared.capabilities
     }
 
-    async fn try_lock(&self, key: Key) -> AcquireResult {
-        let timeout = self.shared.timing.request_timeout();
-        self.acquire(&key, timeout, false).await
+    #[inline(never)]
+    fn try_lock(&self, key: Key) -> impl Future<Output = AcquireResult> + Send {
+        Precompiled::new(async move {
+            let timeout = self.shared.timing.request_timeout();
+            self.acquire(&key, timeout, false).await
+        })
     }
 
-    async fn close(&self) {
-        self.shared.close().await;
+    #[inline(never)]
+    fn close(&self) -> impl Future<Output = ()> + Send {
+        Precompiled::new(self.shared.close())
     }
 
     fn retry_policy(&self) -> &RetryPolicy {
         &self.shared.retry_policy
     }
 
+    #[inline(never)]
     fn inspect(&self) -> Option<Inspector<'_>> {
         Some(Inspector::new(self))
     }
 }
 
 impl WaitingBackend for ShardedBackend {
-    async fn lock(&self, key: Key) -> Result<LockGuard> {
-        let timeout = self.shared.timing.ttl();
-        let acquire = self.acquire(&key, timeout, true);
-        let guard = tokio::select! {
-            biased;
-            result = acquire => result?,
-            error = self.shared.closed() => return Err(error.with_key(&key)),
-        };
-        guard.ok_or_else(|| {
-            Error::new(ErrorKind::Unexpected, "the wait finished without acquiring the lock").with_key(&key)
+    #[inline(never)]
+    fn lock(&self, key: Key) -> impl Future<Output = Result<LockGuard>> + Send {
+        Precompiled::new(async move {
+            let timeout = self.shared.timing.ttl();
+            let acquire = self.acquire(&key, timeout, true);
+            let guard = tokio::select! {
+                biased;
+                result = acquire => result?,
+                error = self.shared.closed() => return Err(error.with_key(&key)),
+            };
+            guard.ok_or_else(|| {
+                Error::new(ErrorKind::Unexpected, "the wait finished without acquiring the lock")
+                    .with_key(&key)
+            })
         })
     }
 }

@@ -36,19 +36,17 @@ struct KnownMember {
 }
 
 impl Members {
-    /// Reads the map and registers its clusters. The map doesn't need credentials for the clusters in `overrides`.
-    pub(crate) async fn load<'a>(
+    /// Doesn't read the map yet. The map doesn't need credentials for the clusters in `overrides`.
+    pub(crate) fn new<'a>(
         source: MapSource,
         overrides: impl IntoIterator<Item = (&'a str, Cluster)>,
         options: Options,
-    ) -> Result<(Self, ShardMap)> {
+    ) -> Result<Self> {
         let overrides = overrides.into_iter().map(|(name, cluster)| Ok((name.parse()?, cluster)));
         let overrides = overrides.collect::<Result<_>>()?;
         let runtime = background_runtime()?;
         let caller = Handle::current();
-        let members = Self { source, options, runtime, caller, overrides, known: Mutex::default() };
-        let map = members.map().await?;
-        Ok((members, map))
+        Ok(Self { source, options, runtime, caller, overrides, known: Mutex::default() })
     }
 
     /// Reads the map and registers any new clusters. A known cluster keeps its URL and its connection.

@@ -28,6 +28,33 @@ fn threads(locks: &AnyLocker, guard: LockGuard) {
     sent(guard.release());
 }
 
+/// The futures of the server backends are `Sync`, which a `BoxFuture` is not.
+fn auto_traits(map: lock_sharded::ShardMap) {
+    fn shared(_: impl Future + Send + Sync) {}
+    macro_rules! check {
+        ($locker:ty, $target:expr) => {
+            shared(async {
+                let locks = <$locker>::connect($target, Options::default()).await.unwrap();
+                shared(locks.lock("a"));
+                shared(locks.try_lock("a"));
+                shared(locks.lock_timeout("a", Duration::ZERO));
+                shared(locks.lock_shared("a"));
+                shared(locks.try_lock_shared("a"));
+                shared(locks.last_run("a"));
+                shared(locks.close());
+            })
+        };
+    }
+    check!(lock_etcd::EtcdLocker, "a");
+    check!(lock_kube::KubeLocker, "a");
+    check!(lock_object::ObjectLocker, "a");
+    check!(lock_postgres::PostgresLocker, "a");
+    check!(lock_redlock::RedlockLocker, ["a"]);
+    check!(lock_setnx::SetnxLocker, "a");
+    check!(lock_sharded::ShardedLocker, map);
+    check!(lock_zk::ZkLocker, "a");
+}
+
 /// These calls rely on the key being `&str`: none of them would compile with `impl AsRef<str>`.
 async fn keys(locks: &AnyLocker, shared: Arc<String>) -> Result<()> {
     let _ = (locks.lock(&shared).await?, locks.try_lock(&shared).await?);

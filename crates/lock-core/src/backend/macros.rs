@@ -14,6 +14,8 @@ macro_rules! deref_to_locker {
         }
 
         impl From<$outer> for $crate::AnyLocker {
+            // This instantiates every method of the backend in its own crate; see `Precompiled`.
+            #[inline(never)]
             fn from(locker: $outer) -> Self {
                 Self::$erase(locker.0)
             }

@@ -102,6 +102,7 @@ pub use crate::{
     },
     util::{
         clock::BootInstant,
+        precompiled::Precompiled,
         priority::low_priority,
         runtime::{background_runtime, caller_runtime, for_callers_in, runtime_ended, with_background},
         single_flight::SharedAttempt,

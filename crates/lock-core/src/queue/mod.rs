@@ -61,7 +61,7 @@ use crate::{
     },
     token::FencingToken,
     util::{
-        admission::Admitted, clock::BootInstant, mutex::Mutex, retry::RetryPolicy,
+        admission::Admitted, clock::BootInstant, mutex::Mutex, precompiled::Precompiled, retry::RetryPolicy,
         single_flight::SharedAttempt,
     },
 };
@@ -139,20 +139,23 @@ impl<Q: QueueStore> Queued<Q> {
         Self::start(store, options, Some(epochs)).await
     }
 
-    async fn start(store: Q, options: &Options, epochs: Option<Arc<OpenEpochs>>) -> Result<Self> {
-        let engine = Engine::start(StoreHandle(Arc::new(store)), options, epochs)?;
-        let open_attempt = SharedAttempt::new(engine.runtime.clone());
-        let queued = Self {
-            engine,
-            sessions: Arc::default(),
-            open_attempt,
-            offered: OfferedKeys::default(),
-            backlogs: Backlogs::default(),
-        };
-        if !options.is_inspect_only() {
-            queued.session(0).await?;
-        }
-        Ok(queued)
+    #[inline(never)]
+    fn start(store: Q, options: &Options, epochs: Option<Arc<OpenEpochs>>) -> Precompiled<'_, Result<Self>> {
+        Precompiled::new(async move {
+            let engine = Engine::start(StoreHandle(Arc::new(store)), options, epochs)?;
+            let open_attempt = SharedAttempt::new(engine.runtime.clone());
+            let queued = Self {
+                engine,
+                sessions: Arc::default(),
+                open_attempt,
+                offered: OfferedKeys::default(),
+                backlogs: Backlogs::default(),
+            };
+            if !options.is_inspect_only() {
+                queued.session(0).await?;
+            }
+            Ok(queued)
+        })
     }
 
     /// Returns the store.
@@ -376,31 +379,40 @@ impl<Q: QueueStore> Backend for Queued<Q> {
         if self.engine.epochs.is_some() { capabilities.for_shard() } else { capabilities }
     }
 
-    async fn try_lock(&self, key: Key) -> Result<Option<LockGuard>> {
-        self.try_acquire(&key, Mode::Exclusive).await
+    #[inline(never)]
+    fn try_lock(&self, key: Key) -> impl Future<Output = Result<Option<LockGuard>>> + Send {
+        Precompiled::new(async move { self.try_acquire(&key, Mode::Exclusive).await })
     }
 
-    async fn try_lock_shared(&self, key: Key) -> Result<Option<LockGuard>> {
-        self.try_acquire(&key, Mode::Shared).await
+    #[inline(never)]
+    fn try_lock_shared(&self, key: Key) -> impl Future<Output = Result<Option<LockGuard>>> + Send {
+        Precompiled::new(async move { self.try_acquire(&key, Mode::Shared).await })
     }
 
-    async fn close(&self) {
-        self.engine.close().await;
+    #[inline(never)]
+    fn close(&self) -> impl Future<Output = ()> + Send {
+        Precompiled::new(self.engine.close())
     }
 
-    async fn read_record(&self, key: &Key) -> Result<Option<String>> {
-        self.engine.check_open()?;
-        if self.engine.is_inspect_only
-            && let Some(request) = self.store().read_record_without_session(key)
-        {
-            return self.engine.with_timeout(request).await;
-        }
-        let admitted = self.engine.admit_attempt(key).await?;
-        let session = self.session(0).await?;
-        let record = self.engine.with_timeout(self.store().read_record(&session.subject().inner, key)).await;
-        record.inspect(|_| admitted.record_response())
+    #[inline(never)]
+    fn read_record(&self, key: &Key) -> impl Future<Output = Result<Option<String>>> + Send {
+        let key = key.clone();
+        Precompiled::new(async move {
+            self.engine.check_open()?;
+            if self.engine.is_inspect_only
+                && let Some(request) = self.store().read_record_without_session(&key)
+            {
+                return self.engine.with_timeout(request).await;
+            }
+            let admitted = self.engine.admit_attempt(&key).await?;
+            let session = self.session(0).await?;
+            let record =
+                self.engine.with_timeout(self.store().read_record(&session.subject().inner, &key)).await;
+            record.inspect(|_| admitted.record_response())
+        })
     }
 
+    #[inline(never)]
     fn inspect(&self) -> Option<Inspector<'_>> {
         Some(Inspector::new(self.store().inspect()?).with_limit(self.engine.timing.request_timeout()))
     }
@@ -409,6 +421,7 @@ impl<Q: QueueStore> Backend for Queued<Q> {
         &self.engine.retry_policy
     }
 
+    #[inline(never)]
     fn permit_queue(&self) -> Option<&dyn PermitQueue> {
         // The permits of a sharded semaphore are spread over several clusters.
         (self.engine.epochs.is_none() && self.store().ticket_store().is_some()).then_some(self)
@@ -416,12 +429,14 @@ impl<Q: QueueStore> Backend for Queued<Q> {
 }
 
 impl<Q: QueueStore> WaitingBackend for Queued<Q> {
-    async fn lock(&self, key: Key) -> Result<LockGuard> {
-        self.acquire(&key, Mode::Exclusive).await
+    #[inline(never)]
+    fn lock(&self, key: Key) -> impl Future<Output = Result<LockGuard>> + Send {
+        Precompiled::new(async move { self.acquire(&key, Mode::Exclusive).await })
     }
 
-    async fn lock_shared(&self, key: Key) -> Result<LockGuard> {
-        self.acquire(&key, Mode::Shared).await
+    #[inline(never)]
+    fn lock_shared(&self, key: Key) -> impl Future<Output = Result<LockGuard>> + Send {
+        Precompiled::new(async move { self.acquire(&key, Mode::Shared).await })
     }
 }
 

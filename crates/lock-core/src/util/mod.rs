@@ -11,6 +11,7 @@ pub(crate) mod pacer;
 pub(crate) mod paused_time;
 pub(crate) mod per_runtime;
 pub(crate) mod pickup;
+pub(crate) mod precompiled;
 pub(crate) mod priority;
 pub(crate) mod retry;
 pub(crate) mod runtime;

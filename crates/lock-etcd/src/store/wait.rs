@@ -71,7 +71,7 @@ impl EtcdStore {
         let rewrite = txn::rewrite(&entry.name, entry.created, session.lease, &self.holder_info());
         let endpoints = Arc::clone(self.client.background());
         self.runtime.spawn(async move {
-            if let Err(error) = endpoints.transact(|| rewrite.clone()).await.into_result() {
+            if let Err(error) = endpoints.transact(&|| rewrite.clone()).await.into_result() {
                 tracing::debug!(%error, "cannot store the time of a grant; the lock's age will include the wait");
             }
         });

@@ -99,7 +99,8 @@ impl Mover {
         options: Options,
     ) -> Result<Self> {
         options.check()?;
-        let (members, _) = Members::load(map.into(), clusters, options.with_max_hold(None)).await?;
+        let members = Members::new(map.into(), clusters, options.with_max_hold(None))?;
+        members.map().await?;
         Ok(Self { members, stop_before: None, locks: Mutex::default() })
     }
 
