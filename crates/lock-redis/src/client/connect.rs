@@ -208,8 +208,8 @@ impl Connector {
         };
         loaded.map_err(to_error)?;
         let may_publish = may_publish.unwrap_or(true);
-        self.may_publish.store(may_publish, Ordering::Relaxed);
-        if !may_publish {
+        let could_publish = self.may_publish.swap(may_publish, Ordering::Relaxed);
+        if could_publish && !may_publish {
             let server = &self.server;
             tracing::warn!(
                 server,

@@ -67,9 +67,9 @@ impl Node {
         // The retry starts after a whole request timeout, and must find the connection retired.
         let limit = self.shared.connector.request_timeout * 3 / 4;
         if let Ok(response) = with_timeout(limit, response.as_mut().map(Ok)).await {
-            return response;
+            return self.parse(&live, response?);
         }
         self.shared.retire_if_unresponsive(&live, sent);
-        response.await
+        self.parse(&live, response.await?)
     }
 }

@@ -214,9 +214,13 @@ async fn lock_survives_half_open_connections() -> Result<()> {
 async fn lock_survives_maxclients_but_not_revoked_permissions() -> Result<()> {
     let redis = Redis::start()?;
     let mut admin = redis.connect(HANG_TIMEOUT.get())?;
-    let locks = connect(with_user(&redis, &[])?, short_ttl()).await?;
-    let guard = locks.lock(KEY).await?;
+    let address = with_user(&redis, &[])?;
+    becomes("clients", 1, || Ok(admin.call(&["CLIENT", "LIST"])?.text().lines().count())).await;
+    // That leaves no room for the connection that renews locks.
     admin.call(&["CONFIG", "SET", "maxclients", "2"])?;
+    let locks = connect(address, short_ttl()).await?;
+    let guard = locks.lock(KEY).await?;
+    assert_held_for(std::slice::from_ref(&guard), guard.remaining()).await;
     for url in [redis.url(), format!("redis://clerk:secret@{}", redis.address())] {
         assert_rejected(SetnxLocker::connect(url, short_ttl()).await, ErrorKind::Unavailable, "maxclients");
     }

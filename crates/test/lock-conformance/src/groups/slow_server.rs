@@ -9,7 +9,7 @@ use lock_core::{AnyLocker, Options, Result};
 use test_cluster::{Behaviour::Delay, Direction::ToClient, timing::TIMED_OUT};
 use tokio::time;
 
-use crate::{AnyFixture, link::Link, steps::*};
+use crate::{AnyFixture, groups::blocked_runtime::BlockedRuntime, link::Link, steps::*};
 
 properties! {
     a_client_connects_acquires_holds_and_releases [Network, Slow],
@@ -85,10 +85,12 @@ async fn followers_find_the_leader(fx: &AnyFixture) {
     assert_eq!(tokens, [Some(guard.fencing_token()); 30]);
 }
 
-/// A lock stays held although every response arrives after the request timeout.
+/// A lock stays held although every response arrives after the request timeout. That includes a locker's first
+/// renewal, and doesn't depend on the application's runtime.
 async fn late_responses_to_renewals_count(fx: &AnyFixture) {
     let link = Link::of(fx);
-    let guard = take(&link.client(fx, &Options::default()).await, &fresh_key()).await;
+    let mut runtime = BlockedRuntime::new();
+    let guard = runtime.run(async { take(&link.client(fx, &Options::default()).await, &fresh_key()).await });
     link.each(|proxy| proxy.set(ToClient, Delay(2 * LATENCY)));
     assert_held_for(&[guard], LONGER_THAN_A_LEASE + 6 * LATENCY).await;
 }
