@@ -62,7 +62,11 @@ fn broken_fallback_connection_does_not_hide_a_rejected_password() -> Result<()> 
     background.block_on(node.connect())?;
     with_user(&redis, &["resetpass", ">other"])?;
     disconnect_user(&redis)?;
-    let response = background.block_on(node.run::<redis::Value>(&READ, &[NAME], &[]));
+    // The client library never completes a request that it queues while the connection's task is exiting. A locker
+    // handles that like any lost response, with a timeout and a retry.
+    let attempt =
+        |_| background.block_on(node.timeout(timeout, node.run::<redis::Value>(&READ, &[NAME], &[]))).ok();
+    let response = (0..3).find_map(attempt).context("no response")?;
     assert_rejected(response, ErrorKind::Auth, "authentication failed");
     Ok(())
 }
