@@ -79,7 +79,7 @@ jobs:
       - run: cargo xtask setup --yes kube s3
       - run: cargo xtask test-all --yes --full --no-retry
       - run: LOCK_TEST_TIME_SCALE=3 cargo test --package planted-locks --test suite
-      - run: cargo xtask conformance --yes --backend sharded
+      - run: LOCK_TEST_NONSTOP_MOVER=1 cargo xtask conformance --yes --backend sharded
 
   versions:
     runs-on: ubuntu-24.04

@@ -4,7 +4,7 @@ use std::{
     env,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     thread::{self, JoinHandle},
     time::Duration,
@@ -26,6 +26,13 @@ use tokio::{
 };
 
 use crate::servers::{Kind, Servers};
+
+/// How long a mover pauses after each slot, unless `LOCK_TEST_NONSTOP_MOVER` is set. Without a pause it finds more
+/// races, but every fixture keeps a core busy.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// The number of held locks that the movers of this process have migrated.
+pub(crate) static MOVED_LOCKS: AtomicUsize = AtomicUsize::new(0);
 
 /// Direct access to the data on one backend's clusters, without a locker.
 pub(crate) trait ClusterAdmin: Send + Sync + 'static {
@@ -114,6 +121,7 @@ async fn migrate_until_stopped(slots: &MovingSlots, stop: &AtomicBool) {
     let mover = &slots.mover;
     let map = mover.map().await.expect("the map is in this process");
     let names: Vec<_> = map.clusters().collect();
+    let pauses = env::var_os("LOCK_TEST_NONSTOP_MOVER").is_none();
     for round in 1_usize.. {
         for slot in Slot::all() {
             loop {
@@ -128,10 +136,16 @@ async fn migrate_until_stopped(slots: &MovingSlots, stop: &AtomicBool) {
                 // A slow drain can be left unfinished, because the slot is open. But if stopped servers interrupted the
                 // migration, the slot may not be open anywhere, so retry it before moving on.
                 let result = time::timeout(scaled(Duration::from_secs(10)), migrate).await;
+                if let Ok(Ok(moved)) = &result {
+                    MOVED_LOCKS.fetch_add(moved.copied, Ordering::Relaxed);
+                }
                 if !matches!(result, Ok(Err(error)) if error.is_transient()) {
                     break;
                 }
                 time::sleep(Duration::from_millis(20)).await; // why: servers that were stopped need a moment
+            }
+            if pauses {
+                time::sleep(PAUSE).await; // why: leaves the CPU to the tests
             }
         }
     }

@@ -8,13 +8,24 @@ mod servers;
 mod setnx;
 mod zk;
 
-use std::{env, process::ExitCode};
+use std::{env, process::ExitCode, sync::atomic::Ordering};
 
-use lock_conformance::run;
+use lock_conformance::{agent, run};
 
-use crate::fixture::Sharded;
+use crate::fixture::{MOVED_LOCKS, Sharded};
 
 fn main() -> ExitCode {
+    let exit_code = run_suite();
+    // A filter may select only properties that hold no lock for long.
+    if env::args().len() == 1 && env::var_os(agent::ADDRESS).is_none() {
+        let moved = MOVED_LOCKS.load(Ordering::Relaxed);
+        println!("{moved} locks were migrated while they were held");
+        assert!(moved > 0, "the suite must test locks that are being migrated");
+    }
+    exit_code
+}
+
+fn run_suite() -> ExitCode {
     match env::var("LOCK_TEST_SHARDS").unwrap_or_default().as_str() {
         "" | "setnx" => run::<Sharded<setnx::RedisAdmin>>(),
         "etcd" => run::<Sharded<etcd::EtcdAdmin>>(),

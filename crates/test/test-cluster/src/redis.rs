@@ -177,10 +177,12 @@ impl Redis {
     /// Returns all stored data as pairs of key and value. A sorted set yields one pair per member, and a hash yields
     /// one `<field>=<value>` per field.
     pub fn dump(&self) -> Result<Vec<(String, String)>> {
-        let texts = |command: &[&str]| anyhow::Ok(self.command(command)?.texts());
+        let mut connection = self.connect(COMMAND_TIMEOUT.get())?;
+        let mut texts =
+            |command: &[&str]| anyhow::Ok(check_response(command, connection.call(command)?)?.texts());
         let mut entries = Vec::new();
         for name in texts(&["KEYS", "*"])? {
-            let values = match self.command(&["TYPE", &name])?.text().as_str() {
+            let values = match texts(&["TYPE", &name])?.concat().as_str() {
                 "zset" => texts(&["ZRANGE", &name, "0", "-1"])?,
                 "hash" => texts(&["HGETALL", &name])?.chunks(2).map(|field| field.join("=")).collect(),
                 _ => texts(&["GET", &name])?,

@@ -3,13 +3,18 @@
 use std::{
     io::{ErrorKind, Read, Write},
     net::{Shutdown, TcpStream},
-    sync::mpsc::{self, Receiver, Sender},
+    sync::{
+        atomic::{AtomicUsize, Ordering},
+        mpsc::{self, Receiver, Sender},
+    },
     thread,
     time::{Duration, Instant},
 };
 
+use rustix::net::{SendFlags, send};
+
 use super::{
-    Direction,
+    Behaviour, Direction,
     connection::{Connection, close_with_reset},
     requests::Requests,
     shared::{Shared, Verdict},
@@ -49,17 +54,26 @@ impl Shared {
 impl Connection {
     /// Forwards bytes until both directions are closed.
     pub(super) fn run(&self, shared: &Shared) {
+        // For each direction, the number of events that its writer has not finished.
+        let backlogs: [AtomicUsize; 2] = Default::default();
         thread::scope(|scope| {
-            for direction in [Direction::ToServer, Direction::ToClient] {
+            for (direction, backlog) in [Direction::ToServer, Direction::ToClient].into_iter().zip(&backlogs)
+            {
                 let (sender, receiver) = mpsc::channel();
-                scope.spawn(move || self.receive(direction, &sender, shared));
-                scope.spawn(move || self.deliver(direction, receiver, shared));
+                scope.spawn(move || self.receive(direction, &sender, backlog, shared));
+                scope.spawn(move || self.deliver(direction, receiver, backlog, shared));
             }
         });
     }
 
     /// Reads as fast as the peer sends, regardless of the behaviour, so that arrival times are accurate.
-    fn receive(&self, direction: Direction, events: &Sender<(Instant, Event)>, shared: &Shared) {
+    fn receive(
+        &self,
+        direction: Direction,
+        events: &Sender<(Instant, Event)>,
+        backlog: &AtomicUsize,
+        shared: &Shared,
+    ) {
         let mut source = match direction {
             Direction::ToServer => &self.client,
             Direction::ToClient => &self.server,
@@ -67,13 +81,13 @@ impl Connection {
         let mut buffer = vec![0; BUFFER_SIZE];
         let mut requests = Requests::default();
         loop {
-            let event = match source.read(&mut buffer) {
+            let mut event = match source.read(&mut buffer) {
                 Ok(0) => Event::Closed,
                 Ok(length) => Event::Bytes(buffer[..length].to_vec()),
                 Err(error) if error.kind() == ErrorKind::Interrupted => continue,
                 Err(_) => Event::Reset,
             };
-            let Event::Bytes(bytes) = &event else {
+            let Event::Bytes(bytes) = &mut event else {
                 events.send((Instant::now(), event)).ok();
                 return;
             };
@@ -81,21 +95,52 @@ impl Connection {
             if shared.count(direction, bytes.len(), complete) {
                 return shared.reset(self);
             }
+            if backlog.load(Ordering::Acquire) == 0 {
+                bytes.drain(..self.try_forward(direction, bytes, shared));
+                if bytes.is_empty() {
+                    continue;
+                }
+            }
+            backlog.fetch_add(1, Ordering::Relaxed);
             if events.send((Instant::now(), event)).is_err() {
                 return;
             }
         }
     }
 
-    fn deliver(&self, direction: Direction, events: Receiver<(Instant, Event)>, shared: &Shared) {
-        let sink = match direction {
+    /// Forwards what fits into the socket if no fault applies, and returns its length. Waking the writer for every
+    /// request would double the proxy's load on the machine.
+    fn try_forward(&self, direction: Direction, bytes: &[u8], shared: &Shared) -> usize {
+        let passes = shared.read(|state| matches!(state.behaviours[direction as usize], Behaviour::Pass));
+        if !passes || self.is_reset() || self.is_blackholed() {
+            return 0;
+        }
+        // The writer handles any error when it tries the same bytes.
+        send(self.sink(direction), bytes, SendFlags::DONTWAIT).unwrap_or(0)
+    }
+
+    fn sink(&self, direction: Direction) -> &TcpStream {
+        match direction {
             Direction::ToServer => &self.server,
             Direction::ToClient => &self.client,
-        };
+        }
+    }
+
+    fn deliver(
+        &self,
+        direction: Direction,
+        events: Receiver<(Instant, Event)>,
+        backlog: &AtomicUsize,
+        shared: &Shared,
+    ) {
+        let sink = self.sink(direction);
         for (arrived_at, event) in events {
             match shared.admit(direction, arrived_at, self) {
                 Verdict::Forward => {}
-                Verdict::Discard => continue,
+                Verdict::Discard => {
+                    backlog.fetch_sub(1, Ordering::Release);
+                    continue;
+                }
                 Verdict::Stop => return,
             }
             let delivered = match (event, direction) {
@@ -112,6 +157,7 @@ impl Connection {
             if !delivered {
                 return shared.reset(self);
             }
+            backlog.fetch_sub(1, Ordering::Release);
         }
     }
 
