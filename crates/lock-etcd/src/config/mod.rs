@@ -262,8 +262,6 @@ mod tests {
             (":2379", "the host is missing"),
             ("host:23x9", "the port must be"),
             ("htp://host:1", "the scheme must be"),
-            #[cfg(not(feature = "tls"))]
-            ("https://host:1", "`tls` feature of lock-etcd"),
             ("::1:2379", "[::1]:2379"),
             ("http://::1:2379", "[::1]:2379"),
             ("[::1]", "2379"),

@@ -45,6 +45,7 @@ pub(crate) fn generous_timeouts() -> Options {
 }
 
 pub(crate) async fn connect(endpoints: impl ToString, options: Options) -> lock_etcd::Result<EtcdLocker> {
+    log::capture();
     EtcdLocker::connect(endpoints.to_string(), options).await
 }
 

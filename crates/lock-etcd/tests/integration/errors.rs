@@ -49,6 +49,12 @@ async fn unusable_endpoints_get_specific_errors() -> Result<()> {
     ] {
         assert_connect_fails(Target::new([address.to_string()])?, kind, message).await;
     }
+    #[cfg(not(feature = "tls"))]
+    assert_rejected(
+        Target::try_from("https://host:1"),
+        ErrorKind::InvalidInput,
+        "`tls` feature of lock-etcd",
+    );
     // The learner is skipped if there are other endpoints.
     assert_usable(&connect([learner.url(), cluster.urls()].join(","), generous_timeouts()).await?, "a").await;
     let locks = connect(cluster.urls(), generous_timeouts()).await?;

@@ -33,6 +33,7 @@ static KUBE: LazyLock<Result<Kube>> = LazyLock::new(|| {
 pub(crate) static IN_USE: RwLock<()> = RwLock::const_new(());
 
 pub(crate) fn kube() -> Result<&'static Kube> {
+    lock_conformance::log::capture();
     KUBE.as_ref().map_err(|error| anyhow!("{error:#}"))
 }
 

@@ -25,6 +25,7 @@ pub(crate) fn options() -> Options {
 
 /// Returns the target for `location`, which is a bucket and a path.
 pub(crate) fn target(location: &str) -> Target {
+    lock_conformance::log::capture();
     let url = format!("s3://{location}?endpoint={}", MINIO.endpoint());
     Target::new(&url).expect("the URL is valid").with_credentials(ACCESS_KEY_ID, SECRET_ACCESS_KEY)
 }

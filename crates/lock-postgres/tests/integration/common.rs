@@ -5,7 +5,7 @@ pub(crate) use std::time::Duration;
 
 pub(crate) use anyhow::{Context, Result, ensure};
 pub(crate) use futures_util::future::try_join_all;
-pub(crate) use lock_conformance::{assert_rejected, becomes, do_run, served, soon, wait};
+pub(crate) use lock_conformance::{assert_rejected, becomes, do_run, log, served, soon, wait};
 pub(crate) use lock_postgres::{
     ErrorKind, LockGuard, Options, PostgresLocker, setup_sql,
     tokio_postgres::{self, Client, NoTls},
@@ -17,10 +17,12 @@ pub(crate) const KEY: &str = "orders/42";
 
 /// Returns options with a TTL so long that no lease expires or is renewed during a test.
 pub(crate) fn long_ttl() -> Options {
+    log::capture();
     Options::default().with_ttl(Duration::from_secs(3600))
 }
 
 pub(crate) async fn connect(postgres: &Postgres, options: Options) -> lock_postgres::Result<PostgresLocker> {
+    log::capture();
     PostgresLocker::connect(postgres.url(), options).await
 }
 

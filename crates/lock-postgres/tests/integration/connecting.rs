@@ -2,50 +2,27 @@
 
 use std::{
     fs::{self, Permissions},
-    io,
     net::{TcpListener, TcpStream},
     os::unix::fs::PermissionsExt,
 };
 
 use lock_postgres::{Target, tokio_postgres::Config};
-use parking_lot::Mutex;
 use tempfile::NamedTempFile;
 use test_cluster::{Behaviour, Direction, scaled};
 
 use crate::common::*;
-
-/// Receives the warnings of all tests in this process.
-static LOG: Mutex<Vec<u8>> = Mutex::new(Vec::new());
 
 /// The warnings about one server, starting when this value is created.
 pub(crate) struct Warnings(String);
 
 impl Warnings {
     pub(crate) fn about(postgres: &Postgres) -> Self {
-        let _ = tracing_subscriber::fmt()
-            .with_max_level(tracing::Level::WARN)
-            .with_writer(|| Appender)
-            .try_init();
+        log::capture();
         Self(format!("\"127.0.0.1:{}\"", postgres.port()))
     }
 
     pub(crate) fn count(&self, needle: &str) -> usize {
-        String::from_utf8_lossy(&LOG.lock())
-            .lines()
-            .filter(|line| line.contains(&self.0) && line.contains(needle))
-            .count()
-    }
-}
-
-struct Appender;
-
-impl io::Write for Appender {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        LOG.lock().write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
+        log::warnings_containing(&self.0).iter().filter(|line| line.contains(needle)).count()
     }
 }
 

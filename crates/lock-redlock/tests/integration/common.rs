@@ -37,6 +37,7 @@ impl Cluster {
     }
 
     pub(crate) fn with_persistence(servers: &[Persistence]) -> Result<Self> {
+        log::capture();
         // The AOF survives a killed process even without fsync, so no test has to wait for the disk.
         let start = |persistence: &Persistence| match persistence {
             Persistence::ServerDefault => Redis::builder().default_config().start(),

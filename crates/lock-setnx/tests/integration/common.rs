@@ -26,6 +26,7 @@ pub(crate) const FENCE: &str = "lock:{df}#fence";
 /// Returns options with a TTL so long that no lease expires or is renewed during a test. Only a notification or a
 /// cleanup can unblock a waiter in time.
 pub(crate) fn long_ttl() -> Options {
+    log::capture();
     Options::default()
         .with_ttl(Duration::from_secs(3600))
         .with_request_timeout(scaled(Duration::from_secs(2)))
@@ -33,11 +34,13 @@ pub(crate) fn long_ttl() -> Options {
 
 /// Returns options with a TTL that can expire during a test.
 pub(crate) fn short_ttl() -> Options {
+    log::capture();
     options_with_ttl(scaled(Duration::from_secs(3)))
 }
 
 /// Connects to `address`, which can include credentials.
 pub(crate) async fn connect(address: impl Display, options: Options) -> Result<SetnxLocker> {
+    log::capture();
     Ok(SetnxLocker::connect(format!("redis://{address}"), options).await?)
 }
 

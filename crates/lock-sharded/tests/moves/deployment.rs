@@ -22,6 +22,7 @@ pub(crate) const OTHER: &str = "{order-42}/other";
 pub(crate) const TTL: Scaled = Scaled::from_secs(12);
 
 pub(crate) fn options() -> Options {
+    lock_conformance::log::capture();
     // Use the longest possible request timeout, because the machine may be busy.
     Options::default().with_ttl(TTL.get()).with_request_timeout(TTL.get() * 3 / 10)
 }

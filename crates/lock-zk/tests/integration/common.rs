@@ -32,6 +32,7 @@ pub(crate) fn persistent() -> zookeeper_client::CreateOptions<'static> {
 }
 
 pub(crate) async fn locker(servers: impl Display, ttl: Duration) -> Result<ZkLocker> {
+    log::capture();
     // Allow slow requests, as far as that doesn't shorten the session.
     let options = Options::default().with_ttl(ttl).with_request_timeout((ttl / 5).min(HANG_TIMEOUT.get()));
     Ok(ZkLocker::connect(&servers.to_string(), options).await?)

@@ -51,8 +51,8 @@ pub trait Fixture: Sized + Send + Sync + 'static {
     /// suite fails if its lockers report different ones.
     const CAPABILITIES: Capabilities;
 
-    /// How many properties run concurrently. They spend most of their time waiting, so this can exceed the number of
-    /// CPUs. Lower it if each fixture starts many servers, because renewals that wait for a CPU arrive too late.
+    /// The most properties that run concurrently. They spend most of their time waiting, so this can exceed the number
+    /// of CPUs. Lower it if each fixture starts many servers, because renewals that wait for a CPU arrive too late.
     const CONCURRENCY: usize = 8;
 
     /// Whether the backend can report who holds a lock.

@@ -46,7 +46,7 @@ fn code_spans(cell: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Returns whether `text` matches `pattern`, in which a word in angle brackets is a placeholder.
-fn matches_pattern(pattern: &str, text: &str) -> bool {
+pub fn matches_pattern(pattern: &str, text: &str) -> bool {
     let Some((placeholder, rest)) = pattern.strip_prefix('<').and_then(|pattern| pattern.split_once('>'))
     else {
         let mut chars = pattern.chars();
@@ -65,25 +65,4 @@ fn matches_pattern(pattern: &str, text: &str) -> bool {
         let part = text.split_at_checked(length);
         part.is_some_and(|(part, text)| part.bytes().all(is_allowed) && matches_pattern(rest, text))
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn patterns_distinguish_similar_names() {
-        let owner = "0123456789abcdef".repeat(2);
-        for (pattern, text, expected) in [
-            ("<owner>:<token>+", format!("{owner}:12+"), true),
-            ("<owner>:<token>", format!("{owner}:12+"), false),
-            ("<owner>:<token>", format!("{owner}0:12"), false),
-            ("~<owner><channel>", format!("~{owner}lock:#ff"), true),
-            ("1", "1".to_owned(), true),
-            ("1", "11".to_owned(), false),
-            ("<id> <time>", "ff 1 2".to_owned(), false),
-        ] {
-            assert_eq!(matches_pattern(pattern, &text), expected, "{pattern} {text}");
-        }
-    }
 }

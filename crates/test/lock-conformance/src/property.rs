@@ -7,7 +7,7 @@ use lock_core::{Capabilities, Permit, Scope, TokenOrder, Waiting, backend::BoxFu
 use test_cluster::{Scaled, timing::TIMED_OUT};
 use tokio::{runtime, time};
 
-use crate::AnyFixture;
+use crate::{AnyFixture, log::TestLog};
 
 /// A property that takes longer than this is considered to hang.
 const TIMEOUT: Scaled = Scaled::from_secs(60);
@@ -137,11 +137,10 @@ impl Property {
     ///
     /// Panics if it is called within a tokio runtime.
     pub fn check(&self, start: impl Future<Output = Result<AnyFixture>>) -> Result<()> {
-        let runtime = runtime::Builder::new_multi_thread()
-            .worker_threads(2)
-            .thread_name(format!("{}::{}", self.group, self.name))
-            .enable_all()
-            .build()?;
+        let name = format!("{}::{}", self.group, self.name);
+        let _log = TestLog::start(&name);
+        let runtime =
+            runtime::Builder::new_multi_thread().worker_threads(2).thread_name(name).enable_all().build()?;
         let fixture = runtime
             .block_on(async { time::timeout(TIMEOUT.get(), start).await })
             .map_err(|_| anyhow!("{TIMED_OUT} the fixture has not started within {TIMEOUT:?}"))??;

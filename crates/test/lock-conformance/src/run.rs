@@ -14,12 +14,14 @@ use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 
 use crate::{
-    AnyFixture, Fixture, Property, agent, properties,
+    AnyFixture, Fixture, Property, agent,
+    pacing::Pacing,
+    properties,
     report::{Outcome, Report},
 };
 
 /// Alternative names that a test filter may use for a group, as `(alias, group)`.
-const GROUP_ALIASES: [(&str, &str); 5] = [
+pub const GROUP_ALIASES: [(&str, &str); 5] = [
     ("computing", "blocked_runtime"),
     ("handover", "handoff"),
     ("impatience", "short_timeouts"),
@@ -60,6 +62,7 @@ fn run_all(kind: FixtureKind) -> ExitCode {
         kind,
         shared: OnceLock::new(),
         exclusive: RwLock::new(()),
+        pacing: Pacing::default(),
         report: Report::from_env(),
     });
     // Exclusive properties come last, because each of them has to wait for all running properties to finish.
@@ -84,7 +87,7 @@ fn run_all(kind: FixtureKind) -> ExitCode {
 }
 
 /// Replaces the [`GROUP_ALIASES`] in comma-separated filters. An alias must be a whole filter, or be followed by `::`.
-fn resolve_aliases(filters: &str) -> String {
+pub fn resolve_aliases(filters: &str) -> String {
     let resolve = |filter: &str| {
         let (prefix, property) = filter.split_once("::").unwrap_or((filter, ""));
         match GROUP_ALIASES.iter().find(|(alias, _)| *alias == prefix) {
@@ -101,6 +104,7 @@ struct Suite {
     shared: OnceLock<Result<Shared>>,
     /// An exclusive property holds the write lock, and every other property holds a read lock.
     exclusive: RwLock<()>,
+    pacing: Pacing,
     report: Report,
 }
 
@@ -143,6 +147,7 @@ impl Suite {
         } else {
             (None, self.exclusive.read().ok())
         };
+        let _running = self.pacing.admit();
         // With an in-process backend, all clients are clones of one locker, which a property may close. Starting
         // another fixture also costs nothing there.
         let needs_own_fixture =
@@ -182,25 +187,5 @@ impl Suite {
             Ok(Shared { fixture, spare: Mutex::default(), runtime })
         });
         shared.as_ref().map_err(|error| anyhow!("{error:#}"))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn aliases_are_only_resolved_as_group_names() {
-        assert_eq!(resolve_aliases("handover"), "handoff::");
-        assert_eq!(resolve_aliases("busy,leading::,several::a_busy"), "busy,leader::,lock_all::a_busy");
-        assert_eq!(resolve_aliases("several_keys,run::leading"), "several_keys,run::leading");
-    }
-
-    #[test]
-    fn every_alias_refers_to_a_group_and_hides_none() {
-        let groups: Vec<&str> = properties().iter().map(Property::group).collect();
-        for (alias, group) in GROUP_ALIASES {
-            assert!(groups.contains(&group) && !groups.contains(&alias), "{alias} is an alias of {group}");
-        }
     }
 }

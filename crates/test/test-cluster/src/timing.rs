@@ -9,6 +9,10 @@ use std::{env, fmt, sync::LazyLock, time::Duration};
 /// The environment variable that holds the factor: a whole number from 1 to [`MAX_SCALE`].
 pub const SCALE_VARIABLE: &str = "LOCK_TEST_TIME_SCALE";
 
+/// The environment variable that specifies a directory for the library's warnings, which help to explain a timeout.
+/// Each file in it is named after a test.
+pub const WARNINGS_VARIABLE: &str = "LOCK_TEST_WARNINGS";
+
 /// The largest factor. The longest scaled lease must stay within the limits of the servers.
 pub const MAX_SCALE: u32 = 9;
 

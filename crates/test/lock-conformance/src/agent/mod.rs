@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The environment variable that makes the test binary run as an agent. It contains the address to connect to.
-pub(crate) const ADDRESS: &str = "LOCK_CONFORMANCE_AGENT";
+pub const ADDRESS: &str = "LOCK_CONFORMANCE_AGENT";
 
 const TTL: &str = "LOCK_CONFORMANCE_AGENT_TTL_MS";
 

@@ -63,7 +63,6 @@ async fn a_leader_that_lost_its_lock_drops_the_work_and_leads_again(fx: &AnyFixt
 
 /// `lead` keeps retrying while the servers are unresponsive, and starts the work once they respond.
 async fn a_leader_waits_out_an_outage(fx: &AnyFixture) {
-    log::capture();
     let key = fresh_key();
     let (started, mut terms) = mpsc::unbounded_channel();
     let locker = client_with(fx, &long_ttl().with_request_timeout(TTL.get() / 4)).await;

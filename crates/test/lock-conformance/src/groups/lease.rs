@@ -80,7 +80,6 @@ async fn a_deleted_lock_is_detected_by_the_next_renewal(fx: &AnyFixture) {
 
 /// Every lost lock is logged with its key and token, even if its guard is dropped immediately. A released lock is not.
 async fn a_lost_lock_is_logged(fx: &AnyFixture) {
-    log::capture();
     let locker = client_with(fx, &frequent_renewals()).await;
     let [lost, healthy, dropped] = [
         take(&locker, &fresh_key()).await,

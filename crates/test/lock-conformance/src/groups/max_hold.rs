@@ -83,7 +83,6 @@ async fn an_unpolled_release_does_not_escape_the_limit(fx: &AnyFixture) {
 /// Work that reaches the limit is cancelled with a warning. Its keys are free when the form returns, so that the
 /// process can exit. A leader doesn't return, because it rejoins the election.
 async fn every_form_stops_at_the_limit_and_frees_its_keys(fx: &AnyFixture) {
-    log::capture();
     let locker = &client_with(fx, &long_ttl().with_max_hold(SHORT_LIMIT.get() * 2)).await;
     let other = &client(fx).await;
     join_all(Form::all(fx).into_iter().filter(|form| *form != Form::Leader).map(|form| async move {

@@ -173,7 +173,6 @@ async fn the_run_history_survives_a_restart_with_data(fx: &AnyFixture) {
 
 /// The work has already happened, so `done` retries until the servers respond, for as long as the lock is held.
 async fn done_retries_until_the_servers_respond(fx: &AnyFixture) {
-    log::capture();
     let key = fresh_key();
     let locker = client_with(fx, &long_ttl().with_request_timeout(scaled(Duration::from_secs(1)))).await;
     let work = start_run(&locker, &key, &run(1)).await;

@@ -127,7 +127,6 @@ async fn a_job_is_done_only_if_its_work_succeeds(fx: &AnyFixture) {
 /// A form that is nested in itself logs a warning with the key. Calls that queue behind each other log none, even if
 /// they run in the same task.
 async fn only_a_call_inside_the_keys_own_scope_gets_a_warning(fx: &AnyFixture) {
-    log::capture();
     let locks = client(fx).await;
     for form in Form::all(fx) {
         let name = fresh_key();

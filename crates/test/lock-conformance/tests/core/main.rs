@@ -9,6 +9,7 @@ use lock_core::{Backoff, ErrorKind, Key, LockGuard, Locker, Options, backend::Le
 use tokio::time;
 
 mod faults;
+mod harness;
 mod logs;
 mod nesting;
 mod observer;
@@ -21,6 +22,7 @@ type Memory = Locker<Leased<MemoryStore>>;
 type Faulty = Locker<Leased<FaultyStore>>;
 
 fn memory(server: &MemoryServer, options: &Options) -> Memory {
+    log::capture();
     Locker::new(Leased::new(MemoryStore::new(server), options).expect("valid options within a runtime"))
 }
 
