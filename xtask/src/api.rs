@@ -1,6 +1,7 @@
 //! `cargo xtask api`: checks that the programs of all releases still compile, and compares the public API with that of
 //! the latest release.
 
+mod precompiled;
 mod released;
 
 use std::{
@@ -33,12 +34,13 @@ pub(crate) struct Args {
     /// The commit to compare with. The default is the last one in `.ci/released`
     #[arg(value_name = "COMMIT", default_value = RELEASED.trim_ascii().rsplit('\n').next())]
     commit: String,
-    /// Only compile the programs of earlier releases, which doesn't require cargo-semver-checks
+    /// Only compile programs, including those of earlier releases. This doesn't require cargo-semver-checks
     #[arg(long, conflicts_with = "commit")]
     programs: bool,
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
+    precompiled::check()?;
     released::check(&RELEASED.lines().collect::<Vec<_>>())?;
     if args.programs {
         return Ok(());

@@ -13,9 +13,10 @@ use test_cluster::peers::ETCDCTL;
 
 use crate::{
     docker,
+    runner::RETRIED,
     setup::{self, Consent, Skipped},
     util::{
-        artifacts,
+        artifacts::Features,
         libtest::Tally,
         old_commit,
         progress::{self, Progress, Running, file_name, format_duration, read, tail},
@@ -37,11 +38,10 @@ const DOCS: &str = "docs";
 /// The step that lists the tests that need Docker, without running them.
 const SKIPPED_TESTS: &str = "skipped tests";
 
-/// Runs the tests and assertions that `--all-features` compiles out. Only the first three packages are tested. The
-/// other packages and the features make most dependencies the same as in [`artifacts::ALL`], so they aren't rebuilt.
+/// Runs the tests and assertions that the `tls` features compile out. Only the first three packages are tested. The
+/// others make most dependencies the same as in [`Features::Common`], so they aren't rebuilt.
 const WITHOUT_TLS: &str = "test -p lock-etcd -p lock-postgres -p lock-zk -p lock-bench -p lockctl -p shop \
-    --no-default-features --features lock-core/movable,lock-core/serde,lockctl/s3,tokio/test-util \
-    --lib --test integration -- error_explains_why_an_endpoint_is_invalid \
+    -p shared-features -p xtask --no-default-features --features lock-any/s3 --test integration -- \
     a_build_without_tls_reports_the_missing_feature connect_error_identifies_an_unusable_server \
     unusable_endpoints_get_specific_errors";
 
@@ -105,6 +105,8 @@ fn run_all(steps: &[Step], logs: &Path) -> Result<()> {
         }
         let output = read(&log);
         step.check_that_tests_ran(&output)?;
+        let retries = output.lines().skip_while(|line| !line.contains(RETRIED));
+        retries.for_each(|line| println!("  {line}"));
         if step.name == TIDY {
             output.lines().filter(|line| line.starts_with("warning: ")).for_each(|line| println!("  {line}"));
         }
@@ -135,8 +137,9 @@ enum HeadStart {
 fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
     let lab = packages.iter().filter(|package| package.is_in_lab() && package.name != "lock-sim");
     let lab = lab.flat_map(|package| &package.targets);
-    // `test-all --full` runs the tests that are marked `test = false`.
-    let lab = lab.filter(|target| target.test).filter_map(Target::selection).flatten();
+    // `test-all --full` runs the libraries' unit tests, and the tests that are marked `test = false`.
+    let lab: Vec<String> =
+        lab.filter(|target| target.test && target.kind != ["lib"]).filter_map(Target::flag).collect();
     // `--all-targets` leaves out the tests that are marked `test = false`.
     let targets = packages.iter().flat_map(|package| &package.targets);
     let opt_in = targets.filter(|target| target.kind == ["test"] && !target.test).map(|target| &*target.name);
@@ -151,9 +154,10 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
             .with_args(opt_in.flat_map(|test| ["--test", test]).chain(["--", "-D", "warnings"])),
         Step::new("tests", "xtask test-all --full"),
         Step::new(DOCS, "doc --workspace --no-deps --all-features").with_env("RUSTDOCFLAGS", "-D warnings"),
-        Step::new("lab", "test").with_args(artifacts::ALL.into_iter().chain(lab)),
+        Step::new("lab", "test")
+            .with_args(Features::Common.arguments().chain(lab.iter().map(String::as_str))),
         // Selecting the whole workspace reuses more of the earlier builds than `--package` would.
-        Step::new("simulation's tests", "test --workspace --all-features --bin lock-sim"),
+        Step::new("simulation's tests", "test --workspace --bin lock-sim"),
         Step::new("without TLS", WITHOUT_TLS),
         Step::new(EARLIER_PROGRAMS, "xtask api --programs"),
         Step::new("tutorial", "xtask tutorial"),
@@ -163,7 +167,7 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
         steps.push(Step::new("faults", "xtask faults --quick --workspace"));
     }
     let containers =
-        |name| Step::new(name, "test").with_args(artifacts::ALL.into_iter().chain(["--test", "docker"]));
+        |name| Step::new(name, "test").with_args(Features::Common.arguments().chain(["--test", "docker"]));
     if has_engine {
         steps.push(Step { head_start: Some(HeadStart::Step), ..Step::new("images", "xtask docker images") });
         steps.push(containers("containers"));

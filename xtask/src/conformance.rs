@@ -16,7 +16,7 @@ use crate::{
     servers::Source,
     setup::{self, Consent, Skipped},
     util::{
-        artifacts::{self, Program},
+        artifacts::{self, Features, Program},
         workspace::{self, Package, Tier},
     },
 };
@@ -130,7 +130,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 fn build<'a>(backends: &[&'a Package]) -> Result<Vec<(&'a Package, Program)>> {
     let names =
         || backends.iter().flat_map(|backend| backend.tests()).filter(|test| test.starts_with(TARGET_PREFIX));
-    let arguments = ["test", "--no-run"].into_iter().chain(artifacts::ALL);
+    let arguments = ["test", "--no-run"].into_iter().chain(Features::Common.arguments());
     let built: Vec<Program> = artifacts::build(arguments.chain(names().flat_map(|name| ["--test", name])))?;
     // Cargo also builds the binaries of each tested package, and reports them in any order.
     let mut suites = Vec::new();

@@ -93,8 +93,8 @@ impl Build {
         setup::ensure(&needs, &self.consent)?;
         let mut arguments: Vec<&str> = vec!["build", "--bin", PROGRAM];
         if self.workspace {
-            // Selecting the examples enables the features of the dev-dependencies, as in the build of the tests.
-            arguments.extend(artifacts::ALL.into_iter().chain(["--examples"]));
+            // Selecting an example enables the features of the dev-dependencies, as in the build of the tests.
+            arguments.extend(artifacts::WORKSPACE.into_iter().chain(["--example", "01_local"]));
         } else {
             arguments.extend(["--package", PROGRAM]);
         }

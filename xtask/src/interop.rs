@@ -20,7 +20,7 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<()> {
     let clients = [&peers::ETCDCTL, &peers::PYTHON_LIBRARIES, &peers::CURATOR];
     setup::ensure(&setup::required().chain(clients).collect::<Vec<&Need>>(), &args.consent)?;
-    let build = ["test", "--no-run", "--test", "interop"].into_iter().chain(artifacts::ALL);
+    let build = ["test", "--no-run", "--test", "interop"].into_iter().chain(artifacts::WORKSPACE);
     let binary = artifacts::build_one("interop", build)?;
     let tests = |flags: &[&str]| duct::cmd(&binary, flags).env(peers::ALL_VARIABLE, "1");
 

@@ -10,7 +10,7 @@ use std::{
     time::Instant,
 };
 
-use test_cluster::timing::{MAX_SCALE, SCALE_VARIABLE};
+use test_cluster::timing::{MAX_SCALE, SCALE_VARIABLE, WARNINGS_VARIABLE};
 
 pub(crate) use self::job::{Job, modified};
 use self::slowdown::Monitor;
@@ -22,13 +22,13 @@ use crate::util::{
 /// The slowdown from which a timeout can be blamed on the machine.
 const SLOW: f64 = 3.0;
 
-/// The largest time scale that `test-all` chooses for a whole job. Retries can go higher.
-pub(crate) const BUSY_SCALE: u32 = 3;
-
 /// How much larger the time scale of a retry is than that of the attempt before it.
 const RETRY_FACTOR: u32 = 3;
 
-/// How many lines of a failed test's output are shown.
+/// Starts the heading of a failure that was retried.
+pub(crate) const RETRIED: &str = "Retried:";
+
+/// How many lines of a failed test's output are shown, and how many of its warnings.
 const SHOWN_LINES: usize = 20;
 
 pub(crate) struct Runner<'a> {
@@ -39,12 +39,10 @@ pub(crate) struct Runner<'a> {
 /// The result of a job, after its retries.
 pub(crate) struct Outcome<'a> {
     pub(crate) job: &'a Job,
-    /// The time scale of the first attempt.
-    pub(crate) scale: u32,
     pub(crate) tally: Tally,
     pub(crate) failed: Vec<Failed>,
-    /// A line for each test that passed when it was retried.
-    pub(crate) retried: Vec<String>,
+    /// The failures after which a test was retried.
+    pub(crate) retried: Vec<Failed>,
 }
 
 /// A failed test, or a binary that failed without naming one.
@@ -59,17 +57,43 @@ pub(crate) struct Failed {
 impl Outcome<'_> {
     /// Prints the output of each failed test, and the command that repeats it.
     pub(crate) fn print_failures(&self) {
-        for Failed { failure, scale, log, .. } in &self.failed {
-            heading(&format!("Failed: {} {}", self.job.label, failure.test));
-            println!("{}\n", last_lines(failure.output.trim(), SHOWN_LINES));
-            let variable = if *scale > 1 { format!("{SCALE_VARIABLE}={scale} ") } else { String::new() };
-            let command = self.job.command_line(&failure.test);
-            println!("To repeat it: {variable}{command}\nFull output: {}", log.display());
+        self.print("Failed:", &self.failed);
+    }
+
+    /// Prints the same for each failure that was retried, because a rare bug also passes its retry.
+    pub(crate) fn print_retries(&self) {
+        self.print(RETRIED, &self.retried);
+    }
+
+    fn print(&self, title: &str, failures: &[Failed]) {
+        for failed in failures {
+            heading(&format!("{title} {} {}", self.job.label, failed.failure.test));
+            println!("{}", failed.describe(self.job));
         }
     }
 }
 
 impl Failed {
+    fn describe(&self, job: &Job) -> String {
+        let Self { failure, scale, log, slowdown } = self;
+        let mut text = last_lines(failure.output.trim(), SHOWN_LINES);
+        let file = warnings_dir(log).join(&failure.test);
+        let warnings = last_lines(&read(&file), SHOWN_LINES);
+        if !warnings.is_empty() {
+            text += &format!(
+                "\n\nThe library's last warnings, including those from concurrent tests ({}):\n{warnings}",
+                file.display()
+            );
+        }
+        let variable = if *scale > 1 { format!("{SCALE_VARIABLE}={scale} ") } else { String::new() };
+        text += &format!("\n\nSlowdown of the machine: {slowdown:.1}");
+        text += &format!("\nTo repeat it: {variable}{}", job.command_line(&failure.test));
+        if let Some((binary, directory)) = &job.binary {
+            text += &format!("\nTo avoid a build, run {} in {}", binary.display(), directory.display());
+        }
+        text + &format!("\nFull output: {}", log.display())
+    }
+
     fn deserves_retry(&self) -> bool {
         self.failure.is_timeout() && self.slowdown >= SLOW && self.scale < MAX_SCALE
     }
@@ -81,10 +105,7 @@ impl<'a> Runner<'a> {
     }
 
     /// Runs all jobs. Each starts as soon as the running ones leave enough CPU for it, earlier jobs first.
-    ///
-    /// Other work can start after `scale` was chosen. The monitor cannot distinguish it from the load that the tests
-    /// cause, so if `may_raise` is set, the first timeout on a slow machine raises the scale for the remaining jobs.
-    pub(crate) fn run<'j>(&self, jobs: &[&'j Job], mut scale: u32, may_raise: bool) -> Vec<Outcome<'j>> {
+    pub(crate) fn run<'j>(&self, jobs: &[&'j Job], scale: u32) -> Vec<Outcome<'j>> {
         let (sender, finished): (Sender<Outcome<'j>>, Receiver<Outcome<'j>>) = mpsc::channel();
         let mut waiting = jobs.to_vec();
         let mut outcomes = Vec::new();
@@ -101,9 +122,6 @@ impl<'a> Runner<'a> {
                 }
                 let outcome: Outcome<'j> = finished.recv().expect("this thread has a sender");
                 idle += outcome.job.cpu_percent;
-                if may_raise && outcome.failed.iter().any(Failed::deserves_retry) {
-                    scale = BUSY_SCALE;
-                }
                 outcomes.push(outcome);
             }
         });
@@ -113,7 +131,7 @@ impl<'a> Runner<'a> {
     /// Runs one job to completion, and shows its progress under `label`.
     pub(crate) fn run_one<'j>(&self, job: &'j Job, scale: u32, label: String) -> Outcome<'j> {
         let (tally, failed) = self.attempt(job, None, scale, label);
-        Outcome { job, scale, tally, failed, retried: Vec::new() }
+        Outcome { job, tally, failed, retried: Vec::new() }
     }
 
     /// Runs one test of `job` by itself, and returns whether it passed.
@@ -134,11 +152,8 @@ impl<'a> Runner<'a> {
             let (_, failed): (Tally, Vec<Failed>) = self.attempt(outcome.job, Some(test), scale, label);
             if failed.is_empty() {
                 outcome.tally.passed += 1;
-                let slowdown: f64 = earlier.slowdown;
-                outcome
-                    .retried
-                    .push(format!("{name}: {test} (slowdown {slowdown:.0}, passed at scale {scale})"));
             }
+            outcome.retried.push(earlier);
             outcome.failed.extend(failed);
         }
     }
@@ -149,7 +164,7 @@ impl<'a> Runner<'a> {
         let log = self.logs.join(file_name(&name) + ".log");
         let started = Instant::now();
         let progress = Progress::start(label);
-        let result = progress.run(&job.command(scale, test), &log);
+        let result = progress.run(&job.command(scale, test).env(WARNINGS_VARIABLE, warnings_dir(&log)), &log);
         let output = read(&log);
         let mut tally = Tally::default();
         tally.add(&output);
@@ -179,9 +194,32 @@ impl<'a> Runner<'a> {
     }
 }
 
+/// Returns the directory in which the tests that print to `log` store the library's warnings.
+fn warnings_dir(log: &Path) -> PathBuf {
+    log.with_extension("warnings")
+}
+
 #[cfg(test)]
 mod tests {
-    use super::{Failed, Failure};
+    use super::{Failed, Failure, Job, Runner, SLOW};
+
+    #[test]
+    fn a_retry_keeps_the_first_failure_and_its_warnings() {
+        let script = r#"[ $1 = --exact ] && echo 'test result: ok. 1 passed; 0 failed' && exit
+            mkdir "$LOCK_TEST_WARNINGS" && echo 'WARN cannot renew' > "$LOCK_TEST_WARNINGS/a::b"
+            printf '\nfailures:\n---- a::b ----\n[timed out] waited 5s\n\nfailures:\n    a::b\n'; exit 1"#;
+        let logs = tempfile::tempdir().unwrap();
+        let binary = Some(("/bin/sh".into(), logs.path().to_owned()));
+        let flags = ["-c", script, "sh"].map(String::from).into();
+        let job = Job { label: "fake".into(), binary, flags, ..Job::default() };
+        let runner = Runner::new(logs.path());
+        let mut outcome = runner.run_one(&job, 1, job.label.clone());
+        outcome.failed[0].slowdown = SLOW;
+        runner.retry_timeouts(&mut outcome);
+        assert!(outcome.failed.is_empty());
+        let text = outcome.retried[0].describe(&job);
+        assert!(text.contains("waited 5s") && text.contains("cannot renew"), "{text}");
+    }
 
     #[test]
     fn only_a_timeout_on_a_slow_machine_is_retried() {

@@ -4,7 +4,10 @@ mod apt;
 mod conda;
 mod server_versions;
 
-use std::io::{self, IsTerminal, Write};
+use std::{
+    cell::Cell,
+    io::{self, IsTerminal, Write},
+};
 
 use anyhow::{Error, Result, anyhow, bail};
 use duct::cmd;
@@ -39,6 +42,9 @@ pub(crate) struct Consent {
     /// Download missing servers and tools without asking for confirmation
     #[arg(long)]
     yes: bool,
+    /// Whether the user has answered a prompt with "all".
+    #[arg(skip)]
+    accepts_all: Cell<bool>,
 }
 
 /// The servers that are missing and cannot be downloaded, each with the reason.
@@ -140,6 +146,10 @@ fn missing<'a>(needs: &[&'a Need]) -> Result<Vec<&'a Need>> {
 }
 
 impl Skipped {
+    pub(crate) fn append(&mut self, other: Self) {
+        self.0.extend(other.0);
+    }
+
     pub(crate) fn servers(&self) -> impl Iterator<Item = &'static Kind> {
         self.0.iter().map(|(server, _)| *server)
     }
@@ -155,14 +165,16 @@ impl Skipped {
 impl Consent {
     /// Returns whether the user agrees. This only prompts if stdin is a terminal.
     fn is_given(&self) -> Result<bool> {
-        if self.yes || !io::stdin().is_terminal() {
+        if self.yes || self.accepts_all.get() || !io::stdin().is_terminal() {
             return Ok(true);
         }
-        print!("Continue? [Y/n] ");
+        print!("Continue? [Y/n, or \"all\" to accept later downloads too] ");
         io::stdout().flush()?;
         let mut input = String::new();
         io::stdin().read_line(&mut input)?;
-        Ok(matches!(input.trim().to_lowercase().as_str(), "" | "y" | "yes"))
+        let input = input.trim().to_lowercase();
+        self.accepts_all.set(matches!(input.as_str(), "a" | "all"));
+        Ok(self.accepts_all.get() || matches!(input.as_str(), "" | "y" | "yes"))
     }
 }
 

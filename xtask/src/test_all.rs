@@ -1,27 +1,31 @@
 //! `cargo xtask test-all`: runs the tests against real servers.
 
 mod jobs;
+mod tiers;
 
-use std::{collections::BTreeSet, fs, path::PathBuf, time::Instant};
+use std::{fs, path::PathBuf, time::Instant};
 
 use anyhow::{Context, Result, ensure};
 use test_cluster::{peers::ETCDCTL, timing};
 
 use crate::{
     conformance::{self, Report},
-    runner::{BUSY_SCALE, Job, Outcome, Runner, slowdown},
+    runner::{Job, Outcome, Runner, slowdown},
     setup::{self, Consent, Skipped},
     util::{
-        artifacts::{self, Program},
+        artifacts::{self, Features},
         libtest::Tally,
         progress::{format_duration, heading},
         workspace::{self, Package, Target, Tier},
     },
 };
 
+/// The largest time scale that `test-all` chooses for a whole job. Retries can go higher.
+const BUSY_SCALE: u32 = 3;
+
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Add the slow tests: each backend's integration tests, doctests, slot migration, PgBouncer, authentication, TLS,
+    /// Add the slow tests: the remaining integration tests, slot migration, PgBouncer, authentication, TLS,
     /// large semaphores, Kubernetes, S3, other lock libraries and the example shop
     #[arg(long)]
     full: bool,
@@ -49,8 +53,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     fs::create_dir_all(conformance::directory()).context("cannot create the directory for reports")?;
 
     println!("Building the tests");
-    let packages: Vec<Package> = workspace::packages()?;
-    let jobs: Vec<Job> = jobs::list(&packages, &build(&packages, tier, &skipped)?, tier)?;
+    let jobs: Vec<Job> = build(tier, &skipped)?;
     println!("Built in {}", format_duration(started.elapsed()));
     // An earlier pass may have needed a retry.
     let again = args.again || args.no_retry;
@@ -59,7 +62,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 
     let scale: u32 = requested_scale.unwrap_or_else(choose_scale);
     let runner = Runner::new(&logs);
-    let mut outcomes: Vec<Outcome<'_>> = runner.run(&pending, scale, requested_scale.is_none());
+    let mut outcomes: Vec<Outcome<'_>> = runner.run(&pending, scale);
     for outcome in &mut outcomes {
         if !args.no_retry && outcome.job.can_retry() {
             runner.retry_timeouts(outcome);
@@ -69,6 +72,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         }
     }
 
+    outcomes.iter().for_each(Outcome::print_retries);
     outcomes.iter().for_each(Outcome::print_failures);
     let tally: Tally = print_summary(&jobs, &outcomes, scale)?;
     skipped.print("the tests");
@@ -83,24 +87,25 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Builds the unit tests, and the integration tests of `tier` and the tiers below it whose servers are available.
-fn build(packages: &[Package], tier: Tier, skipped: &Skipped) -> Result<Vec<Program>> {
-    // `check-all` runs the lab's other tests. Fault injection only works on Linux.
-    let is_fault_test = |target: &Target| cfg!(target_os = "linux") && target.tier() == Some(Tier::Full);
-    let targets = packages.iter().flat_map(|package| {
-        package.targets.iter().filter(move |target| !package.is_in_lab() || is_fault_test(target))
-    });
-    let selection: BTreeSet<[&str; 2]> = targets
-        .filter(|target| target.tier().is_some_and(|min_tier| min_tier <= tier))
-        .filter(|target| !skipped.servers().any(|server| target.needs(server)))
-        .filter_map(Target::selection)
-        .collect();
-    let arguments = ["test", "--no-run", "--lib"].into_iter().chain(artifacts::ALL);
-    artifacts::build(arguments.chain(selection.into_iter().flatten()))
+/// Builds the tests of `tier` and the tiers below it whose servers are available, and returns their jobs.
+fn build(tier: Tier, skipped: &Skipped) -> Result<Vec<Job>> {
+    let packages: Vec<Package> = workspace::packages()?;
+    let mut jobs = Vec::new();
+    for features in [Features::Common].into_iter().chain((tier >= Tier::Full).then_some(Features::All)) {
+        let is_wanted = |package: &Package, target: &Target| {
+            tiers::of(package, target, features).is_some_and(|first| first <= tier)
+                && (target.kind == ["lib"] || !skipped.servers().any(|server| target.needs(server)))
+        };
+        let programs = artifacts::build_tests(&packages, features, is_wanted)?;
+        jobs.extend(jobs::list(&packages, &programs, tier, features)?);
+    }
+    jobs::schedule(&mut jobs);
+    Ok(jobs)
 }
 
 fn choose_scale() -> u32 {
-    let slowdown: f64 = slowdown::measure();
+    // A brief spike must not slow down the whole run.
+    let slowdown: f64 = slowdown::measure().min(slowdown::measure());
     let scale: u32 = slowdown.round().clamp(1.0, f64::from(BUSY_SCALE)) as u32;
     if scale > 1 {
         println!(
@@ -124,14 +129,13 @@ fn print_summary(jobs: &[Job], outcomes: &[Outcome<'_>], scale: u32) -> Result<T
             jobs.len()
         );
     }
-    let retried: Vec<&String> = outcomes.iter().flat_map(|outcome| &outcome.retried).collect();
-    let last: u32 = outcomes.iter().map(|outcome| outcome.scale).max().unwrap_or(scale);
-    let raised: String = if last > scale { format!(", then {last}") } else { String::new() };
-    println!(
-        "Time scale: {scale}{raised}. Tests that timed out on a slow machine and passed a retry: {}.",
-        retried.len()
-    );
-    retried.iter().for_each(|line| println!("  {line}"));
+    let retries: usize = outcomes.iter().map(|outcome| outcome.retried.len()).sum();
+    println!("Time scale: {scale}. Retries after a timeout on a slow machine: {retries}.");
+    if retries > 0 {
+        println!(
+            "Their failures are shown above. If nothing else was using this machine, treat each as a bug."
+        );
+    }
     let mut tally = Tally::default();
     for outcome in outcomes {
         tally.passed += outcome.tally.passed;

@@ -1,19 +1,20 @@
-//! `cargo xtask tutorial`: runs the examples in order, and starts the servers that they need.
+//! `cargo xtask tutorial`: runs the examples in order. It only builds, downloads and starts what the next one needs.
 
 use std::{
     io::{BufRead, BufReader},
+    path::{Path, PathBuf},
     time::Instant,
 };
 
 use anyhow::{Context, Result, ensure};
 use duct::cmd;
-use test_cluster::{KINDS, Kind, etcd, kube, minio, needs::Need, postgres, redis, zookeeper};
+use test_cluster::{Kind, etcd, kube, minio, needs::Need, postgres, redis, zookeeper};
 
 use crate::{
     servers::{ProvidedServers, Source},
     setup::{self, Consent, Skipped},
     util::{
-        artifacts::{self, Program},
+        artifacts::{self, WORKSPACE},
         progress::{format_duration, heading},
         workspace,
     },
@@ -25,22 +26,24 @@ const RESULT_PREFIX: &str = "=> ";
 #[derive(Debug)]
 struct Example {
     name: &'static str,
+    /// The feature of the `examples` package that it requires.
+    feature: Option<&'static str>,
     servers: &'static [&'static Kind],
 }
 
 const EXAMPLES: &[Example] = &[
-    Example { name: "01_local", servers: &[] },
-    Example { name: "02_trylock", servers: &[] },
-    Example { name: "03_setnx", servers: &[&redis::VOLATILE] },
-    Example { name: "04_zk", servers: &[&zookeeper::KIND] },
-    Example { name: "05_etcd", servers: &[&etcd::KIND] },
-    Example { name: "06_redlock", servers: &[&redis::DURABLE] },
-    Example { name: "07_shards", servers: &[&etcd::KIND, &etcd::SECOND] },
-    Example { name: "08_once", servers: &[&redis::VOLATILE] },
-    Example { name: "09_postgres", servers: &[&postgres::KIND] },
-    Example { name: "10_read_write", servers: &[&redis::VOLATILE] },
-    Example { name: "11_kube", servers: &[&kube::KIND] },
-    Example { name: "12_s3", servers: &[&minio::KIND] },
+    Example { name: "01_local", feature: None, servers: &[] },
+    Example { name: "02_trylock", feature: None, servers: &[] },
+    Example { name: "03_setnx", feature: Some("lock-setnx"), servers: &[&redis::VOLATILE] },
+    Example { name: "04_zk", feature: Some("lock-zk"), servers: &[&zookeeper::KIND] },
+    Example { name: "05_etcd", feature: Some("lock-etcd"), servers: &[&etcd::KIND] },
+    Example { name: "06_redlock", feature: Some("lock-redlock"), servers: &[&redis::DURABLE] },
+    Example { name: "07_shards", feature: Some("lock-sharded"), servers: &[&etcd::KIND, &etcd::SECOND] },
+    Example { name: "08_once", feature: Some("lock-setnx"), servers: &[&redis::VOLATILE] },
+    Example { name: "09_postgres", feature: Some("lock-postgres"), servers: &[&postgres::KIND] },
+    Example { name: "10_read_write", feature: Some("lock-setnx"), servers: &[&redis::VOLATILE] },
+    Example { name: "11_kube", feature: Some("lock-kube"), servers: &[&kube::KIND] },
+    Example { name: "12_s3", feature: Some("lock-object"), servers: &[&minio::KIND] },
 ];
 
 #[derive(clap::Args)]
@@ -62,60 +65,69 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     args.source.check()?;
     let selected: Vec<&Example> =
         if args.examples.is_empty() { EXAMPLES.iter().collect() } else { args.examples.clone() };
-    let local: Vec<&Kind> = args.source.local(&servers_of(&selected));
-    let mut needs: Vec<&Need> = args.source.needs(&local);
-    // Only the tests use the pooler.
-    needs.retain(|need| need.what != postgres::POOLER.what);
-    let skipped: Skipped = if args.examples.is_empty() {
-        setup::try_all(&local, &needs, &args.consent)?
-    } else {
-        // An example that is selected by name is never skipped.
-        setup::ensure(&needs, &args.consent)?;
-        Skipped::default()
-    };
-    let (unavailable, chosen): (Vec<&Example>, Vec<&Example>) = selected
-        .iter()
-        .partition(|example| skipped.servers().any(|server| example.servers.contains(&server)));
-    println!("Building the examples");
-    let programs = artifacts::build(["build", "--examples"].into_iter().chain(artifacts::ALL))?;
-
-    let provided = args.source.provide(&servers_of(&chosen))?;
+    let mut skipped = Skipped::default();
     let mut summary = String::new();
     let mut failed = Vec::new();
-    for example in &chosen {
+    let mut count = 0;
+    for example in &selected {
+        heading(example.name);
+        if !example.download_servers(args, &mut skipped)? {
+            println!("Skipped, because its server is missing. The summary explains how to get it.");
+            summary += &format!("- {} (skipped)\n", example.name);
+            continue;
+        }
+        let program = example.build()?;
+        let provided = args.source.provide(example.servers)?;
+        println!();
         let started = Instant::now();
-        let (succeeded, results) = run_example(example, &programs, &provided)?;
+        let (succeeded, results) = run_example(example.name, &program, &provided)?;
         let mark = if succeeded { "✓" } else { "✗" };
         summary += &format!("{mark} {} ({})\n{results}", example.name, format_duration(started.elapsed()));
         failed.extend((!succeeded).then_some(example.name));
+        count += 1;
     }
-    drop(provided);
-    summary.extend(unavailable.iter().map(|example| format!("- {} (skipped)\n", example.name)));
     heading("Summary");
     println!("{summary}");
     skipped.print("the examples");
-    let count = chosen.len();
     ensure!(failed.is_empty(), "{} of {count} examples failed: {}", failed.len(), failed.join(", "));
     println!("tutorial: {count} of {} examples ran", selected.len());
     Ok(())
 }
 
-fn servers_of(examples: &[&Example]) -> Vec<&'static Kind> {
-    let is_used = |server: &&Kind| examples.iter().any(|example| example.servers.contains(server));
-    KINDS.iter().copied().filter(is_used).collect()
+impl Example {
+    /// Downloads the missing servers, and returns whether all are available. Adds the others to `skipped`.
+    fn download_servers(&self, args: &Args, skipped: &mut Skipped) -> Result<bool> {
+        let is_available =
+            |skipped: &Skipped| !skipped.servers().any(|server| self.servers.contains(&server));
+        let mut needs: Vec<&Need> = args.source.needs(self.servers);
+        // Only the tests use the pooler.
+        needs.retain(|need| need.what != postgres::POOLER.what);
+        if !args.examples.is_empty() {
+            // An example that is selected by name is never skipped.
+            setup::ensure(&needs, &args.consent)?;
+        } else if is_available(skipped) {
+            skipped.append(setup::try_all(&args.source.local(self.servers), &needs, &args.consent)?);
+        }
+        Ok(is_available(skipped))
+    }
+
+    /// Builds the example, with the features that its dependencies have in the tests.
+    fn build(&self) -> Result<PathBuf> {
+        let selection: String = match self.feature {
+            Some(feature) => {
+                format!("{} --features shared-features/backends,examples/{feature}", WORKSPACE.join(" "))
+            }
+            // Cargo downloads the dependencies of all selected packages, even those that it doesn't build.
+            None => "-p examples -p shared-features -p xtask".to_owned(),
+        };
+        let arguments = ["build", "--no-default-features", "--example", self.name];
+        artifacts::build_one(self.name, arguments.into_iter().chain(selection.split(' ')))
+    }
 }
 
-/// Runs `example` and streams its output. Returns whether it succeeded, and its result lines.
-fn run_example(
-    example: &Example,
-    programs: &[Program],
-    provided: &ProvidedServers,
-) -> Result<(bool, String)> {
-    let name = example.name;
-    heading(name);
-    let program = programs.iter().find(|program| program.name == name);
-    let program = program.with_context(|| format!("cargo built no example {name}"))?;
-    let command = provided.configure(cmd!(&program.path).dir(workspace::root()).unchecked());
+/// Runs an example and streams its output. Returns whether it succeeded, and its result lines.
+fn run_example(name: &str, program: &Path, provided: &ProvidedServers) -> Result<(bool, String)> {
+    let command = provided.configure(cmd!(program).dir(workspace::root()).unchecked());
     let output = command.reader().with_context(|| format!("cannot run example {name}"))?;
     let mut results = String::new();
     for line in BufReader::new(&output).lines() {

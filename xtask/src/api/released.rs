@@ -100,19 +100,24 @@ pub(super) fn check(commits: &[&str]) -> Result<()> {
 }
 
 /// Returns the manifest of a package that is never built, but enables the same features in third-party crates as
-/// [`ALL`](crate::util::artifacts::ALL) does. Cargo can then reuse their builds.
+/// [`Features::All`](crate::util::artifacts::Features::All) does. Cargo can then reuse their builds.
 fn unifying_manifest(packages: &[Package]) -> String {
-    let mut uses = BTreeMap::<&str, Vec<&Dependency>>::new();
+    let mut uses = BTreeMap::<(&str, &str), Vec<&Dependency>>::new();
     let tested = packages.iter().filter(|package| package.name != "lock-sim");
     // Loom is only a dependency under its own `cfg`.
     let is_used = |dependency: &&Dependency| dependency.source.is_some() && dependency.name != "loom";
     for dependency in tested.flat_map(|package| &package.dependencies).filter(is_used) {
-        uses.entry(&dependency.name).or_default().push(dependency);
+        // The workspace depends on two versions of `syn`, so the major version is part of the key.
+        let major =
+            dependency.req.split(['.', '^', '=', '>']).find(|part| !part.is_empty()).unwrap_or_default();
+        uses.entry((&dependency.name, major)).or_default().push(dependency);
     }
     let mut manifest = "[package]\nname = \"unify\"\nedition = \"2024\"\n".to_owned();
-    for (name, uses) in uses {
+    for ((name, major), uses) in uses {
+        let kind = if uses[0].kind.as_deref() == Some("build") { "build-" } else { "" };
         manifest += &format!(
-            "[dependencies.{name}]\nversion = {:?}\ndefault-features = {}\nfeatures = {:?}\n",
+            "[{kind}dependencies.{name}-{major}]\npackage = {name:?}\nversion = {:?}\ndefault-features = {}\n\
+             features = {:?}\n",
             uses[0].req,
             uses.iter().any(|dependency| dependency.uses_default_features),
             uses.iter().flat_map(|dependency| &dependency.features).collect::<Vec<_>>()

@@ -9,7 +9,7 @@ use crate::{
     runner::{Failed, Job, Runner},
     setup::{self, Product, RELEASES, Release, Unpacked},
     util::{
-        artifacts::{self, Program},
+        artifacts::{self, Features, Program},
         workspace::{self, Package},
     },
 };
@@ -125,6 +125,7 @@ impl AvailableServer<'_> {
                     .iter()
                     .flat_map(|(_, tests)| ["--skip", *tests])
                     .chain([INCLUDE_SLOW])
+                    .map(str::to_owned)
                     .collect(),
                 filter: filter.map(str::to_owned),
                 variables: vec![
@@ -224,7 +225,7 @@ fn build(available: &[AvailableServer]) -> Result<Vec<Program>> {
     let mut tests: Vec<_> = backends().flat_map(|backend| backend.tests()).collect();
     tests.sort_unstable();
     tests.dedup();
-    let arguments = ["test", "--no-run"].into_iter().chain(artifacts::ALL);
+    let arguments = ["test", "--no-run"].into_iter().chain(Features::All.arguments());
     let mut programs =
         artifacts::build(arguments.chain(tests.into_iter().flat_map(|test| ["--test", test])))?;
     // Cargo also builds the binaries of each tested package.
@@ -266,7 +267,12 @@ mod tests {
         esac";
         let logs = tempfile::tempdir().unwrap();
         let binary = Some(("/bin/sh".into(), logs.path().to_owned()));
-        let job = Job { label: "fake".into(), binary, flags: vec!["-c", script, "sh"], ..Job::default() };
+        let job = Job {
+            label: "fake".into(),
+            binary,
+            flags: ["-c", script, "sh"].map(String::from).into(),
+            ..Job::default()
+        };
         let mut row =
             Row { server: "a".into(), backend: "b".into(), passed: 0, flaky: vec![], failed: vec![] };
         row.run(&Runner::new(logs.path()), &job, 1);

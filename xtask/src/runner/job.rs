@@ -26,7 +26,7 @@ pub(crate) struct Job {
     pub(crate) command_line: String,
     /// The test binary and the directory to run it in. Cargo itself runs the doctests.
     pub(crate) binary: Option<(PathBuf, PathBuf)>,
-    pub(crate) flags: Vec<&'static str>,
+    pub(crate) flags: Vec<String>,
     pub(crate) filter: Option<String>,
     pub(crate) variables: Vec<(&'static str, OsString)>,
     /// The environment variables that the job must not inherit.
@@ -53,8 +53,8 @@ impl Job {
     }
 
     /// Adds an option for the test harness.
-    pub(crate) fn with_flag(mut self, flag: &'static str) -> Self {
-        self.flags.push(flag);
+    pub(crate) fn with_flag(mut self, flag: &str) -> Self {
+        self.flags.push(flag.to_owned());
         self.command_line += &format!(" {flag}");
         self
     }
@@ -65,7 +65,7 @@ impl Job {
             Some(test) => vec!["--exact", test],
             None => self.filter.as_deref().into_iter().collect(),
         };
-        let arguments = self.flags.iter().chain(&filters);
+        let arguments = self.flags.iter().map(String::as_str).chain(filters);
         let command: Expression = match &self.binary {
             Some((binary, directory)) => cmd(binary, arguments).dir(directory),
             None => workspace::cargo(arguments),

@@ -5,13 +5,15 @@ use std::{env, path::Path, time::SystemTime};
 use anyhow::{Context, Result};
 use duct::cmd;
 use test_cluster::process;
+use walkdir::{DirEntry, WalkDir};
 
 use crate::{
     conformance,
     runner::{Job, modified},
+    test_all::tiers::TESTED_TWICE,
     util::{
-        artifacts::{self, Program},
-        workspace::{Package, Tier},
+        artifacts::{Features, Program},
+        workspace::{self, Package, Tier},
     },
 };
 
@@ -26,27 +28,27 @@ const SLOWEST_JOBS: [(&str, usize); 25] = [
     ("lock-sharded moves", 140),
     ("lock-sharded conformance (etcd)", 130),
     ("shop sales", 140),
-    (DOCTESTS, 100),
-    ("lock-kube conformance", 70),
-    ("lock-object conformance", 60),
     ("fault-lab mixed_", 80),
     ("fault-lab mixed", 100),
-    ("lock-etcd conformance", 90),
-    ("lock-redlock conformance", 70),
-    ("lockctl run", 50),
-    ("lockctl kube", 10),
-    ("lockctl s3", 10),
-    ("lock-zk conformance", 90),
-    ("lock-sharded conformance", 90),
-    ("lock-postgres conformance", 60),
+    ("lock-redlock conformance", 80),
+    ("lock-etcd conformance", 80),
+    ("lock-zk conformance", 80),
+    ("lock-postgres conformance", 80),
+    ("lock-redlock integration", 80),
+    ("lock-interop", 80),
+    ("lock-sharded conformance", 70),
+    ("lock-kube conformance", 70),
     ("lock-zk integration", 70),
-    ("lock-setnx", 20),
-    ("lock-kube integration", 30),
-    ("lock-object integration", 30),
     ("lock-postgres integration", 70),
     ("lock-etcd integration", 70),
-    ("lock-redlock integration", 40),
-    ("lock-interop", 80),
+    (DOCTESTS, 70),
+    ("lock-object conformance", 60),
+    ("lockctl run", 60),
+    ("lock-setnx", 35),
+    ("lock-kube integration", 30),
+    ("lock-object integration", 30),
+    ("lockctl kube", 10),
+    ("lockctl s3", 10),
 ];
 
 /// The share of a core that any other job is assumed to use.
@@ -55,14 +57,19 @@ const DEFAULT_CPU_PERCENT: usize = 30;
 /// The job for a test that keeps dozens of processes busy. Tests that run concurrently with it time out.
 const OVERLAPS: &str = "lock-postgres overlaps";
 
-/// Ends the label of the job for a binary's `#[ignore]` tests, which spend most of their time waiting.
+/// Marks the label of the job for a binary's `#[ignore]` tests, which spend most of their time waiting.
 const SLOW_SUFFIX: &str = " (slow)";
 
 const DOCTESTS: &str = "doctests";
 
-/// Returns the jobs of `tier` and the tiers below it, longest first.
-pub(super) fn list(packages: &[Package], programs: &[Program], tier: Tier) -> Result<Vec<Job>> {
-    let mut jobs: Vec<Job> = if tier >= Tier::Full { vec![doctests()] } else { Vec::new() };
+/// Returns the jobs of `tier` and the tiers below it, for `programs` that were built with `features`.
+pub(super) fn list(
+    packages: &[Package],
+    programs: &[Program],
+    tier: Tier,
+    features: Features,
+) -> Result<Vec<Job>> {
+    let mut jobs: Vec<Job> = vec![doctests(packages, features)];
     for package in packages {
         let package_programs = || programs.iter().filter(|program| program.manifest == package.manifest_path);
         for program in package_programs().filter(|program| program.is_test) {
@@ -71,31 +78,49 @@ pub(super) fn list(packages: &[Package], programs: &[Program], tier: Tier) -> Re
             jobs.extend(jobs_for(package, program, tier)?.into_iter().map(|job| Job { built, ..job }));
         }
     }
-    jobs.sort_by_cached_key(|job| (rank(job).unwrap_or(usize::MAX), job.label.clone()));
-    let data_dir = process::tmpfs_dir().map_or_else(env::temp_dir, Path::to_owned);
-    for job in &mut jobs {
-        job.variables.extend([
-            ("RUST_TEST_THREADS", THREADS.into()),
-            ("RUST_BACKTRACE", "0".into()),
-            (process::DATA_VARIABLE, data_dir.clone().into()),
-        ]);
-        job.cpu_percent = rank(job).map_or(DEFAULT_CPU_PERCENT, |rank| SLOWEST_JOBS[rank].1);
-        if job.label.ends_with(SLOW_SUFFIX) {
-            job.cpu_percent = job.cpu_percent.min(DEFAULT_CPU_PERCENT);
-        }
+    if features == Features::All {
+        jobs.iter_mut().for_each(|job| job.label += " (all features)");
     }
     Ok(jobs)
 }
 
-fn doctests() -> Job {
-    // `lock-model` has no doctests, and searching for them would compile its library with optimizations.
-    let flags: Vec<&str> = ["test", "--doc", "--exclude", "lock-model"]
-        .into_iter()
-        .chain(artifacts::ALL)
-        .chain(["--"])
-        .collect();
+/// Sorts `jobs` so that the longest come first, and sets their environment and their share of the CPU.
+pub(super) fn schedule(jobs: &mut [Job]) {
+    jobs.sort_by_cached_key(|job| (rank(job).unwrap_or(usize::MAX), job.label.clone()));
+    let data_dir = process::tmpfs_dir().map_or_else(env::temp_dir, Path::to_owned);
+    for job in jobs {
+        job.variables.extend([
+            ("RUST_TEST_THREADS", THREADS.into()),
+            // Otherwise the idle threads of each server that is written in Go spin on the other cores.
+            ("GOMAXPROCS", "1".into()),
+            ("RUST_BACKTRACE", "0".into()),
+            (process::DATA_VARIABLE, data_dir.clone().into()),
+        ]);
+        job.cpu_percent = rank(job).map_or(DEFAULT_CPU_PERCENT, |rank| SLOWEST_JOBS[rank].1);
+        if job.label.contains(SLOW_SUFFIX) {
+            job.cpu_percent = job.cpu_percent.min(DEFAULT_CPU_PERCENT);
+        }
+    }
+}
+
+fn doctests(packages: &[Package], features: Features) -> Job {
+    let is_excluded = |package: &&Package| match features {
+        // It has no doctests, and searching for them would compile its library with optimizations.
+        Features::Common => package.name == "lock-model",
+        Features::All => package.has_library() && !TESTED_TWICE.contains(&package.name.as_str()),
+    };
+    let exclusions = packages.iter().filter(is_excluded).flat_map(|package| ["--exclude", &package.name]);
+    let flags = ["test", "--doc"].into_iter().chain(features.arguments()).chain(exclusions).chain(["--"]);
+    let flags: Vec<String> = flags.map(str::to_owned).collect();
     let command_line = format!("cargo {}", flags.join(" "));
-    Job { label: DOCTESTS.to_owned(), command_line, flags, ..Job::default() }
+    Job { label: DOCTESTS.to_owned(), command_line, flags, built: last_edit(), ..Job::default() }
+}
+
+/// Returns when a file of the workspace was last changed. Doctests have no binary, and some are in the guides.
+fn last_edit() -> Option<SystemTime> {
+    let is_source = |entry: &DirEntry| entry.file_name() != "target" && entry.file_name() != ".git";
+    let files = WalkDir::new(workspace::root()).into_iter().filter_entry(is_source).flatten();
+    files.filter_map(|file| modified(file.path())).max()
 }
 
 fn rank(job: &Job) -> Option<usize> {

@@ -1,21 +1,45 @@
-//! Builds test binaries and examples with one call of cargo, and finds their paths so that they can be run directly.
+//! Builds test binaries and examples and finds their paths so that they can be run directly.
 
-use std::path::{Path, PathBuf};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::{Path, PathBuf},
+};
 
 use anyhow::{Context, Result};
 use serde::Deserialize;
 
-use crate::util::workspace::{self, Target};
+use crate::util::workspace::{self, Package, Target};
 
-/// The packages and features for building tests, examples and the fault lab.
+/// The packages for building tests, examples and the fault lab.
 ///
-/// Cargo compiles a dependency again whenever the selected packages enable different features in it. The commands that
-/// `.ci/run` calls therefore select the same packages, and choose what to build with flags such as `--test`. A test in
-/// the lab must not have the same name as one outside it, because that flag would select both.
+/// Cargo compiles a dependency again whenever the selected packages enable different features in it. Most commands
+/// therefore select the same packages, and choose what to build with flags such as `--test`. A test in the lab must not
+/// have the same name as one outside it, because that flag would select both.
 ///
 /// The simulation is excluded because it makes `rustix` call libc. The tests must make system calls directly, as users'
 /// programs do.
-pub(crate) const ALL: [&str; 4] = ["--workspace", "--exclude", "lock-sim", "--all-features"];
+pub(crate) const WORKSPACE: [&str; 3] = ["--workspace", "--exclude", "lock-sim"];
+
+/// The features of a build of the [`WORKSPACE`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Features {
+    /// Those that the `shared-features` package enables.
+    Common,
+    /// Also AWS profiles and TLS for ZooKeeper, which add the AWS SDK and aws-lc.
+    All,
+}
+
+impl Features {
+    /// Returns the arguments for cargo. `--all-features` would also enable the features that have no effect, and
+    /// compile all of our crates again.
+    pub(crate) fn arguments<'a>(self) -> impl Iterator<Item = &'a str> {
+        let features = match self {
+            Self::Common => "--features=lockctl/etcd",
+            Self::All => "--features=lockctl/etcd,lockctl/s3,lockctl/zk-tls",
+        };
+        WORKSPACE.into_iter().chain([features])
+    }
+}
 
 /// A program that cargo built.
 #[derive(Debug, PartialEq, Eq)]
@@ -39,12 +63,52 @@ impl Program {
 
 /// Runs a cargo build command, and returns the programs that it built. Cargo shows its own progress.
 pub(crate) fn build<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<Vec<Program>> {
+    Ok(programs(run(arguments)?))
+}
+
+/// Like [`build`], but returns the name and the path of each library.
+pub(crate) fn libraries<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<Vec<(String, PathBuf)>> {
+    let library = |Message { target, filenames, .. }| {
+        Some((target.filter(|target| target.kind == ["lib"])?.name, filenames?.into_iter().next()?))
+    };
+    Ok(run(arguments)?.into_iter().filter_map(library).collect())
+}
+
+fn run<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<Vec<Message>> {
     let arguments = arguments.into_iter().chain(["--message-format", "json-render-diagnostics"]);
     let built = workspace::run_checked(
         &workspace::cargo(arguments).stdout_capture(),
         "the build failed; see the errors above",
     )?;
-    programs(&String::from_utf8_lossy(&built.stdout))
+    parse(&String::from_utf8_lossy(&built.stdout))
+}
+
+/// Builds the test binaries of the targets that `is_wanted` selects. The result also has their packages' programs.
+///
+/// A flag such as `--lib` applies to all selected packages, so this calls cargo once for each set of packages that
+/// it has to exclude.
+pub(crate) fn build_tests(
+    packages: &[Package],
+    features: Features,
+    is_wanted: impl Fn(&Package, &Target) -> bool,
+) -> Result<Vec<Program>> {
+    let (wanted, unwanted): (Vec<_>, Vec<_>) = packages
+        .iter()
+        .flat_map(|package| package.targets.iter().map(move |target| (package, target)))
+        .partition(|(package, target)| is_wanted(package, target));
+    let mut flags_by_exclusions = BTreeMap::<Vec<String>, BTreeSet<String>>::new();
+    for flag in wanted.iter().filter_map(|(_, target)| target.flag()) {
+        let excluded = unwanted.iter().filter(|(_, target)| target.flag().as_ref() == Some(&flag));
+        let exclusions = excluded.map(|(package, _)| format!("--exclude={}", package.name)).collect();
+        flags_by_exclusions.entry(exclusions).or_default().insert(flag);
+    }
+    let mut programs = Vec::new();
+    for (exclusions, flags) in &flags_by_exclusions {
+        let selection = exclusions.iter().chain(flags).map(String::as_str);
+        programs
+            .extend(build(["test", "--no-run"].into_iter().chain(features.arguments()).chain(selection))?);
+    }
+    Ok(programs)
 }
 
 /// Like [`build`], but only returns the path of the program called `name`.
@@ -53,35 +117,43 @@ pub(crate) fn build_one<'a>(name: &str, arguments: impl IntoIterator<Item = &'a 
     Ok(program.with_context(|| format!("cargo built no {name}"))?.path)
 }
 
-/// Extracts the executables from cargo's JSON messages.
-fn programs(messages: &str) -> Result<Vec<Program>> {
-    #[derive(Deserialize)]
-    struct Message {
-        manifest_path: Option<PathBuf>,
-        target: Option<Target>,
-        profile: Option<Profile>,
-        executable: Option<PathBuf>,
-    }
-    #[derive(Deserialize)]
-    struct Profile {
-        test: bool,
-    }
+/// One line of cargo's JSON output.
+#[derive(Deserialize)]
+struct Message {
+    manifest_path: Option<PathBuf>,
+    target: Option<Target>,
+    profile: Option<Profile>,
+    filenames: Option<Vec<PathBuf>>,
+    executable: Option<PathBuf>,
+}
+
+#[derive(Deserialize)]
+struct Profile {
+    test: bool,
+}
+
+fn parse(output: &str) -> Result<Vec<Message>> {
+    output
+        .lines()
+        .map(|line| serde_json::from_str(line).context("cannot parse the output of cargo"))
+        .collect()
+}
+
+fn programs(messages: Vec<Message>) -> Vec<Program> {
     let mut programs = Vec::new();
-    for line in messages.lines() {
-        let message: Message = serde_json::from_str(line).context("cannot parse the output of cargo")?;
-        let Message { manifest_path, target, profile, executable } = message;
+    for Message { manifest_path, target, profile, executable, .. } in messages {
         if let (Some(manifest), Some(target), Some(path)) = (manifest_path, target, executable) {
             let kind = target.kind.into_iter().next().unwrap_or_default();
             let is_test = profile.is_some_and(|profile| profile.test);
             programs.push(Program { name: target.name, kind, is_test, path, manifest });
         }
     }
-    Ok(programs)
+    programs
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Program, programs};
+    use super::{Program, parse, programs};
 
     #[test]
     fn programs_are_found_among_libraries_and_other_messages() {
@@ -98,6 +170,6 @@ mod tests {
             manifest: "/w/a/Cargo.toml".into(),
         };
         assert_eq!(fifo.package_dir().to_str(), Some("/w/a"));
-        assert_eq!(programs(messages).unwrap(), [fifo]);
+        assert_eq!(programs(parse(messages).unwrap()), [fifo]);
     }
 }

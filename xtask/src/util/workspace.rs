@@ -39,6 +39,8 @@ pub(crate) struct Target {
 #[derive(Debug, Deserialize)]
 pub(crate) struct Dependency {
     pub(crate) name: String,
+    /// `dev` or `build`, or `None` for a normal dependency.
+    pub(crate) kind: Option<String>,
     /// The version requirement.
     pub(crate) req: String,
     /// The registry, or `None` for a package of the workspace.
@@ -58,25 +60,14 @@ pub(crate) enum Tier {
     Weekly,
 }
 
-/// The targets that are too slow for the fast tier, but that `cargo test --package` should still run.
-const FULL_TIER_ONLY: [&str; 3] = ["integration", "observed", "shop"];
-
 impl Target {
-    /// Returns the arguments with which `cargo test` selects this target, if it is an integration test or a binary.
-    pub(crate) fn selection(&self) -> Option<[&str; 2]> {
+    /// Returns the flag with which `cargo test` selects this target, unless it is an example or a benchmark.
+    pub(crate) fn flag(&self) -> Option<String> {
         match self.kind.first()?.as_str() {
-            "test" => Some(["--test", &self.name]),
-            "bin" => Some(["--bin", &self.name]),
+            "lib" => Some("--lib".to_owned()),
+            kind @ ("bin" | "test") => Some(format!("--{kind}={}", self.name)),
             _ => None,
         }
-    }
-
-    /// Returns the tier of an integration test or a binary: [`Tier::Full`] if its manifest sets `test = false`, or
-    /// if it is in [`FULL_TIER_ONLY`]. `check-all` has separate steps for the tests that need loom or Docker.
-    pub(crate) fn tier(&self) -> Option<Tier> {
-        let is_in_a_tier = self.selection().is_some() && !["loom", "docker"].contains(&self.name.as_str());
-        let is_fast = self.test && !FULL_TIER_ONLY.contains(&self.name.as_str());
-        is_in_a_tier.then_some(if is_fast { Tier::Fast } else { Tier::Full })
     }
 
     /// Returns whether a test needs the optional `server`. That is shown by a suffix, as in `integration_s3`.

@@ -1,0 +1,53 @@
+//! Checks that the release build of an application doesn't compile the backends again.
+
+use std::{collections::BTreeSet, path::PathBuf};
+
+use anyhow::{Result, ensure};
+use duct::cmd;
+
+use crate::util::{
+    artifacts::{self, WORKSPACE},
+    workspace,
+};
+
+/// Parts of the names of functions that belong in a backend's own crate.
+const BACKEND_CODE: [&str; 4] =
+    ["lock_core::engine::Engine", "lock_core::lease::Leased", "lock_core::queue::Queued", "::client::"];
+
+/// Compiles `common_calls.rs`, and looks at the functions for which the compiler generates code.
+pub(super) fn check() -> Result<()> {
+    let libraries: Vec<(String, PathBuf)> =
+        artifacts::libraries(["build", "--example=01_local"].into_iter().chain(WORKSPACE))?;
+    let dependencies =
+        libraries.iter().filter(|(name, _)| name.starts_with("lock_")).flat_map(|(name, path)| {
+            [
+                format!("--extern={name}={}", path.display()),
+                format!("-Ldependency={}", path.with_file_name("").display()),
+            ]
+        });
+    // This selects the same functions as a release build, but skips their optimization.
+    let flags = "xtask/src/api/common_calls.rs --edition=2024 --crate-type=lib -O \
+                 -Cno-prepopulate-passes --emit=llvm-ir=-";
+    let code: String = cmd("rustc", flags.split(' ').map(str::to_owned).chain(dependencies))
+        .dir(workspace::root())
+        .read()?;
+    // A comment with the function's name precedes each definition.
+    let definitions = code.split("\n\n").filter(|item| item.contains("\ndefine "));
+    let names = definitions.filter_map(|item| item.lines().next()?.strip_prefix("; "));
+    let futures: BTreeSet<&str> = names
+        .filter(|name| name.trim_start_matches('<').starts_with("lock_") && name.contains("closure"))
+        .collect();
+    ensure!(
+        futures.iter().any(|name| name.contains("with_lock")),
+        "cannot find the functions in the output of rustc"
+    );
+    let repeated: Vec<&str> =
+        futures.into_iter().filter(|name| BACKEND_CODE.iter().any(|part| name.contains(part))).collect();
+    ensure!(
+        repeated.is_empty(),
+        "an application compiles these functions again; return a `Precompiled` future from the call that leads to \
+         them:\n{}",
+        repeated.join("\n")
+    );
+    Ok(())
+}
