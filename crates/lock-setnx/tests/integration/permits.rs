@@ -37,7 +37,8 @@ async fn the_last_free_permit_is_found_page_by_page() -> Result<()> {
     assert_eq!(permit.slot(), 9_999);
     assert_eq!(redis.calls("evalsha")?, 11, "ten pages and one lock");
     permit.release().await?;
-    ensure!(locks.permits(name, 10_000).try_acquire().await?.is_some());
+    // Dropping the permit would send another request.
+    let _permit = locks.permits(name, 10_000).try_acquire().await?.context("the permit was released")?;
     assert_eq!(redis.calls("evalsha")?, 14, "a released permit is found without a scan");
     Ok(())
 }
