@@ -5,6 +5,7 @@ mod precompiled;
 mod released;
 
 use std::{
+    collections::BTreeMap,
     ffi::OsString,
     fs,
     path::{Path, PathBuf},
@@ -15,12 +16,16 @@ use duct::cmd;
 use serde_json::Value;
 
 use crate::util::{
+    artifacts::{self, WORKSPACE},
     old_commit,
     workspace::{self, Package},
 };
 
 /// The released commits, one per line, oldest first.
 const RELEASED: &str = include_str!("../../.ci/released");
+
+/// The third-party crates that the examples in the documentation use.
+const OTHER_LIBRARIES: [&str; 4] = ["anyhow", "axum", "metrics_exporter_prometheus", "tokio"];
 
 /// Makes rustdoc write JSON that includes hidden items, so that they are compared too.
 const RUSTDOC_FLAGS: &str = "-Zunstable-options --output-format=json --document-private-items --document-hidden-items \
@@ -40,8 +45,9 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
-    precompiled::check()?;
-    released::check(&RELEASED.lines().collect::<Vec<_>>())?;
+    let libraries: Vec<String> = build_libraries()?;
+    precompiled::check(&libraries)?;
+    released::check(&RELEASED.lines().collect::<Vec<_>>(), &libraries)?;
     if args.programs {
         return Ok(());
     }
@@ -90,6 +96,19 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         broken.join(", ")
     );
     Ok(())
+}
+
+/// Returns the flags that let rustc use our crates and [`OTHER_LIBRARIES`], from the same build as the tests. In
+/// another workspace, cargo would compile our crates again.
+fn build_libraries() -> Result<Vec<String>> {
+    // These two examples depend on all of them.
+    let build = ["build", "--example=01_local", "--example=load"].into_iter().chain(WORKSPACE);
+    let mut libraries: BTreeMap<String, PathBuf> = artifacts::libraries(build)?;
+    libraries.retain(|name, _| name.starts_with("lock_") || OTHER_LIBRARIES.contains(&name.as_str()));
+    let directory =
+        libraries.get("lock_core").and_then(|path| path.parent()).context("cargo built no lock-core")?;
+    let flags = libraries.iter().map(|(name, path)| format!("--extern={name}={}", path.display()));
+    Ok(flags.chain([format!("-Ldependency={}", directory.display())]).collect())
 }
 
 /// Builds the rustdoc JSON of the libraries in the workspace at `root`, and returns its directory. cargo-semver-checks

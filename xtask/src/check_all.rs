@@ -1,4 +1,4 @@
-//! `cargo xtask check-all`: runs every check that a change must pass. Each step is a command that you can run by hand.
+//! `cargo xtask check-all`: runs the checks of `.ci/run`. Each step is a command that you can run by hand.
 
 use std::{
     collections::HashMap,
@@ -146,12 +146,13 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
     let mut steps = vec![
         Step::new(FORMAT, "fmt --all --check"),
         Step::new(TIDY, "xtask tidy"),
-        // Verifying the packages would compile every dependency again.
-        Step::new("package", "package --no-verify --allow-dirty")
-            .with_args(workspace::published_args(packages)),
         Step::new("clippy", "clippy --workspace --all-targets --all-features -- -D warnings"),
         Step::new("clippy on the slow tests", "clippy --workspace --all-features")
             .with_args(opt_in.flat_map(|test| ["--test", test]).chain(["--", "-D", "warnings"])),
+        // Verifying the packages would compile every dependency again. Clippy has fetched the registry's index, which
+        // cargo would otherwise update for each package.
+        Step::new("package", "package --offline --no-verify --allow-dirty")
+            .with_args(workspace::published_args(packages)),
         Step::new("tests", "xtask test-all --full"),
         Step::new(DOCS, "doc --workspace --no-deps --all-features").with_env("RUSTDOCFLAGS", "-D warnings"),
         Step::new("lab", "test")
@@ -175,7 +176,7 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
         steps.push(containers(SKIPPED_TESTS).with_args(["--", "--list"].into_iter()));
     }
     // Loom gets its own target directory, because changing `RUSTFLAGS` makes cargo rebuild everything in one.
-    let loom = "test --package lock-local --test loom --release --target-dir target/loom";
+    let loom = "test --package lock-local --test loom --target-dir target/loom";
     steps.push(
         Step::new("loom", loom)
             .with_env("RUSTFLAGS", "--cfg lock_local_loom")
@@ -288,7 +289,7 @@ mod tests {
         let packages = [package("lock-local", &["loom", "fifo", "conformance"], true)];
         let commands: Vec<_> = checks(&packages, true).iter().map(ToString::to_string).collect();
         for line in [
-            "cargo package --no-verify --allow-dirty --package lock-local",
+            "cargo package --offline --no-verify --allow-dirty --package lock-local",
             "RUSTDOCFLAGS=\"-D warnings\" cargo doc --workspace --no-deps --all-features",
         ] {
             assert!(commands.iter().any(|command| command == line), "{commands:?}");

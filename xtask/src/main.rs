@@ -40,7 +40,7 @@ enum Command {
     Shop(shop::Args),
     /// Run the tests against real servers
     TestAll(test_all::Args),
-    /// Run every check that a change must pass: lints, all tests, fault injection and containers
+    /// Run the checks of `.ci/run`: lints, all tests, fault injection and containers
     CheckAll(check_all::Args),
     /// Test the guarantees of each backend, and show the results as a table
     Conformance(conformance::Args),

@@ -36,7 +36,8 @@ struct KnownMember {
 }
 
 impl Members {
-    /// Doesn't read the map yet. The map doesn't need credentials for the clusters in `overrides`.
+    /// Creates an empty set, which [`map`](Self::map) fills. The map doesn't need credentials for the clusters in
+    /// `overrides`.
     pub(crate) fn new<'a>(
         source: MapSource,
         overrides: impl IntoIterator<Item = (&'a str, Cluster)>,

@@ -1,34 +1,22 @@
 //! Checks that the release build of an application doesn't compile the backends again.
 
-use std::{collections::BTreeSet, path::PathBuf};
+use std::collections::BTreeSet;
 
 use anyhow::{Result, ensure};
 use duct::cmd;
 
-use crate::util::{
-    artifacts::{self, WORKSPACE},
-    workspace,
-};
+use crate::util::workspace;
 
 /// Parts of the names of functions that belong in a backend's own crate.
 const BACKEND_CODE: [&str; 4] =
     ["lock_core::engine::Engine", "lock_core::lease::Leased", "lock_core::queue::Queued", "::client::"];
 
 /// Compiles `common_calls.rs`, and looks at the functions for which the compiler generates code.
-pub(super) fn check() -> Result<()> {
-    let libraries: Vec<(String, PathBuf)> =
-        artifacts::libraries(["build", "--example=01_local"].into_iter().chain(WORKSPACE))?;
-    let dependencies =
-        libraries.iter().filter(|(name, _)| name.starts_with("lock_")).flat_map(|(name, path)| {
-            [
-                format!("--extern={name}={}", path.display()),
-                format!("-Ldependency={}", path.with_file_name("").display()),
-            ]
-        });
+pub(super) fn check(libraries: &[String]) -> Result<()> {
     // This selects the same functions as a release build, but skips their optimization.
     let flags = "xtask/src/api/common_calls.rs --edition=2024 --crate-type=lib -O \
                  -Cno-prepopulate-passes --emit=llvm-ir=-";
-    let code: String = cmd("rustc", flags.split(' ').map(str::to_owned).chain(dependencies))
+    let code: String = cmd("rustc", flags.split(' ').chain(libraries.iter().map(String::as_str)))
         .dir(workspace::root())
         .read()?;
     // A comment with the function's name precedes each definition.

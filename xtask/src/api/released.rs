@@ -7,6 +7,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use duct::cmd;
 use toml::{Table, Value};
 use walkdir::WalkDir;
 
@@ -16,6 +17,9 @@ use crate::util::{
 };
 
 const COMPAT_PROGRAM: &str = include_str!("compat_program.rs");
+
+const FAILURE: &str = "code written for an earlier release no longer compiles (see above); keep old names as \
+                       deprecated aliases in the crate's deprecated.rs";
 
 /// The manifest of the package that contains the documentation's examples and `compat_program.rs`.
 const PAGES_MANIFEST: &str = r#"
@@ -27,14 +31,11 @@ path = "lib.rs"
 [lints]
 workspace = true
 [dependencies]
-anyhow = { workspace = true }
-axum = { version = "0.8", default-features = false }
-metrics-exporter-prometheus = { version = "*", default-features = false, features = ["http-listener"] }
 tokio = { workspace = true, features = ["full"] }
 "#;
 
 /// Compiles the examples and the documentation's code from all `commits`, as well as `compat_program.rs`.
-pub(super) fn check(commits: &[&str]) -> Result<()> {
+pub(super) fn check(commits: &[&str], libraries: &[String]) -> Result<()> {
     let work_dir = workspace::target().join("api/programs");
     workspace::reset_dir(&work_dir.join("pages"))?;
     let mut members = vec!["pages".to_owned(), "unify".to_owned()];
@@ -95,8 +96,13 @@ pub(super) fn check(commits: &[&str]) -> Result<()> {
     }
     fs::write(work_dir.join("Cargo.toml"), workspace_manifest(members)?)?;
     fs::copy(workspace::root().join("Cargo.lock"), work_dir.join("Cargo.lock"))?;
-    cargo(&work_dir, "check --workspace --lib --bins --examples")?;
-    cargo(&work_dir, "test --doc --package pages --package unify")
+    let check = "check --workspace --lib --bins --examples --manifest-path target/api/programs/Cargo.toml";
+    // The usual target directory already contains most of the dependencies.
+    let check = workspace::cargo(check.split(' ')).env("CARGO_TARGET_DIR", workspace::target());
+    workspace::run_checked(&check, FAILURE)?;
+    let flags =
+        ["--test", "--edition=2024", "lib.rs"].into_iter().chain(libraries.iter().map(String::as_str));
+    workspace::run_checked(&cmd("rustdoc", flags).dir(work_dir.join("pages")), FAILURE).map(drop)
 }
 
 /// Returns the manifest of a package that is never built, but enables the same features in third-party crates as
@@ -159,17 +165,4 @@ fn workspace_manifest(members: Vec<String>) -> Result<String> {
     }
     // Cargo warns about profile settings for packages that aren't in the workspace.
     Ok(manifest.to_string().replace("[profile.dev.package.lock-model]\nopt-level = 1\n", ""))
-}
-
-fn cargo(work_dir: &Path, arguments: &str) -> Result<()> {
-    let arguments = arguments.split(' ').map(str::to_owned);
-    let manifest = ["--manifest-path".to_owned(), work_dir.join("Cargo.toml").display().to_string()];
-    // The usual target directory already contains most of the dependencies.
-    let command = workspace::cargo(arguments.chain(manifest)).env("CARGO_TARGET_DIR", workspace::target());
-    workspace::run_checked(
-        &command,
-        "code written for an earlier release no longer compiles (see above); keep old names as deprecated aliases in \
-         the crate's deprecated.rs",
-    )?;
-    Ok(())
 }

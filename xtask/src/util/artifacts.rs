@@ -67,7 +67,9 @@ pub(crate) fn build<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<
 }
 
 /// Like [`build`], but returns the name and the path of each library.
-pub(crate) fn libraries<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<Vec<(String, PathBuf)>> {
+pub(crate) fn libraries<'a>(
+    arguments: impl IntoIterator<Item = &'a str>,
+) -> Result<BTreeMap<String, PathBuf>> {
     let library = |Message { target, filenames, .. }| {
         Some((target.filter(|target| target.kind == ["lib"])?.name, filenames?.into_iter().next()?))
     };
