@@ -15,7 +15,11 @@ use super::{
     report::{Problem, SlotStatus},
     state::{ClusterPair, SlotMove},
 };
-use crate::{cluster::Member, drain::is_sealed_for, map::Slots};
+use crate::{
+    cluster::Member,
+    drain::is_sealed_for,
+    map::{ShardMap, Slots},
+};
 
 impl Mover {
     /// Queries all clusters in the map concurrently.
@@ -111,6 +115,7 @@ impl Mover {
     /// Checks the clusters for inconsistencies, and returns these problems:
     ///
     /// - A slot is open on more than one cluster, or on none although it is not being migrated.
+    /// - The map assigns a slot to the wrong cluster. [`rebuild_map`](Self::rebuild_map) corrects that.
     /// - A slot's markers do not match any stage of a migration.
     /// - A copied lock is orphaned, because its old cluster can no longer show whether the original is held.
     ///
@@ -118,18 +123,25 @@ impl Mover {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable): a cluster does not respond, so the check would be
-    /// incomplete.
+    /// [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable): a cluster does not respond or the map cannot be
+    /// read, so the check would be incomplete.
     ///
     /// # Cancel safety
     ///
     /// Cancel safe.
     pub async fn verify(&self) -> Result<Vec<Problem>> {
         let mut problems = Vec::new();
-        for status in self.status().await? {
+        let statuses = self.status().await?;
+        let map = self.map().await?;
+        for status in statuses {
             status.check_complete()?;
             let open: Vec<_> = status.open().map(ClusterName::as_str).collect();
             let problem = match (open.as_slice(), status.unfinished()) {
+                ([home], None) if *home != map.home(status.slot).as_str() => Some(format!(
+                    "it is open on {home}, but the map lists {}; run `lock-shards rebuild-map` before you shut that \
+                     cluster down",
+                    map.home(status.slot)
+                )),
                 ([_], None) => None,
                 ([], None) => Some(match check_home(&status, &self.members.names()) {
                     Err(error) => error.to_string(),
@@ -189,19 +201,25 @@ impl Mover {
     ///
     /// If the future is dropped, call the method again.
     pub async fn rebuild_map(&self) -> Result<usize> {
-        let mut map = self.map().await?;
+        let before = self.map().await?;
+        let statuses = self.status().await?;
+        statuses.iter().try_for_each(SlotStatus::check_complete)?;
         let mut corrected = 0;
-        for status in self.status().await? {
-            status.check_complete()?;
-            // If the slot is open on two clusters, the later epoch counts.
-            let open = status.markers.iter().filter_map(|(name, marker)| Some((marker.open()?, name)));
-            let Some((epoch, home)) = open.max() else { continue };
-            if (map.home(status.slot), map.epoch(status.slot)) != (home, epoch) {
-                corrected += 1;
-                map.set_home(status.slot, home.clone(), epoch);
+        let rebuild = |mut map: ShardMap| {
+            corrected = 0;
+            for &SlotStatus { slot, ref markers, .. } in &statuses {
+                // If the slot is open on two clusters, the later epoch counts.
+                let open = markers.iter().filter_map(|(name, marker)| Some((marker.open()?, name)));
+                let Some((epoch, home)) = open.max() else { continue };
+                let has_moved_since = map.epoch(slot) > epoch.max(before.epoch(slot));
+                if !has_moved_since && (map.home(slot), map.epoch(slot)) != (home, epoch) {
+                    corrected += 1;
+                    map.set_home(slot, map.named(home.as_str())?, epoch);
+                }
             }
-        }
-        self.members.source.store(&map).await?;
+            Ok(map)
+        };
+        self.members.source.update(rebuild).await?;
         Ok(corrected)
     }
 
@@ -219,9 +237,11 @@ impl Mover {
     ///
     /// If the future is dropped, call the method again.
     pub async fn pause(&self, paused: bool) -> Result<()> {
-        let mut map = self.map().await?;
-        map.set_paused(paused);
-        self.members.source.store(&map).await
+        let change = |mut map: ShardMap| {
+            map.set_paused(paused);
+            Ok(map)
+        };
+        self.members.source.update(change).await
     }
 
     /// Queries a cluster for the slots that are open on it.

@@ -7,13 +7,14 @@ mod report;
 mod state;
 mod steps;
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
+use futures_util::TryFutureExt;
 use lock_core::{
     AnyLocker, Error, ErrorKind, LockGuard, Options, Result,
-    movable::{ClusterName, Slot},
+    movable::{ClusterName, Epoch, Slot},
 };
-use tokio::sync::Mutex;
+use tokio::{sync::Mutex, time};
 
 pub use self::{
     report::{Event, MoveObserver, Problem, SlotStatus, Step},
@@ -21,6 +22,9 @@ pub use self::{
     steps::Moved,
 };
 use crate::{cluster::Cluster, map::ShardMap, map_source::MapSource, members::Members};
+
+/// The pause before a failed update of the map is retried, which happens once.
+const MAP_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Migrates shard slots between clusters while their locks are in use. The `lock-shards` command is built on this type.
 ///
@@ -63,6 +67,8 @@ pub struct Mover {
     /// One locker per cluster for the movers' own locks. A migration locks its slot on the old cluster, so that two
     /// movers don't duplicate work. Safety does not depend on this lock.
     locks: Mutex<BTreeMap<ClusterName, AnyLocker>>,
+    /// Keeps the concurrent migrations of this mover from making each other retry their updates of the map.
+    map_update: Mutex<()>,
 }
 
 impl Mover {
@@ -101,7 +107,7 @@ impl Mover {
         options.check()?;
         let members = Members::new(map.into(), clusters, options.with_max_hold(None))?;
         members.map().await?;
-        Ok(Self { members, stop_before: None, locks: Mutex::default() })
+        Ok(Self { members, stop_before: None, locks: Mutex::default(), map_update: Mutex::default() })
     }
 
     /// Stops every migration before `step`, as if the mover had been killed there. Use this to rehearse a migration up
@@ -126,14 +132,25 @@ impl Mover {
     }
 
     /// Updates the map after a migration. If that fails, the clusters still redirect clients.
-    async fn update_map(&self, change: impl FnOnce(&mut ShardMap)) {
-        let update = async {
-            let mut map = self.members.source.load().await?;
-            change(&mut map);
-            self.members.source.store(&map).await
+    async fn record_home(&self, slot: Slot, home: &ClusterName, epoch: Epoch) {
+        let _turn = self.map_update.lock().await;
+        let change = |mut map: ShardMap| {
+            // While this mover was paused, another one may have migrated the slot again.
+            if map.epoch(slot) <= epoch {
+                map.set_home(slot, map.named(home.as_str())?, epoch);
+            }
+            Ok(map)
         };
-        if let Err(error) = update.await {
-            tracing::warn!(%error, "cannot update the shard map; run `lock-shards rebuild-map` to correct it");
+        let source = &self.members.source;
+        let retry = |_| async {
+            time::sleep(MAP_RETRY_DELAY).await;
+            source.update(change).await
+        };
+        if let Err(error) = source.update(change).or_else(retry).await {
+            tracing::warn!(
+                ?error,
+                "cannot update the shard map; run `lock-shards rebuild-map` to correct it"
+            );
         }
     }
 

@@ -49,6 +49,7 @@ impl Mover {
         if let Some(epoch) = current.as_ref().and_then(Marker::open) {
             wait_for_lease_expiry(slot, longest_ttl, observer).await;
             self.delete_unadopted_copies(slot, &target).await?;
+            self.record_home(slot, to, epoch).await;
             return Ok(epoch);
         }
         let known_epochs = status.markers.iter().map(|(_, marker)| match marker {
@@ -71,7 +72,7 @@ impl Mover {
         if !target.change_marker(slot, Some(&preparing), &Marker::Open { epoch: next }).await? {
             return Err(conflict_error(slot));
         }
-        self.update_map(|map| map.set_home(slot, to.clone(), next)).await;
+        self.record_home(slot, to, next).await;
         observer.tell(&Event::Done { slot });
         Ok(next)
     }

@@ -219,7 +219,7 @@ impl Driver<'_> {
     async fn run(mut self, lock: &LockGuard, mut may_prepare: bool) -> Result<Moved> {
         loop {
             let (stage, old, new) = self.pair.stage().await?;
-            let SlotMove { slot, to, id, .. } = &self.pair.migration;
+            let SlotMove { slot, to, id, next, .. } = &self.pair.migration;
             match stage {
                 Stage::Planned if may_prepare => {
                     self.prepare(new.as_ref()).await?;
@@ -246,6 +246,8 @@ impl Driver<'_> {
                     }
                 }
                 Stage::Opened | Stage::Superseded => {
+                    // This is not part of `open`, so that it is repeated if a mover is killed between the two.
+                    self.mover.record_home(*slot, to, *next).await;
                     self.drain().await?;
                     self.clean(old.as_ref()).await?;
                 }
@@ -315,12 +317,11 @@ impl Driver<'_> {
 
     async fn open(&mut self, current: Option<&Marker>, copied: usize) -> Result<()> {
         self.start_step(Step::Open)?;
-        let SlotMove { slot, to, next, .. } = self.pair.migration.clone();
+        let SlotMove { slot, next, .. } = self.pair.migration;
         if self.pair.new.change_marker(slot, current, &Marker::Open { epoch: next }).await? {
             self.stats.copied = copied;
             self.stats.refused = self.sealed_at.map(|sealed| sealed.elapsed());
             self.observer.tell(&Event::Opened { slot, copied, refused: self.stats.refused });
-            self.mover.update_map(|map| map.set_home(slot, to, next)).await;
         }
         Ok(())
     }

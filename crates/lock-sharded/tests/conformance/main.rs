@@ -17,7 +17,9 @@ use crate::fixture::{MOVED_LOCKS, Sharded};
 fn main() -> ExitCode {
     let exit_code = run_suite();
     // A filter may select only properties that hold no lock for long.
-    if env::args().len() == 1 && env::var_os(agent::ADDRESS).is_none() {
+    let is_whole_suite =
+        env::args().skip(1).all(|flag| matches!(&*flag, "--include-ignored" | "--nocapture"));
+    if is_whole_suite && env::var_os(agent::ADDRESS).is_none() {
         let moved = MOVED_LOCKS.load(Ordering::Relaxed);
         println!("{moved} locks were migrated while they were held");
         assert!(moved > 0, "the suite must test locks that are being migrated");

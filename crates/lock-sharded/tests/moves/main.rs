@@ -6,6 +6,7 @@ mod clusters;
 mod contenders;
 mod deployment;
 mod guarantees;
+mod map;
 mod recovery;
 mod replicas;
 #[path = "../servers/mod.rs"]

@@ -51,11 +51,24 @@ impl TextNode {
     ///
     /// Cancel safe.
     pub async fn read(&self) -> Result<Option<Vec<u8>>> {
+        Ok(self.read_versioned().await?.map(|(text, _)| text))
+    }
+
+    /// Like [`read`](Self::read), but also returns the node's version for [`replace`](Self::replace).
+    ///
+    /// # Errors
+    ///
+    /// As [`read`](Self::read).
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe.
+    pub async fn read_versioned(&self) -> Result<Option<(Vec<u8>, i32)>> {
         let connection = self.ensemble.open().await?;
         let request = async {
             connection.check_quorum().await?;
             match connection.client()?.get_data(&self.path).await {
-                Ok((text, _)) => Ok(Some(text)),
+                Ok((text, stat)) => Ok(Some((text, stat.version))),
                 Err(ZkError::NoNode) => Ok(None),
                 Err(error) => Err(error),
             }
@@ -77,6 +90,29 @@ impl TextNode {
     pub async fn write(&self, text: &[u8]) -> Result<()> {
         let connection = self.ensemble.open().await?;
         let request = async { self.put(&*connection.client()?, text).await };
+        let written = self.execute(&connection, request).await;
+        self.ensemble.close(connection);
+        written
+    }
+
+    /// Writes the text if the node still has this version, and returns whether it did. A node that is deleted and
+    /// created again starts over at version 0.
+    ///
+    /// # Errors
+    ///
+    /// As [`read`](Self::read).
+    ///
+    /// # Cancel safety
+    ///
+    /// Not cancel safe: the text may or may not have been written.
+    pub async fn replace(&self, text: &[u8], version: i32) -> Result<bool> {
+        let connection = self.ensemble.open().await?;
+        let request = async {
+            match connection.client()?.set_data(&self.path, text, Some(version)).await {
+                Err(ZkError::BadVersion | ZkError::NoNode) => Ok(false),
+                written => written.map(|_| true),
+            }
+        };
         let written = self.execute(&connection, request).await;
         self.ensemble.close(connection);
         written

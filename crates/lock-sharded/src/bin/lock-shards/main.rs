@@ -65,7 +65,7 @@ enum Command {
         #[arg(long)]
         slots: Slots,
     },
-    /// Check the clusters for inconsistent slots, and exit with 1 if there are any
+    /// Check the clusters and the map for inconsistent slots, and exit with 1 if there are any
     Verify,
     /// Update the shard map to match the clusters
     RebuildMap,

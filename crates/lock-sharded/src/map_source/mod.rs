@@ -1,17 +1,24 @@
 //! Loads and stores the shard map.
 
+#[cfg(feature = "etcd")]
+mod etcd;
+mod file;
+
 use std::{
-    fmt,
-    fs::{self, File},
-    io::{self, Write},
-    path::{Path, PathBuf},
+    fmt, fs,
+    path::PathBuf,
     str::FromStr,
     sync::{Arc, Mutex, PoisonError},
+    time::Duration,
 };
 
-use lock_core::{Error, ErrorKind, Result};
+use lock_core::{Backoff, Error, ErrorKind, Result};
+use tokio::time;
 
 use crate::map::ShardMap;
+
+/// How often a write is attempted while other writers get ahead of it. The pauses add up to about 20 seconds.
+const MAX_ATTEMPTS: u32 = 300;
 
 /// Where a shard map is stored. Clients read the map from here, and migrations update it.
 ///
@@ -27,6 +34,16 @@ enum Storage {
     Etcd(Result<Arc<etcd::MapKey>>),
     #[cfg(feature = "zk")]
     Zk(Arc<lock_zk::TextNode>),
+}
+
+/// A map as it was read, with what its storage needs to detect a later change.
+struct Snapshot {
+    map: ShardMap,
+    /// The content of a file.
+    bytes: Vec<u8>,
+    /// The revision of an etcd key, or the version of a ZooKeeper node.
+    #[cfg_attr(not(any(feature = "etcd", feature = "zk")), expect(dead_code))]
+    version: i64,
 }
 
 impl MapSource {
@@ -63,12 +80,18 @@ impl MapSource {
     ///
     /// Cancel safe.
     pub async fn load(&self) -> Result<ShardMap> {
-        let text = match &self.0 {
+        Ok(self.read().await?.map)
+    }
+
+    #[cfg_attr(not(any(feature = "etcd", feature = "zk")), expect(clippy::unused_async))]
+    async fn read(&self) -> Result<Snapshot> {
+        let stored: Option<(Vec<u8>, i64)> = match &self.0 {
             Storage::InProcess(map) => {
-                return Ok(map.lock().unwrap_or_else(PoisonError::into_inner).clone());
+                let map = map.lock().unwrap_or_else(PoisonError::into_inner).clone();
+                return Ok(Snapshot { map, bytes: Vec::new(), version: 0 });
             }
             Storage::File(path) => {
-                fs::read(path).map(Some).map_err(|error| self.unavailable("read", error))?
+                Some((fs::read(path).map_err(|error| self.unavailable("read", error))?, 0))
             }
             #[cfg(feature = "etcd")]
             Storage::Etcd(key) => {
@@ -76,9 +99,12 @@ impl MapSource {
                 key.get().await.map_err(|error| self.unavailable("read", error))?
             }
             #[cfg(feature = "zk")]
-            Storage::Zk(node) => node.read().await.map_err(|error| self.unavailable("read", error))?,
+            Storage::Zk(node) => {
+                let stored = node.read_versioned().await.map_err(|error| self.unavailable("read", error))?;
+                stored.map(|(bytes, version)| (bytes, version.into()))
+            }
         };
-        let text = text.ok_or_else(|| {
+        let (bytes, version) = stored.ok_or_else(|| {
             let message = format!("no shard map found in {self:?}; create one there, or rebuild it");
             Error::new(ErrorKind::InvalidInput, message)
         })?;
@@ -86,12 +112,13 @@ impl MapSource {
             let message = format!("invalid shard map in {self:?}: {reason}");
             Error::new(ErrorKind::InvalidInput, message).without_effect()
         };
-        let text =
-            lock_any::text_of(&text).ok_or_else(|| invalid_map(&"it is not UTF-8 text; save it as UTF-8"))?;
-        serde_json::from_str(&text).map_err(|error| invalid_map(&error))
+        let text = lock_any::text_of(&bytes)
+            .ok_or_else(|| invalid_map(&"it is not UTF-8 text; save it as UTF-8"))?;
+        let map = serde_json::from_str(&text).map_err(|error| invalid_map(&error))?;
+        Ok(Snapshot { map, bytes, version })
     }
 
-    /// Writes the map.
+    /// Creates or overwrites the map. To change a map that is in use, call [`update`](Self::update) instead.
     ///
     /// # Errors
     ///
@@ -102,28 +129,87 @@ impl MapSource {
     ///
     /// Not cancel safe. If the future is dropped, the map may or may not be written.
     pub async fn store(&self, map: &ShardMap) -> Result<()> {
+        let mut conflicts = 0;
+        while !self.write(map, None).await? {
+            self.back_off(&mut conflicts).await?;
+        }
+        Ok(())
+    }
+
+    /// Changes the map without overwriting the changes of other writers, such as a running migration.
+    ///
+    /// If another writer gets ahead of this one, `change` is called again with the new map. A file is only protected on
+    /// Unix, and not from a text editor.
+    ///
+    /// # Errors
+    ///
+    /// The errors of `change`, [`load`](Self::load) and [`store`](Self::store).
+    ///
+    /// # Cancel safety
+    ///
+    /// Not cancel safe. If the future is dropped, the map may or may not be written.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(source: lock_sharded::MapSource) -> lock_sharded::Result<()> {
+    /// source.update(|map| map.with_cluster("c", "redis://10.0.0.3")).await?;
+    /// # Ok(()) }
+    /// ```
+    pub async fn update(&self, mut change: impl FnMut(ShardMap) -> Result<ShardMap>) -> Result<()> {
+        let mut conflicts = 0;
+        loop {
+            let current = self.read().await?;
+            let changed = change(current.map.clone())?;
+            if changed == current.map || self.write(&changed, Some(&current)).await? {
+                return Ok(());
+            }
+            self.back_off(&mut conflicts).await?;
+        }
+    }
+
+    /// Returns `false` if another writer is active, or has changed the map since `expected` was read.
+    #[cfg_attr(not(any(feature = "etcd", feature = "zk")), expect(clippy::unused_async))]
+    async fn write(&self, map: &ShardMap, expected: Option<&Snapshot>) -> Result<bool> {
         let text = || serde_json::to_string_pretty(map).expect("a map can be written");
         match &self.0 {
             Storage::InProcess(stored) => {
-                *stored.lock().unwrap_or_else(PoisonError::into_inner) = map.clone()
+                let mut stored = stored.lock().unwrap_or_else(PoisonError::into_inner);
+                let is_unchanged = expected.is_none_or(|expected| expected.map == *stored);
+                if is_unchanged {
+                    stored.clone_from(map);
+                }
+                Ok(is_unchanged)
             }
-            Storage::File(path) => {
-                let mut new = path.clone().into_os_string();
-                new.push(".new");
-                let result = write_with_permissions_of(path, Path::new(&new), &text())
-                    .and_then(|()| fs::rename(&new, path));
-                result.map_err(|error| self.unavailable("write", error))?;
-            }
+            Storage::File(path) => file::replace(path, &text(), expected.map(|expected| &*expected.bytes))
+                .map_err(|error| self.unavailable("write", error)),
             #[cfg(feature = "etcd")]
             Storage::Etcd(key) => {
                 let key = key.as_ref().map_err(Error::clone)?;
-                key.put(text()).await.map_err(|error| self.unavailable("write", error))?;
+                let written = key.put(text(), expected.map(|expected| expected.version)).await;
+                written.map_err(|error| self.unavailable("write", error))
             }
             #[cfg(feature = "zk")]
             Storage::Zk(node) => {
-                node.write(text().as_bytes()).await.map_err(|error| self.unavailable("write", error))?;
+                let version =
+                    expected.map(|expected| expected.version.try_into().expect("it was read as an i32"));
+                let written = match version {
+                    Some(version) => node.replace(text().as_bytes(), version).await,
+                    None => node.write(text().as_bytes()).await.map(|()| true),
+                };
+                written.map_err(|error| self.unavailable("write", error))
             }
         }
+    }
+
+    async fn back_off(&self, conflicts: &mut u32) -> Result<()> {
+        *conflicts += 1;
+        if *conflicts == MAX_ATTEMPTS {
+            let cause = "another process keeps changing or locking it; try again when that has finished";
+            return Err(self.unavailable("write", cause).without_effect());
+        }
+        time::sleep(Backoff::new(Duration::from_millis(2), Duration::from_millis(100))?.pause(*conflicts))
+            .await;
         Ok(())
     }
 
@@ -147,22 +233,6 @@ fn etcd_target(endpoints: impl IntoIterator<Item = impl AsRef<str>>) -> Result<l
         return Err(Error::new(ErrorKind::InvalidInput, message).without_effect());
     }
     Ok(target)
-}
-
-/// Writes the file `new` with the owner and permissions of `old`, if that exists, because a map can contain passwords.
-fn write_with_permissions_of(old: &Path, new: &Path, text: &str) -> io::Result<()> {
-    let mut file = File::create(new)?;
-    if let Ok(old) = fs::metadata(old) {
-        #[cfg(unix)]
-        {
-            use std::os::unix::fs::{MetadataExt, fchown};
-            // Only root can change the owner. Other users can still change the group to one that they belong to.
-            let _ = fchown(&file, Some(old.uid()), Some(old.gid()))
-                .or_else(|_| fchown(&file, None, Some(old.gid())));
-        }
-        file.set_permissions(old.permissions())?;
-    }
-    file.write_all(text.as_bytes())
 }
 
 impl From<ShardMap> for MapSource {
@@ -210,63 +280,5 @@ impl fmt::Debug for MapSource {
             #[cfg(feature = "zk")]
             Storage::Zk(node) => write!(f, "ZooKeeper node {:?}", node.path()),
         }
-    }
-}
-
-#[cfg(feature = "etcd")]
-mod etcd {
-    use std::time::Duration;
-
-    use lock_etcd::{
-        Target,
-        etcd_client::{Client, ConnectOptions},
-    };
-
-    type Error = Box<dyn std::error::Error + Send + Sync>;
-
-    pub(super) struct MapKey {
-        pub(super) target: Target,
-        pub(super) key: String,
-    }
-
-    const TIMEOUT: Duration = Duration::from_secs(5);
-
-    impl MapKey {
-        async fn client(&self) -> Result<Client, Error> {
-            let options = ConnectOptions::new().with_connect_timeout(TIMEOUT).with_timeout(TIMEOUT);
-            #[cfg(feature = "tls")]
-            let options = match self.target.query().strip_prefix('?') {
-                Some(query) => options.with_tls(read_tls_files(query)?),
-                None => options,
-            };
-            Ok(Client::connect(self.target.endpoints(), Some(options)).await?)
-        }
-
-        pub(super) async fn get(&self) -> Result<Option<Vec<u8>>, Error> {
-            let response = self.client().await?.get(self.key.as_str(), None).await?;
-            Ok(response.kvs().first().map(|pair| pair.value().to_vec()))
-        }
-
-        pub(super) async fn put(&self, text: String) -> Result<(), Error> {
-            self.client().await?.put(self.key.as_str(), text, None).await?;
-            Ok(())
-        }
-    }
-
-    /// Reads the files in a query that [`Target`] has validated and normalized.
-    #[cfg(feature = "tls")]
-    fn read_tls_files(query: &str) -> Result<lock_etcd::etcd_client::TlsOptions, Error> {
-        use lock_core::backend::read_pem;
-        use lock_etcd::etcd_client::{Certificate, Identity, TlsOptions};
-
-        let [ca, cert, key] = ["ca=", "cert=", "key="].map(|name| {
-            let path = query.split('&').find_map(|parameter| parameter.strip_prefix(name))?;
-            Some(read_pem(&*percent_encoding::percent_decode_str(path).decode_utf8_lossy()))
-        });
-        let tls = TlsOptions::new().ca_certificates(ca.transpose()?.map(Certificate::from_pem));
-        Ok(match cert.zip(key) {
-            Some((cert, key)) => tls.identity(Identity::from_pem(cert?, key?)),
-            None => tls,
-        })
     }
 }

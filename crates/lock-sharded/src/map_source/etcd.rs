@@ -1,0 +1,60 @@
+//! A shard map in an etcd key.
+
+use std::time::Duration;
+
+use lock_etcd::{
+    Target,
+    etcd_client::{Client, Compare, CompareOp, ConnectOptions, Txn, TxnOp},
+};
+
+type Error = Box<dyn std::error::Error + Send + Sync>;
+
+pub(super) struct MapKey {
+    pub(super) target: Target,
+    pub(super) key: String,
+}
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+impl MapKey {
+    async fn client(&self) -> Result<Client, Error> {
+        let options = ConnectOptions::new().with_connect_timeout(TIMEOUT).with_timeout(TIMEOUT);
+        #[cfg(feature = "tls")]
+        let options = match self.target.query().strip_prefix('?') {
+            Some(query) => options.with_tls(read_tls_files(query)?),
+            None => options,
+        };
+        Ok(Client::connect(self.target.endpoints(), Some(options)).await?)
+    }
+
+    /// Returns the value and its revision.
+    pub(super) async fn get(&self) -> Result<Option<(Vec<u8>, i64)>, Error> {
+        let response = self.client().await?.get(self.key.as_str(), None).await?;
+        Ok(response.kvs().first().map(|pair| (pair.value().to_vec(), pair.mod_revision())))
+    }
+
+    /// Returns `false` if the key no longer has the `expected` revision.
+    pub(super) async fn put(&self, text: String, expected: Option<i64>) -> Result<bool, Error> {
+        let key = self.key.as_str();
+        let condition = expected.map(|revision| Compare::mod_revision(key, CompareOp::Equal, revision));
+        let put = Txn::new().when(Vec::from_iter(condition)).and_then([TxnOp::put(key, text, None)]);
+        Ok(self.client().await?.txn(put).await?.succeeded())
+    }
+}
+
+/// Reads the files in a query that [`Target`] has validated and normalized.
+#[cfg(feature = "tls")]
+fn read_tls_files(query: &str) -> Result<lock_etcd::etcd_client::TlsOptions, Error> {
+    use lock_core::backend::read_pem;
+    use lock_etcd::etcd_client::{Certificate, Identity, TlsOptions};
+
+    let [ca, cert, key] = ["ca=", "cert=", "key="].map(|name| {
+        let path = query.split('&').find_map(|parameter| parameter.strip_prefix(name))?;
+        Some(read_pem(&*percent_encoding::percent_decode_str(path).decode_utf8_lossy()))
+    });
+    let tls = TlsOptions::new().ca_certificates(ca.transpose()?.map(Certificate::from_pem));
+    Ok(match cert.zip(key) {
+        Some((cert, key)) => tls.identity(Identity::from_pem(cert?, key?)),
+        None => tls,
+    })
+}
