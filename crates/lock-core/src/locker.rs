@@ -236,7 +236,8 @@ impl<B: WaitingBackend> Locker<B> {
     ///
     /// - A [transient](Error::is_transient) error is returned once requests have failed for one TTL.
     /// - [`Auth`](ErrorKind::Auth) and [`Unexpected`](ErrorKind::Unexpected) errors are retried for up to 3 seconds.
-    ///   They are returned immediately if the server has never accepted an acquire from this locker.
+    ///   They are returned immediately if the server has never accepted an acquire from this locker. With a
+    ///   [`CredentialProvider`](crate::CredentialProvider), an `Auth` error that lasts longer counts as transient.
     ///
     /// # Cancel safety
     ///

@@ -127,6 +127,7 @@ pub use crate::{
         expiring_map::ExpiringMap,
         paused_time::note_paused_time,
         per_runtime::PerRuntime,
+        reconnect_backoff::ReconnectBackoff,
         retry::{Retries, RetryPolicy},
         timeout::{on_timeout_restart, with_timeout},
         url_trim::is_wrapping,

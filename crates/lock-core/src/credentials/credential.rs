@@ -80,6 +80,12 @@ impl Credential {
     pub fn expiry(&self) -> Option<SystemTime> {
         self.expiry
     }
+
+    /// Ignores the expiry time, which many providers compute again in every call.
+    pub(super) fn is_same_login(&self, other: &Self) -> bool {
+        (&self.secret, &self.username, &self.session_token)
+            == (&other.secret, &other.username, &other.session_token)
+    }
 }
 
 impl From<String> for Credential {

@@ -2,6 +2,7 @@
 
 pub(crate) mod command;
 pub(crate) mod credential;
+mod pacing;
 pub(crate) mod provider;
 mod source;
 #[cfg(test)]

@@ -16,7 +16,7 @@ use tokio::time;
 use crate::{
     credentials::{
         credential::Credential,
-        source::{Function, Source},
+        source::{Function, Reason, Source},
     },
     error::{Error, ErrorKind, Result},
     util::{clock::BootInstant, timeout::restart_timeout},
@@ -24,8 +24,8 @@ use crate::{
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long new connections share the result of one call. A locker opens several connections in a row.
-const SHARING_WINDOW: Duration = Duration::from_secs(1);
+/// How long a rejected request waits for the next call to be due. After that, it reports the rejection.
+const MAX_BACKOFF_WAIT: Duration = Duration::from_millis(500);
 
 /// An async function that supplies the current password or token, for credentials that are rotated or expire.
 ///
@@ -38,7 +38,12 @@ const SHARING_WINDOW: Duration = Duration::from_secs(1);
 /// Kubernetes and S3 need credentials for every request, so they reuse the result. While the locker is in use, they
 /// refresh it in the background halfway to its [expiry](Credential::with_expiry), or once a minute if it has none.
 ///
-/// If a server rejects an earlier result, every backend calls the function again.
+/// If a server rejects an earlier result, or denies a permission to its user, every backend calls the function again.
+/// If that gives new credentials, the locker logs in with them and retries the request. On ZooKeeper, a denied request
+/// still fails, and later ones use the new result.
+///
+/// While logins keep failing, the pause between calls grows to about four seconds. If a call is costly, for example
+/// because it creates a database user, cache its result in your function.
 ///
 /// # Slow and failing functions
 ///
@@ -96,6 +101,9 @@ impl CredentialProvider {
     }
 
     /// Sets how long one call can take before its future is dropped. The default is 10 seconds.
+    ///
+    /// If your function can hang, choose at most a third of the TTL. No other call starts in the meantime, so one call
+    /// that hangs just after a rotation can otherwise outlast your leases.
     #[must_use]
     pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { source: Source::new(Arc::clone(&self.source.function), timeout), has_worked: Arc::default() }
@@ -109,7 +117,7 @@ impl CredentialProvider {
     pub async fn current(&self) -> Result<Credential> {
         match self.cached_with_refresh() {
             Some(credential) => Ok(credential),
-            None => self.source.call().await,
+            None => self.source.call(Reason::Required).await,
         }
     }
 
@@ -132,9 +140,9 @@ impl CredentialProvider {
         request_timeout: Duration,
         login: impl FnMut(Credential) -> F,
     ) -> Result<T> {
-        let age = self.source.cached().map(|cached| BootInstant::now().since(cached.received_at));
-        if age.is_some_and(|age| age > SHARING_WINDOW) {
-            let _ = time::timeout(request_timeout / 2, self.source.call()).await;
+        let is_due = |reason| self.source.due_in(reason).is_zero();
+        if self.source.cached().is_some() && is_due(Reason::Refresh) && is_due(Reason::Required) {
+            let _ = time::timeout(request_timeout / 2, self.source.call(Reason::Refresh)).await;
             restart_timeout();
         }
         self.attempt(self.source.cached().map(|cached| cached.credential), request_timeout, login).await
@@ -151,10 +159,50 @@ impl CredentialProvider {
         self.attempt(self.cached_with_refresh(), request_timeout, request).await
     }
 
+    /// Returns the credential that replaces one to which a permission was `denied`. Dropping a user leaves its
+    /// connections open, so that is how a backend finds out.
+    ///
+    /// A failure of the function is only logged, because the caller may be able to do without the permission.
+    #[doc(hidden)]
+    pub async fn after_denial(&self, denied: &Credential, request_timeout: Duration) -> Option<Credential> {
+        self.replacement(denied, request_timeout).await.ok().flatten()
+    }
+
+    /// Like [`after_denial`](Self::after_denial), but ignores a new password of the same user.
+    #[doc(hidden)]
+    pub async fn has_other_user(&self, denied: &Credential, request_timeout: Duration) -> bool {
+        let is_other = |next: Credential| next.username() != denied.username();
+        match self.source.cached().map(|cached| cached.credential) {
+            Some(latest) if is_other(latest.clone()) => true,
+            latest => self
+                .after_denial(latest.as_ref().unwrap_or(denied), request_timeout)
+                .await
+                .is_some_and(is_other),
+        }
+    }
+
+    /// Returns the credential that replaces `rejected`, or `None` if the function has no other one yet.
+    async fn replacement(
+        &self,
+        rejected: &Credential,
+        request_timeout: Duration,
+    ) -> Result<Option<Credential>> {
+        restart_timeout();
+        let call = self.wait_for_call(request_timeout);
+        let next = match self.source.cached() {
+            Some(cached) if !cached.credential.is_same_login(rejected) => Some(cached.credential),
+            _ if self.source.due_in(Reason::Required) > MAX_BACKOFF_WAIT => {
+                time::timeout(MAX_BACKOFF_WAIT, call).await.ok().transpose()?
+            }
+            _ => Some(call.await?),
+        };
+        Ok(next.filter(|next| !next.is_same_login(rejected)))
+    }
+
     fn cached_with_refresh(&self) -> Option<Credential> {
         let cached = self.source.cached()?;
         if BootInstant::now() >= cached.refresh_at {
-            drop(self.source.call());
+            drop(self.source.call(Reason::Refresh));
         }
         Some(cached.credential)
     }
@@ -174,17 +222,10 @@ impl CredentialProvider {
             Err(error) if error.kind() == ErrorKind::Auth => error,
             result => return self.record(result),
         };
-        restart_timeout();
-        let second = match self.source.cached() {
-            Some(newer) if newer.credential != first => newer.credential,
-            _ => self
-                .wait_for_call(request_timeout)
-                .await
-                .map_err(|error| error.with_effect(rejection.effect()))?,
-        };
-        if second == first {
+        let second = self.replacement(&first, request_timeout).await;
+        let Some(second) = second.map_err(|error| error.with_effect(rejection.effect()))? else {
             return self.record(Err(rejection));
-        }
+        };
         self.record(request(second).await).map_err(|error| {
             let effect = error.effect().and(rejection.effect());
             error.with_effect(effect)
@@ -193,7 +234,7 @@ impl CredentialProvider {
 
     /// Calls the function, and keeps the caller's request timeout from blaming the server for the delay.
     async fn wait_for_call(&self, request_timeout: Duration) -> Result<Credential> {
-        let mut call = pin!(self.source.call());
+        let mut call = pin!(self.source.call(Reason::Required));
         loop {
             let outcome = time::timeout(request_timeout / 2, &mut call).await;
             restart_timeout();

@@ -14,7 +14,7 @@ use tokio::{
 };
 
 use crate::{
-    credentials::credential::Credential,
+    credentials::{credential::Credential, pacing::Pacing},
     error::{Error, ErrorKind, Result},
     util::{
         clock::BootInstant,
@@ -24,8 +24,11 @@ use crate::{
     },
 };
 
-/// The pause between two calls, so that a server that rejects every credential causes no busy loop.
+/// The shortest pause between two calls, so that a server that rejects every credential causes no busy loop.
 const CALL_PAUSE: Duration = Duration::from_millis(250);
+
+/// How long new connections share the result of one call, at least. A locker opens several connections in a row.
+const SHARING_WINDOW: Duration = Duration::from_secs(1);
 
 /// How many calls can be blocked at a time. A timeout can't interrupt a function that blocks its thread.
 const MAX_THREADS: usize = 8;
@@ -45,18 +48,43 @@ pub(super) struct Source {
     warnings: LogThrottle,
 }
 
-#[derive(Default)]
+/// Why the function is called. Each reason has its own backoff, so that the attempts to reach a dead Redlock server
+/// don't delay a rotation on the others.
+#[derive(Clone, Copy)]
+pub(super) enum Reason {
+    /// There is no credential that works.
+    Required,
+    /// The last credential probably still works.
+    Refresh,
+}
+
 struct State {
     cached: Option<Cached>,
     in_flight: Option<watch::Receiver<Option<Result<Credential>>>>,
-    next_call_at: Option<BootInstant>,
+    last_result_at: Option<BootInstant>,
+    required_calls: Pacing,
+    refreshes: Pacing,
+}
+
+impl State {
+    fn pacing(&mut self, reason: Reason) -> &mut Pacing {
+        match reason {
+            Reason::Required => &mut self.required_calls,
+            Reason::Refresh => &mut self.refreshes,
+        }
+    }
+
+    fn due_in(&mut self, reason: Reason) -> Duration {
+        let now = BootInstant::now();
+        let interval = self.pacing(reason).interval(now);
+        self.last_result_at.map_or(Duration::ZERO, |last| last.after(interval).since(now))
+    }
 }
 
 /// The last credential that the function has returned.
 #[derive(Clone)]
 pub(super) struct Cached {
     pub(super) credential: Credential,
-    pub(super) received_at: BootInstant,
     pub(super) refresh_at: BootInstant,
     expires_at: Option<BootInstant>,
 }
@@ -65,7 +93,7 @@ impl Cached {
     fn new(credential: Credential, now: BootInstant) -> Self {
         let lifetime = credential.expiry().and_then(|expiry| expiry.duration_since(SystemTime::now()).ok());
         let expires_at = lifetime.map(|lifetime| now.after(lifetime));
-        let mut cached = Self { credential, received_at: now, refresh_at: now, expires_at };
+        let mut cached = Self { credential, refresh_at: now, expires_at };
         cached.schedule_refresh(now, Duration::MAX);
         cached
     }
@@ -83,7 +111,13 @@ impl Source {
             function,
             timeout,
             threads,
-            state: Mutex::default(),
+            state: Mutex::new(State {
+                cached: None,
+                in_flight: None,
+                last_result_at: None,
+                required_calls: Pacing::new(CALL_PAUSE),
+                refreshes: Pacing::new(SHARING_WINDOW),
+            }),
             warnings: LogThrottle::default(),
         })
     }
@@ -94,18 +128,24 @@ impl Source {
         self.state.lock().cached.clone().filter(|cached| cached.expires_at.is_none_or(|expiry| now < expiry))
     }
 
+    /// Returns how long it is until the next call for this reason is allowed.
+    pub(super) fn due_in(&self, reason: Reason) -> Duration {
+        self.state.lock().due_in(reason)
+    }
+
     /// Starts a call unless one is in flight. The call keeps running if the returned future is dropped.
-    pub(super) fn call(self: &Arc<Self>) -> impl Future<Output = Result<Credential>> + use<> {
+    pub(super) fn call(self: &Arc<Self>, reason: Reason) -> impl Future<Output = Result<Credential>> + use<> {
         let outcome = shared_runtime().map(|runtime| {
             let mut state = self.state.lock();
-            let pause = state.next_call_at.map_or(Duration::ZERO, |at| at.since(BootInstant::now()));
+            // A required call may join this one, so a refresh doesn't wait any longer.
+            let pause = state.due_in(Reason::Required);
             let start = || {
                 let (sender, outcome) = watch::channel(None);
                 let source = Arc::clone(self);
                 runtime.spawn(async move {
                     time::sleep(pause).await;
                     let result = source.call_on_thread().await;
-                    source.record(&result);
+                    source.record(reason, &result);
                     sender.send_replace(Some(result));
                 });
                 outcome
@@ -151,10 +191,11 @@ impl Source {
         }
     }
 
-    fn record(&self, result: &Result<Credential>) {
+    fn record(&self, reason: Reason, result: &Result<Credential>) {
         let now = BootInstant::now();
         let mut state = self.state.lock();
-        (state.in_flight, state.next_call_at) = (None, Some(now.after(CALL_PAUSE)));
+        (state.in_flight, state.last_result_at) = (None, Some(now));
+        state.pacing(reason).record_call(now);
         match (result, &mut state.cached) {
             (Ok(credential), cached) => *cached = Some(Cached::new(credential.clone(), now)),
             (Err(error), Some(cached)) => {

@@ -189,6 +189,12 @@ pub trait LeaseStore: Send + Sync + 'static {
         None
     }
 
+    /// Returns whether the credentials can be replaced, in which case `lead` outlasts a lost permission. The default is
+    /// `false`.
+    fn has_credential_provider(&self) -> bool {
+        false
+    }
+
     /// Returns the interface for listing and breaking locks. The default is `None`, which means that this is
     /// unsupported.
     fn inspect(&self) -> Option<&dyn Inspect> {

@@ -13,6 +13,7 @@ pub(crate) mod per_runtime;
 pub(crate) mod pickup;
 pub(crate) mod precompiled;
 pub(crate) mod priority;
+pub(crate) mod reconnect_backoff;
 pub(crate) mod retry;
 pub(crate) mod runtime;
 pub(crate) mod single_flight;

@@ -37,6 +37,7 @@ const REJECTION_WINDOW: Duration = Duration::from_secs(3);
 pub struct RetryPolicy {
     ttl: Duration,
     has_worked: AtomicBool,
+    has_credential_provider: AtomicBool,
     is_closed: watch::Sender<bool>,
     warnings: LogThrottle,
 }
@@ -56,7 +57,13 @@ impl RetryPolicy {
     #[must_use]
     pub fn new(ttl: Duration) -> Self {
         let is_closed = watch::Sender::new(false);
-        Self { ttl, has_worked: AtomicBool::new(false), is_closed, warnings: LogThrottle::default() }
+        Self {
+            ttl,
+            has_worked: AtomicBool::new(false),
+            has_credential_provider: AtomicBool::new(false),
+            is_closed,
+            warnings: LogThrottle::default(),
+        }
     }
 
     /// Returns the policy of all backends that have no TTL. It only retries transient errors, and is never closed.
@@ -67,6 +74,10 @@ impl RetryPolicy {
 
     pub(crate) fn ttl(&self) -> Duration {
         self.ttl
+    }
+
+    pub(crate) fn set_has_credential_provider(&self, has_provider: bool) {
+        self.has_credential_provider.store(has_provider, Ordering::Relaxed);
     }
 
     /// Records that the servers have accepted an acquire, whether or not the key was free.
@@ -151,7 +162,7 @@ impl Retries<'_> {
     ///
     /// `error`, if the call should give up.
     pub fn next_delay(&mut self, error: &Error) -> Result<Duration> {
-        let RetryPolicy { ttl, has_worked, .. } = self.policy;
+        let RetryPolicy { ttl, has_worked, has_credential_provider, .. } = self.policy;
         let now = Instant::now();
         let failing_for = now - *self.failing_since.get_or_insert(now);
         let should_retry = if error.is_transient() {
@@ -165,7 +176,11 @@ impl Retries<'_> {
                 && now - *self.rejected_since.get_or_insert(now) <= REJECTION_WINDOW.min(*ttl)
         };
         if !should_retry {
-            return Err(error.clone());
+            // The provider may learn of the next user later than the server, which `lead` must outlast.
+            let may_rotate = error.kind() == ErrorKind::Auth
+                && has_worked.load(Ordering::Relaxed)
+                && has_credential_provider.load(Ordering::Relaxed);
+            return Err(if may_rotate { error.clone().transient() } else { error.clone() });
         }
         let backoff =
             Backoff::new(FIRST_DELAY, (*ttl / 10).clamp(FIRST_DELAY, MAX_DELAY))?.pause(self.failures);
