@@ -3,6 +3,8 @@ SELECT schema.oid IS NOT NULL AS has_schema, lease.oid,
   EXISTS (SELECT FROM pg_index WHERE indrelid = lease.oid AND indisprimary AND indisvalid) AS has_primary_key,
   coalesce(row_security_active(lease.oid), false) AS has_row_security,
   lease.relpersistence = 'p' AS is_logged, current_setting('fsync')::boolean AS has_fsync,
+  current_setting('synchronous_standby_names') <> '' AND current_setting('synchronous_commit') = 'local'
+    AS skips_standby,
   (SELECT count(DISTINCT proname) = 3 FROM pg_proc
     WHERE proname IN ('lock_acquire', 'lock_release', 'lock_fence') AND pronamespace = schema.oid) AS has_functions,
   (SELECT count(DISTINCT proname) = 8 FROM pg_proc

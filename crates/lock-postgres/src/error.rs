@@ -52,6 +52,10 @@ pub(crate) fn is_missing(code: &SqlState) -> bool {
     )
 }
 
+pub(crate) fn is_denied(error: &ClientError) -> bool {
+    error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE)
+}
+
 /// Returns whether a prepared statement may have been deallocated, or its function replaced by one with other columns.
 pub(crate) fn is_stale_statement(error: &ClientError) -> bool {
     matches!(error.code(), Some(&SqlState::INVALID_SQL_STATEMENT_NAME | &SqlState::FEATURE_NOT_SUPPORTED))

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use lock_core::{Error, ErrorKind, Result, backend::BootInstant};
+use lock_core::{Credential, Error, ErrorKind, Result, backend::BootInstant};
 use tokio::{
     sync::{Mutex, MutexGuard, Notify, Semaphore, SemaphorePermit, SetOnce},
     task::AbortHandle,
@@ -33,7 +33,9 @@ use crate::{
 /// client's `application_name` later or never. So if the name arrived at startup, the session belongs to this
 /// connection.
 const DESCRIBE: &str = "SELECT pg_is_in_recovery(), current_setting('transaction_read_only') = 'on', \
-    EXISTS (SELECT FROM pg_settings WHERE name = 'application_name' AND source = 'client' AND setting = $1)";
+    EXISTS (SELECT FROM pg_settings WHERE name = 'application_name' AND source = 'client' AND setting = $1), \
+    current_setting('synchronous_standby_names') <> '' AND current_setting('synchronous_commit') <> 'local', \
+    pg_backend_pid()";
 
 /// How many requests other than renewals are in flight. The server executes them in order, so this limits how long a
 /// renewal queues, however many tasks are acquiring locks.
@@ -74,7 +76,11 @@ pub(crate) struct Turn<'a>(Option<MutexGuard<'a, bool>>);
 
 pub(crate) struct Connection {
     client: Client,
-    task: AbortHandle,
+    pub(super) task: AbortHandle,
+    /// The provider's credential with which this connection has logged in.
+    pub(super) credential: Option<Credential>,
+    pub(super) process_id: i32,
+    pub(super) waits_for_standby: bool,
     in_flight: Semaphore,
     /// How many more responses without a lock timeout it takes until [`MAX_IN_FLIGHT`] applies again.
     blocked_for: AtomicU32,
@@ -133,11 +139,14 @@ impl Connection {
     pub(crate) async fn open(target: &Target, timeout: Duration, progress: &Progress) -> Result<Self> {
         let events: Arc<Events> = Arc::default();
         let receiver = Arc::clone(&events);
-        let (client, task) =
+        let ((client, task), credential) =
             target.connect(timeout, progress, move |message| receiver.receive(message)).await?;
         Ok(Self {
             client,
             task,
+            credential,
+            process_id: 0,
+            waits_for_standby: false,
             in_flight: Semaphore::new(MAX_IN_FLIGHT as usize),
             blocked_for: AtomicU32::new(0),
             admission: Mutex::new(()),
@@ -158,7 +167,7 @@ impl Connection {
         let to_error = |error: tokio_postgres::Error| error::request_error(error, &target.server());
         let rows: Vec<Row> =
             self.query(DESCRIBE, &[target.application_name().into()]).await.map_err(to_error)?;
-        let [is_standby, is_read_only, is_direct]: [bool; 3] =
+        let [is_standby, is_read_only, is_direct, waits_for_standby]: [bool; 4] =
             std::array::from_fn(|column| rows[0].get(column));
         if is_standby {
             let message = "the server is a standby, which grants no locks; connect to the primary, or list all \
@@ -166,13 +175,14 @@ impl Connection {
             return Err(Error::new(ErrorKind::Unavailable, message));
         }
         self.is_read_only = is_read_only;
+        self.waits_for_standby = waits_for_standby;
+        self.process_id = rows[0].get(4);
         self.owns_session = target.owns_session().unwrap_or(is_direct);
         if self.owns_session {
             self.prepared = is_direct.then(Prepared::default);
             // A serializable renewal conflicts with the fenced transaction that read the row, and can abort it.
             //
-            // Without a lock timeout, a locked table would look like a dead connection. The locker would open one
-            // connection after another, and each would stay on the server until the table is unlocked.
+            // Without a lock timeout, a locked table would look like a dead connection, and the locker would open more.
             let sql = format!(
                 "SET default_transaction_isolation = 'read committed'; SET lock_timeout = {}",
                 (unresponsive_after(request_timeout) / 2).as_millis()
@@ -335,6 +345,15 @@ impl Connection {
         self.task.abort();
     }
 
+    /// Logs out, so that the server logs no error. If a request is still in flight, this closes the socket instead.
+    pub(crate) fn close_soon(self) {
+        let task = self.task.clone();
+        tokio::spawn(async move {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            task.abort();
+        });
+    }
+
     /// Waits until the connection fails or the server closes it.
     pub(crate) async fn closed(&self) {
         self.events.closed.wait().await;
@@ -347,7 +366,7 @@ impl Connection {
 }
 
 /// Returns how long a connection may go without a response before it is suspected to be dead.
-fn unresponsive_after(request_timeout: Duration) -> Duration {
+pub(super) fn unresponsive_after(request_timeout: Duration) -> Duration {
     (request_timeout / 2).max(Duration::from_millis(250))
 }
 

@@ -5,6 +5,7 @@
 
 pub(crate) mod batch;
 pub(crate) mod connection;
+mod limit;
 pub(crate) mod listen;
 pub(crate) mod pool;
 mod prepared;
@@ -34,6 +35,9 @@ use crate::{
 
 /// How many times a request is retried after the server rolled it back because of concurrent transactions.
 const MAX_ROLLBACKS: usize = 20;
+
+/// How many connections of an outdated user a request can meet: an extra one, and then the main one.
+const MAX_DENIALS: usize = 2;
 
 type Outcome = Result<Vec<Row>, tokio_postgres::Error>;
 
@@ -124,6 +128,7 @@ impl Server {
         let mut resent = false;
         let mut redirected = false;
         let mut rechecked = false;
+        let mut denials: usize = 0;
         let mut rollbacks: usize = 0;
         let mut extra: Option<Arc<Connection>> = self.connections.extra(statement.kind);
         loop {
@@ -134,9 +139,13 @@ impl Server {
                 (_, Some(extra)) => Arc::clone(extra),
                 (_, None) => self.connections.main_or_fallback().await.map_err(effect)?,
             };
+            // Unlike a renewal or a release, an acquire is useless if it runs late, and must then be cleaned up.
+            if statement.kind == Kind::Durable {
+                self.connections.check_stall(&connection).map_err(effect)?;
+            }
             let cancelled_waits: u64 = connection.cancelled_standby_waits();
             let outcome: Outcome = self.send_once(&connection, extra.is_some(), statement, params).await?;
-            let needs_standby = matches!(statement.kind, Kind::Durable | Kind::Renewal);
+            let needs_standby = matches!(statement.kind, Kind::Durable | Kind::FollowUp | Kind::Renewal);
             let error: tokio_postgres::Error = match outcome {
                 // The commit may be missing on the standby. A retry writes the row again, and waits again.
                 Ok(_) if needs_standby && connection.cancelled_standby_waits() != cancelled_waits => {
@@ -165,6 +174,14 @@ impl Server {
                     if error::is_stale_statement(&error)
                         && connection.prepared(&statement.text).is_some() =>
                 {
+                    connection.abandon();
+                }
+                ErrorClass::Rejected
+                    if error::is_denied(&error)
+                        && denials < MAX_DENIALS
+                        && self.connections.is_login_outdated(&connection, statement.kind).await =>
+                {
+                    denials += 1;
                     connection.abandon();
                 }
                 ErrorClass::Unknown if !resent => {

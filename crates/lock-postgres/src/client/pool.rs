@@ -14,26 +14,19 @@ use std::{
 
 use lock_core::{
     Error, ErrorKind, Result,
-    backend::{PerRuntime, SharedAttempt},
+    backend::{PerRuntime, ReconnectBackoff, SharedAttempt, on_timeout_restart},
 };
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, time};
 
 use crate::{
-    client::{connection::Connection, table::Table},
+    client::{connection::Connection, limit::ConnectionLimit, table::Table},
     config::{Target, connect::progress::Progress},
     protocol::statements::Kind,
 };
 
 /// The shortest timeout for checking the table, because a new server process has to load the catalog first.
 const MIN_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The range of the delay before a connection is opened again, if it keeps failing or closing.
-const MIN_REDIAL_DELAY: Duration = Duration::from_millis(10);
-const MAX_REDIAL_DELAY: Duration = Duration::from_millis(400);
-
-/// After this long without an attempt to open a connection, the next attempt has no delay.
-const REDIAL_RESET: Duration = Duration::from_secs(1);
 
 /// An extra connection is opened once this many requests within a second could have used it.
 const BUSY_REQUESTS: u32 = 100;
@@ -59,14 +52,14 @@ struct Dialer {
     target: Target,
     request_timeout: Duration,
     progress: Arc<Progress>,
+    limit: ConnectionLimit,
 }
 
 /// Holds a connection until it fails or is replaced.
 #[derive(Default)]
 struct Slot {
     connection: Mutex<Option<Arc<Connection>>>,
-    /// When the last attempt to fill the slot started, and its backoff.
-    last_dial: Mutex<Option<(Instant, Duration)>>,
+    backoff: ReconnectBackoff,
 }
 
 #[derive(Default)]
@@ -88,7 +81,13 @@ impl Connections {
     pub(crate) fn new(target: Target, table: Table, request_timeout: Duration, background: &Handle) -> Self {
         let progress = Arc::new(Progress::new(request_timeout));
         Self {
-            dialer: Arc::new(Dialer { table, target, request_timeout, progress }),
+            dialer: Arc::new(Dialer {
+                table,
+                target,
+                request_timeout,
+                progress,
+                limit: ConnectionLimit::default(),
+            }),
             runtimes: PerRuntime::new(background),
             main: Arc::default(),
             dial_attempt: SharedAttempt::new(background.clone()),
@@ -100,12 +99,39 @@ impl Connections {
         }
     }
 
+    pub(crate) fn target(&self) -> &Target {
+        &self.dialer.target
+    }
+
     pub(crate) fn table(&self) -> &Table {
         &self.dialer.table
     }
 
     pub(crate) fn progress(&self) -> &Arc<Progress> {
         &self.dialer.progress
+    }
+
+    /// Fails if `connection` is unresponsive, and the server has shown why.
+    pub(crate) fn check_stall(&self, connection: &Connection) -> Result<()> {
+        if connection.is_unresponsive() { self.dialer.limit.check_stall() } else { Ok(()) }
+    }
+
+    /// Returns whether a new login may have the permission that `connection` lacks for a statement of this kind.
+    pub(crate) async fn is_login_outdated(&self, connection: &Connection, kind: Kind) -> bool {
+        let Dialer { target, request_timeout, progress, .. } = &*self.dialer;
+        let Some((provider, used)) = target.provider().zip(connection.credential.as_ref()) else {
+            return false;
+        };
+        let start = time::Instant::now();
+        let mut is_outdated = Box::pin(async {
+            // A role may have been recreated with the same name. But some plain statements are expected to be denied,
+            // and must not cost a connection whenever the provider generates a new token.
+            match kind {
+                Kind::Plain => provider.has_other_user(used, *request_timeout).await,
+                _ => provider.after_denial(used, *request_timeout).await.is_some(),
+            }
+        });
+        on_timeout_restart(is_outdated.as_mut(), || progress.report(start)).await
     }
 
     /// Checks the lock table again, because a response suggests that it has changed.
@@ -171,7 +197,10 @@ impl Connections {
         self.runtimes.caller_if_current()?;
         let extra: &Extra = if kind == Kind::Release { &self.extra_for_releases } else { &self.extra };
         let connection: Option<Arc<Connection>> = extra.slot.get();
-        if connection.is_none() && extra.demand.lock().count(Instant::now()) {
+        if connection.is_none()
+            && extra.demand.lock().count(Instant::now())
+            && self.dialer.limit.has_room_for_extra()
+        {
             let dial = Arc::clone(&self.dialer).dial_into(Arc::clone(&extra.slot));
             tokio::spawn(async move {
                 if let Err(error) = dial.await {
@@ -189,22 +218,32 @@ impl Dialer {
     }
 
     async fn dial_into(self: Arc<Self>, slot: Arc<Slot>) -> Result<Arc<Connection>> {
+        self.limit.check_stall()?;
         let start = time::Instant::now();
         // Most of the timeout of the requests that are waiting must be left for connecting.
-        let delay: Duration = slot.next_delay(MAX_REDIAL_DELAY.min(self.request_timeout / 4));
-        if !delay.is_zero() {
-            time::sleep(delay).await;
-        }
+        slot.backoff.wait(self.request_timeout / 4).await;
         let mut connection = Connection::open(&self.target, self.request_timeout, &self.progress).await?;
         self.progress.report(start);
-        self.check_with_timeout(async {
+        let prepare = async {
             connection.prepare(&self.target, self.request_timeout).await?;
-            self.table.check(&connection).await
-        })
-        .await?;
+            self.limit.check_server(&connection, &self.target, &self.table, self.request_timeout).await
+        };
+        if let Err(error) = self.check_with_timeout(prepare).await {
+            connection.close_soon();
+            return Err(error);
+        }
+        let connection = Arc::new(connection);
+        self.limit.admit(&connection);
+        self.progress.report(start);
+        // The login may have used a user that is being replaced, in which case a later one will succeed.
+        let may_rotate = connection.credential.is_some() && self.table.was_seen();
+        let checked = self.check_with_timeout(self.table.check(&connection)).await;
+        checked.map_err(|error| {
+            if may_rotate && error.kind() == ErrorKind::Auth { error.transient() } else { error }
+        })?;
         self.progress.report(start);
         // Keep a connection that has recovered in the meantime, because waiters may be listening on it.
-        Ok(slot.get().unwrap_or_else(|| Arc::clone(slot.connection.lock().insert(Arc::new(connection)))))
+        Ok(slot.get().unwrap_or_else(|| Arc::clone(slot.connection.lock().insert(connection))))
     }
 
     async fn check_with_timeout(&self, check: impl Future<Output = Result<()>>) -> Result<()> {
@@ -234,19 +273,6 @@ impl Slot {
     async fn recovered(&self) -> Option<Arc<Connection>> {
         self.get_even_if_unresponsive()?.recovered().await;
         self.get()
-    }
-
-    /// Records an attempt to fill the slot, and returns how long to delay it. An attempt that succeeds counts too,
-    /// because a server can accept connections and then close them.
-    fn next_delay(&self, max: Duration) -> Duration {
-        let mut last_dial = self.last_dial.lock();
-        let (elapsed, backoff): (Duration, Duration) = last_dial
-            .map(|(start, backoff)| (start.elapsed(), (backoff * 2).max(MIN_REDIAL_DELAY).min(max)))
-            .filter(|(elapsed, _)| *elapsed < REDIAL_RESET)
-            .unwrap_or_default();
-        let delay: Duration = backoff.mul_f64(rand::random_range(0.5..=1.0)).saturating_sub(elapsed);
-        *last_dial = Some((Instant::now() + delay, backoff));
-        delay
     }
 }
 

@@ -135,6 +135,11 @@ impl Table {
         self.seen.lock().is_some()
     }
 
+    /// Returns `false` for a locker that only monitors the locks, and therefore must not write.
+    pub(crate) fn is_writer(&self) -> bool {
+        self.setup == Setup::Automatic || self.has_acquired.load(Ordering::Relaxed)
+    }
+
     /// Returns whether waiters can join the queues of keys, as of the last check.
     pub(crate) fn has_queue(&self) -> bool {
         self.seen.lock().is_some_and(|seen| seen.has_queue)
@@ -175,7 +180,9 @@ impl Table {
     pub(crate) async fn check(&self, connection: &Connection) -> Result<()> {
         if self.setup == Setup::Automatic && connection.is_read_only {
             let message = "this user's transactions are read-only; turn off default_transaction_read_only";
-            return Err(Error::new(ErrorKind::UnsafeConfig, message));
+            // A server that was writable before is probably under maintenance.
+            let kind = if self.was_seen() { ErrorKind::Unavailable } else { ErrorKind::UnsafeConfig };
+            return Err(Error::new(kind, message));
         }
         let mut last_error: Option<tokio_postgres::Error> = None;
         for _ in 0..MAX_ATTEMPTS {
@@ -197,9 +204,7 @@ impl Table {
     }
 
     async fn check_once(&self, connection: &Connection, is_broken: bool) -> Result<(), Failure> {
-        // A locker that only monitors the locks must not write.
-        let may_pause = self.setup == Setup::Automatic || self.has_acquired.load(Ordering::Relaxed);
-        let previous: Option<Incarnation> = self.seen.lock().filter(|_| may_pause);
+        let previous: Option<Incarnation> = self.seen.lock().filter(|_| self.is_writer());
         let mut state: State = self.read(connection).await?;
         let is_lost =
             previous.is_some_and(|previous| !state.table.is_some_and(|table| table.is_same_as(previous)));
@@ -242,6 +247,11 @@ impl Table {
     }
 
     fn warn_unless_durable(&self, catalog: &Row) {
+        if catalog.get("skips_standby") {
+            let message = "synchronous_commit is local, so locks don't wait for the synchronous standby, and a key \
+                           could have two holders after a failover; set it to on for this role";
+            warn_once(&self.server, message);
+        }
         for (column, advice) in
             [("has_fsync", "set fsync to on"), ("is_logged", "alter the table lock_lease with SET LOGGED")]
         {
@@ -319,7 +329,7 @@ impl Table {
             }
             return Ok(true);
         };
-        let is_denied = error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE);
+        let is_denied = error::is_denied(&error);
         let is_schema_missing = !state.has_schema && error.code() == Some(&SqlState::INVALID_SCHEMA_NAME);
         let advice = format!("ask an administrator to run the SQL from `lockctl sql --schema {schema}`");
         let (kind, message) = match state.table {

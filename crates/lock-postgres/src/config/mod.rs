@@ -4,7 +4,7 @@ pub(crate) mod connect;
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use lock_core::{CredentialProvider, Result};
+use lock_core::{Credential, CredentialProvider, Result};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::task::AbortHandle;
 use tokio_postgres::{AsyncMessage, Client, Config};
@@ -196,6 +196,14 @@ impl Target {
         self.dialer.cancel(client).await
     }
 
+    pub(crate) fn provider(&self) -> Option<&CredentialProvider> {
+        self.dialer.settings.provider.as_ref()
+    }
+
+    pub(crate) fn avoid_last_host(&self) {
+        self.dialer.avoid_last_host();
+    }
+
     /// Opens a connection, and spawns its task on the current runtime. With several hosts, connects to the primary.
     ///
     /// Each host gets `connect_timeout` for everything from the DNS lookup to authentication. If that isn't set, each
@@ -206,7 +214,7 @@ impl Target {
         request_timeout: Duration,
         progress: &Progress,
         on_message: impl Fn(Option<AsyncMessage>) + Send + 'static,
-    ) -> Result<(Client, AbortHandle)> {
+    ) -> Result<((Client, AbortHandle), Option<Credential>)> {
         if self.dialer.settings.has_custom_search_path && self.schema.is_none() {
             let message = "the search path does not affect the lock table, which is in the schema `public`; add \
                                  the parameter schema=public to silence this warning";

@@ -101,6 +101,8 @@ pub(crate) enum Kind {
     Plain,
     /// A write that only counts once it is on the disk and on the synchronous standbys.
     Durable,
+    /// Like `Durable`, but still useful if it runs late, so it is also sent over a stalled connection.
+    FollowUp,
     /// A durable write that must not queue behind other requests.
     Renewal,
     /// A plain write that a busy locker sends over a connection of its own, so that it does not wait for the disk
@@ -187,7 +189,7 @@ impl Statements {
                 Kind::Plain,
                 "SELECT * FROM public.lock_wait_for_permits($1, $2, $3, $4, $5, $6)",
             ),
-            undo: statement(Kind::Durable, include_str!("../../sql/undo.sql")),
+            undo: statement(Kind::FollowUp, include_str!("../../sql/undo.sql")),
             wait: statement(Kind::Plain, include_str!("../../sql/wait.sql")),
             stop_waiting: statement(
                 Kind::Plain,
@@ -201,7 +203,7 @@ impl Statements {
                 "SELECT token FROM public.lock_lease WHERE name = $1 AND owner = $2",
             ),
             write_record: statement(
-                Kind::Durable,
+                Kind::FollowUp,
                 "UPDATE public.lock_lease SET record = nullif($3, '') WHERE name = $1 AND owner = $2 \
                  RETURNING durably()",
             ),

@@ -225,6 +225,10 @@ impl LeaseStore for PostgresStore {
             .map(drop)
     }
 
+    fn has_credential_provider(&self) -> bool {
+        self.server.connections.target().provider().is_some()
+    }
+
     fn inspect(&self) -> Option<&dyn Inspect> {
         Some(self)
     }

@@ -6,6 +6,7 @@ mod connecting;
 mod connections;
 mod data_loss;
 mod fence;
+mod maintenance;
 mod overlaps;
 mod permits;
 mod queue;

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lock_core::{Result, backend::on_timeout_restart};
+use lock_core::{Credential, Result, backend::on_timeout_restart};
 use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use tokio::{net, task, time};
@@ -34,13 +34,23 @@ const MIN_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Dialer {
     pub(crate) settings: Settings,
     tls: Arc<Tls>,
-    /// The index of the endpoint that worked last.
-    last: Mutex<Option<usize>>,
+    preference: Mutex<Option<Preference>>,
+}
+
+/// When to try the endpoint with this index, which is the one that accepted the last connection.
+#[derive(Clone, Copy)]
+enum Preference {
+    First(usize),
+    Last(usize),
 }
 
 impl Dialer {
     pub(crate) fn new(settings: Settings) -> Self {
-        Self { tls: Arc::new(Tls::new(&settings.tls, &settings.server())), settings, last: Mutex::new(None) }
+        Self {
+            tls: Arc::new(Tls::new(&settings.tls, &settings.server())),
+            settings,
+            preference: Mutex::new(None),
+        }
     }
 
     /// See [`Target::connect`](crate::Target::connect).
@@ -49,24 +59,32 @@ impl Dialer {
         request_timeout: Duration,
         progress: &Progress,
         on_message: impl Fn(Option<AsyncMessage>) + Send + 'static,
-    ) -> Result<(Client, task::AbortHandle)> {
+    ) -> Result<((Client, task::AbortHandle), Option<Credential>)> {
         let server = self.settings.server();
         for warning in &self.settings.warnings {
             warn_once(&server, warning);
         }
         let Some(provider) = &self.settings.provider else {
-            return Ok(self
-                .try_hosts(&self.settings.config, request_timeout, progress)
-                .await?
-                .start(on_message));
+            let session = self.try_hosts(&self.settings.config, request_timeout, progress).await?;
+            return Ok((session.start(on_message), None));
         };
         let start = time::Instant::now();
         let mut login = Box::pin(provider.log_in(request_timeout, |credential| async move {
-            self.try_hosts(&self.settings.config_for(&credential)?, request_timeout, progress).await
+            let config = self.settings.config_for(&credential)?;
+            Ok((self.try_hosts(&config, request_timeout, progress).await?, credential))
         }));
         // The requests that wait for this connection shouldn't count the provider's delay against the server.
-        let session = on_timeout_restart(login.as_mut(), || progress.report(start)).await;
-        Ok(session.map_err(|error| error.with_server(&server))?.start(on_message))
+        let login = on_timeout_restart(login.as_mut(), || progress.report(start)).await;
+        let (session, credential) = login.map_err(|error| error.with_server(&server))?;
+        Ok((session.start(on_message), Some(credential)))
+    }
+
+    /// Makes the next attempt try the host that worked last only after all others.
+    pub(crate) fn avoid_last_host(&self) {
+        let mut preference = self.preference.lock();
+        if let Some(Preference::First(index)) = *preference {
+            *preference = Some(Preference::Last(index));
+        }
     }
 
     pub(crate) async fn cancel(&self, client: &Client) -> Result<(), tokio_postgres::Error> {
@@ -104,16 +122,19 @@ impl Dialer {
         }
         let (index, session) =
             best.ok_or_else(|| errors::connect_error(failures, &self.settings.server()))?;
-        *self.last.lock() = Some(index);
+        *self.preference.lock() = Some(Preference::First(index));
         Ok(session)
     }
 
-    /// Returns the indices of the endpoints, starting with the one that worked last.
+    /// Returns the indices of the endpoints, in the order in which to try them.
     fn order(&self) -> Vec<usize> {
         let mut order: Vec<usize> = (0..self.settings.endpoints.len()).collect();
         self.balance(&mut order);
-        let last: Option<usize> = *self.last.lock();
-        order.sort_by_key(|index| Some(*index) != last);
+        match *self.preference.lock() {
+            Some(Preference::First(first)) => order.sort_by_key(|index| *index != first),
+            Some(Preference::Last(last)) => order.sort_by_key(|index| *index == last),
+            None => {}
+        }
         order
     }
 

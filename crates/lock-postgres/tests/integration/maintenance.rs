@@ -1,0 +1,106 @@
+//! Servers that stall or reject writes while their connections stay open.
+
+use lock_conformance::{HANG_TIMEOUT, eventually};
+use test_cluster::{PgBouncer, scaled};
+
+use crate::common::*;
+
+async fn set(postgres: &Postgres, name: &str, value: &str) -> Result<()> {
+    postgres.sql(&format!("ALTER SYSTEM SET {name} = '{value}'"))?;
+    postgres.sql("SELECT pg_reload_conf()")?;
+    wait_for_sql(postgres, &format!("SHOW {name}"), value).await;
+    Ok(())
+}
+
+fn short_timeout() -> Options {
+    long_ttl().with_request_timeout(scaled(Duration::from_secs(1)))
+}
+
+/// Tries new keys until the error contains `cause`.
+async fn wait_for_failure(locks: &PostgresLocker, cause: &str) {
+    eventually(cause, HANG_TIMEOUT.get(), || async {
+        let error = locks.try_lock(&rand::random::<u64>().to_string()).await.err().context("it succeeded")?;
+        assert!(error.is_transient(), "{error:?}");
+        ensure!(error.to_string().contains(cause), error);
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_stay_away_while_the_standby_is_down() -> Result<()> {
+    let postgres = Postgres::start()?;
+    let pooler = PgBouncer::start(&postgres)?;
+    let urls = [postgres.url(), pooler.url()];
+    let lockers = try_join_all(urls.iter().map(|url| PostgresLocker::connect(url, short_timeout()))).await?;
+    set(&postgres, "synchronous_standby_names", "absent").await?;
+    for (locks, url) in lockers.iter().zip(&urls) {
+        wait_for_failure(locks, "synchronous standby").await;
+        let newcomer = PostgresLocker::connect(url, short_timeout()).await;
+        assert_rejected(newcomer, ErrorKind::Unavailable, "synchronous standby");
+    }
+    connect(&postgres, short_timeout().with_inspect_only(true)).await?.holders(None).await?;
+    set(&postgres, "synchronous_standby_names", "").await?;
+    for locks in &lockers {
+        soon("a lock after the outage", locks.lock(KEY)).await?.release().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_locker_follows_the_promoted_standby_of_a_running_primary() -> Result<()> {
+    let primary = Postgres::start()?;
+    primary.sql(&setup_sql("public"))?;
+    let standby = primary.standby()?;
+    set(&primary, "synchronous_standby_names", "*").await?;
+    wait_for_sql(&primary, "SELECT sync_state FROM pg_stat_replication", "sync").await;
+    let url = format!("postgres://postgres@{},{}", primary.address(), standby.address());
+    let locks = PostgresLocker::connect(url, short_timeout()).await?;
+    let guard = locks.lock(KEY).await?;
+    standby.promote()?;
+    soon("a lock on the new primary", locks.lock("another")).await?.release().await?;
+    Ok(guard.release().await?)
+}
+
+/// The trigger imitates a disk that hangs.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stuck_statements_occupy_four_connections() -> Result<()> {
+    let postgres = Postgres::start()?;
+    let locks = connect(&postgres, short_timeout()).await?;
+    postgres.sql(
+        "CREATE TABLE hangs AS SELECT; \
+         CREATE FUNCTION hang() RETURNS trigger LANGUAGE plpgsql AS \
+           'BEGIN WHILE EXISTS (SELECT FROM public.hangs) LOOP PERFORM pg_sleep(0.2); END LOOP; RETURN NEW; END'; \
+         CREATE TRIGGER hang BEFORE INSERT ON lock_lease FOR EACH ROW EXECUTE FUNCTION hang()",
+    )?;
+    wait_for_failure(&locks, "are stuck").await;
+    wait_for_sql(&postgres, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'", "4").await;
+    postgres.sql("DELETE FROM hangs")?;
+    Ok(soon("a lock after the stall", locks.lock(KEY)).await?.release().await?)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn read_only_mode_is_a_transient_error() -> Result<()> {
+    let postgres = Postgres::start()?;
+    let locks = connect(&postgres, long_ttl()).await?;
+    set(&postgres, "default_transaction_read_only", "on").await?;
+    wait_for_failure(&locks, "default_transaction_read_only").await;
+    let election = soon("the election", locks.lead(KEY, async |_| {}));
+    let (elected, repaired) =
+        tokio::join!(biased; election, set(&postgres, "default_transaction_read_only", "off"));
+    repaired?;
+    Ok(elected?)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commits_that_skip_the_standby_cause_a_warning() -> Result<()> {
+    let postgres = Postgres::start()?;
+    set(&postgres, "synchronous_commit", "local").await?;
+    for standby in ["", "absent"] {
+        set(&postgres, "synchronous_standby_names", standby).await?;
+        connect(&postgres, long_ttl()).await?;
+        let warnings = log::warnings_containing(&postgres.address().to_string()).concat();
+        assert_eq!(warnings.contains("synchronous_commit is local"), !standby.is_empty(), "{warnings}");
+    }
+    Ok(())
+}
