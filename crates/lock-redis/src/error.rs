@@ -21,6 +21,14 @@ pub fn connect_error(error: RedisError, server: &str) -> Error {
                 "cannot connect to Redis: the server does not speak the Redis protocol; check the port";
             Error::new(ErrorKind::Unexpected, message).with_source(WithoutRepeats(error))
         }
+        // The client library reads all of them, even if the URL has its own CA.
+        Redis::Io
+            if mentions(&error, &["failed to read PEM", "failed to open file", "opening directory"]) =>
+        {
+            let message = "cannot connect to Redis: one of this machine's CA certificates is unreadable; repair or \
+                           remove it, or set SSL_CERT_FILE to your CA's certificate and unset SSL_CERT_DIR";
+            Error::new(ErrorKind::Unavailable, message).with_source(WithoutRepeats(error))
+        }
         Redis::Io if is_tls_error(&error) => {
             let message = "cannot connect to Redis: TLS handshake failed; check that this port uses TLS and \
                            that the certificate's issuer is trusted; in the URL, ca=FILE sets a private CA, and \
@@ -167,6 +175,10 @@ pub(crate) fn is_logged_out(error: &RedisError) -> bool {
         || mentions(error, &["Protocol error: unauthenticated"])
 }
 
+pub(crate) fn is_denied(error: &RedisError) -> bool {
+    error.kind() == Redis::Server(Server::NoPerm) || mentions(error, &["ACL failure in script"])
+}
+
 /// Returns whether the cluster client has given up on reconnecting to a node.
 pub(crate) fn is_node_lost(error: &RedisError) -> bool {
     matches!(
@@ -240,6 +252,9 @@ fn classify(error: RedisError, context: &str) -> (Error, Effect) {
             "the server is part of a Redis Cluster, and another node has this key; start the URL with \
              redis+cluster://, or rediss+cluster:// for TLS",
         ),
+        _ if mentions(&error, &["non local key"]) => {
+            (Unavailable, Possible, "the hash slot of this key is migrating; try again later")
+        }
         (Redis::Server(Server::CrossSlot), _) => (
             Unexpected,
             NoEffect,
@@ -289,7 +304,8 @@ fn classify(error: RedisError, context: &str) -> (Error, Effect) {
             Unavailable,
             Possible,
             "the connection was interrupted; if this happens every time, the server may require TLS or a \
-             client certificate, have reached maxclients, or be in protected mode",
+             client certificate, have reached maxclients, be in protected mode, or be behind a proxy such as \
+             twemproxy that lacks a required command",
         ),
         (
             Redis::MasterNameNotFoundBySentinel | Redis::EmptySentinelList | Redis::ClusterConnectionNotFound,
@@ -385,6 +401,11 @@ mod tests {
                 parse_error("ERR Redis is loading the dataset in memory").unwrap(),
                 ErrorKind::Unavailable,
                 true,
+            ),
+            (
+                parse_error("ERR Script attempted to access a non local key").unwrap(),
+                ErrorKind::Unavailable,
+                false,
             ),
             ((Redis::Parse, "…").into(), ErrorKind::Unexpected, false),
         ] {

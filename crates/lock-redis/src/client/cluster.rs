@@ -1,20 +1,24 @@
 //! Connects to a Redis Cluster, and checks that all seeds belong to the same cluster.
 
-use std::{collections::HashSet, io, time::Duration};
+use std::{io, time::Duration};
 
 use futures_util::future::join_all;
 use lock_core::{Error, ErrorKind, Result};
 use redis::{
-    Client, FromRedisValue, RedisResult, Value,
+    Client, RedisResult, Value,
     cluster::{ClusterClient, ClusterConfig},
     cluster_async::ClusterConnection,
 };
 use tokio::time;
 
-use crate::error::mentions;
+use crate::{
+    client::{dial, dial_pacer::DialPacer},
+    config::members::Members,
+    error::mentions,
+};
 
 /// Returns how long to wait for a single node.
-fn node_timeout(request_timeout: Duration) -> Duration {
+pub(super) fn node_timeout(request_timeout: Duration) -> Duration {
     (request_timeout / 5).clamp(Duration::from_millis(250), Duration::from_secs(1))
 }
 
@@ -23,6 +27,7 @@ fn node_timeout(request_timeout: Duration) -> Duration {
 /// Whenever the client library waits for an unresponsive node, it also holds up the requests to all other nodes.
 pub(crate) async fn connect(
     client: &ClusterClient,
+    is_from_urls: bool,
     request_timeout: Duration,
     ttl: Duration,
     retry_for: Duration,
@@ -34,6 +39,8 @@ pub(crate) async fn connect(
         let config = ClusterConfig::new()
             .set_connection_timeout(timeout)
             .set_response_timeout(ttl.max(request_timeout));
+        // The application's own client may have a resolver, which this would replace.
+        let config = if is_from_urls { config.set_dns_resolver(DialPacer::new(timeout)) } else { config };
         match client.get_async_connection_with_config(config).await {
             // The client library only reports the cause in the error's text.
             Err(error) if error.to_string().contains("timed out") => timeout *= 2,
@@ -59,12 +66,14 @@ pub(crate) async fn check_seeds(
 ) -> Result<()> {
     let limit = node_timeout(request_timeout) + 4 * round_trip;
     let query = |seed: Client| async move {
-        let nodes = time::timeout(limit, node_ids(&seed)).await.ok()?.ok()?;
-        Some((seed, nodes)).filter(|(_, nodes)| !nodes.is_empty())
+        let nodes = time::timeout(limit, members_of(&seed)).await.ok()??;
+        Some((seed, nodes)).filter(|(_, nodes)| nodes.has_ids())
     };
     let responses: Vec<_> = join_all(seeds.into_iter().map(query)).await.into_iter().flatten().collect();
     let Some(((first, nodes), others)) = responses.split_first() else { return Ok(()) };
-    let Some((other, _)) = others.iter().find(|(_, theirs)| theirs.is_disjoint(nodes)) else { return Ok(()) };
+    let Some((other, _)) = others.iter().find(|(_, theirs)| !theirs.is_same_cluster(nodes)) else {
+        return Ok(());
+    };
     let [first, other] = [first, other].map(|seed| seed.get_connection_info().addr().to_string());
     let message = format!(
         "{first} and {other} belong to different Redis Clusters, which could both grant the same lock; list \
@@ -73,13 +82,10 @@ pub(crate) async fn check_seeds(
     Err(Error::new(ErrorKind::UnsafeConfig, message).without_effect())
 }
 
-/// Returns the IDs of the nodes that own hash slots, according to the node behind `client`.
-async fn node_ids(client: &Client) -> RedisResult<HashSet<String>> {
-    let config = redis::AsyncConnectionConfig::new().set_response_timeout(None).set_connection_timeout(None);
-    let mut connection = client.get_multiplexed_async_connection_with_config(&config).await?;
-    let ranges: Vec<Vec<Value>> = redis::cmd("CLUSTER").arg("SLOTS").query_async(&mut connection).await?;
-    // A range consists of its first and last slot, followed by the address, port and ID of each node.
-    let id = |node| Vec::<Value>::from_redis_value(node).ok()?.into_iter().nth(2);
-    let ids = ranges.into_iter().flat_map(|range| range.into_iter().skip(2)).filter_map(id);
-    Ok(ids.filter_map(|id| String::from_redis_value(id).ok()).filter(|id| !id.is_empty()).collect())
+/// Asks one node for the members of its cluster.
+pub(super) async fn members_of(node: &Client) -> Option<Members> {
+    let mut connection = dial::connect(node.clone()).await.ok()?;
+    let ranges: Vec<Vec<Value>> =
+        redis::cmd("CLUSTER").arg("SLOTS").query_async(&mut connection).await.ok()?;
+    Members::parse(&ranges)
 }

@@ -11,7 +11,7 @@ use std::{
 };
 
 use lock_core::{
-    Error, ErrorKind, Options, Result,
+    Credential, Error, ErrorKind, Options, Result,
     backend::{BoxFuture, check_format},
 };
 use tokio::time;
@@ -66,7 +66,11 @@ pub trait Handshake: Send + Sync {
 
 impl Connector {
     /// Opens a connection. Calls `on_step` after each round trip, and periodically while it waits for credentials.
-    pub(crate) async fn open(&self, ttl: Duration, mut on_step: impl FnMut()) -> Result<Connection> {
+    pub(crate) async fn open(
+        &self,
+        ttl: Duration,
+        mut on_step: impl FnMut(),
+    ) -> Result<(Connection, Option<Credential>)> {
         let mut login =
             pin!(self.target.log_in(self.request_timeout, |target| self.connect_with_timeout(target, ttl)));
         poll_fn(|context| {
@@ -109,7 +113,8 @@ impl Connector {
     }
 
     async fn connect(&self, target: &Target, ttl: Duration) -> Result<Connection> {
-        if target.has_unused_username() && !self.has_connected.load(Ordering::Relaxed) {
+        let is_reconnect = self.has_connected.load(Ordering::Relaxed);
+        if target.has_unused_username() && !is_reconnect {
             tracing::warn!(
                 server = self.server,
                 "ignoring the username of the Redis URL, because there is no password; add a password, or \
@@ -118,8 +123,10 @@ impl Connector {
         }
         let started = time::Instant::now();
         let limit = self.request_timeout;
-        let (connection, seeds) =
-            tokio::join!(target.connect(limit, ttl), target.check_seeds(limit, Duration::ZERO));
+        let (connection, seeds) = tokio::join!(
+            target.connect(limit, ttl, is_reconnect),
+            target.check_seeds(limit, Duration::ZERO, is_reconnect)
+        );
         let connection = match connection {
             Ok(connection) => connection,
             // The client library does not report why a password was rejected, at least up to version 1.8.1.
@@ -154,6 +161,11 @@ impl Connector {
             // and closes the connection on anything that follows.
             let info = match connection.info().await {
                 Err(error) if error.kind() == redis::ErrorKind::Server(redis::ServerErrorKind::NoPerm) => {
+                    // The first connection was allowed to, so the user may have been replaced.
+                    let needs_info = !self.is_inspect_only && !target.accepts_eviction;
+                    if needs_info && self.has_connected.load(Ordering::Relaxed) {
+                        return Err(to_error(error));
+                    }
                     None
                 }
                 info => Some(info.map_err(to_error)?),
@@ -166,7 +178,7 @@ impl Connector {
         };
         let round_trip = started.elapsed();
         if round_trip >= SLOW_ROUND_TRIP {
-            target.check_seeds(limit, round_trip.min(limit)).await?;
+            target.check_seeds(limit, round_trip.min(limit), self.is_cluster_reconnect(&connection)).await?;
         }
         let in_cluster = fields(info.as_deref(), "cluster_enabled").any(|enabled| enabled == "1");
         let has_all_keys = connection.to_one_server().is_some() && !in_cluster;

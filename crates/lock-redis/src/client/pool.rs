@@ -8,10 +8,13 @@ use std::{
     time::Duration,
 };
 
-use lock_core::backend::BootInstant;
+use lock_core::{Credential, backend::BootInstant};
 use tokio::time::Instant;
 
 use crate::client::{abandoned::LastAbandoned, connection::Connection};
+
+/// How many retired connections stay open. Closing an older one is no different from its breaking.
+const MAX_RETIRED: usize = 4;
 
 /// The runtime that drives a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +44,8 @@ pub(crate) struct Connections {
 pub(crate) struct LiveConnection {
     pub(crate) id: u64,
     pub(crate) connection: Connection,
+    /// The provider's credential with which the connection has logged in.
+    pub(crate) credential: Option<Credential>,
     pub(crate) connected_at: BootInstant,
     /// When the last response arrived, in nanoseconds of a [`BootInstant`].
     pub(crate) last_response: AtomicU64,
@@ -56,6 +61,11 @@ struct RetiredConnection {
 impl Connections {
     pub(crate) fn live(&self, runtime_kind: RuntimeKind) -> Option<&Arc<LiveConnection>> {
         self.live[runtime_kind as usize].as_ref()
+    }
+
+    /// Prefers the connection of the background runtime.
+    pub(crate) fn any_live(&self) -> Option<Arc<LiveConnection>> {
+        self.live.iter().flatten().next().cloned()
     }
 
     pub(crate) fn runtimes_in_use(
@@ -75,6 +85,7 @@ impl Connections {
         &mut self,
         runtime_kind: RuntimeKind,
         connection: Connection,
+        credential: Option<Credential>,
         started: BootInstant,
     ) -> (Arc<LiveConnection>, Option<Instant>) {
         if let Some(idle) = self.live(runtime_kind).cloned() {
@@ -91,6 +102,7 @@ impl Connections {
         let live = Arc::new(LiveConnection {
             id: self.last_id,
             connection,
+            credential,
             connected_at: now,
             last_response,
             last_abandoned,
@@ -112,6 +124,9 @@ impl Connections {
         if let Some(live) = self.discard(id) {
             let now = BootInstant::now();
             self.remove_expired(now, ttl);
+            if self.retired.len() == MAX_RETIRED {
+                self.retired.remove(0);
+            }
             self.unreplaced.push(live.connection.clone());
             self.retired.push(RetiredConnection { at: now, connection: live.connection.clone() });
         }

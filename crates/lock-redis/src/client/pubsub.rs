@@ -3,8 +3,13 @@
 use std::{
     collections::HashMap,
     convert::Infallible,
-    fmt, mem,
-    sync::{Arc, Weak},
+    fmt,
+    future::pending,
+    mem,
+    sync::{
+        Arc, OnceLock, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -23,6 +28,7 @@ use tokio::{
 
 use crate::{
     client::{
+        Node, SharedNode,
         mailbox::{Mailbox, Mailboxes},
         step_timeout::with_step_timeout,
     },
@@ -50,6 +56,10 @@ struct Shared {
     last_failure: Mutex<Option<(Instant, Error)>>,
     registry: Mutex<Registry>,
     mailboxes: Mutex<Mailboxes>,
+    /// Publishes the messages with which [`undelivered`] tests a subscription.
+    publisher: OnceLock<Weak<SharedNode>>,
+    /// Whether a message has arrived since the last such test.
+    has_received: AtomicBool,
 }
 
 /// The listener for each lock, and the notifications that arrived without one.
@@ -142,8 +152,20 @@ impl Subscriber {
             last_failure,
             registry,
             mailboxes,
+            publisher: OnceLock::new(),
+            has_received: AtomicBool::new(false),
         };
         Self { shared: Arc::new(shared), connecting: SharedAttempt::new(runtime.clone()) }
+    }
+
+    /// On Redis Cluster, replaces the connection if it stops delivering what `node` publishes. A server that has left
+    /// the cluster still accepts subscriptions.
+    #[must_use]
+    pub fn with_delivery_check(self, node: &Node) -> Self {
+        if self.shared.target.is_cluster() {
+            self.shared.publisher.get_or_init(|| Arc::downgrade(&node.shared));
+        }
+        self
     }
 
     /// Returns whether the connection is open. Returns `None` if it hasn't been needed yet, or if it was closed and no
@@ -224,14 +246,17 @@ impl Shared {
         let subscribe = |target: Target| {
             let (shared, server) = (&*self, &*server);
             async move {
-                let subscribed =
-                    with_step_timeout(limit, target.subscribe(&shared.channel, shared.request_timeout)).await;
+                let subscribed = with_step_timeout(
+                    limit,
+                    target.subscribe(&shared.channel, shared.request_timeout, age.is_some()),
+                )
+                .await;
                 subscribed
                     .ok_or_else(|| Error::no_response(limit))?
                     .map_err(|error| error::connect_error(error, server))
             }
         };
-        let connection = self.target.log_in(self.request_timeout, subscribe).await?;
+        let (connection, _) = self.target.log_in(self.request_timeout, subscribe).await?;
         let (subscription, receiver) = mpsc::unbounded_channel();
         // This code runs in the locker's runtime, and so does the spawned task. The task exits when the subscription in
         // `Shared` is dropped, so it only gets a weak reference, or it would keep itself alive.
@@ -242,9 +267,11 @@ impl Shared {
             self.request_timeout,
             self.channel.clone(),
         );
+        let undelivered = undelivered(Arc::downgrade(&self), self.request_timeout);
         tokio::spawn(async move {
             tokio::select! {
                 () = dispatch => {}
+                () = undelivered => {}
                 // Requests have switched to another connection, which may lead to another server.
                 Ok(_) = switched.wait_for(|switched| switched.is_some_and(|switched| switched >= since)) => {}
             }
@@ -298,7 +325,7 @@ impl ReleaseListener for LockListener<'_> {
             let _ = self.listen().await;
         }
         match &mut self.registration {
-            None => std::future::pending().await,
+            None => pending().await,
             Some(registration) => {
                 tokio::select! {
                     () = registration.signal.notified.notified() => {}
@@ -351,6 +378,7 @@ async fn dispatch_messages(
             _ = receiver.recv() => return,
             message = messages.next() => {
                 let (Some(message), Some(shared)) = (message, shared.upgrade()) else { return };
+                shared.has_received.store(true, Ordering::Relaxed);
                 let payload = String::from_utf8_lossy(message.get_payload_bytes());
                 // The name of a lock never contains a space.
                 match payload.split_once(' ') {
@@ -369,6 +397,33 @@ async fn dispatch_messages(
                     return;
                 }
                 last_activity = Instant::now();
+            }
+        }
+    }
+}
+
+/// Publishes an empty message whenever waiters have received nothing for a while, and returns if that doesn't arrive.
+async fn undelivered(shared: Weak<Shared>, timeout: Duration) {
+    let publisher =
+        shared.upgrade().and_then(|shared| Some((shared.publisher.get()?.clone(), shared.channel.clone())));
+    let Some((publisher, channel)) = publisher else { return pending().await };
+    // Any server accepts a plain `PUBLISH`, but only a member of the cluster runs a script that has a key.
+    let mut publish = redis::cmd("EVAL");
+    publish.arg("return redis.call('PUBLISH', KEYS[1], '')").arg(1).arg(channel);
+    let is_quiet =
+        || shared.upgrade().is_some_and(|shared| !shared.has_received.swap(false, Ordering::Relaxed));
+    loop {
+        time::sleep(timeout).await;
+        let node = publisher.upgrade().filter(|node| node.connector.may_publish.load(Ordering::Relaxed));
+        let Some(live) = node.map(|node| node.connections.lock().any_live()) else { continue };
+        if is_quiet() && has_listeners(&shared) {
+            // Without a connection, the test fails. That wakes the waiters, whose requests open one.
+            if let Some(live) = live {
+                let _ = time::timeout(timeout, live.connection.query::<redis::Value>(&publish)).await;
+            }
+            time::sleep(timeout).await;
+            if is_quiet() {
+                return;
             }
         }
     }

@@ -5,17 +5,20 @@ use std::{slice, time::Duration};
 use futures_util::future::select_ok;
 use lock_core::Result;
 use redis::{
-    Client, IntoConnectionInfo, RedisConnectionInfo,
+    Client, RedisConnectionInfo,
     aio::{MultiplexedConnection, PubSub},
 };
 
-#[cfg(feature = "cluster")]
-use crate::client::cluster;
 #[cfg(feature = "sentinel")]
 use crate::client::sentinel::find_primary;
+#[cfg(feature = "cluster")]
+use crate::client::{cluster, discovery::find_member};
 use crate::{
-    client::connection::Connection,
-    config::{Target, TargetKind, tcp_settings},
+    client::{
+        connection::Connection,
+        dial::{connect, connection_config, subscribe},
+    },
+    config::{Target, TargetKind},
 };
 
 impl Target {
@@ -25,6 +28,7 @@ impl Target {
         &self,
         request_timeout: Duration,
         ttl: Duration,
+        is_reconnect: bool,
     ) -> redis::RedisResult<Connection> {
         install_crypto_provider();
         let client = match &*self.kind {
@@ -47,10 +51,18 @@ impl Target {
                 return Ok(Connection::to_node(connection));
             }
             #[cfg(feature = "cluster")]
-            TargetKind::Cluster { client, .. } => {
+            TargetKind::Cluster { client, seeds, rebuild } => {
+                let rebuilt = match rebuild {
+                    Some(rebuild) if is_reconnect => find_member(seeds, &self.members, request_timeout)
+                        .await
+                        .map(|member| rebuild(&[member]))
+                        .transpose()?,
+                    _ => None,
+                };
+                let client = rebuilt.as_ref().unwrap_or(client);
                 let retry_for = self.connect_timeout(request_timeout);
                 return Ok(Connection::to_cluster(
-                    cluster::connect(client, request_timeout, ttl, retry_for).await?,
+                    cluster::connect(client, rebuild.is_some(), request_timeout, ttl, retry_for).await?,
                 ));
             }
         };
@@ -82,24 +94,32 @@ impl Target {
     }
 
     /// Checks that all addresses lead to the same cluster. `round_trip` is zero if it isn't known yet.
+    ///
+    /// A reconnect needs no check if `find_member` keeps it on the same cluster.
     #[cfg_attr(not(feature = "cluster"), expect(unused_variables, clippy::unused_async))]
-    pub(crate) async fn check_seeds(&self, request_timeout: Duration, round_trip: Duration) -> Result<()> {
+    pub(crate) async fn check_seeds(
+        &self,
+        request_timeout: Duration,
+        round_trip: Duration,
+        is_reconnect: bool,
+    ) -> Result<()> {
         #[cfg(feature = "cluster")]
-        if let TargetKind::Cluster { seeds, .. } = &*self.kind
+        if let TargetKind::Cluster { seeds, rebuild, .. } = &*self.kind
             && seeds.len() > 1
+            && !(is_reconnect && rebuild.is_some())
         {
-            let seeds = seeds.iter().filter_map(|seed| with_lock_settings(seed).ok()).collect();
-            return cluster::check_seeds(seeds, request_timeout, round_trip).await;
+            return cluster::check_seeds(seeds.clone(), request_timeout, round_trip).await;
         }
         Ok(())
     }
 
     /// Opens a connection that is subscribed to `channel`.
-    #[cfg_attr(not(feature = "sentinel"), expect(unused_variables))]
+    #[cfg_attr(not(feature = "cluster"), expect(unused_variables))]
     pub(crate) async fn subscribe(
         &self,
         channel: &str,
         request_timeout: Duration,
+        is_reconnect: bool,
     ) -> redis::RedisResult<PubSub> {
         install_crypto_provider();
         match &*self.kind {
@@ -126,7 +146,19 @@ impl Target {
                         (redis::ErrorKind::InvalidClientConfig, "no cluster node was specified").into()
                     );
                 }
-                // Try all seeds concurrently, so that an unresponsive one doesn't delay the waiters.
+                if let Some(member) = find_member(seeds, &self.members, request_timeout).await {
+                    // A partitioned node still considers itself a member, so don't insist on it.
+                    if is_reconnect
+                        && let Some((host, port)) = self.members.get().random_address()
+                        && let other = crate::config::server::with_address(&member, host, port)?
+                        && let Ok(Ok(connection)) =
+                            tokio::time::timeout(request_timeout / 2, subscribe(&other, channel)).await
+                    {
+                        return Ok(connection);
+                    }
+                    return subscribe(&member, channel).await;
+                }
+                // This reports what is wrong, such as the password.
                 let subscribed = seeds.iter().map(|seed| Box::pin(subscribe(seed, channel)));
                 select_ok(subscribed).await.map(|(first, _)| first)
             }
@@ -144,35 +176,4 @@ fn install_crypto_provider() {
         // An error means that another thread was first.
         let _ = rustls::crypto::ring::default_provider().install_default();
     }
-}
-
-/// By default, the client library times out after 500 ms, but every caller has its own deadline. It also makes tasks
-/// wait once more than 50 send concurrently, and a waiting request can be overtaken.
-fn connection_config() -> redis::AsyncConnectionConfig {
-    redis::AsyncConnectionConfig::new()
-        .set_response_timeout(None)
-        .set_connection_timeout(None)
-        .set_pipeline_buffer_size(1 << 20)
-}
-
-async fn connect(client: Client) -> redis::RedisResult<MultiplexedConnection> {
-    with_lock_settings(&client)?.get_multiplexed_async_connection_with_config(&connection_config()).await
-}
-
-async fn subscribe(client: &Client, channel: &str) -> redis::RedisResult<PubSub> {
-    let mut connection = with_lock_settings(client)?.get_async_pubsub().await?;
-    connection.subscribe(channel).await?;
-    Ok(connection)
-}
-
-fn with_lock_settings(client: &Client) -> redis::RedisResult<Client> {
-    let info = client.get_connection_info().clone();
-    let tcp = tcp_settings(info.tcp_settings());
-    let mut redis = info.redis_settings().clone();
-    if redis.lib_name().is_none() {
-        // A server that rejects the connection would send its reason in response to `CLIENT SETINFO`, and the client
-        // library ignores that response.
-        redis = redis.set_skip_set_lib_name();
-    }
-    Client::open(info.set_tcp_settings(tcp).set_redis_settings(redis).into_connection_info()?)
 }

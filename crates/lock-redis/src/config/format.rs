@@ -32,7 +32,7 @@ pub(super) fn url(target: &Target) -> Option<String> {
             )
         }
         #[cfg(feature = "cluster")]
-        TargetKind::Cluster { seeds, is_from_urls: true, .. } => (seeds.first()?, "+cluster", hosts(seeds)?),
+        TargetKind::Cluster { seeds, rebuild: Some(_), .. } => (seeds.first()?, "+cluster", hosts(seeds)?),
         _ => return None,
     };
     let is_socket = tcp_address(client).is_none();

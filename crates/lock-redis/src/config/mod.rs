@@ -1,6 +1,8 @@
 //! The servers to connect to: a single Redis server, the primary that Sentinel reports, or a cluster.
 
 mod format;
+#[cfg(feature = "cluster")]
+pub(crate) mod members;
 mod parameters;
 mod parse;
 mod rotation;
@@ -51,9 +53,11 @@ const MIN_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(4);
 pub struct Target {
     pub(crate) kind: Arc<TargetKind>,
     pub(crate) accepts_eviction: bool,
-    provider: Option<CredentialProvider>,
+    pub(crate) provider: Option<CredentialProvider>,
     tls_files: Option<Arc<TlsFiles>>,
     last_switch: LastSwitch,
+    #[cfg(feature = "cluster")]
+    pub(crate) members: Arc<members::KnownMembers>,
 }
 
 /// The paths of the PEM files in a URL.
@@ -93,8 +97,8 @@ pub(crate) enum TargetKind {
     Cluster {
         client: Box<redis::cluster::ClusterClient>,
         seeds: Vec<Client>,
-        /// Whether `client` can be rebuilt from `seeds`. The application's own client has settings that we can't read.
-        is_from_urls: bool,
+        /// Builds the same client for other nodes. `None` if the application has built the client.
+        rebuild: Option<Arc<topology::BuildCluster>>,
     },
 }
 
@@ -171,7 +175,7 @@ impl Target {
     #[cfg(feature = "cluster")]
     #[must_use]
     pub fn cluster(client: redis::cluster::ClusterClient, seeds: Vec<Client>) -> Self {
-        Self::from_kind(TargetKind::Cluster { client: Box::new(client), seeds, is_from_urls: false })
+        Self::from_kind(TargetKind::Cluster { client: Box::new(client), seeds, rebuild: None })
     }
 
     /// Uses a Redis Cluster, given the URLs of some of its nodes.
@@ -204,6 +208,8 @@ impl Target {
             provider: None,
             tls_files: None,
             last_switch: LastSwitch::default(),
+            #[cfg(feature = "cluster")]
+            members: Arc::default(),
         }
     }
 
@@ -279,6 +285,19 @@ impl Target {
     #[must_use]
     pub fn protocol(&self) -> &'static str {
         if self.uses_tls() { "Redis over TLS" } else { "Redis without TLS" }
+    }
+
+    pub(crate) fn is_cluster(&self) -> bool {
+        match &*self.kind {
+            #[cfg(feature = "cluster")]
+            TargetKind::Cluster { .. } => true,
+            _ => false,
+        }
+    }
+
+    #[cfg(feature = "cluster")]
+    pub(crate) fn is_cluster_from_urls(&self) -> bool {
+        matches!(&*self.kind, TargetKind::Cluster { rebuild: Some(_), .. })
     }
 
     fn uses_tls(&self) -> bool {

@@ -17,15 +17,18 @@ impl Target {
     }
 
     /// Runs `connect` with a copy of this target that contains the current password and certificates. If the password
-    /// is rejected, it may run again with a newer one.
+    /// is rejected, it may run again with a newer one. Also returns the provider's credential that was used.
     pub(crate) async fn log_in<T, F: Future<Output = Result<T>>>(
         &self,
         request_timeout: Duration,
         connect: impl Fn(Self) -> F,
-    ) -> Result<T> {
+    ) -> Result<(T, Option<Credential>)> {
         let connect = &connect;
         let attempt = |credential: Option<Credential>| {
-            Box::pin(async move { connect(self.snapshot(credential.as_ref(), request_timeout).await?).await })
+            Box::pin(async move {
+                let target = self.snapshot(credential.as_ref(), request_timeout).await?;
+                Ok((connect(target).await?, credential))
+            })
         };
         let result = match &self.provider {
             Some(provider) => provider.log_in(request_timeout, |credential| attempt(Some(credential))).await,
@@ -67,19 +70,22 @@ impl Target {
                 super::topology::sentinel(sentinels, update(primary)?)?
             }
             #[cfg(feature = "cluster")]
-            TargetKind::Cluster { seeds, is_from_urls: true, .. } => {
+            TargetKind::Cluster { seeds, rebuild: Some(_), .. } => {
                 // The client library reconnects to a node with the credentials that it started with, and pauses eight
                 // times before it gives up. That must leave the request enough time to log in again.
                 let pause =
                     u64::try_from((request_timeout / 16).as_millis().clamp(1, 250)).expect("it is small");
-                super::topology::cluster_with(seeds.iter().map(update).collect::<Result<_>>()?, |builder| {
-                    let builder = builder.min_retry_wait(pause).max_retry_wait(pause + 1);
-                    #[cfg(feature = "tls")]
-                    if let Some(certificates) = certificates.clone() {
-                        return builder.certs(certificates);
-                    }
-                    builder
-                })?
+                super::topology::cluster_with(
+                    seeds.iter().map(update).collect::<Result<_>>()?,
+                    move |builder| {
+                        let builder = builder.min_retry_wait(pause).max_retry_wait(pause + 1);
+                        #[cfg(feature = "tls")]
+                        if let Some(certificates) = certificates.clone() {
+                            return builder.certs(certificates);
+                        }
+                        builder
+                    },
+                )?
             }
             _ => {
                 return Err(invalid_input(

@@ -1,7 +1,15 @@
 //! Parses the URLs for Sentinel and Redis Cluster, which list several hosts.
 
+#[cfg(feature = "cluster")]
+use std::{panic::RefUnwindSafe, sync::Arc};
+
 use lock_core::{Error, Result};
 use redis::Client;
+#[cfg(feature = "cluster")]
+use redis::{
+    RedisResult,
+    cluster::{ClusterClient, ClusterClientBuilder},
+};
 
 use crate::{
     config::{
@@ -168,13 +176,18 @@ fn cluster(_: Vec<Client>) -> Result<TargetKind> {
 }
 
 #[cfg(feature = "cluster")]
+pub(crate) type BuildCluster = dyn Fn(&[Client]) -> RedisResult<ClusterClient> + RefUnwindSafe + Send + Sync;
+
+#[cfg(feature = "cluster")]
 pub(super) fn cluster_with(
     seeds: Vec<Client>,
-    configure: impl FnOnce(redis::cluster::ClusterClientBuilder) -> redis::cluster::ClusterClientBuilder,
+    configure: impl Fn(ClusterClientBuilder) -> ClusterClientBuilder + RefUnwindSafe + Send + Sync + 'static,
 ) -> Result<TargetKind> {
-    let nodes = seeds.iter().map(|seed| seed.get_connection_info().clone());
-    let tcp = super::tcp_settings(&redis::io::tcp::TcpSettings::default());
-    let client = configure(redis::cluster::ClusterClient::builder(nodes).tcp_settings(tcp)).build();
-    let client = Box::new(client.map_err(|error| invalid_config(&error))?);
-    Ok(TargetKind::Cluster { client, seeds, is_from_urls: true })
+    let build = move |nodes: &[Client]| {
+        let nodes = nodes.iter().map(|node| node.get_connection_info().clone());
+        let tcp = super::tcp_settings(&redis::io::tcp::TcpSettings::default());
+        configure(ClusterClient::builder(nodes).tcp_settings(tcp)).build()
+    };
+    let client = Box::new(build(&seeds).map_err(|error| invalid_config(&error))?);
+    Ok(TargetKind::Cluster { client, seeds, rebuild: Some(Arc::new(build)) })
 }

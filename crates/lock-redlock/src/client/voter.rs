@@ -103,6 +103,10 @@ impl Voter {
         self.node.may_publish()
     }
 
+    pub(crate) fn has_credential_provider(&self) -> bool {
+        self.node.has_credential_provider()
+    }
+
     pub(crate) async fn connect(self: &Arc<Self>) -> Result<()> {
         self.track_health(self.node.connect()).await
     }

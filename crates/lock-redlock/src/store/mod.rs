@@ -179,6 +179,10 @@ impl LeaseStore for RedlockStore {
         self.put_info(self.servers.names.prefix.client_info(process), client_info, lifetime).await
     }
 
+    fn has_credential_provider(&self) -> bool {
+        self.servers.voters.iter().any(|voter| voter.has_credential_provider())
+    }
+
     fn inspect(&self) -> Option<&dyn Inspect> {
         Some(self)
     }

@@ -119,11 +119,11 @@ impl SetnxStore {
         let node = Arc::new(node);
         Ok(Self {
             reservations: Reservations::new(Arc::new(Queues(Arc::clone(&node))), runtime.clone()),
-            node,
             prefix,
             acquire,
-            readers: Waiters::new(&target, readers, request_timeout, &runtime),
-            writers: Waiters::new(&target, writers, request_timeout, &runtime),
+            readers: Waiters::new(&target, &node, readers, request_timeout, &runtime),
+            writers: Waiters::new(&target, &node, writers, request_timeout, &runtime),
+            node,
             ttl,
             request_timeout,
             has_permit_queue: false,
@@ -264,6 +264,10 @@ impl LeaseStore for SetnxStore {
             .run::<u8>(&PUT_INFO, &[&self.prefix.client_info(process)], &[client_info, &lifetime])
             .await
             .map(drop)
+    }
+
+    fn has_credential_provider(&self) -> bool {
+        self.node.has_credential_provider()
     }
 
     fn inspect(&self) -> Option<&dyn Inspect> {

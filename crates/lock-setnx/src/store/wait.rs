@@ -22,6 +22,7 @@ impl Waiters {
     /// The connection is only opened for the first waiter.
     pub(crate) fn new(
         target: &Arc<Target>,
+        node: &Node,
         channel: String,
         request_timeout: Duration,
         runtime: &Handle,
@@ -30,7 +31,8 @@ impl Waiters {
         let subscriber_suffix =
             format!("{}{channel}", if target.is_one_server() { "!" } else { POLLING_SUFFIX });
         Self {
-            subscriber: Subscriber::new(Arc::clone(target), channel, request_timeout, runtime),
+            subscriber: Subscriber::new(Arc::clone(target), channel, request_timeout, runtime)
+                .with_delivery_check(node),
             subscriber_suffix,
         }
     }

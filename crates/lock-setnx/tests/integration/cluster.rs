@@ -189,6 +189,62 @@ async fn a_slow_sentinel_leads_to_a_slow_primary() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; `cargo xtask test-all --full` runs it"]
+async fn locker_outlives_the_only_node_in_its_url() -> Result<()> {
+    let nodes = Cluster::start().await?;
+    let seed = Redis::builder().config("cluster-enabled", "yes").start()?;
+    seed.command(&["CLUSTER", "MEET", "127.0.0.1", &nodes.0[0].port().to_string()])?;
+    becomes("the seed to join", true, || {
+        Ok(seed.command(&["CLUSTER", "INFO"])?.text().contains("slots_ok:16384"))
+    })
+    .await;
+    let guard = nodes.connect(3600).await?.lock(KEY).await?;
+    let locks = cluster(&[seed.url()], long_ttl()).await?;
+    let waiter = wait(&locks, KEY);
+    wait_for_subscribers(&seed, 1).await;
+
+    // This is what `redis-cli --cluster del-node` does.
+    let id = seed.command(&["CLUSTER", "MYID"])?.text();
+    for node in &nodes.0 {
+        // This fails on a node that doesn't know the seed.
+        let _ = node.command(&["CLUSTER", "FORGET", &id]);
+    }
+    seed.command(&["CLUSTER", "RESET"])?;
+    becomes("a subscriber on a member", true, || {
+        let lists = nodes.0.iter().flat_map(|node| node.command(&["PUBSUB", "CHANNELS", "lock:*"]));
+        Ok(lists.flat_map(|list| list.texts()).count() == 1)
+    })
+    .await;
+    guard.release().await?;
+    served(waiter).await.release().await?;
+
+    // The seed becomes a cluster of its own. A request that times out makes the locker replace its connection.
+    let add_slots = ["CLUSTER".to_owned(), "ADDSLOTS".to_owned()].into_iter();
+    seed.command(&add_slots.chain((0..SLOTS).map(|slot| slot.to_string())).collect::<Vec<_>>())?;
+    nodes.0.iter().try_for_each(Redis::pause)?;
+    assert_rejected(locks.try_lock("another").await, ErrorKind::Unavailable, "");
+    nodes.0.iter().try_for_each(Redis::resume)?;
+    let _guard = soon("a new connection", locks.lock(KEY)).await?;
+    ensure!(nodes.connect(10).await?.try_lock(KEY).await?.is_none(), "the locker has changed clusters");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; `cargo xtask test-all --full` runs it"]
+async fn rejected_logins_cause_no_busy_loop() -> Result<()> {
+    let node = Redis::builder().cluster_mode().start()?;
+    let locks = cluster(&[format!("redis://{}", with_user(&node, &[])?)], long_ttl()).await?;
+    node.command(&["ACL", "DELUSER", "clerk"])?;
+    let started = Instant::now();
+    join_all((0..20).map(async |key| locks.try_lock(&key.to_string()).await.expect_err("the user is gone")))
+        .await;
+    time::sleep(Duration::from_secs(1)).await; // why: the client library keeps connecting in the background
+    let (logins, elapsed) = (node.calls("auth")?, started.elapsed());
+    ensure!((3..100 * elapsed.as_secs()).contains(&logins), "{logins} logins in {elapsed:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn try_lock_survives_a_hash_slot_migration() -> Result<()> {
     let nodes = Cluster::start().await?;
     // The timeout is shorter than the client library's default retry delay.

@@ -89,18 +89,31 @@ async fn notifications_follow_a_failover() -> Result<()> {
             proxy.retarget(new.address());
             // The connections to the old server stay open.
             old.command(&["REPLICAOF", "127.0.0.1", &new.port().to_string()])?;
-            assert_rejected(others.try_lock("another").await, ErrorKind::Unavailable, "replica");
             others.try_lock("another").await?.context("the key is free")?.release().await?;
         }
         becomes("a subscriber on the new primary", true, || {
             Ok(!new.command(&["PUBSUB", "CHANNELS", "lock:#*"])?.texts().is_empty())
         })
         .await;
-        // The first request may reach a replica and fail. The key is then released in the background.
-        let _ = guard.release().await;
+        guard.release().await?;
         served(waiter).await.release().await?;
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn holder_leaves_a_primary_whose_replica_was_promoted() -> Result<()> {
+    let (old, new) = primary_and_replica()?;
+    let proxy = Proxy::start(old.address())?;
+    let locks = connect(proxy.address(), long_ttl()).await?;
+    let guard = locks.lock(KEY).await?;
+    wait_until_replicated(&old, &new, &[NAME]).await;
+    new.command(&["REPLICAOF", "NO", "ONE"])?;
+    old.command(&["CONFIG", "SET", "min-replicas-to-write", "2"])?;
+    assert_rejected(locks.try_lock("another").await, ErrorKind::Unavailable, "too few replicas");
+    proxy.retarget(new.address());
+    guard.verify().await?;
+    Ok(guard.release().await?)
 }
 
 /// The counter is first rolled back, as by a snapshot or an unsynced append-only file, and then lost completely.

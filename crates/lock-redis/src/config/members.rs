@@ -1,0 +1,62 @@
+//! The nodes that a Redis Cluster has reported, which take over when the nodes in the URL are gone.
+
+use std::{collections::BTreeSet, sync::Mutex};
+
+use rand::seq::IteratorRandom;
+use redis::{FromRedisValue, Value};
+
+/// The primaries that own hash slots, and their replicas.
+#[derive(Clone, Default)]
+pub(crate) struct Members {
+    ids: BTreeSet<String>,
+    pub(crate) addresses: BTreeSet<(String, u16)>,
+}
+
+impl Members {
+    /// Parses the response to `CLUSTER SLOTS`. Returns `None` if the node has left its cluster, or not joined one yet.
+    pub(crate) fn parse(ranges: &[Vec<Value>]) -> Option<Self> {
+        ranges.first()?;
+        let mut members = Self::default();
+        // A range consists of its first and last slot, followed by the host, port and ID of each node.
+        for node in ranges.iter().flat_map(|range| range.iter().skip(2)).filter_map(Value::as_sequence) {
+            let [host, port, id] = [0, 1, 2].map(|index: usize| {
+                let field = String::from_redis_value_ref(node.get(index)?).ok();
+                field.filter(|field| !matches!(field.as_str(), "" | "?"))
+            });
+            members.ids.extend(id);
+            members.addresses.extend(host.zip(port.and_then(|port| port.parse().ok())));
+        }
+        Some(members)
+    }
+
+    /// Returns `false` for a proxy that imitates a cluster without them.
+    pub(crate) fn has_ids(&self) -> bool {
+        !self.ids.is_empty()
+    }
+
+    pub(crate) fn random_address(&self) -> Option<(String, u16)> {
+        self.addresses.iter().choose(&mut rand::rng()).cloned()
+    }
+
+    pub(crate) fn may_have_become(&self, later: &Self) -> bool {
+        !self.has_ids() || self.is_same_cluster(later)
+    }
+
+    pub(crate) fn is_same_cluster(&self, other: &Self) -> bool {
+        !self.ids.is_disjoint(&other.ids)
+    }
+}
+
+/// The latest members, which all clones of a target share.
+#[derive(Default)]
+pub(crate) struct KnownMembers(Mutex<Members>);
+
+impl KnownMembers {
+    pub(crate) fn get(&self) -> Members {
+        self.0.lock().expect("no panic").clone()
+    }
+
+    pub(crate) fn set(&self, members: Members) {
+        *self.0.lock().expect("no panic") = members;
+    }
+}
