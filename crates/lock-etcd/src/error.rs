@@ -51,6 +51,12 @@ const OLD_REVISION: &str = "revision of auth store is old";
 /// The same message in older releases, such as 3.4.16.
 const LEGACY_OLD_REVISION: &str = "revision in header is old";
 
+/// etcd's message for a request without an auth token.
+pub(crate) const NO_TOKEN: &str = "user name is empty";
+
+/// etcd's message for a login while authentication is disabled.
+const AUTH_DISABLED: &str = "authentication is not enabled";
+
 impl Failure {
     pub(crate) fn class(&self) -> ErrorClass {
         self.classify().1
@@ -78,12 +84,17 @@ impl Failure {
             .is_some_and(|(code, text)| code == code::RESOURCE_EXHAUSTED && text.contains("space exceeded"))
     }
 
-    /// Returns whether the server rejected the auth token, because it has expired or predates the last change to users
-    /// or roles. Authenticating again fixes this.
+    /// Returns whether the server rejected the auth token, because it is missing, has expired, or predates the last
+    /// change to users or roles. Authenticating again fixes this.
     pub(crate) fn is_token_expired(&self) -> bool {
         self.code_and_text().is_some_and(|(code, text)| {
-            code == code::UNAUTHENTICATED || text.contains(OLD_REVISION) || text.contains(LEGACY_OLD_REVISION)
+            code == code::UNAUTHENTICATED
+                || [NO_TOKEN, OLD_REVISION, LEGACY_OLD_REVISION].iter().any(|message| text.contains(message))
         })
+    }
+
+    pub(crate) fn is_auth_disabled(&self) -> bool {
+        self.code_and_text().is_some_and(|(_, text)| text.contains(AUTH_DISABLED))
     }
 
     /// Returns whether etcd may accept the items of a rejected batch individually, because only some of them caused the
@@ -214,7 +225,7 @@ impl Failure {
             code::INVALID_ARGUMENT if text.contains("authentication failed") => {
                 (Auth, Rejected, "authentication failed: wrong username or password")
             }
-            code::INVALID_ARGUMENT if text.contains("user name is empty") => (
+            code::INVALID_ARGUMENT if text.contains(NO_TOKEN) => (
                 Auth,
                 Rejected,
                 "the server requires a username and password; the URL form for lockctl and lock-any is \
@@ -233,11 +244,7 @@ impl Failure {
                 Rejected,
                 "the server rejected the request; check whether limits such as --max-txn-ops are too low",
             ),
-            code::FAILED_PRECONDITION if text.contains("authentication is not enabled") => (
-                Auth,
-                Rejected,
-                "a username was given, but the server doesn't use authentication; remove the credentials",
-            ),
+            code::FAILED_PRECONDITION if text.contains(AUTH_DISABLED) => (Auth, Rejected, AUTH_DISABLED),
             code::RESOURCE_EXHAUSTED if text.contains("space exceeded") => (
                 Unavailable,
                 Rejected,

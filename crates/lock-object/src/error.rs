@@ -132,6 +132,10 @@ impl Failure {
         )
     }
 
+    pub(crate) fn is_denied(&self) -> bool {
+        self.cause == Cause::Denied
+    }
+
     pub(crate) fn is_missing_object(&self) -> bool {
         self.cause == Cause::MissingObject
     }

@@ -29,7 +29,7 @@ use tokio::{
 
 use crate::{
     client::endpoints::{Endpoints, Server},
-    error::{ErrorClass, Failure},
+    error::{ErrorClass, Failure, NO_TOKEN},
     protocol::txn,
 };
 
@@ -437,7 +437,7 @@ fn is_deletion(event: &Event, since: i64) -> bool {
 /// Returns whether a watch was rejected because of missing permissions or an expired token. Some versions report the
 /// same reason for both.
 fn is_denied(reason: &str) -> bool {
-    ["permission denied", "invalid auth token", "revision of auth store is old"]
+    ["permission denied", "invalid auth token", "revision of auth store is old", NO_TOKEN]
         .iter()
         .any(|denied| reason.contains(denied))
 }

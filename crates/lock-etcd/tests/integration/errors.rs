@@ -107,15 +107,12 @@ fn as_user(endpoints: impl ToString, user: &str) -> Result<Target> {
 }
 
 #[tokio::test]
-async fn wrong_missing_or_unneeded_credentials_are_reported() -> Result<()> {
+async fn wrong_or_missing_credentials_are_reported() -> Result<()> {
     let with_auth = Etcd::builder().password("secret").start()?;
-    let without_auth = Etcd::start()?;
     let target = Target::try_from(with_auth.url())?;
     let wrong = target.clone().with_user("root", "another secret");
     assert_connect_fails(wrong, ErrorKind::Auth, "wrong username or password").await;
     assert_connect_fails(target, ErrorKind::Auth, "requires a username and password").await;
-    assert_connect_fails(as_user(without_auth.url(), "root")?, ErrorKind::Auth, "doesn't use authentication")
-        .await;
     Ok(())
 }
 

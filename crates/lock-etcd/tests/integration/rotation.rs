@@ -22,6 +22,13 @@ async fn leader_survives_password_rotations() -> Result<()> {
         let target = Target::new([proxy.address().to_string()])?.with_user("app", "unused");
         lock_conformance::assert_survives_rotations(
             async |number| set_password(etcd, &format!("secret{number}")),
+            async || {
+                etcd.call("/v3/auth/user/add", r#"{"name": "next", "password": "secret"}"#).unwrap();
+                etcd.call("/v3/auth/user/grant", r#"{"user": "next", "role": "locks"}"#).unwrap();
+                etcd.call("/v3/auth/user/revoke", r#"{"name": "app", "role": "locks"}"#).unwrap();
+                Credential::new("secret").with_username("next")
+            },
+            lock_conformance::DeniedRequest::IsRetried,
             async |provider, options| {
                 let target = target.clone().with_credential_provider(provider);
                 (*EtcdLocker::connect(target, options).await.expect("the password is valid")).clone()
@@ -32,6 +39,29 @@ async fn leader_survives_password_rotations() -> Result<()> {
         anyhow::Ok(())
     }))
     .await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn locks_and_waiters_survive_auth_enable() -> Result<()> {
+    log::capture();
+    let etcd = start(Etcd::builder())?;
+    etcd.call("/v3/auth/disable", "{}")?;
+    let target = Target::new([etcd.url()])?.with_user("app", "secret");
+    let locks = EtcdLocker::connect(target, generous_timeouts()).await?;
+    ensure!(
+        log::warnings_containing(&etcd.address().to_string()).concat().contains("doesn't use authentication")
+    );
+    let guard = locks.lock("a").await?;
+    let early = waiter(&locks, "a", 1).await;
+    lock_etcd::etcd_client::Client::connect([etcd.url()], None).await?.auth_enable().await?;
+    guard.verify().await?;
+    let other = locks.try_lock("b").await?.expect("the key is free");
+    let late = waiter(&locks, "b", 1).await;
+    for (guard, waiting) in [(guard, early), (other, late)] {
+        guard.release().await?;
+        served(waiting).await.release().await?;
+    }
     Ok(())
 }
 

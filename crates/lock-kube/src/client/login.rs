@@ -24,11 +24,12 @@ impl Credentials {
         }
     }
 
-    /// Runs `request`. If that fails with `Auth` and there are newer credentials, runs it again.
+    /// Runs `request`. If that fails with `Auth` or `is_denied`, and there are newer credentials, runs it again.
     pub(super) async fn authorize<T, F: Future<Output = Result<T>>>(
         &self,
         request_timeout: Duration,
         request: impl Fn(Login) -> F,
+        is_denied: impl Fn(&T) -> bool,
     ) -> Result<T> {
         let authorization: Option<HeaderValue> = match self {
             Self::None => None,
@@ -37,9 +38,13 @@ impl Credentials {
             Self::Provider(provider) | Self::Plugin(provider) => {
                 let send = |credential| {
                     let response: Result<F> = self.login(&credential).map(&request);
-                    async { response?.await }
+                    async { Ok((response?.await?, credential)) }
                 };
-                return Box::pin(provider.authorize(request_timeout, send)).await;
+                let send = || Box::pin(provider.authorize(request_timeout, send));
+                let (response, used) = send().await?;
+                let should_retry = is_denied(&response)
+                    && Box::pin(provider.after_denial(&used, request_timeout)).await.is_some();
+                return Ok(if should_retry { send().await?.0 } else { response });
             }
         };
         request(Login { authorization, certificate: None }).await

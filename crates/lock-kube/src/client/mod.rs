@@ -116,14 +116,16 @@ impl Client {
 
     /// Sends a request and reads the response. The caller must apply a timeout.
     ///
-    /// A write is only sent again if the server has rejected its credentials, so at most one copy can take effect.
+    /// A write is only sent again if the server has rejected it, so at most one copy can take effect.
     pub(crate) async fn call(&self, method: Method, path: &str, body: Option<&Value>) -> Result<ApiResponse> {
         let is_read = method == Method::GET;
         let send = |login: Login| async {
             let response = self.send(self.request(method.clone(), path, body, &login)?, login).await?;
             error::check_authenticated(response.status).map(|()| response)
         };
-        let result = self.credentials.authorize(self.request_timeout, send).await;
+        // The permissions to delete and to watch are optional, so their absence doesn't suggest a rotation.
+        let is_denied = |response: &ApiResponse| response.lacks_permission() && method != Method::DELETE;
+        let result = self.credentials.authorize(self.request_timeout, send, is_denied).await;
         result.map_err(|error| if is_read { error.without_effect() } else { error }.with_server(&self.server))
     }
 
@@ -146,7 +148,7 @@ impl Client {
             let response = connection.send_request(request).await.map_err(error::disconnected)?;
             error::check_authenticated(response.status()).map(|()| response)
         };
-        let result = self.credentials.authorize(self.request_timeout, send).await;
+        let result = self.credentials.authorize(self.request_timeout, send, |_| false).await;
         result.map_err(|error| error.with_server(&self.server))
     }
 

@@ -25,6 +25,12 @@ impl ApiResponse {
             && self.body["message"].as_str().is_some_and(|message| message.contains("system:anonymous"))
     }
 
+    /// Returns whether the user was denied, as opposed to a rejection by a quota or an admission policy.
+    pub(crate) fn lacks_permission(&self) -> bool {
+        self.status == StatusCode::FORBIDDEN
+            && self.body["message"].as_str().is_some_and(|message| message.contains("\" cannot "))
+    }
+
     /// Returns whether a Lease was not in the state that the request required.
     pub(crate) fn is_conflict(&self) -> bool {
         self.status == StatusCode::CONFLICT || self.is_missing("leases")

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::Result;
-use lock_conformance::{HANG_TIMEOUT, assert_rejected, assert_survives_rotations, eventually};
+use lock_conformance::{DeniedRequest, HANG_TIMEOUT, assert_rejected, assert_survives_rotations, eventually};
 use lock_kube::{Credential, CredentialProvider, ErrorKind, KubeLocker, Target, lock_core::Locker};
 use serde_json::json;
 use test_cluster::{Proxy, scaled};
@@ -50,7 +50,14 @@ async fn a_leader_survives_revoked_tokens() -> Result<()> {
         let locks = KubeLocker::connect(target.clone().with_credential_provider(provider), options).await;
         Locker::clone(&locks.unwrap())
     };
-    assert_survives_rotations(async |number| rotate(number).await.unwrap(), connect, || proxy.reset_all())
+    let rotate = async |number| rotate(number).await.unwrap();
+    let replace_user = async || {
+        let token = namespace.account(&["create", "get", "update", "watch"]).unwrap();
+        let bindings = format!("/apis/rbac.authorization.k8s.io/v1/namespaces/{name}/rolebindings");
+        kube.call("DELETE", &format!("{bindings}/get-create-update-watch"), "").unwrap();
+        token.into()
+    };
+    assert_survives_rotations(rotate, replace_user, DeniedRequest::IsRetried, connect, || proxy.reset_all())
         .await;
     Ok(())
 }

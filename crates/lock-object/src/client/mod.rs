@@ -164,7 +164,7 @@ impl Client {
                 }
             }
         };
-        auth.send(with_one_key)
+        auth.send(with_one_key, |response| matches!(response, Err((failure, _)) if failure.is_denied()))
             .await
             .map_err(|error| error.with_server(&self.server).with_effect(*effect.lock()))
     }

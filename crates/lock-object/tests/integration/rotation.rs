@@ -3,7 +3,7 @@
 use std::{fs, num::NonZeroU32, sync::Arc};
 
 use anyhow::Result;
-use lock_conformance::{assert_rejected, assert_survives_rotations};
+use lock_conformance::{DeniedRequest, assert_rejected, assert_survives_rotations};
 use lock_object::{Credential, ErrorKind, ObjectLocker, Target};
 use parking_lot::Mutex;
 use ring::{
@@ -28,14 +28,20 @@ async fn a_leader_survives_rotations() -> Result<()> {
     let admin = async |method: &str, call: &str, body: Vec<u8>| {
         s3(method, &format!("minio/admin/v3/{call}"), body).await.unwrap();
     };
+    let set_policy = async |id: &str, policy: &str| {
+        let call = format!("set-user-or-group-policy?policyName={policy}&userOrGroup={id}&isGroup=false");
+        admin("PUT", &call, Vec::new()).await;
+    };
+    let add_user = async |id: &str, secret: &str| {
+        let user = format!(r#"{{"secretKey":"{secret}","status":"enabled"}}"#);
+        admin("PUT", &format!("add-user?accessKey={id}"), encrypt(user)).await;
+        set_policy(id, "readwrite").await;
+    };
     let mut previous: Option<Target> = None;
     // Two rotations change the secret, and one deletes the access key ID.
     let rotate = async |number: u32| {
         let (id, secret) = (format!("user-{}", number / 2), format!("secret-{number}"));
-        let user = format!(r#"{{"secretKey":"{secret}","status":"enabled"}}"#);
-        admin("PUT", &format!("add-user?accessKey={id}"), encrypt(user)).await;
-        let grant = format!("set-user-or-group-policy?policyName=readwrite&userOrGroup={id}&isGroup=false");
-        admin("PUT", &grant, Vec::new()).await;
+        add_user(&id, &secret).await;
         if number == 2 {
             admin("DELETE", "remove-user?accessKey=user-0", Vec::new()).await;
         }
@@ -52,7 +58,13 @@ async fn a_leader_survives_rotations() -> Result<()> {
         let target = target.clone().with_credential_provider(provider);
         (*ObjectLocker::connect(target, options).await.unwrap()).clone()
     };
-    assert_survives_rotations(rotate, connect, || proxy.reset_all()).await;
+    let replace_user = async || {
+        add_user("user-2", "secret-4").await;
+        set_policy("user-1", "diagnostics").await;
+        Credential::new("secret-4").with_username("user-2")
+    };
+    assert_survives_rotations(rotate, replace_user, DeniedRequest::IsRetried, connect, || proxy.reset_all())
+        .await;
     Ok(())
 }
 

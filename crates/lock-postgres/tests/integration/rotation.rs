@@ -2,7 +2,7 @@
 
 use std::future;
 
-use lock_conformance::assert_survives_rotations;
+use lock_conformance::{DeniedRequest, assert_survives_rotations};
 use lock_postgres::{Credential, CredentialProvider, Target};
 use parking_lot::Mutex;
 use test_cluster::PgBouncer;
@@ -14,7 +14,10 @@ use crate::{common::*, connecting::reconfigure};
 #[ignore = "slow; `cargo xtask test-all --full` runs it"]
 async fn a_leader_survives_rotations_and_stays_in_its_database() -> Result<()> {
     let postgres = Postgres::start()?;
-    reconfigure(&postgres, "host all ann 127.0.0.1/32 scram-sha-256\nhost all ben 127.0.0.1/32 password")?;
+    reconfigure(
+        &postgres,
+        "host all ann 127.0.0.1/32 scram-sha-256\nhost all ben,cem 127.0.0.1/32 password",
+    )?;
     postgres.sql("ALTER ROLE ann NOSUPERUSER; CREATE ROLE ben LOGIN IN ROLE ann")?;
     postgres.sql("CREATE DATABASE ann OWNER ann")?;
     let (down, proxy) = (Proxy::start(postgres.address())?, Proxy::start(postgres.address())?);
@@ -32,7 +35,12 @@ async fn a_leader_survives_rotations_and_stays_in_its_database() -> Result<()> {
         let target = target.clone().with_credential_provider(provider);
         (*PostgresLocker::connect(target, options).await.unwrap()).clone()
     };
-    assert_survives_rotations(rotate, connect, || proxy.reset_all()).await;
+    let replace_user = async || {
+        postgres.sql("CREATE ROLE cem LOGIN PASSWORD 'secret' IN ROLE ann; DROP ROLE ben").unwrap();
+        Credential::new("secret").with_username("cem")
+    };
+    assert_survives_rotations(rotate, replace_user, DeniedRequest::IsRetried, connect, || proxy.reset_all())
+        .await;
     Ok(())
 }
 

@@ -242,6 +242,12 @@ async fn leader_survives_password_rotations() -> Result<()> {
                 .unwrap();
             lock_redlock::Credential::new(password).with_username("ann")
         },
+        async || {
+            cluster.command_all(&["ACL", "SETUSER", "ben", "on", ">secret", "~*", "&*", "+@all"]).unwrap();
+            cluster.command_all(&["ACL", "SETUSER", "ann", "-@all"]).unwrap();
+            lock_redlock::Credential::new("secret").with_username("ben")
+        },
+        lock_conformance::DeniedRequest::IsRetried,
         async |provider, options| {
             let target = |url: String| Target::url(&url).unwrap().with_credential_provider(provider.clone());
             (*RedlockLocker::connect(cluster.urls().into_iter().map(target), options).await.unwrap()).clone()

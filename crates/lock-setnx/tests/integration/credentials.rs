@@ -18,14 +18,47 @@ async fn leader_survives_password_rotations() -> Result<()> {
             with_user(&redis, &["resetpass", &format!(">secret{number}")]).unwrap();
             format!("secret{number}").into()
         },
+        async || {
+            redis.command(&["ACL", "SETUSER", "ben", "on", ">secret", "~*", "&*", "+@all"]).unwrap();
+            redis.command(&["ACL", "SETUSER", "clerk", "-@all"]).unwrap();
+            lock_setnx::Credential::new("secret").with_username("ben")
+        },
+        lock_conformance::DeniedRequest::IsRetried,
         async |provider, options| {
             let target = target.clone().with_credential_provider(provider);
             (*SetnxLocker::connect(target, options).await.unwrap()).clone()
         },
-        || disconnect_user(&redis).unwrap(),
+        || drop(redis.command(&["CLIENT", "KILL", "SKIPME", "yes"]).unwrap()),
     )
     .await;
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; `cargo xtask test-all --full` runs it"]
+async fn election_outlasts_a_provider_that_lags_behind_a_revocation() -> Result<()> {
+    let redis = Redis::start()?;
+    let (user, current) = tokio::sync::watch::channel("clerk");
+    let provider = lock_setnx::CredentialProvider::new(move || {
+        std::future::ready(anyhow::Ok(lock_setnx::Credential::new("secret").with_username(*current.borrow())))
+    });
+    let target =
+        Target::url(&format!("redis://{}", with_user(&redis, &[])?))?.with_credential_provider(provider);
+    let locks = SetnxLocker::connect(target, short_ttl()).await?;
+    locks.lock(KEY).await?.release().await?;
+    with_user(&redis, &["-@all"])?;
+    let catch_up = async {
+        for _ in 0..2 {
+            ensure!(
+                assert_rejected(locks.lock("another").await, ErrorKind::Auth, "isn't allowed").is_transient()
+            );
+        }
+        disconnect_user(&redis)?;
+        ensure!(assert_rejected(locks.try_lock("another").await, ErrorKind::Auth, "INFO").is_transient());
+        Ok(user.send("default")?)
+    };
+    let election = async { Ok(locks.lead(KEY, async |_| {}).await?) };
+    soon("the election", async { tokio::try_join!(election, catch_up) }).await.map(drop)
 }
 
 #[tokio::test]

@@ -41,7 +41,7 @@ use crate::{
 pub(crate) struct Ensemble {
     target: Target,
     acl: Option<Vec<Acl>>,
-    identities: Identities,
+    pub(crate) identities: Identities,
     #[cfg(feature = "tls")]
     certificates: lock_core::backend::TlsReloader<zookeeper_client::TlsOptions>,
     timing: LeaseTiming,

@@ -59,13 +59,14 @@ enum ConnectionState {
 impl Session {
     pub(crate) async fn open(ensemble: &Arc<Ensemble>) -> Result<Self> {
         let sent = BootInstant::now();
+        let generation = ensemble.identities.generation();
         let connection = Arc::new(ensemble.open().await?);
         let granted = connection.granted();
         let validity = Arc::new(Validity::until(sent.after(LeaseTiming::relayed(granted))));
         let (sender, state) = watch::channel(ConnectionState::Connected(Arc::clone(&connection)));
         let mut task = JoinSet::new();
         task.spawn_on(
-            drive_session(Arc::clone(ensemble), connection, Arc::clone(&validity), sender),
+            drive_session(Arc::clone(ensemble), connection, generation, Arc::clone(&validity), sender),
             &ensemble.runtime(),
         );
         Ok(Self {
@@ -170,6 +171,7 @@ impl Session {
 async fn drive_session(
     ensemble: Arc<Ensemble>,
     mut connection: Arc<Connection>,
+    mut identity_generation: u64,
     validity: Arc<Validity>,
     state: watch::Sender<ConnectionState>,
 ) {
@@ -182,6 +184,7 @@ async fn drive_session(
             tokio::select! {
                 biased;
                 () = connection.drive() => None,
+                () = ensemble.identities.outdated(identity_generation, ensemble.target()) => None,
                 probe = ensemble.find_replacement(&connection, granted, &warned) => Some(probe),
             }
         };
@@ -198,6 +201,7 @@ async fn drive_session(
         } else if probe.is_none() {
             backoff.wait().await;
         }
+        identity_generation = ensemble.identities.generation();
         let moved = ensemble.move_session(connection.session(), granted, probe, &warned);
         let moved = while_valid(&validity, moved).await;
         let Some(moved) = moved.flatten() else { break None };

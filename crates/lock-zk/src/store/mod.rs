@@ -276,6 +276,10 @@ impl QueueStore for ZkStore {
         Some(self)
     }
 
+    fn has_credential_provider(&self) -> bool {
+        self.ensemble.target().provider.is_some()
+    }
+
     fn inspect(&self) -> Option<&dyn Inspect> {
         Some(self)
     }

@@ -13,6 +13,9 @@ use crate::{
 
 impl ZkStore {
     pub(crate) fn classify(&self, error: ZkError) -> Error {
+        if error == ZkError::NoAuth {
+            self.ensemble.identities.record_denial();
+        }
         if self.prefix.foreign.is_some() {
             return error::foreign_request_error(error, self.ensemble.target());
         }

@@ -2,7 +2,7 @@
 
 use std::future;
 
-use lock_conformance::assert_survives_rotations;
+use lock_conformance::{DeniedRequest, assert_survives_rotations};
 use lock_zk::{Credential, CredentialProvider};
 use tokio::sync::watch;
 
@@ -19,7 +19,19 @@ async fn a_leader_survives_rotations() -> Result<()> {
         let target = target.clone().with_credential_provider(provider);
         (*ZkLocker::connect(target, options).await.unwrap()).clone()
     };
-    assert_survives_rotations(rotate, connect, || proxy.reset_all()).await;
+    let replace_user = async || {
+        let ben = operator(&zookeeper).await.unwrap();
+        ben.auth("digest", b"ben:secret").await.unwrap();
+        ben.create("/ben", &[], &CreateMode::Persistent.with_acls(Acls::creator_all())).await.unwrap();
+        let (only_ben, _) = ben.get_acl("/ben").await.unwrap();
+        ben.auth("digest", b"ann:secret0").await.unwrap();
+        for path in ["/lock", "/lock/rotation"] {
+            ben.set_acl(path, &only_ben, None).await.unwrap();
+        }
+        Credential::new("secret").with_username("ben")
+    };
+    assert_survives_rotations(rotate, replace_user, DeniedRequest::Fails, connect, || proxy.reset_all())
+        .await;
     Ok(())
 }
 

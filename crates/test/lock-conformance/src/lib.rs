@@ -49,5 +49,5 @@ pub use fixture::{Data, Fixture};
 pub use groups::{exclusion::take_turns, properties};
 pub use memory::{MemoryServer, MemoryStore, Subscription, Table};
 pub use property::Property;
-pub use rotation::assert_survives_rotations;
+pub use rotation::{DeniedRequest, assert_survives_rotations};
 pub use run::{GROUP_ALIASES, resolve_aliases, run};

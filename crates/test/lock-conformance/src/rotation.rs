@@ -22,14 +22,26 @@ enum Response {
     Block,
 }
 
-/// Checks that a leader keeps its lock through three rotations, and while its provider fails or blocks.
+/// What happens to the request with which a locker finds out that its user has lost its permissions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeniedRequest {
+    /// The backend retries it as the next user.
+    IsRetried,
+    /// It fails, so only calls that wait are unaffected.
+    Fails,
+}
+
+/// Checks that a leader keeps its lock through four rotations, and while its provider fails or blocks.
 ///
 /// - `rotate(n)` makes the servers accept only a new credential, and returns it. Number 0 is the first one. Put the
 ///   word `secret` into it if you can, which no error may contain.
+/// - `replace_user` removes the permissions of the last user without closing its connections, and returns a new user.
 /// - `connect` creates a locker with the given provider and options.
 /// - `disconnect` breaks all connections of those lockers.
 pub async fn assert_survives_rotations<B: WaitingBackend>(
     mut rotate: impl AsyncFnMut(u32) -> Credential,
+    replace_user: impl AsyncFnOnce() -> Credential,
+    denied_request: DeniedRequest,
     connect: impl AsyncFn(CredentialProvider, Options) -> Locker<B>,
     disconnect: impl Fn(),
 ) {
@@ -60,6 +72,17 @@ pub async fn assert_survives_rotations<B: WaitingBackend>(
             respond(Response::Return(rotate(number).await));
             reconnect("a rotation").await;
             time::sleep(ttl / 4).await; // why: lets a renewal use each credential
+        }
+        respond(Response::Return(replace_user().await));
+        if denied_request == DeniedRequest::IsRetried {
+            assert_recovers(&standby, "its user was replaced").await;
+        }
+        // why: on most backends, this leaves it to a renewal to find out
+        time::sleep(ttl / 2).await;
+        for (locker, key) in [(&leader, "first"), (&standby, "second")] {
+            let guard =
+                soon("a lock as the new user", locker.lock(key)).await.expect("the new user has access");
+            guard.release().await.expect("the new user has access");
         }
         respond(Response::Fail);
         reconnect("a failure of the provider").await;

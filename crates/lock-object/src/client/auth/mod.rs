@@ -71,8 +71,13 @@ impl Auth {
 
     /// Sends `request`, and sends it again if the store rejects a key that the provider has since replaced.
     ///
-    /// `request` must only fail with [`ErrorKind::Auth`] if the key was rejected.
-    pub(super) async fn send<T, F: Future<Output = Result<T>>>(&self, request: impl Fn() -> F) -> Result<T> {
+    /// `request` must only fail with [`ErrorKind::Auth`] if the key was rejected. `is_denied` detects a valid key that
+    /// lacks a permission.
+    pub(super) async fn send<T, F: Future<Output = Result<T>>>(
+        &self,
+        request: impl Fn() -> F,
+        is_denied: fn(&T) -> bool,
+    ) -> Result<T> {
         match self {
             Self::Fixed(key) => CURRENT_KEY.scope(Arc::clone(key), request()).await,
             Self::Rotating { provider, default_id, request_timeout } => {
@@ -81,9 +86,13 @@ impl Auth {
                     // A malformed key counts as rejected, because it may come from a half-written file.
                     let key = signing_key(&credential, default_id.as_deref())
                         .map_err(|error| Error::new(ErrorKind::Auth, error.to_string()))?;
-                    CURRENT_KEY.scope(key, request()).await
+                    Ok((CURRENT_KEY.scope(key, request()).await?, credential))
                 };
-                provider.authorize(*request_timeout, attempt).await
+                let send = || provider.authorize(*request_timeout, attempt);
+                let (response, used) = send().await?;
+                let should_retry =
+                    is_denied(&response) && provider.has_other_user(&used, *request_timeout).await;
+                Ok(if should_retry { send().await?.0 } else { response })
             }
         }
     }

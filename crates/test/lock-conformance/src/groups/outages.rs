@@ -16,6 +16,7 @@ properties! {
     every_wait_outlasts_an_outage_at_its_start [Network, Waiting],
     a_lasting_outage_fails_a_wait [Network, Waiting, Slow],
     broken_connections_cause_no_busy_loop [Network, Waiting, Slow],
+    half_open_connections_do_not_pile_up [Network, Slow],
 }
 
 /// Breaks all connections, and rejects new ones.
@@ -119,4 +120,25 @@ async fn broken_connections_cause_no_busy_loop(fx: &AnyFixture) {
     link.each(|proxy| proxy.reject_connections(false));
     let ended = waits.try_join_next();
     assert!(ended.is_none(), "the waits must outlast the faults, but one returned {ended:?}");
+}
+
+/// A client closes the connections that it has replaced, and still replaces the next one.
+async fn half_open_connections_do_not_pile_up(fx: &AnyFixture) {
+    const MAX_CONNECTIONS: usize = 6;
+
+    let link = Link::of(fx);
+    let locker = link.client(fx, &long_ttl().with_request_timeout(TTL.get() / 4)).await;
+    let attempt = async || locker.try_lock(fresh_key().as_str()).await.map(drop);
+    for _ in 0..MAX_CONNECTIONS + 2 {
+        link.each(|proxy| _ = proxy.blackhole_responses());
+        // The first attempt times out, and the second opens a new connection.
+        let _ = (attempt().await, attempt().await);
+    }
+    crate::eventually("a working connection, and few others", HANG_TIMEOUT.get(), || async {
+        attempt().await?;
+        let open = link.front.proxies().iter().map(Proxy::open_connections).max();
+        anyhow::ensure!(open <= Some(MAX_CONNECTIONS), "a server has {open:?} connections");
+        Ok(())
+    })
+    .await;
 }

@@ -108,8 +108,8 @@ impl Connection {
         }
     }
 
-    /// Forwards what fits into the socket if no fault applies, and returns its length. Waking the writer for every
-    /// request would double the proxy's load on the machine.
+    /// Forwards what fits into the socket if no fault applies, and returns its length. This saves waking the
+    /// writer for every request.
     fn try_forward(&self, direction: Direction, bytes: &[u8], shared: &Shared) -> usize {
         let passes = shared.read(|state| matches!(state.behaviours[direction as usize], Behaviour::Pass));
         if !passes || self.is_reset() || self.is_blackholed() {
