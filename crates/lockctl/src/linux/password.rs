@@ -31,6 +31,8 @@ const REWRITE_DELAY: Duration = Duration::from_millis(250);
 const WATCHDOG: &str =
     r#"exec 3<&0 </dev/null; ( (read -r line <&3; kill -s KILL 0) >/dev/null & ); exec /bin/sh -c "$1" 3<&-"#;
 
+const SEVERAL_LINES: &str = "has several lines; it must contain only the password";
+
 /// A parsed URL, and the provider of its password.
 pub(super) struct Login<A> {
     pub(super) address: A,
@@ -64,7 +66,14 @@ impl<A: Clone> Login<A> {
     /// Gets the first password, and returns the address. A backend would treat even a missing command as an outage.
     pub(super) async fn prepare(&self) -> lock_any::Result<A> {
         if let Some(provider) = &self.provider {
-            provider.initial().await?;
+            let credential = provider.initial().await?;
+            if credential.secret().trim() != credential.secret() {
+                // Only the warnings of the lock crates are printed.
+                tracing::warn!(
+                    target: "lock_password",
+                    "the password starts or ends with whitespace, which counts as part of it"
+                );
+            }
         }
         Ok(self.address.clone())
     }
@@ -156,6 +165,8 @@ fn command_failed(problem: &str) -> Error {
         (ErrorKind::UnsafeConfig, "a program in it is not executable")
     } else if exited_with(127) {
         (ErrorKind::UnsafeConfig, "a program in it was not found")
+    } else if problem.ends_with(SEVERAL_LINES) {
+        (ErrorKind::UnsafeConfig, problem)
     } else {
         (ErrorKind::Unavailable, problem)
     };
@@ -166,7 +177,7 @@ fn command_failed(problem: &str) -> Error {
 fn parse(bytes: &[u8]) -> Result<String, &'static str> {
     match text_of(bytes).ok_or("is not valid text; save it as UTF-8")?.trim_end_matches(['\r', '\n']) {
         "" => Err("is empty"),
-        text if text.contains('\n') => Err("has several lines; it must contain only the password"),
+        text if text.contains('\n') => Err(SEVERAL_LINES),
         password => Ok(password.to_owned()),
     }
 }

@@ -124,7 +124,8 @@ fn failures_of_a_password_command_reveal_no_secret() -> Result<()> {
     let fixture = protected()?;
     for (script, code, cause) in [
         ("echo hush; echo hush >&2; exit 3", 69, "exit status: 3"),
-        ("echo hush; echo hush", 69, "several lines"),
+        ("echo hush; echo hush", 78, "several lines"),
+        ("echo 'hush '", 77, "whitespace"),
         ("false | cat", 69, "is empty; to see its messages"),
         ("echo hush", 77, "authentication failed"),
     ] {

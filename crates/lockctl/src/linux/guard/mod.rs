@@ -33,9 +33,9 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often `lockctl hold` checks whether its caller has disconnected.
 const HANGUP_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// On PostgreSQL, a fenced transaction keeps a key busy even after its holder is gone.
+/// On PostgreSQL, an unfinished transaction can keep a key busy although it has no holder.
 const NO_HOLDER: &str = "no holder was found, so an open transaction that called lock_fence may be blocking it; \
-                         check with `lockctl show`";
+                         check with `lockctl show`, and check that no synchronous standby is down";
 
 /// An acquired lock, as reported by the keeper.
 pub(super) struct Grant {
