@@ -3,6 +3,7 @@
 mod batches;
 mod clocks;
 mod disks;
+mod maintenance;
 mod migration;
 mod mixed;
 mod network;
@@ -206,6 +207,7 @@ pub(crate) fn all() -> Vec<Scenario> {
         once::FAULTS,
         split_brain::FAULTS,
         mixed::FAULTS,
+        maintenance::FAULTS,
     ];
     let mut specs: Vec<_> = groups.into_iter().flatten().collect();
     specs.sort_by_key(|spec| spec.number);

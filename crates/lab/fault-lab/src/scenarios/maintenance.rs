@@ -1,0 +1,98 @@
+//! The procedures under "Planned maintenance" in docs/runbook.md, none of which may cost a lock.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use rustix::process::Signal;
+use test_cluster::{EtcdCluster, Postgres, Redis, Sentinel, eventually, process, scaled};
+
+use super::{ETCD_ZK, FaultSpec, Postgres as OnPostgres, SETNX};
+use crate::lab::{
+    AgentOptions, Lab, ServerSetup,
+    workload::{TIMEOUT, Workload},
+};
+
+const KEY: &str = "kept";
+
+pub(super) const FAULTS: &[FaultSpec] = &[
+    FaultSpec::custom(75, "planned Sentinel failover", SETNX, sentinel_failover)
+        .server_setup(ServerSetup::Custom)
+        .mixed()
+        .quick(SETNX),
+    FaultSpec::custom(75, "planned switchover", &[OnPostgres], switchover)
+        .server_setup(ServerSetup::Custom)
+        .mixed()
+        .quick(&[OnPostgres]),
+    FaultSpec::custom(75, "planned restart of the leader", ETCD_ZK, restart_leader).long_ttl().mixed(),
+];
+
+/// Runs `procedure` under the mixed workload, while another client holds a lock with the default TTL.
+fn maintain(lab: &Lab<'_>, urls: Option<String>, procedure: impl FnOnce() -> Result<String>) -> Result<()> {
+    let options = AgentOptions { urls, ..AgentOptions::default() };
+    let ttl = Some(scaled(Duration::from_secs(10)));
+    let holder = lab.start_agent_with(AgentOptions { ttl, ..options.clone() })?;
+    holder.hold(KEY)?;
+    let workload = Workload::start(lab, options)?;
+    let fault = lab.begin_fault("planned maintenance");
+    fault.fired(procedure()?);
+    lab.wait_for_cycles("lock cycles after the maintenance", 10)?;
+    fault.end();
+    lab.release_held(&holder, KEY)?;
+    workload.finish()
+}
+
+fn wait_until(what: &str, condition: impl Fn() -> Result<bool>) -> Result<()> {
+    eventually(what, TIMEOUT.get(), || {
+        ensure!(condition()?, "not yet");
+        Ok(())
+    })
+}
+
+fn sentinel_failover(lab: &Lab<'_>) -> Result<()> {
+    let old = Redis::start()?;
+    let new = Redis::builder().replica_of(old.port()).start()?;
+    let sentinel = Sentinel::start(&old, "locks")?;
+    let offset = |redis: &Redis| -> Result<u64> {
+        let info = redis.command(&["INFO", "replication"])?.text();
+        Ok(info
+            .lines()
+            .find_map(|line| line.strip_prefix("master_repl_offset:"))
+            .context("no offset")?
+            .parse()?)
+    };
+    maintain(lab, Some(format!("redis+sentinel://127.0.0.1:{}/locks", sentinel.port())), || {
+        old.command(&["CLIENT", "PAUSE", "60000", "WRITE"])?;
+        wait_until("the replica to catch up", || Ok(offset(&new)? == offset(&old)?))?;
+        sentinel.command(&["SENTINEL", "FAILOVER", "locks"])?;
+        wait_until("the promotion", || Ok(sentinel.master_port("locks")? == new.port()))?;
+        old.command(&["REPLICAOF", "127.0.0.1", &new.port().to_string()])?;
+        old.command(&["CLIENT", "UNPAUSE"])?;
+        Ok(format!("Sentinel reports the primary {}", new.address()))
+    })
+}
+
+fn switchover(lab: &Lab<'_>) -> Result<()> {
+    let old = Postgres::start()?;
+    let new = old.standby()?;
+    maintain(lab, Some(format!("postgres://postgres@{},{}", old.address(), new.address())), || {
+        wait_until("replication", || Ok(old.sql("SELECT state FROM pg_stat_replication")? == "streaming"))?;
+        old.sql("CHECKPOINT")?;
+        let pid = old.pid().context("the primary is running")?;
+        process::signal(pid, Signal::INT)?;
+        wait_until("the fast shutdown", || Ok(!process::is_running(pid)))?;
+        new.promote()?;
+        Ok(format!("{} was promoted", new.address()))
+    })
+}
+
+fn restart_leader(lab: &Lab<'_>) -> Result<()> {
+    maintain(lab, None, || {
+        let leader = lab.servers.leader()?;
+        if let Some(cluster) = lab.servers.downcast::<EtcdCluster>() {
+            cluster.move_leader(cluster.follower()?)?;
+            cluster[leader].call("/v3/maintenance/defragment", "{}")?;
+        }
+        lab.servers.at(leader).restart()?;
+        Ok(format!("server {leader} was restarted, and server {} leads", lab.servers.leader()?))
+    })
+}
