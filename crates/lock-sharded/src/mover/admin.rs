@@ -202,8 +202,7 @@ impl Mover {
     /// If the future is dropped, call the method again.
     pub async fn rebuild_map(&self) -> Result<usize> {
         let before = self.map().await?;
-        let statuses = self.status().await?;
-        statuses.iter().try_for_each(SlotStatus::check_complete)?;
+        let statuses = self.complete_status().await?;
         let mut corrected = 0;
         let rebuild = |mut map: ShardMap| {
             corrected = 0;

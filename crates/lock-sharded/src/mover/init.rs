@@ -92,7 +92,7 @@ impl Mover {
         Ok(())
     }
 
-    async fn complete_status(&self) -> Result<Vec<SlotStatus>> {
+    pub(super) async fn complete_status(&self) -> Result<Vec<SlotStatus>> {
         let statuses = self.status().await?;
         statuses.iter().try_for_each(SlotStatus::check_complete)?;
         Ok(statuses)
