@@ -2,10 +2,10 @@
 
 pub(crate) mod status;
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use lock_core::{
-    Evict, Eviction, HolderPage, Key, LockHolder, Result,
+    Error, ErrorKind, Evict, Eviction, HolderPage, Key, LockHolder, Result,
     backend::{EVICTION_RETENTION, InspectAsync, restart_timeout},
 };
 use lock_redis::{
@@ -21,13 +21,23 @@ use crate::{
     store::RedlockStore,
 };
 
+#[derive(Default)]
+struct Votes {
+    /// The votes for each key and owner, with the indexes of their servers.
+    by_claim: HashMap<(Key, String), Vec<(usize, LockHolder)>>,
+    /// Whether the servers that didn't respond could complete a majority.
+    is_undecided: bool,
+}
+
 impl RedlockStore {
     /// Returns each server's response with its index. Fails unless a majority responds.
     async fn query_quorum<T: FromRedisValue + Send + 'static>(
         &self,
         request: Request,
+        min_grace: Duration,
     ) -> Result<Vec<(usize, T)>> {
-        let replies = self.servers.collect(self.servers.send::<T>(request), |_| true).await;
+        let replies =
+            self.servers.collect_with_grace(self.servers.send::<T>(request), min_grace, |_| true).await;
         let mut values = Vec::new();
         let mut failures = Vec::new();
         for (index, reply) in replies {
@@ -43,20 +53,42 @@ impl RedlockStore {
         }
     }
 
-    /// Returns the holders of `locks`, each with the servers that voted for it.
-    async fn majority_holders(&self, locks: Vec<String>) -> Result<Vec<(LockHolder, Vec<usize>)>> {
+    /// Reads the votes for `locks`. If slow servers could change the result, reads again and waits longer for them.
+    async fn read_votes(&self, locks: Vec<String>) -> Result<Votes> {
+        let mut votes = Votes::default();
         if locks.is_empty() {
-            return Ok(Vec::new());
-        }
-        let request = Request { script: &HOLDERS, keys: locks, arguments: Vec::new() };
-        let mut votes = HashMap::<_, Vec<_>>::new();
-        for (index, values) in self.query_quorum::<Vec<String>>(request).await? {
-            for holder in read_holders(&values) {
-                votes.entry((holder.key.clone(), holder.id.clone())).or_default().push((index, holder));
-            }
+            return Ok(votes);
         }
         let majority = self.servers.majority();
+        for min_grace in [Duration::ZERO, self.servers.request_timeout / 2] {
+            let request = Request { script: &HOLDERS, keys: locks.clone(), arguments: Vec::new() };
+            let responses = self.query_quorum::<Vec<String>>(request, min_grace).await?;
+            let missing = self.servers.voters.len() - responses.len();
+            votes.by_claim.clear();
+            for (index, values) in responses {
+                for holder in read_holders(&values) {
+                    votes
+                        .by_claim
+                        .entry((holder.key.clone(), holder.id.clone()))
+                        .or_default()
+                        .push((index, holder));
+                }
+            }
+            votes.is_undecided =
+                votes.by_claim.values().any(|votes| (majority - missing..majority).contains(&votes.len()));
+            if !votes.is_undecided {
+                break;
+            }
+            restart_timeout();
+        }
+        Ok(votes)
+    }
+
+    /// Returns the claims that have a majority, each with the servers that voted for it.
+    async fn majority_holders(&self, votes: Votes) -> Result<Vec<(LockHolder, Vec<usize>)>> {
+        let majority = self.servers.majority();
         let (mut holders, voters): (Vec<_>, Vec<_>) = votes
+            .by_claim
             .into_values()
             .filter(|votes| votes.len() >= majority)
             .map(|mut votes| {
@@ -88,7 +120,7 @@ impl RedlockStore {
     async fn read_values(&self, keys: Vec<String>) -> Result<Vec<Option<String>>> {
         let mut found = vec![None; keys.len()];
         let request = Request { script: &READ, keys, arguments: Vec::new() };
-        for (_, texts) in self.query_quorum::<Vec<Option<String>>>(request).await? {
+        for (_, texts) in self.query_quorum::<Vec<Option<String>>>(request, Duration::ZERO).await? {
             for (found, text) in found.iter_mut().zip(texts) {
                 *found = found.take().or(text);
             }
@@ -96,21 +128,23 @@ impl RedlockStore {
         Ok(found)
     }
 
-    pub(crate) async fn put_info(
-        &self,
-        name: String,
-        text: &str,
-        lifetime: std::time::Duration,
-    ) -> Result<()> {
+    pub(crate) async fn put_info(&self, name: String, text: &str, lifetime: Duration) -> Result<()> {
         let arguments = vec![text.to_owned(), lifetime.as_millis().to_string()];
-        self.query_quorum::<u8>(Request { script: &PUT_INFO, keys: vec![name], arguments }).await.map(drop)
+        self.query_quorum::<u8>(Request { script: &PUT_INFO, keys: vec![name], arguments }, Duration::ZERO)
+            .await
+            .map(drop)
     }
 }
 
 impl InspectAsync for RedlockStore {
     async fn holder(&self, key: &Key) -> Result<Option<LockHolder>> {
-        let majority_holders = self.majority_holders(vec![self.names(key).lock().to_owned()]).await?;
-        Ok(majority_holders.into_iter().next().map(|(holder, _)| holder))
+        let votes = self.read_votes(vec![self.names(key).lock().to_owned()]).await?;
+        if votes.is_undecided {
+            let message = "cannot determine whether the key is held, because that depends on a server that didn't \
+                           respond; try again, and check the servers with `lockctl servers`";
+            return Err(Error::new(ErrorKind::Unavailable, message).without_effect());
+        }
+        Ok(self.majority_holders(votes).await?.into_iter().next().map(|(holder, _)| holder))
     }
 
     async fn holders(&self, after: Option<&str>) -> Result<HolderPage> {
@@ -135,7 +169,7 @@ impl InspectAsync for RedlockStore {
         };
         restart_timeout();
         let locks = values.get(2..).unwrap_or_default().chunks_exact(4).map(|lock| lock[0].clone()).collect();
-        let mut majority_holders = self.majority_holders(locks).await?;
+        let mut majority_holders = self.majority_holders(self.read_votes(locks).await?).await?;
         // Skip the locks that were already listed for an earlier server.
         majority_holders
             .retain(|(_, voters)| !voters.iter().any(|index| walk.done.contains(&index.to_string())));
@@ -176,7 +210,7 @@ impl InspectAsync for RedlockStore {
             let retention = EVICTION_RETENTION.as_millis().to_string();
             let arguments = vec![eviction.to_text(), retention, "even if full".to_owned()];
             let record = Request { script: &PUT_INFO, keys: vec![names.eviction()], arguments };
-            if let Err(error) = self.query_quorum::<u8>(record).await {
+            if let Err(error) = self.query_quorum::<u8>(record, Duration::ZERO).await {
                 tracing::warn!(key = ?holder.key, %error, "the lock was broken, but the eviction was not recorded");
             }
         }

@@ -255,7 +255,17 @@ impl Servers {
     /// Collects all replies. Once a majority has sent a response that `counts`, the others only get a grace period.
     pub(crate) async fn collect<T: Send + 'static>(
         &self,
+        pending: FanOut<T>,
+        counts: impl Fn(&T) -> bool,
+    ) -> Vec<(usize, Reply<T>)> {
+        self.collect_with_grace(pending, Duration::ZERO, counts).await
+    }
+
+    /// Like [`collect`](Self::collect), but the grace period is at least `min_grace`.
+    pub(crate) async fn collect_with_grace<T: Send + 'static>(
+        &self,
         mut pending: FanOut<T>,
+        min_grace: Duration,
         counts: impl Fn(&T) -> bool,
     ) -> Vec<(usize, Reply<T>)> {
         let started = time::Instant::now();
@@ -271,7 +281,8 @@ impl Servers {
                     replies.push((index, reply));
                     if counted == self.majority() {
                         restart_timeout();
-                        timeout.as_mut().reset(time::Instant::now() + self.grace_period(started.elapsed()));
+                        let grace = self.grace_period(started.elapsed()).max(min_grace);
+                        timeout.as_mut().reset(time::Instant::now() + grace);
                     }
                 }
                 () = &mut timeout => return replies,

@@ -61,3 +61,16 @@ async fn the_status_shows_losses_that_no_client_has_seen() -> Result<()> {
     assert_eq!(votes().await?, [true, true, false, false, true, false]);
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_key_is_not_reported_as_free_while_a_voter_is_unresponsive() -> Result<()> {
+    let cluster = Cluster::start(3)?;
+    let operator = cluster.locker(short_timeouts()).await?;
+    let _guard = cluster.locker(long_ttl()).await?.lock(KEY).await?;
+    cluster.wait_for_votes(3).await;
+    cluster.servers[0].command(&["DEL", NAME])?;
+    cluster.servers[1].pause()?;
+    assert_rejected(operator.holder(KEY).await, ErrorKind::Unavailable, "cannot determine");
+    ensure!(operator.holder("free").await?.is_none());
+    Ok(())
+}
