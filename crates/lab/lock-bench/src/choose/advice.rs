@@ -16,6 +16,8 @@ pub(crate) struct Requirements {
     pub(crate) contest: bool,
     /// The required number of locks per second.
     pub(crate) rate: f64,
+    /// The rate of the test, which `--max-rate` can make lower.
+    pub(crate) tested_rate: f64,
 }
 
 /// The measurements of one backend that the recommendation depends on.
@@ -56,9 +58,21 @@ pub(crate) struct Advice {
 }
 
 impl Advice {
+    pub(crate) fn new(requirements: &Requirements, measured: &[Measured]) -> Self {
+        let mut advice = Self::from_checklist(requirements, measured);
+        let Requirements { rate, tested_rate, one_process, .. } = *requirements;
+        if advice.keeps_up && !one_process && tested_rate < rate {
+            advice.reasons.push(format!(
+                "the test only ran at {tested_rate:.0} locks per second; to test the {rate:.0} that you need, raise \
+                 --max-rate"
+            ));
+        }
+        advice
+    }
+
     /// Answers the questions in order, and stops at the first that selects a backend. A backend that didn't keep up is
     /// only skipped if the next one's guarantees are also sufficient.
-    pub(crate) fn new(requirements: &Requirements, measured: &[Measured]) -> Self {
+    fn from_checklist(requirements: &Requirements, measured: &[Measured]) -> Self {
         let result_for = |backend| measured.iter().find(|result| result.backend == backend);
         let mut reasons = Vec::new();
         if requirements.one_process {
@@ -95,7 +109,7 @@ impl Advice {
                 requirements.rate
             );
             if setnx.keeps_up {
-                reasons.push(format!("{reason} kept up"));
+                reasons.push(format!("{reason} kept up with {:.0}", requirements.tested_rate));
                 return Self::best_of(&[Backend::Setnx], &result_for, reasons);
             }
             let outcome = if setnx.failed {
@@ -205,7 +219,7 @@ mod tests {
     }
 
     fn requirements(rate: f64) -> Requirements {
-        Requirements { rate, ..Requirements::default() }
+        Requirements { rate, tested_rate: rate, ..Requirements::default() }
     }
 
     #[test]
@@ -255,6 +269,9 @@ mod tests {
         {
             assert!(text.contains(part), "{text}");
         }
+        let limited = Requirements { tested_rate: 20.0, ..requirements(5e6) };
+        let text = Advice::new(&limited, &[keeps_up(Setnx, 300.0)]).to_string();
+        assert!(text.contains("kept up with 20\n") && text.contains("only ran at 20 locks"), "{text}");
         // Servers that failed are reported as needing repair, not as too slow.
         let failed = |backend| advice_for(Measured { failed: true, ..too_slow(backend) });
         assert!(failed(Etcd).contains("fix them and measure again"));

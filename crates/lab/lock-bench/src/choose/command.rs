@@ -102,8 +102,9 @@ impl Args {
         let runtime = Runtime::new()?;
         let findings = runtime.block_on(measure(&candidates, &workload, &bar));
         bar.finish_and_clear();
-        let &Self { one_process, any_fault, contest, .. } = self;
-        println!("{}", render(&findings, &Requirements { one_process, any_fault, contest, rate: self.rate }));
+        let &Self { one_process, any_fault, contest, rate, .. } = self;
+        let requirements = Requirements { one_process, any_fault, contest, rate, tested_rate: workload.rate };
+        println!("{}", render(&findings, &requirements));
         let failed: Vec<_> = findings
             .iter()
             .filter(|finding| finding.has_failed())
