@@ -11,7 +11,7 @@ use lock_core::{
     Error, ErrorKind, Key, Result,
     movable::{ClusterName, Epoch, Slot},
 };
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct};
 
 /// The shard map, which lists the clusters and the slots that are assigned to each.
 ///
@@ -46,15 +46,34 @@ struct Home {
 }
 
 /// The serialized form of [`ShardMap`]. The name of this type is visible to serializers and in parse errors.
-#[derive(Serialize, Deserialize)]
+#[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Written {
     clusters: BTreeMap<String, String>,
     slots: BTreeMap<String, String>,
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(default)]
     epochs: BTreeMap<u16, String>,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default)]
     paused: bool,
+}
+
+impl Serialize for Written {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        // A positional format can't tell which fields were omitted.
+        let has_epochs = !self.epochs.is_empty() || !serializer.is_human_readable();
+        let has_paused = self.paused || !serializer.is_human_readable();
+        let len = 2 + usize::from(has_epochs) + usize::from(has_paused);
+        let mut fields = serializer.serialize_struct("Written", len)?;
+        fields.serialize_field("clusters", &self.clusters)?;
+        fields.serialize_field("slots", &self.slots)?;
+        if has_epochs {
+            fields.serialize_field("epochs", &self.epochs)?;
+        }
+        if has_paused {
+            fields.serialize_field("paused", &self.paused)?;
+        }
+        fields.end()
+    }
 }
 
 impl ShardMap {

@@ -1,5 +1,8 @@
 //! A locker's options, their validation, and all deadline arithmetic.
 
+#[cfg(feature = "serde")]
+mod serialized;
+
 use std::{sync::Arc, time::Duration};
 
 use crate::{
@@ -26,11 +29,7 @@ use crate::{
 /// # Ok::<(), lock_core::Error>(())
 /// ```
 #[derive(Clone, Debug)]
-#[cfg_attr(
-    feature = "serde",
-    derive(serde::Serialize, serde::Deserialize),
-    serde(default, deny_unknown_fields)
-)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(default, deny_unknown_fields))]
 #[doc(alias("config", "settings"))]
 pub struct Options {
     prefix: String,
@@ -48,7 +47,7 @@ pub struct Options {
     direct_handoff: bool,
     name: Option<String>,
     reason: Option<String>,
-    #[cfg_attr(feature = "serde", serde(with = "humantime_serde"))]
+    #[cfg_attr(feature = "serde", serde(deserialize_with = "serialized::deserialize_max_hold"))]
     max_hold: Option<Duration>,
     #[cfg_attr(feature = "serde", serde(skip))]
     pid: Option<u32>,
@@ -123,14 +122,13 @@ impl Options {
     /// Limits how long each lock can be held, so that a holder that hangs can't block its key forever. The limit must
     /// be at least 50 ms. The default is `None`, which renews a lock for as long as its guard exists.
     ///
-    /// The time counts from when the lock is acquired, so waiting for it doesn't count. At the limit, renewals stop and
-    /// the guard reports the loss as [`LossReason::MaxHold`](crate::LossReason::MaxHold). The work then has up to half
-    /// a TTL to stop before the locker frees the key, even if all of your threads are blocked. Another client can
-    /// therefore acquire the key within one TTL of the limit, and never while the guard considers it held.
+    /// The time counts from when you get the guard, so waiting doesn't count. At the limit, renewals stop and the guard
+    /// reports the loss as [`LossReason::MaxHold`](crate::LossReason::MaxHold). The work then has up to half a TTL to
+    /// stop before the locker frees the key, even if all of your threads are blocked. Another client can therefore
+    /// acquire the key within one TTL of the limit, and never while the guard considers it held.
     ///
     /// The limit applies separately to every lock of the locker, including shared locks, permits, scheduled jobs and
-    /// each term of a [leader](crate::Locker::lead). Use a second locker for locks that need a different limit. In
-    /// [`lock_all`](crate::Locker::lock_all), the time of the first keys runs while the call waits for the others.
+    /// each term of a [leader](crate::Locker::lead). Use a second locker for locks that need a different limit.
     ///
     /// File and in-process locks can't expire, so creating such a locker with a limit fails with
     /// [`ErrorKind::Unsupported`].
@@ -141,6 +139,7 @@ impl Options {
     ///   with the [fencing token](crate::LockGuard::fencing_token).
     /// - If the process is killed, paused or partitioned before it has freed the key, the lock expires like that of any
     ///   crashed holder. On etcd, ZooKeeper, Kubernetes and S3, that can be more than one TTL after the limit.
+    /// - Readers that have waited together can share one limit, which starts when the last of them gets its guard.
     /// - Freeing the key takes a request, which can be late if the machine or the server is overloaded.
     #[doc(alias("lock_at_most_for", "max_lease"))]
     #[must_use]
