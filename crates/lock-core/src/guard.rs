@@ -19,7 +19,7 @@ use crate::{
     key::Key,
     nesting::{self, LockId, LockerId},
     token::FencingToken,
-    util::runtime::fallback_runtime,
+    util::{clock::BootInstant, runtime::fallback_runtime},
 };
 
 /// A boxed future, the return type of type-erased methods.
@@ -28,6 +28,9 @@ pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 /// A held lock, as a backend implements it. Users see the [`LockGuard`] that wraps it.
 ///
 /// Exactly one of [`release`](Self::release) and [`abandon`](Self::abandon) is called, and only once.
+///
+/// If your hold wraps another one, put `#[deny(clippy::missing_trait_methods)]` on the implementation. A method that
+/// isn't forwarded would silently get its default.
 pub trait Hold: Send + Sync + 'static {
     /// Returns the locked key.
     fn key(&self) -> &Key;
@@ -55,7 +58,14 @@ pub trait Hold: Send + Sync + 'static {
         None
     }
 
-    /// Returns why the lock was lost, or `None` if it is still held.
+    /// Counts the [maximum hold time](crate::Options::with_max_hold) from `start`, unless that would shorten it or the
+    /// limit has already been reached. Returns the maximum hold time, or `None` if there is none. Must not do I/O.
+    fn restart_max_hold(&self, start: BootInstant) -> Option<Duration> {
+        let _ = start;
+        None
+    }
+
+    /// Returns why the lock was lost, or `None` if it is still held. A loss must still be reported after the release.
     fn loss(&self) -> Option<LossReason>;
 
     /// Completes when the lock is lost. Never completes if the lock cannot be lost.
@@ -221,7 +231,7 @@ impl LockGuard {
     }
 
     #[inline]
-    fn hold(&self) -> &dyn Hold {
+    pub(crate) fn hold(&self) -> &dyn Hold {
         self.hold.as_deref().expect("the hold is only taken when the guard is consumed")
     }
 
@@ -392,6 +402,11 @@ impl LockGuard {
     /// Stores `text` under the key, where it outlives the lock.
     pub(crate) async fn write_record(&self, text: &str) -> Result<()> {
         self.hold().write_record(text).await.map_err(|error| error.with_key(self.key()))
+    }
+
+    /// Counts the maximum hold time from now, and returns it if there is one.
+    pub(crate) fn restart_max_hold(&self) -> Option<Duration> {
+        self.hold().restart_max_hold(BootInstant::now())
     }
 
     pub(crate) fn run_done(&self) {

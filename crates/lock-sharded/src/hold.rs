@@ -28,7 +28,7 @@ use std::{
 
 use lock_core::{
     Error, FencingToken, Key, LockGuard, LossReason, Result,
-    backend::{BootInstant, BoxFuture, Hold, OwnerId, Release, Validity},
+    backend::{BootInstant, BoxFuture, Hold, OwnerId, Release, Validity, no_records},
     movable::{ClusterName, hold_of},
 };
 use tokio::{
@@ -72,7 +72,7 @@ impl Holds {
             token: hold.fencing_token(),
             owner: hold.owner(),
             validity: Validity::until(BootInstant::NEVER),
-            current: Mutex::new(Current { cluster, hold: Some(hold) }),
+            current: Mutex::new(Current { cluster, hold: Some(hold), final_loss: None }),
             adoption: AsyncMutex::new(Ok(())),
             changed: Notify::new(),
         });
@@ -110,6 +110,14 @@ struct Current {
     cluster: ClusterName,
     /// The hold on that cluster, or `None` once it was released or abandoned.
     hold: Option<Arc<dyn Hold>>,
+    /// The loss that `hold` reported when it was removed.
+    final_loss: Option<LossReason>,
+}
+
+impl Current {
+    fn loss(&self) -> Option<LossReason> {
+        self.hold.as_ref().map_or(self.final_loss, |hold| hold.loss())
+    }
 }
 
 impl ShardedHold {
@@ -158,7 +166,10 @@ impl ShardedHold {
             let is_held = current.hold.as_ref().is_some_and(|old| !old.remaining().is_zero());
             if is_held && self.validity.extend(BootInstant::NEVER) {
                 current.cluster = cluster;
-                Ok(current.hold.replace(hold_of(guard)))
+                let new = hold_of(guard);
+                // The maximum hold time may have been restarted during the request.
+                self.acquired_at().and_then(|start| new.restart_max_hold(start));
+                Ok(current.hold.replace(new))
             } else {
                 Err(guard)
             }
@@ -201,7 +212,11 @@ impl ShardedHold {
     }
 
     fn take(&self) -> Option<Arc<dyn Hold>> {
-        let hold = locked(&self.current).hold.take();
+        let hold = {
+            let mut current = locked(&self.current);
+            current.final_loss = current.loss();
+            current.hold.take()
+        };
         self.changed.notify_waiters();
         locked(&self.holds.by_owner).remove(&self.owner);
         if let Some(acquired_at) = &self.holds.acquired_at {
@@ -221,6 +236,7 @@ impl ShardedHold {
     }
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl Hold for ShardedHold {
     fn key(&self) -> &Key {
         &self.key
@@ -228,6 +244,10 @@ impl Hold for ShardedHold {
 
     fn fencing_token(&self) -> FencingToken {
         self.token
+    }
+
+    fn is_shared(&self) -> bool {
+        false
     }
 
     fn owner(&self) -> Option<OwnerId> {
@@ -246,9 +266,16 @@ impl Hold for ShardedHold {
         locked(&self.current).hold.as_ref()?.least_remaining()
     }
 
+    fn restart_max_hold(&self, start: BootInstant) -> Option<Duration> {
+        let acquired_at = self.holds.acquired_at.as_ref()?;
+        let current = locked(&self.current);
+        locked(acquired_at).entry(self.owner).and_modify(|at| *at = start.max(*at));
+        current.hold.as_ref()?.restart_max_hold(start)
+    }
+
     fn loss(&self) -> Option<LossReason> {
         // Hold the mutex, because after a concurrent adoption the old hold is lost although the lock is still held.
-        let on_cluster = locked(&self.current).hold.as_ref().and_then(|hold| hold.loss());
+        let on_cluster = locked(&self.current).loss();
         match on_cluster {
             // Reaching the limit also fails an adoption in progress, which must not replace the reason.
             Some(LossReason::MaxHold) => on_cluster,
@@ -272,6 +299,13 @@ impl Hold for ShardedHold {
             self.validity.reason().map_or(Ok(()), |reason| Err(self.lost_error(reason)))
         })
     }
+
+    /// A run history would stay behind when its slot is migrated.
+    fn write_record<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<()>> {
+        Box::pin(future::ready(Err(no_records())))
+    }
+
+    fn run_done(&self) {}
 
     fn release(self: Arc<Self>) -> Release {
         self.abandon_if_lost();

@@ -146,11 +146,11 @@ async fn wait_until_open(
 async fn adopt_hold(member: &Member, hold: &ShardedHold, to: &ClusterName, next: Epoch) {
     let Some(owner) = hold.owner() else { return };
     let mut adoption = member.adoption(hold.key().clone(), owner);
-    if let Some(acquired_at) = hold.acquired_at() {
-        adoption.set_acquired_at(acquired_at);
-    }
     let mut is_uncertain = false;
     while let Some(mut outcome) = hold.start_adoption().await {
+        if let Some(acquired_at) = hold.acquired_at() {
+            adoption.set_acquired_at(acquired_at);
+        }
         let result = tokio::select! {
             biased;
             () = hold.ended_before_request() => return,

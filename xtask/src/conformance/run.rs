@@ -24,13 +24,19 @@ const SECONDARY: &str = "LOCK_TEST_SECONDARY";
 const REPORT: &str = "LOCK_CONFORMANCE_REPORT";
 
 /// The runs besides each backend's plain one: the backend, a variable, its value, and the tier.
-const VARIANTS: [(&str, &str, &str, Tier); 9] = [
+const VARIANTS: [(&str, &str, &str, Tier); 15] = [
     ("lock-etcd", LOGINS, "simple", Tier::Full),
     ("lock-etcd", LOGINS, "jwt", Tier::Full),
     ("lock-redlock", LOGINS, "login", Tier::Full),
     ("lock-setnx", LOGINS, "login", Tier::Full),
     ("lock-setnx", SECONDARY, "secondary", Tier::Full),
     ("lock-zk", LOGINS, "login", Tier::Full),
+    ("lock-sharded", SECONDARY, "etcd-redis", Tier::Full),
+    ("lock-sharded", SECONDARY, "redis-etcd", Tier::Full),
+    ("lock-sharded", SECONDARY, "files-redis", Tier::Full),
+    ("lock-sharded", SECONDARY, "redis-files", Tier::Full),
+    ("lock-sharded", SECONDARY, "sharded-redis", Tier::Full),
+    ("lock-sharded", SECONDARY, "redis-sharded", Tier::Full),
     ("lock-sharded", SHARDS, "etcd", Tier::Full),
     ("lock-sharded", SHARDS, "redlock", Tier::Weekly),
     ("lock-sharded", SHARDS, "zk", Tier::Weekly),
@@ -106,6 +112,7 @@ impl fmt::Display for Run<'_> {
         let Self { backend, program, variant, .. } = self;
         match variant {
             Some((LOGINS, kind)) => write!(f, "{backend} authentication ({kind})"),
+            Some((SECONDARY, pair)) if *backend == "lock-sharded" => write!(f, "also_locking ({pair})"),
             Some((_, value)) => write!(f, "{backend} {} ({value})", program.name),
             None => write!(f, "{backend} {}", program.name),
         }

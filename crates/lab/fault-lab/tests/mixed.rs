@@ -29,3 +29,15 @@ fn guarantees_hold_on_zookeeper() -> Result<()> {
 fn a_client_on_another_server_is_detected() -> Result<()> {
     run("setnx", CONTROL)
 }
+
+const ROLLOUTS: [u32; 2] = [76, 77];
+
+#[test]
+fn guarantees_hold_while_switching_from_redis_to_etcd() -> Result<()> {
+    ROLLOUTS.into_iter().try_for_each(|rollout| run("etcd", rollout))
+}
+
+#[test]
+fn guarantees_hold_while_switching_from_postgres_to_redis() -> Result<()> {
+    ROLLOUTS.into_iter().try_for_each(|rollout| run("setnx", rollout))
+}

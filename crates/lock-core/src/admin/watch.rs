@@ -11,7 +11,7 @@ use crate::{
     admin::holder::LockHolder,
     any::AnyBackend,
     backend::traits::Backend,
-    error::{Result, locker_closed},
+    error::{Error, Result, locker_closed},
     key::Key,
     locker::Locker,
     util::{
@@ -57,6 +57,7 @@ impl<B: Backend> Locker<B> {
             reported: Reported::Nothing,
             last_poll: None,
             in_flight: JoinSet::new(),
+            rejected_since: None,
             warnings: LogThrottle::default(),
         }
     }
@@ -76,6 +77,8 @@ pub struct HolderWatch<B = AnyBackend> {
     last_poll: Option<(Instant, Duration)>,
     /// The current poll. It is a task so that it finishes even if every call is cancelled sooner.
     in_flight: JoinSet<(Result<Option<LockHolder>>, Instant)>,
+    /// When the server started to reject the polls. A cancelled call must not restart their retries.
+    rejected_since: Option<Instant>,
     warnings: LogThrottle,
 }
 
@@ -105,7 +108,7 @@ impl<B: Backend> HolderWatch<B> {
     ///
     /// - [`Closed`](crate::ErrorKind::Closed): the locker is closed.
     /// - Any error of [`Locker::holder`] that is not [transient](crate::Error::is_transient). You can keep using the
-    ///   watch afterward.
+    ///   watch afterward. Once a poll has succeeded, rejections are first retried briefly, as in [`Locker::lock`].
     ///
     /// # Cancel safety
     ///
@@ -113,10 +116,15 @@ impl<B: Backend> HolderWatch<B> {
     pub async fn changed(&mut self) -> Result<Option<LockHolder>> {
         let key = Key::new(&self.key)?;
         let locker = self.locker.clone();
-        let mut retries = locker.backend().retry_policy().unlimited_retries();
+        let policy = locker.backend().retry_policy();
+        let mut retries = policy.unlimited_retries();
         loop {
             let (response, finished) = self.poll().await.map_err(|error| error.with_key(&key))?;
             let (_, delay) = self.last_poll.insert((finished, self.interval));
+            if response.as_ref().err().is_none_or(Error::is_transient) {
+                self.rejected_since = None;
+            }
+            let has_worked = !matches!(self.reported, Reported::Nothing);
             match response {
                 Ok(holder) if self.reported.matches(holder.as_ref()) => {}
                 Ok(holder) => {
@@ -132,6 +140,7 @@ impl<B: Backend> HolderWatch<B> {
                     }
                     *delay = self.interval.max(retries.next_delay(&error)?);
                 }
+                Err(error) if has_worked && policy.is_brief_rejection(&error, &mut self.rejected_since) => {}
                 Err(error) => return Err(error),
             }
         }

@@ -3,7 +3,7 @@
 //! The caller acquires the primary lock itself, so that backend's queue works as usual. It then passes the guard to a
 //! background task, which acquires the secondary lock. A caller that is no longer polled therefore keeps neither lock.
 
-use std::{future, sync::Arc, time::Duration};
+use std::{future, pin::pin, slice, sync::Arc, time::Duration};
 
 use tokio::{
     runtime::Handle,
@@ -23,6 +23,7 @@ use crate::{
     key::Key,
     locker::Locker,
     util::{
+        hold_time,
         pickup::{PICKUP_TIMEOUT, Pickup},
         priority::low_priority,
         runtime::{background_runtime, runtime_ended},
@@ -118,6 +119,14 @@ impl<B: Backend> Pair<B> {
         }
     }
 
+    /// Returns the TTLs of both lockers, unless one is in-process. Only its guard can free an in-process lock.
+    fn ttls(&self) -> Option<[Duration; 2]> {
+        let (primary, secondary) = (self.primary.backend(), self.secondary.locks.backend());
+        let scopes = [primary.capabilities().scope, secondary.capabilities().scope];
+        (!scopes.contains(&Scope::Process))
+            .then(|| [primary.retry_policy().ttl(), secondary.retry_policy().ttl()])
+    }
+
     async fn outage(&self, key: &Key) -> Error {
         let mut outages = self.outages.subscribe();
         loop {
@@ -144,7 +153,7 @@ impl<B: Backend> Pair<B> {
             secondary = self.acquire_secondary(&primary, &name, if_held) => secondary,
         };
         if let Ok(Some(secondary)) = secondary {
-            let guard = PairHold::guard(primary, secondary, self.secondary.capabilities().runs);
+            let guard = PairHold::guard(primary, secondary, self.secondary.capabilities().runs, self.ttls());
             return Pickup::offer(guard, pickup_timeout, |pickup| drop(caller.send(Ok(Some(pickup))))).await;
         }
         // The caller may exit or try again immediately. A failed release is retried in the background.
@@ -172,9 +181,10 @@ impl<B: Backend> Pair<B> {
             self.check_distinct(primary, name).await?;
             future::pending().await
         };
+        let acquire = pin!(acquire);
         let acquired = tokio::select! {
             biased;
-            acquired = acquire => acquired,
+            acquired = hold_time::excluding(slice::from_ref(primary), acquire) => acquired,
             error = deadlock, if if_held == IfHeld::Wait => error,
         };
         match &acquired {

@@ -15,6 +15,7 @@ use crate::{
     guard::{BoxFuture, Hold, LockGuard, Release},
     key::Key,
     token::FencingToken,
+    util::clock::BootInstant,
 };
 
 pub(super) struct PairHold {
@@ -27,9 +28,13 @@ pub(super) struct PairHold {
 }
 
 impl PairHold {
-    /// Combines two guards. This must be called in the background runtime.
-    pub(super) fn guard(primary: LockGuard, secondary: LockGuard, shares_history: bool) -> LockGuard {
-        let can_expire = primary.remaining().max(secondary.remaining()) < Duration::MAX;
+    /// Combines two guards, whose lockers have the given TTLs. This must be called in the background runtime.
+    pub(super) fn guard(
+        primary: LockGuard,
+        secondary: LockGuard,
+        shares_history: bool,
+        ttls: Option<[Duration; 2]>,
+    ) -> LockGuard {
         let hold = Arc::new(Self {
             primary: primary.into_hold(),
             secondary: secondary.into_hold(),
@@ -37,26 +42,32 @@ impl PairHold {
             first_loss: OnceLock::new(),
             released: SetOnce::new(),
         });
-        if can_expire {
-            tokio::spawn(Arc::clone(&hold).release_after_loss());
+        if let Some(ttls) = ttls.filter(|_| hold.remaining() < Duration::MAX) {
+            tokio::spawn(Arc::clone(&hold).release_after_loss(ttls));
         }
         LockGuard::new(hold)
     }
 
-    /// If one lock is lost, keeps the other only for as long as the holder may rely on it. Otherwise a hung process
-    /// would keep renewing the secondary lock after an operator has broken the primary one.
-    async fn release_after_loss(self: Arc<Self>) {
+    /// If one lock is lost, keeps the other only until the work has had time to stop. Otherwise a hung process would
+    /// keep the secondary lock after an operator has broken the primary one.
+    async fn release_after_loss(self: Arc<Self>, [primary_ttl, secondary_ttl]: [Duration; 2]) {
         let remaining = || self.primary.remaining().max(self.secondary.remaining());
         let expired = async {
             self.lost().await;
-            time::sleep(remaining()).await;
+            let ttl = if self.primary.loss().is_some() { primary_ttl } else { secondary_ttl };
+            let time_to_stop = match (self.loss(), remaining()) {
+                (Some(LossReason::MaxHold), _) => ttl / 2,
+                (_, Duration::MAX) => ttl,
+                (_, remaining) => remaining,
+            };
+            time::sleep(time_to_stop).await;
         };
         tokio::select! {
             biased;
             _ = self.released.wait() => return,
             () = expired => {}
         }
-        // If both are lost, their backends free them. After a maximum hold time, they let the work stop first.
+        // A lease that is lost is freed by its backend.
         if !remaining().is_zero() {
             self.abandon();
         }
@@ -105,7 +116,14 @@ impl Hold for PairHold {
         self.primary.least_remaining().into_iter().chain(self.secondary.least_remaining()).min()
     }
 
+    fn restart_max_hold(&self, start: BootInstant) -> Option<Duration> {
+        self.primary.restart_max_hold(start).into_iter().chain(self.secondary.restart_max_hold(start)).min()
+    }
+
     fn loss(&self) -> Option<LossReason> {
+        if let Some(loss) = self.first_loss.get() {
+            return Some(*loss);
+        }
         let loss = self.primary.loss().or_else(|| self.secondary.loss())?;
         Some(*self.first_loss.get_or_init(|| loss))
     }
@@ -120,7 +138,9 @@ impl Hold for PairHold {
 
     fn write_record<'a>(&'a self, text: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            self.check_held().map_err(Error::without_effect)?;
+            if self.loss() != Some(LossReason::MaxHold) || self.released.initialized() {
+                self.check_held().map_err(Error::without_effect)?;
+            }
             self.primary.write_record(text).await?;
             if self.shares_history {
                 self.secondary

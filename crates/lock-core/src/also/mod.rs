@@ -136,7 +136,7 @@ impl<B: Backend> Backend for AlsoLocking<B> {
     }
 
     fn permit_queue(&self) -> Option<&dyn PermitQueue> {
-        None
+        self.primary().permit_queue()
     }
 
     fn takeover_in(&self, key: &Key) -> Option<Duration> {
@@ -146,6 +146,9 @@ impl<B: Backend> Backend for AlsoLocking<B> {
     }
 
     fn retry_policy(&self) -> &RetryPolicy {
+        if self.primary().capabilities().scope == Scope::Machine {
+            return self.0.secondary.locks.backend().retry_policy();
+        }
         self.primary().retry_policy()
     }
 }

@@ -71,7 +71,7 @@ impl Secondary {
     pub(super) fn capabilities(&self) -> Capabilities {
         let declared = self.locks.capabilities();
         match self.clients {
-            // A permit queue only knows the holders on its own side, so a semaphore has to work without one.
+            // A permit queue only knows the holders on its own side, so a caller may have to try every permit.
             Clients::ThisLibrary => {
                 Capabilities { max_permits: declared.max_permits.min(DEFAULT_MAX_PERMITS), ..declared }
             }

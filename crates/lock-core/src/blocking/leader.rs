@@ -39,10 +39,13 @@ impl BlockingLocker {
     /// }
     /// ```
     pub fn lead<T>(&self, key: impl AsRef<str>, mut work: impl FnMut(&BlockingGuard) -> T) -> Result<T> {
+        let mut last_loss = None;
         loop {
             let (locker, key) = self.for_task(key.as_ref());
-            let guard = BlockingGuard::new(block_on(async move { locker.win_election(&key).await })?);
+            let guard =
+                BlockingGuard::new(block_on(async move { locker.win_election(&key, last_loss).await })?);
             let outcome = guard.run_scoped(|| Ok::<_, Error>(work(&guard)));
+            last_loss = guard.loss_reason();
             warn_if_unconfirmed(guard.release());
             if let Ok(output) = outcome.finish(Ok(())) {
                 return Ok(output);

@@ -99,10 +99,9 @@ pub enum BlockingOnce {
 impl BlockingOnce {
     fn new(once: Once) -> Self {
         match once {
-            Once::Mine(RunGuard { guard, recorder }) => Self::Mine(BlockingRunGuard {
-                guard: BlockingGuard::new(guard),
-                recorder: Arc::new(recorder),
-            }),
+            Once::Mine(RunGuard { guard, recorder }) => {
+                Self::Mine(BlockingRunGuard { guard: BlockingGuard::new(guard), recorder })
+            }
             Once::Done(record) => Self::Done(record),
         }
     }

@@ -181,7 +181,8 @@ impl<S: HoldStore> Hold for ClaimHold<S> {
 
     fn write_record<'a>(&'a self, text: &'a str) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            if self.loss().is_none() {
+            // After the maximum hold time, the key stays locked long enough to record the overrun.
+            if matches!(self.loss(), None | Some(LossReason::MaxHold)) {
                 if self.engine.send_for_holder(|| self.engine.store.write_record(&self.held, text)).await? {
                     return Ok(());
                 }

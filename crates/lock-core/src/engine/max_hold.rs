@@ -28,7 +28,7 @@ use crate::{
     guard::{BoxFuture, Hold, LockGuard, Release},
     key::Key,
     token::FencingToken,
-    util::clock::BootInstant,
+    util::{clock::BootInstant, mutex::Mutex},
 };
 
 impl<H: Clone> MaxHold<H> {
@@ -50,7 +50,13 @@ impl<H: Clone> MaxHold<H> {
         }
         drop(schedule);
         let (engine, max_hold) = (Arc::clone(engine), Arc::clone(self));
-        LockGuard::new(Arc::new(LimitedHold { engine, max_hold, held: held.clone(), hold, limit }))
+        LockGuard::new(Arc::new(LimitedHold {
+            engine,
+            max_hold,
+            held: held.clone(),
+            hold,
+            limit: Mutex::new(limit),
+        }))
     }
 
     /// Takes the steps that are due, and returns when to call this again.
@@ -105,15 +111,19 @@ struct LimitedHold<S: HoldStore> {
     max_hold: Arc<MaxHold<S::Held>>,
     held: S::Held,
     hold: Arc<dyn Hold>,
-    limit: Limit,
+    /// Lock this before the schedule. The clock is read under it, so that a limit that was reached is never restarted.
+    limit: Mutex<Limit>,
 }
 
 impl<S: HoldStore> LimitedHold<S> {
     /// Invalidates the hold if it has reached its limit, and returns the time until then.
     fn check_limit(&self) -> Duration {
-        let remaining = self.limit.at.since(BootInstant::now());
+        let (limit, remaining) = {
+            let limit = self.limit.lock();
+            (*limit, limit.at.since(BootInstant::now()))
+        };
         if remaining.is_zero() {
-            self.max_hold.expire(&self.engine, self.limit, &self.held);
+            self.max_hold.expire(&self.engine, limit, &self.held);
         }
         remaining
     }
@@ -123,6 +133,7 @@ impl<S: HoldStore> LimitedHold<S> {
     }
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl<S: HoldStore> Hold for LimitedHold<S> {
     fn key(&self) -> &Key {
         self.hold.key()
@@ -148,6 +159,18 @@ impl<S: HoldStore> Hold for LimitedHold<S> {
         self.hold.least_remaining()
     }
 
+    fn restart_max_hold(&self, start: BootInstant) -> Option<Duration> {
+        let mut limit = self.limit.lock();
+        let mut schedule = self.max_hold.schedule.lock();
+        if limit.at > BootInstant::now()
+            && let Some(scheduled) = schedule.running.remove(&limit)
+        {
+            limit.at = limit.at.max(start.after(self.max_hold.time));
+            schedule.running.insert(*limit, scheduled);
+        }
+        Some(self.max_hold.time)
+    }
+
     fn loss(&self) -> Option<LossReason> {
         self.check_limit();
         self.hold.loss()
@@ -167,6 +190,10 @@ impl<S: HoldStore> Hold for LimitedHold<S> {
     fn write_record<'a>(&'a self, text: &'a str) -> BoxFuture<'a, Result<()>> {
         self.check_limit();
         self.hold.write_record(text)
+    }
+
+    fn run_done(&self) {
+        self.hold.run_done();
     }
 
     fn release(self: Arc<Self>) -> Release {
@@ -196,8 +223,9 @@ struct Releasing<S: HoldStore>(Arc<LimitedHold<S>>);
 
 impl<S: HoldStore> Drop for Releasing<S> {
     fn drop(&mut self) {
+        let limit = self.0.limit.lock();
         let mut schedule = self.0.max_hold.schedule.lock();
-        schedule.running.remove(&self.0.limit);
-        schedule.expired.remove(&self.0.limit);
+        schedule.running.remove(&limit);
+        schedule.expired.remove(&limit);
     }
 }

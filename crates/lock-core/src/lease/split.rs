@@ -15,6 +15,7 @@ use crate::{
     guard::{BoxFuture, Hold, LockGuard, Release},
     key::Key,
     token::FencingToken,
+    util::clock::BootInstant,
 };
 
 /// Turns a shared lock into `readers` guards. The lock is released together with the last of them.
@@ -39,6 +40,7 @@ impl SplitHold {
     }
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl Hold for SplitHold {
     fn key(&self) -> &Key {
         self.hold.key()
@@ -64,6 +66,10 @@ impl Hold for SplitHold {
         self.hold.least_remaining()
     }
 
+    fn restart_max_hold(&self, start: BootInstant) -> Option<Duration> {
+        self.hold.restart_max_hold(start)
+    }
+
     fn loss(&self) -> Option<LossReason> {
         self.hold.loss()
     }
@@ -74,6 +80,14 @@ impl Hold for SplitHold {
 
     fn verify(&self) -> BoxFuture<'_, Result<()>> {
         self.hold.verify()
+    }
+
+    fn write_record<'a>(&'a self, text: &'a str) -> BoxFuture<'a, Result<()>> {
+        self.hold.write_record(text)
+    }
+
+    fn run_done(&self) {
+        self.hold.run_done();
     }
 
     fn release(self: Arc<Self>) -> Release {

@@ -234,6 +234,10 @@ impl Hold for ObservedHold {
         self.hold.least_remaining()
     }
 
+    fn restart_max_hold(&self, start: BootInstant) -> Option<Duration> {
+        self.hold.restart_max_hold(start)
+    }
+
     fn loss(&self) -> Option<LossReason> {
         let loss = self.hold.loss();
         if let Some(reason) = loss {

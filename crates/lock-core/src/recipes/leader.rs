@@ -6,6 +6,8 @@ use tokio::{runtime::Handle, sync::watch, time};
 
 use crate::{
     backend::traits::WaitingBackend,
+    capabilities::{Capabilities, Waiting},
+    engine::validity::LossReason,
     error::{Error, Result},
     guard::{Hold, LockGuard},
     key::Key,
@@ -14,6 +16,9 @@ use crate::{
     token::FencingToken,
     util::{clock::MAX_SLEEP, log_throttle::LogThrottle, runtime::fallback_runtime},
 };
+
+/// Enough time for a standby to poll, and then to acquire the key from a slow server.
+const MAX_REJOIN_DELAY: Duration = Duration::from_secs(3);
 
 impl<B: WaitingBackend> Locker<B> {
     /// Runs a leader election on `key`, and runs `work` while this process is the leader.
@@ -26,6 +31,9 @@ impl<B: WaitingBackend> Locker<B> {
     /// `work` can be called more than once. When `work` completes, `lead` releases the lock and returns the output. If
     /// it completes after the lock was lost, it counts as cancelled and the output is discarded. If it panics, `lead`
     /// releases the lock and then resumes the panic.
+    ///
+    /// A leader that reaches the [maximum hold time](crate::Options::with_max_hold) lets a standby take over. Unless
+    /// all candidates wait in one queue, it waits for up to 3 seconds before it rejoins the election.
     ///
     /// Other processes can follow the leader with [`watch_holder`](Self::watch_holder).
     ///
@@ -74,14 +82,16 @@ impl<B: WaitingBackend> Locker<B> {
     /// ```
     #[doc(alias("leader", "leader election", "leader_election", "elect", "campaign", "singleton"))]
     pub async fn lead<F: Future>(&self, key: &str, mut work: impl FnMut(Term) -> F) -> Result<F::Output> {
+        let mut last_loss = None;
         loop {
-            let guard = self.win_election(key).await?;
+            let guard = self.win_election(key, last_loss).await?;
             let term = async {
                 // The work is dropped first, then the term becomes invalid, and the lock is released last.
                 let work_alive = watch::Sender::new(());
                 Ok::<_, Error>(work(Term::new(&guard, work_alive.subscribe())).await)
             };
             let outcome = guard.run_scoped(pin!(term)).await;
+            last_loss = guard.loss_reason();
             // Work that has completed must not start again because of a failed release.
             warn_if_unconfirmed(guard.release().await);
             if let Ok(output) = outcome.finish(Ok(())) {
@@ -90,8 +100,14 @@ impl<B: WaitingBackend> Locker<B> {
         }
     }
 
-    /// Like [`lock`](Self::lock), but retries transient errors without a limit.
-    pub(crate) async fn win_election(&self, key: &str) -> Result<LockGuard> {
+    /// Like [`lock`](Self::lock), but retries transient errors without a limit. `last_loss` is how this process lost
+    /// its previous term.
+    pub(crate) async fn win_election(&self, key: &str, last_loss: Option<LossReason>) -> Result<LockGuard> {
+        let Capabilities { waiting, secondary, .. } = self.capabilities();
+        // Without a queue, a leader that hangs would reacquire the key before any standby has seen it free.
+        if last_loss == Some(LossReason::MaxHold) && (waiting != Waiting::Fifo || secondary) {
+            time::sleep(MAX_REJOIN_DELAY.min(self.backend().retry_policy().ttl() / 2)).await;
+        }
         let warnings = LogThrottle::default();
         let mut retries = self.backend().retry_policy().unlimited_retries();
         loop {

@@ -18,6 +18,7 @@ use crate::{
     locker::Locker,
     recipes::outcome::Outcome,
     token::FencingToken,
+    util::hold_time,
 };
 
 impl<B: WaitingBackend> Locker<B> {
@@ -133,7 +134,7 @@ async fn lock_each<F: Future<Output = Result<Option<LockGuard>>>>(
     let mut held = MultiGuard { guards: Vec::with_capacity(keys.len()) };
     for key in keys {
         // Waiting for a key can take a long time, during which the earlier locks can be lost.
-        let Some(guard) = held.run(lock(key)).await?? else {
+        let Some(guard) = hold_time::excluding(&held.guards, pin!(held.run(lock(key)))).await?? else {
             // Wait for the releases, so that a caller that tries a single key next isn't blocked by its own lock.
             let mut failures = held.release_each().await.into_iter().filter_map(Result::err);
             let failure = failures.find(|error| error.kind() != ErrorKind::Lost);
@@ -141,6 +142,7 @@ async fn lock_each<F: Future<Output = Result<Option<LockGuard>>>>(
         };
         held.guards.push(guard);
     }
+    hold_time::restart(&held.guards);
     Ok(Some(held))
 }
 

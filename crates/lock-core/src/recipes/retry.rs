@@ -87,7 +87,8 @@ impl<B: Backend> Backend for Retrying<B> {
     }
 
     fn permit_queue(&self) -> Option<&dyn PermitQueue> {
-        self.inner.backend().permit_queue()
+        // With a secondary lock, the queue only works if a waiter keeps the primary lock, which polling doesn't.
+        self.inner.backend().permit_queue().filter(|_| !self.inner.capabilities().secondary)
     }
 
     fn takeover_in(&self, key: &Key) -> Option<Duration> {

@@ -5,6 +5,7 @@ pub(crate) mod backoff;
 pub(crate) mod cause;
 pub(crate) mod clock;
 pub(crate) mod expiring_map;
+pub(crate) mod hold_time;
 pub(crate) mod log_throttle;
 pub(crate) mod mutex;
 pub(crate) mod pacer;

@@ -30,7 +30,8 @@ impl Pickup {
 
     /// Returns the guard, unless it has been released or lost.
     pub(crate) fn take(self) -> Option<LockGuard> {
-        let guard = self.guard.upgrade()?.lock().take();
-        guard.filter(LockGuard::is_held)
+        let guard = self.guard.upgrade()?.lock().take()?;
+        guard.restart_max_hold();
+        guard.is_held().then_some(guard)
     }
 }

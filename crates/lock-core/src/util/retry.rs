@@ -105,6 +105,17 @@ impl RetryPolicy {
         Retries { is_unlimited: true, ..self.retries() }
     }
 
+    /// Like [`unlimited_retries`](Self::unlimited_retries), but doesn't retry if the TTL is zero.
+    pub(crate) fn retries_until_stopped(&self) -> Retries<'_> {
+        Retries { is_unlimited: !self.ttl.is_zero(), ..self.retries() }
+    }
+
+    /// Returns whether `error` is a rejection that should be retried. `since` tracks when the rejections started.
+    pub(crate) fn is_brief_rejection(&self, error: &Error, since: &mut Option<Instant>) -> bool {
+        matches!(error.kind(), ErrorKind::Auth | ErrorKind::Unexpected)
+            && since.get_or_insert_with(Instant::now).elapsed() < REJECTION_WINDOW.min(self.ttl)
+    }
+
     /// Runs `attempt` to completion. If it finds the lock held, runs `wait` for the rest of `timeout`.
     ///
     /// After a failure of either, this starts over with `attempt`. At the timeout, it returns `None` if the last
@@ -130,7 +141,7 @@ impl RetryPolicy {
             check_runtime().map_err(|error| failure.take().unwrap_or(error))?;
             // Boxed because waiting is rare, and would otherwise enlarge the future of every acquire.
             let keep_trying = Box::pin(async {
-                let mut retries = Retries { is_unlimited: !self.ttl.is_zero(), ..self.retries() };
+                let mut retries = self.retries_until_stopped();
                 loop {
                     // Another attempt would add to an overload, whereas waiters share their requests.
                     if let Some(error) = failure.clone().filter(|error| !error.is_overload()) {
@@ -171,9 +182,8 @@ impl Retries<'_> {
             self.is_unlimited || error.is_overload() || failing_for < *ttl
         } else {
             // Rejections have their own window, because they are most likely at the end of an outage.
-            matches!(error.kind(), ErrorKind::Auth | ErrorKind::Unexpected)
-                && has_worked.load(Ordering::Relaxed)
-                && now - *self.rejected_since.get_or_insert(now) <= REJECTION_WINDOW.min(*ttl)
+            has_worked.load(Ordering::Relaxed)
+                && self.policy.is_brief_rejection(error, &mut self.rejected_since)
         };
         if !should_retry {
             // The provider may learn of the next user later than the server, which `lead` must outlast.

@@ -176,7 +176,7 @@ impl LocalWaiters {
                 // caller's position if that were kept.
                 None => drop(first_attempt),
             }
-            match registration.take_offer() {
+            match registration.take_offer().inspect(|guard| _ = guard.restart_max_hold()) {
                 Some(guard) if guard.is_held() => return Ok(guard),
                 Some(_lost) => continue,
                 None => {}

@@ -1,6 +1,10 @@
 //! A held lock, and how it is verified and released.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    mem,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
 
 use lock_core::{
     Error, ErrorKind, FencingToken, Key, LossReason, Result,
@@ -27,11 +31,35 @@ pub(crate) struct FileHold {
     file: LockFile,
     mode: Mode,
     validity: Validity,
+    is_locked: Mutex<bool>,
 }
 
 impl FileHold {
     pub(crate) fn new(key: Key, token: FencingToken, file: LockFile, mode: Mode) -> Self {
-        Self { key, token, file, mode, validity: Validity::until(BootInstant::NEVER) }
+        Self {
+            key,
+            token,
+            file,
+            mode,
+            validity: Validity::until(BootInstant::NEVER),
+            is_locked: Mutex::new(true),
+        }
+    }
+
+    fn is_locked(&self) -> MutexGuard<'_, bool> {
+        self.is_locked.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Frees the key without waiting for this hold to be dropped, because a wrapper may keep a reference to it.
+    fn unlock(&self) {
+        if !mem::take(&mut *self.is_locked()) {
+            return;
+        }
+        if self.mode == Mode::Exclusive {
+            self.file.record_release();
+        }
+        ofd_locks::clear(self.file.file());
+        self.file.unlock();
     }
 
     /// Reports the lock as lost if `is_at_path` is false, or was false in an earlier check.
@@ -95,29 +123,31 @@ impl Hold for FileHold {
             // There is no await between the check and the commit, so a cancelled call cannot replace the record after
             // the next holder has acquired the lock.
             check_path()?;
-            record.commit(&path).map_err(fail)?;
+            match *self.is_locked() {
+                true => record.commit(&path).map_err(fail)?,
+                false => return Err(Error::lost(LossReason::NotOwner).without_effect()),
+            }
             run_history::sync(&path).await;
             Ok(())
         })
     }
 
     fn release(self: Arc<Self>) -> Release {
-        // The guard has the only reference, so the file is unlocked and closed when this method returns. If the path
-        // cannot be checked, there is no evidence that the lock was lost.
-        Release::Done(self.check(self.file.is_at_path().unwrap_or(true)))
+        // If the path cannot be checked, there is no evidence that the lock was lost.
+        let result = self.check(self.file.is_at_path().unwrap_or(true));
+        self.unlock();
+        Release::Done(result)
     }
 
-    fn abandon(self: Arc<Self>) {}
+    fn abandon(self: Arc<Self>) {
+        self.unlock();
+    }
 }
 
 impl Drop for FileHold {
     fn drop(&mut self) {
         // Unlock the file before dropping the field closes it. Closing it notifies waiters, which must then find the
         // key free.
-        if self.mode == Mode::Exclusive {
-            self.file.record_release();
-        }
-        ofd_locks::clear(self.file.file());
-        self.file.unlock();
+        self.unlock();
     }
 }

@@ -1,7 +1,10 @@
 //! The guard's side of a lock on the simulated servers.
 
 use std::{
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::{Duration, SystemTime},
 };
 
@@ -15,13 +18,15 @@ use crate::testing::{
     servers::{Entry, Servers},
 };
 
+/// IDs are unique across all simulated servers, because `also_locking` compares them.
+static NEXT_ID: AtomicU64 = AtomicU64::new(1);
+
 impl TestBackend {
     /// Stores `lock` on the servers, and returns a guard that can lose it.
     pub(super) fn guard(&self, lock: LockGuard) -> LockGuard {
         let mut state = self.servers.lock();
-        state.last_id += 1;
         let hold = TestHold {
-            id: state.last_id,
+            id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
             key: lock.key().clone(),
             token: lock.fencing_token(),
             is_shared: lock.is_shared(),

@@ -23,7 +23,6 @@ pub(super) struct Servers {
 pub(super) struct State {
     pub(super) failure: Option<ErrorKind>,
     pub(super) delay: Duration,
-    pub(super) last_id: u64,
     /// The writer or the readers of each held key, by ID and therefore oldest first.
     pub(super) entries: HashMap<String, BTreeMap<u64, Entry>>,
     pub(super) records: HashMap<Key, String>,

@@ -39,24 +39,6 @@ async fn a_run_whose_lock_was_lost_is_not_done() {
     assert!(matches!(locks.once("report", &run).await.unwrap(), Once::Done(_)));
 }
 
-#[tokio::test(start_paused = true)]
-async fn recording_a_run_is_retried_until_it_succeeds() {
-    let locks = TestLocker::new();
-    let run = Run::named("1");
-    let Once::Mine(guard) = locks.once("report", &run).await.unwrap() else {
-        panic!("the run is already done")
-    };
-    locks.fail_with(Some(ErrorKind::Unavailable));
-    let repair = async {
-        // why: recording fails during this time, which passes instantly on the paused clock
-        time::sleep(Duration::from_secs(60)).await;
-        locks.fail_with(None);
-    };
-    let (result, ()) = tokio::join!(guard.done(), repair);
-    result.unwrap();
-    assert!(matches!(locks.once("report", &run).await.unwrap(), Once::Done(_)));
-}
-
 #[tokio::test]
 async fn a_run_stays_pending_if_its_failure_cannot_be_recorded() -> anyhow::Result<()> {
     let locks = TestLocker::new();
@@ -174,4 +156,23 @@ async fn a_guard_is_only_woken_by_its_loss() {
     assert!(!lost.is_woken());
     assert!(locks.lose_with("a", LossReason::SessionEnded) && lost.is_woken());
     assert!(guard.verify().await.unwrap_err().to_string().contains("session"));
+}
+
+#[tokio::test]
+async fn two_simulated_servers_are_not_mistaken_for_one() {
+    let servers = Capabilities::new(Scope::Servers, Waiting::Fifo, TokenOrder::Cluster);
+    let [new, old] = [servers; 2].map(TestLocker::with_capabilities);
+    let _held = old.lock("a").await.unwrap();
+    assert!(new.also_locking(old).try_lock("a").await.unwrap().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_simulated_outage_fails_a_job_immediately() {
+    let locks = TestLocker::new();
+    let Ok(Once::Mine(job)) = locks.once("report", &Run::named("1")).await else {
+        panic!("the run is pending")
+    };
+    locks.fail_with(Some(ErrorKind::Unavailable));
+    let recorded = time::timeout(Duration::from_secs(1), job.done()).await.unwrap();
+    assert_eq!(recorded.unwrap_err().kind(), ErrorKind::Unavailable);
 }

@@ -174,3 +174,21 @@ async fn a_burst_leaves_few_idle_connections() -> Result<()> {
     wait_for_sql(&postgres, SESSIONS, "8").await;
     Ok(())
 }
+
+#[tokio::test]
+async fn a_slow_queue_offers_another_permit_than_that_of_an_old_holder() -> Result<()> {
+    let postgres = Postgres::start()?;
+    let proxy = Proxy::start(postgres.address())?;
+    let options = Options::default().with_ttl(Duration::from_secs(60));
+    let old = PostgresLocker::connect(postgres.url(), options.clone().with_prefix("old")).await?;
+    let new = PostgresLocker::connect(format!("postgres://postgres@{}", proxy.address()), options).await?;
+    let mut held = Vec::new();
+    for _ in 0..4 {
+        held.push(old.permits("gpu", 8).acquire().await?);
+    }
+    proxy.set(Direction::ToClient, Behaviour::Delay(Duration::from_millis(150)));
+    let permits = new.also_locking(old).permits("gpu", 8);
+    let rest = soon("the free permits", try_join_all((0..4).map(|_| permits.acquire()))).await?;
+    assert!(rest.iter().all(|permit| held.iter().all(|old| old.slot() != permit.slot())));
+    Ok(())
+}

@@ -97,3 +97,24 @@ async fn a_watch_ignores_a_name_that_disappears() -> Result<()> {
     ensure!(changed.is_err(), "the same process still holds the lock: {changed:?}");
     Ok(())
 }
+
+#[tokio::test]
+async fn a_watch_only_reports_a_rejection_that_lasts() -> Result<()> {
+    let redis = Redis::start()?;
+    let follower = connect(redis.address(), long_ttl()).await?;
+    let mut watch = follower.watch_holder(KEY).with_interval(Duration::from_millis(10));
+    assert!(watch.changed().await?.is_none());
+    let start = time::Instant::now();
+    redis.command(&["ACL", "SETUSER", "default", "resetkeys"])?;
+    // Cancelling the call must not restart its retries.
+    let result = soon("the error", async {
+        loop {
+            if let Ok(result) = time::timeout(Duration::from_millis(200), watch.changed()).await {
+                break result;
+            }
+        }
+    });
+    assert_rejected(result.await, ErrorKind::Auth, KEY);
+    assert!(start.elapsed() >= Duration::from_secs(3), "a rejection must be retried first");
+    Ok(())
+}

@@ -253,3 +253,20 @@ async fn a_server_that_can_lose_writes_causes_one_warning() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn an_overrun_does_not_undo_a_run_whose_confirmation_was_lost() -> Result<()> {
+    let limit = test_cluster::scaled(Duration::from_secs(2));
+    let (redis, proxy, locks) = proxied(long_ttl().with_max_hold(limit)).await?;
+    let other = connect(redis.address(), long_ttl()).await?;
+    lock_conformance::do_run(&locks, "loads the scripts", "1").await;
+    let lock_setnx::Once::Mine(job) = locks.once(KEY, &lock_setnx::Run::named("1")).await? else {
+        panic!("the run is pending")
+    };
+    proxy.set(ToClient, Stall);
+    assert_rejected(job.run(job.mark_done("")).await, ErrorKind::Lost, "maximum hold time");
+    proxy.set(ToClient, Pass);
+    assert_rejected(job.done().await, ErrorKind::Lost, "maximum hold time");
+    assert!(other.last_run(KEY).await?.is_some());
+    Ok(())
+}

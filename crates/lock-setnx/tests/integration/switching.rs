@@ -42,6 +42,48 @@ async fn a_semaphore_counts_the_old_holders() -> Result<()> {
     Ok(())
 }
 
+/// Waits until the permit `key` has this many waiters on the servers of `locks`.
+async fn wait_for_waiters(locks: &SetnxLocker, key: &str, count: usize) {
+    lock_conformance::eventually("the waiters", HANG_TIMEOUT.get(), || async {
+        let waiting = locks.holder(key).await?.and_then(|holder| holder.waiting);
+        ensure!(waiting == Some(count.try_into()?), "there are {waiting:?}");
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_semaphore_does_not_overtake_the_clients_of_the_second_rollout() -> Result<()> {
+    let redis = Redis::start()?;
+    let (_, both, new) = clients(&redis).await?;
+    let (first, second) = (new.permits(KEY, 1), both.permits(KEY, 1));
+    let held = second.acquire().await?;
+    let first = tokio::spawn(async move { first.acquire().await });
+    wait_for_waiters(&new, held.key().as_str(), 1).await;
+    let second = tokio::spawn(async move { second.acquire().await });
+    wait_for_waiters(&new, held.key().as_str(), 2).await;
+    held.release().await?;
+    for waiter in [first, second] {
+        soon("the next permit", waiter).await??.release().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_waiter_gets_whichever_permit_an_old_client_releases() -> Result<()> {
+    let redis = Redis::start()?;
+    let (old, both, _) = clients(&redis).await?;
+    let mut held = Vec::new();
+    for index in 0..4 {
+        held.push(old.lock(&format!("{OLD_KEY}#permit{index}")).await?);
+    }
+    let waiter = tokio::spawn(async move { both.permits(KEY, 4).acquire().await });
+    wait_for_waiters(&old, held[0].key().as_str(), 1).await;
+    held.remove(3).release().await?;
+    assert_eq!(soon("the permit", waiter).await??.slot(), 3);
+    Ok(())
+}
+
 #[tokio::test]
 async fn no_stage_of_a_switch_repeats_a_run() -> Result<()> {
     let redis = Redis::start()?;

@@ -1,7 +1,9 @@
 //! The conformance suite over sharded clusters. `LOCK_TEST_SHARDS` selects the backend of the clusters.
+//! `LOCK_TEST_SECONDARY` selects one of the [`pairs`] instead.
 
 mod etcd;
 mod fixture;
+mod pairs;
 mod redlock;
 #[path = "../servers/mod.rs"]
 mod servers;
@@ -15,6 +17,9 @@ use lock_conformance::{agent, run};
 use crate::fixture::{MOVED_LOCKS, Sharded};
 
 fn main() -> ExitCode {
+    if let Some(pair) = env::var("LOCK_TEST_SECONDARY").ok().filter(|pair| !pair.is_empty()) {
+        return pairs::run_pair(&pair);
+    }
     let exit_code = run_suite();
     // A filter may select only properties that hold no lock for long.
     let is_whole_suite =

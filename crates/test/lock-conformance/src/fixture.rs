@@ -55,6 +55,9 @@ pub trait Fixture: Sized + Send + Sync + 'static {
     /// of CPUs. Lower it if each fixture starts many servers, because renewals that wait for a CPU arrive too late.
     const CONCURRENCY: usize = 8;
 
+    /// The only groups of properties that run on this fixture. The default is `None`, which runs all groups.
+    const GROUPS: Option<&'static [&'static str]> = None;
+
     /// Whether the backend can report who holds a lock.
     const LISTS_HOLDERS: bool = false;
 

@@ -40,6 +40,7 @@ pub fn run<F: Fixture>() -> ExitCode {
     run_all(FixtureKind {
         name: F::NAME,
         concurrency: F::CONCURRENCY,
+        groups: F::GROUPS,
         start: || Box::pin(async { F::start().await.map(AnyFixture::new) }),
     })
 }
@@ -48,6 +49,7 @@ pub fn run<F: Fixture>() -> ExitCode {
 struct FixtureKind {
     name: &'static str,
     concurrency: usize,
+    groups: Option<&'static [&'static str]>,
     start: fn() -> BoxFuture<'static, Result<AnyFixture>>,
 }
 
@@ -68,13 +70,21 @@ fn run_all(kind: FixtureKind) -> ExitCode {
     // Exclusive properties come last, because each of them has to wait for all running properties to finish.
     let mut properties = properties();
     properties.sort_by_key(Property::is_exclusive);
+    if let Some(groups) = suite.kind.groups {
+        for group in groups {
+            assert!(properties.iter().any(|property| property.group() == *group), "unknown group {group:?}");
+        }
+        properties.retain(|property| groups.contains(&property.group()));
+    }
     let mut trials: Vec<Trial> =
         properties.into_iter().map(|property| Suite::trial(&suite, property)).collect();
     // libtest-mimic accepts only one filter, so several are separated by commas.
     if let Some(filters) = arguments.filter.take_if(|filter| filter.contains(',')) {
         // A single filter may match nothing, because `cargo test FILTER` passes it to every test binary.
         let is_unmatched = |filter: &&str| !trials.iter().any(|trial| trial.name().contains(filter));
-        if let Some(filter) = filters.split(',').find(is_unmatched) {
+        if suite.kind.groups.is_none()
+            && let Some(filter) = filters.split(',').find(is_unmatched)
+        {
             eprintln!("error: no test has {filter:?} in its name; pass --list instead to see all tests");
             return ExitCode::FAILURE;
         }

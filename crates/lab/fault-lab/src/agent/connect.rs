@@ -9,10 +9,11 @@ use tokio::runtime::Handle;
 
 use crate::{backend::Backend, injected_bugs};
 
-use super::Setup;
+use super::{Rollout, Setup};
 
 pub(super) fn options(setup: &Setup) -> Options {
     let options = Options::default().with_prefix(&setup.prefix).with_ttl(Duration::from_millis(setup.ttl_ms));
+    let options = options.with_max_hold(setup.max_hold);
     if setup.is_named { options.with_name("fault-lab") } else { options }
 }
 
@@ -36,7 +37,13 @@ pub(super) async fn connect(setup: &Setup) -> Result<AnyLocker> {
             Backend::Zk => "zk:",
             Backend::Setnx | Backend::Postgres | Backend::Kube | Backend::S3 => "",
         };
-        Address::new(&format!("{scheme}{urls}"))?.connect(options).await
+        let connect = async |url: &str| Address::new(url)?.connect(options.clone()).await;
+        let new = format!("{scheme}{urls}");
+        match &setup.rollout {
+            Rollout::Old(old) => connect(old).await,
+            Rollout::Both(old) => Ok(connect(&new).await?.also_locking(connect(old).await?).into()),
+            Rollout::New => connect(&new).await,
+        }
     })
     .await
 }

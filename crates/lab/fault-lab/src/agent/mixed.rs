@@ -214,10 +214,15 @@ impl<'a> Operation<'a> {
         let Self { agent, feature, invoked, .. } = *self;
         let attempts: Vec<u64> = locks.iter().map(|_| agent.next_attempt()).collect();
         let end = Instant::now() + self.hold_time;
+        let is_kept = || agent.kept.lock().iter().any(|kept| locks.iter().any(|(key, _)| key == kept));
         loop {
             // The clock is read first, because the process can be paused between these two steps.
             let at = now();
             if !is_held() {
+                while agent.setup.max_hold.is_some() && is_kept() {
+                    // why: a hung holder doesn't react to the loss
+                    time::sleep(SAMPLE_INTERVAL).await;
+                }
                 return attempts;
             }
             for (&attempt, &(key, token)) in attempts.iter().zip(locks) {
@@ -225,8 +230,7 @@ impl<'a> Operation<'a> {
                     EventKind::Held { attempt, lock: key.to_owned(), token: token.get(), feature, invoked };
                 emit_at(at, agent.setup.agent, held);
             }
-            let is_kept = agent.kept.lock().iter().any(|kept| locks.iter().any(|(key, _)| key == kept));
-            if Instant::now() >= end && !is_kept {
+            if Instant::now() >= end && !is_kept() {
                 return attempts;
             }
             // why: the lock is held for a while

@@ -29,7 +29,7 @@ use tokio::{runtime::Builder, sync::mpsc};
 use crate::event::{AcquireMode, Event, EventKind, Response, now};
 
 pub(crate) use mixed::{KEYS, KEYS_WITHOUT_READERS};
-pub(crate) use protocol::{Command, Envelope, Halt, Pace, SETUP_VAR, Schedule, Setup, WritePause};
+pub(crate) use protocol::{Command, Envelope, Halt, Pace, Rollout, SETUP_VAR, Schedule, Setup, WritePause};
 
 use held_lock::{GuardCommand, HeldLock};
 

@@ -2,7 +2,7 @@
 //!
 //! Agents of earlier builds read them too (`cargo xtask faults --beside`), so the serialized names must not change.
 
-use std::{net::SocketAddr, path::PathBuf};
+use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
@@ -27,9 +27,22 @@ pub(crate) struct Setup {
     /// Whether its locks store the identity of their holder.
     #[serde(default)]
     pub(crate) is_named: bool,
+    #[serde(default)]
+    pub(crate) max_hold: Option<Duration>,
+    #[serde(default)]
+    pub(crate) rollout: Rollout,
     pub(crate) store: SocketAddr,
     /// The number of worker threads in the runtime.
     pub(crate) threads: usize,
+}
+
+/// How far a client has come in switching to the scenario's backend. The text is the URL of the old backend.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub(crate) enum Rollout {
+    Old(String),
+    Both(String),
+    #[default]
+    New,
 }
 
 /// A command, with the number that its response refers to.
@@ -55,7 +68,8 @@ pub(crate) enum Command {
         features: Vec<Feature>,
         seed: u64,
     },
-    /// Makes the mixed workload keep its guards for these keys until they are lost, or until the next `Keep`.
+    /// Makes the mixed workload keep its guards for these keys until they are lost, or until the next `Keep`. With a
+    /// maximum hold time, it keeps lost guards too.
     Keep {
         locks: Vec<String>,
     },

@@ -18,6 +18,8 @@ pub(crate) use attempts::{Attempt, Faults, attempts, overlaps};
 #[derive(Clone, Debug)]
 pub(crate) struct Rules {
     pub(crate) ttl: Nanos,
+    /// Whether all clients get their tokens from the same servers.
+    pub(crate) compares_tokens: bool,
     /// Whether the queue assigns the tokens, so that locks must be granted in token order.
     pub(crate) queues_by_token: bool,
     /// Whether critical sections must not overlap, and tokens must increase in the order of the grants. This applies to
@@ -90,7 +92,9 @@ pub(crate) fn check(rules: &Rules, events: &[Event], log: &[Entry]) -> Report {
     }
     findings.extend(attempts::use_after_loss(&attempts));
     findings.extend(attempts::invalid_releases(&attempts));
-    findings.extend(tokens::check(&attempts, rules));
+    if rules.compares_tokens {
+        findings.extend(tokens::check(&attempts, rules));
+    }
     findings.extend(runs::check(&attempts, events));
     findings.extend(failed_expectations(events));
     findings.extend(check_run_is_valid(rules, &faults, &report.counts, events));

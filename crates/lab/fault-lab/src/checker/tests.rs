@@ -59,7 +59,14 @@ impl HistoryBuilder {
 }
 
 fn rules(forbids_overlap: bool, min_cycles: usize) -> Rules {
-    Rules { ttl: 1_000 * MS, queues_by_token: false, forbids_overlap, wait_margin: 2_000 * MS, min_cycles }
+    Rules {
+        ttl: 1_000 * MS,
+        compares_tokens: true,
+        queues_by_token: false,
+        forbids_overlap,
+        wait_margin: 2_000 * MS,
+        min_cycles,
+    }
 }
 
 const A: u64 = 1 << 32;

@@ -22,7 +22,7 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use test_cluster::{Direction, Proxy};
 
 use crate::{
-    agent::{Command, Pace, Setup},
+    agent::{Command, Pace, Rollout, Setup},
     backend::Backend,
     checker::Rules,
     event::{AcquireMode, Event, EventKind, LAB, MIN_CYCLES, MS, Response, now},
@@ -73,6 +73,8 @@ pub(crate) struct AgentOptions {
     /// Overrides the scenario's TTL.
     pub(crate) ttl: Option<Duration>,
     pub(crate) is_named: bool,
+    pub(crate) max_hold: Option<Duration>,
+    pub(crate) rollout: Rollout,
 }
 
 impl AgentOptions {
@@ -193,6 +195,8 @@ impl<'a> Lab<'a> {
             prefix: self.prefix.clone(),
             ttl_ms: options.ttl.unwrap_or(self.ttl).as_millis() as u64,
             is_named: options.is_named,
+            max_hold: options.max_hold,
+            rollout: options.rollout,
             store: self.store.address,
             threads: 2,
         };

@@ -9,7 +9,7 @@ use crate::{
     agent::{Command, KEYS, KEYS_WITHOUT_READERS},
     backend::Backend,
     checker,
-    event::{AcquireMode, Event, EventKind, Feature, Invariant, MIN_CYCLES, Response},
+    event::{AcquireMode, Event, EventKind, Feature, Invariant, MIN_CYCLES, Response, now},
 };
 
 const CLIENTS: usize = 5;
@@ -25,6 +25,8 @@ pub(crate) enum ClientFault {
     /// The locker is closed while its tasks use it. The process keeps running.
     Close,
     Pause,
+    /// The holder keeps its guard until its maximum hold time has let another client acquire the key.
+    Hang,
     /// Requests or responses are held back, and delivered afterward.
     Stall,
     /// Requests or responses are held back, and lost when the connections are reset.
@@ -91,8 +93,11 @@ impl<'a> Workload<'a> {
             let index: usize = lab.rng.lock().random_range(0..self.clients.len());
             let victim = self.clients[index].clone();
             // The checker identifies an immediately evicted lock by its token, and readers can have several.
-            let keys: &[&str] =
-                if kind == (ClientFault::Evict { immediately: true }) { KEYS_WITHOUT_READERS } else { &KEYS };
+            let keys: &[&str] = match kind {
+                ClientFault::Evict { immediately: true } => KEYS_WITHOUT_READERS,
+                ClientFault::Hang => &KEYS_WITHOUT_READERS[..1],
+                _ => &KEYS,
+            };
             self.keep_a_lock(&victim, keys)?;
             if kind == ClientFault::Reset {
                 // Resets are meant for acquires and releases, so the client must keep working.
@@ -144,6 +149,15 @@ impl<'a> Workload<'a> {
                 lab.sleep(duration);
                 victim.resume()?;
                 "it was in state T".to_owned()
+            }
+            ClientFault::Hang => {
+                let hung_at = now();
+                let successor = |event: &Event| {
+                    let has_key = matches!(&event.kind, EventKind::Held { lock, .. } if lock == keys[0]);
+                    (has_key && event.at > hung_at && event.agent != victim.number).then_some(event.agent)
+                };
+                let next = lab.history.wait("the next holder", lab.history.len(), TIMEOUT.get(), successor);
+                format!("client {} took over", self.expect_progress(next)?)
             }
             ClientFault::Stall | ClientFault::Reset => {
                 let before: u64 = victim.bytes(&direction);

@@ -10,6 +10,7 @@ mod network;
 mod once;
 mod processes;
 mod restarts;
+mod rollouts;
 mod split_brain;
 mod versions;
 mod waiters;
@@ -157,6 +158,7 @@ impl Scenario {
         let ttl = (self.backend.ttl() * self.spec.ttl_factor * scale).as_nanos() as Nanos;
         Rules {
             ttl,
+            compares_tokens: self.spec.number != rollouts::FIRST,
             queues_by_token: self.backend.has_queue_entries(),
             forbids_overlap: self.spec.forbids_overlap,
             wait_margin: 2_000 * MS + ttl * Nanos::from(self.spec.extra_wait),
@@ -208,6 +210,7 @@ pub(crate) fn all() -> Vec<Scenario> {
         split_brain::FAULTS,
         mixed::FAULTS,
         maintenance::FAULTS,
+        rollouts::FAULTS,
     ];
     let mut specs: Vec<_> = groups.into_iter().flatten().collect();
     specs.sort_by_key(|spec| spec.number);

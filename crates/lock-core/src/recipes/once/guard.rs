@@ -1,6 +1,6 @@
 //! The guard for a run that is in progress.
 
-use std::{ops::Deref, pin::pin};
+use std::{ops::Deref, pin::pin, sync::Arc};
 
 use crate::{
     error::{Error, Result},
@@ -25,7 +25,7 @@ use super::recorder::RunRecorder;
 #[must_use = "dropping this guard releases the lock without completing the run"]
 pub struct RunGuard {
     pub(crate) guard: LockGuard,
-    pub(crate) recorder: RunRecorder,
+    pub(crate) recorder: Arc<RunRecorder>,
 }
 
 impl RunGuard {
@@ -41,7 +41,7 @@ impl RunGuard {
     /// If `work` fails or panics, the lock is still released before this method returns. The run stays pending, unless
     /// it is an [at-most-once](super::Run::start_at_most_once) run or `work` has marked it as done. The
     /// [history](super::RunHistory::failed) shows the failure, but not the error's text, which could contain a secret.
-    /// Nothing can be recorded once the lock is lost, which includes reaching the maximum hold time.
+    /// Reaching the maximum hold time is recorded as a failure too. After any other loss, nothing can be recorded.
     ///
     /// To store an outcome of your own, call [`mark_done`](Self::mark_done) or [`mark_failed`](Self::mark_failed) at
     /// the end of `work`. After `mark_failed`, the run isn't recorded as done even if `work` returns `Ok`.
@@ -137,6 +137,14 @@ impl RunGuard {
     /// If the future is dropped, the failure may or may not be recorded.
     pub async fn mark_failed(&self, outcome: &str) -> Result<()> {
         self.recorder.mark_failed(&self.guard, outcome).await
+    }
+
+    /// Records that the run has started, so that `lockctl runs` can report a crash. The run stays pending.
+    ///
+    /// If this fails, the write can still arrive before the release, and undo [`mark_done`](Self::mark_done).
+    #[doc(hidden)]
+    pub async fn mark_running(&self) -> Result<()> {
+        self.recorder.mark_running(&self.guard).await
     }
 
     /// Converts this guard into a plain [`LockGuard`]. Unless you have called [`mark_done`](Self::mark_done), the run

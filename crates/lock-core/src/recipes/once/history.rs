@@ -21,6 +21,7 @@ const MAX_BYTES: usize = 4000;
 /// The line prefix for every completed run but the first. Older versions, which store a single run, ignore these lines.
 const OTHER_PREFIX: &str = "other ";
 const FAILED_PREFIX: &str = "failed ";
+const RUNNING_PREFIX: &str = "running ";
 
 /// The line that [`RunHistory::merge`] adds if the two histories differ. It is never stored.
 const DIVERGED: &str = "diverged";
@@ -52,6 +53,8 @@ pub struct RunHistory {
     /// The latest run comes first, because older versions only read that one, and treat earlier runs as done.
     done: Vec<RunRecord>,
     failed: Vec<RunRecord>,
+    /// A pending run that has started, and has no outcome yet. Only `lockctl` records this.
+    running: Option<RunRecord>,
     /// Whether this was merged from two backends, and one of them is missing a part of it.
     pub(super) is_diverged: bool,
 }
@@ -73,7 +76,21 @@ impl RunHistory {
     /// of the failure.
     #[must_use]
     pub fn failed(&self, period: Option<Duration>) -> Option<&RunRecord> {
-        last(&self.failed, period)
+        last(&self.failed, period).filter(|failed| self.applies(failed, period))
+    }
+
+    /// Returns the run that has started but has no outcome. It has crashed, unless the job's key is still locked.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unfinished(&self, period: Option<Duration>) -> Option<&RunRecord> {
+        let running = self.running.as_ref().filter(|running| self.applies(running, period));
+        running.or_else(|| self.done(period).filter(|done| done.outcome == RunRecord::STARTED))
+    }
+
+    /// Returns `false` if the schedule with `period` has completed a run, and `record` belongs to another one.
+    fn applies(&self, record: &RunRecord, period: Option<Duration>) -> bool {
+        let period = period.map(|period| period.as_millis());
+        period.is_none() || record.period == period || self.done.iter().all(|done| done.period != period)
     }
 
     /// Returns the records that apply to `due`: those of the same schedule, and those without a schedule, which older
@@ -129,6 +146,11 @@ impl RunHistory {
 
     pub(super) fn with_done(&self, due: &DueRun, record: RunRecord) -> Self {
         let period = due.period();
+        let failed = if record.outcome == RunRecord::STARTED {
+            self.failures_before_start(period)
+        } else {
+            self.without_failure(period)
+        };
         let later = self.relevant_to(due).find(|last| due.start() < parse_time(&last.run));
         let record = match later.filter(|_| period.is_some()) {
             Some(later) => {
@@ -146,7 +168,7 @@ impl RunHistory {
         let mut done: Vec<_> = [record].into_iter().chain(others.cloned()).collect();
         done.sort_by(|a, b| compare_names(&b.run, &a.run));
         done.truncate(MAX_RUNS);
-        Self { done, failed: self.without_failure(period), is_diverged: false }
+        Self { done, failed, ..Self::default() }
     }
 
     /// Returns the history to store after a failure. The run stays pending.
@@ -154,7 +176,32 @@ impl RunHistory {
         let period = due.period();
         let mut failed = self.without_failure(period);
         failed.insert(0, RunRecord { period, ..record });
-        Self { done: self.done.clone(), failed, is_diverged: false }
+        Self { done: self.done.clone(), failed, ..Self::default() }
+    }
+
+    pub(super) fn with_running(self, due: &DueRun, record: RunRecord) -> Self {
+        Self { running: Some(RunRecord { period: due.period(), ..record }), ..self }
+    }
+
+    /// Returns the history for a new holder of the lock. A run that is still recorded as running has failed.
+    pub(super) fn after_takeover(mut self) -> Self {
+        if let Some(crashed) = self.running.take() {
+            self.failed = self.without_failure(crashed.period);
+            self.failed.insert(0, crashed);
+        }
+        self
+    }
+
+    /// Returns the failures to keep while an at-most-once run is in progress. They include a crash of the previous one.
+    fn failures_before_start(&self, period: Option<u128>) -> Vec<RunRecord> {
+        let has_crashed = |run: &&RunRecord| {
+            run.outcome == RunRecord::STARTED
+                && self.failed.iter().all(|failed| failed.started != run.started)
+        };
+        match self.done.iter().find(|run| run.period == period).filter(has_crashed) {
+            Some(crashed) => [vec![crashed.clone()], self.without_failure(period)].concat(),
+            None => self.failed.clone(),
+        }
     }
 
     fn without_failure(&self, period: Option<u128>) -> Vec<RunRecord> {
@@ -163,7 +210,7 @@ impl RunHistory {
 
     pub(super) fn to_text(&self) -> String {
         let placeholder;
-        let (first, others) = match (self.done.split_first(), self.failed.first()) {
+        let (first, others) = match (self.done.split_first(), self.failed.first().or(self.running.as_ref())) {
             (Some((first, others)), _) => (first, others),
             (None, Some(failed)) => {
                 placeholder = failed.placeholder();
@@ -173,7 +220,8 @@ impl RunHistory {
         };
         let mut text = first.to_text("");
         let others = others.iter().map(|run| run.to_text(OTHER_PREFIX));
-        for entry in others.chain(self.failed.iter().map(|run| run.to_text(FAILED_PREFIX))) {
+        let failed = self.failed.iter().map(|run| run.to_text(FAILED_PREFIX));
+        for entry in others.chain(failed).chain(self.running.iter().map(|run| run.to_text(RUNNING_PREFIX))) {
             if text.len() + entry.len() <= MAX_BYTES {
                 text += &entry;
             }
@@ -206,7 +254,12 @@ impl RunHistory {
         done.extend(parse_runs(OTHER_PREFIX)?);
         done.retain(|run| !run.is_placeholder());
         let is_diverged = text.lines().any(|line| line == DIVERGED);
-        Ok(Self { done, failed: parse_runs(FAILED_PREFIX)?, is_diverged })
+        Ok(Self {
+            done,
+            failed: parse_runs(FAILED_PREFIX)?,
+            running: parse_runs(RUNNING_PREFIX)?.pop(),
+            is_diverged,
+        })
     }
 
     /// Combines the stored histories of two backends into one in which a run is done if it is done in either.
@@ -234,12 +287,20 @@ impl RunHistory {
         failures.sort_by_key(|failure| Reverse(failure.done));
         let mut failed: Vec<RunRecord> = Vec::new();
         for failure in failures {
-            let is_cleared = done.iter().any(|run| run.period == failure.period && run.done > failure.done);
+            let is_cleared = done.iter().any(|run| {
+                run.period == failure.period && run.done > failure.done && run.outcome != RunRecord::STARTED
+            });
             if !is_cleared && failed.iter().all(|later| later.period != failure.period) {
                 failed.push(failure);
             }
         }
-        let text = Self { done, failed, is_diverged: true }.to_text();
+        let running =
+            a.running.into_iter().chain(b.running).max_by_key(|run| run.started).filter(|running| {
+                done.iter()
+                    .chain(&failed)
+                    .all(|run| run.period != running.period || run.started < running.started)
+            });
+        let text = Self { done, failed, running, is_diverged: true }.to_text();
         Ok(if text.is_empty() { text } else { text + DIVERGED })
     }
 }

@@ -122,20 +122,20 @@ impl<B: Backend> Locker<B> {
     /// arrives, or the history could be out of date.
     async fn check_and_start(&self, guard: LockGuard, due: DueRun) -> Result<Once> {
         // This may be the last machine that can take over the run, so don't give up during a brief outage.
-        let retries = self.backend().retry_policy().unlimited_retries();
-        let read = retries.run(|| self.find_completed(guard.key(), &due));
+        let policy = self.backend().retry_policy();
+        let read = policy.retries_until_stopped().run(|| self.find_completed(guard.key(), &due));
         match guard.run(read).await?? {
             (history, Some(done)) => {
                 // Otherwise the run would be repeated once the backend that has recorded it is no longer used.
                 if history.is_diverged {
-                    write_history(&guard, &history.to_text()).await?;
+                    write_history(&guard, &history.to_text(), policy.ttl()).await?;
                 }
                 // Let the next waiter read the same record right away. The result doesn't depend on the release.
                 let _ = guard.release().await;
                 Ok(Once::Done(done))
             }
             (history, None) => {
-                let recorder = RunRecorder::start(&guard, due, history).await?;
+                let recorder = RunRecorder::start(&guard, due, history, policy.ttl()).await?;
                 Ok(Once::Mine(RunGuard { guard, recorder }))
             }
         }
@@ -275,7 +275,7 @@ impl<B: WaitingBackend> Locker<B> {
     /// Cancel safe. If the future is dropped, the history may or may not be cleared.
     pub async fn forget_runs(&self, key: &str) -> Result<()> {
         let guard = self.lock(key).await?;
-        write_history(&guard, "").await?;
+        write_history(&guard, "", self.backend().retry_policy().ttl()).await?;
         let _ = guard.release().await;
         Ok(())
     }

@@ -119,7 +119,8 @@ impl<B: Backend> Permits<B> {
     /// Returns the keys that a failed [`find`](Self::find) has tried on servers, one by one.
     fn attempted_keys(&self, semaphore: &Semaphore) -> Vec<Key> {
         let backend = self.locks.backend();
-        let were_tried = backend.capabilities().scope == Scope::Servers && backend.permit_queue().is_none();
+        let Capabilities { scope, secondary, .. } = backend.capabilities();
+        let were_tried = scope == Scope::Servers && (secondary || backend.permit_queue().is_none());
         (0..if were_tried { self.count } else { 0 }).map(|index| semaphore.key(index)).collect()
     }
 
@@ -209,8 +210,8 @@ impl<B: Backend> Searcher for Locker<B> {
         let backend = self.backend();
         if let Some(queue) = backend.permit_queue() {
             match queued::find(backend, queue, semaphore, deadline).await {
-                Err(error) if can_skip_queue(semaphore, &error) => {}
-                found => return Ok(found?),
+                Err(failure) if can_skip_queue(semaphore, &failure.error) => {}
+                found => return found,
             }
         }
         per_key::find(backend, semaphore).await

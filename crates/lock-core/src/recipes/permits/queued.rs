@@ -1,6 +1,10 @@
 //! Acquiring permits through the backend's [`PermitQueue`].
+//!
+//! With a secondary lock, the queue is that of the primary backend, so it also offers permits that an old client holds.
+//! A waiter therefore waits for the key that it is offered. It holds the primary lock meanwhile, so if it asks for
+//! another offer, it gets a different permit. Its ticket is served by whichever key is granted first.
 
-use std::time::Duration;
+use std::{collections::HashSet, time::Duration};
 
 use futures_util::{StreamExt, future::OptionFuture, stream::FuturesUnordered};
 use tokio::time::{self, Instant};
@@ -9,7 +13,7 @@ use crate::{
     backend::{
         claim::OwnerId,
         permit_queue::{PermitOffer, PermitQueue, PermitWaiter, Semaphore, Ticket, TicketState},
-        traits::Backend,
+        traits::{Backend, WaitingBackend},
     },
     error::Result,
     guard::{BoxFuture, LockGuard},
@@ -17,11 +21,16 @@ use crate::{
     util::wait_list::Contender,
 };
 
+use super::{per_key, search::Found};
+
 /// The maximum number of tickets that one locker has in a queue. This limits the size of its requests.
 const MAX_TICKETS: usize = 64;
 
 /// The delay before a ticket tries a permit again that it has just failed to lock.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// With a secondary lock, how long a ticket waits for its first offer before it also asks for others.
+const FIRST_OFFER_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The maximum number of keys that a caller tries without waiting. A key can appear free and still be busy, for example
 /// while it is reserved. Callers that merely race for the same keys need far fewer attempts.
@@ -36,13 +45,16 @@ pub(super) async fn find(
     queue: &dyn PermitQueue,
     semaphore: &Semaphore,
     deadline: Option<Instant>,
-) -> Result<Option<LockGuard>> {
+) -> Found {
     let mut ticket = Ticket::new();
     for _ in 0..MAX_ATTEMPTS {
         let found = queue.find(semaphore, ticket).await;
         let Some(index) = found.map_err(|error| error.with_key(semaphore.name()))? else { break };
         if let Some(guard) = backend.try_lock(semaphore.key(index)).await? {
             return Ok(Some(guard));
+        }
+        if backend.capabilities().secondary {
+            return Box::pin(per_key::find(backend, semaphore)).await;
         }
         if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
             break;
@@ -54,19 +66,28 @@ pub(super) async fn find(
 
 /// Acquires permits for the callers of `contender` until none is left.
 pub(super) async fn serve(
-    backend: &impl Backend,
+    backend: &impl WaitingBackend,
     waiter: &dyn PermitWaiter,
     semaphore: &Semaphore,
     contender: &Contender,
     tickets: &mut Tickets,
 ) -> Result<()> {
-    let try_lock = |offer: PermitOffer, is_retry: bool| async move {
-        if is_retry {
-            time::sleep(RETRY_DELAY).await;
+    let has_secondary = backend.capabilities().secondary;
+    let attempt = |offer: PermitOffer, delay: Duration| async move {
+        if !delay.is_zero() {
+            time::sleep(delay).await;
+        }
+        if has_secondary {
+            // The key is acquired in `key_waits`.
+            return (offer, Ok(None));
         }
         (offer, try_offered(backend, semaphore.key(offer.index), contender).await)
     };
     let mut attempts = FuturesUnordered::new();
+    let wait_for_key =
+        |offer: PermitOffer| async move { (offer, backend.lock(semaphore.key(offer.index)).await) };
+    let mut key_waits = FuturesUnordered::new();
+    let mut awaited_indexes: HashSet<usize> = HashSet::new();
     let mut next_offers: BoxFuture<'_, Result<Vec<PermitOffer>>> = waiter.offers();
     let mut update: Option<Update<'_>> = None;
     contender.report_arrivals();
@@ -81,6 +102,13 @@ pub(super) async fn serve(
         }
         let offers: Vec<PermitOffer> = tokio::select! {
             biased;
+            Some((offer, result)) = key_waits.next() => {
+                let guard: LockGuard = result?;
+                tickets.finish_attempt(offer, true);
+                awaited_indexes.remove(&offer.index);
+                contender.offer(guard).await;
+                continue;
+            }
             Some((offer, result)) = attempts.next() => {
                 let guard: Option<LockGuard> = result?;
                 tickets.finish_attempt(offer, guard.is_some());
@@ -104,9 +132,21 @@ pub(super) async fn serve(
             () = contender.changed() => continue,
         };
         for offer in offers.into_iter().filter(|offer| offer.index < semaphore.count()) {
-            if let Some(is_retry) = tickets.start_attempt(offer) {
-                attempts.push(try_lock(offer, is_retry));
+            // A slow server repeats an offer until it receives the refusal, which accepting it would postpone forever.
+            let is_refused = |entry: &mut Entry| entry.ticket.state == TicketState::Refused(offer.index);
+            if awaited_indexes.contains(&offer.index) && tickets.get(offer.ticket).is_some_and(is_refused) {
+                continue;
             }
+            let Some(entry) = tickets.start_attempt(offer) else { continue };
+            let delay = if has_secondary && awaited_indexes.insert(offer.index) {
+                key_waits.push(wait_for_key(offer));
+                entry.last_failed_index.map_or(FIRST_OFFER_TIMEOUT, |_| Duration::ZERO)
+            } else if has_secondary || entry.last_failed_index == Some(offer.index) {
+                RETRY_DELAY
+            } else {
+                Duration::ZERO
+            };
+            attempts.push(attempt(offer, delay));
         }
     }
 }
@@ -134,6 +174,7 @@ pub(super) struct Tickets {
     needs_update: bool,
 }
 
+#[derive(Clone, Copy)]
 struct Entry {
     ticket: Ticket,
     last_failed_index: Option<usize>,
@@ -189,8 +230,8 @@ impl Tickets {
         });
     }
 
-    /// Accepts `offer` if its ticket needs one, and returns whether the ticket has just failed to lock that permit.
-    fn start_attempt(&mut self, offer: PermitOffer) -> Option<bool> {
+    /// Accepts `offer` if its ticket needs one, and returns that ticket.
+    fn start_attempt(&mut self, offer: PermitOffer) -> Option<Entry> {
         let Some(entry) = self.get(offer.ticket) else {
             // A delayed request may have queued the ticket again. Cancelling it passes the permit on.
             self.push(Ticket { id: offer.ticket, state: TicketState::Cancelled });
@@ -198,18 +239,19 @@ impl Tickets {
         };
         entry.needs_offer().then(|| {
             entry.ticket.state = TicketState::Trying(offer.index);
-            entry.last_failed_index == Some(offer.index)
+            *entry
         })
     }
 
     fn finish_attempt(&mut self, offer: PermitOffer, is_granted: bool) {
-        self.needs_update = true;
-        let entry = self.get(offer.ticket).expect("a ticket stays during its attempt");
+        // With a secondary lock, another key may have served the ticket.
+        let Some(entry) = self.get(offer.ticket).filter(|entry| entry.ticket.is_active()) else { return };
         (entry.ticket.state, entry.last_failed_index) = if is_granted {
             (TicketState::Served(offer.index), None)
         } else {
             (TicketState::Refused(offer.index), Some(offer.index))
         };
+        self.needs_update = true;
     }
 }
 

@@ -3,9 +3,9 @@
 use std::{future, time::Duration};
 
 use futures_util::{FutureExt, future::join_all};
-use lock_core::{ErrorKind, LossReason, backend::BootInstant};
+use lock_core::{ErrorKind, LossReason, Once, Run, backend::BootInstant};
 use test_cluster::Scaled;
-use tokio::time;
+use tokio::{sync::Notify, time};
 
 use super::blocked_runtime::BlockedRuntime;
 use crate::{AnyFixture, form::Form, log, steps::*};
@@ -15,6 +15,10 @@ properties! {
     the_hold_time_counts_from_the_grant [Servers],
     an_unpolled_release_does_not_escape_the_limit [Servers],
     every_form_stops_at_the_limit_and_frees_its_keys [Servers, Waiting],
+    waiting_for_another_key_is_not_hold_time [Servers, Waiting],
+    an_unpolled_wait_for_another_key_does_not_escape_the_limit [Servers, Waiting],
+    an_overrun_is_recorded_while_the_job_hangs [Servers, Waiting, Runs],
+    a_standby_takes_over_from_a_hung_leader [Servers, Waiting],
 }
 
 const SHORT_LIMIT: Scaled = Scaled::from_secs(1);
@@ -44,6 +48,7 @@ async fn a_hung_holder_loses_only_its_overdue_lock(fx: &AnyFixture) {
     );
 
     let next = take_within(GRACE.get(), &contender, &key).await;
+    assert_eq!(hung.loss_reason(), Some(LossReason::MaxHold), "a reported loss must never disappear");
     assert_rejected(runtime.run(hung.release()), ErrorKind::Lost, "maximum hold time");
     runtime.run(locker.close());
     release(next).await;
@@ -97,4 +102,72 @@ async fn every_form_stops_at_the_limit_and_frees_its_keys(fx: &AnyFixture) {
         crate::becomes("a warning", true, has_warned).await;
     }))
     .await;
+}
+
+/// `lock_all` can wait for longer than the limit, and its caller then still gets the full time.
+async fn waiting_for_another_key_is_not_hold_time(fx: &AnyFixture) {
+    let keys = Form::SeveralKeys.keys(&fresh_key());
+    let limit = SHORT_LIMIT.get() * 2;
+    let locker = client_with(fx, &long_ttl().with_max_hold(limit)).await;
+    let last = take(&client(fx).await, &keys[1]).await;
+    let (all, still_waiting) = tokio::join!(locker.lock_all(&keys), async {
+        time::sleep(limit * 3 / 2).await; // why: the wait must be longer than the limit
+        let now = BootInstant::now();
+        release(last).await;
+        now
+    });
+    let all = all.expect("the first key must stay held during the wait");
+    within("the loss of the locks", limit + GRACE.get(), all.lost()).await;
+    assert!(BootInstant::now() >= still_waiting.after(limit), "the locks must last for {limit:?}");
+}
+
+/// If a caller hangs in the middle of `lock_all`, the keys that it already has are freed.
+async fn an_unpolled_wait_for_another_key_does_not_escape_the_limit(fx: &AnyFixture) {
+    let keys = Form::SeveralKeys.keys(&fresh_key());
+    let limit = SHORT_LIMIT.get() * 2;
+    let locker = client_with(fx, &short_ttl().with_max_hold(limit)).await;
+    let other = client(fx).await;
+    let _last = take(&other, &keys[1]).await;
+    let mut unpolled = Box::pin(locker.lock_all(&keys));
+    time::timeout(SHORT_LIMIT.get(), &mut unpolled).await.expect_err("the last key is held");
+    release(take_within(limit + TTL.get() + GRACE.get(), &other, &keys[0]).await).await;
+}
+
+/// The history shows a job that has reached the limit, although its runtime is blocked. The run stays pending.
+async fn an_overrun_is_recorded_while_the_job_hangs(fx: &AnyFixture) {
+    let key = fresh_key();
+    let limit = SHORT_LIMIT.get() * 2;
+    let other = client(fx).await;
+    let mut runtime = BlockedRuntime::new();
+    let locker = runtime.run(client_with(fx, &long_ttl().with_max_hold(limit)));
+    let once = runtime.run(locker.once(key.as_str(), &Run::named("1")));
+    let Ok(Once::Mine(job)) = once else { panic!("the run is pending: {once:?}") };
+    let history = || async { other.run_history(key.as_str()).await.expect("the servers respond") };
+    let failure = eventually("a record of the overrun", limit + SOON.get(), || async {
+        history().await.failed(None).cloned().ok_or("there is none")
+    })
+    .await;
+    assert!(failure.outcome.contains("maximum hold time"), "{failure:?}");
+    assert_rejected(runtime.run(job.done()), ErrorKind::Lost, "maximum hold time");
+    assert_eq!(history().await.done(None), None, "work that was told to stop may be incomplete");
+}
+
+/// A leader that reaches the limit doesn't win the next election, even if the standby has to poll.
+async fn a_standby_takes_over_from_a_hung_leader(fx: &AnyFixture) {
+    let key = fresh_key();
+    let hung = client_with(fx, &long_ttl().with_max_hold(SHORT_LIMIT.get() * 2)).await;
+    let standby = client(fx).await;
+    let is_leading = Notify::new();
+    let mut terms = 0;
+    let hang = |_| {
+        terms += 1;
+        assert_eq!(terms, 1, "the standby must lead next");
+        is_leading.notify_one();
+        future::pending::<()>()
+    };
+    let take_over = is_leading.notified().then(|()| standby.lock(key.as_str()));
+    tokio::select! {
+        result = hung.lead(key.as_str(), hang) => panic!("the work never completes: {result:?}"),
+        guard = soon("the takeover", take_over) => release(guard.expect("the standby gets the key")).await,
+    }
 }

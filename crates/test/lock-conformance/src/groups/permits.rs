@@ -15,7 +15,7 @@ use std::{
 };
 
 use futures_util::{FutureExt, future::join_all};
-use lock_core::{AnyLocker, ErrorKind, Key, LockGuard, Permit, Result, Scope, Waiting};
+use lock_core::{AnyLocker, ErrorKind, Key, LockGuard, Permit, Result, Scope, Waiting, backend::Backend};
 use rand::RngExt;
 use rustix::process::Signal;
 use tokio::{
@@ -225,7 +225,7 @@ async fn a_waiter_dropped_during_a_grant_leaves_the_permits_free(fx: &AnyFixture
 
 /// Returns how long a crashed client can delay a permit.
 fn expiry_timeout(locker: &AnyLocker) -> Duration {
-    let has_queue = locker.capabilities().max_permits > Permit::MAX_SLOTS;
+    let has_queue = locker.backend().permit_queue().is_some();
     TTL.get() + GRACE.get() + if has_queue { POLL_DELAY } else { Duration::ZERO }
 }
 
@@ -324,7 +324,7 @@ async fn enqueue(
 ) -> JoinHandle<Result<Permit>> {
     let permits = locker.permits(name.as_str(), 2);
     let capabilities = locker.capabilities();
-    if capabilities.scope == Scope::Servers && capabilities.max_permits > Permit::MAX_SLOTS {
+    if capabilities.scope == Scope::Servers && locker.backend().permit_queue().is_some() {
         return Spy::new(locker.clone()).enqueue(name, 2).await;
     }
     let wait = async move { permits.acquire().await };

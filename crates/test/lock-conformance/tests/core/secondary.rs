@@ -112,12 +112,17 @@ async fn what_cannot_exclude_another_library_is_unsupported() {
 }
 
 #[tokio::test]
-async fn the_maximum_hold_time_of_the_secondary_applies_to_the_guard() {
-    let limited = Options::default().with_max_hold(Duration::from_millis(500));
-    let [new, old] = [Options::default(), limited].map(|options| memory(&MemoryServer::default(), &options));
-    let guard = new.also_locking(old).lock(KEY).await.unwrap();
-    soon("the limit", guard.lost()).await;
-    assert_eq!(guard.loss_reason(), Some(lock_core::LossReason::MaxHold));
+async fn waiting_for_the_secondary_is_not_hold_time() {
+    let limit = test_cluster::Scaled::from_secs(1).get();
+    let limited = Options::default().with_max_hold(limit);
+    let [new, old] = [limited, Options::default()].map(|options| memory(&MemoryServer::default(), &options));
+    let old_holder = old.lock(KEY).await.unwrap();
+    let waiter = wait(&new.also_locking(old), KEY);
+    time::sleep(limit * 3 / 2).await; // why: the wait must be longer than the limit
+    let still_waiting = time::Instant::now();
+    old_holder.release().await.unwrap();
+    soon("the limit", served(waiter).await.lost()).await;
+    assert!(still_waiting.elapsed() >= limit);
 }
 
 #[tokio::test]
