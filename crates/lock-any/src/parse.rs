@@ -96,7 +96,7 @@ impl Address {
             #[cfg(feature = "postgres")]
             return lock_postgres::Target::from_address(input, password).map(Self::Postgres);
             #[cfg(not(feature = "postgres"))]
-            return Err(schemes::unknown(Some("postgres")));
+            return Err(schemes::unknown(Some("postgres"), ""));
         }
         let address = Self::parse_url(text, password)?;
         // In `zk://host?password=secret`, the password would become part of the host name, which messages show.
@@ -113,7 +113,7 @@ impl Address {
 
     #[allow(unused_variables, reason = "the in-process backend doesn't use a password")]
     fn parse_url(text: &str, password: Option<&str>) -> Result<Self> {
-        let Some((scheme, rest)) = text.split_once(':') else { return Err(schemes::unknown(None)) };
+        let Some((scheme, rest)) = text.split_once(':') else { return Err(schemes::unknown(None, "")) };
         let scheme = scheme.to_ascii_lowercase();
         match &*scheme {
             #[cfg(feature = "setnx")]
@@ -169,7 +169,7 @@ impl Address {
             "local" => Err(invalid_input(
                 "the URL local: takes no host or path, because its locks exist only in this process",
             )),
-            _ => Err(schemes::unknown(Some(&scheme))),
+            _ => Err(schemes::unknown(Some(&scheme), rest)),
         }
     }
 }

@@ -56,8 +56,8 @@ pub(crate) fn is_postgres(text: &str) -> bool {
         || text.split_once('=').is_some_and(|(key, value)| is_key(key) && !is_url(value))
 }
 
-/// Creates the error for a URL whose scheme is missing, unknown or disabled in this build.
-pub(crate) fn unknown(scheme: Option<&str>) -> Error {
+/// Creates the error for a URL whose scheme is missing, unknown or disabled in this build. `rest` follows the colon.
+pub(crate) fn unknown(scheme: Option<&str>, rest: &str) -> Error {
     // The text before the first colon may be part of the credentials, so only quote it if it looks like a scheme.
     let is_valid_scheme = |text: &&str| text.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c));
     let scheme = scheme.filter(is_valid_scheme).unwrap_or_default();
@@ -79,7 +79,8 @@ pub(crate) fn unknown(scheme: Option<&str>) -> Error {
                 .to_owned()
         }
         (None, host) if host.contains('.') || host == "localhost" => {
-            format!("the URL has no scheme (for Redis, use redis://{host})")
+            let port = rest.parse::<u16>().map(|port| format!(":{port}")).unwrap_or_default();
+            format!("the URL has no scheme (for Redis, use redis://{host}{port})")
         }
         (None, _) => format!("unknown URL scheme {scheme:?}"),
     };

@@ -13,7 +13,9 @@ SELECT schema.oid IS NOT NULL AS has_schema, lease.oid,
   ) AS has_newest_functions,
   EXISTS (SELECT FROM pg_proc
     WHERE proname = 'lock_wait' AND pronamespace = schema.oid AND has_function_privilege(pg_proc.oid, 'EXECUTE')
-  ) AS may_queue
+  ) AS may_queue,
+  ARRAY(SELECT nspname::text FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
+    WHERE lease.oid IS NULL AND relname = 'lock_lease' AND relkind = 'r' ORDER BY 1 LIMIT 3) AS other_schemas
 FROM (SELECT) AS one
 LEFT JOIN pg_namespace AS schema ON schema.nspname = $1::name
 LEFT JOIN pg_class AS lease ON lease.relname = 'lock_lease' AND lease.relnamespace = schema.oid

@@ -94,6 +94,8 @@ impl Incarnation {
 #[derive(Default)]
 struct State {
     has_schema: bool,
+    /// If there is no table, some of the other schemas that have one.
+    other_schemas: Vec<String>,
     table: Option<Incarnation>,
     pause: Option<Duration>,
 }
@@ -271,7 +273,8 @@ impl Table {
         let catalog: Row =
             connection.query(include_str!("../../sql/catalog.sql"), &[schema.into()]).await?.remove(0);
         let Some(oid) = catalog.get::<_, Option<u32>>("oid") else {
-            return Ok(State { has_schema: catalog.get("has_schema"), ..State::default() });
+            let other_schemas = catalog.get("other_schemas");
+            return Ok(State { has_schema: catalog.get("has_schema"), other_schemas, ..State::default() });
         };
         if self.setup != Setup::InspectOnly && !catalog.get::<_, bool>("has_primary_key") {
             return Err(unsafe_config(format!(
@@ -304,6 +307,7 @@ impl Table {
         let has_queue: bool = functions >= Some(FIRST_WITH_QUEUES) && catalog.get("may_queue");
         Ok(State {
             has_schema: true,
+            other_schemas: Vec::new(),
             table: Some(Incarnation {
                 oid,
                 id: row.get(2),
@@ -325,6 +329,16 @@ impl Table {
                     server = self.server,
                     "created the table lock_lease in schema \"public\", where migration tools may reject or drop it; \
                      to move it, follow \"Move existing locks\" in docs/postgres.md"
+                );
+            }
+            if !state.other_schemas.is_empty() {
+                let others: Vec<String> =
+                    state.other_schemas.iter().map(|other| format!("{other:?}")).collect();
+                tracing::warn!(
+                    server = self.server,
+                    "created a lock table in schema {schema:?}, but this database has another lock table in schema {}; \
+                     they share no locks, so give all clients that must exclude each other the same `schema` parameter",
+                    others.join(" and ")
                 );
             }
             return Ok(true);

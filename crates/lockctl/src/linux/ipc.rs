@@ -64,13 +64,13 @@ pub(super) enum Mode {
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(super) enum Schedule {
     Every { period: Duration, offset: Duration, is_at_most_once: bool },
-    Named(String),
+    Named { name: String, is_at_most_once: bool },
 }
 
 impl Schedule {
     /// Returns the name of this run if it will never happen because of the record `last`. Only named runs are affected.
     pub(super) fn skipped_by(&self, last: &RunRecord) -> Option<String> {
-        let Self::Named(name) = self else { return None };
+        let Self::Named { name, .. } = self else { return None };
         (!last.is_of(name)).then(|| name.trim().to_owned())
     }
 }

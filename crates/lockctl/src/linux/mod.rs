@@ -25,6 +25,7 @@ use std::{env, ffi::OsString, io, process::ExitCode};
 use clap::Parser;
 
 use cli::{Action, Cli};
+use output::exit::Logger;
 
 pub(crate) fn main() -> ExitCode {
     let mut args = env::args_os().skip(1);
@@ -33,7 +34,17 @@ pub(crate) fn main() -> ExitCode {
         Some(arg) if arg == keeper::SUBCOMMAND => return keeper::main(),
         _ => {}
     }
-    match Cli::try_parse().map(|cli| cli.action) {
+    let mut args: Vec<OsString> = env::args_os().collect();
+    if let Some(advice) = args.get(1).and_then(|name| cli::mistakes::subcommand_advice(name)) {
+        Logger::DEFAULT.print(format_args!("there is no subcommand {:?}; {advice}", args[1]));
+        return ExitCode::from(output::exit::code::USAGE);
+    }
+    if args.get(1).is_some_and(|name| name == "help") {
+        args.remove(1);
+        args.truncate(2);
+        args.push("--help".into());
+    }
+    match Cli::try_parse_from(args).map(|cli| cli.action) {
         Ok(Action::Run { run, permits }) => commands::run::run(run, &permits),
         Ok(Action::Once(once)) => commands::run::once(once),
         Ok(Action::Runs(runs)) => output::exit_code(commands::runs::main(runs)),

@@ -46,7 +46,7 @@ fn run_is_incomplete_if_leftovers_are_killed() -> Result<()> {
         fs::remove_file(fixture.dir.path().join("left"))?;
     }
     let (_, stdout, _) = run(&mut fixture.lockctl(["runs", &fixture.key]))?;
-    assert!(stdout.contains("result unknown"), "{stdout}");
+    assert!(stdout.contains("background processes were killed"), "{stdout}");
     Ok(())
 }
 

@@ -11,6 +11,7 @@ mod kill_timing;
 mod leftovers;
 mod listing;
 mod migration;
+mod mistakes;
 mod once;
 mod outages;
 mod permits;

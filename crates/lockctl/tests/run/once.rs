@@ -8,12 +8,13 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use lock_any::RunRecord;
 use rustix::process::Signal;
 use test_cluster::{Postgres, ZooKeeper, eventually};
 
 use crate::{
     files,
-    fixture::{Fixture, RedisFixture, Run, TIMEOUT, run, send_signal, wait_for_exit},
+    fixture::{Fixture, RedisFixture, Run, TIMEOUT, UNTIL_GO, run, send_signal, wait_for_exit, wait_until},
 };
 
 /// A period so long that no test ever crosses into the next one.
@@ -25,6 +26,9 @@ const LOGS_RUN: &str = r#"echo "$LOCK_RUN" >>"$DIR/log""#;
 /// Logs that it has started, and runs until it is killed.
 const RUNS_FOREVER: &str =
     r#"echo begun >>"$DIR/log"; echo $$ >"$DIR/pids"; touch "$DIR/ready"; while :; do sleep 0.05; done"#;
+
+/// Kills its own lockctl.
+const CRASHES: &str = "kill -KILL $PPID; sleep 9";
 
 /// Runs `test` with file locks, on PostgreSQL and on Redis.
 pub(crate) fn on_each_backend(key: &str, test: fn(&Fixture) -> Result<()>) -> Result<()> {
@@ -227,6 +231,7 @@ fn an_unrecorded_run_is_a_failure() -> Result<()> {
     let first = start_once(&fixture, &["--every", CENTURY], script)?;
     let file = fs::read_dir(locks.path())?.next().context("the lock file is missing")??.path();
     let record = file.with_extension("run");
+    fs::remove_file(&record)?;
     fs::create_dir(&record)?;
     fs::write(fixture.dir.path().join("go"), "")?;
     let stderr = first.assert_exit(70)?;
@@ -322,6 +327,74 @@ fn a_failing_job_is_overdue() -> Result<()> {
 }
 
 #[test]
+fn failed_and_crashed_runs_are_reported_with_every_option() -> Result<()> {
+    on_each_backend("reported", |fixture| {
+        let failure = || {
+            let job: serde_json::Value = serde_json::from_str(&runs(fixture, &["--json"])?.1)?;
+            anyhow::Ok(job["failure"]["outcome"].as_str().unwrap_or_default().to_owned())
+        };
+        let forget = || fixture.assert_exit(0, ["runs", "--forget", &fixture.key]);
+        for schedule in [["--every", CENTURY], ["--run", "1"]] {
+            for mode in [&[][..], &["--until-success"], &["--at-most-once"]] {
+                let options = [&schedule, mode].concat();
+                for (script, expected) in [
+                    ("true", ""),
+                    ("exit 3", "exit code 3"),
+                    (
+                        "trap 'exit 0' TERM; kill $PPID; while :; do sleep 0.05; done",
+                        "SIGTERM came before the end",
+                    ),
+                ] {
+                    once(fixture, &options, script)?;
+                    assert_eq!(failure()?, expected, "{options:?}");
+                    forget()?;
+                }
+                let job = start_once(fixture, &options, RUNS_FOREVER)?;
+                assert_eq!(failure()?, "", "{options:?}: the job is still running");
+                job.signal(Signal::KILL)?;
+                wait_until("the crash to be reported", || Ok(failure()? == RunRecord::STARTED))?;
+                fs::remove_file(fixture.dir.path().join("ready"))?;
+                forget()?;
+            }
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn a_failure_is_reported_until_its_job_succeeds() -> Result<()> {
+    for mode in ["--quiet", "--at-most-once"] {
+        for (script, expected) in [(CRASHES, "run 1 did not finish"), ("exit 3", "exit code 3, on")] {
+            let (_locks, fixture) = files::fixture("retried")?;
+            fixture.lockctl(["once", mode, "--run", "1", &fixture.key, "-c", script]).status()?;
+            let next = start_once(&fixture, &[mode, "--run", "2"], UNTIL_GO)?;
+            let (_, table) = runs(&fixture, &[])?;
+            ensure!(table.contains(expected), "{mode}: {table}");
+            fs::write(fixture.dir.path().join("go"), "")?;
+            next.assert_exit(0)?;
+            ensure!(!runs(&fixture, &[])?.1.contains("FAILED SINCE"));
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn other_users_of_a_key_do_not_hide_a_failure() -> Result<()> {
+    on_each_backend("hidden", |fixture| {
+        once(fixture, &["--every", CENTURY], "exit 3")?;
+        once(fixture, &["--every", "1d"], "true")?;
+        ensure!(runs(fixture, &[])?.1.contains("exit code 3"));
+        ensure!(!runs(fixture, &["--every", "1d"])?.1.contains("exit code 3"));
+
+        let crashes_later = format!("sleep 1.1; {CRASHES}");
+        fixture.lockctl(["once", "--every", "7d", &fixture.key, "-c", &crashes_later]).status()?;
+        let _holder = fixture.run("1m", RUNS_FOREVER)?;
+        ensure!(runs(fixture, &[])?.1.contains("did not finish"));
+        Ok(())
+    })
+}
+
+#[test]
 fn forget_leaves_the_queue_after_a_timeout() -> Result<()> {
     let zookeeper = ZooKeeper::start()?;
     let fixture = Fixture::new("not-forgotten", format!("zk://{}", zookeeper.address()))?;
@@ -353,10 +426,10 @@ fn runs_reports_overdue_jobs() -> Result<()> {
             stdout.contains("NEXT DUE") && stdout.contains("never") && stdout.contains("overdue"),
             "{stdout}"
         );
-        assert_eq!(once(fixture, &["--every", "1s"], "exit 4")?.0, 4);
+        assert_eq!(once(fixture, &["--every", "1s"], "true")?.0, 0);
         let (code, stdout) = runs(fixture, &["--every", "1d"])?;
         assert_eq!(code, 0);
-        ensure!(stdout.contains("exit code 4") && !stdout.contains("overdue"), "{stdout}");
+        ensure!(stdout.contains("exit code 0") && !stdout.contains("overdue"), "{stdout}");
         let (code, stdout) = runs(fixture, &["--every", "999999w"])?;
         ensure!(code == 0 && stdout.trim_end().ends_with(" -"), "a year after 9999: {stdout}");
         eventually("a missed run", TIMEOUT.get(), || {

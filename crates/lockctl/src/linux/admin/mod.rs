@@ -52,30 +52,35 @@ pub(super) fn with_connection<T>(
     })
 }
 
-/// Like [`with_connection`], for the run history of `keys` on both backends. `operation` gets the keys to use.
+/// A locker, and the names that the requested keys have there.
+pub(super) struct Jobs {
+    pub(super) locks: AnyLocker,
+    pub(super) keys: Vec<String>,
+}
+
+/// Like [`with_connection`], for the run history of `keys` on both backends. `operation` also gets the secondary
+/// backend by itself, because the combined locker doesn't list its holders.
 pub(super) fn with_history<T>(
     server: &ServerArgs,
     also: &AlsoArgs,
     keys: &[String],
     access: Access,
-    operation: impl AsyncFnOnce(&AnyLocker, &[String]) -> Result<T, ExitReason>,
+    operation: impl AsyncFnOnce(&Jobs, Option<&Jobs>) -> Result<T, ExitReason>,
 ) -> Result<Option<T>, ExitReason> {
     with_settings(server, also, keys, async |settings| {
         let mut locks: Option<AnyLocker> = connect(settings, access).await?.map(|admin| admin.locks);
-        let mut keys = keys.to_vec();
+        let mut secondary = None;
         // Other libraries have no run history.
         if let Some(also) = settings.also.as_ref().filter(|also| !also.is_foreign)
             && let Some(old) = connect(&also.settings, access).await.map_err(explain_secondary)?
         {
-            locks = Some(if let Some(locks) = locks {
-                also.combine(locks, Secondary::new(old.locks))
-            } else {
-                keys = keys.iter().map(|key| also.name(key)).collect();
-                old.locks
-            });
+            locks = locks.map(|locks| also.combine(locks, Secondary::new(old.locks.clone())));
+            secondary =
+                Some(Jobs { locks: old.locks, keys: keys.iter().map(|key| also.name(key)).collect() });
         }
-        let Some(locks) = locks else { return Ok(None) };
-        close_after(&locks, operation(&locks, &keys)).await
+        let jobs = locks.map(|locks| Jobs { locks, keys: keys.to_vec() });
+        let Some(jobs) = jobs.or_else(|| secondary.take()) else { return Ok(None) };
+        close_after(&jobs.locks, operation(&jobs, secondary.as_ref())).await
     })
 }
 

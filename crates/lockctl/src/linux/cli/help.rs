@@ -47,7 +47,7 @@ Examples:
   lockctl run --at redis://10.0.0.1 --no-wait backup -- ./backup.sh
 
   # Run a migration on one machine at a time. Give up after waiting for 5 minutes.
-  lockctl run --at redis://10.0.0.1 --wait 5m migrate -- sqlx migrate run
+  lockctl run --at redis://10.0.0.1 -v --wait 5m migrate -- sqlx migrate run
 
   # Run up to four training jobs at a time, across all machines.
   lockctl run --at redis://10.0.0.1 --slots 4 gpu -- ./train
@@ -62,7 +62,8 @@ complete, the others exit silently with code 0. Use -v to see which machine ran 
 A machine that is still waiting at the end of the period gives up, as if --wait had timed out.
 
 A run is complete when the command and all of its child processes have exited, even if the command
-failed. The next machine retries the run in these cases:
+failed. The other machines then still exit with 0, so pass --until-success if a later step depends
+on the job. The next machine retries the run in these cases:
   - lockctl received SIGTERM, SIGINT, SIGHUP or SIGQUIT, for example during a shutdown.
   - lockctl was killed, the machine crashed, or the lock was lost.
   - The command could not be started.
@@ -95,21 +96,26 @@ Examples:
   lockctl runs --at redis://10.0.0.1 backup report invoices";
 
 pub(crate) const RUNS: &str = "\
-Shows the last complete run of each job, and the most recent failure since then. A job is overdue if
-a whole period has passed without a run, or if it has never run.
+Shows the last complete run of each job. It also shows the latest failure or crash, unless a run has
+succeeded since. A job is overdue if a whole period has passed without a run, or if it has no
+complete run.
 
-The exit code is 0 if every job has run, and 1 if a job has never run or its history was cleared.
+The exit code is 0 if every job has a complete run, even a failed one, and 1 otherwise.
 Errors have the same exit codes as in `lockctl run`.
 
 Examples:
   # Show when the backup last ran, its result, and when it is due again.
   lockctl runs --at redis://10.0.0.1 --every 1d backup
 
-  # List overdue jobs, for monitoring.
-  lockctl runs --at redis://10.0.0.1 --every 1d --json backup report | jq -e 'select(.is_overdue)'";
+  # List the jobs that are overdue or have failed, for monitoring.
+  lockctl runs --at redis://10.0.0.1 --every 1d --json backup report |
+    jq -e 'select(.is_overdue or .failure)'";
 
 pub(crate) const HOLD: &str = "\
 Use this to keep jobs from running, for example during maintenance.
+
+The lock is also released if the caller closes its pipes to stdin, stdout and stderr, as a dropped
+ssh connection does. To keep it after a CI step has finished, redirect the output to a file.
 
 A lock and a semaphore with the same name don't exclude each other. To pause commands that use
 --slots, pass the same --slots and add --drain. Without --drain, this holds only one slot.

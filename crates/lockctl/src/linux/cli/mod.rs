@@ -3,6 +3,7 @@
 pub(crate) mod duration;
 mod help;
 pub(crate) mod man;
+pub(crate) mod mistakes;
 pub(crate) mod name_template;
 mod run_name;
 pub(crate) mod url_examples;
@@ -100,10 +101,9 @@ pub(super) struct RunArgs {
     /// Run SCRIPT with /bin/sh, instead of running COMMAND
     #[arg(short = 'c', value_name = "SCRIPT", conflicts_with = "command", help_heading = "Command")]
     pub(super) shell: Option<OsString>,
-    /// How long the command has to shut down before it is killed. A lock on a server expires
-    /// unless lockctl renews it (see --ttl). If renewal fails, lockctl sends the command
-    /// SIGTERM when the lock has TIME left
-    /// [default: a quarter of --ttl, maximum: a third of --ttl]
+    /// How long the command has between SIGTERM and SIGKILL if lockctl cannot renew the lock,
+    /// or if the lock is broken. A long grace period requires a long --ttl
+    /// [if renewals fail: 15% of --ttl by default, and 23% at most]
     #[arg(long, verbatim_doc_comment, value_name = "TIME", value_parser = duration::parse, help_heading = "Command")]
     pub(super) grace: Option<Duration>,
     /// What to do with background processes after the command exits:

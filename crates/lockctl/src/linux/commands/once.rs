@@ -11,7 +11,7 @@ use crate::linux::{
     },
     ipc::FromKeeper,
     output::exit::{ExitReason, NOT_STARTED, code},
-    run_outcome::{FAILED_TO_START, INTERRUPTED, LEFTOVERS_KILLED, STARTED, describe},
+    run_outcome::{EXIT_CODE, FAILED_TO_START, INTERRUPTED, LEFTOVERS_KILLED, STARTED, describe},
     sys::clock::Instant,
 };
 
@@ -98,15 +98,9 @@ pub(crate) fn record_outcome(
         let message = format!("the command failed to start; {consequence}");
         return Err(ExitReason::new(outcome.code.unwrap_or(code::CANNOT_RUN), message));
     }
-    let code = outcome.code.filter(|_| outcome.lost.is_none());
-    if when == DoneWhen::Started {
-        // The record has no result yet. Updating it is optional, because the run is complete either way.
-        if let Some(code) = code.filter(|_| outcome.is_complete()) {
-            let _ = guard.record(&exit_code_outcome(code), true);
-        }
-        return Ok(true);
-    }
-    let Some(code) = code else { return Ok(false) };
+    let Some(code) = outcome.code.filter(|_| outcome.lost.is_none()) else {
+        return Ok(when == DoneWhen::Started);
+    };
     let is_interruption =
         |signal: &&i32| TERMINATION_SIGNALS.contains(signal) || code == exit_code_for_signal(**signal);
     let unfinished = match outcome.signals.iter().find(is_interruption) {
@@ -116,6 +110,12 @@ pub(crate) fn record_outcome(
         None if outcome.is_complete() => None,
         None => Some((code::UNEXPECTED, LEFTOVERS_KILLED.to_owned())),
     };
+    if when == DoneWhen::Started {
+        // The record has no result yet. Updating it is optional, because the run is complete either way.
+        let stored_outcome = unfinished.map_or_else(|| exit_code_outcome(code), |(_, outcome)| outcome);
+        let _ = guard.record(&stored_outcome, true);
+        return Ok(true);
+    }
     if let Some((own_code, stored_outcome)) = unfinished {
         let _ = guard.record(&stored_outcome, false);
         let message =
@@ -145,7 +145,7 @@ pub(crate) fn record_outcome(
 }
 
 fn exit_code_outcome(code: u8) -> String {
-    format!("exit code {code}")
+    format!("{EXIT_CODE}{code}")
 }
 
 /// Returns the error for a run that was not started because recording it failed. If only the response was lost, the

@@ -5,7 +5,7 @@ use std::{path::Path, process::ExitCode};
 use super::once::{self, DoneWhen};
 use crate::linux::{
     admin::slots,
-    cli::{HoldArgs, LockArgs, OnceArgs, PermitArgs, RunArgs},
+    cli::{HoldArgs, LockArgs, OnceArgs, PermitArgs, RunArgs, mistakes},
     guard::{
         Grant, Guard, exec,
         supervisor::{CommandSpec, Outcome, Supervisor},
@@ -40,7 +40,7 @@ pub(crate) fn once(once: OnceArgs) -> ExitCode {
         (Some(period), _) => {
             Schedule::Every { period, offset: offset.unwrap_or_default(), is_at_most_once: at_most_once }
         }
-        (None, name) => Schedule::Named(name.unwrap_or_default()),
+        (None, name) => Schedule::Named { name: name.unwrap_or_default(), is_at_most_once: at_most_once },
     };
     let when = match (until_success, at_most_once) {
         (true, _) => DoneWhen::Succeeded,
@@ -53,6 +53,12 @@ pub(crate) fn once(once: OnceArgs) -> ExitCode {
 fn run_locked(run: RunArgs, mode: Mode, once: Option<(Schedule, DoneWhen)>) -> ExitCode {
     let (schedule, when) = once.unzip();
     let RunArgs { key, command, shell, grace, leftovers, lock } = run;
+    if mistakes::is_key_missing(&key, command.len()) {
+        Logger::new(&lock).print(format_args!(
+            "warning: using {key:?} as the key, because there is none before `--`; check that the key's variable is \
+             set, or move the key before `--`"
+        ));
+    }
     let args = match shell {
         Some(text) => vec!["/bin/sh".into(), "-c".into(), text],
         None => command,
@@ -70,6 +76,7 @@ fn run_locked(run: RunArgs, mode: Mode, once: Option<(Schedule, DoneWhen)>) -> E
             ("LOCK_FENCING_KEY".to_owned(), fencing_key),
             ("LOCK_PREFIX".to_owned(), guard.settings.prefix.clone()),
             ("LOCK_FENCING_TOKEN".to_owned(), grant.token.to_string()),
+            (mistakes::nesting_variable(key), "1".to_owned()),
             (guard.cookie.clone(), "1".to_owned()),
         ];
         variables.extend(grant.slot.map(|slot| ("LOCK_SLOT".to_owned(), slot.to_string())));

@@ -5,20 +5,20 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use lock_any::{AnyLocker, RunHistory};
+use lock_any::{AnyLocker, Identity, RunHistory, RunRecord};
 use serde::Serialize;
 use tokio::time;
 
 use crate::linux::{
-    admin::{self, Access, WAIT_TIMEOUT, with_retries},
-    cli::{AlsoArgs, Runs, ServerArgs},
+    admin::{self, Access, Jobs, WAIT_TIMEOUT, with_retries},
+    cli::Runs,
     output::{
-        exit::{ExitReason, code},
+        exit::{ExitReason, Logger, code},
         print,
         table::{Row, Table},
         text::{self, format_key, format_rounded, format_time},
     },
-    run_outcome::{STARTED, describe},
+    run_outcome::{STARTED, describe, is_failure},
 };
 
 const HEADINGS: [&str; 8] =
@@ -37,7 +37,7 @@ struct Job {
     next_due: Option<String>,
     /// Whether a whole period has passed without a run, or the job has never run.
     is_overdue: Option<bool>,
-    /// The last failure since that run.
+    /// The latest failure or crash, unless a run has succeeded since.
     failure: Option<Failure>,
 }
 
@@ -52,13 +52,23 @@ struct Failure {
 pub(crate) fn main(runs: Runs) -> Result<u8, ExitReason> {
     let Runs { keys, every, forget, json, server, also } = runs;
     if forget {
-        admin::with_history(&server, &also, &keys, Access::Lock, forget_all)?;
+        admin::with_history(&server, &also, &keys, Access::Lock, async |jobs, _| {
+            forget_all(&jobs.locks, &jobs.keys).await
+        })?;
         return Ok(0);
     }
-    let histories: Vec<RunHistory> = read_all(&server, &also, &keys)?;
+    let histories = admin::with_history(&server, &also, &keys, Access::Inspect, async |jobs, secondary| {
+        let mut histories = Vec::new();
+        for index in 0..keys.len() {
+            histories.push(read(jobs, secondary, index, every).await?);
+        }
+        Ok(histories)
+    })?;
+    // Without a lock table, nothing has run.
+    let histories = histories.unwrap_or_else(|| vec![History::default(); keys.len()]);
     let now = SystemTime::now();
     let jobs: Vec<Job> =
-        keys.into_iter().zip(&histories).map(|(key, runs)| Job::new(key, runs, every, now)).collect();
+        keys.into_iter().zip(&histories).map(|(key, history)| Job::new(key, history, every, now)).collect();
     if json {
         print(jobs.iter().map(text::json).collect::<io::Result<Vec<String>>>()?)?;
     } else {
@@ -68,17 +78,52 @@ pub(crate) fn main(runs: Runs) -> Result<u8, ExitReason> {
     Ok(if jobs.iter().all(|job| job.run.is_some()) { 0 } else { code::FREE })
 }
 
-fn read_all(server: &ServerArgs, also: &AlsoArgs, keys: &[String]) -> Result<Vec<RunHistory>, ExitReason> {
-    let histories: Option<Vec<RunHistory>> =
-        admin::with_history(server, also, keys, Access::Inspect, async |locks, keys| {
-            let mut histories: Vec<RunHistory> = Vec::new();
-            for key in keys {
-                histories.push(with_retries(|| locks.run_history(key)).await?);
-            }
-            Ok(histories)
-        })?;
-    // Without a lock table, nothing has run.
-    Ok(histories.unwrap_or_else(|| vec![RunHistory::default(); keys.len()]))
+#[derive(Clone, Default)]
+struct History {
+    runs: RunHistory,
+    /// A run that has no outcome, although its holder is gone.
+    crashed: Option<RunRecord>,
+}
+
+/// Reads the history of the job at `index`.
+async fn read(
+    jobs: &Jobs,
+    secondary: Option<&Jobs>,
+    index: usize,
+    every: Option<Duration>,
+) -> lock_any::Result<History> {
+    let read_runs = || with_retries(|| jobs.locks.run_history(&jobs.keys[index]));
+    let runs = read_runs().await?;
+    let Some(unfinished) = runs.unfinished(every).cloned() else {
+        return Ok(History { runs, crashed: None });
+    };
+    for side in [jobs].into_iter().chain(secondary) {
+        if is_running(&unfinished, &side.locks, &side.keys[index]).await? {
+            return Ok(History { runs, crashed: None });
+        }
+    }
+    // The run may have finished between the two requests.
+    let runs = read_runs().await?;
+    Ok(History { crashed: (runs.unfinished(every) == Some(&unfinished)).then_some(unfinished), runs })
+}
+
+/// Returns whether `key` has a holder that can be the one that started `run`.
+async fn is_running(run: &RunRecord, locks: &AnyLocker, key: &str) -> lock_any::Result<bool> {
+    // For the run's own holder, both times come from the same clock.
+    let came_later = |identity: Identity| identity.since > run.started + Duration::from_secs(1);
+    match with_retries(|| locks.holder(key)).await {
+        // Kubernetes and S3 list a crashed holder until another client takes over.
+        Ok(holder) => Ok(holder.is_some_and(|holder| {
+            holder.free_in != Some(Duration::ZERO) && !holder.identity.is_some_and(came_later)
+        })),
+        Err(error) if error.is_transient() => Err(error),
+        // The user may only be allowed to read the history.
+        Err(error) => {
+            Logger::DEFAULT
+                .print(format_args!("warning: cannot check whether the job is still running: {error}"));
+            Ok(false)
+        }
+    }
 }
 
 /// The most round trips that locking a key, clearing its history and releasing it take.
@@ -107,8 +152,11 @@ async fn forget_all(locks: &AnyLocker, keys: &[String]) -> Result<(), ExitReason
 }
 
 impl Job {
-    fn new(key: String, runs: &RunHistory, every: Option<Duration>, now: SystemTime) -> Self {
+    fn new(key: String, history: &History, every: Option<Duration>, now: SystemTime) -> Self {
+        let History { runs, crashed } = history;
         let last = runs.done(every);
+        let failures = [last.filter(|last| is_failure(&last.outcome)), crashed.as_ref(), runs.failed(every)];
+        let failure = failures.into_iter().flatten().max_by_key(|failure| failure.done);
         // A record from the future prevents every machine from starting the next run.
         let plausible = last.filter(|last| !last.is_from_future(now));
         let next = every.zip(plausible).and_then(|(every, last)| last.due().checked_add(every));
@@ -128,11 +176,11 @@ impl Job {
             took_seconds: took.map(|took| took.as_secs_f64()),
             next_due: next.and_then(format_time),
             is_overdue: every.map(is_late),
-            failure: runs.failed(every).map(|failed| Failure {
+            failure: failure.map(|failed| Failure {
                 run: failed.run.clone(),
                 outcome: failed.outcome.clone(),
                 machine: failed.by.clone(),
-                ended: format_time(failed.done),
+                ended: format_time(failed.done).filter(|_| failed.outcome != STARTED),
             }),
         }
     }
@@ -145,7 +193,10 @@ impl Job {
             // A time after the year 9999 can't be formatted.
             (next, is_overdue) => next.clone().or(is_overdue.map(|_| "-".to_owned())),
         };
-        let failure = self.failure.as_ref().map(|Failure { outcome, machine, ended, .. }| {
+        let failure = self.failure.as_ref().map(|Failure { run, outcome, machine, ended }| {
+            if outcome == STARTED {
+                return format!("run {run} did not finish, on {machine}");
+            }
             let outcome = if outcome.is_empty() { "failed".to_owned() } else { describe(outcome) };
             format!("{outcome}, on {machine} at {}", ended.as_deref().unwrap_or("-"))
         });

@@ -16,7 +16,7 @@ use signal_hook::low_level;
 
 use self::events::{KEEPER_KILLED, Link, LinkEvent, NOT_RENEWED};
 use super::{
-    cli::LockArgs,
+    cli::{LockArgs, mistakes},
     ipc::{FromKeeper, KeeperRequest, Mode, Schedule, ToKeeper},
     output::{
         exit::{ExitReason, ExitReport, Logger, NOT_STARTED, code},
@@ -36,6 +36,9 @@ const HANGUP_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// On PostgreSQL, an unfinished transaction can keep a key busy although it has no holder.
 const NO_HOLDER: &str = "no holder was found, so an open transaction that called lock_fence may be blocking it; \
                          check with `lockctl show`, and check that no synchronous standby is down";
+
+const NESTED: &str = "warning: possible deadlock: this lockctl runs under another one with the same key, and locks \
+                      are not reentrant; remove the inner lockctl, or give it a different key";
 
 /// An acquired lock, as reported by the keeper.
 pub(super) struct Grant {
@@ -96,7 +99,8 @@ impl<'a> Guard<'a> {
             command: command.map(str::to_owned),
             reason: lock.reason.clone(),
             // This is off by default without a terminal, because cron would email the message.
-            report_waiting: lock.verbose || !lock.quiet && io::stderr().is_terminal(),
+            report_waiting: lock.verbose
+                || !lock.quiet && (io::stderr().is_terminal() || mistakes::is_nested(&report.key)),
             run,
         };
         let also = settings
@@ -158,6 +162,9 @@ impl<'a> Guard<'a> {
                     let holder =
                         holder.map_or_else(String::new, |holder| format!(", which is held by {holder}"));
                     self.logger.print(format_args!("waiting for {}{holder}", self.key));
+                    if mistakes::is_nested(&self.report.key) {
+                        self.logger.print(NESTED);
+                    }
                 }
                 LinkEvent::Message(FromKeeper::Busy { holder }) => {
                     let key = &self.key;
@@ -248,7 +255,10 @@ impl<'a> Guard<'a> {
         self.report.held = Instant::now().since(grant.since);
         match self.release(lost.is_some())?.or(lost) {
             None => Ok(()),
-            Some(message) => Err(ExitReason::new(code::LOST, format!("{} was lost: {message}", self.key))),
+            Some(message) => {
+                let reason = message.replacen("the lock was lost: ", "", 1);
+                Err(ExitReason::new(code::LOST, format!("{} was lost: {reason}", self.key)))
+            }
         }
     }
 

@@ -19,6 +19,7 @@ use super::drain::{self, Drained};
 use crate::linux::{
     ipc::{FromKeeper, KeeperRequest, Mode, Schedule, send_to_guard},
     output::warnings::MAX_CHARS,
+    run_outcome::is_failure,
     sys::process_tree::KILL_TIMEOUT,
 };
 
@@ -87,7 +88,14 @@ impl Lock {
 
     pub(crate) async fn record(&self, outcome: &str, is_done: bool) -> Result<()> {
         match self {
-            Self::Run(run) if is_done => run.mark_done(outcome).await,
+            Self::Run(run) if is_done => {
+                run.mark_done(outcome).await?;
+                if is_failure(outcome) {
+                    // This keeps the failure visible when the run is no longer the latest one of its key.
+                    let _ = run.mark_failed(outcome).await;
+                }
+                Ok(())
+            }
             Self::Run(run) => run.mark_failed(outcome).await,
             Self::Single(_) | Self::Slot(_) | Self::Drained(_) => Ok(()),
         }
@@ -173,7 +181,7 @@ async fn acquire_run(
             Run::every_at(*period, *offset).reject_period_change()
         }
         Schedule::Every { period, offset, .. } => Run::every_at(*period, *offset),
-        Schedule::Named(name) => Run::named(name),
+        Schedule::Named { name, .. } => Run::named(name),
     };
     // Derive the name of the run and the end of its period from the same clock reading.
     let run = run.at(SystemTime::now());
@@ -189,6 +197,15 @@ async fn acquire_run(
     let remaining = wait.unwrap_or(Duration::MAX).saturating_sub(max_wait.unwrap_or_default());
     if once.is_none() && !remaining.is_zero() {
         once = time::timeout(remaining, locks.try_once(&request.key, &run)).await.unwrap_or(Ok(None))?;
+    }
+    let (Schedule::Every { is_at_most_once, .. } | Schedule::Named { is_at_most_once, .. }) = schedule;
+    if let Some(Once::Mine(run)) = &once
+        && !is_at_most_once
+        && let Err(error) = run.mark_running().await
+    {
+        // The job matters more than its monitoring.
+        let warning = format!("warning: `lockctl runs` may not report a crash of this run: {error}");
+        send_to_guard(&FromKeeper::Warning(warning.chars().take(MAX_CHARS).collect()));
     }
     Ok(match once {
         Some(Once::Mine(run)) => Acquired::Held(Lock::Run(run)),

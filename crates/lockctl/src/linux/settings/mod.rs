@@ -109,6 +109,10 @@ impl Settings {
                 format!("a TTL of {ttl:?} is too short; the minimum is 5s"),
             ));
         }
+        if ttl > Options::MAX_TTL {
+            let message = "the TTL must be from 5s to 24h; it doesn't limit how long you can hold the lock";
+            return Err(ExitReason::new(code::USAGE, message));
+        }
         #[cfg(feature = "postgres")]
         let is_postgres = matches!(address, Address::Postgres(_));
         #[cfg(not(feature = "postgres"))]

@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use crate::linux::sys::clock::{Instant, Lease};
 
+/// With a shorter grace period, SIGKILL could be due before a busy machine has delivered SIGTERM.
+const MIN_GRACE: Duration = Duration::from_millis(500);
+
 /// When to signal the command. If `sigkill_at` is not later than `sigterm_at`, the command gets no SIGTERM.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Deadlines {
@@ -30,9 +33,10 @@ impl DeadlineInputs {
         let sigterm_at = if self.grace_deadline.is_some() || self.has_keeper_exited {
             now
         } else {
+            let Lease { until, validity, .. } = self.lease;
+            let wanted = self.grace.map(|grace| self.lease.kill_at().before(at_least_minimum(grace)));
             // The limit ensures that SIGTERM is only sent after a renewal was due.
-            let grace = grace_or_default(&self.lease, self.grace).min(self.lease.validity / 3);
-            self.lease.until.before(grace)
+            wanted.unwrap_or(until.before(validity / 4)).max(until.before(validity / 3))
         };
         let mut sigkill_at =
             if self.is_lost { now } else { self.grace_deadline.unwrap_or_else(|| self.lease.kill_at()) };
@@ -51,11 +55,11 @@ pub(super) fn grace_deadline(
     locked_until: Instant,
     now: Instant,
 ) -> Instant {
-    now.after(grace_or_default(lease, grace)).min(lease.kill_before(locked_until))
+    now.after(grace.map_or(lease.validity / 4, at_least_minimum)).min(lease.kill_before(locked_until))
 }
 
-fn grace_or_default(lease: &Lease, grace: Option<Duration>) -> Duration {
-    grace.unwrap_or(lease.validity / 4)
+fn at_least_minimum(grace: Duration) -> Duration {
+    if grace.is_zero() { grace } else { grace.max(MIN_GRACE) }
 }
 
 #[cfg(test)]
@@ -94,9 +98,10 @@ mod tests {
         for (case, inputs, sigterm_in, sigkill_in) in [
             ("the default grace is a quarter", held, 45, 54),
             ("half of the lease has passed", DeadlineInputs { lease: lease(at(30)), ..held }, 15, 24),
-            ("explicit grace", with_grace(10), 50, 54),
+            ("explicit grace", with_grace(10), 44, 54),
             ("the grace is limited to a third", with_grace(3600), 40, 54),
-            ("a short grace doesn't delay SIGKILL", with_grace(2), 58, 54),
+            ("a short grace still precedes SIGKILL", with_grace(2), 52, 54),
+            ("no grace", with_grace(0), 54, 54),
             ("file lock", file_lock, NEVER, NEVER),
             ("the keeper has exited", no_keeper, 0, 54),
             ("broken", broken, 0, 15),
@@ -104,7 +109,7 @@ mod tests {
             ("lost during the grace period", lost(broken), 0, 0),
             ("lost file lock", lost(file_lock), NEVER, 0),
             ("not started", not_started(held), 45, 45),
-            ("not started, with a short grace", not_started(with_grace(2)), 58, 54),
+            ("not started, with a short grace", not_started(with_grace(2)), 52, 52),
             ("not started, and broken", not_started(broken), 0, 0),
             ("not started, and the keeper has exited", not_started(no_keeper), 0, 0),
         ] {

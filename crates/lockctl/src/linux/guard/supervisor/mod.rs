@@ -218,16 +218,16 @@ impl<'a> Supervisor<'a> {
             return self.kill(now);
         }
         if now >= sigterm_at && !self.has_sent_sigterm {
-            self.terminate(now);
+            self.terminate(sigkill_at.since(now));
             next = sigkill_at;
         }
         Some(next)
     }
 
     /// Sends SIGTERM to all of the command's processes, because the lock was broken or is about to expire.
-    fn terminate(&mut self, now: Instant) {
+    fn terminate(&mut self, grace: Duration) {
         self.has_sent_sigterm = true;
-        let seconds_left = self.grace_deadline.unwrap_or(self.link.lease.until).since(now).as_secs_f64();
+        let seconds_left = grace.as_secs_f64();
         let state = if self.grace_deadline.is_some() { "was lost" } else { "is about to expire" };
         let message = self.outcome.lost.get_or_insert_with(|| NOT_RENEWED.to_owned());
         self.logger.print(format_args!(
