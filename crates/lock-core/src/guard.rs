@@ -75,8 +75,9 @@ pub trait Hold: Send + Sync + 'static {
     fn verify(&self) -> BoxFuture<'_, Result<()>>;
 
     /// Stores `text` under the key, replacing any earlier text, and checks in the same atomic step that the lock is
-    /// still held. Fails if it was lost. The text outlives the lock, and
-    /// [`Backend::read_record`](crate::backend::Backend::read_record) reads it.
+    /// still held. Fails if it was lost, unless the key is still locked after the maximum hold time.
+    ///
+    /// The text outlives the lock, and [`Backend::read_record`](crate::backend::Backend::read_record) reads it.
     fn write_record<'a>(&'a self, text: &'a str) -> BoxFuture<'a, Result<()>> {
         let _ = text;
         Box::pin(future::ready(Err(no_records())))

@@ -28,7 +28,9 @@ pub(super) struct PairHold {
 }
 
 impl PairHold {
-    /// Combines two guards, whose lockers have the given TTLs. This must be called in the background runtime.
+    /// Combines two guards. With the `ttls` of their lockers, losing one lock also frees the other.
+    ///
+    /// This must be called in the background runtime.
     pub(super) fn guard(
         primary: LockGuard,
         secondary: LockGuard,

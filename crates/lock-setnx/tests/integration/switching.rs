@@ -46,7 +46,7 @@ async fn a_semaphore_counts_the_old_holders() -> Result<()> {
 async fn wait_for_waiters(locks: &SetnxLocker, key: &str, count: usize) {
     lock_conformance::eventually("the waiters", HANG_TIMEOUT.get(), || async {
         let waiting = locks.holder(key).await?.and_then(|holder| holder.waiting);
-        ensure!(waiting == Some(count.try_into()?), "there are {waiting:?}");
+        ensure!(waiting == Some(count), "there are {waiting:?}");
         Ok(())
     })
     .await;

@@ -72,8 +72,8 @@ impl RunHistory {
     /// Returns the last [failed](super::RunGuard::mark_failed) run, choosing the schedule in the same way as
     /// [`done`](Self::done).
     ///
-    /// A failure is cleared when its schedule completes a run. The record's [`done`](RunRecord::done) field is the time
-    /// of the failure.
+    /// A failure is cleared when a run of its schedule succeeds. The record's [`done`](RunRecord::done) field is the
+    /// time of the failure. For a crash, it is the start time, and the outcome is [`RunRecord::STARTED`].
     #[must_use]
     pub fn failed(&self, period: Option<Duration>) -> Option<&RunRecord> {
         last(&self.failed, period).filter(|failed| self.applies(failed, period))
