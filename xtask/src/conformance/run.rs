@@ -45,9 +45,6 @@ const VARIANTS: [(&str, &str, &str, Tier); 15] = [
 /// The groups that run with authentication. Together they need every documented permission.
 const AUTHENTICATED_GROUPS: &str = "busy::,once::,maintenance::";
 
-/// This property needs the lock of a paused process to expire, which a file lock never does.
-const NOT_WITH_FILES: &str = "a_starved_holder_sees_its_loss_on_the_first_check";
-
 pub(crate) struct Run<'a> {
     pub(super) backend: &'a str,
     program: &'a Program,
@@ -97,10 +94,7 @@ impl<'a> Run<'a> {
     }
 
     pub(crate) fn job(&self) -> Job {
-        let mut job = Job::new(self.backend, self.program);
-        if matches!(self.variant, Some((SECONDARY, pair)) if pair.contains("files")) {
-            job = job.with_flag("--skip").with_flag(NOT_WITH_FILES);
-        }
+        let job = Job::new(self.backend, self.program);
         let variant = self.variant.map_or_else(String::new, |(name, value)| format!("{name}={value} "));
         Job {
             label: self.to_string(),

@@ -18,6 +18,7 @@ pub struct AnyFixture {
     pub(crate) handoff_trips: Option<[u32; 2]>,
     pub(crate) reservation: Option<Duration>,
     pub(crate) is_register: bool,
+    pub(crate) is_paired_with_files: bool,
     pub(crate) many_keys: usize,
     fixture: Arc<dyn Erased>,
 }
@@ -35,6 +36,7 @@ impl AnyFixture {
             handoff_trips: F::HANDOFF_TRIPS,
             reservation: F::RESERVATION,
             is_register: F::IS_REGISTER,
+            is_paired_with_files: F::IS_PAIRED_WITH_FILES,
             many_keys: F::MANY_KEYS,
             fixture: Arc::new(fixture),
         }

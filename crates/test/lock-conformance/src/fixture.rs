@@ -58,6 +58,9 @@ pub trait Fixture: Sized + Send + Sync + 'static {
     /// The only groups of properties that run on this fixture. The default is `None`, which runs all groups.
     const GROUPS: Option<&'static [&'static str]> = None;
 
+    /// Whether a lock on the servers is paired with a file lock, which doesn't expire.
+    const IS_PAIRED_WITH_FILES: bool = false;
+
     /// Whether the backend can report who holds a lock.
     const LISTS_HOLDERS: bool = false;
 

@@ -38,6 +38,8 @@ pub(crate) enum Requirement {
     Fifo,
     /// Locks are leases on servers, which can be lost.
     Servers,
+    /// The key of a paused process becomes free.
+    Expiry,
     /// The backend stores a run history.
     Runs,
     /// The backend has shared locks.
@@ -175,6 +177,7 @@ impl Requirement {
             }
             Self::Fifo => (waiting == Waiting::Fifo, "doesn't guarantee the order of waiters"),
             Self::Servers => (scope == Scope::Servers, "has no servers: its locks cannot be lost"),
+            Self::Expiry => (!fixture.is_paired_with_files, "keeps the file lock of a paused process"),
             Self::Runs => (runs, "doesn't store a run history"),
             Self::Shared => (shared, "has no shared locks"),
             Self::ManyPermits => (has_many_permits, "has no permit queue"),

@@ -70,11 +70,8 @@ fn run_all(kind: FixtureKind) -> ExitCode {
     // Exclusive properties come last, because each of them has to wait for all running properties to finish.
     let mut properties = properties();
     properties.sort_by_key(Property::is_exclusive);
-    if let Some(groups) = suite.kind.groups {
-        for group in groups {
-            assert!(properties.iter().any(|property| property.group() == *group), "unknown group {group:?}");
-        }
-        properties.retain(|property| groups.contains(&property.group()));
+    for group in suite.kind.groups.unwrap_or_default() {
+        assert!(properties.iter().any(|property| property.group() == *group), "unknown group {group:?}");
     }
     let mut trials: Vec<Trial> =
         properties.into_iter().map(|property| Suite::trial(&suite, property)).collect();
@@ -82,13 +79,15 @@ fn run_all(kind: FixtureKind) -> ExitCode {
     if let Some(filters) = arguments.filter.take_if(|filter| filter.contains(',')) {
         // A single filter may match nothing, because `cargo test FILTER` passes it to every test binary.
         let is_unmatched = |filter: &&str| !trials.iter().any(|trial| trial.name().contains(filter));
-        if suite.kind.groups.is_none()
-            && let Some(filter) = filters.split(',').find(is_unmatched)
-        {
+        if let Some(filter) = filters.split(',').find(is_unmatched) {
             eprintln!("error: no test has {filter:?} in its name; pass --list instead to see all tests");
             return ExitCode::FAILURE;
         }
         trials.retain(|trial| filters.split(',').any(|filter| trial.name().contains(filter)));
+    }
+    if let Some(groups) = suite.kind.groups {
+        trials
+            .retain(|trial| trial.name().split_once("::").is_some_and(|(group, _)| groups.contains(&group)));
     }
     let conclusion = libtest_mimic::run(&arguments, trials);
     // This stops the shared servers before the process exits.

@@ -23,7 +23,7 @@ properties! {
     nothing_is_renewed_after_a_release [Servers],
     a_loss_is_seen_by_the_deadline_when_servers_freeze [Servers, PausedServers],
     a_loss_is_final [Servers, PausedServers],
-    a_starved_holder_sees_its_loss_on_the_first_check [Servers],
+    a_starved_holder_sees_its_loss_on_the_first_check [Servers, Expiry],
     a_lease_starts_when_the_request_is_sent [Servers, PausedServers],
 }
 
