@@ -11,6 +11,7 @@ mod model;
 pub mod traces;
 
 mod batch;
+mod failover;
 mod handoff;
 mod lease;
 mod notifications;
@@ -38,6 +39,7 @@ pub fn catalogue() -> Vec<Entry> {
         register::entries(),
         slots::entries(),
         votes::entries(),
+        failover::entries(),
         once::entries(),
     ];
     families.into_iter().flatten().collect()
