@@ -44,6 +44,7 @@ const EXAMPLES: &[Example] = &[
     Example { name: "10_read_write", feature: Some("lock-setnx"), servers: &[&redis::VOLATILE] },
     Example { name: "11_kube", feature: Some("lock-kube"), servers: &[&kube::KIND] },
     Example { name: "12_s3", feature: Some("lock-object"), servers: &[&minio::KIND] },
+    Example { name: "13_failover", feature: Some("lock-setnx"), servers: &[&redis::REPLICATED] },
 ];
 
 #[derive(clap::Args)]

@@ -41,6 +41,7 @@ struct Inner {
     kind: ErrorKind,
     transient: bool,
     is_overload: bool,
+    is_pause: bool,
     effect: Effect,
     retry_after: Option<Duration>,
     message: String,
@@ -105,6 +106,7 @@ impl Error {
             kind,
             transient: matches!(kind, ErrorKind::Unavailable | ErrorKind::Busy),
             is_overload: false,
+            is_pause: false,
             effect: Effect::Possible,
             retry_after: None,
             message: message.into(),
@@ -185,6 +187,19 @@ impl Error {
     pub fn with_retry_after(mut self, delay: Duration) -> Self {
         self.inner().retry_after = Some(delay);
         self
+    }
+
+    /// Creates the error for a working server that grants no locks for the `remaining` time. Waiting calls outlast it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn pause(message: String, remaining: Duration) -> Self {
+        let mut error = Self::new(ErrorKind::Unavailable, message).with_retry_after(remaining);
+        error.inner().is_pause = true;
+        error
+    }
+
+    pub(crate) fn is_pause(&self) -> bool {
+        self.0.is_pause
     }
 
     /// Creates the error for a request that wasn't sent because its locker has too many in flight.

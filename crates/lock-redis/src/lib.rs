@@ -27,6 +27,7 @@ pub use crate::{
         connection::Connection,
         mailbox::Mailbox,
         pubsub::{LockListener, Subscriber},
+        quorum::Confirmation,
         reservations::{HandOn, RESERVATION, Reservations},
         server_run::ServerRun,
     },

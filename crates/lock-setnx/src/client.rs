@@ -7,8 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use lock_core::{Result, backend::BoxFuture};
 use lock_redis::{Connection, Handshake, Node, ServerRun};
 
-/// Makes `node` check the server's persistence settings on its first connection.
+/// Makes `node` check the server's persistence settings on its first connection. Failover mode is safe without them.
 pub(crate) fn with_persistence_check(node: Node) -> Node {
+    if node.has_failover_mode() {
+        return node;
+    }
     let check = PersistenceCheck { server: node.server().to_owned(), is_done: AtomicBool::new(false) };
     node.with_handshake(check)
 }

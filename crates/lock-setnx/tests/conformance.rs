@@ -1,6 +1,7 @@
 //! Runs the conformance suite on a real Redis server, which it starts unless `LOCK_TEST_REDIS` is set.
 //!
-//! With `LOCK_TEST_SECONDARY=secondary`, it tests `also_locking`, with the secondary locks under another prefix.
+//! With `LOCK_TEST_SECONDARY=secondary`, it tests `also_locking`, with the secondary locks under another prefix. With
+//! `LOCK_TEST_REPLICAS=failover`, it tests failover mode, always on its own servers.
 
 use std::{env, process::ExitCode, time::Duration};
 
@@ -13,11 +14,13 @@ use test_cluster::{
     given::{self, Front},
     logins,
     resp::Value,
+    scaled,
 };
+use tokio::task::block_in_place;
 
-struct SetnxFixture<const SECONDARY: bool> {
-    /// `None` if the tests use an external server.
-    server: Option<Redis>,
+struct SetnxFixture<const SECONDARY: bool, const REPLICAS: usize> {
+    /// The primary and its replicas, or nothing if the tests use an external server.
+    servers: Vec<Redis>,
     url: String,
     /// The proxy through which the suite's clients connect, so that they can be counted.
     front: Front,
@@ -29,11 +32,16 @@ async fn connect(url: &str, prefix: &str, options: &Options) -> lock_core::Resul
     SetnxLocker::connect(url, options.clone().with_prefix(prefix)).await
 }
 
+/// Returns the TTL that most properties use. Longer ones are capped, because each fixture has to wait this long.
+fn max_ttl() -> Duration {
+    scaled(Duration::from_secs(30))
+}
+
 fn secondary_prefix(prefix: &str) -> String {
     format!("{prefix}-old")
 }
 
-impl<const SECONDARY: bool> SetnxFixture<SECONDARY> {
+impl<const SECONDARY: bool, const REPLICAS: usize> SetnxFixture<SECONDARY, REPLICAS> {
     fn traces_of(&self, name: &str) -> Result<usize> {
         let locks = self.command(&["EXISTS", name])?.as_int().context("a count")?;
         let queue = name.replacen("}:", "}#queue:", 1);
@@ -49,37 +57,52 @@ impl<const SECONDARY: bool> SetnxFixture<SECONDARY> {
         given::redis(&self.url, arguments)
     }
 
+    fn wait_for_grants(&self) -> Result<()> {
+        self.servers
+            .first()
+            .map_or(Ok(()), |primary| block_in_place(|| primary.wait_for_old_replicas(REPLICAS, max_ttl())))
+    }
+
     fn server(&self) -> Result<&Redis> {
-        self.server.as_ref().context("an external server cannot be controlled")
+        self.servers.first().context("an external server cannot be controlled")
     }
 }
 
-impl<const SECONDARY: bool> Fixture for SetnxFixture<SECONDARY> {
-    const NAME: &'static str = if SECONDARY { "also_locking" } else { "setnx" };
+impl<const SECONDARY: bool, const REPLICAS: usize> Fixture for SetnxFixture<SECONDARY, REPLICAS> {
+    const NAME: &'static str = if SECONDARY {
+        "also_locking"
+    } else if REPLICAS > 0 {
+        "setnx-failover"
+    } else {
+        "setnx"
+    };
     /// This server has an append-only file, so a waiter confirms a grant from another locker.
-    const HANDOFF_TRIPS: Option<[u32; 2]> = if SECONDARY { None } else { Some([2, 1]) };
+    const HANDOFF_TRIPS: Option<[u32; 2]> = if SECONDARY || REPLICAS > 0 { None } else { Some([2, 1]) };
     const CAPABILITIES: Capabilities = if SECONDARY {
         SetnxLocker::CAPABILITIES.with_max_permits(Permit::MAX_SLOTS).with_secondary()
     } else {
         SetnxLocker::CAPABILITIES
     };
+    const CONFIRMATION_REQUESTS: u64 = if REPLICAS > 0 { 8 } else { 0 };
     const RESERVATION: Option<Duration> = Some(lock_redis::RESERVATION);
     const LISTS_HOLDERS: bool = true;
     const FORMAT: Option<&'static str> = if SECONDARY { None } else { Some("A single Redis server") };
 
     async fn start() -> Result<Self> {
-        let (server, url) = match given::urls("LOCK_TEST_REDIS") {
-            Some(urls) => (None, urls[0].clone()),
+        let (servers, url) = match given::urls("LOCK_TEST_REDIS").filter(|_| REPLICAS == 0) {
+            Some(urls) => (Vec::new(), urls[0].clone()),
             None => {
                 let redis = Redis::builder().persistence(Persistence::AofAlways);
-                let redis = logins::on_redis(redis, "# Redis permissions").start()?;
-                let url = redis.url();
-                (Some(redis), url)
+                let servers = logins::on_redis(redis, "# Redis permissions").start_with_replicas(REPLICAS)?;
+                let url = servers[0].url();
+                (servers, url)
             }
         };
         let front = Front::of([logins::in_url(&url)])?;
         let operator = connect(&url, front.prefix(), &Options::default()).await?;
-        Ok(Self { server, url, front, operator })
+        let fixture = Self { servers, url, front, operator };
+        fixture.wait_for_grants()?;
+        Ok(fixture)
     }
 
     async fn traces(&self, key: &Key) -> Result<usize> {
@@ -96,6 +119,11 @@ impl<const SECONDARY: bool> Fixture for SetnxFixture<SECONDARY> {
 
     async fn connect(address: &str, options: &Options) -> lock_core::Result<AnyLocker> {
         let (prefix, url) = Front::parts(address);
+        if REPLICAS > 0 {
+            let url = format!("{url}?replicas={REPLICAS}&max_ttl={:?}", max_ttl());
+            let options = options.clone().with_ttl(options.check()?.ttl().min(max_ttl()));
+            return Ok(connect(&url, prefix, &options).await?.into());
+        }
         let locks = connect(url, prefix, options).await?;
         if SECONDARY {
             return Ok(locks.also_locking(connect(url, &secondary_prefix(prefix), options).await?).into());
@@ -127,7 +155,7 @@ impl<const SECONDARY: bool> Fixture for SetnxFixture<SECONDARY> {
     }
 
     fn may_stop(&self) -> bool {
-        self.server.is_some()
+        !self.servers.is_empty()
     }
 
     async fn pause(&self) -> Result<()> {
@@ -140,7 +168,7 @@ impl<const SECONDARY: bool> Fixture for SetnxFixture<SECONDARY> {
 
     async fn maintain(&self) -> Result<()> {
         self.command(&["ACL", "SETUSER", "newcomer"])?;
-        self.server()?.restart()
+        self.servers.last().context("an external server cannot be restarted")?.restart()
     }
 
     async fn restart(&self, data: Data) -> Result<()> {
@@ -149,14 +177,18 @@ impl<const SECONDARY: bool> Fixture for SetnxFixture<SECONDARY> {
         match data {
             Data::Kept => redis.restart(),
             Data::Erased => redis.restart_without_data(),
-        }
+        }?;
+        self.wait_for_grants()
     }
 }
 
 fn main() -> ExitCode {
-    if env::var("LOCK_TEST_SECONDARY").unwrap_or_default().is_empty() {
-        lock_conformance::run::<SetnxFixture<false>>()
+    let is_set = |variable| env::var(variable).is_ok_and(|value| !value.is_empty());
+    if is_set("LOCK_TEST_SECONDARY") {
+        lock_conformance::run::<SetnxFixture<true, 0>>()
+    } else if is_set("LOCK_TEST_REPLICAS") {
+        lock_conformance::run::<SetnxFixture<false, 2>>()
     } else {
-        lock_conformance::run::<SetnxFixture<true>>()
+        lock_conformance::run::<SetnxFixture<false, 0>>()
     }
 }

@@ -20,16 +20,20 @@ pub(super) const SHARDS: &str = "LOCK_TEST_SHARDS";
 /// Makes the clients hold a secondary lock too.
 const SECONDARY: &str = "LOCK_TEST_SECONDARY";
 
+/// Gives Redis replicas, and makes its clients use failover mode.
+const REPLICAS: &str = "LOCK_TEST_REPLICAS";
+
 /// Names the file to which the suite appends one line of JSON per test.
 const REPORT: &str = "LOCK_CONFORMANCE_REPORT";
 
 /// The runs besides each backend's plain one: the backend, a variable, its value, and the tier.
-const VARIANTS: [(&str, &str, &str, Tier); 15] = [
+const VARIANTS: [(&str, &str, &str, Tier); 16] = [
     ("lock-etcd", LOGINS, "simple", Tier::Full),
     ("lock-etcd", LOGINS, "jwt", Tier::Full),
     ("lock-redlock", LOGINS, "login", Tier::Full),
     ("lock-setnx", LOGINS, "login", Tier::Full),
     ("lock-setnx", SECONDARY, "secondary", Tier::Full),
+    ("lock-setnx", REPLICAS, "failover", Tier::Full),
     ("lock-zk", LOGINS, "login", Tier::Full),
     ("lock-sharded", SECONDARY, "etcd-redis", Tier::Full),
     ("lock-sharded", SECONDARY, "redis-etcd", Tier::Full),
@@ -89,6 +93,7 @@ impl<'a> Run<'a> {
             (LOGINS, value(LOGINS)),
             (SHARDS, value(SHARDS)),
             (SECONDARY, value(SECONDARY)),
+            (REPLICAS, value(REPLICAS)),
             (REPORT, self.report().into()),
         ]
     }

@@ -1,6 +1,7 @@
 //! When a call that waits for a lock retries a failed request, and when it gives up.
 //!
 //! - A transient error is retried until requests have failed for one TTL, or until the caller's timeout.
+//! - A *pause*, in which a working server grants no locks, doesn't count as a failure.
 //! - A *rejection*, which is an `Auth` or `Unexpected` error, can come from a starting server or from a gateway.
 //!   It is retried briefly, but only if the locker has worked before, so that wrong credentials fail immediately.
 //! - Any other error is returned immediately.
@@ -174,6 +175,9 @@ impl Retries<'_> {
     /// `error`, if the call should give up.
     pub fn next_delay(&mut self, error: &Error) -> Result<Duration> {
         let RetryPolicy { ttl, has_worked, has_credential_provider, .. } = self.policy;
+        if error.is_pause() {
+            self.recovered();
+        }
         let now = Instant::now();
         let failing_for = now - *self.failing_since.get_or_insert(now);
         let should_retry = if error.is_transient() {
@@ -195,8 +199,10 @@ impl Retries<'_> {
         let backoff =
             Backoff::new(FIRST_DELAY, (*ttl / 10).clamp(FIRST_DELAY, MAX_DELAY))?.pause(self.failures);
         self.failures = self.failures.saturating_add(1);
+        // A pause can end earlier than expected.
+        let limit = if error.is_pause() { (*ttl / 10).min(MAX_DELAY) } else { MAX_RETRY_AFTER };
+        let requested = error.retry_after().unwrap_or_default().min(limit);
         // Clients that were given the same delay must not all return at the same time.
-        let requested = error.retry_after().unwrap_or_default().min(MAX_RETRY_AFTER);
         Ok(backoff.max(requested.mul_f64(rand::random_range(1.0..=1.25))))
     }
 

@@ -112,7 +112,7 @@ impl Node {
             (ordered, connections.others_with_abandoned(since, ordered, self.shared.ttl))
         };
         // In a batch, the cleanup would wait for earlier responses on a connection that may be unresponsive.
-        let request = Request { script, keys, arguments, is_unbatched: true };
+        let request = Request { script, keys, arguments, is_unbatched: true, confirmation: None };
         let mut combined = CombinedFlags::default();
         let mut over_others = FuturesUnordered::<BoxFuture<'_, Option<u8>>>::new();
         if ordered != current {

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::OptionFuture;
 use lock_core::{
     Credential, Error, ErrorKind, Options, Result,
     backend::{BoxFuture, check_format},
@@ -18,8 +19,8 @@ use tokio::time;
 
 use crate::{
     client::{
-        batch::ScriptBatch, client_info::InfoCommands, connection::Connection, format_version,
-        step_timeout::with_step_timeout,
+        batch::ScriptBatch, client_info::InfoCommands, confirmer::Confirmer, connection::Connection,
+        format_version, step_timeout::with_step_timeout,
     },
     config::Target,
     error,
@@ -191,7 +192,20 @@ impl Connector {
             }
             return Ok(connection);
         }
-        let connection = connection.with_client_info(self.client_info.clone());
+        if !has_all_keys {
+            target.reject_failover_mode("Redis Cluster")?;
+        }
+        let mut connection = connection.with_client_info(self.client_info.clone());
+        connection.confirmer =
+            target.failover_mode.zip(connection.to_one_server()).map(|(mode, connection)| {
+                Confirmer::new(
+                    connection,
+                    &self.server,
+                    mode,
+                    self.channel.as_deref().unwrap_or_default(),
+                    limit,
+                )
+            });
         let batch = self.batch.as_ref().filter(|_| has_all_keys);
         let connection = match batch {
             Some(batch) => connection.with_batch(batch, limit),
@@ -212,11 +226,12 @@ impl Connector {
             }
         };
         let stored_format = self.read_format(&connection, round_trip);
-        let (loaded, may_publish, stored_format) = if connection.to_one_server().is_some() {
-            tokio::join!(connection.load(&scripts), may_publish, stored_format)
+        let (loaded, may_publish, stored_format, probe) = if connection.to_one_server().is_some() {
+            let probe = OptionFuture::from(connection.confirmer.as_deref().map(Confirmer::probe));
+            tokio::join!(connection.load(&scripts), may_publish, stored_format, probe)
         } else {
             // The library's connection to a cluster may hang if several of these requests are sent together.
-            (connection.load(&scripts).await, may_publish.await, stored_format.await)
+            (connection.load(&scripts).await, may_publish.await, stored_format.await, None)
         };
         loaded.map_err(to_error)?;
         let may_publish = may_publish.unwrap_or(true);
@@ -233,6 +248,9 @@ impl Connector {
         check(info.as_deref(), self.target.accepts_eviction)
             .map_err(with_server)
             .map_err(Error::without_effect)?;
+        if let Some(probe) = probe {
+            probe.map_err(to_error)?.map_err(with_server).map_err(Error::without_effect)?;
+        }
         if let (Some(name), Some(stored_format)) = (&self.format, stored_format) {
             format_version::check_or_store(&connection, name, stored_format).await.map_err(with_server)?;
         }

@@ -14,6 +14,8 @@ use crate::{
     client::{
         batch::{Collector, ScriptBatch},
         client_info::InfoCommands,
+        confirmer::{Confirmed, Confirmer},
+        quorum::Confirmation,
     },
     error,
     protocol::scripts::{Script, eval_command, is_unknown_script},
@@ -26,6 +28,18 @@ pub struct Connection {
     /// Batches acquires and releases, if that is enabled.
     collector: Option<Arc<Collector>>,
     client_info: Option<Arc<InfoCommands>>,
+    /// Is set in failover mode.
+    pub(super) confirmer: Option<Arc<Confirmer>>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Request<'a> {
+    pub(crate) script: &'a Script,
+    pub(crate) keys: &'a [&'a str],
+    pub(crate) arguments: &'a [&'a str],
+    /// Whether the request must be sent immediately. Otherwise it may be batched; see `batch.rs`.
+    pub(crate) is_unbatched: bool,
+    pub(crate) confirmation: Option<Confirmation>,
 }
 
 #[derive(Clone)]
@@ -37,12 +51,12 @@ enum Kind {
 
 impl Connection {
     pub(crate) fn to_node(connection: MultiplexedConnection) -> Self {
-        Self { kind: Kind::Node(connection), collector: None, client_info: None }
+        Self { kind: Kind::Node(connection), collector: None, client_info: None, confirmer: None }
     }
 
     #[cfg(feature = "cluster")]
     pub(crate) fn to_cluster(connection: redis::cluster_async::ClusterConnection) -> Self {
-        Self { kind: Kind::Cluster(connection), collector: None, client_info: None }
+        Self { kind: Kind::Cluster(connection), collector: None, client_info: None, confirmer: None }
     }
 
     /// Must be called before [`with_batch`](Self::with_batch).
@@ -72,21 +86,24 @@ impl Connection {
         self.kind.clone().send(command).await
     }
 
-    /// Like [`run`](Self::run), but if `may_batch` is set and many requests are in flight, the script is batched with
-    /// those of other callers. It may then never be sent if the future is dropped.
-    pub(crate) async fn run_batched<T: FromRedisValue>(
-        &self,
-        script: &Script,
-        keys: &[&str],
-        arguments: &[&str],
-        may_batch: bool,
-    ) -> RedisResult<T> {
-        let _unbatched = match self.collector.as_ref().filter(|_| may_batch) {
+    /// Runs a request. In failover mode, the replicas then confirm its response, if the request needs that.
+    pub(crate) async fn send(&self, request: Request<'_>) -> RedisResult<Confirmed> {
+        match self.confirmer.as_ref().zip(request.confirmation) {
+            Some((confirmer, confirmation)) => {
+                Box::pin(confirmer.run(confirmation, self.run_batched(request))).await
+            }
+            None => self.run_batched(request).await.map(Ok),
+        }
+    }
+
+    /// Like [`run`](Self::run), but if many requests are in flight, the script may be batched with those of other
+    /// callers. It may then never be sent if the future is dropped.
+    async fn run_batched(&self, request: Request<'_>) -> RedisResult<Value> {
+        let Request { script, keys, arguments, is_unbatched, .. } = request;
+        let _unbatched = match self.collector.as_ref().filter(|_| !is_unbatched) {
             Some(collector) => match collector.run(script, keys, arguments).await {
                 Ok(response) => {
-                    return Ok(redis::from_redis_value(
-                        response.map_err(|error| error::unwrap_script_error(error, &script.text))?,
-                    )?);
+                    return response.map_err(|error| error::unwrap_script_error(error, &script.text));
                 }
                 Err(unbatched) => unbatched,
             },
@@ -99,21 +116,20 @@ impl Connection {
         }
     }
 
-    async fn run_with_info<T: FromRedisValue>(
+    async fn run_with_info(
         &self,
         info: &InfoCommands,
         script: &Script,
         keys: &[&str],
         arguments: &[&str],
-    ) -> RedisResult<T> {
+    ) -> RedisResult<Value> {
         let command: Option<Cow<'_, Cmd>> = if self.retries_requests() {
             keys.first().and_then(|lock| info.for_cluster(script, lock)).map(Cow::Owned)
         } else {
             info.is_acquire(script).then_some(Cow::Borrowed(&info.restore))
         };
         let store = OptionFuture::from(command.as_deref().map(|command| self.query::<Value>(command)));
-        let (_, response) = join(store, self.kind.clone().run::<Value>(script, keys, arguments)).await;
-        Ok(redis::from_redis_value(response?)?)
+        join(store, self.kind.clone().run(script, keys, arguments)).await.1
     }
 
     /// Runs a script by its digest, or by its text if the server does not know the script (any more).

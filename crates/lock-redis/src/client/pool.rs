@@ -132,6 +132,14 @@ impl Connections {
         }
     }
 
+    /// Retires the connections of both runtimes, unless the connection `id` has been replaced already.
+    pub(crate) fn retire_all_if_live(&mut self, id: u64, ttl: Duration) {
+        let ids = self.live.each_ref().map(|live| live.as_ref().map(|live| live.id));
+        if ids.contains(&Some(id)) {
+            ids.into_iter().flatten().for_each(|id| self.retire(id, ttl));
+        }
+    }
+
     /// Returns the retired connections that have no replacement yet, unless `runtime_kind` has a live one.
     pub(crate) fn awaiting_replacement(&self, runtime_kind: RuntimeKind) -> Vec<Connection> {
         if self.live(runtime_kind).is_some() { Vec::new() } else { self.unreplaced.clone() }

@@ -13,13 +13,13 @@ use lock_core::{
 };
 
 use crate::{
-    client::{Node, Request, Response, connection::Connection},
+    client::{Node, Request, Response, connection::Connection, quorum::Confirmation},
     protocol::scripts::Script,
 };
 
 impl Node {
-    /// Like [`run`](Self::run), for a script that renews leases and returns a flag for each. The script must create
-    /// nothing, because it may run several times, and after a cleanup.
+    /// Like [`run_confirmed`](Self::run_confirmed), for a script that renews leases and returns a flag for each. The
+    /// script must create nothing, because it may run several times, and after a cleanup.
     ///
     /// An unresponsive connection is replaced even if the future is never dropped.
     ///
@@ -37,10 +37,13 @@ impl Node {
         arguments: &[&str],
     ) -> Result<Response<Vec<bool>>> {
         let retired = self.shared.connections.lock().awaiting_replacement(self.runtime_kind());
-        let run = |mut connection: Connection| async move { connection.run(script, keys, arguments).await };
+        let confirmation = Some(Confirmation::Majority);
+        let request = Request { script, keys, arguments, is_unbatched: true, confirmation };
+        let run = |connection: Connection| async move {
+            redis::from_redis_value(connection.send(request).await.ok()?.ok()?).ok()
+        };
         let mut copies: FuturesUnordered<_> = retired.into_iter().map(run).collect();
-        let mut over_live =
-            pin!(self.renew_over_live(Request { script, keys, arguments, is_unbatched: true }));
+        let mut over_live = pin!(self.renew_over_live(request));
         let mut failure = None;
         loop {
             tokio::select! {
@@ -49,7 +52,7 @@ impl Node {
                     Ok(response) => return Ok(response),
                     Err(error) => failure = Some(error),
                 },
-                Some(response) = copies.next() => if let Ok(value) = response {
+                Some(response) = copies.next() => if let Some(value) = response {
                     return Ok(Response { value, repeated: true });
                 },
             }

@@ -1,5 +1,6 @@
 //! The servers to connect to: a single Redis server, the primary that Sentinel reports, or a cluster.
 
+pub(crate) mod failover;
 mod format;
 #[cfg(feature = "cluster")]
 pub(crate) mod members;
@@ -27,6 +28,8 @@ use tokio::{
     time::Instant,
 };
 
+use crate::{config::failover::FailoverMode, error::no_failover_mode};
+
 /// The idle time before the first TCP keepalive probe. Firewalls drop idle connections after a few minutes.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
@@ -53,6 +56,7 @@ const MIN_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(4);
 pub struct Target {
     pub(crate) kind: Arc<TargetKind>,
     pub(crate) accepts_eviction: bool,
+    pub(crate) failover_mode: Option<FailoverMode>,
     pub(crate) provider: Option<CredentialProvider>,
     tls_files: Option<Arc<TlsFiles>>,
     last_switch: LastSwitch,
@@ -132,8 +136,7 @@ impl Target {
 
     /// Uses the current primary, as reported by Sentinel. Every reconnection queries Sentinel again.
     ///
-    /// A failover loses the writes that the old primary had not replicated yet, including locks. Mutual exclusion and
-    /// increasing fencing tokens are therefore not guaranteed across a failover.
+    /// A failover can give a lock two holders, unless you turn on [failover mode](Self::with_failover_mode).
     ///
     /// While connecting, Sentinel and the primary must respond within half a second. The client library has no setting
     /// for that timeout, so prefer a [URL](Self::url).
@@ -205,6 +208,7 @@ impl Target {
         Self {
             kind: Arc::new(kind),
             accepts_eviction: false,
+            failover_mode: None,
             provider: None,
             tls_files: None,
             last_switch: LastSwitch::default(),
@@ -240,6 +244,49 @@ impl Target {
     #[must_use]
     pub fn accepting_eviction(self) -> Self {
         Self { accepts_eviction: true, ..self }
+    }
+
+    /// Turns on failover mode, in which a failover can't give a lock two holders. Only `lock-setnx` supports it. In a
+    /// URL, write `?replicas=2&max_ttl=10s`.
+    ///
+    /// `replicas` is the number of servers besides the primary, and `max_ttl` is the longest TTL of any client. A
+    /// majority of the servers then confirms every grant and renewal, and a new primary grants no locks for `max_ttl`.
+    ///
+    /// The guarantee requires that all clients use this mode. A holder can still lose its lock in a failover. See
+    /// `docs/redis-failover.md` for the conditions, the permissions and the cost.
+    ///
+    /// # Errors
+    ///
+    /// - [`InvalidInput`](lock_core::ErrorKind::InvalidInput): `replicas` is 0, or `max_ttl` is not a valid TTL.
+    /// - [`Unsupported`](lock_core::ErrorKind::Unsupported): the target is a Redis Cluster.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// let target = lock_redis::Target::url("redis://primary")?.with_failover_mode(2, Duration::from_secs(10))?;
+    /// assert_eq!(target.address(), "redis://primary:6379?replicas=2&max_ttl=10s");
+    /// # Ok::<(), lock_core::Error>(())
+    /// ```
+    #[doc(alias("replicas", "WAIT"))]
+    pub fn with_failover_mode(self, replicas: u8, max_ttl: Duration) -> Result<Self> {
+        if self.is_cluster() {
+            return Err(no_failover_mode("Redis Cluster"));
+        }
+        Ok(Self { failover_mode: Some(FailoverMode::new(replicas, max_ttl)?), ..self })
+    }
+
+    /// Returns the longest TTL that a locker can use, if [failover mode](Self::with_failover_mode) is on.
+    #[must_use]
+    pub fn max_ttl(&self) -> Option<Duration> {
+        self.failover_mode.map(|mode| mode.max_ttl)
+    }
+
+    /// Fails if failover mode is on, because `feature` doesn't support it.
+    #[doc(hidden)]
+    pub fn reject_failover_mode(&self, feature: &str) -> Result<()> {
+        self.failover_mode.map_or(Ok(()), |_| Err(no_failover_mode(feature).with_server(&self.server())))
     }
 
     /// Returns whether the target is always the same server.

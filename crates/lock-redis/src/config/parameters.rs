@@ -8,6 +8,8 @@ use crate::error::invalid_input;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Parameter {
     AcceptEviction,
+    Replicas,
+    MaxTtl,
     Ca,
     Cert,
     Key,
@@ -24,6 +26,8 @@ impl Parameter {
     pub(super) fn named(name: &str) -> Option<Self> {
         Some(match &*name.trim().to_ascii_lowercase().replace(['_', '-'], "") {
             "accepteviction" => Self::AcceptEviction,
+            "replicas" => Self::Replicas,
+            "maxttl" => Self::MaxTtl,
             "ca" | "cacert" | "sslcacerts" => Self::Ca,
             "cert" | "sslcertfile" => Self::Cert,
             "key" | "sslkeyfile" => Self::Key,

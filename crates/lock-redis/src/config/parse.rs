@@ -6,6 +6,7 @@ use redis::Client;
 use crate::{
     config::{
         Target, TargetKind,
+        failover::FailoverMode,
         parameters::{Parameter, Parameters},
         syntax::{Parts, open},
         topology::{self, Scheme},
@@ -50,6 +51,9 @@ pub(super) fn parse_server<'a>(input: &'a str, parameters: &mut Parameters<'a>) 
 pub(super) fn configure(kind: TargetKind, mut parameters: Parameters<'_>) -> Result<Target> {
     let mut target = Target::from_kind(kind);
     target.accepts_eviction = parameters.take_flag(Parameter::AcceptEviction)?.unwrap_or(false);
+    if let Some(FailoverMode { replicas, max_ttl }) = FailoverMode::take_from(&mut parameters)? {
+        target = target.with_failover_mode(replicas, max_ttl)?;
+    }
     #[cfg(feature = "tls")]
     if target.uses_tls() {
         let [ca, cert, key] =

@@ -22,6 +22,7 @@ fn urls_of_other_clients_have_one_canonical_form() {
             "rediss://a:6379?accept_eviction=true&ca=/a%2Bb",
         ),
         ("unix:///a?pass=x@secret&db=1&accept_eviction=true", "unix:///a?db=1&accept_eviction=true"),
+        ("redis://a?MaxTTL=90S&Replicas=2", "redis://a:6379?replicas=2&max_ttl=1m30s"),
         // Parameters never move the locks of a plain URL.
         ("redis://a?db=2&master_set=Main&addr=b&ca=/a", "redis://a:6379"),
         ("redis://ann:1?key=secret@a", "redis://a:6379"),
@@ -44,6 +45,13 @@ fn errors_state_the_cause_without_the_password() {
         ("redis+cluster://:secret@a,redis://:secret@b", "only once"),
         ("redis+cluster://a?ca=/a", "require TLS"),
         ("rediss://a?ca=/run/job@1/ca.pem", "%40"),
+        ("redis://a?replicas=&max_ttl=", "number of replicas"),
+        ("redis://a?replica=2&max_ttl=10s", "both replicas and max_ttl"),
+        ("redis://a?replicas=0&max_ttl=10s", "at least one replica"),
+        ("redis://a?replicas=2", "both replicas and max_ttl"),
+        ("redis://a?replicas=2&max_ttl=10", "max_ttl with a unit"),
+        ("redis://a?replicas=2&max_ttl=0s", "from 50 ms"),
+        ("redis+cluster://a?replicas=2&max_ttl=10s", "Redis Cluster doesn't support"),
         ("rediss://a?key=secret", "cert=FILE"),
         ("redis://a?accept_eviction=secret", "accept_eviction=true"),
     ] {
@@ -55,9 +63,11 @@ fn errors_state_the_cause_without_the_password() {
 #[test]
 fn random_urls_round_trip_without_the_password() {
     let schemes = ["redis", "rediss", "redis+sentinel", "rediss-sentinel", "rediss+cluster"];
-    let pieces: Vec<_> = "a 7 é , ; : :1 [::1] / /a /2 ? & # @ = % %2F %40 ?ca= &cert= ?node= ?db= #insecure"
-        .split(' ')
-        .collect();
+    let pieces: Vec<_> =
+        "a 7 é , ; : :1 [::1] / /a /2 ? & # @ = % %2F %40 ?ca= &cert= ?node= ?db= #insecure \
+        ?replicas=2&max_ttl=1.5s"
+            .split(' ')
+            .collect();
     let mut random = StdRng::seed_from_u64(1);
     let mut accepted = 0;
     for round in 0..10_000 {

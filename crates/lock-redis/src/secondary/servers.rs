@@ -40,6 +40,7 @@ impl Servers {
                 "the secondary lock has no Redis servers; list those that the other library uses",
             ));
         }
+        targets.iter().try_for_each(|target| target.reject_failover_mode("another library's lock"))?;
         let mut seen = HashSet::new();
         if let Some(target) = targets.iter().find(|target| !seen.insert(target.server())) {
             return Err(invalid_input(DUPLICATE).with_server(&target.server()));

@@ -18,6 +18,9 @@ async fn invalid_server_counts_and_duplicates_are_rejected() -> Result<()> {
         assert_connect_fails(&urls, ErrorKind::InvalidInput, reason).await;
     }
     let cluster = Cluster::start(3)?;
+    let replicated: Vec<_> =
+        cluster.urls().iter().map(|url| format!("{url}?replicas=2&max_ttl=1h")).collect();
+    assert_connect_fails(&replicated, ErrorKind::Unsupported, "failover mode").await;
     let alias = Proxy::start(cluster.servers[1].address())?;
     for (same, reason) in [
         (cluster.urls()[0].clone(), "listed twice"),

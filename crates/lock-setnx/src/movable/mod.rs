@@ -42,6 +42,7 @@ impl SetnxLocker {
         Error: From<T::Error>,
     {
         let target = target.try_into()?;
+        target.reject_failover_mode("sharding")?;
         if !target.is_one_server() {
             let message = "sharding requires a single Redis server, because after a Sentinel or cluster \
                            failover the new primary could grant locks in slots that were migrated away";

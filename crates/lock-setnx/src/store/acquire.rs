@@ -6,7 +6,7 @@ use lock_core::{
     FencingToken, Result,
     backend::{AcquireReply, BootInstant, Claim, Effect, Released, with_timeout},
 };
-use lock_redis::{Names, PUT_INFO, RESERVATION, Response, Script, no_ttl_error, redis::Value};
+use lock_redis::{Confirmation, Names, PUT_INFO, RESERVATION, Response, Script, no_ttl_error, redis::Value};
 
 use crate::{
     error,
@@ -43,7 +43,10 @@ impl SetnxStore {
         let arguments = [&*owner, &self.ttl, queue_suffix, &self.waiters(claim).subscriber_suffix, open];
         let finish_acquire = claim.begin_acquire();
         // A retry is safe, because the script recognizes a claim that already holds the key.
-        let response = self.node.run(script, &keys[..count], &arguments[..4 + with_slot]).await;
+        let response = self
+            .node
+            .run_confirmed(Confirmation::Grant, script, &keys[..count], &arguments[..4 + with_slot])
+            .await;
         finish_acquire(effect_of(&response));
         self.parse_acquire(claim, &names, queue_suffix, response?)
     }

@@ -16,7 +16,8 @@ use lock_core::{
     movable::Epoch,
 };
 use lock_redis::{
-    INSPECT, Names, Node, PUT_INFO, Prefix, RENEW, Reservations, Response, Script, Target, redis,
+    Confirmation::Majority, INSPECT, Names, Node, PUT_INFO, Prefix, RENEW, Reservations, Response, Script,
+    Target, redis,
 };
 
 use crate::{
@@ -139,7 +140,8 @@ impl SetnxStore {
     }
 
     pub(crate) async fn inspect(&self, key: &Key) -> Result<Option<Holder>> {
-        let response = self.read_lock(key).await?;
+        let response: Vec<redis::Value> =
+            self.node.run(&INSPECT, &[self.names(key).lock()], &[]).await?.value;
         let [owner, token, free_in] = response.as_slice() else { return Ok(None) };
         if is_text(owner, "") {
             return Err(error::foreign_data(self.node.server(), &self.names(key)));
@@ -152,10 +154,6 @@ impl SetnxStore {
             })
         };
         parse().map(Some).map_err(|error| error::unexpected_response(self.node.server(), error))
-    }
-
-    async fn read_lock(&self, key: &Key) -> Result<Vec<redis::Value>> {
-        Ok(self.node.run(&INSPECT, &[self.names(key).lock()], &[]).await?.value)
     }
 
     pub(crate) fn parse<T: redis::FromRedisValue>(&self, value: &redis::Value) -> Result<T> {
@@ -206,7 +204,8 @@ impl LeaseStore for SetnxStore {
     }
 
     fn can_hand_over(&self, key: &Key) -> bool {
-        key.permit().is_none()
+        // A release must not fail because the replicas don't confirm the next grant.
+        key.permit().is_none() && !self.node.has_failover_mode()
     }
 
     fn hands_over_in_one_request(&self) -> bool {
@@ -234,7 +233,8 @@ impl LeaseStore for SetnxStore {
         if claim.is_shared() {
             return self.verify_shared(claim).await;
         }
-        let response = self.read_lock(claim.key()).await?;
+        let response: Vec<redis::Value> =
+            self.node.run_confirmed(Majority, &INSPECT, &[self.names(claim.key()).lock()], &[]).await?.value;
         let [owner, token, _] = response.as_slice() else { return Ok(false) };
         Ok(is_text(owner, &claim.owner().hex()) && self.parse::<u64>(token)? == stored_token(claim))
     }
@@ -244,7 +244,7 @@ impl LeaseStore for SetnxStore {
         let record = names.record();
         let owner = value_prefix(claim);
         let keys = [names.lock(), &record, names.queue()];
-        match self.node.run(&WRITE_RECORD, &keys, &[&*owner, text]).await? {
+        match self.node.run_confirmed(Majority, &WRITE_RECORD, &keys, &[&*owner, text]).await? {
             Response { value: false, repeated: true } => {
                 let message = "the connection was interrupted while writing the run history; the write may \
                                have taken effect";
@@ -255,7 +255,7 @@ impl LeaseStore for SetnxStore {
     }
 
     async fn read_record(&self, key: &Key) -> Result<Option<String>> {
-        Ok(self.node.run(&READ_RECORD, &[&self.names(key).record()], &[]).await?.value)
+        Ok(self.node.run_confirmed(Majority, &READ_RECORD, &[&self.names(key).record()], &[]).await?.value)
     }
 
     async fn write_card(&self, process: &str, client_info: &str, lifetime: Duration) -> Result<()> {

@@ -8,6 +8,7 @@ mod cluster;
 mod common;
 mod credentials;
 mod errors;
+mod failover;
 mod handoff;
 mod permits;
 mod queue;

@@ -10,7 +10,7 @@ use std::{path::PathBuf, time::Duration};
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::{
-    Cluster, Kind, Scaled, Server,
+    Cluster, Kind, Scaled, Server, eventually,
     needs::{self, Need, Packages},
     ports::loopback,
     process::{DATA, ServerProcess},
@@ -63,6 +63,17 @@ pub const DURABLE: Kind = Kind {
     nodes: 5,
     container: Some(Container { image: "redis", profile: "redlock" }),
     start: |count| start(count, Persistence::AofAlways),
+    ..VOLATILE
+};
+
+/// A primary, followed by its replicas.
+pub const REPLICATED: Kind = Kind {
+    name: "redis-replicated",
+    about: "A Redis primary with two replicas",
+    variable: "LOCK_TEST_REDIS_REPLICATED",
+    nodes: 3,
+    container: None,
+    start: |count| Ok(Box::new(Redis::builder().start_with_replicas(count - 1)?)),
     ..VOLATILE
 };
 
@@ -156,9 +167,31 @@ impl Redis {
 
     /// Makes the server a replica of `other`, and promotes it again once it has synced. Its clients stay connected.
     pub fn copy_data_from(&self, other: &Redis) -> Result<()> {
-        self.command(&["REPLICAOF", "127.0.0.1", &other.port().to_string()])?;
+        self.follow(other.port())?;
         startup::wait_until_replicated(self)?;
+        self.promote()
+    }
+
+    /// Makes the server a replica of the one on `port`, without waiting until it has synced.
+    pub fn follow(&self, port: u16) -> Result<()> {
+        self.command(&["REPLICAOF", "127.0.0.1", &port.to_string()]).map(drop)
+    }
+
+    /// Makes the server a primary.
+    pub fn promote(&self) -> Result<()> {
         self.command(&["REPLICAOF", "NO", "ONE"]).map(drop)
+    }
+
+    /// Waits until `count` replicas have been connected for long enough to confirm grants in failover mode.
+    pub fn wait_for_old_replicas(&self, count: usize, max_ttl: Duration) -> Result<()> {
+        // Ages are rounded, and a client adds the duration of its request.
+        let min_age = max_ttl.as_secs() + 3;
+        eventually("the replicas to be old enough", max_ttl + 6 * COMMAND_TIMEOUT.get(), || {
+            let clients = self.command(&["CLIENT", "LIST", "TYPE", "replica"])?.text();
+            let ages = clients.split(' ').filter_map(|field| field.strip_prefix("age=")?.parse::<u64>().ok());
+            ensure!(ages.filter(|age| *age >= min_age).count() >= count, "{clients}");
+            Ok(())
+        })
     }
 
     /// Sends one command on a new connection, and waits up to 5 seconds for the response.

@@ -104,7 +104,7 @@ fn with_settings<T>(
 async fn connect(settings: &Settings, access: Access) -> lock_any::Result<Option<Admin>> {
     let options = Options::default()
         .with_prefix(&settings.prefix)
-        .with_ttl(settings.ttl.max(MIN_QUERY_TTL))
+        .with_ttl(settings.ttl.max(MIN_QUERY_TTL).min(settings.max_ttl))
         .with_inspect_only(access == Access::Inspect);
     let address = Login::new(&settings.address, settings.password.clone())?.prepare().await?;
     let locks = Admin::connect(address, options).await?;

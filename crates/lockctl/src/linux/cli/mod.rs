@@ -361,7 +361,7 @@ pub(super) struct LockArgs {
     pub(super) busy_exit_code: u8,
     /// How long a lock on a server stays held if this machine crashes.
     /// This does not limit how long you can hold the lock, because lockctl renews it
-    /// [default: 60s, minimum: 5s]
+    /// [default: 60s, or the URL's max_ttl if that is shorter; minimum: 5s]
     #[arg(long, verbatim_doc_comment, value_name = "TIME", value_parser = duration::parse, help_heading = "Locking")]
     pub(super) ttl: Option<Duration>,
 

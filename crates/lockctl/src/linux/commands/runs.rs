@@ -140,6 +140,8 @@ async fn forget_all(locks: &AnyLocker, keys: &[String]) -> Result<(), ExitReason
         }
         let timeout = WAIT_TIMEOUT + FORGET_ROUND_TRIPS * start.elapsed();
         let Ok(result) = time::timeout(timeout, locks.forget_runs(key)).await else {
+            // The server may be granting no locks at all, as in the pause after a Redis failover.
+            drop(locks.try_lock(key).await?);
             let message = format!(
                 "timed out after {WAIT_TIMEOUT:?} while clearing the run history of {key:?}; the job may be \
                  running, so retry when it has finished"

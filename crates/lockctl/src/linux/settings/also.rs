@@ -64,6 +64,7 @@ impl Also {
             is_postgres,
             prefix,
             ttl,
+            max_ttl: address.ordinary().map_or(Options::MAX_TTL, super::max_ttl),
             also: None,
         };
         if pgpassword_hosts(primary).zip(pgpassword_hosts(&settings)).is_some_and(|(one, other)| one != other)

@@ -51,6 +51,8 @@ pub(super) struct Settings {
     pub(super) is_postgres: bool,
     pub(super) prefix: String,
     pub(super) ttl: Duration,
+    /// The longest TTL that the URLs allow.
+    pub(super) max_ttl: Duration,
     pub(super) also: Option<Box<Also>>,
 }
 
@@ -73,6 +75,15 @@ struct Profile {
     password_command: Option<String>,
     prefix: Option<String>,
     ttl: Option<String>,
+}
+
+/// Returns the longest TTL that `address` allows.
+fn max_ttl(address: &Address) -> Duration {
+    match address {
+        #[cfg(feature = "setnx")]
+        Address::Redis(target) => target.max_ttl().unwrap_or(Options::MAX_TTL),
+        _ => Options::MAX_TTL,
+    }
 }
 
 impl Settings {
@@ -102,7 +113,9 @@ impl Settings {
         let configured = profile.ttl.map(|ttl| duration::parse(&ttl)).transpose();
         let configured = configured
             .map_err(|message| config_error(format!("invalid ttl in the configuration file: {message}")))?;
-        let ttl = ttl.or(configured).unwrap_or(DEFAULT_TTL);
+        let requested_ttl = ttl.or(configured);
+        let ttl = requested_ttl.unwrap_or(DEFAULT_TTL);
+        let max_ttl = max_ttl(&address);
         if ttl < MIN_TTL {
             return Err(ExitReason::new(
                 code::USAGE,
@@ -127,13 +140,21 @@ impl Settings {
         Options::default().with_prefix(&prefix).with_ttl(ttl).check()?;
         let address = profile.address;
         let mut settings =
-            Self { address, password, display_url, directory, is_postgres, prefix, ttl, also: None };
+            Self { address, password, display_url, directory, is_postgres, prefix, ttl, max_ttl, also: None };
         if let Some(at) = &also.also {
             let in_context =
                 |reason: ExitReason| ExitReason::new(reason.code, format!("--also: {}", reason.message));
             let also = Also::resolve(at, also, server, &settings, &config).map_err(in_context)?;
             also.check_names(&settings, keys).map_err(in_context)?;
+            settings.max_ttl = max_ttl.min(also.settings.max_ttl);
             settings.also = Some(Box::new(also));
+        }
+        if settings.max_ttl < MIN_TTL {
+            return Err(ExitReason::new(code::USAGE, "lockctl requires a max_ttl of at least 5s"));
+        }
+        settings.ttl = requested_ttl.unwrap_or(ttl.min(settings.max_ttl));
+        if let Some(also) = &mut settings.also {
+            also.settings.ttl = settings.ttl;
         }
         Ok(settings)
     }

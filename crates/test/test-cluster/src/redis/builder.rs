@@ -85,6 +85,15 @@ impl RedisBuilder {
         self
     }
 
+    /// Starts a primary, followed by `count` replicas with the same settings.
+    pub fn start_with_replicas(self, count: usize) -> Result<Vec<Redis>> {
+        let mut servers = vec![self.clone().start()?];
+        for _ in 0..count {
+            servers.push(self.clone().replica_of(servers[0].port()).start()?);
+        }
+        Ok(servers)
+    }
+
     /// Starts the server and waits until it is ready. For a replica, also waits until it has synced with its master.
     pub fn start(self) -> Result<Redis> {
         let (executable, version) = startup::executable()?;

@@ -1,0 +1,166 @@
+//! Failover mode, on a primary with two replicas. The fault lab has the failovers under load.
+
+use lock_core::{Once, Run};
+
+use crate::common::*;
+
+const PAUSED: &str = "new locks are paused";
+const TOO_FEW: &str = "too few replicas";
+
+fn max_ttl() -> Duration {
+    short_ttl().check().expect("the options are valid").ttl()
+}
+
+fn url(address: impl std::fmt::Display) -> String {
+    format!("redis://{address}?replicas=2&max_ttl={:?}", max_ttl())
+}
+
+/// Starts the servers, waits until they grant locks, and connects with the documented permissions.
+async fn start() -> Result<(Vec<Redis>, SetnxLocker)> {
+    let servers = Redis::builder().start_with_replicas(2)?;
+    let address = with_documented_user(&servers[0])?;
+    let page = include_str!("../../../../docs/redis-failover.md");
+    let grant = page.lines().find(|line| line.starts_with("ACL SETUSER")).context("the page has an ACL")?;
+    servers[0].command(&grant.split(' ').collect::<Vec<_>>())?;
+    servers[0].wait_for_old_replicas(2, max_ttl())?;
+    Ok((servers, SetnxLocker::connect(url(address), short_ttl()).await?))
+}
+
+#[tokio::test]
+async fn connect_names_a_missing_command_or_permission() -> Result<()> {
+    let redis = Redis::start()?;
+    for command in ["ROLE", "PUBLISH", "WAIT", "MULTI", "CLIENT", "EXEC"] {
+        let address = with_user(&redis, &[&format!("-{command}")])?;
+        assert_rejected(SetnxLocker::connect(url(&address), short_ttl()).await, ErrorKind::Auth, command);
+        SetnxLocker::connect(url(address), long_ttl().with_inspect_only(true)).await?.holder(KEY).await?;
+
+        let lacking = Redis::builder().config("rename-command", format!("{command} ''")).start()?;
+        let connected = SetnxLocker::connect(url(lacking.address()), short_ttl()).await;
+        assert_rejected(connected, ErrorKind::Unsupported, command);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn connect_rejects_what_the_guarantee_does_not_cover() -> Result<()> {
+    let cluster = Redis::builder().cluster_mode().start()?;
+    let url = &url(cluster.address());
+    assert_rejected(
+        SetnxLocker::connect(url, long_ttl()).await,
+        ErrorKind::InvalidInput,
+        "longer than max_ttl",
+    );
+    assert_rejected(SetnxLocker::connect(url, short_ttl()).await, ErrorKind::Unsupported, "Redis Cluster");
+    assert_rejected(SetnxLocker::connect_movable(url, short_ttl()).await, ErrorKind::Unsupported, "sharding");
+    assert_rejected(lock_setnx::secondary(url, short_ttl()).await, ErrorKind::Unsupported, "another library");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waiting_calls_outlast_a_pause_of_several_ttls() -> Result<()> {
+    let servers = Redis::builder().start_with_replicas(2)?;
+    servers[0].wait_for_old_replicas(2, Duration::ZERO)?;
+    let target = Target::url(&servers[0].url())?.with_failover_mode(2, 3 * max_ttl())?;
+    let locks = SetnxLocker::connect(target, short_ttl()).await?;
+    let error = locks.try_lock(KEY).await.unwrap_err();
+    ensure!(error.is_transient() && error.retry_after() > Some(max_ttl()), "{error}");
+    assert_rejected(locks.try_lock_shared(KEY).await, ErrorKind::Unavailable, PAUSED);
+    ensure!(servers[0].command(&["EXISTS", FENCE])?.as_int() == Some(0), "an acquire was sent");
+
+    let (permits, run) = (locks.permits("pool", 100), Run::named("1"));
+    tokio::try_join!(
+        locks.lock(KEY),
+        locks.lock_shared("shared"),
+        locks.lock_all(["a", "b"]),
+        permits.acquire(),
+        locks.once("job", &run),
+        locks.lead("leader", async |_| ()),
+    )
+    .map(drop)?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_releases_work_while_the_replicas_are_unresponsive() -> Result<()> {
+    let (servers, locks) = start().await?;
+    let released = locks.lock(KEY).await?;
+    let (writer, reader) = (locks.lock("writer").await?, locks.lock_shared("reader").await?);
+    let Once::Mine(job) = locks.once("job", &Run::named("1")).await? else { panic!("the job has not run") };
+    servers[1..].iter().try_for_each(Redis::pause)?;
+
+    let keys: Vec<_> = (0..100).map(|index| format!("key{index}")).collect();
+    let attempts = join_all(keys.iter().map(|key| locks.try_lock(key)));
+    let (attempts, verified, recorded, released) =
+        tokio::join!(attempts, writer.verify(), job.done(), released.release());
+    for result in attempts.into_iter().map(|attempt| attempt.map(drop)).chain([verified]) {
+        assert_rejected(result, ErrorKind::Unavailable, TOO_FEW);
+    }
+    ensure!(recorded.is_err(), "no replica has the record");
+    released?;
+    soon("the loss", join_all([writer.lost(), reader.lost()])).await;
+
+    servers[1].resume()?;
+    Ok(locks.lock("key0").await?.release().await?)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restarting_one_replica_fails_no_call() -> Result<()> {
+    let (servers, locks) = start().await?;
+    let guard = locks.lock("kept").await?;
+    let restart = tokio::task::spawn_blocking(move || {
+        servers[1].restart()?;
+        servers[0].wait_for_old_replicas(2, max_ttl()).map(|()| servers)
+    });
+    while !restart.is_finished() {
+        locks.try_lock(KEY).await?.context("the key is free")?.release().await?;
+        time::sleep(Duration::from_millis(10)).await; // why: a pause between rounds
+    }
+    let _servers = restart.await??;
+    Ok(guard.release().await?)
+}
+
+/// The unresponsive replica could have been a primary in the meantime, with the other one as its replica.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replica_that_has_reconnected_confirms_renewals_but_no_grants() -> Result<()> {
+    let (servers, locks) = start().await?;
+    let guard = locks.lock("kept").await?;
+    servers[1].pause()?;
+    servers[2].restart()?;
+    assert_paused(&locks).await;
+    assert_held_for(&[guard], max_ttl()).await;
+    Ok(locks.lock(KEY).await?.release().await?)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn promotion_resets_the_age_of_a_chained_replica() -> Result<()> {
+    let servers = Redis::builder().start_with_replicas(2)?;
+    servers[2].follow(servers[1].port())?;
+    servers[1].wait_for_old_replicas(1, max_ttl())?;
+    servers[1].promote()?;
+    assert_paused(&SetnxLocker::connect(url(servers[1].address()), short_ttl()).await?).await;
+    Ok(())
+}
+
+/// Checks that the server pauses as soon as it has a replica.
+async fn assert_paused(locks: &SetnxLocker) {
+    let attempts = async {
+        loop {
+            match locks.try_lock(KEY).await {
+                Err(error) if error.to_string().contains(TOO_FEW) => {}
+                result => return result,
+            }
+        }
+    };
+    assert_rejected(soon("a replica", attempts).await, ErrorKind::Unavailable, PAUSED);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn renewals_work_when_the_primary_is_out_of_memory() -> Result<()> {
+    let (servers, locks) = start().await?;
+    let guard = locks.lock(KEY).await?;
+    servers[0].command(&["CONFIG", "SET", "maxmemory", "1"])?;
+    disconnect_user(&servers[0])?;
+    assert_held_for(&[guard], max_ttl()).await;
+    assert_rejected(locks.try_lock("another").await, ErrorKind::Unavailable, "out of memory");
+    Ok(())
+}
