@@ -20,6 +20,8 @@ pub(crate) struct Rules {
     pub(crate) ttl: Nanos,
     /// Whether all clients get their tokens from the same servers.
     pub(crate) compares_tokens: bool,
+    /// This is `false` if a failover can lose the record of a run.
+    pub(crate) keeps_run_history: bool,
     /// Whether the queue assigns the tokens, so that locks must be granted in token order.
     pub(crate) queues_by_token: bool,
     /// Whether critical sections must not overlap, and tokens must increase in the order of the grants. This applies to
@@ -95,7 +97,9 @@ pub(crate) fn check(rules: &Rules, events: &[Event], log: &[Entry]) -> Report {
     if rules.compares_tokens {
         findings.extend(tokens::check(&attempts, rules));
     }
-    findings.extend(runs::check(&attempts, events));
+    if rules.keeps_run_history {
+        findings.extend(runs::check(&attempts, events));
+    }
     findings.extend(failed_expectations(events));
     findings.extend(check_run_is_valid(rules, &faults, &report.counts, events));
     findings.sort_by_key(|finding| (finding.at, finding.invariant));

@@ -62,6 +62,7 @@ fn rules(forbids_overlap: bool, min_cycles: usize) -> Rules {
     Rules {
         ttl: 1_000 * MS,
         compares_tokens: true,
+        keeps_run_history: true,
         queues_by_token: false,
         forbids_overlap,
         wait_margin: 2_000 * MS,

@@ -66,6 +66,8 @@ pub(crate) struct AgentOptions {
     pub(crate) environment: Vec<(&'static str, PathBuf)>,
     /// The URLs to connect to, instead of those of the agent's proxies.
     pub(crate) urls: Option<String>,
+    /// What follows the URL, such as `?replicas=2`.
+    pub(crate) parameters: String,
     /// The servers that the agent's proxies forward to, instead of the lab's.
     pub(crate) servers: Option<Vec<SocketAddr>>,
     /// The version to run. By default, agents alternate between the two versions.
@@ -191,7 +193,7 @@ impl<'a> Lab<'a> {
         let setup = Setup {
             agent: number,
             backend: self.backend,
-            urls,
+            urls: urls + &options.parameters,
             prefix: self.prefix.clone(),
             ttl_ms: options.ttl.unwrap_or(self.ttl).as_millis() as u64,
             is_named: options.is_named,

@@ -85,6 +85,16 @@ impl<'a> Workload<'a> {
         Ok(())
     }
 
+    /// Returns the running clients, and the operator.
+    pub(crate) fn agents(&self) -> impl Iterator<Item = &Agent> {
+        self.clients.iter().chain([&self.operator])
+    }
+
+    /// Makes the clients keep the locks that they get on `keys`, until the next call.
+    pub(crate) fn keep(&self, keys: &[&str]) -> Result<()> {
+        self.clients.iter().try_for_each(|client| keep(client, keys))
+    }
+
     /// Injects all `faults` in a random order, and waits for `cycles` lock cycles after each.
     pub(crate) fn inject(&mut self, mut faults: Vec<ClientFault>, cycles: usize) -> Result<()> {
         let lab = self.lab;

@@ -3,6 +3,7 @@
 mod batches;
 mod clocks;
 mod disks;
+mod failover_mode;
 mod maintenance;
 mod migration;
 mod mixed;
@@ -159,6 +160,7 @@ impl Scenario {
         Rules {
             ttl,
             compares_tokens: self.spec.number != rollouts::FIRST,
+            keeps_run_history: !failover_mode::FAULTS.iter().any(|spec| spec.number == self.spec.number),
             queues_by_token: self.backend.has_queue_entries(),
             forbids_overlap: self.spec.forbids_overlap,
             wait_margin: 2_000 * MS + ttl * Nanos::from(self.spec.extra_wait),
@@ -211,6 +213,7 @@ pub(crate) fn all() -> Vec<Scenario> {
         mixed::FAULTS,
         maintenance::FAULTS,
         rollouts::FAULTS,
+        failover_mode::FAULTS,
     ];
     let mut specs: Vec<_> = groups.into_iter().flatten().collect();
     specs.sort_by_key(|spec| spec.number);
