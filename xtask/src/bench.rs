@@ -16,7 +16,7 @@ use crate::{
 const PROGRAM: &str = "lock-bench";
 
 const BACKENDS: [&str; 6] = ["local", "setnx", "redlock", "etcd", "zk", "postgres"];
-const CASES: [&str; 12] = [
+const CASES: [&str; 13] = [
     "uncontended",
     "keys",
     "frozen",
@@ -29,6 +29,7 @@ const CASES: [&str; 12] = [
     "contest",
     "permits",
     "readers",
+    "failover",
 ];
 const OVERLOAD_PARTS: [&str; 3] = ["backlog", "refusals", "holders"];
 

@@ -19,7 +19,7 @@ use crate::{
     plan::{Plan, Preset, Scenario},
     results::{Case, Clients, Failure, Load, Measurement, Report, Series, Skipped, compare},
     sample::{Record, Sample},
-    setup::{Backend, Servers, Setup},
+    setup::{Backend, Servers, Setup, TTL},
     sharing,
     subject::{Concurrency, Role, Subject},
     trips,
@@ -95,7 +95,7 @@ fn run_setup(
     let proxied = needs_proxies.then(|| Proxied::start(setup, &urls)).transpose()?;
     let bench = Bench { plan, setup, servers: &servers, urls: &urls, subjects, proxied, bar };
     report.loads.extend(bench.loads(runtime));
-    if setup.backend != Backend::Local {
+    if setup.backend != Backend::Local && setup != Setup::FAILOVER {
         bench.run_other_cases(runtime, report);
     }
     Ok(())
@@ -313,7 +313,7 @@ impl Bench<'_> {
     /// Measures our lock with `count` processes competing for one key.
     fn sample_processes(&self, count: usize) -> Result<Sample> {
         let urls = self.urls.to_vec();
-        let config = AgentConfig { setup: self.setup, urls, ttl: locks::TTL, task: Task::Contend };
+        let config = AgentConfig { setup: self.setup, urls, ttl: TTL, task: Task::Contend };
         let started = (0..count).map(|_| Ok(Agent::start(&config)?.0));
         let mut agents = started.collect::<Result<Vec<_>>>()?;
         let before = self.servers.requests(false)?;

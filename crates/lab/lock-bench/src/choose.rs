@@ -99,7 +99,12 @@ pub(crate) async fn measure(
         let credentials = credentials.as_ref();
         let prefix = format!("choose-{:016x}", rand::random::<u64>());
         bar.set_message(format!("{}: connecting", backend.package()));
-        let options = Options::default().with_prefix(&prefix);
+        let mut options = Options::default().with_prefix(&prefix);
+        if let Address::Redis(target) = address
+            && let Some(max_ttl) = target.max_ttl()
+        {
+            options = options.with_ttl(max_ttl);
+        }
         let stats = match address.clone().connect(options).await {
             Ok(locker) => {
                 let stats = drive::drive(&locker, workload, |progress| {

@@ -2,7 +2,7 @@
 
 use crate::{
     results::{Case, Load, Row},
-    setup::Backend,
+    setup::{Backend, Setup},
     subject::Role,
 };
 
@@ -14,7 +14,10 @@ pub(crate) const HEADERS: [&str; 7] =
 fn goal(load: &Load) -> Option<f64> {
     use Backend::{Etcd, Postgres, Redlock, Setnx, Zk};
     // Proxies without a delay only measure the overhead of the proxies themselves.
-    if !matches!(load.case, Case::Uncontended | Case::Keys) || load.delay_ms == Some(0) {
+    if !matches!(load.case, Case::Uncontended | Case::Keys)
+        || load.delay_ms == Some(0)
+        || load.setup == Setup::FAILOVER
+    {
         return None;
     }
     match (load.setup.backend, load.tasks) {

@@ -16,12 +16,9 @@ use lock_local::AnyLocker;
 use crate::{
     load::Lock,
     results::Skipped,
-    setup::{Backend, Setup},
+    setup::{Backend, Setup, TTL},
     subject::{Role, Subject},
 };
-
-/// Long enough that no lease expires when heavy load delays a client.
-pub(crate) const TTL: Duration = Duration::from_secs(30);
 
 /// Connects our own locker to the servers of `setup`.
 pub(crate) async fn ours(setup: Setup, urls: &[String], ttl: Duration) -> Result<AnyLocker> {
@@ -39,8 +36,30 @@ pub(crate) async fn ours(setup: Setup, urls: &[String], ttl: Duration) -> Result
 
 /// Returns the subjects that can run on the servers of `setup`, and the other libraries that are not installed.
 pub(crate) fn subjects(setup: Setup, urls: &[String]) -> (Vec<Subject>, Vec<Skipped>) {
-    let connect = move |urls: Vec<String>| async move { Ok((*ours(setup, &urls, TTL).await?).clone()) };
-    let ours = subject_for(urls, setup.backend.package(), Role::Ours, connect);
+    let locker = |name, role, backend, urls: &[String]| {
+        let setup = Setup { backend, servers: urls.len() };
+        subject_for(
+            urls,
+            name,
+            role,
+            move |urls| async move { Ok((*ours(setup, &urls, TTL).await?).clone()) },
+        )
+    };
+    if setup == Setup::FAILOVER {
+        let url = format!("{}?replicas=2&max_ttl={TTL:?}", urls[0]);
+        let subjects = vec![
+            locker("lock-setnx in failover mode", Role::Ours, Backend::Setnx, &[url]),
+            locker("lock-setnx without it", Role::Alternative, Backend::Setnx, &urls[..1]),
+            locker(
+                "lock-redlock on five servers",
+                Role::Alternative,
+                Backend::Redlock,
+                &urls[setup.servers..],
+            ),
+        ];
+        return (subjects, Vec::new());
+    }
+    let ours = locker(setup.backend.package(), Role::Ours, setup.backend, urls);
     let (mut subjects, program) = match setup.backend {
         // Avoid `AnyLocker`, whose boxing of each call would be a noticeable part of an in-process lock's cost.
         Backend::Local => return (local::subjects(), Vec::new()),

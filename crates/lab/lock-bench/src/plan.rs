@@ -124,7 +124,9 @@ impl Plan {
         if self.preset == Preset::Docs {
             return all.iter().filter_map(|backend| backend.setups().last()).collect();
         }
-        all.iter().flat_map(|backend| backend.setups()).collect()
+        let failover =
+            (all.contains(&Backend::Setnx) && self.includes(Case::Failover)).then_some(Setup::FAILOVER);
+        all.iter().flat_map(|backend| backend.setups()).chain(failover).collect()
     }
 
     pub(crate) fn includes(&self, case: Case) -> bool {
@@ -180,6 +182,10 @@ impl Plan {
 
     /// Returns the scenarios for `setup`.
     pub(crate) fn scenarios(&self, setup: Setup) -> Vec<Scenario> {
+        if setup == Setup::FAILOVER {
+            let [one, many] = [1, 64].map(Scenario::separate_keys);
+            return vec![one, many, many.delayed(), Scenario::one_key(Clients::Each)];
+        }
         let mut scenarios = Vec::new();
         if self.includes(Case::Uncontended) {
             scenarios.push(Scenario::with_shared_client(Case::Uncontended, 1));

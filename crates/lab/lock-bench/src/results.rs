@@ -103,6 +103,8 @@ pub(crate) enum Case {
     Permits,
     /// 16 readers use one key, with a shared lock and with an exclusive lock
     Readers,
+    /// lock-setnx with two replicas, with and without failover mode, next to Redlock
+    Failover,
 }
 
 impl Case {

@@ -9,6 +9,9 @@ use test_cluster::{
     Etcd, EtcdCluster, Persistence, Postgres, Redis, ZooKeeper, ZooKeeperCluster, eventually,
 };
 
+/// Long enough that no lease expires when heavy load delays a client.
+pub(crate) const TTL: Duration = Duration::from_secs(30);
+
 /// ZooKeeper's heap size. 100,000 locks need more than a test server has by default.
 const ZK_HEAP_MIB: u32 = 1024;
 
@@ -53,7 +56,10 @@ impl Backend {
     pub(crate) fn guarantee(self) -> (&'static str, &'static str) {
         match self {
             Self::Local => ("lock-local", "always, within one process"),
-            Self::Setnx => ("lock-setnx", "unless there is a failover, eviction, clock jump or data loss"),
+            Self::Setnx => (
+                "lock-setnx",
+                "unless there is an eviction or clock jump, or a failover or data loss without failover mode",
+            ),
             Self::Redlock => ("lock-redlock", "as long as a majority has no data loss or clock jump"),
             Self::Etcd => ("lock-etcd", "even if a minority of the servers fails"),
             Self::Zk => ("lock-zk", "even if a minority of the servers fails"),
@@ -70,6 +76,9 @@ impl Backend {
 }
 
 impl Setup {
+    /// A primary with two replicas, for the `failover` case. They are followed by five Redlock servers.
+    pub(crate) const FAILOVER: Self = Self { backend: Backend::Setnx, servers: 3 };
+
     /// Returns the number of requests that our lock sends for one uncontended cycle.
     pub(crate) fn requests_per_cycle(self) -> u64 {
         match self.backend {
@@ -119,6 +128,12 @@ impl Servers {
             .config("maxSessionTimeout", "40000");
         let started = match (setup.backend, setup.servers) {
             (Backend::Local, _) => Ok(Self::None),
+            _ if setup == Setup::FAILOVER => {
+                let mut servers = Redis::builder().start_with_replicas(2)?;
+                servers[0].wait_for_old_replicas(2, TTL)?;
+                servers.extend((0..5).map(|_| voter()).collect::<Result<Vec<_>>>()?);
+                Ok(Self::Redis(servers))
+            }
             (Backend::Setnx, _) => Redis::start().map(|redis| Self::Redis(vec![redis])),
             (Backend::Redlock, count) => (0..count).map(|_| voter()).collect::<Result<_>>().map(Self::Redis),
             (Backend::Etcd, count) => Etcd::builder().default_config().start_cluster(count).map(Self::Etcd),
@@ -245,8 +260,8 @@ fn leader_first(mut urls: Vec<String>, leader: usize) -> Vec<String> {
 /// Sums the client requests in `INFO commandstats`, which also includes the commands that scripts call. The two can be
 /// distinguished by name, because SET is the only command that is used in both ways.
 fn count_redis_requests(statistics: &str, count_sets: bool) -> Result<u64> {
-    const CLIENT_COMMANDS: [&str; 7] =
-        ["eval", "evalsha", "fcall", "subscribe", "ssubscribe", "unsubscribe", "sunsubscribe"];
+    const CLIENT_COMMANDS: [&str; 8] =
+        ["eval", "evalsha", "fcall", "wait", "subscribe", "ssubscribe", "unsubscribe", "sunsubscribe"];
     let mut sum = 0;
     for line in statistics.lines() {
         let Some((name, rest)) = line.strip_prefix("cmdstat_").and_then(|line| line.split_once(":calls="))

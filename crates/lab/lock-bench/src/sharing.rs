@@ -11,7 +11,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-use crate::{agent::SPARE_KEY, load, locks, overhead::Testbed, results::Measurement};
+use crate::{agent::SPARE_KEY, load, locks, overhead::Testbed, results::Measurement, setup::TTL};
 
 /// The network delay of the `permits` case.
 pub(crate) const ROUND_TRIP: Duration = Duration::from_millis(100);
@@ -105,7 +105,7 @@ impl Testbed<'_> {
         duration: Duration,
     ) -> Result<Usage> {
         let lockers: Vec<AnyLocker> =
-            try_join_all((0..clients).map(|_| locks::ours(self.setup, self.urls, locks::TTL))).await?;
+            try_join_all((0..clients).map(|_| locks::ours(self.setup, self.urls, TTL))).await?;
         let start = Instant::now() + duration / 4;
         let tasks: JoinSet<Result<(Duration, u32)>> =
             lockers.iter().map(|locks| access.repeat(locks.clone(), hold, start..start + duration)).collect();

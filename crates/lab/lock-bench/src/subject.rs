@@ -23,6 +23,8 @@ pub(crate) enum Role {
     ScriptsOnly,
     /// The lock from this workspace.
     Ours,
+    /// Another lock from this workspace, which a user could choose instead.
+    Alternative,
     /// A third-party lock.
     #[serde(rename = "peer")]
     OtherLibrary,
@@ -109,6 +111,6 @@ impl Subject {
 
     /// Returns whether an acquire waits if the key is held.
     pub(crate) fn waits(&self) -> bool {
-        matches!(self.role, Role::Ours | Role::OtherLibrary)
+        matches!(self.role, Role::Ours | Role::Alternative | Role::OtherLibrary)
     }
 }

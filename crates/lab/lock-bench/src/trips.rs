@@ -14,6 +14,7 @@ use crate::{
     overhead::Testbed,
     results::{Latency, Measurement},
     sample::{Record, Timing},
+    setup::TTL,
 };
 
 /// The network delay of the `trips` case.
@@ -40,7 +41,7 @@ impl Testbed<'_> {
     pub(crate) fn trips(&self) -> Result<Measurement> {
         let (between, within): (f64, f64) = self.runtime.block_on(async {
             let lockers: Vec<AnyLocker> =
-                try_join_all((0..=TASKS).map(|_| locks::ours(self.setup, self.urls, locks::TTL))).await?;
+                try_join_all((0..=TASKS).map(|_| locks::ours(self.setup, self.urls, TTL))).await?;
             let trips: Result<(f64, f64)> = tokio::try_join!(
                 median_trips(lockers[..TASKS].iter(), KEYS[0]),
                 median_trips(iter::repeat_n(&lockers[TASKS], TASKS), KEYS[1]),
