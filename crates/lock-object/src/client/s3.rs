@@ -3,16 +3,13 @@
 use std::{sync::Arc, time::Duration};
 
 use lock_core::{Error, Result, backend::LeaseTiming};
-use object_store::{
-    RetryConfig,
-    aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, S3ConditionalPut},
-};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, S3ConditionalPut};
 
 use crate::{
     client::{
         Client,
         auth::{Auth, CurrentKey},
-        transport::{Connector, setup_error},
+        transport::{Connector, build},
     },
     config::settings::Settings,
 };
@@ -58,17 +55,6 @@ pub(crate) async fn connect(settings: &Settings, timing: &LeaseTiming) -> Result
         may_repeat_bucket: settings.repeats_bucket(),
         ..Client::with_store(Arc::new(s3))
     })
-}
-
-pub(super) fn build(builder: AmazonS3Builder, settings: &Settings, connector: Connector) -> Result<AmazonS3> {
-    builder
-        .with_bucket_name(settings.target.bucket())
-        .with_client_options(connector.options.clone())
-        .with_http_connector(connector)
-        // The callers retry instead, because they have to know whether an earlier attempt may have been applied.
-        .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() })
-        .build()
-        .map_err(setup_error)
 }
 
 pub(crate) fn server(settings: &Settings) -> String {

@@ -12,8 +12,8 @@ use http::{
 };
 use lock_core::{Error, ErrorKind, Result};
 use object_store::{
-    ClientOptions,
-    aws::AmazonS3ConfigKey,
+    ClientOptions, RetryConfig,
+    aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey},
     client::{
         HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
     },
@@ -112,4 +112,15 @@ impl HttpService for Transport {
         }
         Ok(HttpResponse::from_parts(head, body))
     }
+}
+
+pub(super) fn build(builder: AmazonS3Builder, settings: &Settings, connector: Connector) -> Result<AmazonS3> {
+    builder
+        .with_bucket_name(settings.target.bucket())
+        .with_client_options(connector.options.clone())
+        .with_http_connector(connector)
+        // The callers retry instead, because they have to know whether an earlier attempt may have been applied.
+        .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() })
+        .build()
+        .map_err(setup_error)
 }

@@ -17,8 +17,7 @@ use crate::{
     client::{
         auth::json,
         retries::Retries,
-        s3::build,
-        transport::{Connector, host_of, is_loopback},
+        transport::{Connector, build, host_of, is_loopback},
     },
     config::{
         check_endpoint, invalid_settings,
