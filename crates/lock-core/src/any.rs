@@ -3,18 +3,19 @@
 use std::{fmt, ops::Deref, sync::Arc, time::Duration};
 
 use crate::{
-    admin::inspect::Inspector,
     backend::{
-        claim::Mode,
+        inspect::Inspector,
         permit_queue::PermitQueue,
         traits::{Backend, WaitingBackend},
     },
     capabilities::Capabilities,
+    claim::Mode,
     error::{Error, ErrorKind, Result, no_shared_locks},
-    guard::{BoxFuture, LockGuard},
+    guard::LockGuard,
     key::Key,
     locker::Locker,
-    util::retry::RetryPolicy,
+    request::retry::RetryPolicy,
+    util::future::BoxFuture,
 };
 
 /// A locker for any backend. This is the type to store in your application's state and to pass to functions.

@@ -8,17 +8,19 @@ use std::{
 use tokio::runtime::Handle;
 
 use crate::{
-    admin::holder::LockHolder,
-    backend::{
-        self,
-        batch::{Batches, Responses, Unbatched, send_eagerly},
-        claim::Claim,
-    },
+    backend,
+    claim::Claim,
     error::{Effect, Error, Result},
-    movable::{Epoch, Marker, OpenEpochs, Slot},
+    holder::listing::LockHolder,
     options::Options,
     recipes::once::Run,
-    util::runtime::background_runtime,
+    request::batch::{Batches, Responses, Unbatched, send_eagerly},
+    runtime::background::background_runtime,
+    shard::{
+        epochs::OpenEpochs,
+        marker::Marker,
+        slot::{Epoch, Slot},
+    },
 };
 
 /// The former name of [`Options`], from when each backend crate had its own options type.

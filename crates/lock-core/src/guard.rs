@@ -13,17 +13,15 @@ use std::{
 use tokio::runtime::Handle;
 
 use crate::{
-    backend::claim::OwnerId,
-    engine::validity::LossReason,
+    claim::OwnerId,
     error::{Error, Result, no_records},
     key::Key,
     nesting::{self, LockId, LockerId},
+    runtime::background::fallback_runtime,
     token::FencingToken,
-    util::{clock::BootInstant, runtime::fallback_runtime},
+    util::{clock::BootInstant, future::BoxFuture},
+    validity::LossReason,
 };
-
-/// A boxed future, the return type of type-erased methods.
-pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// A held lock, as a backend implements it. Users see the [`LockGuard`] that wraps it.
 ///

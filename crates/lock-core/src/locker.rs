@@ -6,17 +6,13 @@ use futures_util::FutureExt;
 use tokio::sync::watch;
 
 use crate::{
-    backend::{
-        takeover,
-        traits::{Backend, WaitingBackend},
-    },
+    backend::traits::{Backend, WaitingBackend},
     capabilities::Capabilities,
     error::{Error, ErrorKind, Result},
     guard::LockGuard,
     key::Key,
     nesting::LockerId,
-    recipes::permits::search::Searches,
-    util::wait_list::LocalWaiters,
+    wait::{list::LocalWaiters, permit_search::Searches, takeover},
 };
 
 /// Acquires locks by key. To store a locker without naming its backend, use [`AnyLocker`](crate::AnyLocker).

@@ -1,20 +1,14 @@
 //! Administration: finding out who holds a lock, and breaking a lock.
 
-pub(crate) mod client_info;
-pub(crate) mod holder;
-pub(crate) mod identity;
-pub(crate) mod inspect;
-pub(crate) mod tickets;
 pub(crate) mod watch;
 
 use crate::{
-    admin::{
-        holder::{Evict, Eviction, HolderPage, LockHolder},
-        identity::Identity,
-        inspect::Inspector,
-    },
-    backend::traits::Backend,
+    backend::{inspect::Inspector, traits::Backend},
     error::{Error, ErrorKind, Result},
+    holder::{
+        identity::Identity,
+        listing::{Evict, Eviction, HolderPage, LockHolder},
+    },
     key::Key,
     locker::Locker,
 };

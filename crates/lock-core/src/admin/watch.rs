@@ -8,16 +8,14 @@ use tokio::{
 };
 
 use crate::{
-    admin::holder::LockHolder,
     any::AnyBackend,
     backend::traits::Backend,
     error::{Error, Result, locker_closed},
+    holder::listing::LockHolder,
     key::Key,
     locker::Locker,
-    util::{
-        log_throttle::LogThrottle,
-        runtime::{check_runtime, runtime_ended},
-    },
+    runtime::background::{check_runtime, runtime_ended},
+    util::log_throttle::LogThrottle,
 };
 
 const DEFAULT_INTERVAL: Duration = Duration::from_millis(500);

@@ -12,21 +12,21 @@ use tokio::{
 };
 
 use crate::{
-    admin::holder::LockHolder,
-    backend::{
-        claim::Mode,
-        traits::{Backend, WaitingBackend},
-    },
+    backend::traits::{Backend, WaitingBackend},
     capabilities::Scope,
+    claim::Mode,
     error::{Error, ErrorKind, Result, locker_closed},
     guard::LockGuard,
+    holder::listing::LockHolder,
     key::Key,
     locker::Locker,
-    util::{
+    runtime::{
+        background::{background_runtime, runtime_ended},
+        priority::low_priority,
+    },
+    wait::{
         hold_time,
         pickup::{PICKUP_TIMEOUT, Pickup},
-        priority::low_priority,
-        runtime::{background_runtime, runtime_ended},
     },
 };
 

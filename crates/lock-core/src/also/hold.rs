@@ -9,13 +9,13 @@ use futures_util::future::{join, select};
 use tokio::{sync::SetOnce, time};
 
 use crate::{
-    backend::claim::OwnerId,
-    engine::validity::LossReason,
+    claim::OwnerId,
     error::{Effect, Error, ErrorKind, Result},
-    guard::{BoxFuture, Hold, LockGuard, Release},
+    guard::{Hold, LockGuard, Release},
     key::Key,
     token::FencingToken,
-    util::clock::BootInstant,
+    util::{clock::BootInstant, future::BoxFuture},
+    validity::LossReason,
 };
 
 pub(super) struct PairHold {

@@ -9,19 +9,19 @@ use std::{fmt, sync::Arc, time::Duration};
 use futures_util::future::{join, try_join};
 
 use crate::{
-    admin::inspect::Inspector,
     backend::{
-        claim::Mode,
+        inspect::Inspector,
         permit_queue::PermitQueue,
         traits::{Backend, WaitingBackend},
     },
     capabilities::{Capabilities, Scope, Waiting},
+    claim::Mode,
     error::Result,
     guard::LockGuard,
     key::Key,
     locker::Locker,
     recipes::once::RunHistory,
-    util::retry::RetryPolicy,
+    request::retry::RetryPolicy,
 };
 
 use acquire::{IfHeld, Pair};

@@ -63,73 +63,75 @@
 //! - `to_text()` serializes an [`Identity`](crate::Identity) or an [`Eviction`](crate::Eviction) for storage.
 //!   `Identity::parse(text)` and `Eviction::parse(text)` read it back, and return `None` if it is malformed.
 
-pub(crate) mod batch;
-pub(crate) mod claim;
 pub(crate) mod format;
+pub(crate) mod inspect;
+pub(crate) mod lease_store;
 pub(crate) mod macros;
+pub(crate) mod permit_mirror;
 pub(crate) mod permit_queue;
-pub(crate) mod takeover;
+pub(crate) mod permit_record;
+pub(crate) mod queue_store;
+pub(crate) mod slot_store;
+pub(crate) mod ticket_store;
 pub(crate) mod traits;
 
 pub use crate::{
-    admin::inspect::{InProcessKeys, Inspect, InspectAsync, Inspector},
     any::AnyBackend,
     backend::{
-        batch::{Batches, Responses, Unbatched, send_eagerly},
-        claim::{Claim, OwnerHex, OwnerId},
         format::{FORMAT, check_format},
+        inspect::{InProcessKeys, Inspect, InspectAsync, Inspector},
+        lease_store::{AcquireReply, LeaseStore, Released, Renewal},
+        permit_mirror::PermitMirror,
         permit_queue::{PermitOffer, PermitQueue, PermitWaiter, Semaphore, Ticket, TicketState},
+        permit_record::{PermitChange, PermitRecord, PermitRecordKind},
+        queue_store::{Entered, Position, Predecessor, QueueStore},
+        ticket_store::{TicketStore, TicketsAdded},
         traits::{Backend, WaitingBackend},
     },
-    engine::validity::Validity,
+    claim::{Claim, OwnerHex, OwnerId},
     error::{Effect, no_records, no_shared_locks},
-    guard::{BoxFuture, Hold, InProcessHold, Release},
+    guard::{Hold, InProcessHold, Release},
     lease::{
         Leased,
         acquire::Outcome,
-        store::{AcquireReply, LeaseStore, Released, Renewal},
         wait::{Acquirer, ReleaseListener, WaitingStore},
     },
     options::LeaseTiming,
-    queue::{
-        Queued,
-        permits::{
-            mirror::PermitMirror,
-            record::{PermitChange, PermitRecord, PermitRecordKind},
-            store::{TicketStore, TicketsAdded},
-        },
-        store::{Entered, Position, Predecessor, QueueStore},
-    },
-    util::{
-        clock::BootInstant,
-        precompiled::Precompiled,
-        priority::low_priority,
-        runtime::{background_runtime, caller_runtime, for_callers_in, runtime_ended, with_background},
-        single_flight::SharedAttempt,
+    queue::Queued,
+    request::{
+        batch::{Batches, Responses, Unbatched, send_eagerly},
         timeout::restart_timeout,
     },
+    runtime::{
+        background::{background_runtime, caller_runtime, for_callers_in, runtime_ended, with_background},
+        priority::low_priority,
+        single_flight::SharedAttempt,
+    },
+    util::{clock::BootInstant, future::BoxFuture, precompiled::Precompiled},
+    validity::Validity,
 };
 
 // For the backends of this workspace that use neither `Leased` nor `Queued`. These names may change with any version.
 #[doc(hidden)]
-pub use crate::util::wait_list::{Contender, First, LocalWaiters};
+pub use crate::wait::list::{Contender, First, LocalWaiters};
 
 // Helpers that the backends of this workspace share. These names may change with any version too.
 #[doc(hidden)]
 pub use crate::{
-    admin::{client_info::ClientInfo, holder::EVICTION_RETENTION, tickets::add_ticket_counts},
     credentials::{
         command::command_output,
         tls_files::{TlsReloader, read_pem, unusable_tls_file},
     },
-    util::{
-        cause::WithoutRepeats,
-        expiring_map::ExpiringMap,
-        paused_time::note_paused_time,
-        per_runtime::PerRuntime,
+    holder::{client_info::ClientInfo, listing::EVICTION_RETENTION},
+    permits::listing::add_ticket_counts,
+    request::{
         reconnect_backoff::ReconnectBackoff,
         retry::{Retries, RetryPolicy},
         timeout::{on_timeout_restart, with_timeout},
+    },
+    runtime::per_runtime::PerRuntime,
+    util::{
+        cause::WithoutRepeats, expiring_map::ExpiringMap, paused_time::note_paused_time,
         url_trim::is_wrapping,
     },
 };

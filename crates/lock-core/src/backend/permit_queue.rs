@@ -1,10 +1,10 @@
 //! The traits through which a backend tells the callers of a semaphore which permit to try.
 
 use crate::{
-    backend::claim::OwnerId,
+    claim::OwnerId,
     error::Result,
-    guard::BoxFuture,
     key::{Key, PERMIT_MARK},
+    util::future::BoxFuture,
 };
 
 /// One queue per semaphore, which tells each caller which permit to try.

@@ -3,13 +3,12 @@
 use std::{future::Future, time::Duration};
 
 use crate::{
-    admin::inspect::Inspector,
-    backend::permit_queue::PermitQueue,
+    backend::{inspect::Inspector, permit_queue::PermitQueue},
     capabilities::{Capabilities, Waiting},
     error::{Result, no_records, no_shared_locks},
     guard::LockGuard,
     key::Key,
-    util::retry::RetryPolicy,
+    request::retry::RetryPolicy,
 };
 
 /// A lock implementation that can try to acquire a key. Applications use it through a [`Locker`](crate::Locker).

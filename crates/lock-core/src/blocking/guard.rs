@@ -6,12 +6,12 @@ use tokio::time;
 
 use crate::{
     blocking::{block_on, release_in_drop},
-    engine::validity::LossReason,
     error::{Error, Result},
     guard::LockGuard,
     key::Key,
     recipes::outcome::Outcome,
     token::FencingToken,
+    validity::LossReason,
 };
 
 /// A lock held by synchronous code. It is renewed in the background for as long as the guard is alive.

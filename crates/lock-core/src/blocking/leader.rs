@@ -3,9 +3,10 @@
 use std::{mem, time::Duration};
 
 use crate::{
-    admin::{holder::LockHolder, watch::HolderWatch},
+    admin::watch::HolderWatch,
     blocking::{BlockingGuard, BlockingLocker, block_on},
     error::{Error, Result},
+    holder::listing::LockHolder,
     recipes::outcome::warn_if_unconfirmed,
 };
 

@@ -3,12 +3,12 @@
 use std::{fmt, panic, sync::Arc, thread, time::Duration};
 
 use crate::{
-    admin::holder::LockHolder,
     any::AnyLocker,
     backend::traits::WaitingBackend,
     blocking::{BlockingGuard, block_in_drop, block_on, runtime_to_wait_for},
     capabilities::Capabilities,
     error::{Error, ErrorKind, Result},
+    holder::listing::LockHolder,
     locker::Locker,
 };
 

@@ -32,7 +32,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     nesting,
     options::Options,
-    util::runtime::{is_background_thread, shared_runtime},
+    runtime::background::{is_background_thread, shared_runtime},
 };
 
 /// The longest that a `Drop` implementation blocks.

@@ -5,7 +5,7 @@ use std::{ops::Deref, time::Duration};
 use crate::{
     blocking::{BlockingGuard, BlockingLocker, block_on},
     error::{Error, Result},
-    recipes::permits::{Permit, Permits},
+    permits::{Permit, Permits},
 };
 
 impl BlockingLocker {

@@ -19,7 +19,8 @@ use crate::{
         source::{Function, Reason, Source},
     },
     error::{Error, ErrorKind, Result},
-    util::{clock::BootInstant, timeout::restart_timeout},
+    request::timeout::restart_timeout,
+    util::clock::BootInstant,
 };
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);

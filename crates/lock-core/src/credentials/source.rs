@@ -16,12 +16,8 @@ use tokio::{
 use crate::{
     credentials::{credential::Credential, pacing::Pacing},
     error::{Error, ErrorKind, Result},
-    util::{
-        clock::BootInstant,
-        log_throttle::LogThrottle,
-        mutex::Mutex,
-        runtime::{runtime_ended, shared_runtime},
-    },
+    runtime::background::{runtime_ended, shared_runtime},
+    util::{clock::BootInstant, log_throttle::LogThrottle, mutex::Mutex},
 };
 
 /// The shortest pause between two calls, so that a server that rejects every credential causes no busy loop.

@@ -6,7 +6,8 @@ use tokio::{task, time};
 
 use crate::{
     error::{Error, ErrorKind, Result},
-    util::{log_throttle::LogThrottle, mutex::Mutex, runtime::runtime_ended},
+    runtime::background::runtime_ended,
+    util::{log_throttle::LogThrottle, mutex::Mutex},
 };
 
 /// How long a new connection waits for the files by default, if it can use the previous ones instead.

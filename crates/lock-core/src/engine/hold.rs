@@ -20,18 +20,17 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use futures_util::FutureExt;
 
 use crate::{
-    backend::claim::OwnerId,
-    engine::{
-        Abandoned, Engine, ExpectedUndo, HoldStore,
-        handoff::{Cleanup, HandoffOutcome, ReadySuccessor},
-        validity::LossReason,
-    },
+    backend::lease_store::Released,
+    claim::OwnerId,
+    engine::{Abandoned, Engine, ExpectedUndo, HoldStore},
     error::{Error, Result},
-    guard::{BoxFuture, Hold, LockGuard, Release},
+    guard::{Hold, LockGuard, Release},
     key::Key,
-    lease::store::Released,
+    request::admission::Admitted,
     token::FencingToken,
-    util::{admission::Admitted, clock::BootInstant},
+    util::{clock::BootInstant, future::BoxFuture},
+    validity::LossReason,
+    wait::handoff::{Cleanup, HandoffOutcome, ReadySuccessor},
 };
 
 /// A claim that may exist on the servers. Dropping this value undoes the claim in the background, unless it was

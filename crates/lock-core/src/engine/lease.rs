@@ -3,11 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    engine::validity::Validity,
+    backend::lease_store::Renewal,
     error::Result,
-    lease::store::Renewal,
     token::FencingToken,
     util::{clock::BootInstant, mutex::Mutex},
+    validity::Validity,
 };
 
 /// Something that the background task renews.

@@ -9,10 +9,11 @@ use std::{sync::Arc, time::Duration};
 use tokio::{runtime::Handle, sync::Semaphore};
 
 use crate::{
-    backend::claim::Mode,
+    claim::Mode,
     error::Result,
     key::Key,
-    util::{admission::Admission, clock::BootInstant, expiring_map::ExpiringMap},
+    request::admission::Admission,
+    util::{clock::BootInstant, expiring_map::ExpiringMap},
 };
 
 pub(crate) struct Limits {

@@ -19,16 +19,14 @@ use tokio::time;
 
 use super::{Abandoned, Engine, HoldStore};
 use crate::{
-    backend::claim::OwnerId,
-    engine::{
-        hold_schedule::{Limit, MaxHold},
-        validity::LossReason,
-    },
+    claim::OwnerId,
+    engine::hold_schedule::{Limit, MaxHold},
     error::{Error, ErrorKind, Result},
-    guard::{BoxFuture, Hold, LockGuard, Release},
+    guard::{Hold, LockGuard, Release},
     key::Key,
     token::FencingToken,
-    util::{clock::BootInstant, mutex::Mutex},
+    util::{clock::BootInstant, future::BoxFuture, mutex::Mutex},
+    validity::LossReason,
 };
 
 impl<H: Clone> MaxHold<H> {

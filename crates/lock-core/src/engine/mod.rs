@@ -15,7 +15,7 @@
 //! The task exits once the locker and all guards are gone and nothing is left to undo. [`TaskExitGuard`] records the
 //! exit even if the runtime was shut down. Requests then fail with [`ErrorKind::Closed`].
 
-pub(crate) mod handoff;
+mod epoch_retry;
 pub(crate) mod hold;
 mod hold_schedule;
 pub(crate) mod lease;
@@ -23,7 +23,6 @@ mod limits;
 mod max_hold;
 pub(crate) mod permit_waiter;
 mod renewals;
-pub(crate) mod validity;
 
 use std::{
     collections::BTreeMap,
@@ -42,29 +41,29 @@ use rand::RngExt;
 use tokio::{runtime, sync::Notify, task::JoinSet, time};
 
 use crate::{
-    backend::claim::{Claim, OwnerId},
+    backend::lease_store::{Released, Renewal},
+    claim::{Claim, OwnerId},
     engine::{
-        handoff::Successors,
         hold_schedule::MaxHold,
         lease::{Due, Lease},
         limits::Limits,
-        validity::{LossReason, Validity},
     },
     error::{Error, ErrorKind, Result, locker_closed},
     key::Key,
-    lease::store::{Released, Renewal},
-    movable::{OpenEpochs, Slot},
     options::{LeaseTiming, Options},
+    request::{admission::Admitted, retry::RetryPolicy, timeout::with_checked_timeout},
+    runtime::{
+        background::{RUNTIME_ENDED, background_runtime, check_runtime, runtime_ended},
+        priority::low_priority,
+    },
+    shard::{epochs::OpenEpochs, slot::Slot},
     util::{
-        admission::Admitted,
         clock::{BootInstant, MAX_SLEEP},
         log_throttle::LogThrottle,
         mutex::Mutex,
-        priority::low_priority,
-        retry::RetryPolicy,
-        runtime::{RUNTIME_ENDED, background_runtime, check_runtime, runtime_ended},
-        timeout::with_checked_timeout,
     },
+    validity::{LossReason, Validity},
+    wait::handoff::Successors,
 };
 
 /// The requests that guards and the background task send. This abstracts over stores that have one lease per claim and

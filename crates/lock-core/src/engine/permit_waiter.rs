@@ -8,7 +8,7 @@ use crate::{
     backend::permit_queue::{PermitOffer, PermitWaiter, Ticket},
     engine::{Engine, ExpectedUndo, HoldStore},
     error::Result,
-    guard::BoxFuture,
+    util::future::BoxFuture,
 };
 
 pub(crate) struct EngineWaiter<'a, S: HoldStore> {

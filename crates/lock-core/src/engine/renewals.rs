@@ -26,10 +26,11 @@ use tokio::{task::JoinSet, time};
 
 use super::{Engine, EngineState, HoldStore};
 use crate::{
+    backend::lease_store::Renewal,
     engine::lease::{Lease, RenewalStage},
     error::{Error, Result},
-    lease::store::Renewal,
-    util::{clock::BootInstant, timeout::with_timeout},
+    request::timeout::with_timeout,
+    util::clock::BootInstant,
 };
 
 /// The smallest fraction of its delay after which a renewal is sent.

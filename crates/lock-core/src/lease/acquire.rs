@@ -14,22 +14,19 @@
 use std::{fmt, pin::pin, sync::Arc, time::Duration};
 
 use crate::{
-    backend::claim::{Claim, Mode, OwnerId},
-    engine::{
-        Abandoned, Engine, HoldStore,
-        handoff::{Handoff, Successor},
-        hold::PendingClaim,
-        lease::Lease,
-        validity::{LossReason, Validity},
-    },
+    backend::lease_store::{AcquireReply, LeaseStore, Released, Renewal},
+    claim::{Claim, Mode, OwnerId},
+    engine::{Abandoned, Engine, HoldStore, hold::PendingClaim, lease::Lease},
     error::{Effect, Error, ErrorKind, Result},
     guard::LockGuard,
     key::Key,
-    lease::{
-        grant::Trust,
-        store::{AcquireReply, LeaseStore, Released, Renewal},
+    lease::grant::Trust,
+    shard::marker::not_sharded_error,
+    validity::{LossReason, Validity},
+    wait::{
+        handoff::{Handoff, Successor},
+        list::First,
     },
-    util::wait_list::First,
 };
 
 /// The result of one attempt to acquire a key.
@@ -220,15 +217,6 @@ fn handle_response<S: LeaseStore>(
     outcome
 }
 
-/// Returns the error for a `NotOpen` response to a claim that has no shard slot. A claim that has one never gets here,
-/// because `OpenEpochs` either resends it or returns its own error.
-pub(crate) fn not_sharded_error() -> Error {
-    Error::new(
-        ErrorKind::Unexpected,
-        "the backend reported a closed shard slot, but this locker is not sharded",
-    )
-}
-
 impl<S: LeaseStore> HoldStore for S {
     type Renewed = Claim;
     type Held = Arc<Lease<Claim>>;
@@ -294,9 +282,9 @@ mod tests {
 
     use super::*;
     use crate::{
-        lease::store::MockStore,
-        movable::{Epoch, Marker},
+        backend::lease_store::MockStore,
         options::Options,
+        shard::{marker::Marker, slot::Epoch},
         token::FencingToken,
     };
 

@@ -8,9 +8,9 @@ use std::{
 use tokio::time;
 
 use crate::{
-    admin::client_info::{ClientInfo, REFRESH_INTERVAL},
+    backend::lease_store::LeaseStore,
     engine::Engine,
-    lease::store::LeaseStore,
+    holder::client_info::{ClientInfo, REFRESH_INTERVAL},
 };
 
 /// The delay after a refresh has failed with a transient error.

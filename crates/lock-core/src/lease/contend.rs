@@ -5,7 +5,7 @@ use std::{mem, sync::Arc, time::Duration};
 use tokio::time;
 
 use crate::{
-    backend::claim::Mode,
+    claim::Mode,
     engine::Engine,
     error::Result,
     guard::LockGuard,
@@ -15,7 +15,7 @@ use crate::{
         split::split,
         wait::{Acquirer, WaitingStore},
     },
-    util::wait_list::Contender,
+    wait::list::Contender,
 };
 
 /// How long the next waiter waits for the release of a new holder in the same locker before it joins the servers'

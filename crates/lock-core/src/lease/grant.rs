@@ -13,11 +13,11 @@
 use std::sync::Arc;
 
 use crate::{
-    backend::claim::Claim,
+    backend::lease_store::LeaseStore,
+    claim::Claim,
     engine::{Engine, hold::PendingClaim},
     error::Result,
     guard::LockGuard,
-    lease::store::LeaseStore,
     token::FencingToken,
     util::clock::BootInstant,
 };

@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use crate::{
-    backend::permit_queue::{PermitQueue, PermitWaiter, Semaphore, Ticket},
+    backend::{
+        lease_store::LeaseStore,
+        permit_queue::{PermitQueue, PermitWaiter, Semaphore, Ticket},
+    },
     engine::{Engine, permit_waiter::EngineWaiter},
     error::Result,
-    guard::BoxFuture,
-    lease::store::LeaseStore,
+    util::future::BoxFuture,
 };
 
 impl<S: LeaseStore> PermitQueue for Arc<Engine<S>> {

@@ -2,7 +2,7 @@
 //!
 //! # How it works
 //!
-//! Normally the contender sends a holder's release together with the next acquire (`engine/handoff.rs`). That takes two
+//! Normally the contender sends a holder's release together with the next acquire (`wait/handoff.rs`). That takes two
 //! thread wakeups, which cost as much as the request if the server is nearby. While a [`Relay`] is open, each holder
 //! sends that request itself, and offers the new guard to the next waiter. The contender only checks for progress.
 //!
@@ -16,19 +16,17 @@ use futures_util::future::{MaybeDone, maybe_done};
 use tokio::{sync::oneshot, time};
 
 use crate::{
-    backend::claim::{Claim, OwnerId},
-    engine::{Engine, handoff::SendHandoff, lease::Lease},
+    backend::lease_store::{LeaseStore, Released},
+    claim::{Claim, OwnerId},
+    engine::{Engine, lease::Lease},
     error::Result,
-    guard::BoxFuture,
     key::Key,
-    lease::{
-        acquire::{AttemptResult, LeaseSuccessor, attempt_with_release, discard_grant, new_waiter},
-        store::{LeaseStore, Released},
-    },
-    util::{
-        mutex::Mutex,
+    lease::acquire::{AttemptResult, LeaseSuccessor, attempt_with_release, discard_grant, new_waiter},
+    util::{future::BoxFuture, mutex::Mutex},
+    wait::{
+        handoff::SendHandoff,
+        list::{Contender, LocalWaiters},
         pickup::PICKUP_TIMEOUT,
-        wait_list::{Contender, LocalWaiters},
     },
 };
 

@@ -9,13 +9,13 @@ use std::{
 };
 
 use crate::{
-    backend::claim::OwnerId,
-    engine::validity::LossReason,
+    claim::OwnerId,
     error::Result,
-    guard::{BoxFuture, Hold, LockGuard, Release},
+    guard::{Hold, LockGuard, Release},
     key::Key,
     token::FencingToken,
-    util::clock::BootInstant,
+    util::{clock::BootInstant, future::BoxFuture},
+    validity::LossReason,
 };
 
 /// Turns a shared lock into `readers` guards. The lock is released together with the last of them.

@@ -15,7 +15,8 @@ use rand::RngExt;
 use tokio::time::{self, Instant};
 
 use crate::{
-    backend::claim::{Mode, OwnerId},
+    backend::lease_store::LeaseStore,
+    claim::{Mode, OwnerId},
     engine::{Engine, hold::PendingClaim},
     error::Result,
     guard::LockGuard,
@@ -26,10 +27,11 @@ use crate::{
             attempt_once, discard_grant,
         },
         grant,
-        store::LeaseStore,
     },
+    request::pacer::Pacer,
     token::FencingToken,
-    util::{clock::BootInstant, mutex::Mutex, pacer::Pacer, wait_list::Contender},
+    util::{clock::BootInstant, mutex::Mutex},
+    wait::list::Contender,
 };
 
 /// A [`LeaseStore`] that supports waiting for a key.

@@ -2,22 +2,24 @@
 
 use std::sync::Arc;
 
-use super::{Epoch, MovableLease, MovableQueue, Slot, SlotStore};
 use crate::{
     backend::{
-        claim::{Claim, OwnerId},
+        slot_store::{MovableLease, MovableQueue, SlotStore},
         traits::WaitingBackend,
     },
-    engine::{HoldStore, hold::PendingClaim, lease::Lease, validity::Validity},
+    claim::{Claim, OwnerId},
+    engine::{HoldStore, hold::PendingClaim, lease::Lease},
     error::{Effect, Error, ErrorKind, Result},
-    guard::{BoxFuture, Hold, LockGuard},
+    guard::{Hold, LockGuard},
     key::Key,
     lease::{Leased, wait::WaitingStore},
     locker::Locker,
     options::LeaseTiming,
     queue::{Queued, StoreHandle},
+    shard::slot::{Epoch, Slot},
     token::FencingToken,
-    util::clock::BootInstant,
+    util::{clock::BootInstant, future::BoxFuture},
+    validity::Validity,
 };
 
 /// A backend whose shard slots can be migrated between clusters.

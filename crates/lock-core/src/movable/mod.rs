@@ -7,16 +7,13 @@
 //! or [`MovableLease`], which let a holder adopt its lock on the new cluster.
 
 mod adoption;
-mod epoch_retry;
-mod epochs;
-mod marker;
-mod slot;
-mod store;
 
-pub use self::{
-    adoption::{Adoption, MovableBackend, hold_of},
-    epochs::{ExpectedSlot, OpenEpochs},
-    marker::{ClusterName, Marker, MoveId, NotOpen},
-    slot::{Epoch, Slot},
-    store::{CopyLabel, MovableLease, MovableQueue, SlotHold, SlotStore},
+pub use crate::{
+    backend::slot_store::{CopyLabel, MovableLease, MovableQueue, SlotHold, SlotStore},
+    movable::adoption::{Adoption, MovableBackend, hold_of},
+    shard::{
+        epochs::{ExpectedSlot, OpenEpochs},
+        marker::{ClusterName, Marker, MoveId, NotOpen},
+        slot::{Epoch, Slot},
+    },
 };

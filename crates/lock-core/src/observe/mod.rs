@@ -5,7 +5,7 @@ pub(crate) mod traced;
 
 use std::{sync::Arc, time::Duration};
 
-use crate::{engine::validity::LossReason, error::ErrorKind, key::Key, token::FencingToken};
+use crate::{error::ErrorKind, key::Key, token::FencingToken, validity::LossReason};
 
 /// A hook that is called when locks are acquired, released or lost. Install one with
 /// [`Locker::observed`](crate::Locker::observed).

@@ -11,21 +11,22 @@ use std::{
 };
 
 use crate::{
-    admin::inspect::Inspector,
     backend::{
-        claim::OwnerId,
+        inspect::Inspector,
         permit_queue::PermitQueue,
         traits::{Backend, WaitingBackend},
     },
     capabilities::Capabilities,
-    engine::validity::LossReason,
+    claim::OwnerId,
     error::{ErrorKind, Result},
-    guard::{BoxFuture, Hold, LockGuard, Release},
+    guard::{Hold, LockGuard, Release},
     key::Key,
     locker::Locker,
     observe::{AcquireEnd, AcquireOutcome, HoldEnd, HoldOutcome, Observer},
+    request::retry::RetryPolicy,
     token::FencingToken,
-    util::{clock::BootInstant, retry::RetryPolicy},
+    util::{clock::BootInstant, future::BoxFuture},
+    validity::LossReason,
 };
 
 /// A backend wrapper that reports lock events to an [`Observer`]. Create one with [`Locker::observed`].

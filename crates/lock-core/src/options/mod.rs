@@ -6,8 +6,8 @@ mod serialized;
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    admin::{client_info::ClientInfo, identity::Identity},
     error::{Error, ErrorKind, Result},
+    holder::{client_info::ClientInfo, identity::Identity},
     util::clock::BootInstant,
 };
 

@@ -7,10 +7,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use tokio::runtime::Handle;
 
-use crate::{
-    key::Key,
-    util::{admission::Admission, mutex::Mutex},
-};
+use crate::{key::Key, request::admission::Admission, util::mutex::Mutex};
 
 /// How many waiters of one locker can be in the servers' queue for one key.
 const MAX_QUEUED: usize = 128;

@@ -19,7 +19,6 @@ mod backlog;
 mod headroom;
 pub(crate) mod permits;
 pub(crate) mod session;
-pub(crate) mod store;
 
 use std::{
     fmt,
@@ -31,39 +30,32 @@ use futures_util::{FutureExt, future::join_all};
 use tokio::time;
 
 use crate::{
-    admin::inspect::Inspector,
     backend::{
-        claim::{Claim, Mode, OwnerId},
+        inspect::Inspector,
+        lease_store::{Released, Renewal},
         permit_queue::PermitQueue,
+        queue_store::{Entered, Position, QueueStore},
+        slot_store::MovableQueue,
         traits::{Backend, WaitingBackend},
     },
     capabilities::{Capabilities, Scope, TokenOrder, Waiting},
-    engine::{
-        Engine, HoldStore,
-        hold::PendingClaim,
-        lease::Lease,
-        validity::{LossReason, Validity},
-    },
+    claim::{Claim, Mode, OwnerId},
+    engine::{Engine, HoldStore, hold::PendingClaim, lease::Lease},
     error::{Effect, Error, ErrorKind, Result, no_shared_locks},
     guard::LockGuard,
     key::Key,
-    lease::{
-        acquire::not_sharded_error,
-        store::{Released, Renewal},
-    },
-    movable::{MovableQueue, OpenEpochs},
     options::Options,
     queue::{
         backlog::Backlogs,
         permits::offered::OfferedKeys,
         session::{Entry, Session},
-        store::{Entered, Position, QueueStore},
     },
+    request::{admission::Admitted, retry::RetryPolicy},
+    runtime::single_flight::SharedAttempt,
+    shard::{epochs::OpenEpochs, marker::not_sharded_error},
     token::FencingToken,
-    util::{
-        admission::Admitted, clock::BootInstant, mutex::Mutex, precompiled::Precompiled, retry::RetryPolicy,
-        single_flight::SharedAttempt,
-    },
+    util::{clock::BootInstant, mutex::Mutex, precompiled::Precompiled},
+    validity::{LossReason, Validity},
 };
 
 /// Implements [`Backend`] for a [`QueueStore`].

@@ -32,17 +32,16 @@ use tokio::{
 };
 
 use crate::{
-    backend::claim::Claim,
-    engine::{
-        lease::Lease,
-        validity::{LossReason, Validity},
-    },
+    backend::queue_store::QueueStore,
+    claim::Claim,
+    engine::lease::Lease,
     error::Result,
-    guard::BoxFuture,
     options::LeaseTiming,
-    queue::{headroom::MinRemaining, store::QueueStore},
+    queue::headroom::MinRemaining,
+    request::timeout::with_checked_timeout,
     token::FencingToken,
-    util::{clock::BootInstant, mutex::Mutex, timeout::with_checked_timeout},
+    util::{clock::BootInstant, future::BoxFuture, mutex::Mutex},
+    validity::{LossReason, Validity},
 };
 
 /// A lock that is released within this time is never watched, because the watch would cost as much as the lock itself.

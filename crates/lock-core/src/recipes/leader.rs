@@ -7,14 +7,15 @@ use tokio::{runtime::Handle, sync::watch, time};
 use crate::{
     backend::traits::WaitingBackend,
     capabilities::{Capabilities, Waiting},
-    engine::validity::LossReason,
     error::{Error, Result},
     guard::{Hold, LockGuard},
     key::Key,
     locker::Locker,
     recipes::outcome::warn_if_unconfirmed,
+    runtime::background::fallback_runtime,
     token::FencingToken,
-    util::{clock::MAX_SLEEP, log_throttle::LogThrottle, runtime::fallback_runtime},
+    util::{clock::MAX_SLEEP, log_throttle::LogThrottle},
+    validity::LossReason,
 };
 
 /// Enough time for a standby to poll, and then to acquire the key from a slow server.

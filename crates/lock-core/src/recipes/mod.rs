@@ -4,6 +4,5 @@ pub(crate) mod leader;
 pub(crate) mod multi;
 pub(crate) mod once;
 pub(crate) mod outcome;
-pub(crate) mod permits;
 pub(crate) mod retry;
 pub(crate) mod scoped;

@@ -18,7 +18,7 @@ use crate::{
     locker::Locker,
     recipes::outcome::Outcome,
     token::FencingToken,
-    util::hold_time,
+    wait::hold_time,
 };
 
 impl<B: WaitingBackend> Locker<B> {

@@ -5,8 +5,8 @@ use std::time::Duration;
 use tokio::time;
 
 use crate::{
-    admin::inspect::Inspector,
     backend::{
+        inspect::Inspector,
         permit_queue::PermitQueue,
         traits::{Backend, WaitingBackend},
     },
@@ -15,7 +15,8 @@ use crate::{
     guard::LockGuard,
     key::Key,
     locker::Locker,
-    util::{backoff::Backoff, retry::RetryPolicy, runtime::check_runtime},
+    request::{backoff::Backoff, retry::RetryPolicy},
+    runtime::background::check_runtime,
 };
 
 /// A backend wrapper that waits for a lock by retrying with backoff. Create one with [`Locker::retrying`].

@@ -17,7 +17,7 @@ static IS_ENABLED: AtomicBool = AtomicBool::new(false);
 const NOTE: &str = "; tokio's time is paused, so requests time out before a server can respond: don't pause \
                     time, or test with `lock-local`";
 
-pub(super) fn enable_note() {
+pub(crate) fn enable_note() {
     IS_ENABLED.store(true, Ordering::Relaxed);
 }
 

@@ -12,12 +12,9 @@ use tokio::{
 use super::*;
 use crate::{
     Capabilities, ErrorKind, FencingToken, LockGuard, Locker, Options, Scope, TokenOrder, Waiting,
-    lease::{
-        Leased,
-        store::{AcquireReply, Renewal},
-        wait::WaitingStore,
-    },
-    util::runtime::with_background,
+    backend::lease_store::{AcquireReply, Renewal},
+    lease::{Leased, wait::WaitingStore},
+    runtime::background::with_background,
 };
 
 const KEY: &str = "orders/42";

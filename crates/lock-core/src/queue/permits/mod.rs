@@ -1,30 +1,27 @@
 //! The [`PermitQueue`] of a backend with sessions.
 //!
-//! The servers only store records of the tickets and the held permits (`record.rs`). Each client works out for itself
-//! which ticket should try which permit (`mirror.rs`). A caller that doesn't wait reads the records once, and a locker
-//! with waiting callers watches them (`waiter.rs`).
+//! The servers only store records of the tickets and the held permits (`backend/permit_record.rs`). Each client works
+//! out for itself which ticket should try which permit (`backend/permit_mirror.rs`). A caller that doesn't wait reads
+//! the records once, and a locker with waiting callers watches them (`waiter.rs`).
 
-pub(crate) mod mirror;
 pub(crate) mod offered;
-pub(crate) mod record;
-pub(crate) mod store;
 mod waiter;
 
 use rand::seq::IndexedRandom;
 
 use crate::{
-    backend::permit_queue::{PermitQueue, PermitWaiter, Semaphore, Ticket, TicketState},
+    backend::{
+        permit_mirror::Records,
+        permit_queue::{PermitQueue, PermitWaiter, Semaphore, Ticket, TicketState},
+        queue_store::QueueStore,
+    },
     engine::permit_waiter::EngineWaiter,
     error::{Error, Result},
-    guard::BoxFuture,
     queue::{
         Queued,
-        permits::{
-            mirror::Records,
-            waiter::{SessionWaiter, tickets_of},
-        },
-        store::QueueStore,
+        permits::waiter::{SessionWaiter, tickets_of},
     },
+    util::future::BoxFuture,
 };
 
 impl<Q: QueueStore> PermitQueue for Queued<Q> {

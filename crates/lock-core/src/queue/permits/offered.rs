@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use crate::{backend::claim::OwnerId, key::Key, util::mutex::Mutex};
+use crate::{claim::OwnerId, key::Key, util::mutex::Mutex};
 
 /// The permits that were offered to this locker's tickets and have not been tried yet.
 ///

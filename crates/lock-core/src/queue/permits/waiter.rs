@@ -13,25 +13,18 @@ use tokio::{
 
 use crate::{
     backend::{
-        claim::OwnerId,
+        permit_mirror::PermitMirror,
         permit_queue::{PermitOffer, PermitWaiter, Semaphore, Ticket, TicketState},
+        queue_store::QueueStore,
+        ticket_store::{TicketStore, TicketsAdded},
     },
-    engine::{Engine, lease::Lease, validity::LossReason},
+    claim::OwnerId,
+    engine::{Engine, lease::Lease},
     error::{Effect, Error, ErrorKind, Result},
-    guard::BoxFuture,
-    queue::{
-        Queued, StoreHandle,
-        permits::{
-            mirror::PermitMirror,
-            store::{TicketStore, TicketsAdded},
-        },
-        session::Session,
-        store::QueueStore,
-    },
-    util::{
-        mutex::Mutex,
-        timeout::{restart_timeout, with_checked_timeout},
-    },
+    queue::{Queued, StoreHandle, session::Session},
+    request::timeout::{restart_timeout, with_checked_timeout},
+    util::{future::BoxFuture, mutex::Mutex},
+    validity::LossReason,
 };
 
 /// The maximum number of tickets in one request.

@@ -23,7 +23,7 @@ use crate::{
     guard::LockGuard,
     key::Key,
     locker::Locker,
-    util::runtime::check_runtime,
+    runtime::background::check_runtime,
 };
 
 pub use guard::RunGuard;

@@ -9,8 +9,8 @@ use std::{
 use humantime::{format_rfc3339_seconds, parse_rfc3339};
 
 use crate::{
-    admin::identity::{host_name, one_line, parse_unix_millis, unix_millis},
     error::{Error, ErrorKind, Result},
+    holder::identity::{host_name, one_line, parse_unix_millis, unix_millis},
 };
 
 /// The stored record of one run of a scheduled job.

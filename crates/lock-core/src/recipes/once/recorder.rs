@@ -12,11 +12,13 @@ use tokio::{
 };
 
 use crate::{
-    engine::validity::LossReason,
     error::{Effect, Error, Result},
     guard::{Hold, LockGuard},
     recipes::outcome::Status,
-    util::{mutex::Mutex, retry::RetryPolicy, runtime::background_runtime},
+    request::retry::RetryPolicy,
+    runtime::background::background_runtime,
+    util::mutex::Mutex,
+    validity::LossReason,
 };
 
 use super::{

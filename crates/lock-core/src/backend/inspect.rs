@@ -1,0 +1,254 @@
+//! The traits that a backend implements to list and break locks.
+
+use std::{env, fmt, path::Path, time::Duration};
+
+use crate::{
+    error::{Error, ErrorKind, Result},
+    holder::{
+        identity::Identity,
+        listing::{Evict, Eviction, HolderPage, LockHolder},
+    },
+    key::Key,
+    request::timeout::with_checked_timeout,
+    token::FencingToken,
+    util::future::BoxFuture,
+};
+
+/// The requests for listing and breaking locks. A backend exposes them through
+/// [`Backend::inspect`](crate::backend::Backend::inspect).
+///
+/// Each method is one round trip to the servers. The caller applies a timeout, and may drop the future at any `.await`.
+pub trait Inspect: Send + Sync {
+    /// Returns the holder of `key`, if there is one.
+    fn holder<'a>(&'a self, key: &'a Key) -> BoxFuture<'a, Result<Option<LockHolder>>>;
+
+    /// Returns one page of held locks, starting at the cursor `after`.
+    ///
+    /// This must never block the servers for long. A key that is held during the whole listing must appear on at least
+    /// one page.
+    fn holders<'a>(&'a self, after: Option<&'a str>) -> BoxFuture<'a, Result<HolderPage>>;
+
+    /// Like [`holders`](Self::holders), but may leave out keys that don't start with `prefix`. The default leaves out
+    /// none.
+    fn holders_with_prefix<'a>(
+        &'a self,
+        prefix: &'a str,
+        after: Option<&'a str>,
+    ) -> BoxFuture<'a, Result<HolderPage>> {
+        let _ = prefix;
+        self.holders(after)
+    }
+
+    /// Breaks the lock of `holder` in the way that `how` specifies, and stores `eviction` for
+    /// [`eviction`](Self::eviction).
+    ///
+    /// Returns `false` and changes nothing if `holder` no longer holds the lock. The request must be safe to repeat.
+    fn evict<'a>(
+        &'a self,
+        holder: &'a LockHolder,
+        how: Evict,
+        eviction: &'a Eviction,
+    ) -> BoxFuture<'a, Result<bool>>;
+
+    /// Returns the readers of `key`, oldest first, each with its [`reader_id`](LockHolder::reader_id). The caller
+    /// fills in their number. The default fails if the key has readers.
+    fn readers<'a>(&'a self, key: &'a Key) -> BoxFuture<'a, Result<Vec<LockHolder>>> {
+        Box::pin(async { no_readers(self.holder(key).await?) })
+    }
+
+    /// Like [`evict`](Self::evict), but the other readers keep the lock. `reader` always has a
+    /// [`reader_id`](LockHolder::reader_id). The default fails.
+    fn evict_reader<'a>(
+        &'a self,
+        reader: &'a LockHolder,
+        how: Evict,
+        eviction: &'a Eviction,
+    ) -> BoxFuture<'a, Result<bool>> {
+        let _ = (reader, how, eviction);
+        Box::pin(async { Err(cannot_evict_reader()) })
+    }
+
+    /// Returns the last eviction from `key`, if the servers still have its record.
+    fn eviction<'a>(&'a self, key: &'a Key) -> BoxFuture<'a, Result<Option<Eviction>>>;
+}
+
+/// [`Inspect`] with async methods instead of boxed futures. Implementing this trait also implements `Inspect`, which
+/// documents the methods.
+#[allow(missing_docs, reason = "`Inspect` has the documentation")]
+pub trait InspectAsync: Send + Sync {
+    fn holder(&self, key: &Key) -> impl Future<Output = Result<Option<LockHolder>>> + Send;
+    fn holders(&self, after: Option<&str>) -> impl Future<Output = Result<HolderPage>> + Send;
+    fn holders_with_prefix(
+        &self,
+        prefix: &str,
+        after: Option<&str>,
+    ) -> impl Future<Output = Result<HolderPage>> + Send {
+        let _ = prefix;
+        self.holders(after)
+    }
+    fn evict(
+        &self,
+        holder: &LockHolder,
+        how: Evict,
+        eviction: &Eviction,
+    ) -> impl Future<Output = Result<bool>> + Send;
+    fn eviction(&self, key: &Key) -> impl Future<Output = Result<Option<Eviction>>> + Send;
+    fn readers(&self, key: &Key) -> impl Future<Output = Result<Vec<LockHolder>>> + Send {
+        async { no_readers(self.holder(key).await?) }
+    }
+    fn evict_reader(
+        &self,
+        reader: &LockHolder,
+        how: Evict,
+        eviction: &Eviction,
+    ) -> impl Future<Output = Result<bool>> + Send {
+        let _ = (reader, how, eviction);
+        async { Err(cannot_evict_reader()) }
+    }
+}
+
+fn no_readers(holder: Option<LockHolder>) -> Result<Vec<LockHolder>> {
+    if holder.is_some_and(|holder| holder.readers.is_some()) {
+        let message = "this backend cannot list the readers of a shared lock";
+        return Err(Error::new(ErrorKind::Unsupported, message).without_effect());
+    }
+    Ok(Vec::new())
+}
+
+fn cannot_evict_reader() -> Error {
+    let message = "this backend cannot evict a single reader; stop the process or task that holds the lock";
+    Error::new(ErrorKind::Unsupported, message).without_effect()
+}
+
+impl<I: InspectAsync> Inspect for I {
+    fn holder<'a>(&'a self, key: &'a Key) -> BoxFuture<'a, Result<Option<LockHolder>>> {
+        Box::pin(InspectAsync::holder(self, key))
+    }
+
+    fn holders<'a>(&'a self, after: Option<&'a str>) -> BoxFuture<'a, Result<HolderPage>> {
+        Box::pin(InspectAsync::holders(self, after))
+    }
+
+    fn holders_with_prefix<'a>(
+        &'a self,
+        prefix: &'a str,
+        after: Option<&'a str>,
+    ) -> BoxFuture<'a, Result<HolderPage>> {
+        Box::pin(InspectAsync::holders_with_prefix(self, prefix, after))
+    }
+
+    fn evict<'a>(
+        &'a self,
+        holder: &'a LockHolder,
+        how: Evict,
+        eviction: &'a Eviction,
+    ) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(InspectAsync::evict(self, holder, how, eviction))
+    }
+
+    fn eviction<'a>(&'a self, key: &'a Key) -> BoxFuture<'a, Result<Option<Eviction>>> {
+        Box::pin(InspectAsync::eviction(self, key))
+    }
+
+    fn readers<'a>(&'a self, key: &'a Key) -> BoxFuture<'a, Result<Vec<LockHolder>>> {
+        Box::pin(InspectAsync::readers(self, key))
+    }
+
+    fn evict_reader<'a>(
+        &'a self,
+        reader: &'a LockHolder,
+        how: Evict,
+        eviction: &'a Eviction,
+    ) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(InspectAsync::evict_reader(self, reader, how, eviction))
+    }
+}
+
+/// Lists the locks of an in-process backend. Implementing this trait also implements [`Inspect`].
+///
+/// These locks cannot be broken, because only their guards can release them.
+pub trait InProcessKeys: Send + Sync {
+    /// Returns every held key with its fencing token and its number of waiters. If `only` is set, returns at most that
+    /// key.
+    fn held(&self, only: Option<&Key>) -> Vec<(Key, FencingToken, usize)>;
+
+    /// Like [`held`](Self::held), but also returns the number of readers for each key that is held as a shared lock.
+    /// The default reports every lock as exclusive.
+    fn held_with_readers(&self, only: Option<&Key>) -> Vec<(Key, FencingToken, usize, Option<usize>)> {
+        self.held(only).into_iter().map(|(key, token, waiting)| (key, token, waiting, None)).collect()
+    }
+}
+
+fn local_holder((key, token, waiting, readers): (Key, FencingToken, usize, Option<usize>)) -> LockHolder {
+    let program = env::args_os().next().unwrap_or_default();
+    let program = Path::new(&program).file_name().unwrap_or_default().to_string_lossy();
+    let mut holder = LockHolder::new(key, token, token.to_string());
+    holder.waiting = Some(waiting);
+    holder.identity = Some(Identity::here(&program));
+    holder.readers = readers;
+    holder.reader_id = readers.map(|_| "0".to_owned());
+    holder
+}
+
+impl<K: InProcessKeys> InspectAsync for K {
+    async fn holder(&self, key: &Key) -> Result<Option<LockHolder>> {
+        Ok(self.held_with_readers(Some(key)).pop().map(local_holder))
+    }
+
+    async fn holders(&self, _: Option<&str>) -> Result<HolderPage> {
+        Ok(HolderPage::new(self.held_with_readers(None).into_iter().map(local_holder).collect(), None))
+    }
+
+    async fn readers(&self, key: &Key) -> Result<Vec<LockHolder>> {
+        let Some(holder) = InspectAsync::holder(self, key).await? else { return Ok(Vec::new()) };
+        let reader = |index: usize| LockHolder { reader_id: Some(index.to_string()), ..holder.clone() };
+        Ok((0..holder.readers.unwrap_or(0)).map(reader).collect())
+    }
+
+    async fn evict(&self, _: &LockHolder, _: Evict, _: &Eviction) -> Result<bool> {
+        let message = "cannot break an in-process lock; drop its guard or cancel the task that holds it";
+        Err(Error::new(ErrorKind::Unsupported, message).without_effect())
+    }
+
+    async fn eviction(&self, _: &Key) -> Result<Option<Eviction>> {
+        Ok(None)
+    }
+}
+
+/// An [`Inspect`] together with the timeout for its requests.
+#[derive(Clone, Copy)]
+pub struct Inspector<'a> {
+    servers: &'a dyn Inspect,
+    timeout: Option<Duration>,
+}
+
+impl<'a> Inspector<'a> {
+    /// Creates an inspector without a timeout, for `servers` that respond immediately or apply their own timeouts.
+    #[must_use]
+    pub fn new(servers: &'a dyn Inspect) -> Self {
+        Self { servers, timeout: None }
+    }
+
+    /// Sets the timeout for each request.
+    #[must_use]
+    pub fn with_limit(self, timeout: Duration) -> Self {
+        Self { timeout: Some(timeout), ..self }
+    }
+
+    pub(crate) async fn send<T>(
+        self,
+        request: impl FnOnce(&'a dyn Inspect) -> BoxFuture<'a, Result<T>>,
+    ) -> Result<T> {
+        let response = request(self.servers);
+        match self.timeout {
+            Some(timeout) => with_checked_timeout(timeout, response).await,
+            None => response.await,
+        }
+    }
+}
+
+impl fmt::Debug for Inspector<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Inspector").field("limit", &self.timeout).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,314 @@
+//! The requests that a lease backend implements: acquire, renew, release, undo and verify.
+
+use std::{future::Future, time::Duration};
+
+use futures_util::future::join_all;
+
+use crate::{
+    backend::{inspect::Inspect, permit_queue::PermitQueue},
+    capabilities::Capabilities,
+    claim::Claim,
+    error::{Effect, Result, no_records},
+    key::Key,
+    shard::marker::Marker,
+    token::FencingToken,
+};
+
+/// The requests of a backend that stores one lease per lock, such as Redis or PostgreSQL. Wrap it in
+/// [`Leased`](crate::backend::Leased) to get a backend.
+///
+/// A [`Claim`] is one attempt to hold a key, and has its own owner ID.
+///
+/// A store whose [capabilities](Self::capabilities) include shared locks also gets [shared](Claim::is_shared) claims in
+/// all methods. Each has its own lease, and holds the key together with other shared claims.
+///
+/// Each method is one round trip to the servers. The caller applies a timeout, and may drop the future at any `.await`.
+/// A method must never retry a request whose outcome is unknown.
+///
+/// # Examples
+///
+/// ```
+/// use lock_core::{
+///     Capabilities, FencingToken, Result, Scope, TokenOrder, Waiting,
+///     backend::{AcquireReply, Claim, LeaseStore, Released, Renewal},
+/// };
+///
+/// /// A store that grants every request. It shows the methods, but is not a working lock.
+/// struct AlwaysGrant;
+///
+/// impl LeaseStore for AlwaysGrant {
+///     fn capabilities(&self) -> Capabilities {
+///         Capabilities::new(Scope::Servers, Waiting::Never, TokenOrder::Locker)
+///     }
+///     async fn acquire(&self, claim: &Claim) -> Result<AcquireReply> {
+///         Ok(AcquireReply::Granted { token: FencingToken::new(1), ttl: claim.ttl() })
+///     }
+///     async fn renew(&self, claim: &Claim) -> Result<Renewal> {
+///         Ok(Renewal::Extended(claim.ttl()))
+///     }
+///     async fn release(&self, _: &Claim) -> Result<Released> {
+///         Ok(Released::Freed)
+///     }
+///     async fn undo(&self, _: &Claim) -> Result<()> {
+///         Ok(())
+///     }
+///     async fn verify(&self, _: &Claim) -> Result<bool> {
+///         Ok(true)
+///     }
+/// }
+/// ```
+pub trait LeaseStore: Send + Sync + 'static {
+    /// How many requests of each kind, such as acquires or releases, a locker can have in flight. Further callers queue
+    /// in the process, so that they can't delay renewals.
+    ///
+    /// It should be large enough to keep a distant server busy, and small enough for a server to process well within a
+    /// request timeout.
+    const MAX_IN_FLIGHT: usize = 1024;
+
+    /// Returns the features and guarantees of this store.
+    fn capabilities(&self) -> Capabilities;
+
+    /// Makes `claim` the holder of its key if the key is free. If the claim has a [slot](Claim::slot), the same atomic
+    /// step must also check that the slot is open in the expected epoch.
+    ///
+    /// A duplicate request for the same claim must not be rejected. A claim that was [`Queued`] is sent again each time
+    /// its waiter checks the key.
+    ///
+    /// [`Queued`]: AcquireReply::Queued
+    fn acquire(&self, claim: &Claim) -> impl Future<Output = Result<AcquireReply>> + Send;
+
+    /// Returns the fencing token if a release has granted the key to `claim`, and the grant is as durable as that of an
+    /// acquire. This checks a [notification](crate::backend::ReleaseListener::take_grant), and needn't renew the lease.
+    ///
+    /// The default returns `None`, so the waiter sends its acquire again.
+    fn confirm_grant(&self, claim: &Claim) -> impl Future<Output = Result<Option<FencingToken>>> + Send {
+        let _ = claim;
+        async { Ok(None) }
+    }
+
+    /// Resets the lease to its full TTL if `claim` still holds its key. This must never create a lock.
+    fn renew(&self, claim: &Claim) -> impl Future<Output = Result<Renewal>> + Send;
+
+    /// Returns the maximum number of claims that one request can renew. The default is 1.
+    fn renews_at_once(&self) -> usize {
+        1
+    }
+
+    /// Renews up to [`renews_at_once`](Self::renews_at_once) claims under one timeout, and returns the results in the
+    /// same order.
+    ///
+    /// After a non-transient error, each affected claim is renewed separately, because another claim in the batch may
+    /// have caused the error.
+    ///
+    /// The default calls [`renew`](Self::renew) for each claim, which is enough for a store that does not batch
+    /// renewals.
+    fn renew_all(&self, claims: &[&Claim]) -> impl Future<Output = Vec<Result<Renewal>>> + Send {
+        async { join_all(claims.iter().map(|claim| self.renew(claim))).await }
+    }
+
+    /// Frees the key if `claim` holds it, and otherwise changes nothing.
+    fn release(&self, claim: &Claim) -> impl Future<Output = Result<Released>> + Send;
+
+    /// Returns whether [`hand_over`](Self::hand_over) saves a round trip for `key`. The default is `false`.
+    fn can_hand_over(&self, key: &Key) -> bool {
+        let _ = key;
+        false
+    }
+
+    /// Returns whether the results of both parts of [`hand_over`](Self::hand_over) normally arrive in one response. If
+    /// so, the holder's own task may call it, and `release` then waits for both. The default is `false`.
+    fn hands_over_in_one_request(&self) -> bool {
+        false
+    }
+
+    /// Does the work of [`release`](Self::release) for `holder` and then that of [`acquire`](Self::acquire) for `next`,
+    /// in one round trip. Call `report` with the result of the release as soon as it is known, because the holder is
+    /// waiting for it. If it is never called, the holder gets the error of the acquire.
+    ///
+    /// Both claims belong to this locker and are for an exclusive lock on the same key. `next` waits, has no shard
+    /// slot, and may already be queued. It must not overtake the waiters of other lockers.
+    ///
+    /// This is only called if [`can_hand_over`](Self::can_hand_over) returns `true`. The default sends one request
+    /// after the other.
+    fn hand_over(
+        &self,
+        holder: &Claim,
+        next: &Claim,
+        report: impl FnOnce(Result<Released>) + Send,
+    ) -> impl Future<Output = Result<AcquireReply>> + Send {
+        async {
+            report(self.release(holder).await);
+            self.acquire(next).await
+        }
+    }
+
+    /// Cleans up `claim` on every server: frees its key, removes it from any queue, and prevents its delayed requests
+    /// from taking effect. The claim is never acquired again after this call.
+    ///
+    /// An acquire request that is still in flight can reach a server after the cleanup. The existing backends guard
+    /// against that by relying on the order of requests on one connection, by using a condition that a delayed request
+    /// no longer meets, or by storing a list of cleaned-up owner IDs on the server.
+    fn undo(&self, claim: &Claim) -> impl Future<Output = Result<()>> + Send;
+
+    /// Returns whether `claim` holds its key. The result must not be based on state from before the call.
+    fn verify(&self, claim: &Claim) -> impl Future<Output = Result<bool>> + Send;
+
+    /// Atomically stores `text` as the key's run history if `claim` holds the key, and returns whether it does. The
+    /// text must persist after the lock is released.
+    ///
+    /// The default fails with [`Unsupported`](crate::ErrorKind::Unsupported).
+    fn write_record(&self, claim: &Claim, text: &str) -> impl Future<Output = Result<bool>> + Send {
+        let _ = (claim, text);
+        async { Err(no_records()) }
+    }
+
+    /// Returns the text that [`write_record`](Self::write_record) last stored for `key`. The key's holder must see the
+    /// writes of all earlier holders.
+    fn read_record(&self, key: &Key) -> impl Future<Output = Result<Option<String>>> + Send {
+        let _ = key;
+        async { Err(no_records()) }
+    }
+
+    /// Stores `client_info`, a serialized [`Identity`](crate::Identity), for `lifetime`. `process` is the 12 hex digits
+    /// that all of this locker's owner IDs start with. This is only called for lockers that have a name.
+    ///
+    /// The default stores nothing.
+    fn write_card(
+        &self,
+        process: &str,
+        client_info: &str,
+        lifetime: Duration,
+    ) -> impl Future<Output = Result<()>> + Send {
+        let _ = (process, client_info, lifetime);
+        async { Ok(()) }
+    }
+
+    /// See [`Backend::takeover_in`](crate::backend::Backend::takeover_in). The default is `None`.
+    fn takeover_in(&self, key: &Key) -> Option<Duration> {
+        let _ = key;
+        None
+    }
+
+    /// Returns whether the credentials can be replaced, in which case `lead` outlasts a lost permission. The default is
+    /// `false`.
+    fn has_credential_provider(&self) -> bool {
+        false
+    }
+
+    /// Returns the interface for listing and breaking locks. The default is `None`, which means that this is
+    /// unsupported.
+    fn inspect(&self) -> Option<&dyn Inspect> {
+        None
+    }
+
+    /// Returns the queue that tells the callers of a semaphore which permit to try. The default is `None`, which means
+    /// that they try every permit. A store that has returned a queue must keep returning it.
+    ///
+    /// The caller applies the request timeout to `find` and `update`.
+    fn permit_queue(&self) -> Option<&dyn PermitQueue> {
+        None
+    }
+}
+
+/// The servers' response to an acquire request.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum AcquireReply {
+    /// The claim holds the key.
+    Granted {
+        /// The fencing token of the lock.
+        token: FencingToken,
+        /// The granted TTL, which may differ from the requested one.
+        ttl: Duration,
+    },
+    /// Another claim holds the key.
+    Busy {
+        /// The time until the holder's lease expires, unless it is renewed.
+        free_in: Duration,
+        /// Whether the claim may have left anything on a server. If so, it is cleaned up with [`LeaseStore::undo`].
+        effect: Effect,
+    },
+    /// The claim's shard slot is not open in the expected epoch. Only claims that have a slot get this response.
+    NotOpen {
+        /// The slot's actual marker, if it has one.
+        marker: Option<Marker>,
+        /// Whether the claim may have left anything on a server.
+        effect: Effect,
+    },
+    /// Another claim holds the key, and this claim was added to the servers' queue. It stays there until it is cleaned
+    /// up, and is sent again when it reaches the front.
+    Queued {
+        /// The longest that the waiter may wait before it checks again.
+        free_in: Duration,
+    },
+    /// Like [`Queued`](Self::Queued), but the waiter can take the lock from a
+    /// [notification](crate::backend::ReleaseListener::take_grant) without another request.
+    ///
+    /// Only return this if a notification is as durable as a response, and if sending one requires a permission.
+    AwaitingGrant {
+        /// The longest that the waiter may wait before it checks again.
+        free_in: Duration,
+        /// No grant of the key before this response had a larger token.
+        newest_token: FencingToken,
+    },
+}
+
+/// The servers' response to a renewal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Renewal {
+    /// The lease now lasts this long, counted from when the request arrived.
+    Extended(Duration),
+    /// The claim does not hold the key.
+    NotOwner,
+}
+
+impl Renewal {
+    /// Returns [`Extended`](Self::Extended) by `ttl` if the claim was `renewed`, and [`NotOwner`](Self::NotOwner)
+    /// otherwise.
+    #[must_use]
+    pub fn of(renewed: bool, ttl: Duration) -> Self {
+        if renewed { Self::Extended(ttl) } else { Self::NotOwner }
+    }
+}
+
+/// The servers' response to a release.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Released {
+    /// The claim held the key, which is now free.
+    Freed,
+    /// The claim did not hold the key. Nothing was changed.
+    NotOwner,
+}
+
+/// A store for tests that responds to each acquire by calling a closure.
+#[cfg(test)]
+pub(crate) struct MockStore<F>(pub(crate) F);
+
+#[cfg(test)]
+impl<F: Fn(&Claim) -> AcquireReply + Send + Sync + 'static> LeaseStore for MockStore<F> {
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::new(crate::Scope::Servers, crate::Waiting::Fifo, crate::TokenOrder::Cluster)
+    }
+
+    async fn acquire(&self, claim: &Claim) -> Result<AcquireReply> {
+        Ok(self.0(claim))
+    }
+
+    async fn renew(&self, claim: &Claim) -> Result<Renewal> {
+        Ok(Renewal::Extended(claim.ttl()))
+    }
+
+    async fn release(&self, _: &Claim) -> Result<Released> {
+        Ok(Released::Freed)
+    }
+
+    async fn undo(&self, _: &Claim) -> Result<()> {
+        Ok(())
+    }
+
+    async fn verify(&self, _: &Claim) -> Result<bool> {
+        Ok(true)
+    }
+}

@@ -1,0 +1,241 @@
+//! Semaphores: up to N concurrent holders, each of which holds the lock on its own key.
+//!
+//! A permit is an ordinary key, such as `llm/gpt#permit3`. It is renewed, fenced and cleaned up like any lock, so N
+//! keys never have more than N holders, whatever fails. The code here only has to find a free key. `queued.rs` uses
+//! the backend's permit queue, and `per_key.rs` is for backends that have none. Concurrent callers share their
+//! searches (`wait/permit_search.rs`).
+
+pub(crate) mod listing;
+mod per_key;
+mod permit;
+mod queued;
+mod wait;
+
+use std::{collections::BTreeMap, fmt};
+
+use futures_util::future::join_all;
+use tokio::{sync::watch, time::Instant};
+
+pub use self::permit::Permit;
+use crate::{
+    any::AnyBackend,
+    backend::{permit_queue::Semaphore, traits::Backend},
+    capabilities::{Capabilities, Scope},
+    error::{Error, ErrorKind, Result},
+    holder::listing::LockHolder,
+    key::Key,
+    locker::Locker,
+    wait::{
+        permit_search::{self, Found, Searcher, Searches},
+        takeover::take_over,
+    },
+};
+
+impl<B: Backend> Locker<B> {
+    /// Returns a distributed semaphore called `name` that allows up to `count` concurrent holders.
+    ///
+    /// It works like `tokio::sync::Semaphore`, but across machines. Use it to limit concurrent API calls, license seats
+    /// or GPU jobs. `count` must be between 1 and the backend's [limit](crate::Capabilities::max_permits). This method
+    /// does not contact the server.
+    ///
+    /// This is not a rate limiter. As soon as one holder releases its permit, the next one can start.
+    ///
+    /// # Changing the count
+    ///
+    /// Processes that use different counts share the permits that they have in common. For example, with counts of 4
+    /// and 8 there are at most 8 holders, and only the processes that specify 8 use permits 4 to 7. You can therefore
+    /// change `count` in a rolling deployment.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use lock_core::{AnyLocker, Result};
+    ///
+    /// async fn query_model(locks: &AnyLocker, prompt: &str) -> Result<()> {
+    ///     let permit = locks.permits("llm/gpt", 8).acquire().await?; // waits while all 8 permits are held
+    ///     permit.run_and_release(async |_| send(prompt).await).await
+    /// }
+    /// # async fn send(_: &str) -> Result<()> { Ok(()) }
+    /// ```
+    #[must_use]
+    #[doc(alias = "semaphore")]
+    pub fn permits(&self, name: &str, count: usize) -> Permits<B> {
+        Permits { locks: self.clone(), name: name.to_owned(), count }
+    }
+}
+
+/// A distributed semaphore, returned by [`Locker::permits`]. It is cheap to clone.
+///
+/// `Permits` without a type parameter is the semaphore of an [`AnyLocker`](crate::AnyLocker).
+///
+/// # Performance and fairness
+///
+/// On a single Redis server, PostgreSQL, etcd and ZooKeeper, each semaphore has one queue. Waiters are served in order
+/// of arrival, and the number of requests per permit doesn't depend on the count. A waiter that crashes delays at most
+/// the permits that it was waiting for, one for each waiting task.
+///
+/// `lock-local` keeps such a queue in memory.
+///
+/// Redlock, Redis Cluster, `lock-sharded` and `lock-file` have no such queue. A client tries one permit after another,
+/// and waits for all of them if they are held, so a handoff costs several requests per permit. That is why these
+/// backends allow only [64 permits](Permit::MAX_SLOTS).
+#[doc(alias = "semaphore")]
+pub struct Permits<B = AnyBackend> {
+    locks: Locker<B>,
+    name: String,
+    count: usize,
+}
+
+impl<B: Backend> Permits<B> {
+    /// Acquires a permit without waiting. Returns `Ok(None)` if every permit is held, or reserved for an earlier
+    /// caller.
+    ///
+    /// Concurrent calls on one locker share their requests while all permits are held, so this is a cheap way to shed
+    /// load.
+    ///
+    /// On `lock-kube` and `lock-object`, if no permit is free, this can wait for one TTL to take over from a crashed
+    /// holder, like [`Locker::try_lock`].
+    ///
+    /// # Errors
+    ///
+    /// - [`InvalidInput`](ErrorKind::InvalidInput): the count is 0 or above the backend's limit, or the name is empty
+    ///   or too long.
+    /// - [`Unsupported`](ErrorKind::Unsupported): the count is above 64, and the server isn't set up for that, or a
+    ///   [secondary lock](Locker::also_locking) doesn't allow this count. The message says what to change.
+    /// - Any error of [`Locker::try_lock`]. With `lock-sharded`, the failure of one cluster is only reported if the
+    ///   other clusters have no free permit.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe, like [`Locker::try_lock`].
+    pub async fn try_acquire(&self) -> Result<Option<Permit>> {
+        let semaphore = self.semaphore()?;
+        let guard = match self.find(&semaphore, None).await {
+            Ok(Some(guard)) => Some(guard),
+            Ok(None) => take_over(self.locks.backend(), self.attempted_keys(&semaphore)).await?,
+            Err(failure) => return Err(failure.error),
+        };
+        Ok(guard.map(|guard| Permit::new(guard, self.locks.id())))
+    }
+
+    /// Returns the keys that a failed [`find`](Self::find) has tried on servers, one by one.
+    fn attempted_keys(&self, semaphore: &Semaphore) -> Vec<Key> {
+        let backend = self.locks.backend();
+        let Capabilities { scope, secondary, .. } = backend.capabilities();
+        let were_tried = scope == Scope::Servers && (secondary || backend.permit_queue().is_none());
+        (0..if were_tried { self.count } else { 0 }).map(|index| semaphore.key(index)).collect()
+    }
+
+    /// Returns the current holders of the permits, like [`Locker::holder`] does for one lock. Each holder's key ends
+    /// with its permit index.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`try_acquire`](Self::try_acquire) and [`Locker::holder`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe.
+    pub async fn holders(&self) -> Result<Vec<LockHolder>> {
+        let semaphore = self.semaphore()?;
+        if self.count <= Permit::MAX_SLOTS {
+            let keys: Vec<Key> = (0..self.count).map(|index| semaphore.key(index)).collect();
+            let holders = join_all(keys.iter().map(|key| self.locks.holder(key.as_str()))).await;
+            return holders.into_iter().filter_map(Result::transpose).collect();
+        }
+        let prefix = semaphore.key_prefix();
+        let mut after = None;
+        let mut holders: BTreeMap<usize, LockHolder> = BTreeMap::new();
+        loop {
+            let page = self.locks.holders_with_prefix(&prefix, after.as_deref()).await?;
+            for holder in page.holders {
+                if let Some((name, index)) = holder.key.permit()
+                    && name == self.name
+                    && index < self.count
+                {
+                    holders.insert(index, holder);
+                }
+            }
+            after = page.next;
+            if after.is_none() {
+                return Ok(holders.into_values().collect());
+            }
+        }
+    }
+
+    /// Acquires a permit if one is free. May give up after `deadline`.
+    async fn find(&self, semaphore: &Semaphore, deadline: Option<Instant>) -> Found {
+        if self.locks.capabilities().scope == Scope::Servers {
+            permit_search::find(&self.locks, semaphore, deadline).await
+        } else {
+            // Boxed to keep the futures of waiting callers small.
+            Box::pin(self.locks.search(semaphore, deadline)).await
+        }
+    }
+
+    /// Validates the name and the count.
+    fn semaphore(&self) -> Result<Semaphore> {
+        let name = Key::new(&self.name)?;
+        let count = self.count;
+        let Capabilities { max_permits: limit, secondary, .. } = self.locks.capabilities();
+        let (kind, message) = match count {
+            0 => (ErrorKind::InvalidInput, "the number of permits must be at least 1".to_owned()),
+            _ if count <= limit => return Semaphore::new(name, count),
+            _ if secondary && limit == 0 => (
+                ErrorKind::Unsupported,
+                "a semaphore cannot exclude the clients of another library; use it without the secondary lock"
+                    .to_owned(),
+            ),
+            _ if secondary => (
+                ErrorKind::Unsupported,
+                format!("a semaphore with a secondary lock has at most {limit} permits, but {count} were requested"),
+            ),
+            _ => (
+                ErrorKind::InvalidInput,
+                format!("this backend supports at most {limit} permits per semaphore, but {count} were requested"),
+            ),
+        };
+        Err(Error::new(kind, message).without_effect().with_key(&name))
+    }
+}
+
+impl<B: Backend> Searcher for Locker<B> {
+    fn searches(&self) -> &Searches {
+        self.permit_searches()
+    }
+
+    fn is_closed(&self) -> watch::Receiver<bool> {
+        self.watch_close()
+    }
+
+    async fn search(&self, semaphore: &Semaphore, deadline: Option<Instant>) -> Found {
+        let backend = self.backend();
+        if let Some(queue) = backend.permit_queue() {
+            match queued::find(backend, queue, semaphore, deadline).await {
+                Err(failure) if can_skip_queue(semaphore, &failure.error) => {}
+                found => return found,
+            }
+        }
+        per_key::find(backend, semaphore).await
+    }
+}
+
+/// Returns whether `error` means that the server has no permit queue, and the semaphore is small enough to do without.
+fn can_skip_queue(semaphore: &Semaphore, error: &Error) -> bool {
+    error.kind() == ErrorKind::Unsupported && semaphore.count() <= Permit::MAX_SLOTS
+}
+
+impl<B> Clone for Permits<B> {
+    fn clone(&self) -> Self {
+        Self { locks: self.locks.clone(), name: self.name.clone(), count: self.count }
+    }
+}
+
+impl<B> fmt::Debug for Permits<B> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Permits")
+            .field("name", &self.name)
+            .field("count", &self.count)
+            .finish_non_exhaustive()
+    }
+}

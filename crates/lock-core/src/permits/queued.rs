@@ -1,0 +1,262 @@
+//! Acquiring permits through the backend's [`PermitQueue`].
+//!
+//! With a secondary lock, the queue is that of the primary backend, so it also offers permits that an old client holds.
+//! A waiter therefore waits for the key that it is offered. It holds the primary lock meanwhile, so if it asks for
+//! another offer, it gets a different permit. Its ticket is served by whichever key is granted first.
+
+use std::{collections::HashSet, time::Duration};
+
+use futures_util::{StreamExt, future::OptionFuture, stream::FuturesUnordered};
+use tokio::time::{self, Instant};
+
+use crate::{
+    backend::{
+        permit_queue::{PermitOffer, PermitQueue, PermitWaiter, Semaphore, Ticket, TicketState},
+        traits::{Backend, WaitingBackend},
+    },
+    claim::OwnerId,
+    error::Result,
+    guard::LockGuard,
+    key::Key,
+    permits::per_key,
+    util::future::BoxFuture,
+    wait::{list::Contender, permit_search::Found},
+};
+
+/// The maximum number of tickets that one locker has in a queue. This limits the size of its requests.
+const MAX_TICKETS: usize = 64;
+
+/// The delay before a ticket tries a permit again that it has just failed to lock.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// With a secondary lock, how long a ticket waits for its first offer before it also asks for others.
+const FIRST_OFFER_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// The maximum number of keys that a caller tries without waiting. A key can appear free and still be busy, for example
+/// while it is reserved. Callers that merely race for the same keys need far fewer attempts.
+const MAX_ATTEMPTS: usize = 128;
+
+/// An update in flight. It returns the offers, and the tickets that were sent.
+type Update<'a> = BoxFuture<'a, (Result<Vec<PermitOffer>>, Vec<Ticket>)>;
+
+/// Acquires a permit if one is free. Starts no further attempt after `deadline`.
+pub(super) async fn find(
+    backend: &impl Backend,
+    queue: &dyn PermitQueue,
+    semaphore: &Semaphore,
+    deadline: Option<Instant>,
+) -> Found {
+    let mut ticket = Ticket::new();
+    for _ in 0..MAX_ATTEMPTS {
+        let found = queue.find(semaphore, ticket).await;
+        let Some(index) = found.map_err(|error| error.with_key(semaphore.name()))? else { break };
+        if let Some(guard) = backend.try_lock(semaphore.key(index)).await? {
+            return Ok(Some(guard));
+        }
+        if backend.capabilities().secondary {
+            return Box::pin(per_key::find(backend, semaphore)).await;
+        }
+        if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+            break;
+        }
+        ticket.state = TicketState::Refused(index);
+    }
+    Ok(None)
+}
+
+/// Acquires permits for the callers of `contender` until none is left.
+pub(super) async fn serve(
+    backend: &impl WaitingBackend,
+    waiter: &dyn PermitWaiter,
+    semaphore: &Semaphore,
+    contender: &Contender,
+    tickets: &mut Tickets,
+) -> Result<()> {
+    let has_secondary = backend.capabilities().secondary;
+    let attempt = |offer: PermitOffer, delay: Duration| async move {
+        if !delay.is_zero() {
+            time::sleep(delay).await;
+        }
+        if has_secondary {
+            // The key is acquired in `key_waits`.
+            return (offer, Ok(None));
+        }
+        (offer, try_offered(backend, semaphore.key(offer.index), contender).await)
+    };
+    let mut attempts = FuturesUnordered::new();
+    let wait_for_key =
+        |offer: PermitOffer| async move { (offer, backend.lock(semaphore.key(offer.index)).await) };
+    let mut key_waits = FuturesUnordered::new();
+    let mut awaited_indexes: HashSet<usize> = HashSet::new();
+    let mut next_offers: BoxFuture<'_, Result<Vec<PermitOffer>>> = waiter.offers();
+    let mut update: Option<Update<'_>> = None;
+    contender.report_arrivals();
+    loop {
+        tickets.resize(contender.waiting().min(semaphore.count()).min(MAX_TICKETS));
+        if update.is_none() {
+            if let Some(sent) = tickets.start_update() {
+                update = Some(Box::pin(async move { (waiter.update(&sent).await, sent) }));
+            } else if tickets.entries.is_empty() && contender.finish() {
+                return Ok(());
+            }
+        }
+        let offers: Vec<PermitOffer> = tokio::select! {
+            biased;
+            Some((offer, result)) = key_waits.next() => {
+                let guard: LockGuard = result?;
+                tickets.finish_attempt(offer, true);
+                awaited_indexes.remove(&offer.index);
+                contender.offer(guard).await;
+                continue;
+            }
+            Some((offer, result)) = attempts.next() => {
+                let guard: Option<LockGuard> = result?;
+                tickets.finish_attempt(offer, guard.is_some());
+                if let Some(guard) = guard {
+                    contender.offer(guard).await;
+                }
+                continue;
+            }
+            Some((offers, sent)) = OptionFuture::from(update.as_mut()) => {
+                update = None;
+                let offers = offers?;
+                tickets.finish_update(&sent);
+                offers
+            }
+            offers = &mut next_offers => {
+                let offers = offers?;
+                next_offers = waiter.offers();
+                tickets.needs_update |= offers.is_empty();
+                offers
+            }
+            () = contender.changed() => continue,
+        };
+        for offer in offers.into_iter().filter(|offer| offer.index < semaphore.count()) {
+            // A slow server repeats an offer until it receives the refusal, which accepting it would postpone forever.
+            let is_refused = |entry: &mut Entry| entry.ticket.state == TicketState::Refused(offer.index);
+            if awaited_indexes.contains(&offer.index) && tickets.get(offer.ticket).is_some_and(is_refused) {
+                continue;
+            }
+            let Some(entry) = tickets.start_attempt(offer) else { continue };
+            let delay = if has_secondary && awaited_indexes.insert(offer.index) {
+                key_waits.push(wait_for_key(offer));
+                entry.last_failed_index.map_or(FIRST_OFFER_TIMEOUT, |_| Duration::ZERO)
+            } else if has_secondary || entry.last_failed_index == Some(offer.index) {
+                RETRY_DELAY
+            } else {
+                Duration::ZERO
+            };
+            attempts.push(attempt(offer, delay));
+        }
+    }
+}
+
+/// Tries to lock a permit that was offered. Retries failed requests while any caller is waiting.
+async fn try_offered(backend: &impl Backend, key: Key, contender: &Contender) -> Result<Option<LockGuard>> {
+    let mut retries = backend.retry_policy().retries();
+    loop {
+        match backend.try_lock(key.clone()).await {
+            Ok(guard) => return Ok(guard),
+            Err(error) => retries.pause(error).await?,
+        }
+        if contender.waiting() == 0 {
+            return Ok(None);
+        }
+    }
+}
+
+/// The tickets of one locker for one semaphore, oldest first.
+///
+/// A ticket doesn't belong to a particular caller. Each permit goes to the caller that has waited longest.
+#[derive(Default)]
+pub(super) struct Tickets {
+    entries: Vec<Entry>,
+    needs_update: bool,
+}
+
+#[derive(Clone, Copy)]
+struct Entry {
+    ticket: Ticket,
+    last_failed_index: Option<usize>,
+}
+
+impl Tickets {
+    /// Removes all tickets from the server's queue. If that fails, they expire.
+    pub(super) async fn leave(mut self, waiter: &dyn PermitWaiter) {
+        for entry in self.entries.iter_mut().filter(|entry| entry.ticket.is_active()) {
+            entry.ticket.state = TicketState::Cancelled;
+        }
+        self.needs_update = true;
+        if let Some(sent) = self.start_update()
+            && let Err(error) = waiter.update(&sent).await
+        {
+            tracing::debug!(%error, "cannot leave the queue of a semaphore");
+        }
+    }
+
+    fn push(&mut self, ticket: Ticket) {
+        self.entries.push(Entry { ticket, last_failed_index: None });
+        self.needs_update = true;
+    }
+
+    fn get(&mut self, id: OwnerId) -> Option<&mut Entry> {
+        self.entries.iter_mut().find(|entry| entry.ticket.id == id)
+    }
+
+    /// Adds tickets, or cancels the newest, so that `wanted` are active. An attempt in flight is left to finish.
+    fn resize(&mut self, wanted: usize) {
+        let active = self.entries.iter().filter(|entry| entry.ticket.is_active()).count();
+        (active..wanted).for_each(|_| self.push(Ticket::new()));
+        let idle = self.entries.iter_mut().rev().filter(|entry| entry.needs_offer());
+        for entry in idle.take(active.saturating_sub(wanted)) {
+            entry.ticket.state = TicketState::Cancelled;
+            self.needs_update = true;
+        }
+    }
+
+    /// Returns the tickets to send, if the queue needs an update.
+    fn start_update(&mut self) -> Option<Vec<Ticket>> {
+        let is_due = std::mem::take(&mut self.needs_update) && !self.entries.is_empty();
+        is_due.then(|| self.entries.iter().map(|entry| entry.ticket).collect())
+    }
+
+    fn finish_update(&mut self, sent: &[Ticket]) {
+        self.entries.retain_mut(|entry| {
+            let was_sent = sent.contains(&entry.ticket);
+            if was_sent && entry.needs_offer() {
+                entry.ticket.state = TicketState::Waiting;
+            }
+            entry.ticket.is_active() || !was_sent
+        });
+    }
+
+    /// Accepts `offer` if its ticket needs one, and returns that ticket.
+    fn start_attempt(&mut self, offer: PermitOffer) -> Option<Entry> {
+        let Some(entry) = self.get(offer.ticket) else {
+            // A delayed request may have queued the ticket again. Cancelling it passes the permit on.
+            self.push(Ticket { id: offer.ticket, state: TicketState::Cancelled });
+            return None;
+        };
+        entry.needs_offer().then(|| {
+            entry.ticket.state = TicketState::Trying(offer.index);
+            *entry
+        })
+    }
+
+    fn finish_attempt(&mut self, offer: PermitOffer, is_granted: bool) {
+        // With a secondary lock, another key may have served the ticket.
+        let Some(entry) = self.get(offer.ticket).filter(|entry| entry.ticket.is_active()) else { return };
+        (entry.ticket.state, entry.last_failed_index) = if is_granted {
+            (TicketState::Served(offer.index), None)
+        } else {
+            (TicketState::Refused(offer.index), Some(offer.index))
+        };
+        self.needs_update = true;
+    }
+}
+
+impl Entry {
+    fn needs_offer(&self) -> bool {
+        matches!(self.ticket.state, TicketState::Waiting | TicketState::Refused(_))
+    }
+}

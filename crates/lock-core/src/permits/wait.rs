@@ -1,0 +1,188 @@
+//! Waiting for a permit. The callers of one locker queue locally, and one task acquires permits for all of them.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::{
+    backend::{
+        permit_queue::Semaphore,
+        traits::{WaitingBackend, warn_of_missed_takeover},
+    },
+    capabilities::Waiting,
+    error::{Error, ErrorKind, Result, locker_closed},
+    guard::LockGuard,
+    key::Key,
+    permits::{
+        Permits, can_skip_queue, per_key,
+        permit::Permit,
+        queued::{self, Tickets},
+    },
+    runtime::background::background_runtime,
+    util::mutex::Mutex,
+    wait::{
+        list::{Contender, First},
+        permit_search::FindError,
+    },
+};
+
+impl<B: WaitingBackend> Permits<B> {
+    /// Acquires a permit, waiting until one is free.
+    ///
+    /// The tasks of one locker are served in order of arrival. [`Permits`] describes the order between lockers.
+    ///
+    /// Don't call this while you hold another permit of the same semaphore. If enough tasks do that, they hold all
+    /// permits and wait for each other forever.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`try_acquire`](Self::try_acquire), but failed requests are first retried, as in
+    /// [`Locker::lock`](crate::Locker::lock).
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe. Dropping the future leaves the queue, and any permit that the servers still grant is released in
+    /// the background.
+    pub async fn acquire(&self) -> Result<Permit> {
+        let (semaphore, list_key) = self.prepare_to_wait(Duration::MAX)?;
+        let call = Call::new(self, &semaphore, &list_key);
+        let is_first = call.first.lock().is_some();
+        let mut found = if is_first { call.search(None).await } else { Ok(None) };
+        let policy = self.locks.backend().retry_policy();
+        let mut retries = policy.retries();
+        loop {
+            let error = match found {
+                Ok(Some(guard)) => return Ok(Permit::new(guard, self.locks.id())),
+                Ok(None) => {
+                    let joined = Instant::now();
+                    match call.queue().await {
+                        // The contender gave up because of failures from before this caller joined.
+                        Err(error) if error.is_transient() && joined.elapsed() < policy.ttl() => error,
+                        result => return Ok(Permit::new(result?, self.locks.id())),
+                    }
+                }
+                Err(error) => error,
+            };
+            // Boxed to keep the futures of waiting callers small.
+            Box::pin(retries.pause(error)).await?;
+            found = call.search(None).await;
+        }
+    }
+
+    /// Acquires a permit, waiting for at most `timeout`. Returns `Ok(None)` if no permit became free in time.
+    ///
+    /// A timeout is not an error, so `?` does not catch it, and you must check the `Option`. As with
+    /// [`Locker::try_lock_for`](crate::Locker::try_lock_for), the first attempt always runs to completion, so `None`
+    /// means that the servers reported no free permit during the call.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`acquire`](Self::acquire), except that transient errors are retried until `timeout`.
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`acquire`](Self::acquire).
+    pub async fn try_acquire_for(&self, timeout: Duration) -> Result<Option<Permit>> {
+        let (semaphore, list_key) = self.prepare_to_wait(timeout)?;
+        let call = Call::new(self, &semaphore, &list_key);
+        // A timeout of zero is the same as `try_acquire`, which retries if another caller takes its permit.
+        let deadline: Option<Instant> = Instant::now().checked_add(timeout).filter(|_| !timeout.is_zero());
+        let backend = self.locks.backend();
+        let wait =
+            backend.retry_policy().attempt_then_wait(timeout, || call.search(deadline), || call.queue());
+        if let Some(guard) = wait.await? {
+            return Ok(Some(Permit::new(guard, self.locks.id())));
+        }
+        for key in self.attempted_keys(&semaphore) {
+            warn_of_missed_takeover(backend, &key);
+        }
+        call.partial_failure.lock().take().map_or(Ok(None), Err)
+    }
+
+    /// Returns the semaphore, and the key of its wait list.
+    fn prepare_to_wait(&self, timeout: Duration) -> Result<(Semaphore, Key)> {
+        if self.locks.capabilities().waiting == Waiting::Never {
+            let message = "this backend cannot wait for a permit; use `try_acquire`, or wrap the locker with \
+                 `retrying`";
+            return Err(Error::new(ErrorKind::Unsupported, message).without_effect());
+        }
+        let semaphore = self.semaphore()?;
+        if !timeout.is_zero() {
+            self.locks
+                .id()
+                .warn_if_nested_in_all(&self.name, (0..self.count).map(|index| semaphore.key(index)));
+        }
+        // Callers that specify another count wait for other permits.
+        Ok((semaphore, Key::new(&format!("{}#{}", self.name, self.count))?))
+    }
+}
+
+/// One call that may wait. It searches, joins the wait list, and starts over after a failure.
+struct Call<'a, B> {
+    permits: &'a Permits<B>,
+    semaphore: &'a Semaphore,
+    list_key: &'a Key,
+    /// The right to join the wait list at the front.
+    first: Mutex<Option<First<'a>>>,
+    /// The error of the last search, if it failed for only some of the permits.
+    partial_failure: Mutex<Option<Error>>,
+}
+
+impl<'a, B: WaitingBackend> Call<'a, B> {
+    fn new(permits: &'a Permits<B>, semaphore: &'a Semaphore, list_key: &'a Key) -> Self {
+        let first = Mutex::new(permits.locks.permit_waiters().come_first(list_key));
+        Self { permits, semaphore, list_key, first, partial_failure: Mutex::default() }
+    }
+
+    async fn search(&self, deadline: Option<Instant>) -> Result<Option<LockGuard>> {
+        *self.partial_failure.lock() = match self.permits.find(self.semaphore, deadline).await {
+            Ok(Some(guard)) => return Ok(Some(guard)),
+            Ok(None) => None,
+            // Another permit may come from the servers that respond.
+            Err(FindError { error, is_partial: true }) => Some(error),
+            Err(FindError { error, .. }) => return Err(error),
+        };
+        Ok(None)
+    }
+
+    async fn queue(&self) -> Result<LockGuard> {
+        let runtime = background_runtime()?;
+        let first_attempt = self.first.lock().take().map(|first| (first, ()));
+        let contend = |contender: Contender, first_attempt: Option<()>| {
+            contend(self.permits.clone(), self.semaphore.clone(), contender, first_attempt.is_some())
+        };
+        self.permits.locks.permit_waiters().wait(self.list_key, &runtime, first_attempt, contend).await
+    }
+}
+
+/// Acquires permits for the callers of `contender` until none is left. `are_held` is whether the first caller has just
+/// found all permits held.
+async fn contend<B: WaitingBackend>(
+    permits: Permits<B>,
+    semaphore: Semaphore,
+    contender: Contender,
+    are_held: bool,
+) {
+    let backend = permits.locks.backend();
+    if let Some(queue) = backend.permit_queue() {
+        let waiter = queue.waiter(&semaphore);
+        let mut tickets = Tickets::default();
+        match queued::serve(backend, &*waiter, &semaphore, &contender, &mut tickets).await {
+            Ok(()) => return,
+            Err(error) if can_skip_queue(&semaphore, &error) => {}
+            Err(error) => {
+                contender.fail(&error.with_key(semaphore.name()));
+                return tickets.leave(&*waiter).await;
+            }
+        }
+    }
+    let mut is_closed = permits.locks.watch_close();
+    let result = tokio::select! {
+        biased;
+        _ = is_closed.wait_for(|is_closed| *is_closed) => Err(locker_closed().with_key(semaphore.name())),
+        result = per_key::serve(backend, &semaphore, &contender, are_held) => result,
+    };
+    if let Err(error) = result {
+        contender.fail(&error);
+    }
+}

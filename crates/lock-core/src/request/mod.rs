@@ -1,0 +1,9 @@
+//! When a request is sent, and for how long: admission, batching, timeouts and retries.
+
+pub(crate) mod admission;
+pub(crate) mod backoff;
+pub(crate) mod batch;
+pub(crate) mod pacer;
+pub(crate) mod reconnect_backoff;
+pub(crate) mod retry;
+pub(crate) mod timeout;
