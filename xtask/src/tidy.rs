@@ -3,6 +3,7 @@
 mod commands;
 mod cycles;
 mod documents;
+mod layers;
 mod links;
 mod messages;
 mod packages;
@@ -18,9 +19,10 @@ use walkdir::{DirEntry, WalkDir};
 
 use crate::util::workspace;
 
-const CHECKS: [fn(&Tree) -> Vec<Violation>; 9] = [
+const CHECKS: [fn(&Tree) -> Vec<Violation>; 10] = [
     sources::check,
     cycles::check,
+    layers::check,
     skeleton::check,
     packages::check,
     documents::check,

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{File, Tree, Violation};
 
 /// These modules can import each other, because an error contains a key, and an invalid key causes an error.
-const ALLOWED: [&str; 2] = ["error", "key"];
+pub(super) const ALLOWED: [&str; 2] = ["error", "key"];
 
 pub(super) fn check(tree: &Tree) -> Vec<Violation> {
     tree.crates().flat_map(|(_, dir)| find_cycles(&Sources::new(tree, dir))).collect()
