@@ -5,7 +5,7 @@ use std::{fs, path::Path};
 use duct::{Expression, cmd};
 use serde_json::json;
 use tempfile::TempDir;
-use test_cluster::{KINDS, tools};
+use test_cluster::{KINDS, redis::REPLICATED, tools};
 
 /// An empty workspace, whose `bin` is the only directory on `PATH`.
 struct Machine(TempDir);
@@ -35,7 +35,7 @@ impl Machine {
     /// Returns the command, for which all servers except `local` are given by their variables.
     fn xtask(&self, arguments: &str, local: &[&str]) -> Expression {
         let root: &Path = self.0.path();
-        let given = KINDS.iter().filter(|server| !local.contains(&server.name));
+        let given = KINDS.iter().copied().chain([&REPLICATED]).filter(|server| !local.contains(&server.name));
         cmd(env!("CARGO_BIN_EXE_xtask"), arguments.split(' '))
             .env("PATH", root.join("bin"))
             .env("CARGO_MANIFEST_DIR", root)
@@ -57,9 +57,9 @@ fn assert_exits(command: &Expression, code: i32, expected: &[&str]) {
 #[test]
 fn missing_server_skips_only_its_own_examples() {
     let machine = Machine::new();
-    let java = ["- 04_zk (skipped)", "install Java or set JAVA_HOME", "11 of 12 examples ran"];
+    let java = ["- 04_zk (skipped)", "install Java or set JAVA_HOME", "12 of 13 examples ran"];
     assert_exits(&machine.xtask("tutorial", &["zk"]), 0, &java);
-    let redis = ["- 03_setnx (skipped)", "- 06_redlock (skipped)", "install Redis", "8 of 12 examples ran"];
+    let redis = ["- 03_setnx (skipped)", "- 06_redlock (skipped)", "install Redis", "9 of 13 examples ran"];
     assert_exits(&machine.xtask("tutorial", &["redis", "redlock"]), 0, &redis);
 }
 
@@ -67,7 +67,7 @@ fn missing_server_skips_only_its_own_examples() {
 fn failed_download_does_not_prevent_the_next() {
     let machine = Machine::new();
     machine.script("bin/brew", r#"[ $1 = --version ] || { echo "cannot $*."; exit 1; }"#);
-    let expected = ["cannot install redis.", "cannot install etcd.", "set ETCD_BIN", "7 of 12 examples ran"];
+    let expected = ["cannot install redis.", "cannot install etcd.", "set ETCD_BIN", "8 of 13 examples ran"];
     assert_exits(&machine.xtask("tutorial", &["redis", "etcd"]), 0, &expected);
 }
 
