@@ -339,7 +339,7 @@ async fn a_rollback_is_detected_after_a_flush() -> Result<()> {
         wait_for_recovery(&cluster.servers[REPLACED], METADATA, &contender).await;
     }
     let replica = disconnected_replica(&cluster)?;
-    replica.command(&["REPLICAOF", "NO", "ONE"])?;
+    replica.promote()?;
     assert_replacement_is_safe(&cluster, &holder, &contender, |redis| redis.copy_data_from(&replica)).await?;
     Ok(())
 }
@@ -349,7 +349,7 @@ async fn promoted_replica_cannot_vote() -> Result<()> {
     let (cluster, replica, holder, contender) = with_replica().await?;
     let fail_over = |redis: &Redis| {
         redis.kill()?;
-        replica.command(&["REPLICAOF", "NO", "ONE"])?;
+        replica.promote()?;
         cluster.proxies[REPLACED].retarget(replica.address());
         cluster.proxies[REPLACED].reset_all();
         Ok(())
@@ -373,7 +373,7 @@ async fn rollback_is_detected_on_an_open_connection() -> Result<()> {
         let contender = cluster.locker(seldom_renewed()).await?;
         cycle(&contender).await?;
         let fail_over = |redis: &Redis| {
-            replica.command(&["REPLICAOF", "NO", "ONE"])?;
+            replica.promote()?;
             if is_behind_a_front {
                 front.switch(replica.address());
                 Ok(())

@@ -131,14 +131,14 @@ async fn replicas_have_no_vote() -> Result<()> {
     let locks = cluster.locker(long_ttl()).await?;
     let contender = cluster.locker(long_ttl()).await?;
     let primary = Redis::start()?;
-    let port = primary.port().to_string();
-    cluster.servers[1].command(&["REPLICAOF", "127.0.0.1", &port])?;
+    let port = primary.port();
+    cluster.servers[1].follow(port)?;
     let late = cluster.locker(long_ttl()).await?;
     cycle(&late).await?;
     let warnings = log::warnings_containing(&cluster.proxies[1].address().to_string()).concat();
     ensure!(warnings.contains("replica"), "{warnings:?}");
     let guard = locks.lock(KEY).await?;
-    cluster.servers[2].command(&["REPLICAOF", "127.0.0.1", &port])?;
+    cluster.servers[2].follow(port)?;
     for (result, expected) in [
         (cluster.locker(long_ttl()).await.map(drop), "replica"),
         (contender.try_lock(KEY).await.map(drop), "replica"),

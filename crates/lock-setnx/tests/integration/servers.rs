@@ -53,8 +53,8 @@ async fn demoted_primary_fails_all_requests() -> Result<()> {
     let others = connect(old.address(), long_ttl()).await?;
     let guard = locks.lock(KEY).await?;
     wait_until_replicated(&old, &new, &[NAME]).await;
-    new.command(&["REPLICAOF", "NO", "ONE"])?;
-    old.command(&["REPLICAOF", "127.0.0.1", &new.port().to_string()])?;
+    new.promote()?;
+    old.follow(new.port())?;
     for result in [
         guard.verify().await,
         others.lock_timeout(KEY, scaled(Duration::from_secs(1))).await.map(drop),
@@ -80,7 +80,7 @@ async fn notifications_follow_a_failover() -> Result<()> {
         let waiter = wait(&others, KEY);
         wait_for_queue_len(&old, 1).await;
         wait_until_replicated(&old, &new, &[NAME, QUEUE]).await;
-        new.command(&["REPLICAOF", "NO", "ONE"])?;
+        new.promote()?;
         if keeps_connections {
             front.switch(new.address());
             old.kill()?;
@@ -88,7 +88,7 @@ async fn notifications_follow_a_failover() -> Result<()> {
         } else {
             proxy.retarget(new.address());
             // The connections to the old server stay open.
-            old.command(&["REPLICAOF", "127.0.0.1", &new.port().to_string()])?;
+            old.follow(new.port())?;
             others.try_lock("another").await?.context("the key is free")?.release().await?;
         }
         becomes("a subscriber on the new primary", true, || {
@@ -108,7 +108,7 @@ async fn holder_leaves_a_primary_whose_replica_was_promoted() -> Result<()> {
     let locks = connect(proxy.address(), long_ttl()).await?;
     let guard = locks.lock(KEY).await?;
     wait_until_replicated(&old, &new, &[NAME]).await;
-    new.command(&["REPLICAOF", "NO", "ONE"])?;
+    new.promote()?;
     old.command(&["CONFIG", "SET", "min-replicas-to-write", "2"])?;
     assert_rejected(locks.try_lock("another").await, ErrorKind::Unavailable, "too few replicas");
     proxy.retarget(new.address());

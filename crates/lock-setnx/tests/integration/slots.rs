@@ -68,7 +68,7 @@ async fn replicating_older_data_does_not_reopen_a_slot() -> Result<()> {
         change_marker(&mover, "", "open 0").await?;
         idle.lock(KEY).await?.release().await?;
         let copy = Redis::builder().replica_of(redis.port()).start()?;
-        copy.command(&["REPLICAOF", "NO", "ONE"])?;
+        copy.promote()?;
         change_marker(&mover, "open 0", SEALED).await?;
         redis.copy_data_from(&copy)?;
         ensure!(redis.command(&["GET", MARKER])?.text() == "open 0", "the old marker was replicated");

@@ -45,7 +45,7 @@ impl ReplicatedRedis {
     }
 
     fn fail_over(&self) -> Result<()> {
-        self.replica.command(&["REPLICAOF", "NO", "ONE"])?;
+        self.replica.promote()?;
         self.front.switch(self.replica.address());
         Ok(())
     }

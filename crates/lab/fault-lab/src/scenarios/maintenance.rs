@@ -65,7 +65,7 @@ fn sentinel_failover(lab: &Lab<'_>) -> Result<()> {
         wait_until("the replica to catch up", || Ok(offset(&new)? == offset(&old)?))?;
         sentinel.command(&["SENTINEL", "FAILOVER", "locks"])?;
         wait_until("the promotion", || Ok(sentinel.master_port("locks")? == new.port()))?;
-        old.command(&["REPLICAOF", "127.0.0.1", &new.port().to_string()])?;
+        old.follow(new.port())?;
         old.command(&["CLIENT", "UNPAUSE"])?;
         Ok(format!("Sentinel reports the primary {}", new.address()))
     })

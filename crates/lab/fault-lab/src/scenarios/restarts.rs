@@ -331,7 +331,7 @@ fn failover(lab: &Lab<'_>) -> Result<()> {
     fail_over_to_replica(lab, &master, start_replica, |replica| {
         link.reject_connections(true);
         link.reset_all();
-        replica.command(&["REPLICAOF", "NO", "ONE"]).map(drop)
+        replica.promote()
     })
 }
 

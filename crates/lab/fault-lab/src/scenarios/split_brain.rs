@@ -37,7 +37,7 @@ trait Replicated: Server + Sized {
 impl Replicated for Redis {
     fn promoted_replica(&self) -> Result<Self> {
         let replica = Redis::builder().replica_of(self.port()).start()?;
-        replica.command(&["REPLICAOF", "NO", "ONE"])?;
+        replica.promote()?;
         Ok(replica)
     }
 }
