@@ -29,6 +29,12 @@ CREATE TABLE IF NOT EXISTS public.lock_lease (
   record text
 ) WITH (fillfactor = 50);
 
+-- Compressing a long queue would slow down every handoff. An existing table is not altered, because waiting for its
+-- exclusive lock would block renewals.
+IF (SELECT xmin FROM pg_catalog.pg_class WHERE reltype = table_oid()) = pg_current_xact_id()::xid THEN
+  ALTER TABLE public.lock_lease ALTER waiters SET STORAGE EXTERNAL;
+END IF;
+
 -- Grants free keys to claims, with leases of `ttl` ms, and never waits for a holder. It returns a row for each claim. A
 -- rejected claim has no token, and `free_in` is the time until the key may be free. For a granted claim, `free_in`
 -- identifies this table instead, so that a client detects when the table has been replaced. Older clients depend on the
@@ -290,8 +296,9 @@ BEGIN
       IF lease.owner = owners[claim] THEN
         RETURN NEXT claim;
       END IF;
-      waiter := entry_of(lease.waiters, owners[claim]);
-      queue := array_remove(lease.waiters, waiter);
+      queue := lease.waiters;
+      waiter := entry_of(queue, owners[claim]);
+      queue := array_remove(queue, waiter);
       -- A writer that gives up no longer keeps readers out. Those at the front of the queue can join a group now.
       IF NOT is_reader(waiter) THEN
         IF NOT has_writer(queue) THEN

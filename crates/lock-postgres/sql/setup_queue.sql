@@ -16,10 +16,17 @@
 --
 -- A slow waiter's responses take so long that it would miss its reservations, and that readers would get in between its
 -- retries. It has a grace period for both.
+--
+-- PostgreSQL wakes every listening session for each notification, whatever its channel. So a writer that is far from
+-- the front sleeps: it stops listening, and checks again shortly before its turn. Its entry stays in lower case,
+-- because its session still shows whether it is alive. It counts as slow if it could sleep through a reservation.
 
 -- Like `lock_acquire`, but a claim that isn't granted its key joins the queue, or keeps its position there. `free_in`
 -- is then the time until it should retry. `address` is the three middle fields of an entry, and `names` is sorted.
 -- Readers are only queued, because `lock_acquire_shared` grants their keys.
+--
+-- If the claim should sleep for that time, `free_in` is negated. Clients that support this mark their query with a
+-- comment.
 --
 -- This waits for row locks, so it takes them in the order of their names, as releases and renewals do.
 CREATE OR REPLACE FUNCTION public.lock_wait(names text[], owners text[], ttl integer, address text)
@@ -39,6 +46,10 @@ DECLARE
   may_acquire boolean;
   must_reserve boolean;
   idle_ms bigint;
+  -- The entries ahead of the claim, separated by spaces.
+  ahead text;
+  -- NULL unless the claim should sleep.
+  sleep_ms bigint;
 BEGIN
   FOR claim IN 1..cardinality(names) LOOP
     -- 1. Read the row of the key, without locking it.
@@ -46,6 +57,8 @@ BEGIN
     token := NULL;
     new_entry := owners[claim] || address || lpad(to_hex(stamp()), 7, '0');
     SELECT state.* INTO lease FROM public.lock_lease AS state WHERE state.name = names[claim];
+    -- A long queue is stored outside its row, and every use of `lease.waiters` would fetch it again.
+    queue := lease.waiters;
 
     -- 2. Try to acquire the key, unless the row shows that the attempt would have no effect.
     <<try_acquire>> BEGIN
@@ -56,7 +69,7 @@ BEGIN
         WHEN -ms_since(lease.until) > lease.ttl THEN true
         WHEN NOT is_free(lease) THEN false
         -- Another waiter is first in the queue.
-        WHEN NOT starts_with(lease.waiters[1], owners[claim]) THEN false
+        WHEN NOT starts_with(queue[1], owners[claim]) THEN false
         -- The key is reserved for an older client.
         WHEN lease.owner IS NULL AND is_channel(lease.told) AND ms_since(lease.until) BETWEEN 0 AND RESERVATION_MS
           THEN false
@@ -79,18 +92,48 @@ BEGIN
       CONTINUE;
     END try_acquire;
 
+    -- 3. Decide whether the claim should sleep, and for how long.
+    old_entry := entry_of(queue, owners[claim]);
+    sleep_ms := NULL;
+    <<plan_sleep>> BEGIN
+      EXIT plan_sleep WHEN (cardinality(queue) >= MIN_LISTENERS) IS NOT true;
+      idle_ms := CASE WHEN lease.owner IS NULL THEN ms_since(lease.until) ELSE ms_since_grant(lease.token) END;
+      EXIT plan_sleep WHEN cardinality(queue) < LONG_QUEUE AND idle_ms < STANDBY_HOLD_MS;
+      ahead := split_part(array_to_string(queue, ' '), owners[claim], 1);
+      -- A writer that follows readers needs a notification to keep later readers out.
+      EXIT plan_sleep WHEN octet_length(ahead) < MIN_LISTENERS * 64 - 1 OR strpos(ahead, 'r') + strpos(ahead, 'R') > 0
+        OR is_reader_group(lease.owner) OR lease.owner = owners[claim] OR strpos(address, 'w') = 0
+        OR strpos(current_query(), 'can_sleep()') = 0;
+      -- Oversleeping leaves the key idle, so use the lower of two estimates for each turn. The current hold alone
+      -- could be an outlier, and the average since the first waiter joined includes the time that others overslept.
+      sleep_ms := greatest(1, least(lock_wait.ttl / 3, idle_ms / 8 + (octet_length(ahead) / 64 - MIN_LISTENERS / 2)
+        * greatest(0.25, least(2 + CASE WHEN lease.owner IS NULL THEN 0 ELSE idle_ms END,
+          CASE WHEN NOT is_channel(queue[1]) THEN 0.8::float8 * age_of(queue[1]) / cardinality(queue) END))));
+      -- A longer reservation costs two more writes of the queue, so it has to save several polls.
+      IF sleep_ms > 2 * RESERVATION_MS OR grace_of(old_entry) > 0 THEN
+        new_entry := overlay(new_entry PLACING '0000001' FROM 50);
+      ELSE
+        sleep_ms := least(sleep_ms, RESERVATION_MS / 2);
+      END IF;
+    END plan_sleep;
+
     <<update_queue>> BEGIN
-      -- 3. Skip to step 8 if the claim is queued with a current entry, and the key is held or was just reserved. Most
+      -- 4. Skip to step 9 if the claim is queued with a current entry, and the key is held or was just reserved. Most
       -- polls take this exit, and lock nothing.
-      old_entry := entry_of(lease.waiters, owners[claim]);
-      queue := lease.waiters;
       EXIT update_queue WHEN NOT is_outdated(old_entry, new_entry) AND CASE
-        WHEN lease.owner IS NULL THEN lease.told IS NOT NULL AND ms_since(lease.until) BETWEEN 0 AND RESERVE_AGAIN_MS
+        WHEN lease.owner IS NULL THEN lease.told IS NOT NULL AND ms_since(lease.until) BETWEEN 0
+          AND CASE WHEN sleep_ms IS NULL THEN RESERVE_AGAIN_MS ELSE RESERVATION_MS + grace_of(queue[1]) END
         ELSE lease.until > clock_timestamp()
       END;
 
-      -- 4. Lock the row, and read it again. Don't queue the claim if it holds the key or was cancelled, or if the key
+      -- 5. Lock the row, and read it again. Don't queue the claim if it holds the key or was cancelled, or if the key
       -- has no row.
+      --
+      -- Each update of a row wakes all sessions that wait for it, and they then compete with the release. An advisory
+      -- lock lets them through one at a time. It could deadlock if this transaction had already locked a row.
+      IF pg_current_xact_id_if_assigned() IS NULL THEN
+        PERFORM pg_advisory_xact_lock(hashtextextended('%waiters:' || names[claim], seed()));
+      END IF;
       SELECT state.* INTO lease FROM public.lock_lease AS state
       WHERE state.name = names[claim] AND state.owner IS DISTINCT FROM owners[claim]
         AND NOT state.undone ? owners[claim]
@@ -101,19 +144,20 @@ BEGIN
         CONTINUE;
       END IF;
 
-      -- 5. Add the claim's entry to the queue, or refresh it.
-      old_entry := entry_of(lease.waiters, owners[claim]);
+      -- 6. Add the claim's entry to the queue, or refresh it.
       queue := lease.waiters;
+      old_entry := entry_of(queue, owners[claim]);
       IF old_entry IS NULL AND ms_since_grant(lease.token) > LONG_HOLD_MS THEN
         -- Dead waiters are normally removed by a release, but this key has not had one for a while.
         queue := ARRAY (SELECT waiter FROM unnest(queue) AS waiter WHERE is_alive(waiter)) || new_entry;
       ELSIF old_entry IS NULL THEN
         queue := queue || new_entry;
       ELSIF is_outdated(old_entry, new_entry) THEN
-        queue := array_replace(queue, old_entry, new_entry);
+        queue := array_replace(queue, old_entry, CASE WHEN polls(old_entry) OR polls(new_entry) THEN new_entry
+          ELSE left(new_entry, 56) || right(old_entry, 7) END);
       END IF;
 
-      -- 6. Decide whether to start a reservation for the first waiter.
+      -- 7. Decide whether to start a reservation for the first waiter.
       IF lease.owner IS NOT NULL THEN
         -- The holder's lease may have expired without a release.
         must_reserve := lease.until < clock_timestamp();
@@ -132,18 +176,22 @@ BEGIN
         queue := CASE WHEN must_reserve THEN queue[2:] ELSE queue END;
       END IF;
 
-      -- 7. Write the changes. Releasing the key as a placeholder owner reserves it for the first waiter.
+      -- 8. Write the changes. Releasing the key as a placeholder owner reserves it for the first waiter.
       IF must_reserve THEN
         UPDATE public.lock_lease SET waiters = queue, owner = PLACEHOLDER_OWNER WHERE name = names[claim];
         PERFORM public.lock_release(ARRAY[names[claim]], ARRAY[PLACEHOLDER_OWNER]);
         lease.owner := NULL;
         lease.until := clock_timestamp();
-      ELSIF queue <> lease.waiters THEN
+      ELSIF is_outdated(old_entry, new_entry) IS NOT false THEN
         UPDATE public.lock_lease SET waiters = queue WHERE name = names[claim];
+      END IF;
+      -- If dead waiters were removed, the claim may be at the front now.
+      IF sleep_ms IS NOT NULL AND (must_reserve OR cardinality(queue) <= MIN_LISTENERS) THEN
+        sleep_ms := 1;
       END IF;
     END update_queue;
 
-    -- 8. Return when the claim should retry, which is no later than when the reservation or the lease expires.
+    -- 9. Return when the claim should retry, which is no later than when the reservation or the lease expires.
     IF lease.owner IS NULL THEN
       idle_ms := ms_since(lease.until);
       free_in := RESERVATION_MS + grace_of(queue[1]) - idle_ms;
@@ -164,11 +212,11 @@ BEGIN
       -- The group may have formed since this reader was rejected.
       free_in := 0;
     END IF;
-    free_in := greatest(free_in, 0);
+    free_in := CASE WHEN sleep_ms IS NULL THEN greatest(free_in, 0) ELSE -greatest(least(free_in, sleep_ms), 1) END;
     RETURN NEXT;
   END LOOP;
 
-  -- 9. Keep new readers out until the retry. As in `lock_acquire`, these rows are locked after the rows of all keys.
+  -- 10. Keep new readers out until the retry. As in `lock_acquire`, these rows are locked after the rows of all keys.
   IF held_by_readers IS NOT NULL THEN
     INSERT INTO public.lock_lease (name, token, until)
     SELECT '%wanted:' || state.name, state.token, clock_timestamp() + (1000 + grace_of(new_entry)) * interval '1 ms'
@@ -177,7 +225,7 @@ BEGIN
     ON CONFLICT (name) DO UPDATE SET token = excluded.token, until = excluded.until;
   END IF;
 
-  -- 10. Make the commit wait for the disk only if a key was granted. This comes last, because `lock_acquire` and
+  -- 11. Make the commit wait for the disk only if a key was granted. This comes last, because `lock_acquire` and
   -- `lock_release` change the same setting.
   commit_setting := set_config('synchronous_commit',
     CASE WHEN has_granted THEN replace(commit_setting, 'off', 'on') ELSE 'off' END, true);

@@ -20,7 +20,7 @@ use crate::{
     client::{
         Server,
         connection::Param,
-        listen::{Channel, POLL_INTERVAL},
+        listen::{Channel, Interest, POLL_INTERVAL},
     },
     protocol::{
         names::Prefix,
@@ -144,7 +144,14 @@ impl PermitQueue for PermitQueues {
         let id = format!("{:016x}", rand::random::<u64>());
         let mailbox: Arc<Mailbox> = Arc::default();
         self.mailboxes.lock().insert(id.clone(), Arc::clone(&mailbox));
-        Box::new(Waiter { queues: self, semaphore, id, mailbox, last_progress: Mutex::new(Instant::now()) })
+        Box::new(Waiter {
+            queues: self,
+            semaphore,
+            id,
+            mailbox,
+            last_progress: Mutex::new(Instant::now()),
+            _interest: self.channel.interest(),
+        })
     }
 }
 
@@ -155,6 +162,7 @@ struct Waiter<'a> {
     mailbox: Arc<Mailbox>,
     /// When the waiter was created, or last acquired a permit.
     last_progress: Mutex<Instant>,
+    _interest: Interest,
 }
 
 impl Waiter<'_> {

@@ -1,7 +1,6 @@
 //! A single connection to the server.
 
 use std::{
-    collections::HashMap,
     mem,
     pin::pin,
     sync::{
@@ -26,11 +25,11 @@ use crate::{
     client::{
         health::{Health, unresponsive_after},
         prepared::Prepared,
+        subscriptions::Subscriptions,
         window::Window,
     },
     config::{Target, connect::progress::Progress},
     error,
-    protocol::statements::listen_sql,
 };
 
 /// Describes the session. A pooler opens its server connections with its own startup parameters, and applies the
@@ -65,9 +64,6 @@ impl From<&str> for Param {
     }
 }
 
-/// Receives the payload of each notification, and `None` when the connection closes.
-type Subscriber = Box<dyn Fn(Option<&str>) + Send + Sync>;
-
 /// The right to send a request. Behind a pooler, no other request is in flight while this exists.
 pub(crate) struct Turn<'a>(Option<MutexGuard<'a, bool>>);
 
@@ -98,8 +94,7 @@ pub(crate) struct Connection {
 struct Events {
     closed: SetOnce<()>,
     cancelled_standby_waits: AtomicU64,
-    /// The subscriber of each channel.
-    subscribers: parking_lot::Mutex<HashMap<String, Subscriber>>,
+    subscriptions: Subscriptions,
 }
 
 impl Events {
@@ -110,13 +105,11 @@ impl Events {
                 self.cancelled_standby_waits.fetch_add(1, Ordering::SeqCst);
             }
             Some(AsyncMessage::Notification(notification)) => {
-                if let Some(subscriber) = self.subscribers.lock().get(notification.channel()) {
-                    subscriber(Some(notification.payload()));
-                }
+                self.subscriptions.deliver(notification.channel(), notification.payload());
             }
             None => {
                 let _ = self.closed.set(());
-                self.subscribers.lock().values().for_each(|subscriber| subscriber(None));
+                self.subscriptions.report_closed();
             }
             _ => {}
         }
@@ -268,19 +261,8 @@ impl Connection {
         self.events.cancelled_standby_waits.load(Ordering::SeqCst)
     }
 
-    /// Subscribes to `channel`. The connection must own its session.
-    pub(crate) async fn listen(
-        &self,
-        channel: &str,
-        subscriber: Subscriber,
-    ) -> Result<(), tokio_postgres::Error> {
-        self.client.batch_execute(&listen_sql(channel)).await?;
-        self.events.subscribers.lock().insert(channel.to_owned(), subscriber);
-        Ok(())
-    }
-
-    pub(crate) fn is_listening(&self, channel: &str) -> bool {
-        self.events.subscribers.lock().contains_key(channel)
+    pub(super) fn subscriptions(&self) -> &Subscriptions {
+        &self.events.subscriptions
     }
 
     pub(crate) fn is_usable(&self) -> bool {

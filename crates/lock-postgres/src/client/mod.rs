@@ -10,6 +10,7 @@ mod limit;
 pub(crate) mod listen;
 pub(crate) mod pool;
 mod prepared;
+mod subscriptions;
 pub(crate) mod table;
 mod window;
 

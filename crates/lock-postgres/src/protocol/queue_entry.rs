@@ -32,8 +32,13 @@ const PLACEHOLDERS: [(&str, &str); 23] = [
     // polling waiter is due to refresh it. NULL if #1 is NULL.
     ("is_outdated", "left(#1, 56) <> left(#2, 56) OR (polls(#1) AND age_of(#1) > 5000)"),
     ("owner_of", "left(#1, 32)"),
-    // A session never conflicts with its own advisory locks, so it has to check its own channels separately.
-    ("is_alive", "is_alive_elsewhere(#1) OR channel_of(#1) IN (SELECT pg_listening_channels())"),
+    // A session never conflicts with its own advisory locks, so it has to check its own channels separately. Those of
+    // older clients are missing from the setting, but they never stop listening.
+    (
+        "is_alive",
+        "is_alive_elsewhere(#1) OR channel_of(#1) IN (SELECT pg_listening_channels()) \
+         OR strpos(concat(current_setting('lock.inboxes', true)), channel_of(#1)) > 0",
+    ),
     // A polling waiter refreshes its entry every five seconds. Older clients take no advisory lock, so they always
     // count as alive.
     (
@@ -56,7 +61,7 @@ const PLACEHOLDERS: [(&str, &str); 23] = [
     ("age_of", "(stamp() - ('x' || substr(#1, 57, 7))::bit(28)::integer) & 268435455"),
     ("stamp", "(date_part('epoch', clock_timestamp()) * 1000)::bigint & 268435455"),
     // The entry of the owner id #2 in the queue #1, or NULL.
-    ("entry_of", "substr(array_to_string(#1, ' '), nullif(strpos(array_to_string(#1, ' '), #2), 0), 63)"),
+    ("entry_of", "left(#2 || nullif(split_part(array_to_string(#1, ' '), #2, 2), ''), 63)"),
     ("ms_since", "date_part('epoch', clock_timestamp() - #1) * 1000"),
     // A token is the time of its grant, unless the clock has moved backward.
     ("ms_since_grant", "date_part('epoch', clock_timestamp()) * 1000 - #1 / 1000"),

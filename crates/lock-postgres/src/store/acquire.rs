@@ -79,9 +79,18 @@ impl PostgresStore {
             Ok(((None, free_in), _)) => {
                 self.contended.set(&args.name, true);
                 queue.record_latency(start.elapsed());
+                let free_in = match free_in {
+                    Some(sleep_ms @ ..0) => {
+                        queue.inbox.sleep(&args.name, claim.owner());
+                        // The next request has to reach the server by then.
+                        Duration::from_millis(sleep_ms.unsigned_abs()).saturating_sub(start.elapsed())
+                    }
+                    _ if queue.inbox.wake(&args.name, claim.owner()) => Duration::ZERO,
+                    _ => retry_delay(free_in),
+                };
                 // Only the rejection of a reader reports for how long a waiting writer keeps it out.
                 let max_wait = rejection.filter(|_| claim.is_shared()).unwrap_or(RECHECK_INTERVAL);
-                Ok(AcquireReply::Queued { free_in: retry_delay(free_in).min(max_wait).min(RECHECK_INTERVAL) })
+                Ok(AcquireReply::Queued { free_in: free_in.min(max_wait).min(RECHECK_INTERVAL) })
             }
             // The server has just responded, so keep waiting. The claim may be in the queue.
             Err(_) if rejection.is_some() => Ok(AcquireReply::Queued { free_in: POLL_INTERVAL }),
@@ -97,6 +106,10 @@ impl PostgresStore {
         let Mode { acquires, queue: Queue { inbox, .. }, .. } = self.mode(claim);
         let acquires: &BatchedStatement<AcquireRow> =
             if claim.waits() || claim.is_shared() { acquires } else { &self.try_acquires };
+        if claim.waits() {
+            // The locker may have lost access to the queue since the claim joined it.
+            inbox.forget(&args.name, claim.owner());
+        }
         let start = Instant::now();
         let mut attempts: usize = 0;
         loop {

@@ -20,7 +20,10 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::{
-    client::{Response, Server, listen::Channel},
+    client::{
+        Response, Server,
+        listen::{Channel, Interest},
+    },
     protocol::statements::Statements,
 };
 
@@ -39,14 +42,22 @@ struct Waiter {
     has_listener: bool,
     /// Usually one. The cleanup of a cancelled claim can overlap with the next claim.
     claims: Vec<QueuedClaim>,
-    /// Whether `wait.sql` may have added the inbox to the row of the key.
-    is_registered: bool,
+    /// Present if `wait.sql` may have added the inbox to the row of the key.
+    registration: Option<Interest>,
+}
+
+impl Waiter {
+    fn claim(&mut self, owner: OwnerId) -> Option<&mut QueuedClaim> {
+        self.claims.iter_mut().find(|claim| claim.owner == owner)
+    }
 }
 
 struct QueuedClaim {
     owner: OwnerId,
     /// Whether its queue entry requests notifications.
     listens: bool,
+    /// `None` while the claim sleeps, because it is far from the front of its queue.
+    interest: Option<Interest>,
     grant: Option<FencingToken>,
 }
 
@@ -92,14 +103,33 @@ impl Inbox {
     }
 
     /// Buffers the notifications for a claim that is about to be queued, until [`forget`](Self::forget) is called or
-    /// its grant is taken. Returns whether the inbox is listening.
+    /// its grant is taken. Returns whether its queue entry should request notifications.
     pub(crate) fn expect(&self, name: &str, owner: OwnerId) -> bool {
-        let listens = self.channel.is_listening();
-        self.with_waiter(name, |waiter| match waiter.claims.iter_mut().find(|claim| claim.owner == owner) {
-            Some(claim) => claim.listens = listens,
-            None => waiter.claims.push(QueuedClaim { owner, listens, grant: None }),
+        let is_asleep = self.with_waiter(name, |waiter| {
+            if let Some(claim) = waiter.claim(owner) {
+                return claim.interest.is_none();
+            }
+            let interest = Some(self.channel.interest());
+            waiter.claims.push(QueuedClaim { owner, listens: false, interest, grant: None });
+            false
         });
+        let listens = if is_asleep { self.channel.is_alive() } else { self.channel.is_listening() };
+        self.with_waiter(name, |waiter| waiter.claim(owner).map(|claim| claim.listens = listens));
         listens
+    }
+
+    /// Stops listening on behalf of a claim that is far from the front of its queue.
+    pub(crate) fn sleep(&self, name: &str, owner: OwnerId) {
+        if self.with_waiter(name, |waiter| waiter.claim(owner)?.interest.take()).is_some() {
+            self.channel.unsubscribe_if_unused();
+        }
+    }
+
+    /// Reverses [`sleep`](Self::sleep). Returns whether the claim was asleep, and may thus have missed a notification.
+    pub(crate) fn wake(&self, name: &str, owner: OwnerId) -> bool {
+        self.with_waiter(name, |waiter| {
+            waiter.claim(owner).is_some_and(|claim| claim.interest.replace(self.channel.interest()).is_none())
+        })
     }
 
     pub(crate) fn forget(&self, name: &str, owner: OwnerId) {
@@ -108,9 +138,10 @@ impl Inbox {
 
     /// Requests a notification when the lock `name` is released. This is for lockers that can't use the queue.
     pub(crate) async fn register(&self, name: &str) -> Result<Registration> {
+        let interest = self.channel.interest();
         let register = |waiter: &mut Waiter| {
-            waiter.is_registered = waiter.has_listener;
-            waiter.is_registered
+            waiter.registration = waiter.has_listener.then_some(interest);
+            waiter.has_listener
         };
         if !self.channel.is_listening() || !self.with_waiter(name, register) {
             return Ok(Registration::NotListening);
@@ -142,14 +173,12 @@ impl Inbox {
             (Some(grant), _) => {
                 // If the claim is gone, its cleanup releases the lock.
                 let Some(waiter) = waiters.get_mut(grant.name) else { return };
-                let Some(claim) = waiter.claims.iter_mut().find(|claim| claim.owner == grant.owner) else {
-                    return;
-                };
+                let Some(claim) = waiter.claim(grant.owner) else { return };
                 claim.grant = Some(grant.token);
                 waiter.notified.notify_one();
             }
             (None, Some(waiter)) => {
-                waiter.is_registered = false;
+                waiter.registration = None;
                 waiter.notified.notify_one();
             }
             // The waiter has given up, and the next one must not miss the release.
@@ -167,11 +196,13 @@ pub(crate) struct LockListener<'a> {
 
 impl ReleaseListener for LockListener<'_> {
     async fn listen(&mut self) -> Result<()> {
-        if self.notified.is_none() {
-            self.notified = Some(self.inbox.with_waiter(&self.name, |waiter| {
-                waiter.has_listener = true;
-                Arc::clone(&waiter.notified)
-            }));
+        let is_asleep = self.inbox.with_waiter(&self.name, |waiter| {
+            waiter.has_listener = true;
+            self.notified.get_or_insert_with(|| Arc::clone(&waiter.notified));
+            matches!(waiter.claims[..], [QueuedClaim { interest: None, .. }])
+        });
+        if is_asleep && self.inbox.channel.is_alive() {
+            return Ok(());
         }
         self.inbox.channel.subscribe(self.inbox, Inbox::receive).await
     }
@@ -203,7 +234,7 @@ impl Drop for LockListener<'_> {
     fn drop(&mut self) {
         let unregister = |waiter: &mut Waiter| {
             waiter.has_listener = false;
-            std::mem::take(&mut waiter.is_registered)
+            waiter.registration.take().is_some()
         };
         if self.notified.is_some() && self.inbox.with_waiter(&self.name, unregister) {
             let params = vec![(*self.name).into(), self.inbox.channel.name().into()];

@@ -6,6 +6,7 @@ mod connecting;
 mod connections;
 mod data_loss;
 mod fence;
+mod listeners;
 mod maintenance;
 mod overlaps;
 mod permits;
