@@ -27,26 +27,8 @@ const SLOTS: u64 = 16_384;
 struct Cluster([Redis; 3]);
 
 impl Cluster {
-    async fn start() -> Result<Self> {
-        let node = || {
-            let node = Redis::builder().config("cluster-enabled", "yes");
-            node.config("cluster-require-full-coverage", "no").start()
-        };
-        let cluster = Self([node()?, node()?, node()?]);
-        for (index, node) in (0..).zip(&cluster.0) {
-            let slots = (0..SLOTS).filter(|slot| Self::node_of(*slot) == index).map(|slot| slot.to_string());
-            let command = ["CLUSTER".to_owned(), "ADDSLOTS".to_owned()].into_iter().chain(slots);
-            node.command(&command.collect::<Vec<_>>())?;
-            node.command(&["CLUSTER", "MEET", "127.0.0.1", &cluster.0[0].port().to_string()])?;
-        }
-        for node in &cluster.0 {
-            becomes("the node to join the cluster", true, || {
-                let info = node.command(&["CLUSTER", "INFO"])?.text();
-                Ok(info.contains("cluster_state:ok") && info.contains("cluster_slots_ok:16384"))
-            })
-            .await;
-        }
-        Ok(cluster)
+    fn start() -> Result<Self> {
+        Redis::builder().config("cluster-require-full-coverage", "no").start_cluster().map(Self)
     }
 
     fn node_of(slot: u64) -> usize {
@@ -113,7 +95,7 @@ fn unresponsive() -> Result<(TcpListener, SocketAddr)> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn frozen_node_only_loses_its_own_locks() -> Result<()> {
-    let nodes = Cluster::start().await?;
+    let nodes = Cluster::start()?;
     let locks = nodes.connect(5).await?;
     let [zero, one, two] = nodes.keys(&locks)?;
     let on_frozen_node = locks.lock(&zero).await?;
@@ -147,7 +129,7 @@ async fn frozen_node_only_loses_its_own_locks() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; `cargo xtask test-all --full` runs it"]
 async fn a_slow_cluster_grants_and_renews_locks() -> Result<()> {
-    let nodes = Cluster::start().await?;
+    let nodes = Cluster::start()?;
     let (proxies, urls) = slow_down(&nodes.0)?;
     let locks = cluster(&urls, Options::default()).await?;
     locks.try_lock(KEY).await?.context("the key is free")?.release().await?;
@@ -190,7 +172,7 @@ async fn a_slow_sentinel_leads_to_a_slow_primary() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; `cargo xtask test-all --full` runs it"]
 async fn locker_outlives_the_only_node_in_its_url() -> Result<()> {
-    let nodes = Cluster::start().await?;
+    let nodes = Cluster::start()?;
     let seed = Redis::builder().config("cluster-enabled", "yes").start()?;
     seed.command(&["CLUSTER", "MEET", "127.0.0.1", &nodes.0[0].port().to_string()])?;
     becomes("the seed to join", true, || {
@@ -245,7 +227,7 @@ async fn rejected_logins_cause_no_busy_loop() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn try_lock_survives_a_hash_slot_migration() -> Result<()> {
-    let nodes = Cluster::start().await?;
+    let nodes = Cluster::start()?;
     // The timeout is shorter than the client library's default retry delay.
     let options = with_ttl(4).with_request_timeout(scaled(Duration::from_millis(1200)));
     let locks = cluster(&nodes.0.each_ref().map(Redis::url), options).await?;
@@ -524,7 +506,7 @@ async fn assert_follows_rotations(url: &str, servers: &[Redis]) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; `cargo xtask test-all --full` runs it"]
 async fn cluster_follows_password_rotations() -> Result<()> {
-    let nodes = Cluster::start().await?;
+    let nodes = Cluster::start()?;
     let url = format!("redis+cluster://{},{}", nodes.0[0].address(), nodes.0[1].address());
     assert_follows_rotations(&url, &nodes.0).await
 }
@@ -616,7 +598,7 @@ async fn certificate_files_are_reread_on_every_topology() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_name_survives_data_loss_on_another_node() -> Result<()> {
-    let nodes = Cluster::start().await?;
+    let nodes = Cluster::start()?;
     let locks = cluster(&nodes.0.each_ref().map(Redis::url), long_ttl().with_name("billing")).await?;
     let keys: [String; 3] = nodes.keys(&locks)?;
     let flushed: usize = Cluster::node_of(nodes.slot("{process}")?);

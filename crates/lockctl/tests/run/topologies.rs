@@ -56,17 +56,7 @@ fn commands_work_through_sentinel_before_and_after_a_failover() -> Result<()> {
 #[test]
 #[ignore = "slow; `cargo xtask test-all --full` runs it"]
 fn commands_work_on_every_node_of_a_cluster() -> Result<()> {
-    let start = || Redis::builder().config("cluster-enabled", "yes").start();
-    let nodes = [start()?, start()?, start()?];
-    for (node, slots) in nodes.iter().zip([0..5461, 5461..10923, 10923..16384]) {
-        let mut command = vec!["CLUSTER".to_owned(), "ADDSLOTS".to_owned()];
-        command.extend(slots.map(|slot| slot.to_string()));
-        node.command(&command)?;
-        node.command(&["CLUSTER", "MEET", "127.0.0.1", &nodes[0].port().to_string()])?;
-    }
-    for node in &nodes {
-        wait_until("the cluster", || Ok(node.command(&["CLUSTER", "INFO"])?.text().contains("state:ok")))?;
-    }
+    let nodes = Redis::builder().start_cluster()?;
     let url = format!("redis+cluster://{},{}", nodes[0].address(), nodes[1].address());
     let fixture = Fixture::new("cluster", url)?;
     let keys = ["ya", "yb", "yc", "yg"];

@@ -3,9 +3,10 @@
 use std::{
     ffi::{OsStr, OsString},
     path::PathBuf,
+    time::Duration,
 };
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use super::{
     Redis,
@@ -13,7 +14,7 @@ use super::{
     startup,
 };
 use crate::{
-    ports,
+    eventually, ports,
     process::{self, ServerProcess},
 };
 
@@ -92,6 +93,28 @@ impl RedisBuilder {
             servers.push(self.clone().replica_of(servers[0].port()).start()?);
         }
         Ok(servers)
+    }
+
+    /// Starts a Redis Cluster of three primaries. Each serves the next third of the hash slots, rounded up.
+    pub fn start_cluster(self) -> Result<[Redis; 3]> {
+        let start = || self.clone().config("cluster-enabled", "yes").start();
+        let nodes = [start()?, start()?, start()?];
+        let slots: Vec<String> = (0..16_384).map(|slot| slot.to_string()).collect();
+        for (node, slots) in nodes.iter().zip(slots.chunks(slots.len().div_ceil(nodes.len()))) {
+            node.command(&[&["CLUSTER".to_owned(), "ADDSLOTS".to_owned()], slots].concat())?;
+            node.command(&["CLUSTER", "MEET", "127.0.0.1", &nodes[0].port().to_string()])?;
+        }
+        for node in &nodes {
+            eventually("the node to join the cluster", Duration::from_secs(60), || {
+                let info = node.command(&["CLUSTER", "INFO"])?.text();
+                ensure!(
+                    info.contains("cluster_state:ok") && info.contains("cluster_slots_ok:16384"),
+                    "{info}"
+                );
+                Ok(())
+            })?;
+        }
+        Ok(nodes)
     }
 
     /// Starts the server and waits until it is ready. For a replica, also waits until it has synced with its master.
