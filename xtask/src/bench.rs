@@ -16,12 +16,13 @@ use crate::{
 const PROGRAM: &str = "lock-bench";
 
 const BACKENDS: [&str; 7] = ["local", "setnx", "redlock", "etcd", "zk", "postgres", "mysql"];
-const CASES: [&str; 13] = [
+const CASES: [&str; 14] = [
     "uncontended",
     "keys",
     "frozen",
     "handover",
     "work",
+    "fleet",
     "trips",
     "held",
     "idle",
@@ -57,7 +58,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "NAME", value_parser = PossibleValuesParser::new(OVERLOAD_PARTS))]
     #[arg(requires = "overload", conflicts_with_all = ["case", "quick", "json", "peers"])]
     part: Vec<String>,
-    /// Measure the figures of the documentation, and write its tables and chart. This takes about 20 minutes
+    /// Measure the figures of the documentation, and write its tables and chart. This takes about 35 minutes
     #[arg(long, conflicts_with_all = ["backend", "case", "quick", "json", "overload", "part"])]
     docs: bool,
     #[command(flatten)]

@@ -160,7 +160,14 @@ pub(crate) fn serve(config: &str) -> Result<()> {
     for line in io::stdin().lines() {
         let duration = Duration::from_millis(line?.trim().parse()?);
         let first_key = if matches!(task, Task::Contend) { 0 } else { SPARE_KEY };
-        let shape = Shape { tasks: 1, contended: true, hold: None, batch: 1, first_key };
+        let shape = Shape {
+            tasks: 1,
+            contended: true,
+            hold: None,
+            batch: 1,
+            first_key,
+            extra_warm_up: Duration::ZERO,
+        };
         let record = if matches!(task, Task::Wait(_)) {
             let start = clock::now();
             let cpu = clock::cpu();

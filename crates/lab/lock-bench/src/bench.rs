@@ -43,6 +43,12 @@ const OBSERVATION_TIME: Duration = Duration::from_secs(4);
 /// How long a task holds the lock in the `work` case.
 const WORK_TIME: Duration = Duration::from_millis(1);
 
+/// The additional warm-up for each locker in the `fleet` case, in which all of them subscribe and have a few turns.
+const WARM_UP_PER_LOCKER: Duration = Duration::from_millis(40);
+
+/// The `fleet` case runs in fewer rounds, because its warm-up takes so long.
+const MAX_FLEET_ROUNDS: usize = 3;
+
 /// Runs all measurements in `plan`.
 pub(crate) fn run(plan: &Plan, command: String) -> Result<Report> {
     let start_time = SystemTime::now();
@@ -263,6 +269,10 @@ impl Bench<'_> {
     fn should_run(&self, subject: &Subject, scenario: &Scenario, round: usize) -> bool {
         let Scenario { case, clients, tasks, .. } = *scenario;
         let contended = case.is_contended();
+        // A cluster client asks for the addresses of the nodes, so it would bypass the proxies.
+        if subject.name == locks::REDIS_CLUSTER && scenario.proxy_delay.is_some() {
+            return false;
+        }
         if round > self.plan.slow_rounds() && (subject.is_external || contended && tasks >= MANY_CONTENDERS) {
             return false;
         }
@@ -273,6 +283,7 @@ impl Bench<'_> {
         match clients {
             // The other subjects wait for every server to respond.
             _ if case == Case::Frozen => subject.role == Role::Ours,
+            _ if case == Case::Fleet => subject.role == Role::Ours && round <= MAX_FLEET_ROUNDS,
             _ if !contended => true,
             Clients::Shared => tasks == 1 || subject.waits() && subject.can_share_client,
             Clients::Each => tasks == 1 || subject.waits(),
@@ -288,13 +299,19 @@ impl Bench<'_> {
         let count = if clients == Clients::Each { tasks } else { 1 };
         let contended = case.is_contended();
         let hold = (case == Case::Work).then_some(WORK_TIME);
-        let slice = if hold.is_some() { self.plan.contest() } else { self.plan.slice(contended) };
+        let slice = if matches!(case, Case::Work | Case::Fleet) {
+            self.plan.contest()
+        } else {
+            self.plan.slice(contended)
+        };
         let duration =
             slice * if contended && tasks >= MANY_CONTENDERS { MANY_CONTENDERS_TIME_FACTOR } else { 1 };
         let batch = if self.setup.backend == Backend::Local && !contended { BATCH } else { 1 };
         // Use a fresh key, so that whatever cancelled waiters leave behind doesn't block the next subject.
         let first_key = if contended { clock::now() as usize } else { 0 };
-        let shape = Shape { tasks, contended, hold, batch, first_key };
+        let extra_warm_up =
+            if case == Case::Fleet { WARM_UP_PER_LOCKER * tasks as u32 } else { Duration::ZERO };
+        let shape = Shape { tasks, contended, hold, batch, first_key, extra_warm_up };
         let connected = runtime.block_on((subject.connect)(Concurrency { clients: count, tasks }))?;
         // Our scripts call SET internally, whereas these subjects send it as a request.
         let count_sets = matches!(subject.role, Role::BareProtocol | Role::OtherLibrary);

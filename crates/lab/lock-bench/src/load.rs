@@ -77,12 +77,14 @@ pub(crate) struct Shape {
     pub(crate) batch: u32,
     /// The index of the first key.
     pub(crate) first_key: usize,
+    /// How much longer than usual the tasks run before the measurement starts.
+    pub(crate) extra_warm_up: Duration,
 }
 
 /// Runs the tasks of `shape` for `duration`, and returns their timings. The first error cancels all tasks.
 pub(crate) async fn drive<L: Lock>(clients: Vec<Arc<L>>, shape: Shape, duration: Duration) -> Result<Record> {
     let nanoseconds = |duration: Duration| duration.as_nanos() as u64;
-    let start = clock::now() + nanoseconds(duration / WARM_UP_DIVISOR);
+    let start = clock::now() + nanoseconds(duration / WARM_UP_DIVISOR + shape.extra_warm_up);
     let end = start + nanoseconds(duration);
     // Use a thread, because tasks that never yield can starve the runtime's timers.
     let meter = thread::spawn(move || {
@@ -170,7 +172,8 @@ mod tests {
     async fn every_task_gets_the_lock() {
         let clients = vec![Arc::new((*LocalLocker::new()).clone())];
         for (contended, batch) in [(true, 1), (false, 64)] {
-            let shape = Shape { tasks: 4, contended, hold: None, batch, first_key: 0 };
+            let shape =
+                Shape { tasks: 4, contended, hold: None, batch, first_key: 0, extra_warm_up: Duration::ZERO };
             let sample = drive(clients.clone(), shape, Duration::from_millis(50)).await.unwrap().sample();
             assert_eq!((sample.overlaps, sample.handoff.is_empty()), (0, !contended));
             assert!(sample.cycles_per_task.iter().all(|cycles| *cycles > 0), "{:?}", sample.cycles_per_task);

@@ -24,6 +24,10 @@ use crate::{
 /// The size limit of a subject's pool. Additional tasks wait for a free connection.
 const MAX_CONNECTIONS: usize = 100;
 
+/// The names of two subjects of the `failover` case.
+pub(crate) const RECOMMENDED_REDIS: &str = "lock-setnx with the recommended settings";
+pub(crate) const REDIS_CLUSTER: &str = "lock-setnx on Redis Cluster";
+
 /// Connects our own locker to the servers of `setup`.
 pub(crate) async fn ours(setup: Setup, urls: &[String], ttl: Duration) -> Result<AnyLocker> {
     let (scheme, urls) = match setup.backend {
@@ -51,15 +55,13 @@ pub(crate) fn subjects(setup: Setup, urls: &[String]) -> (Vec<Subject>, Vec<Skip
     };
     if setup == Setup::FAILOVER {
         let url = format!("{}?replicas=2&max_ttl={TTL:?}", urls[0]);
+        let cluster = urls[9].replace("redis:", "redis+cluster:");
         let subjects = vec![
+            locker(RECOMMENDED_REDIS, Role::Alternative, Backend::Setnx, &urls[8..9]),
+            locker(REDIS_CLUSTER, Role::Alternative, Backend::Setnx, &[cluster]),
             locker("lock-setnx in failover mode", Role::Ours, Backend::Setnx, &[url]),
             locker("lock-setnx without it", Role::Alternative, Backend::Setnx, &urls[..1]),
-            locker(
-                "lock-redlock on five servers",
-                Role::Alternative,
-                Backend::Redlock,
-                &urls[setup.servers..],
-            ),
+            locker("lock-redlock on five servers", Role::Alternative, Backend::Redlock, &urls[3..8]),
         ];
         return (subjects, Vec::new());
     }

@@ -90,6 +90,17 @@ impl Scenario {
         Self { clients, ..Self::with_shared_client(Case::Work, WORKERS) }
     }
 
+    pub(crate) fn fleets() -> [Self; 4] {
+        [4, 16, 64, 160]
+            .map(|tasks| Self { clients: Clients::Each, ..Self::with_shared_client(Case::Fleet, tasks) })
+    }
+
+    /// Returns the scenarios of the `failover` case.
+    pub(crate) fn redis_deployments() -> [Self; 4] {
+        let [one, many] = [1, 64].map(Self::separate_keys);
+        [one, many, many.delayed(), Self::one_key(Clients::Each)]
+    }
+
     pub(crate) fn delayed(self) -> Self {
         Self { proxy_delay: Some(DELAY), ..self }
     }
@@ -98,10 +109,10 @@ impl Scenario {
 impl Plan {
     /// Returns the plan that measures the figures of the documentation.
     pub(crate) fn for_docs() -> Self {
-        use Case::{Handover, Held, Idle, Keys, Permits, Readers, Recovery, Trips, Work};
+        use Case::{Failover, Fleet, Handover, Held, Idle, Keys, Permits, Readers, Recovery, Trips, Work};
         Self {
             backend: Vec::new(),
-            case: vec![Keys, Handover, Work, Trips, Held, Idle, Recovery, Permits, Readers],
+            case: vec![Keys, Handover, Work, Fleet, Trips, Held, Idle, Recovery, Permits, Readers, Failover],
             preset: Preset::Docs,
             rounds: Some(5),
             slice: Some(600),
@@ -122,7 +133,11 @@ impl Plan {
     pub(crate) fn setups(&self) -> Vec<Setup> {
         let all = if self.backend.is_empty() { Backend::value_variants() } else { &self.backend };
         if self.preset == Preset::Docs {
-            return all.iter().filter_map(|backend| backend.setups().last()).collect();
+            return all
+                .iter()
+                .filter_map(|backend| backend.setups().last())
+                .chain([Setup::FAILOVER])
+                .collect();
         }
         let failover =
             (all.contains(&Backend::Setnx) && self.includes(Case::Failover)).then_some(Setup::FAILOVER);
@@ -147,7 +162,7 @@ impl Plan {
         if contended { self.duration(300, 400) } else { self.duration(300, 1000) }
     }
 
-    /// How long each measurement of the `contest`, `readers` and `work` cases takes.
+    /// How long each measurement of the `contest`, `fleet`, `readers` and `work` cases takes.
     pub(crate) fn contest(&self) -> Duration {
         if self.preset == Preset::Docs { Duration::from_millis(1500) } else { self.duration(500, 2000) }
     }
@@ -183,8 +198,7 @@ impl Plan {
     /// Returns the scenarios for `setup`.
     pub(crate) fn scenarios(&self, setup: Setup) -> Vec<Scenario> {
         if setup == Setup::FAILOVER {
-            let [one, many] = [1, 64].map(Scenario::separate_keys);
-            return vec![one, many, many.delayed(), Scenario::one_key(Clients::Each)];
+            return Scenario::redis_deployments().to_vec();
         }
         let mut scenarios = Vec::new();
         if self.includes(Case::Uncontended) {
@@ -205,6 +219,9 @@ impl Plan {
             if setup.backend != Backend::Local {
                 scenarios.push(Scenario::work(Clients::Each));
             }
+        }
+        if self.includes(Case::Fleet) && setup.backend != Backend::Local {
+            scenarios.extend(Scenario::fleets());
         }
         scenarios
     }

@@ -89,6 +89,8 @@ pub(crate) enum Case {
     Handover,
     /// 16 tasks compete for one key, and each holds it for 1 ms
     Work,
+    /// 4 to 160 lockers compete for one key
+    Fleet,
     /// The network round trips that one handoff takes, between lockers and within one
     Trips,
     /// The cost of holding many locks in one client
@@ -103,14 +105,14 @@ pub(crate) enum Case {
     Permits,
     /// 16 readers use one key, with a shared lock and with an exclusive lock
     Readers,
-    /// lock-setnx with two replicas, with and without failover mode, next to Redlock
+    /// Redis with the recommended settings, Redis Cluster, replicas with and without failover mode, and Redlock
     Failover,
 }
 
 impl Case {
     /// Returns whether the tasks repeatedly wait for the same key.
     pub(crate) fn is_contended(self) -> bool {
-        matches!(self, Self::Handover | Self::Work)
+        matches!(self, Self::Handover | Self::Work | Self::Fleet)
     }
 }
 

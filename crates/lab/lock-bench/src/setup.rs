@@ -79,7 +79,8 @@ impl Backend {
 }
 
 impl Setup {
-    /// A primary with two replicas, for the `failover` case. They are followed by five Redlock servers.
+    /// The servers of the `failover` case: a primary with two replicas, five Redlock servers, a single server, and a
+    /// cluster of three. All but the first three have the recommended settings.
     pub(crate) const FAILOVER: Self = Self { backend: Backend::Setnx, servers: 3 };
 
     /// Returns the number of requests that our lock sends for one uncontended cycle.
@@ -95,6 +96,9 @@ impl Setup {
 
 impl fmt::Display for Setup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if *self == Self::FAILOVER {
+            return f.write_str("Redis deployments");
+        }
         f.write_str(match self.backend {
             Backend::Local => "in process",
             Backend::Setnx | Backend::Redlock => "Redis",
@@ -121,8 +125,8 @@ pub(crate) enum Servers {
 impl Servers {
     /// Starts the servers of `setup`, and blocks until they are ready.
     pub(crate) fn start(setup: Setup) -> Result<Self> {
-        // A Redlock vote is only valid if the server persists it.
-        let voter = || Redis::builder().persistence(Persistence::AofAlways).start();
+        // These are the recommended settings, which Redlock requires.
+        let durable = || Redis::builder().persistence(Persistence::AofAlways);
         // Unlike the tests' configuration, the default one syncs writes to disk. The `recovery` case needs a tick that
         // is a quarter as long, and the other limits keep their default durations.
         let zookeeper = (ZooKeeper::builder().heap(ZK_HEAP_MIB).default_config())
@@ -136,11 +140,14 @@ impl Servers {
             _ if setup == Setup::FAILOVER => {
                 let mut servers = Redis::builder().start_with_replicas(2)?;
                 servers[0].wait_for_old_replicas(2, TTL)?;
-                servers.extend((0..5).map(|_| voter()).collect::<Result<Vec<_>>>()?);
+                servers.extend((0..6).map(|_| durable().start()).collect::<Result<Vec<_>>>()?);
+                servers.extend(durable().start_cluster()?);
                 Ok(Self::Redis(servers))
             }
             (Backend::Setnx, _) => Redis::start().map(|redis| Self::Redis(vec![redis])),
-            (Backend::Redlock, count) => (0..count).map(|_| voter()).collect::<Result<_>>().map(Self::Redis),
+            (Backend::Redlock, count) => {
+                (0..count).map(|_| durable().start()).collect::<Result<_>>().map(Self::Redis)
+            }
             (Backend::Etcd, count) => Etcd::builder().default_config().start_cluster(count).map(Self::Etcd),
             (Backend::Zk, 1) => zookeeper.start().map(|server| Self::ZooKeeper(Box::new(server))),
             (Backend::Zk, count) => {

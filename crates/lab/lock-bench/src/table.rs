@@ -84,7 +84,7 @@ fn title(load: &Load) -> String {
         .map_or_else(String::new, |ms| format!(", through a proxy that delays requests by {ms} ms"));
     match load.case {
         Case::Frozen => format!("{setup}: one task, one server unresponsive"),
-        Case::Handover if *tasks > 1 => {
+        Case::Handover | Case::Fleet if *tasks > 1 => {
             format!("{setup}: {tasks} tasks competing for one key, {clients}{delay}")
         }
         Case::Work => format!("{setup}: {tasks} tasks holding one key for 1 ms each, {clients}"),

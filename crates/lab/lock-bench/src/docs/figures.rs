@@ -8,14 +8,21 @@ use serde::{Deserialize, Serialize};
 use crate::{
     overload::Summary,
     plan::Scenario,
-    results::{Report, Row},
-    setup::Backend,
+    results::{Load, Report, Row},
+    setup::{Backend, Setup},
     subject::Role,
 };
 
 /// The backends, in the order of the documentation.
-pub(super) const BACKENDS: [Backend; 6] =
-    [Backend::Setnx, Backend::Redlock, Backend::Postgres, Backend::Etcd, Backend::Zk, Backend::Local];
+pub(super) const BACKENDS: [Backend; 7] = [
+    Backend::Setnx,
+    Backend::Redlock,
+    Backend::Postgres,
+    Backend::Mysql,
+    Backend::Etcd,
+    Backend::Zk,
+    Backend::Local,
+];
 
 #[derive(Deserialize, Serialize)]
 pub(super) struct Figures {
@@ -31,16 +38,22 @@ impl Figures {
         scenario: Scenario,
         role: Role,
     ) -> impl Iterator<Item = &Row> {
-        let loads = self.report.loads.iter().filter(move |load| {
-            let measured = Scenario {
-                case: load.case,
-                tasks: load.tasks,
-                clients: load.clients,
-                proxy_delay: load.delay_ms.map(Duration::from_millis),
-            };
-            load.setup.backend == backend && measured == scenario
-        });
+        let loads = self
+            .loads(scenario)
+            .filter(move |load| load.setup.backend == backend && load.setup != Setup::FAILOVER);
         loads.flat_map(|load| &load.rows).filter(move |row| row.role == role)
+    }
+
+    /// Returns the results of the `failover` case.
+    pub(super) fn redis_deployments(&self, scenario: Scenario) -> impl Iterator<Item = &Row> {
+        self.loads(scenario).filter(|load| load.setup == Setup::FAILOVER).flat_map(|load| &load.rows)
+    }
+
+    fn loads(&self, scenario: Scenario) -> impl Iterator<Item = &Load> {
+        self.report.loads.iter().filter(move |load| {
+            let proxy_delay = load.delay_ms.map(Duration::from_millis);
+            scenario == Scenario { case: load.case, tasks: load.tasks, clients: load.clients, proxy_delay }
+        })
     }
 
     pub(super) fn ours(&self, backend: Backend, scenario: Scenario) -> Option<&Row> {

@@ -1,12 +1,13 @@
 //! The rows of each table in the documentation. The headers are in the pages.
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 
 use super::{
     figures::{BACKENDS, Figures, number},
     page::Rows,
 };
 use crate::{
+    locks::RECOMMENDED_REDIS,
     plan::Scenario,
     results::{Clients, Row},
     setup::Backend,
@@ -26,12 +27,19 @@ pub(super) fn rows(figures: &Figures, name: &str) -> Result<Rows> {
     let rows = match name {
         "machine" => {
             let mut row = vec![figures.report.machine.clone()];
-            for server in ["Redis", "PostgreSQL", "etcd", "ZooKeeper"] {
+            for server in ["Redis", "PostgreSQL", "MySQL", "etcd", "ZooKeeper"] {
                 row.push(figures.version(server)?.to_owned());
             }
             vec![row]
         }
-        "headline" => ours(figures, &[Backend::Setnx, Backend::Postgres, Backend::Etcd], &[many], rate),
+        "headline" => {
+            let redis = row(Backend::Setnx, None, [redis_rate(figures, RECOMMENDED_REDIS, many)]);
+            let mut rows = vec![redis.context("there is no result for Redis with the recommended settings")?];
+            rows.extend(ours(figures, &[Backend::Postgres, Backend::Mysql, Backend::Etcd], &[many], rate));
+            rows
+        }
+        "redis" => redis_deployments(figures),
+        "fleet" => ours(figures, &BACKENDS, &Scenario::fleets(), rate),
         "throughput" => ours(figures, &BACKENDS, &separate, rate),
         "throughput ratios" => ratios(figures, Role::OtherLibrary, &separate),
         "contended" => ours(figures, &BACKENDS, &contended, rate),
@@ -118,6 +126,19 @@ fn ratios(figures: &Figures, role: Role, scenarios: &[Scenario]) -> Rows {
     rows
 }
 
+fn redis_deployments(figures: &Figures) -> Rows {
+    let scenarios = Scenario::redis_deployments();
+    let row = |Row { name, .. }: &Row| {
+        let cells = scenarios.map(|scenario| cell(redis_rate(figures, name, scenario)));
+        [name.clone()].into_iter().chain(cells).collect()
+    };
+    figures.redis_deployments(scenarios[0]).map(row).collect()
+}
+
+fn redis_rate(figures: &Figures, deployment: &str, scenario: Scenario) -> Option<f64> {
+    Some(figures.redis_deployments(scenario).find(|row| row.name == deployment)?.rate.median)
+}
+
 /// Compares the throughput, the waiting time and the fairness of tasks that hold a key for a while.
 fn waiting(figures: &Figures) -> Rows {
     let scenario = Scenario::work(Clients::Each);
@@ -141,14 +162,17 @@ fn metrics(figures: &Figures, columns: &[(&str, &str)]) -> Rows {
     BACKENDS.into_iter().filter_map(|backend| row(backend, None, values(backend))).collect()
 }
 
+fn cell(value: Option<f64>) -> String {
+    value.map_or_else(|| NONE.to_owned(), number)
+}
+
 /// Formats a row, unless it has no values.
 fn row(
     backend: Backend,
     subject: Option<&str>,
     values: impl IntoIterator<Item = Option<f64>>,
 ) -> Option<Vec<String>> {
-    let cells: Vec<String> =
-        values.into_iter().map(|value| value.map_or_else(|| NONE.to_owned(), number)).collect();
+    let cells: Vec<String> = values.into_iter().map(cell).collect();
     let labels = [format!("`{}`", backend.package())].into_iter().chain(subject.map(str::to_owned));
     cells.iter().any(|cell| cell != NONE).then(|| labels.chain(cells).collect())
 }

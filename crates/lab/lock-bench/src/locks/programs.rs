@@ -133,7 +133,14 @@ mod tests {
         let program = subject("peer", vec!["sh".into(), "-c".into(), script], |_, _| Vec::new());
         let runtime = tokio::runtime::Runtime::new()?;
         let connected = runtime.block_on((program.connect)(Concurrency { clients: 1, tasks: 1 }))?;
-        let shape = Shape { tasks: 1, contended: false, hold: None, batch: 1, first_key: 0 };
+        let shape = Shape {
+            tasks: 1,
+            contended: false,
+            hold: None,
+            batch: 1,
+            first_key: 0,
+            extra_warm_up: Duration::ZERO,
+        };
         assert_eq!(runtime.block_on((connected.drive)(shape, WARM_UP))?.sample().cycles, 1);
         Ok(())
     }
