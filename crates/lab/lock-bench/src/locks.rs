@@ -17,7 +17,7 @@ use lock_local::AnyLocker;
 use crate::{
     load::Lock,
     results::Skipped,
-    setup::{Backend, Setup, TTL},
+    setup::{Backend, RedisDeployments, Setup, TTL},
     subject::{Role, Subject},
 };
 
@@ -54,14 +54,14 @@ pub(crate) fn subjects(setup: Setup, urls: &[String]) -> (Vec<Subject>, Vec<Skip
         )
     };
     if setup == Setup::FAILOVER {
-        let url = format!("{}?replicas=2&max_ttl={TTL:?}", urls[0]);
-        let cluster = urls[9].replace("redis:", "redis+cluster:");
+        let RedisDeployments { primary, redlock, single, cluster } = RedisDeployments::new(urls);
+        let failover = format!("{primary}?replicas=2&max_ttl={TTL:?}");
         let subjects = vec![
-            locker(RECOMMENDED_REDIS, Role::Alternative, Backend::Setnx, &urls[8..9]),
+            locker(RECOMMENDED_REDIS, Role::Alternative, Backend::Setnx, &[single]),
             locker(REDIS_CLUSTER, Role::Alternative, Backend::Setnx, &[cluster]),
-            locker("lock-setnx in failover mode", Role::Ours, Backend::Setnx, &[url]),
-            locker("lock-setnx without it", Role::Alternative, Backend::Setnx, &urls[..1]),
-            locker("lock-redlock on five servers", Role::Alternative, Backend::Redlock, &urls[3..8]),
+            locker("lock-setnx in failover mode", Role::Ours, Backend::Setnx, &[failover]),
+            locker("lock-setnx without it", Role::Alternative, Backend::Setnx, &[primary]),
+            locker("lock-redlock on five servers", Role::Alternative, Backend::Redlock, &redlock),
         ];
         return (subjects, Vec::new());
     }

@@ -63,6 +63,9 @@ pub(crate) struct Scenario {
 /// With more processes than this, the results no longer reflect the cost of the lock.
 const MAX_PROCESSES: usize = 64;
 
+/// Larger fleets take too long to warm up for `--quick`.
+const MAX_QUICK_FLEET: usize = 16;
+
 /// The simulated network delay per request.
 const DELAY: Duration = Duration::from_millis(1);
 
@@ -221,7 +224,8 @@ impl Plan {
             }
         }
         if self.includes(Case::Fleet) && setup.backend != Backend::Local {
-            scenarios.extend(Scenario::fleets());
+            let max_lockers: usize = self.quick_or_full(MAX_QUICK_FLEET, usize::MAX);
+            scenarios.extend(Scenario::fleets().into_iter().filter(|fleet| fleet.tasks <= max_lockers));
         }
         scenarios
     }

@@ -6,7 +6,8 @@ use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use test_cluster::{
-    Etcd, EtcdCluster, Mysql, Persistence, Postgres, Redis, ZooKeeper, ZooKeeperCluster, eventually,
+    Etcd, EtcdCluster, Mysql, Persistence, Postgres, Redis, RedisBuilder, ZooKeeper, ZooKeeperCluster,
+    eventually,
 };
 
 /// Long enough that no lease expires when heavy load delays a client.
@@ -79,8 +80,7 @@ impl Backend {
 }
 
 impl Setup {
-    /// The servers of the `failover` case: a primary with two replicas, five Redlock servers, a single server, and a
-    /// cluster of three. All but the first three have the recommended settings.
+    /// The [`RedisDeployments`].
     pub(crate) const FAILOVER: Self = Self { backend: Backend::Setnx, servers: 3 };
 
     /// Returns the number of requests that our lock sends for one uncontended cycle.
@@ -111,6 +111,43 @@ impl fmt::Display for Setup {
     }
 }
 
+/// The URLs of the `failover` case. All servers but the primary and its two replicas have the recommended settings.
+pub(crate) struct RedisDeployments {
+    pub(crate) primary: String,
+    pub(crate) single: String,
+    pub(crate) redlock: Vec<String>,
+    pub(crate) cluster: String,
+}
+
+impl RedisDeployments {
+    fn start() -> Result<Vec<Redis>> {
+        let mut servers = Redis::builder().start_with_replicas(2)?;
+        servers[0].wait_for_old_replicas(2, TTL)?;
+        servers.push(durable_redis().start()?);
+        servers.extend((0..5).map(|_| durable_redis().start()).collect::<Result<Vec<_>>>()?);
+        servers.extend(durable_redis().start_cluster()?);
+        Ok(servers)
+    }
+
+    /// Groups `urls`, which are in the order of [`start`](Self::start).
+    pub(crate) fn new(urls: &[String]) -> Self {
+        let [primary, _, _, single, redlock @ .., cluster, _, _] = urls else {
+            unreachable!("each server has a URL")
+        };
+        Self {
+            primary: primary.clone(),
+            single: single.clone(),
+            redlock: redlock.to_vec(),
+            cluster: cluster.replace("redis:", "redis+cluster:"),
+        }
+    }
+}
+
+/// Returns a builder with the recommended settings, which Redlock requires.
+fn durable_redis() -> RedisBuilder {
+    Redis::builder().persistence(Persistence::AofAlways)
+}
+
 /// Servers that run until this is dropped.
 pub(crate) enum Servers {
     None,
@@ -125,8 +162,6 @@ pub(crate) enum Servers {
 impl Servers {
     /// Starts the servers of `setup`, and blocks until they are ready.
     pub(crate) fn start(setup: Setup) -> Result<Self> {
-        // These are the recommended settings, which Redlock requires.
-        let durable = || Redis::builder().persistence(Persistence::AofAlways);
         // Unlike the tests' configuration, the default one syncs writes to disk. The `recovery` case needs a tick that
         // is a quarter as long, and the other limits keep their default durations.
         let zookeeper = (ZooKeeper::builder().heap(ZK_HEAP_MIB).default_config())
@@ -137,16 +172,10 @@ impl Servers {
             .config("maxSessionTimeout", "40000");
         let started = match (setup.backend, setup.servers) {
             (Backend::Local, _) => Ok(Self::None),
-            _ if setup == Setup::FAILOVER => {
-                let mut servers = Redis::builder().start_with_replicas(2)?;
-                servers[0].wait_for_old_replicas(2, TTL)?;
-                servers.extend((0..6).map(|_| durable().start()).collect::<Result<Vec<_>>>()?);
-                servers.extend(durable().start_cluster()?);
-                Ok(Self::Redis(servers))
-            }
+            _ if setup == Setup::FAILOVER => RedisDeployments::start().map(Self::Redis),
             (Backend::Setnx, _) => Redis::start().map(|redis| Self::Redis(vec![redis])),
             (Backend::Redlock, count) => {
-                (0..count).map(|_| durable().start()).collect::<Result<_>>().map(Self::Redis)
+                (0..count).map(|_| durable_redis().start()).collect::<Result<_>>().map(Self::Redis)
             }
             (Backend::Etcd, count) => Etcd::builder().default_config().start_cluster(count).map(Self::Etcd),
             (Backend::Zk, 1) => zookeeper.start().map(|server| Self::ZooKeeper(Box::new(server))),
