@@ -1,26 +1,26 @@
 //! `cargo xtask check-all`: runs the checks of `.ci/run`. Each step is a command that you can run by hand.
 
+mod step;
+
 use std::{
     collections::HashMap,
-    fmt,
     path::{Path, PathBuf},
     time::Instant,
 };
 
-use anyhow::{Result, bail, ensure};
-use duct::Expression;
+use anyhow::{Result, bail};
 use test_cluster::peers::ETCDCTL;
 
+use self::step::{HeadStart, Step};
 use crate::{
     docker,
     runner::RETRIED,
     setup::{self, Consent, Skipped},
     util::{
         artifacts::Features,
-        libtest::Tally,
         old_commit,
         progress::{self, Progress, Running, file_name, format_duration, read, tail},
-        workspace::{self, Package, Target},
+        workspace::{self, Package, Target, Tier},
     },
 };
 
@@ -34,6 +34,9 @@ const TIDY: &str = "tidy";
 
 /// The step that follows the tests.
 const DOCS: &str = "docs";
+
+/// The tutorial runs concurrently with this step, because both spend most of their time waiting.
+const FAULTS: &str = "faults";
 
 /// The step that lists the tests that need Docker, without running them.
 const SKIPPED_TESTS: &str = "skipped tests";
@@ -79,6 +82,15 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     Ok(())
 }
 
+/// Starts to compile for later steps at the lowest priority, while the tests of `tier` wait for servers and leases.
+///
+/// The results don't matter, because each step compiles whatever is missing and reports any errors.
+pub(crate) fn prebuild(tier: Tier, logs: &Path) -> Result<Vec<Running>> {
+    let steps: Vec<Step> = checks(&workspace::packages()?, false);
+    let steps = steps.iter().filter(|step| step.prebuilt_during == Some(tier));
+    steps.map(|step| progress::start(&step.idle_build(), &step.log(&logs.join("prebuild")))).collect()
+}
+
 /// Runs the steps until one fails.
 fn run_all(steps: &[Step], logs: &Path) -> Result<()> {
     let mut background: HashMap<&str, Running> = HashMap::new();
@@ -91,7 +103,7 @@ fn run_all(steps: &[Step], logs: &Path) -> Result<()> {
         let progress = Progress::start(format!("[{}/{}] {}", index + 1, steps.len(), step.name));
         let log: PathBuf = step.log(logs);
         let succeeded = match (&step.head_start, background.remove(step.name)) {
-            (Some(HeadStart::Step), Some(running)) => progress.wait(running, &log)?,
+            (Some(HeadStart::StepWith(_)), Some(running)) => progress.wait(running, &log)?,
             (_, build) => {
                 // Stop a background build, which can take hours on a busy machine. The step compiles the rest.
                 drop(build);
@@ -114,25 +126,6 @@ fn run_all(steps: &[Step], logs: &Path) -> Result<()> {
     Ok(())
 }
 
-/// One call of cargo.
-struct Step {
-    name: &'static str,
-    head_start: Option<HeadStart>,
-    variable: Option<(&'static str, &'static str)>,
-    arguments: Vec<String>,
-}
-
-/// The part of a step that runs in the background while earlier steps wait for servers and leases.
-enum HeadStart {
-    /// The whole step, which starts together with [`FORMAT`]. It must not compile anything.
-    Step,
-    /// A cargo command that compiles what the step needs, at the lowest priority. It must not build in `target/debug`,
-    /// because cargo locks that directory and the earlier steps would have to wait.
-    ///
-    /// It starts together with [`DOCS`]. Any earlier, `test-all` would find the machine busy and use longer leases.
-    Build(Vec<String>),
-}
-
 /// Returns the steps. The lints come first so that they fail early, and the steps with a head start come late.
 fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
     let lab = packages.iter().filter(|package| package.is_in_lab() && package.name != "lock-sim");
@@ -153,24 +146,27 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
         // cargo would otherwise update for each package.
         Step::new("package", "package --offline --no-verify --allow-dirty")
             .with_args(workspace::published_args(packages)),
-        Step::new("tests", "xtask test-all --full"),
-        Step::new(DOCS, "doc --workspace --no-deps --all-features").with_env("RUSTDOCFLAGS", "-D warnings"),
+        Step::new("tests", "xtask test-all --full --prebuild"),
+        Step::new(DOCS, "doc --workspace --no-deps --all-features")
+            .with_env("RUSTDOCFLAGS", "-D warnings")
+            .prebuilt_during(Tier::Full),
         Step::new("lab", "test")
-            .with_args(Features::Common.arguments().chain(lab.iter().map(String::as_str))),
+            .with_args(Features::Common.arguments().chain(lab.iter().map(String::as_str)))
+            .prebuilt_during(Tier::Fast),
         // Selecting the whole workspace reuses more of the earlier builds than `--package` would.
-        Step::new("simulation's tests", "test --workspace --bin lock-sim"),
-        Step::new("without TLS", WITHOUT_TLS),
-        Step::new(EARLIER_PROGRAMS, "xtask api --programs"),
-        Step::new("tutorial", "xtask tutorial"),
+        Step::new("simulation's tests", "test --workspace --bin lock-sim").prebuilt_during(Tier::Fast),
+        Step::new("without TLS", WITHOUT_TLS).prebuilt_during(Tier::Fast),
+        Step::new(EARLIER_PROGRAMS, "xtask api --programs").prebuilt_during(Tier::Full),
     ];
     // The fault lab and the simulation only work on Linux.
     if cfg!(target_os = "linux") {
-        steps.push(Step::new("faults", "xtask faults --quick --workspace"));
+        steps.push(Step::new(FAULTS, "xtask faults --quick --workspace"));
     }
+    steps.push(Step::new("tutorial", "xtask tutorial").with_head_start(HeadStart::StepWith(FAULTS)));
     let containers =
         |name| Step::new(name, "test").with_args(Features::Common.arguments().chain(["--test", "docker"]));
     if has_engine {
-        steps.push(Step { head_start: Some(HeadStart::Step), ..Step::new("images", "xtask docker images") });
+        steps.push(Step::new("images", "xtask docker images").with_head_start(HeadStart::StepWith(FORMAT)));
         steps.push(containers("containers"));
     } else {
         steps.push(containers(SKIPPED_TESTS).with_args(["--", "--list"].into_iter()));
@@ -180,12 +176,16 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
     steps.push(
         Step::new("loom", loom)
             .with_env("RUSTFLAGS", "--cfg lock_local_loom")
-            .with_early_build(&format!("{loom} --no-run")),
+            .with_head_start(HeadStart::BuildWith(DOCS))
+            .prebuilt_during(Tier::Fast),
     );
     if cfg!(target_os = "linux") {
         steps.extend([
+            Step::new("simulation's build", "build --release --package lock-sim")
+                .with_head_start(HeadStart::BuildWith(DOCS))
+                .prebuilt_during(Tier::Full),
             // The seed is fixed, so that a change doesn't fail because of an older bug. CI also tries new seeds.
-            Step::new("races", "xtask sim --seed 1").with_early_build("build --release --package lock-sim"),
+            Step::new("races", "xtask sim --seed 1"),
             Step::new("injected bugs", "xtask sim --planted --quick"),
             Step::new("Redis without TLS", REDIS_WITHOUT_TLS),
         ]);
@@ -193,96 +193,10 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
     steps
 }
 
-impl Step {
-    fn new(name: &'static str, arguments: &str) -> Self {
-        Self { name, head_start: None, variable: None, arguments: split(arguments) }
-    }
-
-    fn with_env(mut self, variable: &'static str, value: &'static str) -> Self {
-        self.variable = Some((variable, value));
-        self
-    }
-
-    fn with_args<'a>(mut self, arguments: impl Iterator<Item = &'a str>) -> Self {
-        self.arguments.extend(arguments.map(str::to_owned));
-        self
-    }
-
-    fn with_early_build(mut self, arguments: &str) -> Self {
-        self.head_start = Some(HeadStart::Build(split(arguments)));
-        self
-    }
-
-    /// Returns the command of this step's head start, if it starts together with the `current` step.
-    fn head_start_at(&self, current: &Step) -> Option<Expression> {
-        let cargo: Expression = match (self.head_start.as_ref()?, current.name) {
-            (HeadStart::Step, FORMAT) => workspace::cargo(&self.arguments),
-            (HeadStart::Build(arguments), DOCS) => workspace::cargo_when_idle(arguments),
-            _ => return None,
-        };
-        Some(self.command(cargo))
-    }
-
-    /// Fails if a `cargo test` step ran no test, or not all that it lists after `--`. Cargo itself accepts both.
-    fn check_that_tests_ran(&self, output: &str) -> Result<()> {
-        if self.arguments[0] != "test" || self.name == SKIPPED_TESTS {
-            return Ok(());
-        }
-        let mut tally = Tally::default();
-        tally.add(output);
-        ensure!(tally.passed > 0, "{} ran no test; to repeat it: {self}", self.name);
-        for test in self.arguments.iter().skip_while(|argument| *argument != "--").skip(1) {
-            ensure!(
-                output.contains(&format!("{test} ...")),
-                "{} did not run {test}; to repeat it: {self}",
-                self.name
-            );
-        }
-        Ok(())
-    }
-
-    fn log(&self, logs: &Path) -> PathBuf {
-        logs.join(file_name(self.name) + ".log")
-    }
-
-    /// Adds the step's environment to a call of `cargo`.
-    fn command(&self, cargo: Expression) -> Expression {
-        // why: an error already lists its causes, and a backtrace would push it out of the lines that are shown
-        let command = cargo.stdin_null().env("RUST_LIB_BACKTRACE", "0");
-        match self.variable {
-            Some((name, value)) => command.env(name, value),
-            None => command,
-        }
-    }
-}
-
-fn split(arguments: &str) -> Vec<String> {
-    arguments.split(' ').map(str::to_owned).collect()
-}
-
-/// Formats the step as a shell command.
-impl fmt::Display for Step {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some((name, value)) = self.variable {
-            write!(f, "{name}=\"{value}\" ")?;
-        }
-        write!(f, "cargo {}", self.arguments.join(" "))
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::{Step, checks};
+    use super::checks;
     use crate::util::workspace::tests::package;
-
-    #[test]
-    fn a_step_fails_unless_its_tests_ran() {
-        let passes = |arguments, output| Step::new("step", arguments).check_that_tests_ran(output).is_ok();
-        let output = "test a::first ... ok\ntest result: ok. 1 passed; 0 failed\n";
-        assert!(passes("test -- first", output));
-        assert!(!passes("test -- first second", output));
-        assert!(!passes("test", "test result: ok. 0 passed; 0 failed\n"));
-    }
 
     #[test]
     fn steps_are_displayed_as_shell_commands() {

@@ -16,7 +16,7 @@ pub(crate) use self::job::{Job, modified};
 use self::slowdown::Monitor;
 use crate::util::{
     libtest::{self, Failure, Tally},
-    progress::{Progress, file_name, heading, last_lines, read, tail},
+    progress::{Progress, Running, file_name, heading, last_lines, read, tail},
 };
 
 /// The slowdown from which a timeout can be blamed on the machine.
@@ -105,7 +105,9 @@ impl<'a> Runner<'a> {
     }
 
     /// Runs all jobs. Each starts as soon as the running ones leave enough CPU for it, earlier jobs first.
-    pub(crate) fn run<'j>(&self, jobs: &[&'j Job], scale: u32) -> Vec<Outcome<'j>> {
+    ///
+    /// `builds` are stopped at the end, or before a job that calls cargo and would have to wait for them.
+    pub(crate) fn run<'j>(&self, jobs: &[&'j Job], scale: u32, mut builds: Vec<Running>) -> Vec<Outcome<'j>> {
         let (sender, finished): (Sender<Outcome<'j>>, Receiver<Outcome<'j>>) = mpsc::channel();
         let mut waiting = jobs.to_vec();
         let mut outcomes = Vec::new();
@@ -115,6 +117,9 @@ impl<'a> Runner<'a> {
             while outcomes.len() < jobs.len() {
                 while let Some(index) = waiting.iter().position(|job| job.cpu_percent <= idle) {
                     let job = waiting.remove(index);
+                    if job.binary.is_none() {
+                        builds.clear();
+                    }
                     let sender = sender.clone();
                     idle -= job.cpu_percent;
                     let label = format!("[{}/{}] {}", jobs.len() - waiting.len(), jobs.len(), job.label);

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use test_cluster::{peers::ETCDCTL, timing};
 
 use crate::{
+    check_all,
     conformance::{self, Report},
     runner::{Job, Outcome, Runner, slowdown},
     setup::{self, Consent, Skipped},
@@ -35,6 +36,9 @@ pub(crate) struct Args {
     /// Never retry a test that timed out, even if the machine was slow. Implies --again
     #[arg(long)]
     no_retry: bool,
+    /// Use idle CPU time during the tests to compile what `check-all` needs
+    #[arg(long)]
+    prebuild: bool,
     #[command(flatten)]
     consent: Consent,
 }
@@ -62,7 +66,9 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 
     let scale: u32 = requested_scale.unwrap_or_else(choose_scale);
     let runner = Runner::new(&logs);
-    let mut outcomes: Vec<Outcome<'_>> = runner.run(&pending, scale);
+    // Any earlier, these builds would make the machine appear busy.
+    let builds = if args.prebuild { check_all::prebuild(tier, &logs)? } else { Vec::new() };
+    let mut outcomes: Vec<Outcome<'_>> = runner.run(&pending, scale, builds);
     for outcome in &mut outcomes {
         if !args.no_retry && outcome.job.can_retry() {
             runner.retry_timeouts(outcome);
