@@ -103,6 +103,7 @@ fn with_bugs(file: &Path, mut text: String, all: &BTreeMap<String, Bug>) -> Resu
             count == 1,
             "{name}: {right:?} must occur once in {file}, but occurs {count} times; update planted.toml"
         );
+        ensure!(!right.ends_with(';'), "{name}: {right:?} must be an expression; remove its semicolon");
         let names: Vec<_> = part_of.iter().chain([name]).collect();
         let switched = format!(
             r#"std::convert::identity({{
