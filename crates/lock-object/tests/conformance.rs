@@ -4,9 +4,12 @@ use std::{process::ExitCode, sync::Arc};
 
 use anyhow::Result;
 use lock_conformance::{Data, Fixture, HANG_TIMEOUT, options_with_ttl};
-use lock_core::{AnyLocker, Capabilities, Key, backend::background_runtime};
+use lock_core::{
+    AnyLocker, Capabilities, Key,
+    backend::{background_runtime, run_in},
+};
 use lock_object::{ObjectLocker, ObjectRegister, Options};
-use lock_register::{Register, run_in};
+use lock_register::Register;
 use test_cluster::{Minio, given::Front};
 use tokio::runtime::Handle;
 

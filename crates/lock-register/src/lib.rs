@@ -1,12 +1,13 @@
 #![doc = include_str!("../README.md")]
 
 mod admin;
+mod deprecated;
 mod protocol;
 mod register;
 mod store;
 
-pub use lock_core::backend::run_in;
-
+#[expect(deprecated, reason = "re-exported for backward compatibility")]
+pub use crate::deprecated::run_in;
 pub use crate::{
     protocol::{names::name_of, record::State},
     register::{Page, Register, Versioned},

@@ -17,7 +17,7 @@ use crate::{protocol::record::State, store::wait::Polling};
 /// Reads and writes run as tasks of the locker's [background runtime](lock_core::backend::background_runtime). The
 /// caller applies a timeout, and may drop a future at any `.await`. A write may be sent more than once, so you can
 /// leave the client library's retries on. Send any other requests, such as those for connecting, through
-/// [`run_in`](crate::run_in).
+/// [`run_in`](lock_core::backend::run_in).
 ///
 /// The caller also limits the number of concurrent requests. Don't add a limit, which would queue renewals behind them.
 pub trait Register: Send + Sync + 'static {
