@@ -274,7 +274,9 @@ async fn blocked_thread_does_not_delay_a_release() -> Result<()> {
             async move {
                 // This is the thread's last use of the connection, whose task must not be stuck on it afterward.
                 if cancels {
-                    assert!(poll_once(pin!(locks.try_lock("b"))).is_pending());
+                    // If this thread is preempted, the first poll can already find the response.
+                    let is_cancelled = |n| poll_once(pin!(locks.try_lock(&format!("b{n}")))).is_pending();
+                    assert!((0..10).any(is_cancelled), "no attempt waited for a response");
                 } else {
                     let _ = locks.try_lock("b").await;
                 }

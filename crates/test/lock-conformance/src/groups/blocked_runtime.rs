@@ -76,8 +76,11 @@ async fn an_unpolled_acquire_does_not_delay_other_waiters(fx: &AnyFixture) {
     let release_later = async {
         // why: a waiter that starts later finds the key free, which can't make the test fail
         time::sleep(scaled(Duration::from_millis(300))).await;
-        let result = dropped_after(1, unpolled.as_mut()).await;
-        assert!(result.is_none(), "the attempt must be pending after its first poll");
+        // If this thread is preempted after it has sent the request, the first poll already finds the response.
+        while let Some(result) = dropped_after(1, unpolled.as_mut()).await {
+            release(result.expect("the servers respond").expect("the key is free")).await;
+            unpolled.set(locker.try_lock(other.as_str()));
+        }
         release(held).await;
     };
     let (guard, ()) =
