@@ -52,6 +52,27 @@ fn delayed_votes_are_rejected_even_when_out_of_memory() -> Result<()> {
     Ok(())
 }
 
+/// A holder gets a missing vote despite its older token, but only with the server's current counter. Otherwise, a
+/// request that arrives after the release would block this server for a TTL.
+#[test]
+fn delayed_request_of_a_former_holder_is_rejected() -> Result<()> {
+    let redis = Redis::start()?;
+    let includes = [("queue.lua", include_str!("../../scripts/queue.lua"))];
+    let acquire = lock_redis::expand_includes(include_str!("../../scripts/acquire.lua"), &includes);
+    let reject_delayed = include_str!("../../scripts/reject_delayed.lua");
+    let owner = "a".repeat(32);
+    let vote = |counter: &str| {
+        redis.command(&["EVAL", &acquire, "3", NAME, METADATA, QUEUE, &owner, "60000", counter, FENCE, "7"])
+    };
+    redis.command(&["HSET", METADATA, "floor", "0", FENCE, "9"])?;
+    assert_eq!(vote("9")?.text(), "7");
+    redis.command(&["DEL", NAME])?;
+    assert_eq!(vote("9")?.texts(), ["stale", "10", ""], "a duplicate of the granted request");
+    redis.command(&["EVAL", reject_delayed, "3", NAME, QUEUE, METADATA, "", "", FENCE, "7"])?;
+    assert_eq!(vote("10")?.texts(), ["stale", "11", ""], "a request that its cleanup has overtaken");
+    Ok(())
+}
+
 /// Version f3d1101 stored its token counters in a hash with a different name.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tokens_continue_from_format_v0() -> Result<()> {
