@@ -5,7 +5,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use anyhow::{Context, Result, ensure};
 use lock_conformance::assert_rejected;
 use lock_setnx::SetnxLocker;
-use lock_sharded::{Epoch, ErrorKind, MapSource, Mover, ShardMap, Step};
+use lock_sharded::{Epoch, ErrorKind, MapSource, Mover, ShardMap, ShardedLocker, Step};
 use tokio::{
     runtime::Handle,
     task::{block_in_place, spawn},
@@ -259,16 +259,23 @@ async fn stale_map_does_not_reroute_to_a_dead_cluster() -> Result<()> {
     Ok(locks.lock(HELD).await?.release().await?)
 }
 
-/// The waiter is redirected to a cluster that stays unresponsive for longer than the request timeout.
+/// Two waiters are redirected to a cluster that stays unresponsive for longer than the request timeout. One has to
+/// retry its request, and the other its first connection to that cluster.
 async fn redirected_waiter_survives_an_outage_of_the_new_cluster() -> Result<()> {
     let deployment = Deployment::start(&[Redis, Redis]).await?;
-    let locks = deployment.locker_with_stale_map().await?;
+    let connected = deployment.locker_with_stale_map().await?;
+    let unconnected = deployment.locker_with_stale_map().await?;
+    let cycle = async |locks: &ShardedLocker| locks.lock(HELD).await?.release().await;
+    for cluster in ["b", "a"] {
+        deployment.move_to(cluster).await?;
+        cycle(&connected).await?;
+    }
     deployment.move_to("b").await?;
     block_in_place(|| deployment.clusters[1].pause())?;
-    let mut acquire = pin!(locks.lock(HELD));
-    // why: only a timeout can show that the waiter keeps waiting
-    let early = time::timeout(TTL.get() / 2, &mut acquire).await;
-    ensure!(early.is_err(), "the waiter returned early: {early:?}");
+    let mut waiters = pin!(async { tokio::try_join!(cycle(&connected), cycle(&unconnected)) });
+    // why: only a timeout can show that the waiters keep waiting
+    let early = time::timeout(TTL.get() / 2, &mut waiters).await;
+    ensure!(early.is_err(), "a waiter returned early: {early:?}");
     block_in_place(|| deployment.clusters[1].resume())?;
-    Ok(acquire.await?.release().await?)
+    Ok(waiters.await.map(drop)?)
 }
