@@ -68,18 +68,21 @@ async fn the_failure_that_cost_the_quorum_is_the_cause() -> Result<()> {
 /// A server that failed is skipped for a fifth of the request timeout, and here another fails meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn skipped_server_is_contacted_if_the_quorum_needs_it() -> Result<()> {
-    let cluster = Cluster::start(3)?;
-    let options = long_ttl().with_request_timeout(Duration::from_secs(600));
-    let locks = RedlockLocker::connect(cluster.servers.iter().map(Redis::url), options).await?;
-    cluster.servers[0].kill()?;
-    // With a second server down, the acquire has to observe both failures.
-    cluster.servers[1].kill()?;
-    ensure!(locks.try_lock("another").await.is_err());
-    cluster.servers[1].restart()?;
-    cycle(&locks).await?;
-    cluster.servers[0].restart()?;
-    cluster.servers[2].kill()?;
-    ensure!(locks.try_lock(KEY).await?.is_some(), "a majority is available");
+    // The server is no longer skipped if a background cleanup reaches it before the last acquire, so try several times.
+    for _ in 0..5 {
+        let cluster = Cluster::start(3)?;
+        let options = long_ttl().with_request_timeout(Duration::from_secs(600));
+        let locks = RedlockLocker::connect(cluster.servers.iter().map(Redis::url), options).await?;
+        cluster.servers[0].kill()?;
+        // With a second server down, the acquire has to observe both failures.
+        cluster.servers[1].kill()?;
+        ensure!(locks.try_lock("another").await.is_err());
+        cluster.servers[1].restart()?;
+        cycle(&locks).await?;
+        cluster.servers[0].restart()?;
+        cluster.servers[2].kill()?;
+        ensure!(locks.try_lock(KEY).await?.is_some(), "a majority is available");
+    }
     Ok(())
 }
 
