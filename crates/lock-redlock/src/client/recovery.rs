@@ -179,7 +179,7 @@ impl DataLossRecovery {
             if !is_initializing || survey.failure.is_some() || survey.started.after(pause) >= deadline {
                 break survey;
             }
-            // why: another client may be initializing a new cluster right now, one server at a time.
+            // why: another client may be initializing a new cluster right now.
             time::sleep(pause).await;
             pause *= 2;
         };
@@ -297,9 +297,13 @@ impl DataLossRecovery {
                 return 0;
             }
         };
+        // The requests are concurrent, because other clients can't connect while only a minority of the servers votes.
+        let requests =
+            due.iter().map(|(index, loss_id)| self.restore_vote(*index, loss_id, max_token, &slot_fields));
+        let results: Vec<bool> = join_all(requests).await;
         let mut restored = 0;
-        for (index, loss_id) in due {
-            if self.restore_vote(*index, loss_id, max_token, &slot_fields).await {
+        for ((index, _), is_restored) in due.iter().zip(results) {
+            if is_restored {
                 restored += 1;
                 let server = self.servers.voters[*index].server();
                 tracing::info!(server, newest = max_token, "the server can vote again");

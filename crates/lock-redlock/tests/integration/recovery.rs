@@ -25,6 +25,24 @@ async fn short_lived_clients_restore_a_vote() -> Result<()> {
     Ok(())
 }
 
+/// Until a majority of a new cluster can vote, other clients can't tell it from one that has lost most of its data.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_server_does_not_leave_a_new_cluster_half_initialized() -> Result<()> {
+    let cluster = Cluster::start(3)?;
+    cluster.proxies[0].set(ToClient, Delay(Duration::from_millis(500)));
+    let first = cluster.locker(long_ttl().with_request_timeout(Duration::from_secs(600)));
+    let second = async {
+        becomes("the first server's vote", true, || can_vote(&cluster.servers[0], METADATA)).await;
+        cluster.proxies[0].set(ToClient, Stall);
+        let result = cluster.direct_locker().await;
+        cluster.proxies[0].set(ToClient, Pass);
+        result
+    };
+    let (first, second) = tokio::join!(first, second);
+    ensure!(cycle(&first?).await? < cycle(&second?).await?);
+    Ok(())
+}
+
 #[derive(Clone, Copy, Debug)]
 enum Usage {
     Release,
