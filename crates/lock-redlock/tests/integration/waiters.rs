@@ -181,7 +181,8 @@ async fn waiter_also_subscribes_on_a_slow_server() -> Result<()> {
     cluster.wait_until_idle().await;
     cluster.set_behaviour(0..1, ToClient, Pass);
     cluster.wait_for_subscribers(1).await;
-    cluster.command_all(&["DEL", NAME])?;
+    // Without a queue, the cleanup of the waiter's first attempt can't make the other servers notify it.
+    cluster.command_all(&["DEL", NAME, QUEUE])?;
     let channel = cluster.servers[0].command(&["PUBSUB", "CHANNELS"])?.texts().concat();
     cluster.servers[0].command(&["PUBLISH", &channel, NAME])?;
     Ok(served(waiter).await.release().await?)
