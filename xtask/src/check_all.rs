@@ -50,7 +50,7 @@ const WITHOUT_TLS: &str = "test -p lock-etcd -p lock-postgres -p lock-zk -p lock
 
 /// The same for `lock-redis`. It reuses the simulation's build, because `lock-bench` enables TLS in the Redis client.
 const REDIS_WITHOUT_TLS: &str =
-    "test --release -p lock-redis -p lock-sim --lib -- a_missing_tls_feature_names_the_crate";
+    "test --profile sim -p lock-redis -p lock-sim --lib -- a_missing_tls_feature_names_the_crate";
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -139,7 +139,8 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
     let mut steps = vec![
         Step::new(FORMAT, "fmt --all --check"),
         Step::new(TIDY, "xtask tidy"),
-        Step::new("clippy", "clippy --workspace --all-targets --all-features -- -D warnings"),
+        Step::new("clippy", "clippy --workspace --all-targets --all-features -- -D warnings")
+            .prebuilt_during(Tier::Fast),
         Step::new("clippy on the slow tests", "clippy --workspace --all-features")
             .with_args(opt_in.flat_map(|test| ["--test", test]).chain(["--", "-D", "warnings"])),
         // Verifying the packages would compile every dependency again. Clippy has fetched the registry's index, which
@@ -152,10 +153,8 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
             .prebuilt_during(Tier::Full),
         Step::new("lab", "test")
             .with_args(Features::Common.arguments().chain(lab.iter().map(String::as_str)))
-            .prebuilt_during(Tier::Fast),
-        // Selecting the whole workspace reuses more of the earlier builds than `--package` would.
-        Step::new("simulation's tests", "test --workspace --bin lock-sim").prebuilt_during(Tier::Fast),
-        Step::new("without TLS", WITHOUT_TLS).prebuilt_during(Tier::Fast),
+            .prebuilt_during(Tier::Full),
+        Step::new("without TLS", WITHOUT_TLS).prebuilt_during(Tier::Full),
         Step::new(EARLIER_PROGRAMS, "xtask api --programs").prebuilt_during(Tier::Full),
     ];
     // The fault lab and the simulation only work on Linux.
@@ -176,14 +175,13 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
     steps.push(
         Step::new("loom", loom)
             .with_env("RUSTFLAGS", "--cfg lock_local_loom")
-            .with_head_start(HeadStart::BuildWith(DOCS))
-            .prebuilt_during(Tier::Fast),
+            .with_head_start(HeadStart::BuildWith(DOCS)),
     );
     if cfg!(target_os = "linux") {
         steps.extend([
-            Step::new("simulation's build", "build --release --package lock-sim")
-                .with_head_start(HeadStart::BuildWith(DOCS))
-                .prebuilt_during(Tier::Full),
+            Step::new("simulation's build", "build --profile sim --package lock-sim")
+                .with_head_start(HeadStart::BuildWith(DOCS)),
+            Step::new("simulation's tests", "test --profile sim --package lock-sim"),
             // The seed is fixed, so that a change doesn't fail because of an older bug. CI also tries new seeds.
             Step::new("races", "xtask sim --seed 1"),
             Step::new("injected bugs", "xtask sim --planted --quick"),

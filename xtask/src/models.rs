@@ -21,7 +21,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         [] => "quick",
         _ => "only",
     };
-    run_release("lock-model", [selection].into_iter().chain(args.names.iter().map(String::as_str)))
+    run_program("lock-model", "release", [selection].into_iter().chain(args.names.iter().map(String::as_str)))
 }
 
 #[derive(clap::Args)]
@@ -33,11 +33,15 @@ pub(crate) struct Sim {
 }
 
 pub(crate) fn simulate(args: &Sim) -> Result<()> {
-    run_release("lock-sim", args.options.iter().map(String::as_str))
+    run_program("lock-sim", "sim", args.options.iter().map(String::as_str))
 }
 
-/// Runs `program` in release mode. Cargo's progress is shown, because the first build takes minutes.
-fn run_release<'a>(program: &'a str, arguments: impl Iterator<Item = &'a str>) -> Result<()> {
-    let arguments = ["run", "--release", "--package", program, "--"].into_iter().chain(arguments);
+/// Builds `program` with `profile` and runs it. Cargo's progress is shown, because the first build takes minutes.
+fn run_program<'a>(
+    program: &'a str,
+    profile: &'a str,
+    arguments: impl Iterator<Item = &'a str>,
+) -> Result<()> {
+    let arguments = ["run", "--profile", profile, "--package", program, "--"].into_iter().chain(arguments);
     workspace::run_checked(&workspace::cargo(arguments), &format!("{program} failed; see above")).map(drop)
 }

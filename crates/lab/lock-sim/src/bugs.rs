@@ -146,7 +146,7 @@ pub(crate) fn run_copy() -> Result<bool> {
     }
     println!("Building a copy with injected bugs in {}; the first build takes minutes", copy.display());
     let mut cargo = cargo("run", &copy);
-    cargo.args(["--release", "--package", "lock-sim", "--"]).args(env::args_os().skip(1));
+    cargo.args(["--profile", "sim", "--package", "lock-sim", "--"]).args(env::args_os().skip(1));
     let status = cargo.env("LOCK_SIM_COPY", "1").status();
     Ok(status.context("cannot run cargo")?.success())
 }
