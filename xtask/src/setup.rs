@@ -6,11 +6,16 @@ mod server_versions;
 
 use std::{
     cell::Cell,
+    fs::File,
     io::{self, IsTerminal, Write},
 };
 
 use anyhow::{Error, Result, anyhow, bail};
 use duct::cmd;
+use rustix::{
+    fs::{FlockOperation, flock},
+    io::Errno,
+};
 use test_cluster::{
     KINDS, Kind,
     needs::{Lookup, Need, Packages, STRACE},
@@ -80,6 +85,7 @@ pub(crate) fn required() -> impl Iterator<Item = &'static Need> {
 
 /// Downloads any of `needs` that are missing.
 pub(crate) fn ensure(needs: &[&Need], consent: &Consent) -> Result<()> {
+    let _lock = lock_downloads();
     for missing in by_source(missing(needs)?) {
         let source = Source::detect(&missing).and_then(|source| source.confirm(&missing, consent));
         source
@@ -93,6 +99,7 @@ pub(crate) fn ensure(needs: &[&Need], consent: &Consent) -> Result<()> {
 ///
 /// Fails if an environment variable points to a missing program.
 pub(crate) fn try_all(servers: &[&'static Kind], needs: &[&Need], consent: &Consent) -> Result<Skipped> {
+    let _lock = lock_downloads();
     let mut skipped = Skipped::default();
     for mut missing in by_source(missing(needs)?) {
         let source = Source::detect(&missing).and_then(|source| source.confirm(&missing, consent));
@@ -117,6 +124,19 @@ pub(crate) fn try_all(servers: &[&'static Kind], needs: &[&Need], consent: &Cons
 pub(crate) fn try_optional(consent: &Consent) -> Result<Skipped> {
     let needs = KINDS.iter().flat_map(|server| server.needs).copied().filter(is_from_conda);
     try_all(KINDS, &needs.collect::<Vec<_>>(), consent)
+}
+
+/// Waits for the downloads of other processes, and blocks new ones until the file is dropped. Some test runners start
+/// a process for each test, and concurrent downloads would delete each other's files.
+///
+/// Errors are ignored, so that a single process can still download on a file system that doesn't support locks.
+fn lock_downloads() -> Option<File> {
+    let directory = File::open(workspace::root()).ok()?;
+    if flock(&directory, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK) {
+        println!("Waiting for another process that is setting up the servers");
+        flock(&directory, FlockOperation::LockExclusive).ok()?;
+    }
+    Some(directory)
 }
 
 /// Splits `needs` into groups that each have one [`Source`].

@@ -1,10 +1,9 @@
 //! Downloads missing servers, so that a plain `cargo test` works on a clean clone.
 
-use std::{env, fs::File, io, process::Command};
+use std::{env, process::Command};
 
 use anyhow::{Context, Result};
 use parking_lot::Mutex;
-use rustix::fs::{FlockOperation, flock};
 
 use super::{Executable, Tool, find, workspace_root};
 use crate::{KINDS, Kind};
@@ -33,20 +32,10 @@ fn set_up(servers: Vec<&'static str>) {
     // Other threads wait here until the download is complete.
     let mut tried = TRIED.lock();
     if !tried.contains(&servers) {
-        // If the file system doesn't support locks, a single process can still download the servers.
-        let _lock = lock_workspace().ok();
         let mut setup = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
         setup.args(["xtask", "setup", "--yes"]).args(&servers).current_dir(workspace_root());
         // If this fails, so does the caller's next lookup, whose error explains what to do.
         let _ = setup.status();
         tried.push(servers);
     }
-}
-
-/// Waits for the downloads of other processes, and blocks new ones until the file is dropped. Some test runners start
-/// a process for each test, and concurrent downloads would delete each other's files.
-fn lock_workspace() -> io::Result<File> {
-    let directory = File::open(workspace_root())?;
-    flock(&directory, FlockOperation::LockExclusive)?;
-    Ok(directory)
 }
