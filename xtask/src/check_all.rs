@@ -181,13 +181,13 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
         steps.extend([
             Step::new("simulation's build", "build --profile sim --package lock-sim")
                 .with_head_start(HeadStart::BuildWith(DOCS)),
-            Step::new("simulation's tests", "test --profile sim --package lock-sim"),
             // The seed is fixed, so that a change doesn't fail because of an older bug. CI also tries new seeds.
-            Step::new("races", "xtask sim --seed 1"),
+            Step::new("races", "xtask sim --seed 1 --seconds 75"),
             Step::new("injected bugs", "xtask sim --planted --quick"),
             Step::new("Redis without TLS", REDIS_WITHOUT_TLS),
         ]);
     }
+    steps.push(Step::new("simulation's tests", "test --profile sim --package lock-sim"));
     steps
 }
 
