@@ -99,6 +99,11 @@ impl RedisBuilder {
     pub fn start_cluster(self) -> Result<[Redis; 3]> {
         let start = || self.clone().config("cluster-enabled", "yes").start();
         let nodes = [start()?, start()?, start()?];
+        // As `redis-cli --cluster create` does. Nodes with equal epochs take seconds to agree on new ones. If a hash
+        // slot migrates in the meantime, its source and its target can end up redirecting to each other.
+        for (node, epoch) in nodes.iter().zip(["1", "2", "3"]) {
+            node.command(&["CLUSTER", "SET-CONFIG-EPOCH", epoch])?;
+        }
         let slots: Vec<String> = (0..16_384).map(|slot| slot.to_string()).collect();
         for (node, slots) in nodes.iter().zip(slots.chunks(slots.len().div_ceil(nodes.len()))) {
             node.command(&[&["CLUSTER".to_owned(), "ADDSLOTS".to_owned()], slots].concat())?;
