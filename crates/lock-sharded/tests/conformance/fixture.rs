@@ -52,13 +52,13 @@ pub(crate) trait ClusterAdmin: Send + Sync + 'static {
     async fn delete(servers: &[String], entries: &[String]) -> Result<()>;
 }
 
-/// Several clusters and a mover that runs continuously.
+/// Several clusters and a mover that runs while any client is connected.
 ///
 /// There are two clusters by default, because more servers can overload a small machine. Set `LOCK_TEST_THREE_CLUSTERS`
 /// for three. The mover is dropped first, while its servers are still running.
 pub(crate) struct Sharded<A> {
     mover: BackgroundMover,
-    fronts: Vec<Front>,
+    fronts: Arc<[Front]>,
     urls: Vec<Vec<String>>,
     /// The clusters that this fixture started, which excludes existing ones.
     owned: Vec<Servers>,
@@ -80,11 +80,12 @@ struct MovingSlots {
 }
 
 impl BackgroundMover {
-    fn start(map: ShardMap, prefix: &str) -> Result<Self> {
+    fn start(map: ShardMap, fronts: Arc<[Front]>) -> Result<Self> {
         // Newly started servers respond slowly while other tests are starting theirs.
         let ttl = scaled(Duration::from_secs(15));
         let timeout = scaled(Duration::from_millis(4500));
-        let options = Options::default().with_prefix(prefix).with_ttl(ttl).with_request_timeout(timeout);
+        let options =
+            Options::default().with_prefix(fronts[0].prefix()).with_ttl(ttl).with_request_timeout(timeout);
         let runtime = new_runtime()?;
         let mover = runtime.block_on(async {
             let mover = Mover::connect(map, options).await?;
@@ -97,7 +98,7 @@ impl BackgroundMover {
         let handle = runtime.handle().clone();
         let thread_slots = Arc::clone(&slots);
         let thread_stop = Arc::clone(&stop);
-        let work = move || runtime.block_on(migrate_until_stopped(&thread_slots, &thread_stop));
+        let work = move || runtime.block_on(migrate_until_stopped(&thread_slots, &fronts, &thread_stop));
         Ok(Self { stop, slots, runtime: handle, thread: Some(thread::spawn(work)) })
     }
 
@@ -117,13 +118,16 @@ impl BackgroundMover {
     }
 }
 
-async fn migrate_until_stopped(slots: &MovingSlots, stop: &AtomicBool) {
+async fn migrate_until_stopped(slots: &MovingSlots, fronts: &[Front], stop: &AtomicBool) {
     let mover = &slots.mover;
     let map = mover.map().await.expect("the map is in this process");
     let names: Vec<_> = map.clusters().collect();
     let pauses = env::var_os("LOCK_TEST_NONSTOP_MOVER").is_none();
     for round in 1_usize.. {
         for slot in Slot::all() {
+            while fronts.iter().all(|front| front.open_connections() == 0) && !stop.load(Ordering::Relaxed) {
+                time::sleep(PAUSE).await; // why: the suite keeps unused fixtures for later properties
+            }
             loop {
                 if stop.load(Ordering::Relaxed) {
                     return;
@@ -206,10 +210,10 @@ impl<A: ClusterAdmin> Fixture for Sharded<A> {
         let owned = (urls.len()..clusters).map(|_| block_in_place(|| Servers::start(A::KIND)));
         let owned = owned.collect::<Result<Vec<_>>>()?;
         urls.extend(owned.iter().map(Servers::urls));
-        let fronts = urls.iter().map(Front::of).collect::<Result<Vec<_>>>()?;
+        let fronts = urls.iter().map(Front::of).collect::<Result<Arc<[_]>>>()?;
         let joined: Vec<_> = urls.iter().map(|urls| urls.join(",")).collect();
         let map = Self::map(joined.iter().map(String::as_str))?;
-        let mover = block_in_place(|| BackgroundMover::start(map, fronts[0].prefix()))?;
+        let mover = block_in_place(|| BackgroundMover::start(map, Arc::clone(&fronts)))?;
         Ok(Self { mover, fronts, urls, owned, _admin: std::marker::PhantomData })
     }
 
