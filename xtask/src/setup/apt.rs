@@ -114,7 +114,8 @@ impl Apt {
 }
 
 /// Returns settings that store apt's state in `state_dir`. They clear the post-update hooks, which modify the system.
-/// They also stop apt from switching to its sandbox user, which may not be allowed to write there.
+/// They also stop apt from switching to its sandbox user, which may not be allowed to write there. Container images
+/// turn off the package cache, without which every command parses the package lists again.
 fn configuration(state_dir: &Path) -> String {
     let state_dir = state_dir.display();
     format!(
@@ -122,6 +123,7 @@ fn configuration(state_dir: &Path) -> String {
 Dir::State::lists "{state_dir}/lists";
 Dir::State::status "/var/lib/dpkg/status";
 Dir::Cache "{state_dir}/cache";
+Dir::Cache::pkgcache "pkgcache.bin";
 APT::Sandbox::User "";
 Acquire::Languages "none";
 #clear APT::Update::Post-Invoke;

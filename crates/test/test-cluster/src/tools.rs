@@ -4,6 +4,7 @@ mod download;
 pub(crate) mod homebrew;
 
 use std::{
+    collections::{BTreeMap, btree_map::Entry},
     env,
     ffi::{OsStr, OsString},
     fmt, fs,
@@ -13,6 +14,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
+use parking_lot::Mutex;
 
 pub(crate) use self::download::find_or_download;
 pub use self::download::find_or_install;
@@ -95,8 +97,13 @@ pub fn find(tool: &Tool) -> Result<Executable> {
 
 /// Finds or downloads a server, and checks that it is at least `min_version`. `product` is its name in errors.
 pub(crate) fn server(tool: &Tool, product: &str, min_version: Version) -> Result<(Executable, Version)> {
+    // Tests start hundreds of servers, so each executable only runs once with `--version`.
+    static VERSIONS: Mutex<BTreeMap<PathBuf, Version>> = Mutex::new(BTreeMap::new());
     let executable = find_or_download(|| find(tool))?;
-    let version = executable.version()?;
+    let version = match VERSIONS.lock().entry(executable.path.clone()) {
+        Entry::Occupied(entry) => *entry.get(),
+        Entry::Vacant(entry) => *entry.insert(executable.version()?),
+    };
     ensure!(
         version >= min_version,
         "{} is {product} {version}, but {product} {min_version} or newer is needed; set {} to a newer one",
