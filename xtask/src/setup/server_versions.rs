@@ -170,6 +170,7 @@ impl Release {
     /// Returns this release from `target/`, and downloads it first if necessary.
     pub(crate) fn get(&self) -> Result<Unpacked> {
         let dir = workspace::target().join("servers").join(self.to_string().replace(' ', "-").to_lowercase());
+        let _lock = super::lock_downloads();
         // Written last, as an earlier attempt may have been interrupted.
         let complete = dir.join("complete");
         if complete.exists()
