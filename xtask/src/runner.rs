@@ -115,7 +115,7 @@ impl<'a> Runner<'a> {
         let mut idle: usize = 100 * slowdown::cores().max(2);
         thread::scope(|scope| {
             while outcomes.len() < jobs.len() {
-                while let Some(index) = waiting.iter().position(|job| job.cpu_percent <= idle) {
+                while let Some(index) = next_job(&waiting, idle) {
                     let job = waiting.remove(index);
                     if job.binary.is_none() {
                         builds.clear();
@@ -197,6 +197,15 @@ impl<'a> Runner<'a> {
                 .collect(),
         )
     }
+}
+
+/// Returns the index of the job to start while `idle` percent of a core are available.
+///
+/// Short jobs wait until all long ones have started. Otherwise they would take every small share that becomes idle,
+/// and a long job would run alone at the end.
+fn next_job(waiting: &[&Job], idle: usize) -> Option<usize> {
+    let has_long = waiting.iter().any(|job| job.is_long);
+    waiting.iter().position(|job| job.is_long == has_long && job.cpu_percent <= idle)
 }
 
 /// Returns the directory in which the tests that print to `log` store the library's warnings.

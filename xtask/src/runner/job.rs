@@ -20,6 +20,8 @@ pub(crate) struct Job {
     pub(crate) report: Option<PathBuf>,
     /// The average share of a core that the job uses.
     pub(crate) cpu_percent: usize,
+    /// Whether the job is one of the slowest, which all start before the others.
+    pub(crate) is_long: bool,
     /// Whether it is normal for the binary to have no tests.
     pub(crate) may_be_empty: bool,
     /// The shell command that repeats the job.

@@ -21,32 +21,33 @@ use crate::{
 const THREADS: &str = "4";
 
 /// The jobs that take longest, by how their labels start, with the average share of a core that each uses in percent.
-/// The runner prefers them in this order, but starts a smaller job if they don't fit. `/usr/bin/time` does not count
+/// The runner prefers them in this order, but starts a later one if they don't fit. `/usr/bin/time` does not count
 /// the servers; measure with `perf stat -e task-clock`.
-const SLOWEST_JOBS: [(&str, usize); 27] = [
+const SLOWEST_JOBS: [(&str, usize); 28] = [
     (OVERLAPS, 200),
+    ("lock-setnx conformance (failover)", 15),
     ("lock-sharded moves", 140),
-    ("lock-sharded conformance (etcd)", 130),
+    ("lock-sharded conformance (etcd)", 110),
     ("shop sales", 140),
     ("fault-lab mixed_", 80),
     ("fault-lab mixed", 100),
-    ("lock-redlock conformance", 80),
-    ("lock-etcd conformance", 80),
-    ("lock-zk conformance", 80),
-    ("lock-postgres conformance", 80),
+    ("lock-redlock conformance", 65),
+    ("lock-etcd conformance", 75),
+    ("lockctl run", 60),
+    ("lock-zk conformance", 65),
+    ("lock-postgres conformance", 65),
     ("lock-mysql conformance", 80),
-    ("lock-redlock integration", 80),
+    ("lock-redlock integration", 70),
     ("lock-interop", 80),
-    ("lock-sharded conformance", 70),
+    ("lock-sharded conformance", 60),
     ("lock-kube conformance", 70),
     ("lock-zk integration", 70),
     ("lock-postgres integration", 70),
     ("lock-etcd integration", 70),
-    (DOCTESTS, 70),
+    (DOCTESTS, 65),
     ("lock-object conformance", 60),
-    ("lockctl run", 60),
     ("lock-mysql integration", 50),
-    ("lock-setnx", 35),
+    ("lock-setnx", 30),
     ("lock-kube integration", 30),
     ("lock-object integration", 30),
     ("lockctl kube", 10),
@@ -98,6 +99,7 @@ pub(super) fn schedule(jobs: &mut [Job]) {
             ("RUST_BACKTRACE", "0".into()),
             (process::DATA_VARIABLE, data_dir.clone().into()),
         ]);
+        job.is_long = rank(job).is_some();
         job.cpu_percent = rank(job).map_or(DEFAULT_CPU_PERCENT, |rank| SLOWEST_JOBS[rank].1);
         if job.label.contains(SLOW_SUFFIX) {
             job.cpu_percent = job.cpu_percent.min(DEFAULT_CPU_PERCENT);
