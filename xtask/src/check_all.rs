@@ -103,7 +103,7 @@ fn run_all(steps: &[Step], logs: &Path) -> Result<()> {
         let progress = Progress::start(format!("[{}/{}] {}", index + 1, steps.len(), step.name));
         let log: PathBuf = step.log(logs);
         let succeeded = match (&step.head_start, background.remove(step.name)) {
-            (Some(HeadStart::StepWith(_)), Some(running)) => progress.wait(running, &log)?,
+            (Some(HeadStart::StepWith(_)), Some(running)) => progress.wait(&running, &log)?,
             (_, build) => {
                 // Stop a background build, which can take hours on a busy machine. The step compiles the rest.
                 drop(build);

@@ -1,8 +1,11 @@
-//! `cargo xtask tutorial`: runs the examples in order. It only builds, downloads and starts what the next one needs.
+//! `cargo xtask tutorial`: runs the examples in order. Each starts as soon as its own dependencies are ready.
+
+mod builds;
 
 use std::{
     io::{BufRead, BufReader},
-    path::{Path, PathBuf},
+    path::Path,
+    thread::{self, Scope},
     time::Instant,
 };
 
@@ -10,6 +13,7 @@ use anyhow::{Context, Result, ensure};
 use duct::cmd;
 use test_cluster::{Kind, etcd, kube, minio, mysql, needs::Need, postgres, redis, zookeeper};
 
+use self::builds::Builds;
 use crate::{
     servers::{ProvidedServers, Source},
     setup::{self, Consent, Skipped},
@@ -65,20 +69,33 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> Result<()> {
     args.source.check()?;
+    thread::scope(|scope| run_all(args, scope))
+}
+
+fn run_all<'scope>(args: &Args, scope: &'scope Scope<'scope, '_>) -> Result<()> {
     let selected: Vec<&Example> =
         if args.examples.is_empty() { EXAMPLES.iter().collect() } else { args.examples.clone() };
     let mut skipped = Skipped::default();
     let mut summary = String::new();
     let mut failed = Vec::new();
     let mut count = 0;
-    for example in &selected {
+    let mut builds: Option<Builds> = None;
+    for (index, example) in selected.iter().enumerate() {
         heading(example.name);
         if !example.download_servers(args, &mut skipped)? {
             println!("Skipped, because its server is missing. The summary explains how to get it.");
             summary += &format!("- {} (skipped)\n", example.name);
             continue;
         }
-        let program = example.build()?;
+        let program = match &builds {
+            Some(builds) => builds.wait_for(example.name)?,
+            None => artifacts::build_one(example.name, example.build_arguments().split(' '))?,
+        };
+        // The in-process examples measure throughput, which a build would distort.
+        if builds.is_none() && selected[index..].iter().all(|example| !example.servers.is_empty()) {
+            let later = selected[index + 1..].iter().map(|later| (later.name, later.build_arguments()));
+            builds = Some(Builds::start(scope, later.collect()));
+        }
         let provided = args.source.provide(example.servers)?;
         println!();
         let started = Instant::now();
@@ -113,17 +130,21 @@ impl Example {
         Ok(is_available(skipped))
     }
 
-    /// Builds the example, with the features that its dependencies have in the tests.
-    fn build(&self) -> Result<PathBuf> {
+    /// Returns the cargo arguments that build the example, with the features that its dependencies have in the tests.
+    fn build_arguments(&self) -> String {
+        const FEW_PACKAGES: &str = "-p examples -p shared-features -p xtask";
         let selection: String = match self.feature {
+            // In the whole workspace, `lock-sharded` depends on every backend.
+            Some("lock-sharded") => {
+                format!("{FEW_PACKAGES} --features shared-features/etcd,examples/lock-sharded")
+            }
             Some(feature) => {
                 format!("{} --features shared-features/backends,examples/{feature}", WORKSPACE.join(" "))
             }
             // Cargo downloads the dependencies of all selected packages, even those that it doesn't build.
-            None => "-p examples -p shared-features -p xtask".to_owned(),
+            None => FEW_PACKAGES.to_owned(),
         };
-        let arguments = ["build", "--no-default-features", "--example", self.name];
-        artifacts::build_one(self.name, arguments.into_iter().chain(selection.split(' ')))
+        format!("build --no-default-features --example {} {selection}", self.name)
     }
 }
 

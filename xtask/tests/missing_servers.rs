@@ -72,6 +72,14 @@ fn failed_download_does_not_prevent_the_next() {
 }
 
 #[test]
+fn failed_background_build_stops_the_tutorial() {
+    let machine = Machine::new();
+    let cargo = fs::read_to_string(machine.0.path().join("bin/cargo")).unwrap();
+    machine.script("bin/cargo", &format!("case $* in *05_etcd*) echo no protoc >&2; exit 1; esac\n{cargo}"));
+    assert_exits(&machine.xtask("tutorial", &[]), 1, &["cannot build 05_etcd", "no protoc"]);
+}
+
+#[test]
 fn example_that_is_selected_by_name_is_never_skipped() {
     assert_exits(&Machine::new().xtask("tutorial 01 03", &["redis"]), 1, &["install Redis"]);
 }

@@ -6,6 +6,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
+use duct::Expression;
 use serde::Deserialize;
 
 use crate::util::workspace::{self, Package, Target};
@@ -63,7 +64,7 @@ impl Program {
 
 /// Runs a cargo build command, and returns the programs that it built. Cargo shows its own progress.
 pub(crate) fn build<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<Vec<Program>> {
-    Ok(programs(run(arguments)?))
+    Ok(programs(parse(&run(arguments)?)?))
 }
 
 /// Like [`build`], but returns the name and the path of each library.
@@ -73,16 +74,20 @@ pub(crate) fn libraries<'a>(
     let library = |Message { target, filenames, .. }| {
         Some((target.filter(|target| target.kind == ["lib"])?.name, filenames?.into_iter().next()?))
     };
-    Ok(run(arguments)?.into_iter().filter_map(library).collect())
+    Ok(parse(&run(arguments)?)?.into_iter().filter_map(library).collect())
 }
 
-fn run<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<Vec<Message>> {
-    let arguments = arguments.into_iter().chain(["--message-format", "json-render-diagnostics"]);
+/// Returns a cargo build command that lists what it built on stdout.
+pub(crate) fn command<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Expression {
+    workspace::cargo(arguments.into_iter().chain(["--message-format", "json-render-diagnostics"]))
+}
+
+fn run<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<String> {
     let built = workspace::run_checked(
-        &workspace::cargo(arguments).stdout_capture(),
+        &command(arguments).stdout_capture(),
         "the build failed; see the errors above",
     )?;
-    parse(&String::from_utf8_lossy(&built.stdout))
+    Ok(String::from_utf8_lossy(&built.stdout).into_owned())
 }
 
 /// Builds the test binaries of the targets that `is_wanted` selects. The result also has their packages' programs.
@@ -115,7 +120,12 @@ pub(crate) fn build_tests(
 
 /// Like [`build`], but only returns the path of the program called `name`.
 pub(crate) fn build_one<'a>(name: &str, arguments: impl IntoIterator<Item = &'a str>) -> Result<PathBuf> {
-    let program = build(arguments)?.into_iter().find(|program| program.name == name);
+    find_program(name, &run(arguments)?)
+}
+
+/// Returns the path of the program called `name` from the output of a [`command`].
+pub(crate) fn find_program(name: &str, output: &str) -> Result<PathBuf> {
+    let program = programs(parse(output)?).into_iter().find(|program| program.name == name);
     Ok(program.with_context(|| format!("cargo built no {name}"))?.path)
 }
 

@@ -52,15 +52,15 @@ impl Progress {
     /// Runs `command` and returns whether it succeeded. Its output goes to `log`, and the last line is shown next to
     /// the spinner. If the command hangs, this kills it and its descendants, and returns an error.
     pub(crate) fn run(&self, command: &Expression, log: &Path) -> Result<bool> {
-        self.wait(start(command, log)?, log)
+        self.wait(&start(command, log)?, log)
     }
 
     /// Like [`run`](Self::run), but for a command that was already [started](start).
-    pub(crate) fn wait(&self, running: Running, log: &Path) -> Result<bool> {
+    pub(crate) fn wait(&self, running: &Running, log: &Path) -> Result<bool> {
         self.wait_with_hang_timeout(HANG_TIMEOUT, running, log)
     }
 
-    fn wait_with_hang_timeout(&self, timeout: Duration, running: Running, log: &Path) -> Result<bool> {
+    fn wait_with_hang_timeout(&self, timeout: Duration, running: &Running, log: &Path) -> Result<bool> {
         let mut written = 0;
         let mut last_output_at = Instant::now();
         loop {
@@ -70,17 +70,17 @@ impl Progress {
             let length = fs::metadata(log)?.len();
             if length != written {
                 (written, last_output_at) = (length, Instant::now());
+                self.bar.set_message(newest_line(log)?);
             }
-            let newest = newest_line(log)?;
             if last_output_at.elapsed() > timeout {
                 running.kill("-KILL");
                 bail!(
-                    "{}: printed nothing for {}, so it was killed; its last line was: {newest}",
+                    "{}: printed nothing for {}, so it was killed; its last line was: {}",
                     self.label,
-                    format_duration(timeout)
+                    format_duration(timeout),
+                    self.bar.message()
                 );
             }
-            self.bar.set_message(newest);
         }
     }
 }
@@ -114,8 +114,12 @@ fn kill_tree(pid: u32, signal: &str) {
 pub(crate) struct Running(Handle);
 
 impl Running {
+    pub(crate) fn is_alive(&self) -> bool {
+        matches!(self.0.try_wait(), Ok(None))
+    }
+
     fn kill(&self, signal: &str) {
-        if matches!(self.0.try_wait(), Ok(None)) {
+        if self.is_alive() {
             self.0.pids().into_iter().for_each(|pid| kill_tree(pid, signal));
             let _ = self.0.wait();
         }
@@ -213,7 +217,7 @@ mod tests {
         let progress = Progress::start("a test");
         let hangs = cmd!("sh", "-c", "sh -c 'echo $$; sleep 600; true'; true");
         let error = progress
-            .wait_with_hang_timeout(Duration::from_millis(500), start(&hangs, &log).unwrap(), &log)
+            .wait_with_hang_timeout(Duration::from_millis(500), &start(&hangs, &log).unwrap(), &log)
             .unwrap_err()
             .to_string();
         progress.finish(false);

@@ -4,6 +4,9 @@ use std::{collections::BTreeSet, process::Command};
 
 const TESTS: &str = "--workspace --exclude lock-sim";
 
+/// The packages whose features select backends. An example only enables the backend that it uses.
+const SELECTING_BACKENDS: [&str; 4] = ["examples", "lock-any", "lock-sharded", "shared-features"];
+
 /// Returns each crate that `selection` depends on, with its features.
 fn crates(selection: &str) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
@@ -24,17 +27,19 @@ fn the_fast_tests_need_neither_aws_lc_nor_the_aws_sdk() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn xtask_and_the_first_examples_share_their_dependencies_with_the_tests() {
+fn xtask_and_the_examples_share_their_dependencies_with_the_tests() {
     let tests = crates(TESTS);
+    let examples = "-p examples -p shared-features -p xtask --no-default-features";
     for (package, selection) in [
         ("xtask", "-p xtask"),
-        ("shared-features", "-p examples -p shared-features -p xtask --no-default-features"),
+        ("shared-features", examples),
+        ("shared-features", &format!("{examples} --features shared-features/etcd,examples/lock-sharded")),
     ] {
         for line in crates(selection).difference(&tests) {
             let name = line.split('[').next().unwrap();
             let expected: Vec<_> = tests.iter().filter(|line| line.starts_with(name)).collect();
             assert!(
-                name.starts_with("examples ") || name.starts_with("shared-features "),
+                SELECTING_BACKENDS.contains(&name.split(' ').next().unwrap()),
                 "{line} is compiled again as {expected:?}; add the missing features to the manifest of {package}"
             );
         }
