@@ -4,9 +4,6 @@ use std::{collections::BTreeSet, process::Command};
 
 const TESTS: &str = "--workspace --exclude lock-sim";
 
-/// The packages whose features select backends. An example only enables the backend that it uses.
-const SELECTING_BACKENDS: [&str; 4] = ["examples", "lock-any", "lock-sharded", "shared-features"];
-
 /// Returns each crate that `selection` depends on, with its features.
 fn crates(selection: &str) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
@@ -28,6 +25,8 @@ fn the_fast_tests_need_neither_aws_lc_nor_the_aws_sdk() {
 #[test]
 #[cfg(target_os = "linux")]
 fn xtask_and_the_examples_share_their_dependencies_with_the_tests() {
+    // The packages whose features select backends. An example only enables the backend that it uses.
+    const SELECTING_BACKENDS: [&str; 4] = ["examples", "lock-any", "lock-sharded", "shared-features"];
     let tests = crates(TESTS);
     let examples = "-p examples -p shared-features -p xtask --no-default-features";
     for (package, selection) in [
