@@ -67,8 +67,8 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let scale: u32 = requested_scale.unwrap_or_else(choose_scale);
     let runner = Runner::new(&logs);
     // Any earlier, these builds would make the machine appear busy.
-    let builds = if args.prebuild { check_all::prebuild(tier, &logs)? } else { Vec::new() };
-    let mut outcomes: Vec<Outcome<'_>> = runner.run(&pending, scale, builds);
+    let start_builds = || if args.prebuild { check_all::prebuild(tier, &logs) } else { Ok(Vec::new()) };
+    let mut outcomes: Vec<Outcome<'_>> = runner.run(&pending, scale, start_builds)?;
     for outcome in &mut outcomes {
         if !args.no_retry && outcome.job.can_retry() {
             runner.retry_timeouts(outcome);
