@@ -38,6 +38,10 @@ const DOCS: &str = "docs";
 /// The tutorial runs concurrently with this step, because both spend most of their time waiting.
 const FAULTS: &str = "faults";
 
+/// The search for injected bugs often uses only one core, so it runs in the background from this step on. Loom has its
+/// own target directory, so the search can start without waiting for cargo's lock.
+const LOOM: &str = "loom";
+
 /// The step that lists the tests that need Docker, without running them.
 const SKIPPED_TESTS: &str = "skipped tests";
 
@@ -51,6 +55,10 @@ const WITHOUT_TLS: &str = "test -p lock-etcd -p lock-postgres -p lock-zk -p lock
 /// The same for `lock-redis`. It reuses the simulation's build, because `lock-bench` enables TLS in the Redis client.
 const REDIS_WITHOUT_TLS: &str =
     "test --profile sim -p lock-redis -p lock-sim --lib -- a_missing_tls_feature_names_the_crate";
+
+/// Reuses the simulation's dependencies. Optimizing the simulator itself would take longer than its tests do.
+const SIMULATION_TESTS: &str =
+    "test --profile sim --package lock-sim --config profile.sim.package.lock-sim.opt-level=0";
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -170,24 +178,29 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
     } else {
         steps.push(containers(SKIPPED_TESTS).with_args(["--", "--list"].into_iter()));
     }
-    // Loom gets its own target directory, because changing `RUSTFLAGS` makes cargo rebuild everything in one.
-    let loom = "test --package lock-local --test loom --target-dir target/loom";
-    steps.push(
-        Step::new("loom", loom)
-            .with_env("RUSTFLAGS", "--cfg lock_local_loom")
-            .with_head_start(HeadStart::BuildWith(DOCS)),
-    );
     if cfg!(target_os = "linux") {
         steps.extend([
             Step::new("simulation's build", "build --profile sim --package lock-sim")
                 .with_head_start(HeadStart::BuildWith(DOCS)),
             // The seed is fixed, so that a change doesn't fail because of an older bug. CI also tries new seeds.
             Step::new("races", "xtask sim --seed 1 --seconds 75"),
-            Step::new("injected bugs", "xtask sim --planted --quick"),
-            Step::new("Redis without TLS", REDIS_WITHOUT_TLS),
         ]);
     }
-    steps.push(Step::new("simulation's tests", "test --profile sim --package lock-sim"));
+    // Loom gets its own target directory, because changing `RUSTFLAGS` makes cargo rebuild everything in one.
+    let loom = "test --package lock-local --test loom --target-dir target/loom";
+    steps.push(
+        Step::new(LOOM, loom)
+            .with_env("RUSTFLAGS", "--cfg lock_local_loom")
+            .with_head_start(HeadStart::BuildWith(DOCS)),
+    );
+    steps.push(Step::new("simulation's tests", SIMULATION_TESTS));
+    if cfg!(target_os = "linux") {
+        steps.extend([
+            Step::new("Redis without TLS", REDIS_WITHOUT_TLS),
+            Step::new("injected bugs", "xtask sim --planted --quick")
+                .with_head_start(HeadStart::StepWith(LOOM)),
+        ]);
+    }
     steps
 }
 
