@@ -164,5 +164,8 @@ fn workspace_manifest(members: Vec<String>) -> Result<String> {
         }
     }
     // Cargo warns about profile settings for packages that aren't in the workspace.
+    if let Some(Value::Table(profiles)) = manifest.get_mut("profile") {
+        profiles.remove("sim");
+    }
     Ok(manifest.to_string().replace("[profile.dev.package.lock-model]\nopt-level = 1\n", ""))
 }
