@@ -3,6 +3,7 @@
 pub(crate) mod agents;
 mod expectations;
 pub(crate) mod servers;
+mod ticker;
 pub(crate) mod workload;
 
 use std::{
@@ -10,7 +11,7 @@ use std::{
     path::PathBuf,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU32, Ordering},
+        atomic::{AtomicU32, Ordering},
     },
     thread,
     time::Duration,
@@ -25,13 +26,14 @@ use crate::{
     agent::{Command, Pace, Rollout, Setup},
     backend::Backend,
     checker::Rules,
-    event::{AcquireMode, Event, EventKind, LAB, MIN_CYCLES, MS, Response, now},
+    event::{AcquireMode, Event, EventKind, LAB, MIN_CYCLES, Response, now},
     history::History,
     store::{Entry, Store},
 };
 
 pub(crate) use agents::{Agent, EARLIER_BINARY, HANG_TIMEOUT, Pending, Version};
 pub(crate) use servers::{ServerSetup, Servers, redis_name};
+pub(crate) use ticker::Ticker;
 
 use agents::Process;
 
@@ -283,38 +285,5 @@ impl Load {
     /// Creates a load from agents that are already contending.
     pub(crate) fn new(agents: Vec<Agent>) -> Self {
         Self { agents, baseline: Vec::new() }
-    }
-}
-
-/// Records the periods in which the lab itself got no CPU time, until it is dropped.
-pub(crate) struct Ticker {
-    stop: Arc<AtomicBool>,
-}
-
-impl Ticker {
-    pub(crate) fn start(history: &Arc<History>) -> Self {
-        let stop = Arc::new(AtomicBool::new(false));
-        let stopped = Arc::clone(&stop);
-        let history = Arc::clone(history);
-        thread::spawn(move || {
-            let mut last = now();
-            while !stopped.load(Ordering::Relaxed) {
-                // why: the ticker measures how late it is woken
-                thread::sleep(Duration::from_millis(10));
-                let at = now();
-                let nanos = at - last;
-                last = at;
-                if nanos > 50 * MS {
-                    history.add(Event { at, agent: LAB, kind: EventKind::Starved { nanos } });
-                }
-            }
-        });
-        Self { stop }
-    }
-}
-
-impl Drop for Ticker {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
     }
 }
