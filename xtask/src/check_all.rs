@@ -181,7 +181,6 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
     if cfg!(target_os = "linux") {
         steps.extend([
             Step::new("simulation's build", "build --profile sim --package lock-sim")
-                .prebuilt_during(Tier::Full)
                 .with_head_start(HeadStart::BuildWith(DOCS)),
             // The seed is fixed, so that a change doesn't fail because of an older bug. CI also tries new seeds.
             Step::new("races", "xtask sim --seed 1 --seconds 75"),
