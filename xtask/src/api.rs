@@ -16,7 +16,7 @@ use duct::cmd;
 use serde_json::Value;
 
 use crate::util::{
-    artifacts::{self, WORKSPACE},
+    artifacts::{self, Features},
     old_commit,
     workspace::{self, Package},
 };
@@ -24,8 +24,23 @@ use crate::util::{
 /// The released commits, one per line, oldest first.
 const RELEASED: &str = include_str!("../../.ci/released");
 
-/// The third-party crates that the examples in the documentation use.
-const OTHER_LIBRARIES: [&str; 4] = ["anyhow", "axum", "metrics_exporter_prometheus", "tokio"];
+/// The third-party crates that the released examples and documentation use.
+const OTHER_LIBRARIES: [&str; 14] = [
+    "anyhow",
+    "axum",
+    "deadpool_postgres",
+    "futures_util",
+    "humantime",
+    "metrics_exporter_prometheus",
+    "rand",
+    "rustix",
+    "serde",
+    "tempfile",
+    "tokio",
+    "tokio_postgres",
+    "tracing",
+    "tracing_subscriber",
+];
 
 /// Makes rustdoc write JSON that includes hidden items, so that they are compared too.
 const RUSTDOC_FLAGS: &str = "-Zunstable-options --output-format=json --document-private-items --document-hidden-items \
@@ -101,8 +116,10 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 /// Returns the flags that let rustc use our crates and [`OTHER_LIBRARIES`], from the same build as the tests. In
 /// another workspace, cargo would compile our crates again.
 fn build_libraries() -> Result<Vec<String>> {
-    // These two examples depend on all of them.
-    let build = ["build", "--example=01_local", "--example=load"].into_iter().chain(WORKSPACE);
+    // These two tests of the examples depend on all of them.
+    let build = ["test", "--no-run", "--test=supported_features", "--bin=shop"]
+        .into_iter()
+        .chain(Features::All.arguments());
     let mut libraries: BTreeMap<String, PathBuf> = artifacts::libraries(build)?;
     libraries.retain(|name, _| name.starts_with("lock_") || OTHER_LIBRARIES.contains(&name.as_str()));
     let directory =

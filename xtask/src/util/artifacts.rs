@@ -67,14 +67,17 @@ pub(crate) fn build<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<
     Ok(programs(parse(&run(arguments)?)?))
 }
 
-/// Like [`build`], but returns the name and the path of each library.
+/// Like [`build`], but returns the name and the path of each library. If a build script needs the same library with
+/// fewer features, that copy is ignored.
 pub(crate) fn libraries<'a>(
     arguments: impl IntoIterator<Item = &'a str>,
 ) -> Result<BTreeMap<String, PathBuf>> {
     let library = |Message { target, filenames, .. }| {
         Some((target.filter(|target| target.kind == ["lib"])?.name, filenames?.into_iter().next()?))
     };
-    Ok(parse(&run(arguments)?)?.into_iter().filter_map(library).collect())
+    let mut messages = parse(&run(arguments)?)?;
+    messages.sort_by_key(|message| message.features.as_ref().map(Vec::len));
+    Ok(messages.into_iter().filter_map(library).collect())
 }
 
 /// Returns a cargo build command that lists what it built on stdout.
@@ -135,6 +138,7 @@ struct Message {
     manifest_path: Option<PathBuf>,
     target: Option<Target>,
     profile: Option<Profile>,
+    features: Option<Vec<String>>,
     filenames: Option<Vec<PathBuf>>,
     executable: Option<PathBuf>,
 }

@@ -21,7 +21,6 @@ pub(crate) struct Package {
     pub(crate) name: String,
     pub(crate) manifest_path: PathBuf,
     pub(crate) targets: Vec<Target>,
-    pub(crate) dependencies: Vec<Dependency>,
     /// What each feature turns on.
     pub(crate) features: BTreeMap<String, Vec<String>>,
     /// The registries that it can be published to. `None` allows all of them.
@@ -34,19 +33,6 @@ pub(crate) struct Target {
     pub(crate) kind: Vec<String>,
     /// Whether a plain `cargo test` runs it.
     pub(crate) test: bool,
-}
-
-#[derive(Debug, Deserialize)]
-pub(crate) struct Dependency {
-    pub(crate) name: String,
-    /// `dev` or `build`, or `None` for a normal dependency.
-    pub(crate) kind: Option<String>,
-    /// The version requirement.
-    pub(crate) req: String,
-    /// The registry, or `None` for a package of the workspace.
-    pub(crate) source: Option<String>,
-    pub(crate) features: Vec<String>,
-    pub(crate) uses_default_features: bool,
 }
 
 /// When a test runs. Each tier includes the ones before it.
@@ -196,7 +182,6 @@ pub(crate) mod tests {
             name: name.to_owned(),
             manifest_path: format!("/crates/{name}/Cargo.toml").into(),
             targets: tests.iter().map(target).collect(),
-            dependencies: Vec::new(),
             features: BTreeMap::new(),
             publish: (!is_publishable).then(Vec::new),
         }
