@@ -33,7 +33,7 @@ const EARLIER_PROGRAMS: &str = "programs of earlier releases";
 const TIDY: &str = "tidy";
 
 /// The step that follows the tests.
-const DOCS: &str = "docs";
+const CLIPPY: &str = "clippy";
 
 /// The tutorial runs concurrently with this step, because both spend most of their time waiting.
 const FAULTS: &str = "faults";
@@ -95,7 +95,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
 /// The results don't matter, because each step compiles whatever is missing and reports any errors.
 pub(crate) fn prebuild(tier: Tier, logs: &Path) -> Result<Vec<Running>> {
     let steps: Vec<Step> = checks(&workspace::packages()?, false);
-    let steps = steps.iter().filter(|step| step.prebuilt_during == Some(tier));
+    let steps = steps.iter().filter(|step| step.prebuilt_from.is_some_and(|first| first <= tier));
     steps.map(|step| progress::start(&step.idle_build(), &step.log(&logs.join("prebuild")))).collect()
 }
 
@@ -134,7 +134,7 @@ fn run_all(steps: &[Step], logs: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Returns the steps. The lints come first so that they fail early, and the steps with a head start come late.
+/// Returns the steps. The tests come early, so that the later steps can compile while the tests wait for servers.
 fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
     let lab = packages.iter().filter(|package| package.is_in_lab() && package.name != "lock-sim");
     let lab = lab.flat_map(|package| &package.targets);
@@ -147,23 +147,23 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
     let mut steps = vec![
         Step::new(FORMAT, "fmt --all --check"),
         Step::new(TIDY, "xtask tidy"),
-        Step::new("clippy", "clippy --workspace --all-targets --all-features -- -D warnings")
-            .prebuilt_during(Tier::Fast),
+        Step::new("tests", "xtask test-all --full --prebuild"),
+        Step::new(CLIPPY, "clippy --workspace --all-targets --all-features -- -D warnings")
+            .prebuilt_from(Tier::Fast),
         Step::new("clippy on the slow tests", "clippy --workspace --all-features")
             .with_args(opt_in.flat_map(|test| ["--test", test]).chain(["--", "-D", "warnings"])),
         // Verifying the packages would compile every dependency again. Clippy has fetched the registry's index, which
         // cargo would otherwise update for each package.
         Step::new("package", "package --offline --no-verify --allow-dirty")
             .with_args(workspace::published_args(packages)),
-        Step::new("tests", "xtask test-all --full --prebuild"),
-        Step::new(DOCS, "doc --workspace --no-deps --all-features")
+        Step::new("docs", "doc --workspace --no-deps --all-features")
             .with_env("RUSTDOCFLAGS", "-D warnings")
-            .prebuilt_during(Tier::Full),
+            .prebuilt_from(Tier::Full),
         Step::new("lab", "test")
             .with_args(Features::Common.arguments().chain(lab.iter().map(String::as_str)))
-            .prebuilt_during(Tier::Full),
-        Step::new("without TLS", WITHOUT_TLS).prebuilt_during(Tier::Full),
-        Step::new(EARLIER_PROGRAMS, "xtask api --programs").prebuilt_during(Tier::Full),
+            .prebuilt_from(Tier::Full),
+        Step::new("without TLS", WITHOUT_TLS).prebuilt_from(Tier::Full),
+        Step::new(EARLIER_PROGRAMS, "xtask api --programs"),
     ];
     // The fault lab and the simulation only work on Linux.
     if cfg!(target_os = "linux") {
@@ -181,7 +181,7 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
     if cfg!(target_os = "linux") {
         steps.extend([
             Step::new("simulation's build", "build --profile sim --package lock-sim")
-                .with_head_start(HeadStart::BuildWith(DOCS)),
+                .with_head_start(HeadStart::BuildWith(CLIPPY)),
             // The seed is fixed, so that a change doesn't fail because of an older bug. CI also tries new seeds.
             Step::new("races", "xtask sim --seed 1 --seconds 75"),
         ]);
@@ -191,7 +191,7 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
     steps.push(
         Step::new(LOOM, loom)
             .with_env("RUSTFLAGS", "--cfg lock_local_loom")
-            .with_head_start(HeadStart::BuildWith(DOCS)),
+            .with_head_start(HeadStart::BuildWith(CLIPPY)),
     );
     steps.push(Step::new("simulation's tests", SIMULATION_TESTS));
     if cfg!(target_os = "linux") {

@@ -18,9 +18,9 @@ use crate::util::{
 pub(super) struct Step {
     pub(super) name: &'static str,
     pub(super) head_start: Option<HeadStart>,
-    /// The tier during which `test-all --prebuild` compiles for this step. That must not replace a program that the
-    /// tests run, such as `lockctl`.
-    pub(super) prebuilt_during: Option<Tier>,
+    /// The first tier during which `test-all --prebuild` compiles for this step. That must not replace a program that
+    /// the tests run, such as `lockctl`.
+    pub(super) prebuilt_from: Option<Tier>,
     variable: Option<(&'static str, &'static str)>,
     pub(super) arguments: Vec<String>,
 }
@@ -36,7 +36,7 @@ pub(super) enum HeadStart {
 
 impl Step {
     pub(super) fn new(name: &'static str, arguments: &str) -> Self {
-        Self { name, head_start: None, prebuilt_during: None, variable: None, arguments: split(arguments) }
+        Self { name, head_start: None, prebuilt_from: None, variable: None, arguments: split(arguments) }
     }
 
     pub(super) fn with_env(mut self, variable: &'static str, value: &'static str) -> Self {
@@ -54,8 +54,8 @@ impl Step {
         self
     }
 
-    pub(super) fn prebuilt_during(mut self, tier: Tier) -> Self {
-        self.prebuilt_during = Some(tier);
+    pub(super) fn prebuilt_from(mut self, tier: Tier) -> Self {
+        self.prebuilt_from = Some(tier);
         self
     }
 
@@ -103,7 +103,14 @@ impl Step {
     /// Adds the step's environment to a call of `cargo`.
     pub(super) fn command(&self, cargo: Expression) -> Expression {
         // why: an error already lists its causes, and a backtrace would push it out of the lines that are shown
-        let command = cargo.stdin_null().env("RUST_LIB_BACKTRACE", "0");
+        let mut command = cargo.stdin_null().env("RUST_LIB_BACKTRACE", "0");
+        if self.arguments[0] == "doc" {
+            // `cargo clippy -- -D warnings` sets these variables. With the same values, rustdoc reuses the metadata
+            // that clippy wrote for our crates. Otherwise cargo would check them all again.
+            command = command
+                .env("RUSTC_WORKSPACE_WRAPPER", workspace::clippy_driver())
+                .env("CLIPPY_ARGS", "-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__");
+        }
         match self.variable {
             Some((name, value)) => command.env(name, value),
             None => command,
