@@ -1,11 +1,11 @@
 //! `cargo xtask api`: checks that the programs of all releases still compile, and compares the public API with that of
 //! the latest release.
 
+mod libraries;
 mod precompiled;
 mod released;
 
 use std::{
-    collections::BTreeMap,
     ffi::OsString,
     fs,
     path::{Path, PathBuf},
@@ -16,31 +16,12 @@ use duct::cmd;
 use serde_json::Value;
 
 use crate::util::{
-    artifacts::{self, Features},
     old_commit,
     workspace::{self, Package},
 };
 
 /// The released commits, one per line, oldest first.
 const RELEASED: &str = include_str!("../../.ci/released");
-
-/// The third-party crates that the released examples and documentation use.
-const OTHER_LIBRARIES: [&str; 14] = [
-    "anyhow",
-    "axum",
-    "deadpool_postgres",
-    "futures_util",
-    "humantime",
-    "metrics_exporter_prometheus",
-    "rand",
-    "rustix",
-    "serde",
-    "tempfile",
-    "tokio",
-    "tokio_postgres",
-    "tracing",
-    "tracing_subscriber",
-];
 
 /// Makes rustdoc write JSON that includes hidden items, so that they are compared too.
 const RUSTDOC_FLAGS: &str = "-Zunstable-options --output-format=json --document-private-items --document-hidden-items \
@@ -54,15 +35,21 @@ pub(crate) struct Args {
     /// The commit to compare with. The default is the last one in `.ci/released`
     #[arg(value_name = "COMMIT", default_value = RELEASED.trim_ascii().rsplit('\n').next())]
     commit: String,
-    /// Only compile programs, including those of earlier releases. This doesn't require cargo-semver-checks
+    /// Only compile programs, including those of earlier releases. This doesn't require cargo-semver-checks. It reuses
+    /// the build of the tests, so it doesn't notice if a program needs a new feature
     #[arg(long, conflicts_with = "commit")]
     programs: bool,
 }
 
 pub(crate) fn run(args: &Args) -> Result<()> {
-    let libraries: Vec<String> = build_libraries()?;
+    let releases: Vec<_> = RELEASED.lines().collect();
+    let libraries: Vec<String> = if args.programs {
+        libraries::with_test_features()?
+    } else {
+        libraries::with_features_of(releases.last().context(".ci/released is empty")?)?
+    };
     precompiled::check(&libraries)?;
-    released::check(&RELEASED.lines().collect::<Vec<_>>(), &libraries)?;
+    released::check(&releases, &libraries)?;
     if args.programs {
         return Ok(());
     }
@@ -111,21 +98,6 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         broken.join(", ")
     );
     Ok(())
-}
-
-/// Returns the flags that let rustc use our crates and [`OTHER_LIBRARIES`], from the same build as the tests. In
-/// another workspace, cargo would compile our crates again.
-fn build_libraries() -> Result<Vec<String>> {
-    // These two tests of the examples depend on all of them.
-    let build = ["test", "--no-run", "--test=supported_features", "--bin=shop"]
-        .into_iter()
-        .chain(Features::All.arguments());
-    let mut libraries: BTreeMap<String, PathBuf> = artifacts::libraries(build)?;
-    libraries.retain(|name, _| name.starts_with("lock_") || OTHER_LIBRARIES.contains(&name.as_str()));
-    let directory =
-        libraries.get("lock_core").and_then(|path| path.parent()).context("cargo built no lock-core")?;
-    let flags = libraries.iter().map(|(name, path)| format!("--extern={name}={}", path.display()));
-    Ok(flags.chain([format!("-Ldependency={}", directory.display())]).collect())
 }
 
 /// Builds the rustdoc JSON of the libraries in the workspace at `root`, and returns its directory. cargo-semver-checks

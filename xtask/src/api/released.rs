@@ -1,7 +1,7 @@
 //! Extracts the programs of released commits from Git, and compiles them against the current crates.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
 };
@@ -19,7 +19,7 @@ use crate::util::{
 const COMPAT_PROGRAM: &str = "xtask/src/api/compat_program.rs";
 
 const FAILURE: &str = "code written for an earlier release no longer compiles (see above); keep old names as \
-                       deprecated aliases in the crate's deprecated.rs";
+                       deprecated aliases in the crate's deprecated.rs, and don't move them behind a new feature";
 
 /// Compiles the examples and the documentation's code from all `commits`, as well as `compat_program.rs`.
 pub(super) fn check(commits: &[&str], libraries: &[String]) -> Result<()> {
@@ -54,8 +54,9 @@ pub(super) fn check(commits: &[&str], libraries: &[String]) -> Result<()> {
     workspace::run_checked(&cmd("rustdoc", flags).dir(&work_dir), FAILURE).map(drop)
 }
 
-/// Fails unless every published crate in `sources` still exists, with all of its features.
-fn check_features(sources: &Path, packages: &[Package]) -> Result<()> {
+/// Returns the features of each published crate in `sources`.
+pub(super) fn features(sources: &Path) -> Result<BTreeMap<String, Vec<String>>> {
+    let mut features = BTreeMap::new();
     for file in files(&sources.join("crates"), 2, "toml")?.iter().filter(|file| file.ends_with("Cargo.toml"))
     {
         let manifest: Table = fs::read_to_string(file)?.parse()?;
@@ -63,9 +64,18 @@ fn check_features(sources: &Path, packages: &[Package]) -> Result<()> {
             continue;
         }
         let name = manifest["package"]["name"].as_str().context("a package has no name")?;
+        let declared = manifest.get("features").and_then(Value::as_table).into_iter().flat_map(Table::keys);
+        features.insert(name.to_owned(), declared.cloned().collect());
+    }
+    Ok(features)
+}
+
+/// Fails unless every published crate in `sources` still exists, with all of its features.
+fn check_features(sources: &Path, packages: &[Package]) -> Result<()> {
+    for (name, features) in features(sources)? {
         let current = packages.iter().find(|package| package.name == name);
         let current = current.with_context(|| format!("the crate {name} no longer exists"))?;
-        for feature in manifest.get("features").and_then(Value::as_table).into_iter().flat_map(Table::keys) {
+        for feature in &features {
             ensure!(
                 current.features.contains_key(feature),
                 "{name} no longer has the feature `{feature}`; keep it, even if it has no effect"
