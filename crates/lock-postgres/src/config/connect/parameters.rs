@@ -106,7 +106,19 @@ const IGNORED: &[&str] = &[
     "workaround",
 ];
 
+/// Translates the other names that sqlx has for libpq's parameters.
+fn libpq_name(name: &str) -> &str {
+    match name {
+        "ssl-mode" => "sslmode",
+        "ssl-ca" | "ssl-root-cert" => "sslrootcert",
+        "ssl-cert" => "sslcert",
+        "ssl-key" => "sslkey",
+        name => name,
+    }
+}
+
 pub(super) fn is_known(name: &str) -> bool {
+    let name = libpq_name(name);
     IGNORED.contains(&name) || SUPPORTED.iter().chain(UNSUPPORTED).any(|(known, _)| *known == name)
 }
 
@@ -126,19 +138,31 @@ struct Parameter {
 
 /// Parameters in the order in which they were written. If a name is repeated, the last value applies.
 #[derive(Default)]
-pub(super) struct Parameters(Vec<Parameter>);
+pub(super) struct Parameters {
+    list: Vec<Parameter>,
+    /// What sqlx's `options[NAME]` parameters add to `options`, wherever that comes from.
+    pub(super) server_settings: Vec<u8>,
+}
 
 impl Parameters {
     pub(super) fn push(&mut self, name: &str, value: impl Into<Vec<u8>>) {
-        self.0.push(Parameter { name: name.to_owned(), value: value.into(), variable: None });
+        self.list.push(Parameter { name: libpq_name(name).to_owned(), value: value.into(), variable: None });
     }
 
     pub(super) fn push_variable(&mut self, name: &str, value: String, variable: &'static str) {
-        self.0.push(Parameter { name: name.to_owned(), value: value.into(), variable: Some(variable) });
+        self.list.push(Parameter { name: name.to_owned(), value: value.into(), variable: Some(variable) });
+    }
+
+    pub(super) fn append_server_settings(&mut self) {
+        if !self.server_settings.is_empty() {
+            let options =
+                [self.get("options").unwrap_or_default().as_bytes(), &self.server_settings].concat();
+            self.push("options", options.trim_ascii_start());
+        }
     }
 
     fn last(&self, name: &str) -> Option<&Parameter> {
-        self.0.iter().rfind(|parameter| parameter.name == name)
+        self.list.iter().rfind(|parameter| parameter.name == name)
     }
 
     /// Returns whether `name` is present, even with an empty value.
@@ -152,7 +176,7 @@ impl Parameters {
 
     /// Returns every value of `name`, including empty ones.
     pub(super) fn all(&self, name: &str) -> Vec<&str> {
-        let matching = self.0.iter().filter(|parameter| parameter.name == name);
+        let matching = self.list.iter().filter(|parameter| parameter.name == name);
         matching.filter_map(|parameter| str::from_utf8(&parameter.value).ok()).collect()
     }
 
@@ -173,7 +197,7 @@ impl Parameters {
     /// Looks up the value of `name` in `choices`. An empty value is an error, so that `sslmode=$UNSET` is noticed.
     pub(super) fn choice<T: Copy>(&self, name: &str, choices: &[(&str, T)]) -> Result<Option<T>> {
         let Some(parameter) = self.last(name) else { return Ok(None) };
-        match choices.iter().find(|(word, _)| word.as_bytes() == parameter.value) {
+        match choices.iter().find(|(word, _)| word.as_bytes().eq_ignore_ascii_case(&parameter.value)) {
             Some((_, choice)) => Ok(Some(*choice)),
             None => {
                 let words: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
@@ -197,7 +221,7 @@ impl Parameters {
     /// Rejects unknown and unsupported parameters, and values that accidentally include a password.
     pub(super) fn check(&self) -> Result<()> {
         let mut previous = "";
-        for Parameter { name, value, .. } in &self.0 {
+        for Parameter { name, value, .. } in &self.list {
             if !is_known(name) {
                 return Err(self.unknown(name, previous));
             }
@@ -237,7 +261,7 @@ impl Parameters {
                 "unknown parameter after `{previous}` (not shown, because it may be part of the password); remove it, \
                  or quote or percent-encode the password"
             ))
-        } else if is_name(name) && self.0.iter().any(|parameter| is_known(&parameter.name)) {
+        } else if is_name(name) && self.list.iter().any(|parameter| is_known(&parameter.name)) {
             invalid(&format!("unknown parameter `{name}`; correct its spelling or remove it"))
         } else {
             invalid("unknown parameter; expected names such as host, port, dbname and user")

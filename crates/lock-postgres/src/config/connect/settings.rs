@@ -46,6 +46,7 @@ impl Settings {
         parameters.check()?;
         let has_own_password = parameters.password().is_some();
         let mut warnings: Vec<String> = environment.apply(&mut parameters);
+        parameters.append_server_settings();
         parameters.check()?;
         let search_path: Option<&str> = (parameters.get("search_path").or(parameters.get("currentSchema")))
             .or_else(|| search_path(parameters.get("options")?));

@@ -116,6 +116,10 @@ fn url(scheme: &str, rest: &str, ambiguous: AmbiguousAt) -> Result<Parameters> {
         let Some((name, value)) = pair.split_once('=') else {
             return Err(invalid("a URL parameter has no `=`; write `&` inside a value as %26"));
         };
+        if let Some(setting) = server_setting(name, value) {
+            parameters.server_settings.extend(setting);
+            continue;
+        }
         match &*String::from_utf8_lossy(&decoded(name)) {
             // A schema name with a malformed escape is used exactly as it is written.
             "schema" => match Key::from_percent_encoded(value) {
@@ -123,11 +127,28 @@ fn url(scheme: &str, rest: &str, ambiguous: AmbiguousAt) -> Result<Parameters> {
                 None => parameters.push("schema", value),
             },
             // For JDBC, `ssl=true` includes verification. For libpq, it doesn't.
-            "ssl" if value == "true" && scheme.starts_with("jdbc:") => parameters.push("ssl", "verify-full"),
+            "ssl" if value.eq_ignore_ascii_case("true") && scheme.starts_with("jdbc:") => {
+                parameters.push("ssl", "verify-full")
+            }
             name => parameters.push(name, decoded(value)),
         }
     }
     Ok(parameters)
+}
+
+/// Translates sqlx's `options[NAME]=VALUE` into ` -c NAME=VALUE`. Returns `None` for any other parameter.
+fn server_setting(name: &str, value: &str) -> Option<Vec<u8>> {
+    let name = String::from_utf8(decoded(name)).ok()?;
+    let name = name.strip_prefix("options[")?.strip_suffix(']').filter(|name| is_name(name))?;
+    let mut setting = format!(" -c {name}=").into_bytes();
+    // Unlike libpq, sqlx reads `+` as a space.
+    for byte in decoded(&value.replace('+', " ")) {
+        if byte.is_ascii_whitespace() || byte == b'\\' {
+            setting.push(b'\\');
+        }
+        setting.push(byte);
+    }
+    Some(setting)
 }
 
 /// Splits `rest` at the `@` that ends the credentials.
@@ -137,7 +158,8 @@ fn url(scheme: &str, rest: &str, ambiguous: AmbiguousAt) -> Result<Parameters> {
 fn split_credentials(rest: &str, ambiguous: AmbiguousAt) -> Result<(&str, &str)> {
     let name_after = |index: usize| rest[index + 1..].split_once('=').map_or("", |(name, _)| name);
     let mut separators = rest.match_indices(['?', '&']).map(|(index, _)| index);
-    let end = separators.find(|index| is_known(name_after(*index))).unwrap_or(rest.len());
+    let is_parameter = |name: &str| is_known(name) || server_setting(name, "").is_some();
+    let end = separators.find(|index| is_parameter(name_after(*index))).unwrap_or(rest.len());
     let Some(last) = rest[..end].rfind('@') else { return Ok(("", rest)) };
     let credentials: &str = &rest[..last];
 

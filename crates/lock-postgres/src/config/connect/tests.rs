@@ -63,6 +63,26 @@ fn strings_that_tokio_postgres_accepts_keep_their_meaning() {
 }
 
 #[test]
+fn the_spellings_of_sqlx_mean_the_same_as_those_of_libpq() {
+    for (sqlx, libpq) in [
+        ("ssl-mode=Verify-CA&ssl-root-cert=/ca", "sslmode=verify-ca sslrootcert=/ca"),
+        ("ssl-ca=/me@ca&ssl-cert=/cert&ssl-key=/key", "sslrootcert=/me@ca sslcert=/cert sslkey=/key"),
+        ("sslmode=disable&ssl-mode=require", "sslmode=require"),
+        ("options[role]=ann@corp", "options='-c role=ann@corp'"),
+        ("options%5Bsearch_path%5D=app,+public", r"options='-c search_path=app,\\ public'"),
+        (r"options[a.b]=1%2B\&options=-cc=2&options[d]=", r"options='-cc=2 -c a.b=1+\\\\ -c d='"),
+    ] {
+        let [sqlx, libpq] = [format!("postgres://a?{sqlx}"), format!("host=a {libpq}")].map(|text| {
+            let Settings { endpoints, config, tls, has_custom_search_path, .. } = parse(&text);
+            (endpoints, config, format!("{tls:?}"), has_custom_search_path)
+        });
+        assert_eq!(sqlx, libpq);
+    }
+    let settings = parse_in("postgres://a?options[b]=2", &[("PGOPTIONS", "-c a=1")]).unwrap();
+    assert_eq!(settings.config.get_options(), Some("-c a=1 -c b=2"));
+}
+
+#[test]
 fn errors_name_the_problem_but_not_the_password() {
     for (text, problem) in [
         ("", "expected postgres://"),
@@ -75,6 +95,7 @@ fn errors_name_the_problem_but_not_the_password() {
         ("postgres://a/shop?password=x&secret", "has no `=`"),
         ("postgres://a/shop&password=secret", "`dbname` contains another parameter"),
         ("postgres://a?sslmode=", "`sslmode` must be one of"),
+        ("postgres://a?options[]=1", "unknown parameter `options[]`"),
         ("postgres://a?sslaccept=strict", "`sslaccept`"),
         ("host=a user= password=secret", "`user` contains another parameter"),
         ("host=ann:secret@a", "`host` must be"),
@@ -125,6 +146,7 @@ fn the_tls_mode_comes_from_the_string_then_from_the_environment() {
         ("host=a sslmode=disable", ("PGREQUIRESSL", "1"), Mode::Disable),
         ("postgres://a?ssl=true", ("PGSSLMODE", "disable"), Mode::Require),
         ("jdbc:postgresql://a?ssl=true", ("PGSSLMODE", ""), Mode::VerifyFull),
+        ("jdbc:postgresql://a?ssl=TRUE", ("PGSSLMODE", ""), Mode::VerifyFull),
         ("jdbc:postgresql://a?ssl=true&sslmode=require", ("PGSSLMODE", ""), Mode::Require),
     ] {
         assert_eq!(parse_in(text, &[variable]).unwrap().tls.mode, expected, "{text} {variable:?}");
