@@ -192,6 +192,9 @@ impl<B: Backend> Locker<B> {
     /// Call `close` before your process exits. Otherwise the keys of recently dropped guards can stay locked until
     /// their leases expire. Guards that are still alive stay held and keep being renewed.
     ///
+    /// `close` doesn't close the connections, because those guards need them. They are closed in the background once
+    /// you have dropped every clone of the locker and every guard. Do that before a test drops its database.
+    ///
     /// A release that the server doesn't confirm is retried until the lease would have expired. If the server is
     /// unresponsive, `close` therefore takes about one TTL, or a little longer. Wrap the call in a timeout if you can't
     /// wait that long.
