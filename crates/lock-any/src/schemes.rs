@@ -24,7 +24,11 @@ const SCHEMES: &[Scheme] = &[
     scheme!(
         "redis://",
         "setnx",
-        if cfg!(feature = "tls") { &["redis://HOST", "rediss://HOST (TLS)"] } else { &["redis://HOST"] }
+        if cfg!(any(feature = "tls", feature = "tls-no-provider")) {
+            &["redis://HOST", "rediss://HOST (TLS)"]
+        } else {
+            &["redis://HOST"]
+        }
     ),
     scheme!("redis+sentinel://", "sentinel", &["redis+sentinel://A,B,C/NAME"]),
     scheme!("redis+cluster://", "cluster", &["redis+cluster://A,B,C"]),

@@ -17,6 +17,8 @@ async fn assert_can_lock(address: Result<Address, lock_any::Error>) -> Result<()
     assert!(locks.try_lock("orders/42").await?.is_none());
     guard.release().await?;
     locks.close().await;
+    #[cfg(feature = "tls")]
+    assert!(rustls::crypto::CryptoProvider::get_default().is_none(), "no test here uses TLS");
     Ok(())
 }
 

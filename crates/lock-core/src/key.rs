@@ -121,6 +121,8 @@ impl Key {
     }
 }
 
+// This is only for `Deserialize`. Applications should use `Key::new`.
+#[doc(hidden)]
 #[cfg(feature = "serde")]
 impl TryFrom<CompactString> for Key {
     type Error = Error;

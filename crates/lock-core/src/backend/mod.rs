@@ -138,6 +138,7 @@ pub use crate::wait::list::{Contender, First, LocalWaiters};
 pub use crate::{
     credentials::{
         command::command_output,
+        crypto_providers::CryptoProviders,
         tls_files::{TlsReloader, read_pem, unusable_tls_file},
     },
     holder::client_info::ClientInfo,

@@ -2,6 +2,7 @@
 
 pub(crate) mod command;
 pub(crate) mod credential;
+pub(crate) mod crypto_providers;
 mod pacing;
 pub(crate) mod provider;
 mod source;

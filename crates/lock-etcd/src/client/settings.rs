@@ -19,7 +19,7 @@ const TCP_KEEPALIVE: Duration = Duration::from_secs(60);
 pub(crate) struct Settings {
     options: ConnectOptions,
     pub(super) request_timeout: Duration,
-    #[cfg(feature = "tls")]
+    #[cfg(any(feature = "tls", feature = "tls-no-provider"))]
     tls: Option<std::sync::Arc<super::tls::TlsLoader>>,
 }
 
@@ -37,14 +37,14 @@ impl Settings {
         Self {
             options,
             request_timeout,
-            #[cfg(feature = "tls")]
+            #[cfg(any(feature = "tls", feature = "tls-no-provider"))]
             tls: super::tls::TlsLoader::new(target),
         }
     }
 
     /// Returns the options with the current content of the TLS files. Fails if those have never been usable.
     pub(super) async fn load(&self) -> Result<ConnectOptions> {
-        #[cfg(feature = "tls")]
+        #[cfg(any(feature = "tls", feature = "tls-no-provider"))]
         if let Some(tls) = &self.tls {
             let tls = tls.load(self.request_timeout / 4).await?;
             return Ok(self.options.clone().with_tls(tls));

@@ -38,11 +38,13 @@ const NO_TLS: &str = "https requires TLS, but this program was built without it;
 pub struct Target {
     pub(crate) endpoints: Vec<String>,
     pub(crate) client: ConnectOptions,
+    /// Whether the application has changed `client`, which doesn't reveal whether it contains TLS settings.
+    has_client_options: bool,
     pub(crate) user: Option<User>,
     pub(crate) provider: Option<CredentialProvider>,
     pub(crate) tls_files: TlsFiles,
     /// The options to which the files are added. `client` has them too, but doesn't reveal them.
-    #[cfg(feature = "tls")]
+    #[cfg(any(feature = "tls", feature = "tls-no-provider"))]
     pub(crate) tls: Box<etcd_client::TlsOptions>,
 }
 
@@ -74,17 +76,18 @@ impl Target {
             if checked.iter().any(|endpoint| endpoint.starts_with("http://")) {
                 return Err(query::invalid("ca, cert and key require https:// endpoints"));
             }
-            if !cfg!(feature = "tls") {
+            if !cfg!(any(feature = "tls", feature = "tls-no-provider")) {
                 return Err(query::invalid(NO_TLS));
             }
         }
         Ok(Self {
             endpoints: checked,
             client: ConnectOptions::new(),
+            has_client_options: false,
             user: None,
             provider: None,
             tls_files,
-            #[cfg(feature = "tls")]
+            #[cfg(any(feature = "tls", feature = "tls-no-provider"))]
             tls: Box::default(),
         })
     }
@@ -110,7 +113,8 @@ impl Target {
     #[must_use]
     pub fn with_client_options(mut self, client: ConnectOptions) -> Self {
         self.client = client;
-        #[cfg(feature = "tls")]
+        self.has_client_options = true;
+        #[cfg(any(feature = "tls", feature = "tls-no-provider"))]
         {
             *self.tls = etcd_client::TlsOptions::new();
         }
@@ -151,12 +155,28 @@ impl Target {
 
     /// Uses these options for `https` endpoints. For certificates that are rotated, use [TLS files](crate#tls), which
     /// are added to these options.
-    #[cfg(feature = "tls")]
+    #[cfg(any(feature = "tls", feature = "tls-no-provider"))]
     #[must_use]
     pub fn with_tls(mut self, tls: etcd_client::TlsOptions) -> Self {
         self.client = self.client.with_tls(tls.clone());
+        self.has_client_options = true;
         *self.tls = tls;
         self
+    }
+
+    /// Fails where rustls would panic for lack of a crypto provider.
+    #[doc(hidden)]
+    pub fn check_crypto_provider(&self) -> Result<()> {
+        // An endpoint without a scheme uses TLS if there are settings for it.
+        let has_settings = self.has_client_options || !self.tls_files.is_empty();
+        let may_use_tls = |endpoint: &String| {
+            endpoint.starts_with("https://") || has_settings && !endpoint.starts_with("http://")
+        };
+        if self.endpoints.iter().any(may_use_tls) {
+            #[cfg(feature = "tls-no-provider")]
+            lock_core::crypto_providers!().choose()?;
+        }
+        Ok(())
     }
 }
 
@@ -178,7 +198,7 @@ fn check(endpoint: &str) -> Result<String> {
     let address = address.trim_end_matches('/');
     match scheme.as_str() {
         "" | "http" => {}
-        "https" if cfg!(feature = "tls") => {}
+        "https" if cfg!(any(feature = "tls", feature = "tls-no-provider")) => {}
         "https" => return Err(invalid_endpoint(NO_TLS)),
         _ => return Err(invalid_endpoint("the scheme must be http or https")),
     }

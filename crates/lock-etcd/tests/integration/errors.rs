@@ -49,7 +49,7 @@ async fn unusable_endpoints_get_specific_errors() -> Result<()> {
     ] {
         assert_connect_fails(Target::new([address.to_string()])?, kind, message).await;
     }
-    #[cfg(not(feature = "tls"))]
+    #[cfg(not(any(feature = "tls", feature = "tls-no-provider")))]
     assert_rejected(
         Target::try_from("https://host:1"),
         ErrorKind::InvalidInput,

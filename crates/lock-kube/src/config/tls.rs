@@ -5,7 +5,6 @@ use std::{io, sync::Arc};
 use lock_core::{Result, backend::TlsReloader};
 use rustls::{
     ClientConfig, InconsistentKeys,
-    crypto::ring,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
     sign::{CertifiedKey, SigningKey, SingleCertAndKey},
 };
@@ -13,6 +12,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use crate::config::{
+    crypto::crypto_provider,
     files::{Pem, misconfigured},
     verifier::Verifier,
 };
@@ -71,10 +71,9 @@ impl Tls {
             }
             None => Arc::clone(&self.default_verifier),
         };
-        // The provider is explicit, because the application may have installed none, or another one.
-        let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        let builder = ClientConfig::builder_with_provider(crypto_provider())
             .with_safe_default_protocol_versions()
-            .expect("ring supports TLS 1.2 and 1.3")
+            .map_err(|error| misconfigured(format!("the installed crypto provider is unusable: {error}")))?
             .dangerous()
             .with_custom_certificate_verifier(verifier);
         let (cert, key): (Pem, Pem) = match (plugin_certificate.map(|pem| Pem::Data(pem.into())), cert, key) {
@@ -95,7 +94,7 @@ pub(super) fn certified_key(cert: &[u8], key: &[u8]) -> Result<CertifiedKey> {
     // The parser's error can quote the key, so it is left out.
     let key: PrivateKeyDer<'static> = PrivateKeyDer::from_pem_slice(key)
         .map_err(|_| misconfigured("the client key is not an unencrypted key in PEM format"))?;
-    let key: Arc<dyn SigningKey> = ring::sign::any_supported_type(&key).map_err(|_| {
+    let key: Arc<dyn SigningKey> = crypto_provider().key_provider.load_private_key(key).map_err(|_| {
         misconfigured(
             "the client key is damaged or not supported; use RSA with 2048 to 4096 bits, P-256, P-384 or Ed25519 \
              (not P-521), or connect through `kubectl proxy`",

@@ -6,10 +6,12 @@ use rustls::{
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
         verify_server_cert_signed_by_trust_anchor, verify_server_name,
     },
-    crypto::{self, WebPkiSupportedAlgorithms, ring},
+    crypto::{self, WebPkiSupportedAlgorithms},
     pki_types::{CertificateDer, ServerName, UnixTime},
     server::ParsedCertificate,
 };
+
+use crate::config::crypto::crypto_provider;
 
 #[derive(Debug)]
 pub(super) struct Verifier {
@@ -23,7 +25,7 @@ impl Verifier {
     pub(super) fn new(trusted: Vec<CertificateDer<'static>>, is_insecure: bool) -> Self {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted.iter().cloned());
-        let algorithms = ring::default_provider().signature_verification_algorithms;
+        let algorithms = crypto_provider().signature_verification_algorithms;
         Self { trusted, roots, is_insecure, algorithms }
     }
 }

@@ -1,6 +1,6 @@
 //! Credentials, permissions and the ways to find a cluster.
 
-use std::{env, path::PathBuf, process::Command, time::Duration};
+use std::{env, path::PathBuf, process::Command, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 use lock_conformance::{HANG_TIMEOUT, assert_handoff, assert_rejected, eventually, test_subprocess};
@@ -26,6 +26,17 @@ async fn get_create_and_update_are_sufficient() -> Result<()> {
     let waiter = KubeLocker::connect(&url, options).await?;
     assert_handoff(&holder, &waiter, "leader").await;
     assert_rejected(holder.holders(None).await, ErrorKind::Auth, "allows `list` on `leases`");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_installed_crypto_provider_is_used() -> Result<()> {
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let installed = rustls::crypto::CryptoProvider::get_default().context("no provider is installed")?;
+    let namespace = Namespace::create().await?;
+    let url: String = namespace.url_with(&namespace.account(&["get", "create", "update"])?)?;
+    let _guard = KubeLocker::connect(&url, long_ttl()).await?.lock("leader").await?;
+    assert!(Arc::strong_count(installed) > 1, "no connection refers to the provider");
     Ok(())
 }
 

@@ -45,7 +45,7 @@ fn errors_state_the_cause_without_the_password() {
 fn secrets_require_tls() {
     for query in ["ssl-mode=REQUIRED", "ssl-cert=a&ssl-key=b", "enable_cleartext_plugin=true"] {
         let mode = Target::new(&format!("mysql://db/shop?{query}")).ok().map(|target| target.tls.mode());
-        assert_eq!(mode, cfg!(feature = "tls").then_some(tls::Mode::Required), "{query}");
+        assert_eq!(mode, cfg!(feature = "tls-no-provider").then_some(tls::Mode::Required), "{query}");
     }
 }
 

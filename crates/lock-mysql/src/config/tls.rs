@@ -58,7 +58,7 @@ impl Tls {
         if self.cert.is_some() != self.key.is_some() {
             return Err(invalid_url("a client certificate needs both ssl-cert and ssl-key"));
         }
-        if self.mode() >= Mode::Required && !cfg!(feature = "tls") {
+        if self.mode() >= Mode::Required && !cfg!(feature = "tls-no-provider") {
             return Err(invalid_url("it requires TLS; enable the `tls` feature"));
         }
         Ok(())
@@ -74,7 +74,7 @@ impl Tls {
     }
 
     pub(crate) fn is_enabled(&self) -> bool {
-        cfg!(feature = "tls") && self.mode() != Mode::Disabled
+        cfg!(feature = "tls-no-provider") && self.mode() != Mode::Disabled
     }
 
     /// Reads the files. This blocks.
@@ -91,10 +91,14 @@ impl Tls {
                     .with_danger_tls_hostname_override(Some("NotValidForName"));
             }
         }
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "tls-no-provider")]
         {
-            // mysql_async panics if rustls has several providers and no default. An error means that there is one.
-            let _ = rustls::crypto::ring::default_provider().install_default();
+            // mysql_async only uses the default of the process. In the preferred mode, it may not need one at all.
+            let providers = lock_core::crypto_providers!();
+            if self.mode() > Mode::Preferred || !providers.is_unambiguous() {
+                // An error means that one is installed already.
+                let _ = std::sync::Arc::unwrap_or_clone(providers.choose()?).install_default();
+            }
             if let (Some(cert), Some(key)) = (&self.cert, &self.key) {
                 opts = opts
                     .with_client_identity(Some(mysql_async::ClientIdentity::new(read(cert)?, read(key)?)));

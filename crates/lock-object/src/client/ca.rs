@@ -106,7 +106,7 @@ impl HttpService for CaClient {
         if result.as_ref().is_err_and(|error| error.kind() == HttpErrorKind::Connect)
             && let Ok(Err(problem)) = self.reread().await
         {
-            return Err(HttpError::new_boxed(HttpErrorKind::Connect, problem.into()));
+            return Err(HttpError::new(HttpErrorKind::Connect, problem));
         }
         result
     }

@@ -32,7 +32,8 @@ pub(super) struct Connector {
 impl Connector {
     /// Configures the clients for the server at `url`.
     pub(super) fn new(settings: &Settings, url: &str) -> Self {
-        // reqwest panics if rustls has no default provider. An error here means that there already is one.
+        // Without a default provider, reqwest panics even for http, and `object_store` can't pass it another one. An
+        // error here means that there already is one.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let mut options = ClientOptions::new();
         for (name, value) in &settings.environment.variables {

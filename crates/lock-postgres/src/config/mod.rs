@@ -166,7 +166,8 @@ impl Target {
         if config.get_dbname().is_some() {
             return format!("{server}?{query}");
         }
-        let user: Option<String> = config.get_user().map(str::to_owned).or_else(|| whoami::username().ok());
+        let user: Option<String> =
+            config.get_user().map(str::to_owned).or_else(|| whoami::fallible::username().ok());
         format!("{server}/{}?{query}", utf8_percent_encode(&user.unwrap_or_default(), RESERVED))
     }
 

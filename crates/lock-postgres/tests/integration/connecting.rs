@@ -124,7 +124,7 @@ async fn a_search_path_leaves_the_table_in_public_with_one_warning() -> Result<(
     Ok(())
 }
 
-#[cfg(not(feature = "tls"))]
+#[cfg(not(feature = "tls-no-provider"))]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_build_without_tls_reports_the_missing_feature() -> Result<()> {
     let postgres = Postgres::start()?;

@@ -67,6 +67,17 @@ impl Setup {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_installed_crypto_provider_is_used() -> Result<()> {
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let installed = rustls::crypto::CryptoProvider::get_default().context("no provider is installed")?;
+    let setup = Setup::new()?;
+    setup.certify("db.invalid", TLS_ONLY)?;
+    let _locks = setup.connect("sslmode=require").await?;
+    ensure!(std::sync::Arc::strong_count(installed) > 1, "no connection refers to the provider");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; `cargo xtask test-all --full` runs it"]
 async fn each_mode_verifies_what_it_does_in_libpq() -> Result<()> {
     let setup = Setup::new()?;

@@ -30,7 +30,6 @@ impl Target {
         ttl: Duration,
         is_reconnect: bool,
     ) -> redis::RedisResult<Connection> {
-        install_crypto_provider();
         let client = match &*self.kind {
             TargetKind::Single(client) => Client::clone(client),
             TargetKind::Custom { open, .. } => {
@@ -121,7 +120,6 @@ impl Target {
         request_timeout: Duration,
         is_reconnect: bool,
     ) -> redis::RedisResult<PubSub> {
-        install_crypto_provider();
         match &*self.kind {
             TargetKind::Single(client) => subscribe(client, channel).await,
             TargetKind::Custom { open, .. } => {
@@ -163,17 +161,5 @@ impl Target {
                 select_ok(subscribed).await.map(|(first, _)| first)
             }
         }
-    }
-}
-
-/// Installs a default crypto provider for rustls, unless the application has already installed one.
-///
-/// rustls panics if several providers are compiled in and none is installed. Any dependency of the application can
-/// enable another provider.
-fn install_crypto_provider() {
-    #[cfg(feature = "tls")]
-    if rustls::crypto::CryptoProvider::get_default().is_none() {
-        // An error means that another thread was first.
-        let _ = rustls::crypto::ring::default_provider().install_default();
     }
 }

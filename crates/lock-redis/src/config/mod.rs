@@ -9,9 +9,9 @@ mod parse;
 mod rotation;
 pub(crate) mod server;
 mod syntax;
-#[cfg(all(test, feature = "cluster", feature = "sentinel", feature = "tls"))]
+#[cfg(all(test, feature = "cluster", feature = "sentinel", feature = "tls-no-provider"))]
 mod tests;
-#[cfg(feature = "tls")]
+#[cfg(feature = "tls-no-provider")]
 mod tls;
 mod topology;
 
@@ -65,12 +65,11 @@ pub struct Target {
 }
 
 /// The paths of the PEM files in a URL.
-#[derive(Default)]
 struct TlsFiles {
     ca: Option<String>,
     cert: Option<String>,
     key: Option<String>,
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "tls-no-provider")]
     reloader: lock_core::backend::TlsReloader<redis::TlsCertificates>,
 }
 

@@ -54,7 +54,6 @@ pub(super) fn configure(kind: TargetKind, mut parameters: Parameters<'_>) -> Res
     if let Some(FailoverMode { replicas, max_ttl }) = FailoverMode::take_from(&mut parameters)? {
         target = target.with_failover_mode(replicas, max_ttl)?;
     }
-    #[cfg(feature = "tls")]
     if target.uses_tls() {
         let [ca, cert, key] =
             [Parameter::Ca, Parameter::Cert, Parameter::Key].map(|file| parameters.take(file));
@@ -66,7 +65,21 @@ pub(super) fn configure(kind: TargetKind, mut parameters: Parameters<'_>) -> Res
             return Err(invalid_input("invalid Redis URL: it has a key but no certificate; add cert=FILE"));
         }
         if ca.is_some() || cert.is_some() {
-            target.tls_files = Some(super::TlsFiles { ca, cert, key, ..Default::default() }.into());
+            // The application may have enabled TLS in the client library, which would trust the system's roots instead.
+            if !cfg!(feature = "tls-no-provider") {
+                return Err(invalid_input(
+                    "invalid Redis URL: ca, cert and key require the `tls` or `tls-no-provider` feature of \
+                     lock-setnx, lock-redlock or lock-any",
+                ));
+            }
+            let files = super::TlsFiles {
+                ca,
+                cert,
+                key,
+                #[cfg(feature = "tls-no-provider")]
+                reloader: Default::default(),
+            };
+            target.tls_files = Some(files.into());
         }
     }
     parameters.warn_about_unused(&target.server());
@@ -78,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    #[cfg(not(feature = "tls"))]
+    #[cfg(not(feature = "tls-no-provider"))]
     fn a_missing_tls_feature_names_the_crate() {
         let error = parse_url("rediss://a").unwrap_err();
         assert!(error.to_string().contains("`tls` feature of lock-setnx"), "{error}");

@@ -38,18 +38,20 @@ impl Target {
     }
 
     #[cfg_attr(not(feature = "cluster"), expect(unused_variables))]
-    #[cfg_attr(not(feature = "tls"), expect(clippy::unused_async))]
+    #[cfg_attr(not(feature = "tls-no-provider"), expect(clippy::unused_async))]
     async fn snapshot(&self, credential: Option<&Credential>, request_timeout: Duration) -> Result<Self> {
+        #[cfg(feature = "tls-no-provider")]
+        self.prepare_crypto_provider()?;
         if !self.rotates() {
             return Ok(self.clone());
         }
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "tls-no-provider")]
         let certificates = match &self.tls_files {
             Some(files) => Some(files.current().await?),
             None => None,
         };
         let with_certificates = |client: &Client| -> Result<Client> {
-            #[cfg(feature = "tls")]
+            #[cfg(feature = "tls-no-provider")]
             if let Some(certificates) = certificates.clone().filter(|_| server::uses_tls(client)) {
                 return Client::build_with_tls(client.get_connection_info().clone(), certificates)
                     .map_err(|error| crate::error::invalid_config(&error));
@@ -79,7 +81,7 @@ impl Target {
                     seeds.iter().map(update).collect::<Result<_>>()?,
                     move |builder| {
                         let builder = builder.min_retry_wait(pause).max_retry_wait(pause + 1);
-                        #[cfg(feature = "tls")]
+                        #[cfg(feature = "tls-no-provider")]
                         if let Some(certificates) = certificates.clone() {
                             return builder.certs(certificates);
                         }

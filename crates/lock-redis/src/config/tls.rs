@@ -1,20 +1,47 @@
-//! Reads the certificate files that a URL specifies.
+//! Prepares rustls, and reads the certificate files that a URL specifies.
 
 use std::sync::Arc;
 
 use lock_core::{
     Result,
     backend::{read_pem, unusable_tls_file},
+    crypto_providers,
 };
 use redis::{ClientTlsConfig, TlsCertificates};
 use rustls::{
     RootCertStore,
-    crypto::{CryptoProvider, ring},
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
     sign::CertifiedKey,
 };
 
-use crate::config::TlsFiles;
+use crate::config::{Target, TargetKind, TlsFiles, server::uses_tls};
+
+impl Target {
+    /// Makes sure that the client library, which only uses the default of the process, will find a crypto provider.
+    pub(super) fn prepare_crypto_provider(&self) -> Result<()> {
+        let providers = crypto_providers!();
+        let needs_default = match &*self.kind {
+            TargetKind::Single(client) => uses_tls(client),
+            TargetKind::Custom { .. } => false,
+            #[cfg(feature = "sentinel")]
+            TargetKind::SentinelUrls { sentinels, primary } => {
+                uses_tls(primary) || sentinels.iter().any(uses_tls)
+            }
+            // The clients that the application builds for Sentinel and for a cluster don't reveal their settings.
+            #[cfg(feature = "sentinel")]
+            TargetKind::Sentinel(_) => !providers.is_unambiguous(),
+            #[cfg(feature = "cluster")]
+            TargetKind::Cluster { seeds, rebuild, .. } => {
+                seeds.iter().any(uses_tls) || rebuild.is_none() && !providers.is_unambiguous()
+            }
+        };
+        if needs_default {
+            // An error means that one is installed already.
+            let _ = Arc::unwrap_or_clone(providers.choose()?).install_default();
+        }
+        Ok(())
+    }
+}
 
 impl TlsFiles {
     /// Reads the files, or returns their last valid contents.
@@ -46,7 +73,7 @@ fn read_identity(cert_path: &str, key_path: &str) -> Result<ClientTlsConfig> {
     // The parser's error can quote the key.
     let key = PrivateKeyDer::from_pem_slice(&client_key)
         .map_err(|_| unusable_tls_file(key_path, "it contains no unencrypted private key in PEM format"))?;
-    let provider = CryptoProvider::get_default().cloned().unwrap_or_else(|| ring::default_provider().into());
+    let provider = crypto_providers!().choose()?;
     CertifiedKey::from_der(chain, key, &provider).map_err(|error| {
         unusable_tls_file(cert_path, format!("it is invalid, or doesn't match the key in {key_path}"))
             .with_source(error)

@@ -18,8 +18,9 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 impl MapKey {
     async fn client(&self) -> Result<Client, Error> {
+        self.target.check_crypto_provider()?;
         let options = ConnectOptions::new().with_connect_timeout(TIMEOUT).with_timeout(TIMEOUT);
-        #[cfg(feature = "tls")]
+        #[cfg(any(feature = "tls", feature = "tls-no-provider"))]
         let options = match self.target.query().strip_prefix('?') {
             Some(query) => options.with_tls(read_tls_files(query)?),
             None => options,
@@ -43,7 +44,7 @@ impl MapKey {
 }
 
 /// Reads the files in a query that [`Target`] has validated and normalized.
-#[cfg(feature = "tls")]
+#[cfg(any(feature = "tls", feature = "tls-no-provider"))]
 fn read_tls_files(query: &str) -> Result<lock_etcd::etcd_client::TlsOptions, Error> {
     use lock_core::backend::read_pem;
     use lock_etcd::etcd_client::{Certificate, Identity, TlsOptions};

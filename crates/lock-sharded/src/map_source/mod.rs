@@ -228,7 +228,7 @@ impl MapSource {
 #[cfg(feature = "etcd")]
 fn etcd_target(endpoints: impl IntoIterator<Item = impl AsRef<str>>) -> Result<lock_etcd::Target> {
     let target = lock_etcd::Target::new(endpoints)?;
-    if !cfg!(feature = "tls") && !target.query().is_empty() {
+    if !cfg!(any(feature = "tls", feature = "tls-no-provider")) && !target.query().is_empty() {
         let message = "ca, cert and key require the `tls` feature of lock-sharded";
         return Err(Error::new(ErrorKind::InvalidInput, message).without_effect());
     }

@@ -8,17 +8,18 @@ use std::{
     sync::Arc,
 };
 
+use lock_core::crypto_providers;
 use parking_lot::Mutex;
 use rustls::{
     ClientConfig, InconsistentKeys, RootCertStore, SupportedProtocolVersion,
-    crypto::{CryptoProvider, ring},
+    crypto::CryptoProvider,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
     sign::{CertifiedKey, SingleCertAndKey},
     version::{TLS12, TLS13},
 };
 
 use super::{
-    errors::BadFile,
+    errors::BadTlsSetup,
     tls::{Mode, TlsSettings},
     verifier::{Trust, Verifier, can_issue},
     warnings::warn_once,
@@ -45,12 +46,12 @@ impl Loader {
     }
 
     /// Blocks while it reads the files.
-    pub(super) fn load(&self) -> Result<ClientConfig, BadFile> {
-        let provider = Arc::new(ring::default_provider());
+    pub(super) fn load(&self) -> Result<ClientConfig, BadTlsSetup> {
+        let provider = crypto_providers!().choose().map_err(|error| BadTlsSetup(error.to_string()))?;
         let trust = self.trust();
         let identity = self.identity(&provider);
         let Some(error) = trust.as_ref().err().or(identity.as_ref().err()) else {
-            let config: ClientConfig = self.config(provider, trust?, identity?);
+            let config: ClientConfig = self.config(provider, trust?, identity?)?;
             *self.last_good.lock() = Some(config.clone());
             return Ok(config);
         };
@@ -60,11 +61,11 @@ impl Loader {
             return Ok(config);
         }
         if self.settings.mode >= Mode::Require {
-            return Err(BadFile(error.to_string()));
+            return Err(BadTlsSetup(error.to_string()));
         }
         // The alternative in these modes is plaintext, which is worse than TLS without the file.
         warn_once(&self.server, &format!("{error}; connecting without it"));
-        Ok(self.config(provider, trust.unwrap_or(None), identity.unwrap_or(None)))
+        self.config(provider, trust.unwrap_or(None), identity.unwrap_or(None))
     }
 
     fn config(
@@ -72,17 +73,18 @@ impl Loader {
         provider: Arc<CryptoProvider>,
         trust: Option<Trust>,
         key: Option<CertifiedKey>,
-    ) -> ClientConfig {
+    ) -> Result<ClientConfig, BadTlsSetup> {
         let versions: &[&SupportedProtocolVersion] = match (self.settings.no_tls12, self.settings.no_tls13) {
             (true, _) => &[&TLS13],
             (_, true) => &[&TLS12],
             _ => &[&TLS13, &TLS12],
         };
         let verifier = Verifier { trust, algorithms: provider.signature_verification_algorithms };
-        // The provider is explicit, because the application may have installed none, or another one.
         let builder = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(versions)
-            .expect("ring supports TLS 1.2 and 1.3")
+            .map_err(|error| {
+                BadTlsSetup(format!("the crypto provider supports none of the allowed TLS versions: {error}"))
+            })?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
         let mut config: ClientConfig = match key {
@@ -93,7 +95,7 @@ impl Loader {
         if self.settings.direct {
             config.alpn_protocols = vec![b"postgresql".to_vec()];
         }
-        config
+        Ok(config)
     }
 
     /// Returns the file `name` in `~/.postgresql`, if it exists or has existed.
@@ -106,7 +108,7 @@ impl Loader {
     }
 
     /// Returns what the server's certificate is verified against, or `None` if it isn't verified.
-    fn trust(&self) -> Result<Option<Trust>, BadFile> {
+    fn trust(&self) -> Result<Option<Trust>, BadTlsSetup> {
         let settings: &TlsSettings = &self.settings;
         let default_file = || self.default_file("root.crt").filter(|_| !settings.system_roots_only);
         let file: Option<PathBuf> = settings.root_file.clone().or_else(default_file);
@@ -133,7 +135,7 @@ impl Loader {
     }
 
     /// Returns the client certificate and its key.
-    fn identity(&self, provider: &CryptoProvider) -> Result<Option<CertifiedKey>, BadFile> {
+    fn identity(&self, provider: &CryptoProvider) -> Result<Option<CertifiedKey>, BadTlsSetup> {
         let settings: &TlsSettings = &self.settings;
         if settings.no_client_certificate {
             return Ok(None);
@@ -165,13 +167,13 @@ impl Loader {
 }
 
 /// Reads a PEM file without its byte order marks, each of which would hide a section, or a binary key as it is.
-fn read(parameter: &str, file: &Path) -> Result<Vec<u8>, BadFile> {
+fn read(parameter: &str, file: &Path) -> Result<Vec<u8>, BadTlsSetup> {
     let bytes: Vec<u8> = fs::read(file).map_err(|error| bad_file(parameter, file, error))?;
     let text = String::from_utf8_lossy(&bytes).replace('\u{feff}', "");
     Ok(if text.contains("-----BEGIN") { text.into_bytes() } else { bytes })
 }
 
-fn read_certificates(parameter: &str, file: &Path) -> Result<Vec<CertificateDer<'static>>, BadFile> {
+fn read_certificates(parameter: &str, file: &Path) -> Result<Vec<CertificateDer<'static>>, BadTlsSetup> {
     let text: Vec<u8> = read(parameter, file)?;
     let certificates: Option<Vec<CertificateDer<'static>>> =
         CertificateDer::pem_slice_iter(&text).map(Result::ok).collect();
@@ -180,11 +182,11 @@ fn read_certificates(parameter: &str, file: &Path) -> Result<Vec<CertificateDer<
         .ok_or_else(|| bad_file(parameter, file, "expected certificates in PEM format"))
 }
 
-fn bad_file(parameter: &str, file: &Path, problem: impl Display) -> BadFile {
+fn bad_file(parameter: &str, file: &Path, problem: impl Display) -> BadTlsSetup {
     // Some drivers accept the contents of the file in place of its path.
     let path = file.display().to_string();
     let shown = if path.contains("-----") { "(PEM text instead of a path)" } else { &path };
-    BadFile(format!("cannot use the `{parameter}` file {shown}: {problem}"))
+    BadTlsSetup(format!("cannot use the `{parameter}` file {shown}: {problem}"))
 }
 
 #[cfg(test)]

@@ -10,16 +10,16 @@ use std::{
 };
 
 use lock_core::backend::BoxFuture;
-#[cfg(not(feature = "tls"))]
+#[cfg(not(feature = "tls-no-provider"))]
 use tokio_postgres::NoTls as Backend;
 use tokio_postgres::{
     Socket,
     tls::{MakeTlsConnect, TlsConnect},
 };
-#[cfg(feature = "tls")]
+#[cfg(feature = "tls-no-provider")]
 use tokio_postgres_rustls::MakeRustlsConnect as Backend;
 
-#[cfg(feature = "tls")]
+#[cfg(feature = "tls-no-provider")]
 use super::certificates;
 use super::tls::TlsSettings;
 
@@ -28,17 +28,20 @@ type BoxError = Box<dyn Error + Send + Sync>;
 
 /// The TLS state that all connections of a target share.
 pub(super) struct Tls {
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "tls-no-provider")]
     loader: certificates::Loader,
     /// Whether a server has offered TLS to a build that doesn't support it. Later attempts don't request TLS.
     is_declined: AtomicBool,
 }
 
 impl Tls {
-    #[cfg_attr(not(feature = "tls"), allow(unused_variables, reason = "there is nothing to configure"))]
+    #[cfg_attr(
+        not(feature = "tls-no-provider"),
+        allow(unused_variables, reason = "there is nothing to configure")
+    )]
     pub(super) fn new(settings: &TlsSettings, server: &str) -> Self {
         Self {
-            #[cfg(feature = "tls")]
+            #[cfg(feature = "tls-no-provider")]
             loader: certificates::Loader::new(settings.clone(), server),
             is_declined: AtomicBool::new(false),
         }
@@ -49,12 +52,12 @@ impl Tls {
     }
 
     /// Reads the files on a blocking thread, so that a slow file system cannot delay lease renewals.
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "tls-no-provider")]
     async fn backend(self: Arc<Self>) -> Result<Backend, BoxError> {
         Ok(Backend::new(tokio::task::spawn_blocking(move || self.loader.load()).await??))
     }
 
-    #[cfg(not(feature = "tls"))]
+    #[cfg(not(feature = "tls-no-provider"))]
     async fn backend(self: Arc<Self>) -> Result<Backend, BoxError> {
         self.is_declined.store(true, Ordering::Relaxed);
         Ok(Backend)

@@ -215,7 +215,7 @@ impl Dialer {
         let mode: Mode = self.settings.tls.mode;
         let needs_binding = config.get_channel_binding() == ChannelBinding::Require;
         if mode >= Mode::Require || needs_binding && mode != Mode::Disable {
-            if !cfg!(feature = "tls") {
+            if !cfg!(feature = "tls-no-provider") {
                 return Err(Failure::TlsNotBuilt);
             }
             return self.open(config, SslMode::Require).await.0;
@@ -224,10 +224,11 @@ impl Dialer {
         let (first, was_offered) =
             match self.open(config, if starts_with_tls { SslMode::Prefer } else { SslMode::Disable }).await {
                 (Ok(session), _) => return Ok(session),
+                (Err(failure), _) if failure.is_bad_tls_setup() => return Err(failure),
                 (Err(failure), was_offered) => (failure, was_offered),
             };
         let retry: SslMode = if was_offered && (first.is_tls() || first.is_rejection()) {
-            let reason: String = match cfg!(feature = "tls") {
+            let reason: String = match cfg!(feature = "tls-no-provider") {
                 true => first.describe().1,
                 false => "the server offers TLS, but this program was built without the `tls` feature of \
                           lock-postgres"
@@ -239,7 +240,7 @@ impl Dialer {
             );
             warn_once(&endpoint.to_string(), &message);
             SslMode::Disable
-        } else if mode == Mode::Allow && first.is_unauthorized() && cfg!(feature = "tls") {
+        } else if mode == Mode::Allow && first.is_unauthorized() && cfg!(feature = "tls-no-provider") {
             SslMode::Require
         } else {
             return Err(first);
@@ -247,7 +248,9 @@ impl Dialer {
         match self.open(config, retry).await {
             // The server accepts only the first kind of connection, so the first failure is the one to fix.
             (Err(second), _)
-                if retry == SslMode::Disable && second.is_rejection() && cfg!(feature = "tls") =>
+                if retry == SslMode::Disable
+                    && second.is_rejection()
+                    && cfg!(feature = "tls-no-provider") =>
             {
                 Err(first)
             }

@@ -31,8 +31,9 @@ impl Environment {
         let has_port = is_set("port");
         let has_database = is_set("dbname");
         let user: Option<String> = parameters.get("user").map(str::to_owned);
-        let is_default_database =
-            |name: &str| user.clone().or_else(|| whoami::username().ok()).is_some_and(|user| user == name);
+        let is_default_database = |name: &str| {
+            user.clone().or_else(|| whoami::fallible::username().ok()).is_some_and(|user| user == name)
+        };
 
         let mut warnings: Vec<String> = Vec::new();
         for (name, variable) in SUPPORTED.iter().chain(UNSUPPORTED) {

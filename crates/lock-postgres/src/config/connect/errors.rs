@@ -12,18 +12,18 @@ pub(crate) fn invalid(problem: &str) -> Error {
         .without_effect()
 }
 
-/// A certificate or key file that cannot be used.
+/// A certificate file, a key file or a crypto provider that cannot be used.
 #[derive(Debug)]
-#[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "only a build with TLS reads such files"))]
-pub(super) struct BadFile(pub(super) String);
+#[cfg_attr(not(feature = "tls-no-provider"), allow(dead_code, reason = "only a build with TLS has a setup"))]
+pub(super) struct BadTlsSetup(pub(super) String);
 
-impl fmt::Display for BadFile {
+impl fmt::Display for BadTlsSetup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl StdError for BadFile {}
+impl StdError for BadTlsSetup {}
 
 /// Why one host could not be used.
 pub(super) enum Failure {
@@ -60,6 +60,11 @@ impl Failure {
     pub(super) fn is_tls(&self) -> bool {
         // tokio-postgres exposes the kind of an error only through its text.
         matches!(self, Self::Client(error) if error.to_string().contains("TLS"))
+    }
+
+    /// Returns whether TLS failed because of this client's own setup, which is no reason to do without it.
+    pub(super) fn is_bad_tls_setup(&self) -> bool {
+        matches!(self, Self::Client(error) if error.source().is_some_and(|source| source.is::<BadTlsSetup>()))
     }
 
     /// Returns a lower number for a failure that better explains why connecting failed.
@@ -140,7 +145,7 @@ fn describe_client(error: &tokio_postgres::Error) -> (ErrorKind, String) {
                 "the server has no free connection; retry later, or raise the connection limit".to_owned(),
             ),
             code if code.code().starts_with("28") && server_message.ends_with("no encryption") => {
-                let advice = if cfg!(feature = "tls") {
+                let advice = if cfg!(feature = "tls-no-provider") {
                     "use sslmode=require"
                 } else {
                     "enable the `tls` feature of lock-postgres, lock-any or lockctl"
@@ -195,11 +200,11 @@ fn describe_client(error: &tokio_postgres::Error) -> (ErrorKind, String) {
 }
 
 fn describe_tls(error: &tokio_postgres::Error) -> (ErrorKind, String) {
-    if !cfg!(feature = "tls") {
+    if !cfg!(feature = "tls-no-provider") {
         return tls_not_built();
     }
     let cause: String = error.source().map_or_else(|| error.to_string(), ToString::to_string);
-    if error.source().is_some_and(|source| source.is::<BadFile>()) {
+    if error.source().is_some_and(|source| source.is::<BadTlsSetup>()) {
         return (ErrorKind::InvalidInput, cause);
     }
     let advice = if cause.contains("does not support TLS") {

@@ -3,7 +3,7 @@
 //! `syntax` splits the string into `parameters`, `environment` adds defaults, `settings` validates the result, and
 //! `dial` connects.
 
-#[cfg(feature = "tls")]
+#[cfg(feature = "tls-no-provider")]
 mod certificates;
 mod connector;
 mod dial;
@@ -19,7 +19,7 @@ mod syntax;
 #[cfg(test)]
 mod tests;
 mod tls;
-#[cfg(feature = "tls")]
+#[cfg(feature = "tls-no-provider")]
 mod verifier;
 mod warnings;
 

@@ -21,7 +21,7 @@ pub(super) fn password(file: &Path, endpoint: &Endpoint, config: &Config) -> Opt
             return None;
         }
     };
-    let user: String = config.get_user().map(str::to_owned).or_else(|| whoami::username().ok())?;
+    let user: String = config.get_user().map(str::to_owned).or_else(|| whoami::fallible::username().ok())?;
     let host = Some(endpoint.name()).filter(|name| name != default_host()).unwrap_or("localhost".into());
     find(&text, [&host, &endpoint.port.to_string(), config.get_dbname().unwrap_or(&user), &user])
 }

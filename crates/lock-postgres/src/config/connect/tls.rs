@@ -28,7 +28,10 @@ const MODES: [(&str, Mode); 6] = [
 ];
 
 #[derive(Clone, Debug, Default)]
-#[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "the parameters are validated in every build"))]
+#[cfg_attr(
+    not(feature = "tls-no-provider"),
+    allow(dead_code, reason = "the parameters are validated in every build")
+)]
 pub(super) struct TlsSettings {
     pub(super) mode: Mode,
     pub(super) root_file: Option<PathBuf>,
