@@ -106,7 +106,7 @@ jobs:
       - run: cargo install --locked --no-default-features cargo-semver-checks
       - run: cargo xtask api
 
-  # Checks that another project can use the crates.
+  # Checks that an existing application can add the crates.
   outside:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
@@ -116,6 +116,18 @@ jobs:
           fetch-depth: 0
       - uses: dtolnay/rust-toolchain@stable
       - run: cargo xtask outside --yes
+
+  # Builds and tests the crates with the oldest versions of the dependencies that they accept.
+  lower-bounds:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - uses: dtolnay/rust-toolchain@stable
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: cargo xtask lower-bounds --yes
 
   # Builds, installs and runs the lockctl packages for machines without Rust.
   dist:

@@ -156,6 +156,7 @@ fn checks(packages: &[Package], has_engine: bool) -> Vec<Step> {
         // cargo would otherwise update for each package.
         Step::new("package", "package --offline --no-verify --allow-dirty")
             .with_args(workspace::published_args(packages)),
+        Step::new("lower bounds", "xtask lower-bounds --resolve"),
         Step::new("docs", "doc --workspace --no-deps --all-features")
             .with_env("RUSTDOCFLAGS", "-D warnings")
             .prebuilt_from(Tier::Full),

@@ -10,6 +10,7 @@ mod docker;
 mod faults;
 mod features;
 mod interop;
+mod lower_bounds;
 mod models;
 mod outside;
 mod runner;
@@ -60,6 +61,8 @@ enum Command {
     Choose(bench::ChooseArgs),
     /// Check that another project can use the crates: as packages, from Git, and with `cargo install`
     Outside(outside::Args),
+    /// Build and test the crates with the oldest versions of the dependencies that they accept
+    LowerBounds(lower_bounds::Args),
     /// Check that the public API is compatible with earlier releases
     Api(api::Args),
     /// Start, inspect and stop servers for your own experiments
@@ -91,6 +94,7 @@ fn main() -> ExitCode {
         Command::Bench(args) => bench::run(&args),
         Command::Choose(args) => bench::choose(&args),
         Command::Outside(args) => outside::run(&args),
+        Command::LowerBounds(args) => lower_bounds::run(&args),
         Command::Api(args) => api::run(&args),
         Command::Cluster(args) => cluster::run(&args),
         Command::Docker(args) => docker::run(&args),

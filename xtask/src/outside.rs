@@ -1,15 +1,15 @@
-//! `cargo xtask outside`: uses the crates as another project would. It runs a program against the packaged crates and
-//! against the Git repository, and then tests `cargo install`.
+//! `cargo xtask outside`: uses the crates as another project would. It adds them to an existing application, as
+//! packages and from the Git repository, and then tests `cargo install`.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+mod application;
+
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use duct::{Expression, cmd};
-use test_cluster::{Kind, etcd, redis};
+use test_cluster::{Kind, etcd, mysql, postgres, redis};
 
+use self::application::{Application, Origin};
 use crate::{
     servers::{ProvidedServers, Source},
     setup::{self, Consent},
@@ -19,10 +19,7 @@ use crate::{
     },
 };
 
-/// The program acquires locks with the first two, whose servers are the most common. With the others it parses URLs.
-const CRATES: [&str; 4] = ["lock-setnx", "lock-etcd", "lock-kube", "lock-object"];
-const PROGRAM: &str = include_str!("outside/program.rs");
-const SERVERS: [&Kind; 2] = [&redis::VOLATILE, &etcd::KIND];
+const SERVERS: [&Kind; 4] = [&redis::VOLATILE, &etcd::KIND, &postgres::KIND, &mysql::KIND];
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -38,19 +35,15 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     let work_dir = workspace::target().join("outside");
     let packages = unpack(&work_dir.join("packages"))?;
     let provided = args.source.provide(&SERVERS)?;
+    let redis = provided.variables.iter().find(|(name, _)| *name == redis::VOLATILE.variable);
+    let (_, redis) = redis.context("no Redis server was provided")?;
 
     heading("Using the packaged crates");
-    let patches: Vec<_> = packages.iter().map(|(name, path)| format!("{name}.path = {path:?}")).collect();
-    let dependencies = CRATES.map(|name| format!("{name} = \"*\"")).join("\n");
-    let project = Project::new(work_dir.join("packaged"), &dependencies, &patches.join("\n"))?;
-    project.run(&work_dir, &provided)?;
+    adopt(&Application::create(work_dir.join("packaged"), Origin::Packages(packages), redis)?, &provided)?;
 
     heading("Using the crates from Git");
     let repository = format!("file://{}", workspace::root().display());
-    let project = Project::new(work_dir.join("git"), "", "")?;
-    let add = ["add", "--manifest-path", &project.manifest(), "--git", &repository];
-    run_checked("cargo add", workspace::cargo(add.into_iter().chain(CRATES)))?;
-    project.run(&work_dir, &provided)?;
+    adopt(&Application::create(work_dir.join("git"), Origin::Git(repository.clone()), redis)?, &provided)?;
 
     heading("cargo install");
     let installed = work_dir.join("installed").display().to_string();
@@ -60,13 +53,21 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         "cargo install",
         workspace::cargo(arguments).env("CARGO_TARGET_DIR", work_dir.join("target")),
     )?;
-    let redis = &provided.variables.iter().find(|(name, _)| *name == redis::VOLATILE.variable);
-    let (_, redis) = redis.context("no Redis server was provided")?;
     let choose =
         cmd!(work_dir.join("installed/bin/lock-bench"), "choose", "--redis", redis, "--max-seconds", "1");
     run_checked("lock-bench choose", choose)?;
     println!("\noutside: the crates work from packages and from Git, and `cargo install` works");
     Ok(())
+}
+
+/// Adds our crates in the steps that docs/installing.md describes, and runs the application after each.
+fn adopt(application: &Application, servers: &ProvidedServers) -> Result<()> {
+    application.add("lock-setnx", "")?;
+    application.run(&["quick_start"], servers)?;
+    application.add("lock-any", "etcd,mysql,tls-no-provider")?;
+    application.run(&["own_tls"], servers)?;
+    application.add("lock-any", "kube,s3,tls")?;
+    application.run(&["own_tls", "--", "--has-ring"], servers)
 }
 
 /// Packages the published crates and unpacks them into `directory`. Returns the name and path of each.
@@ -84,32 +85,6 @@ fn unpack(directory: &Path) -> Result<Vec<(String, PathBuf)>> {
             Ok((name.clone(), directory.join(format!("{name}-{version}"))))
         });
     unpacked.collect()
-}
-
-/// A Cargo project outside the workspace.
-struct Project(PathBuf);
-
-impl Project {
-    fn new(directory: PathBuf, dependencies: &str, patches: &str) -> Result<Self> {
-        let manifest = format!(
-            "[package]\nname = \"outside\"\nedition = \"2024\"\n\n[workspace]\n\n[dependencies]\nanyhow = \"1\"\n\
-             tokio = {{ version = \"1\", features = [\"full\"] }}\n{dependencies}\n\n[patch.crates-io]\n{patches}\n"
-        );
-        workspace::reset_dir(&directory.join("src"))?;
-        fs::write(directory.join("Cargo.toml"), manifest).context("cannot write a manifest")?;
-        fs::write(directory.join("src/main.rs"), PROGRAM).context("cannot write a program")?;
-        Ok(Self(directory))
-    }
-
-    fn manifest(&self) -> String {
-        self.0.join("Cargo.toml").display().to_string()
-    }
-
-    fn run(&self, work_dir: &Path, provided: &ProvidedServers) -> Result<()> {
-        let cargo = workspace::cargo(["run", "--quiet", "--manifest-path", &self.manifest()]);
-        let cargo = cargo.env("CARGO_TARGET_DIR", work_dir.join("target"));
-        run_checked("the test program", provided.configure(cargo))
-    }
 }
 
 fn run_checked(what: &str, command: Expression) -> Result<()> {

@@ -23,8 +23,20 @@ pub(crate) struct Package {
     pub(crate) targets: Vec<Target>,
     /// What each feature turns on.
     pub(crate) features: BTreeMap<String, Vec<String>>,
+    pub(crate) dependencies: Vec<Dependency>,
     /// The registries that it can be published to. `None` allows all of them.
     publish: Option<Vec<String>>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Dependency {
+    pub(crate) name: String,
+    /// The version requirement, such as `^1.2.3`.
+    pub(crate) req: String,
+    /// `dev`, `build`, or `None` for a normal dependency.
+    pub(crate) kind: Option<String>,
+    /// `None` unless it is a crate of this workspace.
+    pub(crate) path: Option<PathBuf>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -120,13 +132,21 @@ pub(crate) fn packages() -> Result<Vec<Package>> {
 
 /// Calls the cargo that runs this program, in the workspace's root.
 pub(crate) fn cargo<W: Into<OsString>>(arguments: impl IntoIterator<Item = W>) -> Expression {
-    in_workspace(cmd(cargo_program(), arguments))
+    cargo_in(root(), arguments)
+}
+
+/// Like [`cargo`], but in another directory.
+pub(crate) fn cargo_in<W: Into<OsString>>(
+    directory: &Path,
+    arguments: impl IntoIterator<Item = W>,
+) -> Expression {
+    without_package_variables(cmd(cargo_program(), arguments)).dir(directory)
 }
 
 /// Calls [`cargo`] at the lowest priority, so that it gets little more than the CPU time that is otherwise idle.
 pub(crate) fn cargo_when_idle(arguments: &[String]) -> Expression {
     let prefix: [String; 3] = ["-n".to_owned(), "19".to_owned(), cargo_program()];
-    in_workspace(cmd("nice", prefix.iter().chain(arguments)))
+    without_package_variables(cmd("nice", prefix.iter().chain(arguments))).dir(root())
 }
 
 /// Returns the compiler that `cargo clippy` uses for our crates.
@@ -138,13 +158,13 @@ fn cargo_program() -> String {
     env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned())
 }
 
-/// Runs `command` in the workspace's root, without the variables that cargo set for this package. They would make cargo
-/// rebuild `ring` and everything that depends on it whenever you alternate between `cargo xtask` and `cargo`.
-fn in_workspace(command: Expression) -> Expression {
+/// Removes the variables that cargo set for this package. They would make cargo rebuild `ring` and everything that
+/// depends on it whenever you alternate between `cargo xtask` and `cargo`.
+fn without_package_variables(command: Expression) -> Expression {
     let is_set_by_cargo =
         |name: &String| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
     let variables = env::vars_os().filter_map(|(name, _)| name.into_string().ok()).filter(is_set_by_cargo);
-    variables.fold(command, |command, name| command.env_remove(name)).dir(root())
+    variables.fold(command, |command, name| command.env_remove(name))
 }
 
 /// Runs a command to completion. If it fails, the error is just `failure`, because the command prints the details.
@@ -188,6 +208,7 @@ pub(crate) mod tests {
             manifest_path: format!("/crates/{name}/Cargo.toml").into(),
             targets: tests.iter().map(target).collect(),
             features: BTreeMap::new(),
+            dependencies: Vec::new(),
             publish: (!is_publishable).then(Vec::new),
         }
     }
