@@ -1,5 +1,6 @@
 //! What a client with `also_locking` shares with this library's clients that only use the secondary backend.
 
+use futures_util::FutureExt;
 use lock_conformance::do_run;
 use lock_setnx::{AnyLocker, Once, Run, Secondary};
 
@@ -118,5 +119,31 @@ async fn a_secondary_that_is_the_primary_is_rejected() -> Result<()> {
             "same as the primary",
         );
     }
+    Ok(())
+}
+
+/// The task that waits for permits belongs to the primary locker, and drops both locks when that is closed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn close_releases_the_secondary_lock_of_a_permit_that_no_waiter_has_taken() -> Result<()> {
+    let (redis, proxy, old) = proxied(long_ttl().with_prefix("old")).await?;
+    let new = connect(redis.address(), long_ttl().with_prefix("new")).await?;
+    let both = connect(redis.address(), long_ttl().with_prefix("new")).await?.also_locking(old.clone());
+    let name = old.name_in_redis("gpu#permit0")?;
+    let held = new.permits("gpu", 1).acquire().await?;
+    let permits = both.permits("gpu", 1);
+    let mut waiting = Box::pin(permits.acquire());
+    ensure!(time::timeout(scaled(Duration::from_millis(300)), &mut waiting).await.is_err());
+    held.release().await?;
+    // why: nothing reports that the permit is on offer; too short a time can hide a bug, but not invent one
+    time::sleep(Duration::from_millis(200)).await;
+    proxy.set(ToServer, Delay(Duration::from_millis(200)));
+    // The task only notices that the waiter is gone once `close` has started.
+    let mut closing = std::pin::pin!(both.close());
+    let is_done = (&mut closing).now_or_never().is_some();
+    drop(waiting);
+    if !is_done {
+        closing.await;
+    }
+    ensure!(redis.command(&["EXISTS", &name])?.as_int() == Some(0), "the secondary lock is still held");
     Ok(())
 }
