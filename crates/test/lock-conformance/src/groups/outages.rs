@@ -124,12 +124,14 @@ async fn broken_connections_cause_no_busy_loop(fx: &AnyFixture) {
 
 /// A client closes the connections that it has replaced, and still replaces the next one.
 async fn half_open_connections_do_not_pile_up(fx: &AnyFixture) {
-    const MAX_CONNECTIONS: usize = 6;
+    const MAX_PER_CLIENT: usize = 6;
 
     let link = Link::of(fx);
     let locker = link.client(fx, &long_ttl().with_request_timeout(TTL.get() / 4)).await;
     let attempt = async || locker.try_lock(fresh_key().as_str()).await.map(drop);
-    for _ in 0..MAX_CONNECTIONS + 2 {
+    // A secondary lock has its own client, which may use the same server.
+    let max_connections = if locker.capabilities().secondary { 2 * MAX_PER_CLIENT } else { MAX_PER_CLIENT };
+    for _ in 0..max_connections + 2 {
         link.each(|proxy| _ = proxy.blackhole_responses());
         // The first attempt times out, and the second opens a new connection.
         let _ = (attempt().await, attempt().await);
@@ -137,7 +139,7 @@ async fn half_open_connections_do_not_pile_up(fx: &AnyFixture) {
     crate::eventually("a working connection, and few others", HANG_TIMEOUT.get(), || async {
         attempt().await?;
         let open = link.front.proxies().iter().map(Proxy::open_connections).max();
-        anyhow::ensure!(open <= Some(MAX_CONNECTIONS), "a server has {open:?} connections");
+        anyhow::ensure!(open <= Some(max_connections), "a server has {open:?} connections");
         Ok(())
     })
     .await;
