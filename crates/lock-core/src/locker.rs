@@ -12,6 +12,7 @@ use crate::{
     guard::LockGuard,
     key::Key,
     nesting::LockerId,
+    request::cleanups::{Cleanups, Keys},
     wait::{list::LocalWaiters, permit_search::Searches, takeover},
 };
 
@@ -63,6 +64,8 @@ struct Shared<B> {
     /// The callers that wait for permits. The backend manages the callers that wait for a lock.
     permit_waiters: Arc<LocalWaiters>,
     permit_searches: Searches,
+    /// The tasks of semaphores and secondary locks whose callers have gone. The backend tracks its own cleanups.
+    cleanups: Arc<Cleanups>,
     /// Whether `close` was called on this locker, on one that it wraps, or on one that wraps it. Each receiver is a
     /// background task that acquires locks through the backend, which can't tell them from the application's.
     is_closed: watch::Sender<bool>,
@@ -72,29 +75,18 @@ impl<B: Backend> Locker<B> {
     /// Creates a locker from a backend.
     #[must_use]
     pub fn new(backend: B) -> Self {
-        let is_closed = watch::Sender::new(false);
-        Self {
-            shared: Arc::new(Shared {
-                backend,
-                id: LockerId::new(),
-                permit_waiters: Arc::default(),
-                permit_searches: Searches::default(),
-                is_closed,
-            }),
-        }
+        Self::from_parts(backend, LockerId::new(), Arc::default(), watch::Sender::new(false))
     }
 
     /// Creates a locker from a `backend` that wraps this locker.
-    pub(crate) fn wrapped_in<W>(&self, backend: W) -> Locker<W> {
-        let is_closed = self.shared.is_closed.clone();
-        Locker {
-            shared: Arc::new(Shared {
-                backend,
-                id: self.id(),
-                permit_waiters: Arc::default(),
-                permit_searches: Searches::default(),
-                is_closed,
-            }),
+    pub(crate) fn wrapped_in<W: Backend>(&self, backend: W) -> Locker<W> {
+        Locker::from_parts(backend, self.id(), Arc::clone(self.cleanups()), self.shared.is_closed.clone())
+    }
+
+    fn from_parts(backend: B, id: LockerId, cleanups: Arc<Cleanups>, is_closed: watch::Sender<bool>) -> Self {
+        let (permit_waiters, permit_searches) = (LocalWaiters::new(&cleanups), Searches::default());
+        Self {
+            shared: Arc::new(Shared { backend, id, permit_waiters, permit_searches, cleanups, is_closed }),
         }
     }
 
@@ -132,7 +124,25 @@ impl<B: Backend> Locker<B> {
         &self.shared.permit_waiters
     }
 
+    pub(crate) fn cleanups(&self) -> &Arc<Cleanups> {
+        &self.shared.cleanups
+    }
+
+    /// Runs an `attempt` that doesn't wait for `keys`, and repeats it if it may have lost to a task of this locker
+    /// whose caller has gone.
+    pub(crate) fn attempt<T, E: From<Error>, F: Future<Output = Result<Option<T>, E>>>(
+        &self,
+        keys: Keys<'_>,
+        attempt: impl Fn() -> F,
+    ) -> impl Future<Output = Result<Option<T>, E>> {
+        self.cleanups().attempt(keys, self.backend().retry_policy().request_timeout(), attempt)
+    }
+
     /// Acquires the lock on `key` if it is free, and returns `None` if it is held.
+    ///
+    /// A guard that this locker has already dropped doesn't count as a holder, and neither does a cancelled acquire. If
+    /// their release is still in flight, this call waits for it for up to one request timeout. Other lockers can find
+    /// the key held until then.
     ///
     /// # Always check the `Option`
     ///
@@ -172,7 +182,8 @@ impl<B: Backend> Locker<B> {
     /// - [`InvalidInput`](ErrorKind::InvalidInput): `key` is empty or too long (see [`Key`]).
     /// - [`Unavailable`](ErrorKind::Unavailable): the server did not respond within the request timeout. If it granted
     ///   the lock anyway, the lock is released in the background. A call also fails with this error if it has been
-    ///   queued for two request timeouts, because the locker has too many requests in flight.
+    ///   queued for two request timeouts, because the locker has too many requests in flight, or if the key is held
+    ///   and the server doesn't confirm this locker's own release in time.
     /// - [`Closed`](ErrorKind::Closed): [`close`](Self::close) was called.
     ///
     /// # Cancel safety

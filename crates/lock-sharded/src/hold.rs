@@ -27,8 +27,11 @@ use std::{
 };
 
 use lock_core::{
-    Error, FencingToken, Key, LockGuard, LossReason, Result,
-    backend::{BootInstant, BoxFuture, Hold, OwnerId, Release, Validity, no_detach, no_records},
+    Error, FencingToken, Key, LockGuard, LossReason, Options, Result,
+    backend::{
+        BootInstant, BoxFuture, Cleanups, Hold, OwnerId, Release, RunningCleanup, Validity, no_detach,
+        no_records,
+    },
     movable::{ClusterName, hold_of},
 };
 use tokio::{
@@ -49,11 +52,13 @@ pub(crate) struct Holds {
     acquired_at: Option<Mutex<HashMap<Option<OwnerId>, BootInstant>>>,
     /// How long a release waits for the outcome of an adoption.
     adoption_timeout: Duration,
+    cleanups: Arc<Cleanups>,
 }
 
 impl Holds {
-    pub(crate) fn new(adoption_timeout: Duration, max_hold: Option<Duration>) -> Self {
-        Self { by_owner: Mutex::default(), acquired_at: max_hold.map(|_| Mutex::default()), adoption_timeout }
+    pub(crate) fn new(adoption_timeout: Duration, options: &Options) -> Self {
+        let acquired_at = options.max_hold().map(|_| Mutex::default());
+        Self { by_owner: Mutex::default(), acquired_at, adoption_timeout, cleanups: options.cleanups() }
     }
 
     /// Wraps a `guard` from `cluster` in a guard that can migrate. The new guard owns `keep_alive`, so that the task
@@ -75,6 +80,7 @@ impl Holds {
             current: Mutex::new(Current { cluster, hold: Some(hold), final_loss: None }),
             adoption: AsyncMutex::new(Ok(())),
             changed: Notify::new(),
+            cleanup: Mutex::default(),
         });
         if let Some(acquired_at) = &self.acquired_at {
             locked(acquired_at).insert(hold.owner, BootInstant::now());
@@ -104,6 +110,8 @@ pub(crate) struct ShardedHold {
     adoption: AsyncMutex<Result<()>>,
     /// Notified when the hold in `current` is replaced or removed.
     changed: Notify,
+    /// Set if the guard is dropped during an adoption, which then still has to free the key on the new cluster.
+    cleanup: Mutex<Option<RunningCleanup>>,
 }
 
 struct Current {
@@ -147,6 +155,16 @@ impl ShardedHold {
     pub(crate) async fn start_adoption(&self) -> Option<AsyncMutexGuard<'_, Result<()>>> {
         let adoption = self.adoption.lock().await;
         (!self.remaining().is_zero()).then_some(adoption)
+    }
+
+    /// Returns whether no adoption is in flight, and none may have left something on the new cluster.
+    fn is_settled(&self) -> bool {
+        self.adoption.try_lock().is_ok_and(|outcome| outcome.is_ok())
+    }
+
+    /// Records that the last adoption attempt has finished, and that any cleanup of it has started.
+    pub(crate) fn stop_adopting(&self) {
+        let _cleanup = locked(&self.cleanup).take();
     }
 
     /// Resolves once the lock is released or lost, unless an adoption request may have reached the new cluster by then.
@@ -318,7 +336,7 @@ impl Hold for ShardedHold {
             return Release::Done(Err(self.lost_error(reason)));
         };
         // No adoption can start from here on. An unresolved one still holds the mutex, or has stored an error in it.
-        if self.adoption.try_lock().is_ok_and(|outcome| outcome.is_ok()) {
+        if self.is_settled() {
             return hold.release();
         }
         Release::Pending(Box::pin(async move {
@@ -339,6 +357,11 @@ impl Hold for ShardedHold {
         if let Some(hold) = self.take() {
             hold.abandon();
         }
+        // Hold the mutex during the check, so that `stop_adopting` can't run between the check and the assignment.
+        let mut cleanup = locked(&self.cleanup);
+        if !self.is_settled() {
+            *cleanup = Some(self.holds.cleanups.begin(&self.key));
+        }
     }
 }
 
@@ -347,7 +370,7 @@ mod tests {
     use std::{sync::Arc, time::Duration};
 
     use lock_conformance::log;
-    use lock_core::{ErrorKind, LossReason};
+    use lock_core::{ErrorKind, LossReason, Options};
     use lock_local::LocalLocker;
 
     use super::Holds;
@@ -355,7 +378,7 @@ mod tests {
     #[tokio::test]
     async fn lost_guard_frees_its_key_without_being_dropped() -> lock_core::Result<()> {
         let locks = LocalLocker::new();
-        let holds = Arc::new(Holds::new(Duration::from_secs(1), None));
+        let holds = Arc::new(Holds::new(Duration::from_secs(1), &Options::default()));
         let guard = holds.add(Arc::new(()), "a".parse()?, locks.lock("orders").await?);
         let hold = holds.all().remove(0);
         hold.abandon_if_lost();

@@ -106,6 +106,7 @@ async fn adopt_slot(
             let adoptions =
                 stream::iter(&holds).for_each_concurrent(MAX_CONCURRENT_ADOPTIONS, async |hold| {
                     adopt_hold(&member, hold, &to, next).await;
+                    hold.stop_adopting();
                     hold.abandon_if_lost();
                 });
             adoptions.await;

@@ -40,12 +40,12 @@ impl Shared {
         map: &ShardMap,
         capabilities: Capabilities,
     ) -> Self {
-        let holds = Arc::new(Holds::new(timing.request_timeout() * 2, members.options.max_hold()));
+        let holds = Arc::new(Holds::new(timing.request_timeout() * 2, &members.options));
         Self {
             members,
             timing,
             capabilities,
-            retry_policy: RetryPolicy::new(timing.ttl()),
+            retry_policy: RetryPolicy::new(timing.ttl()).with_request_timeout(timing.request_timeout()),
             drain_checks: DrainChecks::default(),
             routes: RwLock::new(Slot::all().map(|slot| map.home(slot).clone()).collect()),
             holds,

@@ -20,6 +20,7 @@ use crate::{
     holder::listing::LockHolder,
     key::Key,
     locker::Locker,
+    request::cleanups::TaskCleanup,
     runtime::{
         background::{background_runtime, runtime_ended},
         priority::low_priority,
@@ -64,6 +65,7 @@ struct Request {
     pickup_timeout: Duration,
     /// `close` waits until this is dropped.
     is_closed: watch::Receiver<bool>,
+    cleanup: TaskCleanup,
 }
 
 impl<B: Backend> Pair<B> {
@@ -98,10 +100,24 @@ impl<B: Backend> Pair<B> {
             };
             let Some(primary) = primary? else { return Ok(None) };
             let is_closed = self.primary.watch_close();
-            let request = Request { primary, name: name.clone(), if_held, pickup_timeout, is_closed };
+            let cleanup = TaskCleanup::default();
+            let request = Request {
+                primary,
+                name: name.clone(),
+                if_held,
+                pickup_timeout,
+                is_closed,
+                cleanup: Arc::clone(&cleanup),
+            };
             let (caller, response) = oneshot::channel();
             runtime.spawn(low_priority(Arc::clone(self).complete(request, caller)));
-            match response.await.map_err(|_| runtime_ended())? {
+            match self
+                .primary
+                .cleanups()
+                .await_task(key, cleanup, response)
+                .await
+                .map_err(|_| runtime_ended())?
+            {
                 Ok(None) => return Ok(None),
                 Ok(Some(pickup)) => match pickup.take() {
                     Some(guard) => return Ok(Some(guard)),
@@ -144,7 +160,8 @@ impl<B: Backend> Pair<B> {
         request: Request,
         mut caller: oneshot::Sender<Result<Option<Pickup>>>,
     ) {
-        let Request { mut is_closed, primary, name, if_held, pickup_timeout } = request;
+        // The bindings are dropped in reverse order, so the cleanup finishes after the guard has been dropped.
+        let Request { cleanup: _cleanup, mut is_closed, primary, name, if_held, pickup_timeout } = request;
         let secondary = tokio::select! {
             biased;
             () = caller.closed() => return,

@@ -205,6 +205,18 @@ pub trait LeaseStore: Send + Sync + 'static {
     /// no longer meets, or by storing a list of cleaned-up owner IDs on the server.
     fn undo(&self, claim: &Claim) -> impl Future<Output = Result<()>> + Send;
 
+    /// Like [`undo`](Self::undo), which the default calls, but can call `on_free` as soon as `claim` no longer blocks
+    /// its key. Implement this if a cleanup also waits for servers that an acquire doesn't need. A rejected
+    /// [`try_lock`](crate::Locker::try_lock) of the same locker then doesn't have to wait for them.
+    fn undo_with_progress(
+        &self,
+        claim: &Claim,
+        on_free: impl FnMut() + Send,
+    ) -> impl Future<Output = Result<()>> + Send {
+        let _ = on_free;
+        self.undo(claim)
+    }
+
     /// Returns whether `claim` holds its key. The result must not be based on state from before the call.
     fn verify(&self, claim: &Claim) -> impl Future<Output = Result<bool>> + Send;
 

@@ -144,6 +144,7 @@ pub use crate::{
     holder::client_info::ClientInfo,
     permits::listing::add_ticket_counts,
     request::{
+        cleanups::{Cleanups, Keys, RunningCleanup},
         retry::{Retries, RetryPolicy},
         timeout::on_timeout_restart,
     },

@@ -76,6 +76,11 @@ impl Semaphore {
         format!("{}{PERMIT_MARK}", self.name.as_str())
     }
 
+    /// Returns the key under which the callers of one locker wait. Callers with another count wait for other permits.
+    pub(crate) fn wait_key(&self) -> Key {
+        Key::new(&format!("{}#{}", self.name.as_str(), self.count)).expect("the key of a permit is longer")
+    }
+
     /// Returns the key of a permit.
     ///
     /// # Panics

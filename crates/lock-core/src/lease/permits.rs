@@ -9,19 +9,20 @@ use crate::{
     },
     engine::{Engine, permit_waiter::EngineWaiter},
     error::Result,
+    request::cleanups::Keys,
     util::future::BoxFuture,
 };
 
 impl<S: LeaseStore> PermitQueue for Arc<Engine<S>> {
     fn find<'a>(&'a self, semaphore: &'a Semaphore, ticket: Ticket) -> BoxFuture<'a, Result<Option<usize>>> {
-        Box::pin(async move {
+        Box::pin(self.attempt(Keys::OfSemaphore(semaphore.name()), move || async move {
             self.check_can_acquire()?;
             let admitted = self.admit_attempt(semaphore.name()).await?;
             let index =
                 admitted.record(self.with_timeout(queue_of(&self.store).find(semaphore, ticket)).await)?;
             self.retry_policy.record_success();
             Ok(index)
-        })
+        }))
     }
 
     fn waiter<'a>(&'a self, semaphore: &'a Semaphore) -> Box<dyn PermitWaiter + 'a> {

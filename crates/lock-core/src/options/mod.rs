@@ -8,6 +8,7 @@ use std::{sync::Arc, time::Duration};
 use crate::{
     error::{Error, ErrorKind, Result},
     holder::{client_info::ClientInfo, identity::Identity},
+    request::cleanups::Cleanups,
     util::clock::BootInstant,
 };
 
@@ -55,6 +56,8 @@ pub struct Options {
     is_inspect_only: bool,
     #[cfg_attr(feature = "serde", serde(skip))]
     client_info: Option<Arc<ClientInfo>>,
+    #[cfg_attr(feature = "serde", serde(skip))]
+    cleanups: Option<Arc<Cleanups>>,
 }
 
 impl Default for Options {
@@ -74,6 +77,7 @@ impl Default for Options {
             pid: None,
             is_inspect_only: false,
             client_info: None,
+            cleanups: None,
         }
     }
 }
@@ -292,6 +296,22 @@ impl Options {
     #[must_use]
     pub fn client_info(&self) -> Option<Arc<ClientInfo>> {
         self.client_info.clone()
+    }
+
+    /// Makes all backends that connect with these options wait for each other's cleanups, because a key can migrate
+    /// between them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_shared_cleanups(mut self) -> Self {
+        self.cleanups = Some(Arc::default());
+        self
+    }
+
+    /// Returns what [`with_shared_cleanups`](Self::with_shared_cleanups) has created, or else a new value.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn cleanups(&self) -> Arc<Cleanups> {
+        self.cleanups.clone().unwrap_or_default()
     }
 
     /// Validates the settings together.

@@ -11,7 +11,7 @@ mod permit;
 mod queued;
 mod wait;
 
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use futures_util::future::join_all;
 use tokio::{sync::watch, time::Instant};
@@ -25,6 +25,7 @@ use crate::{
     holder::listing::LockHolder,
     key::Key,
     locker::Locker,
+    request::cleanups::{Cleanups, Keys},
     wait::{
         permit_search::{self, Found, Searcher, Searches},
         takeover::take_over,
@@ -165,12 +166,15 @@ impl<B: Backend> Permits<B> {
 
     /// Acquires a permit if one is free. May give up after `deadline`.
     async fn find(&self, semaphore: &Semaphore, deadline: Option<Instant>) -> Found {
-        if self.locks.capabilities().scope == Scope::Servers {
-            permit_search::find(&self.locks, semaphore, deadline).await
-        } else {
-            // Boxed to keep the futures of waiting callers small.
-            Box::pin(self.locks.search(semaphore, deadline)).await
-        }
+        let search = || async {
+            if self.locks.capabilities().scope == Scope::Servers {
+                permit_search::find(&self.locks, semaphore, deadline).await
+            } else {
+                // Boxed to keep the futures of waiting callers small.
+                Box::pin(self.locks.search(semaphore, deadline)).await
+            }
+        };
+        self.locks.attempt(Keys::OfSemaphore(semaphore.name()), search).await
     }
 
     /// Validates the name and the count.
@@ -202,6 +206,10 @@ impl<B: Backend> Permits<B> {
 impl<B: Backend> Searcher for Locker<B> {
     fn searches(&self) -> &Searches {
         self.permit_searches()
+    }
+
+    fn cleanups(&self) -> &Arc<Cleanups> {
+        Locker::cleanups(self)
     }
 
     fn is_closed(&self) -> watch::Receiver<bool> {

@@ -112,8 +112,8 @@ impl<B: WaitingBackend> Permits<B> {
                 .id()
                 .warn_if_nested_in_all(&self.name, (0..self.count).map(|index| semaphore.key(index)));
         }
-        // Callers that specify another count wait for other permits.
-        Ok((semaphore, Key::new(&format!("{}#{}", self.name, self.count))?))
+        let list_key = semaphore.wait_key();
+        Ok((semaphore, list_key))
     }
 }
 

@@ -50,7 +50,7 @@ use crate::{
         permits::offered::OfferedKeys,
         session::{Entry, Session},
     },
-    request::{admission::Admitted, retry::RetryPolicy},
+    request::{admission::Admitted, cleanups::Keys, retry::RetryPolicy},
     runtime::single_flight::SharedAttempt,
     shard::{epochs::OpenEpochs, marker::not_sharded_error},
     token::FencingToken,
@@ -336,7 +336,8 @@ impl<Q: QueueStore> Queued<Q> {
     }
 
     async fn try_acquire(&self, key: &Key, mode: Mode) -> Result<Option<LockGuard>> {
-        let entered = self.engine.limits.share_refusal(key, mode, self.enter(key, false, mode).await);
+        let entered = self.engine.attempt(Keys::One(key), || self.enter(key, false, mode)).await;
+        let entered = self.engine.limits.share_refusal(key, mode, entered);
         let guard = entered.and_then(|queued| queued.map(|queued| self.create_guard(queued)).transpose());
         guard.map_err(|error| error.with_key(key))
     }
@@ -502,7 +503,7 @@ impl<Q: QueueStore> HoldStore for StoreHandle<Q> {
         self.leave(entry).await
     }
 
-    async fn undo(&self, entry: &Arc<Entry<Q>>) -> Result<()> {
+    async fn undo(&self, entry: &Arc<Entry<Q>>, _: impl FnMut() + Send) -> Result<()> {
         let _undo = entry.begin_undo();
         if entry.session.validity().is_valid() {
             return self.leave(entry).await.map(drop);

@@ -3,6 +3,7 @@
 pub(crate) mod admission;
 pub(crate) mod backoff;
 pub(crate) mod batch;
+pub(crate) mod cleanups;
 pub(crate) mod pacer;
 pub(crate) mod reconnect_backoff;
 pub(crate) mod retry;

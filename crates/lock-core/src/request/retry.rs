@@ -39,6 +39,7 @@ const REJECTION_WINDOW: Duration = Duration::from_secs(3);
 #[derive(Debug)]
 pub struct RetryPolicy {
     ttl: Duration,
+    request_timeout: Option<Duration>,
     has_worked: AtomicBool,
     has_credential_provider: AtomicBool,
     is_closed: watch::Sender<bool>,
@@ -62,11 +63,18 @@ impl RetryPolicy {
         let is_closed = watch::Sender::new(false);
         Self {
             ttl,
+            request_timeout: None,
             has_worked: AtomicBool::new(false),
             has_credential_provider: AtomicBool::new(false),
             is_closed,
             warnings: LogThrottle::default(),
         }
+    }
+
+    /// Records the locker's request timeout, which limits how long a call waits for a cleanup.
+    #[must_use]
+    pub fn with_request_timeout(self, timeout: Duration) -> Self {
+        Self { request_timeout: Some(timeout), ..self }
     }
 
     /// Returns the policy of all backends that have no TTL. It only retries transient errors, and is never closed.
@@ -77,6 +85,10 @@ impl RetryPolicy {
 
     pub(crate) fn ttl(&self) -> Duration {
         self.ttl
+    }
+
+    pub(crate) fn request_timeout(&self) -> Option<Duration> {
+        self.request_timeout
     }
 
     pub(crate) fn set_has_credential_provider(&self, has_provider: bool) {

@@ -21,6 +21,9 @@
 //! - The `changed` pointer identifies a list, so a contender whose list was removed never touches a later list for the
 //!   same key.
 //!
+//! A contender whose list is empty may still have a claim or a guard, so it counts as a [cleanup](Cleanups) until it is
+//! dropped or gets another waiter.
+//!
 //! A notification only means that the state should be checked again. [`Notify`] stores one for a task that isn't
 //! waiting yet, so it can't be lost between a check and the following wait.
 
@@ -41,6 +44,7 @@ use crate::{
     error::{Error, Result},
     guard::LockGuard,
     key::Key,
+    request::cleanups::{Cleanups, RunningCleanup},
     runtime::{background::runtime_ended, priority::low_priority},
     util::mutex::Mutex,
 };
@@ -63,6 +67,7 @@ pub struct LocalWaiters {
     /// The keys for which a first caller sends its own request.
     first_callers: Mutex<HashMap<Key, FirstState>>,
     arrivals: AtomicU64,
+    cleanups: Arc<Cleanups>,
 }
 
 #[derive(Debug, Default)]
@@ -89,6 +94,8 @@ struct WaitList {
     changed: Arc<Notify>,
     /// Whether the contender wants to be notified of every new waiter.
     reports_arrivals: bool,
+    /// Shared with the contender, and set when the last waiter leaves.
+    cleanup: Arc<Mutex<Option<RunningCleanup>>>,
 }
 
 #[derive(Debug)]
@@ -105,6 +112,12 @@ struct Waiter {
 }
 
 impl LocalWaiters {
+    /// Creates wait lists whose contenders register in `cleanups`.
+    #[must_use]
+    pub fn new(cleanups: &Arc<Cleanups>) -> Arc<Self> {
+        Arc::new(Self { cleanups: Arc::clone(cleanups), ..Self::default() })
+    }
+
     /// Returns permission to send a request if this is the first caller for `key`. All other callers must
     /// [`wait`](Self::wait). Otherwise concurrent callers would all join the servers' queue, only to leave it again.
     ///
@@ -226,18 +239,33 @@ impl Registration<'_> {
             if has_joined && list.reports_arrivals {
                 list.changed.notify_one();
             }
+            let cleanup = list.cleanup.lock().take();
+            // Drop this outside the mutex, because it wakes other callers.
+            drop((lists, cleanup));
             return None;
         }
         let waiters = BTreeMap::from([(self.position, Arc::clone(&self.waiter))]);
         let changed = Arc::<Notify>::default();
+        let cleanup = Arc::default();
         if !is_first && let Some(first) = self.waiters.first_callers.lock().get_mut(self.key) {
             first.is_overtaken = true;
         }
         lists.insert(
             self.key.clone(),
-            WaitList { waiters, offer: None, changed: Arc::clone(&changed), reports_arrivals: false },
+            WaitList {
+                waiters,
+                offer: None,
+                changed: Arc::clone(&changed),
+                reports_arrivals: false,
+                cleanup: Arc::clone(&cleanup),
+            },
         );
-        Some(Contender { waiters: Arc::clone(self.waiters), key: self.key.clone(), changed })
+        Some(Contender {
+            waiters: Arc::clone(self.waiters),
+            key: self.key.clone(),
+            changed,
+            _cleanup: cleanup,
+        })
     }
 
     fn take_offer(&self) -> Option<LockGuard> {
@@ -246,18 +274,24 @@ impl Registration<'_> {
         list.waiters.get(&self.position)?;
         let is_next = list.waiters.keys().next() == Some(&self.position);
         let offer = list.offer.take_if(|offer| offer.is_open_to_all || is_next)?;
-        list.waiters.remove(&self.position);
-        list.changed.notify_one();
+        self.leave(list);
         Some(offer.guard)
+    }
+
+    fn leave(&self, list: &mut WaitList) {
+        if list.waiters.remove(&self.position).is_some() {
+            if list.waiters.is_empty() {
+                list.cleanup.lock().get_or_insert_with(|| self.waiters.cleanups.begin(self.key));
+            }
+            list.changed.notify_one();
+        }
     }
 }
 
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        if let Some(list) = self.waiters.lists.lock().get_mut(self.key)
-            && list.waiters.remove(&self.position).is_some()
-        {
-            list.changed.notify_one();
+        if let Some(list) = self.waiters.lists.lock().get_mut(self.key) {
+            self.leave(list);
         }
     }
 }
@@ -269,6 +303,7 @@ pub struct Contender {
     waiters: Arc<LocalWaiters>,
     key: Key,
     changed: Arc<Notify>,
+    _cleanup: Arc<Mutex<Option<RunningCleanup>>>,
 }
 
 impl Contender {

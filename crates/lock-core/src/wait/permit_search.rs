@@ -10,6 +10,7 @@
 use std::{
     collections::{HashMap, VecDeque, hash_map::Entry},
     pin::pin,
+    sync::Arc,
 };
 
 use tokio::{
@@ -24,6 +25,7 @@ use crate::{
     error::Error,
     guard::LockGuard,
     key::Key,
+    request::cleanups::{Cleanups, TaskCleanup},
     runtime::{background::background_runtime, priority::low_priority},
     util::mutex::Mutex,
     wait::pickup::{PICKUP_TIMEOUT, Pickup},
@@ -52,6 +54,8 @@ pub(crate) type Found<T = LockGuard> = Result<Option<T>, FindError>;
 pub(crate) trait Searcher: Clone + Send + Sync + 'static {
     fn searches(&self) -> &Searches;
 
+    fn cleanups(&self) -> &Arc<Cleanups>;
+
     /// Returns a receiver that changes to `true` in `close`, which then waits until it is dropped.
     fn is_closed(&self) -> watch::Receiver<bool>;
 
@@ -77,8 +81,11 @@ struct Group {
     deadline: Option<Instant>,
 }
 
-/// A caller whose sender is dropped searches by itself.
-type Caller = oneshot::Sender<Found<Pickup>>;
+/// A queued caller. If this is dropped, the caller searches by itself.
+struct Caller {
+    answer: oneshot::Sender<Found<Pickup>>,
+    _cleanup: TaskCleanup,
+}
 
 /// Like [`Searcher::search`], but shares the work with concurrent callers.
 pub(crate) async fn find(
@@ -90,9 +97,11 @@ pub(crate) async fn find(
     let lone_caller = searches.enter_alone(semaphore);
     if lone_caller.is_none() {
         let runtime = background_runtime()?;
-        let answer = searches.with_group(semaphore, |group| group.enqueue(deadline));
+        let ((sender, answer), cleanup) = (oneshot::channel(), TaskCleanup::default());
+        let caller = Caller { answer: sender, _cleanup: Arc::clone(&cleanup) };
+        searches.with_group(semaphore, |group| group.enqueue(caller, deadline));
         start_searches(searcher, semaphore, &runtime);
-        if let Ok(found) = answer.await {
+        if let Ok(found) = searcher.cleanups().await_task(&semaphore.wait_key(), cleanup, answer).await {
             let Some(pickup) = found? else { return Ok(None) };
             if let Some(guard) = pickup.take() {
                 return Ok(Some(guard));
@@ -150,13 +159,11 @@ impl Group {
         !self.has_lone_caller && self.running == 0 && self.queue.is_empty()
     }
 
-    fn enqueue(&mut self, deadline: Option<Instant>) -> oneshot::Receiver<Found<Pickup>> {
+    fn enqueue(&mut self, caller: Caller, deadline: Option<Instant>) {
         self.deadline =
             if self.queue.is_empty() { deadline } else { self.deadline.zip(deadline).map(|(a, b)| a.max(b)) };
-        let (caller, answer) = oneshot::channel();
         self.queue.push_back((self.arrivals, caller));
         self.arrivals += 1;
-        answer
     }
 
     fn start_search(&mut self) -> Option<Caller> {
@@ -170,7 +177,7 @@ impl Group {
     fn pop(&mut self, arrivals: u64) -> Option<Caller> {
         while self.queue.front()?.0 < arrivals {
             let (_, caller) = self.queue.pop_front()?;
-            if !caller.is_closed() {
+            if !caller.answer.is_closed() {
                 return Some(caller);
             }
         }
@@ -213,7 +220,7 @@ impl<S: Searcher> Search<S> {
                 // One search more than there are permits is enough to find them all held.
                 let max_window = self.semaphore.count().saturating_add(1).min(MAX_WINDOW);
                 self.finish(|group| group.window = (group.window * 2).min(max_window));
-                let send = |pickup| drop(caller.send(Ok(Some(pickup))));
+                let send = |pickup| drop(caller.answer.send(Ok(Some(pickup))));
                 return Pickup::offer(guard, PICKUP_TIMEOUT, send).await;
             }
             miss => miss.map(drop),
@@ -224,7 +231,7 @@ impl<S: Searcher> Search<S> {
             group.pop_all(arrivals)
         });
         for caller in [caller].into_iter().chain(others) {
-            let _ = caller.send(miss.clone().map(|()| None));
+            let _ = caller.answer.send(miss.clone().map(|()| None));
             // Renewals run on the same thread.
             consume_budget().await;
         }
@@ -236,7 +243,7 @@ impl<S: Searcher> Search<S> {
         loop {
             tokio::select! {
                 biased;
-                () = caller.closed() => caller = self.with_group(|group| group.pop(self.arrivals))?,
+                () = caller.answer.closed() => caller = self.with_group(|group| group.pop(self.arrivals))?,
                 found = &mut search => return Some((caller, found)),
             }
         }

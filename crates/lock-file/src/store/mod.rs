@@ -10,7 +10,7 @@ mod run_history;
 mod wait;
 
 use std::{
-    env, fmt,
+    env, fmt, future,
     path::{Path, PathBuf},
     process,
     sync::{Arc, OnceLock},
@@ -18,7 +18,7 @@ use std::{
 
 use lock_core::{
     Capabilities, Key, LockGuard, Options, Result, Scope, TokenOrder, Waiting,
-    backend::{Backend, Inspector, LocalWaiters, WaitingBackend, background_runtime},
+    backend::{Backend, Cleanups, Inspector, Keys, LocalWaiters, WaitingBackend, background_runtime},
 };
 use tokio::{runtime::Handle, sync::watch};
 
@@ -41,6 +41,7 @@ pub struct FileBackend {
     files: Arc<Files>,
     writers: Arc<LocalWaiters>,
     readers: Arc<LocalWaiters>,
+    cleanups: Arc<Cleanups>,
     /// The runtime for the waiters' tasks. It is set on first use if the locker was created outside a runtime.
     runtime: OnceLock<Handle>,
     /// The process that created the locker. Its tasks don't run in a forked child, which must not wait for them.
@@ -84,10 +85,12 @@ impl FileBackend {
             watcher: OnceLock::new(),
         };
         let runtime = background_runtime().map_or_else(|_| OnceLock::new(), OnceLock::from);
+        let cleanups = Arc::default();
         Ok(Self {
             files: Arc::new(files),
-            writers: Arc::default(),
-            readers: Arc::default(),
+            writers: LocalWaiters::new(&cleanups),
+            readers: LocalWaiters::new(&cleanups),
+            cleanups,
             runtime,
             pid: process::id(),
         })
@@ -95,6 +98,14 @@ impl FileBackend {
 
     pub(crate) fn try_now(&self, key: &Key, mode: Mode) -> Result<Option<LockGuard>> {
         Ok(self.files.try_acquire(key, mode, None)?.ok())
+    }
+
+    /// Like [`try_now`](Self::try_now), but doesn't lose to the task of a cancelled waiter.
+    async fn attempt(&self, key: &Key, mode: Mode) -> Result<Option<LockGuard>> {
+        if self.pid != process::id() {
+            return self.try_now(key, mode);
+        }
+        self.cleanups.attempt(Keys::One(key), None, || future::ready(self.try_now(key, mode))).await
     }
 
     pub(crate) fn path_of(&self, key: &Key) -> PathBuf {
@@ -124,11 +135,11 @@ impl Backend for FileBackend {
     }
 
     async fn try_lock(&self, key: Key) -> Result<Option<LockGuard>> {
-        self.try_now(&key, Mode::Exclusive)
+        self.attempt(&key, Mode::Exclusive).await
     }
 
     async fn try_lock_shared(&self, key: Key) -> Result<Option<LockGuard>> {
-        self.try_now(&key, Mode::Shared)
+        self.attempt(&key, Mode::Shared).await
     }
 
     async fn close(&self) {

@@ -161,7 +161,11 @@ impl LeaseStore for RedlockStore {
     }
 
     async fn undo(&self, claim: &Claim) -> Result<()> {
-        self.clean_up(claim).await
+        self.clean_up(claim, || ()).await
+    }
+
+    async fn undo_with_progress(&self, claim: &Claim, on_free: impl FnMut() + Send) -> Result<()> {
+        self.clean_up(claim, on_free).await
     }
 
     async fn verify(&self, claim: &Claim) -> Result<bool> {

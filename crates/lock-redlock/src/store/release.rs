@@ -8,7 +8,7 @@ use std::sync::{
     atomic::{AtomicBool, AtomicUsize, Ordering},
 };
 
-use futures_util::{TryFutureExt, future::join_all};
+use futures_util::{FutureExt, StreamExt, TryFutureExt, stream::FuturesUnordered};
 use lock_core::{
     Result,
     backend::{Claim, Effect, Released},
@@ -66,7 +66,9 @@ impl RedlockStore {
     }
 
     /// Removes a claim's votes and queue positions from every server that may have them. The caller retries errors.
-    pub(super) async fn clean_up(&self, claim: &Claim) -> Result<()> {
+    ///
+    /// Calls `on_free` once a majority of the servers has none of them.
+    pub(super) async fn clean_up(&self, claim: &Claim, mut on_free: impl FnMut() + Send) -> Result<()> {
         let was_ending = is_ending(claim);
         self.stragglers.stop_votes(claim);
         let names = self.names(claim.key());
@@ -76,9 +78,19 @@ impl RedlockStore {
             |voter: &Arc<Voter>| Arc::clone(voter).clean_up(claim.begun(), Arc::clone(&request), max_token);
         let already_acked = self.cleanup_acks.get(claim);
         let remaining = self.contacted_servers(claim).filter(|(index, _)| !already_acked.contains(index));
-        let (indices, pending): (Vec<_>, Vec<_>) =
-            remaining.map(|(index, voter)| (index, voter.with_timeout(clean_up(voter)))).unzip();
-        let replies = join_all(pending).await;
+        let mut pending: FuturesUnordered<_> = remaining
+            .map(|(index, voter)| voter.with_timeout(clean_up(voter)).map(move |reply| (index, reply)))
+            .collect();
+        let mut clean_servers = self.servers.enumerated().count() - pending.len();
+        let (mut indices, mut replies) = (Vec::new(), Vec::new());
+        while let Some((index, reply)) = pending.next().await {
+            clean_servers += usize::from(reply.is_ok());
+            if clean_servers >= self.servers.majority() {
+                on_free();
+            }
+            indices.push(index);
+            replies.push(reply);
+        }
         if replies.iter().flatten().any(|response| response.value & FREED == 0) {
             self.recovery.check_for_loss();
         }

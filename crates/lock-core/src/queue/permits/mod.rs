@@ -21,12 +21,13 @@ use crate::{
         Queued,
         permits::waiter::{SessionWaiter, tickets_of},
     },
+    request::cleanups::Keys,
     util::future::BoxFuture,
 };
 
 impl<Q: QueueStore> PermitQueue for Queued<Q> {
     fn find<'a>(&'a self, semaphore: &'a Semaphore, ticket: Ticket) -> BoxFuture<'a, Result<Option<usize>>> {
-        Box::pin(async move {
+        Box::pin(self.engine.attempt(Keys::OfSemaphore(semaphore.name()), move || async move {
             self.engine.check_can_acquire()?;
             let store = tickets_of(self.store());
             let admitted = self.engine.admit_attempt(semaphore.name()).await?;
@@ -41,7 +42,7 @@ impl<Q: QueueStore> PermitQueue for Queued<Q> {
             }
             // Random, because concurrent callers read the same records.
             Ok(free.choose(&mut rand::rng()).copied())
-        })
+        }))
     }
 
     fn waiter<'a>(&'a self, semaphore: &'a Semaphore) -> Box<dyn PermitWaiter + 'a> {

@@ -42,6 +42,7 @@ pub mod once;
 pub mod options;
 pub mod outages;
 pub mod overload;
+pub mod own_cleanups;
 pub mod permits;
 pub mod release;
 pub mod run;
@@ -62,6 +63,7 @@ pub fn properties() -> Vec<Property> {
         release::properties(),
         timeouts::properties(),
         cancellation::properties(),
+        own_cleanups::properties(),
         delayed::properties(),
         short_timeouts::properties(),
         blocked_runtime::properties(),
