@@ -30,7 +30,7 @@ pub(crate) struct Wait<'a> {
     /// `--wait`, or the period of a scheduled job if that is shorter, because its next start then takes over.
     limit: Option<Duration>,
     policy: RetryPolicy,
-    /// Locked while a resume is in flight. Cancelling that could release the lock of the whole pipeline.
+    /// Locked while a resume is in flight. Cancelling that would leave a rollback for an exiting process.
     pub(super) resuming: Mutex<()>,
 }
 

@@ -41,6 +41,7 @@ properties! {
     a_call_dropped_at_any_poll_leaves_it_detached_or_free [Detach],
     a_detach_outlasts_a_lost_reply_and_an_outage [Detach, Network],
     a_detach_after_its_cleanup_has_no_effect [Detach, Network],
+    a_resume_that_is_cancelled_after_its_request_is_rolled_back [Detach, Network],
     a_resume_outlasts_a_lost_reply [Detach, Network],
     a_resume_after_its_cleanup_has_no_effect [Detach, Network],
     a_resume_after_the_next_detach_has_no_effect [Detach, Network],
@@ -253,14 +254,15 @@ async fn a_call_dropped_at_any_poll_leaves_it_detached_or_free(fx: &AnyFixture) 
         detach(take(&other, &second).await).await;
         let has_detached = dropped_after(polls, detach(take(&locker, &first).await)).await.is_some();
         let has_resumed = dropped_after(polls, resume(&locker, &second)).await.is_some();
-        for key in [&first, &second] {
-            let take_over = || async {
-                match other.try_lock(key.as_str()).await? {
-                    Some(guard) => Ok(guard),
-                    None => other.resume(key, TICKET).await,
-                }
-            };
-            release(eventually("the key to be detached or free", SOON.get(), take_over).await).await;
+        let take_over = || async {
+            match other.try_lock(first.as_str()).await? {
+                Some(guard) => Ok(guard),
+                None => other.resume(&first, TICKET).await,
+            }
+        };
+        release(eventually("the key to be detached or free", SOON.get(), take_over).await).await;
+        if !has_resumed {
+            release(resume(&locker, &second).await).await;
         }
         if has_detached && has_resumed {
             return;
@@ -329,6 +331,7 @@ async fn a_detach_after_its_cleanup_has_no_effect(fx: &AnyFixture) {
 enum Fault {
     LostReply,
     Cancellation,
+    LateCancellation,
     NextDetach,
 }
 
@@ -340,6 +343,11 @@ async fn a_resume_outlasts_a_lost_reply(fx: &AnyFixture) {
 /// The request of a cancelled `resume` leaves the lock detached if it arrives after the cleanup.
 async fn a_resume_after_its_cleanup_has_no_effect(fx: &AnyFixture) {
     disturb_each_chunk(fx, Fault::Cancellation).await;
+}
+
+/// A `resume` that is cancelled after the server has executed it leaves the lock detached, with its expiry.
+async fn a_resume_that_is_cancelled_after_its_request_is_rolled_back(fx: &AnyFixture) {
+    disturb_each_chunk(fx, Fault::LateCancellation).await;
 }
 
 /// The request of a worker that hangs doesn't take a lock that has been resumed and detached again since.
@@ -369,6 +377,17 @@ async fn disturb_each_chunk(fx: &AnyFixture, fault: Fault) {
                 request.disconnect_client();
                 soon("the cleanup", locker.close()).await;
                 deliver(request).await;
+            }
+            Fault::LateCancellation => {
+                let free_in = holder(&other, &key).await.free_in;
+                deliver(request).await;
+                drop(call);
+                soon("the rollback", locker.close()).await;
+                let restored = holder(&other, &key).await;
+                assert!(
+                    restored.free_in <= free_in && restored.free_in > Some(LONG.get() / 2),
+                    "{restored:?}"
+                );
             }
             Fault::NextDetach => {
                 detach(resume(&other, &key).await).await;
