@@ -103,6 +103,23 @@ fn run_is_retried_if_the_command_cannot_start() -> Result<()> {
 }
 
 #[test]
+fn missing_command_is_a_recorded_failure_and_leaves_the_run_pending() -> Result<()> {
+    on_each_backend("missing", |fixture| {
+        let options = ["--run", "2026-11", "--at-most-once"];
+        let run_missing =
+            || run(&mut fixture.lockctl([&["once"], &options[..], &[&fixture.key, "/no/such"]].concat()));
+        let (code, _, stderr) = run_missing()?;
+        ensure!(code == 127 && stderr.contains("the failure was recorded"), "{code}: {stderr}");
+        ensure!(runs(fixture, &[])?.1.contains("failed to start"));
+        assert_eq!(once(fixture, &options, LOGS_RUN)?, (0, String::new()));
+        assert_eq!(fixture.read("log"), "2026-11\n");
+        assert_eq!(run_missing()?.0, 127, "the machine is broken even if the run is complete");
+        ensure!(!runs(fixture, &[])?.1.contains("failed to start"));
+        Ok(())
+    })
+}
+
+#[test]
 fn later_names_and_periods_run_again() -> Result<()> {
     on_each_backend("periods", |fixture| {
         for (name, code, runs) in [("007", 0, 1), ("7", 0, 1), ("006", 65, 1), ("010", 0, 2), ("007", 0, 2)] {

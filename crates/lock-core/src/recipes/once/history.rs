@@ -1,9 +1,6 @@
 //! The run history that is stored under a job's key: the last completed run and the last failure of each schedule.
 
-use std::{
-    cmp::Reverse,
-    time::{Duration, SystemTime},
-};
+use std::time::{Duration, SystemTime};
 
 use crate::error::{Error, ErrorKind, Result};
 
@@ -72,8 +69,9 @@ impl RunHistory {
     /// Returns the last [failed](super::RunGuard::mark_failed) run, choosing the schedule in the same way as
     /// [`done`](Self::done).
     ///
-    /// A failure is cleared when a run of its schedule succeeds. The record's [`done`](RunRecord::done) field is the
-    /// time of the failure. For a crash, it is the start time, and the outcome is [`RunRecord::STARTED`].
+    /// A failure is cleared when the same run or a later run of its schedule succeeds. The record's
+    /// [`done`](RunRecord::done) field is the time of the failure. For a crash, it is the start time, and the outcome
+    /// is [`RunRecord::STARTED`].
     #[must_use]
     pub fn failed(&self, period: Option<Duration>) -> Option<&RunRecord> {
         last(&self.failed, period).filter(|failed| self.applies(failed, period))
@@ -149,7 +147,7 @@ impl RunHistory {
         let failed = if record.outcome == RunRecord::STARTED {
             self.failures_before_start(period)
         } else {
-            self.without_failure(period)
+            self.failures_after(period, &record)
         };
         let later = self.relevant_to(due).find(|last| due.start() < parse_time(&last.run));
         let record = match later.filter(|_| period.is_some()) {
@@ -173,9 +171,7 @@ impl RunHistory {
 
     /// Returns the history to store after a failure. The run stays pending.
     pub(super) fn with_failed(&self, due: &DueRun, record: RunRecord) -> Self {
-        let period = due.period();
-        let mut failed = self.without_failure(period);
-        failed.insert(0, RunRecord { period, ..record });
+        let failed = self.failures_with(RunRecord { period: due.period(), ..record });
         Self { done: self.done.clone(), failed, ..Self::default() }
     }
 
@@ -186,8 +182,7 @@ impl RunHistory {
     /// Returns the history for a new holder of the lock. A run that is still recorded as running has failed.
     pub(super) fn after_takeover(mut self) -> Self {
         if let Some(crashed) = self.running.take() {
-            self.failed = self.without_failure(crashed.period);
-            self.failed.insert(0, crashed);
+            self.failed = self.failures_with(crashed);
         }
         self
     }
@@ -199,13 +194,27 @@ impl RunHistory {
                 && self.failed.iter().all(|failed| failed.started != run.started)
         };
         match self.done.iter().find(|run| run.period == period).filter(has_crashed) {
-            Some(crashed) => [vec![crashed.clone()], self.without_failure(period)].concat(),
+            Some(crashed) => self.failures_with(crashed.clone()),
             None => self.failed.clone(),
         }
     }
 
-    fn without_failure(&self, period: Option<u128>) -> Vec<RunRecord> {
-        self.failed.iter().filter(|failed| failed.period != period).cloned().collect()
+    /// Returns the failures that `record`, a run of the schedule with `period`, doesn't replace.
+    fn failures_after(&self, period: Option<u128>, record: &RunRecord) -> Vec<RunRecord> {
+        self.failed
+            .iter()
+            .filter(|failed| failed.period != period || is_later(failed, record))
+            .cloned()
+            .collect()
+    }
+
+    /// Returns the failures with `failure` added, unless a later run of its schedule has failed.
+    fn failures_with(&self, failure: RunRecord) -> Vec<RunRecord> {
+        let mut failed = self.failures_after(failure.period, &failure);
+        if failed.iter().all(|later| later.period != failure.period) {
+            failed.insert(0, failure);
+        }
+        failed
     }
 
     pub(super) fn to_text(&self) -> String {
@@ -284,16 +293,20 @@ impl RunHistory {
         }
         done.truncate(MAX_RUNS);
         let mut failures = [a.failed, b.failed].concat();
-        failures.sort_by_key(|failure| Reverse(failure.done));
-        let mut failed: Vec<RunRecord> = Vec::new();
+        failures.sort_by_key(|failure| failure.done);
+        let mut merged = Self::default();
         for failure in failures {
-            let is_cleared = done.iter().any(|run| {
-                run.period == failure.period && run.done > failure.done && run.outcome != RunRecord::STARTED
-            });
-            if !is_cleared && failed.iter().all(|later| later.period != failure.period) {
-                failed.push(failure);
+            let clears = |run: &RunRecord| {
+                run.period == failure.period
+                    && run.done > failure.done
+                    && run.outcome != RunRecord::STARTED
+                    && !is_later(&failure, run)
+            };
+            if !done.iter().any(clears) {
+                merged.failed = merged.failures_with(failure);
             }
         }
+        let failed = merged.failed;
         let running =
             a.running.into_iter().chain(b.running).max_by_key(|run| run.started).filter(|running| {
                 done.iter()
@@ -303,6 +316,14 @@ impl RunHistory {
         let text = Self { done, failed, running, is_diverged: true }.to_text();
         Ok(if text.is_empty() { text } else { text + DIVERGED })
     }
+}
+
+/// Returns whether `failure` belongs to a later run than `record`. A machine with a wrong clock must not leave a failure
+/// that nothing clears, and neither must a change between names and timestamps.
+fn is_later(failure: &RunRecord, record: &RunRecord) -> bool {
+    compare_names(&failure.run, &record.run).is_gt()
+        && parse_time(&failure.run).is_some() == parse_time(&record.run).is_some()
+        && !failure.is_from_future(record.done)
 }
 
 fn last(runs: &[RunRecord], period: Option<Duration>) -> Option<&RunRecord> {
@@ -513,6 +534,25 @@ mod tests {
             let done = failed.with_done(&due, record(&due.name, SystemTime::now()));
             assert_eq!(done.failed(None), None);
         }
+    }
+
+    #[test]
+    fn failure_outlasts_the_outcome_of_an_older_run() {
+        let finish = |history: &RunHistory, name: &str, succeeds: bool| {
+            let (due, record) = (Run::named(name).due().unwrap(), record(name, SystemTime::now()));
+            if succeeds { history.with_done(&due, record) } else { history.with_failed(&due, record) }
+        };
+        let failed_run = |history: &RunHistory| history.failed(None).map(|failure| failure.run.clone());
+        let failed = finish(&RunHistory::default(), "42", false);
+        let retried = finish(&finish(&failed, "41", false), "41", true);
+        let elsewhere = finish(&RunHistory::default(), "41", true);
+        let merged = RunHistory::merge(&failed.to_text(), &elsewhere.to_text()).unwrap();
+        for history in [retried, RunHistory::parse(&merged).unwrap()] {
+            assert_eq!(failed_run(&history).as_deref(), Some("42"));
+            assert_eq!(failed_run(&finish(&history, "42", true)), None);
+            assert_eq!(failed_run(&finish(&history, "100", true)), None);
+        }
+        assert_eq!(failed_run(&finish(&finish(&failed, "2999-01-01T00:00:00Z", false), "43", true)), None);
     }
 
     /// Models an older version that stores a single run. Returns the text that it writes, or `None` if it skips `due`.

@@ -33,6 +33,27 @@ pub(crate) enum DoneWhen {
     Succeeded,
 }
 
+/// Records that the command is missing or not executable, which `reason` describes, and adds the outcome to it.
+///
+/// The run stays pending even with `--at-most-once`, because nothing has started. The exit code is that of `reason` in
+/// any case, so that a broken machine is noticed even if another one does the run.
+pub(crate) fn record_missing_command(
+    guard: Result<Guard<'_>, ExitReason>,
+    mut reason: ExitReason,
+) -> ExitReason {
+    let recorded = guard.and_then(|mut guard| {
+        guard.acquire(reason.code)?;
+        let recorded = guard.record(FAILED_TO_START, false);
+        let _ = guard.release(recorded.as_ref().is_err_and(|failure| failure.code == code::LOST));
+        recorded
+    });
+    reason.message += &match recorded {
+        Ok(_) => "; the failure was recorded, and the next machine will retry this run".to_owned(),
+        Err(cause) => format!("; the failure was not recorded: {}", cause.message),
+    };
+    reason
+}
+
 /// Records the run before the command starts. After a failure or a signal, the command must not be started.
 pub(crate) fn record_start(guard: &mut Guard<'_>) -> Result<(), ExitReason> {
     let reason = match guard.record(STARTED, true) {

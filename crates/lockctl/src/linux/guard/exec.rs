@@ -51,9 +51,9 @@ pub(crate) fn find(program: &OsStr) -> Result<PathBuf, ExitReason> {
     Err(match paths.iter().find(|path| path.exists()) {
         Some(path) => {
             let path = path.display();
-            ExitReason::new(code::CANNOT_RUN, format!("{path} is not executable; no lock was acquired"))
+            ExitReason::new(code::CANNOT_RUN, format!("{path} is not executable"))
         }
-        None => ExitReason::new(code::NOT_FOUND, format!("command not found: {name}; no lock was acquired")),
+        None => ExitReason::new(code::NOT_FOUND, format!("command not found: {name}")),
     })
 }
 
