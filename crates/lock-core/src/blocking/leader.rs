@@ -54,6 +54,18 @@ impl BlockingLocker {
         }
     }
 
+    /// Blocks until this process is the leader, like [`Locker::campaign`](crate::Locker::campaign).
+    ///
+    /// To stop waiting, call [`close`](Self::close) from another thread.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Locker::lead`](crate::Locker::lead).
+    pub fn campaign(&self, key: impl AsRef<str>) -> Result<BlockingGuard> {
+        let (locker, key) = self.for_task(key.as_ref());
+        block_on(async move { locker.campaign(&key).await }).map(BlockingGuard::new)
+    }
+
     /// Watches who holds `key`, like [`Locker::watch_holder`](crate::Locker::watch_holder).
     pub fn watch_holder(&self, key: impl AsRef<str>) -> BlockingHolderWatch {
         let key = key.as_ref().to_owned();

@@ -36,7 +36,9 @@ impl<B: WaitingBackend> Locker<B> {
     /// A leader that reaches the [maximum hold time](crate::Options::with_max_hold) lets a standby take over. Unless
     /// all candidates wait in one queue, it waits for up to 3 seconds before it rejoins the election.
     ///
-    /// Other processes can follow the leader with [`watch_holder`](Self::watch_holder).
+    /// To let other tasks ask whether this process leads, use [`Leadership`](crate::Leadership). If the work can only
+    /// start once, or must finish before the leader steps down, use [`campaign`](Self::campaign). Other processes can
+    /// follow the leader with [`watch_holder`](Self::watch_holder).
     ///
     /// During a server outage, `lead` logs a warning and keeps retrying with backoff, however long the outage lasts.
     ///
@@ -81,7 +83,7 @@ impl<B: WaitingBackend> Locker<B> {
     ///     Ok(())
     /// }
     /// ```
-    #[doc(alias("leader", "leader election", "leader_election", "elect", "campaign", "singleton"))]
+    #[doc(alias("leader", "leader election", "leader_election", "elect", "singleton"))]
     pub async fn lead<F: Future>(&self, key: &str, mut work: impl FnMut(Term) -> F) -> Result<F::Output> {
         let mut last_loss = None;
         loop {
@@ -99,6 +101,38 @@ impl<B: WaitingBackend> Locker<B> {
                 return Ok(output);
             }
         }
+    }
+
+    /// Waits until this process is the leader of the election on `key`, and returns the guard.
+    ///
+    /// This is [`lock`](Self::lock), except that it keeps retrying during a server outage, however long that lasts. Use
+    /// it for a process that starts its work once and exits if it loses the lock. It takes part in the same election as
+    /// [`lead`](Self::lead), and [leaders can overlap](Self::lead#leaders-can-overlap) in the same way.
+    ///
+    /// Unlike `lead`, a loop around `campaign` doesn't pause after the [maximum hold
+    /// time](crate::Options::with_max_hold), so the same process may win again.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`lead`](Self::lead).
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe. Dropping the future leaves the election.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use lock_core::{AnyLocker, Result};
+    ///
+    /// async fn operate(locks: &AnyLocker, controllers: impl Future<Output = Result<()>>) -> Result<()> {
+    ///     let guard = locks.campaign("operator").await?;
+    ///     // If the lock is lost, this cancels the controllers and returns an error.
+    ///     guard.run_and_release(async |_guard| controllers.await).await
+    /// }
+    /// ```
+    pub async fn campaign(&self, key: &str) -> Result<LockGuard> {
+        self.win_election(key, None).await
     }
 
     /// Like [`lock`](Self::lock), but retries transient errors without a limit. `last_loss` is how this process lost
@@ -148,7 +182,6 @@ impl<B: WaitingBackend> Locker<B> {
 ///     }
 /// }
 /// ```
-#[doc(alias = "leadership")]
 #[derive(Clone)]
 pub struct Term {
     key: Key,
@@ -193,6 +226,9 @@ impl Term {
     /// cancelled. Use it to stop a task that the work has spawned.
     ///
     /// The lock is released without waiting for that task, so the next leader may already be running.
+    ///
+    /// **Don't clean up after this call in the work itself.** `lead` cancels the work first, so that code never runs.
+    /// Instead of setting and clearing a flag, use [`Leadership`](crate::Leadership).
     ///
     /// # Panics
     ///

@@ -197,7 +197,8 @@ impl MultiGuard {
         self.guards.iter().map(LockGuard::remaining).min().unwrap_or(Duration::MAX)
     }
 
-    /// Waits until any of the locks is lost.
+    /// Waits until any of the locks is lost. As with [`LockGuard::lost`], code after this call never runs inside
+    /// `run_and_release`.
     ///
     /// # Cancel safety
     ///

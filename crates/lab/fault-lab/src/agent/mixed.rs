@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use lock_core::{ErrorKind, Evict, FencingToken, Identity, LockGuard, Once, Result, Run, Term};
+use lock_core::{ErrorKind, Evict, FencingToken, Identity, Leadership, LockGuard, Once, Result, Run, Term};
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use tokio::time::{self, Instant};
 
@@ -117,6 +117,9 @@ impl<'a> Operation<'a> {
             Feature::Semaphore => self.permit(random.random_range(1..=3)).await?,
             Feature::Resume => self.resume(random).await?,
             Feature::LockAll => return self.lock_all(PLAIN_KEYS.sample(random, 2).copied().collect()).await,
+            Feature::Lead if random.random() => {
+                return self.observe_leadership(pick(PLAIN_KEYS, random)).await;
+            }
             Feature::Lead => return self.lead(pick(PLAIN_KEYS, random)).await,
             Feature::Once => return self.once(pick(PLAIN_KEYS, random)).await,
         };
@@ -193,6 +196,20 @@ impl<'a> Operation<'a> {
         let work =
             |term: Term| async move { self.hold(&[(key, term.fencing_token())], || term.is_held()).await };
         self.agent.locker.lead(key, work).await.map(drop)
+    }
+
+    /// Samples `is_leader` from outside the work of `lead`, so that a loss doesn't cancel the sampling.
+    async fn observe_leadership(&self, key: &str) -> Result<()> {
+        let leadership = Leadership::new();
+        let observe = async {
+            let token = leadership.elected().await.fencing_token();
+            let is_same_term = || leadership.term().is_none_or(|term| term.fencing_token() == token);
+            self.hold(&[(key, token)], || leadership.is_leader() && is_same_term()).await;
+        };
+        tokio::select! {
+            result = self.agent.locker.lead(key, |term| leadership.hold(term)) => result,
+            () = observe => Ok(()),
+        }
     }
 
     async fn once(&self, key: &str) -> Result<()> {

@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use lock_core::{AnyLocker, Key, Term};
+use lock_core::{AnyLocker, Key, Leadership, Term};
 use tokio::{
     sync::mpsc::{self, UnboundedReceiver, UnboundedSender},
     task::JoinHandle,
@@ -17,6 +17,7 @@ properties! {
     lead_releases_the_key_before_it_returns [Waiting],
     a_waiter_takes_over_when_the_leader_is_dropped [Waiting],
     a_leader_that_lost_its_lock_drops_the_work_and_leads_again [Waiting, Servers],
+    leadership_follows_the_lock [Waiting, Servers],
     a_leader_waits_out_an_outage [Waiting, Servers, PausedServers],
 }
 
@@ -59,6 +60,28 @@ async fn a_leader_that_lost_its_lock_drops_the_work_and_leads_again(fx: &AnyFixt
     fx.lose(&key).await.expect("the fixture deletes the lock");
     assert_follows(&next(&mut terms).await, &first);
     leader.abort();
+}
+
+/// `Leadership` reports a term only until the lock is lost or `lead` is dropped, and `campaign` joins the same election.
+async fn leadership_follows_the_lock(fx: &AnyFixture) {
+    let (key, leadership) = (fresh_key(), Leadership::new());
+    let (locker, other) =
+        (client_with(fx, &long_ttl().with_renew_every(TTL.get() / 5)).await, client(fx).await);
+    assert!(!leadership.is_leader(), "the election has not started");
+    let observe = async {
+        let first = leadership.elected().await;
+        assert!(leadership.is_leader(), "the first term has started");
+        fx.lose(&key).await.expect("the fixture deletes the lock");
+        first.lost().await;
+        let second = leadership.elected().await;
+        assert!(first.fencing_token() < second.fencing_token(), "first {first:?}, then {second:?}");
+    };
+    tokio::select! {
+        result = locker.lead(key.as_str(), |term| leadership.hold(term)) => panic!("lead returned {result:?}"),
+        () = within("two terms", HANG_TIMEOUT.get(), observe) => {}
+    }
+    assert!(!leadership.is_leader() && leadership.term().is_none(), "the leader has stepped down");
+    release(soon("campaign", other.campaign(key.as_str())).await.expect("the key is free")).await;
 }
 
 /// `lead` keeps retrying while the servers are unresponsive, and starts the work once they respond.
