@@ -89,7 +89,8 @@ impl Address {
     /// # Errors
     ///
     /// - [`ErrorKind::InvalidInput`]: the options are invalid. Nothing was sent.
-    /// - [`ErrorKind::Unsupported`]: a [maximum hold time](Options::with_max_hold) is set for `file:` or `local:`.
+    /// - [`ErrorKind::Unsupported`]: a [maximum hold time](Options::with_max_hold) is set for `file:` or `local:`, or
+    ///   the backend can't [start offline](Options::with_offline_start).
     /// - [`ErrorKind::Unavailable`]: no server responded within the request timeout.
     /// - [`ErrorKind::Auth`]: the credentials are missing or wrong.
     /// - [`ErrorKind::UnsafeConfig`]: the server configuration would break a guarantee.

@@ -3,7 +3,7 @@
 use std::{collections::HashMap, time::Duration};
 
 use lock_core::{
-    Result,
+    Error, ErrorKind, Result,
     backend::{
         BootInstant, BoxFuture, OwnerId, PermitOffer, PermitQueue, PermitWaiter, Semaphore, Ticket,
         TicketState, restart_timeout,
@@ -77,6 +77,16 @@ impl SetnxStore {
         tickets: &[Ticket],
         positions: &Positions,
     ) -> Result<Vec<PermitOffer>> {
+        if !self.node.has_connected() {
+            self.node.connect().await?;
+        }
+        if !self.uses_permit_queue() {
+            let message =
+                "the server is in cluster mode, which limits the size of a semaphore; use fewer permits";
+            return Err(Error::new(ErrorKind::Unsupported, message)
+                .with_server(self.node.server())
+                .without_effect());
+        }
         let (verb, recipient, is_subscribed, grace) = match mode {
             Mode::Try => ("try", " ", false, Duration::ZERO),
             Mode::Wait { recipient, is_subscribed, grace } => ("wait", recipient, is_subscribed, grace),

@@ -48,6 +48,14 @@ fn optional_fields_do_not_shift_the_next_value() {
 }
 
 #[test]
+fn offline_start_is_only_written_as_text() {
+    let options = Options::default().with_offline_start(true);
+    let loaded: Options = serde_json::from_str(&serde_json::to_string(&options).unwrap()).unwrap();
+    assert!(loaded.has_offline_start());
+    assert!(postcard::to_allocvec(&options).is_err());
+}
+
+#[test]
 fn a_damaged_limit_is_not_mistaken_for_a_missing_one() {
     let limited = postcard::to_allocvec(&Options::default().with_max_hold(Duration::from_secs(300))).unwrap();
     assert!(postcard::from_bytes::<Options>(&limited[..limited.len() - 1]).is_err());

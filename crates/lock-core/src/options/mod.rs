@@ -1,5 +1,6 @@
 //! A locker's options, their validation, and all deadline arithmetic.
 
+mod offline_start;
 #[cfg(feature = "serde")]
 mod serialized;
 
@@ -50,6 +51,8 @@ pub struct Options {
     reason: Option<String>,
     #[cfg_attr(feature = "serde", serde(deserialize_with = "serialized::deserialize_max_hold"))]
     max_hold: Option<Duration>,
+    #[cfg_attr(feature = "serde", serde(deserialize_with = "serialized::deserialize_offline_start"))]
+    offline_start: bool,
     #[cfg_attr(feature = "serde", serde(skip))]
     pid: Option<u32>,
     #[cfg_attr(feature = "serde", serde(skip))]
@@ -74,6 +77,7 @@ impl Default for Options {
             name: None,
             reason: None,
             max_hold: None,
+            offline_start: false,
             pid: None,
             is_inspect_only: false,
             client_info: None,

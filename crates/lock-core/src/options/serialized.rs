@@ -1,17 +1,26 @@
-//! Keeps serialized [`Options`] compatible with the versions that have no `max_hold`, which is the last field.
+//! Keeps serialized [`Options`] compatible with the versions that have no `max_hold` or no `offline_start`.
 
 use std::time::Duration;
 
 use humantime_serde::Serde;
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser::SerializeStruct};
+use serde::{
+    Deserialize, Deserializer, Serialize, Serializer, de,
+    ser::{self, SerializeStruct},
+};
 
 use super::Options;
 
 impl Serialize for Options {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        // Those versions reject the field by its name. A positional format needs it to find the end of the value.
-        let has_max_hold = self.max_hold.is_some() || !serializer.is_human_readable();
-        let mut fields = serializer.serialize_struct("Options", 10 + usize::from(has_max_hold))?;
+        if self.offline_start && !serializer.is_human_readable() {
+            return Err(ser::Error::custom(
+                "a binary format cannot store `offline_start`; call `with_offline_start` after deserializing instead",
+            ));
+        }
+        // Those versions reject the fields by their names. A positional format needs `max_hold` to find what follows.
+        let has_max_hold = self.max_hold.is_some() || self.offline_start || !serializer.is_human_readable();
+        let len = 10 + usize::from(has_max_hold) + usize::from(self.offline_start);
+        let mut fields = serializer.serialize_struct("Options", len)?;
         fields.serialize_field("prefix", &self.prefix)?;
         fields.serialize_field("ttl", &Serde::from(self.ttl))?;
         fields.serialize_field("renew_every", &Serde::from(self.renew_every))?;
@@ -25,8 +34,16 @@ impl Serialize for Options {
         if has_max_hold {
             fields.serialize_field("max_hold", &Serde::from(self.max_hold))?;
         }
+        if self.offline_start {
+            fields.serialize_field("offline_start", &true)?;
+        }
         fields.end()
     }
+}
+
+/// Reads nothing from a binary format, where the next byte may belong to the value that follows the options.
+pub(super) fn deserialize_offline_start<'de, D: Deserializer<'de>>(input: D) -> Result<bool, D::Error> {
+    if input.is_human_readable() { bool::deserialize(input) } else { Ok(false) }
 }
 
 /// Reads the maximum hold time, or returns `None` if a positional format's input ends just before it.

@@ -33,7 +33,7 @@ const SESSION: &str = "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ; 
 pub(super) struct Connector {
     pub(super) target: Target,
     timeout: Duration,
-    is_inspect_only: bool,
+    pub(super) is_inspect_only: bool,
     backoff: ReconnectBackoff,
     tls: TlsReloader<SslOpts>,
     /// Whether the last login succeeded on a server without TLS. A server logs every handshake that is aborted.

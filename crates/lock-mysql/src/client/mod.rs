@@ -3,6 +3,7 @@
 mod connection;
 mod connector;
 pub(crate) mod pool;
+mod table;
 
 use std::{slice, sync::Arc};
 
@@ -10,7 +11,7 @@ use lock_core::{
     Error, ErrorKind, Options, Result,
     backend::{Batches, Effect, restart_timeout, with_timeout},
 };
-use tokio::runtime::Handle;
+use tokio::{runtime::Handle, sync::OnceCell};
 
 use crate::{
     client::{
@@ -30,6 +31,8 @@ use crate::{
 pub(crate) struct Client {
     pool: Arc<Pool>,
     batches: Arc<Batches<Request, Result<Row, Failure>>>,
+    /// Set once the tables have been checked. No request is sent before that.
+    tables: Arc<OnceCell<()>>,
     /// The serialized identity of the locker. It is empty if the locker has no name.
     pub(crate) identity: Arc<str>,
 }
@@ -55,12 +58,9 @@ impl<T> Reply<T> {
 }
 
 impl Client {
-    pub(crate) async fn connect(target: Target, options: &Options) -> Result<Self> {
+    pub(crate) fn new(target: Target, options: &Options) -> Result<Self> {
         let timeout = options.check()?.request_timeout();
-        if let Some(provider) = &target.credentials {
-            provider.current().await?;
-        }
-        let pool = Pool::connect(Connector::new(target, timeout, options.is_inspect_only()), timeout).await?;
+        let pool = Pool::new(Connector::new(target, timeout, options.is_inspect_only()), timeout)?;
         let identity: Arc<str> =
             options.identity().map(|identity| identity.to_text()).unwrap_or_default().into();
         let shared = (Arc::clone(&pool), Arc::clone(&identity));
@@ -76,7 +76,26 @@ impl Client {
                     Some(requests.iter().map(row).collect())
                 })
             });
-        Ok(Self { pool, batches, identity })
+        Ok(Self { pool, batches, tables: Arc::default(), identity })
+    }
+
+    /// Opens the first connection, and prepares the tables. If this fails, the next request tries again.
+    pub(crate) async fn connect(&self) -> Result<()> {
+        if let Some(provider) = &self.target().credentials {
+            provider.current().await?;
+        }
+        self.pool.grow().await?;
+        self.prepare_tables().await
+    }
+
+    async fn prepare_tables(&self) -> Result<()> {
+        if !self.tables.initialized() {
+            // Boxed so that it doesn't enlarge the future of every request.
+            let prepare =
+                Box::pin(self.pool.with_progress(self.tables.get_or_try_init(|| table::prepare(self))));
+            prepare.await.map_err(|error| error.with_server(self.target().server()).without_effect())?;
+        }
+        Ok(())
     }
 
     pub(crate) fn target(&self) -> &Target {
@@ -89,6 +108,7 @@ impl Client {
 
     /// Sends `request`, and returns its row. The retry isn't batched, because another key may have blocked the batch.
     pub(crate) async fn request(&self, request: Request) -> Result<Reply<Row>> {
+        self.prepare_tables().await?;
         let unbatched = || async {
             Ok(send_all(&self.pool, slice::from_ref(&request), &self.identity)
                 .await?
@@ -107,6 +127,11 @@ impl Client {
 
     /// Runs statements that are safe to repeat.
     pub(crate) async fn run(&self, sql: String, priority: Priority) -> Result<Reply<Response>, Failure> {
+        self.prepare_tables().await?;
+        self.run_unchecked(sql, priority).await
+    }
+
+    async fn run_unchecked(&self, sql: String, priority: Priority) -> Result<Reply<Response>, Failure> {
         let attempt = || async {
             let send = self.pool.send(sql.clone(), priority);
             // The progress of other requests would keep a renewal waiting on a dead connection.

@@ -3,7 +3,10 @@
 
 use std::{
     pin::pin,
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -53,6 +56,7 @@ pub(super) struct Pool {
     pub(super) connector: Connector,
     timeout: Duration,
     login: SharedAttempt<()>,
+    has_logged_in: AtomicBool,
     slots: Arc<Semaphore>,
     normal_requests: Semaphore,
     /// The most recently used connection comes last.
@@ -64,10 +68,9 @@ pub(super) struct Pool {
 }
 
 impl Pool {
-    /// Opens the first connection.
-    pub(super) async fn connect(connector: Connector, timeout: Duration) -> Result<Arc<Self>> {
+    pub(super) fn new(connector: Connector, timeout: Duration) -> Result<Arc<Self>> {
         let runtime = background_runtime()?;
-        let pool = Arc::new_cyclic(|pool| {
+        Ok(Arc::new_cyclic(|pool| {
             let mut idle_timer = JoinSet::new();
             idle_timer.spawn_on(close_idle(Weak::clone(pool)), &runtime);
             Self {
@@ -75,6 +78,7 @@ impl Pool {
                 runtime,
                 connector,
                 timeout,
+                has_logged_in: AtomicBool::new(false),
                 slots: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
                 normal_requests: Semaphore::new(MAX_CONNECTIONS - 1),
                 idle: Mutex::default(),
@@ -82,9 +86,7 @@ impl Pool {
                 progress: Notify::new(),
                 _idle_timer: idle_timer,
             }
-        });
-        pool.grow().await?;
-        Ok(pool)
+        }))
     }
 
     /// Sends `sql` once. If the future is dropped before the request has a connection, nothing is sent.
@@ -201,8 +203,10 @@ impl Pool {
                 if let Err(error) = self.grow().await
                     && self.slots.available_permits() == MAX_CONNECTIONS
                 {
-                    // The URL has worked before, so a certificate or the database is probably being replaced.
-                    return if error.kind() == ErrorKind::InvalidInput { error.transient() } else { error };
+                    // If the URL has worked before, a certificate or the database is probably being replaced.
+                    let may_recover =
+                        error.kind() == ErrorKind::InvalidInput && self.has_logged_in.load(Relaxed);
+                    return if may_recover { error.transient() } else { error };
                 }
             }
         };
@@ -214,13 +218,14 @@ impl Pool {
     }
 
     /// Adds an idle connection once there is room. The login continues if this is cancelled.
-    async fn grow(self: &Arc<Self>) -> Result<()> {
+    pub(super) async fn grow(self: &Arc<Self>) -> Result<()> {
         drop(self.slots.acquire().await);
         let pool = Arc::clone(self);
         let login = async move {
             let last_step = Mutex::new(Instant::now());
             let report = || pool.report_progress(std::mem::replace(&mut last_step.lock(), Instant::now()));
             let connection = pool.connector.open(report).await.map_err(Error::without_effect)?;
+            pool.has_logged_in.store(true, Relaxed);
             if let Ok(slot) = Arc::clone(&pool.slots).try_acquire_owned() {
                 pool.put(connection, slot);
             }

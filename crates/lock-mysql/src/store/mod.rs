@@ -7,7 +7,7 @@
 //! the barrier to that stamp, so the delayed request does nothing. If the barrier stops the acquire of another claim,
 //! that one is sent again with a larger stamp.
 
-mod table;
+mod sweep;
 
 use std::{
     fmt,
@@ -53,11 +53,9 @@ pub struct MysqlStore {
 impl MysqlStore {
     pub(crate) async fn connect(target: Target, options: &Options) -> Result<Self> {
         check_prefix(options.prefix(), &[])?;
-        let connect = async {
-            let client = Client::connect(target.clone(), options).await?;
-            table::prepare(&client, options.is_inspect_only()).await.map(|()| client)
-        };
-        let client = connect.await.map_err(|error| error.with_server(target.server()))?;
+        let server = target.server().to_owned();
+        let client = Client::new(target, options).map_err(|error| error.with_server(&server))?;
+        options.check_first_connection(client.connect().await.map_err(|error| error.with_server(&server)))?;
         let prefix = format!("{} ", options.prefix());
         let admin = Admin { client: client.clone(), prefix: prefix.clone() };
         Ok(Self { client, admin, prefix, next_stamp: AtomicU64::new(1) })
@@ -137,7 +135,7 @@ impl LeaseStore for MysqlStore {
             if owner.hex().ends_with("00") {
                 self.client
                     .runtime()
-                    .spawn(table::sweep(self.client.clone(), row::id(&owner.hex(), claim.key())));
+                    .spawn(sweep::sweep(self.client.clone(), row::id(&owner.hex(), claim.key())));
             }
             AcquireReply::Granted { token: FencingToken::new(row.token), ttl: claim.ttl() }
         } else if claim.waits() {

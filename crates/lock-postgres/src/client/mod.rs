@@ -82,9 +82,18 @@ impl Server {
         self.connections.table()
     }
 
+    /// Connects if the locker has started offline, because the choice of a statement depends on the table's check.
+    pub(crate) async fn require_checked_table(&self) -> Result<()> {
+        if !self.table().was_seen() {
+            self.connections.main().await.map_err(Error::without_effect)?;
+        }
+        Ok(())
+    }
+
     /// Fails if the functions in the database are too old for `feature`. They may have been upgraded since the table
     /// was last checked, so this checks again if that was at least `max_age` ago.
     pub(crate) async fn require_current_functions(&self, feature: &str, max_age: Duration) -> Result<()> {
+        self.require_checked_table().await?;
         if self.table().age_if_outdated().is_some_and(|age| age >= max_age) {
             self.connections.recheck_table().await?;
         }

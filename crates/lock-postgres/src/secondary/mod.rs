@@ -53,6 +53,7 @@ where
     Error: From<T::Error>,
 {
     let target: Target = target.try_into()?;
+    options.reject_offline_start("a secondary lock")?;
     let (timing, runtime) = (options.check()?, background_runtime()?);
     let progress = Progress::new(timing.request_timeout());
     let server = Arc::new(Server { target: target.for_advisory_locks(timing.ttl()), timing, progress });

@@ -25,6 +25,7 @@ const SWEEP_AGE_MS: i64 = 600_000;
 impl PostgresStore {
     /// Tries to acquire the key of `claim`, and uses the queue if the claim waits and the database supports it.
     pub(super) async fn acquire_claim(&self, claim: &Claim) -> Result<AcquireReply> {
+        self.server.require_checked_table().await?;
         self.sweeper.start_if_due(&self.server);
         if claim.is_shared() {
             // Boxed so that it doesn't enlarge the future of every exclusive acquire.

@@ -29,6 +29,7 @@ pub(super) struct Servers(Vec<Arc<Server>>);
 
 impl Servers {
     pub(super) async fn connect(targets: Vec<Target>, options: &Options) -> Result<Self> {
+        options.reject_offline_start("a secondary lock")?;
         let (timing, runtime) = (options.check()?, background_runtime()?);
         if targets.is_empty() {
             return Err(invalid_input(

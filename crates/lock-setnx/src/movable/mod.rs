@@ -42,6 +42,7 @@ impl SetnxLocker {
         Error: From<T::Error>,
     {
         let target = target.try_into()?;
+        options.reject_offline_start("lock-sharded")?;
         target.reject_failover_mode("sharding")?;
         if !target.is_one_server() {
             let message = "sharding requires a single Redis server, because after a Sentinel or cluster \

@@ -93,6 +93,6 @@ impl SetnxStore {
     }
 
     fn release_kind(&self, key: &Key, names: &Names, is_shared: bool) -> ReleaseKind {
-        ReleaseKind::new(key, names, is_shared, self.has_permit_queue.then_some(&self.prefix))
+        ReleaseKind::new(key, names, is_shared, self.uses_permit_queue().then_some(&self.prefix))
     }
 }

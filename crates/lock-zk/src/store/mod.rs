@@ -89,6 +89,7 @@ impl ZkStore {
     pub(crate) fn new(target: Target, options: &Options) -> Result<Self> {
         let prefix = Prefix::new(options.prefix())?;
         let timing = options.check()?;
+        options.reject_offline_start("lock-zk")?;
         let ensemble = Arc::new(Ensemble::new(target, timing, Some(background_runtime()?))?);
         Ok(Self {
             recent: RecentQueues::default(),

@@ -1,38 +1,24 @@
-//! Creates and checks the tables, and deletes unused rows.
+//! Creates and checks the tables.
 
-use std::time::Duration;
-
-use lock_core::{
-    Error, ErrorKind, Result,
-    backend::{EVICTION_RETENTION, check_format},
-};
+use lock_core::{Error, ErrorKind, Result, backend::check_format};
 
 use crate::{
-    client::Client,
-    protocol::{
-        row::Id,
-        sql::{BY_ID, Hex, NOW, SETUP_SQL, TAG, list},
-    },
+    client::{Client, connection::Response, pool::Priority},
+    protocol::sql::SETUP_SQL,
 };
 
-/// How many rows one sweep examines.
-const SWEEP_SIZE: usize = 1000;
-
-/// How long an unused row keeps its barrier and its token.
-const RETENTION: Duration = Duration::from_secs(600);
-
-pub(super) async fn prepare(client: &Client, is_inspect_only: bool) -> Result<()> {
+pub(super) async fn prepare(client: &Client) -> Result<()> {
     if check(client).await? {
         return Ok(());
     }
-    if is_inspect_only {
+    if client.pool.connector.is_inspect_only {
         let message = "the database has no table lock_lease, or this account isn't allowed to read it; check the URL \
                        and the account's permissions";
         return Err(Error::new(ErrorKind::InvalidInput, message));
     }
     let words = SETUP_SQL.lines().flat_map(|line| line.split("--").next()).flat_map(str::split_whitespace);
     let sql = words.collect::<Vec<_>>().join(" ");
-    match client.query(sql.clone()).await {
+    match query(client, sql.clone()).await {
         Err(error) if error.kind() == ErrorKind::Auth => {
             let message = format!(
                 "the account can neither use nor create the lock tables; ask an administrator to grant it SELECT, \
@@ -50,7 +36,7 @@ async fn check(client: &Client) -> Result<bool> {
     let sql = "SELECT table_name, COALESCE(engine, ''), table_comment, \
         @@innodb_flush_log_at_trx_commit IN (0, 2) OR @@log_bin AND @@sync_binlog <> 1 \
         FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name IN ('lock_lease', 'lock_fence')";
-    let tables: Vec<(String, String, String, bool)> = client.query(sql.to_owned()).await?.rows()?;
+    let tables: Vec<(String, String, String, bool)> = query(client, sql.to_owned()).await?.rows()?;
     for (name, engine, comment, _) in &tables {
         if engine != "InnoDB" {
             let message =
@@ -69,25 +55,6 @@ async fn check(client: &Client) -> Result<bool> {
     Ok(tables.iter().any(|(name, ..)| name == "lock_lease"))
 }
 
-/// Deletes the unused rows among those that follow `start`. It finds them with a plain read, because a `DELETE` would
-/// lock every row that it scans.
-pub(super) async fn sweep(client: Client, start: Id) {
-    let age = format!("IF(eviction IS NULL, {}, {})", RETENTION.as_micros(), EVICTION_RETENTION.as_micros());
-    let is_unused = format!("runs IS NULL AND GREATEST(token, expires, released, cleaned) < {NOW} - {age}");
-    let page = format!("SELECT id, {is_unused} AS unused FROM lock_lease WHERE id > {start} ORDER BY id");
-    let delete = async {
-        let find = format!("SELECT id FROM ({page} LIMIT {SWEEP_SIZE}) AS candidates WHERE unused");
-        let ids = list(client.query(find).await?.rows::<Vec<u8>>()?.into_iter().map(Hex));
-        if !ids.is_empty() {
-            client
-                .query(format!("DELETE {TAG} lock_lease FROM {BY_ID} WHERE id IN ({ids}) AND {is_unused}"))
-                .await?;
-        }
-        Ok::<_, Error>(())
-    };
-    if let Err(error) = delete.await
-        && !error.is_transient()
-    {
-        tracing::warn!(%error, "cannot delete unused rows of the lock table, so it will keep growing");
-    }
+async fn query(client: &Client, sql: String) -> Result<Response> {
+    Ok(client.run_unchecked(sql, Priority::Normal).await?.value)
 }
