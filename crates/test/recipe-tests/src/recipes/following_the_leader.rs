@@ -1,0 +1,1 @@
+// This recipe runs as it is.

@@ -1,0 +1,3 @@
+async fn start_due_jobs(_: &Term) -> anyhow::Result<()> {
+    crate::work("jobs").await
+}

@@ -1,0 +1,7 @@
+pub(crate) fn main() -> anyhow::Result<()> {
+    crate::call(async |locks| transfer(&locks.clone().into(), "bob", "alice").await)
+}
+
+async fn move_money(_: &str, _: &str) -> anyhow::Result<()> {
+    crate::work("work").await
+}

@@ -1,0 +1,3 @@
+async fn build_report(_: &str) -> anyhow::Result<()> {
+    crate::work("report").await
+}

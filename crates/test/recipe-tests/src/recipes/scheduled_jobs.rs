@@ -1,0 +1,3 @@
+async fn back_up() -> anyhow::Result<()> {
+    crate::work("backup").await
+}
