@@ -88,7 +88,7 @@ impl<B: Backend> Locker<B> {
     /// - [`Lost`](ErrorKind::Lost): the lock has expired, was released or broken, or never had this ticket. **This
     ///   doesn't mean that the work is done**, because an earlier worker may have crashed.
     /// - [`Unavailable`](ErrorKind::Unavailable): the server did not respond, which can take up to one TTL to report.
-    ///   The lock is detached again in the background, as described below.
+    ///   The locker then tries to leave the lock detached, as it does after a cancellation.
     /// - [`Unsupported`](ErrorKind::Unsupported): the locker lacks
     ///   [`Capabilities::detach`](crate::Capabilities::detach).
     /// - [`InvalidInput`](ErrorKind::InvalidInput): `ticket` is empty, or `key` is not a valid [`Key`].
@@ -96,10 +96,10 @@ impl<B: Backend> Locker<B> {
     ///
     /// # Cancel safety
     ///
-    /// If you drop the future, the lock stays detached, with the same ticket and expiry. If the request may have reached
-    /// the server, the locker has to detach the lock again in the background, which increases its fencing token. The
-    /// lock is lost if the server doesn't respond within one TTL, or if the process exits without calling
-    /// [`close`](Self::close).
+    /// If you drop the future, the lock stays detached, with the same ticket and expiry. If the request may have
+    /// reached the server, the locker detaches the lock again in the background, which increases its fencing token.
+    /// That has to succeed within one TTL of the start of this call, or the lock expires. Call [`close`](Self::close)
+    /// before your process exits, so that it can finish.
     #[doc(alias("restore_lock", "attach"))]
     pub async fn resume(&self, key: impl AsRef<str>, ticket: impl AsRef<str>) -> Result<LockGuard> {
         let key = Key::new(key.as_ref())?;

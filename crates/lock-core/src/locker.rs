@@ -182,8 +182,8 @@ impl<B: Backend> Locker<B> {
     /// - [`InvalidInput`](ErrorKind::InvalidInput): `key` is empty or too long (see [`Key`]).
     /// - [`Unavailable`](ErrorKind::Unavailable): the server did not respond within the request timeout. If it granted
     ///   the lock anyway, the lock is released in the background. A call also fails with this error if it has been
-    ///   queued for two request timeouts, because the locker has too many requests in flight, or if the key is held
-    ///   and the server doesn't confirm this locker's own release in time.
+    ///   queued for two request timeouts, because the locker has too many requests in flight. The third cause is a
+    ///   release of this locker that the server hasn't confirmed in time, while the key is still held.
     /// - [`Closed`](ErrorKind::Closed): [`close`](Self::close) was called.
     ///
     /// # Cancel safety

@@ -1,12 +1,13 @@
-//! Turns each Rust example of the guides into a module that is named after its heading.
+//! Extracts each Rust example of the guides into a file that is named after its heading.
 //!
-//! The module includes the file of the same name in `src/recipes`, so a recipe without one doesn't compile. That file
-//! replaces the functions that stand for the reader's own work. Only the URL and the TTL are changed besides those.
+//! This removes the functions that stand for the reader's own work, and changes the URL and the TTL. A recipe that has
+//! no module in `src/recipes` is a compile error.
 
-use std::{env, fs, io, path::Path};
+use std::{env, fs, io, path::PathBuf};
 
 fn main() -> io::Result<()> {
-    let (mut modules, mut arms) = (String::new(), String::new());
+    let out_dir = PathBuf::from(env::var("OUT_DIR").expect("Cargo sets it"));
+    let mut arms = String::new();
     for page in ["../../../docs/recipes.md", "../../../docs/detaching.md"] {
         println!("cargo::rerun-if-changed={page}");
         for section in fs::read_to_string(page)?.split("\n##") {
@@ -15,15 +16,14 @@ fn main() -> io::Result<()> {
                 let name = heading.to_lowercase().replace([' ', '-'], "_");
                 let code =
                     block.split_once('\n').and_then(|(_, code)| code.split_once("```")).expect("a block").0;
-                let stubs =
-                    format!(r#"include!(concat!(env!("CARGO_MANIFEST_DIR"), "/src/recipes/{name}.rs"));"#);
-                modules += &format!("mod {name} {{\n{}{stubs}\n}}\n", adapt(code));
+                fs::write(out_dir.join(format!("{name}.rs")), adapt(code))?;
                 arms += &format!("{name:?} => {name}::main(),\n");
             }
         }
     }
-    let run = format!("fn run(name: &str) -> anyhow::Result<()> {{ match name {{ {arms} _ => panic!() }} }}");
-    fs::write(Path::new(&env::var("OUT_DIR").expect("Cargo sets it")).join("recipes.rs"), modules + &run)
+    let arms = arms + r#"_ => anyhow::bail!("there is no recipe {name:?}")"#;
+    let run = format!("pub(crate) fn run(name: &str) -> anyhow::Result<()> {{ match name {{ {arms} }} }}");
+    fs::write(out_dir.join("run.rs"), run)
 }
 
 fn adapt(code: &str) -> String {

@@ -15,8 +15,8 @@ impl Options {
     /// secondary locks of other libraries, fail with [`Unsupported`](ErrorKind::Unsupported). The option has no effect
     /// on backends without a server, or on a locker that is [only for inspection](Self::with_inspect_only).
     ///
-    /// With the `serde` feature, the field is called `offline_start`. Binary formats have no room for it, so
-    /// serializing to them fails while it is `true`.
+    /// With the `serde` feature, the field is called `offline_start`. Serializing to a binary format fails if it is
+    /// `true`, because older versions couldn't read the result.
     #[doc(alias("lazy", "connect_lazy"))]
     #[must_use]
     pub fn with_offline_start(mut self, is_allowed: bool) -> Self {

@@ -37,8 +37,8 @@ impl<B: WaitingBackend> Locker<B> {
     /// all candidates wait in one queue, it waits for up to 3 seconds before it rejoins the election.
     ///
     /// To let other tasks ask whether this process leads, use [`Leadership`](crate::Leadership). If the work can only
-    /// start once, or must finish before the leader steps down, use [`campaign`](Self::campaign). Other processes can
-    /// follow the leader with [`watch_holder`](Self::watch_holder).
+    /// start once, use [`campaign`](Self::campaign). Other processes can follow the leader with
+    /// [`watch_holder`](Self::watch_holder).
     ///
     /// During a server outage, `lead` logs a warning and keeps retrying with backoff, however long the outage lasts.
     ///
@@ -75,12 +75,12 @@ impl<B: WaitingBackend> Locker<B> {
     ///             tokio::time::sleep(Duration::from_secs(1)).await;
     ///         }
     ///     });
-    ///     tokio::select! {
-    ///         result = election => result?,
-    ///         () = shutdown => {} // For example on SIGTERM. Another process then becomes the leader.
-    ///     }
+    ///     let result = tokio::select! {
+    ///         result = election => result,
+    ///         () = shutdown => Ok(()), // For example on SIGTERM. Another process then becomes the leader.
+    ///     };
     ///     locks.close().await;
-    ///     Ok(())
+    ///     result
     /// }
     /// ```
     #[doc(alias("leader", "leader election", "leader_election", "elect", "singleton"))]

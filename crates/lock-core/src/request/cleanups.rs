@@ -19,6 +19,7 @@ use tokio::{sync::watch, time};
 use crate::{
     error::{Error, ErrorKind, Result},
     key::Key,
+    runtime::background::check_runtime,
     util::mutex::Mutex,
 };
 
@@ -121,7 +122,11 @@ impl Cleanups {
                 }
             }
         };
-        let Some(timeout) = timeout else { return Ok(wait.await) };
+        let Some(timeout) = timeout else {
+            wait.await;
+            return Ok(());
+        };
+        check_runtime()?;
         time::timeout(timeout, wait).await.map_err(|_| {
             let message = format!(
                 "cannot tell whether another client holds the lock, because the server has not confirmed this \

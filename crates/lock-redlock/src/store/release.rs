@@ -67,7 +67,7 @@ impl RedlockStore {
 
     /// Removes a claim's votes and queue positions from every server that may have them. The caller retries errors.
     ///
-    /// Calls `on_free` once a majority of the servers has none of them.
+    /// Calls `on_free` once a majority of the servers has confirmed that.
     pub(super) async fn clean_up(&self, claim: &Claim, mut on_free: impl FnMut() + Send) -> Result<()> {
         let was_ending = is_ending(claim);
         self.stragglers.stop_votes(claim);
@@ -81,7 +81,8 @@ impl RedlockStore {
         let mut pending: FuturesUnordered<_> = remaining
             .map(|(index, voter)| voter.with_timeout(clean_up(voter)).map(move |reply| (index, reply)))
             .collect();
-        let mut clean_servers = self.servers.enumerated().count() - pending.len();
+        // A server that wasn't contacted doesn't count, because it may be down.
+        let mut clean_servers = already_acked.len();
         let (mut indices, mut replies) = (Vec::new(), Vec::new());
         while let Some((index, reply)) = pending.next().await {
             clean_servers += usize::from(reply.is_ok());

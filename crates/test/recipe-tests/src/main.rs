@@ -1,5 +1,7 @@
 //! Runs the recipe that `RECIPE` names. The tests control its work through stdin, and follow it on stdout.
 
+mod recipes;
+
 use std::{env, io, sync::LazyLock, thread, time::Duration};
 
 use anyhow::{Result, ensure};
@@ -9,12 +11,10 @@ use tokio::{
     sync::{Mutex, mpsc},
 };
 
-include!(concat!(env!("OUT_DIR"), "/recipes.rs"));
-
 static INPUT: LazyLock<Mutex<mpsc::Receiver<String>>> = LazyLock::new(|| Mutex::new(read_lines()));
 
 fn main() -> Result<()> {
-    run(&variable("RECIPE"))
+    recipes::run(&variable("RECIPE"))
 }
 
 fn variable(name: &str) -> String {

@@ -318,8 +318,8 @@ impl RunHistory {
     }
 }
 
-/// Returns whether `failure` belongs to a later run than `record`. A machine with a wrong clock must not leave a failure
-/// that nothing clears, and neither must a change between names and timestamps.
+/// Returns whether `failure` belongs to a later run than `record`. A machine with a wrong clock must not leave a
+/// failure that nothing clears, and neither must a change between names and timestamps.
 fn is_later(failure: &RunRecord, record: &RunRecord) -> bool {
     compare_names(&failure.run, &record.run).is_gt()
         && parse_time(&failure.run).is_some() == parse_time(&record.run).is_some()

@@ -1,5 +1,7 @@
 //! `lockctl once`: the guard process decides whether a run is complete, and has the keeper record it.
 
+use std::{thread, time::Duration};
+
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 
 use crate::linux::{
@@ -19,6 +21,10 @@ use crate::linux::{
 pub(crate) const RUN_WILL_BE_SKIPPED: &str =
     "this run will be skipped unless you clear it with `lockctl runs --forget`";
 
+/// How long a machine without the command waits before it acquires the lock. Machines with the same schedule start
+/// together, and one with `--no-wait` would skip the run if it found the lock held.
+const MISSING_COMMAND_DELAY: Duration = Duration::from_secs(2);
+
 /// The signals that request termination, regardless of how the command handles them.
 const TERMINATION_SIGNALS: [i32; 4] = [SIGTERM, SIGHUP, SIGINT, SIGQUIT];
 
@@ -37,11 +43,12 @@ pub(crate) enum DoneWhen {
 ///
 /// The run stays pending even with `--at-most-once`, because nothing has started. The exit code is that of `reason` in
 /// any case, so that a broken machine is noticed even if another one does the run.
-pub(crate) fn record_missing_command(
-    guard: Result<Guard<'_>, ExitReason>,
+pub(crate) fn record_missing_command<'a>(
+    start_guard: impl FnOnce() -> Result<Guard<'a>, ExitReason>,
     mut reason: ExitReason,
 ) -> ExitReason {
-    let recorded = guard.and_then(|mut guard| {
+    thread::sleep(MISSING_COMMAND_DELAY);
+    let recorded = start_guard().and_then(|mut guard| {
         guard.acquire(reason.code)?;
         let recorded = guard.record(FAILED_TO_START, false);
         let _ = guard.release(recorded.as_ref().is_err_and(|failure| failure.code == code::LOST));

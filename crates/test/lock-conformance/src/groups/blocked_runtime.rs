@@ -122,6 +122,10 @@ async fn calls_outside_of_a_runtime_fail_and_do_not_panic(fx: &AnyFixture) {
     let locker = client(fx).await;
     let guard = take(&locker, &key).await;
     let calls = || {
+        let resumed = locker.resume(&other, "ticket").now_or_never().expect("it does not wait");
+        assert!(
+            resumed.is_err_and(|error| matches!(error.kind(), ErrorKind::Closed | ErrorKind::Unsupported))
+        );
         let errors = [
             locker.lock(other.as_str()).now_or_never().expect("it does not wait").err(),
             locker.try_lock(other.as_str()).now_or_never().expect("it does not wait").err(),

@@ -62,7 +62,7 @@ async fn a_leader_that_lost_its_lock_drops_the_work_and_leads_again(fx: &AnyFixt
     leader.abort();
 }
 
-/// `Leadership` reports a term only until the lock is lost or `lead` is dropped, and `campaign` joins the same election.
+/// `Leadership` reports a term only until the lock is lost or `lead` is dropped. `campaign` can then win.
 async fn leadership_follows_the_lock(fx: &AnyFixture) {
     let (key, leadership) = (fresh_key(), Leadership::new());
     let (locker, other) =

@@ -1,3 +1,7 @@
+//! The recipe "A job queue".
+
+include!(concat!(env!("OUT_DIR"), "/a_job_queue.rs"));
+
 /// The arguments are `request` or `run`, and the ID of a job. That is a path, which exists once the job is done.
 pub(crate) fn main() -> anyhow::Result<()> {
     let args: Vec<String> = std::env::args().collect();

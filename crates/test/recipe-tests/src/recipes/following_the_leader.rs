@@ -1,1 +1,3 @@
-// This recipe runs as it is.
+//! The recipe "Following the leader".
+
+include!(concat!(env!("OUT_DIR"), "/following_the_leader.rs"));

@@ -1,3 +1,7 @@
+//! The recipe "Recipes in synchronous code".
+
+include!(concat!(env!("OUT_DIR"), "/recipes_in_synchronous_code.rs"));
+
 /// Shuts down on SIGTERM in the way that the guide describes.
 #[tokio::main]
 pub(crate) async fn main() -> anyhow::Result<()> {

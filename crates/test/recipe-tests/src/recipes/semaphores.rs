@@ -1,3 +1,7 @@
+//! The recipe "Semaphores".
+
+include!(concat!(env!("OUT_DIR"), "/semaphores.rs"));
+
 pub(crate) fn main() -> anyhow::Result<()> {
     crate::call(async |locks| ask(&locks.clone().into(), "question").await.map(drop))
 }
