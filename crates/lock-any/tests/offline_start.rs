@@ -1,6 +1,6 @@
 //! Connects while the servers are down, and locks once they are up.
 
-use std::time::Duration;
+use std::{net::TcpListener, time::Duration};
 
 use anyhow::{Context, Result};
 use lock_any::{Address, AnyLocker, ErrorKind, Options};
@@ -104,6 +104,21 @@ async fn mysql() -> Result<()> {
     assert!(!error.is_transient(), "{error}");
     mysql.sql("ALTER TABLE lock_lease ENGINE = MyISAM")?;
     assert_unsafe(&connect_offline(&mysql.url(), &[&mysql]).await?, "not crash-safe").await
+}
+
+/// With this TTL, `close` would take a day if it waited for the cleanup of an acquire that was never sent.
+#[tokio::test]
+async fn close_does_not_wait_for_a_server_that_was_never_reached() -> Result<()> {
+    let silent = TcpListener::bind("127.0.0.1:0")?;
+    let options = options().with_ttl(Options::MAX_TTL).with_request_timeout(Duration::from_millis(200));
+    for (scheme, database) in [("redis", "0"), ("postgres", "app"), ("mysql", "app")] {
+        let locks =
+            connect(&format!("{scheme}://app:secret@{}/{database}", silent.local_addr()?), options.clone())
+                .await?;
+        assert!(time::timeout(Duration::from_millis(20), locks.campaign("key")).await.is_err());
+        time::timeout(scaled(Duration::from_secs(30)), locks.close()).await.context(scheme)?;
+    }
+    Ok(())
 }
 
 #[tokio::test]

@@ -5,13 +5,16 @@ mod connector;
 pub(crate) mod pool;
 mod table;
 
-use std::{slice, sync::Arc};
+use std::{
+    slice,
+    sync::{Arc, OnceLock},
+};
 
 use lock_core::{
     Error, ErrorKind, Options, Result,
-    backend::{Batches, Effect, restart_timeout, with_timeout},
+    backend::{Batches, Effect, SharedAttempt, restart_timeout, with_timeout},
 };
-use tokio::{runtime::Handle, sync::OnceCell};
+use tokio::runtime::Handle;
 
 use crate::{
     client::{
@@ -32,7 +35,8 @@ pub(crate) struct Client {
     pool: Arc<Pool>,
     batches: Arc<Batches<Request, Result<Row, Failure>>>,
     /// Set once the tables have been checked. No request is sent before that.
-    tables: Arc<OnceCell<()>>,
+    tables: Arc<OnceLock<()>>,
+    table_check: Arc<SharedAttempt<()>>,
     /// The serialized identity of the locker. It is empty if the locker has no name.
     pub(crate) identity: Arc<str>,
 }
@@ -76,7 +80,8 @@ impl Client {
                     Some(requests.iter().map(row).collect())
                 })
             });
-        Ok(Self { pool, batches, tables: Arc::default(), identity })
+        let table_check = Arc::new(SharedAttempt::new(pool.runtime.clone()));
+        Ok(Self { pool, batches, tables: Arc::default(), table_check, identity })
     }
 
     /// Opens the first connection, and prepares the tables. If this fails, the next request tries again.
@@ -88,13 +93,24 @@ impl Client {
         self.prepare_tables().await
     }
 
+    /// Returns `false` if the locker has started offline, and has sent no request yet.
+    pub(crate) fn has_checked_tables(&self) -> bool {
+        self.tables.get().is_some()
+    }
+
     async fn prepare_tables(&self) -> Result<()> {
-        if !self.tables.initialized() {
-            // Boxed so that it doesn't enlarge the future of every request.
-            let prepare =
-                Box::pin(self.pool.with_progress(self.tables.get_or_try_init(|| table::prepare(self))));
-            prepare.await.map_err(|error| error.with_server(self.target().server()).without_effect())?;
+        if self.has_checked_tables() {
+            return Ok(());
         }
+        let client = self.clone();
+        let prepare =
+            async move { table::prepare(&client).await.map(|()| *client.tables.get_or_init(|| ())) };
+        // Boxed so that it doesn't enlarge the future of every request.
+        let check = Box::pin(
+            self.pool.with_progress(self.table_check.run(|| self.tables.get().copied(), || prepare)),
+        );
+        check.await.map_err(|error| error.with_server(self.target().server()).without_effect())?;
+        restart_timeout();
         Ok(())
     }
 

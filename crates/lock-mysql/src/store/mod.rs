@@ -225,6 +225,9 @@ impl LeaseStore for MysqlStore {
     }
 
     async fn undo(&self, claim: &Claim) -> Result<()> {
+        if !self.client.has_checked_tables() {
+            return Ok(());
+        }
         self.send(claim, Action::Undo { barrier: claim.store_state().load(Relaxed) }).await.map(drop)
     }
 

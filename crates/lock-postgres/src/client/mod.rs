@@ -84,7 +84,7 @@ impl Server {
 
     /// Connects if the locker has started offline, because the choice of a statement depends on the table's check.
     pub(crate) async fn require_checked_table(&self) -> Result<()> {
-        if !self.table().was_seen() {
+        if self.table().is_unchecked() {
             self.connections.main().await.map_err(Error::without_effect)?;
         }
         Ok(())

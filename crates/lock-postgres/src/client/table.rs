@@ -137,6 +137,11 @@ impl Table {
         self.seen.lock().is_some()
     }
 
+    /// Returns whether the locker has started offline, and has never connected.
+    pub(crate) fn is_unchecked(&self) -> bool {
+        self.setup == Setup::Automatic && !self.was_seen()
+    }
+
     /// Returns `false` for a locker that only monitors the locks, and therefore must not write.
     pub(crate) fn is_writer(&self) -> bool {
         self.setup == Setup::Automatic || self.has_acquired.load(Ordering::Relaxed)
