@@ -111,13 +111,8 @@ impl<B: Backend> Pair<B> {
             };
             let (caller, response) = oneshot::channel();
             runtime.spawn(low_priority(Arc::clone(self).complete(request, caller)));
-            match self
-                .primary
-                .cleanups()
-                .await_task(key, cleanup, response)
-                .await
-                .map_err(|_| runtime_ended())?
-            {
+            let response = self.primary.cleanups().await_task(key, cleanup, response).await;
+            match response.map_err(|_| runtime_ended())? {
                 Ok(None) => return Ok(None),
                 Ok(Some(pickup)) => match pickup.take() {
                     Some(guard) => return Ok(Some(guard)),

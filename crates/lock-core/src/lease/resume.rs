@@ -62,7 +62,8 @@ pub(super) async fn resume<S: LeaseStore>(
             return Err(error);
         }
     };
-    // The client info of every job would otherwise stay for the whole detached time.
+    // The client info of every job would otherwise stay for the whole detached time. This comes before the guard
+    // exists, because a cancellation would drop the guard and release the lock.
     if holder.is_some_and(|holder| holder.identity.is_some()) {
         let process = &owner.hex()[..PROCESS_DIGITS];
         let _ = engine.with_timeout(engine.store.write_card(process, "", Duration::from_millis(1))).await;

@@ -4,6 +4,20 @@ use test_cluster::{scaled, timing::TIMED_OUT};
 
 use crate::{common::*, contention::take_turns};
 
+/// The cleanup of a dropped guard never finishes on a frozen server, and `try_lock` must not wait for that.
+#[tokio::test]
+async fn frozen_server_does_not_hide_another_holder_behind_a_dropped_guard() -> Result<()> {
+    let cluster = Cluster::start(3)?;
+    let (locks, other) = (cluster.locker(long_ttl()).await?, cluster.locker(long_ttl()).await?);
+    let guard = locks.lock(KEY).await?;
+    cluster.wait_for_votes(3).await;
+    cluster.servers[2].pause()?;
+    drop(guard);
+    let _held = soon("the key", other.lock(KEY)).await?;
+    ensure!(locks.try_lock(KEY).await?.is_none());
+    Ok(())
+}
+
 /// For each kind of fault, two of five servers fail one after the other, each while a lock is held for longer than its
 /// TTL.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
