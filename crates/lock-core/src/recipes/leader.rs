@@ -107,7 +107,7 @@ impl<B: WaitingBackend> Locker<B> {
     ///
     /// This is [`lock`](Self::lock), except that it keeps retrying during a server outage, however long that lasts. Use
     /// it for a process that starts its work once and exits if it loses the lock. It takes part in the same election as
-    /// [`lead`](Self::lead), and [leaders can overlap](Self::lead#leaders-can-overlap) in the same way.
+    /// [`lead`](Self::lead), and [leaders can overlap](Self::lead) in the same way.
     ///
     /// Unlike `lead`, a loop around `campaign` doesn't pause after the [maximum hold
     /// time](crate::Options::with_max_hold), so the same process may win again.

@@ -10,7 +10,7 @@ use crate::recipes::leader::Term;
 ///
 /// Create one for each key, and make [`hold`](Self::hold) the work of [`lead`](crate::Locker::lead). Every query checks
 /// the lease's deadline, so there is no flag that could stay set after a loss. The result can still be out of date by
-/// the time you act on it, because [leaders can overlap](crate::Locker::lead#leaders-can-overlap).
+/// the time you act on it, because [leaders can overlap](crate::Locker::lead).
 ///
 /// This type doesn't run the election, so you have to handle the error that `lead` returns. To step down, drop the
 /// future of `lead`.
