@@ -9,12 +9,26 @@ use crate::{
 
 const SERVERS: usize = 3;
 const TTL: u8 = 2;
+/// The servers start with their indexes as run IDs.
+const FIRST_NEW_RUN_ID: u8 = 3;
 
 #[derive(Clone, Copy)]
 struct Failover {
     /// How often a server can be promoted, follow another server or restart.
     changes: u8,
+    fleet: Fleet,
     mistake: Option<Mistake>,
+}
+
+/// How the clients find out the age of a link.
+#[derive(Clone, Copy, PartialEq)]
+enum Fleet {
+    /// They see each link as soon as it exists, which gives the shortest pauses.
+    Watchful,
+    /// They see a link at any later time, and share that in a record on the server.
+    Recording,
+    /// `B` uses the record. `A` is an older version, for which the server overstates every age.
+    Mixed,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -26,8 +40,10 @@ enum Mistake {
     LateList,
     /// The server keeps its replicas' connections when it is promoted.
     KeptReplicas,
-    /// The server overstates the age of a new link, as Redis does if it stalls while the replica connects.
-    OverstatedAge,
+    /// The client uses the age that the server reports, which includes a stall while the replica was connecting.
+    ReportedAge,
+    /// The record doesn't say to which run of which server a connection ID belongs.
+    NoRunId,
 }
 
 #[derive(Clone, Copy, Default, Hash, PartialEq)]
@@ -35,6 +51,8 @@ struct State {
     servers: [Server; SERVERS],
     clients: [Client; 2],
     changes: u8,
+    /// Whether `B` was granted a lock that `A` held before.
+    has_b_intruded: bool,
 }
 
 #[derive(Clone, Copy, Default, Hash, PartialEq)]
@@ -44,11 +62,24 @@ struct Server {
     lock: Option<(usize, u8)>,
     /// The replication links that this server lists, by replica.
     links: [Option<Link>; SERVERS],
+    run_id: u8,
+    /// The ID of each replica's latest connection to this run.
+    connection_ids: [u8; SERVERS],
+    /// The stored sightings, by replica. They are replicated and persisted like any other data.
+    record: [Option<Sighting>; SERVERS],
+}
+
+#[derive(Clone, Copy, Hash, PartialEq)]
+struct Sighting {
+    run_id: u8,
+    connection_id: u8,
+    age: u8,
 }
 
 #[derive(Clone, Copy, Default, Hash, PartialEq)]
 struct Link {
-    age: u8,
+    /// The highest age that any client assumes, or `None` if none has seen the link.
+    age: Option<u8>,
     /// Whether the replica has left without this server noticing.
     is_half_open: bool,
     /// For each client, whether the link was one TTL old when its request was sent.
@@ -70,6 +101,8 @@ struct Request {
     /// The rest of the lease that it would give.
     validity: u8,
     counted_acks: usize,
+    /// Whether the other client held the lock when this was executed. Only a mixed fleet tracks that.
+    was_held: bool,
 }
 
 impl State {
@@ -78,8 +111,9 @@ impl State {
     }
 
     fn tick(&mut self) {
-        self.links().for_each(|link| link.age = TTL.min(link.age + 1));
+        self.links().flat_map(|link| &mut link.age).for_each(|age| *age = TTL.min(*age + 1));
         for server in &mut self.servers {
+            server.record.iter_mut().flatten().for_each(|sighting| sighting.age = TTL.min(sighting.age + 1));
             server.lock = server.lock.map(|(holder, rest)| (holder, rest - 1)).filter(|(_, rest)| *rest > 0);
         }
         for client in 0..2 {
@@ -96,6 +130,11 @@ impl State {
     fn end_request(&mut self, client: usize) {
         self.clients[client].request = None;
         self.links().for_each(|link| (link.was_old[client], link.has_acked[client]) = (false, false));
+    }
+
+    fn replicate(&mut self, primary: usize, replica: usize) {
+        let Server { lock, record, .. } = self.servers[primary];
+        self.servers[replica] = Server { lock, record, ..self.servers[replica] };
     }
 
     fn change_role(&mut self, server: usize, is_replica: bool) {
@@ -120,14 +159,53 @@ impl Failover {
         for primary in (0..SERVERS).filter(|primary| *primary != server) {
             fault!(steps, "server {server} follows server {primary}", |next| {
                 next.change_role(server, true);
-                next.servers[server].lock = state.servers[primary].lock;
-                let age = u8::from(self.mistake == Some(Mistake::OverstatedAge));
+                next.replicate(primary, server);
+                let age = match self.mistake {
+                    Some(Mistake::ReportedAge) => Some(1),
+                    _ => (self.fleet == Fleet::Watchful).then_some(0),
+                };
                 next.servers[primary].links[server] = Some(Link { age, ..Link::default() });
+                next.servers[primary].connection_ids[server] += u8::from(self.fleet != Fleet::Watchful);
             });
         }
+        let run_id = if self.fleet == Fleet::Watchful { 0 } else { FIRST_NEW_RUN_ID + state.changes };
         fault!(steps, "server {server} restarts as an empty primary", |next| {
             next.change_role(server, false);
-            next.servers[server] = Server::default();
+            next.servers[server] = Server { run_id, ..Server::default() };
+        });
+        if self.fleet != Fleet::Watchful {
+            fault!(
+                steps,
+                "server {server} restarts from a snapshot that has the record, but no lock",
+                |next| {
+                    next.change_role(server, false);
+                    next.servers[server] =
+                        Server { run_id, record: state.servers[server].record, ..Server::default() };
+                }
+            );
+            fault!(steps, "the record is deleted on server {server}", |next| {
+                next.changes += 1;
+                next.servers[server].record = Default::default();
+            });
+        }
+    }
+
+    fn record_steps(self, state: &State, server: usize, steps: &mut Steps<'_, State>) {
+        if self.fleet == Fleet::Watchful || state.servers[server].is_replica {
+            return;
+        }
+        step!(steps, "a client records the replicas that server {server} lists", |next| {
+            let Server { links, record, run_id, connection_ids, .. } = &mut next.servers[server];
+            let run_id = if self.mistake == Some(Mistake::NoRunId) { 0 } else { *run_id };
+            for ((link, stored), connection_id) in links.iter_mut().zip(record).zip(*connection_ids) {
+                let known =
+                    stored.filter(|stored| (stored.run_id, stored.connection_id) == (run_id, connection_id));
+                *stored = link.as_mut().map(|link| {
+                    let age = known.map_or(0, |known| known.age);
+                    link.age = link.age.max(Some(age));
+                    Sighting { run_id, connection_id, age }
+                });
+            }
         });
     }
 
@@ -141,12 +219,12 @@ impl Failover {
         step!(steps, "server {replica} catches up with server {primary}, and acknowledges", |next| {
             let has_acked =
                 state.clients.map(|client| client.request.is_some_and(|sent| sent.server == primary));
-            next.servers[replica].lock = state.servers[primary].lock;
+            next.replicate(primary, replica);
             next.servers[primary].links[replica] = Some(Link { has_acked, ..link });
         });
     }
 
-    fn request_steps(state: &State, client: usize, server: usize, steps: &mut Steps<'_, State>) {
+    fn request_steps(self, state: &State, client: usize, server: usize, steps: &mut Steps<'_, State>) {
         let name = NAMES[client];
         let is_own = state.servers[server].lock.map(|(holder, _)| holder == client);
         let (verb, succeeds) = match state.clients[client].validity {
@@ -156,10 +234,13 @@ impl Failover {
         if succeeds && !state.servers[server].is_replica {
             step!(steps, "server {server} executes {name}'s {verb}", |next| {
                 next.end_request(client);
-                next.clients[client].request = Some(Request { server, validity: TTL, counted_acks: 0 });
+                let was_held = self.fleet == Fleet::Mixed && client == 1 && state.clients[0].validity > 0;
+                next.clients[client].request =
+                    Some(Request { server, validity: TTL, counted_acks: 0, was_held });
                 next.servers[server].lock = Some((client, TTL));
                 for link in next.servers[server].links.iter_mut().flatten() {
-                    link.was_old[client] = link.age == TTL;
+                    link.was_old[client] =
+                        link.age == Some(TTL) || (self.fleet == Fleet::Mixed && client == 0);
                 }
             });
         }
@@ -187,6 +268,7 @@ impl Failover {
         };
         if counts {
             step!(steps, "{name} sees {old} old and {young} young replicas, and holds the lock", |next| {
+                next.has_b_intruded |= request.was_held && state.clients[0].validity > 0;
                 next.clients[client].validity = request.validity;
                 next.end_request(client);
             });
@@ -198,10 +280,18 @@ impl Model for Failover {
     type State = State;
 
     fn initial_state(&self) -> State {
-        let link = Some(Link { age: TTL, ..Link::default() });
+        let link = Some(Link { age: Some(TTL), ..Link::default() });
         let primary = Server { links: [None, link, link], ..Server::default() };
         let replica = Server { is_replica: true, ..Server::default() };
-        State { servers: [primary, replica, replica], ..State::default() }
+        let mut servers = [primary, replica, replica];
+        if self.fleet != Fleet::Watchful {
+            let sighting = Some(Sighting { run_id: 0, connection_id: 1, age: TTL });
+            servers[0].connection_ids = [0, 1, 1];
+            for (server, run_id) in servers.iter_mut().zip(0..) {
+                (server.run_id, server.record) = (run_id, [None, sighting, sighting]);
+            }
+        }
+        State { servers, ..State::default() }
     }
 
     fn steps(&self, state: &State, steps: &mut Steps<'_, State>) {
@@ -210,25 +300,32 @@ impl Model for Failover {
             if state.changes < self.changes {
                 self.role_steps(state, server, steps);
             }
+            self.record_steps(state, server, steps);
             (0..SERVERS).for_each(|replica| Self::link_steps(state, server, replica, steps));
-            (0..2).for_each(|client| Self::request_steps(state, client, server, steps));
+            (0..2).for_each(|client| self.request_steps(state, client, server, steps));
         }
         (0..2).for_each(|client| self.confirmation_steps(state, client, steps));
     }
 
     fn rules(&self, rules: &mut Rules<Self>) {
-        rules.always("no two holders", |_, state| state.clients.iter().any(|client| client.validity == 0));
+        if self.fleet == Fleet::Mixed {
+            rules.always("a new client never joins a holder", |_, state| !state.has_b_intruded);
+        } else {
+            rules
+                .always("no two holders", |_, state| state.clients.iter().any(|client| client.validity == 0));
+        }
         rules.sometimes("a promoted replica grants the lock", |_, state| {
             let is_old_replica =
-                state.servers[1].links[0].is_some_and(|link| link.age == TTL && !link.is_half_open);
+                state.servers[1].links[0].is_some_and(|link| link.age == Some(TTL) && !link.is_half_open);
             is_old_replica && state.clients[1].validity == TTL
         });
     }
 }
 
 pub(crate) fn entries() -> Vec<Entry> {
-    let correct = |changes| Failover { changes, mistake: None };
-    let with = |mistake, changes| Failover { changes, mistake: Some(mistake) };
+    let correct = |changes| Failover { changes, fleet: Fleet::Watchful, mistake: None };
+    let with = |mistake, changes| Failover { mistake: Some(mistake), ..correct(changes) };
+    let of = |fleet, changes| Failover { fleet, ..correct(changes) };
     let holders = &["no two holders"];
     vec![
         entry("F1", "failover mode, with 3 changes of roles").holds(correct(3)),
@@ -245,7 +342,13 @@ pub(crate) fn entries() -> Vec<Entry> {
         entry("F7", "a promoted server keeps the connections of its replicas")
             .violates(holders, with(Mistake::KeptReplicas, 4))
             .slow(),
-        entry("F8", "a server overstates how long a replica has been connected")
-            .violates(holders, with(Mistake::OverstatedAge, 2)),
+        entry("F8", "clients record when they first saw a replica, with 2 changes")
+            .holds(of(Fleet::Recording, 2)),
+        entry("F9", "the same, with 3 changes").holds(of(Fleet::Recording, 3)).slow(),
+        entry("F10", "the same, with 2 changes and an older client").holds(of(Fleet::Mixed, 2)),
+        entry("F11", "clients use the age that the server reports")
+            .violates(holders, with(Mistake::ReportedAge, 2)),
+        entry("F12", "the record has no run IDs")
+            .violates(holders, Failover { fleet: Fleet::Recording, ..with(Mistake::NoRunId, 2) }),
     ]
 }
