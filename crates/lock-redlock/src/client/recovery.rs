@@ -173,16 +173,20 @@ impl DataLossRecovery {
         let majority = servers.majority();
         let deadline = BootInstant::now().after(servers.request_timeout);
         let mut pause = servers.request_timeout / 32;
-        let Survey { started, max_token, voting, has_been_used, data_lost, timers, failure, .. } = loop {
+        let (survey, is_initializing) = loop {
             let survey = self.survey(waits_for_all).await;
-            let is_initializing = (1..majority).contains(&survey.voting) && !survey.has_lost_votes;
-            if !is_initializing || survey.failure.is_some() || survey.started.after(pause) >= deadline {
-                break survey;
+            let is_initializing = (1..majority).contains(&survey.voting)
+                && !survey.has_lost_votes
+                && survey.max_token == 0
+                && survey.failure.is_none();
+            if !is_initializing || survey.started.after(pause) >= deadline {
+                break (survey, is_initializing);
             }
             // why: another client may be initializing a new cluster right now.
             time::sleep(pause).await;
             pause *= 2;
         };
+        let Survey { started, max_token, voting, has_been_used, data_lost, timers, failure, .. } = survey;
         let elapsed = BootInstant::now().since(started);
         let is_complete = voting + data_lost.len() == total;
         // If no server can vote, none has voted since the last loss was detected. All votes are then restored together,
@@ -228,6 +232,15 @@ impl DataLossRecovery {
         self.next_check.store(BootInstant::now().after(next_check).as_nanos(), Ordering::Relaxed);
         if voting + restored >= majority {
             return Ok(());
+        }
+        if is_initializing {
+            let message = format!(
+                "only {voting} of {total} servers can vote, so another client may still be initializing them; try \
+                 again, and if this persists, it was interrupted or the others have lost their data: when no lock is \
+                 held any more, delete {} on all servers to start over",
+                servers.names.metadata
+            );
+            return Err(Error::new(ErrorKind::Unavailable, message).without_effect());
         }
         Err(self.no_quorum_error(data_lost.len(), failure))
     }

@@ -171,7 +171,8 @@ async fn cluster_that_lost_its_data_is_not_treated_as_new() -> Result<()> {
     let guard = locks.lock(KEY).await?;
     cluster.servers[3..].iter().try_for_each(Redis::restart)?;
     cluster.servers[..3].iter().try_for_each(Redis::restart_without_data)?;
-    assert_rejected(cluster.locker(short_timeouts()).await, ErrorKind::UnsafeConfig, "have lost their data");
+    // This looks the same as servers that another client is initializing.
+    assert_rejected(cluster.locker(short_timeouts()).await, ErrorKind::Unavailable, "have lost their data");
     for _ in 0..5 {
         let result = contender.try_lock(KEY).await;
         ensure!(!matches!(result, Ok(Some(_))), "{result:?}");
