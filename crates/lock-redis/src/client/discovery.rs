@@ -7,7 +7,7 @@ use std::{
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use lock_core::backend::with_step_timeout;
-use redis::{Client, Value};
+use redis::{Client, ErrorKind, RedisResult, Value};
 use tokio::time;
 
 use crate::{
@@ -23,15 +23,19 @@ use crate::{
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(15);
 
+/// How long the known members must be gone before a seed in another cluster is trusted.
+const REBUILT_AFTER: Duration = Duration::from_secs(60);
+
 /// Returns a node that responds and is still part of the cluster.
 ///
 /// Any address may have been given to another cluster, which has other locks, so the node must report a remembered ID.
-/// Only if none does, a seed is trusted, because the cluster may have been rebuilt.
+/// Only if none has done so for a while, a seed is trusted, because the cluster may have been rebuilt. Until then, this
+/// fails, so that the caller doesn't fall back to the seeds either.
 pub(crate) async fn find_member(
     seeds: &[Client],
     known: &KnownMembers,
     request_timeout: Duration,
-) -> Option<Client> {
+) -> RedisResult<Option<Client>> {
     let previous = &known.get();
     let head_start = node_timeout(request_timeout);
     let foreign_seed = &OnceLock::new();
@@ -51,14 +55,38 @@ pub(crate) async fn find_member(
     }
     let mut found = time::timeout(head_start, first_some(&mut responses)).await.ok().flatten();
     if found.is_none() {
+        let Some(seed) = seeds.first() else { return Ok(None) };
         for (host, port) in &previous.addresses {
-            responses.push(ask(with_address(seeds.first()?, host.clone(), *port).ok()?, false));
+            responses.push(ask(with_address(seed, host.clone(), *port)?, false));
         }
         found = first_some(&mut responses).await;
     }
-    let (node, members) = found.or_else(|| foreign_seed.get().cloned())?;
+    if let (None, Some((seed, _))) = (&found, foreign_seed.get()) {
+        check_rebuilt(seed, known)?;
+    }
+    let Some((node, members)) = found.or_else(|| foreign_seed.get().cloned()) else { return Ok(None) };
     known.set(members);
-    Some(node)
+    Ok(Some(node))
+}
+
+fn check_rebuilt(seed: &Client, known: &KnownMembers) -> RedisResult<()> {
+    let seed = seed.get_connection_info().addr().to_string();
+    match known.record_replacement() {
+        Some(gone_for) if gone_for >= REBUILT_AFTER => {
+            tracing::warn!(
+                seed,
+                "switching to another Redis Cluster, because the known nodes have been gone for a minute"
+            );
+            return Ok(());
+        }
+        Some(_) => {}
+        None => tracing::warn!(
+            seed,
+            "a node in the URL now belongs to another Redis Cluster; this locker switches to it unless a known node \
+             responds within a minute"
+        ),
+    }
+    Err((ErrorKind::ClusterConnectionNotFound, "only another cluster responds, at", seed).into())
 }
 
 async fn first_some<T>(responses: &mut FuturesUnordered<impl Future<Output = Option<T>>>) -> Option<T> {

@@ -53,7 +53,7 @@ impl Target {
             TargetKind::Cluster { client, seeds, rebuild } => {
                 let rebuilt = match rebuild {
                     Some(rebuild) if is_reconnect => find_member(seeds, &self.members, request_timeout)
-                        .await
+                        .await?
                         .map(|member| rebuild(&[member]))
                         .transpose()?,
                     _ => None,
@@ -144,7 +144,7 @@ impl Target {
                         (redis::ErrorKind::InvalidClientConfig, "no cluster node was specified").into()
                     );
                 }
-                if let Some(member) = find_member(seeds, &self.members, request_timeout).await {
+                if let Some(member) = find_member(seeds, &self.members, request_timeout).await? {
                     // A partitioned node still considers itself a member, so don't insist on it.
                     if is_reconnect
                         && let Some((host, port)) = self.members.get().random_address()

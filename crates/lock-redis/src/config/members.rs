@@ -1,7 +1,8 @@
 //! The nodes that a Redis Cluster has reported, which take over when the nodes in the URL are gone.
 
-use std::{collections::BTreeSet, sync::Mutex};
+use std::{collections::BTreeSet, sync::Mutex, time::Duration};
 
+use lock_core::backend::BootInstant;
 use rand::seq::IteratorRandom;
 use redis::{FromRedisValue, Value};
 
@@ -10,6 +11,8 @@ use redis::{FromRedisValue, Value};
 pub(crate) struct Members {
     ids: BTreeSet<String>,
     pub(crate) addresses: BTreeSet<(String, u16)>,
+    /// When a seed was first found in another cluster while none of these members responded.
+    replaced_at: Option<BootInstant>,
 }
 
 impl Members {
@@ -58,5 +61,13 @@ impl KnownMembers {
 
     pub(crate) fn set(&self, members: Members) {
         *self.0.lock().expect("no panic") = members;
+    }
+
+    /// Records that only another cluster responds. Returns for how long that has been known, unless it is news.
+    pub(crate) fn record_replacement(&self) -> Option<Duration> {
+        let (now, replaced_at) = (BootInstant::now(), &mut self.0.lock().expect("no panic").replaced_at);
+        let since = replaced_at.map(|at| now.since(at));
+        replaced_at.get_or_insert(now);
+        since
     }
 }
