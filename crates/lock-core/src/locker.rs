@@ -13,7 +13,7 @@ use crate::{
     key::Key,
     nesting::LockerId,
     request::cleanups::{Cleanups, Keys},
-    wait::{list::LocalWaiters, permit_search::Searches, takeover},
+    wait::{list::LocalWaiters, permit_search::Searches, takeover, warm_up::retry_after_warm_up},
 };
 
 /// Acquires locks by key. To store a locker without naming its backend, use [`AnyLocker`](crate::AnyLocker).
@@ -177,6 +177,11 @@ impl<B: Backend> Locker<B> {
     /// `try_lock` therefore logs a warning and **waits for up to one TTL**. It returns `None` as soon as it sees a
     /// renewal. If you can never wait, use [`try_lock_for`](Self::try_lock_for) with a timeout of zero.
     ///
+    /// # The first client in Redis failover mode
+    ///
+    /// In the failover mode of `lock-setnx`, some client must have seen the replicas for `max_ttl` before a lock is
+    /// granted. If none has run since they connected, `try_lock` logs a warning and **waits for up to `max_ttl`**.
+    ///
     /// # Errors
     ///
     /// - [`InvalidInput`](ErrorKind::InvalidInput): `key` is empty or too long (see [`Key`]).
@@ -191,9 +196,11 @@ impl<B: Backend> Locker<B> {
     /// Cancel safe. If you drop the future and the server grants the lock anyway, the lock is released in the
     /// background.
     pub async fn try_lock(&self, key: &str) -> Result<Option<LockGuard>> {
-        let guard = match self.backend().try_lock(Key::new(key)?).await? {
-            Some(guard) => Some(guard),
-            None => takeover::take_over(self.backend(), [Key::new(key)?]).await?,
+        let attempt = || async { self.backend().try_lock(Key::new(key)?).await };
+        let guard = match attempt().await {
+            Ok(Some(guard)) => Some(guard),
+            Ok(None) => takeover::take_over(self.backend(), [Key::new(key)?]).await?,
+            Err(error) => retry_after_warm_up(self.backend(), error, attempt).await?,
         };
         Ok(guard.map(|guard| guard.with_locker(self.id())))
     }

@@ -150,8 +150,8 @@ pub use crate::{
     },
     runtime::per_runtime::PerRuntime,
     util::{
-        cause::WithoutRepeats, expiring_map::ExpiringMap, paused_time::note_paused_time,
-        url_trim::is_wrapping,
+        cause::WithoutRepeats, expiring_map::ExpiringMap, log_throttle::LogThrottle,
+        paused_time::note_paused_time, url_trim::is_wrapping,
     },
 };
 

@@ -13,6 +13,7 @@ mod wait;
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
+use futures_util::TryFutureExt;
 use futures_util::future::join_all;
 use tokio::{sync::watch, time::Instant};
 
@@ -29,6 +30,7 @@ use crate::{
     wait::{
         permit_search::{self, Found, Searcher, Searches},
         takeover::take_over,
+        warm_up::retry_after_warm_up,
     },
 };
 
@@ -111,10 +113,11 @@ impl<B: Backend> Permits<B> {
     /// Cancel safe, like [`Locker::try_lock`].
     pub async fn try_acquire(&self) -> Result<Option<Permit>> {
         let semaphore = self.semaphore()?;
-        let guard = match self.find(&semaphore, None).await {
+        let attempt = || self.find(&semaphore, None).map_err(|failure| failure.error);
+        let guard = match attempt().await {
             Ok(Some(guard)) => Some(guard),
             Ok(None) => take_over(self.locks.backend(), self.attempted_keys(&semaphore)).await?,
-            Err(failure) => return Err(failure.error),
+            Err(error) => retry_after_warm_up(self.locks.backend(), error, attempt).await?,
         };
         Ok(guard.map(|guard| Permit::new(guard, self.locks.id())))
     }

@@ -13,11 +13,11 @@ const QUIET_PERIOD: Duration = Duration::from_secs(60);
 
 /// The time of the last failure of one kind, in nanoseconds of a [`BootInstant`], or zero before the first failure.
 #[derive(Debug, Default)]
-pub(crate) struct LogThrottle(AtomicU64);
+pub struct LogThrottle(AtomicU64);
 
 impl LogThrottle {
     /// Records a failure, and returns whether it is the first of a series.
-    pub(crate) fn should_warn(&self) -> bool {
+    pub fn should_warn(&self) -> bool {
         self.should_warn_at(BootInstant::now().as_nanos())
     }
 

@@ -6,3 +6,4 @@ pub(crate) mod list;
 pub(crate) mod permit_search;
 pub(crate) mod pickup;
 pub(crate) mod takeover;
+pub(crate) mod warm_up;

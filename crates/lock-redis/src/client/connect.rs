@@ -19,7 +19,10 @@ use tokio::time;
 
 use crate::{
     client::{
-        batch::ScriptBatch, client_info::InfoCommands, confirmer::Confirmer, connection::Connection,
+        batch::ScriptBatch,
+        client_info::InfoCommands,
+        confirmer::{Confirmer, Warnings},
+        connection::Connection,
         format_version,
     },
     config::Target,
@@ -52,6 +55,9 @@ pub(crate) struct Connector {
     pub(crate) may_publish: AtomicBool,
     /// The key that stores the format version.
     pub(crate) format: Option<String>,
+    /// The key in which failover mode stores when it first saw each replica.
+    pub(crate) replica_record: Option<String>,
+    pub(crate) failover_warnings: Arc<Warnings>,
     /// Whether one request can use the keys of several locks. It can't on a cluster, or on a server in cluster mode.
     pub(crate) has_all_keys: AtomicBool,
     pub(crate) is_inspect_only: bool,
@@ -196,16 +202,10 @@ impl Connector {
             target.reject_failover_mode("Redis Cluster")?;
         }
         let mut connection = connection.with_client_info(self.client_info.clone());
-        connection.confirmer =
-            target.failover_mode.zip(connection.to_one_server()).map(|(mode, connection)| {
-                Confirmer::new(
-                    connection,
-                    &self.server,
-                    mode,
-                    self.channel.as_deref().unwrap_or_default(),
-                    limit,
-                )
-            });
+        connection.confirmer = target
+            .failover_mode
+            .zip(connection.to_one_server())
+            .map(|(mode, connection)| Confirmer::new(connection, self, mode, info.as_deref()));
         let batch = self.batch.as_ref().filter(|_| has_all_keys);
         let connection = match batch {
             Some(batch) => connection.with_batch(batch, limit),

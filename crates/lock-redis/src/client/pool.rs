@@ -140,9 +140,9 @@ impl Connections {
         }
     }
 
-    /// Returns the retired connections that have no replacement yet, unless `runtime_kind` has a live one.
-    pub(crate) fn awaiting_replacement(&self, runtime_kind: RuntimeKind) -> Vec<Connection> {
-        if self.live(runtime_kind).is_some() { Vec::new() } else { self.unreplaced.clone() }
+    /// Returns the retired connections that have no replacement yet.
+    pub(crate) fn awaiting_replacement(&self) -> Vec<Connection> {
+        self.unreplaced.clone()
     }
 
     pub(crate) fn remove_expired(&mut self, now: BootInstant, ttl: Duration) {

@@ -20,43 +20,69 @@ pub(super) struct Quorum {
     pub(super) mode: FailoverMode,
     /// The number of replicas that are online.
     pub(super) online: usize,
+    /// The same, without those that may have been replaced.
+    pub(super) live: usize,
     /// The number of replicas that have acknowledged the write.
     pub(super) acks: usize,
-    /// How long each replica had been connected when `acks` was counted, longest first.
-    pub(super) ages: Result<Vec<Duration>>,
+    /// The number of tools that have acknowledged it. They confirm nothing, but `WAIT` counts them.
+    pub(super) tool_acks: usize,
+    /// The ages of the connections when `acks` was counted, or `None` if they weren't listed.
+    pub(super) ages: Option<Result<Vec<Age>>>,
+}
+
+/// How long a replica has been connected.
+#[derive(Clone, Copy)]
+pub(super) struct Age {
+    /// The time since a client first saw the connection. Only this can allow a grant.
+    pub(super) seen: Duration,
+    /// The same according to the server, if that is longer. It is usually right, but can be too long.
+    pub(super) reported: Duration,
 }
 
 impl Quorum {
     /// Returns how many replicas form a majority together with the primary.
-    fn required(&self) -> usize {
-        self.online.max(self.mode.replicas.into()).div_ceil(2)
+    pub(super) fn required(&self) -> usize {
+        self.live.max(self.mode.replicas.into()).div_ceil(2)
     }
 
     pub(super) fn has_majority(&self) -> bool {
         self.acks >= self.required()
     }
 
-    /// Returns the ages of the replicas that had been connected for `max_ttl` when a request was sent, which was
-    /// `elapsed` ago, and the ages of the others.
-    fn old_and_young(&self, elapsed: Duration) -> (&[Duration], &[Duration]) {
-        let ages = self.ages.as_deref().unwrap_or_default();
-        ages.split_at(ages.partition_point(|age| *age >= self.mode.max_ttl + elapsed))
+    fn ages(&self) -> &[Age] {
+        self.ages.as_ref().and_then(|ages| ages.as_deref().ok()).unwrap_or_default()
+    }
+
+    /// Returns the ages of the replicas that had not been connected for `max_ttl` when a request was sent, which was
+    /// `elapsed` ago.
+    fn young(&self, elapsed: Duration, measure: fn(&Age) -> Duration) -> impl Iterator<Item = Duration> {
+        self.ages().iter().map(measure).filter(move |age| *age < self.mode.max_ttl + elapsed)
     }
 
     pub(super) fn has_old_majority(&self, elapsed: Duration) -> bool {
-        self.old_and_young(elapsed).0.len() >= self.required()
+        self.ages().len() - self.young(elapsed, |age| age.seen).count() >= self.required()
     }
 
     /// Returns how many acknowledgments to wait for. Redis doesn't report which connection has sent one, so a grant
     /// has to assume that the young replicas were first.
     pub(super) fn acks_to_await(&self, elapsed: Duration) -> usize {
-        let young = if self.has_old_majority(elapsed) { self.old_and_young(elapsed).1.len() } else { 0 };
-        (self.required() + young).min(self.online).max(self.required())
+        let young = [self.young(elapsed, |age| age.seen), self.young(elapsed, |age| age.reported)];
+        let young =
+            young.map(Iterator::count).into_iter().find(|young| self.ages().len() - young >= self.required());
+        (self.required() + young.unwrap_or(0)).min(self.online).max(self.required()) + self.tool_acks
+    }
+
+    /// Returns the age of the replica that a grant has to wait for, if there is one.
+    fn too_young(&self, elapsed: Duration, measure: fn(&Age) -> Duration) -> Option<Duration> {
+        let mut young: Vec<_> = self.young(elapsed, measure).collect();
+        young.sort_unstable();
+        // Of the replicas that confirmed, `required` are at least as old as this one, even if they are the youngest.
+        young.get(self.acks - self.required()).copied()
     }
 
     /// Checks that the response to a request counts. The request was sent `elapsed` ago, and ran before the write.
     pub(super) fn check(&self, confirmation: Confirmation, elapsed: Duration) -> Result<()> {
-        let Self { mode, online, acks, ages } = self;
+        let Self { mode, online, acks, ages, .. } = self;
         let required = self.required();
         if !self.has_majority() {
             let message = format!(
@@ -68,19 +94,29 @@ impl Quorum {
         if confirmation == Confirmation::Majority {
             return Ok(());
         }
-        if ages.as_ref().map_err(Error::clone)?.len() < *acks {
+        if let Some(Err(error)) = ages {
+            return Err(error.clone());
+        }
+        if self.ages().len() < *acks {
             let message = "failover mode requires CLIENT LIST, which omits replicas; connect without a proxy";
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
-        // Of the replicas that confirmed, `required` are at least as old as this one, even if they are the youngest.
-        let (_, young) = self.old_and_young(elapsed);
-        let Some(age) = young.iter().rev().nth(acks - required) else { return Ok(()) };
-        let seconds = mode.max_ttl.saturating_sub(*age).as_secs() + 1;
-        let message = format!(
-            "new locks are paused for about {seconds}s, until the replicas have been connected for max_ttl; this is \
-             normal after a failover or after they reconnect, so try again later"
-        );
-        Err(Error::pause(message, Duration::from_secs(seconds)))
+        let Some(age) = self.too_young(elapsed, |age| age.seen) else { return Ok(()) };
+        let seconds = mode.max_ttl.saturating_sub(age).as_secs() + 1;
+        let remaining = Duration::from_secs(seconds);
+        Err(if self.too_young(elapsed, |age| age.reported).is_some() {
+            let message = format!(
+                "new locks are paused for about {seconds}s, until the replicas have been connected for max_ttl; this \
+                 is normal after a failover or after they reconnect, so try again later"
+            );
+            Error::pause(message, remaining)
+        } else {
+            let message = format!(
+                "new locks are paused for about {seconds}s, until clients have seen the replicas for max_ttl; this is \
+                 normal for the first client after a failover or an upgrade"
+            );
+            Error::warm_up(message, remaining)
+        })
     }
 }
 
@@ -96,8 +132,10 @@ mod tests {
             let mode = FailoverMode { replicas, max_ttl: seconds(10) };
             let is_majority = |count: u32| 2 * (count as usize + 1) > usize::from(replicas).max(online) + 1;
             for (old, acks) in (0..=online).flat_map(|old: usize| (0..=online).map(move |acks| (old, acks))) {
-                let ages = (0..online).map(|index| seconds(if index < old { 12 } else { 11 }));
-                let quorum = Quorum { mode, online, acks, ages: Ok(ages.collect()) };
+                let age =
+                    |index| Age { seen: seconds(if index < old { 12 } else { 11 }), reported: seconds(99) };
+                let ages = Some(Ok((0..online).map(age).collect()));
+                let quorum = Quorum { mode, online, live: online, acks, tool_acks: 1, ages };
                 let mut senders = (0..1_u32 << online).filter(|set| set.count_ones() as usize == acks);
                 let is_safe = senders.all(|set| is_majority((set % (1 << old)).count_ones()));
                 let counts = |confirmation| quorum.check(confirmation, seconds(2)).is_ok();

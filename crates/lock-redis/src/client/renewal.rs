@@ -3,17 +3,28 @@
 //! A connection without a response may be half-open, or its server may be slow. A renewal handles both cases. It
 //! retires the connection, so that the retry opens a new one, but it keeps waiting. A slow server may not accept a new
 //! connection in time, so renewals also use the retired connection until it has been replaced.
+//!
+//! In failover mode, the same applies to replicas that haven't confirmed a renewal: they may be slow, or may have left
+//! for a new primary. While a renewal waits for any of this, it keeps retrying over a new connection.
 
-use std::pin::pin;
+use std::{pin::pin, sync::Arc};
 
-use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
+use futures_util::{FutureExt, StreamExt, future::ready, stream::FuturesUnordered};
 use lock_core::{
     Result,
     backend::{BootInstant, with_timeout},
 };
+use redis::Value;
+use tokio::time;
 
 use crate::{
-    client::{Node, Request, Response, connection::Connection, quorum::Confirmation},
+    client::{
+        Node, Request, Response,
+        confirmer::{Confirmed, Unconfirmed},
+        connection::Connection,
+        pool::LiveConnection,
+        quorum::Confirmation,
+    },
     protocol::scripts::Script,
 };
 
@@ -21,7 +32,8 @@ impl Node {
     /// Like [`run_confirmed`](Self::run_confirmed), for a script that renews leases and returns a flag for each. The
     /// script must create nothing, because it may run several times, and after a cleanup.
     ///
-    /// An unresponsive connection is replaced even if the future is never dropped.
+    /// This waits for a late response or confirmation until the future is dropped. An unresponsive connection is
+    /// replaced even before that.
     ///
     /// # Errors
     ///
@@ -36,43 +48,82 @@ impl Node {
         keys: &[&str],
         arguments: &[&str],
     ) -> Result<Response<Vec<bool>>> {
-        let retired = self.shared.connections.lock().awaiting_replacement(self.runtime_kind());
+        let runtime_kind = self.runtime_kind();
         let confirmation = Some(Confirmation::Majority);
         let request = Request { script, keys, arguments, is_unbatched: true, confirmation };
-        let run = |connection: Connection| async move {
-            redis::from_redis_value(connection.send(request).await.ok()?.ok()?).ok()
-        };
-        let mut copies: FuturesUnordered<_> = retired.into_iter().map(run).collect();
-        let mut over_live = pin!(self.renew_over_live(request));
-        let mut failure = None;
+        let own = || self.shared.connections.lock().live(runtime_kind).cloned();
+
+        // The copies of the request whose responses may still count.
+        let mut copies = FuturesUnordered::new();
+        if own().is_none() {
+            let retired = self.shared.connections.lock().awaiting_replacement();
+            let send =
+                |retired: Connection| async move { confirmed(retired.send(request).await.ok()?).await };
+            copies.extend(retired.into_iter().map(|retired| send(retired).boxed()));
+            let fall_back = async {
+                let is_fallback = |live: &Arc<LiveConnection>| own().is_none_or(|own| own.id != live.id);
+                let fallback = self.live(runtime_kind).await.ok().filter(is_fallback)?;
+                confirmed(self.renew_over(&fallback, request).await.ok()?.value).await
+            };
+            copies.push(fall_back.boxed());
+        }
+
         loop {
+            // why: this is the delay after which the engine would retry a renewal that fails quickly.
+            let next_attempt = time::sleep(self.shared.connector.request_timeout / 4);
+            let attempt = async {
+                let live = match own() {
+                    Some(live) => live,
+                    None => Box::pin(self.open(runtime_kind, None)).await?,
+                };
+                self.renew_over(&live, request).await.map(|response| (live, response))
+            };
+            let attempt = tokio::select! {
+                biased;
+                attempt = attempt => attempt,
+                Some(response) = first_response(&mut copies) => return Ok(response),
+            };
+            let result = attempt.and_then(|(live, mut response)| {
+                if let Err(Unconfirmed { error, pending }) = &mut response.value {
+                    copies.extend(pending.take().map(|pending| pending.wait(error.clone()).boxed()));
+                }
+                self.parse(&live, response)
+            });
+            let Err(error) = result else { return result };
             tokio::select! {
                 biased;
-                response = &mut over_live, if failure.is_none() => match response {
-                    Ok(response) => return Ok(response),
-                    Err(error) => failure = Some(error),
-                },
-                Some(response) = copies.next() => if let Some(value) = response {
-                    return Ok(Response { value, repeated: true });
-                },
-            }
-            if let Some(error) = failure.take_if(|_| copies.is_empty()) {
-                return Err(error);
+                response = first_response(&mut copies) => return response.ok_or(error),
+                () = next_attempt => {}
             }
         }
     }
 
-    async fn renew_over_live(&self, request: Request<'_>) -> Result<Response<Vec<bool>>> {
-        let runtime_kind = self.runtime_kind();
-        let live = self.live(runtime_kind).await?;
+    async fn renew_over(&self, live: &LiveConnection, request: Request<'_>) -> Result<Response<Confirmed>> {
         let sent = BootInstant::now();
-        let mut response = pin!(self.run_on(runtime_kind, &live, request));
+        let mut response = pin!(self.run_on(self.runtime_kind(), live, request));
         // The retry starts after a whole request timeout, and must find the connection retired.
         let limit = self.shared.connector.request_timeout * 3 / 4;
         if let Ok(response) = with_timeout(limit, response.as_mut().map(Ok)).await {
-            return self.parse(&live, response?);
+            return response;
         }
-        self.shared.retire_if_unresponsive(&live, sent);
-        self.parse(&live, response.await?)
+        self.shared.retire_if_unresponsive(live, sent);
+        response.await
     }
+}
+
+/// Returns a response once it counts, however late that is.
+async fn confirmed(response: Confirmed) -> Option<Value> {
+    match response {
+        Ok(value) => Some(value),
+        Err(Unconfirmed { error, pending }) => pending?.wait(error).await,
+    }
+}
+
+/// Returns the first response that counts, or `None` if all copies have failed.
+async fn first_response(
+    copies: &mut FuturesUnordered<impl Future<Output = Option<Value>>>,
+) -> Option<Response<Vec<bool>>> {
+    let mut responses =
+        copies.filter_map(|value| ready(value.and_then(|value| redis::from_redis_value(value).ok())));
+    Some(Response { value: responses.next().await?, repeated: true })
 }

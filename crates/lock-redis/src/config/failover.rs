@@ -48,7 +48,7 @@ impl FailoverMode {
         Ok(Some(Self { replicas, max_ttl }))
     }
 
-    pub(super) fn to_query(self) -> String {
+    pub(crate) fn to_query(self) -> String {
         let max_ttl = humantime::format_duration(self.max_ttl).to_string().replace(' ', "");
         format!("replicas={}&max_ttl={max_ttl}", self.replicas)
     }

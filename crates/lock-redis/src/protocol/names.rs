@@ -57,6 +57,12 @@ impl Prefix {
         format!("{}:#format", self.prefix)
     }
 
+    /// Returns the key in which failover mode stores when it first saw each replica.
+    #[must_use]
+    pub fn replicas(&self) -> String {
+        format!("{}:#replicas", self.prefix)
+    }
+
     /// Returns a channel that no other locker has.
     #[must_use]
     pub fn channel(&self) -> String {
@@ -215,7 +221,7 @@ impl Names {
 pub(crate) fn is_reserved(prefix: &str, name: &str) -> bool {
     let Some(name) = name.strip_prefix(prefix) else { return false };
     let Some((tag, rest)) = name.strip_prefix(":{").and_then(|name| name.split_once('}')) else {
-        return name == ":#format";
+        return matches!(name, ":#format" | ":#replicas");
     };
     let tag = ["redlock:", "redslot:", "slot:"].iter().find_map(|mark| tag.strip_prefix(mark)).unwrap_or(tag);
     let is_bucket = tag.len() == 2 && tag.bytes().all(|byte| HEX.contains(&byte));
@@ -276,9 +282,14 @@ mod tests {
         for (number, mark) in (0..2000).zip(["", "redlock:", "redslot:", "slot:"].into_iter().cycle()) {
             let prefix = Prefix::new("lock").unwrap().marked(mark);
             let names = prefix.names(&Key::new(&format!("é}}{number}")).unwrap());
-            for name in
-                [names.lock(), names.fence(), &names.record(), &prefix.format(), &prefix.client_info("a")]
-            {
+            for name in [
+                names.lock(),
+                names.fence(),
+                &names.record(),
+                &prefix.format(),
+                &prefix.replicas(),
+                &prefix.client_info("a"),
+            ] {
                 assert!(is_reserved("lock", name) && !is_reserved("loc", name), "{name}");
             }
         }

@@ -7,7 +7,7 @@ use lock_core::{
     Result,
     backend::{Claim, Renewal},
 };
-use lock_redis::{Names, RENEW, Script};
+use lock_redis::{Confirmation::Majority, Names, RENEW, Script};
 
 use crate::{
     error,
@@ -20,8 +20,7 @@ impl SetnxStore {
     pub(crate) async fn renew_claims(&self, claims: &[&Claim]) -> Vec<Result<Renewal>> {
         let (shared, exclusive): (Vec<&Claim>, Vec<&Claim>) =
             claims.iter().copied().partition(|claim| claim.is_shared());
-        let (shared, exclusive) =
-            join(self.extend(&shared, &self.ttl), self.extend(&exclusive, &self.ttl)).await;
+        let (shared, exclusive) = join(self.extend(&shared), self.extend(&exclusive)).await;
         let mut shared = shared.map(Vec::into_iter);
         let mut exclusive = exclusive.map(Vec::into_iter);
         let result = |claim: &&Claim| {
@@ -37,11 +36,15 @@ impl SetnxStore {
 
     /// Returns whether a shared claim holds its key, without renewing it.
     pub(crate) async fn verify_shared(&self, claim: &Claim) -> Result<bool> {
-        Ok(self.extend(&[claim], "").await? == [true])
+        let names = self.names(claim.key());
+        let (keys, arguments) = ([names.lock(), &names.readers()], ["", &value_prefix(claim)]);
+        let response =
+            self.node.run_confirmed::<Vec<bool>>(Majority, &RENEW_SHARED, &keys, &arguments).await?;
+        Ok(response.value == [true])
     }
 
-    /// Sets the leases of `claims`, which all have the same mode, to `ttl`. Returns whether each holds its key.
-    async fn extend(&self, claims: &[&Claim], ttl: &str) -> Result<Vec<bool>> {
+    /// Renews the leases of `claims`, which all have the same mode. Returns whether each holds its key.
+    async fn extend(&self, claims: &[&Claim]) -> Result<Vec<bool>> {
         let Some(is_shared) = claims.first().map(|claim| claim.is_shared()) else { return Ok(Vec::new()) };
         let names = |claim: &&Claim| {
             let names = self.names(claim.key());
@@ -53,7 +56,8 @@ impl SetnxStore {
             .iter()
             .flat_map(|(readers, names)| iter::once(names.lock()).chain(readers.as_deref()))
             .collect();
-        let arguments: Vec<&str> = iter::once(ttl).chain(owners.iter().map(|owner| &**owner)).collect();
+        let arguments: Vec<&str> =
+            iter::once(&*self.ttl).chain(owners.iter().map(|owner| &**owner)).collect();
         let script: &Script = if is_shared { &RENEW_SHARED } else { &RENEW };
         Ok(self.node.renew(script, &keys, &arguments).await?.value)
     }
