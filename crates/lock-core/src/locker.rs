@@ -13,7 +13,7 @@ use crate::{
     key::Key,
     nesting::LockerId,
     request::cleanups::{Cleanups, Keys},
-    wait::{list::LocalWaiters, permit_search::Searches, takeover, warm_up::retry_after_warm_up},
+    wait::{list::LocalWaiters, permit_search::Searches, takeover, warm_up::outlast_warm_up},
 };
 
 /// Acquires locks by key. To store a locker without naming its backend, use [`AnyLocker`](crate::AnyLocker).
@@ -197,10 +197,9 @@ impl<B: Backend> Locker<B> {
     /// background.
     pub async fn try_lock(&self, key: &str) -> Result<Option<LockGuard>> {
         let attempt = || async { self.backend().try_lock(Key::new(key)?).await };
-        let guard = match attempt().await {
-            Ok(Some(guard)) => Some(guard),
-            Ok(None) => takeover::take_over(self.backend(), [Key::new(key)?]).await?,
-            Err(error) => retry_after_warm_up(self.backend(), error, attempt).await?,
+        let guard = match outlast_warm_up(self.backend(), attempt).await? {
+            Some(guard) => Some(guard),
+            None => takeover::take_over(self.backend(), [Key::new(key)?]).await?,
         };
         Ok(guard.map(|guard| guard.with_locker(self.id())))
     }

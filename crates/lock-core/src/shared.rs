@@ -8,7 +8,7 @@ use crate::{
     guard::LockGuard,
     key::Key,
     locker::{Locker, timed_out},
-    wait::warm_up::retry_after_warm_up,
+    wait::warm_up::outlast_warm_up,
 };
 
 impl<B: Backend> Locker<B> {
@@ -26,12 +26,9 @@ impl<B: Backend> Locker<B> {
     /// The same as [`try_lock`](Self::try_lock).
     #[doc(alias = "try_read")]
     pub async fn try_lock_shared(&self, key: impl AsRef<str>) -> Result<Option<LockGuard>> {
-        let key = Key::new(key.as_ref())?;
-        let attempt = || self.backend().try_lock_shared(key.clone());
-        let guard = match attempt().await {
-            Ok(guard) => guard,
-            Err(error) => retry_after_warm_up(self.backend(), error, attempt).await?,
-        };
+        let key: &str = key.as_ref();
+        let attempt = || async { self.backend().try_lock_shared(Key::new(key)?).await };
+        let guard = outlast_warm_up(self.backend(), attempt).await?;
         Ok(guard.map(|guard| guard.with_locker(self.id())))
     }
 }

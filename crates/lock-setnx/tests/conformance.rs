@@ -16,7 +16,7 @@ use test_cluster::{
     resp::Value,
     scaled,
 };
-use tokio::task::block_in_place;
+use tokio::{task::block_in_place, time};
 
 struct SetnxFixture<const SECONDARY: bool, const REPLICAS: usize> {
     /// The primary and its replicas, or nothing if the tests use an external server.
@@ -35,6 +35,10 @@ async fn connect(url: &str, prefix: &str, options: &Options) -> lock_core::Resul
 /// Returns the TTL that most properties use. Longer ones are capped, because each fixture has to wait this long.
 fn max_ttl() -> Duration {
     scaled(Duration::from_secs(30))
+}
+
+fn in_failover_mode(url: &str, replicas: usize) -> String {
+    format!("{url}?replicas={replicas}&max_ttl={:?}", max_ttl())
 }
 
 fn secondary_prefix(prefix: &str) -> String {
@@ -57,10 +61,13 @@ impl<const SECONDARY: bool, const REPLICAS: usize> SetnxFixture<SECONDARY, REPLI
         given::redis(&self.url, arguments)
     }
 
-    fn wait_for_grants(&self) -> Result<()> {
-        self.servers
-            .first()
-            .map_or(Ok(()), |primary| block_in_place(|| primary.wait_for_old_replicas(REPLICAS, max_ttl())))
+    async fn wait_for_grants(&self) -> Result<()> {
+        if REPLICAS > 0 {
+            block_in_place(|| self.server()?.wait_for_old_replicas(REPLICAS, Duration::ZERO))?;
+            connect(&in_failover_mode(&self.url, REPLICAS), self.front.prefix(), &Options::default()).await?;
+            time::sleep(max_ttl()).await; // why: the pause lasts this long after a client has seen the replicas
+        }
+        Ok(())
     }
 
     fn server(&self) -> Result<&Redis> {
@@ -101,7 +108,7 @@ impl<const SECONDARY: bool, const REPLICAS: usize> Fixture for SetnxFixture<SECO
         let front = Front::of([logins::in_url(&url)])?;
         let operator = connect(&url, front.prefix(), &Options::default()).await?;
         let fixture = Self { servers, url, front, operator };
-        fixture.wait_for_grants()?;
+        fixture.wait_for_grants().await?;
         Ok(fixture)
     }
 
@@ -120,7 +127,7 @@ impl<const SECONDARY: bool, const REPLICAS: usize> Fixture for SetnxFixture<SECO
     async fn connect(address: &str, options: &Options) -> lock_core::Result<AnyLocker> {
         let (prefix, url) = Front::parts(address);
         if REPLICAS > 0 {
-            let url = format!("{url}?replicas={REPLICAS}&max_ttl={:?}", max_ttl());
+            let url = in_failover_mode(url, REPLICAS);
             let options = options.clone().with_ttl(options.check()?.ttl().min(max_ttl()));
             return Ok(connect(&url, prefix, &options).await?.into());
         }
@@ -178,7 +185,7 @@ impl<const SECONDARY: bool, const REPLICAS: usize> Fixture for SetnxFixture<SECO
             Data::Kept => redis.restart(),
             Data::Erased => redis.restart_without_data(),
         }?;
-        self.wait_for_grants()
+        self.wait_for_grants().await
     }
 }
 

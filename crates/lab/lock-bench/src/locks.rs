@@ -46,12 +46,14 @@ pub(crate) async fn ours(setup: Setup, urls: &[String], ttl: Duration) -> Result
 pub(crate) fn subjects(setup: Setup, urls: &[String]) -> (Vec<Subject>, Vec<Skipped>) {
     let locker = |name, role, backend, urls: &[String]| {
         let setup = Setup { backend, servers: urls.len() };
-        subject_for(
-            urls,
-            name,
-            role,
-            move |urls| async move { Ok((*ours(setup, &urls, TTL).await?).clone()) },
-        )
+        subject_for(urls, name, role, move |urls| async move {
+            let locks = ours(setup, &urls, TTL).await?;
+            // In failover mode, the first client has to wait for `max_ttl`.
+            if urls.iter().any(|url| url.contains("max_ttl=")) {
+                locks.lock("first").await?.release().await?;
+            }
+            Ok((*locks).clone())
+        })
     };
     if setup == Setup::FAILOVER {
         let RedisDeployments { primary, redlock, single, cluster } = RedisDeployments::new(urls);

@@ -146,7 +146,7 @@ pub use crate::{
     request::{
         cleanups::{Cleanups, Keys, RunningCleanup},
         retry::{Retries, RetryPolicy},
-        timeout::on_timeout_restart,
+        timeout::{on_timeout_restart, without_timeout_restarts},
     },
     runtime::per_runtime::PerRuntime,
     util::{

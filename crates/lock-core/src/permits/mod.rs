@@ -30,7 +30,7 @@ use crate::{
     wait::{
         permit_search::{self, Found, Searcher, Searches},
         takeover::take_over,
-        warm_up::retry_after_warm_up,
+        warm_up::outlast_warm_up,
     },
 };
 
@@ -114,10 +114,9 @@ impl<B: Backend> Permits<B> {
     pub async fn try_acquire(&self) -> Result<Option<Permit>> {
         let semaphore = self.semaphore()?;
         let attempt = || self.find(&semaphore, None).map_err(|failure| failure.error);
-        let guard = match attempt().await {
-            Ok(Some(guard)) => Some(guard),
-            Ok(None) => take_over(self.locks.backend(), self.attempted_keys(&semaphore)).await?,
-            Err(error) => retry_after_warm_up(self.locks.backend(), error, attempt).await?,
+        let guard = match outlast_warm_up(self.locks.backend(), attempt).await? {
+            Some(guard) => Some(guard),
+            None => take_over(self.locks.backend(), self.attempted_keys(&semaphore)).await?,
         };
         Ok(guard.map(|guard| Permit::new(guard, self.locks.id())))
     }

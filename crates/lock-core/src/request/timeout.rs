@@ -56,6 +56,18 @@ pub async fn on_timeout_restart<F: Future>(mut operation: Pin<&mut F>, notify: i
     .await
 }
 
+/// Runs `operation` so that it doesn't restart the timeouts around it.
+pub async fn without_timeout_restarts<F: Future>(operation: F) -> F::Output {
+    let mut operation = pin!(operation);
+    future::poll_fn(|context| {
+        let responses = RESPONSES.get();
+        let poll = operation.as_mut().poll(context);
+        RESPONSES.set(responses);
+        poll
+    })
+    .await
+}
+
 /// Fails with [`Unavailable`](crate::ErrorKind::Unavailable) if `request` neither completes nor calls
 /// [`restart_timeout`] for `timeout`. The request may still take effect.
 ///

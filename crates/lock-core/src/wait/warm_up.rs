@@ -1,7 +1,5 @@
 //! Waiting until a client has watched a server for long enough to trust its grants. See [`Error::warm_up`].
 
-use std::pin::Pin;
-
 use tokio::time::Instant;
 
 use crate::{
@@ -9,25 +7,32 @@ use crate::{
     error::{Error, Result},
 };
 
-/// Returns `error`, unless it reports a warm-up. In that case, retries `attempt` for as long as that was to last.
-// Boxed because this is rare, and would otherwise enlarge the future of every `try_lock`.
-pub(crate) fn retry_after_warm_up<T, F: Future<Output = Result<T>>>(
+/// Runs `attempt`. If it reports a warm-up, retries it for as long as that is expected to last.
+pub(crate) async fn outlast_warm_up<T, F: Future<Output = Result<T>>>(
+    backend: &impl Backend,
+    attempt: impl Fn() -> F,
+) -> Result<T> {
+    let error = match attempt().await {
+        Err(error) if error.is_warm_up() => error,
+        result => return result,
+    };
+    // Boxed because this is rare, and would otherwise enlarge the future of every `try_lock`.
+    Box::pin(retry(backend, error, attempt)).await
+}
+
+async fn retry<T, F: Future<Output = Result<T>>>(
     backend: &impl Backend,
     mut error: Error,
     attempt: impl Fn() -> F,
-) -> Pin<Box<impl Future<Output = Result<T>>>> {
-    Box::pin(async move {
-        let end = Instant::now() + error.retry_after().unwrap_or_default();
-        let mut retries = backend.retry_policy().unlimited_retries();
-        let mut is_last = false;
-        while error.is_warm_up() && !is_last {
-            retries.pause(error).await?;
-            is_last = Instant::now() >= end;
-            error = match attempt().await {
-                Ok(outcome) => return Ok(outcome),
-                Err(error) => error,
-            };
-        }
-        Err(error)
-    })
+) -> Result<T> {
+    let end = Instant::now() + error.retry_after().unwrap_or_default();
+    let mut retries = backend.retry_policy().unlimited_retries();
+    loop {
+        retries.pause(error).await?;
+        let is_last = Instant::now() >= end;
+        error = match attempt().await {
+            Err(error) if error.is_warm_up() && !is_last => error,
+            result => return result,
+        };
+    }
 }

@@ -10,7 +10,6 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::OptionFuture;
 use lock_core::{
     Credential, Error, ErrorKind, Options, Result,
     backend::{BoxFuture, check_format, with_step_timeout},
@@ -21,9 +20,10 @@ use crate::{
     client::{
         batch::ScriptBatch,
         client_info::InfoCommands,
-        confirmer::{Confirmer, Warnings},
+        confirmer::Confirmer,
         connection::Connection,
         format_version,
+        round::{RoundSender, Warnings},
     },
     config::Target,
     error,
@@ -202,10 +202,10 @@ impl Connector {
             target.reject_failover_mode("Redis Cluster")?;
         }
         let mut connection = connection.with_client_info(self.client_info.clone());
-        connection.confirmer = target
-            .failover_mode
-            .zip(connection.to_one_server())
-            .map(|(mode, connection)| Confirmer::new(connection, self, mode, info.as_deref()));
+        connection.confirmer =
+            target.failover_mode.zip(connection.to_one_server()).map(|(mode, connection)| {
+                Confirmer::new(RoundSender::new(connection, self, mode, info.as_deref()))
+            });
         let batch = self.batch.as_ref().filter(|_| has_all_keys);
         let connection = match batch {
             Some(batch) => connection.with_batch(batch, limit),
@@ -226,12 +226,11 @@ impl Connector {
             }
         };
         let stored_format = self.read_format(&connection, round_trip);
-        let (loaded, may_publish, stored_format, probe) = if connection.to_one_server().is_some() {
-            let probe = OptionFuture::from(connection.confirmer.as_deref().map(Confirmer::probe));
-            tokio::join!(connection.load(&scripts), may_publish, stored_format, probe)
+        let (loaded, may_publish, stored_format) = if connection.to_one_server().is_some() {
+            tokio::join!(connection.load(&scripts), may_publish, stored_format)
         } else {
             // The library's connection to a cluster may hang if several of these requests are sent together.
-            (connection.load(&scripts).await, may_publish.await, stored_format.await, None)
+            (connection.load(&scripts).await, may_publish.await, stored_format.await)
         };
         loaded.map_err(to_error)?;
         let may_publish = may_publish.unwrap_or(true);
@@ -248,11 +247,12 @@ impl Connector {
         check(info.as_deref(), self.target.accepts_eviction)
             .map_err(with_server)
             .map_err(Error::without_effect)?;
-        if let Some(probe) = probe {
-            probe.map_err(to_error)?.map_err(with_server).map_err(Error::without_effect)?;
-        }
         if let (Some(name), Some(stored_format)) = (&self.format, stored_format) {
             format_version::check_or_store(&connection, name, stored_format).await.map_err(with_server)?;
+        }
+        // This comes after the checks, because it writes to the server.
+        if let Some(confirmer) = &connection.confirmer {
+            confirmer.probe().await.map_err(to_error)?.map_err(with_server).map_err(Error::without_effect)?;
         }
         if let Some(handshake) = &self.handshake {
             handshake.run(&connection, info.as_deref()).await.map_err(with_server)?;

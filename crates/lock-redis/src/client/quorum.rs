@@ -24,7 +24,9 @@ pub(super) struct Quorum {
     pub(super) live: usize,
     /// The number of replicas that have acknowledged the write.
     pub(super) acks: usize,
-    /// The number of tools that have acknowledged it. They confirm nothing, but `WAIT` counts them.
+    /// The number of connections that are ignored, because they have announced no port.
+    pub(super) tools: usize,
+    /// How many of those have acknowledged the write. They confirm nothing, but `WAIT` counts them.
     pub(super) tool_acks: usize,
     /// The ages of the connections when `acks` was counted, or `None` if they weren't listed.
     pub(super) ages: Option<Result<Vec<Age>>>,
@@ -85,10 +87,15 @@ impl Quorum {
         let Self { mode, online, acks, ages, .. } = self;
         let required = self.required();
         if !self.has_majority() {
-            let message = format!(
+            let mut message = format!(
                 "too few replicas confirmed the request: {required} required, {online} online, {acks} confirmed; \
                  unless a failover is in progress, check INFO replication on the primary"
             );
+            if self.tools > 0 {
+                message.push_str(
+                    ", where a replica with port 0 only counts if you set its replica-announce-port",
+                );
+            }
             return Err(Error::new(ErrorKind::Unavailable, message));
         }
         if confirmation == Confirmation::Majority {
@@ -135,7 +142,7 @@ mod tests {
                 let age =
                     |index| Age { seen: seconds(if index < old { 12 } else { 11 }), reported: seconds(99) };
                 let ages = Some(Ok((0..online).map(age).collect()));
-                let quorum = Quorum { mode, online, live: online, acks, tool_acks: 1, ages };
+                let quorum = Quorum { mode, online, live: online, acks, tools: 1, tool_acks: 1, ages };
                 let mut senders = (0..1_u32 << online).filter(|set| set.count_ones() as usize == acks);
                 let is_safe = senders.all(|set| is_majority((set % (1 << old)).count_ones()));
                 let counts = |confirmation| quorum.check(confirmation, seconds(2)).is_ok();

@@ -12,7 +12,7 @@ use std::{pin::pin, sync::Arc};
 use futures_util::{FutureExt, StreamExt, future::ready, stream::FuturesUnordered};
 use lock_core::{
     Result,
-    backend::{BootInstant, with_timeout},
+    backend::{BootInstant, BoxFuture, with_timeout, without_timeout_restarts},
 };
 use redis::Value;
 use tokio::time;
@@ -27,6 +27,9 @@ use crate::{
     },
     protocol::scripts::Script,
 };
+
+/// The copies of a request whose responses may still count.
+type Copies<'a> = FuturesUnordered<BoxFuture<'a, Option<Value>>>;
 
 impl Node {
     /// Like [`run_confirmed`](Self::run_confirmed), for a script that renews leases and returns a flag for each. The
@@ -48,54 +51,68 @@ impl Node {
         keys: &[&str],
         arguments: &[&str],
     ) -> Result<Response<Vec<bool>>> {
-        let runtime_kind = self.runtime_kind();
         let confirmation = Some(Confirmation::Majority);
         let request = Request { script, keys, arguments, is_unbatched: true, confirmation };
-        let own = || self.shared.connections.lock().live(runtime_kind).cloned();
-
-        // The copies of the request whose responses may still count.
-        let mut copies = FuturesUnordered::new();
-        if own().is_none() {
+        let mut copies = Copies::new();
+        if self.own_connection().is_none() {
             let retired = self.shared.connections.lock().awaiting_replacement();
             let send =
                 |retired: Connection| async move { confirmed(retired.send(request).await.ok()?).await };
             copies.extend(retired.into_iter().map(|retired| send(retired).boxed()));
             let fall_back = async {
-                let is_fallback = |live: &Arc<LiveConnection>| own().is_none_or(|own| own.id != live.id);
-                let fallback = self.live(runtime_kind).await.ok().filter(is_fallback)?;
+                let is_fallback =
+                    |live: &Arc<LiveConnection>| self.own_connection().is_none_or(|own| own.id != live.id);
+                let fallback = self.live(self.runtime_kind()).await.ok().filter(is_fallback)?;
                 confirmed(self.renew_over(&fallback, request).await.ok()?.value).await
             };
             copies.push(fall_back.boxed());
         }
 
-        loop {
-            // why: this is the delay after which the engine would retry a renewal that fails quickly.
-            let next_attempt = time::sleep(self.shared.connector.request_timeout / 4);
-            let attempt = async {
-                let live = match own() {
-                    Some(live) => live,
-                    None => Box::pin(self.open(runtime_kind, None)).await?,
-                };
-                self.renew_over(&live, request).await.map(|response| (live, response))
-            };
-            let attempt = tokio::select! {
-                biased;
-                attempt = attempt => attempt,
-                Some(response) = first_response(&mut copies) => return Ok(response),
-            };
-            let result = attempt.and_then(|(live, mut response)| {
-                if let Err(Unconfirmed { error, pending }) = &mut response.value {
-                    copies.extend(pending.take().map(|pending| pending.wait(error.clone()).boxed()));
+        let mut result = self.attempt_renewal(request, &mut copies).await;
+        // The engine must still time out, so that it reports the failure and notices when the lease has expired.
+        without_timeout_restarts(async {
+            while let Err(error) = result {
+                tokio::select! {
+                    biased;
+                    response = first_response(&mut copies) => return response.ok_or(error),
+                    // why: the engine has the same delay after a renewal that fails quickly.
+                    () = time::sleep(self.shared.connector.request_timeout / 4) => {}
                 }
-                self.parse(&live, response)
-            });
-            let Err(error) = result else { return result };
-            tokio::select! {
-                biased;
-                response = first_response(&mut copies) => return response.ok_or(error),
-                () = next_attempt => {}
+                tracing::debug!(%error, "retrying a renewal that may still get a late response");
+                result = self.attempt_renewal(request, &mut copies).await;
             }
+            result
+        })
+        .await
+    }
+
+    /// Sends the request over this runtime's connection, unless one of the `copies` succeeds first. A response that
+    /// only lacks its confirmation becomes one of them.
+    async fn attempt_renewal(
+        &self,
+        request: Request<'_>,
+        copies: &mut Copies<'_>,
+    ) -> Result<Response<Vec<bool>>> {
+        let attempt = async {
+            let live = match self.own_connection() {
+                Some(live) => live,
+                None => Box::pin(self.open(self.runtime_kind(), None)).await?,
+            };
+            self.renew_over(&live, request).await.map(|response| (live, response))
+        };
+        let (live, mut response) = tokio::select! {
+            biased;
+            attempt = attempt => attempt?,
+            Some(response) = first_response(copies) => return Ok(response),
+        };
+        if let Err(Unconfirmed { error, pending }) = &mut response.value {
+            copies.extend(pending.take().map(|pending| pending.wait(error.clone()).boxed()));
         }
+        self.parse(&live, response)
+    }
+
+    fn own_connection(&self) -> Option<Arc<LiveConnection>> {
+        self.shared.connections.lock().live(self.runtime_kind()).cloned()
     }
 
     async fn renew_over(&self, live: &LiveConnection, request: Request<'_>) -> Result<Response<Confirmed>> {
@@ -120,9 +137,7 @@ async fn confirmed(response: Confirmed) -> Option<Value> {
 }
 
 /// Returns the first response that counts, or `None` if all copies have failed.
-async fn first_response(
-    copies: &mut FuturesUnordered<impl Future<Output = Option<Value>>>,
-) -> Option<Response<Vec<bool>>> {
+async fn first_response(copies: &mut Copies<'_>) -> Option<Response<Vec<bool>>> {
     let mut responses =
         copies.filter_map(|value| ready(value.and_then(|value| redis::from_redis_value(value).ok())));
     Some(Response { value: responses.next().await?, repeated: true })

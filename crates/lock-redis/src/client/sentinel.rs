@@ -1,6 +1,7 @@
 //! Finds the primary through Redis Sentinel. The client library can do that too, but only with fixed, short timeouts.
 
 use std::{
+    cmp::Ordering,
     collections::{BTreeSet, HashMap},
     io,
     time::Duration,
@@ -48,7 +49,7 @@ pub(crate) async fn find_primary<F: Future<Output = RedisResult<MultiplexedConne
     }
     // Sentinels with the same configuration usually report the same address.
     let mut attempts = Vec::new();
-    for (host, port) in newest_addresses(queries, request_timeout).await? {
+    for (host, port) in find_addresses(queries, request_timeout).await? {
         attempts.push(Box::pin(with_limit(limit, async move {
             let client = with_address(primary, host, port)?;
             let mut connection = connect(client.clone()).await?;
@@ -60,32 +61,34 @@ pub(crate) async fn find_primary<F: Future<Output = RedisResult<MultiplexedConne
     select_ok(attempts).await.map(|(found, _)| found)
 }
 
-/// Returns at least one address. A failover needs a majority of the Sentinels, so any majority includes one that took
-/// part in the last failover. If fewer respond, this only waits briefly for the others.
-async fn newest_addresses(
+/// Returns at least one address. It waits for a majority, because Sentinels that a partition has left out of an
+/// automatic failover are a minority. If fewer respond, it only waits briefly for the others.
+async fn find_addresses(
     mut queries: FuturesUnordered<impl Future<Output = RedisResult<Report>>>,
     request_timeout: Duration,
 ) -> RedisResult<BTreeSet<Address>> {
     let total = queries.len();
-    let (mut responses, mut newest_epoch, mut addresses) = (0, None, BTreeSet::new());
+    let (mut reports, mut addresses) = (Vec::new(), BTreeSet::new());
     let mut failure = timed_out();
     let mut deadline: Option<Instant> = None;
-    while responses <= total / 2 || addresses.is_empty() {
+    loop {
         let response = match deadline {
             Some(deadline) => time::timeout_at(deadline, queries.next()).await.unwrap_or(None),
             None => queries.next().await,
         };
         match response {
-            Some(Ok(Report { epoch, address })) => {
-                responses += 1;
-                if epoch > newest_epoch {
-                    newest_epoch = epoch;
-                    addresses.clear();
-                }
-                addresses.extend(address.filter(|_| epoch == newest_epoch));
-                // With two Sentinels, a single dead one causes this wait, so it has to be short.
-                let patience = request_timeout / if 2 * responses == total { 32 } else { 4 };
-                deadline = Some(Instant::now() + patience);
+            Some(Ok(report)) => {
+                reports.push(report);
+                addresses = choose_addresses(&reports, total);
+                let patience = match ((2 * reports.len()).cmp(&total), addresses.is_empty()) {
+                    (Ordering::Greater, false) => break,
+                    // With two Sentinels, a single dead one causes this wait, so it has to be short.
+                    (Ordering::Equal, false) => Some(request_timeout / 32),
+                    (Ordering::Less, false) | (Ordering::Greater, true) => Some(request_timeout / 4),
+                    // These Sentinels may be the only ones that can't reach the primary.
+                    (_, true) => None,
+                };
+                deadline = patience.map(|patience| Instant::now() + patience);
             }
             // An unreachable Sentinel must not hide a wrong password.
             Some(Err(error)) if failure.is_io_error() => failure = sentinel_error(error),
@@ -93,11 +96,24 @@ async fn newest_addresses(
             None => break,
         }
     }
-    match responses {
-        0 => Err(failure),
-        _ if addresses.is_empty() => Err(not_found()),
-        _ => Ok(addresses),
+    if addresses.is_empty() {
+        Err(if reports.is_empty() { failure } else { not_found() })
+    } else {
+        Ok(addresses)
     }
+}
+
+/// Returns the addresses of the newest configuration, or else one that a majority of the `total` Sentinels reports.
+/// Their epoch starts again at 0 if they are set up again, and one that was left out never learns of that.
+fn choose_addresses(reports: &[Report], total: usize) -> BTreeSet<Address> {
+    let newest_epoch = reports.iter().filter_map(|report| report.epoch).max();
+    let newest = reports.iter().filter(|report| report.epoch == newest_epoch);
+    let addresses: BTreeSet<_> = newest.filter_map(|report| report.address.clone()).collect();
+    if !addresses.is_empty() {
+        return addresses;
+    }
+    let all = || reports.iter().filter_map(|report| report.address.as_ref());
+    all().filter(|address| all().filter(|other| other == address).count() > total / 2).cloned().collect()
 }
 
 /// Only `MASTERS` has the state and the epoch, but it lists the old primary until all replicas follow the new one. Either
@@ -145,4 +161,30 @@ fn timed_out() -> RedisError {
 
 fn not_found() -> RedisError {
     (ErrorKind::MasterNameNotFoundBySentinel, "Sentinel reports no working primary with this name").into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each Sentinel has its delay in milliseconds, its epoch, and the port that it reports.
+    async fn ports(sentinels: &[(u64, u64, Option<u16>)]) -> Vec<u16> {
+        let respond = async |&(delay, epoch, port): &(u64, u64, Option<u16>)| {
+            time::sleep(Duration::from_millis(delay)).await; // why: paused time, which models a round trip
+            Ok(Report { epoch: Some(epoch), address: port.map(|port| (String::new(), port)) })
+        };
+        let found = find_addresses(sentinels.iter().map(respond).collect(), Duration::from_secs(1)).await;
+        found.into_iter().flatten().map(|(_, port)| port).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn newest_working_primary_is_found_without_waiting_for_every_sentinel() {
+        let (old, new, unwanted) = (Some(1), Some(2), (900, 9, Some(3)));
+        assert_eq!(ports(&[(1, 0, old), (200, 1, new), unwanted]).await, [2]);
+        assert_eq!(ports(&[(1, 0, old), unwanted]).await, [1]);
+        assert_eq!(ports(&[(1, 0, old), unwanted, unwanted]).await, [1]);
+        assert_eq!(ports(&[(1, 0, old), (2, 1, None), unwanted]).await, [0; 0]);
+        assert_eq!(ports(&[(1, 0, None), (900, 0, old)]).await, [1]);
+        assert_eq!(ports(&[(1, 3, None), (2, 0, new), (3, 0, new)]).await, [2]);
+    }
 }

@@ -10,7 +10,7 @@ pub(crate) struct Offsets {
     pub(crate) written: u64,
     /// The host, the port and the acknowledged offset of each replica that is online, sorted.
     replicas: Vec<(String, String, u64)>,
-    /// The acknowledged offsets of backup and migration tools. They announce no port, and can't be promoted.
+    /// The acknowledged offsets of the connections that announce no port, such as backup and migration tools.
     tools: Vec<u64>,
 }
 

@@ -203,7 +203,13 @@ async fn locker_outlives_the_only_node_in_its_url() -> Result<()> {
     let add_slots = ["CLUSTER".to_owned(), "ADDSLOTS".to_owned()].into_iter();
     seed.command(&add_slots.chain((0..SLOTS).map(|slot| slot.to_string())).collect::<Vec<_>>())?;
     nodes.0.iter().try_for_each(Redis::pause)?;
-    assert_rejected(locks.try_lock("another").await, ErrorKind::Unavailable, "");
+    let warning = "now belongs to another Redis Cluster";
+    let attempts = async {
+        while log::warnings_containing(warning).is_empty() {
+            assert_rejected(locks.try_lock("another").await, ErrorKind::Unavailable, "");
+        }
+    };
+    soon("the warning", attempts).await;
     nodes.0.iter().try_for_each(Redis::resume)?;
     let _guard = soon("a new connection", locks.lock(KEY)).await?;
     ensure!(nodes.connect(10).await?.try_lock(KEY).await?.is_none(), "the locker has changed clusters");
@@ -447,6 +453,31 @@ async fn new_client_avoids_the_old_primary_during_a_manual_failover() -> Result<
     becomes("the port of the next primary", new.port(), || sentinel.master_port("locks")).await;
     let url = format!("redis+sentinel://127.0.0.1:{}/locks", sentinel.port());
     let _guard = SetnxLocker::connect(url, long_ttl()).await?.lock(KEY).await?;
+    ensure!(new.command(&["EXISTS", NAME])?.as_int() == Some(1), "the lock is on the old primary");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn outvoted_sentinel_is_ignored_even_if_it_responds_first() -> Result<()> {
+    let (old, new) = (Redis::start()?, Redis::start()?);
+    let outvoted = Sentinel::start(&old, "locks")?;
+    let failed = Redis::start()?;
+    new.follow(failed.port())?;
+    becomes("a replica", true, || {
+        Ok(failed.command(&["INFO", "replication"])?.text().contains("state=online"))
+    })
+    .await;
+    let current = Sentinel::start(&failed, "locks")?;
+    failed.kill()?;
+    current.fail_over("locks", &new)?;
+    let distant = Proxy::start(([127, 0, 0, 1], current.port()).into())?;
+    distant.set(ToClient, Delay(Duration::from_millis(20)));
+    let (_listener, unresponsive) = unresponsive()?;
+    let url =
+        format!("redis+sentinel://127.0.0.1:{},{unresponsive},{}/locks", outvoted.port(), distant.address());
+    // A client that waited for the unresponsive Sentinel would hang.
+    let options = long_ttl().with_request_timeout(Duration::from_secs(600));
+    let _guard = soon("the connection", SetnxLocker::connect(url, options)).await?.lock(KEY).await?;
     ensure!(new.command(&["EXISTS", NAME])?.as_int() == Some(1), "the lock is on the old primary");
     Ok(())
 }

@@ -1,10 +1,13 @@
 //! Failover mode, on a primary with two replicas. The fault lab has the failovers under load.
 
+use std::{io::Write, net::TcpStream};
+
 use lock_core::{Once, Run};
 
 use crate::common::*;
 
 const PAUSED: &str = "new locks are paused";
+const RECORD: &str = "lock:#replicas";
 const TOO_FEW: &str = "too few replicas";
 
 fn max_ttl() -> Duration {
@@ -22,8 +25,9 @@ async fn start() -> Result<(Vec<Redis>, SetnxLocker)> {
     let page = include_str!("../../../../docs/redis-failover.md");
     let grant = page.lines().find(|line| line.starts_with("ACL SETUSER")).context("the page has an ACL")?;
     servers[0].command(&grant.split(' ').collect::<Vec<_>>())?;
+    let locks = SetnxLocker::connect(url(address), short_ttl()).await?;
     servers[0].wait_for_old_replicas(2, max_ttl())?;
-    Ok((servers, SetnxLocker::connect(url(address), short_ttl()).await?))
+    Ok((servers, locks))
 }
 
 #[tokio::test]
@@ -152,6 +156,125 @@ async fn assert_paused(locks: &SetnxLocker) {
         }
     };
     assert_rejected(soon("a replica", attempts).await, ErrorKind::Unavailable, PAUSED);
+}
+
+/// The server's own ages allow a grant, but they could include a stall.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn first_client_waits_until_it_has_seen_the_replicas_and_tells_later_ones() -> Result<()> {
+    let servers = Redis::builder().start_with_replicas(2)?;
+    servers[0].wait_for_old_replicas(2, max_ttl())?;
+    let attempt = async |address: &str| {
+        SetnxLocker::connect(url(address), short_ttl()).await?.try_lock_for("once", Duration::ZERO).await
+    };
+    let address = with_user(&servers[0], &[])?;
+    assert_rejected(attempt(&address).await, ErrorKind::Unavailable, "until clients have seen the replicas");
+
+    // A record from another run of a server may have the same connection IDs.
+    let info = servers[0].command(&["INFO", "server"])?.text();
+    let run_id = lock_redis::fields(Some(&info), "run_id").next().context("INFO has the run ID")?;
+    let record = servers[0].command(&["GET", RECORD])?.text();
+    ensure!(record.matches(run_id).count() == 2, "{record}");
+    let older = record.split(' ').skip(1).filter_map(|entry| entry.split_once('='));
+    let older: String = older.map(|(name, _)| format!(" {}=1,1", name.replace(run_id, "0"))).collect();
+    servers[0].command(&["SET", RECORD, &older])?;
+    assert_rejected(attempt(&address).await, ErrorKind::Unavailable, PAUSED);
+
+    let locks = SetnxLocker::connect(url(&address), short_ttl()).await?;
+    let permits = locks.permits("pool", 2);
+    let (writer, reader, permit) =
+        tokio::try_join!(locks.try_lock(KEY), locks.try_lock_shared("shared"), permits.try_acquire())?;
+    ensure!(writer.is_some() && reader.is_some() && permit.is_some());
+    attempt(&address).await?.context("the key is free")?.release().await?;
+
+    // Without the record, a client only has its own sightings.
+    servers[0].command(&["DEL", RECORD])?;
+    servers[0].command(&["LPUSH", RECORD, "unreadable"])?;
+    assert_rejected(attempt(&address).await, ErrorKind::Unavailable, PAUSED);
+    ensure!(SetnxLocker::connect(url(&address), short_ttl()).await?.try_lock("alone").await?.is_some());
+    Ok(())
+}
+
+#[tokio::test]
+async fn client_warns_if_the_previous_one_had_other_settings() -> Result<()> {
+    let servers = Redis::builder().start_with_replicas(2)?;
+    servers[0].wait_for_old_replicas(2, Duration::ZERO)?;
+    for (max_ttl, warnings) in [("1h", 0), ("1h", 0), ("2h", 1), ("2h", 1)] {
+        SetnxLocker::connect(format!("{}?replicas=2&max_ttl={max_ttl}", servers[0].url()), short_ttl())
+            .await?;
+        let logged = log::warnings_containing(&servers[0].address().to_string());
+        ensure!(logged.len() == warnings, "{logged:?}");
+        ensure!(
+            logged.iter().all(|line| line.contains("max_ttl=1h") && line.contains("max_ttl=2h")),
+            "{logged:?}"
+        );
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn grants_list_only_the_known_replicas() -> Result<()> {
+    let (servers, locks) = start().await?;
+    locks.lock(KEY).await?.release().await?;
+    servers[0].command(&["CONFIG", "SET", "slowlog-log-slower-than", "0"])?;
+    locks.lock(KEY).await?.release().await?;
+    let commands = format!("{:?}", servers[0].command(&["SLOWLOG", "GET", "100"])?.texts());
+    ensure!(commands.contains(r#""LIST", "ID""#) && !commands.contains("TYPE"), "{commands}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tool_that_reads_the_replication_stream_confirms_nothing() -> Result<()> {
+    let (servers, locks) = start().await?;
+    // This connection announces no port, and acknowledges every write before the replicas do.
+    let mut stream = TcpStream::connect(servers[0].address())?;
+    stream.write_all(b"PSYNC ? -1\r\n")?;
+    becomes("the tool to acknowledge", true, || {
+        (&stream).write_all(b"REPLCONF ACK 999999999\r\n")?;
+        Ok(servers[0]
+            .command(&["INFO", "replication"])?
+            .text()
+            .contains("port=0,state=online,offset=999999999"))
+    })
+    .await;
+    for _ in 0..20 {
+        locks.try_lock(KEY).await?.context("the key is free")?.release().await?;
+    }
+    let guard = locks.lock(KEY).await?;
+    servers[1..].iter().try_for_each(Redis::kill)?;
+    assert_rejected(guard.verify().await, ErrorKind::Unavailable, TOO_FEW);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replacing_a_dead_replica_fails_no_call() -> Result<()> {
+    let (servers, locks) = start().await?;
+    servers[1].pause()?;
+    locks.lock(KEY).await?.release().await?;
+    let _replacement = Redis::builder().replica_of(servers[0].port()).start()?;
+    becomes("the number of synced replicas", 3, || {
+        Ok(servers[0].command(&["CLIENT", "LIST", "TYPE", "replica"])?.text().matches("cmd=replconf").count())
+    })
+    .await;
+    for locks in [locks, SetnxLocker::connect(url(servers[0].address()), short_ttl()).await?] {
+        locks.try_lock_for(KEY, Duration::ZERO).await?.context("the key is free")?.release().await?;
+    }
+    let warnings = log::warnings_containing(&servers[0].address().to_string());
+    ensure!(warnings.is_empty(), "{warnings:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_confirmations_renew_a_lease() -> Result<()> {
+    let primary = Redis::start()?;
+    let link = Proxy::start(primary.address())?;
+    let replica = || Redis::builder().replica_of(link.port()).start();
+    let _replicas = [replica()?, replica()?];
+    let locks = SetnxLocker::connect(url(primary.address()), short_ttl()).await?;
+    let guards = [locks.lock(KEY).await?, locks.lock_shared("shared").await?];
+    link.set(ToClient, Delay(max_ttl() / 5));
+    assert_held_for(&guards, 2 * max_ttl()).await;
+    ensure!(!log::warnings_containing("still waiting for the replicas").is_empty());
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

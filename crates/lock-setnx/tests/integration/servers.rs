@@ -1,7 +1,8 @@
 //! A server that loses data, fails over, is still loading, runs out of memory or revokes permissions.
 
-use std::time::Instant;
+use std::{sync::Arc, time::Instant};
 
+use lock_redis::{Node, RENEW};
 use test_cluster::{Front, scaled};
 use tokio::{runtime::Handle, task::block_in_place};
 
@@ -220,6 +221,29 @@ async fn lock_survives_half_open_connections() -> Result<()> {
     becomes("a renewal", true, || Ok(redis.calls("pexpire")? > 0)).await;
     proxy.blackhole_responses();
     assert_held_for(&[guard], scaled(Duration::from_secs(4))).await;
+    Ok(())
+}
+
+/// The engine would only retry after a whole request timeout.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn renewal_keeps_connecting_while_the_old_connection_hangs() -> Result<()> {
+    let redis = Redis::start()?;
+    let proxy = Proxy::start(redis.address())?;
+    let target = Arc::new(Target::url(&format!("redis://{}", proxy.address()))?);
+    let timeout = scaled(Duration::from_millis(500));
+    let node = Node::new(target, timeout, Duration::from_secs(3600), &Handle::current());
+    let renew = || node.renew(&RENEW, &[NAME], &["1000", "nobody"]);
+    renew().await?;
+    proxy.blackhole_responses();
+    proxy.reject_connections(true);
+    ensure!(time::timeout(timeout, renew()).await.is_err(), "the connection still responds");
+    let attempts = proxy.connection_attempts();
+    let recover = async {
+        becomes("a failed attempt and its retry", true, || Ok(proxy.connection_attempts() > attempts + 1))
+            .await;
+        proxy.reject_connections(false);
+    };
+    assert_eq!(soon("the renewal", async { tokio::join!(renew(), recover).0 }).await?.value, [false]);
     Ok(())
 }
 

@@ -34,7 +34,7 @@ async fn all_stored_data_is_documented(fx: &AnyFixture) {
         let stored = fx.dump().await.map_err(|error| format!("{error:#}"))?;
         let stored: Vec<_> =
             stored.into_iter().map(|(name, value)| (name.replace(prefix, "lock"), value)).collect();
-        compare(fx.format.unwrap_or_default(), &stored, &["undone", "latency", "<lease>"])
+        compare(fx.format.unwrap_or_default(), &stored, &["undone", "latency", "#replicas", "<lease>"])
     })
     .await;
     release(guard).await;
