@@ -7,9 +7,12 @@ use rustix::process::Signal;
 use test_cluster::{EtcdCluster, Postgres, Redis, Sentinel, eventually, process, scaled};
 
 use super::{ETCD_ZK, FaultSpec, Postgres as OnPostgres, SETNX};
-use crate::lab::{
-    AgentOptions, Lab, ServerSetup,
-    workload::{TIMEOUT, Workload},
+use crate::{
+    event::Invariant,
+    lab::{
+        AgentOptions, Lab, ServerSetup,
+        workload::{TIMEOUT, Workload},
+    },
 };
 
 const KEY: &str = "kept";
@@ -49,24 +52,38 @@ fn wait_until(what: &str, condition: impl Fn() -> Result<bool>) -> Result<()> {
 }
 
 fn sentinel_failover(lab: &Lab<'_>) -> Result<()> {
-    let old = Redis::start()?;
-    let new = Redis::builder().replica_of(old.port()).start()?;
+    const PING_PERIOD: &str = "repl-ping-replica-period";
+    let builder = Redis::builder().config(PING_PERIOD, "1");
+    let old = builder.clone().start()?;
+    let new = builder.clone().replica_of(old.port()).start()?;
+    let other = builder.replica_of(old.port()).config("replica-priority", "0").start()?;
     let sentinel = Sentinel::start(&old, "locks")?;
-    let offset = |redis: &Redis| -> Result<u64> {
-        let info = redis.command(&["INFO", "replication"])?.text();
-        Ok(info
-            .lines()
-            .find_map(|line| line.strip_prefix("master_repl_offset:"))
-            .context("no offset")?
-            .parse()?)
+    let info = |redis: &Redis, field: &str| -> Result<String> {
+        let info = redis.command(&["INFO"])?.text();
+        let value = info.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+        Ok(value.with_context(|| format!("INFO has no {field}"))?.to_owned())
     };
+    let offset = |redis| info(redis, "master_repl_offset");
     maintain(lab, Some(format!("redis+sentinel://127.0.0.1:{}/locks", sentinel.port())), || {
+        old.command(&["CONFIG", "SET", PING_PERIOD, "1000000"])?;
         old.command(&["CLIENT", "PAUSE", "60000", "WRITE"])?;
-        wait_until("the replica to catch up", || Ok(offset(&new)? == offset(&old)?))?;
+        for replica in [&new, &other] {
+            wait_until("a replica to catch up", || Ok(offset(replica)? == offset(&old)?))?;
+        }
+        // A primary only pings while it has a replica, so Sentinel must not move this one yet.
+        other.pause()?;
         sentinel.command(&["SENTINEL", "FAILOVER", "locks"])?;
         wait_until("the promotion", || Ok(sentinel.master_port("locks")? == new.port()))?;
+        // Without the first step, a ping would now put both other servers ahead of the new primary.
+        lab.sleep(Duration::from_secs(2));
+        other.resume()?;
         old.follow(new.port())?;
         old.command(&["CLIENT", "UNPAUSE"])?;
+        old.command(&["CONFIG", "SET", PING_PERIOD, "1"])?;
+        wait_until("both servers to follow", || Ok(info(&new, "connected_slaves")? == "2"))?;
+        let full_syncs = info(&new, "sync_full")?;
+        let text = format!("no server needs a full sync: sync_full:{full_syncs}");
+        lab.expect(Invariant::Progress, full_syncs == "0", text);
         Ok(format!("Sentinel reports the primary {}", new.address()))
     })
 }
