@@ -103,6 +103,8 @@ pub(crate) enum EventKind {
     },
     /// The fault was repaired.
     FaultEnded { fault: String },
+    /// This agent runs an earlier version, which is known to acquire held locks under the scenario's faults.
+    MayOverlap { agent: u32 },
     /// The lab killed an agent.
     Killed { agent: u32 },
     /// The lab paused or resumed an agent.

@@ -89,8 +89,8 @@ fn run(args: Args) -> Result<bool> {
             && (args.fault.is_empty() || args.fault.contains(&scenario.spec.number))
             && (!args.quick || scenario.is_quick())
     });
-    // Earlier versions' clients don't have the mixed workload.
-    scenarios.retain(|scenario| args.earlier.is_none() || !scenario.spec.is_mixed);
+    // The oldest versions don't have the mixed workload, so its faults have to be requested.
+    scenarios.retain(|scenario| args.earlier.is_none() || !scenario.spec.is_mixed || !args.fault.is_empty());
     if backends.is_empty() && !args.list {
         // Their servers are an optional download, so they have to be requested.
         scenarios.retain(|scenario| !matches!(scenario.backend, Backend::Kube | Backend::S3));

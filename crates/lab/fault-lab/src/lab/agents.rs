@@ -70,6 +70,8 @@ pub(crate) struct Agent {
 #[derive(Debug)]
 pub(crate) struct Process {
     pub(crate) number: u32,
+    /// Whether it runs [`EARLIER_BINARY`].
+    pub(crate) is_earlier: bool,
     child: Mutex<Child>,
     input: Mutex<Option<ChildStdin>>,
     next_command: AtomicU64,
@@ -141,6 +143,7 @@ impl Process {
         let history = Arc::clone(history);
         Ok(Arc::new(Self {
             number: setup.agent,
+            is_earlier: version == Version::Earlier && EARLIER_BINARY.get().is_some(),
             child: Mutex::new(child),
             input,
             next_command,

@@ -1,6 +1,6 @@
 //! The failover mode of `lock-setnx`, on three servers whose roles change under the mixed workload.
 
-use std::time::Duration;
+use std::{io::Write, net::TcpStream, time::Duration};
 
 use anyhow::{Context, Result};
 use rand::{RngExt, seq::SliceRandom};
@@ -9,7 +9,7 @@ use test_cluster::{Behaviour, Proxy, Redis, Sentinel, eventually, scaled};
 use super::{FaultSpec, SETNX};
 use crate::{
     agent::KEYS,
-    event::{AcquireMode, Invariant},
+    event::{AcquireMode, EventKind, Invariant},
     lab::{
         Agent, AgentOptions, BOTH, Lab, ServerSetup,
         workload::{TIMEOUT, Workload},
@@ -46,11 +46,16 @@ struct Group {
 
 impl Group {
     fn start(lab: &Lab<'_>) -> Result<Self> {
-        let servers = (0..3).map(|_| Redis::start()).collect::<Result<Vec<_>>>()?;
+        let mut builder = Redis::builder();
+        // Older versions always allow `DEBUG`, and reject this setting.
+        if Redis::start()?.version().major >= 7 {
+            builder = builder.config("enable-debug-command", "local");
+        }
+        let servers = (0..3).map(|_| builder.clone().start()).collect::<Result<Vec<_>>>()?;
         let links_to = |primary: &Redis| servers.iter().map(|_| Proxy::start(primary.address())).collect();
         let links = servers.iter().map(links_to).collect::<Result<_>>()?;
         let group = Self { servers, links, max_ttl: lab.ttl * 3 / 2 };
-        group.restore([])?;
+        group.assign(0, &[1, 2])?;
         Ok(group)
     }
 
@@ -69,6 +74,18 @@ impl Group {
     /// Stops replication, without either server noticing.
     fn cut(&self, primary: usize, replica: usize) {
         BOTH.into_iter().for_each(|direction| self.links[primary][replica].set(direction, Behaviour::Stall));
+    }
+
+    /// Starts a slow command, which Redis adds to the age of the connections that arrive during it.
+    fn stall(&self, lab: &Lab<'_>, server: usize, duration: Duration) -> Result<()> {
+        let connect = || TcpStream::connect(self.servers[server].address());
+        let (mut slow, mut brief) = (connect()?, connect()?);
+        // Redis must find a new connection directly after the slow command, in the same turn of its event loop.
+        brief.write_all(b"DEBUG SLEEP 0.2\r\n")?;
+        lab.sleep(Duration::from_millis(100));
+        slow.write_all(format!("DEBUG SLEEP {}\r\n", duration.as_secs_f64()).as_bytes())?;
+        connect()?;
+        Ok(())
     }
 
     fn heal(&self) {
@@ -90,34 +107,84 @@ impl Group {
     }
 }
 
+/// What precedes a change of roles. The last two include another change, and make Redis overstate a replica's age.
+#[derive(Clone, Copy)]
+enum Prelude {
+    Partition,
+    /// The primary is replaced during a slow command, and a replica returns to it just before that ends.
+    Stall,
+    /// A replica hangs while it connects to the next primary, which copies an empty server before its promotion.
+    HangingHandshake,
+}
+
 fn random_roles(lab: &Lab<'_>, changes: usize) -> Result<()> {
     let group = Group::start(lab)?;
     let workload = Workload::start(lab, group.options(0))?;
+    // Earlier versions may trust the age that Redis reports.
+    for agent in workload.agents().filter(|agent| agent.process.is_earlier) {
+        lab.history.record(EventKind::MayOverlap { agent: agent.number });
+    }
     let chance = |probability| lab.rng.lock().random_bool(probability);
+    let pause = group.max_ttl + Duration::from_millis(2500);
+    let mut preludes = [Prelude::Stall, Prelude::HangingHandshake].repeat(changes.div_ceil(10));
+    preludes.resize(changes - preludes.len(), Prelude::Partition);
+    preludes.shuffle(&mut lab.rng.lock());
     let fault = lab.begin_fault("random changes of roles");
+    let assign = |primary: usize, replicas: &[usize]| {
+        group.assign(primary, replicas)?;
+        fault.fired(format!("server {primary} is a primary, with the replicas {replicas:?}"));
+        anyhow::Ok(())
+    };
     // The primary comes first.
     let mut order = [0, 1, 2];
-    for _ in 0..changes {
+    for prelude in preludes {
         group.heal();
-        order[1..].iter().filter(|_| chance(0.4)).for_each(|&replica| group.cut(order[0], replica));
+        // An overstated age only allows an overlap for about a second. Hold every key, and move clients promptly.
+        let is_targeted = !matches!(prelude, Prelude::Partition);
         // Otherwise, few locks would be held for long enough to overlap with a grant of the next primary.
-        workload.keep(&KEYS.into_iter().filter(|_| chance(0.3)).collect::<Vec<_>>())?;
-        lab.sleep(lab.jittered(lab.ttl / 8));
-        if chance(0.2) {
-            group.servers[lab.rng.lock().random_range(0..3)].restart_without_data()?;
+        workload.keep(&KEYS.into_iter().filter(|_| is_targeted || chance(0.3)).collect::<Vec<_>>())?;
+        let [old, new, other] = order;
+        match prelude {
+            Prelude::Partition => {
+                order[1..].iter().filter(|_| chance(0.4)).for_each(|&replica| group.cut(old, replica));
+                lab.sleep(lab.jittered(lab.ttl / 8));
+                if chance(0.2) {
+                    group.servers[lab.rng.lock().random_range(0..3)].restart_without_data()?;
+                }
+                order.shuffle(&mut lab.rng.lock());
+            }
+            Prelude::Stall => {
+                // Newer servers only accept ten connections per turn, so clients must not queue before the replica.
+                workload.agents().for_each(|agent| group.point(agent, new));
+                group.stall(lab, old, pause + Duration::from_millis(200))?;
+                fault.fired(format!("server {old} stalls"));
+                assign(new, &[other])?;
+                lab.sleep(pause);
+                group.servers[other].follow(group.links[old][other].port())?;
+                order = [old, other, new];
+            }
+            Prelude::HangingHandshake => {
+                workload.agents().for_each(|agent| group.point(agent, old));
+                assign(old, &[new])?;
+                group.cut(new, other);
+                group.servers[other].follow(group.links[new][other].port())?;
+                fault.fired(format!("server {other} hangs while it connects to server {new}"));
+                lab.sleep(pause);
+                group.servers[old].restart_without_data()?;
+                group.servers[new].copy_data_from(&group.servers[old])?;
+                group.heal();
+                order = [new, other, old];
+            }
         }
-        order.shuffle(&mut lab.rng.lock());
-        let replicas = &order[1..if chance(0.33) { 3 } else { 2 }];
-        group.assign(order[0], replicas)?;
-        fault.fired(format!("server {} is a primary, with the replicas {replicas:?}", order[0]));
+        assign(order[0], &order[1..if chance(0.33) { 3 } else { 2 }])?;
         for agent in workload.agents().filter(|_| chance(0.6)) {
             group.point(agent, order[0]);
-            if chance(0.5) {
+            if is_targeted || chance(0.5) {
                 agent.reset();
             }
         }
         // Most primaries last until they grant locks.
-        lab.sleep(if chance(0.25) { lab.ttl / 8 } else { group.max_ttl + Duration::from_millis(2500) });
+        lab.sleep(if chance(0.25) { lab.ttl / 8 } else { pause });
         workload.keep(&[])?;
         lab.sleep(lab.ttl / 2);
     }
@@ -165,12 +232,12 @@ fn sentinel_failover(lab: &Lab<'_>) -> Result<()> {
     let max_ttl = scaled(Duration::from_secs(10));
     let servers = Redis::builder().start_with_replicas(2)?;
     let sentinel = Sentinel::start(&servers[0], "locks")?;
-    servers[0].wait_for_old_replicas(2, max_ttl)?;
     let urls = Some(format!("redis+sentinel://127.0.0.1:{}/locks", sentinel.port()));
     let options = in_failover_mode(AgentOptions { urls, ..AgentOptions::default() }, max_ttl);
     let holder = lab.start_agent_with(AgentOptions { ttl: Some(max_ttl), ..options.clone() })?;
-    holder.hold(KEY)?;
+    // The workload waits for the pause of the new servers, which would count against the holder's progress.
     let workload = Workload::start(lab, options)?;
+    holder.hold(KEY)?;
     let fault = lab.begin_fault("SENTINEL FAILOVER");
     sentinel.command(&["SENTINEL", "FAILOVER", "locks"])?;
     let promoted = eventually("the promotion", TIMEOUT.get(), || {
