@@ -5,15 +5,17 @@ use std::{io, time::Duration};
 use futures_util::future::join_all;
 use lock_core::{Error, ErrorKind, Result};
 use redis::{
-    Client, RedisResult, Value,
+    Client, RedisResult,
     cluster::{ClusterClient, ClusterConfig},
     cluster_async::ClusterConnection,
 };
 use tokio::time;
 
 use crate::{
-    client::{dial, dial_pacer::DialPacer},
-    config::members::Members,
+    client::{
+        dial_pacer::DialPacer,
+        seeds::{Seeds, members_of},
+    },
     error::mentions,
 };
 
@@ -25,9 +27,10 @@ pub(super) fn node_timeout(request_timeout: Duration) -> Duration {
 /// Connects to all nodes that respond quickly. If none does, retries with a longer timeout for up to `retry_for`.
 ///
 /// Whenever the client library waits for an unresponsive node, it also holds up the requests to all other nodes.
+/// `seeds` is `None` for the application's own client.
 pub(crate) async fn connect(
     client: &ClusterClient,
-    is_from_urls: bool,
+    seeds: Option<Seeds>,
     request_timeout: Duration,
     ttl: Duration,
     retry_for: Duration,
@@ -40,7 +43,10 @@ pub(crate) async fn connect(
             .set_connection_timeout(timeout)
             .set_response_timeout(ttl.max(request_timeout));
         // The application's own client may have a resolver, which this would replace.
-        let config = if is_from_urls { config.set_dns_resolver(DialPacer::new(timeout)) } else { config };
+        let config = match seeds.clone() {
+            Some(seeds) => config.set_dns_resolver(DialPacer::new(timeout, seeds)),
+            None => config,
+        };
         match client.get_async_connection_with_config(config).await {
             // The client library only reports the cause in the error's text.
             Err(error) if error.to_string().contains("timed out") => timeout *= 2,
@@ -80,12 +86,4 @@ pub(crate) async fn check_seeds(
          the nodes of only one cluster"
     );
     Err(Error::new(ErrorKind::UnsafeConfig, message).without_effect())
-}
-
-/// Asks one node for the members of its cluster.
-pub(super) async fn members_of(node: &Client) -> Option<Members> {
-    let mut connection = dial::connect(node.clone()).await.ok()?;
-    let ranges: Vec<Vec<Value>> =
-        redis::cmd("CLUSTER").arg("SLOTS").query_async(&mut connection).await.ok()?;
-    Members::parse(&ranges)
 }

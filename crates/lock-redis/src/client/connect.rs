@@ -24,6 +24,7 @@ use crate::{
         connection::Connection,
         format_version,
         round::{RoundSender, Warnings},
+        sightings::Record,
     },
     config::Target,
     error,
@@ -202,10 +203,14 @@ impl Connector {
             target.reject_failover_mode("Redis Cluster")?;
         }
         let mut connection = connection.with_client_info(self.client_info.clone());
-        connection.confirmer =
-            target.failover_mode.zip(connection.to_one_server()).map(|(mode, connection)| {
-                Confirmer::new(RoundSender::new(connection, self, mode, info.as_deref()))
-            });
+        if let Some((mode, server)) = target.failover_mode.zip(connection.to_one_server()) {
+            let record = self.replica_record.clone().zip(fields(info.as_deref(), "run_id").next());
+            let record = record.map(|(key, run_id)| Record { key, run_id: run_id.to_owned() });
+            let (channel, warnings) =
+                (self.channel.as_deref().unwrap_or_default(), self.failover_warnings.clone());
+            let sender = RoundSender::new(server, &self.server, mode, channel, limit, record, warnings);
+            connection.confirmer = Some(Confirmer::new(sender));
+        }
         let batch = self.batch.as_ref().filter(|_| has_all_keys);
         let connection = match batch {
             Some(batch) => connection.with_batch(batch, limit),

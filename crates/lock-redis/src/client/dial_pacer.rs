@@ -2,6 +2,7 @@
 //!
 //! The client library connects once for each request that is redirected to an unresponsive node, and without any pause
 //! if all nodes reject it. Its only hook for each attempt is the DNS lookup, so that is where we delay it.
+//! It also returns to its seeds when all nodes are down, so the same hook keeps it away from another cluster.
 
 use std::{collections::HashMap, io, net::SocketAddr, time::Duration};
 
@@ -12,15 +13,18 @@ use tokio::{
     time::{self, Instant},
 };
 
+use crate::client::seeds::Seeds;
+
 pub(super) struct DialPacer {
     connect_timeout: Duration,
+    seeds: Seeds,
     /// When the next attempt can start, for each node.
     next_attempts: Mutex<HashMap<(String, u16), Instant>>,
 }
 
 impl DialPacer {
-    pub(super) fn new(connect_timeout: Duration) -> Self {
-        Self { connect_timeout, next_attempts: Mutex::default() }
+    pub(super) fn new(connect_timeout: Duration, seeds: Seeds) -> Self {
+        Self { connect_timeout, seeds, next_attempts: Mutex::default() }
     }
 
     /// Returns the delay for an attempt, or `None` if it would use up too much of the attempt's timeout.
@@ -45,6 +49,9 @@ impl AsyncDNSResolver for DialPacer {
             let delay = self.reserve(host, port);
             time::sleep(delay.unwrap_or(self.connect_timeout)).await;
             delay.ok_or(io::Error::from(io::ErrorKind::TimedOut))?;
+            if self.seeds.is_foreign(host, port).await {
+                return Err(io::Error::other("the node belongs to another cluster").into());
+            }
             Ok(Box::new(net::lookup_host((host, port)).await?) as Box<dyn Iterator<Item = SocketAddr> + Send>)
         })
     }

@@ -11,10 +11,7 @@ use redis::{Client, ErrorKind, RedisResult, Value};
 use tokio::time;
 
 use crate::{
-    client::{
-        SharedNode,
-        cluster::{members_of, node_timeout},
-    },
+    client::{SharedNode, cluster::node_timeout, seeds::members_of},
     config::{
         members::{KnownMembers, Members},
         server::with_address,
@@ -99,6 +96,7 @@ async fn first_some<T>(responses: &mut FuturesUnordered<impl Future<Output = Opt
 
 /// Reads the members periodically, until the node is dropped.
 pub(super) async fn refresh_members(shared: Weak<SharedNode>) {
+    let mut previous = Members::default();
     while let Some(node) = shared.upgrade() {
         let live = node.connections.lock().any_live();
         if let Some(live) = live {
@@ -107,7 +105,15 @@ pub(super) async fn refresh_members(shared: Weak<SharedNode>) {
                 async { live.connection.query::<Vec<Vec<Value>>>(redis::cmd("CLUSTER").arg("SLOTS")).await };
             match time::timeout(REFRESH_INTERVAL, slots).await {
                 Ok(Ok(ranges)) => match Members::parse(&ranges) {
-                    Some(members) if known.get().may_have_become(&members) => known.set(members),
+                    Some(members) if known.get().may_have_become(&members) => {
+                        // The client library stays connected to a node that has left, and would take its hash slots
+                        // from there even after that node has joined another cluster.
+                        if !members.includes(&previous) {
+                            node.connections.lock().retire_all_if_live(live.id, node.ttl);
+                        }
+                        previous.clone_from(&members);
+                        known.set(members);
+                    }
                     // The connection reaches another cluster, through a node that has been moved there.
                     Some(_) => drop(node.connections.lock().discard(live.id)),
                     None => {}

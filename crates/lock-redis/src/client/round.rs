@@ -9,14 +9,13 @@ use tokio::time;
 
 use crate::{
     client::{
-        connect::Connector,
         quorum::{Age, Quorum},
         sightings::{Listing, Record, Sighting, Sightings},
     },
     config::failover::FailoverMode,
     error::confirmation_error,
     protocol::{
-        info::{self, fields},
+        info,
         replicas::{Listed, Offsets, parse_clients},
     },
 };
@@ -52,24 +51,26 @@ pub(crate) struct Warnings {
 }
 
 impl RoundSender {
-    /// `info` is the response to `INFO` on this connection.
+    /// `channel` is one that the user is allowed to publish on.
     pub(super) fn new(
         connection: MultiplexedConnection,
-        connector: &Connector,
+        server: &str,
         mode: FailoverMode,
-        info: Option<&str>,
+        channel: &str,
+        request_timeout: Duration,
+        record: Option<Record>,
+        warnings: Arc<Warnings>,
     ) -> Self {
-        let record = connector.replica_record.clone().zip(fields(info, "run_id").next());
         Self {
             connection,
-            server: connector.server.clone(),
+            server: server.to_owned(),
             mode,
-            channel: format!("{}w", connector.channel.as_deref().unwrap_or_default()),
+            channel: format!("{channel}w"),
             // With a timeout of 0, `WAIT` would block forever.
-            wait_timeout: (connector.request_timeout / 2).max(Duration::from_millis(1)),
+            wait_timeout: (request_timeout / 2).max(Duration::from_millis(1)),
             sightings: Mutex::default(),
-            record: record.map(|(key, run_id)| Record { key, run_id: run_id.to_owned() }),
-            warnings: Arc::clone(&connector.failover_warnings),
+            record,
+            warnings,
         }
     }
 

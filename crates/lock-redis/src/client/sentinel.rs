@@ -116,8 +116,8 @@ fn choose_addresses(reports: &[Report], total: usize) -> BTreeSet<Address> {
     all().filter(|address| all().filter(|other| other == address).count() > total / 2).cloned().collect()
 }
 
-/// Only `MASTERS` has the state and the epoch, but it lists the old primary until all replicas follow the new one. Either
-/// command is enough, because the user may not be allowed to run both.
+/// Only `MASTERS` has the state and the epoch, but it lists the old primary until all replicas follow the new one.
+/// Either command is enough, because the user may not be allowed to run both.
 async fn query_report(sentinel: MultiplexedConnection, name: &str) -> RedisResult<Report> {
     let get_address = ["GET-MASTER-ADDR-BY-NAME", name];
     let (entries, current) = tokio::join!(

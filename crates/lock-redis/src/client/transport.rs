@@ -12,7 +12,7 @@ use redis::{
 #[cfg(feature = "sentinel")]
 use crate::client::sentinel::find_primary;
 #[cfg(feature = "cluster")]
-use crate::client::{cluster, discovery::find_member};
+use crate::client::{cluster, discovery::find_member, seeds::Seeds};
 use crate::{
     client::{
         connection::Connection,
@@ -59,9 +59,11 @@ impl Target {
                     _ => None,
                 };
                 let client = rebuilt.as_ref().unwrap_or(client);
+                let seeds =
+                    rebuild.as_ref().map(|_| Seeds { clients: seeds.clone(), known: self.members.clone() });
                 let retry_for = self.connect_timeout(request_timeout);
                 return Ok(Connection::to_cluster(
-                    cluster::connect(client, rebuild.is_some(), request_timeout, ttl, retry_for).await?,
+                    cluster::connect(client, seeds, request_timeout, ttl, retry_for).await?,
                 ));
             }
         };

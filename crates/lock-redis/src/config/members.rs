@@ -45,6 +45,10 @@ impl Members {
         !self.has_ids() || self.is_same_cluster(later)
     }
 
+    pub(crate) fn includes(&self, other: &Self) -> bool {
+        self.ids.is_superset(&other.ids)
+    }
+
     pub(crate) fn is_same_cluster(&self, other: &Self) -> bool {
         !self.ids.is_disjoint(&other.ids)
     }

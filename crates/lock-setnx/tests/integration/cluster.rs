@@ -181,6 +181,7 @@ async fn locker_outlives_the_only_node_in_its_url() -> Result<()> {
     .await;
     let guard = nodes.connect(3600).await?.lock(KEY).await?;
     let locks = cluster(&[seed.url()], long_ttl()).await?;
+    let bystander = cluster(&[seed.url()], long_ttl()).await?;
     let waiter = wait(&locks, KEY);
     wait_for_subscribers(&seed, 1).await;
 
@@ -213,6 +214,12 @@ async fn locker_outlives_the_only_node_in_its_url() -> Result<()> {
     nodes.0.iter().try_for_each(Redis::resume)?;
     let _guard = soon("a new connection", locks.lock(KEY)).await?;
     ensure!(nodes.connect(10).await?.try_lock(KEY).await?.is_none(), "the locker has changed clusters");
+
+    // If all nodes close their connections, the client library returns to the seed by itself.
+    nodes.0.iter().try_for_each(Redis::kill)?;
+    for _ in 0..3 {
+        assert_rejected(bystander.try_lock(KEY).await, ErrorKind::Unavailable, "");
+    }
     Ok(())
 }
 

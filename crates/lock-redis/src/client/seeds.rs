@@ -1,0 +1,42 @@
+//! Finds out to which Redis Cluster a node belongs.
+
+use std::sync::Arc;
+
+use redis::{Client, Value};
+
+use crate::{
+    client::dial,
+    config::{
+        members::{KnownMembers, Members},
+        server::tcp_address,
+    },
+};
+
+/// The nodes in the URL, and the members of the cluster that they led to.
+#[derive(Clone)]
+pub(crate) struct Seeds {
+    pub(super) clients: Vec<Client>,
+    pub(super) known: Arc<KnownMembers>,
+}
+
+impl Seeds {
+    /// Returns whether this is the address of a seed that is no known member, and that reports another cluster.
+    pub(super) async fn is_foreign(&self, host: &str, port: u16) -> bool {
+        let known = self.known.get();
+        let seed = self.clients.iter().find(|seed| tcp_address(seed) == Some((host, port)));
+        let Some(seed) =
+            seed.filter(|_| known.has_ids() && !known.addresses.contains(&(host.to_owned(), port)))
+        else {
+            return false;
+        };
+        members_of(seed).await.is_some_and(|members| !known.is_same_cluster(&members))
+    }
+}
+
+/// Asks one node for the members of its cluster.
+pub(super) async fn members_of(node: &Client) -> Option<Members> {
+    let mut connection = dial::connect(node.clone()).await.ok()?;
+    let ranges: Vec<Vec<Value>> =
+        redis::cmd("CLUSTER").arg("SLOTS").query_async(&mut connection).await.ok()?;
+    Members::parse(&ranges)
+}
