@@ -29,6 +29,8 @@ On Kubernetes and S3, a lock whose holder has crashed must be watched for one TT
 taken over. --no-wait therefore waits that long if the holder has stopped renewing the lock. --wait
 is not extended for this, so choose a limit that is longer than the TTL.
 
+In Redis failover mode, --no-wait waits for max_ttl if no client has seen the replicas yet.
+
 TIME is a duration, such as 500ms, 30s, 5m, 1h30m or 1d. A number without a unit means seconds.
 
 Environment variables passed to the command:
