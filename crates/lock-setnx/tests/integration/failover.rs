@@ -251,8 +251,11 @@ async fn replacing_a_dead_replica_fails_no_call() -> Result<()> {
     servers[1].pause()?;
     locks.lock(KEY).await?.release().await?;
     let _replacement = Redis::builder().replica_of(servers[0].port()).start()?;
-    becomes("the number of synced replicas", 3, || {
-        Ok(servers[0].command(&["CLIENT", "LIST", "TYPE", "replica"])?.text().matches("cmd=replconf").count())
+    // A replica can take another second after its sync before it receives writes.
+    let mut admin = servers[0].connect(HANG_TIMEOUT.get())?;
+    becomes("the number of acknowledgments", Some(2), || {
+        admin.call(&["PUBLISH", "unused", ""])?;
+        Ok(admin.call(&["WAIT", "2", "100"])?.as_int())
     })
     .await;
     for locks in [locks, SetnxLocker::connect(url(servers[0].address()), short_ttl()).await?] {
