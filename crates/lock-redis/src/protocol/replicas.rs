@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_found_among_similar_ones() {
+    fn fields_are_found_among_similar_ones_and_age_is_never_overestimated() {
         let mut rng = StdRng::seed_from_u64(1);
         for _ in 0..1000 {
             let (id, seconds, is_syncing) = (rng.random(), rng.random_range(-3..100_i64), rng.random());
@@ -100,6 +100,9 @@ mod tests {
             let reported_age = Duration::from_secs((seconds - 1).try_into().unwrap_or(0));
             let expected = Listed { id, address: "[::1]:7".to_owned(), reported_age, is_syncing };
             assert_eq!(parse_clients(&format!("age=999\n{line}\n")), [expected], "{line}");
+            let truncated = &line[..rng.random_range(1..line.len())];
+            let listed = parse_clients(&format!("id=1 {truncated}"));
+            assert!(listed[0].reported_age <= reported_age, "{truncated}");
         }
     }
 }
