@@ -209,6 +209,8 @@ pub(crate) enum Invariant {
     Errors,
     /// A run of a scheduled job is neither lost nor given to two machines.
     Runs,
+    /// The lockers and an application on the same database don't make each other fail.
+    Coexistence,
     /// The run is meaningful: the fault took effect, and work was done before and after it.
     Valid,
 }
@@ -230,6 +232,7 @@ impl Invariant {
             Self::Loss => "loss notification",
             Self::Errors => "errors",
             Self::Runs => "runs once",
+            Self::Coexistence => "shared database",
             Self::Valid => "I10 valid run",
         }
     }

@@ -56,8 +56,9 @@ struct Worker(Option<((Backend, ServerSetup), Servers)>);
 impl Worker {
     fn servers(&mut self, scenario: &Scenario) -> Result<&Servers> {
         let wanted = (scenario.backend.server_backend(), scenario.spec.server_setup);
-        let reusable =
-            self.0.take().filter(|(running, servers)| *running == wanted && servers.repair().is_ok());
+        let reusable = self.0.take().filter(|(running, servers)| {
+            *running == wanted && wanted.1 != ServerSetup::Restricted && servers.repair().is_ok()
+        });
         let start = || {
             Ok::<_, anyhow::Error>((wanted, Servers::start(scenario.backend, scenario.spec.server_setup)?))
         };

@@ -35,6 +35,23 @@ fn a_client_on_another_server_is_detected() -> Result<()> {
     run("setnx", CONTROL)
 }
 
+const SHARED_DATABASE: u32 = 83;
+
+#[test]
+fn an_application_can_share_postgres() -> Result<()> {
+    run("postgres", SHARED_DATABASE)
+}
+
+#[test]
+fn an_application_can_share_mysql() -> Result<()> {
+    run("mysql", SHARED_DATABASE)
+}
+
+#[test]
+fn rejected_logins_of_the_application_are_detected() -> Result<()> {
+    ["postgres", "mysql"].into_iter().try_for_each(|backend| run(backend, CONTROL))
+}
+
 const ROLLOUTS: [u32; 2] = [76, 77];
 
 #[test]

@@ -1,6 +1,7 @@
 //! The environment in which a scenario runs: servers, agents, faults and the event history.
 
 pub(crate) mod agents;
+pub(crate) mod application;
 mod expectations;
 pub(crate) mod servers;
 mod ticker;

@@ -26,6 +26,8 @@ pub(crate) enum ServerSetup {
     FakeClocks,
     /// The servers sync every write to a disk that can be slowed down, and each can be partitioned from the others.
     Isolable,
+    /// A new database server, on which the scenario creates the restricted account `app`. Clients log in with that.
+    Restricted,
     /// The scenario starts its own servers.
     Custom,
 }
@@ -76,6 +78,12 @@ impl Servers {
         let kind = match backend.server_backend() {
             Backend::Etcd => etcd::KIND,
             Backend::Zk => zookeeper::KIND,
+            Backend::Postgres if server_setup == ServerSetup::Restricted => {
+                Kind { url: |port| format!("postgres://app@127.0.0.1:{port}/postgres"), ..postgres::KIND }
+            }
+            Backend::Mysql if server_setup == ServerSetup::Restricted => {
+                Kind { url: |port| format!("mysql://app:secret@127.0.0.1:{port}/shop"), ..mysql::KIND }
+            }
             Backend::Postgres => postgres::KIND,
             Backend::Mysql => mysql::KIND,
             // The lab's gateway doesn't support TLS.

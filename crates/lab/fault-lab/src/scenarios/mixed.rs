@@ -26,12 +26,9 @@ const CONTROL: Expected = Expected::Limitation(
 );
 
 pub(super) const FAULTS: &[FaultSpec] = &[
-    FaultSpec::custom(
-        73,
-        "mixed workload with client faults",
-        &[Setnx, Etcd, Zk, Postgres, Mysql],
-        client_faults,
-    )
+    FaultSpec::custom(73, "mixed workload with client faults", &[Setnx, Etcd, Zk, Postgres, Mysql], |lab| {
+        client_faults(lab, AgentOptions::default())
+    })
     .server_setup(ServerSetup::Single)
     .mixed(),
     FaultSpec::custom(73, "mixed workload with HTTP faults", &[Kube, S3], http_faults)
@@ -47,8 +44,8 @@ pub(super) const FAULTS: &[FaultSpec] = &[
         .limitations(&[(Kube, CONTROL), (S3, CONTROL)]),
 ];
 
-fn client_faults(lab: &Lab<'_>) -> Result<()> {
-    let mut workload = Workload::start(lab, AgentOptions::default())?;
+pub(super) fn client_faults(lab: &Lab<'_>, options: AgentOptions) -> Result<()> {
+    let mut workload = Workload::start(lab, options)?;
     let mut faults = vec![Kill, Close, Pause, Stall, Evict { immediately: false }];
     faults.extend([Reset, Reset, Evict { immediately: true }].repeat(4));
     workload.inject(faults, 10)?;

@@ -12,6 +12,7 @@ mod once;
 mod processes;
 mod restarts;
 mod rollouts;
+mod shared_database;
 mod split_brain;
 mod versions;
 mod waiters;
@@ -214,6 +215,7 @@ pub(crate) fn all() -> Vec<Scenario> {
         maintenance::FAULTS,
         rollouts::FAULTS,
         failover_mode::FAULTS,
+        shared_database::FAULTS,
     ];
     let mut specs: Vec<_> = groups.into_iter().flatten().collect();
     specs.sort_by_key(|spec| spec.number);
