@@ -82,6 +82,19 @@ impl Attempt {
         self.wants_next.store(true, Ordering::Relaxed);
     }
 
+    /// Polls `requests` until they complete, or one of them is overdue.
+    pub(crate) async fn wait_until_overdue<F: Future>(&self, mut requests: Pin<&mut F>) -> Option<F::Output> {
+        let (delay, tolerance) = (self.delay.get(), self.delay.request_timeout / 8);
+        let response = self.wait(delay, requests.as_mut()).await;
+        let elapsed = self.sent.lock().elapsed();
+        if response.is_some() || elapsed < delay + tolerance {
+            return response;
+        }
+        // The timer was late, so the runtime was blocked, together with its connection. That is no reason to move all
+        // of the locker's watches.
+        self.wait(elapsed + tolerance, requests).await
+    }
+
     /// Polls `requests` until they complete, or one of them has had no response for `timeout`.
     pub(crate) async fn wait<F: Future>(
         &self,

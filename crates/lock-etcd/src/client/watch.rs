@@ -151,7 +151,9 @@ pub(crate) async fn serve(commands: Commands, endpoints: Arc<Endpoints>) {
     while stream.wait_for_watches().await {
         let started = Instant::now();
         let name = endpoints.current_name();
-        let failure = match endpoints.current().await {
+        // If no new connection can be opened, the last one may still renew the session.
+        let last = |failure: Failure| endpoints.last_server().filter(|_| !failure.is_unsafe()).ok_or(failure);
+        let failure = match endpoints.current().await.or_else(last) {
             Ok(server) => match stream.serve_at(&server, &endpoints).await {
                 Ok(SessionGone) => return,
                 Err(failure) => {
@@ -228,7 +230,11 @@ impl Stream {
         }
     }
 
-    async fn serve_at(&mut self, server: &Server, endpoints: &Endpoints) -> Result<SessionGone, Failure> {
+    async fn serve_at(
+        &mut self,
+        server: &Server,
+        endpoints: &Arc<Endpoints>,
+    ) -> Result<SessionGone, Failure> {
         let timeout = endpoints.request_timeout;
         let mut failed_over = std::pin::pin!(endpoints.failed_over(server));
         self.unchecked.clear();

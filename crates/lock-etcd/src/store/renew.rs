@@ -99,7 +99,7 @@ impl EtcdStore {
 
     pub(super) async fn renew_session(&self, session: &Session) -> Result<Renewal> {
         let sent = cluster_id::now();
-        let reply = self.client.background().renew_lease(session.lease).await;
+        let reply = self.client.background().renew_with_quorum(session.lease).await;
         self.client.background().refresh_token_if_due(BootInstant::now());
         match reply.result {
             Ok(renewed) if renewed.ttl() <= 0 => Ok(Renewal::NotOwner),

@@ -44,6 +44,13 @@ pub(crate) fn generous_timeouts() -> Options {
         .with_request_timeout(scaled(Duration::from_secs(5)))
 }
 
+/// Returns options that renew early, but leave a busy machine enough time to check a password.
+pub(crate) fn frequent_renewals() -> Options {
+    Options::default()
+        .with_ttl(scaled(Duration::from_secs(10)))
+        .with_request_timeout(scaled(Duration::from_secs(3)))
+}
+
 pub(crate) async fn connect(endpoints: impl ToString, options: Options) -> lock_etcd::Result<EtcdLocker> {
     log::capture();
     EtcdLocker::connect(endpoints.to_string(), options).await
@@ -91,6 +98,25 @@ pub(crate) async fn wait_for_queue_len(locks: &EtcdLocker, key: &str, length: us
 /// Waits until the server has this number of watches.
 pub(crate) async fn wait_for_watches(etcd: &Etcd, watches: u64) {
     becomes("watches", watches, || etcd.watches()).await;
+}
+
+/// Waits until each session has been renewed, and expects that none is lost.
+pub(crate) async fn wait_for_renewals(guards: &[LockGuard]) {
+    let mut min_remaining: Vec<_> = guards.iter().map(LockGuard::remaining).collect();
+    becomes("sessions that were renewed", (guards.len(), 0), || {
+        let mut is_renewed = 0;
+        for (guard, min_remaining) in guards.iter().zip(&mut min_remaining) {
+            let remaining = guard.remaining();
+            // Zero marks a session that has been renewed at least once.
+            if remaining > *min_remaining {
+                *min_remaining = Duration::ZERO;
+            }
+            is_renewed += usize::from(min_remaining.is_zero());
+            *min_remaining = remaining.min(*min_remaining);
+        }
+        Ok((is_renewed, guards.iter().filter(|guard| !guard.is_held()).count()))
+    })
+    .await;
 }
 
 /// Revokes the session of the first entry in the queue of `key`, as an operator would.

@@ -244,25 +244,6 @@ fn renewal_requires_permission(etcd: &Etcd) -> bool {
     patch >= since
 }
 
-/// Waits until each session has been renewed, and expects that none is lost.
-async fn wait_for_renewals(guards: &[LockGuard]) {
-    let mut min_remaining: Vec<_> = guards.iter().map(LockGuard::remaining).collect();
-    becomes("sessions that were renewed", (guards.len(), 0), || {
-        let mut is_renewed = 0;
-        for (guard, min_remaining) in guards.iter().zip(&mut min_remaining) {
-            let remaining = guard.remaining();
-            // Zero marks a session that has been renewed at least once.
-            if remaining > *min_remaining {
-                *min_remaining = Duration::ZERO;
-            }
-            is_renewed += usize::from(min_remaining.is_zero());
-            *min_remaining = remaining.min(*min_remaining);
-        }
-        Ok((is_renewed, guards.iter().filter(|guard| !guard.is_held()).count()))
-    })
-    .await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn renewal_without_permission_depends_on_the_server_version() -> Result<()> {
     let etcd = etcd_with_app_user()?;
@@ -312,13 +293,6 @@ async fn waiter_survives_an_expired_auth_token() -> Result<()> {
     assert_handoff(&first, &other, "a").await;
     assert_eq!(proxy.connections(), before + 1, "the server is healthy, and there is one login");
     Ok(held.release().await?)
-}
-
-/// Returns options that renew early, but leave a busy machine enough time to check a password.
-fn frequent_renewals() -> Options {
-    Options::default()
-        .with_ttl(scaled(Duration::from_secs(10)))
-        .with_request_timeout(scaled(Duration::from_secs(3)))
 }
 
 /// This uses etcd's default bcrypt cost, which is 100 ms of CPU time per authentication.

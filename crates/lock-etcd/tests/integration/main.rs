@@ -4,6 +4,7 @@
 mod batches;
 mod common;
 mod errors;
+mod failover;
 mod faults;
 mod permits;
 mod queue;
