@@ -1,5 +1,7 @@
 -- Describes the lock table in the schema $1, without failing if it does not exist. Always returns one row.
 SELECT schema.oid IS NOT NULL AS has_schema, lease.oid,
+  coalesce(has_schema_privilege(schema.oid, 'CREATE'), has_database_privilege(current_database(), 'CREATE'))
+    AS may_create,
   EXISTS (SELECT FROM pg_index WHERE indrelid = lease.oid AND indisprimary AND indisvalid) AS has_primary_key,
   coalesce(row_security_active(lease.oid), false) AS has_row_security,
   lease.relpersistence = 'p' AS is_logged, current_setting('fsync')::boolean AS has_fsync,

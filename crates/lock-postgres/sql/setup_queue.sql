@@ -19,7 +19,7 @@
 --
 -- PostgreSQL wakes every listening session for each notification, whatever its channel. So a writer that is far from
 -- the front sleeps: it stops listening, and checks again shortly before its turn. Its entry stays in lower case,
--- because its session still shows whether it is alive. It counts as slow if it could sleep through a reservation.
+-- because its session still shows whether it is alive. It checks often enough not to miss a reservation.
 
 -- Like `lock_acquire`, but a claim that isn't granted its key joins the queue, or keeps its position there. `free_in`
 -- is then the time until it should retry. `address` is the three middle fields of an entry, and `names` is sorted.
@@ -109,12 +109,8 @@ BEGIN
       sleep_ms := greatest(1, least(lock_wait.ttl / 3, idle_ms / 8 + (octet_length(ahead) / 64 - MIN_LISTENERS / 2)
         * greatest(0.25, least(2 + CASE WHEN lease.owner IS NULL THEN 0 ELSE idle_ms END,
           CASE WHEN NOT is_channel(queue[1]) THEN 0.8::float8 * age_of(queue[1]) / cardinality(queue) END))));
-      -- A longer reservation costs two more writes of the queue, so it has to save several polls.
-      IF sleep_ms > 2 * RESERVATION_MS OR grace_of(old_entry) > 0 THEN
-        new_entry := overlay(new_entry PLACING '0000001' FROM 50);
-      ELSE
-        sleep_ms := least(sleep_ms, RESERVATION_MS / 2);
-      END IF;
+      -- Longer reservations would save polls, but those of unresponsive waiters add up.
+      sleep_ms := least(sleep_ms, (RESERVATION_MS + grace_of(new_entry)) / 2);
     END plan_sleep;
 
     <<update_queue>> BEGIN

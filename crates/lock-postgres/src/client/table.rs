@@ -21,7 +21,7 @@ use crate::{
     error::{self, ErrorClass},
     protocol::{
         names,
-        statements::{FUNCTIONS, expand, pause_sql, setup_sql},
+        statements::{FUNCTIONS, expand, optional_setup_sql, pause_sql, setup_sql},
     },
 };
 
@@ -94,6 +94,8 @@ impl Incarnation {
 #[derive(Default)]
 struct State {
     has_schema: bool,
+    /// Whether the role is allowed to create objects in the schema, or the schema if that is missing.
+    may_create: bool,
     /// If there is no table, some of the other schemas that have one.
     other_schemas: Vec<String>,
     table: Option<Incarnation>,
@@ -216,14 +218,15 @@ impl Table {
         let is_lost =
             previous.is_some_and(|previous| !state.table.is_some_and(|table| table.is_same_as(previous)));
         let pause: String = if is_lost { pause_sql(&self.schema, self.ttl) } else { String::new() };
-        let mut is_installed = false;
-        if self.setup == Setup::Automatic && (is_broken || state.functions() < Some(FUNCTIONS)) {
-            is_installed = self.install(connection, &state, &pause).await?;
-        }
-        if is_lost && !is_installed {
+        let is_outdated = is_broken || state.functions() < Some(FUNCTIONS);
+        let installs = self.setup == Setup::Automatic
+            && (state.functions().is_none() || is_outdated && state.may_create);
+        if installs {
+            self.install(connection, &state, &pause).await?;
+        } else if is_lost {
             connection.execute(&pause).await?;
         }
-        if is_lost || is_installed {
+        if is_lost || installs {
             state = self.read(connection).await?;
         }
         let probe = async {
@@ -277,9 +280,15 @@ impl Table {
         let schema: &str = &self.schema;
         let catalog: Row =
             connection.query(include_str!("../../sql/catalog.sql"), &[schema.into()]).await?.remove(0);
+        let may_create: bool = catalog.get("may_create");
         let Some(oid) = catalog.get::<_, Option<u32>>("oid") else {
             let other_schemas = catalog.get("other_schemas");
-            return Ok(State { has_schema: catalog.get("has_schema"), other_schemas, ..State::default() });
+            return Ok(State {
+                has_schema: catalog.get("has_schema"),
+                may_create,
+                other_schemas,
+                ..State::default()
+            });
         };
         if self.setup != Setup::InspectOnly && !catalog.get::<_, bool>("has_primary_key") {
             return Err(unsafe_config(format!(
@@ -312,6 +321,7 @@ impl Table {
         let has_queue: bool = functions >= Some(FIRST_WITH_QUEUES) && catalog.get("may_queue");
         Ok(State {
             has_schema: true,
+            may_create,
             other_schemas: Vec::new(),
             table: Some(Incarnation {
                 oid,
@@ -324,69 +334,66 @@ impl Table {
         })
     }
 
-    /// Runs the setup, and `pause` in the same transaction. Returns `false` if the role isn't allowed to replace old
-    /// functions, which then stay in use.
-    async fn install(&self, connection: &Connection, state: &State, pause: &str) -> Result<bool, Failure> {
+    /// Runs the setup, and `pause` in the same transaction. Old functions stay in use if they can't be replaced.
+    async fn install(&self, connection: &Connection, state: &State, pause: &str) -> Result<(), Failure> {
         let schema: &str = &self.schema;
-        let Err(error) = connection.execute(&(setup_sql(schema) + pause)).await else {
-            if state.table.is_none() && schema == "public" && !self.was_seen() {
-                tracing::warn!(
-                    server = self.server,
-                    "created the table lock_lease in schema \"public\", where migration tools may reject or drop it; \
-                     to move it, follow \"Move existing locks\" in docs/postgres.md"
-                );
-            }
-            if !state.other_schemas.is_empty() {
-                let others: Vec<String> =
-                    state.other_schemas.iter().map(|other| format!("{other:?}")).collect();
-                tracing::warn!(
-                    server = self.server,
-                    "created a lock table in schema {schema:?}, but this database has another lock table in schema {}; \
-                     they share no locks, so give all clients that must exclude each other the same `schema` parameter",
-                    others.join(" and ")
-                );
-            }
-            return Ok(true);
-        };
-        let is_denied = error::is_denied(&error);
-        let is_schema_missing = !state.has_schema && error.code() == Some(&SqlState::INVALID_SCHEMA_NAME);
-        let advice = format!("ask an administrator to run the SQL from `lockctl sql --schema {schema}`");
-        let (kind, message) = match state.table {
-            _ if is_denied && state.functions().is_some() => return Ok(false),
+        let setup: String = match state.functions() {
+            None if !state.may_create => return Err(Failure::Permanent(self.denied_setup(state))),
+            None => setup_sql(schema),
             // An event trigger that forbids DDL can raise any error. All features work without this upgrade.
-            _ if matches!(state.functions(), Some(FIRST_WITH_QUEUES..FUNCTIONS))
-                && error.code().is_some()
-                && !is_race(&error) =>
-            {
-                return Ok(false);
-            }
-            // This is transient while a migration tool recreates the schema.
-            _ if is_schema_missing && schema == "public" => (
-                ErrorKind::Unavailable,
-                "schema \"public\" does not exist; create it, or set schema=locks".to_owned(),
-            ),
-            _ if is_schema_missing => (
-                ErrorKind::Auth,
-                format!(
-                    "schema {schema:?} does not exist, and this user isn't allowed to create it; {advice}"
-                ),
-            ),
-            None if is_denied => (
-                ErrorKind::Auth,
-                format!(
-                    "schema {schema:?} has no lock table, and this user isn't allowed to create it; {advice}"
-                ),
-            ),
-            Some(_) if is_denied => (
-                ErrorKind::Auth,
-                format!(
-                    "the lock table in schema {schema:?} was emptied or has lost a function, and this user isn't \
-                     allowed to repair it; {advice}"
-                ),
-            ),
-            _ => return Err(Failure::Request(error)),
+            Some(FIRST_WITH_QUEUES..FUNCTIONS) => optional_setup_sql(schema, "query_canceled OR OTHERS"),
+            Some(_) => optional_setup_sql(schema, "insufficient_privilege"),
         };
-        Err(Failure::Permanent(Error::new(kind, message).with_source(error)))
+        if let Err(error) = connection.execute(&(setup + pause)).await {
+            let is_schema_missing = !state.has_schema && error.code() == Some(&SqlState::INVALID_SCHEMA_NAME);
+            return Err(if is_schema_missing || error::is_denied(&error) {
+                Failure::Permanent(self.denied_setup(state).with_source(error))
+            } else {
+                Failure::Request(error)
+            });
+        }
+        if state.table.is_none() && schema == "public" && !self.was_seen() {
+            tracing::warn!(
+                server = self.server,
+                "created the table lock_lease in schema \"public\", where migration tools may reject or drop it; \
+                 to move it, follow \"Move existing locks\" in docs/postgres.md"
+            );
+        }
+        if !state.other_schemas.is_empty() {
+            let others: Vec<String> = state.other_schemas.iter().map(|other| format!("{other:?}")).collect();
+            tracing::warn!(
+                server = self.server,
+                "created a lock table in schema {schema:?}, but this database has another lock table in schema {}; \
+                 they share no locks, so give all clients that must exclude each other the same `schema` parameter",
+                others.join(" and ")
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns the error for a role that can't create what is missing.
+    fn denied_setup(&self, state: &State) -> Error {
+        let schema: &str = &self.schema;
+        let problem: String = match (state.has_schema, state.table) {
+            // This is transient while a migration tool recreates the schema.
+            (false, _) if schema == "public" => {
+                let message = "schema \"public\" does not exist; create it, or set schema=locks";
+                return Error::new(ErrorKind::Unavailable, message);
+            }
+            (false, _) => {
+                format!("schema {schema:?} does not exist, and this user isn't allowed to create it")
+            }
+            (true, None) => {
+                format!("schema {schema:?} has no lock table, and this user isn't allowed to create it")
+            }
+            (true, Some(_)) => format!(
+                "the lock table in schema {schema:?} was emptied or has lost a function, and this user isn't allowed \
+                 to repair it"
+            ),
+        };
+        let message =
+            format!("{problem}; ask an administrator to run the SQL from `lockctl sql --schema {schema}`");
+        Error::new(ErrorKind::Auth, message)
     }
 
     fn warn(&self, state: &State, is_lost: bool) {

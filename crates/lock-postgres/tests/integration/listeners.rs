@@ -89,9 +89,6 @@ async fn standbys_listen_again_when_they_reach_the_front() -> Result<()> {
     // A token is the time of its grant, so the key now appears to have been held for an hour.
     postgres.sql("UPDATE lock_lease SET token = token - 3600000000 WHERE owner IS NOT NULL")?;
     let queue = queue_lockers(&postgres, FRONT + 2).await?;
-    let longer_reservations =
-        "SELECT count(*) FROM lock_lease, unnest(waiters) AS entry WHERE substr(entry, 49, 8) = 'w0000001'";
-    wait_for_sql(&postgres, longer_reservations, "2").await;
     wait_for_listeners(&postgres, FRONT).await;
 
     // An older client can't sleep, so it must get an ordinary delay.
@@ -101,8 +98,24 @@ async fn standbys_listen_again_when_they_reach_the_front() -> Result<()> {
     for (_, waiter) in &queue[..FRONT] {
         waiter.abort();
     }
-    wait_for_sql(&postgres, longer_reservations, "0").await;
     wait_for_listeners(&postgres, 2).await;
+    Ok(())
+}
+
+/// Otherwise the longer reservations of standbys that have gone silent would add up, and delay a takeover.
+#[test]
+fn a_standby_sleeps_too_briefly_to_need_a_longer_reservation() -> Result<()> {
+    let postgres = Postgres::start()?;
+    postgres.sql(&setup_sql("public"))?;
+    let address = "00000000000000aaw0000000";
+    let output = postgres.sql(&format!(
+        "INSERT INTO lock_lease (name, token, owner, until, ttl, waiters) \
+         SELECT 'key', 1, 'leader', now() + interval '1 hour', 3600000, array_agg(md5(id::text) || '{address}0000000') \
+         FROM generate_series(1, 20) AS id; \
+         SELECT -free_in FROM lock_wait('{{key}}', ARRAY[md5('20')], 60000, '{address}') /* can sleep */; \
+         SELECT substr(waiters[20], 33, 24) FROM lock_lease WHERE name = 'key'"
+    ))?;
+    assert_eq!(output, format!("250\n{address}"));
     Ok(())
 }
 

@@ -9,6 +9,11 @@ fn grants() -> String {
     setup_sql("public").lines().filter_map(|line| line.strip_prefix("--   ")).collect::<Vec<_>>().join("\n")
 }
 
+/// The server logs the whole text of a statement that fails.
+fn assert_no_setup_was_logged(postgres: &Postgres) {
+    assert!(!postgres.log().contains("DO $setup$"), "the server has logged the setup");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_documented_permissions_are_sufficient() -> Result<()> {
     let postgres = Postgres::start()?;
@@ -16,6 +21,7 @@ async fn the_documented_permissions_are_sufficient() -> Result<()> {
     // PostgreSQL 14 lets every role create tables in this schema.
     postgres.sql("REVOKE CREATE ON SCHEMA public FROM PUBLIC")?;
     assert_rejected(connect_as(&postgres, "program").await, ErrorKind::Auth, "lockctl sql");
+    assert_no_setup_was_logged(&postgres);
     let sql = setup_sql("public");
     postgres.sql(&sql)?;
     // PostgreSQL only prepares a single statement, and a single statement cannot be applied halfway.
@@ -76,6 +82,9 @@ async fn a_role_that_cannot_upgrade_the_fence_is_warned_and_keeps_its_features()
     locks.permits("gpu", 1000).acquire().await?.release().await?;
     assert_eq!(warnings.count("can overlap after VACUUM FULL"), 1);
 
+    // This isn't enough to replace the functions of another role.
+    postgres.sql("GRANT CREATE ON SCHEMA public TO program")?;
+    connect_as(&postgres, "program").await?;
     postgres.sql(
         "CREATE FUNCTION forbid() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'no DDL'; END $$; \
          CREATE EVENT TRIGGER forbid ON ddl_command_start EXECUTE FUNCTION forbid()",
@@ -85,6 +94,13 @@ async fn a_role_that_cannot_upgrade_the_fence_is_warned_and_keeps_its_features()
         connect_as(&postgres, "program").await?.lock_shared(KEY).await?.release().await?;
     }
     postgres.sql("DROP EVENT TRIGGER forbid")?;
+    assert_no_setup_was_logged(&postgres);
+
+    // A migration that is running the setup makes the upgrade time out.
+    let migration = client(&postgres).await?;
+    migration.batch_execute(&format!("BEGIN; {}", setup_sql("public"))).await?;
+    connect(&postgres, Options::default()).await?;
+    migration.batch_execute("ROLLBACK").await?;
 
     connect(&postgres, long_ttl()).await?;
     assert_eq!(postgres.sql("SELECT ttl > 5 FROM lock_lease WHERE name = ''")?, "t");
