@@ -38,7 +38,8 @@ use crate::{
 const DESCRIBE: &str = "SELECT pg_is_in_recovery(), current_setting('transaction_read_only') = 'on', \
     EXISTS (SELECT FROM pg_settings WHERE name = 'application_name' AND source = 'client' AND setting = $1), \
     current_setting('synchronous_standby_names') <> '' AND current_setting('synchronous_commit') <> 'local', \
-    pg_backend_pid()";
+    has_table_privilege('pg_catalog.pg_locks', 'SELECT') \
+    AND has_table_privilege('pg_catalog.pg_stat_activity', 'SELECT'), pg_backend_pid()";
 
 /// The value of a statement's parameter.
 pub(crate) enum Param {
@@ -74,6 +75,7 @@ pub(crate) struct Connection {
     pub(super) credential: Option<Credential>,
     pub(super) process_id: i32,
     pub(super) waits_for_standby: bool,
+    pub(super) may_read_activity: bool,
     window: Window,
     /// Behind a pooler, this is locked for the duration of each request. It is `false` if the last request was
     /// cancelled or failed, in which case the server may not have finished responding to it.
@@ -129,6 +131,7 @@ impl Connection {
             credential,
             process_id: 0,
             waits_for_standby: false,
+            may_read_activity: false,
             window: Window::new(),
             is_idle: Mutex::new(true),
             owns_session: false,
@@ -144,7 +147,7 @@ impl Connection {
         let to_error = |error: tokio_postgres::Error| error::request_error(error, &target.server());
         let rows: Vec<Row> =
             self.query(DESCRIBE, &[target.application_name().into()]).await.map_err(to_error)?;
-        let [is_standby, is_read_only, is_direct, waits_for_standby]: [bool; 4] =
+        let [is_standby, is_read_only, is_direct, waits_for_standby, may_read_activity]: [bool; 5] =
             std::array::from_fn(|column| rows[0].get(column));
         if is_standby {
             let message = "the server is a standby, which grants no locks; connect to the primary, or list all \
@@ -153,7 +156,8 @@ impl Connection {
         }
         self.is_read_only = is_read_only;
         self.waits_for_standby = waits_for_standby;
-        self.process_id = rows[0].get(4);
+        self.may_read_activity = may_read_activity;
+        self.process_id = rows[0].get(5);
         self.owns_session = target.owns_session().unwrap_or(is_direct);
         if self.owns_session {
             self.prepared = is_direct.then(Prepared::default);

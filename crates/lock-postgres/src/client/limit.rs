@@ -16,12 +16,12 @@ use tokio::task::AbortHandle;
 
 use crate::{
     client::{
-        connection::{Connection, Param},
+        activity::Activity,
+        connection::Connection,
         health::{overdue_after, unresponsive_after},
         table::Table,
     },
-    config::Target,
-    error,
+    config::{Target, connect::warn_once},
 };
 
 /// The main, the spare and both extra connections.
@@ -36,6 +36,14 @@ const MAX_PAUSE: Duration = Duration::from_secs(5);
 
 const STANDBY_IS_DOWN: &str = "commits are waiting for a synchronous standby that doesn't respond; restart the \
                                standby, or remove it from synchronous_standby_names";
+
+const STANDBY_SEEMS_DOWN: &str = "transactions on the lock table don't finish, probably because commits are waiting \
+                                  for a synchronous standby; restart the standby, or check pg_stat_activity as an \
+                                  administrator";
+
+const CANNOT_CHECK: &str = "cannot check whether commits are waiting for a synchronous standby, so clients could use \
+                            up the server's connections while it is down; allow this role to read pg_stat_activity \
+                            and pg_locks";
 
 const IS_STUCK: &str = "earlier statements on the lock table are stuck, so no further connection is opened; check \
                         what they are waiting for in pg_stat_activity";
@@ -84,31 +92,33 @@ impl ConnectionLimit {
         if !is_full && !needs_standby {
             return Ok(());
         }
-        let params = [target.schema().into(), Param::Texts(process_ids)];
-        let (oldest, standby_wait, is_hidden) =
-            match connection.query(include_str!("../../sql/stalls.sql"), &params).await {
-                Ok(rows) => {
-                    let age = |column: usize| {
-                        Duration::from_millis(rows[0].get::<_, i64>(column).try_into().unwrap_or(0))
-                    };
-                    (age(0), age(1), rows[0].get(2))
-                }
-                Err(error) if error::is_denied(&error) => (Duration::ZERO, Duration::ZERO, true),
-                Err(error) => return Err(error::request_error(error, &target.server())),
-            };
-        let message = if needs_standby && standby_wait >= overdue_after(request_timeout).max(MIN_STANDBY_WAIT)
-        {
-            STANDBY_IS_DOWN
-        } else if is_full && (is_hidden || oldest >= unresponsive_after(request_timeout)) {
-            IS_STUCK
-        } else {
-            return Ok(());
+        let standby_limit = overdue_after(request_timeout).max(MIN_STANDBY_WAIT);
+        let (message, pause) = match Activity::sample(connection, target, process_ids).await? {
+            Some(seen) if needs_standby && seen.standby_wait >= standby_limit => {
+                (STANDBY_IS_DOWN, seen.oldest_statement / 4)
+            }
+            Some(seen)
+                if needs_standby
+                    && seen.hidden_writers_outlast(standby_limit, connection, target).await? =>
+            {
+                (STANDBY_SEEMS_DOWN, request_timeout)
+            }
+            Some(seen) if is_full && seen.has_hidden_own_statement => (IS_STUCK, request_timeout),
+            Some(seen) if is_full && seen.oldest_statement >= unresponsive_after(request_timeout) => {
+                (IS_STUCK, seen.oldest_statement / 4)
+            }
+            Some(_) => return Ok(()),
+            None if is_full => (IS_STUCK, request_timeout),
+            None => {
+                warn_once(&target.server(), CANNOT_CHECK);
+                return Ok(());
+            }
         };
         // A standby may have been promoted.
         target.avoid_last_host();
         let error =
             Error::new(ErrorKind::Unavailable, message).with_server(&target.server()).without_effect();
-        let pause = if is_hidden { request_timeout } else { oldest / 4 }.clamp(MIN_PAUSE, MAX_PAUSE);
+        let pause = pause.clamp(MIN_PAUSE, MAX_PAUSE);
         let until = Instant::now() + pause.mul_f64(rand::random_range(0.75..=1.0));
         *self.stall.lock() = Some((error.clone(), until));
         Err(error)

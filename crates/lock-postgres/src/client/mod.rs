@@ -3,6 +3,7 @@
 //! The row of a key has all that is needed to reject a delayed request (`setup.sql`, `undo.sql`), so nothing here
 //! depends on the order in which connections deliver requests.
 
+mod activity;
 pub(crate) mod batch;
 pub(crate) mod connection;
 mod health;

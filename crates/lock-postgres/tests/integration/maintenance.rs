@@ -3,7 +3,7 @@
 use lock_conformance::{HANG_TIMEOUT, eventually};
 use test_cluster::{PgBouncer, scaled};
 
-use crate::common::*;
+use crate::{common::*, connecting::Warnings};
 
 async fn set(postgres: &Postgres, name: &str, value: &str) -> Result<()> {
     postgres.sql(&format!("ALTER SYSTEM SET {name} = '{value}'"))?;
@@ -17,7 +17,7 @@ fn short_timeout() -> Options {
 }
 
 /// Tries new keys until the error contains `cause`.
-async fn wait_for_failure(locks: &PostgresLocker, cause: &str) {
+pub(crate) async fn wait_for_failure(locks: &PostgresLocker, cause: &str) {
     eventually(cause, HANG_TIMEOUT.get(), || async {
         let error = locks.try_lock(&rand::random::<u64>().to_string()).await.err().context("it succeeded")?;
         assert!(error.is_transient(), "{error:?}");
@@ -43,6 +43,71 @@ async fn clients_stay_away_while_the_standby_is_down() -> Result<()> {
     set(&postgres, "synchronous_standby_names", "").await?;
     for locks in &lockers {
         soon("a lock after the outage", locks.lock(KEY)).await?.release().await?;
+    }
+    Ok(())
+}
+
+/// Creates the lock table, and two users that can't see each other's activity. `deploy` can't even see its own.
+fn create_users(postgres: &Postgres) -> Result<String> {
+    postgres.sql(&format!(
+        "{} CREATE ROLE app; GRANT ALL ON lock_lease TO app; CREATE ROLE temporary LOGIN IN ROLE app; \
+         CREATE ROLE deploy LOGIN IN ROLE app; ALTER ROLE deploy SET role = app",
+        setup_sql("public")
+    ))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_stay_away_even_if_the_waiting_commits_are_hidden() -> Result<()> {
+    let postgres = Postgres::start()?;
+    create_users(&postgres)?;
+    let locks = PostgresLocker::connect(url_for_user(&postgres, "deploy"), short_timeout()).await?;
+    set(&postgres, "synchronous_standby_names", "absent").await?;
+    wait_for_failure(&locks, "synchronous standby").await;
+    for user in ["deploy", "temporary"] {
+        let newcomer = PostgresLocker::connect(url_for_user(&postgres, user), short_timeout()).await;
+        assert_rejected(newcomer, ErrorKind::Unavailable, "synchronous standby");
+    }
+    set(&postgres, "synchronous_standby_names", "").await?;
+    Ok(soon("a lock after the outage", locks.lock(KEY)).await?.release().await?)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hidden_transactions_of_the_application_are_not_mistaken_for_waiting_commits() -> Result<()> {
+    let primary = Postgres::start()?;
+    create_users(&primary)?;
+    let _standby = primary.standby()?;
+    set(&primary, "synchronous_standby_names", "*").await?;
+    let guard = connect(&primary, long_ttl()).await?.lock(KEY).await?;
+    let fenced = format!("SELECT lock_fence('{KEY}', {})", token(&guard));
+    let mut sessions = Vec::new();
+    for work in [&fenced, &fenced, &setup_sql("public")] {
+        let session = client(&primary).await?;
+        session.batch_execute(&format!("BEGIN; {work}")).await?;
+        sessions.push(session);
+    }
+    let blocked = client(&primary).await?;
+    tokio::spawn(
+        async move { blocked.batch_execute("UPDATE lock_lease SET ttl = ttl WHERE name = ''").await },
+    );
+    wait_for_sql(&primary, "SELECT count(*) FROM pg_locks WHERE NOT granted", "1").await;
+    PostgresLocker::connect(url_for_user(&primary, "deploy"), short_timeout()).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_role_that_cannot_check_the_standby_is_warned() -> Result<()> {
+    for object in ["pg_locks", "pg_stat_activity", "FUNCTION pg_lock_status"] {
+        let primary = Postgres::start()?;
+        let warnings = Warnings::about(&primary);
+        create_users(&primary)?;
+        primary.sql(&format!("REVOKE ALL ON {object} FROM PUBLIC"))?;
+        let _standby = primary.standby()?;
+        set(&primary, "synchronous_standby_names", "*").await?;
+        for _ in 0..2 {
+            connect_as(&primary, "deploy").await?;
+        }
+        assert_eq!(warnings.count("cannot check whether commits are waiting"), 1, "{object}");
+        ensure!(!primary.log().contains("permission denied for view"), primary.log());
     }
     Ok(())
 }
