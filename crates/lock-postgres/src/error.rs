@@ -100,6 +100,11 @@ pub(crate) fn describe(db_error: &DbError) -> (ErrorKind, String) {
             ErrorKind::Unavailable,
             "the server cancelled the request; check that the role's statement_timeout is not too short",
         ),
+        SqlState::PROGRAM_LIMIT_EXCEEDED if db_error.routine() == Some("PreCommit_Notify") => (
+            ErrorKind::Unavailable,
+            "the server's NOTIFY queue is full; end the long transaction of a session that uses LISTEN, which the \
+             server's log identifies",
+        ),
         _ if is_missing(code) => {
             (ErrorKind::Unavailable, "the lock table is being dropped or restored; try again")
         }

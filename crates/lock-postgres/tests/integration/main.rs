@@ -10,6 +10,7 @@ mod listeners;
 mod maintenance;
 mod overlaps;
 mod permits;
+mod pooler;
 mod queue;
 mod rotation;
 mod scale;

@@ -51,7 +51,7 @@ async fn credentials_that_pgbouncer_rejects_are_replaced() -> Result<()> {
     postgres.sql(
         "SET password_encryption = 'scram-sha-256'; CREATE ROLE ann SUPERUSER LOGIN PASSWORD 'secret'",
     )?;
-    let pooler = PgBouncer::with_auth_type(&postgres, "scram-sha-256")?;
+    let pooler = PgBouncer::with_settings(&postgres, &["auth_type = scram-sha-256"])?;
     let connect = async |url: String, first: Credential| {
         let first = Mutex::new(Some(first));
         let provider = CredentialProvider::new(move || {

@@ -37,19 +37,19 @@ impl_server!(PgBouncer);
 impl PgBouncer {
     /// Starts PgBouncer in front of `postgres`, for all of its databases and users.
     pub fn start(postgres: &Postgres) -> Result<PgBouncer> {
-        Self::with_auth_type(postgres, "trust")
+        Self::with_settings(postgres, &[])
     }
 
-    /// Like [`start`](Self::start), but authenticates clients with a method such as `scram-sha-256`.
-    pub fn with_auth_type(postgres: &Postgres, auth_type: &str) -> Result<PgBouncer> {
+    /// Like [`start`](Self::start), with further lines for `pgbouncer.ini`, such as `auth_type = scram-sha-256`.
+    pub fn with_settings(postgres: &Postgres, settings: &[&str]) -> Result<PgBouncer> {
         let program = programs::find(&PGBOUNCER)?;
         ports::retry_on_conflict(|| {
             let directory = process::directory("pgbouncer")?;
             programs::grant_access(directory.path())?;
             let port = ports::free()?;
-            let settings = directory.path().join("pgbouncer.ini");
-            fs::write(&settings, configuration(postgres.port(), port, auth_type))?;
-            let argv = programs::command_line(&program, &[OsString::from(settings)]);
+            let file = directory.path().join("pgbouncer.ini");
+            fs::write(&file, configuration(postgres.port(), port) + &settings.join("\n"))?;
+            let argv = programs::command_line(&program, &[OsString::from(file)]);
             let bouncer = PgBouncer { server: ServerProcess::new(directory, &argv)?, port };
             bouncer.restart()?;
             Ok(bouncer)
@@ -74,7 +74,7 @@ impl PgBouncer {
 }
 
 /// Returns the configuration file. PgBouncer looks up users on the server, which trusts all of them.
-fn configuration(server: u16, port: u16, auth_type: &str) -> String {
+fn configuration(server: u16, port: u16) -> String {
     format!(
         "[databases]
 * = host=127.0.0.1 port={server} auth_user=postgres
@@ -84,7 +84,7 @@ listen_addr = 127.0.0.1
 listen_port = {port}
 unix_socket_dir =
 pool_mode = transaction
-auth_type = {auth_type}
+auth_type = trust
 max_client_conn = 1000
 "
     )

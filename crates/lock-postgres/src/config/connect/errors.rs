@@ -163,22 +163,16 @@ fn describe_client(error: &tokio_postgres::Error) -> (ErrorKind, String) {
                                not expired, and that it was issued for this user, host and port";
                 (ErrorKind::Auth, message.to_owned())
             }
-            // PgBouncer has one code for all of its errors, and doesn't translate them.
-            &SqlState::PROTOCOL_VIOLATION
-                if server_message.contains("authentication failed")
-                    || server_message.starts_with("no such user") =>
-            {
-                (ErrorKind::Auth, "the connection pooler rejected the username or password".to_owned())
-            }
-            &SqlState::PROTOCOL_VIOLATION
-                if server_message.starts_with("no such database")
-                    || server_message.starts_with("unsupported startup parameter") =>
-            {
-                (
-                    ErrorKind::InvalidInput,
-                    format!("the connection pooler rejected the connection string: {server_message}"),
-                )
-            }
+            &SqlState::PROTOCOL_VIOLATION => match pooler_rejection(server_message) {
+                Some(kind) => (
+                    kind,
+                    format!(
+                        "the connection pooler rejected the login: {server_message}; check the credentials and the \
+                         connection string"
+                    ),
+                ),
+                None => error::describe(response),
+            },
             _ => error::describe(response),
         };
     }
@@ -196,6 +190,25 @@ fn describe_client(error: &tokio_postgres::Error) -> (ErrorKind, String) {
         (ErrorKind::Auth, format!("authentication failed: {cause}"))
     } else {
         (ErrorKind::Unavailable, format!("{cause}; check the host, the port, and that the server is running"))
+    }
+}
+
+/// Returns the kind of a PgBouncer error that a retry won't fix. All others report an outage or an overload.
+///
+/// PgBouncer has one SQLSTATE for all of its errors, and doesn't translate them. Before version 1.20, it also forwards
+/// the server's login errors with that SQLSTATE.
+fn pooler_rejection(message: &str) -> Option<ErrorKind> {
+    const DENIALS: [&str; 4] = ["authentication failed", "no such user", "login rejected", "pg_hba.conf"];
+    const MISTAKES: [&str; 4] =
+        ["no such database", "\" does not exist", "startup parameter", "SSL required"];
+    let has_any = |parts: &[&str]| parts.iter().any(|part| message.contains(part));
+    if message.ends_with("(server_login_retry)") {
+        // From version 1.24 on, this quotes the error of an earlier login, whose cause may have been fixed since.
+        None
+    } else if has_any(&DENIALS) || message.starts_with("role \"") {
+        Some(ErrorKind::Auth)
+    } else {
+        has_any(&MISTAKES).then_some(ErrorKind::InvalidInput)
     }
 }
 
