@@ -231,8 +231,9 @@ impl Bench<'_> {
             };
             add("trips", Proxied::start(setup, self.urls).and_then(measure));
         }
-        // Redlock and MySQL have no permit queue.
-        if plan.includes(Case::Permits) && !matches!(setup.backend, Backend::Redlock | Backend::Mysql) {
+        if plan.includes(Case::Permits) && matches!(setup.backend, Backend::Redlock | Backend::Mysql) {
+            add("permits", testbed.permits_per_key(plan.permits()));
+        } else if plan.includes(Case::Permits) {
             let measure = |proxied: Proxied| {
                 proxied.delay(sharing::ROUND_TRIP);
                 Testbed { urls: &proxied.urls, ..testbed }.permits(plan.permits())

@@ -1,11 +1,15 @@
 //! The cases with several holders at a time: how busy a semaphore keeps its permits, and how much readers gain from a
 //! shared lock.
 
-use std::{ops::Range, time::Duration};
+use std::{
+    ops::{Range, RangeInclusive},
+    time::Duration,
+};
 
 use anyhow::{Result, ensure};
 use futures_util::future::{join_all, try_join_all};
 use lock_local::{AnyLocker, LockGuard};
+use rand::RngExt;
 use tokio::{
     task::JoinSet,
     time::{self, Instant},
@@ -42,7 +46,7 @@ impl Access {
     async fn repeat(
         self,
         locks: AnyLocker,
-        hold: Duration,
+        hold: RangeInclusive<Duration>,
         measured: Range<Instant>,
     ) -> Result<(Duration, u32)> {
         let mut held = Duration::ZERO;
@@ -51,6 +55,7 @@ impl Access {
             let Ok(guard) = time::timeout_at(measured.end, self.acquire(&locks)).await else { break };
             let guard = guard?;
             let acquired = Instant::now();
+            let hold = rand::rng().random_range(hold.clone());
             time::sleep(hold).await;
             held += Instant::now().min(measured.end).saturating_duration_since(acquired.max(measured.start));
             cycles += u32::from(measured.contains(&acquired));
@@ -71,11 +76,22 @@ impl Testbed<'_> {
     pub(crate) fn permits(&self, duration: Duration) -> Result<Measurement> {
         let clients = 2 * PERMITS;
         let hold = Duration::from_secs(2);
-        let usage = self.runtime.block_on(self.usage(Access::Permit, clients, hold, duration))?;
+        let usage = self.runtime.block_on(self.usage(Access::Permit, clients, hold..=hold, duration))?;
         let description = format!(
             "{clients} clients that each hold one of {PERMITS} permits for {hold:?}, {ROUND_TRIP:?} away"
         );
         Ok(self.measurement(description, [("mean busy permits", Some(usage.mean_holders))]))
+    }
+
+    /// Like [`permits`](Self::permits), but with more frequent handoffs and no delay, for backends without a permit
+    /// queue. The holds vary, so that the permits aren't all released together.
+    pub(crate) fn permits_per_key(&self, duration: Duration) -> Result<Measurement> {
+        let clients = PERMITS + PERMITS / 2;
+        let hold = Duration::from_millis(250)..=Duration::from_millis(750);
+        let usage = self.runtime.block_on(self.usage(Access::Permit, clients, hold, duration))?;
+        let description =
+            format!("{clients} clients that each hold one of {PERMITS} permits for about 500ms");
+        Ok(self.measurement(description, [("mean permits in use", Some(usage.mean_holders))]))
     }
 
     /// Compares readers that use a shared lock with the same readers using an exclusive lock.
@@ -83,7 +99,7 @@ impl Testbed<'_> {
         let hold = Duration::from_millis(10);
         let rate = |access: Access| {
             self.runtime
-                .block_on(self.usage(access, READERS, hold, duration))
+                .block_on(self.usage(access, READERS, hold..=hold, duration))
                 .map(|usage| usage.cycles_per_second)
         };
         let shared = rate(Access::Shared)?;
@@ -101,14 +117,16 @@ impl Testbed<'_> {
         &self,
         access: Access,
         clients: usize,
-        hold: Duration,
+        hold: RangeInclusive<Duration>,
         duration: Duration,
     ) -> Result<Usage> {
         let lockers: Vec<AnyLocker> =
             try_join_all((0..clients).map(|_| locks::ours(self.setup, self.urls, TTL))).await?;
         let start = Instant::now() + duration / 4;
-        let tasks: JoinSet<Result<(Duration, u32)>> =
-            lockers.iter().map(|locks| access.repeat(locks.clone(), hold, start..start + duration)).collect();
+        let tasks: JoinSet<Result<(Duration, u32)>> = lockers
+            .iter()
+            .map(|locks| access.repeat(locks.clone(), hold.clone(), start..start + duration))
+            .collect();
         let totals: Result<Vec<(Duration, u32)>> = tasks.join_all().await.into_iter().collect();
         join_all(lockers.iter().map(|locks| locks.close())).await;
         let (held, cycles): (Vec<Duration>, Vec<u32>) = totals?.into_iter().unzip();
