@@ -20,8 +20,12 @@ use crate::linux::{
 };
 
 /// How Redis, PgBouncer and `lock-mysql` report a server with too many clients. None translates its messages.
-const REJECTIONS: [&str; 3] =
-    ["max number of clients", "no more connections allowed", "limit of connections"];
+const REJECTIONS: [&str; 4] = [
+    "max number of clients",
+    "no more connections allowed",
+    "client connections exceeded",
+    "limit of connections",
+];
 
 /// One wait for a lock, which starts before the first connection.
 pub(crate) struct Wait<'a> {
