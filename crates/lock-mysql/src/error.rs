@@ -55,9 +55,18 @@ const READ_ONLY: &str = "the server is read-only; connect to the primary";
 pub(crate) const UNSUPPORTED_LOGIN: &str = "the server asked for an unsupported kind of authentication; check the \
     username, use caching_sha2_password or mysql_native_password, and use TLS if the password is over 200 bytes";
 
+/// The error code of a server that rejects all unencrypted connections.
+pub(crate) const TLS_REQUIRED: u16 = 3159;
+
+/// A proxy such as MySQL Router passes on the error codes of a client library. ProxySQL adds two of its own.
+pub(crate) fn is_from_proxy(code: u16) -> bool {
+    matches!(code, 2000..=2999 | 9001 | 9002)
+}
+
 /// The effect of the result only covers the statement that has failed.
 pub(crate) fn convert(source: ClientError) -> Failure {
     let rejected = |kind, message: &str| Error::new(kind, message).without_effect();
+    let interrupted = || (Error::new(Unavailable, INTERRUPTED), Cause::Connection);
     let ClientError::Server(response) = &source else { return convert_client_error(source) };
     let (error, cause) = match response.code {
         // This is how `CHECK_PRIMARY` fails, so the server's message would only be confusing.
@@ -65,9 +74,13 @@ pub(crate) fn convert(source: ClientError) -> Failure {
             return Failure { error: rejected(Unavailable, READ_ONLY), cause: Cause::Connection };
         }
         1290 | 1792 | 1836 => (rejected(Unavailable, READ_ONLY), Cause::Connection),
-        1047 | 1053 | 1152 | 1154..=1161 | 1180 | 1184 | 1927 | 3032 | 3100 | 3169 | 4031 => {
-            (Error::new(Unavailable, INTERRUPTED), Cause::Connection)
+        1047 | 1053 | 1152 | 1154..=1161 | 1180 | 1184 | 1927 | 3032 | 3169 | 4031 => interrupted(),
+        // A member of Group Replication is leaving its group, or can't catch up.
+        3100 | 3781..=3783 | 3796..=3799 => interrupted(),
+        2026 if response.message.contains("is required") => {
+            (rejected(Auth, &format!("the proxy rejected the login: {}", response.message)), Cause::Other)
         }
+        code if is_from_proxy(code) => interrupted(),
         1020 | 1205 | 1213 | 1412 | 1969 | 3024 | 3101 => {
             let message =
                 "another transaction or a backup has locked lock_lease; try again when it has finished";
@@ -92,15 +105,20 @@ pub(crate) fn convert(source: ClientError) -> Failure {
                     "a permission is missing; check the database's name, and that the account has SELECT, INSERT, \
                      UPDATE and DELETE on lock_lease, which sql/setup.sql in the lock-mysql crate creates",
                 ),
-                1130 | 1251 | 1820 | 1862 | 3118 | 3159 | 3955 | 4151 => {
+                1130 | 1251 | 1820 | 1862 | 3118 | TLS_REQUIRED | 3955 | 4151 => {
                     rejected(Auth, &format!("the server rejected the login: {}", response.message))
                 }
+                1129 => rejected(
+                    Unavailable,
+                    "the server has blocked this machine after too many aborted handshakes; unblock it with \
+                     mysqladmin flush-hosts, and add ssl-mode=disabled to the URL if the server has no TLS",
+                ),
                 1049 => rejected(InvalidInput, "the database does not exist; create it, or check the URL"),
                 1146 => rejected(
                     Unavailable,
                     "the table lock_lease was dropped; wait until it is restored, or connect again to create it",
                 ),
-                1021 | 1030 | 1037 | 1041 | 1114 | 1129 | 1317 | 1637 => {
+                1021 | 1030 | 1037 | 1041 | 1114 | 1317 | 1637 => {
                     Error::new(Unavailable, format!("the server is unavailable: {}", response.message))
                 }
                 _ => Error::new(Unexpected, format!("the server rejected the request: {}", response.message)),
@@ -151,6 +169,8 @@ mod tests {
             (1142, (Auth, Cause::Other, Effect::None)),
             // A statement can be killed during its commit.
             (1317, (Unavailable, Cause::Other, Effect::Possible)),
+            // A proxy may have lost its connection to the server after forwarding the request.
+            (2013, (Unavailable, Cause::Connection, Effect::Possible)),
             (9999, (Unexpected, Cause::Other, Effect::Possible)),
         ] {
             let response = ServerError { code, message: String::new(), state: String::new() };

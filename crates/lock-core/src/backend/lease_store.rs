@@ -276,6 +276,15 @@ pub trait LeaseStore: Send + Sync + 'static {
     fn permit_queue(&self) -> Option<&dyn PermitQueue> {
         None
     }
+
+    /// Closes idle connections cleanly, for servers that would log an error if the process simply exited. The default
+    /// does nothing.
+    ///
+    /// This is called when a locker without guards is closed, possibly outside of a tokio runtime. It needs its own
+    /// timeout, and more requests can still follow.
+    fn disconnect(&self) -> impl Future<Output = ()> + Send {
+        async {}
+    }
 }
 
 /// The servers' response to an acquire request.

@@ -1,5 +1,7 @@
 //! One connection, and the response to a request.
 
+use std::collections::BTreeMap;
+
 use lock_core::{Credential, Error, ErrorKind, Result, backend::Effect};
 use mysql_async::{Conn, Row, prelude::*};
 
@@ -43,7 +45,7 @@ impl Connection {
 
 #[derive(Default)]
 pub(crate) struct Response {
-    rows: Vec<Row>,
+    pub(super) rows: Vec<Row>,
     /// Whether any statement has changed a row.
     pub(crate) has_changed: bool,
 }
@@ -59,4 +61,16 @@ impl Response {
     pub(crate) fn row<T: FromRow + Default>(self) -> Result<T> {
         Ok(self.rows()?.pop().unwrap_or_default())
     }
+
+    /// Returns the rows of `SHOW VARIABLES` and `SHOW STATUS`.
+    pub(super) fn variables(&self) -> BTreeMap<String, String> {
+        let rows = self.rows.iter().filter(|row| row.len() == 2);
+        rows.map(|row| (text(row, "Variable_name"), text(row, "Value"))).collect()
+    }
+}
+
+/// Returns a column of `row`, or an empty string if it is missing or `NULL`.
+pub(super) fn text(row: &Row, column: &str) -> String {
+    let bytes: Vec<u8> = row.get_opt(column).and_then(Result::ok).unwrap_or_default();
+    String::from_utf8_lossy(&bytes).into_owned()
 }

@@ -1,13 +1,10 @@
 //! Opens connections, unless their statements would only get stuck.
-//!
-//! A connection without a response may be half-open, and must then be replaced. But its commit may also be waiting for
-//! a replica or a disk. Closing the socket doesn't stop that server thread, so replacements would use up the server's
-//! connections. Only the server can tell the two apart, so each new connection asks it.
 
 use std::{
+    collections::BTreeMap,
     panic::AssertUnwindSafe,
     sync::atomic::{AtomicBool, Ordering::Relaxed},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use futures_util::FutureExt;
@@ -19,16 +16,19 @@ use mysql_async::{Conn, DriverError, Error as ClientError, OptsBuilder, SslOpts}
 use parking_lot::Mutex;
 
 use crate::{
-    client::connection::Connection,
+    client::{connection::Connection, session},
     config::{Target, tls::Mode},
-    error::{UNSUPPORTED_LOGIN, convert},
-    protocol::sql::{TAG, list},
+    error::{TLS_REQUIRED, UNSUPPORTED_LOGIN, convert, is_from_proxy},
 };
 
-/// Overrides the server's defaults that would break the protocol, or keep abandoned statements waiting.
-const SESSION: &str = "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ; \
-    SET autocommit = 1, sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', sql_select_limit = 1000000, \
-    innodb_lock_wait_timeout = 1, lock_wait_timeout = 1";
+/// The servers that had no TLS and have rejected every login since, with the time when this process found that out.
+///
+/// `mysql_async` aborts the handshake with such a server, and a hundred aborts without a successful login make the
+/// server block this machine. This outlives a locker, because applications retry `connect`.
+static ABORTED_HANDSHAKES: Mutex<BTreeMap<String, Instant>> = Mutex::new(BTreeMap::new());
+
+/// How long such a server isn't asked again. It may have been given TLS, which the account may require.
+const TLS_RETRY_DELAY: Duration = Duration::from_secs(3600);
 
 pub(super) struct Connector {
     pub(super) target: Target,
@@ -72,34 +72,36 @@ impl Connector {
         let conn = handshake.await.map_err(|_| Error::new(ErrorKind::Auth, UNSUPPORTED_LOGIN))??;
         let mut connection = Connection { conn, credential };
         let abandoned = self.abandoned.lock().clone();
-        // The writes of other clients count too, or every restart and every cron job would leave a thread behind.
-        let sql = format!(
-            "{SESSION}; SELECT COUNT(*) > 0 FROM information_schema.processlist WHERE id <> CONNECTION_ID() \
-             AND db = DATABASE() AND info LIKE '%{TAG}%' AND (time > {} OR id IN ({}))",
-            self.timeout.as_secs() + 2,
-            list(abandoned.iter().chain([&0]))
-        );
-        if connection.query(&sql).await?.row()? && !self.is_inspect_only {
-            let message = "earlier writes to lock_lease are stuck, for example because a semi-synchronous replica is \
-                           down; check what they are waiting for with SHOW PROCESSLIST";
-            return Err(Error::new(ErrorKind::Unavailable, message));
+        let activity = session::prepare(&mut connection, self.target.server()).await?;
+        if !self.is_inspect_only {
+            activity.check(&mut connection, &abandoned, self.timeout).await?;
         }
         self.abandoned.lock().drain(..abandoned.len());
         Ok(connection)
     }
 
     async fn handshake(&self, opts: OptsBuilder) -> Result<Conn> {
-        let tls = self.target.tls.clone();
-        if tls.is_enabled() && !self.target.is_socket() && !self.lacks_tls.swap(false, Relaxed) {
-            let is_optional = tls.mode() == Mode::Preferred;
+        let (tls, server) = (self.target.tls.clone(), self.target.server());
+        let is_optional = tls.mode() == Mode::Preferred;
+        let has_aborted =
+            ABORTED_HANDSHAKES.lock().get(server).is_some_and(|at| at.elapsed() < TLS_RETRY_DELAY);
+        let lacks_tls = is_optional && (self.lacks_tls.swap(false, Relaxed) || has_aborted);
+        if tls.is_enabled() && !self.target.is_socket() && !lacks_tls {
             let ssl_opts = self.tls.reload_within(self.timeout / 2, move || tls.load()).await?;
             match Conn::new(opts.clone().ssl_opts(ssl_opts)).await {
-                Err(ClientError::Driver(DriverError::NoClientSslFlagFromServer)) if is_optional => {}
+                Err(ClientError::Driver(DriverError::NoClientSslFlagFromServer)) if is_optional => {
+                    ABORTED_HANDSHAKES.lock().insert(server.to_owned(), Instant::now());
+                }
                 result => return Ok(result.map_err(convert)?),
             }
         }
-        let conn = Conn::new(opts).await.map_err(convert)?;
-        self.lacks_tls.store(true, Relaxed);
-        Ok(conn)
+        let result = Conn::new(opts).await;
+        // A successful login resets the server's count, and a server that was unreachable may restart with TLS.
+        if !matches!(&result, Err(ClientError::Server(error)) if error.code != TLS_REQUIRED && !is_from_proxy(error.code))
+        {
+            ABORTED_HANDSHAKES.lock().remove(server);
+        }
+        self.lacks_tls.store(result.is_ok(), Relaxed);
+        Ok(result.map_err(convert)?)
     }
 }

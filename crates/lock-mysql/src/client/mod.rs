@@ -3,6 +3,8 @@
 mod connection;
 mod connector;
 pub(crate) mod pool;
+mod session;
+mod stalls;
 mod table;
 
 use std::{
@@ -112,6 +114,11 @@ impl Client {
         check.await.map_err(|error| error.with_server(self.target().server()).without_effect())?;
         restart_timeout();
         Ok(())
+    }
+
+    /// Closes the idle connections cleanly, because the server logs every connection that is simply dropped.
+    pub(crate) async fn disconnect(&self) {
+        self.pool.disconnect().await;
     }
 
     pub(crate) fn target(&self) -> &Target {

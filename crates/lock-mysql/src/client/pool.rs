@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::join_all;
 use lock_core::{
     Error, ErrorKind, Result,
     backend::{Effect, SharedAttempt, background_runtime, restart_timeout, runtime_ended},
@@ -215,6 +216,12 @@ impl Pool {
             pooled = idle => Ok(pooled),
             error = grow => Err(error),
         }
+    }
+
+    pub(super) async fn disconnect(&self) {
+        let (idle, timeout) = (std::mem::take(&mut *self.idle.lock()), self.timeout);
+        let disconnects = join_all(idle.into_iter().map(|idle| idle.connection.conn.disconnect()));
+        let _ = self.runtime.spawn(async move { time::timeout(timeout, disconnects).await }).await;
     }
 
     /// Adds an idle connection once there is room. The login continues if this is cancelled.

@@ -4,14 +4,17 @@ use lock_core::{Error, ErrorKind, Result, backend::check_format};
 
 use crate::{
     client::{Client, connection::Response, pool::Priority},
-    protocol::sql::SETUP_SQL,
+    protocol::sql::{SETUP_SQL, TAG},
 };
 
 pub(super) async fn prepare(client: &Client) -> Result<()> {
-    if check(client).await? {
+    let tables = check(client).await?;
+    let has_leases = tables.iter().any(|name| name == "lock_lease");
+    let is_inspect_only = client.pool.connector.is_inspect_only;
+    if has_leases && (tables.len() == 2 || is_inspect_only) {
         return Ok(());
     }
-    if client.pool.connector.is_inspect_only {
+    if is_inspect_only {
         let message = "the database has no table lock_lease, or this account isn't allowed to read it; check the URL \
                        and the account's permissions";
         return Err(Error::new(ErrorKind::InvalidInput, message));
@@ -19,6 +22,8 @@ pub(super) async fn prepare(client: &Client) -> Result<()> {
     let words = SETUP_SQL.lines().flat_map(|line| line.split("--").next()).flat_map(str::split_whitespace);
     let sql = words.collect::<Vec<_>>().join(" ");
     match query(client, sql.clone()).await {
+        // Only `FENCE_SQL` needs the other table, and it fails clearly without it.
+        Err(_) if has_leases => Ok(()),
         Err(error) if error.kind() == ErrorKind::Auth => {
             let message = format!(
                 "the account can neither use nor create the lock tables; ask an administrator to grant it SELECT, \
@@ -31,12 +36,15 @@ pub(super) async fn prepare(client: &Client) -> Result<()> {
     }
 }
 
-/// Checks the tables that the account can see, and returns whether `lock_lease` is one of them.
-async fn check(client: &Client) -> Result<bool> {
-    let sql = "SELECT table_name, COALESCE(engine, ''), table_comment, \
+/// Checks the tables that the account can see, and returns their names.
+async fn check(client: &Client) -> Result<Vec<String>> {
+    let sql = format!(
+        "SELECT {TAG} table_name, COALESCE(engine, ''), table_comment, \
         @@innodb_flush_log_at_trx_commit IN (0, 2) OR @@log_bin AND @@sync_binlog <> 1 \
-        FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name IN ('lock_lease', 'lock_fence')";
-    let tables: Vec<(String, String, String, bool)> = query(client, sql.to_owned()).await?.rows()?;
+        FROM information_schema.tables WHERE table_schema = DATABASE() \
+        AND table_name IN ('lock_lease', 'lock_fence')"
+    );
+    let tables: Vec<(String, String, String, bool)> = query(client, sql).await?.rows()?;
     for (name, engine, comment, _) in &tables {
         if engine != "InnoDB" {
             let message =
@@ -52,7 +60,7 @@ async fn check(client: &Client) -> Result<bool> {
              sync_binlog to 1"
         );
     }
-    Ok(tables.iter().any(|(name, ..)| name == "lock_lease"))
+    Ok(tables.into_iter().map(|(name, ..)| name).collect())
 }
 
 async fn query(client: &Client, sql: String) -> Result<Response> {

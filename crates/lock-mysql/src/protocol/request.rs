@@ -7,7 +7,7 @@ use std::time::Duration;
 use lock_core::backend::OwnerId;
 
 use crate::protocol::{
-    row::{ENTRY_LEN, Id, MAX_WAITERS, RESERVATION, RESERVATIONS, Row},
+    row::{ENTRY_LEN, Id, MAX_WAITERS, RESERVATIONS, Row},
     sql::{Hex, NOW, TAG, free, list, owner_suffix, update_held},
 };
 
@@ -80,9 +80,9 @@ pub(crate) fn owned_by(locks: &[(Id, OwnerId)]) -> String {
 fn acquire(values: &str) -> String {
     let (now, entry) = ("VALUES(token)", format!("RIGHT(VALUES(owner), {ENTRY_LEN})"));
     let offset = format!("LENGTH(SUBSTRING_INDEX(RTRIM(queue), {entry}, 1))");
-    let turn = format!(
-        "GREATEST(expires, released) + LEAST({offset} DIV {ENTRY_LEN}, {RESERVATIONS}) * {RESERVATION}"
-    );
+    let reserved =
+        RESERVATIONS.map(|(waiters, time)| format!("LEAST({offset} DIV {ENTRY_LEN}, {waiters}) * {time}"));
+    let turn = format!("GREATEST(expires, released) + {}", reserved.join(" + "));
     let is_current = "barrier < VALUES(stamp)";
     let is_granted = format!("{is_current} AND owner = VALUES(owner) AND expires <= {now}");
     format!(
@@ -99,6 +99,21 @@ fn acquire(values: &str) -> String {
                LEAST((LENGTH(RTRIM(queue)) DIV {QUEUE_STEP} + 1) * {QUEUE_STEP}, {MAX_WAITERS} * {ENTRY_LEN}), ' ') \
            ELSE queue END, \
          expires = IF({is_current} AND owner = VALUES(owner), GREATEST(expires + 1, VALUES(expires)), expires)"
+    )
+}
+
+/// Returns the change that releases a key, and grants it to `next` unless another waiter is first. `barrier` and
+/// `stamp` work as in an acquire.
+pub(crate) fn hand_over(next: OwnerId, barrier: u64, stamp: u64, ttl: Duration) -> String {
+    let is_first = format!("LEFT(RTRIM(queue), {ENTRY_LEN}) IN ('', RIGHT('{next}', {ENTRY_LEN}))");
+    format!(
+        "barrier = GREATEST(barrier, {barrier}), \
+         released = {NOW}, \
+         owner = IF(barrier < {stamp} AND {is_first}, '{next}', ''), \
+         token = IF(owner = '', token, GREATEST(token + 1, released)), \
+         queue = IF(owner = '', queue, SUBSTRING(RTRIM(queue), {ENTRY_LEN} + 1)), \
+         expires = IF(owner = '', 0, released + {})",
+        ttl.as_micros()
     )
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use lock_core::{Key, backend::OwnerId};
 use mysql_async::{FromRowError, prelude::FromRow};
 
-use crate::protocol::sql::{CHECK_PRIMARY, Hex, NOW, list};
+use crate::protocol::sql::{CHECK_PRIMARY, Hex, NOW, TAG, list};
 
 /// How many digits of a waiter's owner ID the queue stores.
 pub(crate) const ENTRY_LEN: usize = 12;
@@ -14,9 +14,13 @@ pub(crate) const ENTRY_LEN: usize = 12;
 /// queue outside of its row, where it can't be updated in place.
 pub(crate) const MAX_WAITERS: usize = 500;
 
-/// How long a free key is reserved for each of its first [`RESERVATIONS`] waiters. After that, any claim may take it.
-pub(crate) const RESERVATION: u64 = 500_000;
-pub(crate) const RESERVATIONS: u64 = 4;
+/// A free key is reserved for each waiter in turn, in case those ahead of it have crashed. Each entry is a number of
+/// waiters from the front of the queue, and the time that it adds for each of them. So the first four get half a second
+/// each, and the next twenty a tenth. After four seconds, any claim may take the key.
+pub(crate) const RESERVATIONS: [(u64, u64); 2] = [(4, 400_000), (24, 100_000)];
+
+/// The longest time between two polls of a waiter, which is half of the longest reservation.
+pub(crate) const MAX_POLL_DELAY: Duration = Duration::from_millis(250);
 
 /// The primary key of a row.
 pub(crate) type Id = Hex<[u8; 32]>;
@@ -43,7 +47,7 @@ impl Row {
     /// write was killed before a replica had it, or if the server has become read-only in the meantime.
     pub(crate) fn select(ids: impl IntoIterator<Item = Id>) -> String {
         format!(
-            "SELECT id, owner, token, expires, released, barrier, RTRIM(queue), {NOW} FROM lock_lease \
+            "SELECT {TAG} id, owner, token, expires, released, barrier, RTRIM(queue), {NOW} FROM lock_lease \
              WHERE id IN ({}) AND {CHECK_PRIMARY} > 0",
             list(ids)
         )
@@ -67,23 +71,44 @@ impl Row {
         self.queue.find(&owner[owner.len() - ENTRY_LEN..]).map(|offset| (offset / ENTRY_LEN) as u64)
     }
 
-    /// Returns whether an acquire would neither grant the key to `owner` nor add it to the queue.
-    pub(crate) fn must_wait(&self, owner: OwnerId) -> bool {
-        let has_no_room = self.queue.len() == MAX_WAITERS * ENTRY_LEN && !self.is_held_by(owner);
-        self.position(owner).or(has_no_room.then_some(MAX_WAITERS as u64)).is_some_and(|ahead| {
-            let turn = self.expires.max(self.released) + ahead.min(RESERVATIONS) * RESERVATION;
-            self.expires > self.now || ahead > 0 && turn > self.now
-        })
+    /// Returns when the lease has ended, or will end.
+    fn free_at(&self) -> u64 {
+        self.expires.max(self.released)
+    }
+
+    /// Returns when the reservations of the first `ahead` waiters expire.
+    fn turn(&self, ahead: u64) -> u64 {
+        self.free_at() + RESERVATIONS.iter().map(|(waiters, time)| ahead.min(*waiters) * time).sum::<u64>()
+    }
+
+    /// Returns whether a claim behind `ahead` waiters would get the key.
+    fn is_available_behind(&self, ahead: u64) -> bool {
+        self.expires <= self.now && (ahead == 0 || self.turn(ahead) <= self.now)
+    }
+
+    /// Returns whether an acquire would neither grant the key to `owner` nor add it to the queue, which it only `joins`
+    /// if there is room.
+    pub(crate) fn must_wait(&self, owner: OwnerId, joins: bool) -> bool {
+        let waiters = self.queue.len() / ENTRY_LEN;
+        let stays_outside = (!joins || waiters == MAX_WAITERS) && !self.is_held_by(owner);
+        let ahead = self.position(owner).or(stays_outside.then_some(waiters as u64));
+        ahead.is_some_and(|ahead| !self.is_available_behind(ahead))
     }
 
     /// Returns when `owner` should poll again: after about half of its expected wait, and in time for its reservation.
-    pub(crate) fn poll_delay(&self, owner: OwnerId) -> Duration {
+    /// The first two waiters poll at least every `short_delay`, unless the holder seems to be a leader.
+    pub(crate) fn poll_delay(&self, owner: OwnerId, short_delay: Duration) -> Duration {
         const HANDOFF_TIME: u64 = 2_000;
+        const LEADER_HOLD_TIME: u64 = 30_000_000;
         let ahead = self.position(owner).unwrap_or(MAX_WAITERS as u64);
         // A token is normally the time of its grant.
-        let hold_time = self.now.min(self.expires.max(self.released)).saturating_sub(self.token);
-        let delay = (hold_time + HANDOFF_TIME).saturating_mul(ahead) / 2 + hold_time / 8;
-        Duration::from_micros(delay.min(RESERVATION / 2))
+        let hold_time = self.now.min(self.free_at()).saturating_sub(self.token);
+        let expected = (hold_time + HANDOFF_TIME).saturating_mul(ahead) / 2 + hold_time / 8;
+        // If the key stays free, waiters have crashed. The others then wake up when it is their turn, and so in order.
+        let free_time = self.now.saturating_sub(self.free_at());
+        let delay = expected.max(free_time / 2).min(self.turn(ahead).saturating_sub(self.now));
+        let limit = if ahead < 2 && hold_time < LEADER_HOLD_TIME { short_delay } else { MAX_POLL_DELAY };
+        Duration::from_micros(delay).min(limit)
     }
 }
 

@@ -12,8 +12,11 @@ pub const SETUP_SQL: &str = include_str!("../../sql/setup.sql");
 /// It fails with SQLSTATE 22003 if a transaction with a larger token has committed. You must then roll back, because
 /// the server only aborts the statement. It doesn't check that the lock is still held.
 // A plain statement can't raise an error of its own, so it overflows. The server's message quotes the expression.
-pub const FENCE_SQL: &str = "INSERT INTO lock_fence (id, token) VALUES (UNHEX(SHA2(CONVERT(? USING utf8mb4), 256)), ?) \
-    ON DUPLICATE KEY UPDATE token = IF(token <= VALUES(token), VALUES(token), \
+// An existing row first gets the token minus one, because a cluster only detects conflicts on rows that have changed.
+pub const FENCE_SQL: &str = "INSERT INTO lock_fence (id, token) \
+    SELECT UNHEX(SHA2(CONVERT(? USING utf8mb4), 256)), ? \
+    FROM (SELECT 1 AS step UNION ALL SELECT 0) AS steps ORDER BY step DESC \
+    ON DUPLICATE KEY UPDATE token = IF(token <= VALUES(token), VALUES(token) - step, \
     LENGTH('stale fencing token') + token + 9223372036854775807)";
 
 /// The time at which the statement started, whatever the session's time zone is.
@@ -23,7 +26,7 @@ pub(crate) const NOW: &str = "TIMESTAMPDIFF(MICROSECOND, TIMESTAMP'1970-01-01 00
 /// replicas may execute them. MariaDB can report the variable as a word.
 pub(crate) const CHECK_PRIMARY: &str = "(CONCAT(@@read_only) NOT IN ('0', 'OFF')) + 9223372036854775807";
 
-/// Identifies our writes in the server's process list.
+/// Identifies our statements in the server's process list.
 pub(crate) const TAG: &str = "/* lock-mysql */";
 
 /// The lock table in a write. Without the hint, the server scans a small table, which locks the rows of other keys.

@@ -8,11 +8,15 @@
 //! that one is sent again with a larger stamp.
 
 mod sweep;
+mod wait;
 
 use std::{
     fmt,
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
-    time::UNIX_EPOCH,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, UNIX_EPOCH},
 };
 
 use lock_core::{
@@ -29,10 +33,11 @@ use crate::{
     config::Target,
     error::{Cause, Failure, after},
     protocol::{
-        request::{Action, Request, owned_by},
+        request::{Action, Request, hand_over, owned_by},
         row::{self, Id, Row},
-        sql::{BY_ID, Hex, NOW, update_held},
+        sql::{BY_ID, Hex, NOW, TAG, update_held},
     },
+    store::wait::{PollRate, joins_queue},
 };
 
 pub(crate) const CAPABILITIES: Capabilities =
@@ -41,6 +46,10 @@ pub(crate) const CAPABILITIES: Capabilities =
         .with_listing_and_breaking()
         .with_detach();
 
+/// The server waits for a locked row for at least a second. With a shorter TTL, the renewal times out before that, and
+/// never gets to skip the row.
+const MIN_TTL: Duration = Duration::from_secs(10);
+
 /// The [`LeaseStore`] behind a [`MysqlLocker`](crate::MysqlLocker). Applications don't use it directly.
 pub struct MysqlStore {
     client: Client,
@@ -48,6 +57,9 @@ pub struct MysqlStore {
     /// How the name of each row starts. It ends with a space, which a prefix can't contain.
     prefix: String,
     next_stamp: AtomicU64,
+    poll_rate: PollRate,
+    /// Each handoff and each request that can be batched has a clone.
+    in_flight: Arc<()>,
 }
 
 impl MysqlStore {
@@ -56,9 +68,19 @@ impl MysqlStore {
         let server = target.server().to_owned();
         let client = Client::new(target, options).map_err(|error| error.with_server(&server))?;
         options.check_first_connection(client.connect().await.map_err(|error| error.with_server(&server)))?;
+        let ttl = options.check()?.ttl();
+        if ttl < MIN_TTL && !options.is_inspect_only() {
+            tracing::warn!(
+                server,
+                ?ttl,
+                "with this TTL, a transaction that locks one row of lock_lease can make a locker lose its other locks; \
+                 use a TTL of at least 10 seconds"
+            );
+        }
         let prefix = format!("{} ", options.prefix());
         let admin = Admin { client: client.clone(), prefix: prefix.clone() };
-        Ok(Self { client, admin, prefix, next_stamp: AtomicU64::new(1) })
+        let (next_stamp, poll_rate) = (AtomicU64::new(1), PollRate::new());
+        Ok(Self { client, admin, prefix, next_stamp, poll_rate, in_flight: Arc::default() })
     }
 
     fn id(&self, key: &Key) -> Id {
@@ -67,6 +89,7 @@ impl MysqlStore {
 
     async fn send(&self, claim: &Claim, action: Action) -> Result<Reply<Row>> {
         let (id, name) = (self.id(claim.key()), self.prefix.clone() + claim.key().as_str());
+        let _in_flight = Arc::clone(&self.in_flight);
         self.client.request(Request { id, name, owner: claim.owner(), action }).await
     }
 
@@ -83,7 +106,7 @@ impl MysqlStore {
         let (mut stamp, mut effect) = (self.stamp_above(0), Effect::None);
         loop {
             let barrier = claim.store_state().swap(stamp, Relaxed);
-            let action = Action::Acquire { barrier, stamp, ttl: claim.ttl(), waits: claim.waits() };
+            let action = Action::Acquire { barrier, stamp, ttl: claim.ttl(), waits: joins_queue(claim) };
             let reply = self.send(claim, action).await;
             let Reply { value: row, earlier } = reply.map_err(|error| after(effect, error))?;
             if earlier == Effect::None {
@@ -93,6 +116,27 @@ impl MysqlStore {
                 }
             }
             (stamp, effect) = (self.stamp_above(row.barrier), Effect::Possible);
+        }
+    }
+
+    fn queued(&self, row: &Row, owner: OwnerId) -> AcquireReply {
+        AcquireReply::Queued { free_in: row.poll_delay(owner, self.poll_rate.short_delay()) }
+    }
+
+    /// Releases the lock of `holder` and tries to grant it to `next`, in one commit. Returns the row, or `None` if this
+    /// has changed nothing. A delayed copy is harmless after a success, because `holder` never owns the key again.
+    async fn release_to(&self, holder: &Claim, next: &Claim) -> Result<Option<Row>> {
+        let (id, stamp) = (self.id(next.key()), self.stamp_above(0));
+        let change = hand_over(next.owner(), next.store_state().swap(stamp, Relaxed), stamp, next.ttl());
+        let update = update_held(&change, &owned_by(&[(id, holder.owner())]));
+        match self.client.run(format!("{update};{}", Row::select([id])), Priority::Normal).await {
+            Ok(reply) if reply.confirm(|response| response.has_changed)? => {
+                next.store_state().store(0, Relaxed);
+                reply.value.row().map(Some)
+            }
+            Ok(_) => Ok(None),
+            Err(Failure { error, cause: Cause::Blocked }) if error.effect() == Effect::None => Ok(None),
+            Err(failure) => Err(failure.error),
         }
     }
 
@@ -121,12 +165,12 @@ impl LeaseStore for MysqlStore {
     }
 
     async fn acquire(&self, claim: &Claim) -> Result<AcquireReply> {
-        let owner = claim.owner();
-        // A queued claim polls with a plain read, which neither locks the row nor waits for the holder's commit.
-        if claim.begun() != claim.started() {
+        let (owner, joins) = (claim.owner(), joins_queue(claim));
+        // A waiter polls with a plain read, which neither locks the row nor waits for the holder's commit.
+        if claim.begun() != claim.started() || claim.waits() && !joins {
             let row = self.send(claim, Action::Read).await?.value;
-            if row.must_wait(owner) {
-                return Ok(AcquireReply::Queued { free_in: row.poll_delay(owner) });
+            if row.must_wait(owner, joins) {
+                return Ok(self.queued(&row, owner));
             }
         }
         let row = self.acquire_row(claim).await?;
@@ -139,7 +183,7 @@ impl LeaseStore for MysqlStore {
             }
             AcquireReply::Granted { token: FencingToken::new(row.token), ttl: claim.ttl() }
         } else if claim.waits() {
-            AcquireReply::Queued { free_in: row.poll_delay(owner) }
+            self.queued(&row, owner)
         } else {
             AcquireReply::Busy { free_in: row.free_in(), effect: Effect::None }
         })
@@ -219,9 +263,38 @@ impl LeaseStore for MysqlStore {
         }
     }
 
-    /// This saves no round trip, but it wakes the next waiter of this locker, which would otherwise poll.
+    /// This wakes the next waiter of this locker, which would otherwise poll, and it can save a commit.
     fn can_hand_over(&self, _: &Key) -> bool {
         true
+    }
+
+    async fn hand_over(
+        &self,
+        holder: &Claim,
+        next: &Claim,
+        report: impl FnOnce(Result<Released>) + Send,
+    ) -> Result<AcquireReply> {
+        let in_flight = Arc::clone(&self.in_flight);
+        // A busy locker saves more by batching, which the single statement doesn't allow.
+        let is_alone = Arc::strong_count(&in_flight) == 2;
+        match if is_alone { self.release_to(holder, next).await } else { Ok(None) } {
+            Ok(Some(row)) => {
+                report(Ok(Released::Freed));
+                if row.is_held_by(next.owner()) {
+                    return Ok(AcquireReply::Granted {
+                        token: FencingToken::new(row.token),
+                        ttl: next.ttl(),
+                    });
+                }
+            }
+            Ok(None) => report(self.release(holder).await),
+            Err(error) => {
+                let effect = error.effect();
+                report(Err(error));
+                return self.acquire(next).await.map_err(|error| after(effect, error));
+            }
+        }
+        self.acquire(next).await
     }
 
     async fn undo(&self, claim: &Claim) -> Result<()> {
@@ -242,7 +315,10 @@ impl LeaseStore for MysqlStore {
     }
 
     async fn read_record(&self, key: &Key) -> Result<Option<String>> {
-        self.client.query(format!("SELECT runs FROM lock_lease WHERE id = {}", self.id(key))).await?.row()
+        self.client
+            .query(format!("SELECT {TAG} runs FROM lock_lease WHERE id = {}", self.id(key)))
+            .await?
+            .row()
     }
 
     fn has_credential_provider(&self) -> bool {
@@ -251,6 +327,10 @@ impl LeaseStore for MysqlStore {
 
     fn inspect(&self) -> Option<&dyn Inspect> {
         Some(&self.admin)
+    }
+
+    async fn disconnect(&self) {
+        self.client.disconnect().await;
     }
 }
 

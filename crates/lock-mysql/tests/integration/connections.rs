@@ -63,3 +63,15 @@ async fn a_leader_survives_rotations() -> Result<()> {
         .await;
     Ok(())
 }
+
+#[tokio::test]
+async fn closing_a_locker_closes_its_connections_cleanly() -> Result<()> {
+    let server = Mysql::start()?;
+    let locks = connect(&server.url()).await?;
+    take(&locks, KEY).await?.release().await?;
+    locks.close().await;
+    becomes("the number of connections, including this query's", 1, || server.status("Threads_connected"))
+        .await;
+    assert_eq!(server.status("Aborted_clients")?, 0);
+    Ok(())
+}

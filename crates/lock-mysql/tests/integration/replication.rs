@@ -47,6 +47,7 @@ async fn a_switchover_loses_no_lock() -> Result<()> {
 #[tokio::test]
 async fn clients_do_not_fill_the_server_while_the_replica_is_stalled() -> Result<()> {
     let [primary, replica] = Mysql::semi_synchronous()?;
+    let other_account = create_account(&primary, "app")?;
     let locks = connect_with_ttl(&primary.url(), TTL.get() / 2).await?;
     let _guards = hold_many(&locks, 300).await?;
     replica.pause()?;
@@ -59,7 +60,10 @@ async fn clients_do_not_fill_the_server_while_the_replica_is_stalled() -> Result
     let stuck = primary
         .sql("SELECT COUNT(*) - 1 FROM information_schema.processlist WHERE info LIKE '%lock_lease%'")?;
     ensure!((1..=4).contains(&stuck.parse::<u32>()?), "{stuck} statements are stuck");
-    assert_rejected(connect_with_ttl(&primary.url(), TTL.get()).await, ErrorKind::Unavailable, "are stuck");
+    // The other account can't see those statements.
+    for url in [primary.url(), other_account] {
+        assert_rejected(connect_with_ttl(&url, TTL.get()).await, ErrorKind::Unavailable, "are stuck");
+    }
     replica.resume()?;
     Ok(served(wait(&locks, "after")).await.release().await?)
 }

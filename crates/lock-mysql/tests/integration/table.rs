@@ -31,6 +31,31 @@ async fn a_locker_outlasts_a_restore_without_creating_the_table() -> Result<()> 
 }
 
 #[tokio::test]
+async fn a_missing_fence_table_is_created_if_the_account_is_allowed_to() -> Result<()> {
+    let server = Mysql::start()?;
+    let restricted = create_account(&server, "app")?;
+    server.sql("DROP TABLE lock_fence")?;
+    take(&connect(&restricted).await?, KEY).await?.release().await?;
+    connect(&server.url()).await?;
+    server.sql("SELECT * FROM lock_fence").map(drop)
+}
+
+#[tokio::test]
+async fn a_short_ttl_causes_a_warning() -> Result<()> {
+    let server = Mysql::start()?;
+    let warnings = || {
+        let warnings = log::warnings_containing(&server.address().to_string());
+        warnings.iter().filter(|warning| warning.contains("use a TTL of at least")).count()
+    };
+    let before = warnings();
+    connect_with_ttl(&server.url(), Duration::from_secs(10)).await?;
+    assert_eq!(warnings(), before);
+    connect_with_ttl(&server.url(), Duration::from_secs(9)).await?;
+    assert_eq!(warnings(), before + 1);
+    Ok(())
+}
+
+#[tokio::test]
 async fn an_unsafe_table_is_rejected() -> Result<()> {
     let server = Mysql::start()?;
     server.sql(&format!("{SETUP_SQL} ALTER TABLE lock_lease COMMENT = 'format 2'"))?;

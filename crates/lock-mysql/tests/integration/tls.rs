@@ -51,3 +51,17 @@ async fn only_the_preferred_mode_falls_back_to_plain_text() -> Result<()> {
     assert_rejected(connect(&(server.url() + "?ssl-mode=required")).await, ErrorKind::InvalidInput, "TLS");
     Ok(())
 }
+
+/// A hundred aborted handshakes in a row would make the server block this machine.
+#[tokio::test]
+async fn rejected_logins_abort_only_one_handshake() -> Result<()> {
+    let server = Mysql::with_options(&["--loose-skip-ssl", "--tls-version="])?;
+    let url = create_account(&server, "app")?.replace("app", "app:outdated");
+    let before = server.status("Connections")?;
+    for _ in 0..20 {
+        assert_rejected(connect(&url).await, ErrorKind::Auth, "authentication failed");
+    }
+    // The second query of the status needs a connection too.
+    assert_eq!(server.status("Connections")? - before, 20 + 1 + 1);
+    Ok(())
+}
