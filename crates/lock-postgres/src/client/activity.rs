@@ -68,9 +68,8 @@ impl Activity {
                 return Ok(true);
             }
             time::sleep(start.elapsed().clamp(MIN_INTERVAL, MAX_INTERVAL)).await;
-            if let Some(later) = Self::sample(connection, target, Vec::new()).await? {
-                writers.retain(|writer| later.hidden_writers.contains(writer));
-            }
+            let Some(later) = Self::sample(connection, target, Vec::new()).await? else { break };
+            writers.retain(|writer| later.hidden_writers.contains(writer));
         }
         Ok(false)
     }
