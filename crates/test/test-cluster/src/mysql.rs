@@ -1,5 +1,7 @@
 //! A real MariaDB or MySQL server and its replicas.
 
+mod galera;
+
 use std::{
     ffi::OsString,
     fs,
@@ -32,7 +34,7 @@ pub const KIND: Kind = Kind {
     name: "mysql",
     about: "A single MariaDB server",
     variable: "LOCK_TEST_MYSQL",
-    needs: &[&NEED],
+    needs: &[&NEED, &galera::NEED],
     backends: &["lock-mysql"],
     nodes: 1,
     container: Some(Container { image: "mariadb", profile: "mysql" }),
@@ -86,21 +88,28 @@ impl Mysql {
 
     /// Like [`start`](Self::start), but adds `options` to the server's command line.
     pub fn with_options(options: &[&str]) -> Result<Self> {
+        Self::launch(options, &[], None)
+    }
+
+    /// Starts a server with the additional `environment`. It gets a copy of `seed`, or else a new data directory.
+    fn launch(options: &[&str], environment: &[&str], seed: Option<&Path>) -> Result<Self> {
         let programs = Programs::find()?;
         ports::retry_on_conflict(|| {
             let (directory, port) = (process::directory("mysql")?, ports::free()?);
             let data = directory.path().join(DATA);
-            template::copy_or_create(&programs.server.path, &data, || programs.init(&data))?;
+            match seed {
+                Some(seed) => template::copy(seed, &data)?,
+                None => template::copy_or_create(&programs.server.path, &data, || programs.init(&data))?,
+            }
             let mut arguments = programs.arguments(&data);
             arguments.extend([format!("--port={port}"), format!("--server-id={port}")]);
             arguments.extend(SETTINGS.split(' ').chain(options.iter().copied()).map(str::to_owned));
             let init = directory.path().join("init.sql");
             fs::write(&init, "CREATE DATABASE IF NOT EXISTS shop;\n")?;
             arguments.push(format!("--init-file={}", init.display()));
-            let mysql = Self {
-                server: ServerProcess::new(directory, &programs.server.command_line(&arguments))?,
-                port,
-            };
+            let env = ["env"].iter().chain(environment).map(OsString::from);
+            let command_line: Vec<_> = env.chain(programs.server.command_line(&arguments)).collect();
+            let mysql = Self { server: ServerProcess::new(directory, &command_line)?, port };
             mysql.restart().map(|()| mysql)
         })
     }

@@ -33,7 +33,7 @@ pub(crate) fn copy_or_create(server: &Path, data: &Path, create: impl FnOnce() -
 }
 
 /// Copies a directory with its owners and permissions, both of which PostgreSQL checks.
-fn copy(from: &Path, to: &Path) -> Result<()> {
+pub(crate) fn copy(from: &Path, to: &Path) -> Result<()> {
     let output = Command::new("cp").arg("-Rp").args([from, to]).output().context("cannot run cp")?;
     ensure!(
         output.status.success(),
