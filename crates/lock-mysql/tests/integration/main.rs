@@ -3,8 +3,10 @@
 mod common;
 mod connections;
 mod fence;
+mod galera;
 mod replication;
 mod settings;
 mod table;
 #[cfg(feature = "tls")]
 mod tls;
+mod waiting;
