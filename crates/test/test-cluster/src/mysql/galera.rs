@@ -67,7 +67,10 @@ impl Mysql {
         let seed = start(ports::free()?, "", None)?;
         let pid = seed.pid().context("the server is not running")?;
         process::signal(pid, rustix::process::Signal::TERM)?;
-        eventually("the server to exit", TIMEOUT.get(), || Ok(ensure!(!process::is_running(pid))))?;
+        eventually("the server to exit", TIMEOUT.get(), || {
+            ensure!(!process::is_running(pid), "it is still running");
+            Ok(())
+        })?;
         let (data, port) = (seed.server.directory().join(DATA), ports::free()?);
         let nodes = [
             start(port, "", Some(&data))?,
