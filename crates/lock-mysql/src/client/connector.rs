@@ -96,9 +96,12 @@ impl Connector {
             }
         }
         let result = Conn::new(opts).await;
-        // A successful login resets the server's count, and a server that was unreachable may restart with TLS.
-        if !matches!(&result, Err(ClientError::Server(error)) if error.code != TLS_REQUIRED && !is_from_proxy(error.code))
-        {
+        let is_rejected = match &result {
+            Err(ClientError::Server(error)) => error.code != TLS_REQUIRED && !is_from_proxy(error.code),
+            // A successful login resets the server's count, and a server that is unreachable may restart with TLS.
+            _ => false,
+        };
+        if !is_rejected {
             ABORTED_HANDSHAKES.lock().remove(server);
         }
         self.lacks_tls.store(result.is_ok(), Relaxed);

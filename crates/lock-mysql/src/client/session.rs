@@ -50,7 +50,8 @@ pub(super) async fn prepare(connection: &mut Connection, server: &str) -> Result
 fn consistent_reads(variables: &BTreeMap<String, String>) -> Option<&'static str> {
     let value = |name: &str| variables.get(name).map(String::as_str);
     if value("wsrep_on") == Some("ON") {
-        return Some("SET wsrep_sync_wait = 7");
+        // On a node without a quorum, `DO` fails the login. With this setting, our queries would only seem blocked.
+        return Some("DO 0; SET wsrep_sync_wait = 7");
     }
     // The sessions of the application may rely on our writes being applied everywhere, so `AFTER` is kept.
     match (value("group_replication_single_primary_mode")?, value("group_replication_consistency")) {
