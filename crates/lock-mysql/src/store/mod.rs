@@ -12,10 +12,7 @@ mod wait;
 
 use std::{
     fmt,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::{Duration, UNIX_EPOCH},
 };
 
@@ -26,6 +23,7 @@ use lock_core::{
         check_prefix,
     },
 };
+use parking_lot::Mutex;
 
 use crate::{
     admin::Admin,
@@ -58,8 +56,8 @@ pub struct MysqlStore {
     prefix: String,
     next_stamp: AtomicU64,
     poll_rate: PollRate,
-    /// Each handoff and each request that can be batched has a clone.
-    in_flight: Arc<()>,
+    /// The row of the last handoff, or of the last request that could be batched.
+    last_row: Mutex<Option<Id>>,
 }
 
 impl MysqlStore {
@@ -80,7 +78,7 @@ impl MysqlStore {
         let prefix = format!("{} ", options.prefix());
         let admin = Admin { client: client.clone(), prefix: prefix.clone() };
         let (next_stamp, poll_rate) = (AtomicU64::new(1), PollRate::new());
-        Ok(Self { client, admin, prefix, next_stamp, poll_rate, in_flight: Arc::default() })
+        Ok(Self { client, admin, prefix, next_stamp, poll_rate, last_row: Mutex::default() })
     }
 
     fn id(&self, key: &Key) -> Id {
@@ -89,7 +87,7 @@ impl MysqlStore {
 
     async fn send(&self, claim: &Claim, action: Action) -> Result<Reply<Row>> {
         let (id, name) = (self.id(claim.key()), self.prefix.clone() + claim.key().as_str());
-        let _in_flight = Arc::clone(&self.in_flight);
+        *self.last_row.lock() = Some(id);
         self.client.request(Request { id, name, owner: claim.owner(), action }).await
     }
 
@@ -274,9 +272,9 @@ impl LeaseStore for MysqlStore {
         next: &Claim,
         report: impl FnOnce(Result<Released>) + Send,
     ) -> Result<AcquireReply> {
-        let in_flight = Arc::clone(&self.in_flight);
-        // A busy locker saves more by batching, which the single statement doesn't allow.
-        let is_alone = Arc::strong_count(&in_flight) == 2;
+        // A locker that is busy with several keys saves more by batching, which the single statement doesn't allow.
+        let id = self.id(next.key());
+        let is_alone = self.last_row.lock().replace(id) == Some(id);
         match if is_alone { self.release_to(holder, next).await } else { Ok(None) } {
             Ok(Some(row)) => {
                 report(Ok(Released::Freed));

@@ -48,7 +48,7 @@ async fn a_handoff_within_a_locker_is_one_write() -> Result<()> {
     let locks = connect(&server.url()).await?;
     let writes = || anyhow::Ok(server.status("Com_insert")? + server.status("Com_update")?);
     let mut guard = take(&locks, KEY).await?;
-    // A release that meets a poll of the waiter takes the usual path.
+    // A release that meets a poll of the waiter can take the usual path.
     for _ in 0..20 {
         let waiter = wait(&locks, KEY);
         becomes("the number of waiters", "1".to_owned(), || server.sql(WAITERS)).await;
