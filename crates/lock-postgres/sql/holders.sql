@@ -5,17 +5,17 @@
 -- The scan has an opaque lower bound and no upper bound, so that the planner uses the index even without statistics.
 SELECT lease.name, lease.owner, lease.token, lease.is_held, lease.is_fenced, lease.is_last,
   (extract(epoch FROM lease.until - clock_timestamp()) * 1000)::bigint AS free_in,
-  (SELECT count(*) FROM unnest(lease.waiters) AS waiter WHERE is_alive(waiter)) AS waiting,
-  (SELECT info.told FROM public.lock_lease AS info WHERE info.name = '%card:' || left(lease.owner, 12)) AS client_info,
+  (SELECT count(*) FROM unnest(lease.waiters) AS waiter WHERE @is_alive(waiter)) AS waiting,
+  (SELECT info.told FROM @schema.lock_lease AS info WHERE info.name = '%card:' || left(lease.owner, 12)) AS client_info,
   -- An eviction adds one to the token, and no grant ever has that value.
   coalesce(starts_with(lease.owner, '000000000000'), (
-    SELECT starts_with(eviction.told, 'evicted ' || lease.token - 1 || chr(10)) FROM public.lock_lease AS eviction
+    SELECT starts_with(eviction.told, 'evicted ' || lease.token - 1 || chr(10)) FROM @schema.lock_lease AS eviction
     WHERE eviction.name = '%evicted:' || lease.name), false) AS is_evicted
 FROM (
-  SELECT *, NOT is_held AND hashtextextended(name, seed()) IN (fenced_keys()) AS is_fenced FROM (
+  SELECT *, NOT is_held AND hashtextextended(name, @seed) IN (@fenced_keys) AS is_fenced FROM (
     SELECT *, owner IS NOT NULL AND until > clock_timestamp() AS is_held,
       row_number() OVER (ORDER BY name) = $3 AS is_last
-    FROM (SELECT * FROM public.lock_lease WHERE name >= (SELECT $1) ORDER BY name LIMIT $3) AS page
+    FROM (SELECT * FROM @schema.lock_lease WHERE name >= (SELECT $1) ORDER BY name LIMIT $3) AS page
   ) AS examined
   WHERE starts_with(name, $2)
 ) AS lease

@@ -1,4 +1,4 @@
-//! The client of the semaphore queues, which `setup_permits.sql` describes.
+//! The client of the semaphore queues, which `lock_find_permits.sql` describes.
 //!
 //! `lock_release` offers a released permit to the first ticket, and notifies its waiter. Waiters also poll, to keep
 //! their tickets alive and to find permits whose leases have expired.

@@ -1,7 +1,7 @@
 //! Sends statements to the server, and retries those that are safe to retry.
 //!
-//! The row of a key has all that is needed to reject a delayed request (`setup.sql`, `undo.sql`), so nothing here
-//! depends on the order in which connections deliver requests.
+//! The row of a key has all that is needed to reject a delayed request (`lock_acquire.sql`, `undo.sql`), so nothing
+//! here depends on the order in which connections deliver requests.
 
 mod activity;
 pub(crate) mod batch;

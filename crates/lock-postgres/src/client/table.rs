@@ -21,7 +21,8 @@ use crate::{
     error::{self, ErrorClass},
     protocol::{
         names,
-        statements::{FUNCTIONS, expand, optional_setup_sql, pause_sql, setup_sql},
+        placeholders::expand,
+        statements::{FUNCTIONS, optional_setup_sql, pause_sql, setup_sql},
     },
 };
 
@@ -40,15 +41,8 @@ const FIRST_WITH_QUEUES: i32 = 5;
 /// The first version of `lock_fence` that detects when the table was rewritten or replaced.
 const FIRST_WITH_REWRITE_CHECK: i32 = 6;
 
-/// Reads the bookkeeping rows: the format version, the version of the functions, the table's id as `lock_acquire`
-/// reports it, and the rest of a pause after data loss in ms.
-const BOOKKEEPING: &str = "SELECT version.record, version.ttl, state.token + table_oid(), \
-    least(state.ttl, extract(epoch FROM state.until - clock_timestamp()) * 1000)::bigint FROM (SELECT) AS one \
-    LEFT JOIN public.lock_lease AS version ON version.name = '' \
-    LEFT JOIN public.lock_lease AS state ON state.name = '%table'";
-
 /// Changes nothing, but fails if the role is missing a permission.
-const PROBE: &str = "SELECT public.lock_release('{}', '{}')";
+const PROBE: &str = "SELECT @schema.lock_release('{}', '{}')";
 
 /// Whether a locker creates and upgrades the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -231,7 +225,7 @@ impl Table {
         }
         let probe = async {
             if self.setup == Setup::Automatic {
-                connection.query(&expand(PROBE, &self.schema), &[]).await?;
+                connection.query(&expand(PROBE, &self.schema, &[]), &[]).await?;
             }
             Ok(())
         };
@@ -248,7 +242,7 @@ impl Table {
     /// restores the name after a loss of data, at no cost to other acquires.
     async fn store_client_info(&self, connection: &Connection) -> Result<(), tokio_postgres::Error> {
         let Some(info) = &self.client_info else { return Ok(()) };
-        let sql: String = expand(include_str!("../../sql/put_info.sql"), &self.schema);
+        let sql: String = expand(include_str!("../../sql/put_info.sql"), &self.schema, &[]);
         match connection.query(&sql, &client_info_params(&info.process, &info.text, info.lifetime)).await {
             Err(error) if error.as_db_error().is_none() => Err(error),
             // A rejection must not prevent locking. If it lasts, the periodic refresh reports it.
@@ -300,7 +294,8 @@ impl Table {
         if self.setup == Setup::Automatic {
             self.warn_unless_durable(&catalog);
         }
-        let row: Row = connection.query(&expand(BOOKKEEPING, schema), &[]).await?.remove(0);
+        let bookkeeping = expand(include_str!("../../sql/bookkeeping.sql"), schema, &[]);
+        let row: Row = connection.query(&bookkeeping, &[]).await?.remove(0);
         match row.get::<_, Option<&str>>(0) {
             Some(format) => check_format(format).map_err(Failure::Permanent)?,
             None if catalog.get("has_row_security") => {

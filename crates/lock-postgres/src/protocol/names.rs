@@ -1,4 +1,4 @@
-//! Maps keys to row names, and qualifies SQL with the schema of the lock table.
+//! Maps keys to row names, and quotes the schema of the lock table.
 
 use lock_core::{
     Key, Result,
@@ -27,7 +27,7 @@ impl Prefix {
         Ok(Self(prefix.to_owned()))
     }
 
-    /// Returns the row name of `key`. `lock_fence` in `setup.sql` must compute the same name.
+    /// Returns the row name of `key`. `lock_fence.sql` must compute the same name.
     pub(crate) fn name(&self, key: &Key) -> String {
         let key = key.as_str();
         let mut name = String::with_capacity(self.0.len() + 1 + key.len());
@@ -93,10 +93,10 @@ pub(crate) fn client_info(process: &str) -> String {
     format!("{CLIENT_INFO_PREFIX}{process}")
 }
 
-/// Replaces the word `public` in `statement` with the quoted name of `schema`.
-pub(crate) fn in_schema(statement: &str, schema: &str) -> String {
+/// Returns `schema` as an SQL identifier.
+pub(crate) fn quote_schema(schema: &str) -> String {
     if schema == "public" {
-        return statement.to_owned();
+        return schema.to_owned();
     }
     let mut quoted = String::from("U&\"");
     for character in schema.chars() {
@@ -109,5 +109,5 @@ pub(crate) fn in_schema(statement: &str, schema: &str) -> String {
     }
     // Omit the `U&` if there are no escapes, as in most names, because administrators read this SQL.
     let skip = if quoted.contains('\\') { 0 } else { 2 };
-    statement.replace("public", &format!("{}\"", &quoted[skip..]))
+    format!("{}\"", &quoted[skip..])
 }

@@ -1,4 +1,4 @@
-//! Adds waiters to the queue of a key, which `setup_queue.sql` describes.
+//! Adds waiters to the queue of a key, which `lock_wait.sql` describes.
 
 use std::{
     hash::{BuildHasher, RandomState},
@@ -16,11 +16,7 @@ use crate::{
         Server,
         batch::{AcquireRow, BatchedStatement},
     },
-    protocol::{
-        names::INBOX_PREFIX,
-        queue_entry,
-        statements::{Statement, Statements},
-    },
+    protocol::{names::INBOX_PREFIX, queue_entry, statements::Statements},
     store::wait::Inbox,
 };
 
@@ -48,9 +44,7 @@ impl Queue {
         let direct_ttl: Option<Duration> = has_direct_handoff.then(|| timing.ttl());
         let request = |listens: bool, is_slow: bool| {
             let address: String = queue_entry::address(inbox, is_reader, listens, is_slow, direct_ttl);
-            // The schema's name comes first, and could contain the placeholder.
-            let (start, end) = statements.queue.text.rsplit_once("address()").expect("it has one");
-            let statement = Statement { text: format!("{start}'{address}'{end}").into(), ..statements.queue };
+            let statement = statements.queue(&address);
             BatchedStatement::new(server, &statement, Some(ttl), |row| (row.get(1), row.get(2)))
         };
         let channel = format!("{INBOX_PREFIX}{inbox:016x}{}", if is_reader { "r" } else { "" });

@@ -10,11 +10,14 @@ const KEYS: &str = "SELECT string_agg(name, ' ' ORDER BY name) FROM lock_lease W
 const AGE: &str = "UPDATE lock_lease SET until = until - interval '11 minutes'";
 
 fn sweep_sql() -> String {
-    include_str!("../../sql/sweep.sql").replace("lazily()", "name")
+    include_str!("../../sql/sweep.sql").replace("@schema", "public").replace("@lazily", "name")
 }
 
 fn undo_sql() -> String {
-    include_str!("../../sql/undo.sql").replace("durably()", "name").replace("ms_since(lease.until)", "0")
+    include_str!("../../sql/undo.sql")
+        .replace("@schema", "public")
+        .replace("@durably", "name")
+        .replace("@ms_since(lease.until)", "0")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

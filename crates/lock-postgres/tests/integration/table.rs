@@ -200,7 +200,8 @@ async fn renewals_lock_rows_in_name_order() -> Result<()> {
         .batch_execute("BEGIN; SELECT FROM lock_lease WHERE name = 'lock:a' FOR NO KEY UPDATE")
         .await?;
     let renewal = tokio::spawn(async move {
-        let renew = include_str!("../../sql/renew.sql").replace("durably()", "''");
+        let renew =
+            include_str!("../../sql/renew.sql").replace("@schema", "public").replace("@durably", "''");
         let names = ["lock:a", "lock:b"].as_slice();
         let values =
             [(&names as _, Type::TEXT_ARRAY), (&owners as _, Type::TEXT_ARRAY), (&1000 as _, Type::INT4)];

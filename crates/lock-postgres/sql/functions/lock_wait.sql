@@ -1,14 +1,3 @@
--- The queue of a key is the column `waiters` of its row, in order of arrival. An entry has 63 characters, because older
--- clients pass it to `pg_notify` as a channel, which can't be longer:
---
--- * 32 for the owner id of the claim.
--- * 16 for the id of its locker's inbox.
--- * 1 for its kind: `w` for a writer and `r` for a reader, in upper case if it polls instead of listening.
--- * 7 for its TTL in ms if a release may grant it the key, in hex. Otherwise 0, or 1 if the waiter is slow.
--- * 7 for the last 28 bits of the time in ms when it joined, or when a polling waiter last refreshed its entry, in hex.
---
--- Older clients add the bare name of their channel instead, which starts with `lock_`.
---
 -- A release either grants the key to the first waiter or reserves it. A reserved key has no owner, `told` is the
 -- waiter, and `until` is the start of the reservation. The entry stays in the queue until it is granted the key, or
 -- until another waiter finds that the reservation has gone unused for 500 ms. The queue only decides whose turn it is,
@@ -29,9 +18,9 @@
 -- comment.
 --
 -- This waits for row locks, so it takes them in the order of their names, as releases and renewals do.
-CREATE OR REPLACE FUNCTION public.lock_wait(names text[], owners text[], ttl integer, address text)
+CREATE OR REPLACE FUNCTION @schema.lock_wait(names text[], owners text[], ttl integer, address text)
 RETURNS TABLE (number integer, token bigint, free_in bigint) LANGUAGE plpgsql
-index_scans() AS $lock$
+@index_scans AS $lock$
 DECLARE
   commit_setting text := current_setting('synchronous_commit');
   has_granted boolean := false;
@@ -55,37 +44,37 @@ BEGIN
     -- 1. Read the row of the key, without locking it.
     number := claim;
     token := NULL;
-    new_entry := owners[claim] || address || lpad(to_hex(stamp()), 7, '0');
-    SELECT state.* INTO lease FROM public.lock_lease AS state WHERE state.name = names[claim];
+    new_entry := owners[claim] || address || lpad(to_hex(@stamp), 7, '0');
+    SELECT state.* INTO lease FROM @schema.lock_lease AS state WHERE state.name = names[claim];
     -- A long queue is stored outside its row, and every use of `lease.waiters` would fetch it again.
     queue := lease.waiters;
 
     -- 2. Try to acquire the key, unless the row shows that the attempt would have no effect.
     <<try_acquire>> BEGIN
-      may_acquire := NOT is_reader(new_entry) AND CASE
+      may_acquire := NOT @is_reader(new_entry) AND CASE
         -- The claim has missed the notification of its grant, which `lock_acquire` renews.
         WHEN lease.owner = owners[claim] THEN true
         -- The clock has moved backward, and `lock_acquire` corrects the lease.
-        WHEN -ms_since(lease.until) > lease.ttl THEN true
-        WHEN NOT is_free(lease) THEN false
+        WHEN -@ms_since(lease.until) > lease.ttl THEN true
+        WHEN NOT @is_free(lease) THEN false
         -- Another waiter is first in the queue.
         WHEN NOT starts_with(queue[1], owners[claim]) THEN false
         -- The key is reserved for an older client.
-        WHEN lease.owner IS NULL AND is_channel(lease.told) AND ms_since(lease.until) BETWEEN 0 AND RESERVATION_MS
+        WHEN lease.owner IS NULL AND @is_channel(lease.told) AND @ms_since(lease.until) BETWEEN 0 AND @reservation_ms
           THEN false
         ELSE true
       END;
       -- `lock_acquire` also ends the lease of a group whose readers have all expired.
-      IF strpos(lease.owner, ':') > 0 AND NOT is_reader(new_entry) THEN
-        may_acquire := may_acquire OR NOT has_readers(lease.owner);
+      IF strpos(lease.owner, ':') > 0 AND NOT @is_reader(new_entry) THEN
+        may_acquire := may_acquire OR NOT @has_readers(lease.owner);
       END IF;
       EXIT try_acquire WHEN may_acquire IS NOT true;
       -- The advisory lock comes first, as for every grant.
-      EXIT try_acquire WHEN pg_try_advisory_xact_lock(hashtextextended(names[claim], seed())) IS NOT true;
+      EXIT try_acquire WHEN pg_try_advisory_xact_lock(hashtextextended(names[claim], @seed)) IS NOT true;
       -- Wait for the row lock here, because `lock_acquire` would skip a row that another waiter has locked.
-      PERFORM FROM public.lock_lease WHERE name = names[claim] FOR NO KEY UPDATE;
+      PERFORM FROM @schema.lock_lease WHERE name = names[claim] FOR NO KEY UPDATE;
       SELECT granted.token, granted.free_in INTO token, free_in
-      FROM public.lock_acquire(ARRAY[names[claim]], ARRAY[owners[claim]], lock_wait.ttl) AS granted;
+      FROM @schema.lock_acquire(ARRAY[names[claim]], ARRAY[owners[claim]], lock_wait.ttl) AS granted;
       EXIT try_acquire WHEN token IS NULL;
       has_granted := true;
       RETURN NEXT;
@@ -93,32 +82,32 @@ BEGIN
     END try_acquire;
 
     -- 3. Decide whether the claim should sleep, and for how long.
-    old_entry := entry_of(queue, owners[claim]);
+    old_entry := @entry_of(queue, owners[claim]);
     sleep_ms := NULL;
     <<plan_sleep>> BEGIN
-      EXIT plan_sleep WHEN (cardinality(queue) >= MIN_LISTENERS) IS NOT true;
-      idle_ms := CASE WHEN lease.owner IS NULL THEN ms_since(lease.until) ELSE ms_since_grant(lease.token) END;
-      EXIT plan_sleep WHEN cardinality(queue) < LONG_QUEUE AND idle_ms < STANDBY_HOLD_MS;
+      EXIT plan_sleep WHEN (cardinality(queue) >= @min_listeners) IS NOT true;
+      idle_ms := CASE WHEN lease.owner IS NULL THEN @ms_since(lease.until) ELSE @ms_since_grant(lease.token) END;
+      EXIT plan_sleep WHEN cardinality(queue) < @long_queue AND idle_ms < @standby_hold_ms;
       ahead := split_part(array_to_string(queue, ' '), owners[claim], 1);
       -- A writer that follows readers needs a notification to keep later readers out.
-      EXIT plan_sleep WHEN octet_length(ahead) < MIN_LISTENERS * 64 - 1 OR strpos(ahead, 'r') + strpos(ahead, 'R') > 0
-        OR is_reader_group(lease.owner) OR lease.owner = owners[claim] OR strpos(address, 'w') = 0
-        OR strpos(current_query(), 'can_sleep()') = 0;
+      EXIT plan_sleep WHEN octet_length(ahead) < @min_listeners * 64 - 1 OR strpos(ahead, 'r') + strpos(ahead, 'R') > 0
+        OR @is_reader_group(lease.owner) OR lease.owner = owners[claim] OR strpos(address, 'w') = 0
+        OR strpos(current_query(), '@can_sleep') = 0;
       -- Oversleeping leaves the key idle, so use the lower of two estimates for each turn. The current hold alone
       -- could be an outlier, and the average since the first waiter joined includes the time that others overslept.
-      sleep_ms := greatest(1, least(lock_wait.ttl / 3, idle_ms / 8 + (octet_length(ahead) / 64 - MIN_LISTENERS / 2)
+      sleep_ms := greatest(1, least(lock_wait.ttl / 3, idle_ms / 8 + (octet_length(ahead) / 64 - @min_listeners / 2)
         * greatest(0.25, least(2 + CASE WHEN lease.owner IS NULL THEN 0 ELSE idle_ms END,
-          CASE WHEN NOT is_channel(queue[1]) THEN 0.8::float8 * age_of(queue[1]) / cardinality(queue) END))));
+          CASE WHEN NOT @is_channel(queue[1]) THEN 0.8::float8 * @age_of(queue[1]) / cardinality(queue) END))));
       -- Longer reservations would save polls, but those of unresponsive waiters add up.
-      sleep_ms := least(sleep_ms, (RESERVATION_MS + grace_of(new_entry)) / 2);
+      sleep_ms := least(sleep_ms, (@reservation_ms + @grace_of(new_entry)) / 2);
     END plan_sleep;
 
     <<update_queue>> BEGIN
       -- 4. Skip to step 9 if the claim is queued with a current entry, and the key is held or was just reserved. Most
       -- polls take this exit, and lock nothing.
-      EXIT update_queue WHEN NOT is_outdated(old_entry, new_entry) AND CASE
-        WHEN lease.owner IS NULL THEN lease.told IS NOT NULL AND ms_since(lease.until) BETWEEN 0
-          AND CASE WHEN sleep_ms IS NULL THEN RESERVE_AGAIN_MS ELSE RESERVATION_MS + grace_of(queue[1]) END
+      EXIT update_queue WHEN NOT @is_outdated(old_entry, new_entry) AND CASE
+        WHEN lease.owner IS NULL THEN lease.told IS NOT NULL AND @ms_since(lease.until) BETWEEN 0
+          AND CASE WHEN sleep_ms IS NULL THEN @reserve_again_ms ELSE @reservation_ms + @grace_of(queue[1]) END
         ELSE lease.until > clock_timestamp()
       END;
 
@@ -128,28 +117,28 @@ BEGIN
       -- Each update of a row wakes all sessions that wait for it, and they then compete with the release. An advisory
       -- lock lets them through one at a time. It could deadlock if this transaction had already locked a row.
       IF pg_current_xact_id_if_assigned() IS NULL THEN
-        PERFORM pg_advisory_xact_lock(hashtextextended('%waiters:' || names[claim], seed()));
+        PERFORM pg_advisory_xact_lock(hashtextextended('%waiters:' || names[claim], @seed));
       END IF;
-      SELECT state.* INTO lease FROM public.lock_lease AS state
+      SELECT state.* INTO lease FROM @schema.lock_lease AS state
       WHERE state.name = names[claim] AND state.owner IS DISTINCT FROM owners[claim]
         AND NOT state.undone ? owners[claim]
       FOR NO KEY UPDATE;
       IF NOT FOUND THEN
-        free_in := MAX_POLL_MS;
+        free_in := @max_poll_ms;
         RETURN NEXT;
         CONTINUE;
       END IF;
 
       -- 6. Add the claim's entry to the queue, or refresh it.
       queue := lease.waiters;
-      old_entry := entry_of(queue, owners[claim]);
-      IF old_entry IS NULL AND ms_since_grant(lease.token) > LONG_HOLD_MS THEN
+      old_entry := @entry_of(queue, owners[claim]);
+      IF old_entry IS NULL AND @ms_since_grant(lease.token) > @long_hold_ms THEN
         -- Dead waiters are normally removed by a release, but this key has not had one for a while.
-        queue := ARRAY (SELECT waiter FROM unnest(queue) AS waiter WHERE is_alive(waiter)) || new_entry;
+        queue := ARRAY (SELECT waiter FROM unnest(queue) AS waiter WHERE @is_alive(waiter)) || new_entry;
       ELSIF old_entry IS NULL THEN
         queue := queue || new_entry;
-      ELSIF is_outdated(old_entry, new_entry) THEN
-        queue := array_replace(queue, old_entry, CASE WHEN polls(old_entry) OR polls(new_entry) THEN new_entry
+      ELSIF @is_outdated(old_entry, new_entry) THEN
+        queue := array_replace(queue, old_entry, CASE WHEN @polls(old_entry) OR @polls(new_entry) THEN new_entry
           ELSE left(new_entry, 56) || right(old_entry, 7) END);
       END IF;
 
@@ -157,54 +146,55 @@ BEGIN
       IF lease.owner IS NOT NULL THEN
         -- The holder's lease may have expired without a release.
         must_reserve := lease.until < clock_timestamp();
-      ELSIF is_channel(lease.told) THEN
+      ELSIF @is_channel(lease.told) THEN
         -- The key is reserved for an older client, which has already left the queue.
-        must_reserve := ms_since(lease.until) NOT BETWEEN 0 AND RESERVATION_MS;
-      ELSIF owner_of(lease.told) IS DISTINCT FROM owner_of(queue[1]) THEN
+        must_reserve := @ms_since(lease.until) NOT BETWEEN 0 AND @reservation_ms;
+      ELSIF @owner_of(lease.told) IS DISTINCT FROM @owner_of(queue[1]) THEN
         -- The key is free, but not reserved for the first waiter.
         must_reserve := true;
       ELSIF starts_with(queue[1], owners[claim]) THEN
         -- The key is reserved for this claim, but a fenced transaction or a pause blocks it. Keep the reservation.
-        must_reserve := ms_since(lease.until) NOT BETWEEN 0 AND RESERVE_AGAIN_MS;
+        must_reserve := @ms_since(lease.until) NOT BETWEEN 0 AND @reserve_again_ms;
       ELSE
         -- The key is reserved for another waiter, which is dropped from the queue if its reservation has expired.
-        must_reserve := ms_since(lease.until) NOT BETWEEN 0 AND RESERVATION_MS + grace_of(queue[1]);
+        must_reserve := @ms_since(lease.until) NOT BETWEEN 0 AND @reservation_ms + @grace_of(queue[1]);
         queue := CASE WHEN must_reserve THEN queue[2:] ELSE queue END;
       END IF;
 
       -- 8. Write the changes. Releasing the key as a placeholder owner reserves it for the first waiter.
       IF must_reserve THEN
-        UPDATE public.lock_lease SET waiters = queue, owner = PLACEHOLDER_OWNER WHERE name = names[claim];
-        PERFORM public.lock_release(ARRAY[names[claim]], ARRAY[PLACEHOLDER_OWNER]);
+        UPDATE @schema.lock_lease SET waiters = queue, owner = @placeholder_owner WHERE name = names[claim];
+        PERFORM @schema.lock_release(ARRAY[names[claim]], ARRAY[@placeholder_owner]);
         lease.owner := NULL;
         lease.until := clock_timestamp();
-      ELSIF is_outdated(old_entry, new_entry) IS NOT false THEN
-        UPDATE public.lock_lease SET waiters = queue WHERE name = names[claim];
+      ELSIF @is_outdated(old_entry, new_entry) IS NOT false THEN
+        UPDATE @schema.lock_lease SET waiters = queue WHERE name = names[claim];
       END IF;
       -- If dead waiters were removed, the claim may be at the front now.
-      IF sleep_ms IS NOT NULL AND (must_reserve OR cardinality(queue) <= MIN_LISTENERS) THEN
+      IF sleep_ms IS NOT NULL AND (must_reserve OR cardinality(queue) <= @min_listeners) THEN
         sleep_ms := 1;
       END IF;
     END update_queue;
 
     -- 9. Return when the claim should retry, which is no later than when the reservation or the lease expires.
     IF lease.owner IS NULL THEN
-      idle_ms := ms_since(lease.until);
-      free_in := RESERVATION_MS + grace_of(queue[1]) - idle_ms;
+      idle_ms := @ms_since(lease.until);
+      free_in := @reservation_ms + @grace_of(queue[1]) - idle_ms;
     ELSE
-      idle_ms := ms_since_grant(lease.token);
-      free_in := -ms_since(lease.until);
+      idle_ms := @ms_since_grant(lease.token);
+      free_in := -@ms_since(lease.until);
     END IF;
-    IF polls(new_entry) OR lease.owner = owners[claim] OR (lease.owner IS NULL AND starts_with(queue[1], owners[claim]))
+    IF @polls(new_entry) OR lease.owner = owners[claim]
+      OR (lease.owner IS NULL AND starts_with(queue[1], owners[claim]))
     THEN
       -- No notification will come. The waiters at the front of a queue that is moving poll most often.
-      free_in := least(free_in, MAX_POLL_MS,
-        array_position(queue, entry_of(queue, owners[claim])) * greatest(MIN_POLL_MS, idle_ms / 4));
+      free_in := least(free_in, @max_poll_ms,
+        array_position(queue, @entry_of(queue, owners[claim])) * greatest(@min_poll_ms, idle_ms / 4));
     END IF;
-    IF is_reader_group(lease.owner) AND NOT is_reader(new_entry) THEN
+    IF @is_reader_group(lease.owner) AND NOT @is_reader(new_entry) THEN
       held_by_readers := held_by_readers || names[claim];
-      free_in := least(free_in, WRITER_RETRY_MS);
-    ELSIF is_reader_group(lease.owner) AND old_entry IS NULL THEN
+      free_in := least(free_in, @writer_retry_ms);
+    ELSIF @is_reader_group(lease.owner) AND old_entry IS NULL THEN
       -- The group may have formed since this reader was rejected.
       free_in := 0;
     END IF;
@@ -214,10 +204,10 @@ BEGIN
 
   -- 10. Keep new readers out until the retry. As in `lock_acquire`, these rows are locked after the rows of all keys.
   IF held_by_readers IS NOT NULL THEN
-    INSERT INTO public.lock_lease (name, token, until)
-    SELECT '%wanted:' || state.name, state.token, clock_timestamp() + (1000 + grace_of(new_entry)) * interval '1 ms'
-    FROM public.lock_lease AS state
-    WHERE state.name = ANY (held_by_readers) AND is_reader_group(state.owner) ORDER BY state.name
+    INSERT INTO @schema.lock_lease (name, token, until)
+    SELECT '%wanted:' || state.name, state.token, clock_timestamp() + (1000 + @grace_of(new_entry)) * interval '1 ms'
+    FROM @schema.lock_lease AS state
+    WHERE state.name = ANY (held_by_readers) AND @is_reader_group(state.owner) ORDER BY state.name
     ON CONFLICT (name) DO UPDATE SET token = excluded.token, until = excluded.until;
   END IF;
 

@@ -1,0 +1,212 @@
+-- The SQL that several statements and functions share. Wherever a file in this directory has a name that starts with an
+-- at sign, the client replaces it with the definition from this file, before it sends the SQL to the server.
+--
+-- These are not SQL functions, because a role may only have been granted `EXECUTE` on those of an older version.
+--
+-- A definition continues on indented lines. Its parameters are replaced as text, and an argument can't contain a comma
+-- or a parenthesis. A name without a definition gets its value from `src/protocol`.
+
+-- # Values from the client
+
+-- The quoted name of the schema.
+@schema
+
+-- The seed of the hash that maps a name to an advisory lock, which depends on the schema.
+@seed
+
+-- The files in `functions/`, and their version.
+@functions
+@functions_version
+
+-- The prefix of a locker's notification channel.
+@inbox_prefix
+
+-- The part of a queue entry that describes the locker.
+@address
+
+-- The length of a pause in ms.
+@pause_ms
+
+-- Whether a transfer grants a new token, and how it locks the row.
+@is_grant
+@row_lock
+
+-- # Constants
+
+-- How long a released key stays reserved for the first waiter.
+@reservation_ms = 500
+
+-- The age at which a waiter restarts a reservation that it can't use yet.
+@reserve_again_ms = 200
+
+-- If a free key has not been reserved for this long, its waiters count as dead.
+@abandoned_queue_ms = 1000
+
+-- If a key was granted this long ago, a new waiter removes the dead ones from its queue.
+@long_hold_ms = 1000
+
+-- How many waiters at the front of a queue never sleep.
+@min_listeners = 8
+
+-- In a shorter queue, notifying all waiters costs less than their polls would.
+@long_queue = 24
+
+-- If a key was granted this long ago, the waiters of a short queue sleep too, so as not to slow down other keys.
+@standby_hold_ms = 10000
+
+-- The range of the interval at which a waiter polls if it won't be notified.
+@min_poll_ms = 2
+@max_poll_ms = 60
+
+-- How often a writer that waits for readers retries, so that it continues to keep new readers out.
+@writer_retry_ms = 250
+
+-- How many other readers the release of a reader examines.
+@sampled_shares = 8
+
+-- The size up to which a search checks every permit of a semaphore.
+@max_permits_without_list = 64
+
+-- How many permits a search checks before an incomplete free list.
+@random_probes = 8
+
+-- The length up to which releases add to a free list. PostgreSQL would compress a much longer one on every update.
+@max_listed = 200
+
+-- How many entries of a free list a search skips without cleaning it up.
+@max_skipped = 3
+
+-- An owner id that no claim has.
+@placeholder_owner = 'nobody'
+
+-- # Settings
+
+-- Makes the commit wait for the disk, even if the role's other transactions do not. Any setting for standbys stays in
+-- effect. The client also receives warnings, which is how it learns of a cancelled wait for a standby.
+@durably = set_config('synchronous_commit', replace(current_setting('synchronous_commit'), 'off', 'on'), true)
+  || set_config('client_min_messages', 'warning', true)
+
+-- Lets the commit return without waiting for the disk.
+@lazily = set_config('synchronous_commit', 'off', true)
+
+-- The settings of a function whose cached plans must use the index whatever the table's size.
+@index_scans = SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET enable_bitmapscan = off
+  SET jit = off
+
+-- If a query contains this comment, `lock_acquire` doesn't keep new readers out.
+@not_a_waiting_writer = /* not a waiting writer */
+
+-- If a query contains this comment, `lock_wait` can ask a waiter to stop listening.
+@can_sleep = /* can sleep */
+
+-- # The table
+
+-- `CREATE SCHEMA IF NOT EXISTS` needs a permission on the database even if the schema exists. If the schema is really
+-- missing, the next statement fails and reports that.
+@create_schema = BEGIN CREATE SCHEMA IF NOT EXISTS @schema; EXCEPTION WHEN insufficient_privilege THEN NULL; END;
+
+-- The OID of the table's row type, which changes when the table is created again. Unlike a cast to `regclass`, this
+-- does not need the schema's name in a string literal.
+@table_oid = pg_typeof(NULL::@schema.lock_lease)::oid::bigint
+
+-- # Keys
+
+-- Whether a key was released or its lease has expired. It may still be reserved or fenced.
+@is_free(@row) = (@row.owner IS NULL OR @row.until < clock_timestamp())
+
+-- The token for the next grant of a key. A row without a TTL was inserted by an undo, possibly while the sweep deleted
+-- the key's previous row, so its next token must also exceed all deleted ones.
+@next_token(@row, @minimum) = (greatest(@row.token + 1, @minimum,
+  (SELECT deleted.token + 1 FROM @schema.lock_lease AS deleted WHERE deleted.name = '' AND @row.ttl = 0)))
+
+@ms_since(@time) = (date_part('epoch', clock_timestamp() - @time) * 1000)
+
+-- A token is the time of its grant, unless the clock has moved backward.
+@ms_since_grant(@token) = (date_part('epoch', clock_timestamp()) * 1000 - @token / 1000)
+
+-- The advisory locks that open transactions have from `lock_fence`. `pg_locks` shows the 64-bit key of an advisory lock
+-- in two halves.
+@fences = SELECT classid::bigint << 32 | objid::bigint AS key, pid FROM pg_locks
+  WHERE locktype = 'advisory' AND objsubid = 1 AND mode = 'ShareLock' AND granted
+    AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+
+@fenced_keys = SELECT key FROM (@fences) AS fence
+
+-- # Queue entries, whose format `setup.sql` describes
+
+@owner_of(@entry) = (left(@entry, 32))
+
+@is_reader(@entry) = (substr(@entry, 49, 1) IN ('r', 'R'))
+
+@polls(@entry) = (substr(@entry, 49, 1) IN ('W', 'R'))
+
+@ttl_of(@entry) = (('x' || substr(@entry, 50, 7))::bit(28)::integer)
+
+-- How many more ms a waiter has for its next request.
+@grace_of(@entry) = (CASE WHEN substr(@entry, 50, 7) = '0000001' THEN @max_grace_ms ELSE 0 END)
+
+@max_grace_ms = (2000)
+
+-- The current time in an entry.
+@stamp = ((date_part('epoch', clock_timestamp()) * 1000)::bigint & 268435455)
+
+@age_of(@entry) = ((@stamp - ('x' || substr(@entry, 57, 7))::bit(28)::integer) & 268435455)
+
+-- Whether an entry is only the name of a channel.
+@is_channel(@entry) = (starts_with(@entry, 'lock_'))
+
+@channel_of(@entry) = (CASE WHEN @is_channel(@entry) THEN @entry
+  ELSE '@inbox_prefix' || substr(@entry, 33, 16) || CASE WHEN @is_reader(@entry) THEN 'r' ELSE '' END END)
+
+-- A polling waiter refreshes its entry every five seconds. Older clients take no advisory lock, so they always count as
+-- alive.
+@is_alive_elsewhere(@entry) = (CASE WHEN @polls(@entry) THEN @age_of(@entry) < 15000
+  WHEN starts_with(@channel_of(@entry), '@inbox_prefix')
+  THEN NOT pg_try_advisory_xact_lock(hashtextextended(@channel_of(@entry), 0)) ELSE true END)
+
+-- A session never conflicts with its own advisory locks, so it has to check its own channels separately. Those of older
+-- clients are missing from the setting, but they never stop listening.
+@is_alive(@entry) = (@is_alive_elsewhere(@entry) OR @channel_of(@entry) IN (SELECT pg_listening_channels())
+  OR strpos(concat(current_setting('lock.inboxes', true)), @channel_of(@entry)) > 0)
+
+-- Whether a stored entry must be replaced, because it differs from the new one in more than its time, or because a
+-- polling waiter is due to refresh it. NULL if there is no stored entry.
+@is_outdated(@old, @new) = (left(@old, 56) <> left(@new, 56) OR (@polls(@old) AND @age_of(@old) > 5000))
+
+-- The entry of an owner id, or NULL.
+@entry_of(@queue, @owner) = (left(@owner || nullif(split_part(array_to_string(@queue, ' '), @owner, 2), ''), 63))
+
+@has_writer(@queue) = (EXISTS (SELECT FROM unnest(@queue) AS entry WHERE NOT @is_reader(entry)))
+
+-- # Shared locks, which `lock_acquire_shared` describes
+
+@is_reader_group(@owner) = (starts_with(@owner, 'shared_lock:'))
+
+-- The start of the names of a group's shares.
+@shares_of(@group) = ('%share:' || substr(@group, 13))
+
+@is_share_of(@row, @group) = (@row.name > @shares_of(@group) || ':' AND @row.name < @shares_of(@group) || ';')
+
+-- Whether a group has a reader whose lease has not expired.
+@has_readers(@group) = (EXISTS (SELECT FROM @schema.lock_lease AS share
+  WHERE @is_share_of(share, @group) AND share.until > clock_timestamp()))
+
+-- # Semaphores, which `lock_find_permits` describes
+
+@queue_of(@stem) = '%queue:' || hashtextextended(@stem, 0)
+
+@free_list_of(@stem) = '%free:' || hashtextextended(@stem, 0)
+
+-- Whether a row is a ticket that has not expired. A later expiry than a ticket can have means that the clock has moved
+-- backward.
+@is_live_ticket(@row, @queue) = @row.name > @queue || ':' AND @row.name < @queue || ';'
+  AND @row.until - clock_timestamp() BETWEEN '0' AND '3 s'
+
+-- Whether a permit has no valid lease.
+@is_unheld(@stem, @index) = (SELECT owner IS NULL OR until < clock_timestamp() FROM @schema.lock_lease
+  WHERE name = @stem || @index) IS NOT false
+
+-- Whether a permit is neither held, nor fenced, nor offered to a ticket.
+@is_available(@stem, @index, @fenced, @queue) = CASE WHEN @is_unheld(@stem, @index)
+  THEN hashtextextended(@stem || @index, @seed) <> ALL (@fenced) AND @index::text NOT IN (
+    SELECT told FROM @schema.lock_lease AS ticket WHERE @is_live_ticket(ticket, @queue) AND told <> '') END
