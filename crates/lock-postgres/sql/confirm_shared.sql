@@ -5,5 +5,5 @@ UPDATE @schema.lock_lease AS share SET until = share.until
 FROM unnest($1::text[], $2::text[]) WITH ORDINALITY AS claim (name, owner, number), LATERAL (
   SELECT owner AS holder, token FROM @schema.lock_lease WHERE name = claim.name LIMIT 1
 ) AS lease
-WHERE starts_with(holder, 'shared_lock:') AND share.name = @shares_of(holder) || ':' || claim.owner
+WHERE @is_reader_group(holder) AND share.name = @shares_of(holder) || ':' || claim.owner
 RETURNING claim.number::integer, lease.token, @durably

@@ -5,7 +5,7 @@
 -- The scan has an opaque lower bound and no upper bound, so that the planner uses the index even without statistics.
 SELECT lease.name, lease.owner, lease.token, lease.is_held, lease.is_fenced, lease.is_last,
   (extract(epoch FROM lease.until - clock_timestamp()) * 1000)::bigint AS free_in,
-  (SELECT count(*) FROM unnest(lease.waiters) AS waiter WHERE @is_alive(waiter)) AS waiting,
+  (SELECT count(*) @from_live_waiters(lease.waiters)) AS waiting,
   (SELECT info.told FROM @schema.lock_lease AS info WHERE info.name = '%card:' || left(lease.owner, 12)) AS client_info,
   -- An eviction adds one to the token, and no grant ever has that value.
   coalesce(starts_with(lease.owner, '000000000000'), (

@@ -4,7 +4,8 @@
 -- These are not SQL functions, because a role may only have been granted `EXECUTE` on those of an older version.
 --
 -- A definition continues on indented lines. Its parameters are replaced as text, and an argument can't contain a comma
--- or a parenthesis. A name without a definition gets its value from `src/protocol`.
+-- or a parenthesis. A name without a definition gets its value from `src/protocol`. Expressions have no more
+-- parentheses than their uses need, so check the precedence when you put one next to another operator.
 
 -- # Values from the client
 
@@ -31,53 +32,17 @@
 @is_grant
 @row_lock
 
--- # Constants
+-- # Constants that several functions have
 
--- How long a released key stays reserved for the first waiter.
-@reservation_ms = 500
-
--- The age at which a waiter restarts a reservation that it can't use yet.
-@reserve_again_ms = 200
-
--- If a free key has not been reserved for this long, its waiters count as dead.
-@abandoned_queue_ms = 1000
-
--- If a key was granted this long ago, a new waiter removes the dead ones from its queue.
-@long_hold_ms = 1000
-
--- How many waiters at the front of a queue never sleep.
-@min_listeners = 8
-
--- In a shorter queue, notifying all waiters costs less than their polls would.
-@long_queue = 24
-
--- If a key was granted this long ago, the waiters of a short queue sleep too, so as not to slow down other keys.
-@standby_hold_ms = 10000
-
--- The range of the interval at which a waiter polls if it won't be notified.
-@min_poll_ms = 2
-@max_poll_ms = 60
-
--- How often a writer that waits for readers retries, so that it continues to keep new readers out.
+-- How often a writer that waits for readers retries, and how long each attempt keeps new readers out.
 @writer_retry_ms = 250
+@writer_priority_ms = 1000
 
--- How many other readers the release of a reader examines.
-@sampled_shares = 8
+-- How much more time a slow waiter has for its next request.
+@grace_ms = 2000
 
--- The size up to which a search checks every permit of a semaphore.
-@max_permits_without_list = 64
-
--- How many permits a search checks before an incomplete free list.
-@random_probes = 8
-
--- The length up to which releases add to a free list. PostgreSQL would compress a much longer one on every update.
+-- The length up to which releases add to a free list.
 @max_listed = 200
-
--- How many entries of a free list a search skips without cleaning it up.
-@max_skipped = 3
-
--- An owner id that no claim has.
-@placeholder_owner = 'nobody'
 
 -- # Settings
 
@@ -90,8 +55,8 @@
 @lazily = set_config('synchronous_commit', 'off', true)
 
 -- The settings of a function whose cached plans must use the index whatever the table's size.
-@index_scans = SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET enable_bitmapscan = off
-  SET jit = off
+@index_scans =
+  SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off
 
 -- If a query contains this comment, `lock_acquire` doesn't keep new readers out.
 @not_a_waiting_writer = /* not a waiting writer */
@@ -116,10 +81,10 @@
 
 -- The token for the next grant of a key. A row without a TTL was inserted by an undo, possibly while the sweep deleted
 -- the key's previous row, so its next token must also exceed all deleted ones.
-@next_token(@row, @minimum) = (greatest(@row.token + 1, @minimum,
-  (SELECT deleted.token + 1 FROM @schema.lock_lease AS deleted WHERE deleted.name = '' AND @row.ttl = 0)))
+@next_token(@row, @minimum) = greatest(@row.token + 1, @minimum,
+  (SELECT deleted.token + 1 FROM @schema.lock_lease AS deleted WHERE deleted.name = '' AND @row.ttl = 0))
 
-@ms_since(@time) = (date_part('epoch', clock_timestamp() - @time) * 1000)
+@ms_since(@time) = date_part('epoch', clock_timestamp() - @time) * 1000
 
 -- A token is the time of its grant, unless the clock has moved backward.
 @ms_since_grant(@token) = (date_part('epoch', clock_timestamp()) * 1000 - @token / 1000)
@@ -130,66 +95,79 @@
   WHERE locktype = 'advisory' AND objsubid = 1 AND mode = 'ShareLock' AND granted
     AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
 
-@fenced_keys = SELECT key FROM (@fences) AS fence
+@fenced_keys = SELECT key FROM (
+  @fences) AS fence
 
 -- # Queue entries, whose format `setup.sql` describes
 
-@owner_of(@entry) = (left(@entry, 32))
+@owner_of(@entry) = left(@entry, 32)
 
-@is_reader(@entry) = (substr(@entry, 49, 1) IN ('r', 'R'))
+@is_reader(@entry) = substr(@entry, 49, 1) IN ('r', 'R')
 
-@polls(@entry) = (substr(@entry, 49, 1) IN ('W', 'R'))
+@polls(@entry) = substr(@entry, 49, 1) IN ('W', 'R')
 
-@ttl_of(@entry) = (('x' || substr(@entry, 50, 7))::bit(28)::integer)
+@ttl_of(@entry) = ('x' || substr(@entry, 50, 7))::bit(28)::integer
 
 -- How many more ms a waiter has for its next request.
-@grace_of(@entry) = (CASE WHEN substr(@entry, 50, 7) = '0000001' THEN @max_grace_ms ELSE 0 END)
+@grace_of(@entry) = CASE WHEN substr(@entry, 50, 7) = '0000001' THEN @grace_ms ELSE 0 END
 
-@max_grace_ms = (2000)
+-- The time in an entry that is created now.
+@stamp = (date_part('epoch', clock_timestamp()) * 1000)::bigint & 268435455
 
--- The current time in an entry.
-@stamp = ((date_part('epoch', clock_timestamp()) * 1000)::bigint & 268435455)
-
-@age_of(@entry) = ((@stamp - ('x' || substr(@entry, 57, 7))::bit(28)::integer) & 268435455)
+@age_of(@entry) = (((date_part('epoch', clock_timestamp()) * 1000)::bigint
+  - ('x' || substr(@entry, 57, 7))::bit(28)::integer) & 268435455)
 
 -- Whether an entry is only the name of a channel.
-@is_channel(@entry) = (starts_with(@entry, 'lock_'))
+@is_channel(@entry) = starts_with(@entry, 'lock_')
 
-@channel_of(@entry) = (CASE WHEN @is_channel(@entry) THEN @entry
-  ELSE '@inbox_prefix' || substr(@entry, 33, 16) || CASE WHEN @is_reader(@entry) THEN 'r' ELSE '' END END)
+@channel_of(@entry) = CASE WHEN @is_channel(@entry) THEN @entry
+  ELSE '@inbox_prefix' || substr(@entry, 33, 16)
+    || CASE WHEN @is_reader(@entry) THEN 'r' ELSE '' END END
 
--- A polling waiter refreshes its entry every five seconds. Older clients take no advisory lock, so they always count as
--- alive.
-@is_alive_elsewhere(@entry) = (CASE WHEN @polls(@entry) THEN @age_of(@entry) < 15000
-  WHEN starts_with(@channel_of(@entry), '@inbox_prefix')
-  THEN NOT pg_try_advisory_xact_lock(hashtextextended(@channel_of(@entry), 0)) ELSE true END)
+-- Whether a waiter of another session is alive. A polling waiter refreshes its entry every five seconds. Older clients
+-- take no advisory lock, so they always count as alive.
+@is_alive_elsewhere(@entry, @channel) = CASE
+  WHEN @polls(@entry)
+    THEN @age_of(@entry) < 15000
+  WHEN starts_with(@channel, '@inbox_prefix') THEN NOT pg_try_advisory_xact_lock(hashtextextended(@channel, 0))
+  ELSE true END
 
 -- A session never conflicts with its own advisory locks, so it has to check its own channels separately. Those of older
 -- clients are missing from the setting, but they never stop listening.
-@is_alive(@entry) = (@is_alive_elsewhere(@entry) OR @channel_of(@entry) IN (SELECT pg_listening_channels())
-  OR strpos(concat(current_setting('lock.inboxes', true)), @channel_of(@entry)) > 0)
+@is_own_channel(@channel) = (@channel IN (SELECT pg_listening_channels())
+  OR strpos(concat(current_setting('lock.inboxes', true)), @channel) > 0)
+
+-- The entries whose waiters are alive, as the rest of a query with the columns `entry` and `ordinal`.
+@from_live_waiters(@queue) = FROM unnest(@queue) WITH ORDINALITY AS queued (entry, ordinal), LATERAL (
+    SELECT @channel_of(entry) AS channel
+  ) AS inbox
+  WHERE @is_alive_elsewhere(entry, channel)
+    OR @is_own_channel(channel)
 
 -- Whether a stored entry must be replaced, because it differs from the new one in more than its time, or because a
 -- polling waiter is due to refresh it. NULL if there is no stored entry.
-@is_outdated(@old, @new) = (left(@old, 56) <> left(@new, 56) OR (@polls(@old) AND @age_of(@old) > 5000))
+@is_outdated(@old, @new) = (left(@old, 56) <> left(@new, 56) OR (@polls(@old)
+  AND @age_of(@old) > 5000))
 
 -- The entry of an owner id, or NULL.
-@entry_of(@queue, @owner) = (left(@owner || nullif(split_part(array_to_string(@queue, ' '), @owner, 2), ''), 63))
+@entry_of(@queue, @owner) = left(@owner || nullif(split_part(array_to_string(@queue, ' '), @owner, 2), ''), 63)
 
-@has_writer(@queue) = (EXISTS (SELECT FROM unnest(@queue) AS entry WHERE NOT @is_reader(entry)))
+@has_writer(@queue) = EXISTS (SELECT FROM unnest(@queue) AS entry WHERE NOT @is_reader(entry))
 
 -- # Shared locks, which `lock_acquire_shared` describes
 
-@is_reader_group(@owner) = (starts_with(@owner, 'shared_lock:'))
+@is_reader_group(@owner) = starts_with(@owner, 'shared_lock:')
 
 -- The start of the names of a group's shares.
-@shares_of(@group) = ('%share:' || substr(@group, 13))
+@shares_of(@group) = '%share:' || substr(@group, 13)
 
-@is_share_of(@row, @group) = (@row.name > @shares_of(@group) || ':' AND @row.name < @shares_of(@group) || ';')
+@is_share_of(@row, @group) = @row.name > @shares_of(@group) || ':'
+  AND @row.name < @shares_of(@group) || ';'
 
 -- Whether a group has a reader whose lease has not expired.
-@has_readers(@group) = (EXISTS (SELECT FROM @schema.lock_lease AS share
-  WHERE @is_share_of(share, @group) AND share.until > clock_timestamp()))
+@has_readers(@group) = EXISTS (
+  SELECT FROM @schema.lock_lease AS share
+  WHERE @is_share_of(share, @group) AND share.until > clock_timestamp())
 
 -- # Semaphores, which `lock_find_permits` describes
 
@@ -203,10 +181,13 @@
   AND @row.until - clock_timestamp() BETWEEN '0' AND '3 s'
 
 -- Whether a permit has no valid lease.
-@is_unheld(@stem, @index) = (SELECT owner IS NULL OR until < clock_timestamp() FROM @schema.lock_lease
+@is_unheld(@stem, @index) = (
+  SELECT owner IS NULL OR until < clock_timestamp() FROM @schema.lock_lease
   WHERE name = @stem || @index) IS NOT false
 
 -- Whether a permit is neither held, nor fenced, nor offered to a ticket.
-@is_available(@stem, @index, @fenced, @queue) = CASE WHEN @is_unheld(@stem, @index)
+@is_available(@stem, @index, @fenced, @queue) = CASE
+  WHEN @is_unheld(@stem, @index)
   THEN hashtextextended(@stem || @index, @seed) <> ALL (@fenced) AND @index::text NOT IN (
-    SELECT told FROM @schema.lock_lease AS ticket WHERE @is_live_ticket(ticket, @queue) AND told <> '') END
+    SELECT told FROM @schema.lock_lease AS ticket
+    WHERE @is_live_ticket(ticket, @queue) AND told <> '') END

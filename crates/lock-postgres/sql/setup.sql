@@ -2,30 +2,54 @@
 -- tables in the schema and that owns the existing functions. It is a single statement, so it either succeeds completely
 -- or changes nothing.
 --
--- A role that only uses the locks needs these permissions:
+-- What it creates: the table `lock_lease` and eleven PL/pgSQL functions, in the schema @schema. A missing schema
+-- is created too, unless its name is `public`. An existing table keeps its rows. No extension is needed.
+--
+-- Whose permissions it uses: the functions run with those of their caller (SECURITY INVOKER), and contain no dynamic
+-- SQL. This script grants nothing. A role that uses the locks needs EXECUTE on the functions, which PostgreSQL grants
+-- by default, and these permissions:
 --
 --   GRANT USAGE ON SCHEMA @schema TO program;
 --   GRANT SELECT, INSERT, UPDATE, DELETE ON @schema.lock_lease TO program;
+--
+-- What it writes: the functions only write to `lock_lease`. They also send notifications, and take advisory locks whose
+-- keys are 64-bit hashes. Some change `synchronous_commit` and `client_min_messages`. `lock_fence`, which applications
+-- call in their own transactions, sets `idle_in_transaction_session_timeout`, `tcp_user_timeout` and
+-- `client_connection_check_interval`. The advisory locks and the settings only last until the transaction ends.
+--
+-- How to remove it: stop all clients, and run these statements. They also delete the history of scheduled jobs.
+--
+--   DROP TABLE @schema.lock_lease;
+--   DROP FUNCTION @schema.lock_acquire, @schema.lock_release,
+--     @schema.lock_wait, @schema.lock_fence,
+--     @schema.lock_acquire_shared, @schema.lock_renew_shared,
+--     @schema.lock_release_shared, @schema.lock_find_permits,
+--     @schema.lock_offer_permit, @schema.lock_pass_permits,
+--     @schema.lock_wait_for_permits;
 
 DO $setup$ BEGIN
 
--- Clients that start together run this one after the other.
+-- Clients that start together run this one after the other. The number is derived from the name of the schema, so that
+-- the locks of different schemas don't share advisory locks.
 PERFORM pg_advisory_xact_lock(hashtextextended('', @seed));
 @create_schema
 
 -- One row for each key that was locked recently, and a few rows of bookkeeping whose names are empty or start with `%`.
 --
--- In the row of a key, `until` is when the lease expires or was released, `told` is the waiter that was notified last,
--- `undone` has the owner ids of cancelled acquires, and `record` is the run history.
+-- A claim is one attempt of a client to acquire a key, and has a unique owner id. In the row of a key, `token` is the
+-- fencing token, `owner` is the claim that holds the key, `until` is when its lease expires or was released, and `ttl`
+-- is the length of that lease in ms. `told` is the waiter that was notified last, `undone` has the owner ids of
+-- cancelled claims, and `record` is the run history.
 --
 -- The queue of a key is the column `waiters` of its row, in order of arrival. An entry has 63 characters, because older
 -- clients pass it to `pg_notify` as a channel, which can't be longer:
 --
--- * 32 for the owner id of the claim.
--- * 16 for the id of its locker's inbox.
--- * 1 for its kind: `w` for a writer and `r` for a reader, in upper case if it polls instead of listening.
--- * 7 for its TTL in ms if a release may grant it the key, in hex. Otherwise 0, or 1 if the waiter is slow.
--- * 7 for the last 28 bits of the time in ms when it joined, or when a polling waiter last refreshed its entry, in hex.
+-- * 1 to 32: the owner id of the claim.
+-- * 33 to 48: the id of its client's inbox, which determines the channel of its notifications.
+-- * 49: `w` for a writer and `r` for a reader, in upper case if it polls instead of listening.
+-- * 50 to 56: its TTL in ms if a release may grant it the key, in hex. Otherwise 0, or 1 if the waiter is slow.
+-- * 57 to 63: the time in ms when it joined, or when a polling waiter last refreshed its entry, in hex. Only the last
+--   28 bits fit, which is a mask of 268435455.
 --
 -- Older clients add the bare name of their channel instead, which starts with `lock_`.
 CREATE TABLE IF NOT EXISTS @schema.lock_lease (
@@ -42,15 +66,18 @@ CREATE TABLE IF NOT EXISTS @schema.lock_lease (
 
 -- Compressing a long queue would slow down every handoff. An existing table is not altered, because waiting for its
 -- exclusive lock would block renewals.
-IF (SELECT xmin FROM pg_catalog.pg_class WHERE reltype = @table_oid) = pg_current_xact_id()::xid THEN
+IF (SELECT xmin FROM pg_catalog.pg_class WHERE reltype = @table_oid)
+  = pg_current_xact_id()::xid
+THEN
   ALTER TABLE @schema.lock_lease ALTER waiters SET STORAGE EXTERNAL;
 END IF;
 
 @functions
--- This row identifies the table. Its `token` is the time of creation, and `until` is the end of a pause after data
--- loss.
+-- This row identifies the table. Its `token` is the time of creation, `until` is the end of a pause after data loss,
+-- and `told` is the OID of the table's row type, which changes when the table is created again.
 INSERT INTO @schema.lock_lease (name, token, until, told, record)
-VALUES ('%table', date_part('epoch', clock_timestamp()) * 1000000, clock_timestamp(), @table_oid, '')
+VALUES ('%table', date_part('epoch', clock_timestamp()) * 1000000, clock_timestamp(),
+  @table_oid, '')
 ON CONFLICT (name) DO NOTHING;
 
 -- In the row with the empty name, `record` is the format version and `ttl` is the version of the functions.

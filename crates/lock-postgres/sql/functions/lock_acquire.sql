@@ -22,6 +22,8 @@ CREATE OR REPLACE FUNCTION @schema.lock_acquire(names text[], owners text[], ttl
 RETURNS TABLE (number integer, token bigint, free_in bigint) LANGUAGE plpgsql
 SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET enable_bitmapscan = off AS $lock$
 DECLARE
+  -- If a free key has not been reserved for this long, its waiters count as dead.
+  abandoned_queue_ms CONSTANT integer := 1000;
   lease_length CONSTANT interval := ttl * interval '1 ms';
   -- A new token is the current time in microseconds, unless the key has already had a larger one.
   clock_token CONSTANT bigint := date_part('epoch', clock_timestamp()) * 1000000;
@@ -41,14 +43,16 @@ BEGIN
   END IF;
 
   -- 2. If the table has lost its rows, their holders may still be working. Reject all claims until those leases expire.
-  SELECT state.token + @table_oid, state.until, state.ttl INTO table_id, paused_until, pause_ms
-  FROM @schema.lock_lease AS state WHERE state.name = '%table';
+  SELECT state.token + @table_oid, state.until, state.ttl
+  INTO table_id, paused_until, pause_ms FROM @schema.lock_lease AS state WHERE state.name = '%table';
   IF table_id IS NULL OR (pause_ms > 0 AND paused_until > clock_timestamp()) THEN
     IF table_id IS NULL THEN
       -- This call is the first to detect the loss, so it starts the pause.
       paused_until := clock_timestamp() + lease_length;
       INSERT INTO @schema.lock_lease (name, token, until, ttl, told, record)
-      VALUES ('%table', clock_token, paused_until, lock_acquire.ttl, @table_oid, '') ON CONFLICT (name) DO NOTHING;
+      VALUES ('%table', clock_token, paused_until, lock_acquire.ttl,
+        @table_oid, '')
+      ON CONFLICT (name) DO NOTHING;
     ELSIF paused_until > clock_timestamp() + pause_ms * interval '1 ms' THEN
       -- The clock moved backward, which must not lengthen the pause.
       paused_until := clock_timestamp() + pause_ms * interval '1 ms';
@@ -70,8 +74,8 @@ BEGIN
     SELECT lease.ctid AS row_id, lease.owner IS NULL AND lease.token < clock_token AND lease.ttl > 0 AS is_released
     FROM @schema.lock_lease AS lease
     WHERE lease.name = ANY (names) AND CASE
-      WHEN ((@is_free(lease) AND lease.waiters = '{}') OR lease.owner = ANY (owners))
-        AND (lease.undone = '{}' OR NOT lease.undone ?| owners)
+      WHEN ((@is_free(lease) AND lease.waiters = '{}')
+        OR lease.owner = ANY (owners)) AND (lease.undone = '{}' OR NOT lease.undone ?| owners)
       THEN pg_try_advisory_xact_lock(hashtextextended(lease.name, @seed))
     END
     FOR UPDATE SKIP LOCKED
@@ -101,7 +105,8 @@ BEGIN
     RETURN QUERY UPDATE @schema.lock_lease AS lease
     SET owner = owners[array_position(names, lease.name)], until = clock_timestamp() + lease_length,
       ttl = lock_acquire.ttl,
-      token = CASE WHEN lease.owner = ANY (owners) THEN lease.token ELSE @next_token(lease, clock_token) END
+      token = CASE WHEN lease.owner = ANY (owners) THEN lease.token
+        ELSE @next_token(lease, clock_token) END
     WHERE lease.ctid = ANY (locked_rows) RETURNING array_position(names, lease.name), lease.token, table_id;
   END IF;
 
@@ -159,7 +164,8 @@ BEGIN
             -- An older client is next. Its claim can't be recognized, so any claim is accepted.
             OR @is_channel(queued.waiters[1]) OR (queued.owner IS NULL AND @is_channel(queued.told))
             -- All waiters are dead, because live ones keep `until` recent.
-            OR @ms_since(queued.until) NOT BETWEEN 0 AND @abandoned_queue_ms + @grace_of(queued.waiters[1]))
+            OR @ms_since(queued.until) NOT BETWEEN 0
+              AND abandoned_queue_ms + @grace_of(queued.waiters[1]))
           THEN pg_try_advisory_xact_lock(hashtextextended(queued.name, @seed))
         END
         FOR UPDATE SKIP LOCKED)
@@ -179,12 +185,12 @@ BEGIN
       free_in := holder_ttl;
     END IF;
 
-    -- 10. Reject the claim. A writer that waits for readers keeps new readers out for a second, and must retry before
-    -- that. The signature has no parameter for a caller that won't wait, so such a caller marks its query with a
-    -- comment. Older clients never do.
+    -- 10. Reject the claim. A writer that waits for readers keeps new readers out for @writer_priority_ms ms, and must
+    -- retry before that. The signature has no parameter for a caller that won't wait, so such a caller marks its query
+    -- with a comment. Older clients never do.
     IF @is_reader_group(holder) AND strpos(current_query(), '@not_a_waiting_writer') = 0 THEN
       INSERT INTO @schema.lock_lease (name, token, until)
-      SELECT '%wanted:' || lease.name, lease.token, clock_timestamp() + interval '1 s'
+      SELECT '%wanted:' || lease.name, lease.token, clock_timestamp() + interval '@writer_priority_ms ms'
       FROM @schema.lock_lease AS lease WHERE lease.name = names[number] AND lease.owner = holder
       ON CONFLICT (name) DO UPDATE SET token = excluded.token, until = excluded.until;
       free_in := least(free_in, @writer_retry_ms);

@@ -22,10 +22,13 @@ DECLARE
   not_joined text;
   queue text[];
   waiting_readers text[];
+  own_entry text;
   waiter text;
+  channel text;
 BEGIN
   -- During a pause after data loss, this stays NULL and `lock_acquire` rejects the claims.
-  SELECT state.token + @table_oid INTO table_id FROM @schema.lock_lease AS state
+  SELECT state.token + @table_oid INTO table_id
+  FROM @schema.lock_lease AS state
   WHERE state.name = '%table' AND NOT (state.ttl > 0 AND state.until > clock_timestamp());
   FOR claim IN 1..cardinality(names) LOOP
     number := claim;
@@ -33,15 +36,17 @@ BEGIN
     -- Readers take turns, because `lock_acquire` would reject one while another is creating or releasing the group.
     -- The row lock cannot do that job: a grant must not lock the row before it has the key's own advisory lock.
     PERFORM pg_advisory_xact_lock(hashtextextended('%readers:' || names[claim], @seed));
-    SELECT lease.owner, lease.waiters, starts_with(lease.owner, 'shared_lock:') AND lease.until > clock_timestamp(),
+    SELECT lease.owner, lease.waiters, @is_reader_group(lease.owner) AND lease.until > clock_timestamp(),
       (SELECT extract(epoch FROM wanted.until - clock_timestamp()) * 1000 FROM @schema.lock_lease AS wanted
         WHERE wanted.name = '%wanted:' || lease.name AND wanted.token = lease.token)
     INTO holder, queue, is_group, free_in FROM @schema.lock_lease AS lease WHERE lease.name = names[claim];
-    IF free_in BETWEEN 0 AND 1000 + @max_grace_ms THEN
+    IF free_in BETWEEN 0 AND @writer_priority_ms + @grace_ms THEN
       -- A writer is waiting. A longer time would mean that the clock has moved backward. Only the readers that are
       -- ahead of it in the queue can still join.
-      IF (array_position(queue, @entry_of(queue, owners[claim])) < (
-        SELECT min(ordinal) FROM unnest(queue) WITH ORDINALITY AS queued (entry, ordinal) WHERE NOT @is_reader(entry)
+      own_entry := @entry_of(queue, owners[claim]);
+      IF (array_position(queue, own_entry) < (
+        SELECT min(ordinal) FROM unnest(queue) WITH ORDINALITY AS queued (entry, ordinal)
+        WHERE NOT @is_reader(entry)
       )) IS NOT true THEN
         RETURN NEXT;
         CONTINUE;
@@ -52,7 +57,8 @@ BEGIN
       -- The row keeps the longest TTL, because `lock_acquire` shortens a lease that exceeds it.
       UPDATE @schema.lock_lease AS lease
       SET until = greatest(lease.until, expiry), ttl = greatest(lease.ttl, lock_acquire_shared.ttl),
-        waiters = array_remove(lease.waiters, @entry_of(lease.waiters, owners[claim]))
+        waiters = array_remove(lease.waiters,
+          @entry_of(lease.waiters, owners[claim]))
       WHERE lease.name = names[claim] AND lease.owner = holder AND NOT lease.undone ? owners[claim]
       RETURNING lease.token, table_id INTO token, free_in;
       IF NOT FOUND THEN
@@ -69,7 +75,8 @@ BEGIN
         THEN pg_try_advisory_xact_lock(hashtextextended(names[claim], @seed)) END)
       THEN
         SELECT lease.waiters INTO waiting_readers FROM @schema.lock_lease AS lease
-        WHERE lease.name = names[claim] AND NOT lease.undone ? owners[claim] AND NOT @has_writer(lease.waiters)
+        WHERE lease.name = names[claim] AND NOT lease.undone ? owners[claim]
+          AND NOT @has_writer(lease.waiters)
         FOR NO KEY UPDATE;
         IF FOUND THEN
           SELECT granted.token, granted.free_in INTO token, free_in FROM @schema.lock_acquire(ARRAY[names[claim]],
@@ -78,13 +85,15 @@ BEGIN
       END IF;
       IF token IS NOT NULL THEN
         holder := 'shared_lock:' || substr(owners[claim], 13) || ':' || token;
+        own_entry := @entry_of(waiting_readers, owners[claim]);
         UPDATE @schema.lock_lease AS lease SET owner = holder, until = expiry,
-          waiters = coalesce(array_remove(waiting_readers, @entry_of(waiting_readers, owners[claim])), lease.waiters)
+          waiters = coalesce(array_remove(waiting_readers, own_entry), lease.waiters)
         WHERE lease.name = names[claim] RETURNING lease.waiters INTO queue;
         -- The readers at the front can join now, and the first writer must retry to keep later readers out.
         FOREACH waiter IN ARRAY queue LOOP
           IF NOT @polls(waiter) THEN
-            PERFORM pg_notify(@channel_of(waiter), names[claim]);
+            channel := @channel_of(waiter);
+            PERFORM pg_notify(channel, names[claim]);
           END IF;
           EXIT WHEN NOT @is_reader(waiter);
         END LOOP;
@@ -92,7 +101,8 @@ BEGIN
     END IF;
     IF token IS NOT NULL THEN
       INSERT INTO @schema.lock_lease AS share (name, token, until)
-      VALUES (@shares_of(holder) || ':' || owners[claim], date_part('epoch', clock_timestamp()) * 1000000, expiry)
+      VALUES (@shares_of(holder) || ':' || owners[claim],
+        date_part('epoch', clock_timestamp()) * 1000000, expiry)
       ON CONFLICT (name) DO UPDATE SET until = greatest(share.until, expiry);
     END IF;
     RETURN NEXT;

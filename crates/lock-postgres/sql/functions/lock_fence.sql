@@ -22,7 +22,8 @@ BEGIN
   -- grant locked the row FOR UPDATE. Renewals and releases do not conflict with this lock.
   -- The row type is looked up after this statement's FROM has locked the table. Otherwise a cached plan could keep the
   -- type of a table that has been replaced.
-  SELECT @table_oid, held.ttl INTO row_type, lease_ttl FROM (SELECT) AS one LEFT JOIN (
+  SELECT @table_oid, held.ttl INTO row_type, lease_ttl
+  FROM (SELECT) AS one LEFT JOIN (
     SELECT lease.ttl FROM @schema.lock_lease AS lease
     WHERE lease.name = lock_name AND lease.token = lock_fence.token AND lease.owner IS NOT NULL
     FOR KEY SHARE

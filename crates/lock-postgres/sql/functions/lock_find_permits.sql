@@ -17,8 +17,17 @@
 -- are waiting and have just searched. The result comes from one snapshot, and is random so that concurrent callers
 -- rarely collide.
 CREATE OR REPLACE FUNCTION @schema.lock_find_permits(stem text, permits integer, wanted integer, skips_fenced boolean)
-RETURNS integer[] LANGUAGE plpgsql @index_scans AS $lock$
+RETURNS integer[] LANGUAGE plpgsql
+@index_scans AS $lock$
 DECLARE
+  -- The size up to which a search checks every permit of a semaphore.
+  max_permits_without_list CONSTANT integer := 64;
+  -- How many permits a search checks before an incomplete free list.
+  random_probes CONSTANT integer := 8;
+  -- How many entries of a free list a search skips without cleaning it up.
+  max_skipped CONSTANT integer := 3;
+  -- The length up to which releases add to a free list.
+  max_listed CONSTANT integer := @max_listed;
   queue text := @queue_of(stem);
   first integer := floor(random() * permits);
   fenced bigint[] := '{}';
@@ -43,10 +52,11 @@ BEGIN
   IF skips_fenced AND has_table_privilege('pg_catalog.pg_locks', 'SELECT') THEN
     fenced := ARRAY (@fenced_keys);
   END IF;
-  IF permits <= @max_permits_without_list THEN
+  IF permits <= max_permits_without_list THEN
     RETURN ARRAY (
       SELECT permit FROM (SELECT (first + generate_series(0, permits - 1)) % permits AS permit) AS candidate
-      WHERE @is_available(stem, permit, fenced, queue) LIMIT wanted);
+      WHERE @is_available(stem, permit, fenced, queue)
+      LIMIT wanted);
   END IF;
 
   -- The third attempt follows a scan. It only fails if other callers have already taken all that the scan found.
@@ -59,9 +69,10 @@ BEGIN
     )
     SELECT has_all, entries, ARRAY (
       SELECT permit FROM unnest(ARRAY (
-        SELECT (first + step) % permits FROM generate_series(1, @random_probes) AS step
+        SELECT (first + step) % permits FROM generate_series(1, random_probes) AS step
         WHERE NOT has_all AND (first + step) % permits <> ALL (entries)) || entries) AS permit
-      WHERE @is_available(stem, permit, fenced, queue) LIMIT wanted)
+      WHERE @is_available(stem, permit, fenced, queue)
+      LIMIT wanted)
     INTO is_complete, listed, found_free FROM list;
     EXIT WHEN is_complete OR cardinality(found_free) = wanted;
 
@@ -70,11 +81,13 @@ BEGIN
     CONTINUE WHEN attempt = 1;
 
     -- 3. Scan for enough permits to serve the next callers too. The list includes those that are offered or fenced.
-    SELECT wanted + @max_listed / 2 + cardinality(fenced) + count(*) INTO scan_limit
-    FROM @schema.lock_lease AS ticket WHERE @is_live_ticket(ticket, queue) AND told <> '';
+    SELECT wanted + max_listed / 2 + cardinality(fenced) + count(*) INTO scan_limit
+    FROM @schema.lock_lease AS ticket
+    WHERE @is_live_ticket(ticket, queue) AND told <> '';
     listed := ARRAY (
       SELECT permit FROM (SELECT (first + generate_series(0, permits - 1)) % permits AS permit) AS candidate
-      WHERE @is_unheld(stem, permit) LIMIT scan_limit);
+      WHERE @is_unheld(stem, permit)
+      LIMIT scan_limit);
     INSERT INTO @schema.lock_lease (name, token, until, ttl, waiters, told)
     VALUES (@free_list_of(stem), 0, clock_timestamp() + interval '1 s', permits, listed::text[],
       CASE WHEN cardinality(listed) < scan_limit THEN 'all' END)
@@ -85,7 +98,7 @@ BEGIN
   -- 4. If the search had to skip several entries, remove the permits that are held from the list.
   listed := CASE WHEN cardinality(found_free) < wanted THEN listed
     ELSE listed[:array_position(listed, found_free[wanted])] END;
-  IF cardinality(listed) - cardinality(found_free) > @max_skipped THEN
+  IF cardinality(listed) - cardinality(found_free) > max_skipped THEN
     IF pg_try_advisory_xact_lock(hashtextextended(queue, @seed)) THEN
       UPDATE @schema.lock_lease
       SET waiters = ARRAY (SELECT permit FROM unnest(waiters) AS permit WHERE @is_unheld(stem, permit))

@@ -16,6 +16,10 @@ DECLARE
   lease record;
   queue text[];
   waiter text;
+  channel text;
+  waiter_ttl integer;
+  -- The owner id with which an eviction replaces that of the current claim.
+  evicted_owner text;
   may_grant boolean;
   granted bigint;
   has_granted boolean;
@@ -53,12 +57,11 @@ BEGIN
     END IF;
     FOR claim IN 1..cardinality(names) LOOP
       -- An evicted holder that releases has stopped its work, so its key need not stay locked until the lease expires.
-      SELECT held.owner, held.waiters, held.undone,
-        held.owner IN (owners[claim], overlay(owners[claim] PLACING '000000000000' FROM 1)) AS is_freed
+      evicted_owner := overlay(owners[claim] PLACING '000000000000' FROM 1);
+      SELECT held.owner, held.waiters, held.undone, held.owner IN (owners[claim], evicted_owner) AS is_freed
       INTO lease FROM @schema.lock_lease AS held
       WHERE held.name = names[claim] AND (
-        held.owner IN (owners[claim], overlay(owners[claim] PLACING '000000000000' FROM 1))
-        OR strpos(array_to_string(held.waiters, ' '), owners[claim]) > 0)
+        held.owner IN (owners[claim], evicted_owner) OR strpos(array_to_string(held.waiters, ' '), owners[claim]) > 0)
       FOR NO KEY UPDATE;
       CONTINUE WHEN NOT FOUND;
       IF lease.owner = owners[claim] THEN
@@ -75,7 +78,8 @@ BEGIN
         FOREACH waiter IN ARRAY queue LOOP
           EXIT WHEN (@is_reader_group(lease.owner) AND @is_reader(waiter)) IS NOT true;
           IF NOT @polls(waiter) THEN
-            unused := pg_notify(@channel_of(waiter), names[claim]);
+            channel := @channel_of(waiter);
+            unused := pg_notify(channel, names[claim]);
           END IF;
         END LOOP;
       END IF;
@@ -84,43 +88,48 @@ BEGIN
         CONTINUE;
       END IF;
       freed := freed + 1;
+      -- Find the first waiter that is alive and was not cancelled.
       LOOP
         waiter := queue[1];
+        channel := @channel_of(waiter);
         EXIT WHEN waiter IS NULL;
         IF NOT lease.undone ? @owner_of(waiter) THEN
-          -- The first test is much cheaper, and only misses the waiters of this session.
-          EXIT WHEN @is_alive_elsewhere(waiter);
-          EXIT WHEN @is_alive(waiter);
+          -- A polling waiter is alive if its entry is recent, and a listening one if its session has an advisory lock.
+          EXIT WHEN @is_alive_elsewhere(waiter, channel);
+          -- That misses the waiters of this session, which take much longer to check.
+          EXIT WHEN @is_own_channel(channel);
         END IF;
         queue := queue[2:];
       END LOOP;
-      -- An unresponsive waiter blocks the key for its TTL. After that, all others have waited too long for a grant.
-      may_grant := names[claim] = ANY (grantable) AND CASE WHEN NOT @is_channel(waiter)
-        THEN @age_of(waiter) < least(2000, @ttl_of(waiter) / 3) END;
+      may_grant := names[claim] = ANY (grantable) AND NOT @is_channel(waiter);
+      IF may_grant THEN
+        -- An unresponsive waiter blocks the key for its TTL. After that, all others have waited too long for a grant.
+        waiter_ttl := @ttl_of(waiter);
+        may_grant := @age_of(waiter) < least(2000, waiter_ttl / 3);
+      END IF;
       -- A dead inbox seems alive while another transaction tests it. Tests of its second lock don't conflict that way.
-      IF may_grant AND pg_try_advisory_xact_lock_shared(hashtextextended(@channel_of(waiter), 1)) THEN
-        may_grant := @channel_of(waiter) IN (SELECT pg_listening_channels());
+      IF may_grant AND pg_try_advisory_xact_lock_shared(hashtextextended(channel, 1)) THEN
+        may_grant := channel IN (SELECT pg_listening_channels());
       END IF;
       IF may_grant THEN
         UPDATE @schema.lock_lease AS held
-        SET owner = @owner_of(waiter), ttl = @ttl_of(waiter),
-          until = clock_timestamp() + @ttl_of(waiter) * interval '1 ms',
+        SET owner = @owner_of(waiter), ttl = waiter_ttl, until = clock_timestamp() + waiter_ttl * interval '1 ms',
           token = greatest(held.token + 1, (date_part('epoch', clock_timestamp()) * 1000000)::bigint),
           told = waiter, waiters = queue[2:]
         WHERE held.name = (SELECT name FROM @schema.lock_lease WHERE name = names[claim] FOR UPDATE SKIP LOCKED)
         RETURNING held.token INTO granted;
         IF FOUND THEN
           has_granted := true;
-          unused := pg_notify(@channel_of(waiter),
-            concat_ws(' ', '%' || @owner_of(waiter), granted, table_id, names[claim]));
+          unused := pg_notify(channel, concat_ws(' ', '%' || @owner_of(waiter), granted, table_id, names[claim]));
           CONTINUE;
         END IF;
       END IF;
+      -- Reserve the key for the waiter, if there is one.
       UPDATE @schema.lock_lease SET owner = NULL, until = clock_timestamp(), told = waiter,
         waiters = CASE WHEN @is_channel(waiter) THEN queue[2:] ELSE queue END
       WHERE name = names[claim];
       IF NOT @polls(waiter) THEN
-        unused := pg_notify(@channel_of(waiter), names[claim]);
+        unused := pg_notify(channel, names[claim]);
       END IF;
     END LOOP;
     -- As in `lock_wait`, these rows are locked after the rows of all keys.

@@ -1,8 +1,11 @@
 -- Removes the shares of readers, and returns the numbers of those that still held the key. The last reader frees the
 -- key, even if the group was evicted.
-CREATE OR REPLACE FUNCTION @schema.lock_release_shared(names text[], owners text[]) RETURNS SETOF integer
-LANGUAGE plpgsql @index_scans AS $lock$
+CREATE OR REPLACE FUNCTION @schema.lock_release_shared(names text[], owners text[])
+RETURNS SETOF integer LANGUAGE plpgsql
+@index_scans AS $lock$
 DECLARE
+  -- How many other readers a release examines.
+  sampled_shares CONSTANT integer := 8;
   lazily text := @lazily;
   holder text;
   has_waiters boolean;
@@ -20,9 +23,9 @@ BEGIN
     SELECT count(*), max(name), max(until) INTO sampled, last_sampled, sampled_expiry FROM (
       SELECT name, until FROM @schema.lock_lease AS share
       WHERE @is_share_of(share, holder) AND until > clock_timestamp()
-      ORDER BY name LIMIT @sampled_shares
+      ORDER BY name LIMIT sampled_shares
     ) AS sample;
-    IF sampled < @sampled_shares THEN
+    IF sampled < sampled_shares THEN
       group_expiry := sampled_expiry;
     ELSE
       -- A large group keeps its lease. Delete the expired shares that the next release would have to skip again.
@@ -36,7 +39,7 @@ BEGIN
     ELSE
       UPDATE @schema.lock_lease SET owner = NULL, until = clock_timestamp(), told = NULL WHERE name = names[claim];
     END IF;
-    IF starts_with(holder, 'shared_lock:') THEN
+    IF @is_reader_group(holder) THEN
       RETURN NEXT claim;
     END IF;
   END LOOP;

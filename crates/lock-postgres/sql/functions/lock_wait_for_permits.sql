@@ -2,7 +2,8 @@
 -- and the index that it last tried, or an empty text. This also finds the permits that became free without a release.
 CREATE OR REPLACE FUNCTION @schema.lock_wait_for_permits(
   stem text, permits integer, waiter text[], ids text[], states text[], tried text[]
-) RETURNS TABLE (id text, permit integer) LANGUAGE plpgsql @index_scans AS $lock$
+) RETURNS TABLE (id text, permit integer) LANGUAGE plpgsql
+@index_scans AS $lock$
 DECLARE
   lazily text := @lazily;
   queue text := @queue_of(stem);

@@ -4,9 +4,20 @@ use lock_postgres::{Target, lock_core::Waiting, tokio_postgres::types::Type};
 
 use crate::{common::*, connecting::Warnings};
 
-/// Returns the `GRANT` statements from the comment at the top of the setup SQL.
+/// Returns the statements in the comment at the top of the setup SQL that start with `command`.
+fn documented(command: &str) -> String {
+    let setup = setup_sql("public");
+    let header = setup.lines().take_while(|line| line.starts_with("--"));
+    let code: String = header.filter_map(|line| line.strip_prefix("--  ")).collect();
+    code.split_inclusive(';')
+        .map(str::trim)
+        .filter(|sql| sql.starts_with(command))
+        .collect::<Vec<_>>()
+        .join("\n")
+}
+
 fn grants() -> String {
-    setup_sql("public").lines().filter_map(|line| line.strip_prefix("--   ")).collect::<Vec<_>>().join("\n")
+    documented("GRANT")
 }
 
 /// The server logs the whole text of a statement that fails.
@@ -36,6 +47,15 @@ async fn the_documented_permissions_are_sufficient() -> Result<()> {
     let fence = format!("SELECT lock_fence('{KEY}', {})", token(&guard));
     test_cluster::postgres::sql(&url_for_user(&postgres, "program"), &fence)?;
     Ok(guard.release().await?)
+}
+
+#[test]
+fn the_documented_statements_remove_everything() -> Result<()> {
+    let postgres = Postgres::start()?;
+    postgres.sql(&setup_sql("public"))?;
+    postgres.sql(&documented("DROP"))?;
+    // This fails unless the schema is empty.
+    postgres.sql("DROP SCHEMA public").map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
