@@ -1,23 +1,27 @@
--- Creates the table and the functions of lock-postgres, or upgrades the functions. Run it as a role that can create
--- tables in the schema and that owns the existing functions. It is a single statement, so it either succeeds completely
--- or changes nothing.
+-- Creates the table and the functions of lock-postgres, or upgrades the functions. It is a single statement, so it
+-- either succeeds completely or changes nothing. Run it as a role that can create tables in the schema, and that owns
+-- the table and the functions if they exist.
 --
--- What it creates: the table `lock_lease` and eleven PL/pgSQL functions, in the schema @schema. A missing schema
--- is created too, unless its name is `public`. An existing table keeps its rows. No extension is needed.
+-- What it creates: the table `lock_lease` and eleven PL/pgSQL functions, in the schema @schema. An existing table
+-- keeps its rows. If the schema is missing and isn't `public`, it is created too, which requires CREATE on the
+-- database. No extension is needed.
 --
 -- Whose permissions it uses: the functions run with those of their caller (SECURITY INVOKER), and contain no dynamic
--- SQL. This script grants nothing. A role that uses the locks needs EXECUTE on the functions, which PostgreSQL grants
--- by default, and these permissions:
+-- SQL. They read no tables but `lock_lease` and the system catalogs. This script grants nothing. A role that uses the
+-- locks needs EXECUTE on the functions, which PostgreSQL grants by default, and these permissions:
 --
 --   GRANT USAGE ON SCHEMA @schema TO program;
 --   GRANT SELECT, INSERT, UPDATE, DELETE ON @schema.lock_lease TO program;
 --
--- What it writes: the functions only write to `lock_lease`. They also send notifications, and take advisory locks whose
--- keys are 64-bit hashes. Some change `synchronous_commit` and `client_min_messages`. `lock_fence`, which applications
--- call in their own transactions, sets `idle_in_transaction_session_timeout`, `tcp_user_timeout` and
--- `client_connection_check_interval`. The advisory locks and the settings only last until the transaction ends.
+-- What it writes: clients and the functions only write to `lock_lease`. The functions also send notifications, take
+-- advisory locks whose keys are 64-bit hashes, and change planner settings, `synchronous_commit` and
+-- `client_min_messages`. `lock_fence`, which applications call in their own transactions, sets
+-- `idle_in_transaction_session_timeout`, `tcp_user_timeout` and `client_connection_check_interval`. None of those locks
+-- and settings outlast the transaction. A client that has waited for a lock also uses LISTEN, and keeps up to two
+-- advisory locks for each of its channels until it disconnects.
 --
--- How to remove it: stop all clients, and run these statements. They also delete the history of scheduled jobs.
+-- How to remove it: stop all clients, and run these statements. They delete the history of scheduled jobs, and leave
+-- the schema in place.
 --
 --   DROP TABLE @schema.lock_lease;
 --   DROP FUNCTION @schema.lock_acquire, @schema.lock_release,
@@ -41,8 +45,8 @@ PERFORM pg_advisory_xact_lock(hashtextextended('', @seed));
 -- is the length of that lease in ms. `told` is the waiter that was notified last, `undone` has the owner ids of
 -- cancelled claims, and `record` is the run history.
 --
--- The queue of a key is the column `waiters` of its row, in order of arrival. An entry has 63 characters, because older
--- clients pass it to `pg_notify` as a channel, which can't be longer:
+-- The queue of a key is the column `waiters` of its row, in order of arrival. An entry has 63 characters, because
+-- earlier versions of the client pass it to `pg_notify` as a channel, which can't be longer:
 --
 -- * 1 to 32: the owner id of the claim.
 -- * 33 to 48: the id of its client's inbox, which determines the channel of its notifications.
@@ -51,7 +55,7 @@ PERFORM pg_advisory_xact_lock(hashtextextended('', @seed));
 -- * 57 to 63: the time in ms when it joined, or when a polling waiter last refreshed its entry, in hex. Only the last
 --   28 bits fit, which is a mask of 268435455.
 --
--- Older clients add the bare name of their channel instead, which starts with `lock_`.
+-- Those older clients add the bare name of their channel instead, which starts with `lock_`.
 CREATE TABLE IF NOT EXISTS @schema.lock_lease (
   name text COLLATE "C" PRIMARY KEY,
   token bigint NOT NULL,

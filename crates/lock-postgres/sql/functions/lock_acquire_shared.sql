@@ -41,8 +41,8 @@ BEGIN
         WHERE wanted.name = '%wanted:' || lease.name AND wanted.token = lease.token)
     INTO holder, queue, is_group, free_in FROM @schema.lock_lease AS lease WHERE lease.name = names[claim];
     IF free_in BETWEEN 0 AND @writer_priority_ms + @grace_ms THEN
-      -- A writer is waiting. A longer time would mean that the clock has moved backward. Only the readers that are
-      -- ahead of it in the queue can still join.
+      -- A writer is waiting. Even a slow one doesn't keep readers out for longer than this, unless the clock has moved
+      -- backward. Only the readers that are ahead of it in the queue can still join.
       own_entry := @entry_of(queue, owners[claim]);
       IF (array_position(queue, own_entry) < (
         SELECT min(ordinal) FROM unnest(queue) WITH ORDINALITY AS queued (entry, ordinal)

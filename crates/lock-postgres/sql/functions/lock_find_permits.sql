@@ -97,7 +97,7 @@ BEGIN
 
   -- 4. If the search had to skip several entries, remove the permits that are held from the list.
   listed := CASE WHEN cardinality(found_free) < wanted THEN listed
-    ELSE listed[:array_position(listed, found_free[wanted])] END;
+    ELSE listed[1:array_position(listed, found_free[wanted])] END;
   IF cardinality(listed) - cardinality(found_free) > max_skipped THEN
     IF pg_try_advisory_xact_lock(hashtextextended(queue, @seed)) THEN
       UPDATE @schema.lock_lease

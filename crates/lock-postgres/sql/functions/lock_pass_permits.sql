@@ -22,7 +22,7 @@ BEGIN
     PERFORM pg_advisory_xact_lock(hashtextextended(queue, @seed));
     -- A list that has no room for the permit is no longer complete.
     UPDATE @schema.lock_lease
-    SET waiters = (waiters || permit)[:max_listed], told = CASE WHEN cardinality(waiters) < max_listed THEN told END
+    SET waiters = (waiters || permit)[1:max_listed], told = CASE WHEN cardinality(waiters) < max_listed THEN told END
     WHERE name = free_list AND ttl > permit::integer AND permit <> ALL (waiters)
       AND (cardinality(waiters) < max_listed OR told = 'all');
     -- The last holder may not have removed its ticket yet.

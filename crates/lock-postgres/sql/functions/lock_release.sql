@@ -96,7 +96,7 @@ BEGIN
         IF NOT lease.undone ? @owner_of(waiter) THEN
           -- A polling waiter is alive if its entry is recent, and a listening one if its session has an advisory lock.
           EXIT WHEN @is_alive_elsewhere(waiter, channel);
-          -- That misses the waiters of this session, which take much longer to check.
+          -- A session doesn't conflict with its own advisory locks, so its own waiters need this slower test.
           EXIT WHEN @is_own_channel(channel);
         END IF;
         queue := queue[2:];

@@ -222,7 +222,7 @@ BEGIN
         queue := CASE WHEN must_reserve THEN queue[2:] ELSE queue END;
       END IF;
 
-      -- 8. Write the changes. Releasing the key as an owner that no claim has reserves it for the first waiter.
+      -- 8. Write the changes. Releasing the key as a placeholder owner reserves it for the first waiter.
       IF must_reserve THEN
         UPDATE @schema.lock_lease SET waiters = queue, owner = 'nobody' WHERE name = names[claim];
         PERFORM @schema.lock_release(ARRAY[names[claim]], ARRAY['nobody']);
