@@ -1,26 +1,39 @@
-//! Checks that ARCHITECTURE.md matches the code, and that no README uses syntax that only rustdoc understands.
+//! Checks that ARCHITECTURE.md and `docs/internals` match the code, and that no README uses syntax that only rustdoc
+//! understands.
 
 use std::path::Path;
 
 use super::{EXTENSIONS, File, Tree, Violation, inline_code};
 
+const PAGES_WITH_TESTS: [&str; 2] = ["ARCHITECTURE.md", "docs/internals/assumptions.md"];
+
 pub(super) fn check(tree: &Tree) -> Vec<Violation> {
-    let mut violations = check_architecture(tree, tree.require("ARCHITECTURE.md"));
-    violations.extend(
-        tree.documents().filter(|file| file.path.ends_with("README.md")).flat_map(check_rustdoc_syntax),
-    );
+    let mut violations = check_crate_list(tree, tree.require("ARCHITECTURE.md"));
+    for file in tree.documents() {
+        if file.path == "ARCHITECTURE.md" || file.path.starts_with("docs/internals/") {
+            violations.extend(check_references(tree, file));
+        } else if file.path.ends_with("README.md") {
+            violations.extend(check_rustdoc_syntax(file));
+        }
+    }
     violations
 }
 
-/// Checks that ARCHITECTURE.md lists every crate, and that the crates, files and tests that it mentions exist.
-fn check_architecture(tree: &Tree, document: &File) -> Vec<Violation> {
-    let is_word = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+fn is_word(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '-' || c == '_'
+}
+
+fn check_crate_list(tree: &Tree, document: &File) -> Vec<Violation> {
     let is_mentioned = |name: &str| document.text.split(|c| !is_word(c)).any(|word| word == name);
     let undocumented = tree.crates().filter(|(name, _)| !is_mentioned(name));
-    let mut violations: Vec<_> =
-        undocumented.map(|(_, dir)| document.violation(1, format!("add a description of {dir}"))).collect();
+    undocumented.map(|(_, dir)| document.violation(1, format!("add a description of {dir}"))).collect()
+}
+
+/// Checks that the crates, files and tests that `document` mentions exist.
+fn check_references(tree: &Tree, document: &File) -> Vec<Violation> {
+    let mut violations = Vec::new();
     let tests = test_column(document);
-    if tests.is_empty() {
+    if tests.is_empty() && PAGES_WITH_TESTS.contains(&document.path.as_str()) {
         violations.push(
             document.violation(1, "found no tests to check; list them in a table column called \"Test\""),
         );
@@ -104,6 +117,8 @@ mod tests {
             ("ARCHITECTURE.md", "lock-a, a-lab\n`gone/`\n", 2),
             ("ARCHITECTURE.md", "lock-a, a-lab\n`lock-b`\n", 2),
             ("ARCHITECTURE.md", "lock-a, a-lab\n`a_test_that_is_gone`\n", 2),
+            ("docs/internals/assumptions.md", "| Check |\n| `a_test_that_is_there` |\n", 1),
+            ("docs/internals/page.md", "`gone/`\n", 1),
             ("crates/lock-a/README.md", "see [`new`](Self::new) and [`b`](lib.rs)\n", 1),
             ("crates/lock-a/README.md", "```rust\n# fn main() {\n```\n", 2),
         ] {
