@@ -135,8 +135,7 @@ impl<Q: QueueStore> Queued<Q> {
     fn start(store: Q, options: &Options, epochs: Option<Arc<OpenEpochs>>) -> Precompiled<'_, Result<Self>> {
         Precompiled::new(async move {
             let has_provider = store.has_credential_provider();
-            let engine = Engine::start(StoreHandle(Arc::new(store)), options, epochs)?;
-            engine.retry_policy.set_has_credential_provider(has_provider);
+            let engine = Engine::start(StoreHandle(Arc::new(store)), options, epochs, has_provider)?;
             let open_attempt = SharedAttempt::new(engine.runtime.clone());
             let queued = Self {
                 engine,

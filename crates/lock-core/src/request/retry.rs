@@ -41,7 +41,7 @@ pub struct RetryPolicy {
     ttl: Duration,
     request_timeout: Option<Duration>,
     has_worked: AtomicBool,
-    has_credential_provider: AtomicBool,
+    has_credential_provider: bool,
     is_closed: watch::Sender<bool>,
     warnings: LogThrottle,
 }
@@ -65,7 +65,7 @@ impl RetryPolicy {
             ttl,
             request_timeout: None,
             has_worked: AtomicBool::new(false),
-            has_credential_provider: AtomicBool::new(false),
+            has_credential_provider: false,
             is_closed,
             warnings: LogThrottle::default(),
         }
@@ -75,6 +75,10 @@ impl RetryPolicy {
     #[must_use]
     pub fn with_request_timeout(self, timeout: Duration) -> Self {
         Self { request_timeout: Some(timeout), ..self }
+    }
+
+    pub(crate) fn with_credential_provider(self, has_credential_provider: bool) -> Self {
+        Self { has_credential_provider, ..self }
     }
 
     /// Returns the policy of all backends that have no TTL. It only retries transient errors, and is never closed.
@@ -89,10 +93,6 @@ impl RetryPolicy {
 
     pub(crate) fn request_timeout(&self) -> Option<Duration> {
         self.request_timeout
-    }
-
-    pub(crate) fn set_has_credential_provider(&self, has_provider: bool) {
-        self.has_credential_provider.store(has_provider, Ordering::Relaxed);
     }
 
     /// Records that the servers have accepted an acquire, whether or not the key was free.
@@ -207,7 +207,7 @@ impl Retries<'_> {
             // The provider may learn of the next user later than the server, which `lead` must outlast.
             let may_rotate = error.kind() == ErrorKind::Auth
                 && has_worked.load(Ordering::Relaxed)
-                && has_credential_provider.load(Ordering::Relaxed);
+                && *has_credential_provider;
             return Err(if may_rotate { error.clone().transient() } else { error.clone() });
         }
         let backoff =
