@@ -147,7 +147,7 @@ impl RunHistory {
         let failed = if record.outcome == RunRecord::STARTED {
             self.failures_before_start(period)
         } else {
-            self.failures_after(period, &record)
+            failures_after(&self.failed, period, &record)
         };
         let later = self.relevant_to(due).find(|last| due.start() < parse_time(&last.run));
         let record = match later.filter(|_| period.is_some()) {
@@ -171,7 +171,7 @@ impl RunHistory {
 
     /// Returns the history to store after a failure. The run stays pending.
     pub(super) fn with_failed(&self, due: &DueRun, record: RunRecord) -> Self {
-        let failed = self.failures_with(RunRecord { period: due.period(), ..record });
+        let failed = failures_with(&self.failed, RunRecord { period: due.period(), ..record });
         Self { done: self.done.clone(), failed, ..Self::default() }
     }
 
@@ -182,7 +182,7 @@ impl RunHistory {
     /// Returns the history for a new holder of the lock. A run that is still recorded as running has failed.
     pub(super) fn after_takeover(mut self) -> Self {
         if let Some(crashed) = self.running.take() {
-            self.failed = self.failures_with(crashed);
+            self.failed = failures_with(&self.failed, crashed);
         }
         self
     }
@@ -194,27 +194,9 @@ impl RunHistory {
                 && self.failed.iter().all(|failed| failed.started != run.started)
         };
         match self.done.iter().find(|run| run.period == period).filter(has_crashed) {
-            Some(crashed) => self.failures_with(crashed.clone()),
+            Some(crashed) => failures_with(&self.failed, crashed.clone()),
             None => self.failed.clone(),
         }
-    }
-
-    /// Returns the failures that `record`, a run of the schedule with `period`, doesn't replace.
-    fn failures_after(&self, period: Option<u128>, record: &RunRecord) -> Vec<RunRecord> {
-        self.failed
-            .iter()
-            .filter(|failed| failed.period != period || is_later(failed, record))
-            .cloned()
-            .collect()
-    }
-
-    /// Returns the failures with `failure` added, unless a later run of its schedule has failed.
-    fn failures_with(&self, failure: RunRecord) -> Vec<RunRecord> {
-        let mut failed = self.failures_after(failure.period, &failure);
-        if failed.iter().all(|later| later.period != failure.period) {
-            failed.insert(0, failure);
-        }
-        failed
     }
 
     pub(super) fn to_text(&self) -> String {
@@ -294,7 +276,7 @@ impl RunHistory {
         done.truncate(MAX_RUNS);
         let mut failures = [a.failed, b.failed].concat();
         failures.sort_by_key(|failure| failure.done);
-        let mut merged = Self::default();
+        let mut failed = Vec::new();
         for failure in failures {
             let clears = |run: &RunRecord| {
                 run.period == failure.period
@@ -303,10 +285,9 @@ impl RunHistory {
                     && !is_later(&failure, run)
             };
             if !done.iter().any(clears) {
-                merged.failed = merged.failures_with(failure);
+                failed = failures_with(&failed, failure);
             }
         }
-        let failed = merged.failed;
         let running =
             a.running.into_iter().chain(b.running).max_by_key(|run| run.started).filter(|running| {
                 done.iter()
@@ -316,6 +297,20 @@ impl RunHistory {
         let text = Self { done, failed, running, is_diverged: true }.to_text();
         Ok(if text.is_empty() { text } else { text + DIVERGED })
     }
+}
+
+/// Returns the `failures` that `record`, a run of the schedule with `period`, doesn't replace.
+fn failures_after(failures: &[RunRecord], period: Option<u128>, record: &RunRecord) -> Vec<RunRecord> {
+    failures.iter().filter(|failed| failed.period != period || is_later(failed, record)).cloned().collect()
+}
+
+/// Returns `failures` with `failure` added, unless a later run of its schedule has failed.
+fn failures_with(failures: &[RunRecord], failure: RunRecord) -> Vec<RunRecord> {
+    let mut failed = failures_after(failures, failure.period, &failure);
+    if failed.iter().all(|later| later.period != failure.period) {
+        failed.insert(0, failure);
+    }
+    failed
 }
 
 /// Returns whether `failure` belongs to a later run than `record`. A machine with a wrong clock must not leave a
