@@ -13,8 +13,7 @@ mod wait;
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
-use futures_util::TryFutureExt;
-use futures_util::future::join_all;
+use futures_util::{TryFutureExt, future::join_all};
 use tokio::{sync::watch, time::Instant};
 
 pub use self::permit::Permit;
