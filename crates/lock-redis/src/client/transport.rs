@@ -105,9 +105,9 @@ impl Target {
         is_reconnect: bool,
     ) -> Result<()> {
         #[cfg(feature = "cluster")]
-        if let TargetKind::Cluster { seeds, rebuild, .. } = &*self.kind
+        if let TargetKind::Cluster { seeds, .. } = &*self.kind
             && seeds.len() > 1
-            && !(is_reconnect && rebuild.is_some())
+            && !(is_reconnect && self.is_cluster_from_urls())
         {
             return cluster::check_seeds(seeds.clone(), request_timeout, round_trip).await;
         }
