@@ -22,14 +22,12 @@ pub(crate) struct Seeds {
 impl Seeds {
     /// Returns whether this is the address of a seed that is no known member, and that reports another cluster.
     pub(super) async fn is_foreign(&self, host: &str, port: u16) -> bool {
-        let known = self.known.get();
         let seed = self.clients.iter().find(|seed| tcp_address(seed) == Some((host, port)));
-        let Some(seed) =
-            seed.filter(|_| known.has_ids() && !known.addresses.contains(&(host.to_owned(), port)))
-        else {
-            return false;
-        };
-        members_of(seed).await.is_some_and(|members| !known.is_same_cluster(&members))
+        let Some(seed) = seed else { return false };
+        let known = self.known.get();
+        known.has_ids()
+            && !known.addresses.contains(&(host.to_owned(), port))
+            && members_of(seed).await.is_some_and(|members| !known.is_same_cluster(&members))
     }
 }
 
