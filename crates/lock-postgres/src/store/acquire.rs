@@ -171,23 +171,20 @@ impl PostgresStore {
         args: &ClaimArgs,
     ) -> Result<(AcquireRow, Effect)> {
         let mut prior_effect = Effect::None;
-        let with_prior_effect = |error: Error, prior_effect: Effect| match prior_effect {
-            Effect::None => error,
-            _ => error.with_effect(prior_effect),
-        };
         for _ in 0..3 {
             let is_known_table = self.server.table().begin_acquire();
-            match Self::send_acquire(acquires, claim, args)
-                .await
-                .map_err(|error| with_prior_effect(error, prior_effect))?
-            {
-                ((Some(_), table_id), _) if !is_known_table(table_id) => {
+            match Self::send_acquire(acquires, claim, args).await {
+                Ok(((Some(_), table_id), _)) if !is_known_table(table_id) => {
                     prior_effect = Effect::Possible;
                     Box::pin(self.server.connections.recheck_table())
                         .await
-                        .map_err(|error| with_prior_effect(error, prior_effect))?;
+                        .map_err(|error| error.with_effect(prior_effect))?;
                 }
-                (response, effect) => return Ok((response, effect.and(prior_effect))),
+                Ok((response, effect)) => return Ok((response, effect.and(prior_effect))),
+                Err(error) => {
+                    let effect = error.effect().and(prior_effect);
+                    return Err(error.with_effect(effect));
+                }
             }
         }
         let message = "the lock table was replaced repeatedly during the acquire, which is being cancelled";
