@@ -16,7 +16,7 @@ use crate::{
 const PROGRAM: &str = "lock-bench";
 
 const BACKENDS: [&str; 7] = ["local", "setnx", "redlock", "etcd", "zk", "postgres", "mysql"];
-const CASES: [&str; 14] = [
+const CASES: [&str; 15] = [
     "uncontended",
     "keys",
     "frozen",
@@ -30,6 +30,7 @@ const CASES: [&str; 14] = [
     "contest",
     "permits",
     "readers",
+    "writes",
     "failover",
 ];
 const OVERLOAD_PARTS: [&str; 3] = ["backlog", "refusals", "holders"];

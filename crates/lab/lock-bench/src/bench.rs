@@ -22,7 +22,7 @@ use crate::{
     setup::{Backend, Servers, Setup, TTL},
     sharing,
     subject::{Concurrency, Role, Subject},
-    trips,
+    trips, writes,
 };
 
 /// The only number of contenders with which external programs are measured, because each of their runs takes seconds.
@@ -242,6 +242,11 @@ impl Bench<'_> {
         }
         if plan.includes(Case::Readers) && matches!(setup.backend, Backend::Setnx | Backend::Postgres) {
             add("readers", testbed.readers(plan.contest()));
+        }
+        if plan.includes(Case::Writes) && matches!(setup.backend, Backend::Postgres | Backend::Mysql) {
+            for lockers in writes::LOCKERS {
+                add("writes", writes::measure(setup, lockers, plan.writes(), runtime));
+            }
         }
         for method in ACQUIRE_METHODS.iter().filter(|_| plan.includes(Case::Contest)) {
             add("contest", testbed.contest(method, plan.contest()));

@@ -30,6 +30,10 @@ pub(crate) const REDIS_CLUSTER: &str = "lock-setnx on Redis Cluster";
 
 /// Connects our own locker to the servers of `setup`.
 pub(crate) async fn ours(setup: Setup, urls: &[String], ttl: Duration) -> Result<AnyLocker> {
+    Ok(address(setup, urls)?.connect(Options::default().with_ttl(ttl)).await?)
+}
+
+fn address(setup: Setup, urls: &[String]) -> Result<Address> {
     let (scheme, urls) = match setup.backend {
         Backend::Local => ("local:", urls),
         Backend::Setnx | Backend::Postgres | Backend::Mysql => ("", urls),
@@ -38,23 +42,28 @@ pub(crate) async fn ours(setup: Setup, urls: &[String], ttl: Duration) -> Result
         // A ZooKeeper client uses a single server, which must be the leader.
         Backend::Zk => ("zk:", &urls[..1]),
     };
-    let address = Address::new(&format!("{scheme}{}", urls.join(",")))?;
-    Ok(address.connect(Options::default().with_ttl(ttl)).await?)
+    Ok(Address::new(&format!("{scheme}{}", urls.join(",")))?)
+}
+
+/// Returns our own locker as a subject.
+pub(crate) fn our_subject(setup: Setup, urls: &[String]) -> Subject {
+    locker(setup.backend.package(), Role::Ours, setup.backend, urls)
+}
+
+fn locker(name: &'static str, role: Role, backend: Backend, urls: &[String]) -> Subject {
+    let setup = Setup { backend, servers: urls.len() };
+    subject_for(urls, name, role, move |urls| async move {
+        let locks = ours(setup, &urls, TTL).await?;
+        // In failover mode, the first client has to wait for `max_ttl`.
+        if matches!(address(setup, &urls)?, Address::Redis(target) if target.max_ttl().is_some()) {
+            locks.lock("first").await?.release().await?;
+        }
+        Ok((*locks).clone())
+    })
 }
 
 /// Returns the subjects that can run on the servers of `setup`, and the other libraries that are not installed.
 pub(crate) fn subjects(setup: Setup, urls: &[String]) -> (Vec<Subject>, Vec<Skipped>) {
-    let locker = |name, role, backend, urls: &[String]| {
-        let setup = Setup { backend, servers: urls.len() };
-        subject_for(urls, name, role, move |urls| async move {
-            let locks = ours(setup, &urls, TTL).await?;
-            // In failover mode, the first client has to wait for `max_ttl`.
-            if urls.iter().any(|url| url.contains("max_ttl=")) {
-                locks.lock("first").await?.release().await?;
-            }
-            Ok((*locks).clone())
-        })
-    };
     if setup == Setup::FAILOVER {
         let RedisDeployments { primary, redlock, single, cluster } = RedisDeployments::new(urls);
         let failover = format!("{primary}?replicas=2&max_ttl={TTL:?}");
@@ -67,7 +76,6 @@ pub(crate) fn subjects(setup: Setup, urls: &[String]) -> (Vec<Subject>, Vec<Skip
         ];
         return (subjects, Vec::new());
     }
-    let ours = locker(setup.backend.package(), Role::Ours, setup.backend, urls);
     let (mut subjects, program) = match setup.backend {
         // Avoid `AnyLocker`, whose boxing of each call would be a noticeable part of an in-process lock's cost.
         Backend::Local => return (local::subjects(), Vec::new()),
@@ -77,7 +85,7 @@ pub(crate) fn subjects(setup: Setup, urls: &[String]) -> (Vec<Subject>, Vec<Skip
         Backend::Postgres => (postgres::subjects(&urls[0]), None),
         Backend::Mysql => (mysql::subjects(&urls[0]), None),
     };
-    subjects.insert(1, ours);
+    subjects.insert(1, our_subject(setup, urls));
     let mut skipped = Vec::new();
     match program {
         Some(Ok(program)) => subjects.push(program),

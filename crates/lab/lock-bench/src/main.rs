@@ -27,6 +27,7 @@ mod sharing;
 mod subject;
 mod table;
 mod trips;
+mod writes;
 
 use std::{fs, path::PathBuf, process::ExitCode};
 

@@ -112,10 +112,14 @@ impl Scenario {
 impl Plan {
     /// Returns the plan that measures the figures of the documentation.
     pub(crate) fn for_docs() -> Self {
-        use Case::{Failover, Fleet, Handover, Held, Idle, Keys, Permits, Readers, Recovery, Trips, Work};
+        use Case::{
+            Failover, Fleet, Handover, Held, Idle, Keys, Permits, Readers, Recovery, Trips, Work, Writes,
+        };
         Self {
             backend: Vec::new(),
-            case: vec![Keys, Handover, Work, Fleet, Trips, Held, Idle, Recovery, Permits, Readers, Failover],
+            case: vec![
+                Keys, Handover, Work, Fleet, Trips, Held, Idle, Recovery, Permits, Readers, Writes, Failover,
+            ],
             preset: Preset::Docs,
             rounds: Some(5),
             slice: Some(600),
@@ -173,6 +177,11 @@ impl Plan {
     /// How long the `permits` case is measured. Each permit changes hands only every two seconds.
     pub(crate) fn permits(&self) -> Duration {
         Duration::from_secs(self.quick_or_full(10, 20))
+    }
+
+    /// How long each measurement of the `writes` case takes. Every locker should get the key many times.
+    pub(crate) fn writes(&self) -> Duration {
+        Duration::from_secs(self.quick_or_full(1, 4))
     }
 
     /// How many locks one client holds.

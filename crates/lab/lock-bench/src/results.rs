@@ -105,6 +105,8 @@ pub(crate) enum Case {
     Permits,
     /// 16 readers use one key, with a shared lock and with an exclusive lock
     Readers,
+    /// The bytes that PostgreSQL and MySQL write per cycle, with 1, 16 and 64 lockers on one key
+    Writes,
     /// Redis with the recommended settings, Redis Cluster, replicas with and without failover mode, and Redlock
     Failover,
 }

@@ -26,3 +26,18 @@ fn failing_subject_does_not_affect_the_other_rows() -> Result<()> {
     assert_eq!(loads[3]["failures"][0]["name"], "lock-postgres", "{printed}");
     Ok(())
 }
+
+#[test]
+fn writes_case_reports_more_wal_for_a_longer_queue() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let json = dir.path().join("report.json");
+    let output = Command::new(env!("CARGO_BIN_EXE_lock-bench"))
+        .args("run --quick --backend postgres --case writes --json".split(' '))
+        .arg(&json)
+        .output()?;
+    assert!(output.status.success(), "{output:?}");
+    let report: Value = serde_json::from_slice(&fs::read(json)?)?;
+    let wal = |index: usize| report["burdens"][index]["figures"]["bytes of WAL per cycle"].as_f64();
+    assert!(Some(0.0) < wal(0) && wal(0) < wal(2), "{report}");
+    Ok(())
+}

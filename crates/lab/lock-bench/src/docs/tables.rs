@@ -12,6 +12,7 @@ use crate::{
     results::{Clients, Row},
     setup::Backend,
     subject::Role,
+    writes,
 };
 
 /// The cell for a measurement that doesn't apply.
@@ -49,11 +50,14 @@ pub(super) fn rows(figures: &Figures, name: &str) -> Result<Rows> {
         }
         "requests" => ours(figures, &BACKENDS, &[one, many, shared, each], |row| row.requests),
         "waiting" => waiting(figures),
+        "writes" => bytes_written(figures)?,
         "handoff" => metrics(
             figures,
             &[("handoff", "round trips between lockers"), ("handoff", "round trips within one locker")],
         ),
-        "permits" => metrics(figures, &[("permits", "mean busy permits")]),
+        "permits" => {
+            metrics(figures, &[("permits", "mean busy permits"), ("permits", "mean permits in use")])
+        }
         "readers" => {
             metrics(figures, &[("readers", "cycles/s with lock"), ("readers", "cycles/s with lock_shared")])
         }
@@ -154,6 +158,20 @@ fn waiting(figures: &Figures) -> Rows {
         }
     }
     rows
+}
+
+/// Returns a row for each metric of the `writes` case, with a column for each number of lockers.
+fn bytes_written(figures: &Figures) -> Result<Rows> {
+    let metrics = [
+        (Backend::Postgres, "WAL", writes::WAL),
+        (Backend::Postgres, "Table growth", writes::TABLE_GROWTH),
+        (Backend::Mysql, "Binary log", writes::BINARY_LOG),
+    ];
+    let row = |(backend, label, name)| {
+        let values = writes::LOCKERS.map(|count| figures.metric(backend, &writes::description(count), name));
+        row(backend, Some(label), values).with_context(|| format!("there are no results for the {name}"))
+    };
+    metrics.into_iter().map(row).collect()
 }
 
 /// Returns a row for each backend. Each column is a pair of arguments for [`Figures::metric`].
