@@ -7,7 +7,7 @@ use mysql_async::{Conn, Row, prelude::*};
 
 use crate::{
     error::{Failure, convert},
-    protocol::sql::CHECK_PRIMARY,
+    protocol::session::on_primary,
 };
 
 pub(super) struct Connection {
@@ -21,9 +21,7 @@ impl Connection {
     pub(super) async fn query(&mut self, sql: &str) -> Result<Response, Failure> {
         let mut response = Response::default();
         let read = async {
-            // A write on a replica could break its replication.
-            let mut results =
-                self.conn.query_iter(format!("SET @lock_mysql = {CHECK_PRIMARY};{sql}")).await?;
+            let mut results = self.conn.query_iter(on_primary(sql)).await?;
             loop {
                 response.has_changed |= results.affected_rows() > 0;
                 if results.is_empty() {

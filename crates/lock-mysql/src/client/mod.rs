@@ -29,6 +29,7 @@ use crate::{
     protocol::{
         request::{Request, to_sql},
         row::Row,
+        session::CONFIRM_WRITE,
     },
 };
 
@@ -170,8 +171,7 @@ impl Client {
 
     /// Runs an `UPDATE`, and returns whether it has changed a row.
     pub(crate) async fn update(&self, sql: String) -> Result<bool> {
-        // If a write is killed while it waits for a replica, MariaDB reports success unless a statement follows.
-        self.run(sql + ";DO 0", Priority::Normal).await?.confirm(|response| response.has_changed)
+        self.run(sql + CONFIRM_WRITE, Priority::Normal).await?.confirm(|response| response.has_changed)
     }
 
     async fn retry<T>(

@@ -12,15 +12,10 @@ use tokio::time::{self, Instant};
 
 use crate::{
     client::connection::{Connection, Response, text},
-    protocol::sql::TAG,
+    protocol::{session::COUNTERS, sql::TAG},
 };
 
-/// On MySQL 9, reading `information_schema.processlist` fails while any statement has an emoji or binary data.
-pub(super) const THREADS: &str = "SHOW PROCESSLIST";
-
-pub(super) const COUNTERS: &str = "SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync%'";
-
-/// What the other sessions on a server were doing at one time, according to [`THREADS`] and [`COUNTERS`].
+/// What the other sessions on a server were doing at one time, according to its process list and [`COUNTERS`].
 pub(super) struct Activity(Response);
 
 impl Activity {

@@ -4,7 +4,7 @@ use lock_core::{Error, ErrorKind, Result, backend::check_format};
 
 use crate::{
     client::{Client, connection::Response, pool::Priority},
-    protocol::sql::{SETUP_SQL, TAG},
+    protocol::session::{create_tables, describe_tables},
 };
 
 pub(super) async fn prepare(client: &Client) -> Result<()> {
@@ -19,8 +19,7 @@ pub(super) async fn prepare(client: &Client) -> Result<()> {
                        and the account's permissions";
         return Err(Error::new(ErrorKind::InvalidInput, message));
     }
-    let words = SETUP_SQL.lines().flat_map(|line| line.split("--").next()).flat_map(str::split_whitespace);
-    let sql = words.collect::<Vec<_>>().join(" ");
+    let sql = create_tables();
     match query(client, sql.clone()).await {
         // Only `FENCE_SQL` needs the other table, and it fails clearly without it.
         Err(_) if has_leases => Ok(()),
@@ -38,13 +37,7 @@ pub(super) async fn prepare(client: &Client) -> Result<()> {
 
 /// Checks the tables that the account can see, and returns their names.
 async fn check(client: &Client) -> Result<Vec<String>> {
-    let sql = format!(
-        "SELECT {TAG} table_name, COALESCE(engine, ''), table_comment, \
-        @@innodb_flush_log_at_trx_commit IN (0, 2) OR @@log_bin AND @@sync_binlog <> 1 \
-        FROM information_schema.tables WHERE table_schema = DATABASE() \
-        AND table_name IN ('lock_lease', 'lock_fence')"
-    );
-    let tables: Vec<(String, String, String, bool)> = query(client, sql).await?.rows()?;
+    let tables: Vec<(String, String, String, bool)> = query(client, describe_tables()).await?.rows()?;
     for (name, engine, comment, _) in &tables {
         if engine != "InnoDB" {
             let message =

@@ -10,6 +10,9 @@ use crate::protocol::sql::{CHECK_PRIMARY, Hex, NOW, TAG, list};
 /// How many digits of a waiter's owner ID the queue stores.
 pub(crate) const ENTRY_LEN: usize = 12;
 
+/// How many of the last digits of an owner ID an eviction keeps, so that the evicted holder can still free its key.
+pub(crate) const OWNER_SUFFIX_LEN: usize = 20;
+
 /// How many waiters fit into the queue. Further ones join it when there is room. InnoDB would store a much longer
 /// queue outside of its row, where it can't be updated in place.
 pub(crate) const MAX_WAITERS: usize = 500;
@@ -46,10 +49,11 @@ impl Row {
     /// Returns the query for the rows with these IDs. It must follow each grant and renewal, because it fails if that
     /// write was killed before a replica had it, or if the server has become read-only in the meantime.
     pub(crate) fn select(ids: impl IntoIterator<Item = Id>) -> String {
+        let ids = list(ids);
         format!(
-            "SELECT {TAG} id, owner, token, expires, released, barrier, RTRIM(queue), {NOW} FROM lock_lease \
-             WHERE id IN ({}) AND {CHECK_PRIMARY} > 0",
-            list(ids)
+            "SELECT {TAG} id, owner, token, expires, released, barrier, RTRIM(queue), {NOW} \
+             FROM lock_lease \
+             WHERE id IN ({ids}) AND {CHECK_PRIMARY} > 0"
         )
     }
 

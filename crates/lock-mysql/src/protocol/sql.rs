@@ -13,11 +13,14 @@ pub const SETUP_SQL: &str = include_str!("../../sql/setup.sql");
 /// the server only aborts the statement. It doesn't check that the lock is still held.
 // A plain statement can't raise an error of its own, so it overflows. The server's message quotes the expression.
 // An existing row first gets the token minus one, because a cluster only detects conflicts on rows that have changed.
-pub const FENCE_SQL: &str = "INSERT INTO lock_fence (id, token) \
+pub const FENCE_SQL: &str = "\
+    INSERT INTO lock_fence (id, token) \
     SELECT UNHEX(SHA2(CONVERT(? USING utf8mb4), 256)), ? \
     FROM (SELECT 1 AS step UNION ALL SELECT 0) AS steps ORDER BY step DESC \
-    ON DUPLICATE KEY UPDATE token = IF(token <= VALUES(token), VALUES(token) - step, \
-    LENGTH('stale fencing token') + token + 9223372036854775807)";
+    ON DUPLICATE KEY UPDATE \
+      token = IF(token <= VALUES(token), \
+                 VALUES(token) - step, \
+                 LENGTH('stale fencing token') + token + 9223372036854775807)";
 
 /// The time at which the statement started, whatever the session's time zone is.
 pub(crate) const NOW: &str = "TIMESTAMPDIFF(MICROSECOND, TIMESTAMP'1970-01-01 00:00:00', UTC_TIMESTAMP(6))";
@@ -49,19 +52,4 @@ impl<T: AsRef<[u8]>> fmt::Display for Hex<T> {
 /// Separates `items` with commas.
 pub(crate) fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(",")
-}
-
-/// Changes the rows that match `filter` and whose leases haven't expired.
-pub(crate) fn update_held(change: &str, filter: &str) -> String {
-    format!("UPDATE {TAG} {BY_ID} SET {change} WHERE {filter} AND expires > {NOW}")
-}
-
-/// Returns the change that frees a key.
-pub(crate) fn free() -> String {
-    format!("owner = '', expires = 0, released = {NOW}")
-}
-
-/// Returns the part of an owner ID that an eviction keeps, so that the evicted holder can still free its key.
-pub(crate) fn owner_suffix(owner: impl fmt::Display) -> String {
-    format!("RIGHT({owner}, 20)")
 }

@@ -31,9 +31,9 @@ use crate::{
     config::Target,
     error::{Cause, Failure, after},
     protocol::{
-        request::{Action, Request, hand_over, owned_by},
+        held::{self, Transfer},
+        request::{Action, Request},
         row::{self, Id, Row},
-        sql::{BY_ID, Hex, NOW, TAG, update_held},
     },
     store::wait::{PollRate, joins_queue},
 };
@@ -125,9 +125,9 @@ impl MysqlStore {
     /// has changed nothing. A delayed copy is harmless after a success, because `holder` never owns the key again.
     async fn release_to(&self, holder: &Claim, next: &Claim) -> Result<Option<Row>> {
         let (id, stamp) = (self.id(next.key()), self.stamp_above(0));
-        let change = hand_over(next.owner(), next.store_state().swap(stamp, Relaxed), stamp, next.ttl());
-        let update = update_held(&change, &owned_by(&[(id, holder.owner())]));
-        match self.client.run(format!("{update};{}", Row::select([id])), Priority::Normal).await {
+        let barrier = next.store_state().swap(stamp, Relaxed);
+        let sql = held::hand_over(id, holder.owner(), next.owner(), barrier, stamp, next.ttl());
+        match self.client.run(sql, Priority::Normal).await {
             Ok(reply) if reply.confirm(|response| response.has_changed)? => {
                 next.store_state().store(0, Relaxed);
                 reply.value.row().map(Some)
@@ -138,17 +138,14 @@ impl MysqlStore {
         }
     }
 
-    /// Extends the leases of `locks` to `ttl` microseconds, and returns their rows.
-    async fn extend(&self, locks: &[(Id, OwnerId)], ttl: u128) -> Result<Vec<Row>, Failure> {
-        let update =
-            update_held(&format!("expires = GREATEST(expires + 1, {NOW} + {ttl})"), &owned_by(locks));
-        let sql = format!("{update};{}", Row::select(locks.iter().map(|(id, _)| *id)));
-        Ok(self.client.run(sql, Priority::Renewal).await?.value.rows()?)
+    /// Extends the leases of `locks` to `ttl`, and returns their rows.
+    async fn extend(&self, locks: &[(Id, OwnerId)], ttl: Duration) -> Result<Vec<Row>, Failure> {
+        Ok(self.client.run(held::extend(locks, ttl), Priority::Renewal).await?.value.rows()?)
     }
 
     /// Like [`extend`](Self::extend), but skips the rows that another transaction has locked.
-    async fn extend_unblocked(&self, locks: &[(Id, OwnerId)], ttl: u128) -> Result<Vec<Row>, Failure> {
-        let sql = format!("SELECT id FROM {BY_ID} WHERE {} FOR UPDATE SKIP LOCKED", owned_by(locks));
+    async fn extend_unblocked(&self, locks: &[(Id, OwnerId)], ttl: Duration) -> Result<Vec<Row>, Failure> {
+        let sql = held::find_unblocked(locks);
         let ids: Vec<[u8; 32]> = self.client.run(sql, Priority::Renewal).await?.value.rows()?;
         let locks: Vec<_> = locks.iter().copied().filter(|(id, _)| ids.contains(&id.0)).collect();
         if locks.is_empty() { Ok(Vec::new()) } else { self.extend(&locks, ttl).await }
@@ -198,10 +195,10 @@ impl LeaseStore for MysqlStore {
     async fn renew_all(&self, claims: &[&Claim]) -> Vec<Result<Renewal>> {
         let Some(ttl) = claims.iter().map(|claim| claim.ttl()).max() else { return Vec::new() };
         let locks: Vec<_> = claims.iter().map(|claim| (self.id(claim.key()), claim.owner())).collect();
-        let (rows, otherwise) = match self.extend(&locks, ttl.as_micros()).await {
+        let (rows, otherwise) = match self.extend(&locks, ttl).await {
             Ok(rows) => (rows, Ok(Renewal::NotOwner)),
             Err(Failure { error, cause: Cause::Blocked }) => {
-                (self.extend_unblocked(&locks, ttl.as_micros()).await.unwrap_or_default(), Err(error))
+                (self.extend_unblocked(&locks, ttl).await.unwrap_or_default(), Err(error))
             }
             Err(failure) => (Vec::new(), Err(failure.error)),
         };
@@ -223,30 +220,17 @@ impl LeaseStore for MysqlStore {
 
     /// A delayed copy of a successful transfer is harmless, because the owner and token of `from` never return.
     async fn transfer(&self, from: &Claim, to: &Claim) -> Result<AcquireReply> {
-        let (id, ttl, old, new) = (self.id(from.key()), to.ttl(), from.owner(), to.owner());
-        let token = from.token().map_or(0, FencingToken::get);
-        let change = format!(
-            "expires = IF(owner = '{new}', expires + 1, {NOW} + {}), owner = '{new}'",
-            ttl.as_micros()
-        );
+        let (ttl, new, token) = (to.ttl(), to.owner(), from.token().map_or(0, FencingToken::get));
+        let transfer = Transfer { id: self.id(from.key()), old: from.owner(), new, token, ttl };
         let (mut stamp, mut effect) = (self.stamp_above(0), Effect::None);
         loop {
-            let update = if to.token().is_some() {
-                update_held(
-                    &change,
-                    &format!("id = {id} AND owner IN ('{old}', '{new}') AND token = {token}"),
-                )
+            let sql = if to.token().is_some() {
+                transfer.with_same_token()
             } else {
                 to.store_state().store(stamp, Relaxed);
-                let grant = format!("token = IF(owner = '{new}', token, GREATEST(token + 1, {NOW}))");
-                update_held(
-                    &format!("{grant}, client = {}, {change}", Hex(&*self.client.identity)),
-                    &format!(
-                        "id = {id} AND (owner = '{new}' OR owner = '{old}' AND token = {token} AND barrier < {stamp})"
-                    ),
-                )
+                transfer.with_new_token(stamp, &self.client.identity)
             };
-            let reply = self.client.run(format!("{update};{}", Row::select([id])), Priority::Normal).await;
+            let reply = self.client.run(sql, Priority::Normal).await;
             let Reply { value, earlier } = reply.map_err(|failure| after(effect, failure.error))?;
             let (has_changed, row) = (value.has_changed, value.row::<Row>()?);
             effect = effect.and(earlier);
@@ -307,16 +291,11 @@ impl LeaseStore for MysqlStore {
     }
 
     async fn write_record(&self, claim: &Claim, text: &str) -> Result<bool> {
-        // The server only counts a row that changes, and the text may be the same.
-        let change = format!("runs = {}, expires = expires + 1", Hex(text));
-        self.client.update(update_held(&change, &owned_by(&[(self.id(claim.key()), claim.owner())]))).await
+        self.client.update(held::write_record(self.id(claim.key()), claim.owner(), text)).await
     }
 
     async fn read_record(&self, key: &Key) -> Result<Option<String>> {
-        self.client
-            .query(format!("SELECT {TAG} runs FROM lock_lease WHERE id = {}", self.id(key)))
-            .await?
-            .row()
+        self.client.query(held::read_record(self.id(key))).await?.row()
     }
 
     fn has_credential_provider(&self) -> bool {
