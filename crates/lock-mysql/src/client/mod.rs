@@ -9,7 +9,11 @@ mod table;
 
 use std::{
     slice,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
 };
 
 use lock_core::{
@@ -35,10 +39,10 @@ use crate::{
 
 #[derive(Clone)]
 pub(crate) struct Client {
-    pool: Arc<Pool>,
+    pub(crate) pool: Arc<Pool>,
     batches: Arc<Batches<Request, Result<Row, Failure>>>,
     /// Set once the tables have been checked. No request is sent before that.
-    tables: Arc<OnceLock<()>>,
+    has_checked_tables: Arc<AtomicBool>,
     table_check: Arc<SharedAttempt<()>>,
     /// The serialized identity of the locker. It is empty if the locker has no name.
     pub(crate) identity: Arc<str>,
@@ -65,8 +69,7 @@ impl<T> Reply<T> {
 }
 
 impl Client {
-    pub(crate) fn new(target: Target, options: &Options) -> Result<Self> {
-        let timeout = options.check()?.request_timeout();
+    pub(crate) fn new(target: Target, options: &Options, timeout: Duration) -> Result<Self> {
         let pool = Pool::new(Connector::new(target, timeout, options.is_inspect_only()), timeout)?;
         let identity: Arc<str> =
             options.identity().map(|identity| identity.to_text()).unwrap_or_default().into();
@@ -84,7 +87,7 @@ impl Client {
                 })
             });
         let table_check = Arc::new(SharedAttempt::new(pool.runtime.clone()));
-        Ok(Self { pool, batches, tables: Arc::default(), table_check, identity })
+        Ok(Self { pool, batches, has_checked_tables: Arc::default(), table_check, identity })
     }
 
     /// Opens the first connection, and prepares the tables. If this fails, the next request tries again.
@@ -98,7 +101,7 @@ impl Client {
 
     /// Returns `false` if the locker has started offline, and has sent no request yet.
     pub(crate) fn has_checked_tables(&self) -> bool {
-        self.tables.get().is_some()
+        self.has_checked_tables.load(Relaxed)
     }
 
     async fn prepare_tables(&self) -> Result<()> {
@@ -106,20 +109,17 @@ impl Client {
             return Ok(());
         }
         let client = self.clone();
-        let prepare =
-            async move { table::prepare(&client).await.map(|()| *client.tables.get_or_init(|| ())) };
+        let prepare = async move {
+            table::prepare(&client).await.map(|()| client.has_checked_tables.store(true, Relaxed))
+        };
         // Boxed so that it doesn't enlarge the future of every request.
         let check = Box::pin(
-            self.pool.with_progress(self.table_check.run(|| self.tables.get().copied(), || prepare)),
+            self.pool
+                .with_progress(self.table_check.run(|| self.has_checked_tables().then_some(()), || prepare)),
         );
         check.await.map_err(|error| error.with_server(self.target().server()).without_effect())?;
         restart_timeout();
         Ok(())
-    }
-
-    /// Closes the idle connections cleanly, because the server logs every connection that is simply dropped.
-    pub(crate) async fn disconnect(&self) {
-        self.pool.disconnect().await;
     }
 
     pub(crate) fn target(&self) -> &Target {

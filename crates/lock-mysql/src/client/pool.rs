@@ -52,7 +52,7 @@ struct Pooled {
 
 type Caller = oneshot::Sender<Result<Response, Failure>>;
 
-pub(super) struct Pool {
+pub(crate) struct Pool {
     pub(super) runtime: Handle,
     pub(super) connector: Connector,
     timeout: Duration,
@@ -218,7 +218,8 @@ impl Pool {
         }
     }
 
-    pub(super) async fn disconnect(&self) {
+    /// Closes the idle connections cleanly, because the server logs every connection that is simply dropped.
+    pub(crate) async fn disconnect(&self) {
         let (idle, timeout) = (std::mem::take(&mut *self.idle.lock()), self.timeout);
         let disconnects = join_all(idle.into_iter().map(|idle| idle.connection.conn.disconnect()));
         let _ = self.runtime.spawn(async move { time::timeout(timeout, disconnects).await }).await;

@@ -32,5 +32,5 @@ pub(super) async fn prepare(connection: &mut Connection, server: &str) -> Result
     if let Some(sql) = consistent_reads(&response.variables()) {
         connection.query(sql).await?;
     }
-    Ok(Activity::new(response))
+    Ok(Activity(response))
 }

@@ -16,13 +16,9 @@ use crate::{
 };
 
 /// What the other sessions on a server were doing at one time, according to its process list and [`COUNTERS`].
-pub(super) struct Activity(Response);
+pub(super) struct Activity(pub(super) Response);
 
 impl Activity {
-    pub(super) fn new(response: Response) -> Self {
-        Self(response)
-    }
-
     /// Fails if statements are stuck. `abandoned` has the IDs of the connections that this locker has given up on.
     pub(super) async fn check(
         self,

@@ -64,9 +64,11 @@ impl MysqlStore {
     pub(crate) async fn connect(target: Target, options: &Options) -> Result<Self> {
         check_prefix(options.prefix(), &[])?;
         let server = target.server().to_owned();
-        let client = Client::new(target, options).map_err(|error| error.with_server(&server))?;
+        let timing = options.check().map_err(|error| error.with_server(&server))?;
+        let client = Client::new(target, options, timing.request_timeout())
+            .map_err(|error| error.with_server(&server))?;
         options.check_first_connection(client.connect().await.map_err(|error| error.with_server(&server)))?;
-        let ttl = options.check()?.ttl();
+        let ttl = timing.ttl();
         if ttl < MIN_TTL && !options.is_inspect_only() {
             tracing::warn!(
                 server,
@@ -123,8 +125,8 @@ impl MysqlStore {
 
     /// Releases the lock of `holder` and tries to grant it to `next`, in one commit. Returns the row, or `None` if this
     /// has changed nothing. A delayed copy is harmless after a success, because `holder` never owns the key again.
-    async fn release_to(&self, holder: &Claim, next: &Claim) -> Result<Option<Row>> {
-        let (id, stamp) = (self.id(next.key()), self.stamp_above(0));
+    async fn release_to(&self, id: Id, holder: &Claim, next: &Claim) -> Result<Option<Row>> {
+        let stamp = self.stamp_above(0);
         let barrier = next.store_state().swap(stamp, Relaxed);
         let sql = held::hand_over(id, holder.owner(), next.owner(), barrier, stamp, next.ttl());
         match self.client.run(sql, Priority::Normal).await {
@@ -259,7 +261,7 @@ impl LeaseStore for MysqlStore {
         // A locker that is busy with several keys saves more by batching, which the single statement doesn't allow.
         let id = self.id(next.key());
         let is_alone = self.last_row.lock().replace(id) == Some(id);
-        match if is_alone { self.release_to(holder, next).await } else { Ok(None) } {
+        match if is_alone { self.release_to(id, holder, next).await } else { Ok(None) } {
             Ok(Some(row)) => {
                 report(Ok(Released::Freed));
                 if row.is_held_by(next.owner()) {
@@ -307,7 +309,7 @@ impl LeaseStore for MysqlStore {
     }
 
     async fn disconnect(&self) {
-        self.client.disconnect().await;
+        self.client.pool.disconnect().await;
     }
 }
 
