@@ -27,7 +27,7 @@ pub(crate) fn holders(rows: &Rows) -> String {
         Rows::After(id) => format!("id > UNHEX({})", Hex(id)),
     };
     format!(
-        "SELECT HEX(id), name, owner, token, expires - {NOW}, LENGTH(RTRIM(queue)) DIV {ENTRY_LEN}, client \
+        "SELECT {TAG} HEX(id), name, owner, token, expires - {NOW}, LENGTH(RTRIM(queue)) DIV {ENTRY_LEN}, client \
          FROM lock_lease \
          WHERE {is_wanted} \
          ORDER BY id LIMIT {PAGE_SIZE}"
@@ -52,5 +52,5 @@ pub(crate) fn evict(id: Id, holder: &LockHolder, how: Evict, eviction: &Eviction
 
 /// Reads the last eviction of a key.
 pub(crate) fn eviction(id: Id) -> String {
-    format!("SELECT eviction FROM lock_lease WHERE id = {id}")
+    format!("SELECT {TAG} eviction FROM lock_lease WHERE id = {id}")
 }

@@ -20,7 +20,7 @@ const RETENTION: Duration = Duration::from_secs(600);
 pub(crate) fn find_unused(start: Id) -> String {
     let is_unused = is_unused();
     format!(
-        "SELECT id \
+        "SELECT {TAG} id \
          FROM (SELECT id, {is_unused} AS unused \
                FROM lock_lease \
                WHERE id > {start} \
