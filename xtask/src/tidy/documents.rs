@@ -70,9 +70,11 @@ fn test_column(document: &File) -> Vec<&str> {
     cells.flat_map(inline_code).collect()
 }
 
+/// Returns whether `word` looks like a path in the repository. An absolute one is a key on a server.
 fn is_path(word: &str) -> bool {
     let has_extension = word.rsplit_once('.').is_some_and(|(_, extension)| EXTENSIONS.contains(&extension));
     (has_extension || word.ends_with('/'))
+        && !word.starts_with('/')
         && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./".contains(c))
 }
 
