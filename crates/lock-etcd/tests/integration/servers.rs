@@ -5,6 +5,7 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
+use lock_core::backend::{background_runtime, for_callers_in};
 use test_cluster::scaled;
 use tokio::sync::Notify;
 
@@ -46,9 +47,14 @@ async fn waiter_ignores_old_deletions_from_a_lagging_member() -> Result<()> {
     let cluster = Etcd::builder().flag("--election-timeout=5000").start_cluster(3)?;
     until("a leader", || async { cluster.move_leader(0) }).await;
     let holder = connect(cluster[0].url(), generous_timeouts()).await?;
-    let urls = [cluster[1].url(), cluster[0].url()].join(",");
     for _ in 0..3 {
-        let contender = eventually("a session", HANG_TIMEOUT.get(), || connect(&urls, short_timeout())).await;
+        // A load balancer sends the background connection, which carries the watches, to the member that will lag. The
+        // caller's connection is opened by its first request, and reaches the leader.
+        let balancer = Proxy::start(cluster[1].address())?;
+        let connecting =
+            for_callers_in(runtime::Handle::current(), connect(balancer.address(), short_timeout()));
+        let contender = background_runtime()?.spawn(connecting).await??;
+        balancer.retarget(cluster[0].address());
         contender.lock("b").await?.release().await?;
         cluster[1].pause()?;
         for _ in 0..50 {
@@ -60,6 +66,7 @@ async fn waiter_ignores_old_deletions_from_a_lagging_member() -> Result<()> {
         // why: only time shows that the waiter continues to wait
         let early = time::timeout(scaled(Duration::from_secs(1)), &mut waiting).await;
         ensure!(early.is_err(), "two clients hold the key, one with {}", guard.fencing_token());
+        ensure!(cluster[1].watches()? > 0, "the waiter doesn't watch on the member that lagged");
         guard.release().await?;
         served(waiting).await.release().await?;
     }
