@@ -1,6 +1,6 @@
 //! How delayed and duplicate requests are cleaned up, and what that costs later acquires.
 
-use lock_setnx::{Once, Run, RunGuard};
+use lock_setnx::{LossReason, Once, Run, RunGuard};
 use tokio_test::task;
 
 use crate::common::*;
@@ -75,6 +75,21 @@ async fn a_delayed_reader_cannot_join() -> Result<()> {
     net.deliver(1).await?;
     first.release().await?;
     ensure!(others.holder(KEY).await?.is_none(), "the delayed request has joined the readers");
+    Ok(())
+}
+
+/// If a lock is deleted while a duplicate of its acquire is in flight, the duplicate creates it again with the same
+/// owner ID and a new token. Another client may have held the lock in between.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn renewal_fails_if_the_lock_has_a_new_token() -> Result<()> {
+    let redis = Redis::start()?;
+    let locks = connect(redis.address(), short_ttl()).await?;
+    let guard = locks.lock(KEY).await?;
+    let value = redis.command(&["GET", NAME])?.text();
+    let (owner, _) = value.split_once(':').context("the value has no token")?;
+    redis.command(&["SET", NAME, &format!("{owner}:{}", guard.fencing_token().get() + 2)])?;
+    soon("the loss", guard.lost()).await;
+    assert_eq!(guard.loss_reason(), Some(LossReason::NotOwner));
     Ok(())
 }
 
