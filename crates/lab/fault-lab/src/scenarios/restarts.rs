@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     agent::{Command, WritePause},
-    event::{AcquireMode, Invariant},
+    event::{AcquireMode, Invariant, Response},
     lab::{Agent, AgentOptions, HANG_TIMEOUT, LOCK, Lab, Load, ServerSetup},
 };
 
@@ -370,7 +370,7 @@ fn fail_over_to_replica<S: Server>(
 
 /// An operator deletes a held lock directly on the servers.
 fn lock_deleted(lab: &Lab<'_>, _: &Load) -> Result<()> {
-    let holder = lab.start_agent()?;
+    let (holder, newcomer) = (lab.start_agent()?, lab.start_agent()?);
     // If the holder only detects the loss at its next renewal, a contender acquires the lock before that.
     let is_watched = lab.backend.has_queue_entries();
     let lock = if is_watched { "kept" } else { LOCK };
@@ -379,6 +379,10 @@ fn lock_deleted(lab: &Lab<'_>, _: &Load) -> Result<()> {
     lab.servers.delete(&lab.prefix, lock)?;
     let at = Instant::now();
     fault.fired(format!("the key of {lock:?} was deleted"));
+    // The waiters may sleep until after that renewal. A new attempt acquires the lock, or wakes the first of them.
+    if !is_watched && matches!(newcomer.acquire(lock, AcquireMode::Try)?, Ok(Response::Acquired { .. })) {
+        newcomer.release(lock)?.ok();
+    }
     lab.expect_lost(&holder, lock);
     let elapsed = at.elapsed();
     let timeout = if is_watched { Duration::from_secs(1) } else { lab.ttl / 2 };
