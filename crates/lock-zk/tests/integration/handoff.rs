@@ -18,7 +18,8 @@ async fn waiter_from_further_back_sends_no_request_during_its_handoff() -> Resul
         let third: Waiter = wait(&direct, KEY);
         wait_for_queue_len(&operator, 3).await;
         let last: Waiter = wait(&via_proxy, KEY);
-        wait_for_queue_len(&operator, 4).await;
+        // Each session watches three nodes. A waiter that only lists the queue later may already find itself second.
+        wait_for_watches(&zookeeper, 6).await;
         // The last waiter is still not second after this, and has to watch another node.
         second.abort();
         wait_for_queue_len(&operator, 3).await;
