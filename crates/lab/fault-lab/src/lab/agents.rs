@@ -59,6 +59,10 @@ impl fmt::Display for Version {
 /// An agent's response, or the kind and the message of an error.
 pub(crate) type Outcome = Result<Response, (String, String)>;
 
+pub(super) fn is_acquired(outcome: &Outcome) -> bool {
+    matches!(outcome, Ok(Response::Acquired { .. }))
+}
+
 /// A handle to one client. Each client has its own process, except that all clients of the in-process backend share
 /// one. Clones refer to the same client.
 #[derive(Clone, Debug)]
@@ -222,6 +226,14 @@ impl Agent {
             Ok(Response::Acquired { .. }) => Ok(()),
             other => bail!("agent {} could not acquire {lock:?}: {other:?}", self.number),
         }
+    }
+
+    /// Tries once to acquire `lock`, and releases it if that succeeds. The checker judges the result.
+    pub(crate) fn try_and_release(&self, lock: &str) -> Result<()> {
+        if is_acquired(&self.acquire(lock, AcquireMode::Try)?) {
+            self.release(lock)?.ok();
+        }
+        Ok(())
     }
 
     /// Starts a waiting acquire of `lock`, and returns without waiting for its result.

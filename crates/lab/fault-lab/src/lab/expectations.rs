@@ -5,15 +5,14 @@ use std::{sync::Arc, time::Duration};
 use anyhow::{Context, Result, ensure};
 use test_cluster::{Behaviour, eventually};
 
-use super::{Agent, AgentOptions, BOTH, LOCK, Lab, Load, Pending, ResourceUsage, agents::Outcome};
+use super::{
+    Agent, AgentOptions, BOTH, LOCK, Lab, Load, Pending, ResourceUsage,
+    agents::{Outcome, is_acquired},
+};
 use crate::{
     agent::{Command, WritePause},
-    event::{AcquireMode, EventKind, Invariant, MIN_CYCLES, Response},
+    event::{AcquireMode, EventKind, Invariant, MIN_CYCLES},
 };
-
-pub(super) fn is_acquired(outcome: &Outcome) -> bool {
-    matches!(outcome, Ok(Response::Acquired { .. }))
-}
 
 fn is_error(outcome: &Outcome, kind: &str) -> bool {
     matches!(outcome, Err((actual, _)) if actual == kind)

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use rand::{RngExt, seq::SliceRandom};
 use test_cluster::{Behaviour, Direction, Scaled, eventually};
 
-use super::{Agent, AgentOptions, BOTH, Lab, Pending, expectations::is_acquired};
+use super::{Agent, AgentOptions, BOTH, Lab, Pending, agents::is_acquired};
 use crate::{
     agent::{Command, KEYS, KEYS_WITHOUT_READERS, Rollout},
     backend::Backend,

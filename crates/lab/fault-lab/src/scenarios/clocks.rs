@@ -8,7 +8,7 @@ use test_cluster::{Behaviour, Direction, Postgres, eventually};
 use super::{ALL, Expected, FaultSpec, Postgres as OnPostgres, REDIS, Redlock, Setnx};
 use crate::{
     clock_shim::ClockShim,
-    event::{AcquireMode, Invariant},
+    event::Invariant,
     lab::{Agent, AgentOptions, BOTH, HANG_TIMEOUT, LOCK, Lab, Load, ServerSetup, redis_name},
 };
 
@@ -56,9 +56,7 @@ fn server_clocks_jump_forward(lab: &Lab<'_>, _: &Load) -> Result<()> {
     hold_with_all_votes(lab, &holder)?;
     let fault = lab.begin_fault(format!("{count} server clocks jump a minute ahead"));
     fault.fired(step_clocks(lab, count, 1)?);
-    if contender.acquire(LOCK, AcquireMode::Try)?.is_ok() {
-        contender.release(LOCK)?.ok();
-    }
+    contender.try_and_release(LOCK)?;
     fault.end();
     if lab.backend == Redlock {
         lab.sleep(lab.ttl);

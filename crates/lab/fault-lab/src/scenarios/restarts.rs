@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     agent::{Command, WritePause},
-    event::{AcquireMode, Invariant, Response},
+    event::{AcquireMode, Invariant},
     lab::{Agent, AgentOptions, HANG_TIMEOUT, LOCK, Lab, Load, ServerSetup},
 };
 
@@ -147,8 +147,8 @@ fn servers_lose_data(lab: &Lab<'_>, to_snapshots: bool) -> Result<()> {
     }
     fault.fired(format!("process {:?} serves {data}", lab.servers.at(0).pid()));
     if !lock_survives {
-        if to_snapshots && contender.acquire(lock, AcquireMode::Try)?.is_ok() {
-            contender.release(lock)?.ok();
+        if to_snapshots {
+            contender.try_and_release(lock)?;
         }
         fault.end();
         return expect_loss_detected(lab, &holder, lock);
@@ -359,9 +359,7 @@ fn fail_over_to_replica<S: Server>(
         agent.reset();
     }
     fault.fired(format!("{} is the primary now", replica.address()));
-    if contender.acquire(lock, AcquireMode::Try)?.is_ok() {
-        contender.release(lock)?.ok();
-    }
+    contender.try_and_release(lock)?;
     fault.end();
     lab.expect_lost(&holder, lock);
     lab.release_lost(&holder, lock)?;
@@ -380,8 +378,8 @@ fn lock_deleted(lab: &Lab<'_>, _: &Load) -> Result<()> {
     let at = Instant::now();
     fault.fired(format!("the key of {lock:?} was deleted"));
     // The waiters may sleep until after that renewal. A new attempt acquires the lock, or wakes the first of them.
-    if !is_watched && matches!(newcomer.acquire(lock, AcquireMode::Try)?, Ok(Response::Acquired { .. })) {
-        newcomer.release(lock)?.ok();
+    if !is_watched {
+        newcomer.try_and_release(lock)?;
     }
     lab.expect_lost(&holder, lock);
     let elapsed = at.elapsed();
