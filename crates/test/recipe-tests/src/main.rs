@@ -8,10 +8,13 @@ use anyhow::{Result, ensure};
 use lock_setnx::{Options, SetnxLocker};
 use tokio::{
     signal::unix::{SignalKind, signal},
-    sync::{Mutex, mpsc},
+    sync::{Mutex, RwLock, mpsc},
 };
 
 static INPUT: LazyLock<Mutex<mpsc::Receiver<String>>> = LazyLock::new(|| Mutex::new(read_lines()));
+
+/// Each call of [`work`] holds a read lock from before its first line of output until after its last.
+static WORKING: RwLock<()> = RwLock::const_new(());
 
 fn main() -> Result<()> {
     recipes::run(&variable("RECIPE"))
@@ -51,6 +54,7 @@ async fn work(name: &str) -> Result<()> {
         }
     }
 
+    let _working = WORKING.read().await;
     println!("started {name}");
     let mut on_cancel = OnCancel(Some(name));
     let line = INPUT.lock().await.recv().await;
@@ -73,7 +77,7 @@ async fn call(recipe: impl AsyncFnOnce(&SetnxLocker) -> Result<()>) -> Result<()
         }
     };
     // A task that the recipe has spawned may still be working.
-    drop(INPUT.lock().await);
+    drop(WORKING.write().await);
     locks.close().await;
     outcome
 }

@@ -3,12 +3,12 @@
 use std::{
     io::{BufRead, BufReader, Write},
     process::{Child, Command, Stdio},
-    sync::mpsc::{self, Receiver},
+    sync::mpsc::{self, Receiver, RecvTimeoutError},
     thread,
     time::Instant,
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use rustix::process::Signal;
 use test_cluster::{Redis, Scaled, eventually, process, timing::TIMED_OUT};
 
@@ -40,10 +40,11 @@ impl Recipe {
     pub(crate) fn expect(&self, text: &str) -> Result<String> {
         let deadline = Instant::now() + TIMEOUT.get();
         loop {
-            let line = self.output.recv_timeout(deadline.saturating_duration_since(Instant::now()));
-            let line = line.with_context(|| format!("{TIMED_OUT} the recipe didn't print {text:?}"))?;
-            if line.starts_with(text) {
-                return Ok(line);
+            match self.output.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+                Ok(line) if line.starts_with(text) => return Ok(line),
+                Ok(_) => {}
+                Err(RecvTimeoutError::Timeout) => bail!("{TIMED_OUT} the recipe didn't print {text:?}"),
+                Err(RecvTimeoutError::Disconnected) => bail!("the recipe exited before it printed {text:?}"),
             }
         }
     }
