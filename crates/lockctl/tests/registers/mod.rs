@@ -87,8 +87,8 @@ fn a_waiter_takes_over_from_a_killed_holder_and_none_overlap() -> Result<()> {
     let runs = [start("0")?, start("1")?, start("2")?];
     let run_of = |(name, _): &(String, u64)| anyhow::Ok(&runs[name.parse::<usize>()?]);
     let first: (String, u64) = wait_for_worker(&fixture, "three", 0, TIMEOUT.get())?;
-    for name in ["0", "1", "2"].into_iter().filter(|name| *name != first.0) {
-        fixture.wait_for_text(name, "waiting for")?;
+    for (_, waiter) in runs.iter().enumerate().filter(|(index, _)| index.to_string() != first.0) {
+        waiter.wait_for_text("waiting for")?;
     }
     // why: the waiters must not take over from a live holder, even after watching it for more than a TTL
     thread::sleep(TTL.get().mul_f64(1.2));
@@ -119,7 +119,7 @@ fn a_call_that_does_not_wait_takes_over_from_a_dead_holder() -> Result<()> {
     // A drain that crashes must not keep the slots blocked either.
     let ttl = format!("{}s", TTL.get().as_secs());
     let drain = fixture.start("drain", &["hold", "--ttl", &ttl, "--slots", "1", "--drain", "drained"])?;
-    fixture.wait_for_text("drain", "holding every slot")?;
+    drain.wait_for_text("holding every slot")?;
     crash(&drain)?;
     for call in calls {
         let holder = work(&fixture, "holder", call)?;

@@ -46,7 +46,7 @@ fn messages_name_the_secondary_lock_if_that_is_held() -> Result<()> {
     let held = "probably through the secondary lock \"locks:k\" on plain+redis://";
     check(&fixture, &format!("{run} -n k true"), 75, held)?;
     let waiter = fixture.start("log", &format!("{run} k true").split(' ').collect::<Vec<_>>())?;
-    fixture.wait_for_text("log", held)?;
+    waiter.wait_for_text(held)?;
     fixture.redis.command(&["DEL", "locks:k"])?;
     waiter.assert_exit(0).map(drop)
 }

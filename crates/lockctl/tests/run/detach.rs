@@ -81,7 +81,7 @@ fn a_cancelled_pipeline_only_releases_its_own_lock() -> Result<()> {
         assert_eq!(run(fixture.lockctl(acquire).stdout(fs::File::create("/dev/full")?))?.0, 70);
         let (ticket, _) = fixture.assert_exit(0, acquire)?;
         let second = fixture.start("log", &["acquire", "deploy", "--for", "10m", "--ticket", "secret"])?;
-        fixture.wait_for_text("log", "which is held by a ticket")?;
+        second.wait_for_text("which is held by a ticket")?;
         second.signal(Signal::TERM)?;
         second.assert_exit(143)?;
         run_step(fixture, Step::Release, "secret", 0)?;

@@ -16,7 +16,11 @@ use anyhow::{Context, Result, ensure};
 use lock_any::{Address, AnyLocker, LockGuard, Options};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use test_cluster::{Redis, Scaled, eventually, process::is_running, servers::ambient_variables};
+use test_cluster::{
+    Redis, Scaled, eventually,
+    process::{is_running, wait_while_running},
+    servers::ambient_variables,
+};
 
 /// How long to wait for something that should happen immediately, allowing for a busy machine.
 pub(crate) const TIMEOUT: Scaled = Scaled::from_secs(30);
@@ -119,24 +123,18 @@ impl Fixture {
     pub(crate) fn start_until_ready(&self, args: &[&str]) -> Result<Run> {
         let mut command = self.lockctl(args);
         let child = command.stderr(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let run = Run { child: Some(child), pids: self.dir.path().join("pids") };
-        self.wait_for("ready")?;
+        let run = Run { child: Some(child), pids: self.dir.path().join("pids"), log: None };
+        let ready = self.dir.path().join("ready");
+        let probe = || ready.exists().then_some(()).context("it does not exist");
+        wait_while_running(run.id(), "the command to create ready", TIMEOUT.get(), probe)?;
         Ok(run)
     }
 
     /// Starts lockctl without waiting for it. Its messages go to the file `log`.
     pub(crate) fn start(&self, log: &str, args: &[&str]) -> Result<Run> {
-        let child = self.lockctl(args).stderr(fs::File::create(self.dir.path().join(log))?).spawn()?;
-        Ok(Run { child: Some(child), pids: self.dir.path().join("pids") })
-    }
-
-    /// Waits until the file `log` contains `text`.
-    pub(crate) fn wait_for_text(&self, log: &str, text: &str) -> Result<()> {
-        eventually(text, TIMEOUT.get(), || {
-            let stderr: String = self.read(log);
-            ensure!(stderr.contains(text), "{log} contains only: {stderr}");
-            Ok(())
-        })
+        let log = self.dir.path().join(log);
+        let child = self.lockctl(args).stderr(fs::File::create(&log)?).spawn()?;
+        Ok(Run { child: Some(child), pids: self.dir.path().join("pids"), log: Some(log) })
     }
 
     /// Returns the lines of JSON that lockctl prints for `args`.
@@ -281,6 +279,8 @@ impl Contender {
 pub(crate) struct Run {
     child: Option<Child>,
     pids: PathBuf,
+    /// The file with its messages, unless they go to a pipe.
+    log: Option<PathBuf>,
 }
 
 impl Run {
@@ -299,6 +299,16 @@ impl Run {
 
     pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
         send_signal(self.id(), signal)
+    }
+
+    /// Waits until lockctl has written `text` to its log.
+    pub(crate) fn wait_for_text(&self, text: &str) -> Result<()> {
+        let log = self.log.as_ref().context("lockctl was started without a log")?;
+        wait_while_running(self.id(), &format!("lockctl to print {text:?}"), TIMEOUT.get(), || {
+            let stderr: String = fs::read_to_string(log)?;
+            ensure!(stderr.contains(text), "it has only printed: {stderr}");
+            Ok(())
+        })
     }
 
     /// Waits for lockctl to exit, checks its exit code, and returns its standard error.

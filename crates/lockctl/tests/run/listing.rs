@@ -20,8 +20,8 @@ fn connect(runtime: &Runtime, fixture: &Fixture) -> Result<AnyLocker> {
 fn unsafe_characters_are_escaped() -> Result<()> {
     let (_locks, fixture) = files::fixture("escapes")?;
     let text = "a'\\\u{1b}[2J\u{9b}\u{7f}\u{202e}\u{2066}\nb";
-    let _held = fixture.start("hold", &["hold", "--reason", text, text])?;
-    fixture.wait_for_text("hold", "holding")?;
+    let hold = fixture.start("hold", &["hold", "--reason", text, text])?;
+    hold.wait_for_text("holding")?;
     let mut printed: String = fixture.read("hold");
     for args in [
         &["ls"][..],

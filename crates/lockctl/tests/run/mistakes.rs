@@ -9,9 +9,9 @@ use crate::{files, fixture::Fixture};
 fn a_nested_lockctl_reports_that_it_waits_for_its_parent() -> Result<()> {
     let (_locks, fixture) = files::fixture("deploy")?;
     let lockctl = env!("CARGO_BIN_EXE_lockctl");
-    let _outer =
+    let outer =
         fixture.start("log", &["run", "deploy", lockctl, "run", "hook", lockctl, "run", "deploy", "true"])?;
-    fixture.wait_for_text("log", "possible deadlock")
+    outer.wait_for_text("possible deadlock")
 }
 
 #[test]

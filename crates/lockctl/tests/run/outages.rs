@@ -29,8 +29,9 @@ fn waiting_commands_outlast_an_outage_at_startup() -> Result<()> {
         "once --wait 5m --run first d true",
         "hold --wait 5m --slots 2 --drain --for 1ms e",
     ] {
-        jobs.push(fixture.start(line, &line.split(' ').collect::<Vec<_>>())?);
-        fixture.wait_for_text(line, RETRYING)?;
+        let job = fixture.start(line, &line.split(' ').collect::<Vec<_>>())?;
+        job.wait_for_text(RETRYING)?;
+        jobs.push(job);
     }
     proxy.reject_connections(false);
     jobs.into_iter().try_for_each(|job| job.assert_exit(0).map(drop))
@@ -44,7 +45,7 @@ fn retries_end_with_the_wait_or_a_signal() -> Result<()> {
     ensure!(!stderr.contains(RETRYING), "{stderr}");
     fixture.start("timed", &["run", "--wait", "300ms", "--ttl", "1h", "a", "true"])?.assert_exit(69)?;
     let job = fixture.start("log", &["run", "--wait", "1h", "a", "true"])?;
-    fixture.wait_for_text("log", RETRYING)?;
+    job.wait_for_text(RETRYING)?;
     job.signal(Signal::TERM)?;
     job.assert_exit(143).map(drop)
 }

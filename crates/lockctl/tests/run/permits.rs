@@ -86,8 +86,8 @@ fn operator_commands_find_the_slots() -> Result<()> {
     let first = format!("{key}#permit0");
     let far = format!("{key}#permit700");
     let _job = fixture.start_until_ready(&["run", "--slots", "1", key, "-c", UNTIL_GO])?;
-    let _far = fixture.start("far", &["hold", &far])?;
-    fixture.wait_for_text("far", "holding")?;
+    let far_holder = fixture.start("far", &["hold", &far])?;
+    far_holder.wait_for_text("holding")?;
 
     let slots: Vec<Value> = fixture.json(&["show", "--json", key])?;
     ensure!(slots.len() == 2 && slots[0]["key"] == first && slots[1]["slot"] == 700, "{slots:?}");
@@ -104,9 +104,9 @@ fn operator_commands_find_the_slots() -> Result<()> {
     ensure!(stdout.contains(&format!("{far:?} was broken")), "{stdout}");
 
     let warning = "both as a lock and as a semaphore";
-    let _plain = fixture.start("plain", &["hold", key])?;
-    fixture.wait_for_text("plain", "holding")?;
-    fixture.wait_for_text("plain", warning)?;
+    let plain = fixture.start("plain", &["hold", key])?;
+    plain.wait_for_text("holding")?;
+    plain.wait_for_text(warning)?;
     wait_until("the warning of `run`", || Ok(fixture.assert_exit(75, busy)?.1.contains(warning)))?;
     let (stdout, stderr) = fixture.assert_exit(0, ["show", key])?;
     ensure!(
@@ -128,20 +128,20 @@ fn drain(fixture: &Fixture) -> Result<()> {
     let job = fixture.start_until_ready(&["run", "--slots", "1", key, "-c", UNTIL_GO])?;
     let backlog =
         fixture.start("backlog", &["run", "-v", "--slots", "1", key, "-c", r#"touch "$DIR/ran""#])?;
-    fixture.wait_for_text("backlog", "waiting for")?;
+    backlog.wait_for_text("waiting for")?;
     let (_, stderr) = fixture.assert_exit(75, ["hold", "-n", "--slots", "1", "--drain", key])?;
     ensure!(stderr.contains("(slot 0)"), "{stderr}");
 
     let drain = fixture.start("drain", &["hold", "--slots", "3", "--drain", key])?;
-    fixture.wait_for_text("drain", "holding 2 of 3 slots; still in use: 0")?;
+    drain.wait_for_text("holding 2 of 3 slots; still in use: 0")?;
     let second = fixture.start("second", &["hold", "--slots", "3", "--drain", key])?;
-    fixture.wait_for_text("second", "waiting for another drain")?;
+    second.wait_for_text("waiting for another drain")?;
     second.signal(Signal::TERM)?;
     second.assert_exit(143)?;
 
     fs::write(fixture.dir.path().join("go"), "")?;
     job.assert_exit(0)?;
-    fixture.wait_for_text("drain", "holding every slot")?;
+    drain.wait_for_text("holding every slot")?;
     ensure!(!fixture.dir.path().join("ran").exists(), "a waiting job started during the drain");
     drain.signal(Signal::INT)?;
     drain.assert_exit(0)?;

@@ -20,7 +20,7 @@ fn two_readers(fixture: &Fixture) -> Result<([Run; 2], String)> {
         r#"trap 'touch "$DIR/sigterm"; exit' TERM; touch "$DIR/ready"; while :; do sleep 0.05; done"#;
     let command = fixture.start_until_ready(&["run", "--shared", "--ttl", &ttl, key, "-c", script])?;
     let hold = fixture.start("hold", &["hold", "-s", "--ttl", &ttl, key])?;
-    fixture.wait_for_text("hold", "holding")?;
+    hold.wait_for_text("holding")?;
 
     let held: Vec<Value> = fixture.json(&["show", "--json", key])?;
     ensure!(held[0]["mode"] == "shared" && held[0]["readers"] == 2, "{held:?}");
@@ -79,5 +79,7 @@ fn break_evicts_all_readers() -> Result<()> {
         reader.assert_exit(79)?;
     }
     ensure!(fixture.dir.path().join("sigterm").exists(), "the command got no SIGTERM");
-    fixture.wait_for_text("hold", "(stale)")
+    let log: String = fixture.read("hold");
+    ensure!(log.contains("(stale)"), "{log}");
+    Ok(())
 }

@@ -13,7 +13,7 @@ const TTL: Scaled = Scaled::from_secs(15);
 fn start_job(fixture: &Fixture, key: &str) -> Result<Run> {
     let ttl = format!("--ttl={}ms", TTL.get().as_millis());
     let job = fixture.start(key, &["run", "-v", &ttl, key, "-c", UNTIL_GO])?;
-    fixture.wait_for_text(key, "with fencing token")?;
+    job.wait_for_text("with fencing token")?;
     Ok(job)
 }
 

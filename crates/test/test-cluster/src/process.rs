@@ -6,6 +6,7 @@ use std::{
     env, fs,
     path::{Path, PathBuf},
     process::Command,
+    time::Duration,
 };
 
 use anyhow::{Context, Result};
@@ -59,18 +60,32 @@ pub(crate) fn wait_until_ready<T>(
     directory: &Path,
     mut probe: impl FnMut(u32) -> Result<T>,
 ) -> Result<T> {
-    eventually(&format!("{name} to be ready"), READY_TIMEOUT.get(), || match probe(pid) {
-        Err(status) if is_running(pid) => Err(status),
-        result => Ok(result),
-    })
-    .and_then(|outcome| outcome.with_context(|| format!("{name} exited during startup")))
-    .with_context(|| {
+    wait_while_running(pid, &format!("{name} to be ready"), READY_TIMEOUT.get(), || probe(pid)).with_context(|| {
         format!(
             "{name} did not start on port {port}. If the end of its log names a setting or a port, choose another one; \
              if it names a library or a class, run `cargo xtask setup`. The log:\n{}\ncause",
             log_tail(directory)
         )
     })
+}
+
+/// Like [`eventually`], but fails as soon as process `pid` has exited. That is not reported as a timeout, because a
+/// slow machine can't cause it.
+pub fn wait_while_running<T>(
+    pid: u32,
+    what: &str,
+    timeout: Duration,
+    mut probe: impl FnMut() -> Result<T>,
+) -> Result<T> {
+    let outcome: Result<T> = eventually(what, timeout, || {
+        // Check this first, so that the last probe sees everything that the process did.
+        let was_running = is_running(pid);
+        match probe() {
+            Err(status) if was_running => Err(status),
+            result => Ok(result),
+        }
+    })?;
+    outcome.with_context(|| format!("the process exited while waiting for {what}"))
 }
 
 /// Returns whether process `pid` exists and has not exited. A zombie counts as exited.

@@ -19,5 +19,6 @@ fn a_password_is_encoded_and_not_shown() -> Result<()> {
 #[test]
 fn a_failed_start_shows_the_log() {
     let error = format!("{:#}", Redis::builder().config("no-such-setting", "1").start().unwrap_err());
-    assert!(error.contains("exited during startup") && error.contains("Bad directive"), "{error}");
+    assert!(error.contains("the process exited") && error.contains("Bad directive"), "{error}");
+    assert!(!test_cluster::timing::is_timeout(&error), "{error}");
 }
