@@ -6,7 +6,9 @@
 
 use std::{collections::HashSet, time::Duration};
 
-use rustix::process::{Pid, Resource, Rlimit, Signal, getpid, getrlimit, kill_process_group, setrlimit};
+use rustix::process::{
+    Pid, Resource, Rlimit, Signal, getpid, getppid, getrlimit, kill_process_group, setrlimit,
+};
 
 use super::procfs::{
     Environment, Process, ProcessStat, all_pids, children, max_file_locks, with_descendants,
@@ -39,6 +41,17 @@ pub(crate) struct Survivors {
     pub(crate) alive: Vec<Process>,
     /// Whether the scan is guaranteed to have missed no process.
     is_complete: bool,
+}
+
+/// Whether a process has the command's cookie.
+#[derive(PartialEq)]
+enum Cookie {
+    Present,
+    Absent,
+    /// The process is in the middle of an exec, so its new address space contains no environment yet.
+    Unknown {
+        parent: i32,
+    },
 }
 
 impl Survivors {
@@ -108,7 +121,7 @@ impl ProcessTree {
         }
         let mut members = all_pids().filter_map(ProcessStat::read).filter(|entry| entry.group == command.id);
         let is_ours = |entry: ProcessStat| {
-            self.seen.contains(&entry.process) || self.has_cookie(entry.process, &mut true)
+            self.seen.contains(&entry.process) || self.cookie_of(entry.process) == Cookie::Present
         };
         members.any(is_ours).then_some(id)
     }
@@ -119,6 +132,11 @@ impl ProcessTree {
     /// child that existed when the scan started. Every other descendant has an ancestor among those children, because
     /// the guard adopts an orphan at the moment when its parent dies.
     pub(crate) fn scan(&mut self) -> Survivors {
+        // When the guard dies, the same process adopts the keeper and the command's orphans.
+        self.scan_with(|parent| Pid::from_raw(parent) == getppid())
+    }
+
+    fn scan_with(&mut self, adopts_orphans: impl Fn(i32) -> bool) -> Survivors {
         let own_pid = getpid().as_raw_pid();
         let entries: Vec<_> =
             all_pids().filter_map(ProcessStat::read).filter(|entry| entry.process.id != own_pid).collect();
@@ -146,8 +164,12 @@ impl ProcessTree {
                 || guard == Some(entry.parent)
                 || self.command.is_some_and(|(command, _)| command == entry.process)
                 || group == Some(entry.group);
-            if is_known || self.has_cookie(entry.process, &mut is_complete) {
-                ours.insert(id);
+            match if is_known { Cookie::Present } else { self.cookie_of(entry.process) } {
+                Cookie::Present => drop(ours.insert(id)),
+                Cookie::Absent => {}
+                // Any other process of the command is found through its parent. Waiting for all would never end on a
+                // machine that keeps starting programs.
+                Cookie::Unknown { parent } => is_complete &= !adopts_orphans(parent),
             }
         }
         // Include their descendants, even those that have changed their environment.
@@ -176,25 +198,29 @@ impl ProcessTree {
         Survivors { alive, is_complete }
     }
 
-    fn has_cookie(&mut self, process: Process, is_complete: &mut bool) -> bool {
+    fn cookie_of(&mut self, process: Process) -> Cookie {
         let Some(cookie) = self.cookie.as_deref().filter(|_| !self.without_cookie.contains(&process)) else {
-            return false;
+            return Cookie::Absent;
         };
         // Some programs, such as `ssh-agent`, make their environment unreadable, and others overwrite it.
         if cookie_limit(cookie).is_some_and(|limit| max_file_locks(process.id) == Some(limit)) {
-            return true;
+            return Cookie::Present;
         }
-        let Some(mut environment) = Environment::of(process.id) else { return false };
+        let Some(mut environment) = Environment::of(process.id) else { return Cookie::Absent };
         if environment.is_empty() {
-            // In the middle of an exec, the process has a new address space that contains no environment yet.
-            *is_complete &= !ProcessStat::read(process.id).is_some_and(|stat| stat.is_in_exec());
+            if let Some(stat) = ProcessStat::read(process.id).filter(ProcessStat::is_in_exec) {
+                return Cookie::Unknown { parent: stat.parent };
+            }
+            // The exec may have finished in the meantime.
             environment = Environment::of(process.id).unwrap_or(environment);
         }
-        let has_cookie = environment.has(cookie);
-        if !has_cookie && !environment.is_empty() {
+        if environment.has(cookie) {
+            return Cookie::Present;
+        }
+        if !environment.is_empty() {
             self.without_cookie.insert(process);
         }
-        has_cookie
+        Cookie::Absent
     }
 }
 
@@ -225,7 +251,34 @@ pub(crate) fn inherited_children(guard: Process) -> Vec<Process> {
 mod tests {
     use std::os::unix::process::CommandExt;
 
+    use anyhow::{Context, ensure};
+    use test_cluster::{Scaled, eventually};
+
     use super::*;
+
+    const TIMEOUT: Scaled = Scaled::from_secs(30);
+
+    #[test]
+    fn only_an_orphan_in_the_middle_of_an_exec_makes_a_scan_incomplete() {
+        let script = r#"exec sh -c "$0" "$0""#;
+        let start = |_| std::process::Command::new("sh").args(["-c", script, script]).spawn().unwrap();
+        let children = [(); 4].map(start);
+        let is_complete = |adopter: i32| {
+            let mut tree = ProcessTree::new(Some("LOCK_HELD_OTHER=1".to_owned()));
+            tree.scan_with(|parent| parent == adopter).is_complete
+        };
+        let waits_for_others = (0..20).any(|_| !is_complete(i32::MAX));
+        let waits_for_orphans = eventually("a scan during an exec", TIMEOUT.get(), || {
+            ensure!(!is_complete(getpid().as_raw_pid()), "the scan is complete");
+            Ok(())
+        });
+        for mut child in children {
+            child.kill().unwrap();
+            child.wait().unwrap();
+        }
+        assert!(!waits_for_others);
+        waits_for_orphans.unwrap();
+    }
 
     #[test]
     fn inherited_children_are_excluded() {
@@ -247,19 +300,29 @@ mod tests {
 
     #[test]
     fn process_group_with_a_reused_id_is_not_killed() {
+        // The scan covers the whole machine, including other runs of this test.
+        let name = format!("LOCK_HELD_TEST_{}", std::process::id());
         let start = |cookie| {
             let mut command = std::process::Command::new("sleep");
-            command.arg("1000").env("LOCK_HELD_TEST", cookie).process_group(0).spawn().unwrap()
+            let child = command.arg("1000").env(&name, cookie).process_group(0).spawn().unwrap();
+            // `spawn` returns in the middle of the exec.
+            let has_environment =
+                || Environment::of(Pid::from_child(&child).as_raw_pid()).filter(|found| !found.is_empty());
+            eventually("the exec to finish", TIMEOUT.get(), || {
+                has_environment().context("it has no environment")
+            })
+            .unwrap();
+            child
         };
         let mut unrelated = start("0");
         let mut member = start("1");
         for (child, is_ours) in [(&mut unrelated, false), (&mut member, true)] {
-            let mut tree = ProcessTree::new(Some("LOCK_HELD_TEST=1".to_owned()));
+            let mut tree = ProcessTree::new(Some(format!("{name}=1")));
             // The command has exited, and another process has its pid.
             tree.command = Some((Process { id: Pid::from_child(child).as_raw_pid(), start: 0 }, true));
             assert_eq!(tree.group().is_some(), is_ours);
         }
-        let mut tree = ProcessTree::new(Some("LOCK_HELD_TEST=1".to_owned()));
+        let mut tree = ProcessTree::new(Some(format!("{name}=1")));
         tree.command = Some((Process { id: Pid::from_child(&unrelated).as_raw_pid(), start: 0 }, true));
         tree.kill();
         assert!(unrelated.try_wait().unwrap().is_none(), "an unrelated process was killed");
