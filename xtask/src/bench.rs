@@ -43,7 +43,8 @@ pub(crate) struct Args {
     /// Run only this case (can be repeated). The cases are described in docs/internals/benchmarks.md
     #[arg(long, value_name = "NAME", value_parser = PossibleValuesParser::new(CASES))]
     case: Vec<String>,
-    /// Run a shorter benchmark that takes about five minutes. The full one takes several times as long
+    /// Run a shorter benchmark that takes about five minutes after the build. It skips the slow cases unless --case
+    /// selects them
     #[arg(long)]
     quick: bool,
     /// Write all results to FILE as JSON

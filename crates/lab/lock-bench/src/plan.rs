@@ -20,7 +20,7 @@ pub(crate) struct Plan {
     /// Run only this case (can be repeated)
     #[arg(long)]
     case: Vec<Case>,
-    /// Run a shorter benchmark that takes about five minutes
+    /// Run a shorter benchmark that takes about five minutes. It skips the slow cases unless --case selects them
     #[arg(long = "quick", action = ArgAction::SetTrue)]
     #[arg(value_parser = BoolValueParser::new().map(|is_set| if is_set { Preset::Quick } else { Preset::Full }))]
     pub(crate) preset: Preset,
@@ -62,6 +62,10 @@ pub(crate) struct Scenario {
 
 /// With more processes than this, the results no longer reflect the cost of the lock.
 const MAX_PROCESSES: usize = 64;
+
+/// The cases that `--quick` runs by default. The others would more than double its duration.
+const QUICK_CASES: [Case; 7] =
+    [Case::Uncontended, Case::Frozen, Case::Keys, Case::Handover, Case::Work, Case::Readers, Case::Recovery];
 
 /// Larger fleets take too long to warm up for `--quick`.
 const MAX_QUICK_FLEET: usize = 16;
@@ -139,20 +143,18 @@ impl Plan {
 
     pub(crate) fn setups(&self) -> Vec<Setup> {
         let all = if self.backend.is_empty() { Backend::value_variants() } else { &self.backend };
-        if self.preset == Preset::Docs {
-            return all
-                .iter()
-                .filter_map(|backend| backend.setups().last())
-                .chain([Setup::FAILOVER])
-                .collect();
-        }
         let failover =
             (all.contains(&Backend::Setnx) && self.includes(Case::Failover)).then_some(Setup::FAILOVER);
-        all.iter().flat_map(|backend| backend.setups()).chain(failover).collect()
+        let is_wanted =
+            |setup: &Setup| self.preset == Preset::Full || setup.backend.setups().last() == Some(*setup);
+        all.iter().flat_map(|backend| backend.setups()).filter(is_wanted).chain(failover).collect()
     }
 
     pub(crate) fn includes(&self, case: Case) -> bool {
-        self.case.is_empty() || self.case.contains(&case)
+        if self.case.is_empty() {
+            return self.preset != Preset::Quick || QUICK_CASES.contains(&case);
+        }
+        self.case.contains(&case)
     }
 
     pub(crate) fn rounds(&self) -> usize {
