@@ -216,6 +216,8 @@ async fn grants_list_only_the_known_replicas() -> Result<()> {
     let (servers, locks) = start().await?;
     locks.lock(KEY).await?.release().await?;
     servers[0].command(&["CONFIG", "SET", "slowlog-log-slower-than", "0"])?;
+    // On a busy machine, the log already has some of the earlier commands.
+    servers[0].command(&["SLOWLOG", "RESET"])?;
     locks.lock(KEY).await?.release().await?;
     let commands = format!("{:?}", servers[0].command(&["SLOWLOG", "GET", "100"])?.texts());
     ensure!(commands.contains(r#""LIST", "ID""#) && !commands.contains("TYPE"), "{commands}");
