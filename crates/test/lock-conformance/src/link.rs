@@ -1,6 +1,6 @@
 //! A separate network path to the servers, on which a property can inject faults and count requests.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use lock_core::{AnyLocker, Key, Options};
 use test_cluster::{
@@ -43,6 +43,26 @@ impl Link {
         waiter
     }
 
+    /// Forwards requests in `trips` steps, and returns whether `is_complete` holds without another one. Each step only
+    /// forwards the requests that are already waiting, so the result doesn't depend on the speed of the servers.
+    pub(crate) async fn completes_in_round_trips(&self, trips: u32, is_complete: impl Fn() -> bool) -> bool {
+        let step = || {
+            let requests = self.requests();
+            self.each(|proxy| proxy.set(ToServer, Behaviour::StallFrom(Instant::now())));
+            requests
+        };
+        let mut forwarded = step();
+        for _ in 0..trips {
+            holds_soon(|| self.requests() > forwarded || is_complete()).await;
+            // why: the other requests of this step, such as those to other servers, must arrive too
+            time::sleep(Duration::from_millis(100)).await;
+            forwarded = step();
+        }
+        let has_completed = holds_soon(is_complete).await;
+        self.set(Behaviour::Pass);
+        has_completed
+    }
+
     pub(crate) async fn client(&self, fx: &AnyFixture, options: &Options) -> AnyLocker {
         eventually("a client to connect through the link", SOON.get(), || fx.connect(&self.address, options))
             .await
@@ -66,4 +86,14 @@ impl Link {
     pub(crate) fn requests(&self) -> u64 {
         self.front.proxies().iter().map(Proxy::requests).sum()
     }
+}
+
+/// Returns whether `condition` holds within two seconds. A request that stalls for so long doesn't time out yet.
+async fn holds_soon(condition: impl Fn() -> bool) -> bool {
+    let start = Instant::now();
+    while !condition() && start.elapsed() < Duration::from_secs(2) {
+        // why: the condition has no notification
+        time::sleep(Duration::from_millis(5)).await;
+    }
+    condition()
 }

@@ -11,7 +11,7 @@ use std::{
     net::{SocketAddr, TcpListener, TcpStream},
     sync::Arc,
     thread::{self, JoinHandle},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result};
@@ -38,6 +38,8 @@ pub enum Behaviour {
     Pass,
     /// Buffers them until another behaviour is set.
     Stall,
+    /// Forwards those that arrived before this instant, and stalls the others.
+    StallFrom(Instant),
     /// Discards them without notifying either side.
     Swallow,
     /// Forwards them in order, this long after they arrived.

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use lock_core::{AnyLocker, ErrorKind, Evict, Identity, LockGuard, Options, Waiting, backend::Effect};
+use lock_core::{AnyLocker, ErrorKind, Evict, Identity, Options, Waiting, backend::Effect};
 use test_cluster::{
     Behaviour::{Delay, Pass, Stall, Swallow},
     Direction::{ToClient, ToServer},
@@ -216,30 +216,29 @@ async fn a_lock_costs_one_round_trip(fx: &AnyFixture) {
     );
 }
 
-/// Measures the time from the call to `release` until the next holder has its guard, between lockers and within one.
+/// Counts the round trips from the call to `release` until the next holder has its guard, between lockers and within
+/// one.
 async fn a_handoff_takes_few_round_trips(fx: &AnyFixture) {
-    // Not scaled, because a waiter is only granted the key directly in the first two seconds.
-    const TRIP: Duration = Duration::from_millis(100);
     let link = Link::of(fx);
     let key = fresh_key();
     let (locker, other): (AnyLocker, AnyLocker) =
         (link.client(fx, &long_ttl()).await, link.client(fx, &long_ttl()).await);
     assert_handoff(&locker, &other, key.as_str()).await;
     assert_handoff(&other, &locker, key.as_str()).await;
-    link.each(|proxy| proxy.set(ToServer, Delay(TRIP)));
     for (waiter, trips) in [&other, &locker].into_iter().zip(fx.handoff_trips.expect("the property needs it"))
     {
-        // A busy machine can make a handoff slower, but never faster, so one fast handoff is proof.
-        eventually(&format!("a handoff in {trips} round trips of {TRIP:?}"), 4 * SOON.get(), || async {
+        // An unrelated request, such as a renewal, can use up a round trip. Nothing can save one, so one handoff is
+        // proof.
+        eventually(&format!("a handoff in {trips} round trips"), 4 * SOON.get(), || async {
             let guard = acquire(&locker, &key).await;
             let waiting = wait(waiter, key.as_str());
-            // why: the waiter must have no request in flight, which nothing reports
-            time::sleep(8 * TRIP).await;
-            let released = Instant::now();
-            let next = async { (served(waiting).await, released.elapsed()) };
-            let ((), (next, took)): ((), (LockGuard, Duration)) = tokio::join!(release(guard), next);
-            release(next).await;
-            if took < (trips + 1) * TRIP { Ok(()) } else { Err(format!("it took {took:?}")) }
+            // why: the waiter must have no request in flight, which nothing reports. This is not scaled, because a
+            // waiter is only granted the key directly in the first two seconds.
+            time::sleep(Duration::from_millis(800)).await;
+            let is_served = link.completes_in_round_trips(trips, || waiting.is_finished());
+            let (is_served, ()) = tokio::join!(biased; is_served, release(guard));
+            release(served(waiting).await).await;
+            if is_served { Ok(()) } else { Err("it needed more") }
         })
         .await;
     }

@@ -95,7 +95,8 @@ impl Shared {
             match state.behaviours[direction as usize] {
                 Behaviour::Pass => return Verdict::Forward,
                 Behaviour::Swallow => return Verdict::Discard,
-                Behaviour::Stall => self.changed.wait(&mut state),
+                Behaviour::StallFrom(from) if arrived_at < from => return Verdict::Forward,
+                Behaviour::Stall | Behaviour::StallFrom(_) => self.changed.wait(&mut state),
                 Behaviour::Delay(delay) if arrived_at.elapsed() >= delay => return Verdict::Forward,
                 Behaviour::Delay(delay) => {
                     self.changed.wait_until(&mut state, arrived_at + delay);
