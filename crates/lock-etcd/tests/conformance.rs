@@ -167,7 +167,7 @@ impl Fixture for EtcdFixture {
     }
 
     async fn resume(&self) -> Result<()> {
-        self.own()?.iter().try_for_each(Etcd::resume)
+        self.own()?.resume()
     }
 
     async fn maintain(&self) -> Result<()> {

@@ -176,6 +176,17 @@ impl EtcdCluster {
         })
     }
 
+    /// Resumes all members, and waits until each of them can write.
+    ///
+    /// After a pause of five seconds, the members replace their connections to each other. A request that a follower
+    /// forwards in that moment never gets a response.
+    pub fn resume(&self) -> Result<()> {
+        self.members.iter().try_for_each(Etcd::resume)?;
+        eventually("the members to reconnect", ELECTION_TIMEOUT.get(), || {
+            self.members.iter().try_for_each(Etcd::check_writable)
+        })
+    }
+
     /// Kills all members, deletes their data, and restarts them on the same ports.
     pub fn restart_without_data(&self) -> Result<()> {
         self.members.iter().try_for_each(Etcd::kill_and_remove_data)?;

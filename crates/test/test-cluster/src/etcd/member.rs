@@ -165,6 +165,12 @@ impl Etcd {
         self.call("/v3/kv/deleterange", &format!(r#"{{"key": "{}"}}"#, BASE64.encode(key))).map(|_| ())
     }
 
+    /// Succeeds if a write through this member is committed. It changes nothing.
+    pub(super) fn check_writable(&self) -> Result<()> {
+        let missing_key = format!(r#"{{"key": "{}"}}"#, BASE64.encode("test-cluster probe"));
+        self.settings.call("/v3/kv/deleterange", &missing_key, PROBE_TIMEOUT.get()).map(drop)
+    }
+
     pub(super) fn spawn(&self) -> Result<()> {
         self.server.start().map(|_| ())
     }
