@@ -25,6 +25,8 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      # For the supported etcd, which comes from Debian.
+      - run: sudo apt-get update && sudo apt-get install --yes debian-archive-keyring
       - run: .ci/run
 
   # Lints each crate with one feature at a time, which compiles many dependencies again.

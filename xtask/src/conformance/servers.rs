@@ -10,7 +10,7 @@ use crate::{
     setup::{self, Product, RELEASES, Release, Unpacked},
     util::{
         artifacts::{self, Features, Program},
-        workspace::{self, Package},
+        workspace::{self, Package, Target},
     },
 };
 
@@ -219,20 +219,16 @@ fn choose(chosen: &[String]) -> Result<Vec<&'static Release>> {
     Ok(releases)
 }
 
-/// Builds the suite and the tests of the crates that are to be tested.
+/// Builds the suite and the tests of the crates that are to be tested, with the same features as `test-all`.
 fn build(available: &[AvailableServer]) -> Result<Vec<Program>> {
-    let backends = || available.iter().flat_map(|server| &server.backends);
-    let mut tests: Vec<_> = backends().flat_map(|backend| backend.tests()).collect();
-    tests.sort_unstable();
-    tests.dedup();
-    let arguments = ["test", "--no-run"].into_iter().chain(Features::All.arguments());
-    let mut programs =
-        artifacts::build(arguments.chain(tests.into_iter().flat_map(|test| ["--test", test])))?;
-    // Cargo also builds the binaries of each tested package.
-    let is_test_of = |backend: &Package, program: &Program| {
-        program.manifest == backend.manifest_path && backend.tests().any(|test| test == program.name)
+    let is_tested = |name: &str| {
+        available.iter().any(|server| server.backends.iter().any(|backend| backend.name == name))
     };
-    programs.retain(|program| backends().any(|backend| is_test_of(backend, program)));
+    // Only ZooKeeper's tests need more features, for TLS.
+    let features = if is_tested("lock-zk") { Features::All } else { Features::Common };
+    let is_wanted = |package: &Package, target: &Target| target.kind == ["test"] && is_tested(&package.name);
+    let mut programs = artifacts::build_tests(&workspace::packages()?, features, is_wanted)?;
+    programs.retain(|program| program.is_test);
     programs.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(programs)
 }

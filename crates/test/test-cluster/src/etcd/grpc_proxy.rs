@@ -36,6 +36,8 @@ impl GrpcProxy {
                 "start".into(),
                 format!("--endpoints={}", etcd.address()).into(),
                 format!("--listen-addr=127.0.0.1:{port}").into(),
+                // Newer releases exit unless they can connect to this address.
+                format!("--advertise-client-url=127.0.0.1:{port}").into(),
                 data,
             ];
             let process = ServerProcess::new(directory, &executable.command_line(&arguments))?;

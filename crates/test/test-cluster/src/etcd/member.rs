@@ -211,8 +211,14 @@ impl Settings {
     }
 
     pub(super) fn status(&self) -> Result<Status> {
-        let response =
-            gateway::post(self.address(), "/v3/maintenance/status", None, "{}", PROBE_TIMEOUT.get())?;
+        let path = "/v3/maintenance/status";
+        let response = match gateway::post(self.address(), path, None, "{}", PROBE_TIMEOUT.get()) {
+            // Newer releases require a token once authentication is on. Getting one needs a quorum, and is slow.
+            Err(error) if error.to_string().contains("user name is empty") => {
+                self.call(path, "{}", CALL_TIMEOUT.get())?
+            }
+            response => response?,
+        };
         let number = |name| gateway::field(&response, name).and_then(|number| number.parse().ok());
         let member = number("member_id").with_context(|| format!("invalid etcd status: {response}"))?;
         // The gateway omits fields whose value is zero.
