@@ -1,9 +1,10 @@
 //! `cargo xtask test-all`: runs the tests against real servers.
 
 mod jobs;
+mod stress;
 mod tiers;
 
-use std::{fs, path::PathBuf, time::Instant};
+use std::{fs, num::NonZero, path::PathBuf, time::Instant};
 
 use anyhow::{Context, Result, ensure};
 use test_cluster::{peers::ETCDCTL, timing};
@@ -39,6 +40,15 @@ pub(crate) struct Args {
     /// Use idle CPU time during the tests to compile what `check-all` needs
     #[arg(long)]
     prebuild: bool,
+    /// Look for flaky tests: run every job ROUNDS times, next to a busy loop on each core and without retries
+    #[arg(long, value_name = "ROUNDS", conflicts_with = "prebuild")]
+    stress: Option<NonZero<usize>>,
+    /// With --stress, run only the jobs whose labels contain this text, such as `lockctl run` (can be repeated)
+    #[arg(long, value_name = "TEXT", requires = "stress")]
+    job: Vec<String>,
+    /// With --job, run only the tests whose names contain this text
+    #[arg(long, value_name = "TEXT", requires = "job")]
+    filter: Option<String>,
     #[command(flatten)]
     consent: Consent,
 }
@@ -59,6 +69,11 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     println!("Building the tests");
     let jobs: Vec<Job> = build(tier, &skipped)?;
     println!("Built in {}", format_duration(started.elapsed()));
+    if let Some(rounds) = args.stress {
+        skipped.print("the tests");
+        let selected: Vec<Job> = stress::select(jobs, &args.job, args.filter.as_deref())?;
+        return stress::run(&selected, rounds, &logs, || requested_scale.unwrap_or_else(choose_scale));
+    }
     // An earlier pass may have needed a retry.
     let again = args.again || args.no_retry;
     let pending: Vec<&Job> = jobs.iter().filter(|job| again || !job.has_passed()).collect();

@@ -13,7 +13,7 @@ use test_cluster::timing::SCALE_VARIABLE;
 
 use crate::util::{artifacts::Program, progress::file_name, workspace};
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Job {
     pub(crate) label: String,
     /// The file to which a conformance run reports.

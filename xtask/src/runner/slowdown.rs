@@ -16,7 +16,7 @@ use rustix::time::{ClockId, clock_gettime};
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const SAMPLE_WORK: Duration = Duration::from_millis(15);
 
-pub(super) fn cores() -> usize {
+pub(crate) fn cores() -> usize {
     thread::available_parallelism().map_or(1, NonZero::get)
 }
 
