@@ -175,14 +175,14 @@ impl DataLossRecovery {
         let mut pause = servers.request_timeout / 32;
         let (survey, is_initializing) = loop {
             let survey = self.survey(waits_for_all).await;
-            let is_initializing = (1..majority).contains(&survey.voting)
-                && !survey.has_lost_votes
-                && survey.max_token == 0
-                && survey.failure.is_none();
-            if !is_initializing || survey.started.after(pause) >= deadline {
+            let is_partly_new =
+                (1..majority).contains(&survey.voting) && !survey.has_lost_votes && survey.failure.is_none();
+            if !is_partly_new || survey.started.after(pause) >= deadline {
+                let is_initializing = is_partly_new && survey.max_token == 0;
                 break (survey, is_initializing);
             }
-            // why: another client may be initializing a new cluster right now.
+            // why: another client may be initializing a new cluster right now. Tokens don't rule that out: they can be
+            // from format 0, or from a lock that was granted between the responses of two servers.
             time::sleep(pause).await;
             pause *= 2;
         };

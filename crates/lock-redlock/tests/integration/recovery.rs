@@ -1,6 +1,6 @@
 //! Restoring the vote of a server that has lost its data.
 
-use crate::common::*;
+use crate::{common::*, data_loss::set_counter};
 
 const LOST: usize = 2;
 
@@ -41,6 +41,38 @@ async fn slow_server_does_not_leave_a_new_cluster_half_initialized() -> Result<(
     let (first, second) = tokio::join!(first, second);
     ensure!(cycle(&first?).await? < cycle(&second?).await?);
     Ok(())
+}
+
+/// The servers of a new cluster may have tokens already: from format 0, or from a lock that another client acquired
+/// between the responses of two servers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connect_waits_for_initialization_although_a_server_has_tokens() -> Result<()> {
+    let cluster = Cluster::start(3)?;
+    cluster.direct_locker().await?.close().await;
+    set_counter(&cluster.servers[0], 7)?;
+    let late = &cluster.servers[1..];
+    for redis in late {
+        redis.command(&["HDEL", METADATA, "floor"])?;
+    }
+    let initialize = async {
+        for redis in late {
+            becomes("the handshake", Some(1), || {
+                Ok(redis.command(&["HEXISTS", METADATA, "forgot"])?.as_int())
+            })
+            .await;
+        }
+        // why: lets the client survey the servers; too short a wait can miss a bug, but can't fail the test
+        time::sleep(scaled(Duration::from_millis(500))).await;
+        for redis in late {
+            let loss_id = redis.command(&["HGET", METADATA, "forgot"])?.text();
+            let script = include_str!("../../scripts/restore_vote.lua");
+            redis.command(&["EVAL", script, "1", METADATA, &loss_id, "7", "3600000"])?;
+        }
+        anyhow::Ok(())
+    };
+    let connect = async { Ok(cluster.locker(long_ttl().with_request_timeout(HANG_TIMEOUT.get())).await?) };
+    let (locks, ()) = tokio::try_join!(connect, initialize)?;
+    cycle(&locks).await.map(drop)
 }
 
 #[derive(Clone, Copy, Debug)]
