@@ -272,7 +272,12 @@ impl<Q: QueueStore> State<Q> {
 
     fn record_failed_attempts(&mut self, tickets: &[Ticket]) {
         for ticket in tickets.iter().filter(|ticket| matches!(ticket.state, TicketState::Refused(_))) {
-            if let Some(attempt) = self.tickets.get_mut(&ticket.id).and_then(|own| own.attempt.take()) {
+            if let Some(own) = self.tickets.get_mut(&ticket.id)
+                && let Some(attempt) = own.attempt.take()
+            {
+                // The offer shows that the mirror had the ticket. If it is missing now, another caller of this locker
+                // took the permit, and its claim deleted the ticket.
+                own.visible_by = own.visible_by.and(Some(Instant::now()));
                 self.busy.push((attempt, Instant::now() + BUSY_BACKOFF));
             }
         }

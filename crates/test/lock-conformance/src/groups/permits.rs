@@ -47,6 +47,7 @@ properties! {
     n_callers_always_fit_into_n_permits [ManyPermits],
     a_frozen_waiter_delays_at_most_one_permit [ManyPermits, Network],
     free_permits_reach_a_backlog_concurrently [ManyPermits, Servers],
+    an_overtaken_waiter_gets_another_permit [ManyPermits, Servers],
     the_waiters_of_a_permit_include_the_queue [ManyPermits, Holders, Servers],
     concurrent_callers_share_their_searches [Servers, Waiting],
     an_earlier_search_does_not_refuse_a_later_caller [Servers],

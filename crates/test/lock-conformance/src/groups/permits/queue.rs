@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use lock_core::{AnyLocker, HolderPage, LockHolder, Permit, Result};
+use lock_core::{AnyLocker, HolderPage, LockHolder, Permit, Permits, Result};
 use test_cluster::Behaviour::{Pass, Stall};
 use tokio::{
     sync::Barrier,
@@ -15,7 +15,7 @@ use crate::{
     AnyFixture,
     groups::holders::current_holder,
     link::Link,
-    steps::{SOON, client, eventually, fresh_key, long_ttl},
+    steps::{SOON, client, client_with, eventually, fresh_key, long_ttl, very_long_ttl},
 };
 
 /// Four callers that keep acquiring and releasing one of four permits never find them all held.
@@ -55,6 +55,27 @@ pub(super) async fn a_frozen_waiter_delays_at_most_one_permit(fx: &AnyFixture) {
     link.set(Pass);
     release(granted(waiter).await).await;
     join_all(others.into_iter().map(release)).await;
+}
+
+/// A waiter whose permit is taken by another caller of its locker gets the next one, long before a TTL has passed.
+pub(super) async fn an_overtaken_waiter_gets_another_permit(fx: &AnyFixture) {
+    const COUNT: usize = 32;
+    let name = fresh_key();
+    let held: Vec<Permit> = take_all(&client(fx).await, &name, COUNT).await;
+    let spy = Spy::new(client_with(fx, &very_long_ttl()).await);
+    let first = spy.enqueue(&name, COUNT).await;
+    // The first waiter keeps the queue open, so the others can get offers while they are still joining it.
+    let barrier = Arc::new(Barrier::new(2));
+    spy.delay_next_attempt(Arc::clone(&barrier));
+    join_all(held.into_iter().map(release)).await;
+    let before = spy.responses();
+    spy.overtake_next(COUNT - 1);
+    let wait = |permits: Permits<_>| tokio::spawn(async move { permits.acquire().await });
+    let others: Vec<_> = (1..COUNT).map(|_| wait(spy.permits(&name, COUNT))).collect();
+    spy.wait_for_responses(before + COUNT - 1).await;
+    barrier.wait().await;
+    let permits: Vec<Permit> = join_all(others.into_iter().chain([first]).map(granted)).await;
+    join_all(permits.into_iter().map(release)).await;
 }
 
 /// When four permits become free, four waiters are offered one without having to wait for each other.

@@ -45,6 +45,11 @@ impl Spy {
         self.0.backend().counts.lock().failures_left = count;
     }
 
+    /// Makes the next `count` attempts lose their permit to another caller of this locker, which soon releases it.
+    pub(super) fn overtake_next(&self, count: usize) {
+        self.0.backend().counts.lock().overtakes_left = count;
+    }
+
     pub(super) fn responses(&self) -> usize {
         self.0.backend().counts.lock().responses
     }
@@ -94,6 +99,7 @@ struct Counts {
     responses: usize,
     most_in_flight: usize,
     failures_left: usize,
+    overtakes_left: usize,
 }
 
 impl SpyBackend {
@@ -113,6 +119,11 @@ impl SpyBackend {
         response
     }
 
+    fn is_overtaken(&self) -> bool {
+        let left = &mut self.counts.lock().overtakes_left;
+        left.checked_sub(1).inspect(|fewer| *left = *fewer).is_some()
+    }
+
     fn queue(&self) -> &dyn PermitQueue {
         self.inner.backend().permit_queue().expect("more than 64 permits require a permit queue")
     }
@@ -128,7 +139,8 @@ impl Backend for SpyBackend {
         if let Some(barrier) = barrier {
             barrier.wait().await;
         }
-        self.send(self.inner.backend().try_lock(key)).await
+        let Some(guard) = self.send(self.inner.backend().try_lock(key)).await? else { return Ok(None) };
+        if self.is_overtaken() { guard.release().await.map(|()| None) } else { Ok(Some(guard)) }
     }
 
     async fn close(&self) {
