@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::event::{AcquireMode, Event, EventKind, Feature, Invariant, MS, Nanos};
+use crate::event::{AcquireMode, Event, EventKind, Feature, Invariant, MS, Nanos, Stage};
 
 use super::{Finding, conflicts::Maximum};
 
@@ -19,6 +19,8 @@ pub(crate) struct Attempt {
     pub(crate) acquired: Option<(Nanos, u64)>,
     /// When it finished without a guard, and the kind of error.
     pub(crate) failed: Option<(Nanos, String)>,
+    /// Whether it returned because another client had completed its scheduled run.
+    pub(crate) found_run_done: bool,
     /// When each deadline was first observed, and that deadline.
     pub(crate) deadlines: Vec<(Nanos, Nanos)>,
     pub(crate) not_held: Option<Nanos>,
@@ -118,6 +120,7 @@ pub(crate) fn attempts(events: &[Event]) -> Vec<Attempt> {
         }
         let (EventKind::Acquired { attempt, .. }
         | EventKind::Busy { attempt }
+        | EventKind::Run { attempt, .. }
         | EventKind::Failed { attempt, .. }
         | EventKind::Deadline { attempt, .. }
         | EventKind::Lost { attempt }
@@ -139,6 +142,7 @@ pub(crate) fn attempts(events: &[Event]) -> Vec<Attempt> {
                 record.deadlines.push((at, *until));
             }
             EventKind::Busy { .. } => record.failed = Some((at, "Busy".to_owned())),
+            EventKind::Run { stage: Stage::AlreadyDone, .. } => record.found_run_done = true,
             EventKind::Failed { kind: error, .. } => record.failed = Some((at, error.clone())),
             EventKind::Deadline { until, .. } => record.deadlines.push((at, *until)),
             EventKind::Lost { .. } => record.lost = record.lost.or(Some(at)),

@@ -27,8 +27,6 @@ pub(crate) struct Rules {
     /// Whether critical sections must not overlap, and tokens must increase in the order of the grants. This applies to
     /// scenarios without pauses, clock faults or data loss.
     pub(crate) forbids_overlap: bool,
-    /// How much longer than one TTL a waiter may take to acquire a free lock after all faults are repaired.
-    pub(crate) wait_margin: Nanos,
     /// The number of lock cycles that a valid run needs both before and after the fault.
     pub(crate) min_cycles: usize,
 }

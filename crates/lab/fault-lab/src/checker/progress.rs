@@ -9,6 +9,9 @@ use super::{Attempt, Faults, Report, Rules};
 /// How long after the deadline `lost()` may resolve, provided that the process gets CPU time.
 const MAX_LOSS_DELAY: Nanos = 50 * MS;
 
+/// How much longer than one TTL a waiter may take to acquire a free lock after all faults are repaired.
+const WAIT_MARGIN: Nanos = 2_000 * MS;
+
 pub(super) fn check(
     rules: &Rules,
     attempts: &[Attempt],
@@ -31,6 +34,7 @@ pub(super) fn check(
 /// Checks the periods in which a lock is free although it has a waiter.
 fn check_handoffs(rules: &Rules, attempts: &[&Attempt], faults: &Faults, end: Nanos, report: &mut Report) {
     let mut holds: Vec<_> = attempts.iter().filter_map(|attempt| attempt.validity()).collect();
+    holds.extend(unlogged_holds(attempts, &holds));
     holds.sort_unstable();
     let mut free_since = 0;
     // An empty interval at the end of the run covers waiters that never acquire the lock.
@@ -47,13 +51,26 @@ fn check_handoffs(rules: &Rules, attempts: &[&Attempt], faults: &Faults, end: Na
         {
             let gap = start.saturating_sub(since);
             report.counts.max_handoff = report.counts.max_handoff.max(gap);
-            if gap > rules.ttl + rules.wait_margin {
+            if gap > rules.ttl + WAIT_MARGIN {
                 let text = format!("the lock stayed free for {} ms although it had a waiter", gap / MS);
                 report.add(Invariant::Progress, start, text, &[]);
             }
         }
         free_since = free_since.max(until.min(end));
     }
+}
+
+/// Returns an empty interval for each waiter of a scheduled job that found its run done. `once` acquires and releases
+/// the lock to find that out, but doesn't return a guard.
+///
+/// A call that starts after the previous holder has finished can see its record without the lock. That isn't progress,
+/// or new calls could hide a stalled queue.
+fn unlogged_holds(attempts: &[&Attempt], holds: &[(Nanos, Nanos)]) -> Vec<(Nanos, Nanos)> {
+    let was_queued = |attempt: &Attempt| {
+        holds.iter().any(|(_, until)| (attempt.invoked..=attempt.finished_at()).contains(until))
+    };
+    let waiters = attempts.iter().filter(|attempt| attempt.found_run_done && was_queued(attempt));
+    waiters.map(|waiter| (waiter.finished_at(), waiter.finished_at())).collect()
 }
 
 /// Checks how long after the deadline `lost()` resolved.

@@ -5,7 +5,7 @@ use crate::{
     event::{
         AcquireMode,
         Feature::{self, Exclusive, Shared},
-        MIN_CYCLES,
+        MIN_CYCLES, Stage,
     },
     store::{Action, Request},
 };
@@ -65,7 +65,6 @@ fn rules(forbids_overlap: bool, min_cycles: usize) -> Rules {
         keeps_run_history: true,
         queues_by_token: false,
         forbids_overlap,
-        wait_margin: 2_000 * MS,
         min_cycles,
     }
 }
@@ -250,6 +249,26 @@ fn detects_a_waiter_that_never_acquires() {
     history.emit(5, 2, EventKind::Invoked { attempt: B, lock: "x".to_owned(), mode: AcquireMode::Wait });
     history.emit(9_000, LAB, EventKind::WorkloadStopped);
     assert_eq!(history.violations(), [Invariant::Progress]);
+}
+
+#[test]
+fn only_a_queued_waiter_makes_progress_by_finding_its_run_done() {
+    let violations = |invoked: u64| {
+        let mut history = HistoryBuilder::default();
+        history.acquire(A, 1, 0, 10, 1_000).release(A, 20, 25);
+        history.acquire(A + 1, 3, 15, 4_000, 5_000).release(A + 1, 4_010, 4_020);
+        history.emit(
+            invoked,
+            2,
+            EventKind::Invoked { attempt: B, lock: "x".to_owned(), mode: AcquireMode::Wait },
+        );
+        history.emit(2_000, 2, EventKind::Busy { attempt: B });
+        history.emit(2_001, 2, EventKind::Run { attempt: B, run: 0, stage: Stage::AlreadyDone });
+        history.emit(19, 1, EventKind::Run { attempt: A, run: 0, stage: Stage::Worked });
+        history.violations()
+    };
+    assert_eq!(violations(12), []);
+    assert_eq!(violations(1_990), [Invariant::Progress]);
 }
 
 #[test]

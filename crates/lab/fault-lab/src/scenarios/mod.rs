@@ -23,7 +23,7 @@ use test_cluster::timing;
 use crate::{
     backend::Backend::{self, Etcd, Local, Postgres, Redlock, Setnx, Sharded, Zk},
     checker::Rules,
-    event::{MIN_CYCLES, MS, Nanos},
+    event::{MIN_CYCLES, Nanos},
     expected::{Expected, OLD_ETCD},
     lab::{Lab, Load, ServerSetup},
 };
@@ -47,8 +47,6 @@ pub(crate) struct FaultSpec {
     pub(crate) server_setup: ServerSetup,
     /// The factor by which the backend's default TTL is multiplied.
     pub(crate) ttl_factor: u32,
-    /// The number of additional TTLs that a waiter may take to acquire a free lock.
-    pub(crate) extra_wait: u32,
     /// This is `false` for pauses, clock faults and data loss, under which no lock can prevent overlapping work.
     pub(crate) forbids_overlap: bool,
     /// Whether it runs the mixed workload. That shares the machine with other tests, so it uses their time scale.
@@ -86,7 +84,6 @@ impl FaultSpec {
             body,
             server_setup: ServerSetup::Durable,
             ttl_factor: 1,
-            extra_wait: 0,
             forbids_overlap: true,
             is_mixed: false,
             quick: &[],
@@ -119,10 +116,6 @@ impl FaultSpec {
     /// Uses a TTL that is long enough to survive a server being busy for a few seconds.
     const fn long_ttl(self) -> Self {
         Self { ttl_factor: 3, ..self }
-    }
-
-    const fn extra_wait(self, extra_wait: u32) -> Self {
-        Self { extra_wait, ..self }
     }
 
     /// Allows critical sections to overlap, which no lock can prevent under this fault. Fencing protects the store.
@@ -164,7 +157,6 @@ impl Scenario {
             keeps_run_history: !failover_mode::FAULTS.iter().any(|spec| spec.number == self.spec.number),
             queues_by_token: self.backend.has_queue_entries(),
             forbids_overlap: self.spec.forbids_overlap,
-            wait_margin: 2_000 * MS + ttl * Nanos::from(self.spec.extra_wait),
             // In a soak test, the totals show whether any work was done. The mixed workload waits for its own lock
             // cycles, and their absence is a violation.
             min_cycles: if self.spec.number == SOAK.number || self.spec.is_mixed { 0 } else { MIN_CYCLES },

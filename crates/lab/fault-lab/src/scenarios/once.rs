@@ -18,13 +18,11 @@ use crate::{
     lab::{Agent, AgentOptions, HANG_TIMEOUT, Lab, Pending, Version},
 };
 
-// The extra wait is needed because the checker only sees the waiters that execute a run, although one that finds its
-// run done has made progress too. PostgreSQL is left out because any waiter may be next there, and a run is abandoned
-// if a later run of its job overtakes it.
+// PostgreSQL is left out because any waiter may be next there, and a run is abandoned if a later run of its job
+// overtakes it.
 pub(super) const FAULTS: &[FaultSpec] =
     &[FaultSpec::custom(71, "machines killed during scheduled jobs", SETNX_ETCD_ZK, machines_crash)
-        .long_ttl()
-        .extra_wait(1)];
+        .long_ttl()];
 
 const MACHINES: usize = 5;
 /// The number of jobs, each of which runs hourly.
