@@ -173,19 +173,17 @@ impl DataLossRecovery {
         let majority = servers.majority();
         let deadline = BootInstant::now().after(servers.request_timeout);
         let mut pause = servers.request_timeout / 32;
-        let (survey, is_initializing) = loop {
+        let survey = loop {
             let survey = self.survey(waits_for_all).await;
-            let is_partly_new =
-                (1..majority).contains(&survey.voting) && !survey.has_lost_votes && survey.failure.is_none();
-            if !is_partly_new || survey.started.after(pause) >= deadline {
-                let is_initializing = is_partly_new && survey.max_token == 0;
-                break (survey, is_initializing);
+            if !survey.is_partly_new(majority) || survey.started.after(pause) >= deadline {
+                break survey;
             }
             // why: another client may be initializing a new cluster right now. Tokens don't rule that out: they can be
             // from format 0, or from a lock that was granted between the responses of two servers.
             time::sleep(pause).await;
             pause *= 2;
         };
+        let is_initializing = survey.is_partly_new(majority) && survey.max_token == 0;
         let Survey { started, max_token, voting, has_been_used, data_lost, timers, failure, .. } = survey;
         let elapsed = BootInstant::now().since(started);
         let is_complete = voting + data_lost.len() == total;
@@ -381,6 +379,13 @@ struct Survey {
     timers: LossTimers,
     /// The error of the first server that failed.
     failure: Option<Error>,
+}
+
+impl Survey {
+    /// Returns whether only a minority can vote, and all other servers that responded are new.
+    fn is_partly_new(&self, majority: usize) -> bool {
+        (1..majority).contains(&self.voting) && !self.has_lost_votes && self.failure.is_none()
+    }
 }
 
 struct RunningGuard<'a>(&'a AtomicBool);
