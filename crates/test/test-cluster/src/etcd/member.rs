@@ -162,13 +162,17 @@ impl Etcd {
 
     /// Deletes `key`.
     pub fn delete(&self, key: &str) -> Result<()> {
-        self.call("/v3/kv/deleterange", &format!(r#"{{"key": "{}"}}"#, BASE64.encode(key))).map(|_| ())
+        self.delete_within(key, CALL_TIMEOUT.get())
     }
 
     /// Succeeds if a write through this member is committed. It changes nothing.
     pub(super) fn check_writable(&self) -> Result<()> {
-        let missing_key = format!(r#"{{"key": "{}"}}"#, BASE64.encode("test-cluster probe"));
-        self.settings.call("/v3/kv/deleterange", &missing_key, PROBE_TIMEOUT.get()).map(drop)
+        self.delete_within("test-cluster probe", PROBE_TIMEOUT.get())
+    }
+
+    fn delete_within(&self, key: &str, timeout: Duration) -> Result<()> {
+        let body = format!(r#"{{"key": "{}"}}"#, BASE64.encode(key));
+        self.settings.call("/v3/kv/deleterange", &body, timeout).map(drop)
     }
 
     pub(super) fn spawn(&self) -> Result<()> {

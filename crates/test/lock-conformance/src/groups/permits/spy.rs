@@ -120,8 +120,12 @@ impl SpyBackend {
     }
 
     fn is_overtaken(&self) -> bool {
-        let left = &mut self.counts.lock().overtakes_left;
-        left.checked_sub(1).inspect(|fewer| *left = *fewer).is_some()
+        let mut counts = self.counts.lock();
+        if counts.overtakes_left == 0 {
+            return false;
+        }
+        counts.overtakes_left -= 1;
+        true
     }
 
     fn queue(&self) -> &dyn PermitQueue {
