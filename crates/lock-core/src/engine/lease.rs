@@ -21,9 +21,6 @@ pub(crate) struct Lease<T> {
 
 pub(crate) struct RenewalState {
     pub(crate) stage: RenewalStage,
-    /// Whether the lease is renewed in its own request. This is set after a non-transient error, because another lease
-    /// in the same batch may have caused it.
-    pub(crate) is_unbatched: bool,
     /// The smallest TTL that any server has granted. Servers can differ, and one with a smaller TTL may take over.
     pub(crate) min_ttl: Duration,
     /// The fencing token, for log messages. It is 0 before the grant, and for a session.
@@ -50,13 +47,8 @@ pub(crate) type Due = (BootInstant, u32);
 
 impl<T> Lease<T> {
     pub(crate) fn new(subject: T, ttl: Duration, validity: Arc<Validity>) -> Arc<Self> {
-        let renewal = RenewalState {
-            stage: RenewalStage::Idle,
-            is_unbatched: false,
-            min_ttl: ttl,
-            token: 0,
-            min_remaining: NO_RENEWAL,
-        };
+        let renewal =
+            RenewalState { stage: RenewalStage::Idle, min_ttl: ttl, token: 0, min_remaining: NO_RENEWAL };
         Arc::new(Self { subject, validity, renewal: Mutex::new(renewal) })
     }
 
@@ -98,7 +90,6 @@ impl<T> Lease<T> {
             let remaining = u32::try_from(remaining.as_millis()).unwrap_or(NO_RENEWAL - 1);
             renewal.min_remaining = renewal.min_remaining.min(remaining);
         }
-        renewal.is_unbatched |= response.as_ref().is_err_and(|error| !error.is_transient());
         let is_stopped = matches!(renewal.stage, RenewalStage::Stopped);
         (!is_stopped).then_some((renewal.min_ttl, renewal.min_ttl < previous_ttl))
     }

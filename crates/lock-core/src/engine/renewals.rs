@@ -10,6 +10,9 @@
 //! A renewal that times out is retried, but it isn't cancelled: the server may only be slow, and then the retry is just
 //! as slow. A late success extends the deadline like any other, but leaves the schedule to the retry.
 //!
+//! One lease can cause a permanent error for its whole batch. Such a batch is split in halves until each lease has its
+//! own result. The halves are sent one after another, so if the cause ends meanwhile, a few requests renew the rest.
+//!
 //! The `EngineState` has a mutex, and each lease has another one for its own state (`lease.rs`). Code that needs both
 //! must lock the `EngineState` first. A lease's [`RenewalStage`] is only written under both mutexes, together with the
 //! schedule, so the two are always consistent.
@@ -35,6 +38,9 @@ use crate::{
 
 /// The smallest fraction of its delay after which a renewal is sent.
 const MIN_JITTER: f64 = 0.9;
+
+/// The leases that one request renews.
+type Batch<S> = Vec<Arc<Lease<<S as HoldStore>::Renewed>>>;
 
 impl<S: HoldStore> Engine<S> {
     /// Schedules the first renewal of a lease that started at `start`.
@@ -109,15 +115,7 @@ impl<S: HoldStore> Engine<S> {
         let mut leases = Vec::new();
         while let Some(first) = state.schedule.first_entry().filter(|first| first.key().0 <= due_by) {
             let lease = first.remove();
-            let is_unbatched = {
-                let mut renewal = lease.renewal.lock();
-                renewal.stage = RenewalStage::Idle;
-                renewal.is_unbatched
-            };
-            if is_unbatched {
-                jobs.spawn(Arc::clone(self).renew(vec![lease]));
-                continue;
-            }
+            lease.renewal.lock().stage = RenewalStage::Idle;
             leases.push(lease);
             if leases.len() >= max_batch_size {
                 jobs.spawn(Arc::clone(self).renew(mem::take(&mut leases)));
@@ -132,7 +130,21 @@ impl<S: HoldStore> Engine<S> {
         }
     }
 
-    async fn renew(self: Arc<Self>, leases: Vec<Arc<Lease<S::Renewed>>>) {
+    async fn renew(self: Arc<Self>, leases: Batch<S>) {
+        let mut batches = vec![leases];
+        while let Some(mut leases) = batches.pop() {
+            // A lease can expire while its batch is waiting.
+            for lost in leases.extract_if(.., |lease| !lease.validity().is_valid()) {
+                self.stop_lease(&lost);
+            }
+            if !leases.is_empty() {
+                self.renew_batch(&leases, &mut batches).await;
+            }
+        }
+    }
+
+    /// Sends one request. `rest` has the batches that follow it, and gets the halves of this one if it is rejected.
+    async fn renew_batch(&self, leases: &Batch<S>, rest: &mut Vec<Batch<S>>) {
         let sent_at = BootInstant::now();
         let timeout = leases.iter().map(|lease| self.renewal_timeout(lease)).min().unwrap_or_default();
         let subjects: Vec<_> = leases.iter().map(|lease| lease.subject()).collect();
@@ -140,22 +152,30 @@ impl<S: HoldStore> Engine<S> {
         let responses = with_timeout(timeout, request.as_mut().map(Ok)).await;
         let is_in_flight = responses.is_err();
         let mut responses = responses.into_iter().flatten();
-        for lease in &leases {
+        let mut rejected = Vec::new();
+        for lease in leases {
             let response = responses.next().unwrap_or_else(|| Err(Error::no_response(timeout)));
-            if let Some(min_ttl) = self.apply_response(lease, sent_at, &response) {
-                let delay = match &response {
-                    Ok(_) => self
-                        .timing
-                        .shortened_to(min_ttl)
-                        .renew_every()
-                        .saturating_sub(BootInstant::now().since(sent_at)),
-                    Err(error) => {
-                        self.log_failure(lease, error);
-                        retry_delay(error, sent_at, timeout, lease.validity().remaining())
-                    }
-                };
-                self.schedule_unless_lost(lease, delay);
+            let Some(min_ttl) = self.apply_response(lease, sent_at, &response) else { continue };
+            match &response {
+                Ok(_) => {
+                    let interval = self.timing.shortened_to(min_ttl).renew_every();
+                    self.schedule_unless_lost(
+                        lease,
+                        interval.saturating_sub(BootInstant::now().since(sent_at)),
+                    );
+                }
+                Err(error) if !error.is_transient() && leases.len() > 1 => rejected.push(Arc::clone(lease)),
+                Err(error) => {
+                    self.log_failure(lease, error);
+                    let delay = retry_delay(error, sent_at, timeout, lease.validity().remaining());
+                    self.schedule_unless_lost(lease, delay);
+                }
             }
+        }
+        rest.extend([rejected.split_off(rejected.len().div_ceil(2)), rejected]);
+        if is_in_flight {
+            // The other leases must not wait for a response that may never arrive.
+            rest.drain(..).flatten().for_each(|lease| self.schedule_unless_lost(&lease, Duration::ZERO));
         }
         while is_in_flight && leases.iter().any(|lease| self.would_extend(lease, sent_at)) {
             if let Ok(responses) = time::timeout(timeout, request.as_mut()).await {
