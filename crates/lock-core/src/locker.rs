@@ -142,7 +142,7 @@ impl<B: Backend> Locker<B> {
     ///
     /// A guard that this locker has already dropped doesn't count as a holder, and neither does a cancelled acquire. If
     /// their release is still in flight, this call waits for it for up to one request timeout. Other lockers can find
-    /// the key held until then.
+    /// the key held until then. After an outage, so can this locker, if a release has already taken longer than that.
     ///
     /// # Always check the `Option`
     ///

@@ -7,9 +7,13 @@
 //!
 //! An attempt is sent without waiting. Only if it is rejected, and a cleanup of its key was running when it started,
 //! does it wait for the cleanup and try once more. A free key and an unresponsive server cause no further delay.
+//!
+//! After an outage, a key can have thousands of cleanups. While one of them is overdue, attempts therefore return the
+//! server's response without waiting, although the holder may be one of our own claims.
 
 use std::{
     collections::BTreeMap,
+    ops::Range,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -20,7 +24,7 @@ use crate::{
     error::{Error, ErrorKind, Result},
     key::Key,
     runtime::background::check_runtime,
-    util::mutex::Mutex,
+    util::{clock::BootInstant, mutex::Mutex},
 };
 
 /// The cleanups that are running for one locker.
@@ -29,9 +33,18 @@ pub struct Cleanups(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// The cleanups by key and sequence number. The sender of each is dropped when it has finished.
-    running: BTreeMap<(Key, u64), watch::Receiver<()>>,
+    running: BTreeMap<Id, Cleanup>,
     next_sequence: u64,
+}
+
+/// The key and the sequence number of a cleanup.
+type Id = (Key, u64);
+
+#[derive(Debug)]
+struct Cleanup {
+    started: BootInstant,
+    /// Its sender is dropped when the cleanup has finished.
+    finished: watch::Receiver<()>,
 }
 
 /// The keys whose cleanups can make an attempt fail.
@@ -47,7 +60,7 @@ pub enum Keys<'a> {
 #[derive(Debug)]
 pub struct RunningCleanup {
     cleanups: Arc<Cleanups>,
-    id: (Key, u64),
+    id: Id,
     _finished: watch::Sender<()>,
 }
 
@@ -62,7 +75,7 @@ impl Cleanups {
         let mut state = self.0.lock();
         let id = (key.clone(), state.next_sequence);
         state.next_sequence += 1;
-        state.running.insert(id.clone(), receiver);
+        state.running.insert(id.clone(), Cleanup { started: BootInstant::now(), finished: receiver });
         RunningCleanup { cleanups: Arc::clone(self), id, _finished: sender }
     }
 
@@ -102,7 +115,8 @@ impl Cleanups {
     ) -> Result<Option<T>, E> {
         let is_cleaning_up = self.newest(keys, u64::MAX).is_some();
         match attempt().await {
-            Ok(None) if is_cleaning_up => {}
+            Ok(None)
+                if is_cleaning_up && !timeout.is_some_and(|timeout| self.has_older_than(keys, timeout)) => {}
             result => return result,
         }
         // Boxed because this is rare, and would otherwise enlarge the future of every attempt.
@@ -143,21 +157,51 @@ impl Cleanups {
         if state.running.is_empty() {
             return None;
         }
-        let (first, last) = match keys {
-            Keys::One(key) => ((key.clone(), 0), (key.clone(), before)),
-            Keys::OfSemaphore(name) => {
+        let mut cleanups = state.running.range(keys.range(before)?);
+        cleanups.rfind(|((_, sequence), _)| *sequence < before).map(|(_, cleanup)| cleanup.finished.clone())
+    }
+
+    fn has_older_than(&self, keys: Keys<'_>, age: Duration) -> bool {
+        let (state, now) = (self.0.lock(), BootInstant::now());
+        let is_old = |(_, cleanup): (&Id, &Cleanup)| now.since(cleanup.started) > age;
+        keys.range(u64::MAX).is_some_and(|range| state.running.range(range).any(is_old))
+    }
+}
+
+impl Keys<'_> {
+    /// Returns a range that includes the cleanups of these keys whose sequence number is less than `before`.
+    fn range(self, before: u64) -> Option<Range<Id>> {
+        Some(match self {
+            Self::One(key) => (key.clone(), 0)..(key.clone(), before),
+            Self::OfSemaphore(name) => {
                 // All of these keys start with the name and `#`, and the next character in ASCII is `$`.
                 let bound = |suffix: char| Some((Key::new(&format!("{}{suffix}", name.as_str())).ok()?, 0));
-                (bound('#')?, bound('$')?)
+                bound('#')?..bound('$')?
             }
-        };
-        let mut cleanups = state.running.range(first..last);
-        cleanups.rfind(|((_, sequence), _)| *sequence < before).map(|(_, cleanup)| cleanup.clone())
+        })
     }
 }
 
 impl Drop for RunningCleanup {
     fn drop(&mut self) {
         self.cleanups.0.lock().running.remove(&self.id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_attempt_only_waits_while_no_cleanup_is_overdue() -> Result<()> {
+        let (cleanups, key, timeout) =
+            (Arc::<Cleanups>::default(), Key::new("a")?, Duration::from_millis(10));
+        let attempt =
+            |timeout| cleanups.attempt(Keys::One(&key), Some(timeout), async || Ok::<_, Error>(None::<()>));
+        let _overdue = cleanups.begin(&key);
+        assert!(time::timeout(2 * timeout, attempt(Duration::from_secs(3600))).await.is_err());
+        let _recent = cleanups.begin(&key);
+        assert_eq!(attempt(timeout).await?, None);
+        Ok(())
     }
 }
