@@ -28,6 +28,9 @@
 -- The length of a pause in ms.
 @pause_ms
 
+-- How long a renewal or a cleanup waits for a locked row, in ms.
+@lock_timeout_ms
+
 -- Whether a transfer grants a new token, and how it locks the row.
 @is_grant
 @row_lock
@@ -53,6 +56,9 @@
 
 -- Lets the commit return without waiting for the disk.
 @lazily = set_config('synchronous_commit', 'off', true)
+
+-- A condition that is true, and is evaluated before any row is read. Behind a pooler, the session has no lock timeout.
+@with_lock_timeout = (SELECT set_config('lock_timeout', '@lock_timeout_ms', true)) IS NOT NULL
 
 -- The settings of a function whose cached plans must use the index whatever the table's size.
 @index_scans =

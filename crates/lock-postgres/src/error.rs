@@ -11,6 +11,8 @@ use tokio_postgres::{
 pub(crate) enum ErrorClass {
     /// The transaction was rolled back because of concurrent transactions. An immediate retry may succeed.
     RolledBack,
+    /// The transaction was rolled back after waiting for a lock. A retry may block its connection for just as long.
+    Blocked,
     /// The server accepts no writes, and nothing has changed. A new connection may reach the primary.
     ReadOnly,
     /// Something that the setup creates does not exist, and nothing has changed.
@@ -31,9 +33,8 @@ pub(crate) fn classify(error: &ClientError) -> ErrorClass {
         return ErrorClass::Unknown;
     }
     match code {
-        &SqlState::T_R_SERIALIZATION_FAILURE
-        | &SqlState::T_R_DEADLOCK_DETECTED
-        | &SqlState::LOCK_NOT_AVAILABLE => ErrorClass::RolledBack,
+        &SqlState::T_R_SERIALIZATION_FAILURE | &SqlState::T_R_DEADLOCK_DETECTED => ErrorClass::RolledBack,
+        &SqlState::LOCK_NOT_AVAILABLE => ErrorClass::Blocked,
         &SqlState::READ_ONLY_SQL_TRANSACTION => ErrorClass::ReadOnly,
         _ if is_missing(code) => ErrorClass::Missing,
         _ if code.code().starts_with("08") => ErrorClass::Unknown,
@@ -54,6 +55,12 @@ pub(crate) fn is_missing(code: &SqlState) -> bool {
 
 pub(crate) fn is_denied(error: &ClientError) -> bool {
     error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE)
+}
+
+/// Returns whether a statement was rolled back because another transaction has locked a row or the table.
+pub(crate) fn is_lock_timeout(error: &Error) -> bool {
+    let source = std::error::Error::source(error).and_then(|source| source.downcast_ref::<ClientError>());
+    source.and_then(ClientError::code) == Some(&SqlState::LOCK_NOT_AVAILABLE)
 }
 
 /// Returns whether a prepared statement may have been deallocated, or its function replaced by one with other columns.

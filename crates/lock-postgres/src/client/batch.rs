@@ -11,6 +11,7 @@ use tokio_postgres::Row;
 
 use crate::{
     client::{Response, Server, connection::Param, pool::Connections},
+    error::is_lock_timeout,
     protocol::statements::Statement,
 };
 
@@ -26,7 +27,8 @@ const MAX_UNBATCHED: usize = 0;
 pub(crate) struct ClaimArgs {
     pub(crate) name: String,
     pub(crate) owner: OwnerHex,
-    pub(crate) is_shared: bool,
+    /// Whether its batch can have other claims on the same key, which the statements for readers and cleanups accept.
+    pub(crate) may_repeat_key: bool,
 }
 
 /// The part of a response that concerns one claim. `row` is `None` if the statement returned no row for it.
@@ -79,14 +81,26 @@ impl<T: Copy + Send + 'static> BatchedStatement<T> {
         Self { batches: server.connections.runtimes.map(batches), sender }
     }
 
-    pub(crate) async fn submit(&self, claim: ClaimArgs) -> Result<ClaimResponse<T>> {
-        let connections: &Connections = &self.sender.server.connections;
-        // The functions for readers accept several claims on one key.
-        let key: Option<&str> = (!claim.is_shared).then_some(&claim.name);
+    pub(crate) fn submit(&self, claim: ClaimArgs) -> impl Future<Output = Result<ClaimResponse<T>>> {
         let batches: Option<&ClaimBatches<T>> = self.batches.caller_if_current().or_else(|| {
             // Without a connection, the background runtime may have shut down, and a batch would never complete.
-            connections.current_main().map(|_| self.batches.background())
+            self.sender.server.connections.current_main().map(|_| self.batches.background())
         });
+        self.submit_to(batches, claim)
+    }
+
+    /// Like [`submit`](Self::submit), but also forms batches during an outage, when cleanups pile up.
+    pub(crate) async fn submit_cleanup(&self, claim: ClaimArgs) -> Result<ClaimResponse<T>> {
+        self.submit_to(Some(self.batches.background()), claim).await
+    }
+
+    async fn submit_to(
+        &self,
+        batches: Option<&ClaimBatches<T>>,
+        claim: ClaimArgs,
+    ) -> Result<ClaimResponse<T>> {
+        let connections: &Connections = &self.sender.server.connections;
+        let key: Option<&str> = (!claim.may_repeat_key).then_some(&claim.name);
         let unbatched: Option<Unbatched<'_, _, _>> = match batches {
             Some(batches) => {
                 match connections.progress().follow(pin!(batches.submit(key, || claim.clone()))).await {
@@ -110,9 +124,9 @@ impl<T: Copy + Send + 'static> BatchedStatement<T> {
     }
 }
 
-/// Returns whether the server has rejected the request permanently, and executed nothing.
-fn is_permanent_rejection(error: &Error) -> bool {
-    error.effect() == Effect::None && !error.is_transient()
+/// Returns whether the server has executed nothing, for a reason that may only apply to one claim.
+fn may_concern_one_claim(error: &Error) -> bool {
+    error.effect() == Effect::None && (!error.is_transient() || is_lock_timeout(error))
 }
 
 impl<T: Copy> Sender<T> {
@@ -121,8 +135,8 @@ impl<T: Copy> Sender<T> {
         // The callers wait no longer than this.
         match with_timeout(self.server.request_timeout(), self.send(&claims)).await {
             Ok(responses) => Some(responses.into_iter().map(Ok).collect()),
-            // One claim may be the cause. No copy of the batch can still arrive.
-            Err(error) if is_permanent_rejection(&error) && claims.len() > 1 => None,
+            // No copy of the batch can still arrive.
+            Err(error) if may_concern_one_claim(&error) && claims.len() > 1 => None,
             Err(error) => Some(vec![Err(error.with_server(self.server.name())); claims.len()]),
         }
     }
@@ -134,7 +148,10 @@ impl<T: Copy> Sender<T> {
         let names = Param::Texts(sorted.iter().map(|index| claims[*index].name.clone()).collect());
         let owners = Param::Texts(sorted.iter().map(|index| (*claims[*index].owner).to_owned()).collect());
         let params: Arc<[Param]> = [names, owners].into_iter().chain(self.ttl.map(Param::Int)).collect();
-        let Response { rows, resent } = self.server.query(&self.statement, params).await?;
+        // If one claim's row stays locked, the others must not keep waiting with it.
+        let retries_if_blocked = self.statement.retries_if_blocked && claims.len() == 1;
+        let statement = Statement { retries_if_blocked, ..self.statement.clone() };
+        let Response { rows, resent } = self.server.query(&statement, params).await?;
         let mut responses = vec![ClaimResponse { row: None, resent }; claims.len()];
         for row in rows {
             let number = usize::try_from(row.get::<_, i32>(0)).ok().and_then(|number| number.checked_sub(1));

@@ -23,7 +23,7 @@ use tokio_postgres::{
 
 use crate::{
     client::{
-        health::{Health, unresponsive_after},
+        health::{Health, lock_timeout},
         prepared::Prepared,
         subscriptions::Subscriptions,
         window::Window,
@@ -162,11 +162,9 @@ impl Connection {
         if self.owns_session {
             self.prepared = is_direct.then(Prepared::default);
             // A serializable renewal conflicts with the fenced transaction that read the row, and can abort it.
-            //
-            // Without a lock timeout, a locked table would look like a dead connection, and the locker would open more.
             let sql = format!(
                 "SET default_transaction_isolation = 'read committed'; SET lock_timeout = {}",
-                (unresponsive_after(request_timeout) / 2).as_millis()
+                lock_timeout(request_timeout).as_millis()
             );
             self.client.batch_execute(&sql).await.map_err(to_error)?;
         }

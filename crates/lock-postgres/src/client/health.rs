@@ -72,6 +72,11 @@ pub(super) fn unresponsive_after(request_timeout: Duration) -> Duration {
     (request_timeout / 2).max(Duration::from_millis(250))
 }
 
+/// Returns how long a statement waits for a lock. Without this limit, a locked table would look like a dead connection.
+pub(crate) fn lock_timeout(request_timeout: Duration) -> Duration {
+    unresponsive_after(request_timeout) / 2
+}
+
 /// Returns how long a renewal waits before it counts as overdue. This is shortly before `lock-core` retries it.
 pub(crate) fn overdue_after(request_timeout: Duration) -> Duration {
     (request_timeout / 4 * 3).max(unresponsive_after(request_timeout))

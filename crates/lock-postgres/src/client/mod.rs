@@ -6,7 +6,7 @@
 mod activity;
 pub(crate) mod batch;
 pub(crate) mod connection;
-mod health;
+pub(crate) mod health;
 mod limit;
 pub(crate) mod listen;
 pub(crate) mod pool;
@@ -176,6 +176,9 @@ impl Server {
             };
             match error::classify(&error) {
                 ErrorClass::RolledBack if rollbacks < MAX_ROLLBACKS => rollbacks += 1,
+                ErrorClass::Blocked if statement.retries_if_blocked && rollbacks < MAX_ROLLBACKS => {
+                    rollbacks += 1
+                }
                 ErrorClass::ReadOnly if !redirected => {
                     redirected = true;
                     connection.health.abandon();

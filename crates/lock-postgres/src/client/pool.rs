@@ -197,6 +197,10 @@ impl Connections {
         self.runtimes.caller_if_current()?;
         let extra: &Extra = if kind == Kind::Release { &self.extra_for_releases } else { &self.extra };
         let connection: Option<Arc<Connection>> = extra.slot.get();
+        if connection.is_none() {
+            // No caller reads the responses of an unresponsive extra connection, so it would never recover.
+            extra.slot.connection.lock().take_if(|connection| connection.health.is_unresponsive());
+        }
         if connection.is_none()
             && extra.demand.lock().count(Instant::now())
             && self.dialer.limit.has_room_for_extra()

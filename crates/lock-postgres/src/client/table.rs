@@ -183,9 +183,7 @@ impl Table {
     pub(crate) async fn check(&self, connection: &Connection) -> Result<()> {
         if self.setup == Setup::Automatic && connection.is_read_only {
             let message = "this user's transactions are read-only; turn off default_transaction_read_only";
-            // A server that was writable before is probably under maintenance.
-            let kind = if self.was_seen() { ErrorKind::Unavailable } else { ErrorKind::UnsafeConfig };
-            return Err(Error::new(kind, message));
+            return Err(Error::new(ErrorKind::Unavailable, message));
         }
         let mut last_error: Option<tokio_postgres::Error> = None;
         for _ in 0..MAX_ATTEMPTS {
@@ -447,6 +445,6 @@ fn is_race(error: &tokio_postgres::Error) -> bool {
         SqlState::DUPLICATE_FUNCTION,
         SqlState::INTERNAL_ERROR,
     ];
-    error::classify(error) == ErrorClass::RolledBack
+    matches!(error::classify(error), ErrorClass::RolledBack | ErrorClass::Blocked)
         || error.code().is_some_and(|code| error::is_missing(code) || DUPLICATES.contains(code))
 }

@@ -39,16 +39,14 @@ impl PostgresStore {
             if claim.key().permit().is_some() {
                 mode.releases.submit(args.clone()).await?;
             }
-            let permit = self.undo_permits.acquire().await.expect("it is never closed");
-            self.query_claim(&self.statements.undo, &args, None).await?;
-            drop(permit);
+            self.undos.submit_cleanup(ClaimArgs { may_repeat_key: true, ..args.clone() }).await?;
             // `undo.sql` has stopped delayed requests from joining a group, but doesn't remove a share.
             if !claim.is_shared() {
                 return Ok(());
             }
         } else if claim.is_shared() && claim.waits() {
             // Only the release of an exclusive lock removes a claim from the queue. Its batches need distinct keys.
-            self.exclusive.releases.submit(ClaimArgs { is_shared: false, ..args.clone() }).await?;
+            self.exclusive.releases.submit(ClaimArgs { may_repeat_key: false, ..args.clone() }).await?;
         }
         self.send_release(claim, args).await.map(drop)
     }
@@ -68,7 +66,7 @@ impl PostgresStore {
         restart_timeout();
         let Some(owner) = OwnerId::parse(&format!("{reader_id:0>32}")) else { return Ok(()) };
         let response =
-            self.shared.releases.submit(ClaimArgs { name, owner: owner.hex(), is_shared: true }).await;
+            self.shared.releases.submit(ClaimArgs { name, owner: owner.hex(), may_repeat_key: true }).await;
         response.map(drop).map_err(|error| error.with_effect(Effect::Possible))
     }
 }

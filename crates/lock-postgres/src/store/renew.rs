@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use lock_core::{
-    Result,
+    Error, Result,
     backend::{Claim, Renewal},
 };
 
 use crate::{
     client::batch::ClaimResponse,
+    error::is_lock_timeout,
     store::{Mode, PostgresStore, has_token},
 };
 
@@ -30,27 +31,51 @@ impl PostgresStore {
 
     /// Renews claims that are all in `mode`, and returns their results in order.
     async fn renew_batch(&self, mode: &Mode, claims: &[&Claim]) -> Vec<Result<Renewal>> {
+        match self.extend(mode, claims).await {
+            Err(error) if is_lock_timeout(&error) && claims.len() > 1 => {
+                self.extend_unblocked(mode, claims, &error).await
+            }
+            result => result.map(|renewals| renewals.into_iter().map(Ok).collect()),
+        }
+        .unwrap_or_else(|error| vec![Err(error); claims.len()])
+    }
+
+    /// Like [`extend`](Self::extend), but returns `error` for the claims whose rows another transaction has locked.
+    async fn extend_unblocked(
+        &self,
+        mode: &Mode,
+        claims: &[&Claim],
+        error: &Error,
+    ) -> Result<Vec<Result<Renewal>>> {
+        let args: Vec<_> = claims.iter().map(|claim| self.claim_args(claim)).collect();
+        let responses = self.blocked.send_all(&args).await?;
+        let is_blocked = |index: usize| responses[index].row == Some(true);
+        let unblocked: Vec<&Claim> =
+            (0..claims.len()).filter(|index| !is_blocked(*index)).map(|index| claims[index]).collect();
+        let mut renewals = self.extend(mode, &unblocked).await?.into_iter();
+        let result =
+            |index| if is_blocked(index) { None } else { renewals.next() }.ok_or_else(|| error.clone());
+        Ok((0..claims.len()).map(result).collect())
+    }
+
+    async fn extend(&self, mode: &Mode, claims: &[&Claim]) -> Result<Vec<Renewal>> {
         if claims.is_empty() {
-            return Vec::new();
+            return Ok(Vec::new());
         }
         let args: Vec<_> = claims.iter().map(|claim| self.claim_args(claim)).collect();
-        match mode.renewals.send_all(&args).await {
-            Ok(responses) => {
-                if responses.iter().any(|response| response.row.is_none()) {
-                    // The table may have been replaced, and a holder may be the only client that knows the old one.
-                    let server = Arc::clone(&self.server);
-                    self.server
-                        .connections
-                        .runtimes
-                        .background()
-                        .spawn(async move { server.connections.recheck_table().await });
-                }
-                let to_renewal = |(response, claim): (ClaimResponse<Option<i64>>, &&Claim)| {
-                    Ok(Renewal::of(has_token(claim, response.row.flatten()), claim.ttl()))
-                };
-                responses.into_iter().zip(claims).map(to_renewal).collect()
-            }
-            Err(error) => vec![Err(error); claims.len()],
+        let responses = mode.renewals.send_all(&args).await?;
+        if responses.iter().any(|response| response.row.is_none()) {
+            // The table may have been replaced, and a holder may be the only client that knows the old one.
+            let server = Arc::clone(&self.server);
+            self.server
+                .connections
+                .runtimes
+                .background()
+                .spawn(async move { server.connections.recheck_table().await });
         }
+        let to_renewal = |(response, claim): (ClaimResponse<Option<i64>>, &&Claim)| {
+            Renewal::of(has_token(claim, response.row.flatten()), claim.ttl())
+        };
+        Ok(responses.into_iter().zip(claims).map(to_renewal).collect())
     }
 }

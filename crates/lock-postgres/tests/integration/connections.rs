@@ -102,6 +102,34 @@ async fn a_busy_locker_has_three_connections() -> Result<()> {
     .await
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; `cargo xtask test-all --full` runs it"]
+async fn extra_connections_are_replaced_after_a_stall() -> Result<()> {
+    let postgres = Postgres::start()?;
+    let locks = connect(&postgres, long_ttl().with_request_timeout(scaled(Duration::from_secs(2)))).await?;
+    soon("the extra connections", run_load_until(&locks, || Ok(postgres.sql(SESSIONS)? == "3"))).await?;
+    // The main connection is the oldest.
+    let extras = SESSIONS.replace("count(*)", "pid") + " ORDER BY backend_start OFFSET 1";
+    let stalled: String = postgres.sql(&extras)?;
+    let signal_all = |signal: Signal| {
+        stalled
+            .lines()
+            .try_for_each(|pid| Ok(kill_process(Pid::from_raw(pid.parse()?).context("a pid")?, signal)?))
+    };
+    signal_all(Signal::STOP)?;
+    let failure = soon("a timeout", run_load_until(&locks, || Ok(false))).await;
+    let resumed: Result<()> = signal_all(Signal::CONT);
+    ensure!(failure.is_err() && resumed.is_ok(), "{failure:?}, {resumed:?}");
+
+    let has_new = || Ok(postgres.sql(&extras)?.lines().any(|pid| !stalled.lines().any(|old| old == pid)));
+    lock_conformance::within(
+        "a new extra connection",
+        HANG_TIMEOUT.get() * 2,
+        run_load_until(&locks, has_new),
+    )
+    .await
+}
+
 /// Makes every session run the PL/pgSQL `body` whenever it updates the lock table.
 fn on_update(postgres: &Postgres, body: &str) -> Result<()> {
     postgres.sql(&format!(

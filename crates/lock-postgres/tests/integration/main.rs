@@ -1,6 +1,7 @@
 //! Tests of the guarantees that the conformance suite doesn't cover, against a real PostgreSQL server.
 
 mod admin;
+mod batches;
 mod common;
 mod connecting;
 mod connections;

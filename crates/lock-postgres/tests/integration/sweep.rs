@@ -16,7 +16,8 @@ fn sweep_sql() -> String {
 fn undo_sql() -> String {
     include_str!("../../sql/undo.sql")
         .replace("@schema", "public")
-        .replace("@durably", "name")
+        .replace("@durably", "token")
+        .replace("@with_lock_timeout", "true")
         .replace("@ms_since(lease.until)", "0")
 }
 
@@ -36,8 +37,9 @@ async fn tokens_keep_increasing_after_rows_are_deleted() -> Result<()> {
 
     // This undo reads the largest deleted token, waits for the sweep, and then inserts its row.
     sweep_session.batch_execute(&format!("BEGIN; {}", sweep_sql())).await?;
-    let undo =
-        tokio::spawn(async move { undo_session.execute(&undo_sql(), &[&"lock:racing", &"late"]).await });
+    let undo = tokio::spawn(async move {
+        undo_session.execute(&undo_sql(), &[&vec!["lock:racing"], &vec!["late"]]).await
+    });
     wait_for_sql(&postgres, "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'", "1")
         .await;
     sweep_session.batch_execute("COMMIT").await?;
@@ -45,7 +47,7 @@ async fn tokens_keep_increasing_after_rows_are_deleted() -> Result<()> {
     assert_eq!(postgres.sql(KEYS)?, "lock:fenced lock:fresh lock:held lock:racing lock:recorded");
     fenced.batch_execute("COMMIT").await?;
 
-    fenced.execute(&undo_sql(), &[&"lock:undone", &"late"]).await?;
+    fenced.execute(&undo_sql(), &[&vec!["lock:undone"], &vec!["late"]]).await?;
     for key in ["old", "undone", "racing"] {
         ensure!(
             token(&locks.lock(key).await?) > LARGE_TOKEN,
@@ -54,7 +56,7 @@ async fn tokens_keep_increasing_after_rows_are_deleted() -> Result<()> {
     }
 
     postgres.sql(&format!("{AGE}, owner = 'dead' WHERE name = 'lock:fresh'"))?;
-    fenced.execute(&undo_sql(), &[&"lock:fresh", &"late"]).await?;
+    fenced.execute(&undo_sql(), &[&vec!["lock:fresh"], &vec!["late"]]).await?;
     postgres.sql(&sweep_sql())?;
     ensure!(postgres.sql(KEYS)?.contains("lock:fresh"), "a delayed acquire would be granted the key");
     Ok(())

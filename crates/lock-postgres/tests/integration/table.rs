@@ -152,7 +152,7 @@ async fn connect_reports_unusable_server_settings() -> Result<()> {
     postgres.sql("CREATE ROLE reader LOGIN; ALTER ROLE reader SET default_transaction_read_only = on")?;
     postgres.sql("GRANT SELECT ON lock_lease TO reader")?;
     let result = connect_as(&postgres, "reader").await;
-    assert_rejected(result, ErrorKind::UnsafeConfig, "default_transaction_read_only");
+    assert_rejected(result, ErrorKind::Unavailable, "default_transaction_read_only");
 
     postgres.sql("CREATE ROLE tenant LOGIN; GRANT ALL ON lock_lease TO tenant")?;
     postgres.sql("ALTER TABLE lock_lease ENABLE ROW LEVEL SECURITY")?;
@@ -220,8 +220,10 @@ async fn renewals_lock_rows_in_name_order() -> Result<()> {
         .batch_execute("BEGIN; SELECT FROM lock_lease WHERE name = 'lock:a' FOR NO KEY UPDATE")
         .await?;
     let renewal = tokio::spawn(async move {
-        let renew =
-            include_str!("../../sql/renew.sql").replace("@schema", "public").replace("@durably", "''");
+        let renew = include_str!("../../sql/renew.sql")
+            .replace("@schema", "public")
+            .replace("@durably", "''")
+            .replace("@with_lock_timeout", "true");
         let names = ["lock:a", "lock:b"].as_slice();
         let values =
             [(&names as _, Type::TEXT_ARRAY), (&owners as _, Type::TEXT_ARRAY), (&1000 as _, Type::INT4)];
