@@ -164,6 +164,14 @@ impl Target {
         self
     }
 
+    /// Returns whether etcd may know the client as a user, from a password or from a certificate.
+    pub(crate) fn may_have_user(&self) -> bool {
+        self.user.is_some()
+            || self.provider.is_some()
+            || self.tls_files.identity.is_some()
+            || self.has_client_options
+    }
+
     /// Fails where rustls would panic for lack of a crypto provider.
     #[doc(hidden)]
     pub fn check_crypto_provider(&self) -> Result<()> {
