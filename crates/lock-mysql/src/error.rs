@@ -22,6 +22,8 @@ pub(crate) enum Cause {
     Connection,
     /// The statement was rolled back, because another transaction has locked one of its rows or the table.
     Blocked,
+    /// The table was dropped.
+    MissingTable,
     /// An immediate retry wouldn't help.
     Other,
 }
@@ -86,6 +88,11 @@ pub(crate) fn convert(source: ClientError) -> Failure {
                 "another transaction or a backup has locked lock_lease; try again when it has finished";
             (rejected(Unavailable, message), Cause::Blocked)
         }
+        1146 => {
+            let message = "the table lock_lease was dropped; unless it is restored within one TTL, the locker tries to \
+                           create it again";
+            (rejected(Unavailable, message), Cause::MissingTable)
+        }
         code => {
             let error = match code {
                 1226 if !response.message.contains("max_user_connections") => rejected(
@@ -114,10 +121,6 @@ pub(crate) fn convert(source: ClientError) -> Failure {
                      mysqladmin flush-hosts, and add ssl-mode=disabled to the URL if the server has no TLS",
                 ),
                 1049 => rejected(InvalidInput, "the database does not exist; create it, or check the URL"),
-                1146 => rejected(
-                    Unavailable,
-                    "the table lock_lease was dropped; wait until it is restored, or connect again to create it",
-                ),
                 1021 | 1030 | 1037 | 1041 | 1114 | 1317 | 1637 => {
                     Error::new(Unavailable, format!("the server is unavailable: {}", response.message))
                 }

@@ -18,8 +18,9 @@ use std::{
 
 use lock_core::{
     Error, ErrorKind, Options, Result,
-    backend::{Batches, Effect, SharedAttempt, restart_timeout, with_timeout},
+    backend::{Batches, BootInstant, Effect, LeaseTiming, SharedAttempt, restart_timeout, with_timeout},
 };
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use crate::{
@@ -43,7 +44,12 @@ pub(crate) struct Client {
     batches: Arc<Batches<Request, Result<Row, Failure>>>,
     /// Set once the tables have been checked. No request is sent before that.
     has_checked_tables: Arc<AtomicBool>,
+    /// Like `has_checked_tables`, but cleared if the table stays missing.
+    are_tables_ready: Arc<AtomicBool>,
     table_check: Arc<SharedAttempt<()>>,
+    /// When the current series of requests that have found no table began.
+    missing_since: Arc<Mutex<Option<BootInstant>>>,
+    ttl: Duration,
     /// The serialized identity of the locker. It is empty if the locker has no name.
     pub(crate) identity: Arc<str>,
 }
@@ -69,7 +75,8 @@ impl<T> Reply<T> {
 }
 
 impl Client {
-    pub(crate) fn new(target: Target, options: &Options, timeout: Duration) -> Result<Self> {
+    pub(crate) fn new(target: Target, options: &Options, timing: LeaseTiming) -> Result<Self> {
+        let (timeout, ttl) = (timing.request_timeout(), timing.ttl());
         let pool = Pool::new(Connector::new(target, timeout, options.is_inspect_only()), timeout)?;
         let identity: Arc<str> =
             options.identity().map(|identity| identity.to_text()).unwrap_or_default().into();
@@ -87,7 +94,16 @@ impl Client {
                 })
             });
         let table_check = Arc::new(SharedAttempt::new(pool.runtime.clone()));
-        Ok(Self { pool, batches, has_checked_tables: Arc::default(), table_check, identity })
+        Ok(Self {
+            pool,
+            batches,
+            has_checked_tables: Arc::default(),
+            are_tables_ready: Arc::default(),
+            table_check,
+            missing_since: Arc::default(),
+            ttl,
+            identity,
+        })
     }
 
     /// Opens the first connection, and prepares the tables. If this fails, the next request tries again.
@@ -105,18 +121,20 @@ impl Client {
     }
 
     async fn prepare_tables(&self) -> Result<()> {
-        if self.has_checked_tables() {
+        let is_ready = || self.are_tables_ready.load(Relaxed);
+        if is_ready() {
             return Ok(());
         }
         let client = self.clone();
         let prepare = async move {
-            table::prepare(&client).await.map(|()| client.has_checked_tables.store(true, Relaxed))
+            table::prepare(&client).await?;
+            client.has_checked_tables.store(true, Relaxed);
+            client.are_tables_ready.store(true, Relaxed);
+            Ok(())
         };
         // Boxed so that it doesn't enlarge the future of every request.
-        let check = Box::pin(
-            self.pool
-                .with_progress(self.table_check.run(|| self.has_checked_tables().then_some(()), || prepare)),
-        );
+        let check =
+            Box::pin(self.pool.with_progress(self.table_check.run(|| is_ready().then_some(()), || prepare)));
         check.await.map_err(|error| error.with_server(self.target().server()).without_effect())?;
         restart_timeout();
         Ok(())
@@ -187,12 +205,22 @@ impl Client {
             }
             result => (result, Effect::None),
         };
+        self.track_missing_table(result.as_ref().is_err_and(|failure| failure.cause == Cause::MissingTable));
         let value = result.map_err(|Failure { error, cause }| Failure {
             error: after(earlier, error).with_server(self.target().server()),
             cause,
         })?;
         restart_timeout();
         Ok(Reply { value, earlier })
+    }
+
+    /// Makes the next request create the table, once that has been missing until all of our leases in it have expired.
+    fn track_missing_table(&self, is_missing: bool) {
+        let mut since = self.missing_since.lock();
+        *since = is_missing.then(|| since.unwrap_or_else(BootInstant::now));
+        if since.is_some_and(|since| BootInstant::now().since(since) >= self.ttl) {
+            self.are_tables_ready.store(false, Relaxed);
+        }
     }
 }
 

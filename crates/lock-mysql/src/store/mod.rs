@@ -65,8 +65,7 @@ impl MysqlStore {
         check_prefix(options.prefix(), &[])?;
         let server = target.server().to_owned();
         let timing = options.check().map_err(|error| error.with_server(&server))?;
-        let client = Client::new(target, options, timing.request_timeout())
-            .map_err(|error| error.with_server(&server))?;
+        let client = Client::new(target, options, timing).map_err(|error| error.with_server(&server))?;
         options.check_first_connection(client.connect().await.map_err(|error| error.with_server(&server)))?;
         let ttl = timing.ttl();
         if ttl < MIN_TTL && !options.is_inspect_only() {

@@ -31,6 +31,20 @@ async fn a_locker_outlasts_a_restore_without_creating_the_table() -> Result<()> 
 }
 
 #[tokio::test]
+async fn an_election_ends_or_recovers_if_the_table_stays_missing() -> Result<()> {
+    let server = Mysql::start()?;
+    let ttl = TTL.get() / 2;
+    let restricted = connect_with_ttl(&create_account(&server, "app")?, ttl).await?;
+    let locks = connect_with_ttl(&server.url(), ttl).await?;
+    let holder = take(&locks, KEY).await?;
+    server.sql("DROP TABLE lock_lease")?;
+    assert_rejected(soon("an error", restricted.campaign(KEY)).await, ErrorKind::Auth, "CREATE TABLE");
+    let leader = soon("a new table", locks.campaign(KEY)).await?;
+    ensure!(!holder.is_held() && leader.fencing_token() > holder.fencing_token());
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_missing_fence_table_is_created_if_the_account_is_allowed_to() -> Result<()> {
     let server = Mysql::start()?;
     let restricted = create_account(&server, "app")?;
