@@ -56,6 +56,18 @@ async fn redis() -> Result<()> {
 }
 
 #[tokio::test]
+async fn redis_that_gets_its_user_after_it_has_started() -> Result<()> {
+    let redis = Redis::start()?;
+    let locks = connect_offline(&redis.url().replace("//", "//app:secret@"), &[&redis]).await?;
+    let add_user = async {
+        while locks.try_lock("probe").await.is_err_and(|error| error.is_transient()) {}
+        redis.command(&["ACL", "SETUSER", "app", "on", ">secret", "~*", "&*", "+@all"])
+    };
+    let (worked, added) = tokio::join!(biased; assert_works(&locks), add_user);
+    added.and(worked)
+}
+
+#[tokio::test]
 async fn redis_sentinel_and_failover_mode() -> Result<()> {
     let servers = Redis::builder().start_with_replicas(2)?;
     let sentinel = Sentinel::start(&servers[0], "locks")?;
@@ -76,6 +88,20 @@ async fn redis_cluster() -> Result<()> {
     assert_works(&connect_offline(&format!("redis+cluster://{}", a.address()), &[&a, &b, &c]).await?).await
 }
 
+/// `redis-cli --cluster create` gives the nodes their slots before they meet.
+#[tokio::test]
+async fn redis_cluster_that_is_being_created() -> Result<()> {
+    let node = || Redis::builder().config("cluster-enabled", "yes").start();
+    let [a, b] = [node()?, node()?];
+    let slots: Vec<String> = (0..16_384).map(|slot| slot.to_string()).collect();
+    for (node, slots) in [&a, &b].into_iter().zip(slots.chunks(slots.len() / 2)) {
+        node.command(&[&["CLUSTER".to_owned(), "ADDSLOTS".to_owned()], slots].concat())?;
+    }
+    let locks = connect(&format!("redis+cluster://{},{}", a.address(), b.address()), options()).await?;
+    b.command(&["CLUSTER", "MEET", "127.0.0.1", &a.port().to_string()])?;
+    assert_works(&locks).await
+}
+
 /// Some managed services have a single endpoint, so their URL doesn't show that they are a cluster.
 #[tokio::test]
 async fn single_redis_in_cluster_mode() -> Result<()> {
@@ -92,6 +118,15 @@ async fn postgres() -> Result<()> {
     assert_works(&connect_offline(&postgres.url(), &[&postgres]).await?).await?;
     postgres.sql("ALTER TABLE lock_lease DROP CONSTRAINT lock_lease_pkey")?;
     assert_unsafe(&connect_offline(&postgres.url(), &[&postgres]).await?, "has no primary key").await
+}
+
+#[tokio::test]
+async fn postgres_in_read_only_mode() -> Result<()> {
+    let postgres = Postgres::start()?;
+    postgres.sql("CREATE ROLE app LOGIN SUPERUSER; ALTER ROLE app SET default_transaction_read_only = on")?;
+    let locks = connect(&postgres.url().replace("//postgres@", "//app@"), options()).await?;
+    postgres.sql("ALTER ROLE app RESET ALL")?;
+    assert_works(&locks).await
 }
 
 #[tokio::test]

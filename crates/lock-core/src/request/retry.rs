@@ -3,7 +3,8 @@
 //! - A transient error is retried until requests have failed for one TTL, or until the caller's timeout.
 //! - A *pause*, in which a working server grants no locks, doesn't count as a failure.
 //! - A *rejection*, which is an `Auth` or `Unexpected` error, can come from a starting server or from a gateway.
-//!   It is retried briefly, but only if the locker has worked before, so that wrong credentials fail immediately.
+//!   It is retried briefly, but only if the locker has worked before or may have started during an outage, so that
+//!   wrong credentials fail immediately.
 //! - Any other error is returned immediately.
 
 use std::{
@@ -41,6 +42,7 @@ pub struct RetryPolicy {
     ttl: Duration,
     request_timeout: Option<Duration>,
     has_worked: AtomicBool,
+    has_offline_start: bool,
     has_credential_provider: bool,
     is_closed: watch::Sender<bool>,
     warnings: LogThrottle,
@@ -65,6 +67,7 @@ impl RetryPolicy {
             ttl,
             request_timeout: None,
             has_worked: AtomicBool::new(false),
+            has_offline_start: false,
             has_credential_provider: false,
             is_closed,
             warnings: LogThrottle::default(),
@@ -75,6 +78,10 @@ impl RetryPolicy {
     #[must_use]
     pub fn with_request_timeout(self, timeout: Duration) -> Self {
         Self { request_timeout: Some(timeout), ..self }
+    }
+
+    pub(crate) fn with_offline_start(self, has_offline_start: bool) -> Self {
+        Self { has_offline_start, ..self }
     }
 
     pub(crate) fn with_credential_provider(self, has_credential_provider: bool) -> Self {
@@ -188,7 +195,7 @@ impl Retries<'_> {
     ///
     /// `error`, if the call should give up.
     pub fn next_delay(&mut self, error: &Error) -> Result<Duration> {
-        let RetryPolicy { ttl, has_worked, has_credential_provider, .. } = self.policy;
+        let RetryPolicy { ttl, has_worked, has_offline_start, has_credential_provider, .. } = self.policy;
         if error.is_pause() {
             self.recovered();
         }
@@ -200,7 +207,7 @@ impl Retries<'_> {
             self.is_unlimited || error.is_overload() || failing_for < *ttl
         } else {
             // Rejections have their own window, because they are most likely at the end of an outage.
-            has_worked.load(Ordering::Relaxed)
+            (*has_offline_start || has_worked.load(Ordering::Relaxed))
                 && self.policy.is_brief_rejection(error, &mut self.rejected_since)
         };
         if !should_retry {

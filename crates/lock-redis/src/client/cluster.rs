@@ -77,10 +77,16 @@ pub(crate) async fn check_seeds(
     };
     let responses: Vec<_> = join_all(seeds.into_iter().map(query)).await.into_iter().flatten().collect();
     let Some(((first, nodes), others)) = responses.split_first() else { return Ok(()) };
-    let Some((other, _)) = others.iter().find(|(_, theirs)| !theirs.is_same_cluster(nodes)) else {
+    let Some((other, theirs)) = others.iter().find(|(_, theirs)| !theirs.is_same_cluster(nodes)) else {
         return Ok(());
     };
     let [first, other] = [first, other].map(|seed| seed.get_connection_info().addr().to_string());
+    if !nodes.has_all_slots() || !theirs.has_all_slots() {
+        let message = format!(
+            "{first} and {other} have not joined the same Redis Cluster; if it is being created, try again"
+        );
+        return Err(Error::new(ErrorKind::Unavailable, message).without_effect());
+    }
     let message = format!(
         "{first} and {other} belong to different Redis Clusters, which could both grant the same lock; list \
          the nodes of only one cluster"

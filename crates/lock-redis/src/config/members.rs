@@ -11,6 +11,8 @@ use redis::{FromRedisValue, Value};
 pub(crate) struct Members {
     ids: BTreeSet<String>,
     pub(crate) addresses: BTreeSet<(String, u16)>,
+    /// How many hash slots they own.
+    slots: i64,
     /// When a seed was first found in another cluster while none of these members responded.
     replaced_at: Option<BootInstant>,
 }
@@ -21,6 +23,11 @@ impl Members {
         ranges.first()?;
         let mut members = Self::default();
         // A range consists of its first and last slot, followed by the host, port and ID of each node.
+        for range in ranges {
+            if let [Value::Int(first), Value::Int(last), ..] = range[..] {
+                members.slots += last - first + 1;
+            }
+        }
         for node in ranges.iter().flat_map(|range| range.iter().skip(2)).filter_map(Value::as_sequence) {
             let [host, port, id] = [0, 1, 2].map(|index: usize| {
                 let field = String::from_redis_value_ref(node.get(index)?).ok();
@@ -35,6 +42,11 @@ impl Members {
     /// Returns `false` for a proxy that imitates a cluster without them.
     pub(crate) fn has_ids(&self) -> bool {
         !self.ids.is_empty()
+    }
+
+    /// Returns `false` while the cluster is being created, because its nodes get their slots before they meet.
+    pub(crate) fn has_all_slots(&self) -> bool {
+        self.slots >= 16_384
     }
 
     pub(crate) fn random_address(&self) -> Option<(String, u16)> {
