@@ -93,10 +93,10 @@ impl TicketStore<Session> for EtcdStore {
             // A read orders the tickets of one revision by name, and a watch must report the same order.
             names.sort_unstable();
             let mut delayed = Effect::None;
-            for names in names.chunks(MAX_PER_TRANSACTION) {
+            for (index, names) in names.chunks(MAX_PER_TRANSACTION).enumerate() {
                 match self.put_tickets(session, names).await {
                     Ok(TicketsAdded::Queued(effect)) => delayed = delayed.and(effect),
-                    Err(error) if delayed == Effect::Possible => return Err(error.with_effect(delayed)),
+                    Err(error) if index > 0 => return Err(error.with_effect(Effect::Possible)),
                     failed => return failed,
                 }
             }

@@ -1,26 +1,33 @@
 //! Adds timeouts, retries and closing to a store's [`PermitWaiter`].
 
-use std::sync::Arc;
+use std::{
+    error::Error as _,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use tokio::time;
 
 use crate::{
     backend::permit_queue::{PermitOffer, PermitWaiter, Ticket},
     engine::{Engine, ExpectedUndo, HoldStore},
-    error::Result,
+    error::{Error, ErrorKind, Result},
     util::future::BoxFuture,
 };
 
 pub(crate) struct EngineWaiter<'a, S: HoldStore> {
     engine: &'a Engine<S>,
     inner: Box<dyn PermitWaiter + 'a>,
+    has_worked: AtomicBool,
     /// Makes `close` wait until the tickets have been removed.
     _expected_undo: ExpectedUndo<S>,
 }
 
 impl<'a, S: HoldStore> EngineWaiter<'a, S> {
     pub(crate) fn new(engine: &'a Arc<Engine<S>>, inner: Box<dyn PermitWaiter + 'a>) -> Self {
-        Self { engine, inner, _expected_undo: engine.expect_undo() }
+        Self { engine, inner, has_worked: AtomicBool::new(false), _expected_undo: engine.expect_undo() }
     }
 }
 
@@ -34,7 +41,9 @@ impl<S: HoldStore> PermitWaiter for EngineWaiter<'_, S> {
                 if is_waiting {
                     self.engine.check_can_acquire()?;
                 }
-                match self.engine.with_timeout(self.inner.update(tickets)).await {
+                let response = self.engine.with_timeout(self.inner.update(tickets)).await;
+                let has_worked = self.has_worked.fetch_or(response.is_ok(), Ordering::Relaxed);
+                match response.map_err(|error| if has_worked { as_rejection(error) } else { error }) {
                     Ok(offers) => {
                         self.engine.retry_policy.record_success();
                         return Ok(offers);
@@ -56,4 +65,11 @@ impl<S: HoldStore> PermitWaiter for EngineWaiter<'_, S> {
             }
         })
     }
+}
+
+/// Returns the rejection that a store has reported as a missing queue. Use this once the queue has worked: the
+/// rejection may then be brief, and a busy semaphore that stops using its queue would never return to it.
+pub(crate) fn as_rejection(error: Error) -> Error {
+    let rejection = error.source().and_then(|source| source.downcast_ref::<Error>());
+    rejection.filter(|_| error.kind() == ErrorKind::Unsupported).cloned().unwrap_or(error)
 }

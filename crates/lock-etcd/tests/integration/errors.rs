@@ -7,6 +7,7 @@ use std::{
     net::{SocketAddr, TcpListener, TcpStream},
 };
 
+use lock_conformance::hold_many;
 use lock_etcd::{Evict, Identity, LockHolder, etcd_client::ConnectOptions};
 use test_cluster::{etcd::GrpcProxy, scaled, tools::Version};
 
@@ -144,6 +145,41 @@ pub(crate) fn add_app_user(etcd: Etcd) -> Result<Etcd> {
 async fn connect_as_app(address: impl ToString) -> Result<EtcdLocker> {
     // Authentication is expensive on purpose, so it takes a while on a busy machine.
     Ok(EtcdLocker::connect(as_user(address, "app")?, generous_timeouts()).await?)
+}
+
+/// For each put, current releases check the user's permission on every key of the lease.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_locks_of_a_user_are_spread_over_several_leases() -> Result<()> {
+    let etcd = etcd_with_app_user()?;
+    let locks = connect_as_app(etcd.address()).await?;
+    let mut leases = Vec::new();
+    for guard in &hold_many(&locks, 500).await? {
+        leases.push(locks.queue(guard.key().as_str()).await?[0].lease);
+    }
+    leases.sort_unstable();
+    let sizes: Vec<usize> = leases.chunk_by(i64::eq).map(<[i64]>::len).collect();
+    ensure!(sizes.len() == 3 && sizes.iter().all(|size| *size <= 200), "{sizes:?}");
+    Ok(())
+}
+
+/// A leftover ticket would block a permit for as long as its session lives.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; `cargo xtask test-all --full` runs it"]
+async fn a_ticket_is_removed_once_its_user_has_permission_again() -> Result<()> {
+    let etcd = etcd_with_app_user()?;
+    let locks = EtcdLocker::connect(as_user(etcd.address(), "app")?, long_ttl()).await?;
+    let permits = locks.permits("gpu", 1);
+    let _held = permits.acquire().await?;
+    let tickets = || Ok(etcd.keys("lock/gpu#permit/")?.len());
+    let waiter = tokio::spawn(async move { permits.acquire().await });
+    becomes("tickets", 1, tickets).await;
+    revoke_permission(&etcd)?;
+    waiter.abort();
+    // why: the waiter retries for three seconds, and only then leaves its ticket to the cleanup
+    time::sleep(Duration::from_secs(5)).await;
+    grant_permission(&etcd, "READWRITE", PREFIX_RANGE)?;
+    becomes("tickets", 0, tickets).await;
+    Ok(())
 }
 
 /// etcd doesn't check permissions in nested transactions, which batches use.

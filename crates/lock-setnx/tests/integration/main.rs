@@ -12,6 +12,7 @@ mod failover;
 mod handoff;
 mod permits;
 mod queue;
+mod rejections;
 mod secondary;
 mod servers;
 mod shared;

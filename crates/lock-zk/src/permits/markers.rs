@@ -65,8 +65,12 @@ impl ZkStore {
 
     pub(crate) async fn unmark(&self, connection: &Connection, marker: &str) -> Result<()> {
         match self.delete(connection, marker).await {
-            // The semaphore's node belongs to another user, so the marker was not created either.
-            Err(error) if error.kind() == ErrorKind::Auth => Ok(()),
+            // If the semaphore's node belongs to another user, the marker was not created either.
+            Err(error) if error.kind() == ErrorKind::Auth => {
+                let client = self.client(connection)?;
+                let node = connection.response(connection.send(|| client.check_stat(marker))).await;
+                node.map_err(|error| self.classify(error))?.map_or(Ok(()), |_| Err(error))
+            }
             deleted => deleted.map(drop),
         }
     }

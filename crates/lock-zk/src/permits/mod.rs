@@ -64,7 +64,8 @@ impl TicketStore<Session> for ZkStore {
             };
             self.add_tickets(session, &connection, semaphore, tickets)
                 .await
-                .map_err(unsupported_if_denied)?;
+                // Some tickets may have been created, and only `remove` makes the session forget the others.
+                .map_err(|error| unsupported_if_denied(error.with_effect(Effect::Possible)))?;
             Ok(TicketsAdded::Queued(Effect::None))
         })
     }
@@ -78,13 +79,9 @@ impl TicketStore<Session> for ZkStore {
         _delayed: Effect,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let removed =
-                self.remove_tickets(session, semaphore, tickets).await.map_err(unsupported_if_denied);
-            // The caller retries after any other error.
-            if removed.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Unsupported) {
-                session.tickets.forget(tickets, self.ticket_len(&self.prefix.semaphore(semaphore.name())));
-            }
-            removed
+            self.remove_tickets(session, semaphore, tickets).await.map_err(unsupported_if_denied)?;
+            session.tickets.forget(tickets, self.ticket_len(&self.prefix.semaphore(semaphore.name())));
+            Ok(())
         })
     }
 }

@@ -46,12 +46,22 @@ impl ZkStore {
             // The requests are pipelined, because the servers can remove an empty parent during a slow round trip.
             let (has_parent, responses): (Option<Result<bool>>, Vec<_>) =
                 join(OptionFuture::from(create_parent), created).await;
+            let mut failure = None;
             for ((id, stem), response) in mem::take(&mut missing).into_iter().zip(responses) {
                 match response {
                     Ok((_, sequence)) => session.tickets.set(id, State::At(format!("{stem}{sequence}"))),
                     Err(ZkError::NoNode) => missing.push((id, stem)),
-                    Err(error) => return Err(self.classify(error)),
+                    Err(error) => {
+                        // Listing the nodes to find this ticket could be denied too.
+                        if error == ZkError::NoAuth {
+                            session.tickets.forget(&[id], self.ticket_len(&parent));
+                        }
+                        failure.get_or_insert(error);
+                    }
                 }
+            }
+            if let Some(error) = failure {
+                return Err(self.classify(error));
             }
             if missing.is_empty() {
                 return Ok(());

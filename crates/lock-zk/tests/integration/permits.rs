@@ -27,6 +27,7 @@ async fn permit_queues_survive_other_clients_and_failures() -> Result<()> {
     a_ticket_survives_a_lost_response(&locks, &proxy, &other, &operator).await?;
     a_slow_client_queues_in_an_empty_semaphore(&locks, &proxy, &other, &operator).await?;
     a_denied_queue_is_skipped(&locks, &other, &operator).await?;
+    tickets_and_markers_are_removed_once_that_is_allowed_again(&locks, &other, &operator).await?;
     old_servers_wait_for_each_permit(&zookeeper, &other, &operator).await?;
     becomes_empty(&operator, "/lock").await;
     Ok(())
@@ -188,6 +189,25 @@ async fn a_denied_queue_is_skipped(locks: &ZkLocker, other: &ZkLocker, operator:
     soon("the permit", waiting).await??.release().await?;
     assert_rejected(locks.permits("denied", 65).try_acquire().await, ErrorKind::Unsupported, "`cdr`");
     Ok(operator.delete("/lock/.permits:denied", None).await?)
+}
+
+async fn tickets_and_markers_are_removed_once_that_is_allowed_again(
+    locks: &ZkLocker,
+    other: &ZkLocker,
+    operator: &Client,
+) -> Result<()> {
+    const PARENT: &str = "/lock/.permits:revoked";
+    let held: Permit = other.permits("revoked", 1).acquire().await?;
+    let waiting = acquire(locks, "revoked", 1);
+    tickets(operator, "revoked", 1).await;
+    operator.set_acl(PARENT, &[Acl::new(Permission::ADMIN, AuthId::anyone())], None).await?;
+    waiting.abort();
+    drop(held);
+    // why: the waiter retries for three seconds, and only then leaves its ticket to the cleanup
+    time::sleep(Duration::from_secs(5)).await;
+    operator.set_acl(PARENT, &Acls::anyone_all(), None).await?;
+    becomes_empty(operator, PARENT).await;
+    Ok(())
 }
 
 async fn old_servers_wait_for_each_permit(

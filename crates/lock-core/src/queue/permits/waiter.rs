@@ -19,7 +19,7 @@ use crate::{
         ticket_store::{TicketStore, TicketsAdded},
     },
     claim::OwnerId,
-    engine::{Engine, lease::Lease},
+    engine::{Engine, lease::Lease, permit_waiter::as_rejection},
     error::{Effect, Error, ErrorKind, Result},
     queue::{Queued, StoreHandle, session::Session},
     request::timeout::{restart_timeout, with_checked_timeout},
@@ -60,6 +60,8 @@ struct State<Q: QueueStore> {
 struct OwnTicket {
     /// A ticket that is missing from the mirror after this instant was deleted. `None` if the ticket needs to be added.
     visible_by: Option<Instant>,
+    /// Whether the servers have ever confirmed the ticket in this session.
+    was_added: bool,
     /// The number of `TicketStore::add` calls whose request may still reach the servers.
     delayed_adds: usize,
     /// The offer whose outcome is not known yet. A ticket gets one offer at a time.
@@ -221,8 +223,10 @@ impl<Q: QueueStore> PermitWaiter for SessionWaiter<'_, Q> {
 impl<Q: QueueStore> Drop for SessionWaiter<'_, Q> {
     fn drop(&mut self) {
         let mut state = self.state.lock();
-        let ids: Vec<OwnerId> = state.tickets.keys().copied().collect();
+        let mut ids: Vec<OwnerId> = state.tickets.keys().copied().collect();
         self.queued.offered.forget(&ids);
+        // A user who isn't allowed to add tickets can't remove them either, so that would be retried forever.
+        ids.retain(|id| state.tickets[id].was_added || state.tickets[id].delayed_adds > 0);
         if let Some(session) = state.session.take().filter(|_| !ids.is_empty()) {
             let cleanup = clean_up(session, self.semaphore.clone(), state.delayed(&ids), ids);
             self.queued.engine.runtime.spawn(cleanup);
@@ -235,8 +239,7 @@ impl<Q: QueueStore> State<Q> {
         self.session = session;
         self.watch = JoinSet::new();
         for ticket in self.tickets.values_mut() {
-            ticket.visible_by = None;
-            ticket.delayed_adds = 0;
+            *ticket = OwnTicket { attempt: ticket.attempt, ..OwnTicket::default() };
         }
     }
 
@@ -266,6 +269,7 @@ impl<Q: QueueStore> State<Q> {
         }
         for (_, ticket) in self.tickets.iter_mut().filter(|(id, _)| ids.contains(id)) {
             ticket.visible_by = visible_by;
+            ticket.was_added |= visible_by.is_some();
             ticket.delayed_adds -= usize::from(delayed == Effect::None);
         }
     }
@@ -294,11 +298,12 @@ async fn watch<Q: QueueStore>(
     let store = tickets_of(session.subject().store());
     let inner = &session.subject().inner;
     let watch_loop = async {
-        let mut retries = engine.retry_policy.unlimited_retries();
+        let (mut retries, mut has_worked) = (engine.retry_policy.unlimited_retries(), false);
         loop {
             match time::timeout(engine.timing.ttl(), store.watch(inner, &semaphore, &mirror)).await {
-                Err(_) => retries = engine.retry_policy.unlimited_retries(),
+                Err(_) => (retries, has_worked) = (engine.retry_policy.unlimited_retries(), true),
                 Ok(Err(error)) => {
+                    let error = if has_worked { as_rejection(error) } else { error };
                     if let Err(error) = retries.pause(error).await {
                         return error;
                     }
@@ -329,8 +334,7 @@ async fn clean_up<Q: QueueStore>(
         while let Err(error) =
             with_checked_timeout(timeout, store.remove(inner, &semaphore, ids, delayed)).await
         {
-            // Servers that don't allow tickets cannot have stored any.
-            if !session.validity().is_valid() || error.kind() == ErrorKind::Unsupported {
+            if !session.validity().is_valid() {
                 return;
             }
             tracing::debug!(%error, "cannot leave the queue of a semaphore; retrying");

@@ -201,6 +201,8 @@ pub(super) async fn write_history(guard: &LockGuard, text: &str, ttl: Duration) 
     let mut effect = Effect::None;
     let mut has_warned = false;
     let policy = RetryPolicy::new(ttl);
+    // The guard proves this, so a brief rejection is retried too.
+    policy.record_success();
     let mut retries = policy.retries_until_stopped();
     loop {
         // The server would still accept the write, but work that was told to stop may be incomplete.
