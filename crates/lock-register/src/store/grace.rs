@@ -5,14 +5,17 @@
 
 use std::time::Duration;
 
-use lock_core::{Error, ErrorKind, Result, backend::BootInstant};
+use lock_core::{
+    Error, ErrorKind, Key, Result,
+    backend::{BootInstant, ExpiringMap},
+};
 use parking_lot::Mutex;
 
 /// How long requests can be rejected before that counts as permanent.
 const GRACE: Duration = Duration::from_secs(60);
 
 /// A kind of request. A server can allow one kind and deny another.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Eq, Hash, PartialEq)]
 pub(super) enum Verb {
     Read,
     Create,
@@ -31,15 +34,20 @@ enum Status {
     },
 }
 
-/// The status of each [`Verb`] of one locker.
+/// The rejections of one locker.
 #[derive(Default)]
-pub(super) struct Grace(Mutex<[Status; 3]>);
+pub(super) struct Grace {
+    /// The status of each [`Verb`].
+    verbs: Mutex<[Status; 3]>,
+    /// The first and the last rejection of each series. A server can deny one key while the others keep working.
+    keys: ExpiringMap<(Key, Verb), (BootInstant, BootInstant)>,
+}
 
 impl Grace {
     /// Records that an acquire got its key or found it held. That counts for every verb, because a standby doesn't
     /// write until it takes over.
     pub(super) fn record_acquire(&self, now: BootInstant) {
-        for status in &mut *self.0.lock() {
+        for status in &mut *self.verbs.lock() {
             if !matches!(*status, Status::Rejected { last, .. } if now.since(last) < GRACE) {
                 *status = Status::Working;
             }
@@ -47,9 +55,13 @@ impl Grace {
     }
 
     /// Records the `result` of a request, and makes a rejection transient if it may pass.
-    pub(super) fn apply<T>(&self, verb: Verb, result: Result<T>, now: BootInstant) -> Result<T> {
-        let status: &mut Status = &mut self.0.lock()[verb as usize];
-        result.inspect(|_| *status = Status::Working).map_err(|error| {
+    pub(super) fn apply<T>(&self, key: &Key, verb: Verb, result: Result<T>, now: BootInstant) -> Result<T> {
+        let (status, id) = (&mut self.verbs.lock()[verb as usize], (key.clone(), verb));
+        if result.is_ok() {
+            *status = Status::Working;
+            self.keys.remove(&id);
+        }
+        result.map_err(|error| {
             let is_rejection = matches!(error.kind(), ErrorKind::Auth | ErrorKind::Unexpected);
             let first: BootInstant = match *status {
                 Status::Working if is_rejection => now,
@@ -57,7 +69,10 @@ impl Grace {
                 _ => return error,
             };
             *status = Status::Rejected { first, last: now };
-            if now.since(first) < GRACE { transient(error) } else { error }
+            let series = self.keys.get(&id).filter(|(_, last)| now.since(*last) < GRACE);
+            let first_of_key = series.map_or(now, |(first, _)| first);
+            self.keys.insert(id, (first_of_key, now), now.after(GRACE));
+            if now.since(first.min(first_of_key)) < GRACE { transient(error) } else { error }
         })
     }
 }
@@ -79,10 +94,13 @@ mod tests {
     #[test]
     fn a_rejection_is_permanent_at_startup_or_if_it_persists() {
         for kind in [ErrorKind::Auth, ErrorKind::Unexpected] {
-            let grace = Grace::default();
+            let (grace, key) = (Grace::default(), Key::new("a").unwrap());
             let is_transient = |now: BootInstant| {
-                grace.apply(Verb::Read, Ok(()), now).unwrap();
-                grace.apply::<()>(Verb::Update, Err(Error::new(kind, "no")), now).unwrap_err().is_transient()
+                grace.apply(&key, Verb::Read, Ok(()), now).unwrap();
+                grace
+                    .apply::<()>(&key, Verb::Update, Err(Error::new(kind, "no")), now)
+                    .unwrap_err()
+                    .is_transient()
             };
             let start = BootInstant::now();
             assert!(!is_transient(start));
@@ -92,5 +110,19 @@ mod tests {
                 assert_eq!(is_transient(now), expected, "{kind:?} after {halves} halves of the period");
             }
         }
+    }
+
+    #[test]
+    fn a_rejection_of_one_key_becomes_permanent_while_others_work() {
+        let (grace, start) = (Grace::default(), BootInstant::now());
+        let [allowed, denied] = ["a", "b"].map(|key| Key::new(key).unwrap());
+        let is_transient = |halves: u32| {
+            let (now, rejection) = (start.after(halves * GRACE / 2), Error::new(ErrorKind::Auth, "no"));
+            grace.apply(&allowed, Verb::Read, Ok(()), now).unwrap();
+            grace.apply::<()>(&denied, Verb::Read, Err(rejection), now).unwrap_err().is_transient()
+        };
+        assert_eq!([0, 1, 2].map(is_transient), [true, true, false]);
+        grace.apply(&denied, Verb::Read, Ok(()), start.after(GRACE)).unwrap();
+        assert!(is_transient(3));
     }
 }

@@ -111,7 +111,7 @@ impl<R: Register> Records<R> {
         let register = Arc::clone(&self.register);
         let owned_key = key.clone();
         let response = self.send(purpose, async move { register.read(&owned_key).await }).await;
-        Ok(match self.grace.apply(Verb::Read, response, BootInstant::now())? {
+        Ok(match self.grace.apply(key, Verb::Read, response, BootInstant::now())? {
             Some((state, version)) => self.observe(State { key: key.clone(), ..state }, Some(version)),
             None => self.observe(State::free(key.clone()), None),
         })
@@ -139,7 +139,7 @@ impl<R: Register> Records<R> {
         let only_if: Option<R::Version> = base.version.clone();
         let request = async move { Ok((register.write(&state, only_if.as_ref()).await?, state)) };
         let response = self.send(purpose, request).await;
-        let (written, state) = self.grace.apply(verb, response, BootInstant::now())?;
+        let (written, state) = self.grace.apply(&base.state.key, verb, response, BootInstant::now())?;
         Ok(written.map(|version| self.observe(state, Some(version))))
     }
 
