@@ -24,6 +24,24 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: cargo xtask faults --yes --beside --fault 1 --fault 28 --fault 59 --fault 69
 
+  # A busy locker returns to normal after each brief fault, also on an etcd release that checks permissions per key.
+  recovery:
+    runs-on: ubuntu-24.04
+    container: rust:1-bookworm
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: cargo xtask setup --yes kube s3
+      - run: cargo xtask conformance --servers etcd@3.5
+      - run: |
+          faults="$(printf -- '--fault %s ' $(seq 84 91))"
+          cargo xtask faults --yes $faults
+          cargo xtask faults --yes $faults --backend kube --backend s3
+          ETCD_BIN="$PWD/target/servers/etcd-3.5/server" cargo xtask faults --yes $faults --backend etcd
+
   # Shares locks with other libraries, including Debian's redis-py, kazoo and Curator.
   interop:
     runs-on: ubuntu-24.04

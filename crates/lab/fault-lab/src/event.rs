@@ -84,6 +84,8 @@ pub(crate) enum EventKind {
     /// A process is about to kill itself at a stage of a scheduled run.
     #[serde(rename = "Dies")]
     Crashed { attempt: u64, stage: Stage },
+    /// A call of the busy workload has failed.
+    CallFailed { started: Nanos, error: String },
     /// An agent's response to a command.
     Reply {
         command: u64,
@@ -211,6 +213,8 @@ pub(crate) enum Invariant {
     Runs,
     /// The lockers and an application on the same database don't make each other fail.
     Coexistence,
+    /// After a brief fault, a busy locker has kept its locks and returns to normal.
+    Recovery,
     /// The run is meaningful: the fault took effect, and work was done before and after it.
     Valid,
 }
@@ -233,6 +237,7 @@ impl Invariant {
             Self::Errors => "errors",
             Self::Runs => "runs once",
             Self::Coexistence => "shared database",
+            Self::Recovery => "recovery",
             Self::Valid => "I10 valid run",
         }
     }

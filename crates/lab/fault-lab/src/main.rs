@@ -33,6 +33,7 @@ use serde::Deserialize;
 use test_cluster::process;
 
 use backend::Backend;
+use scenarios::WorkloadKind;
 
 /// The command-line options, which `xtask` passes as JSON.
 #[derive(Debug, Default, Deserialize)]
@@ -89,8 +90,10 @@ fn run(args: Args) -> Result<bool> {
             && (args.fault.is_empty() || args.fault.contains(&scenario.spec.number))
             && (!args.quick || scenario.is_quick())
     });
-    // The oldest versions don't have the mixed workload, so its faults have to be requested.
-    scenarios.retain(|scenario| args.earlier.is_none() || !scenario.spec.is_mixed || !args.fault.is_empty());
+    // The oldest versions don't have the other workloads, so their faults have to be requested.
+    scenarios.retain(|scenario| {
+        args.earlier.is_none() || scenario.spec.workload == WorkloadKind::Cycles || !args.fault.is_empty()
+    });
     if backends.is_empty() && !args.list {
         // Their servers are an optional download, so they have to be requested.
         scenarios.retain(|scenario| !matches!(scenario.backend, Backend::Kube | Backend::S3));

@@ -118,8 +118,8 @@ pub(crate) fn run_once(
 }
 
 /// The invariants that an overloaded machine can violate. Their findings are ignored if the run is invalid.
-const TIMING_DEPENDENT: [Invariant; 4] =
-    [Invariant::Progress, Invariant::Loss, Invariant::Leaks, Invariant::Errors];
+const TIMING_DEPENDENT: [Invariant; 5] =
+    [Invariant::Progress, Invariant::Loss, Invariant::Leaks, Invariant::Errors, Invariant::Recovery];
 
 pub(crate) fn verdict_for(expected: Expected, report: &Report, has_failed: bool) -> Verdict {
     let found = |invariant| report.findings.iter().any(|finding| finding.invariant == invariant);

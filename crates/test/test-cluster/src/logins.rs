@@ -22,16 +22,21 @@ pub fn tokens() -> Option<String> {
 
 /// Adds the user to a Redis server, with the permissions that docs/operations.md lists under `heading`.
 pub fn on_redis(redis: RedisBuilder, heading: &str) -> RedisBuilder {
-    if tokens().is_some() { redis.config("user", redis_user(heading)) } else { redis }
+    // A `Front` generates these prefixes.
+    if tokens().is_some() {
+        redis.config("user", redis_user(heading).replace("lock:", "test-*:"))
+    } else {
+        redis
+    }
 }
 
-/// Returns the value of the `user` directive. It grants access to the prefixes that a [`Front`](given::Front)
-/// generates.
-fn redis_user(heading: &str) -> String {
+/// Returns the name of the user and the ACL rules that docs/operations.md lists under `heading`.
+#[must_use]
+pub fn redis_user(heading: &str) -> String {
     let commands =
         OPERATIONS_GUIDE.split(heading).nth(1).and_then(|rest| rest.split("```").nth(1)).unwrap_or_default();
     let permissions = commands.lines().filter_map(|line| line.strip_prefix("ACL SETUSER clerk "));
-    format!("{USER} {}", permissions.collect::<Vec<_>>().join(" ").replace("lock:", "test-*:"))
+    format!("{USER} {}", permissions.collect::<Vec<_>>().join(" "))
 }
 
 /// Adds the user's credentials to a Redis URL.
@@ -65,7 +70,7 @@ mod tests {
     fn operations_guide_lists_redis_permissions() {
         for heading in ["# Redis permissions", "# Redlock permissions"] {
             let user = redis_user(heading);
-            assert!(user.starts_with("clerk on >secret ~test-*:* resetchannels &test-*:* +info "), "{user}");
+            assert!(user.starts_with("clerk on >secret ~lock:* resetchannels &lock:* +info "), "{user}");
         }
     }
 }

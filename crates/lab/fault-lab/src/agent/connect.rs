@@ -19,31 +19,34 @@ pub(super) fn options(setup: &Setup) -> Options {
 
 /// Connects to the comma-separated URLs in `setup`. For the sharded backend, the URL is the path of the shard map.
 pub(super) async fn connect(setup: &Setup) -> Result<AnyLocker> {
+    if setup.uses_defaults {
+        return connect_with(setup, Options::default()).await;
+    }
     // Renewals run on the agent's own runtime, so that starving or shutting down that runtime stops them, just as
     // pausing the process would.
-    with_background(Handle::current(), async {
-        let options = options(setup);
-        let urls = &setup.urls;
-        let scheme = match setup.backend {
-            Backend::Minimal { bug, is_injected } => {
-                return injected_bugs::connect(bug, is_injected, urls, &options);
-            }
-            Backend::Sharded => {
-                return Ok(ShardedLocker::connect(MapSource::file(urls), options).await?.into());
-            }
-            Backend::Local => "local:",
-            Backend::Redlock => "redlock:",
-            Backend::Etcd => "etcd:",
-            Backend::Zk => "zk:",
-            Backend::Setnx | Backend::Postgres | Backend::Mysql | Backend::Kube | Backend::S3 => "",
-        };
-        let connect = async |url: &str| Address::new(url)?.connect(options.clone()).await;
-        let new = format!("{scheme}{urls}");
-        match &setup.rollout {
-            Rollout::Old(old) => connect(old).await,
-            Rollout::Both(old) => Ok(connect(&new).await?.also_locking(connect(old).await?).into()),
-            Rollout::New => connect(&new).await,
+    with_background(Handle::current(), connect_with(setup, options(setup))).await
+}
+
+async fn connect_with(setup: &Setup, options: Options) -> Result<AnyLocker> {
+    let urls = &setup.urls;
+    let scheme = match setup.backend {
+        Backend::Minimal { bug, is_injected } => {
+            return injected_bugs::connect(bug, is_injected, urls, &options);
         }
-    })
-    .await
+        Backend::Sharded => {
+            return Ok(ShardedLocker::connect(MapSource::file(urls), options).await?.into());
+        }
+        Backend::Local => "local:",
+        Backend::Redlock => "redlock:",
+        Backend::Etcd => "etcd:",
+        Backend::Zk => "zk:",
+        Backend::Setnx | Backend::Postgres | Backend::Mysql | Backend::Kube | Backend::S3 => "",
+    };
+    let connect = async |url: &str| Address::new(url)?.connect(options.clone()).await;
+    let new = format!("{scheme}{urls}");
+    match &setup.rollout {
+        Rollout::Old(old) => connect(old).await,
+        Rollout::Both(old) => Ok(connect(&new).await?.also_locking(connect(old).await?).into()),
+        Rollout::New => connect(&new).await,
+    }
 }

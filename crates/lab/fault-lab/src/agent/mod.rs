@@ -1,5 +1,6 @@
 //! An agent is a lock client in its own process. It executes the lab's commands, and logs everything that it observes.
 
+mod busy;
 mod connect;
 mod contend;
 mod held_lock;
@@ -22,15 +23,20 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use lock_conformance::agent::stdio;
-use lock_core::{AnyLocker, LockGuard};
+use lock_core::{AnyLocker, LockGuard, backend::background_runtime};
 use parking_lot::Mutex;
-use tokio::{runtime::Builder, sync::mpsc};
+use tokio::{
+    runtime::{Builder, Handle},
+    sync::mpsc,
+};
 
 use crate::event::{AcquireMode, Event, EventKind, Response, now};
 
+pub(crate) use busy::HELD_KEY;
 pub(crate) use mixed::{KEYS, KEYS_WITHOUT_READERS};
 pub(crate) use protocol::{Command, Envelope, Halt, Pace, Rollout, SETUP_VAR, Schedule, Setup, WritePause};
 
+use busy::KeptLocks;
 use held_lock::{GuardCommand, HeldLock};
 
 /// The state that all tasks of an agent share.
@@ -43,6 +49,7 @@ pub(crate) struct Agent {
     kept: Mutex<Vec<String>>,
     held_locks: Mutex<HashMap<(u32, String), mpsc::UnboundedSender<GuardCommand>>>,
     contenders: Mutex<Vec<tokio::task::JoinHandle<()>>>,
+    busy_locks: Mutex<Option<KeptLocks>>,
 }
 
 /// Writes an event to stdout. This doesn't block, because the lab reads continuously.
@@ -84,6 +91,7 @@ pub(crate) fn serve() -> Result<()> {
             kept: Mutex::default(),
             held_locks: Mutex::default(),
             contenders: Mutex::default(),
+            busy_locks: Mutex::default(),
         });
         agent.serve_commands(commands).await;
     });
@@ -136,6 +144,17 @@ impl Agent {
                 self.contenders.lock().push(tokio::spawn(mixed::run(Arc::clone(self), features, seed)));
                 Ok(Response::Done)
             }
+            Command::StartBusy { locks, calls_per_second } => {
+                let locks = busy::start(self, locks, calls_per_second).await;
+                *self.busy_locks.lock() = Some(locks.map_err(|error| error_parts(&error))?);
+                Ok(Response::Done)
+            }
+            Command::CountLost => Ok(self
+                .busy_locks
+                .lock()
+                .as_ref()
+                .map(KeptLocks::count_lost)
+                .map_or(Response::Done, Response::Count)),
             Command::Keep { locks } => {
                 *self.kept.lock() = locks;
                 Ok(Response::Done)
@@ -174,7 +193,13 @@ impl Agent {
                 Ok(Response::Count(u64::from(child.id())))
             }
             Command::Tasks => {
-                let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();
+                let mut tasks = Handle::current().metrics().num_alive_tasks();
+                if self.setup.uses_defaults {
+                    tasks += background_runtime()
+                        .map_err(|error| error_parts(&error))?
+                        .metrics()
+                        .num_alive_tasks();
+                }
                 Ok(Response::Count(tasks as u64))
             }
             Command::Close => {

@@ -31,6 +31,9 @@ pub(crate) struct Setup {
     pub(crate) max_hold: Option<Duration>,
     #[serde(default)]
     pub(crate) rollout: Rollout,
+    /// Whether it has the default options and the background thread, as an application does.
+    #[serde(default)]
+    pub(crate) uses_defaults: bool,
     pub(crate) store: SocketAddr,
     /// The number of worker threads in the runtime.
     pub(crate) threads: usize,
@@ -68,6 +71,13 @@ pub(crate) enum Command {
         features: Vec<Feature>,
         seed: u64,
     },
+    /// Starts the busy workload, and responds once that holds its locks.
+    StartBusy {
+        locks: usize,
+        calls_per_second: u32,
+    },
+    /// Counts the locks that the busy workload has lost.
+    CountLost,
     /// Makes the mixed workload keep its guards for these keys until they are lost, or until the next `Keep`. With a
     /// maximum hold time, it keeps lost guards too.
     Keep {
@@ -121,7 +131,7 @@ pub(crate) enum Command {
     Schedule(Schedule),
     /// Starts a child process that outlives this one for a while. The response is its process ID.
     Spawn,
-    /// Counts the tasks of the runtime.
+    /// Counts the tasks of the process.
     Tasks,
     /// Closes the locker, and waits for the requests in flight.
     Close,

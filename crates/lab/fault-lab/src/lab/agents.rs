@@ -195,6 +195,14 @@ impl Agent {
         self.send(command)?.wait()
     }
 
+    /// Executes a command whose response is a number.
+    pub(crate) fn count(&self, command: Command) -> Result<u64> {
+        match self.call(command)? {
+            Ok(Response::Count(count)) => Ok(count),
+            other => bail!("agent {} did not respond with a count: {other:?}", self.number),
+        }
+    }
+
     /// Waits until the agent has connected, or has failed to.
     pub(crate) fn wait_until_connected(&self) -> Result<Outcome> {
         let agent = self.number;

@@ -16,6 +16,13 @@ const SESSIONS: [Login; 4] = [Login::Once, Login::Once, Login::Once, Login::PerR
 const NOTE: &str = "thanks 😀";
 const RECEIPT: &[u8] = b"\x00\xff\xfe\x80";
 
+/// The test server's `max_connections` is fixed, so the database gets the limit that ordinary roles have by default.
+const POSTGRES_SETUP: &str = "ALTER DATABASE postgres CONNECTION LIMIT 97;
+    CREATE TABLE public.orders (note text, receipt bytea); GRANT INSERT ON public.orders TO app";
+
+const MYSQL_SETUP: &str = "SET GLOBAL max_connections = DEFAULT, GLOBAL max_connect_errors = DEFAULT;
+    CREATE TABLE orders (note TEXT CHARACTER SET utf8mb4, receipt BLOB); GRANT INSERT ON orders TO app";
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Login {
     /// The connection stays open, as in a pool.
@@ -34,12 +41,12 @@ pub(crate) struct Application {
 }
 
 impl Application {
-    /// Sets up the database as an administrator would, and starts the traffic.
+    /// Creates the application's table, and starts the traffic. The account must already exist.
     pub(crate) fn start(servers: &Servers) -> Result<Self> {
         match servers.downcast::<Postgres>() {
-            Some(postgres) => set_up_postgres(postgres)?,
-            None => set_up_mysql(servers.downcast().context("the server is not a database")?)?,
-        }
+            Some(postgres) => postgres.sql(POSTGRES_SETUP)?,
+            None => servers.get::<Mysql>()?.sql(MYSQL_SETUP)?,
+        };
         let (runtime, url) = (Runtime::new()?, servers.urls(servers.addresses()));
         let sessions = SESSIONS.map(|login| {
             let (url, (latest, session)) = (url.clone(), watch::channel(Ok(())));
@@ -114,36 +121,4 @@ impl Connection {
         }
         Ok(())
     }
-}
-
-/// The test server's `max_connections` is fixed, so the database gets the limit that ordinary roles have by default.
-/// The administrator's search path is for [`leftovers`](super::servers::LockCluster::leftovers).
-fn set_up_postgres(server: &Postgres) -> Result<()> {
-    server.sql(&lock_postgres::setup_sql("locks"))?;
-    server.sql(
-        "ALTER DATABASE postgres CONNECTION LIMIT 97; ALTER ROLE postgres SET search_path = locks;
-         REVOKE CREATE ON SCHEMA public FROM PUBLIC; CREATE ROLE app LOGIN;
-         CREATE TABLE orders (note text, receipt bytea); GRANT INSERT ON orders TO app",
-    )?;
-    let commands = documented_grants(include_str!("../../../../../docs/postgres.md"))?;
-    commands
-        .split('\'')
-        .filter(|part| part.starts_with("GRANT "))
-        .try_for_each(|sql| server.sql(sql).map(drop))
-}
-
-fn set_up_mysql(server: &Mysql) -> Result<()> {
-    server.sql(lock_mysql::SETUP_SQL)?;
-    server.sql(
-        "SET GLOBAL max_connections = DEFAULT, GLOBAL max_connect_errors = DEFAULT;
-         CREATE USER app IDENTIFIED BY 'secret';
-         CREATE TABLE orders (note TEXT CHARACTER SET utf8mb4, receipt BLOB); GRANT INSERT ON orders TO app",
-    )?;
-    server.sql(documented_grants(include_str!("../../../../lock-mysql/README.md"))?).map(drop)
-}
-
-/// Returns the first code block under the heading "Permissions".
-fn documented_grants(page: &str) -> Result<&str> {
-    let block = || page.split_once("## Permissions")?.1.split("```").nth(1)?.split_once('\n');
-    Ok(block().context("the page doesn't list the permissions")?.1)
 }

@@ -1,8 +1,10 @@
 //! The environment in which a scenario runs: servers, agents, faults and the event history.
 
+pub(crate) mod accounts;
 pub(crate) mod agents;
 pub(crate) mod application;
 mod expectations;
+pub(crate) mod recovery;
 pub(crate) mod servers;
 mod ticker;
 pub(crate) mod workload;
@@ -80,6 +82,8 @@ pub(crate) struct AgentOptions {
     pub(crate) is_named: bool,
     pub(crate) max_hold: Option<Duration>,
     pub(crate) rollout: Rollout,
+    /// See [`Setup::uses_defaults`].
+    pub(crate) uses_defaults: bool,
 }
 
 impl AgentOptions {
@@ -202,6 +206,7 @@ impl<'a> Lab<'a> {
             is_named: options.is_named,
             max_hold: options.max_hold,
             rollout: options.rollout,
+            uses_defaults: options.uses_defaults,
             store: self.store.address,
             threads: 2,
         };
@@ -275,10 +280,7 @@ impl<'a> Lab<'a> {
 impl ResourceUsage {
     fn measure(agent: &Agent) -> Result<Self> {
         let files = std::fs::read_dir(format!("/proc/{}/fd", agent.process.pid()))?.count();
-        match agent.call(Command::Tasks)? {
-            Ok(Response::Count(tasks)) => Ok(Self { files, tasks }),
-            other => bail!("agent {} could not count its tasks: {other:?}", agent.number),
-        }
+        Ok(Self { files, tasks: agent.count(Command::Tasks)? })
     }
 }
 

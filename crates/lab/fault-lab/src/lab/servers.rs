@@ -1,14 +1,20 @@
 //! Starts the servers for a scenario, with fake clocks if required, and inspects the locks that they store.
 
-use std::{any::Any, net::SocketAddr, ops::Deref, time::Duration};
+use std::{
+    any::{self, Any},
+    net::SocketAddr,
+    ops::Deref,
+    time::Duration,
+};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use lock_core::Key;
 use lock_redis::Prefix;
 use serde_json::Value;
 use test_cluster::{
-    Cluster, Etcd, EtcdCluster, Kind, Mysql, Persistence, Postgres, Redis, ZooKeeper, ZooKeeperCluster, etcd,
-    eventually, kube, minio, mysql, postgres, process::is_running, redis, tools::Version, zookeeper,
+    Cluster, Etcd, EtcdCluster, Kind, Kube, Minio, Mysql, Persistence, Postgres, Redis, ZooKeeper,
+    ZooKeeperCluster, etcd, eventually, kube, minio, mysql, postgres, process::is_running, redis,
+    tools::Version, zookeeper,
 };
 
 use crate::{backend::Backend, clock_shim::ClockShim, expected::Expected};
@@ -26,7 +32,7 @@ pub(crate) enum ServerSetup {
     FakeClocks,
     /// The servers sync every write to a disk that can be slowed down, and each can be partitioned from the others.
     Isolable,
-    /// A new database server, on which the scenario creates the restricted account `app`. Clients log in with that.
+    /// New servers, on which the scenario [creates a restricted account](super::accounts). Clients log in with that.
     Restricted,
     /// The scenario starts its own servers.
     Custom,
@@ -35,7 +41,9 @@ pub(crate) enum ServerSetup {
 /// A cluster whose stored locks can be inspected.
 pub(crate) trait LockCluster: Cluster {
     /// Lists the locks and queue entries that remain under `prefix`.
-    fn leftovers(&self, prefix: &str) -> Result<Vec<String>>;
+    fn leftovers(&self, _prefix: &str) -> Result<Vec<String>> {
+        bail!("the lab cannot list the locks on these servers")
+    }
 
     /// Counts the clients' leases or sessions on the servers.
     fn sessions(&self) -> Result<usize> {
@@ -78,12 +86,6 @@ impl Servers {
         let kind = match backend.server_backend() {
             Backend::Etcd => etcd::KIND,
             Backend::Zk => zookeeper::KIND,
-            Backend::Postgres if server_setup == ServerSetup::Restricted => {
-                Kind { url: |port| format!("postgres://app@127.0.0.1:{port}/postgres"), ..postgres::KIND }
-            }
-            Backend::Mysql if server_setup == ServerSetup::Restricted => {
-                Kind { url: |port| format!("mysql://app:secret@127.0.0.1:{port}/shop"), ..mysql::KIND }
-            }
             Backend::Postgres => postgres::KIND,
             Backend::Mysql => mysql::KIND,
             // The lab's gateway doesn't support TLS.
@@ -93,8 +95,16 @@ impl Servers {
             Backend::S3 => minio::KIND,
             _ => redis::DURABLE,
         };
-        let members: usize = if server_setup == ServerSetup::Single { 1 } else { 3 };
+        let kind = if server_setup == ServerSetup::Restricted {
+            Kind { url: restricted_url(backend), ..kind }
+        } else {
+            kind
+        };
+        let members: usize =
+            if matches!(server_setup, ServerSetup::Single | ServerSetup::Restricted) { 1 } else { 3 };
         let cluster: Box<dyn LockCluster> = match (backend.server_backend(), server_setup) {
+            (Backend::Kube, ServerSetup::Restricted) => Box::new(Kube::start()?),
+            (Backend::S3, ServerSetup::Restricted) => Box::new(Minio::start()?),
             (
                 Backend::Local | Backend::Kube | Backend::S3 | Backend::Sharded | Backend::Minimal { .. },
                 _,
@@ -105,11 +115,15 @@ impl Servers {
             (Backend::Etcd, ServerSetup::Isolable) => {
                 Box::new(Etcd::builder().proxied_peers().start_cluster(3)?)
             }
+            (Backend::Etcd, ServerSetup::Restricted) => {
+                Box::new(Etcd::builder().password("root").start_cluster(1)?)
+            }
             (Backend::Etcd, _) => Box::new(EtcdCluster::start(members)?),
             (Backend::Zk, ServerSetup::Isolable) => {
                 Box::new(ZooKeeper::builder().proxied().config("forceSync", "yes").start_cluster(3)?)
             }
             (Backend::Zk, _) => Box::new(ZooKeeperCluster::start(members)?),
+            (Backend::Postgres, ServerSetup::Restricted) => Box::new(Postgres::durable()?),
             (Backend::Postgres, _) => Box::new(Postgres::start()?),
             (Backend::Mysql, _) => Box::new(Mysql::start()?),
         };
@@ -119,6 +133,11 @@ impl Servers {
     /// Returns the cluster if its concrete type is `T`.
     pub(crate) fn downcast<T: Any>(&self) -> Option<&T> {
         (&*self.cluster as &dyn Any).downcast_ref()
+    }
+
+    /// Like [`downcast`](Self::downcast), but fails if the cluster has another type.
+    pub(crate) fn get<T: Any>(&self) -> Result<&T> {
+        self.downcast().with_context(|| format!("this scenario requires a {}", any::type_name::<T>()))
     }
 
     pub(crate) fn redis(&self, index: usize) -> &Redis {
@@ -172,6 +191,18 @@ impl Servers {
             eventually("a server to be ready", HANG_TIMEOUT, || (self.kind.leads)(address.port()))?;
         }
         Ok(())
+    }
+}
+
+/// Returns the function that creates the URL of a server for the restricted account.
+fn restricted_url(backend: Backend) -> fn(u16) -> String {
+    match backend {
+        Backend::Postgres => |port| format!("postgres://app@127.0.0.1:{port}/postgres"),
+        Backend::Mysql => |port| format!("mysql://app:secret@127.0.0.1:{port}/shop"),
+        Backend::Etcd | Backend::Zk => |port| format!("clerk:secret@127.0.0.1:{port}"),
+        Backend::Kube => |port| format!("kube:https://127.0.0.1:{port}/default"),
+        Backend::S3 => |port| format!("s3://{}/locks?endpoint=http://127.0.0.1:{port}", minio::BUCKET),
+        _ => |port| format!("redis://clerk:secret@127.0.0.1:{port}/"),
     }
 }
 
@@ -254,3 +285,7 @@ impl LockCluster for Mysql {
         Ok(self.sql(&query)?.lines().map(str::to_owned).collect())
     }
 }
+
+impl LockCluster for Kube {}
+
+impl LockCluster for Minio {}

@@ -1,6 +1,7 @@
 //! The catalog of faults, with the backends that each applies to and the expected results.
 
 mod batches;
+mod brief_faults;
 mod clocks;
 mod disks;
 mod failover_mode;
@@ -18,6 +19,7 @@ mod versions;
 mod waiters;
 
 use anyhow::Result;
+use lock_core::Options;
 use test_cluster::timing;
 
 use crate::{
@@ -37,6 +39,17 @@ enum Body {
     Custom(fn(&Lab<'_>) -> Result<()>),
 }
 
+/// What the clients do during a fault.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum WorkloadKind {
+    /// They take turns to update the stores.
+    Cycles,
+    /// They use all features. This shares the machine with other tests, so it uses their time scale.
+    Mixed,
+    /// One client with the default options holds many locks, and makes many calls.
+    Busy,
+}
+
 /// A fault in the catalog.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FaultSpec {
@@ -49,8 +62,7 @@ pub(crate) struct FaultSpec {
     pub(crate) ttl_factor: u32,
     /// This is `false` for pauses, clock faults and data loss, under which no lock can prevent overlapping work.
     pub(crate) forbids_overlap: bool,
-    /// Whether it runs the mixed workload. That shares the machine with other tests, so it uses their time scale.
-    pub(crate) is_mixed: bool,
+    pub(crate) workload: WorkloadKind,
     /// The backends on which `--quick` runs this fault.
     quick: &'static [Backend],
     /// The known limitations of individual backends under this fault.
@@ -85,7 +97,7 @@ impl FaultSpec {
             server_setup: ServerSetup::Durable,
             ttl_factor: 1,
             forbids_overlap: true,
-            is_mixed: false,
+            workload: WorkloadKind::Cycles,
             quick: &[],
             limitations: &[],
         }
@@ -109,6 +121,16 @@ impl FaultSpec {
         Self::with_body(number, name, backends, Body::Custom(inject))
     }
 
+    const fn busy(
+        number: u32,
+        name: &'static str,
+        backends: &'static [Backend],
+        inject: fn(&Lab<'_>) -> Result<()>,
+    ) -> Self {
+        let spec = Self::custom(number, name, backends, inject).server_setup(ServerSetup::Restricted);
+        Self { workload: WorkloadKind::Busy, ..spec }
+    }
+
     const fn server_setup(self, server_setup: ServerSetup) -> Self {
         Self { server_setup, ..self }
     }
@@ -124,7 +146,7 @@ impl FaultSpec {
     }
 
     const fn mixed(self) -> Self {
-        Self { is_mixed: true, ..self }
+        Self { workload: WorkloadKind::Mixed, ..self }
     }
 
     const fn quick(self, quick: &'static [Backend]) -> Self {
@@ -149,17 +171,20 @@ impl Scenario {
 
     /// Returns the checker's parameters for this scenario.
     pub(crate) fn rules(&self) -> Rules {
-        let scale: u32 = if self.spec.is_mixed { timing::scale() } else { 1 };
-        let ttl = (self.backend.ttl() * self.spec.ttl_factor * scale).as_nanos() as Nanos;
+        let ttl = match self.spec.workload {
+            WorkloadKind::Cycles => self.backend.ttl() * self.spec.ttl_factor,
+            WorkloadKind::Mixed => self.backend.ttl() * self.spec.ttl_factor * timing::scale(),
+            WorkloadKind::Busy => Options::default().check().expect("the defaults are valid").ttl(),
+        };
+        let counts_cycles = self.spec.workload == WorkloadKind::Cycles && self.spec.number != SOAK.number;
         Rules {
-            ttl,
+            ttl: ttl.as_nanos() as Nanos,
             compares_tokens: self.spec.number != rollouts::FIRST,
             keeps_run_history: !failover_mode::FAULTS.iter().any(|spec| spec.number == self.spec.number),
             queues_by_token: self.backend.has_queue_entries(),
             forbids_overlap: self.spec.forbids_overlap,
-            // In a soak test, the totals show whether any work was done. The mixed workload waits for its own lock
-            // cycles, and their absence is a violation.
-            min_cycles: if self.spec.number == SOAK.number || self.spec.is_mixed { 0 } else { MIN_CYCLES },
+            // In a soak test, the totals show whether any work was done. The other workloads check their own progress.
+            min_cycles: if counts_cycles { MIN_CYCLES } else { 0 },
         }
     }
 
@@ -208,6 +233,7 @@ pub(crate) fn all() -> Vec<Scenario> {
         rollouts::FAULTS,
         failover_mode::FAULTS,
         shared_database::FAULTS,
+        brief_faults::FAULTS,
     ];
     let mut specs: Vec<_> = groups.into_iter().flatten().collect();
     specs.sort_by_key(|spec| spec.number);

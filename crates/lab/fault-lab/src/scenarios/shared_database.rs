@@ -6,7 +6,7 @@ use super::{Expected, FaultSpec, mixed::client_faults};
 use crate::{
     backend::Backend::{Mysql, Postgres},
     event::{EventKind, Invariant},
-    lab::{AgentOptions, LOCK, Lab, ServerSetup, application::Application},
+    lab::{LOCK, Lab, ServerSetup, accounts, application::Application},
 };
 
 const CONTROL: Expected = Expected::Limitation(
@@ -30,9 +30,10 @@ pub(super) const FAULTS: &[FaultSpec] = &[
 ];
 
 fn with_application(lab: &Lab<'_>) -> Result<()> {
+    let options = accounts::create(lab)?;
     let application = Application::start(lab.servers)?;
     expect_traffic(lab, &application);
-    let result = client_faults(lab, options(lab));
+    let result = client_faults(lab, options);
     expect_traffic(lab, &application);
     // The lab retries a client that can't connect, which would hide these errors.
     for event in lab.history.snapshot() {
@@ -47,9 +48,10 @@ fn with_application(lab: &Lab<'_>) -> Result<()> {
 fn no_connection_left(lab: &Lab<'_>) -> Result<()> {
     /// More than a server allows by default, but fewer than the other test servers allow.
     const CONNECTIONS: usize = 160;
+    let options = accounts::create(lab)?;
     let application = Application::start(lab.servers)?;
     application.check()?;
-    let client = lab.start_agent_with(options(lab))?;
+    let client = lab.start_agent_with(options)?;
     let fault = lab.begin_fault("idle connections fill the server");
     let mut idle = Vec::new();
     // A session closes one connection after each login, so a single pass could leave room for its next one.
@@ -64,11 +66,6 @@ fn no_connection_left(lab: &Lab<'_>) -> Result<()> {
     fault.fired(format!("{} connections are idle", idle.len()));
     fault.end();
     Ok(())
-}
-
-fn options(lab: &Lab<'_>) -> AgentOptions {
-    let parameters = if lab.backend == Postgres { "?schema=locks" } else { "" };
-    AgentOptions { parameters: parameters.to_owned(), ..AgentOptions::default() }
 }
 
 fn expect_traffic(lab: &Lab<'_>, application: &Application) {

@@ -1,0 +1,156 @@
+//! Creates the restricted account that the manual documents for each backend, on a [`Restricted`] server.
+//!
+//! [`Restricted`]: super::ServerSetup::Restricted
+
+use std::{fs, process::Command};
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::{Value, json};
+use test_cluster::{EtcdCluster, Kube, Minio, Mysql, Postgres, Redis, eventually, logins, minio};
+use zookeeper_client::{Acl, Acls, AuthId, Client, CreateMode, Permission};
+
+use super::{AgentOptions, HANG_TIMEOUT, Lab, Servers};
+use crate::backend::Backend;
+
+/// Creates the account, and returns the options with which a client uses it.
+pub(crate) fn create(lab: &Lab<'_>) -> Result<AgentOptions> {
+    let servers = lab.servers;
+    let mut options = AgentOptions::default();
+    match lab.backend {
+        Backend::Setnx => on_redis(servers, "# Redis permissions")?,
+        Backend::Redlock => on_redis(servers, "# Redlock permissions")?,
+        Backend::Etcd => on_etcd(servers)?,
+        Backend::Zk => {
+            set_zookeeper_acl(servers, Permission::CREATE | Permission::DELETE | Permission::READ)?
+        }
+        Backend::Postgres => options.parameters = on_postgres(servers.get()?)?,
+        Backend::Mysql => on_mysql(servers.get()?)?,
+        Backend::Kube => options.parameters = on_kube(servers.get()?)?,
+        Backend::S3 => options = on_minio(servers.get()?)?,
+        other => bail!("{other} has no accounts"),
+    }
+    Ok(options)
+}
+
+/// Sends `command` to every Redis server. Its words are separated by spaces.
+pub(crate) fn run_on_redis(servers: &Servers, command: &str) -> Result<()> {
+    let words: Vec<&str> = command.split(' ').collect();
+    servers.get::<Vec<Redis>>()?.iter().try_for_each(|redis| redis.command(&words).map(drop))
+}
+
+fn on_redis(servers: &Servers, heading: &str) -> Result<()> {
+    run_on_redis(servers, &format!("ACL SETUSER {}", logins::redis_user(heading)))
+}
+
+/// Sends a request to etcd's JSON gateway as root.
+pub(crate) fn call_etcd(servers: &Servers, path: &str, body: &Value) -> Result<()> {
+    servers.get::<EtcdCluster>()?[0].call(&format!("/v3/{path}"), &body.to_string()).map(drop)
+}
+
+fn on_etcd(servers: &Servers) -> Result<()> {
+    call_etcd(servers, "auth/role/add", &json!({ "name": "locks" }))?;
+    // The range is the prefix `lock/`, in base64.
+    let permission = json!({ "permType": "READWRITE", "key": "bG9jay8=", "range_end": "bG9jazA=" });
+    call_etcd(servers, "auth/role/grant", &json!({ "name": "locks", "perm": permission }))?;
+    call_etcd(servers, "auth/user/add", &json!({ "name": "clerk", "password": "secret" }))?;
+    call_etcd(servers, "auth/user/grant", &json!({ "user": "clerk", "role": "locks" }))
+}
+
+/// Creates the prefix node if it is missing, and gives the account `permissions` and the right to change them.
+pub(crate) fn set_zookeeper_acl(servers: &Servers, permissions: Permission) -> Result<()> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let connector = Client::connector().with_auth("digest", b"clerk:secret");
+        let client = connector.connect(&servers.at(0).address().to_string()).await?;
+        client.mkdir("/lock", &CreateMode::Persistent.with_acls(Acls::anyone_all())).await?;
+        client.set_acl("/lock", &[Acl::new(permissions | Permission::ADMIN, AuthId::authed())], None).await?;
+        Ok(())
+    })
+}
+
+/// Returns the URL's parameters. The administrator's search path is for
+/// [`leftovers`](super::servers::LockCluster::leftovers).
+fn on_postgres(server: &Postgres) -> Result<String> {
+    server.sql(&lock_postgres::setup_sql("locks"))?;
+    server.sql(
+        "ALTER ROLE postgres SET search_path = locks;
+         REVOKE CREATE ON SCHEMA public FROM PUBLIC; CREATE ROLE app LOGIN",
+    )?;
+    grant_on_postgres(server)?;
+    Ok("?schema=locks".to_owned())
+}
+
+pub(crate) fn grant_on_postgres(server: &Postgres) -> Result<()> {
+    let commands = documented_permissions(include_str!("../../../../../docs/postgres.md"))?;
+    let grants: Vec<&str> = commands.split('\'').filter(|part| part.starts_with("GRANT ")).collect();
+    server.sql(&grants.join(";")).map(drop)
+}
+
+fn on_mysql(server: &Mysql) -> Result<()> {
+    server.sql(lock_mysql::SETUP_SQL)?;
+    // The server only counts the connections of an account that has a limit.
+    server.sql("CREATE USER app IDENTIFIED BY 'secret' WITH MAX_USER_CONNECTIONS 1000")?;
+    grant_on_mysql(server)
+}
+
+pub(crate) fn grant_on_mysql(server: &Mysql) -> Result<()> {
+    server.sql(documented_permissions(include_str!("../../../../lock-mysql/README.md"))?).map(drop)
+}
+
+/// Returns the URL's parameters.
+fn on_kube(kube: &Kube) -> Result<String> {
+    grant_on_kube(kube)?;
+    let token_file = kube.ca_file().with_file_name("billing-token");
+    fs::write(&token_file, kube.kubectl(&["create", "token", "billing"])?)?;
+    Ok(format!("?ca={}&token-file={}", kube.ca_file().display(), token_file.display()))
+}
+
+pub(crate) fn grant_on_kube(kube: &Kube) -> Result<()> {
+    kube.kubectl(&[
+        "apply",
+        "-f",
+        concat!(env!("CARGO_MANIFEST_DIR"), "/../../lock-kube/manifests/role.yaml"),
+    ])?;
+    eventually("the Role to take effect", HANG_TIMEOUT, || {
+        kube.kubectl(&["auth", "can-i", "update", "leases", "--as=system:serviceaccount:default:billing"])
+            .map(drop)
+    })
+}
+
+/// Returns options with temporary credentials under the documented policy.
+fn on_minio(server: &Minio) -> Result<AgentOptions> {
+    let policy = documented_permissions(include_str!("../../../../lock-object/README.md"))?;
+    let output = Command::new("curl")
+        .args([
+            "--silent",
+            "--show-error",
+            "--noproxy",
+            "*",
+            "--aws-sigv4",
+            "aws:amz:us-east-1:sts",
+            "--user",
+        ])
+        .arg(format!("{}:{}", minio::ACCESS_KEY_ID, minio::SECRET_ACCESS_KEY))
+        .args(["--data", "Action=AssumeRole&Version=2011-06-15", "--data-urlencode"])
+        .arg(format!("Policy={}", policy.replace("my-bucket", minio::BUCKET)))
+        .arg(server.endpoint() + "/")
+        .output()
+        .context("cannot run curl")?;
+    ensure!(output.status.success(), "curl failed: {}", String::from_utf8_lossy(&output.stderr));
+    let response = String::from_utf8(output.stdout)?;
+    let field = |name: &str| {
+        let value = response.split_once(&format!("<{name}>")).and_then(|(_, rest)| rest.split('<').next());
+        value.map(Into::into).with_context(|| format!("MinIO has issued no credentials: {response}"))
+    };
+    let environment = vec![
+        ("AWS_ACCESS_KEY_ID", field("AccessKeyId")?),
+        ("AWS_SECRET_ACCESS_KEY", field("SecretAccessKey")?),
+        ("AWS_SESSION_TOKEN", field("SessionToken")?),
+    ];
+    Ok(AgentOptions { environment, ..AgentOptions::default() })
+}
+
+/// Returns the first code block under the heading "Permissions".
+fn documented_permissions(page: &str) -> Result<&str> {
+    let block = || page.split_once("## Permissions")?.1.split("```").nth(1)?.split_once('\n');
+    Ok(block().context("the page doesn't list the permissions")?.1)
+}
