@@ -24,7 +24,7 @@ pub(crate) struct Args {
     /// The random seed, to reproduce an earlier run
     #[arg(long, value_name = "NUMBER")]
     seed: Option<u64>,
-    /// Run a few scenarios of each kind, in at most three minutes
+    /// Run a few scenarios of each kind, in about four minutes
     #[arg(long)]
     quick: bool,
     /// Test the checker itself: run locks with injected bugs, and check that each bug is caught
