@@ -6,19 +6,13 @@ pub(crate) mod pool;
 mod session;
 mod stalls;
 mod table;
+mod table_state;
 
-use std::{
-    slice,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{slice, sync::Arc, time::Duration};
 
 use lock_core::{
     Error, ErrorKind, Options, Result,
-    backend::{Batches, BootInstant, Effect, LeaseTiming, SharedAttempt, restart_timeout, with_timeout},
+    backend::{Batches, Effect, LeaseTiming, SharedAttempt, restart_timeout, with_timeout},
 };
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -28,6 +22,7 @@ use crate::{
         connection::Response,
         connector::Connector,
         pool::{Pool, Priority},
+        table_state::TableState,
     },
     config::Target,
     error::{Cause, Failure, after},
@@ -42,13 +37,8 @@ use crate::{
 pub(crate) struct Client {
     pub(crate) pool: Arc<Pool>,
     batches: Arc<Batches<Request, Result<Row, Failure>>>,
-    /// Set once the tables have been checked. No request is sent before that.
-    has_checked_tables: Arc<AtomicBool>,
-    /// Like `has_checked_tables`, but cleared if the table stays missing.
-    are_tables_ready: Arc<AtomicBool>,
+    table_state: Arc<Mutex<TableState>>,
     table_check: Arc<SharedAttempt<()>>,
-    /// When the current series of requests that have found no table began.
-    missing_since: Arc<Mutex<Option<BootInstant>>>,
     ttl: Duration,
     /// The serialized identity of the locker. It is empty if the locker has no name.
     pub(crate) identity: Arc<str>,
@@ -94,16 +84,7 @@ impl Client {
                 })
             });
         let table_check = Arc::new(SharedAttempt::new(pool.runtime.clone()));
-        Ok(Self {
-            pool,
-            batches,
-            has_checked_tables: Arc::default(),
-            are_tables_ready: Arc::default(),
-            table_check,
-            missing_since: Arc::default(),
-            ttl,
-            identity,
-        })
+        Ok(Self { pool, batches, table_state: Arc::default(), table_check, ttl, identity })
     }
 
     /// Opens the first connection, and prepares the tables. If this fails, the next request tries again.
@@ -117,19 +98,18 @@ impl Client {
 
     /// Returns `false` if the locker has started offline, and has sent no request yet.
     pub(crate) fn has_checked_tables(&self) -> bool {
-        self.has_checked_tables.load(Relaxed)
+        *self.table_state.lock() != TableState::Unchecked
     }
 
     async fn prepare_tables(&self) -> Result<()> {
-        let is_ready = || self.are_tables_ready.load(Relaxed);
+        let is_ready = || !self.table_state.lock().needs_check();
         if is_ready() {
             return Ok(());
         }
         let client = self.clone();
         let prepare = async move {
             table::prepare(&client).await?;
-            client.has_checked_tables.store(true, Relaxed);
-            client.are_tables_ready.store(true, Relaxed);
+            *client.table_state.lock() = TableState::Present;
             Ok(())
         };
         // Boxed so that it doesn't enlarge the future of every request.
@@ -205,22 +185,14 @@ impl Client {
             }
             result => (result, Effect::None),
         };
-        self.track_missing_table(result.as_ref().is_err_and(|failure| failure.cause == Cause::MissingTable));
+        let is_missing = result.as_ref().is_err_and(|failure| failure.cause == Cause::MissingTable);
+        self.table_state.lock().record_request(is_missing, self.ttl);
         let value = result.map_err(|Failure { error, cause }| Failure {
             error: after(earlier, error).with_server(self.target().server()),
             cause,
         })?;
         restart_timeout();
         Ok(Reply { value, earlier })
-    }
-
-    /// Makes the next request create the table, once that has been missing until all of our leases in it have expired.
-    fn track_missing_table(&self, is_missing: bool) {
-        let mut since = self.missing_since.lock();
-        *since = is_missing.then(|| since.unwrap_or_else(BootInstant::now));
-        if since.is_some_and(|since| BootInstant::now().since(since) >= self.ttl) {
-            self.are_tables_ready.store(false, Relaxed);
-        }
     }
 }
 
