@@ -196,11 +196,8 @@ impl Connections {
     pub(crate) fn extra(&self, kind: Kind) -> Option<Arc<Connection>> {
         self.runtimes.caller_if_current()?;
         let extra: &Extra = if kind == Kind::Release { &self.extra_for_releases } else { &self.extra };
-        let connection: Option<Arc<Connection>> = extra.slot.get();
-        if connection.is_none() {
-            // No caller reads the responses of an unresponsive extra connection, so it would never recover.
-            extra.slot.connection.lock().take_if(|connection| connection.health.is_unresponsive());
-        }
+        // No caller reads the responses of an unresponsive extra connection, so it would never recover.
+        let connection: Option<Arc<Connection>> = extra.slot.get_or_discard();
         if connection.is_none()
             && extra.demand.lock().count(Instant::now())
             && self.dialer.limit.has_room_for_extra()
@@ -266,6 +263,13 @@ impl Dialer {
 impl Slot {
     fn get(&self) -> Option<Arc<Connection>> {
         self.get_even_if_unresponsive().filter(|connection| !connection.health.is_unresponsive())
+    }
+
+    /// Like [`get`](Self::get), but doesn't keep an unresponsive connection.
+    fn get_or_discard(&self) -> Option<Arc<Connection>> {
+        let mut connection = self.connection.lock();
+        connection.take_if(|connection| !connection.is_usable() || connection.health.is_unresponsive());
+        connection.clone()
     }
 
     fn get_even_if_unresponsive(&self) -> Option<Arc<Connection>> {
