@@ -156,28 +156,29 @@ impl<S: HoldStore> Engine<S> {
         for lease in leases {
             let response = responses.next().unwrap_or_else(|| Err(Error::no_response(timeout)));
             let Some(min_ttl) = self.apply_response(lease, sent_at, &response) else { continue };
-            match &response {
+            let delay = match &response {
                 Ok(_) => {
                     let interval = self.timing.shortened_to(min_ttl).renew_every();
-                    self.schedule_unless_lost(
-                        lease,
-                        interval.saturating_sub(BootInstant::now().since(sent_at)),
-                    );
+                    interval.saturating_sub(BootInstant::now().since(sent_at))
                 }
-                Err(error) if !error.is_transient() && leases.len() > 1 => rejected.push(Arc::clone(lease)),
+                Err(error) if !error.is_transient() && leases.len() > 1 => {
+                    rejected.push(Arc::clone(lease));
+                    continue;
+                }
                 Err(error) => {
                     self.log_failure(lease, error);
-                    let delay = retry_delay(error, sent_at, timeout, lease.validity().remaining());
-                    self.schedule_unless_lost(lease, delay);
+                    retry_delay(error, sent_at, timeout, lease.validity().remaining())
                 }
-            }
+            };
+            self.schedule_unless_lost(lease, delay);
         }
         rest.extend([rejected.split_off(rejected.len().div_ceil(2)), rejected]);
-        if is_in_flight {
-            // The other leases must not wait for a response that may never arrive.
-            rest.drain(..).flatten().for_each(|lease| self.schedule_unless_lost(&lease, Duration::ZERO));
+        if !is_in_flight {
+            return;
         }
-        while is_in_flight && leases.iter().any(|lease| self.would_extend(lease, sent_at)) {
+        // The other leases must not wait for a response that may never arrive.
+        rest.drain(..).flatten().for_each(|lease| self.schedule_unless_lost(&lease, Duration::ZERO));
+        while leases.iter().any(|lease| self.would_extend(lease, sent_at)) {
             if let Ok(responses) = time::timeout(timeout, request.as_mut()).await {
                 for (lease, response) in leases.iter().zip(&responses) {
                     self.apply_response(lease, sent_at, response);
