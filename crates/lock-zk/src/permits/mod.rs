@@ -64,7 +64,7 @@ impl TicketStore<Session> for ZkStore {
             };
             self.add_tickets(session, &connection, semaphore, tickets)
                 .await
-                // Some tickets may have been created, and only `remove` makes the session forget the others.
+                // The session may still list some of the tickets, so `remove` has to follow.
                 .map_err(|error| unsupported_if_denied(error.with_effect(Effect::Possible)))?;
             Ok(TicketsAdded::Queued(Effect::None))
         })
