@@ -66,15 +66,8 @@ pub(crate) fn disconnect_user(redis: &Redis) -> Result<()> {
 
 /// Creates the user `user` with the permissions in docs/operations.md, and returns the address with its credentials.
 pub(crate) fn with_documented_user(redis: &Redis) -> Result<String> {
-    let page = include_str!("../../../../docs/operations.md");
-    let permissions = page.split("# Redis permissions").nth(1).and_then(|rest| rest.split("```").nth(1));
-    for command in permissions
-        .context("the page lists the permissions")?
-        .lines()
-        .filter(|line| line.starts_with("ACL SETUSER "))
-    {
-        redis.command(&command.split_whitespace().collect::<Vec<&str>>())?;
-    }
+    let command = format!("ACL SETUSER {}", logins::redis_user("# Redis permissions", "lock"));
+    redis.command(&command.split_whitespace().collect::<Vec<&str>>())?;
     Ok(format!("{}:{}@{}", logins::USER, logins::PASSWORD, redis.address()))
 }
 

@@ -12,6 +12,9 @@ pub const USER: &str = "clerk";
 /// The user's password.
 pub const PASSWORD: &str = "secret";
 
+/// Matches the prefixes that a [`Front`](given::Front) generates.
+const FRONT_PREFIXES: &str = "test-*";
+
 const OPERATIONS_GUIDE: &str = include_str!("../../../../docs/operations.md");
 
 /// Returns the value of `LOCK_TEST_LOGINS`, which is the type of auth token that etcd issues: `simple` or `jwt`.
@@ -22,21 +25,17 @@ pub fn tokens() -> Option<String> {
 
 /// Adds the user to a Redis server, with the permissions that docs/operations.md lists under `heading`.
 pub fn on_redis(redis: RedisBuilder, heading: &str) -> RedisBuilder {
-    // A `Front` generates these prefixes.
-    if tokens().is_some() {
-        redis.config("user", redis_user(heading).replace("lock:", "test-*:"))
-    } else {
-        redis
-    }
+    if tokens().is_some() { redis.config("user", redis_user(heading, FRONT_PREFIXES)) } else { redis }
 }
 
-/// Returns the name of the user and the ACL rules that docs/operations.md lists under `heading`.
+/// Returns the name of the user and the ACL rules that docs/operations.md lists under `heading`, for the keys under
+/// `prefix`.
 #[must_use]
-pub fn redis_user(heading: &str) -> String {
+pub fn redis_user(heading: &str, prefix: &str) -> String {
     let commands =
         OPERATIONS_GUIDE.split(heading).nth(1).and_then(|rest| rest.split("```").nth(1)).unwrap_or_default();
     let permissions = commands.lines().filter_map(|line| line.strip_prefix("ACL SETUSER clerk "));
-    format!("{USER} {}", permissions.collect::<Vec<_>>().join(" "))
+    format!("{USER} {}", permissions.collect::<Vec<_>>().join(" ").replace("lock:", &format!("{prefix}:")))
 }
 
 /// Adds the user's credentials to a Redis URL.
@@ -64,13 +63,13 @@ pub fn check_permissions(url: &str) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::redis_user;
+    use super::{FRONT_PREFIXES, redis_user};
 
     #[test]
     fn operations_guide_lists_redis_permissions() {
         for heading in ["# Redis permissions", "# Redlock permissions"] {
-            let user = redis_user(heading);
-            assert!(user.starts_with("clerk on >secret ~lock:* resetchannels &lock:* +info "), "{user}");
+            let user = redis_user(heading, FRONT_PREFIXES);
+            assert!(user.starts_with("clerk on >secret ~test-*:* resetchannels &test-*:* +info "), "{user}");
         }
     }
 }

@@ -39,7 +39,7 @@ pub(crate) fn run_on_redis(servers: &Servers, command: &str) -> Result<()> {
 }
 
 fn on_redis(servers: &Servers, heading: &str) -> Result<()> {
-    run_on_redis(servers, &format!("ACL SETUSER {}", logins::redis_user(heading)))
+    run_on_redis(servers, &format!("ACL SETUSER {}", logins::redis_user(heading, "lock")))
 }
 
 /// Sends a request to etcd's JSON gateway as root.

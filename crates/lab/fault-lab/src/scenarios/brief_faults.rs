@@ -21,25 +21,33 @@ const SERVERS: &[Backend] = &[Setnx, Redlock, Etcd, Zk, Postgres, Mysql, Kube, S
 const DATABASES: &[Backend] = &[Postgres, Mysql];
 
 pub(super) const FAULTS: &[FaultSpec] = &[
-    FaultSpec::busy(84, "busy locker: a stall", SERVERS, stall).quick(&[Postgres]),
-    FaultSpec::busy(85, "busy locker: refused connections", SERVERS, refused_connections),
-    FaultSpec::busy(
+    FaultSpec::custom(84, "busy locker: a stall", SERVERS, stall).busy().quick(&[Postgres]),
+    FaultSpec::custom(85, "busy locker: refused connections", SERVERS, refused_connections).busy(),
+    FaultSpec::custom(
         86,
         "busy locker: a revoked permission",
         &[Setnx, Redlock, Etcd, Zk, Postgres, Mysql, Kube],
         revoked_permission,
     )
+    .busy()
     .quick(&[Postgres]),
-    FaultSpec::busy(
+    FaultSpec::custom(
         87,
         "busy locker: a rejected login",
         &[Setnx, Redlock, Etcd, Postgres, Mysql],
         rejected_login,
-    ),
-    FaultSpec::busy(88, "busy locker: read-only mode", &[Setnx, Postgres, Mysql], read_only),
-    FaultSpec::busy(89, "busy locker: a full server", &[Setnx, Redlock, Etcd, Postgres, Mysql], full_server),
-    FaultSpec::busy(90, "busy locker: a blocked row", DATABASES, blocked_row).quick(&[Postgres]),
-    FaultSpec::busy(91, "busy locker: a backup's table lock", DATABASES, table_lock),
+    )
+    .busy(),
+    FaultSpec::custom(88, "busy locker: read-only mode", &[Setnx, Postgres, Mysql], read_only).busy(),
+    FaultSpec::custom(
+        89,
+        "busy locker: a full server",
+        &[Setnx, Redlock, Etcd, Postgres, Mysql],
+        full_server,
+    )
+    .busy(),
+    FaultSpec::custom(90, "busy locker: a blocked row", DATABASES, blocked_row).busy().quick(&[Postgres]),
+    FaultSpec::custom(91, "busy locker: a backup's table lock", DATABASES, table_lock).busy(),
 ];
 
 /// How long a fault lasts. This is longer than a round of renewals, and than the retries of a rejected call.
@@ -96,9 +104,8 @@ fn revoked_permission(lab: &Lab<'_>) -> Result<()> {
         (Etcd, false) => call_etcd(servers, "auth/user/grant", &json!({ "user": "clerk", "role": "locks" })),
         (Zk, true) => set_zookeeper_acl(servers, Permission::READ),
         (Zk, false) => set_zookeeper_acl(servers, Permission::CREATE | Permission::DELETE | Permission::READ),
-        (Postgres, true) => sql(lab, "REVOKE ALL ON lock_lease FROM app"),
+        (Postgres | Mysql, true) => sql(lab, "REVOKE ALL ON lock_lease FROM app"),
         (Postgres, false) => accounts::grant_on_postgres(servers.get()?),
-        (Mysql, true) => sql(lab, "REVOKE ALL ON lock_lease FROM app"),
         (Mysql, false) => accounts::grant_on_mysql(servers.get()?),
         (Kube, true) => {
             servers.get::<servers::Kube>()?.kubectl(&["delete", "rolebinding", "billing-locks"]).map(drop)

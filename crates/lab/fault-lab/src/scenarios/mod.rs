@@ -121,16 +121,6 @@ impl FaultSpec {
         Self::with_body(number, name, backends, Body::Custom(inject))
     }
 
-    const fn busy(
-        number: u32,
-        name: &'static str,
-        backends: &'static [Backend],
-        inject: fn(&Lab<'_>) -> Result<()>,
-    ) -> Self {
-        let spec = Self::custom(number, name, backends, inject).server_setup(ServerSetup::Restricted);
-        Self { workload: WorkloadKind::Busy, ..spec }
-    }
-
     const fn server_setup(self, server_setup: ServerSetup) -> Self {
         Self { server_setup, ..self }
     }
@@ -147,6 +137,10 @@ impl FaultSpec {
 
     const fn mixed(self) -> Self {
         Self { workload: WorkloadKind::Mixed, ..self }
+    }
+
+    const fn busy(self) -> Self {
+        Self { workload: WorkloadKind::Busy, server_setup: ServerSetup::Restricted, ..self }
     }
 
     const fn quick(self, quick: &'static [Backend]) -> Self {
