@@ -3,14 +3,23 @@
 -- deleted. Several claims can have the same key. Parameters: the names, the owner ids.
 --
 -- A key that has waiters is left to `lock_release`. That turns `synchronous_commit` off, so the last step restores it.
--- The lock timeout frees the rows of the other claims if one is blocked, or if `lock_acquire` is inserting one of them.
+-- The lock timeout frees the rows of the other claims if one is blocked.
+--
+-- `lock_acquire` locks existing rows before it inserts any, so it would deadlock with this statement if it waited for a
+-- row that is inserted here. The key's advisory lock makes it reject the claim instead.
 WITH marked AS (
   INSERT INTO @schema.lock_lease AS lease (name, token, until, undone)
   SELECT claim.name, greatest(0, (SELECT deleted.token FROM @schema.lock_lease AS deleted WHERE deleted.name = '')),
-    clock_timestamp(), jsonb_object_agg(claim.owner, extract(epoch FROM clock_timestamp())::bigint)
-  FROM unnest($1::text[], $2::text[]) AS claim (name, owner)
-  WHERE @with_lock_timeout
-  GROUP BY claim.name ORDER BY claim.name COLLATE "C"
+    clock_timestamp(), claim.undone
+  FROM (
+    SELECT name, jsonb_object_agg(owner, extract(epoch FROM clock_timestamp())::bigint) AS undone
+    FROM unnest($1::text[], $2::text[]) AS claim (name, owner)
+    WHERE @with_lock_timeout
+    -- The offset keeps the condition below from being evaluated before the sort.
+    GROUP BY name ORDER BY name COLLATE "C" OFFSET 0
+  ) AS claim
+  WHERE coalesce((SELECT true FROM @schema.lock_lease AS existing WHERE existing.name = claim.name),
+    pg_advisory_xact_lock(hashtextextended(claim.name, @seed)) IS NOT NULL)
   ON CONFLICT (name) DO UPDATE SET
     (owner, until, told) = (
       SELECT CASE WHEN NOT is_freed THEN lease.owner END,

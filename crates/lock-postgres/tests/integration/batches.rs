@@ -73,3 +73,21 @@ async fn a_blocked_release_fails_no_other_release() -> Result<()> {
     }
     Ok(())
 }
+
+/// A batch of acquires locks the existing rows first, and then inserts the missing ones.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn batches_of_acquires_and_cleanups_do_not_deadlock() -> Result<()> {
+    let postgres = Postgres::start()?;
+    connect(&postgres, long_ttl()).await?.lock("old").await?.release().await?;
+    let (acquires, cleanups) = tokio::try_join!(client(&postgres), client(&postgres))?;
+    let acquire = |key: &str| format!("SELECT lock_acquire('{{lock:{key}}}', '{{{key}}}', 1000)");
+    acquires.batch_execute(&format!("BEGIN; {}", acquire("old"))).await?;
+    let cleanup = tokio::spawn(async move {
+        cleanups.execute(&undo_sql(), &[&vec!["lock:new", "lock:old"], &vec!["first", "second"]]).await
+    });
+    wait_for_sql(&postgres, "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'", "1")
+        .await;
+    acquires.batch_execute(&format!("{}; COMMIT", acquire("new"))).await?;
+    cleanup.await??;
+    Ok(())
+}

@@ -64,3 +64,13 @@ pub(crate) fn token(guard: &LockGuard) -> i64 {
 pub(crate) async fn wait_for_sql(postgres: &Postgres, query: &str, expected: &str) {
     becomes(query, expected.to_owned(), || postgres.sql(query)).await;
 }
+
+/// Returns the statement that cleans up after cancelled acquires, without a lock timeout.
+pub(crate) fn undo_sql() -> String {
+    include_str!("../../sql/undo.sql")
+        .replace("@schema", "public")
+        .replace("@seed", "4020368245")
+        .replace("@durably", "token")
+        .replace("@with_lock_timeout", "true")
+        .replace("@ms_since(lease.until)", "0")
+}

@@ -13,14 +13,6 @@ fn sweep_sql() -> String {
     include_str!("../../sql/sweep.sql").replace("@schema", "public").replace("@lazily", "name")
 }
 
-fn undo_sql() -> String {
-    include_str!("../../sql/undo.sql")
-        .replace("@schema", "public")
-        .replace("@durably", "token")
-        .replace("@with_lock_timeout", "true")
-        .replace("@ms_since(lease.until)", "0")
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tokens_keep_increasing_after_rows_are_deleted() -> Result<()> {
     let postgres = Postgres::start()?;
