@@ -18,6 +18,8 @@ const TIMEOUT: Duration = Duration::from_millis(3);
 /// build.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 
+const MEASUREMENTS: u32 = 4;
+
 /// The minimum duration of one measurement.
 const MIN_MEASUREMENT: Duration = Duration::from_millis(500);
 
@@ -32,19 +34,19 @@ async fn cancelled_acquires_do_not_starve_other_callers(fx: &AnyFixture) {
     let locker = client(fx).await;
     let other = client(fx).await;
     let key = fresh_key();
-    // The time per lock while the cancelling callers use the same locker, and while they use a separate one.
-    let (mut shared, mut separate) = (Vec::new(), Vec::new());
+    // The average locks per second while the cancelling callers use the same locker, and while they use a separate one.
+    let (mut shared, mut separate) = (0.0, 0.0);
     release(take_within(SOON.get(), &locker, &key).await).await;
     // The two measurements alternate, so that a busy machine affects both equally.
-    for _ in 0..4 {
-        for (noisy_locker, times) in [(&locker, &mut shared), (&other, &mut separate)] {
+    for _ in 0..MEASUREMENTS {
+        for (noisy_locker, throughput) in [(&locker, &mut shared), (&other, &mut separate)] {
             let keys = fresh_keys();
             let work = async {
                 let start = Instant::now();
                 for locks in 1.. {
                     release(acquire(&locker, &key).await).await;
                     if locks >= 5 && start.elapsed() > MIN_MEASUREMENT {
-                        times.push(start.elapsed() / locks);
+                        *throughput += f64::from(locks) / (MEASUREMENTS * start.elapsed()).as_secs_f64();
                         return;
                     }
                 }
@@ -55,12 +57,10 @@ async fn cancelled_acquires_do_not_starve_other_callers(fx: &AnyFixture) {
             }
         }
     }
-    let shared = shared.iter().sum::<Duration>();
-    let separate = separate.iter().sum::<Duration>();
     assert!(
-        shared <= 5 * separate,
-        "{TIMED_OUT} a caller must not be starved: four locks take {shared:?} next to cancelling callers, and \
-         {separate:?} if those use another locker"
+        5.0 * shared >= separate,
+        "{TIMED_OUT} a caller must not be starved: it gets {shared:.1} locks per second next to cancelling \
+         callers, and {separate:.1} if those use another locker"
     );
 }
 
