@@ -198,7 +198,8 @@ impl MovableQueue for EtcdStore {
                     TxnOp::get(name.as_str(), Some(GetOptions::new().with_keys_only())),
                 ])
                 .or_else([
-                    TxnOp::get(name.as_str(), Some(GetOptions::new().with_keys_only())),
+                    // With `keys_only`, etcd 3.7 would omit the lease.
+                    TxnOp::get(name.as_str(), None),
                     TxnOp::get(marker.as_str(), None),
                 ]);
             let adopted = |created| Entry::adopted(name.clone(), created);
