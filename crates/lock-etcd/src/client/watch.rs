@@ -23,12 +23,16 @@ use etcd_client::{
 use futures_util::FutureExt;
 use lock_core::{Error, ErrorKind, Result, backend::Effect};
 use tokio::{
+    runtime::Handle,
     sync::{mpsc, oneshot},
     time::{self, Instant},
 };
 
 use crate::{
-    client::endpoints::{Endpoints, Server},
+    client::{
+        endpoints::{Endpoints, Server},
+        progress::{Awaited, Progress},
+    },
     error::{ErrorClass, Failure, NO_TOKEN},
     protocol::txn,
 };
@@ -47,18 +51,19 @@ const MAX_CANCEL_DELAY: Duration = Duration::from_millis(50);
 pub(crate) struct Watches {
     commands: mpsc::UnboundedSender<Command>,
     last_id: AtomicI64,
+    awaited: Awaited,
 }
 
-pub(crate) type Commands = mpsc::UnboundedReceiver<Command>;
-
-pub(crate) enum Command {
+enum Command {
     Create(i64, Watched),
     Cancel(i64, bool),
+    /// Wakes the task, because a renewal is waiting for the stream's progress.
+    CheckProgress,
 }
 
 /// A key to watch. `gone` receives the revision at which the key was found to be gone, or the error that prevents
 /// watching it.
-pub(crate) struct Watched {
+struct Watched {
     key: String,
     /// A key that was created at this revision or later is a different entry with the same name. A deletion before this
     /// revision belongs to an earlier entry.
@@ -83,9 +88,20 @@ pub(crate) struct Watch<'a> {
 }
 
 impl Watches {
-    pub(crate) fn new() -> (Self, Commands) {
+    /// Spawns the task, which runs until this handle is dropped.
+    pub(crate) fn spawn(endpoints: Arc<Endpoints>, runtime: &Handle) -> Self {
         let (sender, commands) = mpsc::unbounded_channel();
-        (Self { commands: sender, last_id: AtomicI64::new(0) }, commands)
+        let awaited = Awaited::default();
+        runtime.spawn(serve(commands, Progress::new(awaited.clone()), endpoints));
+        Self { commands: sender, last_id: AtomicI64::new(0), awaited }
+    }
+
+    /// Starts to check the stream. The future completes once the stream has reached `revision`, or nothing is watched.
+    pub(super) fn reach(&self, revision: i64) -> impl Future<Output = ()> + use<> {
+        let mut awaited = self.awaited.subscribe();
+        self.awaited.send_replace(Some(revision));
+        self.submit(Command::CheckProgress);
+        async move { drop(awaited.wait_for(Option::is_none).await) }
     }
 
     /// Watches `key`, which was created before the revision `before`. Set `twice` if the caller must be notified of the
@@ -142,9 +158,9 @@ impl Drop for Watch<'_> {
 }
 
 /// Serves the watches until the session is dropped, and reopens the stream whenever it fails.
-pub(crate) async fn serve(commands: Commands, endpoints: Arc<Endpoints>) {
+async fn serve(commands: mpsc::UnboundedReceiver<Command>, progress: Progress, endpoints: Arc<Endpoints>) {
     let (watched, unconfirmed, unchecked, denied, pending_cancels) = Default::default();
-    let mut stream = Stream { commands, watched, unconfirmed, unchecked, denied, pending_cancels };
+    let mut stream = Stream { commands, progress, watched, unconfirmed, unchecked, denied, pending_cancels };
     let mut delay = endpoints.retry_delay();
     let mut unsafe_endpoints = 0;
     // The first watch opens the stream.
@@ -183,7 +199,8 @@ pub(crate) async fn serve(commands: Commands, endpoints: Arc<Endpoints>) {
 struct SessionGone;
 
 struct Stream {
-    commands: Commands,
+    commands: mpsc::UnboundedReceiver<Command>,
+    progress: Progress,
     watched: HashMap<i64, Watched>,
     /// The watches that the server hasn't confirmed yet. They are in request order, because a rejection has no watch
     /// ID.
@@ -216,7 +233,7 @@ impl Stream {
 
     /// Applies a command, and returns the requests that must be sent immediately.
     fn on_command(&mut self, command: Command) -> Vec<WatchRequest> {
-        match command {
+        let requests = match command {
             Command::Create(id, watched) => {
                 let creates = watched.requests(id).collect();
                 self.watched.insert(id, watched);
@@ -227,7 +244,13 @@ impl Stream {
                 self.pending_cancels.extend(watch_ids(id, twice));
                 Vec::new()
             }
+            Command::CheckProgress => Vec::new(),
+        };
+        if self.watched.is_empty() {
+            // No event can be missed, and etcd sends no notification on a stream without watches.
+            self.progress.record(i64::MAX);
         }
+        requests
     }
 
     async fn serve_at(
@@ -240,6 +263,7 @@ impl Stream {
         self.unchecked.clear();
         self.denied.clear();
         self.pending_cancels.clear();
+        self.progress.restart();
         let watches = self.watched.iter().flat_map(|(id, watched)| watched.requests(*id));
         let mut creates: Vec<_> = watches.collect();
         let Some(WatchRequest::Create(id, key, options)) = creates.pop() else {
@@ -275,6 +299,11 @@ impl Stream {
                     }
                 }
                 () = time::sleep_until(flush_at), if !self.pending_cancels.is_empty() => must_flush = true,
+                due = self.progress.next_request(timeout) => {
+                    due?;
+                    self.send(WatchRequest::Progress, &mut requests, &mut responses).await?;
+                }
+                () = future::ready(()), if !self.unchecked.is_empty() => {}
                 () = &mut failed_over => return Err(Failure::NoResponse(timeout)),
             }
             if had_no_cancels {
@@ -285,10 +314,13 @@ impl Stream {
                     self.send(WatchRequest::Cancel(id), &mut requests, &mut responses).await?;
                 }
             }
-            while !self.unchecked.is_empty() {
+            // Only one read at a time, so that a renewal doesn't wait until thousands of keys have been read.
+            if !self.unchecked.is_empty() {
                 self.check_keys(&responses).await?;
             }
-            if mem::take(&mut self.denied).iter().any(|id| self.watched.contains_key(id)) {
+            if self.unchecked.is_empty()
+                && mem::take(&mut self.denied).iter().any(|id| self.watched.contains_key(id))
+            {
                 return Err(Failure::token_expired());
             }
         }
@@ -336,6 +368,8 @@ impl Stream {
         responses: &ResponseStream<'_>,
     ) -> Result<(), Failure> {
         responses.endpoints.identity.check_header(response.header())?;
+        let revision = response.header().map_or(0, |header| header.revision());
+        self.progress.record(revision);
         let requested = if response.created() { self.unconfirmed.pop_front() } else { None };
         let watch_id =
             if response.canceled() { requested.unwrap_or(response.watch_id()) } else { response.watch_id() };
@@ -352,7 +386,7 @@ impl Stream {
             self.denied.push(id);
             self.unchecked.push(id);
         } else if response.events().iter().any(|event| is_deletion(event, watched.before)) {
-            self.notify(id, Ok(response.header().map_or(0, |header| header.revision())));
+            self.notify(id, Ok(revision));
         } else if response.created() && watch_id == *watch_ids(id, watched.twice).end()
             || response.events().iter().any(|event| event.event_type() == EventType::Put)
         {
@@ -412,6 +446,7 @@ impl Stream {
 enum WatchRequest {
     Create(i64, String, WatchOptions),
     Cancel(i64),
+    Progress,
 }
 
 impl WatchRequest {
@@ -419,6 +454,7 @@ impl WatchRequest {
         match self {
             Self::Create(_, key, options) => requests.watch(key, Some(options)).await,
             Self::Cancel(id) => requests.cancel(id).await,
+            Self::Progress => requests.request_progress().await,
         }
     }
 }

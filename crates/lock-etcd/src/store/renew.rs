@@ -16,11 +16,7 @@ use lock_core::{
 };
 
 use crate::{
-    client::{
-        cluster_id,
-        endpoints::Server,
-        watch::{self, Watches},
-    },
+    client::{cluster_id, endpoints::Server, watch::Watches},
     protocol::{
         lease_id::{Purpose, seconds, whole_seconds},
         txn,
@@ -90,8 +86,7 @@ impl EtcdStore {
             return Err(Error::new(ErrorKind::Unexpected, message));
         }
         identity.record_renewal(lease, sent);
-        let (watches, commands) = Watches::new();
-        self.runtime.spawn(watch::serve(commands, Arc::clone(endpoints)));
+        let watches = Watches::spawn(Arc::clone(endpoints), &self.runtime);
         let fence = Arc::new(Fence { name: fence, lease, revision: AtomicI64::new(0) });
         let session = Session { lease, fence, watches, names: NamePool::default() };
         Ok((session, self.effective_ttl(ttl.min(renewed))))
@@ -99,7 +94,7 @@ impl EtcdStore {
 
     pub(super) async fn renew_session(&self, session: &Session) -> Result<Renewal> {
         let sent = cluster_id::now();
-        let reply = self.client.background().renew_with_quorum(session.lease).await;
+        let reply = self.client.background().renew_with_quorum(session.lease, &session.watches).await;
         self.client.background().refresh_token_if_due(BootInstant::now());
         match reply.result {
             Ok(renewed) if renewed.ttl() <= 0 => Ok(Renewal::NotOwner),

@@ -119,6 +119,16 @@ pub(crate) async fn wait_for_renewals(guards: &[LockGuard]) {
     .await;
 }
 
+/// Stops `follower` from applying writes. `locks` must be connected to another member.
+pub(crate) async fn stall_follower(cluster: &EtcdCluster, follower: usize, locks: &EtcdLocker) -> Result<()> {
+    cluster.peer_proxy(follower).context("peers connect through proxies")?.set(ToClient, Stall);
+    // The leader stops sending writes to a follower that hasn't acknowledged 512 messages.
+    for _ in 0..256 {
+        locks.lock("filler").await?.release().await?;
+    }
+    Ok(())
+}
+
 /// Revokes the session of the first entry in the queue of `key`, as an operator would.
 pub(crate) async fn revoke(etcd: &Etcd, locks: &EtcdLocker, key: &str) -> Result<()> {
     etcd.revoke(locks.queue(key).await?.first().context("the queue is empty")?.lease)

@@ -20,11 +20,7 @@ async fn stalled_follower_does_not_hide_an_eviction() -> Result<()> {
     assert_usable(&with_alternative, "c").await;
     assert_usable(&without_alternative, "c").await;
 
-    cluster.peer_proxy(follower).context("peers connect through proxies")?.set(ToClient, Stall);
-    // The leader stops sending writes to a follower that hasn't acknowledged 512 messages.
-    for _ in 0..256 {
-        operator.lock("c").await?.release().await?;
-    }
+    stall_follower(&cluster, follower, &operator).await?;
     for key in ["a", "b"] {
         // On a slow machine, the lock without an alternative may have expired by now.
         if let Some(holder) = operator.holder(key).await? {

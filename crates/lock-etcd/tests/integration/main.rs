@@ -1,6 +1,7 @@
 //! Guarantees that the conformance suite doesn't cover, tested on real servers that crash, pause, disagree, reject
 //! requests or respond late.
 
+mod balancer;
 mod batches;
 mod common;
 mod errors;
