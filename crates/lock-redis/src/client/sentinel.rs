@@ -1,13 +1,13 @@
 //! Finds the primary through Redis Sentinel. The client library can do that too, but only with fixed, short timeouts.
 
 use std::{
-    cmp::Ordering,
-    collections::{BTreeSet, HashMap},
+    cmp::{Ordering, Reverse},
+    collections::HashMap,
     io,
     time::Duration,
 };
 
-use futures_util::{StreamExt, future::select_ok, stream::FuturesUnordered};
+use futures_util::{StreamExt, stream::FuturesUnordered};
 use lock_core::backend::with_step_timeout;
 use redis::{Client, ErrorKind, FromRedisValue, RedisError, RedisResult, aio::MultiplexedConnection};
 use tokio::time::{self, Instant};
@@ -27,8 +27,9 @@ type Address = (String, u16);
 struct Report {
     /// The version of its configuration, which increases with every failover. `None` if the user can't read it.
     epoch: Option<u64>,
-    /// `None` if the Sentinel considers the primary down, or is replacing it.
-    address: Option<Address>,
+    address: Address,
+    /// `false` if the Sentinel considers the primary down, or is replacing it.
+    is_up: bool,
 }
 
 /// Returns the primary of the Sentinels' newest configuration, once it has confirmed that it is a primary.
@@ -47,28 +48,31 @@ pub(crate) async fn find_primary<F: Future<Output = RedisResult<MultiplexedConne
         let query = async move { query_report(connect(sentinel.clone()).await?, name).await };
         queries.push(with_limit(limit, query));
     }
-    // Sentinels with the same configuration usually report the same address.
-    let mut attempts = Vec::new();
+    let mut failure = not_found();
     for (host, port) in find_addresses(queries, request_timeout).await? {
-        attempts.push(Box::pin(with_limit(limit, async move {
+        let attempt = with_limit(limit, async move {
             let client = with_address(primary, host, port)?;
             let mut connection = connect(client.clone()).await?;
             let info: String = redis::cmd("INFO").arg("replication").query_async(&mut connection).await?;
             let is_primary = fields(Some(&info), "role").any(|role| role == "master");
             if is_primary { Ok((client, connection)) } else { Err(not_found()) }
-        })));
+        });
+        match attempt.await {
+            Ok(found) => return Ok(found),
+            Err(error) => failure = error,
+        }
     }
-    select_ok(attempts).await.map(|(found, _)| found)
+    Err(failure)
 }
 
 /// Returns at least one address. It waits for a majority, because Sentinels that a partition has left out of an
-/// automatic failover are a minority. If fewer respond, it only waits briefly for the others.
+/// automatic failover are a minority. If fewer respond, or if they disagree, it only waits briefly for the others.
 async fn find_addresses(
     mut queries: FuturesUnordered<impl Future<Output = RedisResult<Report>>>,
     request_timeout: Duration,
-) -> RedisResult<BTreeSet<Address>> {
+) -> RedisResult<Vec<Address>> {
     let total = queries.len();
-    let (mut reports, mut addresses) = (Vec::new(), BTreeSet::new());
+    let (mut reports, mut addresses) = (Vec::new(), Vec::new());
     let mut failure = timed_out();
     let mut deadline: Option<Instant> = None;
     loop {
@@ -80,13 +84,18 @@ async fn find_addresses(
             Some(Ok(report)) => {
                 reports.push(report);
                 addresses = choose_addresses(&reports, total);
-                let patience = match ((2 * reports.len()).cmp(&total), addresses.is_empty()) {
-                    (Ordering::Greater, false) => break,
+                let epochs_differ = reports.iter().any(|report| report.epoch != reports[0].epoch);
+                let patience = match ((2 * reports.len()).cmp(&total), addresses.first()) {
+                    (Ordering::Greater, Some(first))
+                        if epochs_differ || votes(&reports, first) > total / 2 =>
+                    {
+                        break;
+                    }
                     // With two Sentinels, a single dead one causes this wait, so it has to be short.
-                    (Ordering::Equal, false) => Some(request_timeout / 32),
-                    (Ordering::Less, false) | (Ordering::Greater, true) => Some(request_timeout / 4),
+                    (Ordering::Equal, Some(_)) => Some(request_timeout / 32),
+                    (Ordering::Less, Some(_)) | (Ordering::Greater, _) => Some(request_timeout / 4),
                     // These Sentinels may be the only ones that can't reach the primary.
-                    (_, true) => None,
+                    (_, None) => None,
                 };
                 deadline = patience.map(|patience| Instant::now() + patience);
             }
@@ -103,17 +112,33 @@ async fn find_addresses(
     }
 }
 
-/// Returns the addresses of the newest configuration, or else one that a majority of the `total` Sentinels reports.
-/// Their epoch starts again at 0 if they are set up again, and one that was left out never learns of that.
-fn choose_addresses(reports: &[Report], total: usize) -> BTreeSet<Address> {
+/// Returns the working primaries of the newest configuration, in the order of their votes, or else one that a majority
+/// of the `total` Sentinels reports. Their epoch starts again at 0 if they are set up again, and one that was left out
+/// never learns of that.
+fn choose_addresses(reports: &[Report], total: usize) -> Vec<Address> {
     let newest_epoch = reports.iter().filter_map(|report| report.epoch).max();
-    let newest = reports.iter().filter(|report| report.epoch == newest_epoch);
-    let addresses: BTreeSet<_> = newest.filter_map(|report| report.address.clone()).collect();
-    if !addresses.is_empty() {
-        return addresses;
+    let newest = || reports.iter().filter(|report| report.epoch == newest_epoch);
+    // Sentinels with equal epochs never correct each other, so a minority is no fallback while the primary is down.
+    let agreed = newest().map(|report| &report.address).find(|address| votes(newest(), address) > total / 2);
+    let mut addresses: Vec<&Address> =
+        working(newest()).filter(|address| agreed.is_none_or(|agreed| agreed == *address)).collect();
+    if addresses.is_empty() {
+        let is_agreed =
+            |address: &&Address| working(reports).filter(|other| other == address).count() > total / 2;
+        addresses.extend(working(reports).find(is_agreed));
     }
-    let all = || reports.iter().filter_map(|report| report.address.as_ref());
-    all().filter(|address| all().filter(|other| other == address).count() > total / 2).cloned().collect()
+    // In a tie, all clients must make the same choice.
+    addresses.sort_by_key(|address| (Reverse(votes(reports, address)), *address));
+    addresses.dedup();
+    addresses.into_iter().cloned().collect()
+}
+
+fn votes<'a>(reports: impl IntoIterator<Item = &'a Report>, address: &Address) -> usize {
+    reports.into_iter().filter(|report| report.address == *address).count()
+}
+
+fn working<'a>(reports: impl IntoIterator<Item = &'a Report>) -> impl Iterator<Item = &'a Address> {
+    reports.into_iter().filter(|report| report.is_up).map(|report| &report.address)
 }
 
 /// Only `MASTERS` has the state and the epoch, but it lists the old primary until all replicas follow the new one.
@@ -125,16 +150,15 @@ async fn query_report(sentinel: MultiplexedConnection, name: &str) -> RedisResul
         query::<Option<Address>>(sentinel, &get_address),
     );
     let Ok(entries) = entries else {
-        return Ok(Report { epoch: None, address: Some(current?.ok_or_else(not_found)?) });
+        return Ok(Report { epoch: None, address: current?.ok_or_else(not_found)?, is_up: true });
     };
     let (listed, flags, epoch) =
         entries.iter().find_map(|entry| parse_entry(entry, name)).ok_or_else(not_found)?;
-    let address = match current {
-        Ok(Some(promoted)) if promoted != listed => Some(promoted),
-        _ if flags.contains("_down") || flags.contains("failover_in_progress") => None,
-        _ => Some(listed),
+    let (address, is_up) = match current {
+        Ok(Some(promoted)) if promoted != listed => (promoted, true),
+        _ => (listed, !flags.contains("_down") && !flags.contains("failover_in_progress")),
     };
-    Ok(Report { epoch, address })
+    Ok(Report { epoch, address, is_up })
 }
 
 async fn with_limit<T>(limit: Duration, steps: impl Future<Output = RedisResult<T>>) -> RedisResult<T> {
@@ -167,11 +191,22 @@ fn not_found() -> RedisError {
 mod tests {
     use super::*;
 
-    /// Each Sentinel has its delay in milliseconds, its epoch, and the port that it reports.
-    async fn ports(sentinels: &[(u64, u64, Option<u16>)]) -> Vec<u16> {
-        let respond = async |&(delay, epoch, port): &(u64, u64, Option<u16>)| {
+    /// The port of a primary, and whether it is up.
+    type Primary = (u16, bool);
+
+    const FIRST: Primary = (1, true);
+    const FIRST_DOWN: Primary = (1, false);
+    const SECOND: Primary = (2, true);
+    const SECOND_DOWN: Primary = (2, false);
+
+    /// A Sentinel that must not be waited for.
+    const UNWANTED: (u64, u64, Primary) = (900, 9, (3, true));
+
+    /// Each Sentinel has its delay in milliseconds, its epoch, and the primary that it reports.
+    async fn ports(sentinels: &[(u64, u64, Primary)]) -> Vec<u16> {
+        let respond = async |&(delay, epoch, (port, is_up)): &(u64, u64, Primary)| {
             time::sleep(Duration::from_millis(delay)).await; // why: paused time, which models a round trip
-            Ok(Report { epoch: Some(epoch), address: port.map(|port| (String::new(), port)) })
+            Ok(Report { epoch: Some(epoch), address: (String::new(), port), is_up })
         };
         let found = find_addresses(sentinels.iter().map(respond).collect(), Duration::from_secs(1)).await;
         found.into_iter().flatten().map(|(_, port)| port).collect()
@@ -179,12 +214,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn newest_working_primary_is_found_without_waiting_for_every_sentinel() {
-        let (old, new, unwanted) = (Some(1), Some(2), (900, 9, Some(3)));
-        assert_eq!(ports(&[(1, 0, old), (200, 1, new), unwanted]).await, [2]);
-        assert_eq!(ports(&[(1, 0, old), unwanted]).await, [1]);
-        assert_eq!(ports(&[(1, 0, old), unwanted, unwanted]).await, [1]);
-        assert_eq!(ports(&[(1, 0, old), (2, 1, None), unwanted]).await, [0; 0]);
-        assert_eq!(ports(&[(1, 0, None), (900, 0, old)]).await, [1]);
-        assert_eq!(ports(&[(1, 3, None), (2, 0, new), (3, 0, new)]).await, [2]);
+        assert_eq!(ports(&[(1, 0, FIRST), (200, 1, SECOND), UNWANTED]).await, [2]);
+        assert_eq!(ports(&[(1, 0, FIRST), UNWANTED]).await, [1]);
+        assert_eq!(ports(&[(1, 0, FIRST), UNWANTED, UNWANTED]).await, [1]);
+        assert_eq!(ports(&[(1, 0, FIRST), (2, 1, SECOND_DOWN), UNWANTED]).await, [0; 0]);
+        assert_eq!(ports(&[(1, 0, FIRST_DOWN), (900, 0, FIRST)]).await, [1]);
+        assert_eq!(ports(&[(1, 3, FIRST_DOWN), (2, 0, SECOND), (3, 0, SECOND)]).await, [2]);
+        assert_eq!(ports(&[(1, 0, FIRST), (2, 0, FIRST), (3, 9, SECOND)]).await, [1]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn majority_decides_among_equal_epochs() {
+        assert_eq!(ports(&[(1, 0, FIRST), (2, 0, SECOND), (200, 0, SECOND)]).await, [2]);
+        assert_eq!(ports(&[(1, 0, FIRST), (2, 0, SECOND_DOWN), (200, 0, SECOND_DOWN)]).await, [0; 0]);
+        assert_eq!(ports(&[(1, 0, SECOND), (2, 0, FIRST), UNWANTED]).await, [1, 2]);
+        assert_eq!(ports(&[(1, 0, FIRST), (2, 0, SECOND), (3, 0, SECOND), UNWANTED, UNWANTED]).await, [2, 1]);
     }
 }

@@ -489,6 +489,25 @@ async fn outvoted_sentinel_is_ignored_even_if_it_responds_first() -> Result<()> 
     Ok(())
 }
 
+/// Before the first failover, all epochs are 0, so the Sentinels never agree on one primary.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sentinel_with_its_own_primary_is_outvoted_even_if_it_responds_first() -> Result<()> {
+    let (lone, primary) = (Redis::start()?, Redis::start()?);
+    let outvoted = Sentinel::start(&lone, "locks")?;
+    let majority = [Sentinel::start(&primary, "locks")?, Sentinel::start(&primary, "locks")?];
+    let distant = Proxy::start(([127, 0, 0, 1], majority[1].port()).into())?;
+    distant.set(ToClient, Delay(Duration::from_millis(100)));
+    let ports = [outvoted.port(), majority[0].port(), distant.port()];
+    let url = format!("redis+sentinel://{}/locks", ports.map(|port| format!("127.0.0.1:{port}")).join(","));
+    let options = long_ttl().with_request_timeout(Duration::from_secs(600));
+    let _guard = SetnxLocker::connect(&url, options.clone()).await?.lock(KEY).await?;
+    ensure!(primary.command(&["EXISTS", NAME])?.as_int() == Some(1), "the lock is on the lone primary");
+
+    primary.kill()?;
+    assert_rejected(SetnxLocker::connect(url, options).await, ErrorKind::Unavailable, "");
+    Ok(())
+}
+
 #[tokio::test]
 async fn sentinel_user_needs_only_one_discovery_command() -> Result<()> {
     let primary = Redis::start()?;
