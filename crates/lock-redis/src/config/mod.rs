@@ -1,6 +1,7 @@
 //! The servers to connect to: a single Redis server, the primary that Sentinel reports, or a cluster.
 
 pub(crate) mod failover;
+mod foreign;
 mod format;
 #[cfg(feature = "cluster")]
 pub(crate) mod members;

@@ -1,5 +1,7 @@
 //! The query parameters of a Redis URL, in the spellings of the common Redis clients.
 
+use std::borrow::Cow;
+
 use lock_core::Result;
 use percent_encoding::percent_decode_str;
 
@@ -15,6 +17,8 @@ pub(super) enum Parameter {
     Key,
     Protocol,
     Database,
+    Username,
+    Password,
     Node,
     PrimaryName,
     SentinelUsername,
@@ -24,7 +28,7 @@ pub(super) enum Parameter {
 
 impl Parameter {
     pub(super) fn named(name: &str) -> Option<Self> {
-        Some(match &*name.trim().to_ascii_lowercase().replace(['_', '-'], "") {
+        Some(match &*normalize(name) {
             "accepteviction" => Self::AcceptEviction,
             "replicas" => Self::Replicas,
             "maxttl" => Self::MaxTtl,
@@ -33,6 +37,8 @@ impl Parameter {
             "key" | "sslkeyfile" => Self::Key,
             "protocol" => Self::Protocol,
             "db" | "database" => Self::Database,
+            "user" | "username" => Self::Username,
+            "pass" | "password" => Self::Password,
             "node" | "addr" => Self::Node,
             "sentinelmasterid" | "sentinelservicename" | "servicename" | "mastername" | "masterset" => {
                 Self::PrimaryName
@@ -43,6 +49,11 @@ impl Parameter {
             _ => return None,
         })
     }
+}
+
+/// Removes the letter case and the separators, in which the clients differ.
+pub(super) fn normalize(name: &str) -> String {
+    name.trim().to_ascii_lowercase().replace(['_', '-'], "")
 }
 
 /// The `name=value` pairs that haven't been used yet.
@@ -56,6 +67,17 @@ impl<'a> Parameters<'a> {
             |pair: &'a str| pair.split_once('=').map_or((pair, None), |(name, value)| (name, Some(value)));
         let pairs = query.split('&').filter(|pair| !pair.is_empty()).map(split);
         self.0.extend(pairs.filter(|(name, _)| !used.contains(name)));
+    }
+
+    pub(super) fn append(&mut self, other: Self) {
+        self.0.extend(other.0);
+    }
+
+    /// Returns the pairs whose values aren't empty.
+    pub(super) fn unused(&self) -> impl Iterator<Item = (&'a str, Cow<'a, str>)> {
+        let values =
+            self.0.iter().filter_map(|(name, value)| Some((*name, value.filter(|value| !value.is_empty())?)));
+        values.map(|(name, value)| (name, percent_decode_str(value).decode_utf8_lossy()))
     }
 
     pub(super) fn contains(&self, parameter: Parameter) -> bool {
@@ -75,7 +97,11 @@ impl<'a> Parameters<'a> {
     pub(super) fn take(&mut self, parameter: Parameter) -> Result<Option<String>> {
         let Some(name) = self.name_of(parameter) else { return Ok(None) };
         let value = only(self.take_all(parameter)?, &format!("the `{name}` parameter"))?;
-        Ok(value.filter(|value| !value.is_empty()))
+        if value.as_deref() == Some("") {
+            tracing::warn!(parameter = name, "ignoring a parameter of the Redis URL that is empty");
+            return Ok(None);
+        }
+        Ok(value)
     }
 
     pub(super) fn take_flag(&mut self, parameter: Parameter) -> Result<Option<bool>> {

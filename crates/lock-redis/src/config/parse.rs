@@ -7,6 +7,7 @@ use crate::{
     config::{
         Target, TargetKind,
         failover::FailoverMode,
+        foreign,
         parameters::{Parameter, Parameters},
         syntax::{Parts, open},
         topology::{self, Scheme},
@@ -22,6 +23,13 @@ pub(super) fn parse_url(input: &str) -> Result<Target> {
         Some(scheme) => topology::parse(url, scheme, &mut parameters)?,
         None => TargetKind::Single(Box::new(parse_server(url, &mut parameters)?)),
     };
+    // The schemes for several servers have used these.
+    if parameters.contains(Parameter::Node) || parameters.contains(Parameter::PrimaryName) {
+        return Err(invalid_input(
+            "invalid Redis URL: its scheme means a single server, but its parameters don't; start it with \
+             redis+sentinel:// or redis+cluster://",
+        ));
+    }
     configure(kind, parameters)
 }
 
@@ -42,9 +50,13 @@ pub(super) fn parse_server<'a>(input: &'a str, parameters: &mut Parameters<'a>) 
         return Err(invalid_input(message));
     }
     let parts = Parts::of(url);
-    parameters
-        .add(parts.query, if parts.is_socket { &["protocol", "db", "user", "pass"] } else { &["protocol"] });
-    open(url, invalid_url).or_else(|error| parts.reject_at_sign_in_query().and(Err(error)))
+    parts.reject_at_sign_in_query()?;
+    let mut own = Parameters::default();
+    own.add(parts.query, if parts.is_socket { &["protocol", "db", "user", "pass"] } else { &["protocol"] });
+    let client = open(url, invalid_url)?;
+    foreign::check(&own, &client)?;
+    parameters.append(own);
+    Ok(client)
 }
 
 /// Creates a target with the parameters that apply to every topology, and warns about the rest.
@@ -54,33 +66,33 @@ pub(super) fn configure(kind: TargetKind, mut parameters: Parameters<'_>) -> Res
     if let Some(FailoverMode { replicas, max_ttl }) = FailoverMode::take_from(&mut parameters)? {
         target = target.with_failover_mode(replicas, max_ttl)?;
     }
-    if target.uses_tls() {
-        let [ca, cert, key] =
-            [Parameter::Ca, Parameter::Cert, Parameter::Key].map(|file| parameters.take(file));
-        let (ca, cert, key) = (ca?, cert?, key?);
-        if [&ca, &cert, &key].into_iter().flatten().any(|path| path.contains("-----BEGIN")) {
-            return Err(invalid_input("invalid Redis URL: ca, cert and key must be the paths of files"));
+    let [ca, cert, key] = [Parameter::Ca, Parameter::Cert, Parameter::Key].map(|file| parameters.take(file));
+    let (ca, cert, key) = (ca?, cert?, key?);
+    if !target.uses_tls() && (ca.is_some() || cert.is_some() || key.is_some()) {
+        return Err(invalid_input(&format!("invalid Redis URL: {}", foreign::NEEDS_TLS)));
+    }
+    if [&ca, &cert, &key].into_iter().flatten().any(|path| path.contains("-----BEGIN")) {
+        return Err(invalid_input("invalid Redis URL: ca, cert and key must be the paths of files"));
+    }
+    if key.is_some() && cert.is_none() {
+        return Err(invalid_input("invalid Redis URL: it has a key but no certificate; add cert=FILE"));
+    }
+    if ca.is_some() || cert.is_some() {
+        // The application may have enabled TLS in the client library, which would trust the system's roots instead.
+        if !cfg!(feature = "tls-no-provider") {
+            return Err(invalid_input(
+                "invalid Redis URL: ca, cert and key require the `tls` or `tls-no-provider` feature of \
+                 lock-setnx, lock-redlock or lock-any",
+            ));
         }
-        if key.is_some() && cert.is_none() {
-            return Err(invalid_input("invalid Redis URL: it has a key but no certificate; add cert=FILE"));
-        }
-        if ca.is_some() || cert.is_some() {
-            // The application may have enabled TLS in the client library, which would trust the system's roots instead.
-            if !cfg!(feature = "tls-no-provider") {
-                return Err(invalid_input(
-                    "invalid Redis URL: ca, cert and key require the `tls` or `tls-no-provider` feature of \
-                     lock-setnx, lock-redlock or lock-any",
-                ));
-            }
-            let files = super::TlsFiles {
-                ca,
-                cert,
-                key,
-                #[cfg(feature = "tls-no-provider")]
-                reloader: Default::default(),
-            };
-            target.tls_files = Some(files.into());
-        }
+        let files = super::TlsFiles {
+            ca,
+            cert,
+            key,
+            #[cfg(feature = "tls-no-provider")]
+            reloader: Default::default(),
+        };
+        target.tls_files = Some(files.into());
     }
     parameters.warn_about_unused(&target.server());
     Ok(target)

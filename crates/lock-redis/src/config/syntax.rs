@@ -36,7 +36,7 @@ impl<'a> Parts<'a> {
     pub(super) fn reject_at_sign_in_query(&self) -> Result<()> {
         let (_, query) = self.credentials.split_once('?').unwrap_or_default();
         let mut pairs = query.split(['?', '&']).filter_map(|pair| pair.split_once('='));
-        if pairs.any(|(name, _)| name == "password" || Parameter::named(name).is_some()) {
+        if pairs.any(|(name, _)| Parameter::named(name).is_some()) {
             return Err(invalid_input("invalid Redis URL: write an `@` in a parameter as %40"));
         }
         Ok(())

@@ -23,9 +23,10 @@ fn urls_of_other_clients_have_one_canonical_form() {
         ),
         ("unix:///a?pass=x@secret&db=1&accept_eviction=true", "unix:///a?db=1&accept_eviction=true"),
         ("redis://a?MaxTTL=90S&Replicas=2", "redis://a:6379?replicas=2&max_ttl=1m30s"),
-        // Parameters never move the locks of a plain URL.
-        ("redis://a?db=2&master_set=Main&addr=b&ca=/a", "redis://a:6379"),
-        ("redis://ann:1?key=secret@a", "redis://a:6379"),
+        // These parameters agree with the rest of the URL, or are harmless.
+        ("redis://a?db=0&ssl=false&ssl_cert_reqs=none&ca=&port=6379&timeout=5", "redis://a:6379"),
+        ("rediss://ann:secret@a/2?db=2&tls=true&username=ann", "rediss://a:6379/2"),
+        ("redis://ann:1?x=secret@a", "redis://a:6379"),
     ] {
         assert_eq!(Target::url(input).expect(input).address(), expected);
     }
@@ -43,7 +44,20 @@ fn errors_state_the_cause_without_the_password() {
         ("redis+cluster://ann:secret", "the port must be"),
         ("redis+cluster://a,password=secret", "malformed"),
         ("redis+cluster://:secret@a,redis://:secret@b", "only once"),
-        ("redis+cluster://a?ca=/a", "require TLS"),
+        ("redis+cluster://a?ca=/a", "requires TLS"),
+        ("redis+sentinel://a/main?ssl=true", "requires TLS"),
+        ("redis://a?ca=/a", "requires TLS"),
+        ("redis://a?ssl_cert_reqs=required", "requires TLS"),
+        ("rediss://a?ssl_ca_path=/a", "ca=FILE"),
+        ("redis://a?db=2", "redis://host/2"),
+        ("redis://a/1?Database=2", "redis://host/2"),
+        ("unix:///a?database=2", "unix:///path?db=2"),
+        ("redis://a?password=secret", "user:password@host"),
+        ("redis+cluster://a?username=ann", "user:password@host"),
+        ("redis://:secret@a?username=ann@b", "%40"),
+        ("redis://a?port=6380", "redis://host:port"),
+        ("redis://a?master_name=main", "redis+sentinel://"),
+        ("redis://a?addr=b", "redis+cluster://"),
         ("rediss://a?ca=/run/job@1/ca.pem", "%40"),
         ("redis://a?replicas=&max_ttl=", "number of replicas"),
         ("redis://a?replica=2&max_ttl=10s", "both replicas and max_ttl"),

@@ -13,7 +13,7 @@ use redis::{
 
 use crate::{
     config::{
-        TargetKind,
+        TargetKind, foreign,
         parameters::{Parameter, Parameters, decode, only},
         server::{with_address, with_login},
         syntax::{Parts, open},
@@ -62,13 +62,6 @@ pub(super) fn parse<'a>(url: &'a str, scheme: Scheme, parameters: &mut Parameter
         return Err(scheme.invalid("write the scheme only once"));
     }
     parameters.add(parts.query, &[]);
-    if !scheme.uses_tls
-        && [Parameter::Ca, Parameter::Cert, Parameter::Key].iter().any(|file| parameters.contains(*file))
-    {
-        return Err(invalid_input(
-            "invalid Redis URL: certificates require TLS; start the URL with rediss instead of redis",
-        ));
-    }
     let (hosts, path) = parts.location.split_once('/').unwrap_or((parts.location, ""));
     let hosts = parse_hosts(&format!("{hosts},{}", parameters.take_all(Parameter::Node)?.join(",")), scheme)?;
     let (insecure, fragment) =
@@ -82,6 +75,7 @@ pub(super) fn parse<'a>(url: &'a str, scheme: Scheme, parameters: &mut Parameter
     let node = |host: &String| {
         client(scheme.uses_tls, &format!("{}@{host}/{database}?protocol={protocol}", parts.credentials))
     };
+    foreign::check(parameters, &node(&hosts[0])?)?;
     match (scheme.topology, name) {
         (Topology::Cluster, None) => cluster(hosts.iter().map(node).collect::<Result<_>>()?),
         (Topology::Cluster, Some(_)) => Err(scheme.invalid("only a Sentinel URL has the name of a primary")),
