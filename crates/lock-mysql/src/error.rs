@@ -60,9 +60,10 @@ pub(crate) const UNSUPPORTED_LOGIN: &str = "the server asked for an unsupported 
 /// The error code of a server that rejects all unencrypted connections.
 pub(crate) const TLS_REQUIRED: u16 = 3159;
 
-/// A proxy such as MySQL Router passes on the error codes of a client library. ProxySQL adds two of its own.
+/// A proxy such as MySQL Router passes on the error codes of a client library. ProxySQL adds two of its own, and
+/// RDS Proxy one.
 pub(crate) fn is_from_proxy(code: u16) -> bool {
-    matches!(code, 2000..=2999 | 9001 | 9002)
+    matches!(code, 2000..=2999 | 9001 | 9002 | 9501)
 }
 
 /// The effect of the result only covers the statement that has failed.
@@ -174,6 +175,7 @@ mod tests {
             (1317, (Unavailable, Cause::Other, Effect::Possible)),
             // A proxy may have lost its connection to the server after forwarding the request.
             (2013, (Unavailable, Cause::Connection, Effect::Possible)),
+            (9501, (Unavailable, Cause::Connection, Effect::Possible)),
             (9999, (Unexpected, Cause::Other, Effect::Possible)),
         ] {
             let response = ServerError { code, message: String::new(), state: String::new() };
