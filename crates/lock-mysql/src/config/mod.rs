@@ -40,6 +40,12 @@ impl Target {
     /// [`InvalidInput`](lock_core::ErrorKind::InvalidInput): the URL is malformed, has no database, or requires TLS
     /// although the `tls` feature is off.
     pub fn new(url: &str) -> Result<Self> {
+        let scheme = url.split(':').next().unwrap_or_default().to_ascii_lowercase();
+        if scheme.ends_with("+ssl") || scheme.ends_with("+tls") {
+            return Err(invalid_url(
+                "the scheme can't select TLS; write mysql://, and add ssl-mode=verify_identity",
+            ));
+        }
         let url = parse(url.trim_matches(is_wrapping)).ok_or_else(|| invalid_url(SYNTAX))?;
         let mut address = url.clone();
         address.set_query(None);
@@ -51,12 +57,14 @@ impl Target {
                 "enablecleartextplugin" => {
                     _ = native.query_pairs_mut().append_pair("enable_cleartext_plugin", &value)
                 }
-                "user" | "username" | "pass" | "password" | "pwd" => return Err(invalid_url(SYNTAX)),
-                _ if ["ssl", "tls", "verify"].iter().any(|word| name.contains(word)) => {
+                "ca" | "cert" | "key" => tls.set(&format!("ssl{name}"), &value)?,
+                _ if ["ssl", "tls", "verify", "certificate"].iter().any(|word| name.contains(word)) => {
                     tls.set(&name, &value)?
                 }
-                // sqlx also ignores unknown parameters, and those that it knows don't affect our statements.
-                _ => continue,
+                _ => {
+                    check_unused(&url, &name, &value)?;
+                    continue;
+                }
             }
             address.query_pairs_mut().append_pair(&original, &value);
         }
@@ -110,6 +118,27 @@ impl Target {
             .max_allowed_packet(Some(16 << 20))
             .wait_timeout(Some(28_800))
     }
+}
+
+/// Rejects a parameter with which another client would connect differently, and warns about an unknown one.
+fn check_unused(url: &Url, name: &str, value: &str) -> Result<()> {
+    let agrees = match name {
+        "user" | "username" | "uid" | "pass" | "password" | "passwd" | "pwd" => false,
+        "host" => url.host_str() == Some(value),
+        "port" => value.parse() == Ok(url.port().unwrap_or(3306)),
+        "database" | "db" | "dbname" => url.path().strip_prefix('/') == Some(value),
+        "socketpath" => return Err(invalid_url("write the path of a Unix socket as socket=PATH")),
+        // sqlx knows these, and they don't affect our statements.
+        "charset" | "collation" | "timezone" | "statementcachecapacity" => true,
+        _ => {
+            // Anything else may be a part of the password.
+            let parameter =
+                Some(name).filter(|name| !value.is_empty() && name.chars().all(char::is_alphanumeric));
+            tracing::warn!(parameter, "ignoring an unknown parameter of the MySQL URL");
+            true
+        }
+    };
+    if agrees { Ok(()) } else { Err(invalid_url(SYNTAX)) }
 }
 
 /// Unlike a standard URL, the password can contain `/`, `?` and `#`.

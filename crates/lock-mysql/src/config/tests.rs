@@ -8,6 +8,7 @@ use super::*;
 fn pasted_urls_are_accepted() {
     for (url, expected) in [
         (" 'MySQL://ann:secret@db/shop'\r\n", "mysql://db:3306/shop"),
+        ("mysql://db/shop?host=db&port=3306&database=shop&schema=public", "mysql://db:3306/shop"),
         ("mariadb+pymysql://[::1]:1/shop", "mysql://[::1]:1/shop"),
         (
             "mysql://db/shop?charset=latin1&timezone=%2B01:00&statement-cache-capacity=0",
@@ -30,6 +31,11 @@ fn errors_state_the_cause_without_the_password() {
         ("mysql://ann:secret@a,b/shop", SYNTAX),
         ("mysql://db/shop?password=secret", SYNTAX),
         ("mysql://db/shop&password=secret", SYNTAX),
+        ("mysql://db/shop?database=other", SYNTAX),
+        ("mysql://db/shop?port=3307", SYNTAX),
+        ("mysql://db/shop?socketPath=/a", "socket=PATH"),
+        ("mysql+ssl://db/shop", "ssl-mode="),
+        ("mysql://db/shop?trustCertificateKeyStoreUrl=a", "not supported"),
         ("mysql://ann:secret@db", "no database"),
         ("mysql://db/shop?useSSL=true", "not supported"),
         ("mysql://db/shop?ssl-mode=secret", "ssl-mode must be"),
@@ -43,7 +49,8 @@ fn errors_state_the_cause_without_the_password() {
 
 #[test]
 fn secrets_require_tls() {
-    for query in ["ssl-mode=REQUIRED", "ssl-cert=a&ssl-key=b", "enable_cleartext_plugin=true"] {
+    for query in ["ssl-mode=REQUIRED", "ssl-cert=a&ssl-key=b", "cert=a&key=b", "enable_cleartext_plugin=true"]
+    {
         let mode = Target::new(&format!("mysql://db/shop?{query}")).ok().map(|target| target.tls.mode());
         assert_eq!(mode, cfg!(feature = "tls-no-provider").then_some(tls::Mode::Required), "{query}");
     }

@@ -49,7 +49,11 @@ impl Target {
         if addresses.contains('@') {
             return Err(credentials_in_address());
         }
-        let (addresses, parameters) = query::split(addresses.trim_matches(is_wrapping));
+        let text = addresses.trim_matches(is_wrapping);
+        let (addresses, parameters) = query::split(text);
+        if addresses == text && query::hides_parameter(addresses) {
+            return Err(invalid_address(query::MISPLACED));
+        }
         // The error doesn't quote the text, because any part of a malformed one can be a password.
         let (servers, chroot) = parse(addresses).map_err(|reason| {
             invalid_address(if query::is_misplaced(addresses) { query::MISPLACED } else { reason })

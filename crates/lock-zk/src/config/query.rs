@@ -35,6 +35,12 @@ pub(crate) fn is_misplaced(addresses: &str) -> bool {
     addresses.split_once('?').is_some_and(|(_, rest)| rest.contains('='))
 }
 
+/// Returns whether `addresses` contains one of our parameters, which would then have no effect.
+pub(super) fn hides_parameter(addresses: &str) -> bool {
+    let mut pairs = addresses.split(['?', '&']).skip(1).filter_map(|pair| pair.split_once('='));
+    addresses.contains('?') && pairs.any(|(name, _)| index(name).is_some())
+}
+
 fn index(name: &str) -> Option<usize> {
     NAMES.iter().position(|known| known.eq_ignore_ascii_case(name.trim()))
 }
@@ -108,7 +114,9 @@ pub(super) fn format(target: &Target) -> String {
         add("acl", acl);
     }
     let (addresses, query) = (target.addresses(), pairs.join("&"));
-    if query.is_empty() && split(addresses).0 == addresses {
+    if hides_parameter(addresses) {
+        format!("{SEPARATOR}{query}")
+    } else if query.is_empty() && split(addresses).0 == addresses {
         query
     } else if split(&format!("{addresses}?{query}")).0 == addresses {
         format!("?{query}")
@@ -138,9 +146,8 @@ mod tests {
             ),
             ("a:1?acl=digest:ann:secret=:r", "a:1", ""),
             ("a/what?", "a/what?", ""),
-            ("a/app?acl=x", "a/app?acl=x", ""),
-            ("a/app/?acl=x", "a/app/?acl=x", ""),
-            ("a,b?ca=/app", "a,b?ca=/app", ""),
+            ("a/app?id=1", "a/app?id=1", ""),
+            ("a/app?acl=x//?", "a/app?acl=x", "//?"),
             ("a,b:1?acl=x", "a,b:1", "?acl=x"),
             ("a,b//?acl=x", "a,b", "//?acl=x"),
             ("a/app?key=1//?acl=x", "a/app?key=1", "//?acl=x"),
@@ -165,6 +172,9 @@ mod tests {
             ("a?ca=", "empty"),
             ("a?ca=/a&ca=/b", "more than once"),
             ("a/app?acl=secret,x", "write `//?`"),
+            ("a/app?acl=secret", "write `//?`"),
+            ("a/app/?id=1&TLS=true", "write `//?`"),
+            ("a,b?ca=/secret", "write `//?`"),
         ] {
             lock_conformance::assert_rejected(Target::new(text), ErrorKind::InvalidInput, problem);
         }

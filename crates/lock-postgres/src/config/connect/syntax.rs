@@ -95,6 +95,9 @@ fn url(scheme: &str, rest: &str, ambiguous: AmbiguousAt) -> Result<Parameters> {
     if !matches!(database_system, "postgres" | "postgresql") {
         return Err(invalid(&format!("the scheme must be postgres or postgresql; {FORMATS}")));
     }
+    if scheme.ends_with("+ssl") || scheme.ends_with("+tls") {
+        return Err(invalid("the scheme can't select TLS; write postgres://, and add sslmode=verify-full"));
+    }
     let (credentials, location) = split_credentials(rest, ambiguous)?;
     let (location, query) = location.split_once('?').unwrap_or((location, ""));
     let (hosts, database) = location.split_once('/').unwrap_or((location, ""));

@@ -94,6 +94,7 @@ fn errors_name_the_problem_but_not_the_password() {
         ("postgres://a/shop?password=x&secret=y", "unknown parameter after `password`"),
         ("postgres://a/shop?password=x&secret", "has no `=`"),
         ("postgres://a/shop&password=secret", "`dbname` contains another parameter"),
+        ("postgres+ssl://a", "add sslmode="),
         ("postgres://a?sslmode=", "`sslmode` must be one of"),
         ("postgres://a?options[]=1", "unknown parameter `options[]`"),
         ("postgres://a?sslaccept=strict", "`sslaccept`"),
