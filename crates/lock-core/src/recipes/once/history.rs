@@ -1,6 +1,9 @@
 //! The run history that is stored under a job's key: the last completed run and the last failure of each schedule.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    slice,
+    time::{Duration, SystemTime},
+};
 
 use crate::error::{Error, ErrorKind, Result};
 
@@ -14,6 +17,9 @@ const MAX_RUNS: usize = 12;
 
 /// The maximum size of the stored history. A lock file has room for 4,096 bytes.
 const MAX_BYTES: usize = 4000;
+
+/// The bytes of an outcome that a full history still keeps.
+const SHORT_OUTCOME: usize = 64;
 
 /// The line prefix for every completed run but the first. Older versions, which store a single run, ignore these lines.
 const OTHER_PREFIX: &str = "other ";
@@ -209,15 +215,23 @@ impl RunHistory {
             }
             (None, None) => return String::new(),
         };
-        let mut text = first.to_text("");
-        let others = others.iter().map(|run| run.to_text(OTHER_PREFIX));
-        let failed = self.failed.iter().map(|run| run.to_text(FAILED_PREFIX));
-        for entry in others.chain(failed).chain(self.running.iter().map(|run| run.to_text(RUNNING_PREFIX))) {
-            if text.len() + entry.len() <= MAX_BYTES {
-                text += &entry;
+        let sections = [
+            ("", slice::from_ref(first)),
+            (OTHER_PREFIX, others),
+            (FAILED_PREFIX, &self.failed),
+            (RUNNING_PREFIX, self.running.as_slice()),
+        ];
+        let mut records: Vec<(&str, RunRecord)> = sections
+            .into_iter()
+            .flat_map(|(prefix, runs)| runs.iter().map(move |run| (prefix, run.clone())))
+            .collect();
+        loop {
+            let text: String = records.iter().map(|(prefix, run)| run.to_text(prefix)).collect();
+            if text.len() <= MAX_BYTES {
+                return text;
             }
+            make_room(&mut records);
         }
-        text
     }
 
     /// Parses the output of [`to_text`](Self::to_text) in this or an older version. Later versions may add lines.
@@ -296,6 +310,24 @@ impl RunHistory {
             });
         let text = Self { done, failed, running, is_diverged: true }.to_text();
         Ok(if text.is_empty() { text } else { text + DIVERGED })
+    }
+}
+
+/// Removes the least important data from `records`, which have their line prefixes and are in the stored order.
+///
+/// Older named runs go first, because the latest one shows that they are done. The last run of a periodic schedule goes
+/// last, because that run would be repeated.
+fn make_room(records: &mut Vec<(&str, RunRecord)>) {
+    if let Some(oldest) =
+        records.iter().rposition(|(prefix, run)| *prefix == OTHER_PREFIX && run.period.is_none())
+    {
+        records.remove(oldest);
+    } else if let Some((_, run)) = records.iter_mut().find(|(_, run)| run.outcome.len() > SHORT_OUTCOME) {
+        while run.outcome.len() > SHORT_OUTCOME || run.outcome.ends_with(char::is_whitespace) {
+            run.outcome.pop();
+        }
+    } else {
+        records.pop();
     }
 }
 
@@ -548,6 +580,27 @@ mod tests {
             assert_eq!(failed_run(&finish(&history, "100", true)), None);
         }
         assert_eq!(failed_run(&finish(&finish(&failed, "2999-01-01T00:00:00Z", false), "43", true)), None);
+    }
+
+    #[test]
+    fn full_history_keeps_the_newest_failure_and_every_schedule() {
+        let named = (1..=13).map(|number| Run::named(number.to_string())).collect();
+        let periodic = (1..=8).map(|days| Run::every(days * DAY)).collect();
+        let schedules: [Vec<Run>; 2] = [named, periodic];
+        for runs in schedules {
+            let dues: Vec<DueRun> = runs.iter().map(|run| run.due().unwrap()).collect();
+            let (last, earlier) = dues.split_last().unwrap();
+            let record = |due: &DueRun| RunRecord::new(&due.name, SystemTime::now(), &"成".repeat(200));
+            let store = |history: RunHistory| RunHistory::parse(&history.to_text()).unwrap();
+            let full = earlier
+                .iter()
+                .fold(RunHistory::default(), |history, due| store(history.with_done(due, record(due))));
+            let running = store(full.clone().with_running(last, record(last)));
+            let failed = store(full.with_failed(last, record(last)));
+            assert_eq!(running.unfinished(None).map(|run| &run.run), Some(&last.name));
+            assert_eq!(failed.failed(None).map(|run| &run.run), Some(&last.name));
+            assert!(earlier.iter().all(|due| failed.find_completed(due).unwrap().is_some()), "{failed:?}");
+        }
     }
 
     /// Models an older version that stores a single run. Returns the text that it writes, or `None` if it skips `due`.
