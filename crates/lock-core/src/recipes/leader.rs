@@ -14,7 +14,7 @@ use crate::{
     recipes::outcome::warn_if_unconfirmed,
     runtime::background::fallback_runtime,
     token::FencingToken,
-    util::{clock::MAX_SLEEP, log_throttle::LogThrottle},
+    util::clock::MAX_SLEEP,
     validity::LossReason,
 };
 
@@ -143,19 +143,10 @@ impl<B: WaitingBackend> Locker<B> {
         if last_loss == Some(LossReason::MaxHold) && (waiting != Waiting::Fifo || secondary) {
             time::sleep(MAX_REJOIN_DELAY.min(self.backend().retry_policy().ttl() / 2)).await;
         }
-        let warnings = LogThrottle::default();
         let mut retries = self.backend().retry_policy().unlimited_retries();
         loop {
             match self.lock(key).await {
-                Err(error) if error.is_transient() => {
-                    if warnings.should_warn() {
-                        tracing::warn!(
-                            key, %error,
-                            "cannot join the leader election; retrying until the server responds"
-                        );
-                    }
-                    retries.pause(error).await?;
-                }
+                Err(error) if error.is_transient() => retries.pause(error).await?,
                 result => return result,
             }
         }

@@ -131,7 +131,7 @@ async fn a_leader_leads_again_after_an_outage() {
     let term = result.expect("transient errors are retried");
     assert!(term.fencing_token().get() > 1, "the second term must have a new lock: {term:?}");
     let mut lines = log::warnings_containing("scheduler");
-    lines.retain(|line| line.contains("cannot join the leader election"));
+    lines.retain(|line| line.contains("retrying"));
     assert_eq!(lines.len(), 1, "an outage is logged once, however many attempts fail: {lines:?}");
 }
 
