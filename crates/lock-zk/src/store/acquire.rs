@@ -227,12 +227,13 @@ impl ZkStore {
         slot.map_or_else(|| self.holder_info(session), OpenSlot::data)
     }
 
-    /// Returns the data of a new, unsharded node: the holder's identity with the current time and the session timeout.
-    /// It is empty if the locker has no name.
+    /// Returns the data of a new, unsharded node: the holder's identity if it has a name, and the session timeout, for
+    /// which an eviction has to wait.
     fn holder_info(&self, session: &Session) -> Vec<u8> {
-        self.name.clone().map_or_else(Vec::new, |mut identity| {
+        let identity = self.name.clone().map_or_else(String::new, |mut identity| {
             identity.since = SystemTime::now();
-            with_ttl(identity.to_text(), session.granted()).into_bytes()
-        })
+            identity.to_text()
+        });
+        with_ttl(identity, session.granted()).into_bytes()
     }
 }

@@ -152,7 +152,7 @@ async fn a_gentle_eviction_causes_no_overlap(fx: &AnyFixture) {
     let key = fresh_key();
     let operator = client(fx).await;
     let next = client_with(fx, &short_ttl()).await;
-    let guard = take(&client_with(fx, &short_ttl().with_name("billing")).await, &key).await;
+    let guard = take(&client_with(fx, &short_ttl()).await, &key).await;
     let by = Identity::here("ann").with_reason("it hangs");
     let evict_holder = async {
         let reported: LockHolder = current_holder(&operator, &key).await;
@@ -179,7 +179,7 @@ async fn a_gentle_eviction_causes_no_overlap(fx: &AnyFixture) {
 async fn a_second_eviction_does_not_restore_the_lock(fx: &AnyFixture) {
     let key = fresh_key();
     let operator = client(fx).await;
-    let guard = take(&client_with(fx, &long_ttl().with_name("billing")).await, &key).await;
+    let guard = take(&client(fx).await, &key).await;
     for is_evicted in [false, true, true] {
         let reported = current_holder(&operator, &key).await;
         assert_eq!(reported.is_evicted, is_evicted, "{reported:?}");
