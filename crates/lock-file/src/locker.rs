@@ -66,7 +66,8 @@ impl FileLocker {
     ///
     /// The [name](Options::with_name), [reason](Options::with_reason) and [process ID](Options::with_pid) describe this
     /// locker to operators. The name defaults to that of the executable. An [inspect-only](Options::with_inspect_only)
-    /// locker doesn't create the directory. The other options have no effect, because file locks have no lease.
+    /// locker doesn't create the directory. A [prefix](Options::with_prefix) only causes a warning. The other options
+    /// have no effect, because file locks have no lease.
     ///
     /// # Errors
     ///
@@ -80,6 +81,14 @@ impl FileLocker {
             let message = "file locks do not support a maximum hold time; remove `max_hold` from the options, or \
                            use a backend with servers";
             return Err(Error::new(ErrorKind::Unsupported, message).without_effect());
+        }
+        // Using the prefix would separate this locker from running clients that ignore it.
+        if options.prefix() != Options::default().prefix() {
+            tracing::warn!(
+                prefix = options.prefix(),
+                "file locks ignore the prefix, so all lockers of a directory share their locks and run histories; use \
+                 another directory to separate them"
+            );
         }
         Ok(Self(Locker::new(FileBackend::new(directory.as_ref(), options, None)?)))
     }

@@ -102,6 +102,8 @@ impl Options {
     ///
     /// Lockers with different prefixes don't share locks. A prefix consists of 1 to 256 visible ASCII characters. Each
     /// backend rejects characters that have a special meaning on its server, and lists them in its documentation.
+    ///
+    /// File locks ignore the prefix and log a warning. Use different directories to separate them.
     #[doc(alias = "namespace")]
     #[must_use]
     pub fn with_prefix(mut self, prefix: impl Into<String>) -> Self {
@@ -163,6 +165,9 @@ impl Options {
     }
 
     /// Sets the interval between renewals of a held lock. The default is a third of the TTL.
+    ///
+    /// The interval must leave time for two [request timeouts](Self::with_request_timeout) before the lease expires. On
+    /// etcd and ZooKeeper, it must also be less than about 49% of the TTL.
     #[doc(alias("heartbeat", "keepalive", "watchdog"))]
     #[must_use]
     pub fn with_renew_every(mut self, period: Duration) -> Self {
@@ -181,6 +186,7 @@ impl Options {
     /// Sets how much of a new lease must be left for an acquisition to succeed. The default is half of the TTL.
     ///
     /// If the response arrives so late that less is left, the lock is released and the call fails with `Unavailable`.
+    /// etcd and ZooKeeper don't use this option, because all locks of a session share one lease.
     #[must_use]
     pub fn with_min_validity(mut self, min_validity: Duration) -> Self {
         self.min_validity = Some(min_validity);
@@ -205,7 +211,7 @@ impl Options {
     }
 
     /// Sets whether another client's release can grant a key directly to a waiter of this locker. The default is
-    /// `true`. Only a single Redis server and PostgreSQL use this option.
+    /// `true`. Only PostgreSQL and a single Redis server without failover mode or sharding use this option.
     ///
     /// A direct handoff saves the waiter another acquire. On Redis without an append-only file, that saves a network
     /// round trip. Otherwise the waiter still confirms the grant, but with a read instead of a write.
@@ -243,7 +249,8 @@ impl Options {
         self
     }
 
-    /// Sets a note that is shown next to the [name](Self::with_name), such as `db upgrade, ask ann`.
+    /// Sets a note that is shown next to the [name](Self::with_name), such as `db upgrade, ask ann`. Without a
+    /// name, servers store neither the note nor the process id.
     #[must_use]
     pub fn with_reason(mut self, reason: impl Into<String>) -> Self {
         self.reason = Some(reason.into());
@@ -457,7 +464,7 @@ impl LeaseTiming {
         }
         let message = format!(
             "the server granted a TTL of {granted:?}, which leaves {valid_for:?} after clock drift and margin: too \
-             short to renew every {:?}; use a longer TTL or smaller margins",
+             short to renew every {:?}; renew earlier, or use a longer TTL or smaller margins",
             timing.renew_every
         );
         Err(Error::new(ErrorKind::InvalidInput, message).without_effect())

@@ -51,7 +51,12 @@ pub(super) fn deserialize_max_hold<'de, D: Deserializer<'de>>(
     input: D,
 ) -> Result<Option<Duration>, D::Error> {
     if input.is_human_readable() {
-        return humantime_serde::deserialize(input);
+        let limit: Option<Duration> = humantime_serde::deserialize(input)?;
+        // Every other duration has an upper limit that catches this mistake.
+        if limit >= Some(Duration::from_secs(30 * 24 * 60 * 60)) {
+            tracing::warn!("max_hold is a month or longer; if you meant minutes, write `m` instead of `M`");
+        }
+        return Ok(limit);
     }
     match Option::<Limit>::deserialize(input) {
         Ok(limit) => limit.map(|limit| limit.0).transpose().map_err(de::Error::custom),

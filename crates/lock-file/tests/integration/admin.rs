@@ -115,6 +115,17 @@ async fn every_reader_is_counted() {
 }
 
 #[tokio::test]
+async fn a_prefix_only_causes_a_warning() {
+    lock_conformance::log::capture();
+    let (directory, locks) = locks();
+    let staging =
+        FileLocker::open_with(directory.path(), &Options::default().with_prefix("staging")).unwrap();
+    assert_eq!(lock_conformance::log::warnings_containing("staging").len(), 1);
+    let _guard = locks.lock(KEY).await.unwrap();
+    assert!(staging.try_lock_now(KEY).unwrap().is_none(), "older clients ignore the prefix too");
+}
+
+#[tokio::test]
 async fn inspecting_changes_nothing() {
     let (directory, locks) = locks();
     let options = Options::default().with_inspect_only(true);

@@ -77,9 +77,9 @@ enum Command {
         /// The cluster to open the slots on
         #[arg(long, required_unless_present = "retire")]
         to: Option<String>,
-        /// The longest TTL of any application that used the old cluster, in seconds. Holders may consider their locks
-        /// held for this long
-        #[arg(long, value_parser = seconds, required_unless_present = "retire")]
+        /// The longest TTL of any application that used the old cluster, in seconds, such as 60s. Holders may
+        /// consider their locks held for this long
+        #[arg(long, value_parser = longest_ttl, required_unless_present = "retire")]
         longest_ttl: Option<Duration>,
         /// Confirm that the old cluster is shut down and will stay down. A client that can still reach it keeps its
         /// locks, so a key could have two holders
@@ -116,6 +116,15 @@ fn seconds(text: &str) -> Result<Duration, String> {
     let seconds =
         text.trim_end_matches('s').parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
     seconds.ok_or_else(|| format!("expected a number of seconds, but got {text:?}"))
+}
+
+/// Warns about a number without a unit, because a key can have two holders if it was meant as minutes.
+fn longest_ttl(text: &str) -> Result<Duration, String> {
+    let ttl = seconds(text)?;
+    if !text.ends_with('s') {
+        tracing::warn!("--longest-ttl {text} means {text} seconds; write {text}s to confirm that");
+    }
+    Ok(ttl)
 }
 
 fn slots_or_all(text: &str) -> Result<Slots, lock_sharded::Error> {
