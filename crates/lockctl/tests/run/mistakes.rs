@@ -52,9 +52,15 @@ fn wrong_arguments_lead_to_the_right_ones() -> Result<()> {
         ("status", 64, "lockctl show KEY"),
         ("ls --at 127.0.0.1:7000", 64, "redis://127.0.0.1:7000"),
         ("run --ttl 2d a true", 64, "from 5s to 24h"),
+        ("once a --every 1d --untill-success -- true", 64, "--until-success"),
+        ("run a echo --untill-success -n", 0, "--untill-success -n"),
+        ("run a --command false", 1, ""),
+        ("hold a --for 1h30", 64, "1h30m"),
+        ("hold a --for 0.1", 0, "0.1 means 0.1 seconds"),
     ] {
         let (stdout, stderr) = fixture.assert_exit(code, line.split(' '))?;
         ensure!((stdout + &stderr).contains(expected), "{line}: {stderr}");
     }
+    ensure!(fixture.assert_exit(127, ["run", "a", "echo hello"])?.1.contains("use -c"));
     Ok(())
 }

@@ -120,6 +120,14 @@ fn missing_command_is_a_recorded_failure_and_leaves_the_run_pending() -> Result<
 }
 
 #[test]
+fn missing_command_is_reported_without_waiting_for_the_lock() -> Result<()> {
+    let fixture = RedisFixture::new("missing")?;
+    let _holder = fixture.run("1m", UNTIL_GO)?;
+    let broken = fixture.start("log", &["once", "--run", "1", "--wait", "1h", &fixture.key, "/no/such"])?;
+    broken.assert_exit(127).map(drop)
+}
+
+#[test]
 fn later_names_and_periods_run_again() -> Result<()> {
     on_each_backend("periods", |fixture| {
         for (name, code, runs) in [("007", 0, 1), ("7", 0, 1), ("006", 65, 1), ("010", 0, 2), ("007", 0, 2)] {

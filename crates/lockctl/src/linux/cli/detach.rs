@@ -61,7 +61,7 @@ pub(super) fn adapt_help(arg: Arg) -> Arg {
 }
 
 fn parse_time(text: &str) -> Result<Duration, String> {
-    Some(duration::parse(text)?)
+    Some(duration::parse_long(text)?)
         .filter(|time| (Duration::from_secs(1)..=Options::MAX_TTL).contains(time))
         .ok_or_else(|| "the time must be from 1s to 24h".to_owned())
 }

@@ -53,6 +53,10 @@ pub(crate) fn find(program: &OsStr) -> Result<PathBuf, ExitReason> {
             let path = path.display();
             ExitReason::new(code::CANNOT_RUN, format!("{path} is not executable"))
         }
+        None if name.to_string().contains(' ') => ExitReason::new(
+            code::NOT_FOUND,
+            format!("command not found: {name}; to run a whole command line, use -c"),
+        ),
         None => ExitReason::new(code::NOT_FOUND, format!("command not found: {name}")),
     })
 }
