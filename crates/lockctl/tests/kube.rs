@@ -19,7 +19,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use test_cluster::{
-    Cluster,
+    Cluster, Kube,
     kube::{KIND, KUBECTL},
     tools,
 };
@@ -34,6 +34,23 @@ fn verbose_prints_the_server_and_the_namespace() -> Result<()> {
         format!("connected to kube:https://{}/default with prefix \"lock\"", server.at(0).address());
     ensure!(stderr.contains(&expected), "{stderr}");
     Ok(())
+}
+
+#[test]
+fn queries_only_need_get_and_list() -> Result<()> {
+    let kube = Kube::start()?;
+    for command in [
+        "create serviceaccount monitor",
+        "create role monitor --verb=get,list --resource=leases",
+        "create rolebinding monitor --role=monitor --serviceaccount=default:monitor",
+    ] {
+        kube.kubectl(&command.split(' ').collect::<Vec<_>>())?;
+    }
+    let fixture = Fixture::new("read-only", kube.url_in("default"))?;
+    let token_file = fixture.dir.path().join("token");
+    fs::write(&token_file, kube.kubectl(&["create", "token", "monitor"])?)?;
+    let url = format!("{}&token-file={}", kube.anonymous_url_in("default"), token_file.display());
+    fixture.assert_queries_work(&[("LOCKCTL_AT", &url)])
 }
 
 #[test]

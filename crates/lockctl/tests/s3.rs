@@ -15,7 +15,10 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use test_cluster::minio::{ACCESS_KEY_ID, BUCKET, KIND, SECRET_ACCESS_KEY};
+use test_cluster::{
+    Minio,
+    minio::{ACCESS_KEY_ID, BUCKET, KIND, SECRET_ACCESS_KEY},
+};
 
 #[test]
 fn verbose_prints_the_endpoint_from_the_environment() -> Result<()> {
@@ -27,6 +30,19 @@ fn verbose_prints_the_endpoint_from_the_environment() -> Result<()> {
     let expected = format!("connected to s3://{BUCKET}?region=us-east-1&endpoint={endpoint} with prefix");
     ensure!(code == 0 && stderr.contains(&expected) && !stderr.contains(SECRET_ACCESS_KEY), "{stderr}");
     Ok(())
+}
+
+#[test]
+fn queries_do_not_need_put_object() -> Result<()> {
+    let minio = Minio::start()?;
+    let policy = include_str!("../../lock-object/README.md").split("```json").nth(1).context("a policy")?;
+    let policy = policy.split("```").next().unwrap_or_default().replace(r#", "s3:PutObject""#, "");
+    ensure!(!policy.contains("PutObject"), "{policy}");
+    let credentials = minio.assume_role(&policy)?;
+    let url = format!("s3://{BUCKET}/locks?endpoint={}", minio.endpoint());
+    let reader: Vec<(&str, &str)> =
+        credentials.iter().map(|(name, value)| (*name, &**value)).chain([("LOCKCTL_AT", &*url)]).collect();
+    fixture::Fixture::new("read-only", minio.url().replace('?', "/locks?"))?.assert_queries_work(&reader)
 }
 
 #[test]

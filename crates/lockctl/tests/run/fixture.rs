@@ -142,6 +142,39 @@ impl Fixture {
         self.assert_exit(0, args)?.0.lines().map(|line| Ok(serde_json::from_str(line)?)).collect()
     }
 
+    /// Checks that `ls`, `show` and `runs` report every kind of record without a warning, if the variables in `reader`
+    /// give them a read-only user.
+    pub(crate) fn assert_queries_work(&self, reader: &[(&str, &str)]) -> Result<()> {
+        let mut queries = vec![("ls", 0, "held"), ("show held", 0, "is held"), ("show slots", 0, "slots")];
+        let mut holders = Vec::new();
+        let mut hold = |args: &str| {
+            let args: Vec<&str> = ["hold"].into_iter().chain(args.split(' ')).collect();
+            holders.push(self.start(args[1], &args)?);
+            holders[holders.len() - 1].wait_for_text("holding")
+        };
+        ["held", "slots --slots 2", "broken"].into_iter().try_for_each(&mut hold)?;
+        if !["kube:", "s3:", "mysql:"].iter().any(|scheme| self.url.starts_with(scheme)) {
+            hold("shared --shared")?;
+            queries.push(("show shared", 0, "reader"));
+        }
+        if !self.url.starts_with("redlock:") {
+            self.assert_exit(0, ["once", "--every", "1d", "job", "true"])?;
+            queries.push(("runs --every 1d job", 0, "exit code 0"));
+        }
+        let token = self.json(&["show", "--json", "broken"])?[0]["token"].to_string();
+        self.assert_exit(0, ["break", "--token", token.trim_matches('"'), "--reason", "it hangs", "broken"])?;
+        holders.remove(2).assert_exit(79)?;
+        wait_until("the broken key to be free", || Ok(run(&mut self.lockctl(["show", "broken"]))?.0 == 1))?;
+        queries.push(("show broken", 1, "it hangs"));
+        for (args, expected_code, expected) in queries {
+            let (code, stdout, stderr) = run(self.lockctl(args.split(' ')).envs(reader.iter().copied()))?;
+            let output = stdout + &stderr;
+            ensure!(code == expected_code && output.contains(expected), "{args}: exit code {code}: {output}");
+            ensure!(!output.contains("warning"), "{args}: {output}");
+        }
+        Ok(())
+    }
+
     pub(crate) fn wait_for(&self, file: &str) -> Result<()> {
         wait_until(&format!("the command to create {file}"), || Ok(self.dir.path().join(file).exists()))
     }

@@ -17,6 +17,7 @@ mod once;
 mod outages;
 mod permits;
 mod postgres;
+mod read_only;
 #[cfg(feature = "redlock")]
 mod servers;
 mod shared;

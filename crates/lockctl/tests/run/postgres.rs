@@ -50,18 +50,6 @@ fn queries_do_not_write() -> Result<()> {
         ensure!(stderr.contains("has no lock table"), "{args:?}: {stderr}");
     }
     assert_eq!(postgres.sql("SELECT to_regnamespace('locks')")?, "");
-
-    fixture.assert_exit(0, ["once", "--run", "1", "job", "true"])?;
-    let _held = fixture.run("1m", r#"touch "$DIR/ready"; sleep 60"#)?;
-    postgres.sql("CREATE ROLE viewer LOGIN IN ROLE pg_read_all_data")?;
-    postgres.sql("ALTER ROLE viewer SET default_transaction_read_only = on")?;
-    let url: String = url_of(&postgres, "viewer") + "?schema=locks";
-    for (args, expected) in
-        [(&["ls"][..], &*fixture.key), (&["show", &fixture.key], "is held"), (&["runs", "job"], "job")]
-    {
-        let (stdout, _) = fixture.assert_exit(0, [args, &["--at", &url]].concat())?;
-        ensure!(stdout.contains(expected), "{args:?}: {stdout}");
-    }
     Ok(())
 }
 

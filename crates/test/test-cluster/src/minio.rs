@@ -6,6 +6,7 @@ use std::{
     io::{BufRead, BufReader, Write},
     net::TcpStream,
     path::Path,
+    process::Command,
 };
 
 use anyhow::{Context, Result, bail, ensure};
@@ -128,6 +129,39 @@ impl Minio {
     /// Returns the port, which stays the same across restarts.
     pub fn port(&self) -> u16 {
         self.port
+    }
+
+    /// Returns the environment variables with temporary credentials under `policy`, in which `my-bucket` stands for the
+    /// [`BUCKET`].
+    pub fn assume_role(&self, policy: &str) -> Result<[(&'static str, String); 3]> {
+        let output = Command::new("curl")
+            .args([
+                "--silent",
+                "--show-error",
+                "--noproxy",
+                "*",
+                "--aws-sigv4",
+                "aws:amz:us-east-1:sts",
+                "--user",
+            ])
+            .arg(format!("{}:{}", ACCESS_KEY_ID, SECRET_ACCESS_KEY))
+            .args(["--data", "Action=AssumeRole&Version=2011-06-15", "--data-urlencode"])
+            .arg(format!("Policy={}", policy.replace("my-bucket", BUCKET)))
+            .arg(self.endpoint() + "/")
+            .output()
+            .context("cannot run curl")?;
+        ensure!(output.status.success(), "curl failed: {}", String::from_utf8_lossy(&output.stderr));
+        let response = String::from_utf8(output.stdout)?;
+        let field = |name: &str| {
+            let value =
+                response.split_once(&format!("<{name}>")).and_then(|(_, rest)| rest.split('<').next());
+            value.map(str::to_owned).with_context(|| format!("MinIO has issued no credentials: {response}"))
+        };
+        Ok([
+            ("AWS_ACCESS_KEY_ID", field("AccessKeyId")?),
+            ("AWS_SECRET_ACCESS_KEY", field("SecretAccessKey")?),
+            ("AWS_SESSION_TOKEN", field("SessionToken")?),
+        ])
     }
 
     /// Starts the server again with its data, and waits until it is ready. Kills it first if it is running.

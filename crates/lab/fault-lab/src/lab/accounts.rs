@@ -2,11 +2,11 @@
 //!
 //! [`Restricted`]: super::ServerSetup::Restricted
 
-use std::{fs, process::Command};
+use std::fs;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
-use test_cluster::{EtcdCluster, Kube, Minio, Mysql, Postgres, Redis, eventually, logins, minio};
+use test_cluster::{EtcdCluster, Kube, Minio, Mysql, Postgres, Redis, eventually, logins};
 use zookeeper_client::{Acl, Acls, AuthId, Client, CreateMode, Permission};
 
 use super::{AgentOptions, HANG_TIMEOUT, Lab, Servers};
@@ -119,33 +119,7 @@ pub(crate) fn grant_on_kube(kube: &Kube) -> Result<()> {
 /// Returns options with temporary credentials under the documented policy.
 fn on_minio(server: &Minio) -> Result<AgentOptions> {
     let policy = documented_permissions(include_str!("../../../../lock-object/README.md"))?;
-    let output = Command::new("curl")
-        .args([
-            "--silent",
-            "--show-error",
-            "--noproxy",
-            "*",
-            "--aws-sigv4",
-            "aws:amz:us-east-1:sts",
-            "--user",
-        ])
-        .arg(format!("{}:{}", minio::ACCESS_KEY_ID, minio::SECRET_ACCESS_KEY))
-        .args(["--data", "Action=AssumeRole&Version=2011-06-15", "--data-urlencode"])
-        .arg(format!("Policy={}", policy.replace("my-bucket", minio::BUCKET)))
-        .arg(server.endpoint() + "/")
-        .output()
-        .context("cannot run curl")?;
-    ensure!(output.status.success(), "curl failed: {}", String::from_utf8_lossy(&output.stderr));
-    let response = String::from_utf8(output.stdout)?;
-    let field = |name: &str| {
-        let value = response.split_once(&format!("<{name}>")).and_then(|(_, rest)| rest.split('<').next());
-        value.map(Into::into).with_context(|| format!("MinIO has issued no credentials: {response}"))
-    };
-    let environment = vec![
-        ("AWS_ACCESS_KEY_ID", field("AccessKeyId")?),
-        ("AWS_SECRET_ACCESS_KEY", field("SecretAccessKey")?),
-        ("AWS_SESSION_TOKEN", field("SessionToken")?),
-    ];
+    let environment = server.assume_role(policy)?.map(|(name, value)| (name, value.into())).into();
     Ok(AgentOptions { environment, ..AgentOptions::default() })
 }
 

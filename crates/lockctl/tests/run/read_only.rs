@@ -1,0 +1,92 @@
+//! `ls`, `show` and `runs` work as the read-only user that the manual documents for each backend.
+
+use anyhow::{Context, Result};
+use test_cluster::{Postgres, Redis, ZooKeeper};
+
+use crate::fixture::Fixture;
+
+/// Precedes the ACL rules for a single Redis server.
+const MONITOR: &str = "`lockctl runs` needs";
+
+fn assert_queries_work(url: String, reader_url: &str) -> Result<()> {
+    Fixture::new("read-only", url)?.assert_queries_work(&[("LOCKCTL_AT", reader_url)])
+}
+
+/// Creates a user with the ACL rules that follow each of `phrases` in the manual, and returns its URL.
+fn redis_user(redis: &Redis, phrases: &[&str]) -> Result<String> {
+    for phrase in phrases {
+        let (_, rest) =
+            include_str!("../../../../docs/operations.md").split_once(phrase).context("no such phrase")?;
+        let rules = rest.split('`').nth(1).context("no rules")?.split_whitespace();
+        redis.command(
+            &["ACL", "SETUSER", "monitor", "on", ">secret"].into_iter().chain(rules).collect::<Vec<_>>(),
+        )?;
+    }
+    Ok(redis.url().replace("://", "://monitor:secret@"))
+}
+
+#[test]
+fn on_redis() -> Result<()> {
+    let redis = Redis::start()?;
+    assert_queries_work(redis.url(), &redis_user(&redis, &[MONITOR])?)
+}
+
+#[test]
+#[cfg(feature = "redlock")]
+fn on_redlock() -> Result<()> {
+    let servers = [Redis::start()?, Redis::start()?, Redis::start()?];
+    let user = |redis| redis_user(redis, &[MONITOR, "a monitoring user also needs"]);
+    let reader_url = format!("redlock:{}", servers.iter().map(user).collect::<Result<Vec<_>>>()?.join(","));
+    let fixture =
+        Fixture::new("read-only", format!("redlock:{}", servers.each_ref().map(Redis::url).join(",")))?;
+    fixture.assert_queries_work(&[("LOCKCTL_AT", &reader_url)])?;
+    fixture.assert_exit(0, ["servers", "--at", &reader_url]).map(drop)
+}
+
+#[test]
+fn on_postgres() -> Result<()> {
+    let postgres = Postgres::durable()?;
+    let url = postgres.url() + "?schema=locks";
+    Fixture::new("setup", url.clone())?.assert_exit(0, ["run", "setup", "true"])?;
+    postgres.sql(
+        "CREATE ROLE monitor LOGIN; ALTER ROLE monitor SET default_transaction_read_only = on;
+         GRANT USAGE ON SCHEMA locks TO monitor; GRANT SELECT ON locks.lock_lease TO monitor",
+    )?;
+    assert_queries_work(url.clone(), &url.replace("//postgres@", "//monitor@"))
+}
+
+#[test]
+#[cfg(feature = "mysql")]
+#[ignore = "slow; `cargo xtask test-all --full` runs it"]
+fn on_mysql() -> Result<()> {
+    let server = test_cluster::Mysql::start()?;
+    Fixture::new("setup", server.url())?.assert_exit(0, ["run", "setup", "true"])?;
+    server.sql("CREATE USER monitor; GRANT SELECT ON shop.lock_lease TO monitor")?;
+    assert_queries_work(server.url(), &server.url().replace("root", "monitor"))
+}
+
+#[test]
+#[cfg(feature = "etcd")]
+#[ignore = "slow; `cargo xtask test-all --full` runs it"]
+fn on_etcd() -> Result<()> {
+    let etcd = test_cluster::Etcd::builder().password("secret").start()?;
+    // The range is the prefix `lock/`, in base64.
+    let permission = r#"{"permType": "READ", "key": "bG9jay8=", "range_end": "bG9jazA="}"#;
+    etcd.call("/v3/auth/role/add", r#"{"name": "monitor"}"#)?;
+    etcd.call("/v3/auth/role/grant", &format!(r#"{{"name": "monitor", "perm": {permission}}}"#))?;
+    etcd.call("/v3/auth/user/add", r#"{"name": "monitor", "password": "secret"}"#)?;
+    etcd.call("/v3/auth/user/grant", r#"{"user": "monitor", "role": "monitor"}"#)?;
+    let url = |user: &str| format!("etcd:http://{user}:secret@{}", etcd.address());
+    assert_queries_work(url("root"), &url("monitor"))
+}
+
+#[test]
+#[ignore = "slow; `cargo xtask test-all --full` runs it"]
+fn on_zookeeper() -> Result<()> {
+    let zookeeper = ZooKeeper::start()?;
+    let address = zookeeper.address();
+    assert_queries_work(
+        format!("zk://clerk:secret@{address}?acl=auth::cdrwa,world:anyone:r"),
+        &format!("zk://{address}"),
+    )
+}
