@@ -23,6 +23,22 @@ const MAX_REQUESTS: u32 = 8;
 /// The revision that a renewal is waiting for. The stream resets it to `None` once it has reached that revision.
 pub(super) type Awaited = watch::Sender<Option<i64>>;
 
+/// The renewal's side of the check.
+pub(super) struct Check(watch::Receiver<Option<i64>>);
+
+impl Check {
+    pub(super) fn start(awaited: &Awaited, revision: i64) -> Self {
+        awaited.send_replace(Some(revision));
+        Self(awaited.subscribe())
+    }
+
+    /// Waits until the stream has reached the revision, or nothing is watched.
+    pub(super) async fn passed(mut self) {
+        // The wait cannot fail, because the session has a sender.
+        let _ = self.0.wait_for(Option::is_none).await;
+    }
+}
+
 /// The stream's side of the check.
 pub(super) struct Progress {
     awaited: Awaited,

@@ -31,12 +31,12 @@ impl Endpoints {
         // This normally completes first, because a renewal takes two round trips. The second one checks the watches.
         let read = pin!(async {
             match self.read_with_quorum(server().kv.clone()).await {
-                Ok(revision) => watches.reach(revision),
+                Ok(revision) => watches.check(revision),
                 Err(_) => future::pending().await,
             }
         });
         let (reply, read) = match select(read, pin!(self.renew_lease(lease))).await {
-            Either::Left((reached, renewal)) => (renewal.await, Either::Left(future::ready(reached))),
+            Either::Left((check, renewal)) => (renewal.await, Either::Left(future::ready(check))),
             Either::Right((reply, read)) => (reply, Either::Right(read)),
         };
         if !reply.result.as_ref().is_ok_and(|renewed| renewed.ttl() > 0) {
@@ -44,16 +44,16 @@ impl Endpoints {
         }
         // The renewal may have caused a failover.
         let server = server();
-        let reached = tokio::select! {
+        let check = tokio::select! {
             biased;
-            reached = read => reached,
+            check = read => check,
             found = self.find_updated_member(&server) => match found {
-                Ok(revision) => watches.reach(revision),
+                Ok(revision) => watches.check(revision),
                 Err(failure) => return reply.with(Err(failure)),
             },
         };
         restart_timeout();
-        reached.await;
+        check.passed().await;
         reply
     }
 

@@ -31,7 +31,7 @@ use tokio::{
 use crate::{
     client::{
         endpoints::{Endpoints, Server},
-        progress::{Awaited, Progress},
+        progress::{Awaited, Check, Progress},
     },
     error::{ErrorClass, Failure, NO_TOKEN},
     protocol::txn,
@@ -96,12 +96,11 @@ impl Watches {
         Self { commands: sender, last_id: AtomicI64::new(0), awaited }
     }
 
-    /// Starts to check the stream. The future completes once the stream has reached `revision`, or nothing is watched.
-    pub(super) fn reach(&self, revision: i64) -> impl Future<Output = ()> + use<> {
-        let mut awaited = self.awaited.subscribe();
-        self.awaited.send_replace(Some(revision));
+    /// Starts to check that the stream has reached `revision`.
+    pub(super) fn check(&self, revision: i64) -> Check {
+        let check = Check::start(&self.awaited, revision);
         self.submit(Command::CheckProgress);
-        async move { drop(awaited.wait_for(Option::is_none).await) }
+        check
     }
 
     /// Watches `key`, which was created before the revision `before`. Set `twice` if the caller must be notified of the
