@@ -8,7 +8,7 @@
 //! releases before 3.4.25 and 3.5.8 can send a notification ahead of them. Later releases ignore the request while a
 //! watch is unsynced, so it is repeated.
 
-use std::{future, time::Duration};
+use std::time::Duration;
 
 use tokio::{
     sync::watch,
@@ -17,7 +17,7 @@ use tokio::{
 
 use crate::error::Failure;
 
-/// How many notifications are requested within one request timeout, before the stream counts as dead.
+/// How many notifications are requested within one timeout, before the stream counts as dead.
 const MAX_REQUESTS: u32 = 8;
 
 /// The revision that a renewal is waiting for. The stream resets it to `None` once it has reached that revision.
@@ -28,7 +28,8 @@ pub(super) struct Check(watch::Receiver<Option<i64>>);
 
 impl Check {
     pub(super) fn start(awaited: &Awaited, revision: i64) -> Self {
-        awaited.send_replace(Some(revision));
+        // An earlier renewal may still be waiting.
+        awaited.send_modify(|awaited| *awaited = Some(revision).max(*awaited));
         Self(awaited.subscribe())
     }
 
@@ -51,6 +52,17 @@ impl Progress {
         Self { awaited, requests: 0, last_request: Instant::now() }
     }
 
+    /// Waits until a renewal is waiting for the stream.
+    pub(super) async fn awaited(&self) {
+        // The wait cannot fail, because `self` has a sender.
+        let _ = self.awaited.subscribe().wait_for(Option::is_some).await;
+    }
+
+    /// Lets the renewal pass, because nothing is watched and no event can be missed.
+    pub(super) fn pass(&mut self) {
+        self.record(i64::MAX);
+    }
+
     /// Records that the stream has reached `revision`.
     pub(super) fn record(&mut self, revision: i64) {
         if self.awaited.send_if_modified(|awaited| awaited.take_if(|awaited| *awaited <= revision).is_some())
@@ -59,16 +71,14 @@ impl Progress {
         }
     }
 
-    /// Gives the stream a whole request timeout again.
+    /// Gives the stream a whole timeout again.
     pub(super) fn restart(&mut self) {
         self.requests = 0;
     }
 
     /// Waits until the stream has to request a notification, or fails if that has been in vain for `timeout`.
     pub(super) async fn next_request(&mut self, timeout: Duration) -> Result<(), Failure> {
-        if self.awaited.borrow().is_none() {
-            return future::pending().await;
-        }
+        self.awaited().await;
         if self.requests > 0 {
             time::sleep_until(self.last_request + timeout / MAX_REQUESTS).await;
         }

@@ -57,8 +57,6 @@ pub(crate) struct Watches {
 enum Command {
     Create(i64, Watched),
     Cancel(i64, bool),
-    /// Wakes the task, because a renewal is waiting for the stream's progress.
-    CheckProgress,
 }
 
 /// A key to watch. `gone` receives the revision at which the key was found to be gone, or the error that prevents
@@ -98,9 +96,7 @@ impl Watches {
 
     /// Starts to check that the stream has reached `revision`.
     pub(super) fn check(&self, revision: i64) -> Check {
-        let check = Check::start(&self.awaited, revision);
-        self.submit(Command::CheckProgress);
-        check
+        Check::start(&self.awaited, revision)
     }
 
     /// Watches `key`, which was created before the revision `before`. Set `twice` if the caller must be notified of the
@@ -222,9 +218,13 @@ impl Stream {
     /// Waits until there are watches. Returns `false` if the session was dropped.
     async fn wait_for_watches(&mut self) -> bool {
         while self.watched.is_empty() {
-            match self.commands.recv().await {
-                Some(command) => drop(self.on_command(command)),
-                None => return false,
+            tokio::select! {
+                biased;
+                command = self.commands.recv() => match command {
+                    Some(command) => drop(self.on_command(command)),
+                    None => return false,
+                },
+                () = self.progress.awaited() => self.progress.pass(),
             }
         }
         true
@@ -232,7 +232,7 @@ impl Stream {
 
     /// Applies a command, and returns the requests that must be sent immediately.
     fn on_command(&mut self, command: Command) -> Vec<WatchRequest> {
-        let requests = match command {
+        match command {
             Command::Create(id, watched) => {
                 let creates = watched.requests(id).collect();
                 self.watched.insert(id, watched);
@@ -243,13 +243,7 @@ impl Stream {
                 self.pending_cancels.extend(watch_ids(id, twice));
                 Vec::new()
             }
-            Command::CheckProgress => Vec::new(),
-        };
-        if self.watched.is_empty() {
-            // No event can be missed, and etcd sends no notification on a stream without watches.
-            self.progress.record(i64::MAX);
         }
-        requests
     }
 
     async fn serve_at(
@@ -298,11 +292,9 @@ impl Stream {
                     }
                 }
                 () = time::sleep_until(flush_at), if !self.pending_cancels.is_empty() => must_flush = true,
-                due = self.progress.next_request(timeout) => {
-                    due?;
-                    self.send(WatchRequest::Progress, &mut requests, &mut responses).await?;
+                due = self.progress.next_request(endpoints.stream_timeout()) => {
+                    self.request_progress(due, &mut requests, &mut responses).await?;
                 }
-                () = future::ready(()), if !self.unchecked.is_empty() => {}
                 () = &mut failed_over => return Err(Failure::NoResponse(timeout)),
             }
             if had_no_cancels {
@@ -313,16 +305,29 @@ impl Stream {
                     self.send(WatchRequest::Cancel(id), &mut requests, &mut responses).await?;
                 }
             }
-            // Only one read at a time, so that a renewal doesn't wait until thousands of keys have been read.
-            if !self.unchecked.is_empty() {
-                self.check_keys(&responses).await?;
+            while !self.unchecked.is_empty() {
+                self.check_keys(&mut requests, &mut responses).await?;
             }
-            if self.unchecked.is_empty()
-                && mem::take(&mut self.denied).iter().any(|id| self.watched.contains_key(id))
-            {
+            if mem::take(&mut self.denied).iter().any(|id| self.watched.contains_key(id)) {
                 return Err(Failure::token_expired());
             }
         }
+    }
+
+    /// Requests a progress notification for a renewal, unless `due` says that the stream has failed.
+    async fn request_progress(
+        &mut self,
+        due: Result<(), Failure>,
+        requests: &mut WatchRequestSender,
+        responses: &mut ResponseStream<'_>,
+    ) -> Result<(), Failure> {
+        // etcd sends no notification on a stream without watches.
+        if self.watched.is_empty() {
+            self.progress.pass();
+            return Ok(());
+        }
+        due?;
+        self.send(WatchRequest::Progress, requests, responses).await
     }
 
     /// Sends a request, and handles responses in the meantime. The server stops reading if its responses aren't read.
@@ -409,13 +414,29 @@ impl Stream {
 
     /// Reads the keys whose watches may have missed a deletion. A partitioned member misses deletions without reporting
     /// an error. It can't serve this quorum read, which causes a failover.
-    async fn check_keys(&mut self, responses: &ResponseStream<'_>) -> Result<(), Failure> {
-        let server = responses.server;
+    async fn check_keys(
+        &mut self,
+        requests: &mut WatchRequestSender,
+        responses: &mut ResponseStream<'_>,
+    ) -> Result<(), Failure> {
+        let (server, endpoints) = (responses.server, responses.endpoints);
         let mut batch = self.unchecked.split_off(self.unchecked.len().saturating_sub(MAX_KEYS_PER_READ));
         batch.retain(|id| self.watched.contains_key(id));
         let read = txn::read_all(batch.iter().map(|id| &*self.watched[id].key));
         let read = async || server.kv.clone().txn(read.clone()).await;
-        let response = match responses.endpoints.send_authenticated(&server.name, read).await {
+        let mut read = std::pin::pin!(endpoints.send_authenticated(&server.name, read));
+        // A renewal must not have to wait for this read, or for the thousands that can follow it.
+        let response = loop {
+            tokio::select! {
+                biased;
+                response = &mut read => break response,
+                response = responses.stream.message() => self.drain_responses(response?, responses)?,
+                due = self.progress.next_request(endpoints.stream_timeout()) => {
+                    self.request_progress(due, requests, responses).await?;
+                }
+            }
+        };
+        let response = match response {
             Err(failure) if failure.class() == ErrorClass::Rejected => {
                 let error = failure.into_error(&server.name, Effect::None);
                 batch.into_iter().for_each(|id| self.notify(id, Err(error.clone())));
