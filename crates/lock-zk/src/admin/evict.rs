@@ -110,8 +110,9 @@ impl ZkStore {
     /// Replaces `nodes` with placeholders, in a new session that outlasts the sessions of their holders.
     async fn replace(&self, nodes: &[HeldNode], request: Request<'_>) -> Result<bool> {
         // If the session timeout of any holder is unknown, use the longest that the servers allow.
-        let needed: Option<Duration> = nodes.iter().filter_map(|node| parse_ttl(&node.data)).max();
-        let are_known = nodes.iter().all(|node| parse_ttl(&node.data).is_some());
+        let ttls = try_join_all(nodes.iter().map(|node| self.session_timeout(node))).await?;
+        let needed: Option<Duration> = ttls.iter().copied().max().flatten();
+        let are_known = ttls.iter().all(Option::is_some);
         let connection =
             self.ensemble.open_with_ttl(needed.filter(|_| are_known).unwrap_or(Options::MAX_TTL)).await?;
         if needed.is_some_and(|needed| connection.granted() < needed) {
@@ -141,6 +142,15 @@ impl ZkStore {
             }
             _ => error,
         })
+    }
+
+    /// Returns the session timeout that the holder of `node` has stored.
+    async fn session_timeout(&self, node: &HeldNode) -> Result<Option<Duration>> {
+        if !self.prefix.is_by_slot() {
+            return Ok(parse_ttl(&node.data));
+        }
+        let (connection, client) = self.admin_connection().await?;
+        Ok(parse_ttl(&self.session_info(&connection, &client, node.stat.ephemeral_owner).await?))
     }
 
     /// Evicts `nodes`. If the record is still to be written, the first node goes together with it, and nothing changes

@@ -143,8 +143,8 @@ impl ZkStore {
                 holder.fencing_token = eviction.fencing_token;
             }
             if self.prefix.is_by_slot() {
-                holder.identity =
-                    self.session_identity(connection, client, node.stat.ephemeral_owner).await?;
+                let info = self.session_info(connection, client, node.stat.ephemeral_owner).await?;
+                holder.identity = Identity::parse(&info);
             }
             let count = unread + nodes.iter().filter(|other| other.is_evicted() == holder.is_evicted).count();
             holder.readers = node.name.is_shared().then_some(count);

@@ -69,7 +69,8 @@ impl Ensemble {
         if target.tls.is_some() {
             crate::config::tls::install_crypto_provider();
         }
-        if query::is_misplaced(&target.addresses) {
+        // One of our own parameters can only be in a chroot on purpose.
+        if query::is_misplaced(&target.addresses) && !query::hides_parameter(&target.addresses) {
             tracing::warn!("in the ZooKeeper connection string, {}", query::MISPLACED);
         }
         Ok(Self {

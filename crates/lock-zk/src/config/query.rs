@@ -36,7 +36,7 @@ pub(crate) fn is_misplaced(addresses: &str) -> bool {
 }
 
 /// Returns whether `addresses` contains one of our parameters, which would then have no effect.
-pub(super) fn hides_parameter(addresses: &str) -> bool {
+pub(crate) fn hides_parameter(addresses: &str) -> bool {
     let mut pairs = addresses.split(['?', '&']).skip(1).filter_map(|pair| pair.split_once('='));
     addresses.contains('?') && pairs.any(|(name, _)| index(name).is_some())
 }

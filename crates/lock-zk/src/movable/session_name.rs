@@ -1,11 +1,11 @@
-//! The identity of a sharded locker, which is stored once per session.
+//! The identity and the session timeout of a sharded locker, which are stored once per session.
 //!
-//! It can't be in the entries, because earlier versions can't parse anything after the epoch in a sharded entry.
+//! They can't be in the entries, because earlier versions can't parse anything after the epoch in a sharded entry.
 
 use std::sync::atomic::Ordering;
 
 use lock_core::{
-    Identity, Result,
+    Result,
     backend::{restart_timeout, with_timeout},
 };
 use zookeeper_client::{Client, CreateMode, Error as ZkError};
@@ -16,14 +16,15 @@ use crate::{
 };
 
 impl ZkStore {
-    /// Stores the identity for `session`, if the locker is sharded and hasn't done so yet. After a transient
+    /// Stores the holder info for `session`, if the locker is sharded and hasn't done so yet. After a transient
     /// error, such as an exceeded quota, the next call tries again.
     pub(crate) async fn name_session(&self, session: &Session) {
-        let is_due = self.prefix.is_by_slot() && !session.is_name_settled.load(Ordering::Relaxed);
-        let Some(identity) = self.name.as_ref().filter(|_| is_due) else { return };
+        if !self.prefix.is_by_slot() || session.is_name_settled.load(Ordering::Relaxed) {
+            return;
+        }
         let timeout = self.ensemble.timing().request_timeout();
         // Boxed so that acquires don't pay for the size of this future.
-        match Box::pin(with_timeout(timeout, self.create_name(session, identity))).await {
+        match Box::pin(with_timeout(timeout, self.create_name(session))).await {
             Ok(()) => {}
             Err(error) if error.is_transient() => return,
             Err(error) => {
@@ -34,15 +35,15 @@ impl ZkStore {
         restart_timeout();
     }
 
-    async fn create_name(&self, session: &Session, identity: &Identity) -> Result<()> {
+    async fn create_name(&self, session: &Session) -> Result<()> {
         let connection = session.connection().await?;
         let client = self.client(&connection)?;
         let path = self.prefix.session_name(connection.session().id().0);
-        let text = identity.to_text();
+        let data = self.holder_info(session);
         let ephemeral = CreateMode::Ephemeral.with_acls(self.ensemble.acls());
         let container = CreateMode::Container.with_acls(self.ensemble.acls());
         loop {
-            match connection.response(client.create(&path, text.as_bytes(), &ephemeral)).await {
+            match connection.response(client.create(&path, &data, &ephemeral)).await {
                 // The session may still be in use when the first slot is opened here.
                 Err(ZkError::NoNode) => {
                     self.create_with_parents(&connection, &client, self.prefix.path(), &container).await?;
@@ -53,15 +54,15 @@ impl ZkStore {
         }
     }
 
-    /// Returns the identity that was stored for `session`.
-    pub(crate) async fn session_identity(
+    /// Returns the holder info that was stored for `session`, which is empty if there is none.
+    pub(crate) async fn session_info(
         &self,
         connection: &Connection,
         client: &Client,
         session: i64,
-    ) -> Result<Option<Identity>> {
+    ) -> Result<String> {
         restart_timeout();
         let node = self.get(connection, client, &self.prefix.session_name(session)).await?;
-        Ok(node.and_then(|(text, _)| Identity::parse(&text)))
+        Ok(node.map(|(text, _)| text).unwrap_or_default())
     }
 }

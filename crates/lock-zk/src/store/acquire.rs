@@ -224,12 +224,16 @@ impl ZkStore {
 
     pub(super) fn entry_data(&self, session: &Session, slot: Option<&OpenSlot>) -> Vec<u8> {
         // A sharded entry has no identity; see `session_name.rs`.
-        slot.map_or_else(|| self.holder_info(session), OpenSlot::data)
+        match slot {
+            Some(slot) => slot.data(),
+            // Other libraries show the data as the name of a contender.
+            None if self.prefix.foreign.is_some() => Vec::new(),
+            None => self.holder_info(session),
+        }
     }
 
-    /// Returns the data of a new, unsharded node: the holder's identity if it has a name, and the session timeout, for
-    /// which an eviction has to wait.
-    fn holder_info(&self, session: &Session) -> Vec<u8> {
+    /// Returns the holder's identity if it has a name, and the session timeout, for which an eviction has to wait.
+    pub(crate) fn holder_info(&self, session: &Session) -> Vec<u8> {
         let identity = self.name.clone().map_or_else(String::new, |mut identity| {
             identity.since = SystemTime::now();
             identity.to_text()

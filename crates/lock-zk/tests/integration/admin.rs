@@ -17,6 +17,7 @@ async fn operators_see_and_break_locks() -> Result<()> {
     inspecting_creates_no_node(&zookeeper).await?;
     only_the_first_page_fetches_all_keys(&zookeeper).await?;
     a_sharded_session_gets_its_name_once_the_quota_allows_it(&zookeeper).await?;
+    a_sharded_eviction_waits_for_the_ttl_of_the_holder(&zookeeper).await?;
     evicted_readers_keep_the_key_until_each_has_released(&zookeeper).await
 }
 
@@ -91,6 +92,21 @@ async fn evicted_readers_keep_the_key_until_each_has_released(zookeeper: &ZooKee
     ensure!(locks.evict(&seen, Evict::AtOnce, Identity::here("ann")).await?);
     served(later).await.release().await?;
     ensure!(locks.try_lock(KEY).await?.is_some(), "a placeholder is left");
+    Ok(())
+}
+
+/// The holder has no name and never releases its lock. The server's maximum timeout is longer than the test waits.
+async fn a_sharded_eviction_waits_for_the_ttl_of_the_holder(zookeeper: &ZooKeeper) -> Result<()> {
+    let options =
+        Options::default().with_prefix("sharded").with_ttl(test_cluster::scaled(Duration::from_secs(4)));
+    let locks = ZkLocker::connect_movable(&*zookeeper.address().to_string(), options).await?;
+    let open = Marker::Open { epoch: Epoch::default() };
+    ensure!(locks.backend().slots().change_marker(Slot::of(&Key::new(KEY)?), None, &open).await?);
+    let guard = locks.lock(KEY).await?;
+    let holder: LockHolder = locks.holder(KEY).await?.context("the key is free")?;
+    ensure!(locks.evict(&holder, Evict::ToldFirst, Identity::here("ann")).await?);
+    let _next = soon("the end of the eviction", locks.lock(KEY)).await?;
+    ensure!(!guard.is_held());
     Ok(())
 }
 

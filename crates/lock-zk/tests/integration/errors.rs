@@ -125,7 +125,7 @@ async fn equivalent_connection_strings_share_their_locks() -> Result<()> {
         ensure!(result.is_none(), "{address:?} leads to another lock");
     }
     // A plain `?` is part of the chroot.
-    let other = ZkLocker::connect(format!("{chroot}?acl=x"), Options::default()).await?;
+    let other = ZkLocker::connect(format!("{chroot}?acl=x//?"), Options::default()).await?;
     assert_rejected(other.try_lock(KEY).await, ErrorKind::UnsafeConfig, "write `//?`");
     operator.create("/app?acl=x", &[], &persistent()).await?;
     other.lock(KEY).await?.release().await?;
