@@ -92,8 +92,10 @@ async fn find_addresses(
                         break;
                     }
                     // With two Sentinels, a single dead one causes this wait, so it has to be short.
-                    (Ordering::Equal, Some(_)) => Some(request_timeout / 32),
-                    (Ordering::Less, Some(_)) | (Ordering::Greater, _) => Some(request_timeout / 4),
+                    (Ordering::Equal, Some(first)) if votes(&reports, first) == reports.len() => {
+                        Some(request_timeout / 32)
+                    }
+                    (_, Some(_)) | (Ordering::Greater, None) => Some(request_timeout / 4),
                     // These Sentinels may be the only ones that can't reach the primary.
                     (_, None) => None,
                 };
@@ -227,6 +229,7 @@ mod tests {
     async fn majority_decides_among_equal_epochs() {
         assert_eq!(ports(&[(1, 0, FIRST), (2, 0, SECOND), (200, 0, SECOND)]).await, [2]);
         assert_eq!(ports(&[(1, 0, FIRST), (2, 0, SECOND_DOWN), (200, 0, SECOND_DOWN)]).await, [0; 0]);
+        assert_eq!(ports(&[(1, 0, FIRST), (2, 0, SECOND), (100, 0, SECOND), (100, 0, SECOND)]).await, [2]);
         assert_eq!(ports(&[(1, 0, SECOND), (2, 0, FIRST), UNWANTED]).await, [1, 2]);
         assert_eq!(ports(&[(1, 0, FIRST), (2, 0, SECOND), (3, 0, SECOND), UNWANTED, UNWANTED]).await, [2, 1]);
     }
