@@ -315,17 +315,18 @@ impl RunHistory {
 
 /// Removes the least important data from `records`, which have their line prefixes and are in the stored order.
 ///
-/// Older named runs go first, because the latest one shows that they are done. The last run of a periodic schedule goes
-/// last, because that run would be repeated.
+/// The ends of long outcomes go first, and then older named runs, because the latest one shows that they are done. The
+/// last run of a periodic schedule goes last, because that run would be repeated.
 fn make_room(records: &mut Vec<(&str, RunRecord)>) {
-    if let Some(oldest) =
+    let long = records.iter_mut().map(|(_, run)| run).filter(|run| run.outcome.len() > SHORT_OUTCOME);
+    if let Some(RunRecord { outcome, .. }) = long.min_by_key(|run| run.done) {
+        while outcome.len() > SHORT_OUTCOME || outcome.ends_with(char::is_whitespace) {
+            outcome.pop();
+        }
+    } else if let Some(oldest) =
         records.iter().rposition(|(prefix, run)| *prefix == OTHER_PREFIX && run.period.is_none())
     {
         records.remove(oldest);
-    } else if let Some((_, run)) = records.iter_mut().find(|(_, run)| run.outcome.len() > SHORT_OUTCOME) {
-        while run.outcome.len() > SHORT_OUTCOME || run.outcome.ends_with(char::is_whitespace) {
-            run.outcome.pop();
-        }
     } else {
         records.pop();
     }
@@ -584,7 +585,7 @@ mod tests {
 
     #[test]
     fn full_history_keeps_the_newest_failure_and_every_schedule() {
-        let named = (1..=13).map(|number| Run::named(number.to_string())).collect();
+        let named = (1..=13).map(|number| Run::named(format!("{number:0>200}"))).collect();
         let periodic = (1..=8).map(|days| Run::every(days * DAY)).collect();
         let schedules: [Vec<Run>; 2] = [named, periodic];
         for runs in schedules {
