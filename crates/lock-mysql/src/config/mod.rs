@@ -57,8 +57,8 @@ impl Target {
                 "enablecleartextplugin" => {
                     _ = native.query_pairs_mut().append_pair("enable_cleartext_plugin", &value)
                 }
-                "ca" | "cert" | "key" => tls.set(&format!("ssl{name}"), &value)?,
-                _ if ["ssl", "tls", "verify", "certificate"].iter().any(|word| name.contains(word)) => {
+                "ca" | "cert" | "key" if !value.is_empty() => tls.set(&format!("ssl{name}"), &value)?,
+                _ if ["ssl", "tls", "verify", "keystore"].iter().any(|word| name.contains(word)) => {
                     tls.set(&name, &value)?
                 }
                 _ => {
@@ -123,7 +123,9 @@ impl Target {
 /// Rejects a parameter with which another client would connect differently, and warns about an unknown one.
 fn check_unused(url: &Url, name: &str, value: &str) -> Result<()> {
     let agrees = match name {
-        "user" | "username" | "uid" | "pass" | "password" | "passwd" | "pwd" => false,
+        "user" | "username" | "uid" | "pass" | "password" | "passwd" | "pwd" => {
+            return Err(invalid_url(SYNTAX));
+        }
         "host" => url.host_str() == Some(value),
         "port" => value.parse() == Ok(url.port().unwrap_or(3306)),
         "database" | "db" | "dbname" => url.path().strip_prefix('/') == Some(value),
@@ -138,7 +140,11 @@ fn check_unused(url: &Url, name: &str, value: &str) -> Result<()> {
             true
         }
     };
-    if agrees { Ok(()) } else { Err(invalid_url(SYNTAX)) }
+    if agrees {
+        Ok(())
+    } else {
+        Err(invalid_url(&format!("the parameter `{name}` contradicts the rest of it; {SYNTAX}")))
+    }
 }
 
 /// Unlike a standard URL, the password can contain `/`, `?` and `#`.

@@ -45,7 +45,8 @@ fn contradiction(name: &str, value: &str, client: &Client) -> Option<&'static st
         ),
         (_, "sslcapath" | "sslcadata") => (false, "specify the CA certificates as ca=FILE"),
         (_, name) if ["ssl", "tls", "verifypeer"].iter().any(|word| name.contains(word)) => {
-            let is_off = ["false", "no", "off", "0", "none"].contains(&&*value.to_ascii_lowercase());
+            let is_off =
+                ["false", "no", "off", "0", "none", "cert_none"].contains(&&*value.to_ascii_lowercase());
             (is_off || uses_tls(client), NEEDS_TLS)
         }
         _ => return None,

@@ -45,7 +45,7 @@ impl Parameter {
             }
             "sentinelusername" => Self::SentinelUsername,
             "sentinelpassword" => Self::SentinelPassword,
-            "sentineltls" => Self::SentinelTls,
+            "sentineltls" | "sentinelssl" => Self::SentinelTls,
             _ => return None,
         })
     }

@@ -23,10 +23,13 @@ pub(super) fn parse_url(input: &str) -> Result<Target> {
         Some(scheme) => topology::parse(url, scheme, &mut parameters)?,
         None => TargetKind::Single(Box::new(parse_server(url, &mut parameters)?)),
     };
-    // The schemes for several servers have used these.
-    if parameters.contains(Parameter::Node) || parameters.contains(Parameter::PrimaryName) {
+    // Sentinel and cluster URLs have already consumed these parameters.
+    if parameters
+        .unused()
+        .any(|(name, _)| matches!(Parameter::named(name), Some(Parameter::Node | Parameter::PrimaryName)))
+    {
         return Err(invalid_input(
-            "invalid Redis URL: its scheme means a single server, but its parameters don't; start it with \
+            "invalid Redis URL: a parameter is for Sentinel or Redis Cluster; start the URL with \
              redis+sentinel:// or redis+cluster://",
         ));
     }

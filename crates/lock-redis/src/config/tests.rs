@@ -24,7 +24,7 @@ fn urls_of_other_clients_have_one_canonical_form() {
         ("unix:///a?pass=x@secret&db=1&accept_eviction=true", "unix:///a?db=1&accept_eviction=true"),
         ("redis://a?MaxTTL=90S&Replicas=2", "redis://a:6379?replicas=2&max_ttl=1m30s"),
         // These parameters agree with the rest of the URL, or are harmless.
-        ("redis://a?db=0&ssl=false&ssl_cert_reqs=none&ca=&port=6379&timeout=5", "redis://a:6379"),
+        ("redis://a?db=0&ssl=false&ssl_cert_reqs=CERT_NONE&ca=&addr=&port=6379&timeout=5", "redis://a:6379"),
         ("rediss://ann:secret@a/2?db=2&tls=true&username=ann", "rediss://a:6379/2"),
         ("redis://ann:1?x=secret@a", "redis://a:6379"),
     ] {

@@ -22,7 +22,7 @@ pub(crate) fn parse(text: &str) -> Result<Duration, String> {
         rest = after_unit.trim_start();
         let seconds = match &*unit.to_ascii_lowercase() {
             // In `90` and `1m30`, seconds are the obvious unit. In `1h30`, they aren't.
-            "" if rest.is_empty() && previous_unit.is_none_or(|unit| unit == MINUTE) => 1.0,
+            "" if number == 0.0 || rest.is_empty() && previous_unit.is_none_or(|unit| unit == MINUTE) => 1.0,
             "" if previous_unit.is_some() => {
                 return Err(format!("add a unit after {number}, as in 1h30m or 1d12h"));
             }
@@ -84,6 +84,7 @@ mod tests {
             ("2w", 1209600.0),
             (".5s", 0.5),
             ("1m30", 90.0),
+            ("1h00", 3600.0),
             ("1h 30m 15", 5415.0),
             ("30 seconds", 30.0),
             ("2HRS 5 min", 7500.0),
