@@ -19,9 +19,9 @@ async fn an_election_outlasts_a_restart_of_the_server() -> Result<()> {
     postgres.kill()?;
     wait_for_failure(&locks, "server_login_retry").await;
     let restart = async {
-        let has_failed =
-            || Ok(log::warnings_containing("election").concat().contains(&pooler.address().to_string()));
-        becomes("a failed attempt", true, has_failed).await;
+        for _ in 0..2 {
+            assert_rejected(locks.lock("other").await, ErrorKind::Unavailable, "");
+        }
         postgres.restart()
     };
     let (elected, restarted) = tokio::join!(soon("the election", locks.lead(KEY, async |_| {})), restart);

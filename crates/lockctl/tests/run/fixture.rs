@@ -153,7 +153,7 @@ impl Fixture {
             holders[holders.len() - 1].wait_for_text("holding")
         };
         ["held", "slots --slots 2", "broken"].into_iter().try_for_each(&mut hold)?;
-        if !["kube:", "s3:", "mysql:"].iter().any(|scheme| self.url.starts_with(scheme)) {
+        if !["kube:", "s3:", "mysql:", "redlock:"].iter().any(|scheme| self.url.starts_with(scheme)) {
             hold("shared --shared")?;
             queries.push(("show shared", 0, "reader"));
         }
