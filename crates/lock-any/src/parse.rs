@@ -198,6 +198,11 @@ fn parse_directory(text: &str) -> Result<std::path::PathBuf> {
             "a file: URL requires the absolute path of a local directory, as in file:/run/lock/billing",
         ));
     }
+    if path.split_once('?').is_some_and(|(_, query)| query.contains('=')) {
+        tracing::warn!(
+            "a file: URL has no parameters, so the `?` is part of the directory's name; write it as %3F"
+        );
+    }
     // Earlier versions didn't decode a name such as `my%20jobs`. If they created that directory, their locks are in it.
     let literal = PathBuf::from(path);
     let decoded = || OsString::from_vec(percent_encoding::percent_decode_str(path).collect()).into();

@@ -425,7 +425,7 @@ impl Stream {
         let read = txn::read_all(batch.iter().map(|id| &*self.watched[id].key));
         let read = async || server.kv.clone().txn(read.clone()).await;
         let mut read = std::pin::pin!(endpoints.send_authenticated(&server.name, read));
-        // A renewal must not have to wait for this read, or for the thousands that can follow it.
+        // A renewal must not have to wait for this read, or for those that follow it after a failover.
         let response = loop {
             tokio::select! {
                 biased;
