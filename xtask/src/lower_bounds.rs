@@ -28,28 +28,50 @@ pub(crate) struct Args {
 /// The major, minor and patch numbers.
 type Version = [u64; 3];
 
+/// The AWS SDK and the ZooKeeper client require more than our bounds of these crates, so the whole workspace is tested
+/// with these versions.
+const RAISED_BOUNDS: [(&str, Version); 2] = [("pin-project-lite", [0, 2, 14]), ("tracing", [0, 1, 40])];
+
+/// The manifest of an application that uses neither of them, and can therefore have the real bounds.
+const APPLICATION: &str = r#"
+workspace = {}
+package = { name = "application", edition = "2024" }
+lib = { path = "lib.rs" }
+[dependencies.lock-any]
+path = "../crates/lock-any"
+default-features = false
+features = ["file", "kube", "local", "mysql", "postgres", "redlock", "s3", "setnx"]
+"#;
+
+const CONFLICT: &str = "the lower bounds conflict, or one of them was yanked";
+const TOO_OLD: &str = "a crate needs a newer dependency than it requires";
+
 pub(crate) fn run(args: &Args) -> Result<()> {
     let packages = workspace::packages()?;
-    let bounds = lower_bounds(&packages)?;
+    let mut bounds = lower_bounds(&packages)?;
     let copy = workspace::target().join("lower-bounds");
-    copy_workspace(&copy)?;
-    edit_manifest(&copy.join("Cargo.toml"), |manifest| {
-        // The libraries that the lab compares us with require recent versions.
-        if let Some(members) = manifest["workspace"]["members"].as_array_mut() {
-            members.retain(|member| member.as_str() != Some("crates/lab/*"));
-        }
-        pin(manifest, &bounds);
-    })?;
-    for package in packages.iter().filter(|package| package.is_publishable()) {
-        let path = copy.join(package.manifest_path.strip_prefix(workspace::root())?);
-        edit_manifest(&path, |manifest| pin(manifest, &bounds))?;
-    }
-    let cargo = |arguments: &[&str], failure: &str| {
-        let command = workspace::cargo_in(&copy, arguments).env_remove("CARGO_TARGET_DIR");
-        let failure = format!("{failure}; see above, and repeat it in {}", copy.display());
+    let cargo_in = |directory: &Path, arguments: &[&str], failure: &str| {
+        let command = workspace::cargo_in(directory, arguments).env("CARGO_TARGET_DIR", copy.join("target"));
+        let failure = format!("{failure}; see above, and repeat it in {}", directory.display());
         workspace::run_checked(&command, &failure).map(drop)
     };
-    cargo(&["update", "--workspace"], "the lower bounds conflict, or one of them was yanked")?;
+    copy_workspace(&copy)?;
+    pin_workspace(&copy, &packages, &bounds)?;
+    let application = copy.join("application");
+    fs::create_dir(&application)?;
+    fs::write(application.join("Cargo.toml"), APPLICATION)?;
+    fs::write(application.join("lib.rs"), "")?;
+    fs::copy(copy.join("Cargo.lock"), application.join("Cargo.lock"))?;
+    cargo_in(&application, &["update", "--workspace"], CONFLICT)?;
+    if !args.resolve {
+        heading("Building an application");
+        cargo_in(&application, &["check"], TOO_OLD)?;
+    }
+
+    bounds.extend(RAISED_BOUNDS);
+    pin_workspace(&copy, &packages, &bounds)?;
+    let cargo = |arguments: &[&str], failure: &str| cargo_in(&copy, arguments, failure);
+    cargo(&["update", "--workspace"], CONFLICT)?;
     if !args.resolve {
         // Without this, the suite would skip the backends whose servers are optional.
         let needs: Vec<_> = KINDS.iter().flat_map(|server| server.needs).copied().collect();
@@ -58,7 +80,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         heading("Building every feature");
         let check: Vec<&str> =
             ["check", "--all-features"].into_iter().chain(workspace::published_args(&packages)).collect();
-        cargo(&check, "a crate needs a newer dependency than it requires")?;
+        cargo(&check, TOO_OLD)?;
         heading("Conformance");
         cargo(&["xtask", "conformance"], "the conformance suite failed with the lower bounds")?;
     }
@@ -101,6 +123,22 @@ fn copy_workspace(copy: &Path) -> Result<()> {
     }
     for source in sources(workspace::root())? {
         workspace::run_checked(&cmd!("cp", "-RPp", source.path(), copy), "cannot copy the workspace")?;
+    }
+    Ok(())
+}
+
+/// Makes the published crates in `copy` require exactly the versions in `bounds`.
+fn pin_workspace(copy: &Path, packages: &[Package], bounds: &BTreeMap<&str, Version>) -> Result<()> {
+    edit_manifest(&copy.join("Cargo.toml"), |manifest| {
+        // The libraries that the lab compares us with require recent versions.
+        if let Some(members) = manifest["workspace"]["members"].as_array_mut() {
+            members.retain(|member| member.as_str() != Some("crates/lab/*"));
+        }
+        pin(manifest, bounds);
+    })?;
+    for package in packages.iter().filter(|package| package.is_publishable()) {
+        let path = copy.join(package.manifest_path.strip_prefix(workspace::root())?);
+        edit_manifest(&path, |manifest| pin(manifest, bounds))?;
     }
     Ok(())
 }
