@@ -135,10 +135,7 @@ fn etcd_with_app_user() -> Result<Etcd> {
 
 /// Adds the user `app`, who is allowed to read and write under the prefix.
 pub(crate) fn add_app_user(etcd: Etcd) -> Result<Etcd> {
-    etcd.call("/v3/auth/role/add", r#"{"name": "locks"}"#)?;
-    grant_permission(&etcd, "READWRITE", PREFIX_RANGE)?;
-    etcd.call("/v3/auth/user/add", r#"{"name": "app", "password": "secret"}"#)?;
-    etcd.call("/v3/auth/user/grant", r#"{"user": "app", "role": "locks"}"#)?;
+    etcd.add_user("app", "READWRITE")?;
     Ok(etcd)
 }
 

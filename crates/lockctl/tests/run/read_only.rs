@@ -70,12 +70,7 @@ fn on_mysql() -> Result<()> {
 #[ignore = "slow; `cargo xtask test-all --full` runs it"]
 fn on_etcd() -> Result<()> {
     let etcd = test_cluster::Etcd::builder().password("secret").start()?;
-    // The range is the prefix `lock/`, in base64.
-    let permission = r#"{"permType": "READ", "key": "bG9jay8=", "range_end": "bG9jazA="}"#;
-    etcd.call("/v3/auth/role/add", r#"{"name": "monitor"}"#)?;
-    etcd.call("/v3/auth/role/grant", &format!(r#"{{"name": "monitor", "perm": {permission}}}"#))?;
-    etcd.call("/v3/auth/user/add", r#"{"name": "monitor", "password": "secret"}"#)?;
-    etcd.call("/v3/auth/user/grant", r#"{"user": "monitor", "role": "monitor"}"#)?;
+    etcd.add_user("monitor", "READ")?;
     let url = |user: &str| format!("etcd:http://{user}:secret@{}", etcd.address());
     assert_queries_work(url("root"), &url("monitor"))
 }

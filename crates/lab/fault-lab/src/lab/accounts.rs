@@ -5,7 +5,7 @@
 use std::fs;
 
 use anyhow::{Context, Result, bail};
-use serde_json::{Value, json};
+use serde_json::Value;
 use test_cluster::{EtcdCluster, Kube, Minio, Mysql, Postgres, Redis, eventually, logins};
 use zookeeper_client::{Acl, Acls, AuthId, Client, CreateMode, Permission};
 
@@ -19,7 +19,7 @@ pub(crate) fn create(lab: &Lab<'_>) -> Result<AgentOptions> {
     match lab.backend {
         Backend::Setnx => on_redis(servers, "# Redis permissions")?,
         Backend::Redlock => on_redis(servers, "# Redlock permissions")?,
-        Backend::Etcd => on_etcd(servers)?,
+        Backend::Etcd => servers.get::<EtcdCluster>()?[0].add_user("clerk", "READWRITE")?,
         Backend::Zk => {
             set_zookeeper_acl(servers, Permission::CREATE | Permission::DELETE | Permission::READ)?
         }
@@ -45,15 +45,6 @@ fn on_redis(servers: &Servers, heading: &str) -> Result<()> {
 /// Sends a request to etcd's JSON gateway as root.
 pub(crate) fn call_etcd(servers: &Servers, path: &str, body: &Value) -> Result<()> {
     servers.get::<EtcdCluster>()?[0].call(&format!("/v3/{path}"), &body.to_string()).map(drop)
-}
-
-fn on_etcd(servers: &Servers) -> Result<()> {
-    call_etcd(servers, "auth/role/add", &json!({ "name": "locks" }))?;
-    // The range is the prefix `lock/`, in base64.
-    let permission = json!({ "permType": "READWRITE", "key": "bG9jay8=", "range_end": "bG9jazA=" });
-    call_etcd(servers, "auth/role/grant", &json!({ "name": "locks", "perm": permission }))?;
-    call_etcd(servers, "auth/user/add", &json!({ "name": "clerk", "password": "secret" }))?;
-    call_etcd(servers, "auth/user/grant", &json!({ "user": "clerk", "role": "locks" }))
 }
 
 /// Creates the prefix node if it is missing, and gives the account `permissions` and the right to change them.

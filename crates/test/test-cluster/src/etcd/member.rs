@@ -106,6 +106,18 @@ impl Etcd {
         self.settings.call(path, body, CALL_TIMEOUT.get())
     }
 
+    /// Adds `user` with the password `secret`, and with the role `locks`, which has `permission` for the keys under
+    /// `lock/`. The permission is `READ` or `READWRITE`.
+    pub fn add_user(&self, user: &str, permission: &str) -> Result<()> {
+        let range =
+            format!(r#""key": "{}", "range_end": "{}""#, BASE64.encode("lock/"), BASE64.encode("lock0"));
+        let grant = format!(r#"{{"name": "locks", "perm": {{"permType": "{permission}", {range}}}}}"#);
+        self.call("/v3/auth/role/add", r#"{"name": "locks"}"#)?;
+        self.call("/v3/auth/role/grant", &grant)?;
+        self.call("/v3/auth/user/add", &format!(r#"{{"name": "{user}", "password": "secret"}}"#))?;
+        self.call("/v3/auth/user/grant", &format!(r#"{{"user": "{user}", "role": "locks"}}"#)).map(drop)
+    }
+
     /// Returns how many gRPC requests the server has started to handle. A stream counts as one request.
     pub fn requests(&self) -> Result<u64> {
         self.metric("grpc_server_started_total{")
