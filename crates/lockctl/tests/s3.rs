@@ -17,7 +17,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use test_cluster::{
     Minio,
-    minio::{ACCESS_KEY_ID, BUCKET, KIND, SECRET_ACCESS_KEY},
+    minio::{ACCESS_KEY_ID, BUCKET, KIND, SECRET_ACCESS_KEY, documented_policy},
 };
 
 #[test]
@@ -35,8 +35,7 @@ fn verbose_prints_the_endpoint_from_the_environment() -> Result<()> {
 #[test]
 fn queries_do_not_need_put_object() -> Result<()> {
     let minio = Minio::start()?;
-    let policy = include_str!("../../lock-object/README.md").split("```json").nth(1).context("a policy")?;
-    let policy = policy.split("```").next().unwrap_or_default().replace(r#", "s3:PutObject""#, "");
+    let policy = documented_policy()?.replace(r#", "s3:PutObject""#, "");
     ensure!(!policy.contains("PutObject"), "{policy}");
     let credentials = minio.assume_role(&policy)?;
     let url = format!("s3://{BUCKET}/locks?endpoint={}", minio.endpoint());

@@ -36,12 +36,11 @@ pub(crate) async fn connect(path: &str) -> lock_object::Result<ObjectLocker> {
 
 /// Sends a signed request to the S3 API as the administrator, and returns the body of the response.
 pub(crate) async fn s3(method: &str, path: &str, body: impl Into<Vec<u8>>) -> Result<String> {
-    send("s3", http::Request::builder().method(method), path, body).await
+    send(http::Request::builder().method(method), path, body).await
 }
 
-/// Like [`s3`], for any service and with any headers.
+/// Like [`s3`], with any headers.
 pub(crate) async fn send(
-    service: &str,
     request: http::request::Builder,
     path: &str,
     body: impl Into<Vec<u8>>,
@@ -50,7 +49,7 @@ pub(crate) async fn send(
         request.uri(format!("{}/{path}", MINIO.endpoint())).body(body.into().into())?;
     let credential =
         AwsCredential { key_id: ACCESS_KEY_ID.into(), secret_key: SECRET_ACCESS_KEY.into(), token: None };
-    AwsAuthorizer::new(&credential, service, "us-east-1").try_authorize(&mut request, None)?;
+    AwsAuthorizer::new(&credential, "s3", "us-east-1").try_authorize(&mut request, None)?;
     let _ = rustls::crypto::ring::default_provider().install_default();
     let client = HttpClient::new(reqwest::Client::builder().no_proxy().tls_certs_only([]).build()?);
     let response = soon("a response from MinIO", client.execute(request)).await?;

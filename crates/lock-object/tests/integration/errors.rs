@@ -23,7 +23,7 @@ async fn a_missing_bucket_is_not_a_missing_object() -> Result<()> {
     s3("PUT", "doomed", "").await?;
     let locker = ObjectLocker::connect(target("doomed"), options()).await?;
     let guard = locker.lock("a").await?;
-    send("s3", http::Request::delete("/").header("x-minio-force-delete", "true"), "doomed", "").await?;
+    send(http::Request::delete("/").header("x-minio-force-delete", "true"), "doomed", "").await?;
     assert_rejected(locker.try_lock("b").await, ErrorKind::InvalidInput, NO_BUCKET);
     assert_rejected(locker.holder("a").await, ErrorKind::InvalidInput, NO_BUCKET);
     assert_rejected(locker.holders(None).await, ErrorKind::InvalidInput, NO_BUCKET);

@@ -1,12 +1,11 @@
 //! The policy in the README is enough, and an error names the permission that is missing.
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use lock_conformance::{acquire_and_evict, assert_handoff, assert_rejected, do_run};
 use lock_object::{ErrorKind, ObjectLocker, Options, lock_core::backend::Effect};
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use test_cluster::minio::BUCKET;
+use test_cluster::minio::{BUCKET, documented_policy};
 
-use crate::common::{connect, options, s3, send, target};
+use crate::common::{MINIO, connect, options, s3, target};
 
 /// Connects to `path` with temporary credentials under the README's policy, in which `without` is left out.
 async fn restricted(
@@ -14,24 +13,12 @@ async fn restricted(
     without: &str,
     options: Options,
 ) -> Result<lock_object::Result<ObjectLocker>> {
-    let (_, policy) = include_str!("../../README.md").split_once("```json").context("a policy")?;
-    let policy = (policy.split("```").next().unwrap_or_default())
+    let policy = documented_policy()?
         .replace("my-bucket/locks", &format!("my-bucket/{path}"))
-        .replace("my-bucket", BUCKET)
         .replace(&format!("\"{without}\""), "\"s3:ListBucketMultipartUploads\"");
-    let form = format!(
-        "Action=AssumeRole&Version=2011-06-15&Policy={}",
-        utf8_percent_encode(&policy, NON_ALPHANUMERIC)
-    );
-    let request = http::Request::post("/").header("content-type", "application/x-www-form-urlencoded");
-    let response: String = send("sts", request, "", form).await?;
-    let field = |name: &str| {
-        let (_, rest) = response.split_once(&format!("<{name}>")).context("a field of the credentials")?;
-        rest.split('<').next().context("its value")
-    };
-    let target = target(&format!("{BUCKET}/{path}"))
-        .with_credentials(field("AccessKeyId")?, field("SecretAccessKey")?)
-        .with_session_token(field("SessionToken")?);
+    let [key_id, secret_key, token] = MINIO.assume_role(&policy)?.map(|(_, value)| value);
+    let target =
+        target(&format!("{BUCKET}/{path}")).with_credentials(key_id, secret_key).with_session_token(token);
     Ok(ObjectLocker::connect(target, options).await)
 }
 

@@ -39,6 +39,12 @@ pub const ENVIRONMENT: [(&str, &str); 5] = [
     ("AWS_SHARED_CREDENTIALS_FILE", "/dev/null"),
 ];
 
+/// Returns the IAM policy in the README of lock-object.
+pub fn documented_policy() -> Result<&'static str> {
+    let block = include_str!("../../../lock-object/README.md").split_once("```json");
+    block.and_then(|(_, rest)| rest.split("```").next()).context("the README has no policy")
+}
+
 const SETTINGS: [(&str, &str); 6] = [
     ("MINIO_ROOT_USER", ACCESS_KEY_ID),
     ("MINIO_ROOT_PASSWORD", SECRET_ACCESS_KEY),
@@ -144,7 +150,7 @@ impl Minio {
                 "aws:amz:us-east-1:sts",
                 "--user",
             ])
-            .arg(format!("{}:{}", ACCESS_KEY_ID, SECRET_ACCESS_KEY))
+            .arg(format!("{ACCESS_KEY_ID}:{SECRET_ACCESS_KEY}"))
             .args(["--data", "Action=AssumeRole&Version=2011-06-15", "--data-urlencode"])
             .arg(format!("Policy={}", policy.replace("my-bucket", BUCKET)))
             .arg(self.endpoint() + "/")

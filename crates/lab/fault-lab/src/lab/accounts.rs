@@ -6,7 +6,7 @@ use std::fs;
 
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
-use test_cluster::{EtcdCluster, Kube, Minio, Mysql, Postgres, Redis, eventually, logins};
+use test_cluster::{EtcdCluster, Kube, Minio, Mysql, Postgres, Redis, eventually, logins, minio};
 use zookeeper_client::{Acl, Acls, AuthId, Client, CreateMode, Permission};
 
 use super::{AgentOptions, HANG_TIMEOUT, Lab, Servers};
@@ -109,7 +109,7 @@ pub(crate) fn grant_on_kube(kube: &Kube) -> Result<()> {
 
 /// Returns options with temporary credentials under the documented policy.
 fn on_minio(server: &Minio) -> Result<AgentOptions> {
-    let policy = documented_permissions(include_str!("../../../../lock-object/README.md"))?;
+    let policy = minio::documented_policy()?;
     let environment = server.assume_role(policy)?.map(|(name, value)| (name, value.into())).into();
     Ok(AgentOptions { environment, ..AgentOptions::default() })
 }
