@@ -24,9 +24,10 @@ use crate::{
 };
 
 /// The maximum number of tickets that one locker has in a queue. This limits the size of its requests.
-const MAX_TICKETS: usize = 64;
+pub(super) const MAX_TICKETS: usize = 64;
 
-/// The delay before a ticket tries a permit again that it has just failed to lock.
+/// The delay before a ticket tries a permit again that it has failed to lock twice in a row. After a single failure,
+/// the caller that overtook it has usually released the permit.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// With a secondary lock, how long a ticket waits for its first offer before it also asks for others.
@@ -140,8 +141,8 @@ pub(super) async fn serve(
             let Some(entry) = tickets.start_attempt(offer) else { continue };
             let delay = if has_secondary && awaited_indexes.insert(offer.index) {
                 key_waits.push(wait_for_key(offer));
-                entry.last_failed_index.map_or(FIRST_OFFER_TIMEOUT, |_| Duration::ZERO)
-            } else if has_secondary || entry.last_failed_index == Some(offer.index) {
+                entry.failed_indexes[0].map_or(FIRST_OFFER_TIMEOUT, |_| Duration::ZERO)
+            } else if has_secondary || entry.failed_indexes == [Some(offer.index); 2] {
                 RETRY_DELAY
             } else {
                 Duration::ZERO
@@ -177,7 +178,8 @@ pub(super) struct Tickets {
 #[derive(Clone, Copy)]
 struct Entry {
     ticket: Ticket,
-    last_failed_index: Option<usize>,
+    /// The last two permits that the ticket has failed to lock, newest first.
+    failed_indexes: [Option<usize>; 2],
 }
 
 impl Tickets {
@@ -195,7 +197,7 @@ impl Tickets {
     }
 
     fn push(&mut self, ticket: Ticket) {
-        self.entries.push(Entry { ticket, last_failed_index: None });
+        self.entries.push(Entry { ticket, failed_indexes: [None; 2] });
         self.needs_update = true;
     }
 
@@ -246,11 +248,12 @@ impl Tickets {
     fn finish_attempt(&mut self, offer: PermitOffer, is_granted: bool) {
         // With a secondary lock, another key may have served the ticket.
         let Some(entry) = self.get(offer.ticket).filter(|entry| entry.ticket.is_active()) else { return };
-        (entry.ticket.state, entry.last_failed_index) = if is_granted {
-            (TicketState::Served(offer.index), None)
+        if is_granted {
+            entry.ticket.state = TicketState::Served(offer.index);
         } else {
-            (TicketState::Refused(offer.index), Some(offer.index))
-        };
+            entry.ticket.state = TicketState::Refused(offer.index);
+            entry.failed_indexes = [Some(offer.index), entry.failed_indexes[0]];
+        }
         self.needs_update = true;
     }
 }
