@@ -1,6 +1,6 @@
 //! Tutorial 02: `try_lock`, and why you shouldn't call it in a loop.
 //!
-//! Use `try_lock` to skip work that another task is already doing. If you need to wait, call `lock` instead. Spinning
+//! Use `try_with_lock` or `try_lock` to skip work that another task is already doing. To wait, call `lock`. Spinning
 //! on `try_lock` leads to *livelock*: the retries use so much CPU time that the holder makes little progress.
 //!
 //! Run it with `cargo xtask tutorial 02`. It doesn't need a server.

@@ -170,6 +170,9 @@ impl fmt::Debug for Key {
 /// Separates a semaphore's name from the permit index in a key. It is part of the storage format.
 pub(crate) const PERMIT_MARK: &str = "#permit";
 
+/// The suffixes of a semaphore's gates, in sorted order. They are part of the storage format.
+pub(crate) const GATE_MARKS: [&str; 2] = ["#collect", "#drain"];
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

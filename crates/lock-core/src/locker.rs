@@ -46,9 +46,7 @@ use crate::{
 ///     guard.run_and_release(async |_| save_order().await).await?;
 ///
 ///     // Don't wait, and skip the work if the key is held.
-///     if let Some(guard) = locks.try_lock("orders/42").await? {
-///         guard.run_and_release(async |_| save_order().await).await?;
-///     }
+///     locks.try_with_lock("orders/42", async |_| save_order().await).await?;
 ///     Ok(())
 /// }
 /// # async fn save_order() -> anyhow::Result<()> { Ok(()) }
@@ -146,20 +144,10 @@ impl<B: Backend> Locker<B> {
     ///
     /// # Always check the `Option`
     ///
-    /// `?` only handles the error. These lines compile without a warning, and all of them continue **without the
-    /// lock**:
-    ///
-    /// ```
-    /// # async fn example(locks: &lock_core::AnyLocker) -> lock_core::Result<()> {
-    /// let _guard = locks.try_lock("a").await?; // wrong: `_guard` is `None` if the key is held
-    /// locks.try_lock("b").await?; // wrong: the guard is dropped immediately
-    /// if locks.try_lock("c").await?.is_some() { /* wrong: the guard is already dropped here */ }
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// Bind the guard with a pattern instead. If a held key should be an error, use
-    /// [`lock_timeout`](Self::lock_timeout).
+    /// `?` only handles the error, so `let _guard = locks.try_lock(key).await?;` compiles without a warning, and
+    /// continues **without the lock** if the key is held. [`try_with_lock`](Self::try_with_lock) and
+    /// [`lock_timeout`](Self::lock_timeout) prevent that mistake. Checking the result with `is_some()` doesn't,
+    /// because it drops the guard. Bind the guard with a pattern instead:
     ///
     /// ```
     /// # async fn example(locks: &lock_core::AnyLocker) -> lock_core::Result<()> {

@@ -6,7 +6,7 @@ use crate::{
     any::AnyLocker,
     capabilities::{Capabilities, DEFAULT_MAX_PERMITS},
     error::{Error, Result},
-    key::{Key, PERMIT_MARK},
+    key::{GATE_MARKS, Key},
 };
 
 /// The locks of another library or backend, which you pass to [`also_locking`](crate::Locker::also_locking).
@@ -46,6 +46,9 @@ impl Secondary {
     /// **A wrong name cannot be detected, and allows two holders.** Keys that have the same name share one lock and one
     /// run history, so a task that locks two of them waits for itself.
     ///
+    /// If the other clients use this library, a key that ends in `#permit0`, `#permit1` and so on, `#collect` or
+    /// `#drain` belongs to a semaphore. The function then only receives the text before that suffix.
+    ///
     /// # Examples
     ///
     /// See [`also_locking`](crate::Locker::also_locking).
@@ -55,9 +58,14 @@ impl Secondary {
     }
 
     pub(super) fn name_of(&self, key: &Key) -> Result<Key> {
-        let name = match key.permit().filter(|_| self.clients == Clients::ThisLibrary) {
-            Some((semaphore, index)) => format!("{}{PERMIT_MARK}{index}", (self.name)(semaphore)),
-            None => (self.name)(key.as_str()),
+        // Map the semaphore's name, and keep the suffix of its permit or gate.
+        let gate_of = || GATE_MARKS.iter().find_map(|mark| key.as_str().strip_suffix(mark));
+        let semaphore = key.permit().map(|(semaphore, _)| semaphore).or_else(gate_of);
+        let name = match (semaphore, self.clients) {
+            (Some(semaphore), Clients::ThisLibrary) => {
+                (self.name)(semaphore) + &key.as_str()[semaphore.len()..]
+            }
+            _ => (self.name)(key.as_str()),
         };
         Key::new(&name).map_err(|error| {
             let (len, max_len) = (name.len(), Key::MAX_LEN);

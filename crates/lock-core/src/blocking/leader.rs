@@ -7,7 +7,10 @@ use crate::{
     blocking::{BlockingGuard, BlockingLocker, block_on},
     error::{Error, Result},
     holder::listing::LockHolder,
-    recipes::outcome::warn_if_unconfirmed,
+    recipes::{
+        leadership::{Leadership, PublishedTerm},
+        outcome::warn_if_unconfirmed,
+    },
 };
 
 impl BlockingLocker {
@@ -70,6 +73,15 @@ impl BlockingLocker {
     pub fn watch_holder(&self, key: impl AsRef<str>) -> BlockingHolderWatch {
         let key = key.as_ref().to_owned();
         BlockingHolderWatch { watch: self.locker().watch_holder(&key), locks: self.clone(), key }
+    }
+}
+
+impl BlockingGuard {
+    /// Makes `leadership` report this process as the leader, like
+    /// [`LockGuard::publish_term`](crate::LockGuard::publish_term). Call it in the work of
+    /// [`lead`](BlockingLocker::lead), or after [`campaign`](BlockingLocker::campaign).
+    pub fn publish_term(&self, leadership: &Leadership) -> PublishedTerm<'_> {
+        self.guard().publish_term(leadership)
     }
 }
 

@@ -138,6 +138,20 @@ impl BlockingLocker {
         self.lock(key)?.run_and_release(work)
     }
 
+    /// Runs `work` like [`with_lock`](Self::with_lock) if `key` is free. If it is held, returns `Ok(None)` and doesn't
+    /// run `work`.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Locker::try_with_lock`].
+    pub fn try_with_lock<T, E: From<Error>>(
+        &self,
+        key: impl AsRef<str>,
+        work: impl FnOnce(&BlockingGuard) -> Result<T, E>,
+    ) -> Result<Option<T>, E> {
+        self.try_lock(key)?.map(|guard| guard.run_and_release(work)).transpose()
+    }
+
     /// Acquires the lock on `key`, blocking until the key is free.
     ///
     /// Locks are not reentrant. If the current thread already holds `key`, this method never returns.
@@ -175,7 +189,7 @@ impl BlockingLocker {
     ///
     /// **`?` does not check the `Option`.** `let _guard = locks.try_lock(key)?;` compiles, and continues without the
     /// lock when the key is held. Write `let Some(guard) = locks.try_lock(key)? else { .. }`, or use
-    /// [`lock_timeout`](Self::lock_timeout).
+    /// [`try_with_lock`](Self::try_with_lock).
     ///
     /// On `lock-kube` and `lock-object`, this can block for one TTL to take over from a crashed holder, like
     /// [`Locker::try_lock`].
@@ -243,6 +257,21 @@ impl BlockingLocker {
     pub fn try_lock_shared(&self, key: impl AsRef<str>) -> Result<Option<BlockingGuard>> {
         let (locker, key) = self.for_task(key.as_ref());
         Ok(block_on(async move { locker.try_lock_shared(key).await })?.map(BlockingGuard::new))
+    }
+
+    /// Acquires a [shared lock](Locker::lock_shared) on `key`, and returns `None` if that takes longer than `timeout`.
+    /// As with [`try_lock`](Self::try_lock), `?` does not check the `Option`.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Locker::try_lock_shared_for`].
+    pub fn try_lock_shared_for(
+        &self,
+        key: impl AsRef<str>,
+        timeout: Duration,
+    ) -> Result<Option<BlockingGuard>> {
+        let (locker, key) = self.for_task(key.as_ref());
+        Ok(block_on(async move { locker.try_lock_shared_for(key, timeout).await })?.map(BlockingGuard::new))
     }
 
     /// Returns who holds `key`, or `None` if the key is free. The result can be out of date immediately.

@@ -26,7 +26,7 @@ pub use self::{
     locker::BlockingLocker,
     multi::BlockingMultiGuard,
     once::{BlockingOnce, BlockingRunGuard},
-    permits::{BlockingPermit, BlockingPermits},
+    permits::{BlockingMultiPermit, BlockingPermit, BlockingPermits},
 };
 use crate::{
     error::{Error, ErrorKind, Result},

@@ -2,11 +2,13 @@
 
 use std::{sync::Arc, time::Duration};
 
+use tokio::time;
+
 use crate::{
     any::AnyLocker,
     blocking::{BlockingLocker, block_on, release_in_drop},
     error::{Error, Result},
-    recipes::{multi::MultiGuard, outcome::Outcome},
+    recipes::{multi_guard::MultiGuard, outcome::Outcome},
     token::FencingToken,
 };
 
@@ -19,6 +21,20 @@ impl BlockingLocker {
     pub fn lock_all<K: AsRef<str>>(&self, keys: impl IntoIterator<Item = K>) -> Result<BlockingMultiGuard> {
         let (locker, keys) = self.all_for_task(keys);
         block_on(async move { locker.lock_all(keys).await }).map(BlockingMultiGuard::new)
+    }
+
+    /// Like [`lock_all`](Self::lock_all), but waits for at most `timeout` in total, and then returns an error.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Locker::lock_all_timeout`](crate::Locker::lock_all_timeout).
+    pub fn lock_all_timeout<K: AsRef<str>>(
+        &self,
+        keys: impl IntoIterator<Item = K>,
+        timeout: Duration,
+    ) -> Result<BlockingMultiGuard> {
+        let (locker, keys) = self.all_for_task(keys);
+        block_on(async move { locker.lock_all_timeout(keys, timeout).await }).map(BlockingMultiGuard::new)
     }
 
     /// Acquires the locks on all `keys`, and returns `None` if any of them is held. `?` does not check the `Option`.
@@ -65,11 +81,11 @@ pub struct BlockingMultiGuard {
 }
 
 impl BlockingMultiGuard {
-    fn new(guard: MultiGuard) -> Self {
+    pub(super) fn new(guard: MultiGuard) -> Self {
         Self { guard: Some(Arc::new(guard)) }
     }
 
-    fn guard(&self) -> &Arc<MultiGuard> {
+    pub(super) fn guard(&self) -> &Arc<MultiGuard> {
         self.guard.as_ref().expect("only `release` and `drop` take the guard")
     }
 
@@ -93,6 +109,14 @@ impl BlockingMultiGuard {
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.guard().remaining()
+    }
+
+    /// Blocks until any of the locks is lost or `timeout` has passed, and returns `true` if a lock was lost.
+    #[must_use = "`true` means that a lock was lost"]
+    pub fn wait_lost(&self, timeout: Duration) -> bool {
+        let guard = Arc::clone(self.guard());
+        let lost = block_on(async move { Ok(time::timeout(timeout, guard.lost()).await.is_ok()) });
+        lost.unwrap_or(false) || !self.is_held()
     }
 
     /// Checks with the servers that all locks are still held.

@@ -1,11 +1,13 @@
 //! Semaphores for synchronous code.
 
-use std::{ops::Deref, time::Duration};
+use std::{collections::BTreeMap, ops::Deref, time::Duration};
 
 use crate::{
-    blocking::{BlockingGuard, BlockingLocker, block_on},
+    blocking::{BlockingGuard, BlockingLocker, BlockingMultiGuard, block_on},
     error::{Error, Result},
-    permits::{Permit, Permits},
+    permits::{MultiPermit, Permit, Permits},
+    recipes::outcome::Outcome,
+    token::FencingToken,
 };
 
 impl BlockingLocker {
@@ -48,6 +50,16 @@ impl BlockingPermits {
         block_on(async move { permits.acquire().await }).map(BlockingPermit::new)
     }
 
+    /// Acquires a permit, and returns an error if none becomes free within `timeout`.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Permits::acquire_timeout`].
+    pub fn acquire_timeout(&self, timeout: Duration) -> Result<BlockingPermit> {
+        let permits = self.permits.clone();
+        block_on(async move { permits.acquire_timeout(timeout).await }).map(BlockingPermit::new)
+    }
+
     /// Acquires a permit if one is free, and returns `None` otherwise. `?` does not check the `Option`.
     ///
     /// # Errors
@@ -66,6 +78,26 @@ impl BlockingPermits {
     pub fn try_acquire_for(&self, timeout: Duration) -> Result<Option<BlockingPermit>> {
         let permits = self.permits.clone();
         Ok(block_on(async move { permits.try_acquire_for(timeout).await })?.map(BlockingPermit::new))
+    }
+
+    /// Acquires `n` permits, blocking until it has all of them. There is no form with a timeout.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Permits::acquire_many`].
+    pub fn acquire_many(&self, n: usize) -> Result<BlockingMultiPermit> {
+        let permits = self.permits.clone();
+        block_on(async move { permits.acquire_many(n).await }).map(BlockingMultiPermit::new)
+    }
+
+    /// Acquires `n` permits without waiting, or returns `None`. `?` does not check the `Option`.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Permits::try_acquire_many`].
+    pub fn try_acquire_many(&self, n: usize) -> Result<Option<BlockingMultiPermit>> {
+        let permits = self.permits.clone();
+        Ok(block_on(async move { permits.try_acquire_many(n).await })?.map(BlockingMultiPermit::new))
     }
 }
 
@@ -115,6 +147,63 @@ impl Deref for BlockingPermit {
     type Target = BlockingGuard;
 
     fn deref(&self) -> &BlockingGuard {
+        &self.guard
+    }
+}
+
+/// A [`MultiPermit`] held by synchronous code. It dereferences to [`BlockingMultiGuard`], and dropping it waits for the
+/// releases.
+#[derive(Debug)]
+#[must_use = "dropping the permits releases them immediately; bind them to a name such as `_permits`"]
+pub struct BlockingMultiPermit {
+    guard: BlockingMultiGuard,
+    tokens: BTreeMap<usize, FencingToken>,
+}
+
+impl BlockingMultiPermit {
+    fn new(permits: MultiPermit) -> Self {
+        Self { tokens: permits.fencing_tokens(), guard: BlockingMultiGuard::new(permits.into_guard()) }
+    }
+
+    /// Returns the permit indexes in ascending order. They are not necessarily adjacent.
+    #[must_use]
+    pub fn slots(&self) -> Vec<usize> {
+        self.tokens.keys().copied().collect()
+    }
+
+    /// Returns the [fencing token](Permit#fencing) of each permit, by its index.
+    #[must_use]
+    pub fn fencing_tokens(&self) -> BTreeMap<usize, FencingToken> {
+        self.tokens.clone()
+    }
+
+    /// Runs `work` and then releases the permits, even if `work` fails or panics. `work` is not cancelled if a permit
+    /// is lost.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`BlockingGuard::run_and_release`].
+    pub fn run_and_release<T, E: From<Error>>(
+        self,
+        work: impl FnOnce(&Self) -> Result<T, E>,
+    ) -> Result<T, E> {
+        Outcome::of_blocking(self.guard().guards(), || work(&self)).after_release(self.release())
+    }
+
+    /// Releases the permits. `Ok` means that all of them were held until now.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`MultiPermit::release`].
+    pub fn release(self) -> Result<()> {
+        self.guard.release()
+    }
+}
+
+impl Deref for BlockingMultiPermit {
+    type Target = BlockingMultiGuard;
+
+    fn deref(&self) -> &BlockingMultiGuard {
         &self.guard
     }
 }

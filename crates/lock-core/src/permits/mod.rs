@@ -6,6 +6,8 @@
 //! searches (`wait/permit_search.rs`).
 
 pub(crate) mod listing;
+mod many;
+mod multi_permit;
 mod per_key;
 mod permit;
 mod queued;
@@ -16,7 +18,7 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 use futures_util::{TryFutureExt, future::join_all};
 use tokio::{sync::watch, time::Instant};
 
-pub use self::permit::Permit;
+pub use self::{multi_permit::MultiPermit, permit::Permit};
 use crate::{
     any::AnyBackend,
     backend::{permit_queue::Semaphore, traits::Backend},

@@ -32,7 +32,7 @@ impl<B: WaitingBackend> Permits<B> {
     /// The tasks of one locker are served in order of arrival. [`Permits`] describes the order between lockers.
     ///
     /// Don't call this while you hold another permit of the same semaphore. If enough tasks do that, they hold all
-    /// permits and wait for each other forever.
+    /// permits and wait for each other forever. Use [`acquire_many`](Self::acquire_many) instead.
     ///
     /// # Errors
     ///
@@ -69,11 +69,30 @@ impl<B: WaitingBackend> Permits<B> {
         }
     }
 
-    /// Acquires a permit, waiting for at most `timeout`. Returns `Ok(None)` if no permit became free in time.
+    /// Acquires a permit, and returns an error if none becomes free within `timeout`.
     ///
-    /// A timeout is not an error, so `?` does not catch it, and you must check the `Option`. As with
-    /// [`Locker::try_lock_for`](crate::Locker::try_lock_for), the first attempt always runs to completion, so `None`
-    /// means that the servers reported no free permit during the call.
+    /// As with [`Locker::lock_timeout`](crate::Locker::lock_timeout), the first attempt always runs to completion, and
+    /// transient errors are retried until `timeout`.
+    ///
+    /// # Errors
+    ///
+    /// - [`Busy`](ErrorKind::Busy): the servers reported that no permit is free, and none was acquired in time.
+    /// - Any error of [`acquire`](Self::acquire).
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`acquire`](Self::acquire).
+    pub async fn acquire_timeout(&self, timeout: Duration) -> Result<Permit> {
+        if let Some(permit) = self.try_acquire_for(timeout).await? {
+            return Ok(permit);
+        }
+        let message = format!("timed out after {timeout:?} waiting for a permit of a semaphore that is full");
+        Err(Error::new(ErrorKind::Busy, message).with_key(self.semaphore()?.name()))
+    }
+
+    /// Like [`acquire_timeout`](Self::acquire_timeout), but returns `Ok(None)` after the timeout.
+    ///
+    /// `Ok(None)` is not an error, so `?` does not catch it, and you must check the `Option`.
     ///
     /// # Errors
     ///
@@ -100,7 +119,7 @@ impl<B: WaitingBackend> Permits<B> {
     }
 
     /// Returns the semaphore, and the key of its wait list.
-    fn prepare_to_wait(&self, timeout: Duration) -> Result<(Semaphore, Key)> {
+    pub(super) fn prepare_to_wait(&self, timeout: Duration) -> Result<(Semaphore, Key)> {
         if self.locks.capabilities().waiting == Waiting::Never {
             let message = "this backend cannot wait for a permit; use `try_acquire`, or wrap the locker with \
                  `retrying`";

@@ -91,7 +91,7 @@ impl<B: WaitingBackend> Locker<B> {
             let term = async {
                 // The work is dropped first, then the term becomes invalid, and the lock is released last.
                 let work_alive = watch::Sender::new(());
-                Ok::<_, Error>(work(Term::new(&guard, work_alive.subscribe())).await)
+                Ok::<_, Error>(work(Term::new(&guard, work_alive.subscribe(), Origin::Lead)).await)
             };
             let outcome = guard.run_scoped(pin!(term)).await;
             last_loss = guard.loss_reason();
@@ -107,7 +107,8 @@ impl<B: WaitingBackend> Locker<B> {
     ///
     /// This is [`lock`](Self::lock), except that it keeps retrying during a server outage, however long that lasts. Use
     /// it for a process that starts its work once and exits if it loses the lock. It takes part in the same election as
-    /// [`lead`](Self::lead), and [leaders can overlap](Self::lead) in the same way.
+    /// [`lead`](Self::lead), and [leaders can overlap](Self::lead) in the same way. To let other tasks ask whether
+    /// this process leads, call [`publish_term`](LockGuard::publish_term) on the guard.
     ///
     /// Unlike `lead`, a loop around `campaign` doesn't pause after the [maximum hold
     /// time](crate::Options::with_max_hold), so the same process may win again.
@@ -153,7 +154,7 @@ impl<B: WaitingBackend> Locker<B> {
     }
 }
 
-/// A leader's view of its lock, which [`Locker::lead`] passes to the work.
+/// A leader's view of its lock. You get one from [`Locker::lead`] or from a [`Leadership`](crate::Leadership).
 ///
 /// You can clone a `Term` and send it to other threads. Keeping one does not keep the lock held.
 ///
@@ -180,15 +181,26 @@ pub struct Term {
     hold: Weak<dyn Hold>,
     /// Its sender is dropped when the work completes or is cancelled, which happens before the release.
     work_alive: watch::Receiver<()>,
+    origin: Origin,
+}
+
+/// The method that created a [`Term`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// It drops the sender of `work_alive` after a loss.
+    Lead,
+    /// Nothing watches the lock.
+    PublishTerm,
 }
 
 impl Term {
-    fn new(guard: &LockGuard, work_alive: watch::Receiver<()>) -> Self {
+    pub(super) fn new(guard: &LockGuard, work_alive: watch::Receiver<()>, origin: Origin) -> Self {
         Self {
             key: guard.key().clone(),
             fencing_token: guard.fencing_token(),
             hold: guard.downgrade(),
             work_alive,
+            origin,
         }
     }
 
@@ -205,7 +217,7 @@ impl Term {
     }
 
     /// Returns whether this process is still the leader, like [`LockGuard::is_held`]. Once the work has completed or
-    /// was cancelled, this always returns `false`.
+    /// was cancelled, or the [`PublishedTerm`](crate::PublishedTerm) was dropped, this always returns `false`.
     ///
     /// Call this before each step in threads and tasks that the work has spawned, because they are not cancelled.
     #[must_use]
@@ -213,8 +225,7 @@ impl Term {
         !self.remaining().is_zero()
     }
 
-    /// Completes when this process is no longer the leader, because the lock was lost or the work has completed or was
-    /// cancelled. Use it to stop a task that the work has spawned.
+    /// Completes when [`is_held`](Self::is_held) becomes `false`. Use it to stop a task that the work has spawned.
     ///
     /// The lock is released without waiting for that task, so the next leader may already be running.
     ///
@@ -235,7 +246,7 @@ impl Term {
         loop {
             match self.remaining() {
                 Duration::ZERO => return,
-                Duration::MAX => _ = work_alive.changed().await,
+                Duration::MAX if self.origin == Origin::Lead => _ = work_alive.changed().await,
                 remaining => {
                     let stopped = {
                         let timers: Option<Handle> = fallback_runtime();

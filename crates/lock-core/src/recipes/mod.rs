@@ -3,6 +3,7 @@
 pub(crate) mod leader;
 pub(crate) mod leadership;
 pub(crate) mod multi;
+pub(crate) mod multi_guard;
 pub(crate) mod once;
 pub(crate) mod outcome;
 pub(crate) mod retry;

@@ -6,7 +6,7 @@ use std::{
 };
 
 use crate::{
-    backend::traits::WaitingBackend,
+    backend::traits::{Backend, WaitingBackend},
     error::{Error, Result},
     guard::LockGuard,
     locker::Locker,
@@ -21,7 +21,8 @@ impl<B: WaitingBackend> Locker<B> {
     /// is cancelled at its next `.await`.
     ///
     /// Like [`lock`](Self::lock), this method waits for as long as the key is held. To limit the wait, call
-    /// [`lock_timeout`](Self::lock_timeout) and then [`LockGuard::run_and_release`].
+    /// [`lock_timeout`](Self::lock_timeout) and then [`LockGuard::run_and_release`]. To skip the work if the key is
+    /// held, use [`try_with_lock`](Self::try_with_lock).
     ///
     /// # Examples
     ///
@@ -100,6 +101,49 @@ impl<B: WaitingBackend> Locker<B> {
     ) -> Result<T, E> {
         let guard = self.lock(key.as_ref()).await?;
         guard.run_and_release(work).await
+    }
+}
+
+impl<B: Backend> Locker<B> {
+    /// Runs `work` like [`with_lock`](Self::with_lock) if `key` is free. If it is held, returns `Ok(None)` and doesn't
+    /// run `work`.
+    ///
+    /// Like [`try_lock`](Self::try_lock), this method can wait in a few cases.
+    ///
+    /// This only prevents concurrent runs. A process that calls it after another has finished runs the work again. Use
+    /// [`once`](Self::once) if that must not happen.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use lock_core::AnyLocker;
+    ///
+    /// async fn refresh(locks: &AnyLocker) -> anyhow::Result<()> {
+    ///     match locks.try_with_lock("cache", async |_| rebuild_cache().await).await? {
+    ///         Some(entries) => println!("cached {entries} entries"),
+    ///         None => println!("another process is rebuilding the cache"),
+    ///     }
+    ///     Ok(())
+    /// }
+    /// # async fn rebuild_cache() -> anyhow::Result<usize> { Ok(0) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Any error of [`try_lock`](Self::try_lock), in which case `work` was not started. Once it has started, the errors
+    /// are those of [`with_lock`](Self::with_lock).
+    ///
+    /// # Cancel safety
+    ///
+    /// The same as [`with_lock`](Self::with_lock).
+    #[doc(alias("skip_if_locked", "run_if_free"))]
+    pub async fn try_with_lock<T, E: From<Error>>(
+        &self,
+        key: impl AsRef<str>,
+        work: impl AsyncFnOnce(&LockGuard) -> Result<T, E>,
+    ) -> Result<Option<T>, E> {
+        let Some(guard) = self.try_lock(key.as_ref()).await? else { return Ok(None) };
+        guard.run_and_release(work).await.map(Some)
     }
 }
 

@@ -121,3 +121,20 @@ async fn lead_repeats_work_that_completes_after_the_lock_is_lost() {
     });
     assert_eq!(election.await.unwrap(), 2, "the first term completed without the lock");
 }
+
+#[cfg(feature = "testing")]
+#[tokio::test(start_paused = true)]
+async fn a_published_term_notices_the_loss_of_a_lock_without_a_lease() {
+    let (locks, leadership) = (lock_local::testing::TestLocker::new(), lock_local::Leadership::new());
+    let old = locks.campaign(KEY).await.unwrap();
+    let _term = old.publish_term(&leadership);
+    let term = leadership.elected().await;
+    lock_conformance::soon("the loss", async {
+        tokio::join!(biased; term.lost(), async { locks.lose(KEY) })
+    })
+    .await;
+
+    let new = locks.campaign(KEY).await.unwrap();
+    let _terms = [new.publish_term(&leadership), old.publish_term(&leadership)];
+    assert!(leadership.is_leader(), "a lost guard must not replace a newer term");
+}

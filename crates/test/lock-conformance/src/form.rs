@@ -1,6 +1,6 @@
 //! The scoped forms, so that a property can check all of them in the same way.
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail};
 use lock_core::{AnyLocker, BlockingLocker, BlockingOnce, Key, Once, Run, backend::BoxFuture};
 use serde::{Deserialize, Serialize};
 
@@ -10,8 +10,10 @@ use crate::AnyFixture;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub(crate) enum Form {
     Lock,
+    TryLock,
     Shared,
     Permit,
+    SeveralPermits,
     SeveralKeys,
     Job,
     Leader,
@@ -20,7 +22,14 @@ pub(crate) enum Form {
 impl Form {
     /// Returns the forms that the backend supports.
     pub(crate) fn all(fx: &AnyFixture) -> Vec<Self> {
-        let mut forms = vec![Self::Lock, Self::Permit, Self::SeveralKeys, Self::Leader];
+        let mut forms = vec![
+            Self::Lock,
+            Self::TryLock,
+            Self::Permit,
+            Self::SeveralPermits,
+            Self::SeveralKeys,
+            Self::Leader,
+        ];
         forms.extend(fx.capabilities.shared.then_some(Self::Shared));
         forms.extend(fx.capabilities.runs.then_some(Self::Job));
         forms
@@ -30,6 +39,7 @@ impl Form {
     pub(crate) fn keys(self, name: &Key) -> Vec<Key> {
         let suffixes: &[&str] = match self {
             Self::Permit => &["#permit0"],
+            Self::SeveralPermits => &["#permit0", "#permit1"],
             Self::SeveralKeys => &["-a", "-b"],
             _ => &[""],
         };
@@ -46,6 +56,10 @@ impl Form {
         let key = name.as_str();
         match self {
             Self::Lock => locks.with_lock(key, async |_| work.await).await,
+            Self::TryLock => locks.try_with_lock(key, async |_| work.await).await?.context("the key is held"),
+            Self::SeveralPermits => {
+                locks.permits(key, 2).acquire_many(2).await?.run_and_release(async |_| work.await).await
+            }
             Self::Shared => locks.with_lock_shared(key, async |_| work.await).await,
             Self::Permit => {
                 locks.permits(key, 1).acquire().await?.run_and_release(async |_| work.await).await
@@ -73,6 +87,8 @@ impl Form {
     ) -> Result<()> {
         match self {
             Self::Lock => locks.with_lock(name, |_| work()),
+            Self::TryLock => locks.try_with_lock(name, |_| work())?.context("the key is held"),
+            Self::SeveralPermits => locks.permits(name, 2).acquire_many(2)?.run_and_release(|_| work()),
             Self::Shared => locks.with_lock_shared(name, |_| work()),
             Self::Permit => locks.permits(name, 1).acquire()?.run_and_release(|_| work()),
             Self::SeveralKeys => locks.lock_all(self.keys(name))?.run_and_release(|_| work()),

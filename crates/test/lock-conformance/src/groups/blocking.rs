@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use lock_core::{AnyLocker, BlockingGuard, BlockingLocker, BlockingOnce, ErrorKind, Result, Run};
+use lock_core::{
+    AnyLocker, BlockingGuard, BlockingLocker, BlockingOnce, Error, ErrorKind, Leadership, Result, Run,
+};
 use tokio::{runtime, task};
 
 use crate::{AnyFixture, agent::exiting::Scenario, steps::*};
@@ -11,6 +13,7 @@ properties! {
     blocking_calls_work_in_spawn_blocking_and_in_a_task [Waiting],
     blocking_calls_work_while_they_stall_the_lockers_runtime [Waiting],
     blocking_recipes_give_up_on_a_held_key [Waiting, Runs],
+    a_blocking_campaign_publishes_its_term [Waiting],
     a_blocking_follower_sees_the_leader [Waiting, Holders],
     a_blocking_leader_rejoins_after_a_loss_until_it_is_closed [Waiting, Servers],
     a_process_that_returns_with_a_guard_leaves_the_key_free [Waiting, Processes],
@@ -47,13 +50,36 @@ async fn blocking_recipes_give_up_on_a_held_key(fx: &AnyFixture) {
         guard.verify()?;
         assert!(locks.try_lock_for(&key, timeout)?.is_none());
         assert!(locks.try_lock_all_for([&key], timeout)?.is_none());
+        assert_fails("a wait for a held key", locks.lock_all_timeout([&key], timeout), ErrorKind::Busy);
+        assert!(locks.try_with_lock::<(), Error>(&key, |_| panic!("the key is held"))?.is_none());
+        assert!(!locks.capabilities().shared || locks.try_lock_shared_for(&key, timeout)?.is_none());
         assert!(locks.try_once_for(&key, &run, timeout)?.is_none());
         drop(guard);
         assert!(matches!(locks.try_once(&key, &run)?, Some(BlockingOnce::Mine(_))));
         let permits = locks.permits(&key, 1);
         let permit = permits.try_acquire()?.expect("the permit is free");
         assert!(permits.try_acquire_for(timeout)?.is_none());
-        permit.release()
+        assert_fails("a wait for a held permit", permits.acquire_timeout(timeout), ErrorKind::Busy);
+        let permits = locks.permits(&key, 3);
+        assert!(permits.try_acquire_many(3)?.is_none());
+        let rest = permits.try_acquire_many(2)?.expect("two permits are free");
+        assert!(rest.slots() == [1, 2] && rest.fencing_tokens().len() == 2 && !rest.wait_lost(timeout));
+        permit.release().and(rest.release())
+    };
+    task::spawn_blocking(calls).await.expect("no panic").expect("the servers respond");
+}
+
+/// `Leadership` reports the winner of a blocking `campaign`.
+async fn a_blocking_campaign_publishes_its_term(fx: &AnyFixture) {
+    let (locks, leadership) = (client(fx).await.blocking(), Leadership::new());
+    let calls = move || -> Result<()> {
+        locks.campaign(fresh_key())?.run_and_release(|guard| {
+            let _term = guard.publish_term(&leadership);
+            assert_eq!(leadership.term().map(|term| term.fencing_token()), Some(guard.fencing_token()));
+            Ok::<_, Error>(())
+        })?;
+        assert!(!leadership.is_leader(), "the leader has stepped down");
+        Ok(())
     };
     task::spawn_blocking(calls).await.expect("no panic").expect("the servers respond");
 }

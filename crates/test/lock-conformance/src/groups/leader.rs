@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use lock_core::{AnyLocker, Key, Leadership, Term};
+use lock_core::{AnyLocker, Key, Leadership, Scope, Term};
 use tokio::{
     sync::mpsc::{self, UnboundedReceiver, UnboundedSender},
     task::JoinHandle,
@@ -18,6 +18,7 @@ properties! {
     a_waiter_takes_over_when_the_leader_is_dropped [Waiting],
     a_leader_that_lost_its_lock_drops_the_work_and_leads_again [Waiting, Servers],
     leadership_follows_the_lock [Waiting, Servers],
+    a_guard_publishes_its_term_until_it_is_dropped_or_lost [Waiting],
     a_leader_waits_out_an_outage [Waiting, Servers, PausedServers],
 }
 
@@ -82,6 +83,25 @@ async fn leadership_follows_the_lock(fx: &AnyFixture) {
     }
     assert!(!leadership.is_leader() && leadership.term().is_none(), "the leader has stepped down");
     release(soon("campaign", other.campaign(key.as_str())).await.expect("the key is free")).await;
+}
+
+/// The guard of `campaign` is reported by `Leadership` until its published term is dropped, or the lock is lost.
+async fn a_guard_publishes_its_term_until_it_is_dropped_or_lost(fx: &AnyFixture) {
+    let (key, leadership) = (fresh_key(), Leadership::new());
+    let locker = client_with(fx, &long_ttl().with_renew_every(TTL.get() / 5)).await;
+    let guard = soon("campaign", locker.campaign(key.as_str())).await.expect("the key is free");
+    let published = guard.publish_term(&leadership);
+    let term = soon("the term", leadership.elected()).await;
+    assert_eq!(term.fencing_token(), guard.fencing_token());
+    tokio::join!(soon("the end of the term", term.lost()), async { drop(published) });
+    assert!(!leadership.is_leader() && guard.is_held(), "the term must be over before the release");
+    if fx.capabilities.scope == Scope::Servers {
+        let _published = guard.publish_term(&leadership);
+        let term = leadership.term().expect("the lock is still held");
+        fx.lose(&key).await.expect("the fixture deletes the lock");
+        soon("the loss", guard.lost()).await;
+        assert!(!leadership.is_leader() && !term.is_held(), "the lock was lost");
+    }
 }
 
 /// `lead` keeps retrying while the servers are unresponsive, and starts the work once they respond.

@@ -24,7 +24,7 @@ fn two_keys() -> [Key; 2] {
 }
 
 async fn take_both(locker: &AnyLocker, keys: [&Key; 2]) -> MultiGuard {
-    let locked = within("a wait for two keys", SOON.get(), locker.lock_all(keys.map(Key::as_str))).await;
+    let locked = within("a wait for two keys", SOON.get(), locker.lock_all_timeout(keys, SOON.get())).await;
     locked.unwrap_or_else(|error| panic!("a wait for {keys:?} must succeed: {error:?}"))
 }
 
@@ -65,6 +65,10 @@ async fn a_busy_second_key_leaves_the_first_free(fx: &AnyFixture) {
             matches!(waited, Ok(None)),
             "{second:?} is held by another client; a wait for both returned {waited:?}"
         );
+        release(take(&other, &first).await).await;
+        let waited = locker.lock_all_timeout([&second, &first], Duration::from_millis(20)).await;
+        let error = assert_fails("a wait for a held key", waited, ErrorKind::Busy);
+        assert_eq!(error.key(), Some(&second), "the error must include the key that is held");
         release(take(&other, &first).await).await;
     }
     release(busy).await;

@@ -104,21 +104,32 @@ async fn every_form_stops_at_the_limit_and_frees_its_keys(fx: &AnyFixture) {
     .await;
 }
 
-/// `lock_all` can wait for longer than the limit, and its caller then still gets the full time.
+/// `lock_all` and `acquire_many` can wait for longer than the limit without losing the keys that they already have, and
+/// their caller then still gets the full time.
 async fn waiting_for_another_key_is_not_hold_time(fx: &AnyFixture) {
-    let keys = Form::SeveralKeys.keys(&fresh_key());
     let limit = SHORT_LIMIT.get() * 2;
-    let locker = client_with(fx, &long_ttl().with_max_hold(limit)).await;
-    let last = take(&client(fx).await, &keys[1]).await;
-    let (all, still_waiting) = tokio::join!(locker.lock_all(&keys), async {
-        time::sleep(limit * 3 / 2).await; // why: the wait must be longer than the limit
-        let now = BootInstant::now();
-        release(last).await;
-        now
-    });
-    let all = all.expect("the first key must stay held during the wait");
-    within("the loss of the locks", limit + GRACE.get(), all.lost()).await;
-    assert!(BootInstant::now() >= still_waiting.after(limit), "the locks must last for {limit:?}");
+    join_all([Form::SeveralKeys, Form::SeveralPermits].map(|form| async move {
+        let name = fresh_key();
+        let keys = form.keys(&name);
+        let locker = client_with(fx, &long_ttl().with_max_hold(limit)).await;
+        let last = take(&client(fx).await, &keys[1]).await;
+        let work = future::pending().boxed();
+        let (result, still_waiting) = tokio::join!(soon("the loss", form.run(&locker, &name, work)), async {
+            time::sleep(limit * 3 / 2).await; // why: the wait must be longer than the limit
+            let warnings = log::warnings_containing(name.as_str()).concat();
+            assert!(
+                !warnings.contains("maximum hold time"),
+                "{form:?} lost a key during the wait: {warnings}"
+            );
+            let now = BootInstant::now();
+            release(last).await;
+            now
+        });
+        let error = result.expect_err("the work hangs");
+        assert!(error.to_string().contains("maximum hold time"), "{form:?}: {error}");
+        assert!(BootInstant::now() >= still_waiting.after(limit), "{form:?} must last for {limit:?}");
+    }))
+    .await;
 }
 
 /// If a caller hangs in the middle of `lock_all`, the keys that it already has are freed.

@@ -29,6 +29,7 @@ enum Call {
     ReadOrWrite,
     LockAll,
     Permit,
+    SeveralPermits,
     Once,
 }
 
@@ -37,7 +38,7 @@ type Guard = Box<dyn Any + Send>;
 impl Call {
     fn supported_by(locker: &AnyLocker) -> Vec<Self> {
         let capabilities = locker.capabilities();
-        let mut calls = vec![Self::Lock, Self::LockAll, Self::Permit];
+        let mut calls = vec![Self::Lock, Self::LockAll, Self::Permit, Self::SeveralPermits];
         calls.extend(capabilities.shared.then_some(Self::ReadOrWrite));
         calls.extend(capabilities.runs.then_some(Self::Once));
         calls
@@ -58,6 +59,9 @@ impl Call {
             Self::Lock | Self::ReadOrWrite => locker.try_lock(key).map_ok(erase).boxed(),
             Self::LockAll => locker.try_lock_all([key.to_owned(), format!("{key}-2")]).map_ok(erase).boxed(),
             Self::Permit => async move { locker.permits(key, 1).try_acquire().await.map(erase) }.boxed(),
+            Self::SeveralPermits => {
+                async move { locker.permits(key, 2).try_acquire_many(2).await.map(erase) }.boxed()
+            }
             Self::Once => async move {
                 let once = locker.try_once(key, &Run::named("first")).await?;
                 assert!(!matches!(once, Some(Once::Done(_))), "no run was marked as done");

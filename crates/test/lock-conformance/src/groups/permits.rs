@@ -4,6 +4,7 @@ mod cost;
 mod faults;
 mod queue;
 mod searches;
+mod several;
 mod spy;
 
 use std::{
@@ -24,7 +25,7 @@ use tokio::{
     time,
 };
 
-use self::{cost::*, faults::*, queue::*, searches::*, spy::Spy};
+use self::{cost::*, faults::*, queue::*, searches::*, several::*, spy::Spy};
 use crate::{AnyFixture, agent::Agent, handoff::Handoff, steps::*};
 
 /// How long a permit queue can take to notice a permit that became free without a notification. A waiter polls once per
@@ -44,6 +45,13 @@ properties! {
     invalid_semaphores_are_rejected,
     permits_and_direct_locks_exclude_each_other [Waiting],
     close_fails_waiters_and_leaves_no_tickets [Waiting],
+    try_acquire_many_gets_all_or_none,
+    one_of_several_attempts_gets_the_permits,
+    requests_for_several_permits_do_not_deadlock [Waiting],
+    a_cancelled_request_for_several_permits_leaves_nothing [Waiting],
+    a_request_for_several_permits_starts_over_after_a_loss [Waiting, Servers],
+    a_request_for_several_permits_leaves_them_to_a_drain [Waiting],
+    single_permits_do_not_starve_a_request_for_several [FairPermits],
     n_callers_always_fit_into_n_permits [ManyPermits],
     a_frozen_waiter_delays_at_most_one_permit [ManyPermits, Network],
     free_permits_reach_a_backlog_concurrently [ManyPermits, Servers],
@@ -175,7 +183,7 @@ async fn holders_never_exceed_the_permit_count(fx: &AnyFixture) {
     join_all(remaining.into_iter().map(release)).await;
 }
 
-/// If all permits are held, a wait with a timeout returns `None`, and doesn't block other clients afterwards.
+/// If all permits are held, a wait with a timeout returns `None` or `Busy`, and doesn't block others afterwards.
 async fn a_wait_for_a_permit_times_out(fx: &AnyFixture) {
     let name = fresh_key();
     let holder = client(fx).await;
@@ -188,9 +196,13 @@ async fn a_wait_for_a_permit_times_out(fx: &AnyFixture) {
             matches!(waited, Ok(None)),
             "the only permit is held; a wait of {time:?} returned {waited:?}"
         );
+        let error =
+            assert_fails("a wait for a held permit", permits.acquire_timeout(time).await, ErrorKind::Busy);
+        assert_eq!(error.key(), Some(&name), "the error must include the semaphore's name");
     }
     release(held).await;
-    release(take_within(SOON.get(), &holder, &name, 1).await).await;
+    let acquired = holder.permits(name.as_str(), 1).acquire_timeout(SOON.get()).await;
+    release(acquired.expect("the permit is free")).await;
 }
 
 /// A waiter that is dropped while zero, one or two permits are being granted to it is cleaned up before its lease

@@ -22,6 +22,7 @@ properties! {
     a_job_is_done_only_if_its_work_succeeds [Waiting, Runs],
     only_a_call_inside_the_keys_own_scope_gets_a_warning [Waiting],
     lock_timeout_fails_as_busy_while_the_key_is_held [Waiting],
+    try_with_lock_skips_the_work_while_the_key_is_held,
 }
 
 /// The keys are held while the work runs, and are free as soon as the form returns.
@@ -124,11 +125,11 @@ async fn a_job_is_done_only_if_its_work_succeeds(fx: &AnyFixture) {
     task::spawn_blocking(calls).await.expect("no panic").expect("the blocking jobs");
 }
 
-/// A form that is nested in itself logs a warning with the key. Calls that queue behind each other log none, even if
+/// A form that waits inside itself logs a warning with the key. Calls that queue behind each other log none, even if
 /// they run in the same task.
 async fn only_a_call_inside_the_keys_own_scope_gets_a_warning(fx: &AnyFixture) {
     let locks = client(fx).await;
-    for form in Form::all(fx) {
+    for form in Form::all(fx).into_iter().filter(|form| *form != Form::TryLock) {
         let name = fresh_key();
         let has_warned =
             || log::warnings_containing(name.as_str()).iter().any(|line| line.contains("deadlock"));
@@ -171,4 +172,15 @@ async fn lock_timeout_fails_as_busy_while_the_key_is_held(fx: &AnyFixture) {
     assert_eq!(error.key(), Some(&key), "the error must include the key");
     release(guard).await;
     release(other.lock_timeout(&key, SOON.get()).await.expect("the key was released")).await;
+}
+
+/// `try_with_lock` doesn't call the work while the key is held, and returns its value once the key is free.
+async fn try_with_lock_skips_the_work_while_the_key_is_held(fx: &AnyFixture) {
+    let (key, locker) = (fresh_key(), client(fx).await);
+    let guard = take(&client(fx).await, &key).await;
+    let skipped = locker.try_with_lock::<(), Error>(&key, async |_| panic!("the key is held")).await;
+    assert!(matches!(skipped, Ok(None)), "{key:?} is held; the call returned {skipped:?}");
+    release(guard).await;
+    let ran = locker.try_with_lock::<_, Error>(&key, async |guard| Ok(guard.is_held())).await;
+    assert!(matches!(ran, Ok(Some(true))), "{key:?} is free; the call returned {ran:?}");
 }

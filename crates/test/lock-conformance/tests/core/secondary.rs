@@ -139,3 +139,14 @@ async fn work_has_time_to_stop_if_both_locks_reach_their_maximum_hold_time() {
     assert_rejected(guard.release().await, ErrorKind::Lost, "maximum hold time");
     assert_eq!(traces(), [0, 0]);
 }
+
+#[tokio::test]
+async fn the_gates_of_a_semaphore_follow_its_name() {
+    let sides = Sides::new();
+    let secondary = Secondary::new(sides.old.clone()).with_names(|name| format!("{name}.old"));
+    let both = memory(&sides.servers[0], &Options::default()).also_locking(secondary);
+    for gate in ["collect", "drain"] {
+        let _old = sides.old.lock(&format!("gpu.old#{gate}")).await.unwrap();
+        assert!(both.try_lock(&format!("gpu#{gate}")).await.unwrap().is_none());
+    }
+}

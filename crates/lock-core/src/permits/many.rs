@@ -1,0 +1,152 @@
+//! Acquiring several permits of one semaphore.
+//!
+//! Two callers that each held some permits and waited for more could deadlock. A caller therefore only does that while
+//! it holds the semaphore's *gates*, which are two ordinary locks:
+//!
+//! - `NAME#drain` is the lock that `lockctl hold --drain` holds while it collects all permits.
+//! - `NAME#collect` comes first. Callers queue here, so that a drain only has to wait for one of them.
+//!
+//! Losing a gate can't give a permit two holders.
+
+use std::time::Duration;
+
+use tokio::task;
+
+use crate::{
+    backend::{
+        permit_queue::Semaphore,
+        traits::{Backend, WaitingBackend},
+    },
+    error::{Error, ErrorKind, Result},
+    key::GATE_MARKS,
+    permits::{Permits, multi_permit::MultiPermit, permit::Permit, queued::MAX_TICKETS},
+    recipes::multi_guard::{Collected, MultiGuard},
+    wait::hold_time,
+};
+
+impl<B: WaitingBackend> Permits<B> {
+    /// Acquires `n` permits, waiting until it has all of them.
+    ///
+    /// Only one such call collects permits at a time, so they can't deadlock each other. It holds each permit until it
+    /// has all of them. That time doesn't count toward the [maximum hold time](crate::Options::with_max_hold). If one
+    /// of them is lost meanwhile, the call starts over.
+    ///
+    /// Each call keeps the others waiting for about five round trips, even if there are free permits. Each permit costs
+    /// its own requests, so keep `n` small. To limit the wait, use `tokio::time::timeout`.
+    ///
+    /// # What is not guaranteed
+    ///
+    /// [`acquire`](Self::acquire) can overtake an `acquire_many` that is queued behind another one. On backends that
+    /// don't serve the waiters of a semaphore [in order](Permits#performance-and-fairness), a steady stream of
+    /// `acquire` calls can starve it.
+    ///
+    /// You can deadlock if you call this while you hold a permit of the same semaphore.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use lock_core::{AnyLocker, Result};
+    ///
+    /// async fn train(locks: &AnyLocker) -> Result<()> {
+    ///     let gpus = locks.permits("gpus", 8).acquire_many(2).await?;
+    ///     gpus.run_and_release(async |gpus| train_on(&gpus.slots()).await).await
+    /// }
+    /// # async fn train_on(_gpus: &[usize]) -> Result<()> { Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - [`InvalidInput`](ErrorKind::InvalidInput): `n` is 0 or exceeds the semaphore's count.
+    /// - Any error of [`acquire`](Self::acquire) or [`Locker::lock`](crate::Locker::lock). The permits that were
+    ///   already acquired are released in the background.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe. Dropping the future releases the permits that it has acquired, in the background.
+    pub async fn acquire_many(&self, n: usize) -> Result<MultiPermit> {
+        let (semaphore, _) = self.prepare_to_wait(Duration::ZERO)?;
+        check_number(&semaphore, n)?;
+        loop {
+            match self.wait_for_many(n).await {
+                Err(error) if error.kind() == ErrorKind::Lost => {
+                    tracing::debug!(%error, "starting over to acquire several permits");
+                    // A backend that fails without waiting must not keep the caller's timeout from firing.
+                    task::yield_now().await;
+                }
+                result => return result.map(MultiPermit::new),
+            }
+        }
+    }
+
+    async fn wait_for_many(&self, n: usize) -> Result<MultiGuard> {
+        let acquire = |_| async { self.acquire().await.map(|permit| Some(permit.into_guard())) };
+        // The requests join the queue together, so that each one doesn't wait behind the backlog again.
+        let collect = MultiGuard::collect(n, MAX_TICKETS, acquire);
+        let into_guard = |collected: Collected| collected.into_guard().expect("a wait doesn't return `None`");
+        if n == 1 {
+            return collect.await.map(into_guard);
+        }
+        let gates = self.locks.lock_all(self.gates()).await?;
+        let permits = into_guard(gates.keep_during(collect).await??);
+        release_gates(gates, &permits).await?;
+        Ok(permits)
+    }
+}
+
+impl<B: Backend> Permits<B> {
+    /// Acquires `n` permits without waiting. Returns `Ok(None)`, and holds none, if it can't get all of them.
+    ///
+    /// This calls [`try_acquire`](Self::try_acquire) for one permit after another, and can wait in the same cases. A
+    /// call that fails holds some permits in the meantime. Concurrent attempts can therefore return `None` although
+    /// enough permits are unused, and occasionally all of them do.
+    ///
+    /// # Errors
+    ///
+    /// - [`InvalidInput`](ErrorKind::InvalidInput): `n` is 0 or exceeds the semaphore's count.
+    /// - [`Lost`](ErrorKind::Lost): a permit or an internal lock was lost during the call.
+    /// - Any error of [`try_acquire`](Self::try_acquire).
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`acquire_many`](Self::acquire_many).
+    pub async fn try_acquire_many(&self, n: usize) -> Result<Option<MultiPermit>> {
+        check_number(&self.semaphore()?, n)?;
+        let try_acquire = |_| async { Ok(self.try_acquire().await?.map(Permit::into_guard)) };
+        let collect = || MultiGuard::collect(n, 1, try_acquire);
+        // Start without the gates, so that concurrent calls all succeed if enough permits are free.
+        match collect().await? {
+            Collected::All(permits) => return Ok(Some(MultiPermit::new(permits))),
+            Collected::Only(0) => return Ok(None),
+            Collected::Only(_) => {}
+        }
+        // Concurrent attempts may have split the free permits, and all failed. The gates let one of them try again.
+        let Some(gates) = self.locks.try_lock_all(self.gates()).await? else { return Ok(None) };
+        let Collected::All(permits) = gates.keep_during(collect()).await?? else {
+            let _ = gates.release().await;
+            return Ok(None);
+        };
+        release_gates(gates, &permits).await?;
+        Ok(Some(MultiPermit::new(permits)))
+    }
+
+    fn gates(&self) -> [String; 2] {
+        GATE_MARKS.map(|mark| format!("{}{mark}", self.name))
+    }
+}
+
+/// Waits for the release of `gates`, so that the process can exit after its work. Fails if one of `permits` is lost.
+async fn release_gates(gates: MultiGuard, permits: &MultiGuard) -> Result<()> {
+    // The gates have done their job even if they were lost, and a failed release is retried in the background.
+    let _ = permits.keep_during(gates.release()).await?;
+    hold_time::restart(permits.guards());
+    Ok(())
+}
+
+fn check_number(semaphore: &Semaphore, n: usize) -> Result<()> {
+    let count = semaphore.count();
+    if (1..=count).contains(&n) {
+        return Ok(());
+    }
+    let message = format!("cannot acquire {n} permits of a semaphore that has {count}; request 1 to {count}");
+    Err(Error::new(ErrorKind::InvalidInput, message).without_effect().with_key(semaphore.name()))
+}

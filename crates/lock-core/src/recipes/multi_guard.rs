@@ -1,0 +1,212 @@
+//! The guard for multiple locks, which are acquired all together or not at all.
+
+use std::{
+    future::{self, Future},
+    mem,
+    pin::pin,
+    time::Duration,
+};
+
+use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+
+use crate::{
+    error::{Error, ErrorKind, Result},
+    guard::{LockGuard, check_held, poll_work},
+    recipes::outcome::Outcome,
+    token::FencingToken,
+    validity::LossReason,
+    wait::hold_time,
+};
+
+/// The result of [`MultiGuard::collect`].
+pub(crate) enum Collected {
+    All(MultiGuard),
+    /// This many locks were acquired before an attempt returned `None`. They have been released.
+    Only(usize),
+}
+
+impl Collected {
+    pub(crate) fn into_guard(self) -> Option<MultiGuard> {
+        match self {
+            Self::All(guard) => Some(guard),
+            Self::Only(_) => None,
+        }
+    }
+}
+
+/// A guard for multiple locks, returned by [`lock_all`](crate::Locker::lock_all). It counts as lost as soon as any one
+/// lock is lost.
+///
+/// Like a [`LockGuard`], it releases the locks in the background when you drop it.
+///
+/// # Examples
+///
+/// ```
+/// use lock_core::{AnyLocker, Result};
+///
+/// async fn swap(locks: &AnyLocker) -> Result<()> {
+///     let Some(seats) = locks.try_lock_all(["seats/1a", "seats/1b"]).await? else {
+///         println!("another client holds one of the seats");
+///         return Ok(());
+///     };
+///     for seat in ["seats/1a", "seats/1b"] {
+///         println!("write {seat}, with token {:?}", seats.fencing_token(seat));
+///     }
+///     seats.release().await
+/// }
+/// ```
+#[derive(Debug)]
+#[must_use = "dropping the guard releases the locks immediately"]
+pub struct MultiGuard {
+    /// In the order in which they were acquired.
+    guards: Vec<LockGuard>,
+}
+
+impl MultiGuard {
+    /// Calls `attempt` with the indexes below `count`, with up to `concurrency` calls in flight, and collects the
+    /// guards. Stops if a call returns `None` or an error, or if a guard is lost.
+    pub(crate) async fn collect<F: Future<Output = Result<Option<LockGuard>>>>(
+        count: usize,
+        concurrency: usize,
+        mut attempt: impl FnMut(usize) -> F,
+    ) -> Result<Collected> {
+        let mut held = Self { guards: Vec::new() };
+        let mut in_flight: FuturesUnordered<F> = FuturesUnordered::new();
+        while held.guards.len() < count {
+            let started = held.guards.len() + in_flight.len();
+            in_flight.extend((started..count).take(concurrency - in_flight.len()).map(&mut attempt));
+            let Some(guard) = held.keep_during(in_flight.select_next_some()).await?? else {
+                let acquired = held.guards.len();
+                // Wait for the releases, so that a caller that tries a single key next isn't blocked by its own lock.
+                let mut failures = held.release_each().await.into_iter().filter_map(Result::err);
+                let failure = failures.find(|error| error.kind() != ErrorKind::Lost);
+                return failure.map_or(Ok(Collected::Only(acquired)), Err);
+            };
+            // A permit that was deleted on the server can be granted again before a renewal has noticed the loss.
+            if held.guards.iter().any(|earlier| earlier.key() == guard.key()) {
+                return Err(Error::lost(LossReason::NotOwner).with_key(guard.key()));
+            }
+            held.guards.push(guard);
+        }
+        hold_time::restart(&held.guards);
+        Ok(Collected::All(held))
+    }
+
+    /// Like [`run`](Self::run), but `wait` doesn't count toward the maximum hold time.
+    pub(crate) async fn keep_during<F: Future>(&self, wait: F) -> Result<F::Output> {
+        hold_time::excluding(&self.guards, pin!(self.run(wait))).await
+    }
+
+    pub(crate) fn guards(&self) -> &[LockGuard] {
+        &self.guards
+    }
+
+    /// Returns the fencing token of the lock on `key`, or `None` if `key` is not one of this guard's keys.
+    #[must_use]
+    pub fn fencing_token(&self, key: &str) -> Option<FencingToken> {
+        let guard = self.guards.iter().find(|guard| guard.key().as_str() == key);
+        guard.map(LockGuard::fencing_token)
+    }
+
+    /// Returns whether all locks are still held. See [`LockGuard::is_held`].
+    #[must_use]
+    pub fn is_held(&self) -> bool {
+        self.guards.iter().all(LockGuard::is_held)
+    }
+
+    /// Returns how long all locks stay valid if no further renewal succeeds.
+    #[must_use]
+    pub fn remaining(&self) -> Duration {
+        self.guards.iter().map(LockGuard::remaining).min().unwrap_or(Duration::MAX)
+    }
+
+    /// Waits until any of the locks is lost. As with [`LockGuard::lost`], code after this call never runs inside
+    /// `run_and_release`.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe.
+    pub async fn lost(&self) {
+        let mut losses: FuturesUnordered<_> = self.guards.iter().map(LockGuard::lost).collect();
+        if losses.next().await.is_none() {
+            // Before the first key is held, there is nothing to lose.
+            future::pending().await
+        }
+    }
+
+    /// Runs `work`, and cancels it at its next `.await` if any of the locks is lost. See [`LockGuard::run`].
+    ///
+    /// # Errors
+    ///
+    /// [`Lost`](ErrorKind::Lost): a lock was lost before `work` completed. The error includes its key.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future cancels `work`. The locks stay held.
+    pub async fn run<F: Future>(&self, work: F) -> Result<F::Output> {
+        let (mut lost, mut work) = (pin!(self.lost()), pin!(work));
+        let output =
+            future::poll_fn(|context| poll_work(&self.guards, lost.as_mut(), work.as_mut(), context));
+        check_held(&self.guards, output.await.map(Ok))
+    }
+
+    /// Runs `work` and then releases all locks, even if `work` fails or panics. Cancels `work` if any lock is lost.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`LockGuard::run_and_release`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future cancels `work` and releases the locks in the background.
+    pub async fn run_and_release<T, E: From<Error>>(
+        self,
+        work: impl AsyncFnOnce(&Self) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let outcome =
+            Outcome::of_async(&self.guards, pin!(self.lost()), pin!(async { work(&self).await })).await;
+        outcome.after_release(self.release().await)
+    }
+
+    /// Checks with the servers that all locks are still held. The checks run concurrently, and each gives the same
+    /// guarantee as [`LockGuard::verify`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of [`LockGuard::verify`] for the first lock that fails.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe.
+    pub async fn verify(&self) -> Result<()> {
+        join_all(self.guards.iter().map(LockGuard::verify)).await.into_iter().collect()
+    }
+
+    /// Releases all locks, starting with the last key. `Ok` means that all of them were held until now.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of [`LockGuard::release`] for one of the locks that fail, which is
+    /// [`Lost`](ErrorKind::Lost) if any of them was lost. The other locks are still released.
+    ///
+    /// # Cancel safety
+    ///
+    /// Cancel safe. If the future is dropped, the releases continue in the background.
+    #[doc(alias = "unlock")]
+    pub async fn release(self) -> Result<()> {
+        let failures = self.release_each().await.into_iter().filter_map(Result::err);
+        failures.min_by_key(|error| error.kind() != ErrorKind::Lost).map_or(Ok(()), Err)
+    }
+
+    async fn release_each(mut self) -> Vec<Result<()>> {
+        let guards = mem::take(&mut self.guards).into_iter().rev();
+        join_all(guards.map(LockGuard::release)).await
+    }
+}
+
+impl Drop for MultiGuard {
+    fn drop(&mut self) {
+        // Release in reverse order. A waiter for the same keys is woken by the first, and then finds the others free.
+        self.guards.drain(..).rev().for_each(drop);
+    }
+}
