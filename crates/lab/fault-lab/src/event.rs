@@ -138,11 +138,21 @@ pub(crate) enum Feature {
     Lead,
     Once,
     Resume,
+    /// Clients of earlier versions don't have this.
+    SeveralPermits,
 }
 
 impl Feature {
-    pub(crate) const ALL: [Self; 7] =
-        [Self::Exclusive, Self::Shared, Self::Semaphore, Self::LockAll, Self::Lead, Self::Once, Self::Resume];
+    pub(crate) const ALL: [Self; 8] = [
+        Self::Exclusive,
+        Self::Shared,
+        Self::Semaphore,
+        Self::LockAll,
+        Self::Lead,
+        Self::Once,
+        Self::Resume,
+        Self::SeveralPermits,
+    ];
 }
 
 /// A machine's progress in one run of a scheduled job.

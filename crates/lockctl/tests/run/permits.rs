@@ -1,8 +1,13 @@
 //! `--slots`: a limited number of commands run concurrently, each with its own slot number.
 
-use std::fs;
+use std::{
+    fs,
+    sync::mpsc::{self, Receiver},
+    thread,
+};
 
 use anyhow::{Result, ensure};
+use lock_any::{Address, BlockingLocker, BlockingMultiPermit, Options};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -146,4 +151,67 @@ fn drain(fixture: &Fixture) -> Result<()> {
     drain.signal(Signal::INT)?;
     drain.assert_exit(0)?;
     backlog.assert_exit(0).map(drop)
+}
+
+#[test]
+fn drain_that_loses_its_gate_releases_its_slots() -> Result<()> {
+    let fixture = RedisFixture::new("drain-lost")?;
+    let key: &str = &fixture.key;
+    let _job = fixture.start_until_ready(&["run", "--slots", "1", key, "-c", UNTIL_GO])?;
+    let ttl = format!("{}ms", test_cluster::Scaled::from_secs(3).get().as_millis());
+    let drain = fixture.start("drain", &["hold", "--ttl", &ttl, "--slots", "2", "--drain", key])?;
+    drain.wait_for_text("holding 1 of 2 slots")?;
+    let gate =
+        fixture.json(&["ls", "--json"])?.into_iter().find(|holder| holder["key"] == *format!("{key}#drain"));
+    let token = gate.expect("the drain holds its gate")["token"].to_string();
+    fixture.assert_exit(0, ["break", "--token", &token, &format!("{key}#drain")])?;
+    ensure!(drain.assert_exit(79)?.contains("start the drain again"));
+    fixture.assert_exit(0, ["run", "-n", "--slots", "2", key, "true"]).map(drop)
+}
+
+/// Starts threads that each acquire two of two permits, and then hold them until the receiver takes them.
+fn request_two(fixture: &Fixture, jobs: usize) -> Result<Receiver<BlockingMultiPermit>> {
+    let (sender, granted) = mpsc::sync_channel(0);
+    for _ in 0..jobs {
+        let locks = BlockingLocker::connect(Address::new(&fixture.url)?.connect(Options::default()))?;
+        let (permits, sender) = (locks.permits(&fixture.key, 2), sender.clone());
+        thread::spawn(move || drop(sender.send(permits.acquire_many(2).expect("the server responds"))));
+    }
+    Ok(granted)
+}
+
+#[test]
+fn drain_only_waits_for_one_request_for_several_permits() -> Result<()> {
+    let fixture = RedisFixture::new("drain-several")?;
+    let key: &str = &fixture.key;
+    let job = fixture.start_until_ready(&["run", "--slots", "1", key, "-c", UNTIL_GO])?;
+    let granted = request_two(&fixture, 3)?;
+    wait_until("the first request to hold the gate", || is_gate_held(&fixture))?;
+    let drain = fixture.start("drain", &["hold", "--slots", "2", "--drain", key])?;
+    drain.wait_for_text("waiting for a job that is acquiring several slots")?;
+    fs::write(fixture.dir.path().join("go"), "")?;
+    job.assert_exit(0)?;
+    granted.recv()?.release()?;
+    drain.wait_for_text("holding every slot")?;
+    drain.signal(Signal::INT)?;
+    drain.assert_exit(0)?;
+    ensure!(granted.iter().count() == 2, "the other requests must be served after the drain");
+    Ok(())
+}
+
+#[test]
+fn job_does_not_mistake_a_request_for_several_permits_for_a_drain() -> Result<()> {
+    let (_locks, fixture) = files::fixture("several")?;
+    let job = fixture.start_until_ready(&["run", "--slots", "1", &fixture.key, "-c", UNTIL_GO])?;
+    let granted = request_two(&fixture, 1)?;
+    wait_until("the request to hold the gate", || is_gate_held(&fixture))?;
+    fixture.assert_exit(0, ["run", "-n", "--slots", "3", &fixture.key, "true"])?;
+    fs::write(fixture.dir.path().join("go"), "")?;
+    job.assert_exit(0)?;
+    Ok(granted.recv()?.release()?)
+}
+
+fn is_gate_held(fixture: &Fixture) -> Result<bool> {
+    let key = format!("{}#drain", fixture.key);
+    Ok(fixture.json(&["ls", "--json"])?.iter().any(|holder| holder["key"] == *key))
 }

@@ -18,6 +18,7 @@ use crate::event::{EventKind, Feature, Invariant, MS, Nanos, Stage, now};
 /// All keys of the workload. The last three are the permits of the semaphore `a`.
 pub(crate) const KEYS: [&str; 6] = ["a", "b/c", "d", "a#permit0", "a#permit1", "a#permit2"];
 const PLAIN_KEYS: &[&str] = KEYS.split_at(3).0;
+const PERMIT_KEYS: &[&str] = KEYS.split_at(3).1;
 const KEYS_WITH_READERS: &[&str] = KEYS.split_at(2).0;
 pub(crate) const KEYS_WITHOUT_READERS: &[&str] = KEYS.split_at(2).1;
 
@@ -115,6 +116,7 @@ impl<'a> Operation<'a> {
                 self.acquire(locks.lock_shared(key), locks.try_lock_shared(key), try_for).await?
             }
             Feature::Semaphore => self.permit(random.random_range(1..=3)).await?,
+            Feature::SeveralPermits => return self.several_permits(random).await,
             Feature::Resume => self.resume(random).await?,
             Feature::LockAll => return self.lock_all(PLAIN_KEYS.sample(random, 2).copied().collect()).await,
             Feature::Lead if random.random() => {
@@ -177,6 +179,24 @@ impl<'a> Operation<'a> {
             );
         }
         Ok(Some(permit.into_guard()))
+    }
+
+    async fn several_permits(&self, random: &mut StdRng) -> Result<()> {
+        let count = random.random_range(2..=PERMIT_KEYS.len());
+        let (permits, n) = (self.agent.locker.permits("a", count), random.random_range(2..=count));
+        let try_for = async { time::timeout(self.timeout, permits.acquire_many(n)).await.ok().transpose() };
+        let acquire = self.acquire(permits.acquire_many(n), permits.try_acquire_many(n), try_for);
+        let Some(guard) = acquire.await? else { return Ok(()) };
+        let held: Vec<(&str, FencingToken)> =
+            guard.fencing_tokens().into_iter().map(|(slot, token)| (PERMIT_KEYS[slot], token)).collect();
+        if held.len() != n || guard.slots().iter().any(|&slot| slot >= count) {
+            self.fail(
+                Invariant::Exclusion,
+                format!("a request for {n} of {count} permits never gets {held:?}"),
+            );
+        }
+        let attempts: Vec<u64> = self.hold(&held, || guard.is_held()).await;
+        self.release(&attempts, guard.release()).await
     }
 
     async fn lock_all(&self, keys: Vec<&'static str>) -> Result<()> {

@@ -81,9 +81,11 @@ impl<'a> Workload<'a> {
         };
         // All clients connect before any of them starts, because connecting to a busy server can time out.
         for client in (0..count).map(connect).collect::<Result<Vec<Agent>>>()? {
+            let mut features = self.features.clone();
+            features.retain(|&feature| feature != Feature::SeveralPermits || !client.process.is_earlier);
             for _ in 0..TASKS {
                 let seed: u64 = lab.rng.lock().random();
-                let started = client.call(Command::Mix { features: self.features.clone(), seed })?;
+                let started = client.call(Command::Mix { features: features.clone(), seed })?;
                 ensure!(started.is_ok(), "client {} did not start its workload: {started:?}", client.number);
             }
             self.clients.push(client);
@@ -223,7 +225,7 @@ impl<'a> Workload<'a> {
         let stops = clients.map(|client| client.send(Command::StopWorkload));
         stops.collect::<Result<Vec<Pending>>>()?.iter().try_for_each(|stop| self.expect_completion(stop))?;
         // The clients are still connected, so the end of their sessions cannot hide a leaked lock.
-        for key in KEYS {
+        for key in KEYS.into_iter().chain(["a#collect", "a#drain"]) {
             let mode = AcquireMode::For(self.lab.ttl.as_millis() as u64 * 2);
             self.expect_progress(eventually(&format!("{key:?} to be free"), TIMEOUT.get(), || {
                 let outcome = self.operator.send(Command::Acquire { lock: key.to_owned(), mode })?;

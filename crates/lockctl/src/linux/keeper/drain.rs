@@ -35,10 +35,23 @@ pub(crate) enum Drained {
     Busy(String),
 }
 
-/// Returns the key that a drain acquires first. Two concurrent drains would otherwise deadlock, each holding some
-/// slots.
+/// Returns the key that a drain acquires first. Without it, a drain could deadlock with another drain or with
+/// `acquire_many`, each holding some slots.
 fn gate(name: &str) -> String {
     format!("{name}#drain")
+}
+
+/// Returns whether a drain holds the gate of `name`. A wrong result costs the drain or a job its turn, and is safe.
+async fn is_draining(locks: &AnyLocker, name: &str) -> bool {
+    let Ok(Some(drain)) = locks.holder(&gate(name)).await else { return false };
+    // Kubernetes and S3 keep listing a drain that has crashed, with no time left.
+    if drain.free_in == Some(Duration::ZERO) {
+        return false;
+    }
+    // `acquire_many` holds the gate too, but only together with this key.
+    let collector = locks.holder(&format!("{name}#collect")).await.ok().flatten();
+    let process = |holder: LockHolder| holder.identity.map(|identity| (identity.host, identity.pid));
+    collector.is_none_or(|collector| process(collector) != process(drain))
 }
 
 /// Acquires one of the `count` slots of `name`, waiting for at most `wait`, and leaves it to a drain if there is one.
@@ -52,21 +65,17 @@ pub(crate) async fn acquire_slot(
     let permits = locks.permits(name, count);
     let remaining = || wait.map(|wait| wait.saturating_sub(start.elapsed()));
     let has_queue = locks.capabilities().max_permits > Permit::MAX_SLOTS;
-    // A wrong result only delays the drain. Kubernetes and S3 keep listing a drain that has crashed, with no time left.
-    let is_alive = |drain: LockHolder| drain.free_in != Some(Duration::ZERO);
-    let is_draining =
-        async || !has_queue && locks.holder(&gate(name)).await.ok().flatten().is_some_and(is_alive);
     loop {
         let permit: Option<Permit> = match remaining() {
             Some(_) if wait == Some(Duration::ZERO) => permits.try_acquire().await?,
             Some(remaining) => permits.try_acquire_for(remaining).await?,
             None => Some(permits.acquire().await?),
         };
-        if permit.is_none() || !is_draining().await {
+        if permit.is_none() || has_queue || !is_draining(locks, name).await {
             return Ok(permit);
         }
         drop(permit);
-        while is_draining().await {
+        while is_draining(locks, name).await {
             if remaining() == Some(Duration::ZERO) {
                 return Ok(None);
             }
@@ -100,8 +109,12 @@ pub(crate) async fn drain(
     };
     let report_other_drain = async {
         time::sleep(PROGRESS_INTERVAL).await;
-        if let Ok(Some(_)) = locks.holder(&gate(name)).await {
+        if is_draining(locks, name).await {
             send_to_guard(&FromKeeper::Warning(format!("waiting for another drain of {quoted:?} to finish")));
+        } else if let Ok(Some(_)) = locks.holder(&gate(name)).await {
+            send_to_guard(&FromKeeper::Warning(format!(
+                "waiting for a job that is acquiring several slots of {quoted:?}"
+            )));
         }
         std::future::pending().await
     };
@@ -110,7 +123,7 @@ pub(crate) async fn drain(
         never = report_other_drain => never,
     };
     let Some(gate_guard) = gate_guard else { return Ok(Drained::Busy(gate(name))) };
-    let mut guards: Vec<LockGuard> = vec![gate_guard];
+    let mut guards: Vec<LockGuard> = Vec::new();
     let key = |slot: usize| format!("{}{slot}", slots::key_prefix(name));
     let mut attempts = stream::iter(0..count)
         .map(|slot| {
@@ -129,12 +142,18 @@ pub(crate) async fn drain(
                 guards.push(guard);
                 missing.remove(&slot);
             }
+            () = gate_guard.lost() => {
+                // Another client may be collecting slots now, and each would wait for those of the other.
+                let message = "lost the lock that guards the drain, and released all slots; start the drain again";
+                return Err(Error::new(ErrorKind::Lost, message).with_key(gate_guard.key()));
+            }
             _ = ticks.tick(), if reported != missing.len() => {
                 reported = missing.len();
                 send_to_guard(&FromKeeper::Warning(progress(&quoted, count, &missing)));
             }
         }
     }
+    guards.insert(0, gate_guard);
     Ok(Drained::All(guards))
 }
 
