@@ -3,6 +3,7 @@
 mod a_job_queue;
 mod exiting_when_the_lock_is_lost;
 mod following_the_leader;
+mod holding_several_permits;
 mod leader_election;
 mod locking_multiple_keys;
 mod read_write_locks;

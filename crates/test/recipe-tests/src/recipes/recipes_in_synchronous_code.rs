@@ -15,7 +15,7 @@ pub(crate) async fn main() -> anyhow::Result<()> {
         println!("stopping");
         tokio::task::spawn_blocking(move || closer.close());
     });
-    tokio::task::spawn_blocking(move || recipes(&locks, &STOP)).await?
+    tokio::task::spawn_blocking(move || recipes(&locks, &Leadership::new(), &STOP)).await?
 }
 
 fn work() -> anyhow::Result<()> {

@@ -79,7 +79,7 @@ fn follower_sees_itself_take_over() -> Result<()> {
 #[test]
 fn permit_and_transfer_stop_their_work_when_cancelled_or_lost() -> Result<()> {
     let redis = Redis::start()?;
-    for name in ["semaphores", "locking_multiple_keys"] {
+    for name in ["semaphores", "holding_several_permits", "locking_multiple_keys"] {
         let cancelled = Recipe::start(&redis, name, &[])?;
         cancelled.expect("started work")?;
         cancelled.terminate()?;
@@ -91,6 +91,19 @@ fn permit_and_transfer_stop_their_work_when_cancelled_or_lost() -> Result<()> {
         lost.expect("cancelled work")?;
         ensure!(!lost.succeeds()?);
     }
+    Ok(())
+}
+
+#[test]
+fn third_job_gets_the_gpus_of_a_finished_one() -> Result<()> {
+    let redis = Redis::start()?;
+    let start = || Recipe::start(&redis, "holding_several_permits", &[]);
+    let (first, second) = (start()?, start()?);
+    let gpus: String = first.expect("using")?;
+    ensure!(second.expect("using")? != gpus);
+    let third = start()?;
+    first.finish("work")?;
+    ensure!(third.expect("using")? == gpus);
     Ok(())
 }
 
