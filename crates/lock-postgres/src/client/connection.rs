@@ -25,6 +25,7 @@ use crate::{
     client::{
         health::{Health, lock_timeout},
         prepared::Prepared,
+        signature::{Typed, signature},
         subscriptions::Subscriptions,
         window::Window,
     },
@@ -50,7 +51,7 @@ pub(crate) enum Param {
 
 impl Param {
     /// Returns the value with its type, so that the statement does not have to be prepared under a name.
-    fn typed(&self) -> (&(dyn ToSql + Sync), Type) {
+    fn typed(&self) -> Typed<'_> {
         match self {
             Self::Text(text) => (text, Type::TEXT),
             Self::Texts(texts) => (texts, Type::TEXT_ARRAY),
@@ -83,8 +84,7 @@ pub(crate) struct Connection {
     /// Whether all transactions run in the same server session, which no other client uses. Otherwise the connection
     /// goes through a pooler, and must not leave any state in the session.
     pub(crate) owns_session: bool,
-    /// `None` if a pooler was detected, whatever its declared mode. If it shared sessions after all, the name of our
-    /// statement could refer to one that another client has prepared.
+    /// `None` if a pooler was detected, whatever its declared mode.
     prepared: Option<Prepared>,
     pub(crate) is_read_only: bool,
     events: Arc<Events>,
@@ -143,7 +143,13 @@ impl Connection {
     }
 
     /// Checks that the server is a primary, and sets up the session if it belongs to this connection.
-    pub(crate) async fn prepare(&mut self, target: &Target, request_timeout: Duration) -> Result<()> {
+    /// `is_pooled` is whether an earlier connection has turned out to go through a pooler.
+    pub(crate) async fn prepare(
+        &mut self,
+        target: &Target,
+        request_timeout: Duration,
+        is_pooled: bool,
+    ) -> Result<()> {
         let to_error = |error: tokio_postgres::Error| error::request_error(error, &target.server());
         let rows: Vec<Row> =
             self.query(DESCRIBE, &[target.application_name().into()]).await.map_err(to_error)?;
@@ -158,14 +164,19 @@ impl Connection {
         self.waits_for_standby = waits_for_standby;
         self.may_read_activity = may_read_activity;
         self.process_id = rows[0].get(5);
-        self.owns_session = target.owns_session().unwrap_or(is_direct);
+        self.owns_session = !is_pooled && target.owns_session().unwrap_or(is_direct);
         if self.owns_session {
-            self.prepared = is_direct.then(Prepared::default);
             // A serializable renewal conflicts with the fenced transaction that read the row, and can abort it.
-            let sql = format!(
+            let mut sql = format!(
                 "SET default_transaction_isolation = 'read committed'; SET lock_timeout = {}",
                 lock_timeout(request_timeout).as_millis()
             );
+            if is_direct {
+                self.prepared = Some(Prepared::default());
+                // As in the functions, a cached plan must use the index, however small the table was at that time. A
+                // query that still needs a scan then seems very expensive, which must not trigger compilation.
+                sql += "; SET enable_seqscan = off; SET jit = off";
+            }
             self.client.batch_execute(&sql).await.map_err(to_error)?;
         }
         Ok(())
@@ -174,18 +185,28 @@ impl Connection {
     /// Starts to prepare `sql`, if this is the first call. A task does that, so that no request has to wait for it.
     pub(crate) fn start_preparing(self: &Arc<Self>, sql: &Arc<str>, params: &[Param]) {
         if self.prepared.as_ref().is_some_and(|prepared| prepared.choose(sql)) {
-            let connection = Arc::clone(self);
-            let types: Vec<Type> = params.iter().map(|param| param.typed().1).collect();
+            let types: Vec<Type> = self.typed(sql, params).into_iter().map(|(_, ty)| ty).collect();
+            let (connection, sql) = (Arc::clone(self), Arc::clone(sql));
             tokio::spawn(async move {
                 if let Some(prepared) = &connection.prepared {
-                    prepared.prepare(&connection.client, &types).await;
+                    prepared.prepare(&connection.client, sql, &types).await;
                 }
             });
         }
     }
 
-    pub(crate) fn prepared(&self, sql: &str) -> Option<&Statement> {
+    pub(crate) fn prepared(&self, sql: &str) -> Option<Statement> {
         self.prepared.as_ref()?.get(sql)
+    }
+
+    /// Returns `params` with their types. Only an owned session needs a signature, because other requests are neither
+    /// prepared nor pipelined.
+    fn typed<'a>(&self, sql: &str, params: &'a [Param]) -> Vec<Typed<'a>> {
+        let mut typed: Vec<_> = params.iter().map(Param::typed).collect();
+        if self.owns_session {
+            typed.extend(signature(sql));
+        }
+        typed
     }
 
     /// Runs one statement in a transaction of its own, and returns after the commit.
@@ -203,12 +224,11 @@ impl Connection {
         sql: &str,
         params: &[Param],
     ) -> Result<Vec<Row>, tokio_postgres::Error> {
-        let params = params.iter().map(Param::typed);
-        let response = if let Some(statement) = self.prepared(sql) {
-            let values: Vec<&(dyn ToSql + Sync)> = params.map(|(value, _)| value).collect();
+        let params = self.typed(sql, params);
+        let response = if let Some(statement) = &self.prepared(sql) {
+            let values: Vec<&(dyn ToSql + Sync)> = params.iter().map(|(value, _)| *value).collect();
             self.send(turn, pin!(self.client.query(statement, &values))).await
         } else {
-            let params: Vec<(&(dyn ToSql + Sync), Type)> = params.collect();
             self.send(turn, pin!(self.client.query_typed(sql, &params))).await
         };
         let code = response.as_ref().err().and_then(tokio_postgres::Error::code);

@@ -11,6 +11,7 @@ mod limit;
 pub(crate) mod listen;
 pub(crate) mod pool;
 mod prepared;
+mod signature;
 mod subscriptions;
 pub(crate) mod table;
 mod window;
@@ -175,6 +176,13 @@ impl Server {
                 Err(error) => error,
             };
             match error::classify(&error) {
+                // The next connection prepares no statements. If the pooler has split this request, a part of it
+                // may have been executed.
+                _ if error::is_wrong_statement(&error) && connection.prepared(&statement.text).is_some() => {
+                    connection.health.abandon();
+                    self.connections.report_pooler();
+                    resent = true;
+                }
                 ErrorClass::RolledBack if rollbacks < MAX_ROLLBACKS => rollbacks += 1,
                 ErrorClass::Blocked if statement.retries_if_blocked && rollbacks < MAX_ROLLBACKS => {
                     rollbacks += 1
@@ -261,7 +269,7 @@ impl Server {
         params: &Arc<[Param]>,
     ) -> Result<Outcome> {
         let connection = Arc::clone(connection);
-        let Statement { text, kind, .. } = statement.clone();
+        let Statement { text, kind, is_frequent, .. } = statement.clone();
         let params = Arc::clone(params);
         let progress = Arc::clone(self.connections.progress());
         let timeout = self.request_timeout;
@@ -289,6 +297,9 @@ impl Server {
                     .inspect(|_| progress.report(start))),
                 Err(error) => Err(error),
             });
+            if is_frequent {
+                connection.start_preparing(&text, &params);
+            }
         });
         receiver.await.map_err(|_| runtime_ended().with_effect(Effect::Possible))?
     }

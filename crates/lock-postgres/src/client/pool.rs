@@ -8,7 +8,10 @@
 
 use std::{
     pin::pin,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -53,6 +56,8 @@ struct Dialer {
     request_timeout: Duration,
     progress: Arc<Progress>,
     limit: ConnectionLimit,
+    /// Whether a request has revealed a pooler that `Connection::prepare` doesn't detect.
+    is_pooled: AtomicBool,
 }
 
 /// Holds a connection until it fails or is replaced.
@@ -87,6 +92,7 @@ impl Connections {
                 request_timeout,
                 progress,
                 limit: ConnectionLimit::default(),
+                is_pooled: AtomicBool::new(false),
             }),
             runtimes: PerRuntime::new(background),
             main: Arc::default(),
@@ -132,6 +138,23 @@ impl Connections {
             }
         });
         on_timeout_restart(is_outdated.as_mut(), || progress.report(start)).await
+    }
+
+    /// Replaces all connections with ones that neither prepare nor pipeline. Only a pooler can change a session's
+    /// prepared statements, and it could also mix up pipelined requests.
+    pub(crate) fn report_pooler(&self) {
+        if !self.dialer.is_pooled.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                server = self.target().server(),
+                "a connection pooler shares this client's session; add pool_mode=transaction to the connection string"
+            );
+        }
+        let slots = [&self.main, &self.spare, &self.extra.slot, &self.extra_for_releases.slot];
+        for connection in slots.into_iter().filter_map(|slot| slot.get_even_if_unresponsive()) {
+            if connection.owns_session {
+                connection.health.abandon();
+            }
+        }
     }
 
     /// Checks the lock table again, because a response suggests that it has changed.
@@ -226,7 +249,9 @@ impl Dialer {
         let mut connection = Connection::open(&self.target, self.request_timeout, &self.progress).await?;
         self.progress.report(start);
         let prepare = async {
-            connection.prepare(&self.target, self.request_timeout).await?;
+            connection
+                .prepare(&self.target, self.request_timeout, self.is_pooled.load(Ordering::Relaxed))
+                .await?;
             self.limit.check_server(&connection, &self.target, &self.table, self.request_timeout).await
         };
         if let Err(error) = self.check_with_timeout(prepare).await {

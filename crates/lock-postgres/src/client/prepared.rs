@@ -1,33 +1,31 @@
-//! The prepared statement of an extra connection, which saves the server from parsing and planning each request.
+//! The prepared statements of a connection, which save the server from parsing and planning each request.
 
-use std::sync::{Arc, OnceLock};
+use std::{collections::HashMap, sync::Arc};
 
+use parking_lot::Mutex;
 use tokio_postgres::{Client, Statement, types::Type};
 
-/// Holds at most one statement, because an extra connection carries either acquires or releases.
+/// A statement is `None` while it is being prepared, and if that has failed.
 #[derive(Default)]
-pub(crate) struct Prepared {
-    sql: OnceLock<Arc<str>>,
-    statement: OnceLock<Statement>,
-}
+pub(super) struct Prepared(Mutex<HashMap<Arc<str>, Option<Statement>>>);
 
 impl Prepared {
-    /// Chooses `sql` as the statement, and returns whether this was the first call.
-    pub(crate) fn choose(&self, sql: &Arc<str>) -> bool {
-        self.sql.get().is_none() && self.sql.set(Arc::clone(sql)).is_ok()
+    /// Returns whether `sql` should be prepared, which is only true for the first call.
+    pub(super) fn choose(&self, sql: &Arc<str>) -> bool {
+        let mut statements = self.0.lock();
+        !statements.contains_key(sql) && statements.insert(Arc::clone(sql), None).is_none()
     }
 
-    /// Prepares the chosen statement. If that fails, requests continue to include its text.
-    pub(crate) async fn prepare(&self, client: &Client, types: &[Type]) {
-        let Some(sql) = self.sql.get() else { return };
-        match client.prepare_typed(sql, types).await {
-            Ok(statement) => drop(self.statement.set(statement)),
+    /// Prepares a chosen statement. If that fails, requests continue to include its text.
+    pub(super) async fn prepare(&self, client: &Client, sql: Arc<str>, types: &[Type]) {
+        match client.prepare_typed(&sql, types).await {
+            Ok(statement) => drop(self.0.lock().insert(sql, Some(statement))),
             Err(error) => tracing::debug!(%error, "cannot prepare a statement; sending it unprepared"),
         }
     }
 
     /// Returns the statement for `sql`, if it has been prepared.
-    pub(crate) fn get(&self, sql: &str) -> Option<&Statement> {
-        self.statement.get().filter(|_| self.sql.get().is_some_and(|chosen| **chosen == *sql))
+    pub(super) fn get(&self, sql: &str) -> Option<Statement> {
+        self.0.lock().get(sql)?.clone()
     }
 }

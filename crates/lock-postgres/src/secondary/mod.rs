@@ -83,7 +83,7 @@ impl Server {
     }
 
     async fn prepare(&self, connection: &mut Connection) -> Result<()> {
-        connection.prepare(&self.target, self.timing.request_timeout()).await?;
+        connection.prepare(&self.target, self.timing.request_timeout(), false).await?;
         if !connection.owns_session {
             let message = "advisory locks are not safe through a connection pooler; connect directly to PostgreSQL, \
                            without pool_mode, and with an application_name of at most 63 ASCII characters";
